@@ -91,7 +91,7 @@ pub const PARAMETERS: &[Parameter] = {
     &[
         row(REPLICAS, Count(1, 20), Spec, "cluster setting", "number of replicas"),
         row("minInSync", Count(1, 20), Fixed, "1", "minimum number of replicas that must have a write before it is acknowledged"),
-        row("checksums", Switch, Spec, "false", "store and verify block checksums; takes effect at the next attachment"),
+        row("checksums", Switch, Spec, "true", "store and verify block checksums"),
         row("writeThrough", Switch, Fixed, "false", "make every write durable before it is acknowledged"),
         row(SECTOR_SIZE, Values::Either(SECTOR_SIZES), Fixed, "4096, or that of the source", "[logical sector size](concepts.md#sector-size) in bytes"),
         row("reservations", Switch, Spec, "false", "enable NVMe reservations; takes effect at the next attachment"),
@@ -316,7 +316,7 @@ mod tests {
                 Values::Count(_, most) => most.to_string(),
                 Values::Either([one, _]) => one.to_string(),
                 Values::Words(words) => words[1].to_owned(),
-                _ => "true".to_owned(),
+                _ => (known.default != "true").to_string(),
             };
             let mut spec = Class::parse(&one(known.name, &text), &Map::new()).unwrap().spec;
             spec.insert("size".into(), 1.into());

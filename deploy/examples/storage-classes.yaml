@@ -11,7 +11,7 @@ parameters:
   dataLocality: best-effort
   csi.storage.k8s.io/fstype: xfs
 ---
-# Acknowledges a write only when at least two replicas have it, verifies every read, and retains the volume after its
+# Acknowledges a write only when at least two replicas have it, and retains the volume after its
 # PVC is deleted.
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
@@ -22,7 +22,6 @@ reclaimPolicy: Retain
 parameters:
   numberOfReplicas: "3"
   minInSync: "2"
-  checksums: "true"
 ---
 # Encrypts the volume with LUKS2, using the key `passphrase` of the Secret `addax-passphrase` in the PVC's namespace.
 apiVersion: storage.k8s.io/v1

@@ -4,8 +4,8 @@
 //! Verification checks the data on all replicas against its checksums, and repairs corrupted blocks from an intact
 //! replica.
 //!
-//! *Failures.* If the volume is detached during a verification, the verification resumes at `position` after the next
-//! attachment.
+//! *Failures.* If the volume is detached during a verification, the verification resumes at `position` once the volume has
+//! been attached for maintenance.
 
 use std::ops::Range;
 
@@ -96,6 +96,10 @@ pub struct VerifyStatus {
     #[schemars(range(min = 0))]
     pub undecided: i64,
 
+    /// Results for the snapshots, which are verified before the current data.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub snapshots: SnapshotTotals,
+
     /// Time at which the verification started or was rejected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub started_at: Option<Time>,
@@ -113,7 +117,7 @@ impl VerifyStatus {
 
     /// Whether the verification completed and left all replicas intact.
     pub fn is_good(&self) -> bool {
-        self.phase == VerifyPhase::Verified && self.lost == 0 && self.undecided == 0
+        self.phase == VerifyPhase::Verified && self.lost == 0 && self.undecided == 0 && self.snapshots.lost == 0
     }
 }
 
@@ -128,6 +132,8 @@ pub enum CorruptionOutcome {
     Lost,
     /// The replicas differ, and the correct data cannot be determined.
     Undecided,
+    /// A power loss left no replica with a matching checksum, so the data was accepted without verification.
+    Accepted,
 }
 
 /// A range in which a replica's data was corrupted.
@@ -171,11 +177,11 @@ pub fn describe_ranges(ranges: &[Range<u64>]) -> String {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct IntegrityStatus {
-    /// Whether checksums are stored and verified on every read.
+    /// Whether all in-sync replicas have checksums, and verify them on every read.
     #[serde(default)]
     pub checksums: bool,
 
-    /// Replicas that have no space for checksums, because their on-disk format predates them.
+    /// In-sync replicas that lack the requested checksums. The condition `ChecksumsMissing` gives the reasons.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 20), inner(length(min = 1, max = 63)))]
     pub without_checksums: Vec<String>,
@@ -193,4 +199,76 @@ pub struct IntegrityStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     pub repair_attempts: Vec<Corruption>,
+}
+
+/// State of a replica's checksums.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub enum ChecksumState {
+    /// The replica's disk or engine does not support checksums.
+    #[default]
+    Unavailable,
+    /// The volume's spec disables checksums.
+    Disabled,
+    /// New data has checksums, and those of existing data are being computed.
+    Computing,
+    /// The replica stores checksums, and verifies every read.
+    Active,
+}
+
+/// Data integrity status of a replica.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct ReplicaIntegrity {
+    /// State of the checksums.
+    pub checksums: ChecksumState,
+
+    /// Reason why checksums are unavailable, and what to do.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub message: String,
+
+    /// The current or most recent verification of the replica's snapshots.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verification: Option<SnapshotVerification>,
+}
+
+/// Status of the verification of one replica's snapshots.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct SnapshotVerification {
+    /// ID of the volume's verification.
+    #[schemars(length(max = 64))]
+    pub id: String,
+
+    /// Whether all snapshots have been read.
+    #[serde(default)]
+    pub finished: bool,
+
+    /// Results so far.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub totals: SnapshotTotals,
+
+    /// Reason why the verification is stalled.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub message: String,
+}
+
+/// Results of the verification of snapshots.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct SnapshotTotals {
+    /// Number of bytes that were read.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(range(min = 0))]
+    pub read: i64,
+
+    /// Number of bytes that were repaired from another replica.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(range(min = 0))]
+    pub repaired: i64,
+
+    /// Number of bytes that are corrupted, and that no other replica could provide.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(range(min = 0))]
+    pub lost: i64,
 }

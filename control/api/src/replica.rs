@@ -171,7 +171,7 @@ pub fn reserved_bytes(size: i64, cluster: i64) -> i64 {
     if cluster <= 0 {
         return size;
     }
-    // The metadata area has one 4 KiB page of checksums and a few bytes for each MiB, and a header.
+    // The metadata area has a header, a few bytes for each MiB, and space for the checksum pages of version 0.1.
     let metadata = size / 250 + 128 * 1024;
     whole_clusters(size, cluster).saturating_add(whole_clusters(metadata, cluster))
 }
@@ -284,6 +284,10 @@ pub struct ReplicaStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     pub unreadable: Vec<crate::integrity::Corruption>,
+
+    /// State of the replica's checksums, and of the verification of its snapshots.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub integrity: Option<Box<crate::integrity::ReplicaIntegrity>>,
 
     /// Conditions of the replica.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -389,7 +389,7 @@ pub const SETTINGS: &[SettingInfo] = &[
         name: VERIFY_INTERVAL_DAYS,
         type_: SettingType::Integer { min: 0, max: 3650 },
         default: "30",
-        doc: "Interval, in days, at which all replicas of an attached volume are verified against their \
+        doc: "Interval, in days, at which all replicas and snapshots of a volume are verified against their \
          checksums. 0 disables periodic verification.",
     },
 ];

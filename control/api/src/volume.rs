@@ -82,6 +82,8 @@ pub const CONDITION_FLATTENED: &str = "Flattened";
 /// Condition: whether the replicas are free of known data corruption. Absent until corruption is detected or a
 /// verification has run.
 pub const CONDITION_INTACT: &str = "Intact";
+/// Condition: which in-sync replicas lack the checksums that the spec requests, and what to do; absent if none does.
+pub const CONDITION_CHECKSUMS_MISSING: &str = "ChecksumsMissing";
 /// Condition: whether an in-sync replica is on the node that serves the volume. Absent unless data locality is enabled.
 pub const CONDITION_LOCAL: &str = "Local";
 /// Condition: why a change of `isolation` or `engineImage` has not taken effect. Absent once the engine matches the
@@ -268,9 +270,9 @@ pub struct VolumeSpec {
     pub min_in_sync: u32,
 
     /// Whether to store a checksum for every 4 KiB block, so that corrupted data is detected and repaired instead of
-    /// being returned. A change takes effect at the next attachment; `status.integrity.checksums` shows the current
-    /// state.
-    #[serde(default)]
+    /// being returned. Defaults to true. `status.integrity.checksums` shows whether all replicas have them.
+    // The field is always serialized, so the objects and labels of version 0.1 keep their earlier default.
+    #[serde(default = "default_checksums")]
     pub checksums: bool,
 
     /// Whether every write is durable on all replicas before it is acknowledged, even on disks with volatile caches.
@@ -371,6 +373,10 @@ pub struct VolumeSpec {
     pub trim: String,
 }
 
+fn default_checksums() -> bool {
+    true
+}
+
 impl VolumeSpec {
     /// Returns a spec for a volume of `size` bytes, with default values for all other fields.
     pub fn with_size(size: i64) -> Self {
@@ -396,7 +402,7 @@ impl VolumeSpec {
             qos: Qos::default(),
             reservations: false,
             min_in_sync: default_min_in_sync(),
-            checksums: false,
+            checksums: default_checksums(),
             write_through: false,
             sector_size: DEFAULT_SECTOR_SIZE,
             replica_soft_anti_affinity: false,

@@ -54,6 +54,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     let pass = Pass { observed, replica: old, name, now };
     let mut actions = pass.mirror(&mut new);
     actions.extend(source::flatten::step(observed, &mut new, pass.agent(), now));
+    actions.extend(pass.agent().and_then(|agent| crate::volume::replica_integrity(observed, &mut new, agent, now)));
     if old.is_deleting() {
         match pass.delete(&mut new) {
             Some(last) => actions = last,
@@ -213,6 +214,7 @@ impl Pass<'_> {
             CorruptionOutcome::Lost => {
                 "of a snapshot, and no other replica can provide the data; reads of it fail in the snapshot and its copies"
             }
+            CorruptionOutcome::Accepted => return None,
             CorruptionOutcome::Undecided => {
                 "of the volume; if another replica has the data, a verification repairs it automatically"
             }

@@ -45,7 +45,7 @@ use crate::error::AgentError;
 use crate::server::Services;
 use crate::steps;
 pub(crate) use export::JobExport;
-pub(crate) use read::{CHUNK_BYTES, chunks, collect_extents};
+pub(crate) use read::{CHUNK_BYTES, append_clusters, chunks, collect_extents};
 use targets::{Client, Clients};
 
 /// Interval between the updates of a job.

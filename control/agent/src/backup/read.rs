@@ -55,7 +55,7 @@ pub(crate) async fn collect_extents<F: Future<Output = Result<CompareSnapshotsRe
 }
 
 /// Appends ascending clusters as byte ranges. Adjacent ranges are merged, and everything from `size` on is dropped.
-fn append_clusters(extents: &mut Vec<Range<u64>>, clusters: &[u64], cluster_bytes: u64, size: u64) {
+pub(crate) fn append_clusters(extents: &mut Vec<Range<u64>>, clusters: &[u64], cluster_bytes: u64, size: u64) {
     for start in clusters.iter().map(|cluster| cluster.saturating_mul(cluster_bytes)).take_while(|start| *start < size)
     {
         let end = size.min(start.saturating_add(cluster_bytes));
@@ -76,21 +76,26 @@ pub(super) async fn send_snapshot(
     messages: &mpsc::Sender<Result<pb::SnapshotChunk, Status>>,
 ) -> Result<(), Status> {
     let uuid = snapshot.parse().map_err(|_| Status::invalid_argument("snapshot must be a UUID"))?;
-    let verifier = services.replicas.verifier(&replica, uuid).await.map_err(local_error)?;
     let export = || services.replicas.export_for_job(&replica, Some(uuid));
-    let mut extents = export().await.map_err(local_error)?.allocated_extents().await.map_err(local_error)?;
-    if let Some(verifier) = &verifier {
-        extents = verifier.widen(extents, None).await;
-    }
+    let extents = export().await.map_err(local_error)?.allocated_extents().await.map_err(local_error)?;
     let connection = export().await.map_err(local_error)?.connect().await.map_err(local_error)?;
     let failed = |why: String| Status::unavailable(format!("cannot read snapshot {uuid} of replica {replica}: {why}"));
     if connection.size() < size {
         return Err(failed(format!("it has {} bytes, not {size}", connection.size())));
     }
     let send = |offset, data, lost| messages.send_timeout(Ok(pb::SnapshotChunk { offset, data, lost }), SEND_TIMEOUT);
+    {
+        let mut check = std::pin::pin!(services.replicas.check_allocations(&replica, (uuid, None), &extents, size));
+        loop {
+            match tokio::time::timeout(KEEP_ALIVE, &mut check).await {
+                Ok(checked) => break checked.map_err(local_error)?,
+                Err(_) => send(0, Vec::new(), Vec::new()).await.map_err(|error| failed(error.to_string()))?,
+            }
+        }
+    }
     let repairer = services.replicas.repairer(&replica, uuid);
     for (offset, length) in chunks(extents, size) {
-        let mut read = std::pin::pin!(repairer.read(&connection, verifier.as_ref(), offset, vec![0; length]));
+        let mut read = std::pin::pin!(repairer.read(&connection, offset, vec![0; length]));
         let (data, lost) = loop {
             match tokio::time::timeout(KEEP_ALIVE, &mut read).await {
                 Ok(read) => break read.map_err(local_error)?,

@@ -4,7 +4,7 @@
 //! - A job reads through one connection, which the data plane closes before it deletes the lvol or closes the disk.
 //! - A backup is incremental only if the API lists the replica as a holder of the base snapshot. The changed extents
 //!   come from the cluster maps of the two snapshots, so they are correct however the snapshots are related.
-//! - A backup stores no data that fails the replica's [`Verifier`] (verified copies, rule 31).
+//! - A backup stores no data that fails its checksum, and skips no lost allocation (verified copies, rule 31).
 //! - The store checks the checksum of every block that it repairs, so any lvol of the replica is a safe source.
 
 use std::io;
@@ -21,7 +21,6 @@ use super::object_lock::{describe_lock, parse_known};
 use super::throttle::Throttle;
 use super::{Job, collect_extents, local_error, store_error};
 use crate::error::AgentError;
-use crate::replica::Verifier;
 use crate::server::Services;
 use crate::steps;
 use crate::supervise::Plane;
@@ -43,8 +42,6 @@ pub(super) struct ReplicaSource<'a> {
     connection: nbd::Client,
     /// Set for backups. Restores and repairs are not throttled.
     throttle: Option<Throttle>,
-    /// Set for the snapshot of a backup, if the volume has checksums.
-    verifier: Option<Verifier>,
     /// Whether blocks that no replica can read are returned as zeroes.
     zero_lost_blocks: bool,
 }
@@ -72,7 +69,6 @@ impl<'a> ReplicaSource<'a> {
             plane,
             connection,
             throttle: None,
-            verifier: None,
             zero_lost_blocks: false,
         })
     }
@@ -114,11 +110,16 @@ impl<'a> ReplicaSource<'a> {
             return Ok(None);
         }
         let compare = |first| self.services.replicas.compare_snapshots(self.replica, (snapshot, base), first);
-        let mut extents = collect_extents(Some(self.size), compare).await?;
-        if let Some(verifier) = &self.verifier {
-            extents = verifier.widen(extents, base).await;
-        }
+        let extents = collect_extents(Some(self.size), compare).await?;
+        self.services.replicas.check_allocations(self.replica, (snapshot, base), &extents, self.size).await?;
         Ok(Some(extents))
+    }
+
+    fn io_error(&self, error: AgentError) -> io::Error {
+        match error {
+            AgentError::Damaged(text) => io::Error::new(io::ErrorKind::InvalidData, text),
+            error => self.failed(&error),
+        }
     }
 
     fn failed(&self, error: &dyn std::fmt::Display) -> io::Error {
@@ -141,19 +142,16 @@ impl Source for ReplicaSource<'_> {
             return self.connection.read(offset, buffer).await.map_err(|error| self.failed(&error));
         };
         let repairer = self.services.replicas.repairer(self.replica, snapshot);
-        let error = match repairer.read(&self.connection, self.verifier.as_ref(), offset, buffer).await {
+        let error = match repairer.read(&self.connection, offset, buffer).await {
             Ok((data, lost)) if lost.is_empty() || self.zero_lost_blocks => return Ok(data),
             Ok((_, lost)) => repairer.loss_error(lost, self.size).await,
             Err(error) => error,
         };
-        Err(match error {
-            AgentError::Damaged(text) => io::Error::new(io::ErrorKind::InvalidData, text),
-            error => self.failed(&error),
-        })
+        Err(self.io_error(error))
     }
 
     async fn extents(&self, base: Option<&str>) -> io::Result<Option<Vec<Range<u64>>>> {
-        self.difference(base).await.map_err(|error| self.failed(&error))
+        self.difference(base).await.map_err(|error| self.io_error(error))
     }
 }
 
@@ -234,8 +232,7 @@ impl Job<'_> {
             let text = format!("snapshot {snapshot} of replica '{replica}' has {} bytes, not {size}", source.size);
             return Err(AgentError::Forbidden(text));
         }
-        let verifier = self.services.replicas.verifier(replica, snapshot).await?;
-        Ok(ReplicaSource { size: *size, verifier, ..source }.throttled())
+        Ok(ReplicaSource { size: *size, ..source }.throttled())
     }
 
     pub(super) async fn verify(&self, task: &pb::VerifyTask) -> Result<pb::JobUpdate, Status> {

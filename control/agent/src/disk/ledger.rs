@@ -77,8 +77,6 @@ pub enum Claim<'a> {
     /// A snapshot of the replica takes over the clusters of its head. The head must not be written until the grant is
     /// dropped.
     Snapshot(&'a str),
-    /// A snapshot of the replica's metadata area takes over the clusters of that area.
-    MetadataSnapshot(&'a str),
     /// At most the given number of bytes is copied into a snapshot. The grant may be smaller. It is a positive multiple
     /// of the cluster size and of 1 MiB, because a source in SPDK's format sends no less.
     Copy(u64),
@@ -196,11 +194,6 @@ impl State {
             Claim::Snapshot(replica) => {
                 let head = self.replicas.get(replica).filter(|has| !has.standby).map(|has| &has.head);
                 ("the snapshot", lvols.iter().find(|lvol| Some(&lvol.name) == head).map_or(0, allocated))
-            }
-            Claim::MetadataSnapshot(replica) => {
-                let area = self.replicas.get(replica).filter(|has| !has.standby).map(|_| meta_lvol_name(replica));
-                let found = lvols.iter().find(|lvol| Some(&lvol.name) == area.as_ref());
-                ("the metadata snapshot", found.map_or(0, allocated))
             }
             Claim::Copy(most) => {
                 let unit = whole_clusters(signed(MIB), cluster);

@@ -26,6 +26,7 @@
 
 mod attach;
 mod cache;
+mod checksums;
 mod claim;
 pub mod clean_stop;
 mod damage;
@@ -59,6 +60,7 @@ use crate::machine::Machine;
 use crate::state::slots::SlotsError;
 use crate::state::{DesiredDisk, DiskRecord, DiskStore, Place};
 use crate::supervise::{Plane, PlaneStatus};
+pub use checksums::ChecksumTable;
 pub use errors::ErrorLog;
 pub use ledger::{Claim, Grant, Ledger};
 use owner::{Command, Owner};

@@ -31,6 +31,7 @@ use uuid::Uuid;
 
 use super::attach::{Attach, Refusal, Step};
 use super::cache::{self, CacheFile};
+use super::checksums::{self, ChecksumTable};
 use super::claim::DeviceClaim;
 use super::health::{self, Health, Monitor, Report};
 use super::pci::{self, smart};
@@ -137,6 +138,8 @@ pub(super) struct Owner {
     expansion_error: String,
     /// Why the last attempt to upgrade the format failed.
     upgrade_error: String,
+    /// Why the last attempt to add or extend the checksum table failed.
+    table_error: Option<String>,
     /// The error counts that are known to be durable.
     saved_errors: ErrorLog,
     /// When the disk was last checked, last checked thoroughly, and last measured.
@@ -192,6 +195,7 @@ impl Owner {
             grown_for: 0,
             expansion_error: String::new(),
             upgrade_error: String::new(),
+            table_error: None,
             checked: Instant::now(),
             looked: Instant::now(),
             measured: Instant::now(),
@@ -599,6 +603,7 @@ impl Owner {
         if !self.check_device(&ready).await {
             return;
         }
+        self.add_checksum_table(&ready).await;
         tracing::info!(disk = %self.name(), lvstore = %store.name, uuid = %store.uuid, "the disk is ready");
         self.state = DiskState::Ready(Arc::new(ready));
         self.table.set_state(self.name(), self.state.clone());
@@ -620,10 +625,13 @@ impl Owner {
         // An upgrade may have been waiting for space.
         if thorough || self.grown_for != grown_for {
             self.apply_requests(ready, store).await;
+            if !store.has_checksums || self.table_error.is_some() || self.grown_for != grown_for {
+                self.add_checksum_table(ready).await;
+            }
         }
         let has_changed = used_bytes(store) != self.usage.used
             || store.md_pages != self.usage.md_pages
-            || store.faults.read_errors != self.usage.read_errors
+            || store.failed_reads() != self.usage.read_errors
             || self.settled_file_system() != self.usage.file_system;
         if thorough || self.grown_for != grown_for || (has_changed && self.measured.elapsed() >= REPORT) {
             self.measure().await;
@@ -657,6 +665,19 @@ impl Owner {
                 _ => String::new(),
             },
         };
+    }
+
+    /// Adds or extends the checksum table, if the disk is healthy and has the redundant format by now.
+    async fn add_checksum_table(&mut self, ready: &ReadyDisk) {
+        let result = match self.attach(&ready.plane).store().await {
+            Ok(Some(store)) if store.is_redundant && self.fault.is_none() => checksums::add(ready, &store).await,
+            result => result.map(drop),
+        };
+        // A lost connection says nothing about the table, and the next opening of the disk tries again.
+        self.table_error = result.err().filter(|_| !ready.plane.client.is_closed()).map(|error| error.to_string());
+        if let Some(error) = &self.table_error {
+            tracing::warn!(disk = %self.name(), error, "cannot allocate the checksum table yet");
+        }
     }
 
     /// Updates the health of a PCIe drive. The previous values remain if the drive does not respond.
@@ -882,9 +903,10 @@ impl Owner {
             allocated,
             snapshots,
             suspected,
-            read_errors: store.faults.read_errors,
+            read_errors: store.failed_reads(),
             unmanaged: unmanaged.collect(),
             format: store.format(),
+            checksums: ChecksumTable::of(&store, &self.context.node, self.name(), self.table_error.as_deref()),
             damaged: store.damaged,
         })
     }

@@ -38,6 +38,8 @@ pub struct Usage {
     pub damaged: Vec<DamagedLvol>,
     /// Name of the lvstore's format.
     pub format: &'static str,
+    /// Whether the lvstore can store checksums.
+    pub checksums: super::ChecksumTable,
 }
 
 impl Usage {

@@ -133,16 +133,12 @@ impl Node {
 async fn a_disk_gets_an_older_format_from_an_older_data_plane() {
     use engine_rpc::lvstore::LvstoreFormat;
     let node = node().await;
-    for (name, has_journal, format) in
-        [("old", false, LvstoreFormat::spdk(64 << 20)), ("new", true, LvstoreFormat::journaled(64 << 20))]
-    {
-        node.with_plane(|plane| plane.has_journal = has_journal);
-        node.disks.put(node.desired(name, true)).await.unwrap();
-        let disk = node.until(name, "").await;
-        let calls = node.with_plane(|plane| plane.calls.clone());
-        let (_, params) = calls.iter().rfind(|(method, _)| method == "bdev_lvol_create_lvstore").unwrap();
-        assert_eq!(*params, format.create_params(params["bdev_name"].as_str().unwrap(), &disk.lvstore));
-    }
+    let format = LvstoreFormat::journaled(64 << 20);
+    node.disks.put(node.desired("d", true)).await.unwrap();
+    let disk = node.until("d", "").await;
+    let calls = node.with_plane(|plane| plane.calls.clone());
+    let (_, params) = calls.iter().rfind(|(method, _)| method == "bdev_lvol_create_lvstore").unwrap();
+    assert_eq!(*params, format.create_params(params["bdev_name"].as_str().unwrap(), &disk.lvstore));
 }
 
 #[tokio::test]

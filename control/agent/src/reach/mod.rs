@@ -83,9 +83,7 @@ async fn listen(
             None => None,
         };
         published.send_replace(matches!(result, Some(Ok(()))).then_some(address));
-        // An older data plane lacks the method. Other nodes then report nothing about this one.
-        let error =
-            result.and_then(Result::err).filter(|error| error.code() != Some(engine_rpc::code::METHOD_NOT_FOUND));
+        let error = result.and_then(Result::err);
         if let Some(error) = &error {
             tracing::warn!(%address, %error, "the data plane cannot listen for the probes of other nodes; retrying");
         }

@@ -5,8 +5,8 @@
 //!
 //! *Invariants.* The replica record names the source before the lvol is created, and names the lvol once it is
 //! complete. An lvol that the record does not name is from an interrupted call: it was never exported, and is
-//! recreated. The agent never substitutes an empty lvol for the clone. A clone does not inherit checksums, so a
-//! snapshot that has them is verified first (see `verify`).
+//! recreated. The agent never substitutes an empty lvol for the clone. A clone shares the checksums of its snapshot, so
+//! only the snapshot's allocations are checked first (see `allocations`).
 //!
 //! *Failures.* If the snapshot is missing, nothing is started ([`AgentError::Forbidden`]). If it was deleted after the
 //! record was written, or is corrupt, the replica is permanently damaged.
@@ -68,15 +68,15 @@ impl Owner {
         Err(AgentError::Forbidden(text))
     }
 
-    /// Verifies the source snapshot in the background, and fails until it is known to be intact (rule 31).
+    /// Compares the snapshot's allocations in the background, and fails until they are known to be intact (rule 31).
     pub(super) async fn verify_source(&mut self, disk: &ReadyDisk, source: &ReplicaSource) -> Result<(), AgentError> {
         let ReplicaSource { replica, snapshot } = source;
         // `clone_lvol` reports a missing snapshot.
         if matches!(self.source_check, SourceCheck::NotStarted)
-            && self.replicas.may_have_checksums(replica)
+            && self.replicas.compares_allocations(replica)
             && disk.plane.client.find_bdev(&alias(disk, source)).await?.is_some()
         {
-            let task = tokio::spawn(self.replicas.clone().verify_snapshot(replica.clone(), *snapshot));
+            let task = tokio::spawn(self.replicas.clone().check_clone_source(replica.clone(), *snapshot));
             self.source_check = SourceCheck::Running(AbortOnDropHandle::new(task));
         }
         let task = match &mut self.source_check {
@@ -120,6 +120,8 @@ impl Owner {
             }
         };
         self.fit(disk, lvol, size).await?;
+        // The clone inherits the flag of its snapshot, which belongs to another volume.
+        client.addax_lvol_set_checksums(&lvol, true).await?;
         tracing::info!(replica = %self.name, of = source.replica, snapshot = %source.snapshot, "cloned from a snapshot");
         Ok(lvol)
     }

@@ -50,7 +50,7 @@ pub(super) async fn delete_step(disk: &ReadyDisk, lvol: &str, first: u64) -> Res
                  after their repair; if no replica can read them and the disk has an older format, run `addax disk upgrade`"
             )));
         }
-        // An earlier engine lacks the method. For an lvol that is missing or has several children, the deletion decides.
+        // For an lvol that is missing or has several children, the deletion decides.
         Err(error @ RpcError::Method { .. }) if !error.is_busy() => {
             tracing::debug!(lvol, %error, "deletion not prepared")
         }

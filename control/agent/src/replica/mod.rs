@@ -10,7 +10,9 @@
 //! *Failures.* [`AgentError`]. A replica with damaged lvols also has an owner. It is listed with its error and can be
 //! deleted, but cannot be started.
 
+mod allocations;
 mod chains;
+mod checksums;
 mod clones;
 mod copies;
 mod export;
@@ -20,7 +22,6 @@ mod grow;
 mod heads;
 mod label;
 mod merge;
-mod metadata_snapshots;
 mod owner;
 mod permit;
 mod repair;
@@ -29,24 +30,24 @@ mod retained;
 mod rollback;
 mod snapshots;
 mod tree;
-mod verify;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use addax_api::description::DESCRIPTION_BYTES_MAX;
 use addax_api::facts::VolumeFacts;
 use addax_api::{name, nqn};
+use addax_credentials::tls::TlsFiles;
 use addax_proto::engine_v1 as pb;
 use mirror_core::{HeadId, SnapshotId};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use crate::backup::JobExport;
+use crate::backup::{JobExport, append_clusters};
 use crate::disk::{Disks, MIB, ReadyDisk};
 use crate::engine::Peers;
 use crate::error::{AgentError, blocking};
@@ -54,6 +55,7 @@ use crate::hub::{Hub, Key};
 use crate::keys::Keys;
 use crate::machine::Machine;
 use crate::membership_store::MembershipStore;
+use crate::server::Declarations;
 use crate::state::{self, ReplicaSource};
 use crate::supervise::PlaneStatus;
 use chains::Located;
@@ -61,7 +63,6 @@ pub use copies::{Copier, CopyRequest, Holder, PartRequest};
 pub(crate) use export::{serial, wait_drained};
 use owner::{Command, Owner};
 pub use permit::Permit;
-pub(crate) use verify::Verifier;
 
 /// Maximum number of queued calls per replica.
 const QUEUE_MAX: usize = 16;
@@ -114,6 +115,8 @@ pub struct Promotion {
     pub head: Option<DesiredHead>,
     /// Keys with which the engine must authenticate.
     pub keys: Keys,
+    /// Whether the engine has version 0.1, which cannot restore checksums after a power loss.
+    pub legacy_engine: bool,
 }
 
 /// The head that a fenced replica must serve.
@@ -160,8 +163,6 @@ pub struct SnapshotRequest {
     pub epoch: u64,
     /// The engine's instance.
     pub instance: String,
-    /// Whether the engine keeps checksums, which the replica then preserves with the snapshot.
-    pub checksums: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -178,7 +179,10 @@ pub struct Replicas {
     owners: Arc<Mutex<BTreeMap<String, Handle>>>,
     /// Permit that allows one snapshot copy at a time.
     copy_permit: Arc<Semaphore>,
-    verifiers: Arc<verify::Verifiers>,
+    /// The API, and the certificates for other agents. Only tests run without them.
+    cluster: Arc<OnceLock<(Declarations, Option<TlsFiles>)>>,
+    comparisons: Arc<allocations::Recent>,
+    scan_permits: Arc<checksums::Permits>,
     repair_waits: Arc<repair::Waits>,
     /// The public keys of revoked nodes.
     revoked: watch::Sender<BTreeSet<String>>,
@@ -197,7 +201,9 @@ impl Replicas {
             context,
             owners: Arc::default(),
             copy_permit: Arc::new(Semaphore::new(1)),
-            verifiers: Arc::default(),
+            cluster: Arc::default(),
+            comparisons: Arc::default(),
+            scan_permits: Arc::default(),
             repair_waits: Arc::default(),
             revoked: watch::Sender::new(BTreeSet::new()),
         };
@@ -303,6 +309,20 @@ impl Replicas {
         let handle = self.owner(name)?;
         let copy_permit = self.copy_permit.clone();
         call_owner(&handle, |reply| Command::Flatten { cancel, copy_permit, reply }).await
+    }
+
+    /// Enables the comparison and the repair of snapshots, which need the API and the agents of other nodes.
+    pub(crate) fn enable_verification(&self, declarations: Declarations, tls: Option<TlsFiles>) {
+        self.cluster.get_or_init(|| (declarations, tls));
+    }
+
+    /// Starts verifying the snapshots of a replica. The verification continues in the background.
+    pub(crate) async fn verify(&self, request: pb::VerifyReplicaRequest) -> Result<pb::Replica, AgentError> {
+        let pb::VerifyReplicaRequest { name, id, bytes_per_second } = request;
+        if id.is_empty() || id.len() > 64 {
+            return Err(invalid("id", &id, "1 to 64 bytes are allowed"));
+        }
+        call_owner(&self.owner(&name)?, |reply| Command::Verify { id, bytes_per_second, reply }).await
     }
 
     /// Removes a replica's export.
@@ -451,19 +471,19 @@ impl Replicas {
         // Copy outside the owner task, so that it stays responsive.
         let located = call_owner(&handle, |reply| Command::Locate { snapshot, base, reply }).await?;
         let Located { disk, lvol, base } = &located;
-        let Some(verifier) = self.shared_verifier(name, snapshot).await? else {
+        if !self.compares_allocations(name) {
             return self.repairer(name, snapshot).send(&located, request).await;
-        };
-        // Verify first, because the next source may not overwrite the same clusters of the target.
+        }
+        // Compare first, because the next source may not overwrite the same clusters of the target.
         let cluster = disk.cluster_bytes.max(1);
         let first = request.first / cluster;
         let mut batch = disk.plane.client.addax_lvol_get_difference(lvol, base.as_deref(), first).await?;
         let most = request.most.min(copies::PART_MAX).div_ceil(cluster).max(1) as usize;
-        let window = first..batch.next_cluster;
-        let checked = verifier.widen_part(&batch.differing_clusters, request.base, (window, cluster), most).await;
-        let end = checked.get(most - 1).map_or(batch.next_cluster, |last| last + 1);
-        let extents = checked.into_iter().map(|index| index * cluster..(index + 1) * cluster).collect();
-        self.verify_extents(&verifier, snapshot, extents).await?;
+        let end = batch.differing_clusters.get(most).copied().unwrap_or(batch.next_cluster);
+        let mut extents = Vec::new();
+        append_clusters(&mut extents, &batch.differing_clusters, cluster, end * cluster);
+        let window = first * cluster..end * cluster;
+        let end = self.check_part(name, (snapshot, request.base), &extents, window).await?.div_ceil(cluster);
         batch.differing_clusters.retain(|index| *index < end);
         if batch.differing_clusters.is_empty() {
             let size_bytes = batch.clusters * cluster;
@@ -568,8 +588,8 @@ impl Replicas {
         Ok(handle)
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Handle>> {
-        self.owners.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Handle>> {
+        locked(&self.owners)
     }
 }
 
@@ -588,6 +608,10 @@ async fn call_owner<T>(
         AgentError::Unavailable(format!("timed out after {CALL_DEADLINE:?}; the operation may still be in progress"))
     };
     tokio::time::timeout(CALL_DEADLINE, exchange).await.map_err(|_| late())?
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn not_found(name: &str) -> AgentError {

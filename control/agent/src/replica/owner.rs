@@ -45,6 +45,7 @@ use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
 
 use super::chains::Located;
+use super::checksums::Checksums;
 use super::clones::SourceCheck;
 use super::copies::{Copier, CopyRequest, Copying, next_progress};
 use super::export::Lvols;
@@ -61,7 +62,7 @@ use super::{
     DesiredReplica, HeadRequest, Promotion, ReplicaContext, Replicas, SnapshotRequest, export, foreign, host_nqn,
     rollback,
 };
-use crate::disk::{Claim, DiskState, Disks, Ledger, MIB, NotReady, ReadyDisk, Usage};
+use crate::disk::{ChecksumTable, Claim, DiskState, Disks, Ledger, MIB, NotReady, ReadyDisk, Usage};
 use crate::error::AgentError;
 use crate::hub::Key;
 use crate::membership_store::describe_rollback;
@@ -93,6 +94,8 @@ pub(super) enum Command {
     Copy { request: CopyRequest, copier: Copier, reply: Reply<()> },
     Flatten { cancel: bool, copy_permit: Arc<Semaphore>, reply: Reply<pb::Replica> },
     ReportUnreadable { outcome: pb::CorruptionOutcome, ranges: Vec<Range<u64>>, reply: Reply<()> },
+    Verify { id: String, bytes_per_second: u64, reply: Reply<pb::Replica> },
+    ReportVerification { progress: pb::SnapshotVerification, reply: Reply<()> },
     LocateHead { reply: Reply<Located> },
     LocateHeads { epoch: u64, reply: Reply<Located> },
     Locate { snapshot: Uuid, base: Option<Uuid>, reply: Reply<Located> },
@@ -153,6 +156,7 @@ pub(super) struct Owner {
     /// The snapshot deletions that need more steps, oldest first.
     pub(super) merges: VecDeque<Merge>,
     unreadable: Findings,
+    pub(super) checksums: Checksums,
     /// When the deletion of the lvols last failed on a disk that fails writes.
     deletion_deferred: Option<Instant>,
 }
@@ -202,6 +206,7 @@ impl Owner {
             flattening: None,
             merges: VecDeque::new(),
             unreadable: Findings::default(),
+            checksums: Checksums::default(),
             deletion_deferred: None,
         }
     }
@@ -226,12 +231,13 @@ impl Owner {
             if exit_without_record && self.record.is_none() {
                 return self.end(&mut commands);
             }
+            self.reconcile_checksums().await;
             let ready = matches!(&*self.disk_state.borrow(), DiskState::Ready(_));
             let lingers = self.may_linger && self.is_unwanted();
             let has_spares = ready && self.record.as_ref().is_some_and(|record| !record.heads.is_empty());
             let unsettled = matches!(self.export, Export::Waiting(_)) || self.is_deleted() || self.must_list();
             let retry = (ready && (unsettled || lingers || self.lacks_label())) || self.is_released();
-            let retry = retry || self.admits_revoked();
+            let retry = retry || self.admits_revoked() || self.checksums.error.is_some();
             let tree_pause = self.reshaping.pause().filter(|_| ready && self.opening().is_some());
             let pause = self.flattening.as_ref().and_then(Flattening::pause);
             let has_retained = ready && self.has_retained();
@@ -253,6 +259,7 @@ impl Owner {
                     self.checked = checked;
                     self.tell();
                 }
+                true = self.checksums.computed() => self.finish_computing().await,
                 () = retry_timer.fire(retry, RETRY) => self.settle().await,
                 () = cleanup_timer.fire(has_spares, HEAD_CLEANUP_INTERVAL) => {
                     self.delete_obsolete_heads().await;
@@ -335,6 +342,15 @@ impl Owner {
             }
             Command::ReportUnreadable { outcome, ranges, reply } => {
                 self.unreadable.record(&self.name, outcome, &ranges);
+                self.tell();
+                let _ = reply.send(Ok(()));
+            }
+            Command::Verify { id, bytes_per_second, reply } => {
+                self.verify_snapshots(id, bytes_per_second);
+                let _ = reply.send(Ok(self.describe()));
+            }
+            Command::ReportVerification { progress, reply } => {
+                self.checksums.record(progress);
                 self.tell();
                 let _ = reply.send(Ok(()));
             }
@@ -429,6 +445,7 @@ impl Owner {
         }
         self.settle().await;
         self.grow(size).await?;
+        self.reconcile_checksums().await;
         match &self.export {
             Export::Damaged(reason) => Err(AgentError::Damaged(reason.clone())),
             // The data plane may be down. The request only sets the desired state.
@@ -497,6 +514,7 @@ impl Owner {
             meta: Some(MetaArea::default()),
             uuid: Uuid::new_v4(),
             created,
+            checksums_complete: adopt_lvol.is_empty() && self.checksum_table() == ChecksumTable::Present,
             ..ReplicaRecord::default()
         };
         // A new replica has never admitted an engine, so it has no epoch that could have rolled back.
@@ -713,6 +731,7 @@ impl Owner {
             activated_epoch: promotion.epoch,
             activated_incarnation: promotion.instance.clone(),
             activated_by: caller,
+            legacy_engine: promotion.legacy_engine,
             lineage: promotion.lineage.clone(),
             ..record.clone()
         };
@@ -740,6 +759,10 @@ impl Owner {
         if changes {
             self.reexport().await?;
         }
+        self.reconcile_checksums().await;
+        if let Some(error) = self.checksums.error.clone().filter(|_| promotion.legacy_engine) {
+            return Err(error);
+        }
         // Admit the new engine last, when its epoch is durable and the export serves the requested head.
         let host = host_nqn(&promotion.volume, promotion.epoch, &promotion.instance);
         self.is_shut_out = false;
@@ -766,6 +789,10 @@ impl Owner {
     /// Schedules a measurement of the disk after the replica's space usage has changed.
     pub(super) fn measure_disk(&self) {
         self.disks.look(&self.disk);
+    }
+
+    pub(super) fn checksum_table(&self) -> ChecksumTable {
+        self.disk_usage.borrow().checksums.clone()
     }
 
     /// The reservations of the replica's disk.
@@ -940,14 +967,11 @@ impl Owner {
             (Some(_), Some(_)) if has < least => {
                 return damaged(format!("lvol {alias} has {has} bytes; the replica's metadata area needs {least}"));
             }
-            (Some(lvol), Some(_)) if has < bytes => {
-                // The metadata area predates checksums. Engines run without checksums if it cannot be resized.
-                if let Err(error) = self.fit(disk, lvol, bytes).await {
-                    tracing::warn!(replica = %self.name, %error, "the metadata area has no space for checksums");
-                }
+            (Some(lvol), Some(_)) => {
+                // A record that was derived from the lvols may name an area whose creation was interrupted.
+                client.addax_lvol_set_checksums(&lvol, false).await?;
                 return Ok(lvol);
             }
-            (Some(lvol), Some(_)) => return Ok(lvol),
             (Some(lvol), None) => {
                 tracing::error!(replica = %self.name, %lvol, "the metadata area is missing; replacing it with an empty one");
                 // Forget the old UUID first. After a crash, the new lvol then counts as a leftover and is recreated,
@@ -959,6 +983,8 @@ impl Owner {
             (None, None) => {}
         }
         let lvol = client.create_thin_lvol(&disk.store, &name, bytes.div_ceil(MIB)).await?;
+        // The area must stay readable if a power loss interrupts a write to it.
+        client.addax_lvol_set_checksums(&lvol, false).await?;
         // Preallocate the metadata area. Opening, closing and deallocating all write metadata, and must succeed on a
         // full disk (space, rule 27).
         client.addax_lvol_preallocate(&lvol, least).await?;
@@ -1087,6 +1113,7 @@ impl Owner {
             checked: self.checked.map(describe_rollback),
             facts: record.and_then(ReplicaRecord::reported_facts).unwrap_or_default(),
             idle_ns: 0,
+            integrity: self.checksums.describe(),
             unreadable: self.unreadable.list(),
             corrupt_source: matches!(self.source_check, SourceCheck::Corrupt(_)),
         }

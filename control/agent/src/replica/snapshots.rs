@@ -1,7 +1,7 @@
 //! Takes, deletes and lists the snapshots of a replica.
 //!
 //! A snapshot is a separate lvol, named after the replica and the snapshot's UUID. The replica's lvol keeps its name
-//! and identity, and becomes a clone of the snapshot. See `metadata_snapshots` for its checksums.
+//! and identity, and becomes a clone of the snapshot.
 //!
 //! *Invariants.*
 //! - Only the admitted engine can take a snapshot. Late requests of an older engine are rejected.
@@ -26,7 +26,9 @@ use super::owner::Owner;
 use crate::disk::{Claim, ReadyDisk};
 use crate::error::AgentError;
 use crate::rpc::Lvol;
-use crate::state::{ReplicaRecord, meta_snapshot_of_lvol, part_of_lvol, snapshot_lvol_name, snapshot_of_lvol};
+use crate::state::{
+    ReplicaRecord, meta_snapshot_lvol_name, meta_snapshot_of_lvol, part_of_lvol, snapshot_lvol_name, snapshot_of_lvol,
+};
 
 /// The snapshot list that the owner reports.
 #[derive(Debug, Default)]
@@ -53,11 +55,6 @@ impl Owner {
             && let Err(error) = self.finish_interrupted_copies(&disk).await
         {
             tracing::warn!(replica = %self.name, %error, "cannot finish interrupted snapshot copies yet");
-        }
-        if let Ok(disk) = self.require_disk()
-            && let Err(error) = self.reconcile_metadata_snapshots(&disk).await
-        {
-            tracing::warn!(replica = %self.name, %error, "cannot check the metadata snapshots");
         }
         let listed = self.list_snapshots().await;
         let retained = self.retained_bytes().await;
@@ -95,11 +92,13 @@ node = self.context.node, disk = self.disk)),
 _ => error.into(),
 })?;
         drop(grant);
-        if request.checksums {
-            self.take_metadata_snapshot(&disk, &request.snapshot).await?;
-        }
         tracing::info!(replica = %self.name, snapshot = %request.snapshot, %uuid, "taken");
         Ok(pb::ReplicaSnapshot { snapshot: request.snapshot.to_string(), allocated_bytes: 0, copied: false })
+    }
+
+    /// Returns the alias of the metadata snapshot that version 0.1 may have taken with a snapshot.
+    pub(super) fn metadata_snapshot(&self, disk: &ReadyDisk, snapshot: &Uuid) -> String {
+        disk.lvol_alias(&meta_snapshot_lvol_name(&self.name, snapshot))
     }
 
     /// Performs one step of a deletion; see [`delete_step`].

@@ -33,7 +33,7 @@ const STATISTICS_DEADLINE: Duration = Duration::from_secs(3);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MirrorOptions {
-    /// Store checksums alongside the data, and verify every read.
+    /// Whether the volume has checksums.
     pub checksums: bool,
     /// Make every write durable on all in-sync replicas before acknowledging it.
     pub write_through: bool,

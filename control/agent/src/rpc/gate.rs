@@ -10,7 +10,7 @@ use engine_rpc::gate::{
 use engine_rpc::request::Name;
 use serde_json::json;
 
-use super::{CALL_DEADLINE, Client, RpcError, code};
+use super::{CALL_DEADLINE, Client, RpcError};
 
 impl Client {
     /// Gates the first `size_bytes` of a mirror, unless they are gated already.
@@ -45,14 +45,11 @@ impl Client {
     /// Opens the gate of a mirror permanently, if it has a closed one.
     pub(crate) async fn open_closed_gate(&self, mirror: &str) -> Result<(), RpcError> {
         let params = json!(Name { name: mirror.to_owned() });
-        match self.call_as::<GateStatus>("addax_mirror_gate_get", params.clone(), CALL_DEADLINE).await {
-            Ok(gate) if gate.state == GateState::Closed => {
-                self.call("addax_mirror_gate_open", params, CALL_DEADLINE).await.map(drop)
-            }
-            // An older engine image has no gates.
-            Err(error) if error.code() != Some(code::METHOD_NOT_FOUND) => Err(error),
-            _ => Ok(()),
+        let gate: GateStatus = self.call_as("addax_mirror_gate_get", params.clone(), CALL_DEADLINE).await?;
+        if gate.state == GateState::Closed {
+            self.call("addax_mirror_gate_open", params, CALL_DEADLINE).await?;
         }
+        Ok(())
     }
 
     /// Returns the held I/O that follows `after`, and waits at most `timeout` for the first one.

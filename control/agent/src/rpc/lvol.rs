@@ -31,14 +31,12 @@ use super::{CALL_DEADLINE, Client, RpcError, code};
 /// Time for which formatting may make no progress. A data plane of version 0.1 reports none.
 const FORMAT_DEADLINE: Duration = Duration::from_secs(180);
 /// Time for which a call that reads or frees many clusters may make no progress.
-const SLOW_DEADLINE: Duration = Duration::from_secs(60);
+pub(super) const SLOW_DEADLINE: Duration = Duration::from_secs(60);
 /// Deadline of a health check's flush. It is long because each retry on a hung disk would occupy another of the data
 /// plane's request slots. The health check reports such a disk much earlier.
 const FLUSH_DEADLINE: Duration = Duration::from_secs(24 * 3600);
 /// Time for which a call that reads bad sectors may make no progress. A drive may retry each for many seconds.
-const BAD_SECTOR_DEADLINE: Duration = Duration::from_secs(300);
-/// This method was added together with journaled lvstores.
-const PREPARE_DELETE: &str = "addax_lvol_prepare_delete";
+pub(super) const BAD_SECTOR_DEADLINE: Duration = Duration::from_secs(300);
 /// This method was added together with redundant lvstores.
 const UPGRADE: &str = "addax_lvol_upgrade_lvstore";
 
@@ -63,6 +61,12 @@ pub struct Lvstore {
     /// Whether it has two copies of its metadata.
     #[serde(default, rename = "addax_redundant")]
     pub is_redundant: bool,
+    /// Whether it has a checksum table.
+    #[serde(default, rename = "addax_checksums")]
+    pub has_checksums: bool,
+    /// Number of reads that have not matched their checksums since it was loaded.
+    #[serde(default, rename = "addax_checksum_mismatches")]
+    pub checksum_mismatches: u64,
     /// The lvols that could not be loaded.
     #[serde(default, rename = "addax_damaged")]
     pub damaged: Vec<DamagedLvol>,
@@ -72,6 +76,11 @@ pub struct Lvstore {
 }
 
 impl Lvstore {
+    /// Returns the number of reads that have failed, either on the device or because of their checksums.
+    pub fn failed_reads(&self) -> u64 {
+        self.faults.read_errors.saturating_add(self.checksum_mismatches)
+    }
+
     /// Returns the name of its format.
     pub fn format(&self) -> &'static str {
         match self.md_pages {
@@ -215,17 +224,9 @@ impl Client {
     /// See [`RpcError`].
     pub async fn addax_lvol_prepare_delete(&self, lvol: &str, first: u64, max: u64) -> Result<Option<u64>, RpcError> {
         let params = json!(Flatten { lvol_name: lvol.to_owned(), first_cluster: first, max_clusters: max });
-        self.call_long::<Flattened>(PREPARE_DELETE, params, Some(lvol), SLOW_DEADLINE)
+        self.call_long::<Flattened>("addax_lvol_prepare_delete", params, Some(lvol), SLOW_DEADLINE)
             .await
             .map(|next| next.next_cluster)
-    }
-
-    /// Returns whether the data plane can create and open journaled lvstores. An earlier engine image cannot.
-    ///
-    /// # Errors
-    /// See [`RpcError`].
-    pub async fn supports_journal(&self) -> Result<bool, RpcError> {
-        Ok(self.rpc_get_methods().await?.contains(PREPARE_DELETE))
     }
 
     /// Returns whether the data plane can create and open redundant lvstores. Version 0.1 cannot.

@@ -12,6 +12,7 @@
 //! state before they retry. [`RpcError::Method`] is an error returned by the data plane.
 
 mod addax;
+mod checksums;
 mod coalesce;
 mod framing;
 mod frontends;

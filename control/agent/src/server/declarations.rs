@@ -175,21 +175,6 @@ impl Declarations {
         Ok(self.holders(volume, uuid).await?.iter().any(|holder| holder == replica))
     }
 
-    /// Returns the holders of a snapshot other than `replica`, with the addresses of their agents.
-    pub(crate) async fn other_holders(
-        &self,
-        volume: &str,
-        replica: &str,
-        uuid: &str,
-    ) -> Result<Vec<Holder>, AgentError> {
-        let mut holders = Vec::new();
-        for name in self.holders(volume, uuid).await?.into_iter().filter(|name| name != replica) {
-            let Some(other) = self.get::<Replica>(&name).await? else { continue };
-            holders.extend(self.with_agent(&other).await?);
-        }
-        Ok(holders)
-    }
-
     /// Returns the replicas from which `replica` may repair a snapshot or a backing image, or `None` if it is not a holder.
     pub(crate) async fn repair_sources(
         &self,

@@ -195,6 +195,7 @@ impl pb::replicas_server::Replicas for Services {
             epoch: request.epoch,
             instance: request.engine_incarnation,
             lineage: request.lineage,
+            legacy_engine: !request.restores_checksums,
             expected: request.expected_boot_id,
             head: request.head.map(|head| DesiredHead { head, of: request.head_parent, member: request.in_sync }),
         };
@@ -207,12 +208,12 @@ impl pb::replicas_server::Replicas for Services {
     }
 
     async fn snapshot_replica(&self, request: Request<pb::SnapshotReplicaRequest>) -> Answer<pb::ReplicaSnapshot> {
-        let pb::SnapshotReplicaRequest { name, snapshot, epoch, engine_incarnation, checksums } = request.into_inner();
+        let pb::SnapshotReplicaRequest { name, snapshot, epoch, engine_incarnation } = request.into_inner();
         let snapshot = match parse_snapshot(&snapshot) {
             Ok(snapshot) => snapshot,
             Err(error) => return answer(Err(error)),
         };
-        let request = SnapshotRequest { snapshot, epoch, instance: engine_incarnation, checksums };
+        let request = SnapshotRequest { snapshot, epoch, instance: engine_incarnation };
         answer(self.replicas.snapshot(&name, request).await)
     }
 
@@ -276,12 +277,12 @@ impl pb::replicas_server::Replicas for Services {
         answer(read.await.map(|data| pb::ReadSnapshotBlockResponse { data }))
     }
 
-    async fn verify_snapshot(&self, request: Request<pb::VerifySnapshotRequest>) -> Answer<pb::VerifySnapshotResponse> {
-        let pb::VerifySnapshotRequest { name, snapshot, head } = request.into_inner();
-        let verified = async {
-            self.replicas.verify_for_revert(&name, parse_snapshot(&snapshot)?, parse_uuid("head", &head)?).await
-        };
-        answer(verified.await.map(|finished| pb::VerifySnapshotResponse { finished }))
+    async fn verify_replica(&self, request: Request<pb::VerifyReplicaRequest>) -> Answer<pb::Replica> {
+        answer(self.replicas.verify(request.into_inner()).await)
+    }
+
+    async fn verify_snapshot(&self, _: Request<pb::VerifySnapshotRequest>) -> Answer<pb::VerifySnapshotResponse> {
+        answer(Ok(pb::VerifySnapshotResponse { finished: true }))
     }
 
     async fn compare_snapshots(

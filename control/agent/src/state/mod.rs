@@ -129,7 +129,14 @@ pub fn snapshot_of_lvol(replica: &str, lvol: &str) -> Option<Uuid> {
     lvol.strip_prefix(&snapshot_lvol_prefix(replica))?.parse().ok()
 }
 
-/// Returns the name of the snapshot of a replica's meta lvol that holds the checksums of a snapshot.
+/// Returns whether an lvol is a metadata area or a metadata snapshot.
+#[must_use]
+pub fn is_meta_lvol(lvol: &str) -> bool {
+    lvol.ends_with(META_SUFFIX)
+        || lvol.rsplit_once(META_SNAPSHOT_INFIX).is_some_and(|(_, id)| id.parse::<Uuid>().is_ok())
+}
+
+/// Returns the name of the metadata snapshot in which version 0.1 preserved the checksums of a snapshot.
 #[must_use]
 pub fn meta_snapshot_lvol_name(replica: &str, snapshot: &Uuid) -> String {
     format!("{}{}", lvol_prefix(replica, META_SNAPSHOT_INFIX), snapshot.simple())
@@ -151,7 +158,8 @@ pub struct MetaArea {
 }
 
 impl MetaArea {
-    /// Returns the size in bytes of the metadata area for a volume of `size` bytes, including checksums.
+    /// Returns the size in bytes of the metadata area for a volume of `size` bytes. It includes the checksum pages,
+    /// which only version 0.1 writes, because agents of that version wait for this size in an expansion.
     ///
     /// # Errors
     /// Fails if the volume size is invalid.
@@ -274,6 +282,12 @@ pub struct ReplicaRecord {
     /// Public key of the node that runs the admitted engine, in Base64. `None` for this node, and where keys are not pinned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub activated_by: Option<String>,
+    /// Whether the admitted engine has version 0.1, which cannot restore checksums after a power loss.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub legacy_engine: bool,
+    /// Whether all data was written with checksums, or has had them computed since.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub checksums_complete: bool,
     /// Creation time, in seconds since the Unix epoch.
     #[serde(default)]
     pub created: u64,

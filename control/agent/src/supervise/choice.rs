@@ -27,10 +27,7 @@ pub(super) struct ImageChoice {
     pub(super) running: String,
     /// Whether the running process is `addax-spdk`, which no image can replace.
     pub(super) ignores_images: bool,
-    /// Whether the previous process had a journaled disk open, which an image on trial must be able to open too.
-    #[serde(default)]
-    pub(super) needs_journal: bool,
-    /// Like `needs_journal`, for a disk in the redundant format.
+    /// Whether the previous process had a redundant disk open, which an image on trial must be able to open too.
     #[serde(default)]
     pub(super) needs_redundancy: bool,
 }

@@ -147,6 +147,11 @@ pub struct Plane {
 }
 
 impl Plane {
+    /// Whether the data plane has version 0.1, whose lvstores have no checksums.
+    pub(crate) fn is_version_0_1(&self) -> bool {
+        self.version.split([' ', '.']).skip(1).take(2).eq(["0", "1"])
+    }
+
     /// Whether the data plane has reported a capability.
     pub fn can(&self, capability: Capability) -> bool {
         self.capabilities.contains(&capability)
@@ -275,6 +280,14 @@ pub enum SuperviseError {
         /// Its pid.
         pid: i32,
     },
+    /// The process is a build from before the first release.
+    #[error(
+        "the data plane (pid {pid}) is older than version 0.1.0, and is not supported; stop it, or select a newer image"
+    )]
+    Unreleased {
+        /// Its pid.
+        pid: i32,
+    },
     /// The image on trial predates the format of a disk.
     #[error("the engine image cannot open the {0} disks of this node; select a newer image")]
     ImageTooOld(&'static str),
@@ -398,7 +411,6 @@ impl Supervisor {
             }
         }
         if let Ok(stores) = plane.client.bdev_lvol_get_lvstores().await {
-            self.choice.needs_journal = stores.iter().any(|store| store.md_pages.is_some());
             self.choice.needs_redundancy = stores.iter().any(|store| store.is_redundant);
             self.choice.keep(&self.config.runtime_dir).await;
         }
@@ -428,8 +440,9 @@ impl Supervisor {
         // Count an adopted process as the first start, so that the next start is reported as a restart.
         self.starts = self.starts.max(1);
         let plane = self.initialize(client, process).await?;
-        if self.choice.needs_journal && self.choice.is_on_trial() && !plane.client.supports_journal().await? {
-            return Err(SuperviseError::ImageTooOld(addax_api::node::FORMAT_JOURNALED));
+        // Builds from before 0.1.0 also report that version, so one of its last methods identifies the release.
+        if !plane.client.rpc_get_methods().await?.contains("addax_mirror_gate_get") {
+            return Err(SuperviseError::Unreleased { pid: process.pid });
         }
         if self.choice.needs_redundancy && self.choice.is_on_trial() && !plane.client.supports_redundancy().await? {
             return Err(SuperviseError::ImageTooOld(addax_api::node::FORMAT_REDUNDANT));

@@ -13,7 +13,7 @@ use std::pin::pin;
 use tokio::time::sleep;
 
 use super::Supervision;
-use crate::rpc::{Client, RpcError, code};
+use crate::rpc::{Client, RpcError};
 
 /// Why a process counts as hung.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -118,14 +118,9 @@ async fn ping(config: &Supervision, connection: &mut Option<Client>) -> Result<O
         Some(client) => client,
         None => Client::connect(&config.socket).await?,
     };
-    let stalled_thread = match client.addax_get_liveness(config.ping_deadline * config.ping_misses).await {
-        Ok(liveness) => liveness.stalled_thread,
-        // An older engine image lacks the method, but its control reactor has responded.
-        Err(error) if error.code() == Some(code::METHOD_NOT_FOUND) => None,
-        Err(error) => return Err(error),
-    };
+    let liveness = client.addax_get_liveness(config.ping_deadline * config.ping_misses).await?;
     *connection = Some(client);
-    Ok(stalled_thread)
+    Ok(liveness.stalled_thread)
 }
 
 #[cfg(test)]

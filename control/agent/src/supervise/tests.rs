@@ -199,12 +199,10 @@ async fn an_image_that_cannot_open_the_disks_fails_its_trial() {
         Supervisor { config, status, child: None, last: None, starts: 0, choice: ImageChoice::default() };
     supervisor.choice.want("other");
     supervisor.bring_up().await.unwrap();
-    supervisor.choice.needs_journal = true;
-    assert!(matches!(supervisor.bring_up().await, Err(SuperviseError::ImageTooOld("journaled"))));
-    plane.state.lock().unwrap().has_journal = true;
-    supervisor.bring_up().await.unwrap();
     supervisor.choice.needs_redundancy = true;
     assert!(matches!(supervisor.bring_up().await, Err(SuperviseError::ImageTooOld("redundant"))));
+    plane.state.lock().unwrap().is_unreleased = true;
+    assert!(matches!(supervisor.bring_up().await, Err(SuperviseError::Unreleased { .. })));
 }
 
 /// Writes of a process that is stuck in disk I/O may still land.

@@ -156,8 +156,11 @@ pub(crate) struct FakeState {
     pub(crate) starting: bool,
     /// Whether it behaves like SPDK's target, which lacks the `addax_*` methods.
     pub(crate) is_spdk: bool,
-    /// Whether it has the methods for journaled lvstores. Its lvstores have clusters of 1 MiB either way.
-    pub(crate) has_journal: bool,
+    /// Whether its lvstores have the redundant format, and whether they have a checksum table.
+    pub(crate) is_redundant: bool,
+    pub(crate) has_checksums: bool,
+    /// Whether it is a build from before version 0.1.0.
+    pub(crate) is_unreleased: bool,
     /// The damaged lvols of every lvstore.
     pub(crate) damaged: Vec<engine_rpc::lvol::DamagedLvol>,
     /// Number of clusters that the deletion of a snapshot has yet to copy.
@@ -535,8 +538,8 @@ impl FakeState {
                 Ok(json!(["framework_start_init"]))
             }
             "rpc_get_methods" if self.is_spdk => Ok(json!(["spdk_get_version"])),
-            "rpc_get_methods" if self.has_journal => {
-                Ok(json!(["spdk_get_version", "addax_get_info", "addax_lvol_prepare_delete"]))
+            "rpc_get_methods" if !self.is_unreleased => {
+                Ok(json!(["spdk_get_version", "addax_get_info", "addax_mirror_gate_get"]))
             }
             "rpc_get_methods" => Ok(json!(["spdk_get_version", "addax_get_info"])),
             "bdev_nvme_set_options" if self.starting => yes,
@@ -545,13 +548,18 @@ impl FakeState {
                 yes
             }
             _ if self.starting => Err((-1, "Method may only be called after framework is initialized".to_owned())),
-            "addax_lvol_prepare_delete" if self.has_journal => {
+            "addax_lvol_prepare_delete" => {
                 let most = params["max_clusters"].as_u64().unwrap();
                 self.unmerged = self.unmerged.saturating_sub(most);
                 let next = (self.unmerged > 0).then(|| params["first_cluster"].as_u64().unwrap() + most);
                 Ok(json!({"next_cluster": next}))
             }
-            "addax_lvol_prepare_delete" => Err((-32601, "Method not found".to_owned())),
+            "addax_lvol_enable_checksums" => {
+                self.has_checksums = true;
+                yes
+            }
+            "addax_lvol_set_checksums" if self.is_redundant => yes,
+            "addax_lvol_verify" => Ok(json!({"read_bytes": 4096, "failed_blocks": 0, "unknown_blocks": 0})),
             "bdev_examine" | "addax_nvmf_set_psk" | "addax_set_qos" => yes,
             // Every cluster of the lvol counts as shared.
             "addax_lvol_flatten" => Ok(json!({"next_cluster": params["max_clusters"]})),
@@ -667,6 +675,7 @@ impl FakeState {
                     let taken: u64 = store.lvols.values().map(|lvol| lvol.clusters).sum();
                     Some(json!({"uuid": store.uuid, "name": store.name, "base_bdev": base, "block_size": 4096,
                         "total_data_clusters": store.clusters, "free_clusters": store.clusters - taken,
+                        "addax_redundant": self.is_redundant, "addax_checksums": self.has_checksums,
                         "addax_damaged": self.damaged, "cluster_size": 1 << 20}))
                 };
                 Ok(self.bases.iter().filter_map(entry).collect())

@@ -68,7 +68,9 @@ impl<'a> Work<'a> {
             Self::Verification(volume) => {
                 let verify =
                     existing::<Volume>(client, volume).await?.status.and_then(|status| status.integrity?.verify);
-                Ok(Vec::from_iter(verify.map(|verify| (verify.id, verify.position))))
+                Ok(Vec::from_iter(
+                    verify.map(|verify| (verify.id, verify.position.saturating_add(verify.snapshots.read))),
+                ))
             }
         }
     }

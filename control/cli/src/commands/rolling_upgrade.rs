@@ -85,7 +85,10 @@ async fn check(cx: &Context, limit: Duration) -> Result<()> {
     loop {
         let checks = poll(upgrade::checks_before(&cx.client)).await;
         match checks.as_ref().map(|checks| checks.iter().find(|check| check.failed.is_some())) {
-            Ok(None) => return Ok(()),
+            Ok(None) => {
+                bar.finish_and_clear();
+                return poll(upgrade::warn_of_checksums(&cx.client)).await;
+            }
             _ if Instant::now() >= until => {
                 bar.finish_and_clear();
                 return upgrade::report(&checks?, cx.format);

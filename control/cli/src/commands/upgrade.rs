@@ -60,8 +60,18 @@ pub(super) async fn checks_before(client: &Client) -> Result<Vec<Check>> {
     Ok(upgrade::before(&observe(client, &Kind::ALL).await?, RELEASE))
 }
 
+/// Names the volumes that lack checksums with this release.
+pub(super) async fn warn_of_checksums(client: &Client) -> Result<()> {
+    if let Some(warning) = upgrade::checksum_warning(&observe(client, &[Kind::Volume, Kind::Replica]).await?) {
+        eprintln!("warning: {warning}");
+    }
+    Ok(())
+}
+
 pub async fn before(cx: &Context) -> Result<()> {
-    report(&checks_before(&cx.client).await?, cx.format)
+    let checks = checks_before(&cx.client).await?;
+    warn_of_checksums(&cx.client).await?;
+    report(&checks, cx.format)
 }
 
 pub async fn after(cx: &Context, seconds: u32) -> Result<()> {
@@ -94,5 +104,6 @@ pub async fn after(cx: &Context, seconds: u32) -> Result<()> {
         }
     }
     bar.finish_and_clear();
+    warn_of_checksums(&cx.client).await?;
     report(&checks, cx.format)
 }

@@ -4,7 +4,6 @@
 
 use addax_api::Volume;
 use addax_api::integrity::{Corruption, CorruptionOutcome, VerifyRequest, VerifyStatus};
-use addax_api::volume::VolumeState;
 use anyhow::{Result, bail};
 use indicatif::ProgressBar;
 use serde::Serialize;
@@ -32,14 +31,7 @@ struct Outcome {
 /// Requests a verification, waits for it and prints the result.
 pub async fn run(cx: &Context, volume: &str, mib_per_second: u32, limit: Limit<'_>, bar: &ProgressBar) -> Result<()> {
     let volumes = api::<Volume>(&cx.client);
-    let found = existing::<Volume>(&cx.client, volume).await?;
-    let state = found.status.as_ref().map(|status| status.state).unwrap_or_default();
-    if state != VolumeState::Attached {
-        bail!(
-            "volume {volume} is {}: it must be attached, because its engine performs the verification",
-            state.as_str()
-        );
-    }
+    existing::<Volume>(&cx.client, volume).await?;
     let id = request_id();
     let request = VerifyRequest { id: id.clone(), bytes_per_second: i64::from(mib_per_second) << 20 };
     merge_spec::<Volume>(&cx.client, volume, json!({ "verify": request })).await?;
@@ -72,6 +64,13 @@ pub async fn run(cx: &Context, volume: &str, mib_per_second: u32, limit: Limit<'
     if verify.is_good() {
         return Ok(());
     }
+    if verify.lost == 0 && verify.undecided == 0 {
+        bail!(
+            "{volume}: the current data is intact, but {} of its snapshots is corrupted and cannot be repaired; `addax \
+             volume export {volume} --snapshot NAME --to FILE` fails for the affected snapshots, which you can delete",
+            bytes(verify.snapshots.lost)
+        );
+    }
     let lost = bytes(verify.lost);
     let undecided = bytes(verify.undecided);
     bail!(
@@ -97,7 +96,8 @@ pub(super) fn print_corruptions(cx: &Context, ranges: &[Corruption]) -> Result<(
 
 fn row(outcome: &Outcome) -> Vec<String> {
     let verify = &outcome.verify;
-    let sizes = [verify.position, verify.repaired, verify.lost, verify.undecided].map(bytes);
+    let repaired = verify.repaired.saturating_add(verify.snapshots.repaired);
+    let sizes = [verify.position, repaired, verify.lost.max(verify.snapshots.lost), verify.undecided].map(bytes);
     [outcome.volume.clone(), verify.phase.as_str().to_owned()].into_iter().chain(sizes).collect()
 }
 
@@ -106,6 +106,7 @@ fn place(place: &Corruption) -> Vec<String> {
         CorruptionOutcome::Repaired => "repaired",
         CorruptionOutcome::Lost => "lost",
         CorruptionOutcome::Undecided => "undecided",
+        CorruptionOutcome::Accepted => "accepted",
     };
     vec![place.replica.clone(), place.offset.to_string(), bytes(place.length), outcome.to_owned()]
 }

@@ -325,7 +325,7 @@ pub enum VolumeCommand {
         #[arg(long, value_parser = clap::value_parser!(u64).range(1..=86400))]
         timeout: Option<u64>,
     },
-    /// Verify all replicas of an attached volume against their checksums, and repair corrupted data.
+    /// Verify all replicas and snapshots of a volume against their checksums, and repair corrupted data.
     ///
     /// Corrupted blocks are rewritten from an intact replica. The volume can stay in use. The output also lists
     /// corruption that earlier reads detected.

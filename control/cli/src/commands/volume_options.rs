@@ -20,7 +20,7 @@ use super::{given, patch_spec, tags};
 #[serde(rename_all = "camelCase")]
 pub struct VolumeOptions {
     /// Store a checksum for each block, so that corrupted data is detected and repaired instead of being returned.
-    /// Takes effect at the next attachment.
+    /// Defaults to true for a new volume.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", help_heading = "Data protection")]
     checksums: Option<bool>,
     /// Frontend that exposes the volume: NVMe/TCP (nvmf), NVMe/RDMA (rdma, which needs addax-spdk), or NBD, ublk or

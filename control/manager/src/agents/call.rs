@@ -56,6 +56,7 @@ fn deadline(call: &AgentCall) -> Duration {
         | AgentCall::StartReplica { .. }
         | AgentCall::SetReplicaDescription { .. }
         | AgentCall::FlattenReplica { .. }
+        | AgentCall::VerifyReplica { .. }
         | AgentCall::StartEngine { .. }
         | AgentCall::SetRebuildLimit { .. }
         | AgentCall::SetProbes(_)
@@ -113,6 +114,10 @@ async fn send(
         AgentCall::FlattenReplica { name, cancel } => {
             let message = pb::FlattenReplicaRequest { name, cancel };
             Some(view::replica_change(ask!(ReplicasClient.flatten_replica, message), Timestamp::now()))
+        }
+        AgentCall::VerifyReplica { name, id, bytes_per_second } => {
+            let message = pb::VerifyReplicaRequest { name, id, bytes_per_second: bytes_per_second.unsigned_abs() };
+            Some(view::replica_change(ask!(ReplicasClient.verify_replica, message), Timestamp::now()))
         }
         AgentCall::StopReplica { name } => {
             let _: pb::StopReplicaResponse =

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use addax_api::access::{AccessPolicy, Qos};
 use addax_api::engine::FailureCause;
 use addax_api::facts::VolumeFacts;
-use addax_api::integrity::{Corruption, CorruptionOutcome};
+use addax_api::integrity::{
+    ChecksumState, Corruption, CorruptionOutcome, ReplicaIntegrity, SnapshotTotals, SnapshotVerification,
+};
 use addax_api::node::{
     DamagedLvol, DiskErrors, DiskProgress, DiskType, FileSystemSpace, RemoteNamespace, SmartHealth, UnmanagedLvol,
 };
@@ -100,6 +102,7 @@ pub(crate) fn replica_change(replica: pb::Replica, now: Timestamp) -> AgentChang
         retained_bytes: bytes(replica.retained_bytes),
         fresh: replica.fresh,
         source: replica.source_snapshot,
+        integrity: replica.integrity.map(replica_integrity),
         corrupt_source: replica.corrupt_source,
         unreadable: replica.unreadable.into_iter().map(corruption).collect(),
         copied: replica.snapshots.iter().flat_map(copied).collect(),
@@ -251,9 +254,30 @@ fn corruption(place: pb::Corruption) -> Corruption {
     let outcome = match place.outcome() {
         pb::CorruptionOutcome::Repaired => CorruptionOutcome::Repaired,
         pb::CorruptionOutcome::Undecided => CorruptionOutcome::Undecided,
+        pb::CorruptionOutcome::Accepted => CorruptionOutcome::Accepted,
         pb::CorruptionOutcome::Lost | pb::CorruptionOutcome::Unspecified => CorruptionOutcome::Lost,
     };
     Corruption { outcome, replica: place.replica, offset: bytes(place.offset), length: bytes(place.length) }
+}
+
+fn replica_integrity(report: pb::ReplicaIntegrity) -> Box<ReplicaIntegrity> {
+    let checksums = match report.checksums() {
+        pb::ChecksumState::Unavailable => ChecksumState::Unavailable,
+        pb::ChecksumState::Disabled => ChecksumState::Disabled,
+        pb::ChecksumState::Computing => ChecksumState::Computing,
+        pb::ChecksumState::Active => ChecksumState::Active,
+    };
+    let verification = report.verification.map(|run| SnapshotVerification {
+        totals: SnapshotTotals {
+            read: bytes(run.read_bytes),
+            repaired: bytes(run.repaired_bytes),
+            lost: bytes(run.lost_bytes),
+        },
+        id: run.id,
+        finished: run.finished,
+        message: run.message,
+    });
+    Box::new(ReplicaIntegrity { checksums, message: report.message, verification })
 }
 
 fn integrity(told: pb::Integrity) -> AgentIntegrity {

@@ -51,6 +51,7 @@ impl AgentInstance {
             CallTarget::Replica(name)
             | CallTarget::Description(name)
             | CallTarget::Flatten(name)
+            | CallTarget::VerifyReplica(name)
             | CallTarget::ReplicaSnapshot(name, _)
             | CallTarget::SnapshotCopy(name, _) => Self::Replica(name.clone()),
             CallTarget::Engine(volume) | CallTarget::Member(volume, _) => Self::Engine(volume.clone()),
@@ -422,6 +423,7 @@ mod tests {
     fn replica(state: InstanceState, second: i64) -> AgentReplica {
         AgentReplica {
             corrupt_source: false,
+            integrity: None,
             unreadable: Vec::new(),
             facts: None,
             checked: None,

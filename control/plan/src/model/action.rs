@@ -311,6 +311,15 @@ pub enum AgentCall {
         /// Whether to stop copying instead.
         cancel: bool,
     },
+    /// Verify the snapshots of a replica. The replica reports the progress.
+    VerifyReplica {
+        /// The replica.
+        name: String,
+        /// ID of the volume's verification.
+        id: String,
+        /// Rate limit, or 0 for none.
+        bytes_per_second: i64,
+    },
     /// Stop a replica and keep its data.
     StopReplica {
         /// The replica.
@@ -602,6 +611,8 @@ pub enum CallTarget {
     Description(String),
     /// The flattening of a replica, by the replica's name.
     Flatten(String),
+    /// The verification of a replica's snapshots, by the replica's name.
+    VerifyReplica(String),
     /// The engine of a volume, by the volume's name.
     Engine(String),
     /// A replica of a volume's engine: the volume's and the replica's name.
@@ -630,6 +641,7 @@ impl AgentCall {
                 CallTarget::Disk(disk.clone())
             }
             AgentCall::SetReplicaDescription { name, .. } => CallTarget::Description(name.clone()),
+            AgentCall::VerifyReplica { name, .. } => CallTarget::VerifyReplica(name.clone()),
             AgentCall::FlattenReplica { name, .. } => CallTarget::Flatten(name.clone()),
             AgentCall::StartReplica { name, .. }
             | AgentCall::StopReplica { name }

@@ -323,6 +323,8 @@ pub struct AgentReplica {
     pub copying: Option<SnapshotProgress>,
     /// Whether it is a linked clone that was not created, because its snapshot is corrupt.
     pub corrupt_source: bool,
+    /// The state of its checksums; `None` while unknown, and from an agent of version 0.1.
+    pub integrity: Option<Box<addax_api::integrity::ReplicaIntegrity>>,
     /// The ranges that it has failed to read.
     pub unreadable: Vec<Corruption>,
     /// The progress of flattening; `None` unless it was requested since the replica's disk was opened.

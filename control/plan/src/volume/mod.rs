@@ -82,6 +82,7 @@ use crate::scheduler::MAKE_SPACE;
 pub(crate) use attach::{address_of, can_leave};
 pub(crate) use create::abandon_at;
 pub(crate) use expand::needs_engine as expansion_needs_engine;
+pub(crate) use integrity::replicas::step as replica_integrity;
 pub(crate) use members::serving;
 
 /// Plans the actions for a Volume.

@@ -267,7 +267,7 @@ function edit(volume: Volume): Action {
     label: "Edit",
     title: `Edit volume ${nameOf(volume)}`,
     fields,
-    description: "Changes of the frontend, checksums, reservations and isolation take effect at the next attachment.",
+    description: "Changes of the frontend, reservations and isolation take effect at the next attachment.",
     command: (values) => addax("volume set", nameOf(volume), ...flagsOf(fields, values)),
     run: (values) => patchSpec("Volume", nameOf(volume), specOf(fields, values)),
   };
@@ -300,7 +300,7 @@ function verify(volume: Volume): Action {
     label: "Verify",
     title: `Verify volume ${nameOf(volume)}`,
     fields,
-    description: "The engine checks all replicas and repairs corrupted data. The volume can stay in use.",
+    description: "Addax checks all replicas and snapshots, and repairs corrupted data. The volume can stay in use.",
     command: (values) => addax("volume verify", nameOf(volume), ...flagsOf(fields, values)),
     run: ({ rate }) =>
       patchSpec("Volume", nameOf(volume), { verify: { id: requestId(), bytesPerSecond: Number(rate) * MIB } }),
@@ -419,7 +419,7 @@ export function volumeActions(volume: Volume): Actions {
     },
     attached && move(volume),
     clone(volume),
-    attached && verify(volume),
+    verify(volume),
     attached && trim(name),
     !attached && restoreInPlace(volume),
     spec.source && !spec.source.full && !isTrue(status, "Flattened") && flatten(name, !!spec.flatten),

@@ -48,6 +48,7 @@ function facts(volume: Volume) {
     Rebuild: condition(status, "Rebuilding")?.message,
     "Recovery hold": condition(status, "RecoveryHold")?.message,
     Integrity: obstacle(status, "Intact"),
+    "Missing checksums": condition(status, "ChecksumsMissing")?.message,
     Access: obstacle(status, "Accessible"),
     Expansion: obstacle(status, "Expanded"),
     Deletion: condition(status, "DeletionBlocked")?.message,

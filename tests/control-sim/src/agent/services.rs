@@ -90,6 +90,7 @@ service! {
         compare_snapshots(CompareSnapshotsRequest) -> CompareSnapshotsResponse;
         hash_snapshot(HashSnapshotRequest) -> HashSnapshotResponse;
         read_snapshot_block(ReadSnapshotBlockRequest) -> ReadSnapshotBlockResponse;
+        verify_replica(VerifyReplicaRequest) -> Replica;
         verify_snapshot(VerifySnapshotRequest) -> VerifySnapshotResponse;
         send_snapshot(SendSnapshotRequest) -> SendSnapshotResponse;
     }

@@ -21,7 +21,6 @@ use std::fmt::Write as _;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use addax_perf::plane::procfs;
 use anyhow::{Context, Result, bail, ensure};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
@@ -31,6 +30,7 @@ use self::mishaps::{Mishap, mount_small_file_system};
 use self::script::{Fault, script};
 use crate::cluster::{Load, LocalCluster, Random, Target, WAIT_TIMEOUT, program_name};
 use crate::disks::Tmpfs;
+use crate::procfs;
 
 const NODES: u32 = 3;
 const REPLICAS: usize = 3;
@@ -152,7 +152,7 @@ impl<'a> Soak<'a> {
         for number in 0..config.volumes {
             let name = format!("chaos-{number}");
             let size = format!("{}MiB", config.mib);
-            let choices = [&["--checksums"][..], &[], &["--checksums", "--write-through"], &[]];
+            let choices = [&[][..], &[], &["--write-through"], &["--checksums=false"]];
             let create =
                 [&["volume", "create", &name, "--size", &size], choices[volumes.len() % choices.len()]].concat();
             // Newly started nodes take a moment to report that they and their disks are ready.

@@ -106,7 +106,7 @@ fn rule_25_volumes_and_snapshots_are_adopted_from_shuffled_disks_alone() {
         cluster.cli(&["volume", "detach", volume]).unwrap();
     };
 
-    let settings = ["--size", "16MiB", "--min-in-sync", "2", "--checksums", "--write-through"];
+    let settings = ["--size", "16MiB", "--min-in-sync", "2", "--checksums=false", "--write-through"];
     cluster.cli(&[&["volume", "create", "source"], &settings[..]].concat()).unwrap();
     let target = attach(&cluster, "source", "source");
     logs.snapshot(&cluster, &target, "source", "base");

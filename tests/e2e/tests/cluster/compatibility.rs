@@ -200,6 +200,35 @@ fn the_cluster_of_every_release_serves_its_data_and_continues_its_backups() {
 }
 
 #[test]
+fn the_checksums_of_the_first_release_detect_corruption_from_before_the_disk_upgrade() {
+    use std::os::unix::fs::FileExt;
+    let (release, manifest) = releases().into_iter().find(|(path, _)| path.ends_with("0.1.0")).unwrap();
+    let cluster = &LocalCluster::plan(NODES, &[]).unwrap();
+    unpack(&release.join("cluster.tar.zst"), &cluster.dir());
+    let disk = cluster.disk_file("node-1");
+    let names = || e2e::disk_image::lvols(&disk).unwrap().into_keys().filter(|name| name.starts_with("sectors-"));
+    // The head and the first snapshot each store their own version of this block.
+    let place = |name: String| e2e::disk_image::place(&disk, &name, 33 * KIB as u64).unwrap();
+    let file = fs::OpenOptions::new().write(true).open(&disk).unwrap();
+    for at in names().filter(|name| !name.contains("-meta")).filter_map(place) {
+        file.write_all_at(b"!", at).unwrap();
+    }
+    file.sync_all().unwrap();
+    start_moved(cluster);
+    cli(cluster, "post-upgrade");
+    let is_named =
+        |found: &Value| found["status"]["conditions"].to_string().contains("addax disk upgrade node-1 disk-1");
+    cluster.wait("sectors", "named by a condition", is_named).unwrap();
+    concurrently(1..=NODES, |number| drop(cli(cluster, &format!("disk upgrade node-{number} disk-1"))));
+    cluster.wait("sectors", "with checksums", |found| found["status"]["integrity"]["checksums"] == true).unwrap();
+    assert!(names().all(|name| !name.contains("-meta-")));
+    cli(cluster, "volume verify sectors --timeout 120");
+    assert_eq!(volume_digest(cluster, "sectors").unwrap(), manifest.volumes["sectors"]);
+    let lvols = e2e::disk_image::lvols(&disk).unwrap();
+    assert!(names().all(|name| name.contains("-meta") || lvols[&name][33 * KIB] != b'!'));
+}
+
+#[test]
 fn the_backups_of_every_release_are_restored_on_a_new_cluster() {
     for (release, manifest) in releases() {
         println!("{}", release.display());

@@ -2,6 +2,7 @@
 //! detected by a read or by `addax volume verify`, repaired from another replica, and reported with its location.
 //! Corruption in all replicas is a media error until the block is rewritten.
 
+use std::collections::BTreeSet;
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
@@ -61,9 +62,18 @@ impl Bench {
     }
 
     fn connect(&self) -> Namespace {
+        self.connect_to(&self.nqn)
+    }
+
+    fn attach(&self, volume: &str) -> Namespace {
+        let args = ["volume", "attach", volume, "--node", "node-1", "--host-nqn", HOST_NQN, "--no-auth"];
+        self.connect_to(self.cluster.json(&args).unwrap()[0]["nqn"].as_str().unwrap())
+    }
+
+    fn connect_to(&self, nqn: &str) -> Namespace {
         let until = Instant::now() + WAIT_TIMEOUT;
         loop {
-            match Namespace::connect(self.port, &self.nqn, 1) {
+            match Namespace::connect(self.port, nqn, 1) {
                 Ok(host) => return host,
                 Err(error) => assert!(Instant::now() < until, "{error:#}"),
             }
@@ -88,6 +98,18 @@ impl Bench {
         byte[0] ^= 0x10;
         file.write_all_at(&byte, at).unwrap();
         file.sync_all().unwrap();
+    }
+
+    /// Flips one bit of a block in every lvol on the replica's disk that stores it.
+    fn corrupt_on_disk(&self, copy: &Copy, number: u64) {
+        let disk = self.cluster.disk_file(&copy.node);
+        let at = usize::try_from(number * BLOCK).unwrap();
+        let mut lvols = disk_image::lvols(&disk).unwrap();
+        lvols.retain(|_, data| data.get(at..).is_some_and(|rest| rest.starts_with(&block(number))));
+        let place = |lvol: &String| disk_image::place(&disk, lvol, number * BLOCK + 77).unwrap();
+        let places: BTreeSet<u64> = lvols.keys().filter_map(place).collect();
+        assert!(!places.is_empty(), "block {number} is not on {}", copy.node);
+        places.into_iter().for_each(|at| self.flip_bit(copy, at));
     }
 
     fn holds(&self, copy: &Copy, number: u64) -> bool {
@@ -133,7 +155,7 @@ fn rot_under_one_copy_is_repaired_and_told_and_under_all_copies_it_is_a_media_er
     host.write(0, &data).unwrap();
     host.flush().unwrap();
 
-    // While the region is active, reads detect the corruption. One replica is always local to the engine.
+    // Reads detect the corruption. One replica is always local to the engine.
     let near = bench.copies.iter().find(|copy| copy.node == "node-1").unwrap_or(&bench.copies[0]);
     bench.corrupt_block(near, 5);
     read_each_way(&mut host, 5);
@@ -204,9 +226,9 @@ fn backups_exports_and_clones_take_a_corrupt_block_from_another_replica_or_fail(
     // Only the replica that is tried last is intact.
     let mut copies: Vec<&Copy> = bench.copies.iter().collect();
     copies.sort_by_key(|copy| &copy.name);
-    copies[..2].iter().for_each(|copy| bench.corrupt_block(copy, 300));
     // The snapshot takes the block over from the head.
-    let intact = bench.offset_on_disk(copies[2], 300);
+    let places: Vec<u64> = copies.iter().map(|copy| bench.offset_on_disk(copy, 300)).collect();
+    copies[..2].iter().for_each(|copy| bench.corrupt_block(copy, 300));
     cli("snapshot create data --name taken").unwrap();
     assert_holds_data(VOLUME);
     cli("backup create data --name good").unwrap();
@@ -215,19 +237,20 @@ fn backups_exports_and_clones_take_a_corrupt_block_from_another_replica_or_fail(
     cli("volume create full --from-snapshot taken --full --replicas 1").unwrap();
     ["restored", "linked", "full"].into_iter().for_each(assert_holds_data);
 
-    bench.flip_bit(copies[2], intact);
+    // A verification of the detached volume repairs the replicas that no copy has read.
+    cli("volume verify data --timeout 120").unwrap();
+    copies.iter().zip(places).for_each(|(copy, at)| bench.flip_bit(copy, at));
     let error = cli("backup create data --name bad --full").unwrap_err().to_string();
-    assert!(error.contains("does not match its checksum"), "{error}");
+    assert!(error.contains("no replica can read 4096 bytes"), "{error}");
 }
 
 #[test]
-fn an_overwritten_block_that_is_corrupt_in_the_only_replica_fails_exports_and_reverts() {
+fn an_overwritten_block_that_is_corrupt_in_the_only_replica_fails_exports_and_stays_an_error_after_a_revert() {
     let bench = Bench::with_replicas(1, "--checksums");
     let cli = |line: &str| bench.cluster.cli(&line.split(' ').collect::<Vec<_>>());
     let replica = &bench.copies[0];
     let data: Vec<u8> = (0..BLOCKS).flat_map(block).collect();
     bench.connect().write(0, &data).unwrap();
-    // A snapshot saves the checksums of active regions only if that is fast enough, whereas a detach always does.
     cli("volume detach data --yes").unwrap();
     let in_snapshot = bench.offset_on_disk(replica, 300);
     cli(&format!("volume attach data --node node-1 --host-nqn {HOST_NQN} --no-auth")).unwrap();
@@ -241,14 +264,17 @@ fn an_overwritten_block_that_is_corrupt_in_the_only_replica_fails_exports_and_re
     bench.flip_bit(replica, in_snapshot);
     let file = bench.cluster.dir().join("export.raw");
     let export = format!("volume export data --force --to {}", file.display());
-    let mismatch = format!("the block at byte {} does not match its checksum", 300 * BLOCK);
-    for line in [&format!("{export} --snapshot taken"), "snapshot revert data taken --yes"] {
-        let error = cli(line).unwrap_err().to_string();
-        assert!(error.contains(&mismatch), "{line}: {error}");
-    }
+    let error = cli(&format!("{export} --snapshot taken")).unwrap_err().to_string();
+    assert!(error.contains(&format!("4096 bytes at offset {}", 300 * BLOCK)), "{error}");
+    let error = cli("volume verify data --timeout 120").unwrap_err().to_string();
+    assert!(error.contains("4 KiB of its snapshots"), "{error}");
 
-    bench.flip_bit(replica, in_snapshot);
     cli("snapshot revert data taken --yes").unwrap();
+    let mut host = bench.attach(VOLUME);
+    assert!(host.read(300, 1).is_err());
+    host.write(300, &block(300)).unwrap();
+    drop(host);
+    cli("volume detach data --yes").unwrap();
     cli(&export).unwrap();
     assert!(std::fs::read(&file).unwrap().starts_with(&data));
 
@@ -262,7 +288,6 @@ fn an_overwritten_block_that_is_corrupt_in_the_only_replica_fails_exports_and_re
         }
     };
     cli("snapshot delete taken --yes").unwrap();
-    wait_for_lvols("-meta-", 0);
     cli("snapshot create data --name last").unwrap();
     cli("volume rm data --yes").unwrap();
     wait_for_lvols("", 0);
@@ -270,7 +295,8 @@ fn an_overwritten_block_that_is_corrupt_in_the_only_replica_fails_exports_and_re
 
 #[test]
 fn without_checksums_copies_that_differ_are_told_and_nothing_is_voted() {
-    let bench = Bench::new("--write-through");
+    let bench = Bench::new("--checksums=false");
+    bench.cluster.wait(VOLUME, "without checksums", |found| found["status"]["integrity"]["checksums"] != true).unwrap();
     let mut host = bench.connect();
     host.write(0, &(0..BLOCKS).flat_map(block).collect::<Vec<u8>>()).unwrap();
     bench.cluster.cli(&["volume", "verify", VOLUME, "--timeout", "120"]).unwrap();
@@ -282,4 +308,73 @@ fn without_checksums_copies_that_differ_are_told_and_nothing_is_voted() {
     assert!(!bench.holds(copy, 100) && bench.holds(&bench.copies[0], 100));
     host.write(100, &block(100)).unwrap();
     bench.cluster.cli(&["volume", "verify", VOLUME, "--timeout", "120"]).unwrap();
+}
+
+#[test]
+fn a_default_volume_keeps_its_checksums_through_every_event() {
+    let bench = Bench::with_replicas(2, "--frontend=nvmf");
+    let cluster = &bench.cluster;
+    let cli = |line: &str| cluster.cli(&line.split(' ').collect::<Vec<_>>()).unwrap();
+    let near = bench.copies.iter().find(|copy| copy.node == "node-1").unwrap();
+    let data: Vec<u8> = (0..BLOCKS).flat_map(block).collect();
+    let mut host = bench.connect();
+    host.write(0, &data).unwrap();
+    host.flush().unwrap();
+    drop(host);
+    // Each event gets a block in a cluster of its own, on the replica that the engine prefers for reads.
+    let mut numbers = (1..BLOCKS).step_by(32);
+    let mut check = |event: &str, volume: &str| {
+        println!("after {event}");
+        let number = numbers.next().unwrap();
+        let mut host = bench.attach(volume);
+        cluster.wait_healthy(volume, 2).unwrap();
+        bench.corrupt_on_disk(near, number);
+        read_each_way(&mut host, number);
+    };
+
+    let epoch = cluster.epoch(VOLUME).unwrap();
+    LocalCluster::signal(&[cluster.engine("node-1").unwrap()], nix::sys::signal::Signal::SIGKILL).unwrap();
+    cluster.wait(VOLUME, "reopened", |found| found["status"]["config"]["epoch"].as_u64() > Some(epoch)).unwrap();
+    check("a crash", VOLUME);
+
+    let binary = std::fs::read_link(format!("/proc/{}/exe", cluster.engine("node-1").unwrap())).unwrap();
+    cli(&format!("engine-image add new --binary {}", binary.display()));
+    cli("engine-image use new --timeout 240");
+    check("an upgrade", VOLUME);
+
+    cli("snapshot create data --name taken");
+    check("a snapshot", VOLUME);
+    cli("volume expand data 32MiB");
+    check("an expansion", VOLUME);
+
+    bench.connect().write(0, &vec![1; data.len()]).unwrap();
+    cli("volume detach data --yes");
+    cli("snapshot revert data taken --yes");
+    check("a revert", VOLUME);
+
+    cli("volume create linked --from-snapshot taken --replicas 2");
+    check("a linked clone", "linked");
+    cli("volume create full --from-snapshot taken --full --replicas 2");
+    check("a full clone", "full");
+
+    cli("node set node-1 --allow-scheduling false");
+    cli("volume create rebuilt --from-snapshot taken --full --replicas 1");
+    cli("node set node-1 --allow-scheduling true");
+    cli("volume set rebuilt --replicas 2");
+    check("a rebuild", "rebuilt");
+
+    let has_checksums = |found: &Value| found["status"]["integrity"]["checksums"] == true;
+    cli("volume create later --size 16MiB --replicas 2 --checksums=false");
+    let mut host = bench.attach("later");
+    host.write(0, &data).unwrap();
+    host.flush().unwrap();
+    cli("volume set later --checksums");
+    cluster.wait("later", "with checksums", has_checksums).unwrap();
+    check("enabling checksums", "later");
+
+    // The later events have also corrupted blocks that the first volume has not read.
+    let file = cluster.dir().join("export.raw");
+    cli(&format!("volume export data --snapshot taken --to {}", file.display()));
+    assert!(std::fs::read(&file).unwrap().starts_with(&data));
+    cli("volume verify data --timeout 120");
 }

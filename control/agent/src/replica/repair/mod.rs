@@ -5,7 +5,7 @@
 //!
 //! *Invariants.*
 //! - Both replicas are listed as holders, because another lvol with the snapshot's name may have other data (rule 19).
-//! - A source has not been rolled back (rule 24), and verifies the block as it would for a backup (rule 31).
+//! - A source has not been rolled back (rule 24), and its lvstore verifies the block's checksum (rule 31).
 //! - A block counts as lost only if every source has answered, or after [`HOLDER_TIMEOUT`].
 //!
 //! *Failures.* [`AgentError::Damaged`] names blocks that are lost. Every other error is temporary.
@@ -26,13 +26,13 @@ use uuid::Uuid;
 
 use super::chains::Located;
 use super::owner::Command;
-use super::verify::{BLOCK_BYTES, locked, unreadable};
-use super::{PartRequest, Replicas, Verifier, call_owner, copies, invalid, not_found};
+use super::{PartRequest, Replicas, call_owner, copies, invalid, locked, not_found};
 use crate::backup::{CHUNK_BYTES, chunks};
 use crate::engine::Peers;
 use crate::error::AgentError;
 use crate::state::snapshot_of_lvol;
 
+pub(super) const BLOCK_BYTES: usize = crate::state::BLOCK_SIZE as usize;
 const BLOCK: u64 = BLOCK_BYTES as u64;
 /// Time for which a copy waits for a holder that does not answer, before it treats a block as lost.
 const HOLDER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -57,6 +57,10 @@ struct Attempt {
     is_unlisted: bool,
     /// Why a fetched block could not be rewritten.
     unwritten: Option<AgentError>,
+}
+
+pub(super) fn unreadable(replica: &str, error: &std::io::Error) -> AgentError {
+    AgentError::Unavailable(format!("cannot read replica '{replica}': {error}"))
 }
 
 /// Widens byte ranges to whole blocks, and normalizes them.
@@ -121,9 +125,6 @@ impl Repairer<'_> {
                 return Err(if is_readable { error } else { AgentError::Damaged(error.to_string()) });
             }
         };
-        if let Some(verifier) = replicas.shared_verifier(replica, snapshot).await? {
-            verifier.verify(offset, &data).await?;
-        }
         Ok(data)
     }
 
@@ -132,7 +133,7 @@ impl Repairer<'_> {
         let Self { replicas, replica, snapshot } = self;
         let located = self.locate().await?;
         let bad = located.find_unreadable(range).await?;
-        let Some((declarations, tls)) = replicas.verifiers.cluster.get().filter(|_| !bad.is_empty()) else {
+        let Some((declarations, tls)) = replicas.cluster.get().filter(|_| !bad.is_empty()) else {
             return Ok(Attempt { missing: bad, ..Attempt::default() });
         };
         let volume = replicas.context.hub.replica(replica).ok_or_else(|| not_found(replica))?.volume;
@@ -225,12 +226,19 @@ impl Repairer<'_> {
         Ok(attempt)
     }
 
+    /// Repairs a byte range, and reports the blocks in it that are lost.
+    pub(super) async fn repair_range(self, range: Range<u64>) -> Result<(), AgentError> {
+        for start in range.clone().step_by(CHUNK_BYTES as usize) {
+            self.repair(start..range.end.min(start + CHUNK_BYTES)).await?;
+        }
+        Ok(())
+    }
+
     /// Reads and verifies whole blocks through an export of the snapshot. Returns the data, and the lost ranges, for which
     /// the data has zeroes.
     pub(crate) async fn read(
         self,
         connection: &nbd::Client,
-        verifier: Option<&Verifier>,
         offset: u64,
         buffer: Vec<u8>,
     ) -> Result<(Vec<u8>, Vec<Range<u64>>), AgentError> {
@@ -256,11 +264,6 @@ impl Repairer<'_> {
                 (data, missing)
             }
         };
-        if let Some(verifier) = verifier {
-            for part in subtract(std::slice::from_ref(&range), &lost) {
-                verifier.verify(part.start, &data[within(&part)]).await?;
-            }
-        }
         Ok((data, lost))
     }
 

@@ -13,7 +13,7 @@ async fn pair() -> Node {
         node.replicas.start(request).await.unwrap();
         node.replicas.promote(name, promotion(3, "e3")).await.unwrap();
     }
-    let taken = SnapshotRequest { snapshot: SNAPSHOT, epoch: 3, instance: "e3".to_owned(), checksums: false };
+    let taken = SnapshotRequest { snapshot: SNAPSHOT, epoch: 3, instance: "e3".to_owned() };
     node.replicas.snapshot("v-r-1", taken).await.unwrap();
     node
 }
@@ -64,7 +64,7 @@ async fn rule_19_a_snapshot_that_was_missed_is_copied_beside_what_is_served_and_
         assert!(parts == growing || starts == [Some(0), Some(1), Some(2)], "{parts:?}");
     }
     // A request to take that snapshot comes from an abandoned attempt.
-    let late = SnapshotRequest { snapshot: SNAPSHOT, epoch: 3, instance: "e3".to_owned(), checksums: false };
+    let late = SnapshotRequest { snapshot: SNAPSHOT, epoch: 3, instance: "e3".to_owned() };
     assert!(matches!(node.replicas.snapshot("v-r-2", late).await, Err(AgentError::Exists(_))));
     let asked = node.plane.state.lock().unwrap().called("copy_difference").len();
     copy(&node, "v-r-2").await.unwrap();

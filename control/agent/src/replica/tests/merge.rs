@@ -10,12 +10,11 @@ async fn a_long_deletion_blocks_neither_fencing_nor_snapshots_and_outlives_its_c
         let instance = format!("e{epoch}");
         node.replicas.promote("v-r-1", promotion(epoch, &instance)).await.unwrap();
         let snapshot = Uuid::new_v4();
-        node.replicas.snapshot("v-r-1", SnapshotRequest { snapshot, epoch, instance, checksums: false }).await.unwrap();
+        node.replicas.snapshot("v-r-1", SnapshotRequest { snapshot, epoch, instance }).await.unwrap();
         snapshot
     };
     let set_unmerged = |clusters: u64| {
         let mut state = node.plane.state.lock().unwrap();
-        state.has_journal = true;
         state.unmerged = clusters;
     };
     let exists = |snapshot: &Uuid| node.lvols().contains(&state::snapshot_lvol_name("v-r-1", snapshot));

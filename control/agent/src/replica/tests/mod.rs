@@ -13,11 +13,11 @@ use mirror_core::{
 use std::path::Path;
 use uuid::Uuid;
 
+mod checksums;
 mod clones;
 mod copies;
 mod grow;
 mod merge;
-mod metadata_snapshots;
 mod restore;
 mod space;
 
@@ -138,6 +138,7 @@ pub(super) fn superblock(replica: &str, number: u64, lineage: &str) -> Superbloc
 
 fn promotion(epoch: u64, instance: &str) -> Promotion {
     Promotion {
+        legacy_engine: false,
         keys: Default::default(),
         volume: "v".to_owned(),
         epoch,
@@ -657,7 +658,6 @@ async fn rule_19_a_replica_takes_snapshots_for_the_engine_that_it_was_promoted_t
         snapshot: Uuid::from_u128(snapshot),
         epoch,
         instance: instance.to_owned(),
-        checksums: false,
     };
     for (epoch, instance) in [(2, "e3"), (3, "e2"), (4, "e4")] {
         let refused = node.replicas.snapshot("v-r-1", ask(1, epoch, instance)).await.unwrap_err();
@@ -707,7 +707,7 @@ async fn rule_19_a_replica_serves_a_prepared_head_from_the_promote_that_names_it
     node.replicas.promote("v-r-1", promotion(3, "e3")).await.unwrap();
     let snapshot = Uuid::from_u128(1);
     let head = Uuid::from_u128(2);
-    let taken = SnapshotRequest { snapshot, epoch: 3, instance: "e3".to_owned(), checksums: false };
+    let taken = SnapshotRequest { snapshot, epoch: 3, instance: "e3".to_owned() };
     node.replicas.snapshot("v-r-1", taken).await.unwrap();
     let ask = |snapshot, epoch, instance: &str| HeadRequest { head, snapshot, epoch, instance: instance.to_owned() };
     let refused = node.replicas.prepare_head("v-r-1", ask(snapshot, 2, "e2")).await.unwrap_err();
@@ -775,10 +775,7 @@ async fn a_head_that_no_record_names_goes_when_it_is_discarded_or_with_the_next_
     node.replicas.start(request(true)).await.unwrap();
     node.replicas.promote("v-r-1", promotion(3, "e3")).await.unwrap();
     let snapshot = Uuid::from_u128(1);
-    node.replicas
-        .snapshot("v-r-1", SnapshotRequest { snapshot, epoch: 3, instance: "e3".to_owned(), checksums: false })
-        .await
-        .unwrap();
+    node.replicas.snapshot("v-r-1", SnapshotRequest { snapshot, epoch: 3, instance: "e3".to_owned() }).await.unwrap();
     let before = node.lvols();
     for discarded in [true, false] {
         let head = Uuid::new_v4();

@@ -238,6 +238,7 @@ impl World {
             }
             AgentCall::RemoveDisk { disk } | AgentCall::ReleaseDisk { disk } => self.remove_disk(node, disk),
             AgentCall::SetReplicaDescription { .. } => Err("the modeled agent stores no descriptions"),
+            AgentCall::VerifyReplica { .. } => Err("the modeled agent does not verify snapshots"),
             AgentCall::FlattenReplica { .. } => Err("the modeled agent does not flatten replicas"),
             AgentCall::StartReplica { name, create, size_bytes, source, .. } => {
                 self.start_replica(node, name, (*create, *size_bytes), source.as_ref())

@@ -1,14 +1,18 @@
-//! Volume verification: requests in `spec.verify`, scheduled runs, and known corruption in `status.integrity` (ADR 20).
+//! Volume verification: requests in `spec.verify`, scheduled runs, and known corruption in `status.integrity` (ADR 80).
 //!
 //! *States.*
 //! ```text
 //! request, or the interval elapsed ──▶ verifying: the engine checks all replicas ──▶ verified, with the findings
 //!                                              └─ interrupted: the next engine resumes at `position`
 //! ```
+//! The replicas first verify their snapshots (see [`replicas`]). A detached volume is then attached for maintenance.
+//!
 //! *Invariants.* One verification runs at a time, and a request waits for the one in progress. Progress is written to
 //! the status in coarse steps. Findings outlive the engine that found them.
 //!
 //! *Failures.* An error from the agent is shown in the message, and the call is retried after its backoff.
+
+pub(super) mod replicas;
 
 use addax_api::Time;
 use addax_api::Volume;
@@ -27,6 +31,10 @@ use crate::model::{hash, patch};
 const STEPS: i64 = 20;
 /// Time for which the result of a verification stays visible before a repair starts the next one.
 const REPAIR_PAUSE: SignedDuration = SignedDuration::from_secs(10);
+/// Length in seconds of the daily window in which a detached volume begins a scheduled run. Each volume has its own
+/// window, so that overdue volumes are not all attached at the same time.
+const WINDOW_SECONDS: i64 = 300;
+const DAY_SECONDS: i64 = 24 * 3600;
 
 pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     if pass.old.is_being_erased() {
@@ -40,6 +48,7 @@ pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
         status.without_checksums.clone_from(&seen.without_checksums);
         remember(&mut status.corruptions, &seen.corruptions);
     }
+    replicas::report_checksums(pass, config, &mut status);
     begin(pass, config, &mut status);
     if let Some(verify) = status.verify.as_mut().filter(|verify| verify.is_under_way()) {
         resume(pass, config, verify, seen.as_ref());
@@ -91,11 +100,12 @@ fn needs_repair(status: &IntegrityStatus, ranges: &[Corruption]) -> bool {
     ranges.iter().any(|range| !status.repair_attempts.contains(range))
 }
 
-/// Whether a verification is due or running to repair what a replica cannot read.
-pub(super) fn repair_needs_engine(pass: &Pass<'_>, config: &VolumeConfig) -> bool {
+/// Whether a verification is ready for the engine, or is due to repair what a replica cannot read.
+pub(super) fn needs_engine(pass: &Pass<'_>, config: &VolumeConfig) -> bool {
     let status = pass.old.status.as_ref().and_then(|status| status.integrity.clone()).unwrap_or_default();
     let ranges = repairable(pass, config);
-    needs_repair(&status, &ranges) || (!ranges.is_empty() && status.verify.is_some_and(|verify| verify.is_under_way()))
+    let is_ready = |verify: &VerifyStatus| !ranges.is_empty() || replicas::awaited(pass, config, verify).is_none();
+    needs_repair(&status, &ranges) || status.verify.is_some_and(|verify| verify.is_under_way() && is_ready(&verify))
 }
 
 /// Starts a pending request, a scheduled run, or a run that repairs what a replica cannot read (rule 35).
@@ -141,7 +151,10 @@ fn scheduled(pass: &mut Pass<'_>, latest: Option<&VerifyStatus>, needs_repair: b
     let days = pass.settings.verify_interval_days;
     let created_at = pass.old.metadata.creation_timestamp.as_ref().map(|time| time.0);
     let since = latest.and_then(|latest| latest.ended_at.as_ref()).map(|time| time.0).or(created_at)?;
-    if (days == 0 && !needs_repair) || !members::serving(pass) {
+    let is_serving = members::serving(pass);
+    let has_data =
+        pass.replicas.values().filter_map(|replica| replica.status.as_ref()).any(|status| status.used_bytes() > 0);
+    if (days == 0 && !needs_repair) || (!is_serving && (needs_repair || !has_data)) {
         return None;
     }
     let interval = if needs_repair { REPAIR_PAUSE } else { SignedDuration::from_hours(24 * days) };
@@ -150,12 +163,25 @@ fn scheduled(pass: &mut Pass<'_>, latest: Option<&VerifyStatus>, needs_repair: b
         pass.actions.push(Action::RequeueAt(due));
         return None;
     }
+    let phase = (pass.now.as_second() - i64::from(hash::hash(&[pass.name]) as u32)).rem_euclid(DAY_SECONDS);
+    if !is_serving && phase >= WINDOW_SECONDS {
+        pass.actions.push(Action::RequeueAt(patch::after(pass.now, DAY_SECONDS - phase)));
+        return None;
+    }
     let request =
         pass.old.spec.verify.as_ref().map(|request| format!("/{}", short_id(&request.id))).unwrap_or_default();
     Some(format!("s{}{request}", pass.now.as_second()))
 }
 
 fn resume(pass: &mut Pass<'_>, config: &VolumeConfig, verify: &mut VerifyStatus, seen: Option<&AgentIntegrity>) {
+    verify.snapshots = replicas::totals(pass, verify);
+    // Snapshots come first, because their repair also repairs the current data that they share.
+    if let Some(message) =
+        replicas::awaited(pass, config, verify).filter(|_| seen.is_none_or(|seen| seen.pass != verify.id))
+    {
+        verify.message = message;
+        return;
+    }
     let Some(seen) = seen else {
         "waiting for the volume to be attached".clone_into(&mut verify.message);
         return;
@@ -206,8 +232,15 @@ fn set_intact_condition(pass: &mut Pass<'_>, status: &IntegrityStatus, seen: Opt
             );
             pass.set_condition(CONDITION_INTACT, false, "Corrupted", &text);
         }
+        Some(verify) if verify.snapshots.lost > 0 => {
+            let text = format!(
+                "{} bytes of snapshots are corrupted, and cannot be repaired; see status.unreadable of the replicas",
+                verify.snapshots.lost
+            );
+            pass.set_condition(CONDITION_INTACT, false, "Corrupted", &text);
+        }
         _ if damaged => {
-            let latest = status.corruptions.iter().rfind(|place| place.outcome != CorruptionOutcome::Repaired);
+            let latest = status.corruptions.iter().rfind(|place| is_damage(place));
             let found = latest.map_or_else(|| "a read found blocks that cannot be repaired".to_owned(), describe);
             let text = format!("{found}; see status.integrity.corruptions");
             pass.set_condition(CONDITION_INTACT, false, "Corrupted", &text);
@@ -220,11 +253,18 @@ fn set_intact_condition(pass: &mut Pass<'_>, status: &IntegrityStatus, seen: Opt
     }
 }
 
+fn is_damage(place: &Corruption) -> bool {
+    matches!(place.outcome, CorruptionOutcome::Lost | CorruptionOutcome::Undecided)
+}
+
 fn describe(Corruption { replica, offset, length, outcome }: &Corruption) -> String {
     let finding = match outcome {
         CorruptionOutcome::Repaired => "were unreadable or corrupted, and have been repaired from another replica",
         CorruptionOutcome::Lost => "are lost: no in-sync replica has the data, so reads fail until it is overwritten",
         CorruptionOutcome::Undecided => "differ from another replica, and could not be repaired",
+        CorruptionOutcome::Accepted => {
+            "had no valid checksum after a power loss, and were accepted without verification"
+        }
     };
     format!("{length} bytes at offset {offset} of replica {replica} {finding}")
 }
@@ -235,15 +275,21 @@ pub(super) fn events(old: &Volume, new: &Volume) -> Vec<Action> {
     let before = of(old);
     let now = of(new);
     let added = now.corruptions.iter().filter(|place| !before.corruptions.contains(place));
-    let worst = added.max_by_key(|place| place.outcome != CorruptionOutcome::Repaired);
+    let (accepted, corrupted): (Vec<_>, Vec<_>) = added.partition(|place| place.outcome == CorruptionOutcome::Accepted);
+    let worst = corrupted.into_iter().max_by_key(|place| is_damage(place));
     let mut events =
         Vec::from_iter(worst.map(|place| patch::event(old, Severity::Warning, "DataCorruption", describe(place))));
+    events.extend(
+        accepted.last().map(|place| patch::event(old, Severity::Warning, "ChecksumsRecomputed", describe(place))),
+    );
     let ended = |status: &IntegrityStatus| status.verify.clone().filter(|verify| !verify.is_under_way());
     if let Some(verify) = ended(&now).filter(|verify| ended(&before).is_none_or(|before| before.id != verify.id)) {
         let severity = if verify.is_good() { Severity::Normal } else { Severity::Warning };
         let message = format!(
             "{} bytes were repaired, {} are lost, and {} differ between replicas",
-            verify.repaired, verify.lost, verify.undecided
+            verify.repaired.saturating_add(verify.snapshots.repaired),
+            verify.lost.max(verify.snapshots.lost),
+            verify.undecided
         );
         events.push(patch::event(old, severity, "Verified", message));
     }

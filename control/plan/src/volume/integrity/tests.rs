@@ -1,6 +1,8 @@
 use std::sync::Arc;
 
-use addax_api::integrity::{CorruptionOutcome, VerifyRequest};
+use addax_api::integrity::{
+    ChecksumState, CorruptionOutcome, ReplicaIntegrity, SnapshotTotals, SnapshotVerification, VerifyRequest,
+};
 use addax_api::{ConditionStatus, condition};
 
 use super::*;
@@ -160,4 +162,67 @@ fn an_unreadable_range_of_a_head_starts_one_verification_and_another_after_a_pee
     peer.status.as_mut().unwrap().unreadable.push(repair);
     seen.replicas.put(Arc::new(peer));
     assert!(verify(&step_at(&seen, REPAIR_PAUSE.as_secs()).0).is_under_way());
+}
+
+/// Gives replica `b` a snapshot and a report.
+fn report(seen: &mut Observed, checksums: ChecksumState, verification: Option<SnapshotVerification>) {
+    let mut replica = seen.replicas.get("b").unwrap().clone();
+    let status = replica.status.as_mut().unwrap();
+    status.allocated_bytes = 4096;
+    status.snapshots = Some([("s".to_owned(), Default::default())].into());
+    status.integrity = Some(Box::new(ReplicaIntegrity { checksums, message: "why".to_owned(), verification }));
+    seen.replicas.put(Arc::new(replica));
+}
+
+#[test]
+fn snapshots_are_verified_first_and_a_loss_in_them_fails_the_verification() {
+    let mut seen = attached();
+    tell(&mut seen, AgentIntegrity::default());
+    report(&mut seen, ChecksumState::Active, None);
+    change(&mut seen, |v| v.spec.verify = Some(VerifyRequest { id: "x".to_owned(), bytes_per_second: 7 }));
+    let (mut seen, asked) = step_at(&seen, 0);
+    assert_eq!(asked, []);
+    let totals = SnapshotTotals { read: 8192, repaired: 0, lost: 4096 };
+    let run = SnapshotVerification { id: "x".to_owned(), finished: true, totals, message: String::new() };
+    report(&mut seen, ChecksumState::Active, Some(run));
+    assert_eq!(step_at(&seen, 1).1, [call(0)]);
+    tell(&mut seen, AgentIntegrity { pass: "x".to_owned(), finished: true, ..AgentIntegrity::default() });
+    let done = verify(&step_at(&seen, 2).0);
+    assert!(!done.is_under_way() && !done.is_good() && done.snapshots == totals);
+}
+
+#[test]
+fn a_replica_without_checksums_is_named_unless_they_are_disabled() {
+    let mut seen = attached();
+    assert!(crate::upgrade::checksum_warning(&seen).is_some(), "the replicas of version 0.1 report nothing");
+    report(&mut seen, ChecksumState::Unavailable, None);
+    let message = |seen: &Observed| {
+        let status = step_at(seen, 0).0.volumes.get("v")?.status.clone()?;
+        Some(condition::get(&status.conditions, addax_api::volume::CONDITION_CHECKSUMS_MISSING)?.message.clone())
+    };
+    assert_eq!(message(&seen).unwrap(), "replica b has no checksums: why");
+    change(&mut seen, |v| v.spec.checksums = false);
+    assert_eq!((message(&seen), crate::upgrade::checksum_warning(&seen)), (None, None));
+}
+
+#[test]
+fn an_overdue_detached_volume_is_attached_in_its_daily_window() {
+    let mut seen = observed()
+        .with(node("n2"))
+        .with(volume("v").replicas(1).in_sync(&["b"]))
+        .with(attachment("v"))
+        .with(replica("b", "v").on("n2", "d").running().was_healthy(0));
+    report(&mut seen, ChecksumState::Active, None);
+    change(&mut seen, |v| v.metadata.creation_timestamp = Some(Time(at(-40 * DAY_SECONDS))));
+    let has_begun = |seen: &Observed| {
+        seen.volumes.get("v").and_then(|v| v.status.as_ref()?.integrity.as_ref()?.verify.as_ref()).is_some()
+    };
+    let steps = (-DAY_SECONDS..0).step_by(WINDOW_SECONDS as usize).map(|second| step_at(&seen, second).0);
+    let mut begun: Vec<Observed> = steps.filter(has_begun).collect();
+    assert_eq!(begun.len(), 1);
+    let tickets = |seen: &Observed| step_at(seen, 0).0.attachments.get("v").unwrap().spec.tickets.len();
+    assert_eq!(tickets(&begun[0]), 0, "snapshots need no engine");
+    let run = SnapshotVerification { id: verify(&begun[0]).id, finished: true, ..SnapshotVerification::default() };
+    report(&mut begun[0], ChecksumState::Active, Some(run));
+    assert_eq!(tickets(&begun[0]), 1);
 }

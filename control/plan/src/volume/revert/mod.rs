@@ -45,8 +45,6 @@ use crate::model::predicates::{held, is_eligible, restore_obstacle};
 pub const TICKET: &str = "snapshot-revert";
 /// Timeout of a revert, in seconds.
 const WITHIN_SECONDS: i64 = 180;
-/// Lowest expected rate at which replicas verify a snapshot, in bytes per second.
-const VERIFY_BYTES_PER_SECOND: i64 = 16 << 20;
 /// The pause between two attempts, in seconds.
 const PAUSE_SECONDS: i64 = 2;
 /// Maximum length of `status.previousReverts`.
@@ -236,12 +234,9 @@ fn advance(pass: &mut Pass<'_>, config: &VolumeConfig, revert: &mut RevertStatus
         return None;
     }
     let began = revert.started_at.clone().map_or(pass.now, |time| time.0);
-    // An attempt that has not failed may still be verifying the snapshot.
-    let may_be_verifying = pass.old.spec.checksums && open && !revert.head.is_empty();
-    let seconds = WITHIN_SECONDS + if may_be_verifying { config.size / VERIFY_BYTES_PER_SECOND } else { 0 };
-    let due = patch::after(began, seconds);
+    let due = patch::after(began, WITHIN_SECONDS);
     if due <= pass.now {
-        let why = format!("the revert did not complete within {seconds} s; {}", revert.message);
+        let why = format!("the revert did not complete within {WITHIN_SECONDS} s; {}", revert.message);
         end(pass, revert, RevertPhase::Failed, &why);
         return None;
     }

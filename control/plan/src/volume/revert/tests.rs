@@ -189,16 +189,9 @@ fn an_attempt_that_is_over_is_followed_by_another_one_until_the_time_is_up_and_t
 }
 
 #[test]
-fn a_revert_waits_for_the_verification_of_its_snapshot_and_fails_if_that_is_corrupt() {
+fn a_revert_fails_immediately_if_the_agent_reports_corruption() {
     let (seen, _) = step(&asked(), 0);
     let (seen, first) = step(&open(seen, 4, &[]), 1);
-    let seen = change(seen, |volume| {
-        volume.spec.checksums = true;
-        volume.spec.size = 1 << 30;
-        volume.status.as_mut().unwrap().config.as_mut().unwrap().size = 1 << 30;
-    });
-    assert_eq!(revert(&step(&seen, WITHIN_SECONDS + 1).0).phase, RevertPhase::Reverting);
-    assert_eq!(revert(&step(&seen, 2 * WITHIN_SECONDS).0).phase, RevertPhase::Failed);
     let target = CallTarget::Revert("v".to_owned(), head(&first));
     let mut seen = seen.with(failure("n1", target.clone(), "the snapshot is corrupt", 9));
     seen.agents.get_mut("n1").unwrap().failures.get_mut(&target).unwrap().corrupt = true;

@@ -1,0 +1,53 @@
+//! Adds the checksum table to a disk in the redundant format (ADR 80).
+//!
+//! *Invariant.* No metadata area has checksums. A mirror overwrites it without a flush, and must read it after a power
+//! loss. Existing areas are excluded before the table is added, and new ones when they are created.
+//!
+//! *Failures.* A disk without a table stays usable, and its replicas report why they have no checksums.
+
+use addax_api::node::{FORMAT_JOURNALED, FORMAT_REDUNDANT};
+
+use super::ReadyDisk;
+use crate::rpc::{Lvstore, RpcError};
+use crate::state::is_meta_lvol;
+
+/// Whether a disk has a checksum table.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum ChecksumTable {
+    /// The disk has not been measured yet.
+    #[default]
+    Unknown,
+    /// The table exists.
+    Present,
+    /// The table does not exist. The text gives the reason and the remedy.
+    Missing(String),
+}
+
+impl ChecksumTable {
+    /// Describes an lvstore. `error` is the reason why [`add`] has last failed.
+    pub(super) fn of(store: &Lvstore, node: &str, disk: &str, error: Option<&str>) -> Self {
+        let why = match (store.format(), error) {
+            (FORMAT_REDUNDANT, None) if store.has_checksums => return Self::Present,
+            (FORMAT_REDUNDANT, None) => "has no checksum table yet".to_owned(),
+            (FORMAT_REDUNDANT, Some(error)) => {
+                format!(
+                    "cannot allocate its checksum table ({error}); delete snapshots if it is full, or else evict it"
+                )
+            }
+            (FORMAT_JOURNALED, _) => format!("has the journaled format; run `addax disk upgrade {node} {disk}`"),
+            _ => format!("has SPDK's format; add another disk, and run `addax disk evict {node} {disk}`"),
+        };
+        Self::Missing(format!("disk {node}/{disk} {why}"))
+    }
+}
+
+/// Adds the table to a redundant lvstore, or extends it after an expansion.
+pub(super) async fn add(disk: &ReadyDisk, store: &Lvstore) -> Result<(), RpcError> {
+    let client = &disk.plane.client;
+    if !store.has_checksums {
+        for lvol in client.lvols_of(&disk.store).await?.iter().filter(|lvol| is_meta_lvol(&lvol.name)) {
+            client.addax_lvol_set_checksums(&lvol.uuid, false).await?;
+        }
+    }
+    client.addax_lvol_enable_checksums(&disk.store).await
+}

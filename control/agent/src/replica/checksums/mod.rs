@@ -1,0 +1,159 @@
+//! Enables or disables the checksums of a replica, and reports their state (ADR 80).
+//!
+//! The lvstore stores and verifies the checksums. The owner sets the flag of the head from the volume description. Data
+//! that was written without checksums gets them from a background [`scan`], which needs neither an engine nor a manager.
+//!
+//! *Invariants.*
+//! - A replica without a description has checksums, so that its first writes are covered.
+//! - `checksums_complete` is cleared durably before the flag is cleared, and is set only after a whole scan.
+//! - Only the head is ever disabled. Snapshots keep their checksums, because clones of other volumes may share them.
+//! - The head has no checksums while an engine of version 0.1 is admitted. That engine would treat the outdated checksums
+//!   after a power loss as bad sectors.
+//!
+//! *Failures.* A failed step is reported and retried, and the replica keeps serving. An interrupted scan starts again.
+
+mod import;
+mod scan;
+
+use addax_api::description::VolumeDescription;
+use addax_proto::engine_v1::{self as pb, ChecksumState};
+use tokio_util::task::AbortOnDropHandle;
+use uuid::Uuid;
+
+pub(super) use self::scan::Permits;
+use self::scan::Scan;
+use super::owner::Owner;
+use crate::disk::ChecksumTable;
+use crate::error::AgentError;
+use crate::state::ReplicaRecord;
+
+/// Returns whether a volume description requests checksums.
+pub(super) fn are_requested(description: &str) -> bool {
+    VolumeDescription::parse(description).spec.is_none_or(|spec| spec.checksums)
+}
+
+/// Everything that determines the flag of the head and the reported state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Inputs {
+    opening: Uuid,
+    head: Uuid,
+    table: ChecksumTable,
+    is_requested: bool,
+    legacy_engine: bool,
+    is_complete: bool,
+}
+
+impl Inputs {
+    fn state(&self) -> (ChecksumState, &str) {
+        match &self.table {
+            _ if !self.is_requested => (ChecksumState::Disabled, ""),
+            ChecksumTable::Missing(why) => (ChecksumState::Unavailable, why),
+            _ if self.legacy_engine => (
+                ChecksumState::Unavailable,
+                "its last engine has version 0.1; attach the volume with a current engine image",
+            ),
+            _ if self.is_complete => (ChecksumState::Active, ""),
+            _ => (ChecksumState::Computing, ""),
+        }
+    }
+}
+
+/// The owner's state for checksums and verifications.
+#[derive(Debug, Default)]
+pub(super) struct Checksums {
+    applied: Option<Inputs>,
+    /// Why the current inputs could not be applied.
+    pub(super) error: Option<AgentError>,
+    computing: Option<AbortOnDropHandle<()>>,
+    verification: Option<(pb::SnapshotVerification, AbortOnDropHandle<()>)>,
+}
+
+impl Checksums {
+    /// Waits for the scan that computes checksums, and returns whether it has completed.
+    pub(super) async fn computed(&mut self) -> bool {
+        let Some(task) = &mut self.computing else { return std::future::pending().await };
+        let result = task.await;
+        self.computing = None;
+        result.is_ok()
+    }
+
+    /// Records the progress of a verification, unless another one has replaced it.
+    pub(super) fn record(&mut self, progress: pb::SnapshotVerification) {
+        if let Some((known, _)) = self.verification.as_mut().filter(|(known, _)| known.id == progress.id) {
+            *known = progress;
+        }
+    }
+
+    pub(super) fn describe(&self) -> Option<pb::ReplicaIntegrity> {
+        let (state, message) = match &self.error {
+            Some(error) => (ChecksumState::Unavailable, format!("cannot configure its checksums (retrying): {error}")),
+            None => self.applied.as_ref().map(Inputs::state).map(|(state, why)| (state, why.to_owned()))?,
+        };
+        let verification = self.verification.as_ref().map(|(progress, _)| progress.clone());
+        Some(pb::ReplicaIntegrity { checksums: state.into(), message, verification })
+    }
+}
+
+impl Owner {
+    fn checksum_inputs(&self) -> Option<Inputs> {
+        let record = self.known_record().ok()?;
+        Some(Inputs {
+            opening: self.opening()?,
+            head: record.lvol?,
+            table: Some(self.checksum_table()).filter(|table| *table != ChecksumTable::Unknown)?,
+            is_requested: are_requested(&record.description),
+            legacy_engine: record.legacy_engine,
+            is_complete: record.checksums_complete,
+        })
+    }
+
+    /// Brings the flag of the head and the scan up to date. Does nothing if their inputs have not changed.
+    pub(super) async fn reconcile_checksums(&mut self) {
+        let inputs = self.checksum_inputs();
+        if inputs == self.checksums.applied && self.checksums.error.is_none() {
+            return;
+        }
+        self.checksums.computing = None;
+        self.checksums.error = match &inputs {
+            Some(inputs) => self.apply_checksums(inputs).await.err(),
+            None => None,
+        };
+        self.checksums.applied = inputs;
+        self.tell();
+    }
+
+    async fn apply_checksums(&mut self, inputs: &Inputs) -> Result<(), AgentError> {
+        let disk = self.require_disk()?;
+        let (state, _) = inputs.state();
+        if inputs.is_complete && state != ChecksumState::Active {
+            self.save_completeness(false).await?;
+        }
+        disk.plane.client.addax_lvol_set_checksums(&inputs.head, inputs.is_requested && !inputs.legacy_engine).await?;
+        if state == ChecksumState::Computing {
+            let scan = Scan::new(self, 0).compute(self.known_record()?.clone());
+            self.checksums.computing = Some(AbortOnDropHandle::new(tokio::spawn(scan)));
+        }
+        Ok(())
+    }
+
+    async fn save_completeness(&mut self, checksums_complete: bool) -> Result<(), AgentError> {
+        let record = self.known_record()?.clone();
+        self.save(ReplicaRecord { checksums_complete, ..record }).await
+    }
+
+    /// Records that all checksums have been computed.
+    pub(super) async fn finish_computing(&mut self) {
+        self.checksums.error = self.save_completeness(true).await.err();
+        self.measure_disk();
+    }
+
+    /// Starts verifying the snapshots, unless the verification with this ID has already started.
+    pub(super) fn verify_snapshots(&mut self, id: String, bytes_per_second: u64) {
+        if self.checksums.verification.as_ref().is_none_or(|(known, _)| known.id != id) {
+            let task = tokio::spawn(Scan::new(self, bytes_per_second).verify(id.clone()));
+            let progress = pb::SnapshotVerification { id, ..pb::SnapshotVerification::default() };
+            self.checksums.verification = Some((progress, AbortOnDropHandle::new(task)));
+            self.tell();
+        }
+    }
+}

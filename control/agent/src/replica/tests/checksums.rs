@@ -1,0 +1,62 @@
+//! The checksum flags of a replica's lvols.
+
+use addax_api::VolumeSpec;
+use addax_api::description::VolumeDescription;
+use pb::ChecksumState;
+
+use super::*;
+
+async fn wait_for(node: &Node, state: ChecksumState) -> String {
+    for _ in 0..3000 {
+        let report = node.hub.replica("v-r-1").and_then(|replica| replica.integrity);
+        if let Some(report) = report.filter(|report| report.checksums() == state) {
+            return report.message;
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    panic!("the checksums do not become {state:?}");
+}
+
+/// Removes the calls that concern checksums, and returns each with its lvol and its flag.
+fn take_calls(node: &Node) -> Vec<String> {
+    let calls = std::mem::take(&mut node.plane.state.lock().unwrap().calls);
+    let meta = node.with_store(|store| store.lvols["v-r-1-meta"].uuid.clone());
+    let describe = |(method, params): (String, serde_json::Value)| {
+        let lvol = if params["name"] == meta { "meta" } else { "head" };
+        match method.as_str() {
+            "addax_lvol_enable_checksums" => Some("table".to_owned()),
+            "addax_lvol_set_checksums" => Some(format!("{lvol} {}", params["enabled"])),
+            "addax_lvol_verify" => Some(format!("scan {lvol}")),
+            _ => None,
+        }
+    };
+    let mut described: Vec<String> = calls.into_iter().filter_map(describe).collect();
+    described.dedup();
+    described
+}
+
+#[tokio::test]
+async fn checksums_follow_the_disk_the_description_and_the_engine() {
+    let node = node().await;
+    node.replicas.start(request(true)).await.unwrap();
+    assert!(wait_for(&node, ChecksumState::Unavailable).await.contains("addax disk evict n d"));
+    take_calls(&node);
+
+    node.plane.state.lock().unwrap().is_redundant = true;
+    node.status.send_modify(|_| {});
+    wait_for(&node, ChecksumState::Active).await;
+    assert_eq!(take_calls(&node)[..4], ["meta false", "table", "head true", "scan head"]);
+
+    node.replicas.promote("v-r-1", Promotion { legacy_engine: true, ..promotion(1, "e1") }).await.unwrap();
+    assert_eq!(take_calls(&node), ["head false"], "the flag is cleared before the engine is admitted");
+    wait_for(&node, ChecksumState::Unavailable).await;
+    node.replicas.promote("v-r-1", promotion(2, "e2")).await.unwrap();
+    wait_for(&node, ChecksumState::Active).await;
+    assert!(take_calls(&node).contains(&"scan head".to_owned()));
+
+    let spec = Some(VolumeSpec { checksums: false, ..VolumeSpec::with_size(1 << 20) });
+    let description = VolumeDescription { spec, ..VolumeDescription::default() };
+    node.replicas.set_description("v-r-1", description.to_json()).await.unwrap();
+    wait_for(&node, ChecksumState::Disabled).await;
+    assert_eq!(take_calls(&node), ["head false"]);
+}
