@@ -8,28 +8,33 @@ const SEEDS: u64 = 20_000;
 /// Seeds that last revealed the rarer bugs. They are tried first, which saves minutes. An outdated entry only makes its
 /// test slower; `--nocapture` prints the new seed.
 const KNOWN_SEEDS: &[(&str, u64)] = &[
+    ("AcceptedOutsideDirtyRegion", 69),
     ("OutdatedChecksumIsLost", 128),
-    ("SingleReplicaNotScanned", 365),
     ("Rule01AnySource", 202),
     ("Rule01HostsStay", 208),
     ("Rule08StampsByNumber", 405),
-    ("Rule09DirtyNotStamped", 294),
+    ("Rule09DirtyNotStamped", 235),
     ("Rule09JoinWithoutStamps", 453),
-    ("Rule09RevertKeepsStamps", 68),
-    ("Rule12EjectAlthoughSuspect", 210),
-    ("Rule12OneByOne", 69),
-    ("Rule13FencedCountsAsDone", 94),
-    ("Rule13NoDrain", 181),
+    ("Rule09RevertKeepsStamps", 92),
+    ("Rule12EjectAlthoughSuspect", 37),
+    ("Rule12OneByOne", 129),
+    ("Rule13FencedCountsAsDone", 22),
+    ("Rule13NoDrain", 28),
     ("Rule14EpochForgotten", 61),
     ("Rule16LastOwnerDead", 232),
-    ("Rule24CleanOpenUnchecked", 86),
-    ("Rule24PeersIgnored", 113),
+    ("Rule16NoWait", 84),
+    ("Rule18ReadInherited", 63),
+    ("Rule21ReadUnfenced", 14205),
+    ("Rule24CleanOpenUnchecked", 70),
+    ("Rule24GenerationsTrusted", 151),
+    ("Rule24PeersIgnored", 128),
     ("Rule24ReconnectWithoutResync", 126),
     ("Rule33LeaseFromRecordedSet", 385),
     ("Rule33LogOfEarlierBoot", 329),
-    ("Rule33OneReplicaOpens", 263),
+    ("Rule33OneReplicaOpens", 36),
     ("Rule33RestoredFenceTrusted", 841),
-    ("Rule33RolledBackCounts", 263),
+    ("Rule33RolledBackCounts", 154),
+    ("SingleReplicaNotScanned", 40),
 ];
 
 /// A bug that can be injected into the mirror or its simulated environment.
@@ -114,8 +119,12 @@ fn at(starts: impl IntoIterator<Item = u64>, duration: u64, kind: FaultKind) -> 
 }
 
 /// Returns faults that often leave a write on only some replicas.
-fn crashes_with_a_slow_replica() -> [Vec<Fault>; 2] {
-    [at((150..2400).step_by(150), 0, FaultKind::EngineCrash), at([0], 2400, FaultKind::Slow { replicas: 2 })]
+fn crashes_with_a_slow_replica() -> [Vec<Fault>; 3] {
+    [
+        at((235..2400).step_by(250), 16, FaultKind::CutActive(2)),
+        at((250..2400).step_by(250), 0, FaultKind::EngineCrash),
+        at((250..2400).step_by(250), 150, FaultKind::Slow { replicas: 2 }),
+    ]
 }
 
 const HISTORY: &[&str] = &["a write was lost", "nobody wrote", "differ after a clean close", "copies of snapshot"];
@@ -456,13 +465,7 @@ fn rule_21_recovering_from_replicas_that_were_not_fenced_is_found() {
         "not everything went on",
         "again after hosts have used",
     ];
-    let faults = [
-        at((300..2400).step_by(300), 0, FaultKind::MembershipStoreRestore),
-        at((290..2400).step_by(300), 0, FaultKind::Remove(2)),
-        at((285..2400).step_by(300), 50, FaultKind::DiskHang(0)),
-        at((285..2400).step_by(300), 50, FaultKind::DiskHang(1)),
-    ];
-    is_found_with(ModelBug::Rule21ReadUnfenced, &faults, &seen);
+    is_found(ModelBug::Rule21ReadUnfenced, &seen);
 }
 
 #[test]
