@@ -154,23 +154,10 @@ coverage: ## Measure the planner's line coverage, and fail below 95 % (LLVM_BIN:
 	tests/coverage.py
 
 soak: setup programs ## Inject random faults into a cluster under verified I/O (SOAK_MINUTES=30, SOAK_VOLUMES=10, SOAK_SEED)
-	$(TARGET)/debug/soak
+	$(TARGET)/debug/bench soak --seconds $$((60 * $(or $(SOAK_MINUTES),30))) $(SOAK_VOLUMES:%=--volumes %) $(SOAK_SEED:%=--seed %)
 
-bench: ## Benchmark volumes into target/bench (BENCH=--help); SUITE=states, devices, pauses, rebuilds, node_loss, attach_times, qos, backups, large_volume, spdk_mirror or attack
-ifndef SUITE
-	$(MAKE) build $(if $(SPDK_DIR),spdk)
-	$(OPTIMIZED)/addax-perf bench-volumes $(BENCH)
-	$(if $(BENCH),,$(OPTIMIZED)/addax-perf bench-states)
-else ifeq ($(SUITE),states)
-	$(RELEASE) --bin addax-engine --bin addax-perf
-	$(OPTIMIZED)/addax-perf bench-states $(BENCH)
-else ifeq ($(SUITE),devices)
-	$(RELEASE) --bin addax-engine --bin addax-perf
-	$(OPTIMIZED)/addax-perf bench --engine $(or $(ADDAX_ENGINE_BIN),$(OPTIMIZED)/addax-engine) $(BENCH)
-else
-	$(MAKE) programs build $(if $(SPDK_DIR),spdk)
-	ADDAX_BIN_DIR=$(OPTIMIZED) $(TARGET)/debug/$(SUITE)
-endif
+bench: programs build $(if $(SPDK_DIR),spdk) ## Benchmark large volumes into target/bench (needs 55 GB in TMPDIR; BENCH=--help lists the options and the values of SUITE)
+	ADDAX_BIN_DIR=$(OPTIMIZED) $(TARGET)/debug/bench $(SUITE) $(BENCH)
 
 bench-control: build ## Benchmark three managers with 100 nodes and up to 10000 volumes into target/bench (BENCH=--help)
 	$(RELEASE) --bin bench-control

@@ -79,6 +79,15 @@ pub struct Choice {
     pub extent: u64,
 }
 
+/// A subset of a range: the first `chunk` extents of every `stride` extents, starting at `origin`.
+#[derive(Debug, Clone, Copy)]
+pub struct Subset {
+    pub origin: u64,
+    /// At least 1, and at most `stride`.
+    pub chunk: u64,
+    pub stride: u64,
+}
+
 /// An access sequence; see the module documentation.
 #[derive(Debug, Clone)]
 pub struct Access {
@@ -89,6 +98,7 @@ pub struct Access {
     cursor: u64,
     /// Distance between consecutive extents, unless they are random.
     stride: u64,
+    subset: Option<Subset>,
     rng: Rng,
 }
 
@@ -107,6 +117,7 @@ impl Access {
             extents: extents.max(1),
             cursor: 0,
             stride: 1,
+            subset: None,
             rng: Rng::new(seed),
         }
     }
@@ -124,6 +135,12 @@ impl Access {
         Self { random: false, stride, cursor, ..self }
     }
 
+    /// Makes the sequence number the extents of `subset` instead of all extents.
+    #[must_use]
+    pub fn within(self, subset: Subset) -> Self {
+        Self { subset: Some(subset), ..self }
+    }
+
     /// The next extent.
     #[allow(clippy::should_implement_trait)]
     pub fn next(&mut self) -> Choice {
@@ -139,7 +156,9 @@ impl Access {
             100 => true,
             percent => self.rng.below(100) < u64::from(percent),
         };
-        Choice { write: !read, extent: self.first + extent }
+        let number = self.first + extent;
+        let locate = |Subset { origin, chunk, stride }| origin + number / chunk * stride + number % chunk;
+        Choice { write: !read, extent: self.subset.map_or(number, locate) }
     }
 }
 

@@ -12,9 +12,6 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use uuid::Uuid;
 
 use crate::access::Pattern;
-use crate::bench::states::StateArgs;
-use crate::bench::volumes::VolumeArgs;
-use crate::bench::{BenchArgs, CompareArgs};
 use crate::keys::KeyArgs;
 use crate::load::Limit;
 use crate::session::SessionParams;
@@ -35,34 +32,6 @@ const EXAMPLES: &str = "Examples:
 
 Exit codes: 0 success; 1 mismatch; 2 usage error; 3 I/O or connection error.";
 
-const BENCH_EXAMPLES: &str = "Examples:
-  The quick subset against a built SPDK tree, report under target/bench:
-    SPDK_DIR=/usr/src/spdk addax-perf bench
-  One cell, with longer runs:
-    addax-perf bench --cells malloc/read/4k/qd32/c1 --pairs 9 --seconds 5 --rest no
-  Compare the results before and after a change:
-    addax-perf bench-compare before.json target/bench/bench.json
-
-Exit codes: 0 success; 2 usage error; 3 a run failed.";
-
-const VOLUME_EXAMPLES: &str = "Examples:
-  All cells against a built SPDK tree, with the report under target/bench:
-    SPDK_DIR=/usr/src/spdk addax-perf bench-volumes
-  One long run of one cell, for a profiler:
-    addax-perf bench-volumes --layout single --disk memory --data-plane builtin --cell write/4k/qd1 --pairs 1 --time 30s --idle no
-  The cost of an idle cluster:
-    addax-perf bench-volumes --idle only
-
-Exit codes: 0 success; 2 usage error; 3 a run failed.";
-
-const STATE_EXAMPLES: &str = "Examples:
-  All states in the redundant format, with the report under target/bench:
-    addax-perf bench-states
-  Writes just after a snapshot, in two formats:
-    addax-perf bench-states --state snapshot --format redundant,spdk --disk file --replicas 3
-
-Exit codes: 0 success; 2 usage error; 3 a run failed.";
-
 /// Load generator and data verifier for NVMe/TCP namespaces.
 #[derive(Debug, Parser)]
 #[command(version, after_help = EXAMPLES)]
@@ -80,17 +49,6 @@ pub enum CommandLine {
     /// Write self-describing blocks, read them back, and report lost, stale, torn and misplaced data.
     #[command(after_help = EXAMPLES)]
     Verify(VerifyArgs),
-    /// Benchmark the volumes of a local cluster against upstream SPDK's raid1, lvol and aio stack.
-    #[command(after_help = VOLUME_EXAMPLES)]
-    BenchVolumes(VolumeArgs),
-    /// Benchmark volumes that are thin, cloned or snapshotted against a fully written one.
-    #[command(after_help = STATE_EXAMPLES)]
-    BenchStates(StateArgs),
-    /// Benchmark the data plane against upstream SPDK and a loopback baseline, over a matrix of devices and workloads.
-    #[command(after_help = BENCH_EXAMPLES)]
-    Bench(BenchArgs),
-    /// Compare two result files written by bench.
-    BenchCompare(CompareArgs),
 }
 
 /// Format of the results on standard output.
@@ -106,6 +64,10 @@ pub struct TargetArgs {
     /// Target address, as address, address:port or [address]:port. The port defaults to 4420.
     #[arg(long, value_name = "ADDRESS", value_parser = parse_target)]
     pub target: SocketAddr,
+    /// Address of another path to the subsystem; may be repeated. The paths are tried in turn when the connection is lost
+    /// or the current path is inaccessible.
+    #[arg(long, value_name = "ADDRESS", value_parser = parse_target)]
+    pub standby: Vec<SocketAddr>,
     /// NQN of the subsystem to connect to.
     #[arg(long)]
     pub nqn: String,
@@ -179,6 +141,9 @@ pub struct LoadArgs {
     /// Number of I/O errors after which to abort; 0 means no limit.
     #[arg(long, default_value_t = 100)]
     pub max_errors: u64,
+    /// Add the number of I/Os that completed in every 100 ms to the JSON output.
+    #[arg(long)]
+    pub timeline: bool,
     /// Output format.
     #[arg(short, long, value_enum, default_value = "table")]
     pub output: Output,
@@ -198,6 +163,12 @@ pub struct RunArgs {
     /// In a random pattern, let each core access every block of the region before it repeats any.
     #[arg(long)]
     pub no_repeat: bool,
+    /// Access only the first --chunk bytes of every --stride bytes of the region. Must be a multiple of --bs.
+    #[arg(long, value_name = "SIZE", value_parser = parse_size, requires = "chunk")]
+    pub stride: Option<u64>,
+    /// Number of bytes to access in each stride. Must be a multiple of --bs.
+    #[arg(long, value_name = "SIZE", value_parser = parse_size, requires = "stride")]
+    pub chunk: Option<u64>,
     #[command(flatten)]
     pub load: LoadArgs,
 }
@@ -294,6 +265,7 @@ impl TargetArgs {
         };
         SessionParams {
             controller,
+            standby: self.standby.clone(),
             nsid: self.nsid,
             queues: self.connections,
             ctrl_loss_ns: nanos(self.ctrl_loss_timeout),

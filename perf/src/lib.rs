@@ -11,20 +11,16 @@
 //! | [`verify`] | the verification workload |
 //! | [`run`], [`progress`] | run the workloads on the engine's reactors |
 //! | [`report`] | results as tables and JSON |
-//! | [`bench`] | A/B benchmarks of data planes over a matrix of cells, and their comparison |
-//! | [`plane`] | data-plane process control |
 //!
 //! Exit codes: 0 success, 1 mismatch, 2 usage error, 3 I/O or connection error.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod access;
-pub mod bench;
 pub mod cli;
 pub mod keys;
 pub mod load;
 pub mod pace;
-pub mod plane;
 pub mod progress;
 pub mod report;
 pub mod run;

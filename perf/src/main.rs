@@ -1,8 +1,8 @@
 //! `addax-perf`: see the library.
 
+use std::io::Write;
 use std::process::ExitCode;
 
-use addax_perf::bench;
 use addax_perf::cli::{Cli, CommandLine, Output};
 use addax_perf::run::{self, Failure};
 use clap::Parser;
@@ -40,13 +40,6 @@ fn main() -> ExitCode {
                 }
             })
         }
-        CommandLine::BenchVolumes(args) => bench::volumes::bench(&args).map(print_benchmark),
-        CommandLine::BenchStates(args) => bench::states::bench(&args).map(print_benchmark),
-        CommandLine::Bench(args) => bench::bench(&args).map(print_benchmark),
-        CommandLine::BenchCompare(args) => bench::bench_compare(&args).map(|text| {
-            write(&text);
-            ExitCode::SUCCESS
-        }),
     };
     outcome.unwrap_or_else(|failure| {
         eprintln!("addax-perf: {failure}");
@@ -57,11 +50,6 @@ fn main() -> ExitCode {
     })
 }
 
-fn print_benchmark((text, succeeded): (String, bool)) -> ExitCode {
-    write(&text);
-    if succeeded { ExitCode::SUCCESS } else { ExitCode::from(IO) }
-}
-
 fn print(output: Output, report: &impl Serialize, table: &str) {
     let text = match output {
         Output::Table => table.to_owned(),
@@ -70,11 +58,6 @@ fn print(output: Output, report: &impl Serialize, table: &str) {
             Err(error) => format!("report: {error}\n"),
         },
     };
-    write(&text);
-}
-
-fn write(text: &str) {
-    use std::io::Write;
     // A closed pipe must not change the exit code.
     let _ = std::io::stdout().write_all(text.as_bytes());
 }

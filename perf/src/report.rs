@@ -11,7 +11,7 @@ use serde::Serialize;
 use crate::units::{Bytes, Time};
 use crate::verify::judge::Class;
 use crate::verify::workload::{Finding, Findings};
-use crate::worker::{Measurements, WorkerReport};
+use crate::worker::{Measurements, Timeline, WorkerReport};
 
 /// Latencies in microseconds.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -63,6 +63,9 @@ pub struct LoadReport {
     pub outages: Vec<Span>,
     /// Intervals of at least 0.1 s in which I/O was outstanding and none completed.
     pub pauses: Vec<Span>,
+    /// The timeline of each worker, with `--timeline`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub timelines: Vec<Timeline>,
     /// Reasons for lost connections and failed connection attempts.
     pub messages: Vec<String>,
     /// Why the phase ended early, if it did.
@@ -190,6 +193,7 @@ impl LoadReport {
             pauses: numbered()
                 .flat_map(|(i, w)| w.pauses.iter().map(move |p| span(i, p.start_ns, p.length_ns)))
                 .collect(),
+            timelines: workers.iter().filter_map(|w| w.timeline.clone()).collect(),
             messages: workers.iter().flat_map(|w| w.session.messages.clone()).collect(),
             aborted: workers.iter().find_map(|w| w.aborted.clone()),
         }

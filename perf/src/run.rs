@@ -21,7 +21,7 @@ use addax_hugepages::{BufPool, ClassConfig, Hugepages, MapPolicy, PoolConfig};
 use nix::sys::signal::{SigSet, Signal};
 use uuid::Uuid;
 
-use crate::access::{Access, Pattern};
+use crate::access::{Access, Pattern, Subset};
 use crate::cli::{LoadArgs, PhaseChoice, RunArgs, TargetArgs, Unwritten, VerifyArgs};
 use crate::load::{Limit, Load};
 use crate::pace::RateLimiter;
@@ -181,6 +181,7 @@ impl Host {
                 io_bytes: load.bs as usize,
                 max_errors: load.max_errors,
                 pace,
+                has_timeline: load.timeline,
                 live,
             };
             let expected = namespace.clone();
@@ -250,7 +251,7 @@ pub fn run(args: RunArgs) -> Result<RunReport, Failure> {
 }
 
 async fn measure(host: Host, args: RunArgs) -> Result<RunReport, Failure> {
-    let RunArgs { target, rw, no_repeat, load } = &args;
+    let RunArgs { target, rw, no_repeat, stride, chunk, load } = &args;
     let namespace = host.probe(target).await?;
     check_io_size(load, &namespace, 1)?;
     let (offset, bytes) = load.region(namespace_bytes(&namespace)).map_err(Failure::Usage)?;
@@ -258,8 +259,18 @@ async fn measure(host: Host, args: RunArgs) -> Result<RunReport, Failure> {
         return Err(Failure::Usage("the namespace is read-only: only reads are possible".to_owned()));
     }
     let count = target.cores.0.len() as u64;
-    let first = offset / load.bs;
-    let extents = bytes / load.bs;
+    let chunk = chunk.unwrap_or(load.bs);
+    let stride = stride.unwrap_or(load.bs);
+    if ![load.bs, chunk, stride, bytes].is_sorted() || !chunk.is_multiple_of(load.bs) || !stride.is_multiple_of(load.bs)
+    {
+        return Err(Failure::Usage(format!(
+            "--chunk {chunk} and --stride {stride} must be positive multiples of --bs {}, the chunk must fit into the \
+             stride, and the stride into the region of {bytes} bytes",
+            load.bs
+        )));
+    }
+    let subset = Subset { origin: offset / load.bs, chunk: chunk / load.bs, stride: stride / load.bs };
+    let extents = bytes / stride * subset.chunk;
     let part = |worker: u64| {
         let limit = match load.limit() {
             Limit::Bytes(all) => Limit::Bytes(all / count + if worker < all % count { 1 } else { 0 }),
@@ -273,7 +284,7 @@ async fn measure(host: Host, args: RunArgs) -> Result<RunReport, Failure> {
             (extents * worker / count, extents * (worker + 1) / count)
         };
         let seed = load.seed.wrapping_add(worker.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        let access = Access::new(*rw, load.mix, first + from, to - from, seed);
+        let access = Access::new(*rw, load.mix, from, to - from, seed).within(subset);
         Load::new(if *no_repeat { access.without_repeats() } else { access }, load.bs as u32, limit, seed)
     };
     let workloads = (0..count).map(part).collect();

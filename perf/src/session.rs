@@ -11,10 +11,14 @@
 //! retried until the controller loss timeout. Other errors without Do Not Retry are retried at most [`RETRIES_MAX`]
 //! times. The remaining errors are returned to the caller.
 //!
+//! *Paths.* With [`SessionParams::standby`], each attempt to reconnect uses the next path, and a path error ends the
+//! association.
+//!
 //! *Failures.* As in Linux, the loss of any queue ends the whole association.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
+use std::net::SocketAddr;
 use std::rc::Rc;
 
 use addax_engine::nvme::controller::connect_socket;
@@ -47,6 +51,8 @@ const PROBE_GONE_NS: Nanos = 2000 * NANOS_PER_MS;
 #[derive(Debug, Clone)]
 pub struct SessionParams {
     pub controller: ControllerParams,
+    /// Further paths to the subsystem.
+    pub standby: Vec<SocketAddr>,
     pub nsid: u32,
     /// Requested number of I/O queues.
     pub queues: u16,
@@ -129,6 +135,8 @@ pub struct Session {
     pending: RefCell<Slab<Pending>>,
     waiting: RefCell<VecDeque<usize>>,
     next_conn: Cell<usize>,
+    /// Index of the standby path to try next. The index after the last one selects the original path.
+    next_path: Cell<usize>,
     /// Association counter, used to ignore late events from an earlier association.
     association: Cell<u64>,
     pump_queued: Cell<bool>,
@@ -261,6 +269,7 @@ impl Session {
             pending: RefCell::default(),
             waiting: RefCell::default(),
             next_conn: Cell::new(0),
+            next_path: Cell::new(0),
             association: Cell::new(0),
             pump_queued: Cell::new(false),
             closed: Cell::new(false),
@@ -409,6 +418,15 @@ impl Session {
                 session.queue_pump();
             };
             self.core.after(BACKOFF_FIRST_NS, Rc::new(retry));
+            if status.is_path_error() && !self.params.standby.is_empty() {
+                // The connection cannot be closed while it delivers a completion.
+                let handler = EventHandler { session: Rc::downgrade(self), association: self.association.get() };
+                core.defer(move |_| {
+                    if let Some(session) = handler.session() {
+                        session.lost(&status);
+                    }
+                });
+            }
         } else {
             let result = if status.is_success() { Ok(()) } else { Err(IoError::Status(status)) };
             self.end(core, key, result);
@@ -443,7 +461,7 @@ impl Session {
         self.queue_pump();
     }
 
-    fn lost(self: &Rc<Self>, loss: &Loss) {
+    fn lost(self: &Rc<Self>, loss: &impl std::fmt::Display) {
         let now = self.core.now();
         let State::Up(up) = self.state.replace(State::Down { since: now }) else { return };
         self.association.set(self.association.get() + 1);
@@ -473,7 +491,12 @@ impl Session {
                 return;
             }
             let left = give_up.saturating_sub(self.core.now()).max(BACKOFF_FIRST_NS);
-            let attempt = connect(&self.core, &*self.net, &self.params);
+            let mut params = self.params.clone();
+            let path = self.next_path.replace((self.next_path.get() + 1) % (params.standby.len() + 1));
+            if let Some(address) = params.standby.get(path) {
+                params.controller.address = *address;
+            }
+            let attempt = connect(&self.core, &*self.net, &params);
             let error = match self.core.timeout(left, attempt).await {
                 Some(Ok((up, namespace))) => return self.reconnected(since, up, namespace),
                 Some(Err(error)) => error.to_string(),

@@ -7,18 +7,11 @@ use std::time::Duration;
 /// Port of NVMe/TCP I/O controllers.
 pub const DEFAULT_PORT: u16 = 4420;
 
-/// Text that is not a valid size, cell or filter.
+/// Text that is not a valid size.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseError {
     #[error("{0:?} is not a size: expected a number with K, M, G or T, such as 4k or 256M")]
     Size(String),
-    #[error("{0:?} is not a cell: expected a name such as malloc/read/4k/qd32/c1")]
-    Cell(String),
-    #[error(
-        "{text:?}: {problem}; expected DEVICE/PATTERN/BLOCK/qdDEPTH/cCONNECTIONS, as in \
-         malloc/read/4k/qd32/c1 or null,malloc/*/4k"
-    )]
-    Filter { text: String, problem: String },
 }
 
 /// A size: digits and a suffix of K, M, G or T (powers of 1024; `KiB` and `kb` mean the same).

@@ -14,6 +14,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::UNIX_EPOCH;
 
 use addax_engine::nvme::HostError;
 use addax_engine::reactor::Core;
@@ -29,6 +30,8 @@ use crate::session::{IoError, IoSink, Session, SessionIo, SessionParams, Session
 
 /// Shortest time without completions that is listed as a pause.
 pub const PAUSE_MIN_NS: Nanos = 100 * NANOS_PER_MS;
+/// Length of an interval of a [`Timeline`].
+const INTERVAL_NS: Nanos = 100 * NANOS_PER_MS;
 /// Maximum number of pauses recorded.
 const PAUSES_MAX: usize = 10_000;
 /// Maximum number of errors reported in detail.
@@ -104,6 +107,8 @@ pub struct WorkerParams {
     pub max_errors: u64,
     /// Rate limit.
     pub pace: RateLimiter,
+    /// Whether to record a [`Timeline`].
+    pub has_timeline: bool,
     pub live: Arc<Live>,
 }
 
@@ -112,6 +117,26 @@ pub struct WorkerParams {
 pub struct Pause {
     pub start_ns: Nanos,
     pub length_ns: Nanos,
+}
+
+/// The number of successful I/Os in consecutive intervals of 100 ms.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct Timeline {
+    /// The start of the first interval in Unix time, which relates it to events in other processes.
+    pub start_s: f64,
+    pub ios: Vec<u32>,
+}
+
+impl Timeline {
+    fn start() -> Self {
+        Self { start_s: UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64(), ios: Vec::new() }
+    }
+
+    fn count(&mut self, elapsed: Nanos) {
+        let interval = (elapsed / INTERVAL_NS) as usize;
+        self.ios.resize(self.ios.len().max(interval + 1), 0);
+        self.ios[interval] += 1;
+    }
 }
 
 /// Measurements for reads or for writes.
@@ -144,6 +169,7 @@ pub struct WorkerReport {
     pub errors: u64,
     pub error_samples: Vec<String>,
     pub pauses: Vec<Pause>,
+    pub timeline: Option<Timeline>,
     pub session: SessionStats,
     /// I/O queues that were connected at the start.
     pub queues: usize,
@@ -274,7 +300,8 @@ impl<W: Workload> Worker<W> {
             Slot { buffer, request: None }
         });
         let slots: Vec<_> = slots.collect();
-        let report = WorkerReport { queues: session.queues(), ..WorkerReport::default() };
+        let timeline = params.has_timeline.then(Timeline::start);
+        let report = WorkerReport { queues: session.queues(), timeline, ..WorkerReport::default() };
         let inner = Inner {
             workload,
             free: (0..slots.len()).rev().collect(),
@@ -408,6 +435,9 @@ impl<W: Workload> IoSink for Worker<W> {
         let inner = &mut *guard;
         let Some((request, since)) = inner.slots.get_mut(slot).and_then(|s| s.request.take()) else { return };
         inner.pauses.ended(now);
+        if let (Some(timeline), Ok(())) = (&mut inner.report.timeline, &result) {
+            timeline.count(now);
+        }
         self.book(inner, &request, now.saturating_sub(since), &result);
         let bytes = request.bytes as usize;
         let outcome = result.as_ref().copied();

@@ -337,3 +337,29 @@ fn an_unavailable_target_causes_errors() {
     assert_eq!((&report["ok"], &report["mismatches_total"]), (&json!(false), &json!(0)));
     assert!(report["write"]["errors"].as_u64().unwrap() > 0);
 }
+
+#[test]
+fn a_stride_leaves_the_other_blocks_unwritten_and_the_timeline_counts_every_io() {
+    let bench = Bench::new();
+    let line = "run --rw randwrite --no-repeat --offset 4k --range 68k --chunk 8k --stride 32k --size 16k --timeline";
+    let (code, report) = bench.run(&line.split(' ').collect::<Vec<_>>());
+    assert_eq!(code, 0);
+    let written: Vec<_> = (0..32).filter(|unit| bench.read(*unit).iter().any(|byte| *byte != 0)).collect();
+    assert_eq!(written, [1, 2, 9, 10]);
+    assert_eq!(report["timelines"][0]["ios"].as_array().unwrap().iter().filter_map(Value::as_u64).sum::<u64>(), 4);
+    for chunk in ["0", "6k", "16k"] {
+        assert_eq!(bench.run(&["run", "--chunk", chunk, "--stride", "8k"]).0, 2);
+    }
+}
+
+#[test]
+fn io_continues_on_a_standby_path() {
+    let mut bench = Bench::new();
+    let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let child = bench.spawn(&["verify", "--size", "8M", "--phase", "write", "--standby", &format!("127.0.0.1:{port}")]);
+    bench.wait_for_log(4_000);
+    bench.port = port;
+    bench.restart_target();
+    assert_eq!(finish(child).0, 0);
+    assert_eq!(bench.run(&["verify", "--phase", "check"]).0, 0);
+}

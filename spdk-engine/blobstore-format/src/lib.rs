@@ -12,6 +12,7 @@
 //! | [`extent`] | extent tables, extent pages, run-length lists of clusters |
 //! | [`entry`], [`journal`] | Addax's extension: map entries with subclusters, and the journal of their changes |
 //! | [`directory`], [`copies`] | Addax's redundant format: the two copies of each page, and the choice between them |
+//! | [`checksums`] | the table and the log of data checksums in a redundant store |
 //! | [`metadata`] | a blob's complete metadata, stored as a chain of pages |
 //! | [`lvs`] | the lvstore layer: names, UUIDs, parents |
 //! | [`repair`] | recovery rules for unfinished snapshots |
@@ -32,6 +33,7 @@ mod bytes;
 
 pub mod bits;
 pub mod check;
+pub mod checksums;
 pub mod copies;
 pub mod crc;
 pub mod descriptor;

@@ -13,6 +13,7 @@
 //! | [`map`] | cluster maps that other threads read without locks |
 //! | [`store`] | the store: format, load, unload, grow, names |
 //! | [`lvol`] | one volume: data path and operations |
+//! | [`checksums`] | the checksums of data blocks |
 //! | [`types`] | options and reports |
 //! | [`error`] | errors and their SPDK errno values |
 //!
@@ -36,6 +37,7 @@ mod sync;
 #[cfg(test)]
 mod tests;
 
+pub mod checksums;
 pub mod crash;
 pub mod device;
 pub mod error;

@@ -52,7 +52,7 @@ impl Lvol {
     }
 
     /// Enters the I/O gate. `writing` is set for requests that modify data.
-    async fn enter(&self, writing: bool) -> Result<GateGuard<'_>, Error> {
+    pub(crate) async fn enter(&self, writing: bool) -> Result<GateGuard<'_>, Error> {
         self.parts()?;
         let inside = self.blob.io.enter().await;
         // The volume may have been deleted or made read-only during the wait.
@@ -329,6 +329,9 @@ impl Lvol {
         if !Rc::ptr_eq(&self.inner, &snapshot.inner) {
             return Err(Error::Invalid("the snapshot is in another store".into()));
         }
+        if blob.map.records_checksums() {
+            inner.turn_on(parent).await?;
+        }
         inner.set_parent(blob, parent).await
     }
 
@@ -353,6 +356,9 @@ impl Lvol {
         let (_, parent) = snapshot.parts()?;
         if !Rc::ptr_eq(&self.inner, &snapshot.inner) {
             return Err(Error::Invalid("the snapshot is in another store".into()));
+        }
+        if blob.map.records_checksums() {
+            inner.turn_on(parent).await?;
         }
         inner.rebase(blob, parent, most).await
     }

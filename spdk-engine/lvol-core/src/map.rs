@@ -23,7 +23,7 @@ use std::{
     ops::Range,
     sync::{
         Arc, OnceLock, RwLock,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
@@ -324,11 +324,35 @@ impl Table {
 pub struct Map {
     generation: AtomicU64,
     table: RwLock<Arc<Table>>,
+    records_checksums: AtomicBool,
+    verifies_checksums: AtomicBool,
 }
 
 impl Map {
     pub(crate) fn new(table: Table) -> Self {
-        Self { generation: AtomicU64::new(0), table: RwLock::new(Arc::new(table)) }
+        Self {
+            generation: AtomicU64::new(0),
+            table: RwLock::new(Arc::new(table)),
+            records_checksums: AtomicBool::new(true),
+            verifies_checksums: AtomicBool::new(true),
+        }
+    }
+
+    /// Whether writes must record their checksums, if the store has any.
+    #[inline]
+    pub fn records_checksums(&self) -> bool {
+        self.records_checksums.load(Ordering::Acquire)
+    }
+
+    /// Whether reads must be verified, if the store has checksums.
+    #[inline]
+    pub fn verifies_checksums(&self) -> bool {
+        self.verifies_checksums.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_checksums(&self, records: bool, verifies: bool) {
+        self.records_checksums.store(records, Ordering::Release);
+        self.verifies_checksums.store(verifies, Ordering::Release);
     }
 
     /// Creates a view for use by one thread.

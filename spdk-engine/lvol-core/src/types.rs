@@ -71,6 +71,8 @@ pub struct LoadOptions {
     pub force_recovery: bool,
     /// Opens a store that a normal load rejects, and deletes its damaged blobs.
     pub salvage: Option<Salvage>,
+    /// Memory that outlives this process. Without it, a crash affects checksums as a power loss does.
+    pub retained: Option<crate::checksums::Retained>,
 }
 
 /// The losses that an operator accepts in addition to the damaged blobs.

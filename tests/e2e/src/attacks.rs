@@ -1,4 +1,4 @@
-//! Attacks on the NVMe/TCP target of an engine, for `tests/engine/attacks.rs` and `make bench SUITE=attack`.
+//! Attacks on the NVMe/TCP target of an engine, for `tests/engine/attacks.rs` and `make bench SUITE=attacks`.
 //!
 //! An [`Attacker`] makes one attempt at a time, and fails if the target grants something that it must deny. Dropping it
 //! closes all its connections.

@@ -17,7 +17,6 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use addax_perf::plane::procfs;
 use anyhow::{Context, Result, bail, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -28,6 +27,7 @@ use crate::disk_image;
 use crate::door::ApiProxy;
 use crate::engine::rpc_at;
 use crate::netns::{self, HOST_PLACE, HUB, Net, command_in};
+use crate::procfs;
 use crate::programs::{built, program};
 use crate::steps::Steps;
 pub use crate::verify::{Done, Load, Target};

@@ -10,7 +10,6 @@
 //! *Failures.* If a volume is not safe or not whole in time, the error names it.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
 use addax_api::volume::{Robustness, VolumeState};
@@ -246,32 +245,4 @@ pub fn judge(outcome: &Outcome) -> Result<()> {
     let bound = outcome.volumes * WRITES_PER_VOLUME;
     ensure!(outcome.record_writes <= bound, "{} writes to records: more than {bound}", outcome.record_writes);
     Ok(())
-}
-
-/// Formats the results as a Markdown table.
-#[must_use]
-pub fn report(outcome: &Outcome) -> String {
-    let at = |spans: &[Duration], share: f64| {
-        let place = (spans.len().saturating_sub(1) as f64 * share) as usize;
-        spans.get(place).copied().unwrap_or_default().as_secs_f64()
-    };
-    let Outcome { volumes, record_writes, record_writes_peak, all_writes, .. } = outcome;
-    let mut text = format!("| {volumes} volumes of three copies lose a node | |\n|---|---|\n");
-    let mut row = |what: &str, figure: String| {
-        // Writing to a string does not fail.
-        let _ = writeln!(text, "| {what} | {figure} |");
-    };
-    row("made, attached and whole", format!("{:.1} s", outcome.attached.as_secs_f64()));
-    row("writes to the API at rest", format!("{:.1} per second", outcome.idle_writes));
-    let line = |spans: &[Duration]| {
-        format!("{:.1} s the first, {:.1} s half, {:.1} s all", at(spans, 0.0), at(spans, 0.5), at(spans, 1.0))
-    };
-    row("safe: the lost copy is out of the record", line(&outcome.safe));
-    row("writes to records", format!("{record_writes}, at most {record_writes_peak} within a second"));
-    row("all writes to the API", all_writes.to_string());
-    row("whole again after the node's return", line(&outcome.whole));
-    for (program, seconds) in &outcome.processor {
-        row(&format!("processor time of all {program} processes"), format!("{seconds:.1} s"));
-    }
-    text
 }

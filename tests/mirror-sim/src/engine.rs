@@ -1013,6 +1013,7 @@ impl World {
                     CoreEvent::VerdictWaitEnded => self.process(me).into_iter().for_each(|p| p.verdicts.round = None),
                     CoreEvent::Frozen => self.process(me).into_iter().for_each(|process| process.space.frozen()),
                     CoreEvent::RebuildStarted { leg, .. } => self.note_rebuilt(me, leg),
+                    CoreEvent::Resynced => self.check_differences(me),
                     CoreEvent::ResyncNarrowed { from, to } => {
                         self.outcome.narrowed += from - to;
                         self.check_differences(me);

@@ -55,7 +55,8 @@ pub(super) fn open<S: ReadAt>(src: S, mode: Mode) -> Result<Image<S>, ImageError
     check_parents(&mut blobs);
     let super_id = scan.super_block.super_blob;
     check_names(&mut blobs, super_id)?;
-    let (lvols, lost) = sort_out(blobs, &kept, super_id)?;
+    let (mut lvols, lost) = sort_out(blobs, &kept, super_id)?;
+    lvols.retain(|_, lvol| !scan.geometry.is_redundant() || lvol.names.name != crate::checksums::BLOB_NAME);
     let is_clean_journaled = mode == Mode::AsMarked && scan.geometry.is_journaled() && scan.super_block.clean != 0;
     let recovered = masks.is_none() && !is_clean_journaled;
     Ok(Image {

@@ -16,6 +16,7 @@ use crate::{
 };
 use blobstore_format::{
     Entry,
+    checksums::{BLOCK, Sum},
     entry::{ALL, runs_of},
 };
 use std::{cell::Cell, rc::Rc};
@@ -134,9 +135,14 @@ impl Inner {
                             self.device.write_zeroes(to + shown, len - shown).await?;
                         }
                     }
+                    Place::Zeroes if filling.is_zeroed && self.records(blob) => {}
                     Place::Zeroes if filling.is_zeroed || injected::is(Bug::NoZeroing) => continue,
                     Place::Zeroes if len == self.cluster_size() => self.make_zero(filling.at, 1).await?,
                     Place::Zeroes => self.zero_bytes(to, len).await?,
+                }
+                if place.cluster().is_none() && self.records(blob) {
+                    let sum = if place == Place::Zeroes { Sum::of(&[0; BLOCK as usize]) } else { Sum::UNKNOWN };
+                    self.assign(to, len, sum).await?;
                 }
                 wrote.set(true);
             }

@@ -133,7 +133,7 @@ impl Inner {
             match place {
                 Place::Own(from) | Place::Ancestor(from) => {
                     let span = Span::new(from, piece.cluster * self.cluster_size() + at, end - at);
-                    bytes.extend(self.read_span(span).await?);
+                    bytes.extend(self.read_span(blob, span).await?);
                 }
                 Place::Zeroes => {}
                 Place::External => {
@@ -211,7 +211,7 @@ impl Inner {
                 }
                 Box::pin(self.settle(journal, guard.settled_at)).await?;
             } else if missing == 0 {
-                self.overwrite(entry.cluster(), piece, payload).await?;
+                Box::pin(self.overwrite(blob, entry.cluster(), piece, payload)).await?;
                 let Some((journal, _)) = guard else { return Ok(()) };
                 journal.note_detour();
                 self.sync_journal(journal).await?;
@@ -251,13 +251,12 @@ impl Inner {
     }
 
     /// Writes to a disk cluster that the caller has just looked up.
-    async fn overwrite(&self, at: u32, piece: Piece, payload: Payload<'_>) -> Result<(), Error> {
+    async fn overwrite(&self, blob: &Blob, at: u32, piece: Piece, payload: Payload<'_>) -> Result<(), Error> {
         let _access = self.accesses.enter();
         let offset = self.geometry().cluster_offset(at) + piece.at;
         match payload {
-            Payload::Data(data) => self.device.write(offset, data).await?,
-            Payload::Zeroes { unmap: true } => self.zero_bytes(offset, piece.len).await?,
-            Payload::Zeroes { unmap: false } => self.device.write_zeroes(offset, piece.len).await?,
+            Payload::Data(data) => self.write_data(blob, offset, data).await?,
+            Payload::Zeroes { unmap } => self.zero_data(blob, offset, piece.len, unmap).await?,
         }
         self.unmark(self.span_of(at, piece)).await
     }

@@ -24,6 +24,7 @@ use crate::{
 };
 use blobstore_format::{
     Metadata,
+    checksums::OFF_ATTRIBUTE,
     descriptor::{ClearMethod, Flags},
     lvs,
     metadata::Parent,
@@ -101,9 +102,13 @@ impl Blob {
         let name = md.xattr(lvs::NAME).map(lvs::name_text).unwrap_or_default();
         let uuid = md.xattr(lvs::UUID).and_then(lvs::parse_uuid).filter(|uuid| !uuid.is_nil());
         let allocated = table.allocated().count() as u64;
+        let map = Arc::new(Map::new(table));
+        if md.xattr(OFF_ATTRIBUTE).is_some() {
+            map.set_checksums(false, false);
+        }
         Self {
             id: md.id,
-            map: Arc::new(Map::new(table)),
+            map,
             state: RefCell::new(BlobState {
                 md,
                 table_mode,

@@ -85,6 +85,11 @@ impl Loader<'_> {
         let unreadable = RefCell::new(Vec::new());
         let check = async |index: usize| {
             let record = &contents.records[index];
+            let position = contents.tail + index as u64 + 1;
+            let end = contents.tail + contents.records.len() as u64;
+            if self.options.retained.as_ref().is_some_and(|memory| memory.has_receipt(position, record.checksum, end)) {
+                return Ok(());
+            }
             let Some(span) = record.span(&geometry) else { return Ok(()) };
             match read_if_readable(&*self.device, span.start, (span.end - span.start) as usize).await? {
                 Some(data) if record.matches(&geometry, &data) => {}

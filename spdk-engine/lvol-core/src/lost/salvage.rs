@@ -68,23 +68,23 @@ impl Salvaged {
 }
 
 impl Inner {
-    fn disk_offset(&self, span: Span) -> u64 {
+    pub(crate) fn disk_offset(&self, span: Span) -> u64 {
         self.geometry().cluster_offset(span.at) + span.start % self.cluster_size()
     }
 
     /// Reads a span that has no mark.
-    pub(crate) async fn read_span(&self, span: Span) -> Result<Vec<u8>, Error> {
+    pub(crate) async fn read_span(&self, blob: &Blob, span: Span) -> Result<Vec<u8>, Error> {
         if self.lost.is_marked(span) {
             return Err(Error::Unreadable(span.start));
         }
-        let read = self.device.read(self.disk_offset(span), span.len()).await;
-        Ok(read.inspect_err(|_| self.lost.shared.suspect(span))?)
+        let read = self.read_data(blob, self.disk_offset(span), span.len()).await;
+        read.inspect_err(|_| self.lost.shared.suspect(span))
     }
 
     /// Reads one block, or returns `None` if it is unreadable.
-    async fn read_block(&self, block: Span) -> Result<Option<Vec<u8>>, Error> {
+    async fn read_block(&self, blob: &Blob, block: Span) -> Result<Option<Vec<u8>>, Error> {
         for _ in 0..ATTEMPTS {
-            match self.read_span(block).await {
+            match self.read_span(blob, block).await {
                 Err(Error::Unreadable(_)) => break,
                 Err(Error::Device(DeviceError::Io)) => require_responsive(&*self.device).await?,
                 read => return read.map(Some),
@@ -94,16 +94,16 @@ impl Inner {
     }
 
     /// Reads a span that the caller has just looked up. Returns its data and its unreadable blocks.
-    async fn salvage_span(&self, span: Span) -> Result<(Vec<u8>, Vec<Span>), Error> {
+    pub(crate) async fn salvage_span(&self, blob: &Blob, span: Span) -> Result<(Vec<u8>, Vec<Span>), Error> {
         let _access = self.accesses.enter();
         let mut unreadable = Vec::new();
-        let data = match self.read_span(span).await {
+        let data = match self.read_span(blob, span).await {
             Err(error) if error.may_be_bad_block() => {
                 // A drive takes long to fail a read, and a bisection would read each bad sector many times.
                 let unit = self.geometry().io_unit_size;
                 let mut data = vec![0; span.len()];
                 for block in span.range().step_by(unit as usize).map(|start| Span::new(span.at, start, unit.into())) {
-                    match self.read_block(block).await? {
+                    match self.read_block(blob, block).await? {
                         Some(bytes) => data[block.in_buffer(span.start)].copy_from_slice(&bytes),
                         None => unreadable.push(block),
                     }
@@ -127,7 +127,7 @@ impl Inner {
         let mut data = vec![0; len];
         let mut unreadable = Vec::new();
         for span in spans(&mut blob.map.view(), offset..offset + len as u64, self.cluster_size()) {
-            let (bytes, blocks) = self.salvage_span(span).await?;
+            let (bytes, blocks) = self.salvage_span(blob, span).await?;
             data[span.in_buffer(offset)].copy_from_slice(&bytes);
             unreadable.extend(blocks.into_iter().map(Span::range));
         }
@@ -140,20 +140,21 @@ impl Inner {
         let _access = self.accesses.enter();
         let target = |span: Span| Span { at: to, ..span };
         if !self.lost.is_marked(from) {
-            match self.device.copy(self.disk_offset(from), self.disk_offset(target(from)), from.len() as u64).await {
-                Err(DeviceError::Io) => {}
-                copied => return Ok(copied?),
+            match self.copy_data(blob, self.disk_offset(from), self.disk_offset(target(from)), from.len() as u64).await
+            {
+                Err(Error::Device(DeviceError::Io)) => {}
+                copied => return copied,
             }
         }
         let mut lost = Vec::new();
         for start in from.range().step_by(PIECE as usize) {
             let piece = Span { start, end: from.end.min(start + PIECE), ..from };
-            let (mut data, mut blocks) = self.salvage_span(piece).await?;
+            let (mut data, mut blocks) = self.salvage_span(blob, piece).await?;
             blocks.retain(|block| !self.replace(blob, *block, &mut data[block.in_buffer(start)]));
             if let Some(block) = blocks.iter().find(|block| can_wait && self.lost.awaits_repair(**block)) {
                 return Err(Error::Unreadable(block.start));
             }
-            self.device.write(self.disk_offset(target(piece)), &data).await?;
+            self.write_data(blob, self.disk_offset(target(piece)), &data).await?;
             lost.extend(blocks.into_iter().map(target));
         }
         if injected::is(Bug::LostBlockAsZeroes) { Ok(()) } else { Box::pin(self.mark_lost(&lost)).await }
@@ -202,10 +203,10 @@ impl Inner {
         for range in unreadable {
             for span in spans(&mut blob.map.view(), range, self.cluster_size()) {
                 let _access = self.accesses.enter();
-                self.device.write(self.disk_offset(span), &data[span.in_buffer(offset)]).await?;
+                self.write_data(blob, self.disk_offset(span), &data[span.in_buffer(offset)]).await?;
                 self.unmark(span).await?;
                 // A drive without spare sectors may accept the write and still fail the read.
-                self.read_span(span).await?;
+                self.read_span(blob, span).await?;
                 self.lost.shared.suspects().remove(span);
                 self.lost.shared.accepted().remove(span);
             }

@@ -44,7 +44,7 @@ impl Span {
 }
 
 /// Returns the spans from which a volume reads a byte range. Each is looked up when the iterator reaches it.
-pub(super) fn spans(view: &mut MapView, mut range: Range<u64>, cluster_size: u64) -> impl Iterator<Item = Span> {
+pub(crate) fn spans(view: &mut MapView, mut range: Range<u64>, cluster_size: u64) -> impl Iterator<Item = Span> {
     let size = cluster_size / u64::from(SUBCLUSTERS);
     std::iter::from_fn(move || {
         while !range.is_empty() {

@@ -1,7 +1,11 @@
 //! Names, attributes, the label and the read-only mark.
 
 use crate::{blob::Blob, error::Error, store::Inner, types::BlobId};
-use blobstore_format::{descriptor::Flags, lvs};
+use blobstore_format::{
+    checksums::{BLOB_NAME, OFF_ATTRIBUTE},
+    descriptor::Flags,
+    lvs,
+};
 use std::rc::Rc;
 
 /// The label is stored in the user attributes `addax.label.0`, `addax.label.1` and so on.
@@ -31,7 +35,7 @@ impl Inner {
             return Ok(());
         }
         let value = lvs::short_name(name).map_err(|e| Error::Invalid(e.to_string()))?;
-        if self.state.borrow().names.contains_key(name) {
+        if name == BLOB_NAME || self.state.borrow().names.contains_key(name) {
             return Err(Error::Exists(name.to_owned()));
         }
         if !snapshots || blob.flags().unknown_md_ro() != 0 {
@@ -60,6 +64,7 @@ impl Inner {
         }
         // Drain in-flight writes first, so that the content cannot change afterwards.
         let _quiet = self.quiet(blob).await?;
+        self.flush_checksums(blob).await?;
         self.commit_md(blob, |md| md.flags.data_ro |= Flags::READ_ONLY).await
     }
 
@@ -78,7 +83,7 @@ impl Inner {
 
     /// Sets (`Some`) or removes a user attribute.
     pub(crate) async fn change_xattr(&self, blob: &Rc<Blob>, name: &str, value: Option<&[u8]>) -> Result<(), Error> {
-        if name.is_empty() || [lvs::NAME, lvs::UUID].contains(&name) {
+        if name.is_empty() || [lvs::NAME, lvs::UUID, OFF_ATTRIBUTE].contains(&name) {
             return Err(Error::Invalid(format!("the attribute {name:?} cannot be changed")));
         }
         self.check_writable(blob)?;

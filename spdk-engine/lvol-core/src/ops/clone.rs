@@ -19,6 +19,7 @@ impl Inner {
         let _operation = self.begin(&[blob])?;
         let parent = Parent::Snapshot(blob.id);
         let mut md = draft.metadata(true)?;
+        blob.pass_on_checksums(&mut md);
         set_parent(&mut md, &parent);
         self.create_blob(draft, md, blob.num_clusters(), parent).await
     }

@@ -41,7 +41,10 @@ impl Inner {
             let report = &report;
             async move {
                 let mut is_copied = false;
-                if entry.is_plain() && !self.lost.is_marked(Span::new(entry.cluster(), n * cluster, cluster)) {
+                if entry.is_plain()
+                    && !self.verifies(blob)
+                    && !self.lost.is_marked(Span::new(entry.cluster(), n * cluster, cluster))
+                {
                     let _access = self.accesses.enter();
                     let source = self.geometry().cluster_offset(entry.cluster());
                     is_copied = target.copy_from(&*self.device, source, n * cluster, cluster).await.is_ok();
@@ -57,9 +60,8 @@ impl Inner {
             }
         });
         all(IN_FLIGHT, jobs).await?;
-        if target.write_cache() {
-            target.flush().await?;
-        }
+        // A target without a volatile cache may still have checksums to make durable.
+        target.flush().await?;
         Ok(())
     }
 }

@@ -76,7 +76,7 @@ pub(super) fn external_value(id: &str) -> Result<Vec<u8>, Error> {
 
 impl Inner {
     /// Writes a new blob and registers it in the store. A thick blob is fully allocated.
-    pub(super) async fn create_blob(
+    pub(crate) async fn create_blob(
         &self,
         mut draft: Draft<'_>,
         mut md: Metadata,
@@ -88,7 +88,7 @@ impl Inner {
         let mut fresh = Fresh::default();
         let thick = !md.flags.thin();
         if thick {
-            fresh.clusters = self.take_zeroed(clusters).await?;
+            fresh.clusters = self.take_zeroed(&md, clusters).await?;
             fresh.clusters.iter().enumerate().for_each(|(n, at)| {
                 table.set(n as u64, *at);
             });

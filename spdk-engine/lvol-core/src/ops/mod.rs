@@ -25,6 +25,7 @@ use crate::{
 };
 use blobstore_format::{
     Metadata,
+    checksums::BLOB_NAME,
     descriptor::Flags,
     extent::MAX_CLUSTERS,
     lvs::{self, LvolNames},
@@ -45,7 +46,7 @@ pub(crate) struct Draft<'a> {
 
 impl Draft<'_> {
     /// Returns initial blob metadata with the volume's name and UUID.
-    fn metadata(&self, thin: bool) -> Result<Metadata, Error> {
+    pub(crate) fn metadata(&self, thin: bool) -> Result<Metadata, Error> {
         let mut md = Metadata::new(self.id, thin);
         md.xattrs = self.names.xattrs().map_err(|e| Error::Invalid(e.to_string()))?;
         Ok(md)
@@ -86,6 +87,11 @@ impl Drop for Draft<'_> {
 impl Inner {
     /// Reserves the name, UUID and root page of a new volume.
     pub(crate) async fn draft(&self, name: &str, uuid: Uuid) -> Result<Draft<'_>, Error> {
+        if name == BLOB_NAME { Err(Error::Exists(name.to_owned())) } else { self.draft_any(name, uuid).await }
+    }
+
+    /// Like [`Self::draft`], but also accepts a reserved name.
+    pub(crate) async fn draft_any(&self, name: &str, uuid: Uuid) -> Result<Draft<'_>, Error> {
         lvs::check_name(name).map_err(|e| Error::Invalid(e.to_string()))?;
         let _operation = self.begin(&[])?;
         let spare = self.ensure_pages(1, Purpose::Growth).await;
@@ -149,7 +155,10 @@ impl Inner {
     }
 
     /// Allocates durably zeroed clusters for a new or expanding thick blob.
-    pub(crate) async fn take_zeroed(&self, count: u64) -> Result<Vec<u32>, Error> {
+    pub(crate) async fn take_zeroed(&self, md: &Metadata, count: u64) -> Result<Vec<u32>, Error> {
+        if self.is_hidden(md) {
+            return self.take_for_checksums(count).await;
+        }
         let taken: Vec<Taken> =
             self.state.borrow_mut().clusters.take_many(count).ok_or(Error::NoSpace("too few clusters are free"))?;
         let clusters: Vec<u32> = taken.iter().map(|t| t.cluster).collect();
@@ -157,10 +166,14 @@ impl Inner {
             return Err(self.undo(Fresh { clusters, pages: Vec::new() }, error.into()));
         }
         let mut unknown: Vec<u32> = taken.iter().filter(|t| !t.zeroed).map(|t| t.cluster).collect();
-        if !unknown.is_empty() {
+        let has_checksums = self.checksums.shared.is_active();
+        if has_checksums || !unknown.is_empty() {
             let runs = runs(&mut unknown);
             let done = async {
                 all(IN_FLIGHT, runs.iter().map(|(first, count)| self.make_zero(*first, *count))).await?;
+                for at in clusters.iter().filter(|_| has_checksums) {
+                    self.forget_cluster(*at).await?;
+                }
                 self.flush().await
             }
             .await;

@@ -34,7 +34,8 @@ impl Inner {
         let table = old.resized(clusters);
         let mut fresh = Fresh::default();
         if !blob.thin() {
-            fresh.clusters = self.take_zeroed(clusters - old.clusters()).await?;
+            let md = blob.state.borrow().md.clone();
+            fresh.clusters = self.take_zeroed(&md, clusters - old.clusters()).await?;
             fresh.clusters.iter().enumerate().for_each(|(n, at)| {
                 table.set(old.clusters() + n as u64, *at);
             });

@@ -30,6 +30,7 @@ impl Inner {
         self.checkpoint_of(blob).await?;
         self.check_pages_for_snapshot(blob)?;
         let quiet = self.quiet(blob).await?;
+        self.flush_checksums(blob).await?;
         let snapshot = self.split(draft, blob).await?;
         operation.add(&snapshot)?;
         drop(quiet);
@@ -49,6 +50,7 @@ impl Inner {
             let md = draft.metadata(true)?;
             (md, state.md.clone(), state.table_mode, state.extent_pages.clone(), state.parent.clone())
         };
+        blob.pass_on_checksums(&mut md);
         md.flags.invalid = origin.flags.invalid;
         md.flags.md_ro = origin.flags.md_ro;
         if !injected::is(Bug::NoMark) {

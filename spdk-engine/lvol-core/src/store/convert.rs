@@ -44,7 +44,8 @@ impl Inner {
         if let Some(blob) = self.state.borrow().excluded.values().next() {
             return Err(Error::Damaged(format!("blob {}: {}", blob.report.id, blob.report.reason)));
         }
-        let blobs: Vec<_> = self.state.borrow().blobs.values().cloned().collect();
+        let mut blobs: Vec<_> = self.state.borrow().blobs.values().cloned().collect();
+        blobs.retain(|blob| !self.is_hidden(&blob.state.borrow().md));
         let mut report = CopyProgress::default();
         let mut plans = Vec::new();
         let mut needed = 0;
@@ -68,6 +69,11 @@ impl Inner {
                 progress(report);
             }
         }
+        // A conversion that is refused above keeps the checksums. Only a loaded store accepts a deletion.
+        let phase = self.phase.replace(super::Phase::Loaded);
+        let deleted = self.delete_checksums().await;
+        self.phase.set(phase);
+        deleted?;
         self.mark_dirty().await?;
         self.checkpoint().await?;
         let pages = if self.geometry().is_redundant() { Some(self.gather_pages(blobs).await?) } else { None };

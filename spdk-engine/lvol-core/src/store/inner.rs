@@ -11,6 +11,7 @@ use super::{Excluded, Segments, copies::Copies};
 use crate::{
     alloc::{Clusters, Pages},
     blob::Blob,
+    checksums,
     device::{Device, DeviceError},
     error::Error,
     hooks::Hooks,
@@ -95,6 +96,7 @@ pub(crate) struct Inner {
     /// In-flight disk accesses of this crate's data path that are based on a map lookup.
     pub(crate) accesses: Epochs,
     pub(crate) lost: Lost,
+    pub(crate) checksums: checksums::Local,
     pub(crate) super_lock: LocalMutex,
     pub(crate) copies: Copies,
     /// Held while a volume's parent changes, so that concurrent changes cannot form a cycle.
@@ -110,6 +112,7 @@ impl Inner {
             device,
             hooks,
             lost: Lost::of(&state),
+            checksums: checksums::Local::default(),
             state: RefCell::new(state),
             phase: Cell::new(Phase::Loaded),
             has_failed: Cell::new(false),
@@ -149,11 +152,18 @@ impl Inner {
         self.state.borrow().blobs.get(&id).cloned()
     }
 
+    /// Makes all completed writes durable together with their checksums.
+    pub(crate) async fn flush(&self) -> Result<(), Error> {
+        let has_unwritten = self.checksums.shared.has_unwritten();
+        let logged = if has_unwritten { Box::pin(self.write_checksum_log()).await } else { Ok(()) };
+        self.flush_device().await.and(logged)
+    }
+
     /// Makes all completed writes durable, if they are not already. Concurrent callers share flushes.
     ///
     /// A failed flush stops the store, because the drive may have dropped its cache (rule 35). Only a lack of space is
     /// known to lose nothing.
-    pub(crate) async fn flush(&self) -> Result<(), Error> {
+    pub(crate) async fn flush_device(&self) -> Result<(), Error> {
         self.check_not_failed()?;
         if !self.device.write_cache() {
             self.journal_flush_succeeded(self.journal_flush_begins());

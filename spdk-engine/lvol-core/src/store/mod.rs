@@ -87,6 +87,8 @@ impl Store {
     ) -> Result<(Self, LoadReport), Error> {
         let (inner, report) = load::load(device, hooks, &options, progress).await?;
         let store = Self { inner: Rc::new(inner) };
+        options.retained.into_iter().for_each(|retained| store.retain(retained));
+        store.inner.open_checksums().await?;
         if options.salvage.is_some() {
             for blob in &report.damaged {
                 store.delete_damaged(blob.id).await?;
@@ -113,6 +115,7 @@ impl Store {
     async fn close(&self) -> Result<(), Error> {
         let result = async {
             self.inner.checkpoint().await?;
+            self.inner.close_checksums().await?;
             let (dirty, uncertain) = {
                 let state = self.inner.state.borrow();
                 (state.dirty, state.uncertain)
@@ -181,7 +184,8 @@ impl Store {
     pub fn info(&self) -> StoreInfo {
         let state = self.inner.state.borrow();
         let geometry = &state.geometry;
-        let capacity = geometry.data_clusters().saturating_sub(directory::budget(geometry));
+        let for_checksums = self.inner.checksum_blob().map_or(0, |blob| blob.num_clusters() as u32);
+        let capacity = geometry.data_clusters().saturating_sub(directory::budget(geometry) + for_checksums);
         StoreInfo {
             uuid: state.uuid,
             name: state.name.clone(),
@@ -221,12 +225,13 @@ impl Store {
     /// All volumes, in the order of their blob ids.
     pub fn lvols(&self) -> Vec<Lvol> {
         let state = self.inner.state.borrow();
-        state.blobs.values().map(|blob| Lvol::new(&self.inner, blob)).collect()
+        state.blobs.keys().filter_map(|id| self.lvol(*id)).collect()
     }
 
     /// The volume with this blob id.
     pub fn lvol(&self, id: BlobId) -> Option<Lvol> {
-        self.inner.blob(id).map(|blob| Lvol::new(&self.inner, &blob))
+        let blob = self.inner.blob(id).filter(|blob| !self.inner.is_hidden(&blob.state.borrow().md));
+        blob.map(|blob| Lvol::new(&self.inner, &blob))
     }
 
     /// The volume with this name.

@@ -4,6 +4,7 @@
 //! `LVOL_SEEDS=17` or `LVOL_SEEDS=0..100` chooses the programs. The seeds take turns among the three formats.
 #![allow(clippy::unwrap_used)]
 
+mod checksums;
 mod crash;
 mod drives;
 mod duplicates;

@@ -1,4 +1,4 @@
-//! Measures the availability goals, and reports the median of several runs against each.
+//! Measures the availability goals for the benchmark suite `availability`.
 //!
 //! *Method.* Every fault hits a new [`Testbed`], because a cluster holds back a node that has failed before. The pause is the
 //! longest time in which none of the [`Clients`] completes a write. They have a path to every node and try each five times per
@@ -6,19 +6,15 @@
 //!
 //! *Failures.* A volume that does not recover is an error. A missed goal is not.
 
-use std::fmt::Write as _;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, ensure};
 use nix::unistd::{SysconfVar, sysconf};
 
 use super::clients::{Clients, LIGHT_LOAD};
-use super::{CONTROL_NODE, ENGINE_NODE, NODES, Options, Testbed, history};
+use super::{NODES, Options, Testbed, history};
 use crate::cluster::cpu_ticks;
-
-/// The names of the measurements.
-pub const PARTS: [&str; 4] = ["engine", "api", "slow", "idle"];
 
 /// The time for which a new cluster runs before a measurement.
 const SETTLE: Duration = Duration::from_secs(3);
@@ -32,35 +28,11 @@ const SLOW_LIMIT: Duration = Duration::from_secs(90);
 /// The period over which the CPU time is averaged.
 const IDLE_PERIOD: Duration = Duration::from_secs(10);
 
-/// Runs each of the [`PARTS`] in `parts` `runs` times, and returns the results as a Markdown table.
+/// The pause, in seconds, when a machine loses power.
 ///
 /// # Errors
-/// A part is unknown, or a measurement fails.
-pub fn measure(parts: &[&str], runs: usize) -> Result<String> {
-    let mut table = String::from("| Measurement | Goal | Median | Runs |\n|---|---|---|---|\n");
-    let repeat = |run: fn() -> Result<f64>| (0..runs).map(|_| run()).collect::<Result<Vec<_>>>();
-    for part in parts {
-        let (what, goal, unit, mut results) = match *part {
-            "engine" => ("Pause when the engine's node dies", 5.0, "s", repeat(|| pause_without(ENGINE_NODE))?),
-            "api" => {
-                ("Pause when a replica dies with the API server", 3.0, "s", repeat(|| pause_without(CONTROL_NODE))?)
-            }
-            "slow" => ("Time until the rate is 0.8 with one disk ten times slower", 30.0, "s", repeat(slow_disk)?),
-            "idle" => ("CPU time of three idle nodes with three attached volumes", 1.0, "%", idle(runs)?),
-            _ => bail!("{part:?} is not a measurement; use some of {PARTS:?}"),
-        };
-        let all: Vec<_> = results.iter().map(|result| format!("{result:.1}")).collect();
-        println!("{what}: {all:?}");
-        results.sort_by(f64::total_cmp);
-        let median = results.get(results.len() / 2).copied().unwrap_or_default();
-        let mark = if median > goal { "**" } else { "" };
-        writeln!(table, "| {what} | ≤ {goal} {unit} | {mark}{median:.1} {unit}{mark} | {} |", all.join(", "))?;
-    }
-    Ok(table)
-}
-
-/// The pause, in seconds, when a machine loses power.
-fn pause_without(node: u32) -> Result<f64> {
+/// The cluster does not start, or the measurement fails.
+pub fn pause_without(node: u32) -> Result<f64> {
     let testbed = Testbed::start(Options::default())?;
     let clients = Clients::start(&testbed, LIGHT_LOAD)?;
     sleep(SETTLE);
@@ -73,7 +45,10 @@ fn pause_without(node: u32) -> Result<f64> {
 }
 
 /// The seconds from the slowdown of one disk until the end of the first period with 0.8 of the previous write rate.
-fn slow_disk() -> Result<f64> {
+///
+/// # Errors
+/// The cluster does not start, or the measurement fails.
+pub fn slow_disk() -> Result<f64> {
     let testbed = Testbed::start(Options { has_slow_disks: true, ..Options::default() })?;
     NODES.into_iter().try_for_each(|node| testbed.set_disk_latency(node, HEALTHY_LATENCY))?;
     let clients = Clients::start(&testbed, Duration::ZERO)?;
@@ -97,7 +72,10 @@ fn slow_disk() -> Result<f64> {
 }
 
 /// The CPU time of all processes in consecutive periods, in percent of one CPU.
-fn idle(runs: usize) -> Result<Vec<f64>> {
+///
+/// # Errors
+/// The cluster does not start, or the measurement fails.
+pub fn idle(runs: usize) -> Result<Vec<f64>> {
     let testbed = Testbed::start(Options::default())?;
     testbed.add_volume("second", 1)?;
     testbed.add_volume("third", 3)?;

@@ -1,4 +1,4 @@
-//! Every attack is rejected or bounded, leaks nothing, and lets a host continue its I/O. `make bench SUITE=attack`
+//! Every attack is rejected or bounded, leaks nothing, and lets a host continue its I/O. `make bench SUITE=attacks`
 //! measures the effect on throughput.
 
 use std::time::{Duration, Instant};

@@ -14,10 +14,10 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use addax_perf::plane::procfs;
 use e2e::engine::Engine;
 use e2e::load::Load;
 use e2e::objects::wait;
+use e2e::procfs;
 use e2e::spdk::free_port;
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;

@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use addax_perf::plane::rpc::call;
 use e2e::engine::Engine;
 use e2e::programs::program;
 use e2e::{python, spdk};
+use engine_rpc::client::call;
 use serde_json::{Value, json};
 
 const SCRIPT: &str = include_str!("raid_rpc.py");

@@ -28,7 +28,6 @@ const KNOWN_SEEDS: &[(&str, u64)] = &[
     ("Rule24CleanOpenUnchecked", 70),
     ("Rule24GenerationsTrusted", 151),
     ("Rule24PeersIgnored", 128),
-    ("Rule24ReconnectWithoutResync", 126),
     ("Rule33LeaseFromRecordedSet", 385),
     ("Rule33LogOfEarlierBoot", 329),
     ("Rule33OneReplicaOpens", 36),
@@ -118,13 +117,10 @@ fn at(starts: impl IntoIterator<Item = u64>, duration: u64, kind: FaultKind) -> 
     starts.into_iter().map(|start| Fault { at: start * 1_000_000, for_ns: duration * 1_000_000, kind }).collect()
 }
 
-/// Returns faults that often leave a write on only some replicas.
-fn crashes_with_a_slow_replica() -> [Vec<Fault>; 3] {
-    [
-        at((235..2400).step_by(250), 16, FaultKind::CutActive(2)),
-        at((250..2400).step_by(250), 0, FaultKind::EngineCrash),
-        at((250..2400).step_by(250), 150, FaultKind::Slow { replicas: 2 }),
-    ]
+/// Returns rollbacks that are often too short for a checkpoint to reveal, so that only a resync repairs them.
+fn short_rollbacks() -> [Vec<Fault>; 1] {
+    let restore = Restore { replicas: 1, reboots: false, shutdown: Shutdown::None };
+    [at((100..2400).step_by(100), 10, FaultKind::Restore(restore))]
 }
 
 const HISTORY: &[&str] = &["a write was lost", "nobody wrote", "differ after a clean close", "copies of snapshot"];
@@ -387,12 +383,12 @@ fn rule_18_reading_an_inherited_region_as_it_is_is_found() {
 
 #[test]
 fn rule_36_a_read_that_cleans_its_whole_region_is_found() {
-    is_found_with(InjectedBug::Rule36ReadCleansRegion, &crashes_with_a_slow_replica(), HISTORY);
+    is_found_with(InjectedBug::Rule36ReadCleansRegion, &short_rollbacks(), HISTORY);
 }
 
 #[test]
 fn rule_36_a_write_that_cleans_its_whole_region_is_found() {
-    is_found_with(InjectedBug::Rule36WriteCleansRegion, &crashes_with_a_slow_replica(), HISTORY);
+    is_found_with(InjectedBug::Rule36WriteCleansRegion, &short_rollbacks(), HISTORY);
 }
 
 #[test]
@@ -617,7 +613,7 @@ fn rule_24_a_reconnection_without_a_check_is_found() {
 
 #[test]
 fn rule_24_a_reconnection_without_a_resync_is_found() {
-    is_found(InjectedBug::Rule24ReconnectWithoutResync, HISTORY);
+    is_found_with(InjectedBug::Rule24ReconnectWithoutResync, &short_rollbacks(), HISTORY);
 }
 
 #[test]

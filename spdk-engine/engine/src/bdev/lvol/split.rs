@@ -231,7 +231,7 @@ impl Inner {
         if let (Some(Some(mark)), true) = (split.flush, split.status.is_success()) {
             self.volume.store.durability.flushed(mark);
         }
-        if !self.end_check(core, &split.io, &split.check, split.status.is_success()) {
+        if !self.end_check(core, &split.io, &split.check, split.status) {
             return self.delegate(core, split.io);
         }
         self.note_status(split.io.lba, split.io.blocks, split.status);

@@ -13,7 +13,6 @@ use std::time::{Duration, Instant};
 
 use addax_api::{NAMESPACE, VolumeSpec};
 use addax_apiserver::{Server, ServerConfig};
-use addax_perf::plane::procfs;
 use addax_plan::model::observed::Observed;
 use addax_plan::scheduler::{Request, Scheduler};
 use anyhow::{Context, Result, anyhow, ensure};
@@ -131,7 +130,7 @@ async fn measure(args: &Args, volumes: usize) -> Result<Results> {
     tokio::time::sleep(Duration::from_secs(args.idle)).await;
     figures.idle_cpu_percent = 100.0 * max_cpu_since(&before, &managers)? / began.elapsed().as_secs_f64();
     figures.idle_writes = model.writes_since(revision)? as f64;
-    let memory = managers.iter().filter_map(|manager| procfs::rss_bytes(manager.id()?)).max();
+    let memory = managers.iter().filter_map(|manager| rss_bytes(manager.id()?)).max();
     figures.memory_mib = memory.context("the managers have ended")? as f64 / f64::from(1 << 20);
 
     say("cold start");
@@ -162,8 +161,19 @@ fn manager(program: &Path, directory: &Path, node: usize, agent: &str) -> Result
         .with_context(|| format!("start {}", program.display()))
 }
 
+fn rss_bytes(pid: u32) -> Option<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let kib: u64 = status.split_once("VmRSS:")?.1.split_whitespace().next()?.parse().ok()?;
+    Some(kib << 10)
+}
+
+fn cpu_time(pid: u32) -> Option<Duration> {
+    let clock = nix::time::clock_getcpuclockid(nix::unistd::Pid::from_raw(pid.cast_signed())).ok()?;
+    clock.now().ok().map(Duration::from)
+}
+
 fn cpu(managers: &[Child]) -> Result<Vec<Duration>> {
-    managers.iter().map(|manager| manager.id().and_then(procfs::cpu_time).context("a manager has ended")).collect()
+    managers.iter().map(|manager| manager.id().and_then(cpu_time).context("a manager has ended")).collect()
 }
 
 fn max_cpu_since(before: &[Duration], managers: &[Child]) -> Result<f64> {

@@ -1,10 +1,6 @@
-//! Benchmark results as Markdown, HTML with plots, and JSON.
+//! Benchmark results as Markdown and JSON.
 
 use std::path::Path;
-
-use addax_perf::bench::html::STYLE;
-use addax_perf::bench::stats::Summary;
-use addax_perf::bench::svg::{self, Group, escape};
 
 use crate::Results;
 
@@ -18,35 +14,19 @@ const ROWS: [(&str, fn(&Results) -> f64); 7] = [
     ("placements per second (goal ≥ 5000)", |figures| figures.placements_per_second),
 ];
 
-/// Prints the table, and writes `control.md`, `control.html` and `control.json`.
+/// Prints the table, and writes `control.md` and `control.json`.
 pub fn write(directory: &Path, nodes: u16, all: &[Results]) -> anyhow::Result<()> {
     let line = |title: &str, cell: &dyn Fn(&Results) -> String| {
         format!("| {title} | {} |\n", all.iter().map(cell).collect::<Vec<_>>().join(" | "))
     };
     let mut table = line(&format!("volumes on {nodes} nodes"), &|figures| figures.volumes.to_string())
         + &line("---", &|_| "---".to_owned());
-    let mut page =
-        format!("<!doctype html>\n<meta charset=\"utf-8\"><title>Control plane</title><style>{STYLE}</style>\n");
-    page += &format!("<h1>Three managers among {nodes} nodes</h1>\n");
     for (title, figure) in ROWS {
         table += &line(title, &|figures| format!("{:.1}", figure(figures)));
-        let bar = |figures: &Results| {
-            Some(Group {
-                label: format!("{} volumes", figures.volumes),
-                series: vec![("addax", Summary::of([figure(figures)])?)],
-            })
-        };
-        page += &format!(
-            "<h2>{}</h2>\n{}",
-            escape(title),
-            svg::bars(title, &all.iter().filter_map(bar).collect::<Vec<_>>())
-        );
     }
-    println!("{table}\nreport: {}", directory.join("control.html").display());
+    println!("{table}\nreport: {}", directory.join("control.md").display());
     std::fs::create_dir_all(directory)?;
-    for (name, text) in
-        [("control.md", table), ("control.html", page), ("control.json", serde_json::to_string_pretty(all)?)]
-    {
+    for (name, text) in [("control.md", table), ("control.json", serde_json::to_string_pretty(all)?)] {
         std::fs::write(directory.join(name), text)?;
     }
     Ok(())

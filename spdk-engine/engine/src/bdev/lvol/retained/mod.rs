@@ -3,7 +3,7 @@
 //! The memory consists of 64-bit words. It holds an identity, the [`recent`] writes to the disk, the checksums that are
 //! not on the disk yet, and the write [`tables`] of the volumes. A disk that an agent watches keeps it in a [`mod@file`].
 //!
-//! *Invariants.* All parts are kept or cleared together. They are kept only if the layout, the boot ID and the cache ID
+//! *Invariants.* The write tables never outlive the checksums. They are kept only if the layout, the boot ID and the cache ID
 //! are unchanged, no flush has failed, and the disk holds the recent writes.
 //!
 //! *Failures.* If the file cannot be used, the memory is private to the process, and is empty at the next load.
@@ -21,7 +21,7 @@ use std::sync::{Arc, Mutex};
 use lvol_core::checksums::RETAINED_WORDS;
 use mirror_core::write_table::TABLE_WORDS;
 
-use self::recent::RecentWrites;
+use self::recent::{Comparison, RecentWrites};
 use super::shared::lock;
 use crate::app::App;
 use crate::bdev::registry::Entry;
@@ -140,8 +140,16 @@ impl Retained {
             && self.identity.load(Acquire) == words[0].load(Acquire)
         {
             let name = base.bdev.info().name;
-            if recent.are_on_disk(core, base).await {
-                return tracing::info!(base = name, "using the retained memory of the previous process");
+            match recent.compare(core, base).await {
+                Comparison::Equal => {
+                    return tracing::info!(base = name, "using the retained memory of the previous process");
+                }
+                Comparison::Damaged => {
+                    // Only the checksums can expose the corruption. The lvstore compares them with its log by itself.
+                    words[OWNERS_AT..TABLES_AT].iter().for_each(|word| word.store(0, Release));
+                    return tracing::warn!(base = name, "discarding the write tables, because a recent write differs");
+                }
+                Comparison::Older => {}
             }
             tracing::warn!(base = name, "discarding the retained memory, because the disk may lack recent writes");
         }

@@ -33,6 +33,16 @@ const CHECK_DEADLINE_NS: Nanos = 10 * NANOS_PER_S;
 const SUBMITTED: u64 = 1;
 const COMPLETED: u64 = 2;
 
+/// How a disk relates to the recent writes.
+pub(super) enum Comparison {
+    /// The disk holds all of them.
+    Equal,
+    /// One block differs, or only blocks before the newest. Corruption explains that better than a restored image.
+    Damaged,
+    /// The disk may be a restored image.
+    Older,
+}
+
 /// A view of the list.
 #[derive(Clone, Copy)]
 pub struct RecentWrites<'a>(pub(super) &'a [AtomicU64; WORDS]);
@@ -82,9 +92,9 @@ impl<'a> RecentWrites<'a> {
         self.newest_first().filter_map(sample).take(CHECKED_MAX).collect()
     }
 
-    /// Whether at least one write can be checked, and the disk holds all that are checked.
-    pub(super) async fn are_on_disk(self, core: &Core, base: &Entry) -> bool {
-        let Ok(chan) = base.open(core) else { return false };
+    /// Compares the disk with the writes that can be checked.
+    pub(super) async fn compare(self, core: &Core, base: &Entry) -> Comparison {
+        let Ok(chan) = base.open(core) else { return Comparison::Older };
         let block_size = u64::from(base.bdev.info().block_size);
         let check = async |(range, crc): (Range<u64>, u32)| {
             let blocks = range.end - range.start;
@@ -96,6 +106,10 @@ impl<'a> RecentWrites<'a> {
         let checks = join_all(self.samples(block_size).into_iter().map(|sample| Box::pin(check(sample))));
         let results = core.timeout(CHECK_DEADLINE_NS, checks).await.unwrap_or_default();
         chan.close(core);
-        !results.is_empty() && !results.contains(&false)
+        match (results.first(), results.iter().filter(|is_equal| !**is_equal).count()) {
+            (Some(_), 0) => Comparison::Equal,
+            (Some(true), _) | (_, 1) => Comparison::Damaged,
+            _ => Comparison::Older,
+        }
     }
 }

@@ -1,0 +1,123 @@
+//! Reads and overwrites with checksums, on the submitting core (ADR 80).
+//!
+//! *Flow.* A write announces its checksums before it is submitted, and records them before it completes. A read fetches
+//! the missing pages of the table together with its data, and is verified when both have arrived.
+//!
+//! *Invariants.* This path only confirms data. The owner core repeats a read that is not confirmed, and performs all I/O
+//! that is not aligned to whole blocks or for which the log has no room.
+
+use std::ops::Range;
+use std::rc::Rc;
+
+use addax_hugepages::BufSlice;
+use lvol_core::checksums::{BLOCK, Fetch, Sum};
+use nvme_wire::Status;
+use smallvec::SmallVec;
+
+use super::channel::Inner;
+use super::owner;
+use crate::bdev::{Bufs, Io, IoOp, IoStatus};
+use crate::reactor::Core;
+
+/// A part of an I/O that is contiguous on the base device.
+pub(super) struct Part {
+    /// Position in the I/O, in blocks of [`BLOCK`] bytes.
+    within: Range<usize>,
+    /// First such block on the device.
+    first: u64,
+}
+
+impl Part {
+    fn blocks(&self) -> Range<u64> {
+        self.first..self.first + self.within.len() as u64
+    }
+}
+
+/// The work on checksums that remains when the disk I/O has completed.
+#[derive(Default)]
+pub(super) struct Check {
+    parts: SmallVec<[Part; 2]>,
+    /// The pages of the table that must be read, with their buffers.
+    pub(super) fetches: SmallVec<[(Fetch, BufSlice); 1]>,
+}
+
+/// Computes the checksum of each whole block.
+fn sums_of(bufs: &Bufs) -> SmallVec<[Sum; 32]> {
+    let mut sums = SmallVec::new();
+    let mut block = [0; BLOCK as usize];
+    let mut filled = 0;
+    for buf in bufs {
+        let mut done = 0;
+        while done < buf.len() {
+            let now = (buf.len() - done).min(block.len() - filled);
+            buf.copy_to(done, &mut block[filled..filled + now]);
+            done += now;
+            filled = (filled + now) % block.len();
+            if filled == 0 {
+                sums.push(Sum::of(&block));
+            }
+        }
+    }
+    sums
+}
+
+impl Inner {
+    /// Whether the volume's I/O involves checksums.
+    #[inline]
+    pub(super) fn is_checked(&self) -> bool {
+        self.volume.store.checksums.is_active() && self.volume.map.records_checksums()
+    }
+
+    /// Prepares a read or write. Each piece is its first block in the I/O, its first block on the base device, and its length.
+    /// Returns `None` if the owner core must perform the I/O.
+    pub(super) fn begin_check(&self, core: &Core, io: &Io, pieces: impl Iterator<Item = [u64; 3]>) -> Option<Check> {
+        let mut check = Check::default();
+        if !self.is_checked() || (io.op == IoOp::Read && !self.volume.map.verifies_checksums()) {
+            return Some(check);
+        }
+        let checksums = &self.volume.store.checksums;
+        let block_size = u64::from(self.volume.store.block_size);
+        if !((io.lba | io.blocks) * block_size).is_multiple_of(BLOCK) {
+            return None;
+        }
+        let parts = pieces.map(|piece| {
+            let [start, first, count] = piece.map(|blocks| blocks * block_size / BLOCK);
+            Part { within: start as usize..(start + count) as usize, first }
+        });
+        check.parts.extend(parts);
+        if io.op == IoOp::Read {
+            for fetch in check.parts.iter().flat_map(|part| checksums.missing(part.blocks())).flatten() {
+                if check.fetches.iter().all(|(other, _)| *other != fetch) {
+                    check.fetches.push((fetch, crate::bdev::buffer_for_copy(core.pool(), BLOCK as usize).into_slice()));
+                }
+            }
+            return Some(check);
+        }
+        let sums = sums_of(&io.bufs);
+        let writes = check.parts.iter().map(|part| Some((part.first, sums.get(part.within.clone())?)));
+        let is_begun = checksums.try_begin(&writes.collect::<Option<SmallVec<[_; 2]>>>()?);
+        is_begun.then_some(check)
+    }
+
+    /// Records a write, or verifies a read. Returns `false` if the owner core must repeat the read.
+    pub(super) fn end_check(self: &Rc<Self>, core: &Core, io: &Io, check: &Check, status: IoStatus) -> bool {
+        let checksums = &self.volume.store.checksums;
+        if check.parts.is_empty() {
+            return true;
+        }
+        if io.op != IoOp::Read {
+            check.parts.iter().for_each(|part| checksums.finish(part.blocks(), status.is_success()));
+            owner::maintain_checksums(core, &self.volume.store);
+            return true;
+        }
+        if !status.is_success() {
+            // An unreadable page of the table must not fail the data.
+            return check.fetches.is_empty() || !status.is(Status::UNRECOVERED_READ_ERROR);
+        }
+        check.fetches.iter().for_each(|(fetch, buf)| buf.for_each_chunk(|page| checksums.install(*fetch, page)));
+        let sums = sums_of(&io.bufs);
+        let is_confirmed =
+            |part: &Part| sums.get(part.within.clone()).is_some_and(|found| checksums.confirms(part.first, found));
+        check.parts.iter().all(is_confirmed)
+    }
+}

@@ -1,0 +1,63 @@
+//! Addax extensions that manage the checksums of an lvstore (ADR 80). [`engine_rpc::checksums`] describes them.
+
+use engine_rpc::checksums::{EnableChecksums, ImportChecksums, SetChecksums, VERIFY_BYTES_MAX, Verified, Verify};
+use lvol_core::{Error, Lvol};
+use serde_json::{Value, json};
+use uuid::Uuid;
+
+use super::{failed_with_errno, find_store, find_volume};
+use crate::app::App;
+use crate::bdev::lvol::stores::Lvols;
+use crate::rpc::params::{decode, decode_failed};
+use crate::rpc::{Methods, RpcError, RpcResult, When};
+
+/// Registers the RPC methods.
+pub fn register(m: &mut Methods) {
+    m.add("addax_lvol_enable_checksums", When::Runtime, |app, p| async move { enable(&app, p).await });
+    m.add("addax_lvol_set_checksums", When::Runtime, |app, p| async move { set(&app, p).await });
+    m.add("addax_lvol_verify", When::Runtime, |app, p| async move { verify(&app, p).await });
+    m.add("addax_lvol_import_checksums", When::Runtime, |app, p| async move { import(&app, p).await });
+}
+
+async fn enable(app: &App, params: Option<Value>) -> RpcResult {
+    let EnableChecksums { lvs_name } = decode(params, decode_failed)?;
+    let lvols = Lvols::of(app);
+    let store = find_store(&lvols, None, Some(&lvs_name)).or_else(|_| find_store(&lvols, Some(&lvs_name), None))?;
+    let enabled = lvols.on_owner(&store, |_, owned| async move { owned.store.enable_checksums(Uuid::new_v4()).await });
+    enabled.await.map_err(|error| RpcError::new(-i64::from(error.errno()), error.to_string()))?;
+    Ok(json!(true))
+}
+
+async fn on_lvol<T: Send + 'static>(
+    app: &App,
+    name: &str,
+    operation: impl AsyncFnOnce(Lvol) -> Result<T, Error> + Send + 'static,
+) -> Result<T, RpcError> {
+    let lvols = Lvols::of(app);
+    let (store, volume) = find_volume(&lvols, name)?;
+    let blob = volume.blob();
+    let done = lvols.on_owner(&store, move |_, owned| async move { operation(owned.lvol(blob)?).await });
+    done.await.map_err(|error| failed_with_errno(&error))
+}
+
+async fn set(app: &App, params: Option<Value>) -> RpcResult {
+    let SetChecksums { name, enabled } = decode(params, decode_failed)?;
+    on_lvol(app, &name, async move |lvol| lvol.set_checksums(enabled).await).await?;
+    Ok(json!(true))
+}
+
+async fn verify(app: &App, params: Option<Value>) -> RpcResult {
+    let Verify { name, offset, length, compute_unknown } = decode(params, decode_failed)?;
+    if length > VERIFY_BYTES_MAX {
+        return Err(RpcError::invalid_params(format!("length is {length}; at most {VERIFY_BYTES_MAX} is allowed")));
+    }
+    let lvol_core::checksums::Verified { next_offset, read_bytes, failed_blocks, unknown_blocks } =
+        on_lvol(app, &name, async move |lvol| lvol.verify(offset, length, compute_unknown).await).await?;
+    Ok(json!(Verified { next_offset, read_bytes, failed_blocks, unknown_blocks }))
+}
+
+async fn import(app: &App, params: Option<Value>) -> RpcResult {
+    let ImportChecksums { name, offset, checksums } = decode(params, decode_failed)?;
+    on_lvol(app, &name, async move |lvol| lvol.import_checksums(offset, &checksums).await).await?;
+    Ok(json!(true))
+}

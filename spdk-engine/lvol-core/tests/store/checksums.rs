@@ -1,0 +1,266 @@
+//! The checksums of data blocks, under corruption, crashes of the process and power cuts (ADR 80).
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use blobstore_format::checksums::{BLOCK, CLUSTER};
+use futures::future::{join, join_all};
+use lvol_core::checksums::{RETAINED_WORDS, Retained};
+use lvol_core::store::no_external;
+use lvol_core::testing::{DiskOp, Exec, Fill, PowerDisk, PowerOptions, Tear, Unmapped};
+use lvol_core::{CreateOptions, FormatOptions, LoadOptions, Lvol, NoHooks, Store};
+use sim_rng::Rng;
+use uuid::Uuid;
+
+use crate::space::options;
+use crate::support::{check_image, load, on, seeds};
+
+/// Number of blocks of the volume.
+const BLOCKS: u64 = 128;
+
+fn drive(seed: u64) -> PowerDisk {
+    PowerDisk::new(PowerOptions {
+        size: 100 * CLUSTER,
+        block_size: 512,
+        write_cache: seed % 4 != 3,
+        unmapped: if seed.is_multiple_of(2) { Unmapped::Zeroes } else { Unmapped::Unsupported },
+        fill: Fill::Junk(3),
+        tear: Tear { coarse: 4096, coarse_until: 0, fine: 512 },
+        seed,
+    })
+}
+
+fn memory() -> Arc<Vec<AtomicU64>> {
+    Arc::new(std::iter::repeat_with(AtomicU64::default).take(RETAINED_WORDS).collect())
+}
+
+/// Creates a store with checksums and the volume `v`.
+async fn create(disk: &PowerDisk, memory: &Arc<Vec<AtomicU64>>) -> Lvol {
+    let format = FormatOptions::new("store", Uuid::from_u128(7));
+    let format = FormatOptions { cluster_size: CLUSTER as u32, journal_pages: 16, redundant: true, ..format };
+    let store = Store::format(Rc::new(disk.clone()), Rc::new(NoHooks), format).await.unwrap();
+    store.retain(Retained::new(memory.clone()).unwrap());
+    store.enable_checksums(Uuid::from_u128(8 << 64)).await.unwrap();
+    assert!(store.lvols().is_empty() && store.info().free_clusters == store.info().total_data_clusters);
+    store.create(CreateOptions { size_bytes: BLOCKS * BLOCK, ..options("v", 0, true) }).await.unwrap()
+}
+
+/// Loads the store with a copy of the retained memory.
+async fn restart(disk: &PowerDisk, memory: &[AtomicU64]) -> Store {
+    let copy: Vec<_> = memory.iter().map(|word| AtomicU64::new(word.load(Relaxed))).collect();
+    let options = LoadOptions { retained: Retained::new(Arc::new(copy)), ..LoadOptions::default() };
+    Store::load(Rc::new(disk.clone()), Rc::new(NoHooks), options, no_external(), &|_| {}).await.unwrap().0
+}
+
+async fn fill(lvol: &Lvol, byte: u8) {
+    lvol.write(0, &vec![byte; (BLOCKS * BLOCK) as usize]).await.unwrap();
+}
+
+async fn snapshot(lvol: &Lvol) -> Lvol {
+    lvol.snapshot("s", options("s", 0, true).uuid).await.unwrap()
+}
+
+fn offset_of(lvol: &Lvol, block: u64) -> u64 {
+    let at = lvol.map().view().locate(block / 32, block as u32 % 32).0.cluster().unwrap();
+    u64::from(at) * CLUSTER + block % 32 * BLOCK
+}
+
+async fn failing(lvol: &Lvol) -> BTreeSet<u64> {
+    let mut found = BTreeSet::new();
+    for block in 0..BLOCKS {
+        found.extend(lvol.read(block * BLOCK, BLOCK as usize).await.is_err().then_some(block));
+    }
+    found
+}
+
+/// Returns the numbers of failed and of unknown blocks.
+async fn verify(lvol: &Lvol) -> (u64, u64) {
+    let report = lvol.verify(0, u64::MAX, false).await.unwrap();
+    (report.failed_blocks, report.unknown_blocks)
+}
+
+#[test]
+fn corruption_stays_detectable_in_snapshots_clones_and_merges() {
+    let disk = drive(0);
+    on(&disk, async {
+        let v = create(&disk, &memory()).await;
+        fill(&v, 1).await;
+        let s = snapshot(&v).await;
+        disk.flip_bit(offset_of(&v, 5));
+        disk.flip_bit(offset_of(&v, 40));
+        let clone = s.clone_to("c", options("c", 0, true).uuid).await.unwrap();
+        assert_eq!(failing(&clone).await, [5, 40].into());
+        clone.delete().await.unwrap();
+        s.repair(40 * BLOCK, &[1; BLOCK as usize]).await.unwrap();
+        v.write(0, &[2; BLOCK as usize]).await.unwrap();
+        s.delete().await.unwrap();
+        v.resize(2 * BLOCKS * BLOCK).await.unwrap();
+        disk.set_size(1100 * CLUSTER);
+        v.store().grow().await.unwrap();
+        v.store().enable_checksums(Uuid::max()).await.unwrap();
+        v.store().unload().await.unwrap();
+        check_image(&disk.current()).unwrap();
+
+        let v = load(&disk).await.lvol_by_name("v").unwrap();
+        v.compute_checksums(0..BLOCKS * BLOCK, true).await.unwrap();
+        assert_eq!(failing(&v).await, [5].into(), "nothing is accepted without a power loss");
+        v.write(5 * BLOCK, &[1; BLOCK as usize]).await.unwrap();
+        assert_eq!(verify(&v).await, (0, 0));
+        v.store().convert_to_spdk(&|_| {}).await.unwrap();
+        assert_eq!(load(&disk).await.lvols().len(), 1);
+    });
+}
+
+#[test]
+fn corruption_of_an_unsettled_first_write_is_not_taken_for_a_lost_write() {
+    let disk = drive(0);
+    let memory = memory();
+    on(&disk, async {
+        let v = create(&disk, &memory).await;
+        v.write(3 * BLOCK, &[1; BLOCK as usize]).await.unwrap();
+        v.flush().await.unwrap();
+        disk.flip_bit(offset_of(&v, 3));
+        assert_eq!(failing(&restart(&disk, &memory).await.lvols()[0]).await, [3].into());
+    });
+}
+
+#[test]
+fn turning_checksums_on_forgets_the_outdated_ones_of_the_whole_chain() {
+    let disk = drive(1);
+    on(&disk, async {
+        let v = create(&disk, &memory()).await;
+        fill(&v, 1).await;
+        v.set_checksums(false).await.unwrap();
+        fill(&v, 2).await;
+        let s = snapshot(&v).await;
+        v.set_checksums(true).await.unwrap();
+        s.set_checksums(false).await.unwrap();
+        assert_eq!(verify(&s).await, (0, BLOCKS));
+        v.import_checksums(BLOCK, &[None, Some(9)]).await.unwrap();
+        v.compute_checksums(0..BLOCKS * BLOCK, false).await.unwrap();
+        assert_eq!(verify(&s).await, (1, 0));
+    });
+}
+
+#[test]
+fn overlapping_and_partial_writes_never_cause_a_mismatch() {
+    let disk = drive(2);
+    on(&disk, async {
+        let v = create(&disk, &memory()).await;
+        for round in 0..20 {
+            let read = async { v.read(512, 8192).await.unwrap() };
+            join(join(fill(&v, round), fill(&v, round + 100)), read).await;
+            v.write(512, &[7; 8192]).await.unwrap();
+            assert_eq!(verify(&v).await.0, 0);
+        }
+    });
+}
+
+#[test]
+fn rule_35_a_damaged_sector_of_the_checksum_blob_fails_no_data() {
+    let disk = drive(0);
+    let first_data = on(&disk, async {
+        let v = create(&disk, &memory()).await;
+        for byte in 0..40 {
+            fill(&v, byte).await;
+        }
+        v.flush().await.unwrap();
+        (0..BLOCKS).map(|block| offset_of(&v, block)).min().unwrap()
+    });
+    let mut abandoned = 0;
+    for offset in (first_data - 2 * CLUSTER..first_data - CLUSTER + 2 * BLOCK).step_by(BLOCK as usize) {
+        for damage in [PowerDisk::flip_bit, PowerDisk::add_bad_sector, PowerDisk::set_unwritable_sector] {
+            let copy = PowerDisk::with_image(disk.options(), disk.current().clone());
+            damage(&copy, offset);
+            on(&copy, async {
+                let v = load(&copy).await.lvol_by_name("v").unwrap();
+                assert_eq!(verify(&v).await.0, 0);
+                for byte in 0..if offset < first_data - CLUSTER { 2 } else { 45 } {
+                    fill(&v, byte).await;
+                }
+                v.flush().await.unwrap();
+                abandoned += u32::from(!v.store().checksums().is_active());
+                assert_eq!(verify(&load(&copy).await.lvols()[0]).await.0, 0);
+            });
+        }
+    }
+    assert_eq!(abandoned, 1, "only an unwritable page of the table costs the checksums");
+}
+
+/// Changes the volume for more than one lap of the log, and keeps track of the clusters with unflushed changes.
+async fn churn(v: &Lvol, seed: u64, unflushed: &RefCell<BTreeSet<u64>>) {
+    let mut rng = Rng::new(seed);
+    for round in 0..250 {
+        let changes = (0..BLOCKS / 32).filter_map(|cluster| {
+            let first = if rng.below(2) == 0 { 0 } else { rng.below(32) };
+            let len = (32 - first - rng.below(2) * rng.below(32 - first)) * BLOCK;
+            let offset = cluster * CLUSTER + first * BLOCK;
+            let kind = rng.below(16);
+            (kind < 8).then_some(async move {
+                unflushed.borrow_mut().insert(cluster);
+                match kind {
+                    0 => v.unmap(offset, len).await.unwrap(),
+                    _ => v.write(offset, &vec![round; len as usize]).await.unwrap(),
+                }
+            })
+        });
+        let changes = join_all(changes);
+        let background = async {
+            match (rng.below(20), v.store().lvol_by_name("s")) {
+                (0, None) => drop(snapshot(v).await),
+                (0, Some(s)) => s.delete().await.unwrap(),
+                _ if !seed.is_multiple_of(3) && v.store().checksums().take_due() => {
+                    v.store().maintain_checksums().await.unwrap()
+                }
+                _ => {}
+            }
+        };
+        join(changes, background).await;
+        if rng.below(2) == 0 {
+            v.flush().await.unwrap();
+            unflushed.borrow_mut().clear();
+        }
+    }
+}
+
+#[test]
+fn a_crash_loses_no_checksum_and_a_power_cut_only_those_of_unflushed_writes() {
+    for seed in seeds(4, 40) {
+        let disk = drive(seed);
+        let memory = memory();
+        let v = on(&disk, create(&disk, &memory));
+        let unflushed = RefCell::default();
+        let mut rng = Rng::new(seed);
+        let ended = Exec::new(seed, &[&disk]).run_with(churn(&v, seed, &unflushed), |_, op| {
+            if matches!(op, DiskOp::Read { .. }) || rng.below(20) != 0 {
+                return ControlFlow::Continue(());
+            }
+            let crashed = disk.after_process_crash(rng.below(1 << 30));
+            on(&crashed, async {
+                for lvol in restart(&crashed, &memory).await.lvols() {
+                    assert_eq!(verify(&lvol).await, (0, 0), "seed {seed}: {lvol:?} after a crash");
+                }
+            });
+            // The second cut also loses what the recovery from the crash has not flushed.
+            for image in [disk.cut(rng.below(1 << 30)), crashed.cut(rng.below(1 << 30))] {
+                let cut = PowerDisk::with_image(disk.options(), image);
+                on(&cut, async {
+                    let store = load(&cut).await;
+                    let head = store.lvol_by_name("v").unwrap();
+                    for cluster in unflushed.clone().into_inner() {
+                        head.compute_checksums(cluster * CLUSTER..(cluster + 1) * CLUSTER, true).await.unwrap();
+                    }
+                    for lvol in store.lvols() {
+                        assert_eq!(verify(&lvol).await, (0, 0), "seed {seed}: {lvol:?} after a power cut");
+                    }
+                });
+            }
+            ControlFlow::Continue(())
+        });
+        ended.unwrap();
+    }
+}
