@@ -96,6 +96,8 @@ pub struct ReadyDisk {
     pub volatile: bool,
     /// Whether the lvstore had damaged lvols when it was opened.
     pub had_damage: bool,
+    /// Whether the lvstore had a checksum table when it was opened.
+    pub had_checksums: bool,
     /// For a disk that can lose power while this machine runs, an ID that changes whenever that may have happened.
     pub power_cycle: Option<String>,
     /// Changes with every failed flush (drives fail in parts, rule 35).

@@ -591,6 +591,7 @@ impl Owner {
             opening,
             volatile,
             power_cycle,
+            had_checksums: store.has_checksums,
             had_damage: !store.damaged.is_empty(),
             cache,
         };

@@ -120,8 +120,6 @@ impl Owner {
             }
         };
         self.fit(disk, lvol, size).await?;
-        // The clone inherits the flag of its snapshot, which belongs to another volume.
-        client.addax_lvol_set_checksums(&lvol, true).await?;
         tracing::info!(replica = %self.name, of = source.replica, snapshot = %source.snapshot, "cloned from a snapshot");
         Ok(lvol)
     }

@@ -108,6 +108,11 @@ impl Owner {
         restore::merge(&mut record, cached, &lvols);
         record.disk = self.disk.clone();
         record.lvstore = disk.store;
+        if record.checksums_complete && !disk.had_checksums {
+            // The disk has lost its checksum table, and the new one is empty.
+            record.checksums_complete = false;
+            record.labeled = false;
+        }
         restore::describe_unknown_snapshots(disk, &mut record, &lvols).await?;
         Ok(Some(record))
     }

@@ -503,6 +503,7 @@ impl Owner {
         if adopt_lvol.is_empty() {
             let _reserved = self.ledger().admit(&disk, Claim::Size(&self.name, size)).await?;
         }
+        let checksums_complete = adopt_lvol.is_empty() && self.starts_with_checksums(source.as_ref());
         let created = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
         let record = ReplicaRecord {
             replica: self.name.clone(),
@@ -514,7 +515,7 @@ impl Owner {
             meta: Some(MetaArea::default()),
             uuid: Uuid::new_v4(),
             created,
-            checksums_complete: adopt_lvol.is_empty() && self.checksum_table() == ChecksumTable::Present,
+            checksums_complete,
             ..ReplicaRecord::default()
         };
         // A new replica has never admitted an engine, so it has no epoch that could have rolled back.

@@ -1,10 +1,10 @@
 //! Enables or disables the checksums of a replica, and reports their state (ADR 80).
 //!
-//! The lvstore stores and verifies the checksums. The owner sets the flag of the head from the volume description. Data
-//! that was written without checksums gets them from a background [`scan`], which needs neither an engine nor a manager.
+//! The lvstore stores and verifies the checksums. The owner disables them if the volume description says so. Enabling
+//! them takes time in proportion to the data, so it is left to a background [`scan`], which needs neither an engine nor a manager.
 //!
 //! *Invariants.*
-//! - A replica without a description has checksums, so that its first writes are covered.
+//! - A new replica has checksums, so that its first writes are covered. A linked clone inherits the flag of its source.
 //! - `checksums_complete` is cleared durably before the flag is cleared, and is set only after a whole scan.
 //! - Only the head is ever disabled. Snapshots keep their checksums, because clones of other volumes may share them.
 //! - The head has no checksums while an engine of version 0.1 is admitted. That engine would treat the outdated checksums
@@ -25,7 +25,7 @@ use self::scan::Scan;
 use super::owner::Owner;
 use crate::disk::ChecksumTable;
 use crate::error::AgentError;
-use crate::state::ReplicaRecord;
+use crate::state::{ReplicaRecord, ReplicaSource};
 
 /// Returns whether a volume description requests checksums.
 pub(super) fn are_requested(description: &str) -> bool {
@@ -95,8 +95,22 @@ impl Checksums {
 }
 
 impl Owner {
+    /// Returns whether all data of a new replica with this source has checksums.
+    pub(super) fn starts_with_checksums(&self, source: Option<&ReplicaSource>) -> bool {
+        let inherits = |source: &ReplicaSource| {
+            let report = self.context.hub.replica(&source.replica).and_then(|replica| replica.integrity);
+            source.replica.is_empty() || report.is_some_and(|report| report.checksums() == ChecksumState::Active)
+        };
+        self.checksum_table() == ChecksumTable::Present && source.is_none_or(inherits)
+    }
+
     fn checksum_inputs(&self) -> Option<Inputs> {
         let record = self.known_record().ok()?;
+        // Enabling the checksums of a linked clone also affects its source, so that waits for a request.
+        let is_linked = record.source.as_ref().is_some_and(|source| !source.replica.is_empty());
+        if is_linked && record.description.is_empty() && !record.checksums_complete && !record.legacy_engine {
+            return None;
+        }
         Some(Inputs {
             opening: self.opening()?,
             head: record.lvol?,
@@ -128,7 +142,9 @@ impl Owner {
         if inputs.is_complete && state != ChecksumState::Active {
             self.save_completeness(false).await?;
         }
-        disk.plane.client.addax_lvol_set_checksums(&inputs.head, inputs.is_requested && !inputs.legacy_engine).await?;
+        if !inputs.is_requested || inputs.legacy_engine {
+            disk.plane.client.addax_lvol_set_checksums(&inputs.head, false).await?;
+        }
         if state == ChecksumState::Computing {
             let scan = Scan::new(self, 0).compute(self.known_record()?.clone());
             self.checksums.computing = Some(AbortOnDropHandle::new(tokio::spawn(scan)));

@@ -119,8 +119,7 @@ impl Scan {
     async fn prepare(&self, record: &ReplicaRecord) -> Result<(), AgentError> {
         let disk = self.disk().await?;
         let lvols = self.lvols().await?;
-        // Only the owner changes the flag of the head.
-        for lvol in lvols.iter().filter(|lvol| Some(lvol.uuid) != record.lvol) {
+        for lvol in &lvols {
             disk.plane.client.addax_lvol_set_checksums(&lvol.uuid, true).await?;
         }
         import::run(&disk, record, &lvols).await
