@@ -165,8 +165,13 @@ impl World {
         };
         let conflicts =
             |at: usize| (0..REPLICAS).any(|other| fixed(r, at).zip(fixed(other, at)).is_some_and(|(a, b)| a != b));
+        // A corrupt block that cannot be overwritten can be copied in neither direction.
+        let is_stuck =
+            |at: usize| fixed(r, at).is_some() && self.replicas[r].media.checksums.verify(at..at + 1).is_err();
         // With other faults, the full replica may be unfit as a source: unreadable, or without its cache.
-        if !self.outcome.faults.iter().all(is_simple) || (first..first + io.data.len()).any(conflicts) {
+        if !self.outcome.faults.iter().all(is_simple)
+            || (first..first + io.data.len()).any(|at| conflicts(at) || is_stuck(at))
+        {
             self.allow_departure(io.from, r);
         }
     }
