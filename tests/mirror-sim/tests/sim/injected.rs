@@ -117,10 +117,25 @@ fn at(starts: impl IntoIterator<Item = u64>, duration: u64, kind: FaultKind) -> 
     starts.into_iter().map(|start| Fault { at: start * 1_000_000, for_ns: duration * 1_000_000, kind }).collect()
 }
 
-/// Returns rollbacks that are often too short for a checkpoint to reveal, so that only a resync repairs them.
-fn short_rollbacks() -> [Vec<Fault>; 1] {
-    let restore = Restore { replicas: 1, reboots: false, shutdown: Shutdown::None };
-    [at((100..2400).step_by(100), 10, FaultKind::Restore(restore))]
+/// Returns a fault that restores a replica to an image that is often too recent for a checkpoint to reveal it. The image
+/// includes the write table unless `age % 3` is 1.
+fn short_rollback(start: u64, age: u64) -> Vec<Fault> {
+    at([start], age, FaultKind::Restore(Restore { replicas: 1, reboots: false, shutdown: Shutdown::None }))
+}
+
+/// Returns a run whose hosts stop after `until` milliseconds.
+fn short_run(seed: u64, until: u64, faults: &[Vec<Fault>]) -> Scenario {
+    Scenario { faults: Some(faults.concat()), focus: None, until_ns: until * 1_000_000, ..Scenario::new(seed) }
+}
+
+/// Returns a run that restores a recent image together with its write table.
+fn recent_image(seed: u64) -> Scenario {
+    short_run(seed, 100, &[short_rollback(40, 14)])
+}
+
+/// Returns a run in which a slow replica delays a resync, so that hosts reach the differing regions first.
+fn slow_resync(seed: u64) -> Scenario {
+    short_run(seed, 250, &[short_rollback(40, 16), at([56], 300, FaultKind::Slow { replicas: 2 })])
 }
 
 const HISTORY: &[&str] = &["a write was lost", "nobody wrote", "differ after a clean close", "copies of snapshot"];
@@ -153,12 +168,6 @@ fn rule_01_a_lost_cache_that_nobody_notices_is_found() {
 #[test]
 fn rule_01_hosts_that_are_served_on_though_their_writes_are_lost_are_found() {
     is_found(ModelBug::Rule01HostsStay, HISTORY);
-}
-
-/// Returns a run with images that are often too recent for a checkpoint to reveal them.
-fn recent_images(seed: u64) -> Scenario {
-    let restore = FaultKind::Restore(Restore { replicas: 1, reboots: false, shutdown: Shutdown::None });
-    Scenario { faults: Some(at((60..1500).step_by(110), 14, restore)), focus: None, ..Scenario::new(seed) }
 }
 
 /// Returns a run in which a replica fails repeatedly, and the engine crashes during the recovery from that.
@@ -194,12 +203,12 @@ fn rule_36_a_write_table_that_is_sealed_during_a_resync_is_found() {
 
 #[test]
 fn rule_36_an_outdated_write_table_is_found() {
-    is_found_during(InjectedBug::Rule36TablesNotCompared, recent_images, "but is not dirty");
+    is_found_during(InjectedBug::Rule36TablesNotCompared, recent_image, "but is not dirty");
 }
 
 #[test]
 fn rule_36_a_write_table_that_outlives_its_data_is_found() {
-    is_found_during(ModelBug::Rule36TableOutlivesData, recent_images, "but is not dirty");
+    is_found_during(ModelBug::Rule36TableOutlivesData, recent_image, "but is not dirty");
 }
 
 #[test]
@@ -383,12 +392,12 @@ fn rule_18_reading_an_inherited_region_as_it_is_is_found() {
 
 #[test]
 fn rule_36_a_read_that_cleans_its_whole_region_is_found() {
-    is_found_with(InjectedBug::Rule36ReadCleansRegion, &short_rollbacks(), HISTORY);
+    is_found_during(InjectedBug::Rule36ReadCleansRegion, slow_resync, "but is not dirty");
 }
 
 #[test]
 fn rule_36_a_write_that_cleans_its_whole_region_is_found() {
-    is_found_with(InjectedBug::Rule36WriteCleansRegion, &short_rollbacks(), HISTORY);
+    is_found_during(InjectedBug::Rule36WriteCleansRegion, slow_resync, "but is not dirty");
 }
 
 #[test]
@@ -613,7 +622,10 @@ fn rule_24_a_reconnection_without_a_check_is_found() {
 
 #[test]
 fn rule_24_a_reconnection_without_a_resync_is_found() {
-    is_found_with(InjectedBug::Rule24ReconnectWithoutResync, &short_rollbacks(), HISTORY);
+    // Busy hosts would overwrite the blocks that the rollback has changed.
+    let faults = [short_rollback(100, 14), at([114], 200, FaultKind::HostsIdle)];
+    let scenario = |seed| Scenario { check_bits: false, ..short_run(seed, 200, &faults) };
+    search(InjectedBug::Rule24ReconnectWithoutResync, scenario, HISTORY);
 }
 
 #[test]
