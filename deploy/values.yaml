@@ -130,8 +130,8 @@ agent:
   updateStrategy: Automatic
   # CPUs of the data plane, as a list such as `[2,3]`. If empty, half of the container's CPUs are used, and at most 8.
   cores: ""
-  # Memory for the data plane's I/O buffers, in MiB or as a quantity, from `8Mi` to `64Gi`.
-  # `auto` selects 64 MiB per CPU of the data plane, or 64 MiB in total on hugepages.
+  # Memory for the data plane's I/O buffers, in MiB or as a quantity, from `8Mi` to `64Gi`. `auto` selects 64 MiB per
+  # CPU of the data plane, or 64 MiB in total on hugepages.
   memoryMiB: auto
   # Request the buffer memory as 2 MiB hugepages. The agent then cannot run on nodes without hugepages.
   hugepages: false
@@ -154,8 +154,8 @@ spdk:
   cores: ""
   # Whether the reactors poll continuously, which needs dedicated CPUs, or sleep while idle.
   reactorMode: polled
-  # Memory for Addax's I/O buffers, in MiB or as a quantity, from `8Mi` to `64Gi`.
-  # `auto` selects 64 MiB per CPU of the data plane, or 64 MiB in total on hugepages.
+  # Memory for Addax's I/O buffers, in MiB or as a quantity, from `8Mi` to `64Gi`. `auto` selects 64 MiB per CPU of the
+  # data plane, or 64 MiB in total on hugepages.
   memoryMiB: auto
   # Memory for SPDK's own pools, in MiB or as a quantity, from `320Mi` to `64Gi`.
   spdkMemoryMiB: 512

@@ -561,6 +561,61 @@ spec:
               instanceManagerName:
                 description: Name of the InstanceManager that runs the replica.
                 type: string
+              integrity:
+                description: State of the replica's checksums, and of the verification of its snapshots.
+                nullable: true
+                properties:
+                  checksums:
+                    description: State of the checksums.
+                    enum:
+                    - unavailable
+                    - disabled
+                    - computing
+                    - active
+                    type: string
+                  message:
+                    description: Reason why checksums are unavailable, and what to do.
+                    type: string
+                  verification:
+                    description: The current or most recent verification of the replica's snapshots.
+                    nullable: true
+                    properties:
+                      finished:
+                        default: false
+                        description: Whether all snapshots have been read.
+                        type: boolean
+                      id:
+                        description: ID of the volume's verification.
+                        maxLength: 64
+                        type: string
+                      message:
+                        description: Reason why the verification is stalled.
+                        type: string
+                      totals:
+                        description: Results so far.
+                        properties:
+                          lost:
+                            description: Number of bytes that are corrupted, and that no other replica could provide.
+                            format: int64
+                            minimum: 0.0
+                            type: integer
+                          read:
+                            description: Number of bytes that were read.
+                            format: int64
+                            minimum: 0.0
+                            type: integer
+                          repaired:
+                            description: Number of bytes that were repaired from another replica.
+                            format: int64
+                            minimum: 0.0
+                            type: integer
+                        type: object
+                    required:
+                    - id
+                    type: object
+                required:
+                - checksums
+                type: object
               ownerID:
                 description: Node whose manager reconciles this object.
                 type: string
@@ -680,6 +735,7 @@ spec:
                       - repaired
                       - lost
                       - undecided
+                      - accepted
                       type: string
                     replica:
                       description: Name of the replica.

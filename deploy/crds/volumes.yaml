@@ -120,11 +120,10 @@ spec:
                 minLength: 1
                 type: string
               checksums:
-                default: false
+                default: true
                 description: |-
                   Whether to store a checksum for every 4 KiB block, so that corrupted data is detected and repaired instead of
-                  being returned. A change takes effect at the next attachment; `status.integrity.checksums` shows the current
-                  state.
+                  being returned. Defaults to true. `status.integrity.checksums` shows whether all replicas have them.
                 type: boolean
               dataLocality:
                 default: disabled
@@ -1242,7 +1241,7 @@ spec:
                 properties:
                   checksums:
                     default: false
-                    description: Whether checksums are stored and verified on every read.
+                    description: Whether all in-sync replicas have checksums, and verify them on every read.
                     type: boolean
                   corruptions:
                     description: Corrupted ranges that reads or verifications have detected, oldest first.
@@ -1265,6 +1264,7 @@ spec:
                           - repaired
                           - lost
                           - undecided
+                          - accepted
                           type: string
                         replica:
                           description: Name of the replica.
@@ -1302,6 +1302,7 @@ spec:
                           - repaired
                           - lost
                           - undecided
+                          - accepted
                           type: string
                         replica:
                           description: Name of the replica.
@@ -1364,6 +1365,25 @@ spec:
                         format: int64
                         minimum: 0.0
                         type: integer
+                      snapshots:
+                        description: Results for the snapshots, which are verified before the current data.
+                        properties:
+                          lost:
+                            description: Number of bytes that are corrupted, and that no other replica could provide.
+                            format: int64
+                            minimum: 0.0
+                            type: integer
+                          read:
+                            description: Number of bytes that were read.
+                            format: int64
+                            minimum: 0.0
+                            type: integer
+                          repaired:
+                            description: Number of bytes that were repaired from another replica.
+                            format: int64
+                            minimum: 0.0
+                            type: integer
+                        type: object
                       startedAt:
                         description: Time at which the verification started or was rejected.
                         format: date-time
@@ -1382,8 +1402,8 @@ spec:
                     type: object
                   withoutChecksums:
                     description: >-
-                      Replicas that have no space for checksums, because their on-disk format
-                      predates them.
+                      In-sync replicas that lack the requested checksums. The condition
+                      `ChecksumsMissing` gives the reasons.
                     items:
                       maxLength: 63
                       minLength: 1

@@ -41,7 +41,7 @@ fn rule_36_a_killed_engine_costs_the_writes_in_flight() {
         wait(|| cluster.engine("node-1").ok(), |found| found.is_some_and(|pid| pid != engine));
         let compared = compared_regions(&cluster);
         assert!(compared < REGIONS / 4, "round {round}: {compared} of {REGIONS} regions were compared");
-        wait(|| connect().and_then(|mut host| host.read(0, 1)).map(drop), Result::is_ok);
+        wait(|| connect().and_then(|mut host| host.read(0, 1)).map(drop), Result::is_ok).unwrap();
         host = connect().unwrap();
         for block in first_blocks(&host) {
             assert!(host.read(block, 1).unwrap().iter().all(|byte| *byte == round), "round {round}, block {block}");

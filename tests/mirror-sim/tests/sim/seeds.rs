@@ -187,7 +187,7 @@ fn rule_27_full_replicas_leave_or_writes_fail() {
         let kind = FaultKind::OutOfSpace { replicas: 1 + seed as usize % 7, copy_on_write: false };
         let crash = Fault { at: 700 * MS, for_ns: 0, kind: FaultKind::EngineCrash };
         let faults = vec![Fault { at: 400 * MS, for_ns: 1000 * MS, kind }, crash];
-        let outcome = run(&Scenario { trace: true, faults: Some(faults), ..Scenario::new(seed) });
+        let outcome = run(&Scenario { faults: Some(faults), ..Scenario::new(seed) });
         assert_eq!(outcome.violation, None, "seed {seed}");
         left += outcome.left_for_space;
         failed += outcome.capacity_exceeded;
