@@ -28,7 +28,7 @@ use crate::events::{Action, DropReason, Event, LegError, LegId, MetaOp, Nanos, S
 use crate::format::{SUPERBLOCK_SLOTS, Superblock, newest_superblock};
 use crate::io::flushes::may_have_lost_flushed;
 use crate::mirror::Mirror;
-use crate::mirror::legs::{Leg, MetaPart, Role};
+use crate::mirror::legs::{Leg, LegMask, MetaPart, Role};
 use crate::rollback::{Checkpoint, Checkpoints, Rollback};
 
 /// Maximum number of dirty regions that a close waits for. It exceeds a full table plus one large deallocation.
@@ -164,18 +164,21 @@ impl Mirror {
         self.interrupt_snapshot(out);
         self.interrupt_revert(out);
         let was_equal = self.inherited_left() == 0;
+        let noted = self.end_table_check(id);
+        // A replica whose table matches stays a better source than one that has reconnected before it.
+        let is_suspect = noted.is_none() || self.regions.reconnected.is_empty();
+        let reconnected = self.regions.reconnected.or(if is_suspect { LegMask::of(id) } else { LegMask::EMPTY });
         if !was_equal {
             self.restart_resync();
-            self.regions.reconnected.insert(id);
+            self.regions.reconnected = reconnected;
         }
-        let noted = self.end_table_check(id);
         if injected!(self.options, Rule24ReconnectWithoutResync) || !self.bitmap.inherit_uncovered(noted.as_ref()) {
             return;
         }
         // With extents, the resync can take too long for a close to wait for it.
         let is_short = self.inherited_left() <= CLOSE_RESYNC_REGIONS_MAX;
         self.regions.delays_close = (self.regions.delays_close || was_equal) && is_short;
-        self.regions.reconnected.insert(id);
+        self.regions.reconnected = reconnected;
         // The resync may change these regions, so they need a new generation (rule 9).
         self.advance_stamps();
     }

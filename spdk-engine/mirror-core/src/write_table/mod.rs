@@ -215,7 +215,9 @@ impl Mirror {
     pub(crate) fn assign_note(&mut self, slot: u32, op: Op, lba: u64, blocks: u32) {
         let Some(note) = self.tables.own.notes.get_mut(slot as usize).filter(|_| op.changes_blocks()) else { return };
         *note = note.next(slot, lba, if injected!(self.options, Rule36NoteTooShort) { 1 } else { blocks });
-        if self.is_wide(blocks) {
+        // A new seal before the sequence number wraps keeps the table of a long-absent replica from matching again.
+        let is_half_way = note.without_range().0 << 1 == 0;
+        if is_half_way || self.is_wide(blocks) {
             self.tables.wide_since.get_or_insert(self.now);
         }
     }
@@ -391,7 +393,7 @@ impl Mirror {
 
     /// Adds a table to those found at the open, and narrows the resync if it is the last one.
     fn collect_table(&mut self, leg: LegId, position: Option<Position>, out: &mut Vec<Action>) {
-        if position.is_none() && self.inherited_left() > 0 {
+        if position.is_none() && !self.tables.unsupported.contains(leg) && self.inherited_left() > 0 {
             // The replica may also have lost its recent checksums, so the others are better sources.
             self.regions.reconnected.insert(leg);
         }
