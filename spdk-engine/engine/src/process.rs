@@ -306,6 +306,7 @@ mod tests {
     fn every_addax_method_is_named_on_a_type_in_engine_rpc() {
         let sources = [
             include_str!("../../engine-rpc/src/bdev.rs"),
+            include_str!("../../engine-rpc/src/checksums.rs"),
             include_str!("../../engine-rpc/src/frontend.rs"),
             include_str!("../../engine-rpc/src/gate.rs"),
             include_str!("../../engine-rpc/src/lvol.rs"),

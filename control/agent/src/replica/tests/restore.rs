@@ -108,8 +108,9 @@ async fn rule_25_a_replica_is_restored_from_its_label_whatever_happens_to_the_st
     assert!(node.plane.connect(NQN, &host_nqn("v", 3, "e3")));
     for damage in damages {
         node.restart(&MemoryStore::default(), |dir| state_files(dir).iter().for_each(|file| damage(file))).await;
-        let after = pb::Replica { allocated_bytes: 0, ..node.running().await };
-        assert_eq!(after, pb::Replica { allocated_bytes: 0, ..before.clone().unwrap() });
+        // The usage and the state of the checksums are reported after the replica runs.
+        let after = pb::Replica { allocated_bytes: 0, integrity: None, ..node.running().await };
+        assert_eq!(after, pb::Replica { allocated_bytes: 0, integrity: None, ..before.clone().unwrap() });
         assert_eq!(node.plane.state.lock().unwrap().subsystems[NQN].sessions.len(), 1, "the session was ended");
     }
 }

@@ -3,14 +3,18 @@
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
+use std::sync::Arc;
 
 use nvme_wire::admin::AdminCommand;
 use nvme_wire::command::BlockRange;
 use nvme_wire::{IoCommand, Sgl, Status};
 use serde_json::json;
+use uuid::Uuid;
 
 use super::engine::{Engine, SUBSYSTEM, TIMEOUT};
 use super::host::{Controller, Queue};
+use crate::bdev::BdevInfo;
+use crate::bdev::malloc::Malloc;
 use crate::bdev::mirror::gate::tests::{mirror_on_a, update};
 
 const HOST: &str = "nqn.2026-11.io.addax:host:early";
@@ -19,7 +23,10 @@ const HOST: &str = "nqn.2026-11.io.addax:host:early";
 fn loading() -> Engine {
     let engine = Engine::start();
     engine.add_malloc("a");
-    engine.add_malloc("meta");
+    engine.on_control(|app| {
+        let info = BdevInfo { name: "meta".into(), uuid: Uuid::max(), ..app.registry().find("a").unwrap().bdev.info() };
+        app.registry().register(Arc::new(Malloc::new(info).unwrap()), Vec::new(), "malloc").unwrap();
+    });
     engine.ok("addax_mirror_create", mirror_on_a(&json!({"gated_bytes": 64 << 10, "sector_size": 512})));
     engine
 }

@@ -7,7 +7,7 @@ use crate::bdev::lvol::disk::{Disk, Request};
 use crate::bdev::lvol::retained::{Retained, Source, empty};
 use crate::bdev::{Io, awaited};
 
-/// Starts to use the memory as a new process would. Returns whether it has survived.
+/// Starts to use the memory as a new process would. Returns whether its checksums have survived.
 async fn load(e: &Engine) -> (Arc<Disk>, bool) {
     let memory = Retained::open(&e.app, None);
     memory.validate(e.app.core(), Some(&e.entry("M"))).await;
@@ -23,9 +23,13 @@ fn rule_36_retained_memory_survives_a_crash_but_not_a_restored_image_or_a_failed
         e.malloc("M", 1).await;
         let core = e.app.core();
         let chan = e.entry("M").open(core).unwrap();
-        for (event, survives) in
-            [("crash", true), ("torn overwrite", true), ("restore", false), ("failed flush", false)]
-        {
+        for (event, survives) in [
+            ("crash", true),
+            ("torn overwrite", true),
+            ("corruption", true),
+            ("restore", false),
+            ("failed flush", false),
+        ] {
             let (disk, _) = load(&e).await;
             let submit = |lba, seed| {
                 let (sink, done) = awaited::Once::new();
@@ -37,7 +41,8 @@ fn rule_36_retained_memory_survives_a_crash_but_not_a_restored_image_or_a_failed
             }
             match event {
                 "torn overwrite" => assert!(submit(12, 4).await.is_ok()),
-                "restore" => assert!(put(core, &chan, WRITE, 8, &pattern(2, 8 * BLOCK)).await.is_success()),
+                "restore" => assert!(put(core, &chan, WRITE, 0, &pattern(5, 16 * BLOCK)).await.is_success()),
+                "corruption" => assert!(put(core, &chan, WRITE, 8, &pattern(2, 8 * BLOCK)).await.is_success()),
                 "failed flush" => disk.lose_cache(None),
                 _ => {}
             }
