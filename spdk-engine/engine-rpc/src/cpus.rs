@@ -53,6 +53,7 @@ fn parse_mask(hex: &str) -> Option<Vec<u32>> {
 }
 
 #[cfg(test)]
+#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -64,6 +64,7 @@ pub fn cpu_time(pid: u32) -> Option<Duration> {
 }
 
 #[cfg(test)]
+#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 
