@@ -175,9 +175,12 @@ fn scheduled(pass: &mut Pass<'_>, latest: Option<&VerifyStatus>, needs_repair: b
 
 fn resume(pass: &mut Pass<'_>, config: &VolumeConfig, verify: &mut VerifyStatus, seen: Option<&AgentIntegrity>) {
     verify.snapshots = replicas::totals(pass, verify);
-    // Snapshots come first, because their repair also repairs the current data that they share.
+    // Snapshots come first, because their repair also repairs the current data that they share. An automatic repair of the
+    // current data does not wait for that, because a snapshot that is being deleted may have no other holder.
+    let is_requested = pass.old.spec.verify.as_ref().is_some_and(|request| request.id == verify.id);
+    let is_repair = !is_requested && !repairable(pass, config).is_empty();
     if let Some(message) =
-        replicas::awaited(pass, config, verify).filter(|_| seen.is_none_or(|seen| seen.pass != verify.id))
+        replicas::awaited(pass, config, verify).filter(|_| !is_repair && seen.is_none_or(|seen| seen.pass != verify.id))
     {
         verify.message = message;
         return;
