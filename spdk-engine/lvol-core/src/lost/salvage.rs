@@ -8,6 +8,7 @@
 use super::set::{Span, merged, spans};
 use crate::{
     blob::Blob,
+    checksums::BLOCK,
     device::{Device, DeviceError},
     error::Error,
     injected::{self, Bug},
@@ -100,9 +101,10 @@ impl Inner {
         let data = match self.read_span(blob, span).await {
             Err(error) if error.may_be_bad_block() => {
                 // A drive takes long to fail a read, and a bisection would read each bad sector many times.
-                let unit = self.geometry().io_unit_size;
+                let unit = if self.verifies(blob) { BLOCK } else { self.geometry().io_unit_size.into() };
                 let mut data = vec![0; span.len()];
-                for block in span.range().step_by(unit as usize).map(|start| Span::new(span.at, start, unit.into())) {
+                for start in (span.start - span.start % unit..span.end).step_by(unit as usize) {
+                    let block = Span { start: start.max(span.start), end: span.end.min(start + unit), ..span };
                     match self.read_block(blob, block).await? {
                         Some(bytes) => data[block.in_buffer(span.start)].copy_from_slice(&bytes),
                         None => unreadable.push(block),
@@ -162,7 +164,9 @@ impl Inner {
 
     /// Fills a zeroed buffer with the data that is being written to a block. Returns `false` if there is no such write.
     fn replace(&self, blob: &Blob, block: Span, buffer: &mut [u8]) -> bool {
-        let covers = |write: &Rc<Replacement>| write.blob == blob.id && write.range.contains(&block.start);
+        let covers = |write: &Rc<Replacement>| {
+            write.blob == blob.id && write.range.start <= block.start && block.end <= write.range.end
+        };
         let Some(write) = self.lost.replacements.borrow().iter().filter_map(Weak::upgrade).find(covers) else {
             return false;
         };
