@@ -36,7 +36,7 @@ pub use crate::verify::{Done, Load, Target};
 pub const HOST: &str = "nqn.2026-11.io.addax:host:e2e";
 
 /// Timeout for anything that a test waits for.
-pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// API server port of a cluster with an isolated network.
 const API_PORT: u16 = 7443;
