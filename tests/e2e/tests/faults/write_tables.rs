@@ -12,7 +12,7 @@ const BLOCK_BYTES: usize = 4096;
 
 /// Returns the number of regions that the mirror has compared, once its resync has ended.
 fn compared_regions(cluster: &LocalCluster) -> u64 {
-    let look = || cluster.rpc("node-1", "addax_mirror_get", json!({})).map_or(Value::Null, |mut all| all[0].take());
+    let look = || cluster.rpc("node-1", "addax_mirror_get", json!({})).map_or(Value::Null, |all| all[0].clone());
     let mirror = wait(look, |mirror| mirror["inherited_regions"] == 0);
     mirror["healed"]["equal_blocks"].as_u64().unwrap() * BLOCK_BYTES as u64 / REGION_BYTES
 }
