@@ -65,7 +65,7 @@ pub(crate) struct HostOp {
     pub(crate) settled: bool,
     /// The command is counted as an in-flight write of its regions.
     pub(crate) marked: bool,
-    /// The blocks of a read before this one have been made equal on the replicas (rule 36).
+    /// The blocks of a read before this one have been resynchronized on the replicas (rule 36).
     pub(crate) equal_until: u64,
     /// A resync slot works for this read.
     pub(crate) has_resync_slot: bool,
