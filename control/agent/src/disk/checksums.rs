@@ -6,10 +6,15 @@
 //! *Failures.* A disk without a table stays usable, and its replicas report why they have no checksums.
 
 use addax_api::node::{FORMAT_JOURNALED, FORMAT_REDUNDANT};
+use addax_api::quantity::format_rounded;
 
 use super::ReadyDisk;
+use super::space::FileSystem;
 use crate::rpc::{Lvstore, RpcError};
 use crate::state::is_meta_lvol;
+
+/// Bytes of a large disk for each byte of its table and its log.
+const BYTES_PER_TABLE_BYTE: u64 = 800;
 
 /// Whether a disk has a checksum table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -41,6 +46,14 @@ impl ChecksumTable {
     }
 }
 
+/// Explains why the table of a disk file of `bytes` does not fit into its file system. An attempt would fill the file system,
+/// and fail the writes of all volumes on it.
+pub(super) fn shortage(bytes: u64, file_system: Option<FileSystem>) -> Option<String> {
+    let needed = bytes / BYTES_PER_TABLE_BYTE;
+    file_system.filter(|space| space.available < needed)?;
+    Some(format!("the file system of the disk file needs {} of free space", format_rounded(needed.cast_signed())))
+}
+
 /// Adds the table to a redundant lvstore, or extends it after an expansion.
 pub(super) async fn add(disk: &ReadyDisk, store: &Lvstore) -> Result<(), RpcError> {
     let client = &disk.plane.client;
@@ -50,4 +63,15 @@ pub(super) async fn add(disk: &ReadyDisk, store: &Lvstore) -> Result<(), RpcErro
         }
     }
     client.addax_lvol_enable_checksums(&disk.store).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_table_must_fit_into_the_file_system() {
+        let space = |gib: u64| Some(FileSystem { size: 1 << 40, available: gib << 30 });
+        assert_eq!([space(4), space(6), None].map(|space| shortage(4 << 40, space).is_some()), [true, false, false]);
+    }
 }

@@ -313,8 +313,14 @@ impl Direct {
     /// before it frees anything, so it would otherwise fail on a full file system (rule 27). Returns false if the
     /// allocation failed and should be retried.
     fn preallocate_metadata(&self, geometry: &Geometry) -> bool {
-        let bytes = geometry.cluster_offset(geometry.md_clusters()).cast_signed();
-        matches!(fallocate(&self.file, FallocateFlags::FALLOC_FL_KEEP_SIZE, 0, bytes), Ok(()) | Err(Errno::EOPNOTSUPP))
+        let bytes = geometry.cluster_offset(geometry.md_clusters());
+        let allocated = self.file.metadata().map_or(0, |meta| meta.blocks() * SECTOR_BYTES as u64);
+        // A failed allocation keeps the part that did fit, and so fills the file system for all its other users.
+        if FileSystem::under(&self.file).is_some_and(|space| space.available < bytes.saturating_sub(allocated)) {
+            return false;
+        }
+        let result = fallocate(&self.file, FallocateFlags::FALLOC_FL_KEEP_SIZE, 0, bytes.cast_signed());
+        matches!(result, Ok(()) | Err(Errno::EOPNOTSUPP))
     }
 }
 

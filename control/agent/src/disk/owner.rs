@@ -671,7 +671,14 @@ impl Owner {
     /// Adds or extends the checksum table, if the disk is healthy and has the redundant format by now.
     async fn add_checksum_table(&mut self, ready: &ReadyDisk) {
         let result = match self.attach(&ready.plane).store().await {
-            Ok(Some(store)) if store.is_redundant && self.fault.is_none() => checksums::add(ready, &store).await,
+            Ok(Some(store)) if store.is_redundant && self.fault.is_none() => {
+                let is_missing = !store.has_checksums || self.table_error.is_some();
+                let bytes = store.total_data_clusters * store.cluster_size;
+                if let Some(error) = checksums::shortage(bytes, self.file_system).filter(|_| is_missing) {
+                    return self.table_error = Some(error);
+                }
+                checksums::add(ready, &store).await
+            }
             result => result.map(drop),
         };
         // A lost connection says nothing about the table, and the next opening of the disk tries again.

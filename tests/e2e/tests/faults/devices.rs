@@ -62,6 +62,16 @@ fn rule_27_space_can_be_freed_on_a_full_file_system() {
     until(&cluster, "node-1", "small", "Ready");
 }
 
+#[test]
+fn rule_27_the_metadata_of_a_large_disk_file_does_not_fill_a_small_file_system() {
+    let tmpfs = Tmpfs::mount(256);
+    let cluster = LocalCluster::up(1).unwrap();
+    let disk = tmpfs.path().join("disk");
+    cluster.cli(&["disk", "create", "node-1", "large", "--file", disk.to_str().unwrap(), "--size", "1TiB"]).unwrap();
+    until(&cluster, "node-1", "large", "Ready");
+    assert!(fs::metadata(&disk).unwrap().blocks() / 2048 < 128);
+}
+
 /// A loop device that is writable and detached again when it is dropped.
 struct Loop(String);
 
