@@ -31,8 +31,19 @@ pub struct Verify {
     pub offset: u64,
     /// The amount of data after which the call returns. Holes do not count.
     pub length: u64,
-    /// Whether blocks without a checksum get one.
-    pub compute_unknown: bool,
+    pub pass: Pass,
+}
+
+/// What `addax_lvol_verify` does with the data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Pass {
+    /// Reads all of it.
+    Verify,
+    /// Reads all of it, and computes the unknown checksums.
+    VerifyAndCompute,
+    /// Reads only the parts with unknown checksums, and computes those.
+    Compute,
 }
 
 /// Result of `addax_lvol_verify`. Blocks have 4 KiB.

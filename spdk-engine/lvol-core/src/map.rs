@@ -326,6 +326,8 @@ pub struct Map {
     table: RwLock<Arc<Table>>,
     records_checksums: AtomicBool,
     verifies_checksums: AtomicBool,
+    /// Ascending, disjoint byte ranges.
+    discarded: RwLock<Vec<Range<u64>>>,
 }
 
 impl Map {
@@ -335,6 +337,7 @@ impl Map {
             table: RwLock::new(Arc::new(table)),
             records_checksums: AtomicBool::new(true),
             verifies_checksums: AtomicBool::new(true),
+            discarded: RwLock::default(),
         }
     }
 
@@ -353,6 +356,21 @@ impl Map {
     pub(crate) fn set_checksums(&self, records: bool, verifies: bool) {
         self.records_checksums.store(records, Ordering::Release);
         self.verifies_checksums.store(verifies, Ordering::Release);
+    }
+
+    /// Returns the first byte of a range at which the recovery from a power loss has discarded a first write.
+    ///
+    /// Recovery cannot tell a write that never reached the disk from a flushed one that became corrupt, so the earlier content
+    /// that such a block now has is unverified.
+    pub fn first_discarded(&self, range: Range<u64>) -> Option<u64> {
+        let discarded = self.discarded.read().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let next = discarded.get(discarded.partition_point(|one| one.end <= range.start))?;
+        Some(next.start.max(range.start)).filter(|first| *first < range.end)
+    }
+
+    /// Replaces the byte ranges of [`Self::first_discarded`].
+    pub fn set_discarded(&self, ranges: impl IntoIterator<Item = Range<u64>>) {
+        *self.discarded.write().unwrap_or_else(std::sync::PoisonError::into_inner) = crate::lost::merged(ranges);
     }
 
     /// Creates a view for use by one thread.

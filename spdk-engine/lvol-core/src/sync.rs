@@ -61,7 +61,11 @@ pub(crate) struct LocalGuard<'a>(&'a LocalMutex);
 
 impl LocalMutex {
     pub(crate) async fn lock(&self) -> LocalGuard<'_> {
-        self.waiting.until(|| (!self.locked.replace(true)).then(|| LocalGuard(self))).await
+        self.waiting.until(|| self.try_lock()).await
+    }
+
+    pub(crate) fn try_lock(&self) -> Option<LocalGuard<'_>> {
+        (!self.locked.replace(true)).then(|| LocalGuard(self))
     }
 }
 

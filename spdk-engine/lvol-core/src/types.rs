@@ -133,6 +133,8 @@ pub struct LoadReport {
     pub repaired: Vec<String>,
     /// Number of metadata pages of which one copy was unreadable or corrupt, and was rewritten from the other.
     pub repaired_pages: u64,
+    /// The byte ranges of the first writes that were discarded, because the disk does not have their data.
+    pub discarded: std::collections::BTreeMap<BlobId, Vec<std::ops::Range<u64>>>,
 }
 
 /// Properties of a store.

@@ -128,7 +128,10 @@ pub enum Op {
     /// Mark the blocks as lost, so that reads fail until they are overwritten (rule 35). Only the mirror issues this
     /// operation. A leg that does not support it fails with [`LegError::Other`].
     WriteUncorrectable,
-    /// Compute the checksums that the replica does not know. Only a scrub issues this operation, and ignores its result.
+    /// Succeed if the replica knows the checksums of all blocks that it stores, and otherwise fail with
+    /// [`LegError::Unverified`]. A replica without checksums fails with [`LegError::Other`]. Only a resync issues this operation.
+    CheckChecksums,
+    /// Compute the checksums that the replica does not know. Only the mirror issues this operation, and ignores its result.
     ComputeChecksums,
     /// Replace the checksums that do not match the replica's data, and then read. A replica without checksums only reads.
     /// Only the mirror issues this operation, for checksums that a power loss may have left outdated.
@@ -188,6 +191,9 @@ pub enum LegError {
     /// The disk works, but at least one block of the range cannot be read or does not match its checksum (rule 35).
     #[error("unreadable block")]
     Unreadable,
+    /// The replica does not know the checksum of at least one block. Only [`Op::CheckChecksums`] fails in this way.
+    #[error("unknown checksum")]
+    Unverified,
     /// The replica rejected the session because a newer epoch exists.
     #[error("fenced by a newer epoch")]
     Fenced,

@@ -7,12 +7,27 @@
 //! |---|---|
 //! | 10, 11 | first logical block |
 //! | 12 | logical blocks in bits 15:0, 0's based; the rest is zero |
-//! | 13 | bit 0 also replaces checksums that do not match the data; the rest is zero |
+//! | 13 | the [`Mode`] |
 
 use crate::{Sgl, Sqe, Status};
 
 /// The opcode. It is in the vendor-specific range and transfers no data.
 pub const OPCODE: u8 = 0xA0;
+
+/// The vendor-specific status with which [`Mode::Check`] reports an unknown checksum.
+pub const UNKNOWN_CHECKSUM: Status = Status::new(7, 0x01);
+
+/// What the command does with the checksums of its range.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Mode {
+    /// Computes those that are unknown.
+    Compute = 0,
+    /// Also replaces those that do not match the data, if a power loss may have left them outdated.
+    Replace = 1,
+    /// Changes nothing. Fails with [`UNKNOWN_CHECKSUM`] if an allocated block has none, and with Invalid Opcode if the
+    /// namespace's checksums are off.
+    Check = 2,
+}
 
 /// A Compute Checksums command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,8 +36,8 @@ pub struct ComputeChecksums {
     pub slba: u64,
     /// Logical blocks, 1 to 65536.
     pub blocks: u32,
-    /// Whether checksums that do not match the data are replaced. Otherwise, only unknown ones are computed.
-    pub replace: bool,
+    /// The operation.
+    pub mode: Mode,
 }
 
 impl ComputeChecksums {
@@ -34,10 +49,9 @@ impl ComputeChecksums {
         if sqe.opcode != OPCODE {
             return Err(Status::INVALID_OPCODE);
         }
-        if sqe.cdw12.get() > 0xFFFF || sqe.cdw13.get() > 1 {
-            return Err(Status::INVALID_FIELD);
-        }
-        Ok(Self { slba: sqe.cdw10_11(), blocks: sqe.cdw12.get() + 1, replace: sqe.cdw13.get() == 1 })
+        let mode = [Mode::Compute, Mode::Replace, Mode::Check].into_iter().find(|mode| *mode as u32 == sqe.cdw13.get());
+        let mode = mode.filter(|_| sqe.cdw12.get() <= 0xFFFF).ok_or(Status::INVALID_FIELD)?;
+        Ok(Self { slba: sqe.cdw10_11(), blocks: sqe.cdw12.get() + 1, mode })
     }
 
     /// Returns the submission entry of this command.
@@ -46,7 +60,7 @@ impl ComputeChecksums {
         let mut sqe = Sqe::new(OPCODE, cid, nsid, Sgl::NONE);
         sqe.set_cdw10_11(self.slba);
         sqe.cdw12 = (self.blocks.wrapping_sub(1) & 0xFFFF).into();
-        sqe.cdw13 = u32::from(self.replace).into();
+        sqe.cdw13 = (self.mode as u32).into();
         sqe
     }
 }
@@ -57,11 +71,11 @@ mod tests {
 
     #[test]
     fn commands_round_trip_and_reserved_bits_are_rejected() {
-        for (blocks, replace) in [(1, true), (65536, false)] {
-            let command = ComputeChecksums { slba: 1 << 40, blocks, replace };
+        for (blocks, mode) in [(1, Mode::Replace), (2, Mode::Check), (65536, Mode::Compute)] {
+            let command = ComputeChecksums { slba: 1 << 40, blocks, mode };
             let mut sqe = command.to_sqe(3, 1);
             assert_eq!(ComputeChecksums::parse(&sqe), Ok(command));
-            sqe.cdw13 = 2.into();
+            sqe.cdw13 = 3.into();
             assert_eq!(ComputeChecksums::parse(&sqe), Err(Status::INVALID_FIELD));
         }
     }

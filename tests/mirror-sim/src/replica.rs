@@ -167,7 +167,11 @@ impl Replica {
                 (from..to).for_each(|at| self.media.checksums.update(at, false));
                 Ok(self.media.read(from, to - from))
             }
-            Op::ComputeChecksums => Ok(Vec::new()),
+            Op::CheckChecksums => self.media.checksums.check(from..to).map(|()| Vec::new()),
+            Op::ComputeChecksums => {
+                self.media.checksums.compute(from..to);
+                Ok(Vec::new())
+            }
             // `dataplane-sim` simulates replicas that can mark lost blocks.
             Op::WriteUncorrectable => Err(LegError::Other),
             Op::Flush => {

@@ -1,8 +1,8 @@
 //! The checksums of the simulated replicas, bit rot, and checks of how the mirror handles both (ADR 80).
 //!
 //! *What it is.* A read fails if a block has a [`Mismatch`]. Occasionally a block of an in-sync replica becomes corrupt,
-//! and engines scrub occasionally. A power loss leaves most checksums outdated that have changed since the last flush,
-//! also after force unit access and on a disk without a volatile cache.
+//! and engines scrub occasionally. A power loss leaves most checksums outdated or unknown that have changed since the last
+//! flush, also after force unit access and on a disk without a volatile cache.
 //!
 //! *Checks.* The mirror accepts mismatching data only in a dirty region, and never marks an intact block as lost. No
 //! outdated checksum is left for a host's read, a snapshot or a clean close. Corruption is removed after the last fault,
@@ -32,6 +32,8 @@ enum Mismatch {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Checksums {
     mismatches: BTreeMap<usize, Mismatch>,
+    /// Blocks that can be read although they have no checksum.
+    unknown: BTreeSet<usize>,
     /// Blocks whose current checksum is not durable.
     unflushed: BTreeSet<usize>,
 }
@@ -39,7 +41,8 @@ pub(crate) struct Checksums {
 impl Checksums {
     /// Gives a block a matching checksum. `has_changed` is whether its data differs from before.
     pub(crate) fn update(&mut self, at: usize, has_changed: bool) {
-        if self.mismatches.remove(&at) == Some(Mismatch::Outdated) || has_changed {
+        let was_unknown = self.unknown.remove(&at);
+        if self.mismatches.remove(&at) == Some(Mismatch::Outdated) || was_unknown || has_changed {
             self.unflushed.insert(at);
         }
     }
@@ -47,7 +50,17 @@ impl Checksums {
     /// Gives a block a matching and durable checksum.
     pub(crate) fn reset(&mut self, at: usize) {
         self.mismatches.remove(&at);
+        self.unknown.remove(&at);
         self.unflushed.remove(&at);
+    }
+
+    pub(crate) fn check(&self, range: Range<usize>) -> Result<(), LegError> {
+        self.unknown.range(range).next().map_or(Ok(()), |_| Err(LegError::Unverified))
+    }
+
+    /// Computes the unknown checksums of a range.
+    pub(crate) fn compute(&mut self, range: Range<usize>) {
+        self.unflushed.extend(self.unknown.extract_if(range, |_| true));
     }
 
     pub(crate) fn verify(&self, range: Range<usize>) -> Result<(), LegError> {
@@ -58,10 +71,15 @@ impl Checksums {
         self.unflushed.clear();
     }
 
-    /// Loses two thirds of the checksums that are not durable. `choice` selects them.
+    /// Leaves two thirds of the checksums that are not durable outdated, and one sixth unknown. `choice` selects them.
     pub(crate) fn lose_power(&mut self, choice: usize) {
-        let lost = std::mem::take(&mut self.unflushed).into_iter().filter(|at| !(at + choice).is_multiple_of(3));
-        self.mismatches.extend(lost.map(|at| (at, Mismatch::Outdated)));
+        for at in std::mem::take(&mut self.unflushed) {
+            match (at + choice) % 6 {
+                0 => {}
+                3 => self.unknown.extend(Some(at).filter(|at| !self.mismatches.contains_key(at))),
+                _ => drop(self.mismatches.insert(at, Mismatch::Outdated)),
+            }
+        }
     }
 
     pub(crate) fn remove_corruption(&mut self) {
@@ -121,7 +139,8 @@ impl World {
         let in_sync = self.commits.in_sync();
         let has_peer = (0..REPLICAS).any(|other| other != r && in_sync.has(other));
         let is_intact = self.replicas.iter().all(|replica| replica.media.checksums.verify(at..at + 1).is_ok());
-        if in_sync.has(r) && has_peer && is_intact {
+        let is_known = self.replicas[r].media.checksums.check(at..at + 1).is_ok();
+        if in_sync.has(r) && is_known && has_peer && is_intact {
             self.replicas[r].media.checksums.mismatches.insert(at, Mismatch::Corrupt);
             self.outcome.corrupted += 1;
             self.bit_rot.places.insert(at as u64);

@@ -1,6 +1,6 @@
 //! RPC methods for the checksums of an lvstore, which [`engine_rpc::checksums`] describes.
 
-use engine_rpc::checksums::{EnableChecksums, ImportChecksums, SetChecksums, Verified, Verify};
+use engine_rpc::checksums::{EnableChecksums, ImportChecksums, Pass, SetChecksums, Verified, Verify};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -31,9 +31,9 @@ impl Client {
         lvol: &Uuid,
         offset: u64,
         length: u64,
-        compute_unknown: bool,
+        pass: Pass,
     ) -> Result<Verified, RpcError> {
-        let params = json!(Verify { name: lvol.to_string(), offset, length, compute_unknown });
+        let params = json!(Verify { name: lvol.to_string(), offset, length, pass });
         self.call_long("addax_lvol_verify", params, Some(&lvol.to_string()), BAD_SECTOR_DEADLINE).await
     }
 

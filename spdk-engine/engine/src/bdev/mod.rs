@@ -121,10 +121,10 @@ pub enum IoOp {
     MapHoles,
     /// Takes or seals the write table (see [`mirror_core::write_table`]). The range is the first block.
     WriteTable(TableCommand),
-    /// Computes the unknown checksums of an lvol's range. With `replace`, it also replaces those that do not match the data.
-    /// The checksums are durable after a flush. Devices other than lvols fail with Invalid Opcode.
+    /// Checks or computes the checksums of an lvol's range (see [`nvme_wire::checksums`]). New checksums are durable after a
+    /// flush. Devices other than lvols fail with Invalid Opcode.
     ComputeChecksums {
-        replace: bool,
+        mode: nvme_wire::checksums::Mode,
     },
     /// Completes or aborts all I/O of this channel.
     Reset,

@@ -96,13 +96,13 @@ pub fn compute_checksums(
     if !supports_hash_blocks(namespace.chan.bdev().as_ref()) {
         return Err(Status::INVALID_OPCODE.with_dnr());
     }
-    let ComputeChecksums { slba, blocks, replace } = ComputeChecksums::parse(sqe).map_err(Status::with_dnr)?;
+    let ComputeChecksums { slba, blocks, mode } = ComputeChecksums::parse(sqe).map_err(Status::with_dnr)?;
     if blocks > HASH_BYTES_MAX >> namespace.block_shift {
         return Err(Status::INVALID_FIELD.with_dnr());
     }
     queue.begin(slot, namespace);
     let sink = Rc::clone(queue) as Rc<dyn IoSink>;
-    let op = IoOp::ComputeChecksums { replace };
+    let op = IoOp::ComputeChecksums { mode };
     namespace.chan.submit(core, Io::new(op, slba, blocks.into(), Bufs::new(), sink, u64::from(slot)));
     Ok(())
 }

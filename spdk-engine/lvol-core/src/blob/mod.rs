@@ -46,6 +46,8 @@ pub(crate) struct Blob {
     pub(crate) state: RefCell<BlobState>,
     /// Serialises writes of this blob's metadata.
     pub(crate) md: LocalMutex,
+    /// Held while this blob's checksums are turned on or off.
+    pub(crate) switching: LocalMutex,
     /// I/O in flight through this crate.
     pub(crate) io: Gate,
     /// Whether an operation has locked the blob.
@@ -125,6 +127,7 @@ impl Blob {
             io: Gate::default(),
             locked: Cell::new(false),
             removed: Cell::new(false),
+            switching: LocalMutex::default(),
             keep_clusters: Cell::new(false),
             busy: RefCell::default(),
             writing: RefCell::default(),

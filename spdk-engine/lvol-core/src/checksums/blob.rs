@@ -48,6 +48,12 @@ impl Store {
         self.inner.checksums.retained.get_or_init(|| retained).clear_receipts();
     }
 
+    /// Whether the load has found that the retained memory does not continue the log of checksums. The disk may then lack
+    /// writes that the previous process completed.
+    pub fn has_rejected_retained(&self) -> bool {
+        self.inner.checksums.has_rejected_retained.get()
+    }
+
     /// Adds checksums to the store, or extends them after it has grown. I/O continues meanwhile. The checksums of existing
     /// data are unknown. `uuid` must never have been used on this device.
     ///
@@ -120,6 +126,10 @@ impl Inner {
         let mut clusters: Vec<u32> = taken.iter().map(|taken| taken.cluster).collect();
         for (first, count) in runs(&mut clusters).into_iter().filter(|_| self.device.is_sparse()) {
             if let Err(error) = self.device.preallocate(u64::from(first) * CLUSTER, u64::from(count) * CLUSTER).await {
+                // The part that did fit would otherwise keep the file system full.
+                for (first, count) in runs(&mut clusters).into_iter().filter(|_| self.device.can_unmap()) {
+                    let _ = self.device.unmap(u64::from(first) * CLUSTER, u64::from(count) * CLUSTER).await;
+                }
                 return Err(self.undo(Fresh { clusters, pages: Vec::new() }, error.into()));
             }
         }
@@ -154,9 +164,10 @@ impl Inner {
                 page += 1;
             }
         }
-        let in_flight = table.resume(logged).unwrap_or_default();
+        let in_flight = table.resume(logged);
+        self.checksums.has_rejected_retained.set(in_flight.is_none());
         self.checksums.shared.replace(Some(table));
-        all(IN_FLIGHT, in_flight.into_iter().map(|intent| self.resolve_intent(intent))).await?;
+        all(IN_FLIGHT, in_flight.into_iter().flatten().map(|intent| self.resolve_intent(intent))).await?;
         self.table(|table| table.clear_intents());
         if copies[..PAGE_SIZE] == copies[PAGE_SIZE..] { Ok(()) } else { self.advance_tail(0).await }
     }

@@ -16,8 +16,9 @@ use blobstore_format::{
 };
 use std::{ops::Range, sync::atomic::Ordering};
 
-/// Number of times that a read is repeated because of concurrent writes to its blocks. Its result is undefined in any case.
-const RACES_MAX: usize = 8;
+/// Number of times that a read is repeated because of concurrent writes to its blocks. It then fails, because a slow write may
+/// be the repair of the corrupt data that the read keeps finding.
+const RACES_MAX: usize = 32;
 
 pub(super) fn blocks_of(offset: u64, len: u64) -> Range<u64> {
     offset / BLOCK..(offset + len).div_ceil(BLOCK)
@@ -154,14 +155,18 @@ impl Inner {
         let mut races = 0;
         loop {
             let (mut data, sums, written) = self.read_watched(blocks_of(offset, len as u64)).await?;
-            let blocks = data.chunks(PAGE_SIZE).zip(sums).enumerate();
-            let wrong = blocks.fold(0, |mask, (n, (block, sum))| mask | u32::from(!sum.admits(Sum::of(block))) << n);
-            if wrong & !written != 0 {
+            let is_wrong = |n: usize, found: Sum| {
+                let intended = || self.table(|table| table.intended(offset / BLOCK + n as u64)).flatten();
+                !sums[n].admits(found) && !intended().is_some_and(|sum| sum.admits(found))
+            };
+            let blocks = data.chunks(PAGE_SIZE).enumerate();
+            let wrong = blocks.fold(0, |mask, (n, block)| mask | u32::from(is_wrong(n, Sum::of(block))) << n);
+            if wrong & !written != 0 || (wrong != 0 && races == RACES_MAX) {
                 self.checksums.shared.mismatches.fetch_add(1, Ordering::Relaxed);
                 tracing::debug!(lvol = blob.name(), offset, len, "data does not match its checksum");
                 return Err(DeviceError::Io.into());
             }
-            if wrong == 0 || races == RACES_MAX {
+            if wrong == 0 {
                 data.drain(..(offset % BLOCK) as usize);
                 data.truncate(len);
                 return Ok(data);

@@ -22,7 +22,7 @@ mod volume;
 pub use blobstore_format::checksums::{BLOCK, Sum};
 pub use retained::{RETAINED_WORDS, Retained};
 pub use table::Fetch;
-pub use volume::Verified;
+pub use volume::{Pass, Verified};
 
 use crate::sync::{LocalMutex, WaitList};
 use blobstore_format::checksums::RECORDS_PER_PAGE;
@@ -64,6 +64,11 @@ impl Checksums {
     /// Number of reads since the load that have failed because of a mismatch.
     pub fn mismatches(&self) -> u64 {
         self.mismatches.load(Ordering::Relaxed)
+    }
+
+    /// Whether a crash may ever have lost records, so that intact data can mismatch.
+    pub fn has_lost_records(&self) -> bool {
+        self.with(|table| table.header.has_lost_records) == Some(true)
     }
 
     /// Returns `true` once whenever [`crate::Store::maintain_checksums`] should be called.
@@ -139,6 +144,8 @@ impl Checksums {
 pub(crate) struct Local {
     pub(crate) shared: Arc<Checksums>,
     retained: OnceCell<Retained>,
+    /// The load has found that the retained memory does not continue the log.
+    has_rejected_retained: Cell<bool>,
     /// Writes and fetches of an abandoned table may still be in flight, so only the next load can have a new one.
     is_abandoned: Cell<bool>,
     /// Number of the log page at the last flush that the log's writer has issued.

@@ -299,6 +299,11 @@ impl Table {
         }
     }
 
+    /// Returns the checksum that a block will have after its writes in flight, if there are any.
+    pub(super) fn intended(&self, block: u64) -> Option<Sum> {
+        Some(self.retained.intent(self.flights.get(&block)?.slot)?.sum)
+    }
+
     /// Notes the end of a write. A failed one may have changed any part of its blocks.
     pub(super) fn finish(&mut self, blocks: Range<u64>, is_written: bool) {
         for block in blocks {

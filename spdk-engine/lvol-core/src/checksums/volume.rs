@@ -18,6 +18,20 @@ use blobstore_format::{
 };
 use std::{ops::Range, rc::Rc};
 
+/// Number of bytes that [`Pass::Compute`] skips at the cost of reading one.
+const SKIPPED_PER_READ: u64 = 64;
+
+/// What [`Lvol::verify`] does with the data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Pass {
+    /// Reads all of it.
+    Verify,
+    /// Reads all of it, and computes the unknown checksums.
+    VerifyAndCompute,
+    /// Reads only the parts with unknown checksums, and computes those.
+    Compute,
+}
+
 /// The result of one step of [`Lvol::verify`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Verified {
@@ -44,9 +58,11 @@ impl Lvol {
     /// Durably turns the volume's checksums on or off. Snapshots and clones inherit the setting. Turning them on also affects
     /// the ancestors, and makes the checksums of their data unknown. A snapshot keeps them while a clone has them.
     ///
-    /// Errors: [`Error::Busy`].
+    /// Errors: [`Error::Busy`], also while an earlier call for this volume is in progress.
     pub async fn set_checksums(&self, is_enabled: bool) -> Result<(), Error> {
         let (inner, blob) = self.parts()?;
+        let is_switching = || Error::Busy(format!("the checksums of {:?} are being turned on or off", blob.name()));
+        let _switching = blob.switching.try_lock().ok_or_else(is_switching)?;
         if is_enabled {
             return inner.turn_on(blob).await;
         }
@@ -64,12 +80,29 @@ impl Lvol {
         Ok(())
     }
 
+    /// Whether every block that the store has for a byte range of the volume has a known checksum, and no write to the range
+    /// was [discarded](crate::Map::first_discarded).
+    pub async fn knows_checksums(&self, range: Range<u64>) -> Result<bool, Error> {
+        let (inner, blob) = self.parts()?;
+        let _inside = self.enter(false).await?;
+        let _access = inner.accesses.enter();
+        if blob.map.first_discarded(range.clone()).is_some() {
+            return Ok(false);
+        }
+        for span in spans(&mut blob.map.view(), range, CLUSTER) {
+            if !inner.verifies(blob) || inner.count_unknown(span).await? > 0 {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// Computes the unknown checksums in a byte range. With `replace`, a writable volume also accepts mismatching data in its
     /// own clusters, unless no crash has ever lost records of the store.
     /// Unreadable blocks are skipped. The checksums are durable after the next flush.
     pub async fn compute_checksums(&self, range: Range<u64>, replace: bool) -> Result<(), Error> {
         let (inner, blob) = self.parts()?;
-        let replace = replace && inner.table(|table| table.header.has_lost_records) == Some(true);
+        let replace = replace && inner.checksums.shared.has_lost_records();
         let mut view = blob.map.view();
         let mut left = range.start / CLUSTER..range.end.div_ceil(CLUSTER);
         while let Some(cluster) = view.first_data(left.clone(), CLUSTER).filter(|_| inner.verifies(blob)) {
@@ -91,34 +124,38 @@ impl Lvol {
 
     /// Reads about `most` bytes of the data that the volume itself stores, from the cluster at `offset` on. Failures become
     /// [suspects](crate::LostBlocks::suspected). This finds bad sectors in a store without checksums too.
-    pub async fn verify(&self, offset: u64, most: u64, compute_unknown: bool) -> Result<Verified, Error> {
+    pub async fn verify(&self, offset: u64, most: u64, pass: Pass) -> Result<Verified, Error> {
         let (inner, blob) = self.parts()?;
         let size = inner.cluster_size();
         let subcluster = inner.subcluster_size();
         let mut report = Verified::default();
+        let mut skipped = 0;
         let mut next = offset / size;
         loop {
             let _inside = self.enter(false).await?;
             let _access = inner.accesses.enter();
             let stored = blob.map.table().entries(next).find(|(_, entry)| entry.cluster() != 0);
             let Some((cluster, entry)) = stored else { return inner.flush_checksums(blob).await.map(|()| report) };
-            if report.read_bytes >= most.max(1) {
+            if report.read_bytes + skipped / SKIPPED_PER_READ >= most.max(1) {
                 return Ok(Verified { next_offset: Some(cluster * size), ..report });
             }
             next = cluster + 1;
             for run in runs_of(entry.valid()) {
                 let len = run.len() as u64 * subcluster;
                 let span = Span::new(entry.cluster(), cluster * size + u64::from(run.start) * subcluster, len);
+                if pass == Pass::Compute && !(inner.verifies(blob) && inner.count_unknown(span).await? > 0) {
+                    skipped += len;
+                    continue;
+                }
                 let (_, mut failed) = inner.salvage_span(blob, span).await?;
                 failed.dedup_by_key(|unit| unit.start / BLOCK);
                 report.failed_blocks += failed.len() as u64;
                 report.read_bytes += len;
                 if inner.verifies(blob) {
-                    if compute_unknown {
+                    if pass != Pass::Verify {
                         inner.compute_span(span, false).await?;
                     }
-                    let sums = inner.sums(inner.blocks_in(span)).await?;
-                    report.unknown_blocks += sums.iter().filter(|sum| **sum == Sum::UNKNOWN).count() as u64;
+                    report.unknown_blocks += inner.count_unknown(span).await?;
                 }
             }
         }
@@ -155,6 +192,10 @@ impl Lvol {
 impl Inner {
     fn blocks_in(&self, span: Span) -> Range<u64> {
         blocks_of(self.disk_offset(span), span.end - span.start)
+    }
+
+    async fn count_unknown(&self, span: Span) -> Result<u64, Error> {
+        Ok(self.sums(self.blocks_in(span)).await?.iter().filter(|sum| **sum == Sum::UNKNOWN).count() as u64)
     }
 
     async fn compute_span(&self, span: Span, replace: bool) -> Result<(), Error> {

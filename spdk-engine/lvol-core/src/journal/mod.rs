@@ -268,6 +268,15 @@ impl Inner {
         self.flush().await
     }
 
+    /// See [`crate::Store::record_flush`].
+    pub(crate) async fn record_flush(&self) -> Result<(), Error> {
+        let Some(journal) = &self.journal else { return Ok(()) };
+        let _operation = self.begin(&[])?;
+        let flushed = journal.log.borrow().flushed;
+        // An upgrade can restart the journal while this waits for another write.
+        self.write_journal(journal, |written| written.settled >= flushed.min(journal.log.borrow().flushed)).await
+    }
+
     /// Writes the journal until `is_enough` holds. One write of the current state must achieve that.
     async fn write_journal(&self, journal: &Journal, is_enough: impl Fn(Marks) -> bool) -> Result<(), Error> {
         let must_write = journal.written.until(|| match is_enough(journal.log.borrow().written) {

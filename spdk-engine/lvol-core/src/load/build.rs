@@ -30,6 +30,7 @@ impl Loader<'_> {
             damaged: self.damaged.values().map(|blob| blob.report.clone()).collect(),
             repaired: self.repaired.clone(),
             repaired_pages: self.repaired_pages,
+            discarded: std::mem::take(&mut self.discarded),
         };
         let Self { progress, geometry, clean, resets_journal, cut_directory, .. } = self;
         let rewrites = std::mem::take(&mut self.rewrites);

@@ -91,6 +91,7 @@ pub(crate) struct Loader<'a> {
     pub(crate) resets_journal: bool,
     /// The data of unsettled records that cannot be verified, because a part of it is unreadable.
     pub(crate) unverified: Vec<Span>,
+    pub(crate) discarded: BTreeMap<BlobId, Vec<std::ops::Range<u64>>>,
     pub(crate) repaired: Vec<String>,
     /// The chunks that the journal has changed.
     pub(crate) replayed: BTreeSet<(BlobId, usize)>,
@@ -132,6 +133,7 @@ pub(crate) async fn load(
         traces: Vec::new(),
         resets_journal: false,
         unverified: Vec::new(),
+        discarded: BTreeMap::new(),
         repaired: Vec::new(),
         replayed: BTreeSet::new(),
         progress,

@@ -11,11 +11,19 @@ use crate::{
     sync::all,
 };
 use blobstore_format::{
+    Geometry,
     copies::is_unreadable,
     entry::runs_of,
-    journal::{Contents, Layout, Page},
+    journal::{Contents, Layout, Page, Record},
 };
-use std::{cell::RefCell, collections::HashSet};
+use std::{cell::RefCell, collections::HashSet, ops::Range};
+
+/// Returns the byte ranges of its volume that a record's write has changed.
+fn written_ranges(geometry: &Geometry, record: &Record) -> impl Iterator<Item = Range<u64>> {
+    let start = geometry.cluster_offset(record.cluster);
+    let size = u64::from(geometry.subcluster_size());
+    runs_of(record.written).map(move |run| start + u64::from(run.start) * size..start + u64::from(run.end) * size)
+}
 
 impl Loader<'_> {
     /// Returns the store's journal, if it has one.
@@ -54,6 +62,9 @@ impl Loader<'_> {
             }
         }
         let lost = self.lost_writes(&contents).await?;
+        for record in lost.iter().map(|index| &contents.records[*index]) {
+            self.discarded.entry(record.blob).or_default().extend(written_ranges(&self.geometry, record));
+        }
         for ((id, cluster), entry) in contents.replay(|index| lost.contains(&index)) {
             self.traces.extend(id.page());
             // A blob without a usable root page has been reported, and its clusters are free.
@@ -105,14 +116,9 @@ impl Loader<'_> {
             // The write may have been flushed, or may never have replaced another volume's data. Only an error is safe.
             let record = &contents.records[index];
             let at = record.entry.cluster();
-            let start = geometry.cluster_offset(record.cluster);
-            let offset = |subcluster| start + u64::from(subcluster) * u64::from(geometry.subcluster_size());
             if geometry.is_redundant() {
-                self.unverified.extend(runs_of(record.written).map(|run| Span {
-                    at,
-                    start: offset(run.start),
-                    end: offset(run.end),
-                }));
+                let ranges = written_ranges(&geometry, record);
+                self.unverified.extend(ranges.map(|Range { start, end }| Span { at, start, end }));
             } else {
                 self.accept_journal_loss(format!("the journal's data in cluster {at} is unreadable"))?;
                 lost.insert(index);

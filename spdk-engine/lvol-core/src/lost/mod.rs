@@ -18,7 +18,7 @@ mod salvage;
 mod set;
 
 pub(crate) use salvage::Salvaged;
-pub(crate) use set::{Span, spans};
+pub(crate) use set::{Span, merged, spans};
 
 use crate::{
     blob::Blob,
@@ -28,7 +28,7 @@ use crate::{
     sync::LocalMutex,
 };
 use salvage::Replacement;
-use set::{SpanSet, merged};
+use set::SpanSet;
 use std::{
     cell::RefCell,
     collections::BTreeSet,

@@ -60,7 +60,7 @@ pub(crate) fn spans(view: &mut MapView, mut range: Range<u64>, cluster_size: u64
 }
 
 /// Sorts byte ranges, and merges those that overlap or are adjacent.
-pub(super) fn merged(ranges: impl IntoIterator<Item = Range<u64>>) -> Vec<Range<u64>> {
+pub(crate) fn merged(ranges: impl IntoIterator<Item = Range<u64>>) -> Vec<Range<u64>> {
     let mut ranges: Vec<_> = ranges.into_iter().collect();
     ranges.sort_unstable_by_key(|range| range.start);
     ranges.dedup_by(|next, last| {

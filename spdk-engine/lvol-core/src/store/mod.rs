@@ -89,6 +89,10 @@ impl Store {
         let store = Self { inner: Rc::new(inner) };
         options.retained.into_iter().for_each(|retained| store.retain(retained));
         store.inner.open_checksums().await?;
+        // With continuous retained memory, the discarded writes are known to have been in flight.
+        for (id, ranges) in report.discarded.iter().filter(|_| store.has_rejected_retained()) {
+            store.inner.blob(*id).inspect(|blob| blob.map.set_discarded(ranges.iter().cloned()));
+        }
         if options.salvage.is_some() {
             for blob in &report.damaged {
                 store.delete_damaged(blob.id).await?;
@@ -146,6 +150,12 @@ impl Store {
     /// Recovery cannot tell a write that was lost from one that was corrupted later, and discards both.
     pub async fn settle(&self) -> Result<(), Error> {
         self.inner.settle_all().await
+    }
+
+    /// Notes in the journal that the first writes before the latest flush are durable, so that recovery keeps them even if
+    /// they become corrupt. Unlike [`Self::settle`], this flushes nothing. Call it soon after a flush.
+    pub async fn record_flush(&self) -> Result<(), Error> {
+        self.inner.record_flush().await
     }
 
     /// Closes the store immediately without writing, for example after the device was removed.

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use blobstore_format::checksums::{BLOCK, CLUSTER};
 use futures::future::{join, join_all};
-use lvol_core::checksums::{RETAINED_WORDS, Retained};
+use lvol_core::checksums::{Pass, RETAINED_WORDS, Retained, Sum};
 use lvol_core::store::no_external;
 use lvol_core::testing::{DiskOp, Exec, Fill, PowerDisk, PowerOptions, Tear, Unmapped};
 use lvol_core::{CreateOptions, FormatOptions, LoadOptions, Lvol, NoHooks, Store};
@@ -79,7 +79,7 @@ async fn failing(lvol: &Lvol) -> BTreeSet<u64> {
 
 /// Returns the numbers of failed and of unknown blocks.
 async fn verify(lvol: &Lvol) -> (u64, u64) {
-    let report = lvol.verify(0, u64::MAX, false).await.unwrap();
+    let report = lvol.verify(0, u64::MAX, Pass::Verify).await.unwrap();
     (report.failed_blocks, report.unknown_blocks)
 }
 
@@ -129,6 +129,37 @@ fn corruption_of_an_unsettled_first_write_is_not_taken_for_a_lost_write() {
 }
 
 #[test]
+fn a_flushed_first_write_that_recovery_discards_after_a_power_loss_is_unverified() {
+    let disk = drive(0);
+    on(&disk, async {
+        let v = create(&disk, &memory()).await;
+        v.write(3 * BLOCK, &[1; BLOCK as usize]).await.unwrap();
+        v.flush().await.unwrap();
+        disk.flip_bit(offset_of(&v, 3));
+        let v = load(&disk).await.lvols().remove(0);
+        assert_eq!(v.map().first_discarded(0..CLUSTER), Some(3 * BLOCK));
+        for (block, is_known) in [(2, true), (3, false), (4, true)] {
+            assert_eq!(v.knows_checksums(block * BLOCK..(block + 1) * BLOCK).await.unwrap(), is_known);
+        }
+    });
+}
+
+#[test]
+fn corruption_after_a_recorded_flush_costs_only_its_own_block() {
+    let disk = drive(0);
+    on(&disk, async {
+        let v = create(&disk, &memory()).await;
+        fill(&v, 1).await;
+        v.flush().await.unwrap();
+        v.store().record_flush().await.unwrap();
+        disk.flip_bit(offset_of(&v, 3));
+        let v = load(&disk).await.lvols().remove(0);
+        assert_eq!(failing(&v).await, [3].into());
+        assert_eq!(v.read(0, BLOCK as usize).await.unwrap(), [1; BLOCK as usize]);
+    });
+}
+
+#[test]
 fn turning_checksums_on_forgets_the_outdated_ones_of_the_whole_chain() {
     let disk = drive(1);
     on(&disk, async {
@@ -143,6 +174,65 @@ fn turning_checksums_on_forgets_the_outdated_ones_of_the_whole_chain() {
         v.import_checksums(BLOCK, &[None, Some(9)]).await.unwrap();
         v.compute_checksums(0..BLOCKS * BLOCK, false).await.unwrap();
         assert_eq!(verify(&s).await, (1, 0));
+    });
+}
+
+#[test]
+fn checksums_cannot_be_turned_off_while_they_are_being_turned_on() {
+    let disk = drive(1);
+    on(&disk, async {
+        let v = create(&disk, &memory()).await;
+        fill(&v, 1).await;
+        v.set_checksums(false).await.unwrap();
+        let results = join(v.set_checksums(true), v.set_checksums(false)).await;
+        assert!(matches!(results, (Ok(()), Err(lvol_core::Error::Busy(_)))), "{results:?}");
+    });
+}
+
+#[test]
+fn a_computation_reads_only_the_clusters_with_unknown_checksums() {
+    let disk = drive(1);
+    on(&disk, async {
+        let v = create(&disk, &memory()).await;
+        fill(&v, 1).await;
+        v.write(CLUSTER + 512, &[2; 512]).await.unwrap();
+        assert!(v.knows_checksums(0..CLUSTER).await.unwrap());
+        assert!(!v.knows_checksums(0..2 * CLUSTER).await.unwrap());
+        for read_bytes in [CLUSTER, 0] {
+            assert_eq!(v.verify(0, u64::MAX, Pass::Compute).await.unwrap().read_bytes, read_bytes);
+        }
+        assert!(v.knows_checksums(0..BLOCKS * BLOCK).await.unwrap());
+    });
+}
+
+#[test]
+fn rule_24_the_log_reveals_an_image_from_before_writes_of_identical_data() {
+    let disk = drive(0);
+    let memory = memory();
+    let image = on(&disk, async {
+        let v = create(&disk, &memory).await;
+        fill(&v, 1).await;
+        v.flush().await.unwrap();
+        let image = disk.current().clone();
+        fill(&v, 1).await;
+        v.flush().await.unwrap();
+        assert!(!restart(&disk, &memory).await.has_rejected_retained());
+        image
+    });
+    let restored = PowerDisk::with_image(disk.options(), image);
+    assert!(on(&restored, async { restart(&restored, &memory).await.has_rejected_retained() }));
+}
+
+#[test]
+fn a_slow_repair_does_not_let_a_read_return_the_corrupt_block() {
+    let disk = drive(0);
+    on(&disk, async {
+        let v = create(&disk, &memory()).await;
+        fill(&v, 1).await;
+        let offset = offset_of(&v, 5);
+        disk.flip_bit(offset);
+        assert!(v.store().checksums().try_begin(&[(offset / BLOCK, &[Sum::of(&[1; BLOCK as usize])])]));
+        assert_eq!(failing(&v).await, [5].into());
     });
 }
 

@@ -2,8 +2,9 @@
 //!
 //! A *slot* makes one range within a dirty region equal, window by window. [`schedule`] assigns the ranges.
 //! ```text
-//! Free ─▶ Paused ─▶ Locking ─▶ Hashing ─▶ Queued ─▶ Reading ─▶ Writing ─▶ next window … ─▶ Finished
-//!                   (range lock: Resync)  (for a buffer)  └ a leg is lost or ejected: Free, retried later
+//! Free ─▶ Paused ─▶ Locking ─▶ Hashing ─▶ Checking ─▶ Queued ─▶ Reading ─▶ Writing ─▶ next window … ─▶ Finished
+//!                   (range lock: Resync)      │     (for a buffer)  └ a leg is lost or ejected: Free, retried later
+//!                                             └ the hashes are equal: Computing ─▶ next window
 //! ```
 //! One in-sync replica is read, and all other expected legs are written. Any in-sync replica is a valid source, because
 //! they differ only in unacknowledged writes. The bit stays set until the region is flushed and cleared like any active
@@ -17,6 +18,10 @@
 //! every region is dirty, and the boot ID in its superblock is not updated until the resync ends.
 //!
 //! A replica without peers is read too, because a power loss may have left its checksums outdated.
+//!
+//! It may also have left them unknown, and such a block could be corrupt. Where replicas differ, a source that verifies its
+//! data is therefore preferred. Unknown checksums are computed where all replicas agree. Data that neither a checksum nor a
+//! peer confirms is reported as accepted.
 //!
 //! *Invariants.* A resync starts only when all expected legs are connected and the dirty bits are durable on them. A
 //! window excludes host commands from its first hash or read until its last write. A region stays dirty while a slot
@@ -50,6 +55,10 @@ enum Stage {
     Paused,
     Locking,
     Hashing,
+    /// The legs report whether they know the checksums of the window.
+    Checking,
+    /// The window is equal, and the legs compute its unknown checksums.
+    Computing,
     /// The window waits for a copy buffer.
     Queued,
     Reading,
@@ -84,6 +93,12 @@ struct Slot {
     tried: LegMask,
     /// Legs that have an unreadable block in the window.
     unreadable: LegMask,
+    /// The hashes of all legs were equal.
+    is_equal: bool,
+    /// Legs that know all checksums of the window, or `None` until they are asked.
+    verified: Option<LegMask>,
+    /// Legs that have checksums, but do not know all of them in the window.
+    unverified: LegMask,
     /// Windows before this block have the size of one unit.
     narrowed_until: u64,
     /// The unit was unreadable on every source, and is read again (see [`crate::integrity::outdated`]).
@@ -123,6 +138,9 @@ const FREE: Slot = Slot {
     full: LegMask::EMPTY,
     tried: LegMask::EMPTY,
     unreadable: LegMask::EMPTY,
+    is_equal: false,
+    verified: None,
+    unverified: LegMask::EMPTY,
     narrowed_until: 0,
     accepts: false,
     is_lost: false,
@@ -182,7 +200,7 @@ impl Regions {
     }
 
     /// Whether no host waits for this slot.
-    pub(crate) fn is_background(&self, slot: u32) -> bool {
+    fn is_background(&self, slot: u32) -> bool {
         self.slots.get(slot as usize).is_some_and(|slot| slot.reader.is_none())
     }
 
@@ -197,6 +215,8 @@ impl Regions {
         for slot in &mut self.slots {
             slot.tried.remove(leg);
             slot.unreadable.remove(leg);
+            slot.verified.iter_mut().for_each(|verified| verified.remove(leg));
+            slot.unverified.remove(leg);
             slot.full.remove(leg);
             slot.need.remove(leg);
             slot.done.remove(leg);
@@ -288,10 +308,74 @@ impl Mirror {
         let has_source = !self.legs.mask(Leg::is_source).is_empty();
         if self.expected.without(matching).is_empty() && has_source && self.may_resync() {
             self.copies.healed.equal += blocks;
+            self.regions.slots[slot as usize].is_equal = true;
+            if self.options.checksums && self.regions.is_background(slot) {
+                return self.check_region(slot, out);
+            }
             self.window_resynced(slot);
         } else {
             self.read_region(slot, None, out);
         }
+    }
+
+    /// Sends an operation without data for a window to `legs`, which must be connected.
+    fn send_for_window(&mut self, slot: u32, stage: Stage, legs: LegMask, op: Op, out: &mut Vec<Action>) {
+        let window = &mut self.regions.slots[slot as usize];
+        window.stage = stage;
+        window.sent = legs;
+        let range = window.range();
+        legs.iter().for_each(|leg| self.send(leg, Owner::Region { slot }, op, range, Payload::None, out));
+    }
+
+    fn check_region(&mut self, slot: u32, out: &mut Vec<Action>) {
+        self.regions.slots[slot as usize].verified = Some(LegMask::EMPTY);
+        self.send_for_window(slot, Stage::Checking, self.expected, Op::CheckChecksums, out);
+    }
+
+    fn region_checked(&mut self, slot: u32, leg: LegId, result: Result<(), LegError>, out: &mut Vec<Action>) {
+        let window = &mut self.regions.slots[slot as usize];
+        match result {
+            Ok(()) => window.verified.get_or_insert(LegMask::EMPTY).insert(leg),
+            Err(LegError::Unverified) => window.unverified.insert(leg),
+            Err(_) => {}
+        }
+        let window = *window;
+        if !window.sent.is_empty() {
+            return;
+        }
+        if !window.is_equal {
+            return self.read_region(slot, None, out);
+        }
+        if !self.may_resync() {
+            return self.free_slot(slot);
+        }
+        let unverified = window.unverified.and(self.expected);
+        if unverified.is_empty() {
+            return self.window_resynced(slot);
+        }
+        if self.expected.len() == 1 {
+            self.report_blocks(unverified, window.range(), CorruptionOutcome::Accepted, out);
+        }
+        self.send_for_window(slot, Stage::Computing, unverified, Op::ComputeChecksums, out);
+    }
+
+    /// Starts a window again, one unit at a time.
+    fn narrow_window(&mut self, slot: u32, out: &mut Vec<Action>) {
+        let window = self.regions.slots[slot as usize];
+        let blocks = self.unit_at(window.range(), 0).blocks;
+        let narrowed_until = window.range().end();
+        self.regions.slots[slot as usize] =
+            Slot { stage: Stage::Locking, blocks, lock: window.lock, narrowed_until, ..window.paused() };
+        self.hash_region(slot, out);
+    }
+
+    /// Chooses among the sources that have not failed. One that cannot lack recent writes comes first (rule 24), and then one
+    /// that verifies its data.
+    fn region_source(&mut self, window: &Slot) -> Option<LegId> {
+        let unchecked = window.verified.map_or(LegMask::EMPTY, |verified| self.expected.without(verified));
+        let reconnected = self.regions.reconnected;
+        let mut avoided = [reconnected.or(unchecked), reconnected, unchecked, LegMask::EMPTY].into_iter();
+        avoided.find_map(|not| self.legs.choose_source(self.options.prefer_local, window.tried.or(not)))
     }
 
     fn region_buffer(&self, slot: u32) -> Payload {
@@ -305,20 +389,16 @@ impl Mirror {
             return self.free_slot(slot);
         }
         if !window.unreadable.is_empty() && window.lba >= window.narrowed_until {
-            let blocks = self.unit_at(window.range(), 0).blocks;
-            let narrowed_until = window.range().end();
-            self.regions.slots[slot as usize] =
-                Slot { stage: Stage::Locking, blocks, lock: window.lock, narrowed_until, ..window.paused() };
-            return self.hash_region(slot, out);
+            return self.narrow_window(slot, out);
+        }
+        if self.options.checksums && window.verified.is_none() {
+            return self.check_region(slot, out);
         }
         if window.buffer.is_none() {
             self.regions.slots[slot as usize].stage = Stage::Queued;
             return;
         }
-        let mut choose = |not: LegMask| self.legs.choose_source(self.options.prefer_local, not);
-        let chosen =
-            source.or_else(|| choose(window.tried.or(self.regions.reconnected))).or_else(|| choose(window.tried));
-        let Some(source) = chosen else {
+        let Some(source) = source.or_else(|| self.region_source(&window)) else {
             let failing = window.tried.without(window.unreadable);
             if failing.is_empty() && !window.tried.is_empty() {
                 if !window.accepts && self.may_be_outdated(window.range()) {
@@ -336,13 +416,17 @@ impl Mirror {
             self.no_region_source(failing);
             return self.free_slot(slot);
         };
+        let is_unverified = window.unverified.contains(source);
+        if is_unverified && window.lba >= window.narrowed_until {
+            return self.narrow_window(slot, out);
+        }
         let live = &mut self.regions.slots[slot as usize];
         live.stage = Stage::Reading;
         live.source = source;
         live.next_source = None;
         live.sent = LegMask::of(source);
         let payload = self.region_buffer(slot);
-        let op = self.unit_read(window.range(), window.accepts);
+        let op = self.unit_read(window.range(), window.accepts || is_unverified);
         self.send(source, Owner::Region { slot }, op, window.range(), payload, out);
         if injected!(self.options, Rule36RepairUnlocked)
             && let Some(key) = self.regions.slots[slot as usize].lock.take()
@@ -401,7 +485,8 @@ impl Mirror {
         result: Result<(), LegError>,
         out: &mut Vec<Action>,
     ) {
-        if let Some(window @ Slot { stage: Stage::Reading, accepts: true, .. }) = self.regions.slots.get(slot as usize)
+        if let Some(window @ Slot { stage: Stage::Reading, .. }) = self.regions.slots.get(slot as usize)
+            && (window.accepts || window.unverified.contains(leg))
         {
             self.report_acceptance(leg, window.range(), result, out);
         }
@@ -412,6 +497,8 @@ impl Mirror {
         }
         match (window.stage, result) {
             (Stage::Hashing, result) => self.region_hashed(slot, leg, result, out),
+            (Stage::Checking, result) => self.region_checked(slot, leg, result, out),
+            (Stage::Computing, _) if window.sent.is_empty() => self.window_resynced(slot),
             (Stage::Reading, Ok(())) => self.write_region(slot, out),
             (Stage::Reading, Err(LegError::Gone)) => self.free_slot(slot),
             (Stage::Reading, Err(error)) => {
@@ -422,7 +509,7 @@ impl Mirror {
                 self.read_region(slot, None, out);
             }
             (Stage::Writing, result) => self.region_written(slot, leg, result, out),
-            (Stage::Free | Stage::Paused | Stage::Locking | Stage::Queued | Stage::Finished, _) => {}
+            (Stage::Free | Stage::Paused | Stage::Locking | Stage::Computing | Stage::Queued | Stage::Finished, _) => {}
         }
     }
 

@@ -22,8 +22,9 @@
 //! leg, because that replica could neither store the bit nor flush.
 //!
 //! *Failures.* A lost leg is waited for until it reconnects or is ejected, so a bit that cannot become durable delays a
-//! write like a missing completion. A leg that cannot flush is ejected. If the last in-sync replica fails its flush, it
-//! is treated as flushed, because it has no peer to differ from.
+//! write like a missing completion. A leg that cannot flush is ejected. If the last in-sync replica fails its flush, the
+//! round continues, because that replica has no peer to differ from. Its checksums may not be durable, however, so the round
+//! clears bits only if commands wait for room in the table.
 
 use std::collections::VecDeque;
 
@@ -300,6 +301,11 @@ impl Mirror {
             Err(LegError::Gone) => false,
             Err(error) => !self.eject_or_drop(leg, DropReason::WriteFailed(error)),
         };
+        if flushed && result.is_err() && self.marks.room.is_empty() {
+            self.marks.clears = false;
+            self.bitmap.stop_cooling();
+            self.marks.check_at.get_or_insert(self.now.saturating_add(self.options.clear_idle_ns));
+        }
         if let Some((_, done)) = self.marks.round.as_mut().filter(|_| flushed) {
             done.insert(leg);
         }

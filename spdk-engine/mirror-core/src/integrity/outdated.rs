@@ -9,8 +9,9 @@
 //! unit is unreadable on every source, the reader tries them once more with [`Op::AcceptAndRead`]. The unit is lost only
 //! if that fails too.
 //!
-//! A power loss can also leave checksums unknown, which no read reveals. The resync and the rebuild therefore let a replica
-//! compute them for the windows that it hashes ([`Mirror::restores_checksums`]).
+//! A power loss can also leave checksums unknown, which no read reveals. The resync therefore asks for them
+//! ([`crate::bitmap::resync`]), and a rebuild target computes them for the windows that it hashes
+//! ([`Mirror::restores_checksums`]).
 //!
 //! *Invariants.* Data is accepted one unit at a time, under a range lock, in a dirty region, and only from a valid source
 //! (rules 1 and 24). It cannot be told from corrupt data, so it is reported as [`CorruptionOutcome::Accepted`].
@@ -38,11 +39,8 @@ impl Mirror {
     /// no additional data, because the window is overwritten afterwards unless it equals the source's.
     #[must_use]
     pub fn restores_checksums(&self, leg: LegId, io: IoId) -> bool {
-        match self.io.get(io, leg).map(|(_, entry)| entry.owner) {
-            Some(Owner::Region { slot }) => self.regions.is_background(slot),
-            Some(Owner::Hash { .. }) => self.legs.get(leg).is_some_and(|leg| leg.role != Role::Member),
-            _ => false,
-        }
+        let is_rebuild = self.io.get(io, leg).is_some_and(|(_, entry)| matches!(entry.owner, Owner::Hash { .. }));
+        is_rebuild && self.legs.get(leg).is_some_and(|leg| leg.role != Role::Member)
     }
 
     /// Returns the operation that reads `unit`. `accepts` is set after the unit has been unreadable on every source.

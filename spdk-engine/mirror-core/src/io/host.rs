@@ -223,9 +223,12 @@ impl HostOps {
 pub(crate) fn host_error(error: LegError) -> HostError {
     match error {
         LegError::NoSpace => HostError::NoSpace,
-        LegError::Gone | LegError::Media | LegError::Unreadable | LegError::Fenced | LegError::Other => {
-            HostError::Media
-        }
+        LegError::Gone
+        | LegError::Media
+        | LegError::Unreadable
+        | LegError::Unverified
+        | LegError::Fenced
+        | LegError::Other => HostError::Media,
     }
 }
 

@@ -160,7 +160,7 @@ impl Mirror {
             | Err(LegError::Media | LegError::Unreadable | LegError::NoSpace | LegError::Gone | LegError::Fenced) => {
                 leg.failed_probes = 0
             }
-            Err(error @ LegError::Other) => {
+            Err(error @ (LegError::Unverified | LegError::Other)) => {
                 leg.probe_after = after;
                 leg.failed_probes += 1;
                 if leg.failed_probes >= FAILED_PROBES_MAX {

@@ -186,7 +186,8 @@ impl Mirror {
         let unit = bitmap.geometry.region_blocks();
         // One range per command, rebuild window and resync slot, and one for the scrub. The lock table then does not
         // allocate while hosts wait.
-        let capacity = options.max_inflight as usize + options.copy_queue_depth as usize * 2 + 1;
+        let capacity =
+            options.max_inflight as usize + (options.copy_queue_depth * 2 + options.small_copies_max) as usize + 1;
         let flushes_wait = legs.iter().any(|l| l.changed);
         let writes_wait = legs.iter().any(|l| l.rolled_back && l.changed);
         let mut core = Self {
@@ -435,7 +436,8 @@ impl Mirror {
         let Some(leg) = self.legs.get(target) else { return };
         // A flush is only known to cover the leg's changes if none of them is still in flight.
         let covers = (op == Op::Flush && leg.changing == 0).then_some(leg.changes);
-        let counted = if matches!(op, Op::ComputeChecksums | Op::AcceptAndRead) { Op::Read } else { op };
+        let reads = matches!(op, Op::CheckChecksums | Op::ComputeChecksums | Op::AcceptAndRead);
+        let counted = if reads { Op::Read } else { op };
         let ids = self.record_sent(LegMask::of(target), owner, counted, covers);
         let BlockRange { lba, blocks } = range;
         out.push(Action::LegIo { leg: target, io: ids.on(target), op, lba, blocks, payload });

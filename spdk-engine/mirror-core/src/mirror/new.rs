@@ -100,7 +100,9 @@ pub(crate) fn check_bounds(params: &mut OpenParams) -> Result<(), CoreError> {
         if (1..=max).contains(&value) { Ok(()) } else { Err(CoreError::Bound { name, value, min: 1, max }) }
     };
     bound("copy_window_blocks", options.copy_window_blocks, COPY_WINDOW_BYTES_MAX / block)?;
+    let copies = options.copy_queue_depth.saturating_add(options.small_copies_max);
     bound("copy_queue_depth", options.copy_queue_depth, u64::from(COPY_QUEUE_DEPTH_MAX))?;
+    bound("copy_queue_depth + small_copies_max", copies, u64::from(COPY_QUEUE_DEPTH_MAX))?;
     // Copy windows must be aligned to hash boundaries.
     if options.hash_blocks > 0 && !options.copy_window_blocks.is_multiple_of(options.hash_blocks) {
         options.hash_blocks = 0;

@@ -65,11 +65,16 @@ pub struct Options {
     pub copy_window_blocks: u32,
     /// Maximum number of concurrent copies across all rebuild targets.
     pub copy_queue_depth: u32,
+    /// Number of additional concurrent copies of at most 64 KiB. Each round trip of a copy waits behind the commands of
+    /// hosts, so a few small copies at a time would stay far below the rate that the throttle allows.
+    pub small_copies_max: u32,
     /// Number of blocks per hash. A returning replica receives only the blocks whose hashes differ. 0 copies whole
     /// regions and disables scrubs. It is also the unit in which unreadable blocks are located.
     pub hash_blocks: u32,
     /// Whether replicas remember the writes in flight. `max_inflight` must not exceed [`crate::write_table::SLOTS`].
     pub write_tables: bool,
+    /// Whether replicas may have checksums, so that a resync asks for them (see [`crate::Op::CheckChecksums`]).
+    pub checksums: bool,
     /// Number of blocks per bit in a map of holes, a multiple of `hash_blocks`. With 0, holes are read like data.
     pub hole_blocks: u32,
     /// Maximum number of bits that record which blocks an absent replica misses. 0 records none.
@@ -119,8 +124,10 @@ impl Default for Options {
             max_inflight: 1024,
             copy_window_blocks: 0,
             copy_queue_depth: 4,
+            small_copies_max: 0,
             hash_blocks: 0,
             write_tables: false,
+            checksums: false,
             hole_blocks: 0,
             // 8 MiB, which is one bit per 4 KiB for a volume of 256 GiB.
             missed_bits_max: 1 << 26,

@@ -93,16 +93,10 @@ impl Mirror {
         &self.gate.config
     }
 
-    /// Returns the number of copy buffers, each of `copy_window_blocks`, that the driver must provide.
+    /// Returns the number of copy buffers, each of at most `copy_window_blocks`, that the driver must provide.
     #[must_use]
     pub fn copy_slots(&self) -> u32 {
         self.copies.depth() + 1 + self.regions.depth() + 1
-    }
-
-    /// Returns the size of a copy buffer in blocks.
-    #[must_use]
-    pub fn copy_window_blocks(&self) -> u32 {
-        self.copies.window()
     }
 
     pub(crate) fn inherited_left(&self) -> u32 {

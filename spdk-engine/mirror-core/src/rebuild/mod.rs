@@ -215,7 +215,8 @@ pub(crate) struct Copies {
 
 impl Copies {
     pub(crate) fn new(options: &Options, num_blocks: u64, unit: u64) -> Self {
-        let Options { copy_queue_depth: depth, copy_window_blocks: window_blocks, hash_blocks, .. } = *options;
+        let Options { copy_window_blocks: window_blocks, hash_blocks, .. } = *options;
+        let depth = options.copy_queue_depth + options.small_copies_max;
         let windows = vec![FREE; depth as usize];
         let comparisons = vec![HashComparison::default(); depth as usize];
         let jobs = Vec::new();
@@ -507,8 +508,12 @@ impl Mirror {
         let end = self.copies.end_of_lacking(targets, lba..end.min(lba + self.window_blocks()));
         // A window that included a hole would allocate it on the targets.
         let blocks = self.holes.end_of_data(self.legs.mask(Leg::is_source).or(targets), lba..end) - lba;
+        let bytes = blocks * u64::from(self.block_size);
+        if slot >= self.options.copy_queue_depth as usize && bytes > throttle::BUSY_WINDOW_BYTES {
+            return false;
+        }
         let live = &mut self.copies.runs[run];
-        self.pace.began(self.now, blocks * u64::from(self.block_size));
+        self.pace.began(self.now, bytes);
         live.next += blocks;
         live.windows += 1;
         let owner = LockOwner::Copy(u32::try_from(slot).unwrap_or(u32::MAX));

@@ -31,7 +31,7 @@ const GAP_MIN: Nanos = MS / 10;
 const GAP_MAX: Nanos = 4 * MS;
 /// Window size in bytes while hosts are active. The throttle cannot measure how long a command waits in its socket
 /// while a window is processed, so only the window size bounds that delay.
-const BUSY_WINDOW_BYTES: u64 = 64 << 10;
+pub(super) const BUSY_WINDOW_BYTES: u64 = 64 << 10;
 /// Time without commands after which hosts count as idle.
 const IDLE_AFTER: Nanos = 100 * MS;
 /// Maximum interval between baseline measurements, and maximum duration of one.

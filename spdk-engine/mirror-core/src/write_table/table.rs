@@ -98,6 +98,12 @@ impl WriteTable<'_> {
         words.into_flattened()
     }
 
+    /// Whether the table has ever had a seal, even one that is no longer valid.
+    #[must_use]
+    pub fn was_sealed(self) -> bool {
+        self.0[TABLE_WORDS - 1].load(Acquire) != 0
+    }
+
     /// Stores a seal.
     pub fn seal(self, seal: &[u8]) {
         for (word, bytes) in self.0[1 + SLOTS..].iter().zip(seal.as_chunks().0) {
@@ -199,10 +205,10 @@ mod tests {
             table.seal(&Position { seal: SealId::default(), notes: vec![Note::NONE; SLOTS] }.encode("a", revision));
         };
         let note = Note::NONE.next(7, 40, 2);
-        assert!(take("a").position.is_none());
+        assert!(take("a").position.is_none() && !table.was_sealed());
         seal_after(note);
         assert_eq!(take("a").position.unwrap().ranges().next(), Some(40..42));
-        assert!(take("a").position.is_none());
+        assert!(take("a").position.is_none() && table.was_sealed());
         seal_after(note);
         assert!(take("b").position.is_none());
         seal_after(Note::NONE);

@@ -150,6 +150,18 @@ fn rule_18_a_flush_that_fails_clears_nothing_and_its_member_leaves() {
 }
 
 #[test]
+fn rule_18_the_last_replica_keeps_its_bits_until_a_flush_succeeds() {
+    let mut b = opened(&["a"], &[]);
+    warm(&mut b, 3);
+    for (result, live) in [(Err(LegError::NoSpace), 1), (Ok(()), 0)] {
+        b.advance(5_000 * MS);
+        b.finish(b.ios[0], result);
+        b.settle_meta();
+        assert_eq!(b.core.status().live_regions, live);
+    }
+}
+
+#[test]
 fn the_table_of_live_regions_is_bounded_and_the_oldest_go_first() {
     let mut p = with_bits(&["a", "b"], &[], 1, &[]);
     p.options.live_regions_max = 4;

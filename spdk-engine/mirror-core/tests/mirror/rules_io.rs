@@ -1,6 +1,6 @@
 //! Rules about reading and writing, by number.
 
-use crate::common::{self, BLOCKS, Bench, MS, params, set};
+use crate::common::{self, BLOCKS, Bench, MS, params, replica, set};
 use mirror_core::{
     CoreError, DropReason, Event, HostError, HostId, Input, LegError, LegId, Mirror, Op, Payload, StopReason,
     UpdateReason,
@@ -464,4 +464,17 @@ fn parameters_that_contradict_each_other_are_refused() {
     assert!(matches!(refused(&|p| p.config.in_sync.clear()), Some(CoreError::Config(_))));
     assert!(matches!(refused(&|p| p.options.max_inflight = 0), Some(CoreError::Bound { .. })));
     assert!(matches!(refused(&|p| p.options.copy_queue_depth = 65), Some(CoreError::Bound { .. })));
+}
+
+#[test]
+fn only_small_copies_exceed_the_queue_depth() {
+    for (block_size, copies) in [(4096, 3), (8192, 2)] {
+        let mut p = params(&["a"], &[], 1);
+        p.block_size = block_size;
+        p.options.small_copies_max = 1;
+        let mut b = Bench::automatic(p);
+        b.input(Input::AddLeg { leg: LegId(1), replica: replica("b"), local: false });
+        b.commit();
+        assert_eq!(b.ios.iter().filter(|io| matches!(io.payload, Payload::Copy(_))).count(), copies);
+    }
 }

@@ -24,6 +24,8 @@ struct Volume {
     buffers: HashMap<Payload, Vec<u8>>,
     /// Sectors that are unreadable only because their checksum does not match.
     mismatching: Vec<usize>,
+    /// Legs and sectors whose checksum is unknown.
+    unknown: BTreeSet<(u32, usize)>,
     /// Blocks whose unknown checksums were computed.
     computed: BTreeSet<u64>,
     can_mark: bool,
@@ -40,12 +42,14 @@ fn disk(bad: &[usize]) -> Vec<Option<u8>> {
 impl Volume {
     fn open(mut params: OpenParams, bad: &[&[usize]]) -> Self {
         params.options.hash_blocks = UNIT as u32;
+        params.options.checksums = true;
         let disks = bad.iter().map(|bad| disk(bad)).collect();
         Self {
             bench: Bench::new(params),
             disks,
             buffers: HashMap::new(),
             mismatching: Vec::new(),
+            unknown: BTreeSet::new(),
             computed: BTreeSet::new(),
             can_mark: true,
             fails_host_writes: false,
@@ -71,7 +75,14 @@ impl Volume {
         let is_host = matches!(payload, Payload::Host(_));
         let range = &mut self.disks[leg.0 as usize][lba as usize..][..blocks as usize];
         let mut result = Ok(());
+        let sectors = (leg.0, lba as usize / UNIT)..(leg.0, (lba as usize + blocks as usize).div_ceil(UNIT));
+        if !matches!(op, Op::Read | Op::CheckChecksums) {
+            self.unknown.retain(|sector| !sectors.contains(sector));
+        }
         match op {
+            Op::CheckChecksums => {
+                result = self.unknown.range(sectors).next().map_or(Ok(()), |_| Err(LegError::Unverified))
+            }
             Op::ComputeChecksums => self.computed.extend(lba..lba + u64::from(blocks)),
             Op::Read | Op::AcceptAndRead => {
                 if op == Op::AcceptAndRead && self.mismatching.contains(&(lba as usize / UNIT)) {
@@ -246,6 +257,33 @@ fn an_outdated_checksum_is_accepted_only_if_no_peer_can_verify_the_block() {
     let reported = |outcome| [0, 1].map(|leg| volume.reported(leg, outcome)).concat();
     assert_eq!([Accepted, Repaired, Lost].map(reported), [vec![5], vec![], vec![]]);
     assert_eq!(volume.bench.drops, []);
+}
+
+#[test]
+fn a_resync_prefers_verified_blocks_and_reports_those_that_nothing_confirms() {
+    for (by_hash, host_reads) in [(false, false), (false, true), (true, false), (true, true)] {
+        let mut params = with_bits(&["a", "b"], &[], 1, &[2, 3]);
+        params.options.extent_regions = if by_hash { 4 } else { 1 };
+        let mut volume = Volume::open(params, &[&[], &[]]);
+        volume.unknown = [(0, 4), (1, 5), (0, 6), (1, 7), (0, 7)].into();
+        volume.disks[0][8] = Some(STALE);
+        volume.disks[1][10] = Some(STALE);
+        volume.disks[1][14] = Some(STALE);
+        assert!(!host_reads || volume.run(Op::Read, 8..14) == Ok((8..14).collect()));
+        volume.settle();
+        assert_eq!(volume.disks[0], volume.disks[1]);
+        assert_eq!(volume.disks[0][..14], disk(&[])[..14]);
+        assert_eq!([0, 1].map(|leg| volume.reported(leg, Accepted)).concat(), [7]);
+        assert_eq!(volume.unknown, [].into());
+    }
+}
+
+#[test]
+fn a_single_replica_reports_the_checksums_that_it_computes() {
+    let mut volume = Volume::open(with_bits(&["a"], &[], 1, &[2]), &[&[]]);
+    volume.unknown = [(0, 5)].into();
+    volume.settle();
+    assert!(volume.reported(0, Accepted).contains(&5) && volume.unknown.is_empty());
 }
 
 #[test]

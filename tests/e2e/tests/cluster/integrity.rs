@@ -10,6 +10,8 @@ use std::time::{Duration, Instant};
 use e2e::cluster::LocalCluster;
 use e2e::disk_image;
 use e2e::nvme_tcp::{HOST_NQN, Namespace, Refused};
+use e2e::objects::wait;
+use nix::sys::signal::Signal;
 use serde_json::Value;
 
 const VOLUME: &str = "data";
@@ -143,7 +145,9 @@ impl Bench {
 /// replica is read.
 fn read_each_way(host: &mut Namespace, number: u64) {
     for _ in 0..6 {
-        assert!(host.read(number, 1).unwrap() == block(number), "block {number}");
+        let found = host.read(number, 1).unwrap();
+        let wrong = found.iter().zip(block(number)).filter(|(found, written)| **found != *written).count();
+        assert!(wrong == 0, "block {number} has {wrong} wrong bytes, and begins with {:?}", &found[..16]);
     }
 }
 
@@ -294,6 +298,38 @@ fn an_overwritten_block_that_is_corrupt_in_the_only_replica_fails_exports_and_st
 }
 
 #[test]
+fn an_earlier_loss_of_checksums_does_not_make_a_later_crash_accept_corruption() {
+    let bench = Bench::with_replicas(1, "--checksums");
+    let cluster = &bench.cluster;
+    let crash = |meanwhile: &dyn Fn()| {
+        let engine = cluster.engine("node-1").unwrap();
+        LocalCluster::signal(&[engine], Signal::SIGSTOP).unwrap();
+        meanwhile();
+        LocalCluster::signal(&[engine], Signal::SIGKILL).unwrap();
+        wait(|| cluster.engine("node-1").ok(), |found| found.is_some_and(|pid| pid != engine));
+        let mirrors = || cluster.rpc("node-1", "addax_mirror_get", serde_json::json!({})).unwrap_or_default();
+        wait(mirrors, |all| all[0]["inherited_regions"] == 0);
+    };
+    bench.connect().write(0, &block(0)).unwrap();
+    // A power loss also takes the retained memory.
+    crash(&|| {
+        let links = std::fs::read_dir(format!("/dev/shm/addax-{}", nix::unistd::geteuid())).unwrap().flatten();
+        let mut own = links.filter(|link| link.path().read_link().is_ok_and(|to| to.starts_with(cluster.dir())));
+        std::fs::remove_file(own.next().unwrap().path().with_extension("")).unwrap();
+    });
+    let mut host = bench.connect();
+    host.write(1, &block(1)).unwrap();
+    host.flush().unwrap();
+    let place =
+        wait(|| disk_image::place(&cluster.disk_file("node-1"), &bench.copies[0].name, BLOCK).ok()?, Option::is_some);
+    host.write(2, &block(2)).unwrap();
+    crash(&|| bench.flip_bit(&bench.copies[0], place.unwrap()));
+    let mut host = bench.connect();
+    assert!(host.read(1, 1).is_err());
+    assert!(host.read(2, 1).unwrap() == block(2));
+}
+
+#[test]
 fn without_checksums_copies_that_differ_are_told_and_nothing_is_voted() {
     let bench = Bench::new("--checksums=false");
     bench.cluster.wait(VOLUME, "without checksums", |found| found["status"]["integrity"]["checksums"] != true).unwrap();
@@ -333,14 +369,17 @@ fn a_default_volume_keeps_its_checksums_through_every_event() {
     };
 
     let epoch = cluster.epoch(VOLUME).unwrap();
-    LocalCluster::signal(&[cluster.engine("node-1").unwrap()], nix::sys::signal::Signal::SIGKILL).unwrap();
+    LocalCluster::signal(&[cluster.engine("node-1").unwrap()], Signal::SIGKILL).unwrap();
     cluster.wait(VOLUME, "reopened", |found| found["status"]["config"]["epoch"].as_u64() > Some(epoch)).unwrap();
     check("a crash", VOLUME);
 
+    // `addax-spdk` has no engine images, and is upgraded by a restart.
     let binary = std::fs::read_link(format!("/proc/{}/exe", cluster.engine("node-1").unwrap())).unwrap();
-    cli(&format!("engine-image add new --binary {}", binary.display()));
-    cli("engine-image use new --timeout 240");
-    check("an upgrade", VOLUME);
+    if binary.ends_with("addax-engine") {
+        cli(&format!("engine-image add new --binary {}", binary.display()));
+        cli("engine-image use new --timeout 240");
+        check("an upgrade", VOLUME);
+    }
 
     cli("snapshot create data --name taken");
     check("a snapshot", VOLUME);
@@ -368,6 +407,7 @@ fn a_default_volume_keeps_its_checksums_through_every_event() {
     let mut host = bench.attach("later");
     host.write(0, &data).unwrap();
     host.flush().unwrap();
+    drop(host);
     cli("volume set later --checksums");
     cluster.wait("later", "with checksums", has_checksums).unwrap();
     check("enabling checksums", "later");

@@ -10,7 +10,8 @@
 //! - The head has no checksums while an engine of version 0.1 is admitted. That engine would treat the outdated checksums
 //!   after a power loss as bad sectors.
 //!
-//! *Failures.* A failed step is reported and retried, and the replica keeps serving. An interrupted scan starts again.
+//! *Failures.* A failed step is reported and retried, and the replica keeps serving. An interrupted scan skips the data that
+//! has checksums when it starts again.
 
 mod import;
 mod scan;

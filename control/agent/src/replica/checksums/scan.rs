@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use addax_proto::engine_v1 as pb;
+use engine_rpc::checksums::Pass;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, sleep_until};
 use uuid::Uuid;
@@ -28,6 +29,8 @@ use crate::state::{BLOCK_SIZE, ReplicaRecord, is_meta_lvol, snapshot_of_lvol};
 
 /// Amount of data that one call reads.
 const BATCH_BYTES: u64 = 16 << 20;
+/// Maximum number of rounds in which checksums are computed.
+const ROUNDS_MAX: usize = 8;
 /// Pause after a failure.
 const RETRY: Duration = Duration::from_secs(5);
 /// Minimum interval between reports of progress, each of which the manager writes to the API.
@@ -69,10 +72,16 @@ impl Scan {
         while let Err(error) = self.prepare(&record).await {
             self.pause(&error).await;
         }
-        // A snapshot that is taken during the scan takes over clusters of the head, so a second round reads the new lvols.
-        let mut seen = BTreeSet::new();
-        for _ in 0..2 {
-            self.read_all(|lvol| seen.insert(lvol.uuid)).await;
+        // The creation or deletion of a snapshot moves clusters between lvols, and a round can miss them. A round reads only
+        // the data without checksums, so two rounds read the same amount if only unreadable blocks are left.
+        let mut previous = None;
+        for _ in 0..ROUNDS_MAX {
+            let before = self.progress.read_bytes;
+            self.read_all(|_| true).await;
+            let read = Some(self.progress.read_bytes - before);
+            if std::mem::replace(&mut previous, read) == read {
+                break;
+            }
         }
         while let Err(error) = async { import::clean_up(&*self.disk().await?, &self.replica).await }.await {
             self.pause(&error).await;
@@ -151,10 +160,14 @@ impl Scan {
             return Ok(());
         }
         loop {
-            let computes = self.progress.id.is_empty() || self.state() == Some(pb::ChecksumState::Active);
+            let pass = match self.state() {
+                _ if self.progress.id.is_empty() => Pass::Compute,
+                Some(pb::ChecksumState::Active) => Pass::VerifyAndCompute,
+                _ => Pass::Verify,
+            };
             let permit = self.permit.clone().acquire_owned().await;
             let began = Instant::now();
-            let batch = disk.plane.client.addax_lvol_verify(&lvol.uuid, self.offset, BATCH_BYTES, computes).await?;
+            let batch = disk.plane.client.addax_lvol_verify(&lvol.uuid, self.offset, BATCH_BYTES, pass).await?;
             sleep(began.elapsed().min(RETRY)).await;
             drop(permit);
             if batch.failed_blocks > 0 {
@@ -198,8 +211,12 @@ impl Scan {
                     self.replicas.repairer(&self.replica, snapshot).repair_range(part).await?;
                 }
             }
-            let left =
-                disk.plane.client.addax_lvol_verify(&lvol.uuid, batch.start, BATCH_BYTES, false).await?.failed_blocks;
+            let left = disk
+                .plane
+                .client
+                .addax_lvol_verify(&lvol.uuid, batch.start, BATCH_BYTES, Pass::Verify)
+                .await?
+                .failed_blocks;
             if left >= failed {
                 self.progress.lost_bytes += if is_needed { left * u64::from(BLOCK_SIZE) } else { 0 };
                 break;

@@ -24,6 +24,7 @@ use futures::channel::oneshot;
 use lvol_core::entry::{SUBCLUSTERS, mask_of};
 use lvol_core::{MapView, Place};
 use nvme_wire::Status;
+use nvme_wire::checksums::Mode;
 use slab::Slab;
 
 use super::disk::{Disk, Request};
@@ -74,14 +75,20 @@ impl LvolChannel {
 }
 
 impl Channel for LvolChannel {
-    fn submit(&self, core: &Core, io: Io) {
+    fn submit(&self, core: &Core, mut io: Io) {
         match (&self.table, io.op) {
             (Some(table), IoOp::Write { .. } | IoOp::Unmap | IoOp::WriteZeroes | IoOp::WriteUncorrectable) => {
                 table.record(io.note)
             }
             (Some(table), IoOp::WriteTable(command)) => {
                 let status = self.inner.disk.unless_failed(table.execute(command, &io));
+                if table.was_sealed() {
+                    self.inner.volume.map.set_discarded([]);
+                }
                 return core.complete(io, status);
+            }
+            (Some(table), IoOp::ComputeChecksums { mode: Mode::Replace }) if table.was_sealed() => {
+                io.op = IoOp::ComputeChecksums { mode: Mode::Compute };
             }
             _ => {}
         }
@@ -98,7 +105,10 @@ impl Channel for LvolChannel {
         let data = if self.inner.stopped.get() || self.inner.disk.has_lost_cache() {
             first
         } else {
-            view.first_data(first..end, cluster_size).unwrap_or(end)
+            let data = view.first_data(first..end, cluster_size).unwrap_or(end);
+            // A resync must not skip a hole that may hide a flushed write.
+            let discarded = self.inner.volume.map.first_discarded(first * cluster_size..data * cluster_size);
+            discarded.map_or(data, |offset| offset / cluster_size)
         };
         let count = (data - first).max(1);
         (most.min(count * clusters.blocks - within), data > first)
@@ -211,8 +221,10 @@ impl Inner {
             IoOp::Unmap | IoOp::WriteZeroes => self.clear(core, io),
             IoOp::Flush if self.is_checked() && self.volume.store.checksums.has_unwritten() => self.delegate(core, io),
             IoOp::Flush => self.flush(core, io),
-            IoOp::ComputeChecksums { .. } => self.delegate(core, io),
-            IoOp::Compare | IoOp::Hash | IoOp::MapHoles | IoOp::WriteTable(_) => {
+            IoOp::ComputeChecksums { .. } if self.is_checked() && self.volume.map.verifies_checksums() => {
+                self.delegate(core, io)
+            }
+            IoOp::ComputeChecksums { .. } | IoOp::Compare | IoOp::Hash | IoOp::MapHoles | IoOp::WriteTable(_) => {
                 core.complete(io, Status::INVALID_OPCODE.with_dnr())
             }
             IoOp::Reset => core.complete(io, Status::SUCCESS),

@@ -91,6 +91,8 @@ pub struct BaseDevice {
     can_unmap: bool,
     unmap_reads_zeroes: bool,
     gone: Cell<bool>,
+    /// Number of requests that have failed because the path to the device was lost. They say nothing about its blocks.
+    pub(super) path_errors: Cell<u64>,
     /// Whether a copy to this device may mark blocks as lost.
     pub(super) may_mark: Cell<bool>,
     pub(super) payloads: Payloads,
@@ -115,6 +117,7 @@ impl BaseDevice {
             can_unmap: info.io_types.unmap,
             unmap_reads_zeroes: entry.bdev.unmap_reads_zeroes(),
             gone: Cell::new(false),
+            path_errors: Cell::new(0),
             may_mark: Cell::new(false),
             payloads: Payloads::default(),
             copies: Permits::new(COPIES_MAX),
@@ -148,10 +151,9 @@ impl BaseDevice {
         submit(&self.chan, &self.core, Io::new(op, request.lba, request.blocks, bufs, sink, 0));
         let completed = receiver.await;
         self.activity.advance();
-        match completed {
-            Ok(status) => to_result(self.disk.completed(request, status), self.gone.get()),
-            Err(_) => Err(DeviceError::Gone),
-        }
+        let status = completed.map_err(|_| DeviceError::Gone)?;
+        self.path_errors.update(|count| count + u64::from(status.is_path_error()));
+        to_result(self.disk.completed(request, status), self.gone.get())
     }
 
     fn buffer(&self, len: usize) -> Buf {

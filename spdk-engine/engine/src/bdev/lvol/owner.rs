@@ -17,6 +17,7 @@ use lvol_core::{
     BlobId, Error, FormatOptions, Hooks, LoadOptions, LoadProgress, LoadReport, LoadStage, Lvol, Map, Store, StoreInfo,
 };
 use nvme_wire::Status;
+use nvme_wire::checksums::{Mode, UNKNOWN_CHECKSUM};
 
 use super::device::BaseDevice;
 use super::disk::Disk;
@@ -26,7 +27,7 @@ use super::shared::{LvolKey, Report, StoreId, StoreShared, lock};
 use super::stores;
 use crate::bdev::IoStatus;
 use crate::bdev::registry::Entry;
-use crate::reactor::driver::{NANOS_PER_S, Nanos};
+use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use crate::reactor::{CONTROL, Core};
 
 /// Interval between progress reports within one load stage.
@@ -34,6 +35,9 @@ const PROGRESS_INTERVAL_NS: Nanos = NANOS_PER_S;
 
 /// Time after which first writes are settled, unless their number has caused that earlier.
 const SETTLE_DELAY_NS: Nanos = 5 * NANOS_PER_S;
+
+/// Time after which the journal records a flush of first writes, unless the next first write has done that.
+const RECORD_FLUSH_DELAY_NS: Nanos = 20 * NANOS_PER_MS;
 
 /// A store on its owner core.
 pub struct Owned {
@@ -43,6 +47,7 @@ pub struct Owned {
     hooks: Rc<EngineHooks>,
     serving: Rc<Serving>,
     will_settle: Cell<bool>,
+    will_record_flush: Cell<bool>,
 }
 
 /// The lvstores owned by this core, and the devices of those that are still loading.
@@ -154,15 +159,21 @@ async fn open_on(
                 base.activity.set_stage(Operation::Loading, p.done, p.total);
                 report_progress(core, &name, &told, p);
             };
-            Store::load(as_device, as_hooks, LoadOptions { retained, ..LoadOptions::default() }, &find, &progress)
-                .await?
+            let options = LoadOptions { retained, ..LoadOptions::default() };
+            let (store, report) = Store::load(as_device, as_hooks, options, &find, &progress).await?;
+            if store.has_rejected_retained() {
+                device.disk.retained.iter().for_each(|memory| memory.discard_tables());
+            }
+            (store, report)
         }
     };
     let shared = Arc::new(StoreShared::new(id, core.id(), base, Arc::clone(&device.disk), &store));
     *lock(&shared.externals) = externals.into_inner();
     let disk = Arc::clone(&device.disk);
     store.defer_losses(move || disk.is_watched());
-    Ok((Owned { shared, store, device, hooks, serving, will_settle: Cell::new(false) }, report))
+    let will_settle = Cell::new(false);
+    let will_record_flush = Cell::new(false);
+    Ok((Owned { shared, store, device, hooks, serving, will_settle, will_record_flush }, report))
 }
 
 /// Requests an external device from the control core and opens it on this core.
@@ -316,6 +327,7 @@ impl Owned {
     /// Performs a request. A read stores its result in `read`.
     async fn run(&self, lvol: &Lvol, want: OwnerOp, read: &mut Vec<u8>) -> IoStatus {
         let writes = want.changes_map().then(|| self.shared.durability.change());
+        let path_errors = self.device.path_errors.get();
         // The slow operations are boxed, because every first write would otherwise allocate room for them.
         let mut done = match &want {
             OwnerOp::Write { offset, data, .. } => {
@@ -323,8 +335,14 @@ impl Owned {
             }
             OwnerOp::Read { offset, len } => Box::pin(lvol.read(*offset, *len as usize)).await.map(|data| *read = data),
             OwnerOp::Flush => Ok(()),
-            OwnerOp::Checksums { offset, len, replace } => {
-                Box::pin(lvol.compute_checksums(*offset..offset + len, *replace)).await
+            OwnerOp::Checksums { offset, len, mode: Mode::Check } => {
+                match Box::pin(lvol.knows_checksums(*offset..offset + len)).await {
+                    Ok(false) => return UNKNOWN_CHECKSUM.with_dnr(),
+                    checked => checked.map(drop),
+                }
+            }
+            OwnerOp::Checksums { offset, len, mode } => {
+                Box::pin(lvol.compute_checksums(*offset..offset + len, *mode == Mode::Replace)).await
             }
             OwnerOp::Clusters { first, last } => Box::pin(lvol.ensure_allocated(*first..last + 1)).await,
             OwnerOp::Zeroes { offset, len } => Box::pin(lvol.write_zeroes(*offset, *len)).await,
@@ -332,7 +350,7 @@ impl Owned {
             OwnerOp::Unmapped { offset, len } => Box::pin(lvol.unmap(*offset, *len)).await,
         };
         drop(writes);
-        if done.is_ok() && matches!(want, OwnerOp::Write { fua: true, .. } | OwnerOp::Flush) {
+        if done.is_ok() && want.flushes() {
             let mark = self.shared.durability.mark();
             done = lvol.flush().await.inspect(|()| self.shared.durability.flushed(mark));
         }
@@ -345,7 +363,8 @@ impl Owned {
             Err(Error::Unreadable(_) | Error::Device(lvol_core::DeviceError::Io))
                 if matches!(want, OwnerOp::Read { .. }) && !self.store.has_failed() =>
             {
-                Status::UNRECOVERED_READ_ERROR
+                let has_lost_path = self.device.path_errors.get() != path_errors;
+                if has_lost_path { Status::INTERNAL_PATH_ERROR } else { Status::UNRECOVERED_READ_ERROR }
             }
             Err(Error::Unreadable(_)) if matches!(want, OwnerOp::Clusters { .. }) => Status::UNRECOVERED_READ_ERROR,
             Err(error) => {
@@ -391,6 +410,15 @@ async fn settle_later(core: Core, id: StoreId) {
     }
 }
 
+async fn record_flush_later(core: Core, id: StoreId) {
+    core.sleep(RECORD_FLUSH_DELAY_NS).await;
+    let Some(owned) = find(&core, id) else { return };
+    owned.will_record_flush.set(false);
+    if let Err(error) = owned.store.record_flush().await {
+        tracing::debug!(store = id.0, %error, "cannot write the journal; the next write tries again");
+    }
+}
+
 /// Serves requests from a volume's channel. Each request gets its own response.
 pub fn serve(core: &Core, key: LvolKey, asks: Vec<OwnerRequest>) {
     let owned = find(core, key.store);
@@ -407,6 +435,7 @@ pub fn serve(core: &Core, key: LvolKey, asks: Vec<OwnerRequest>) {
         let core_in_task = core.clone();
         core.spawn(async move {
             let changes_map = want.changes_map();
+            let flushes = want.flushes();
             let mut read = Vec::new();
             let status = owned.run(&lvol, want, &mut read).await;
             owned.serving.end(key.blob);
@@ -414,6 +443,9 @@ pub fn serve(core: &Core, key: LvolKey, asks: Vec<OwnerRequest>) {
             maintain_checksums(&core_in_task, &owned.shared);
             if changes_map && owned.shared.journaled && !owned.will_settle.replace(true) {
                 core_in_task.spawn(settle_later(core_in_task.clone(), key.store));
+            }
+            if flushes && owned.will_settle.get() && !owned.will_record_flush.replace(true) {
+                core_in_task.spawn(record_flush_later(core_in_task.clone(), key.store));
             }
             if owned.store.needs_maintenance() {
                 Box::pin(owned.maintain()).await;

@@ -12,6 +12,7 @@ use std::collections::HashMap;
 use std::rc::Rc;
 
 use nvme_wire::Status;
+use nvme_wire::checksums::Mode;
 use slab::Slab;
 
 use super::channel::Inner;
@@ -32,8 +33,8 @@ pub enum OwnerOp {
     Read { offset: u64, len: u64 },
     /// Make all completed writes and their checksums durable.
     Flush,
-    /// Compute the checksums of a byte range.
-    Checksums { offset: u64, len: u64, replace: bool },
+    /// Check or compute the checksums of a byte range.
+    Checksums { offset: u64, len: u64, mode: Mode },
     /// Zero a byte range.
     Zeroes { offset: u64, len: u64 },
     /// Zero and deallocate a byte range.
@@ -43,6 +44,11 @@ pub enum OwnerOp {
 }
 
 impl OwnerOp {
+    /// Whether the operation ends with a flush.
+    pub fn flushes(&self) -> bool {
+        matches!(self, Self::Write { fua: true, .. } | Self::Flush)
+    }
+
     /// Whether the operation may change the volume's map.
     pub fn changes_map(&self) -> bool {
         !matches!(self, Self::Read { .. } | Self::Flush | Self::Checksums { .. })
@@ -121,7 +127,7 @@ impl Inner {
         let want = match io.op {
             IoOp::Read => OwnerOp::Read { offset, len },
             IoOp::Flush => OwnerOp::Flush,
-            IoOp::ComputeChecksums { replace } => OwnerOp::Checksums { offset, len, replace },
+            IoOp::ComputeChecksums { mode } => OwnerOp::Checksums { offset, len, mode },
             IoOp::Unmap => OwnerOp::Unmapped { offset, len },
             IoOp::WriteUncorrectable => OwnerOp::Uncorrectable { offset, len },
             _ => OwnerOp::Zeroes { offset, len },

@@ -2,6 +2,7 @@
 
 use mirror_core::{HostError, LegError};
 use nvme_wire::Status;
+use nvme_wire::checksums::UNKNOWN_CHECKSUM;
 use nvme_wire::status::StatusCodeType;
 
 /// Converts the completion status of a leg I/O to a result for the state machine.
@@ -14,6 +15,7 @@ pub fn leg_result(status: Status) -> Result<(), LegError> {
         StatusCodeType::Path => LegError::Gone,
         _ if gone.iter().any(|g| status.is(*g)) => LegError::Gone,
         _ if status.is(Status::CAPACITY_EXCEEDED) => LegError::NoSpace,
+        _ if status.is(UNKNOWN_CHECKSUM) => LegError::Unverified,
         StatusCodeType::Media => LegError::Media,
         _ => LegError::Other,
     })

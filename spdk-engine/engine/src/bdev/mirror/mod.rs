@@ -304,6 +304,8 @@ fn open_params(request: &CreateMirror) -> Result<OpenParams, RpcError> {
         mirror_core::Options { grace_ns: GRACE_NS, hash_blocks, paced: true, ..mirror_core::Options::default() };
     options.hole_blocks = nvme_wire::holes::HOLE_UNIT / request.block_size;
     options.write_tables = true;
+    options.checksums = true;
+    options.small_copies_max = 12;
     if let Some(hung_ms) = request.options.hung_ms {
         options.hung_ns = hung_ms.saturating_mul(NANOS_PER_MS);
     }

@@ -154,8 +154,8 @@ impl Task {
             IoOp::Compare => (IoCommand::Compare(range), Data::Send(part())),
             IoOp::WriteZeroes => (IoCommand::WriteZeroes { range, deallocate: false }, Data::None),
             IoOp::WriteUncorrectable => (IoCommand::WriteUncorrectable(range), Data::None),
-            IoOp::ComputeChecksums { replace } => {
-                let command = ComputeChecksums { slba, blocks: blocks as u32, replace };
+            IoOp::ComputeChecksums { mode } => {
+                let command = ComputeChecksums { slba, blocks: blocks as u32, mode };
                 return Command { sqe: command.to_sqe(0, self.nsid), data: Data::None };
             }
             IoOp::Unmap => {

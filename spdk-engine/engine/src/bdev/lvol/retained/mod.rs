@@ -4,7 +4,7 @@
 //! not on the disk yet, and the write [`tables`] of the volumes. A disk that an agent watches keeps it in a [`mod@file`].
 //!
 //! *Invariants.* The write tables never outlive the checksums. They are kept only if the layout, the boot ID and the cache ID
-//! are unchanged, no flush has failed, and the disk holds the recent writes.
+//! are unchanged, no flush has failed, and the disk holds the recent writes and the latest checksums.
 //!
 //! *Failures.* If the file cannot be used, the memory is private to the process, and is empty at the next load.
 
@@ -146,7 +146,7 @@ impl Retained {
                 }
                 Comparison::Damaged => {
                     // Only the checksums can expose the corruption. The lvstore compares them with its log by itself.
-                    words[OWNERS_AT..TABLES_AT].iter().for_each(|word| word.store(0, Release));
+                    self.invalidate_seals();
                     return tracing::warn!(base = name, "discarding the write tables, because a recent write differs");
                 }
                 Comparison::Older => {}

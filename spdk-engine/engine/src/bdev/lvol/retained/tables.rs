@@ -35,6 +35,10 @@ pub struct Handle {
     index: OnceLock<usize>,
 }
 
+fn owner_of(volume: Uuid) -> u64 {
+    Uuid::new_v5(&volume, &[]).as_u64_pair().1
+}
+
 impl Retained {
     #[inline]
     fn tables(&self) -> &[[AtomicU64; TABLE_WORDS]] {
@@ -49,9 +53,25 @@ impl Retained {
         self.owners().iter().position(|word| word.load(Acquire) == owner)
     }
 
+    /// Forgets all tables. No volume may have a channel.
+    pub fn discard_tables(&self) {
+        self.words()[OWNERS_AT..TABLES_AT].iter().for_each(|word| word.store(0, Release));
+    }
+
+    /// Keeps all tables from narrowing a resync.
+    pub(super) fn invalidate_seals(&self) {
+        self.tables().iter().for_each(|table| WriteTable(table).record(Note::NONE));
+    }
+
+    /// Whether a volume is in use, and its mirror has not finished a resync since the memory was cleared.
+    pub fn awaits_seal(&self, volume: Uuid) -> bool {
+        let handle = lock(&self.handles).by_owner.get(&owner_of(volume)).and_then(Weak::upgrade);
+        handle.is_some_and(|handle| !handle.was_sealed())
+    }
+
     /// Returns the handle of a volume.
     pub fn handle(self: &Arc<Self>, volume: Uuid) -> Arc<Handle> {
-        let owner = Uuid::new_v5(&volume, &[]).as_u64_pair().1;
+        let owner = owner_of(volume);
         let handles = &mut lock(&self.handles).by_owner;
         handles.get(&owner).and_then(Weak::upgrade).unwrap_or_else(|| {
             let index = self.find_table(owner).map(OnceLock::from).unwrap_or_default();
@@ -80,6 +100,12 @@ impl Handle {
         if let Some(table) = self.table() {
             table.record(note);
         }
+    }
+
+    /// Whether the table has ever been sealed. None of the volume's checksums is outdated then: a mirror seals it only after
+    /// its resync, and the table does not survive a loss of checksums.
+    pub fn was_sealed(&self) -> bool {
+        self.table().is_some_and(WriteTable::was_sealed)
     }
 
     fn table_or_allocate(&self) -> Option<WriteTable<'_>> {

@@ -1,6 +1,7 @@
 //! Addax extensions that manage the checksums of an lvstore (ADR 80). [`engine_rpc::checksums`] describes them.
 
 use engine_rpc::checksums::{EnableChecksums, ImportChecksums, SetChecksums, VERIFY_BYTES_MAX, Verified, Verify};
+use lvol_core::checksums::Pass;
 use lvol_core::{Error, Lvol};
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -47,12 +48,17 @@ async fn set(app: &App, params: Option<Value>) -> RpcResult {
 }
 
 async fn verify(app: &App, params: Option<Value>) -> RpcResult {
-    let Verify { name, offset, length, compute_unknown } = decode(params, decode_failed)?;
+    let Verify { name, offset, length, pass } = decode(params, decode_failed)?;
     if length > VERIFY_BYTES_MAX {
         return Err(RpcError::invalid_params(format!("length is {length}; at most {VERIFY_BYTES_MAX} is allowed")));
     }
+    let pass = match pass {
+        engine_rpc::checksums::Pass::Verify => Pass::Verify,
+        engine_rpc::checksums::Pass::VerifyAndCompute => Pass::VerifyAndCompute,
+        engine_rpc::checksums::Pass::Compute => Pass::Compute,
+    };
     let lvol_core::checksums::Verified { next_offset, read_bytes, failed_blocks, unknown_blocks } =
-        on_lvol(app, &name, async move |lvol| lvol.verify(offset, length, compute_unknown).await).await?;
+        on_lvol(app, &name, async move |lvol| lvol.verify(offset, length, pass).await).await?;
     Ok(json!(Verified { next_offset, read_bytes, failed_blocks, unknown_blocks }))
 }
 

@@ -1,6 +1,7 @@
 //! RPC methods that report on lvstores and volumes.
 
 use std::rc::Rc;
+use std::sync::Arc;
 
 use engine_rpc::lvol::{Activity, DamagedLvol, GetActivity, GetSpace, LvstoreName, Space};
 use lvol_core::{DamagedBlob, Format, StoreInfo};
@@ -11,6 +12,7 @@ use super::find_store;
 use super::volume_calls::find_any;
 use crate::app::App;
 use crate::bdev::examine;
+use crate::bdev::lvol::retained::Retained;
 use crate::bdev::lvol::stores::{LvolStore, Lvols};
 use crate::rpc::params::{decode, decode_failed};
 use crate::rpc::{Methods, RpcError, RpcResult, When};
@@ -111,7 +113,14 @@ async fn get_volumes(app: &App, params: Option<Value>) -> RpcResult {
                 "is_clone": info.is_clone, "is_esnap_clone": info.is_esnap_clone, "is_degraded": info.is_degraded,
                 "num_allocated_clusters": info.allocated_clusters, "lvs": { "name": name, "uuid": uuid } });
             let suspected = store.shared.lost.suspected(&mut volume.view(), SUSPECTED_MAX);
-            if !suspected.is_empty() {
+            // After a power loss, the resync meets outdated checksums, which are not corruption.
+            let awaits_seal = |memory: &Arc<Retained>| memory.awaits_seal(info.uuid.unwrap_or_default());
+            let is_resyncing = || {
+                !info.is_snapshot
+                    && store.shared.checksums.has_lost_records()
+                    && store.shared.disk.retained.as_ref().is_some_and(awaits_seal)
+            };
+            if !suspected.is_empty() && !is_resyncing() {
                 object["addax_suspected"] = json!(suspected);
             }
             object

@@ -17,6 +17,7 @@ use std::rc::Rc;
 use addax_hugepages::BufSlice;
 use mirror_core::{Answered, BlockRange, HostId, Input, IoId, LegError, LegId, LegIo, Op, Sent};
 use nvme_wire::Status;
+use nvme_wire::checksums::Mode;
 
 use super::{Device, LATE_NS, LegRun, Part, SEND_DECIDED};
 use crate::bdev::{Bufs, Chan, Io, IoOp, IoSink, IoStatus, share};
@@ -42,7 +43,8 @@ pub(super) struct QueuedCommand {
 pub(super) fn leg_op(op: Op) -> IoOp {
     match op {
         Op::Read | Op::AcceptAndRead => IoOp::Read,
-        Op::ComputeChecksums => IoOp::ComputeChecksums { replace: false },
+        Op::CheckChecksums => IoOp::ComputeChecksums { mode: Mode::Check },
+        Op::ComputeChecksums => IoOp::ComputeChecksums { mode: Mode::Compute },
         Op::Write { fua } => IoOp::Write { fua },
         Op::Flush => IoOp::Flush,
         Op::Unmap | Op::WriteZeroes => IoOp::WriteZeroes,

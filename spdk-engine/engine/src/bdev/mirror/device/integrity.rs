@@ -10,6 +10,7 @@ use std::rc::Rc;
 use engine_rpc::{CorruptedRange, Event, MirrorIntegrity, ScrubResults, ScrubState};
 use mirror_core::{BlockRange, CorruptionOutcome, Input, LegError, LegId, LegIo, Op, Payload};
 use nvme_wire::Status;
+use nvme_wire::checksums::Mode;
 
 use super::{Device, LegRun, Part};
 use crate::bdev::mirror::convert::leg_result;
@@ -90,7 +91,8 @@ impl Device {
     /// Lets a replica compute the checksums of `range` before the I/O `then`.
     pub(super) fn compute_checksums(self: &Rc<Self>, core: &Core, target: LegIo, range: BlockRange, then: Then) {
         let Some(chan) = self.data_chan(target.leg) else { return self.refuse(core, target, LegError::Gone) };
-        let op = IoOp::ComputeChecksums { replace: matches!(then, Then::ReadAccepted(_)) };
+        let mode = if matches!(then, Then::ReadAccepted(_)) { Mode::Replace } else { Mode::Compute };
+        let op = IoOp::ComputeChecksums { mode };
         self.send(core, &chan, LegRun::new(core, target, Part::Checksums(range, then)), op, range, Bufs::new());
     }
 

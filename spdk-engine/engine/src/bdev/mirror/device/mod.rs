@@ -745,15 +745,15 @@ impl Device {
     }
 
     fn copy_bufs(&self, slot: CopySlot, blocks: u32) -> Bufs {
-        let window = self.machine_window_bytes();
+        let bytes = blocks as usize * self.block_size as usize;
+        let allocate = || Buf::alloc_unpooled(bytes.next_power_of_two()).into_slice();
         let mut buffers = self.copy_buffers.borrow_mut();
-        let buffer = buffers.entry(slot).or_insert_with(|| Buf::alloc_unpooled(window).into_slice());
-        smallvec::smallvec![buffer.slice(..blocks as usize * self.block_size as usize)]
-    }
-
-    fn machine_window_bytes(&self) -> usize {
-        // Repairs of a host I/O's range also use these buffers, at most one window at a time.
-        self.machine.borrow().copy_window_blocks() as usize * self.block_size as usize
+        let buffer = buffers.entry(slot).or_insert_with(allocate);
+        // Only a read can need a larger buffer, because a write sends what was read.
+        if buffer.len() < bytes {
+            *buffer = allocate();
+        }
+        smallvec::smallvec![buffer.slice(..bytes)]
     }
 
     fn wake_at(self: &Rc<Self>, core: &Core, at: Nanos) {
