@@ -104,7 +104,7 @@ fn inject(volume: &Volume, fault: Fault) -> Result<Injected> {
     let reopens = !matches!(fault, Fault::Replica | Fault::HungReplica);
     let node = NODES.into_iter().find(|node| (*node == engine_node) == reopens).ok_or(Error::Missing("the node"))?;
     let pid = testbed.data_plane(node)?;
-    let image = format!("bench-{pid}");
+    let image = format!("addax-engine-{pid}");
     if fault == Fault::Upgrade {
         // The appended bytes give the same executable a new digest.
         let path = cluster.dir().join(&image);

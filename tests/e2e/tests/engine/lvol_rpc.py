@@ -53,8 +53,9 @@ def devices(*names):
                   "driver_specific"]
         shown = {key: device[key] for key in wanted}
         shown["claim_type"] = device.get("claim_type")
-        # Unlike SPDK, addax-engine forwards flushes of an lvol.
-        types = {key: on for key, on in device["supported_io_types"].items() if key != "flush"}
+        # Unlike SPDK, addax-engine forwards flushes of an lvol, and can mark its blocks as lost.
+        own = ("flush", "write_uncorrectable")
+        types = {key: on for key, on in device["supported_io_types"].items() if key not in own}
         shown["supported_io_types"] = types if name not in ("disk", "external", "target") else None
         shown["driver_specific"] = device["driver_specific"].get("lvol")
         answers.append({"call": f"device {name}", "answer": plain(shown)})

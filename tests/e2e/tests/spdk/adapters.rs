@@ -112,6 +112,7 @@ fn life_cycle(wrapper: Option<&str>, args: &[&str]) {
     engine.rpc("addax_spdk_release_bdev", json!({"name": "a"})).unwrap();
     import(&engine, "a", "a");
     engine.rpc("bdev_wait_for_examine", Value::Null).unwrap();
+    engine.rpc("bdev_malloc_delete", json!({"name": format!("{lvol}-meta")})).unwrap();
     engine.mirror("v", &[&lvol], SIZE).unwrap();
     engine.rpc("addax_spdk_export_bdev", json!({"name": "v"})).unwrap();
     engine.export("v", NQN, port).unwrap();

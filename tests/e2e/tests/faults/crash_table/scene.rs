@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Reads and writes across the whole volume.
-pub const MIXED: [&str; 8] = ["--rw", "randrw", "--mix", "30", "--bs", "16k", "--qd", "8"];
+pub const MIXED: [&str; 8] = ["--rw", "randrw", "--mix", "30", "--bs", "16k", "--qd", "16"];
 /// Reads and writes of the same few blocks: they overlap all the time.
 pub const HOT: [&str; 10] = ["--rw", "randrw", "--mix", "50", "--bs", "8k", "--qd", "32", "--range", "256k"];
 
