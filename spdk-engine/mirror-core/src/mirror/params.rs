@@ -65,7 +65,7 @@ pub struct Options {
     pub copy_window_blocks: u32,
     /// Maximum number of concurrent copies across all rebuild targets.
     pub copy_queue_depth: u32,
-    /// Number of additional concurrent copies of at most 64 KiB. Each round trip of a copy waits behind the commands of
+    /// Number of additional concurrent copies of at most 64 KiB. Each of their round trips waits behind the commands of
     /// hosts, so a few small copies at a time would stay far below the rate that the throttle allows.
     pub small_copies_max: u32,
     /// Number of blocks per hash. A returning replica receives only the blocks whose hashes differ. 0 copies whole
