@@ -55,6 +55,8 @@ pub(crate) struct HostOp {
     pub(crate) failed: LegMask,
     /// The subset of `failed` that ran out of space.
     pub(crate) full: LegMask,
+    /// Legs that have taken the write in their current session, and repeat it for a trial (see [`crate::slow`]).
+    pub(crate) repeating: LegMask,
     /// The latest error. A read keeps [`LegError::Unreadable`], because narrowing may still complete it.
     pub(crate) error: Option<LegError>,
     /// Offset of the current unit of a read that is narrowed (see [`crate::integrity::unreadable`]).
@@ -87,6 +89,7 @@ impl HostOp {
             ok: LegMask::EMPTY,
             failed: LegMask::EMPTY,
             full: LegMask::EMPTY,
+            repeating: LegMask::EMPTY,
             error: None,
             narrowed: None,
             hold_until: Nanos::MAX,
@@ -206,6 +209,7 @@ impl HostOps {
             op.ok.remove(leg);
             op.failed.remove(leg);
             op.full.remove(leg);
+            op.repeating.remove(leg);
         }
     }
 
@@ -403,8 +407,12 @@ impl Mirror {
         let Some(op) = self.host.get_mut(slot).filter(|o| o.generation == generation) else { return };
         op.sent.remove(leg);
         if repeats {
+            op.repeating.insert(leg);
             return self.send_change(slot, out);
         }
+        // A lack of space loses no data (rule 35), so the replica still has the write that it could not repeat.
+        let result = if result == Err(LegError::NoSpace) && op.repeating.contains(leg) { Ok(()) } else { result };
+        op.repeating.remove(leg);
         self.rescan |= op.settled; // A rebuild may be waiting for a source that has this write.
         match result {
             Ok(()) => op.ok.insert(leg),

@@ -151,6 +151,9 @@ impl Mirror {
     /// pause. After repeated failures it is ejected if possible, because it would block every read.
     pub(crate) fn probe_done(&mut self, id: LegId, result: Result<(), LegError>) {
         let after = self.now.saturating_add(self.options.grace_ns / PROBE_PAUSE_DIVISOR);
+        if matches!(result, Err(LegError::Media | LegError::Unreadable)) {
+            self.probe_next_block();
+        }
         let Some(leg) = self.legs.get_mut(id) else { return };
         leg.probing = false;
         match result {

@@ -325,6 +325,12 @@ impl Mirror {
         self.slowness.on_trial = self.legs.mask(|leg| !leg.is_failed() && leg.gauge.history.is_on_trial());
     }
 
+    /// Moves the probes away from a bad sector. A failed probe is no sample, and a replica passes its test if a peer has none.
+    pub(crate) fn probe_next_block(&mut self) {
+        let unit = self.unit_at(BlockRange { lba: self.slowness.written_lba, blocks: u32::MAX }, 0);
+        self.slowness.written_lba = Some(unit.end()).filter(|next| *next < self.num_blocks).unwrap_or(0);
+    }
+
     /// Keeps one probe in flight on each probed leg and on each in-sync replica.
     fn send_comparison_probes(&mut self, out: &mut Vec<Action>) {
         let is_due = |leg: &Leg| {

@@ -1,8 +1,10 @@
 //! Slow replicas (rule 34), with hosts that keep a fixed number of commands in flight on modeled devices.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use mirror_core::{Action, DropReason, Event, HostId, Input, LegId, Mirror, Nanos, Op, Payload, UpdateOutcome};
+use mirror_core::{
+    Action, DropReason, Event, HostId, Input, LegError, LegId, Mirror, Nanos, Op, Payload, UpdateOutcome,
+};
 use proptest::prelude::*;
 
 use crate::common::{BLOCKS, MS, params, replica};
@@ -62,6 +64,8 @@ struct Load {
     writes: Vec<u64>,
     drops: Vec<(LegId, DropReason)>,
     events: Vec<Event>,
+    /// Decides the result of an I/O from its leg, its first block and its payload.
+    result: Box<dyn FnMut(LegId, u64, Payload) -> Result<(), LegError>>,
 }
 
 impl Load {
@@ -91,6 +95,7 @@ impl Load {
             writes: vec![0; count],
             drops: Vec::new(),
             events: Vec::new(),
+            result: Box::new(|_, _, _| Ok(())),
         };
         for leg in 0..count {
             load.queues[leg].slice_end = load.below(SLICE);
@@ -149,12 +154,13 @@ impl Load {
         self.mirror.apply(self.now, input, &mut out);
         for action in out {
             match action {
-                Action::LegIo { leg, io, op, payload, .. } => {
+                Action::LegIo { leg, io, op, lba, payload, .. } => {
                     let index = leg.0 as usize;
                     let counts = if op == Op::Read { &mut self.reads } else { &mut self.writes };
                     counts[index] += u64::from(matches!(payload, Payload::Host(_)));
                     let at = self.serve(index, op);
-                    self.schedule(at, Input::LegDone { leg, io, result: Ok(()) });
+                    let result = (self.result)(leg, lba, payload);
+                    self.schedule(at, Input::LegDone { leg, io, result });
                 }
                 Action::MetaIo { leg, io, op: mirror_core::MetaOp::Read { blocks, .. } } => {
                     let data = vec![0; blocks as usize * mirror_core::format::META_BLOCK_BYTES].into();
@@ -387,6 +393,33 @@ fn rule_34_a_replica_that_is_still_slow_gets_no_host_write() {
         load.run(6);
         assert_eq!(load.in_sync(), 3);
     }
+}
+
+#[test]
+fn rule_34_a_bad_sector_of_a_peer_does_not_let_a_slow_replica_rejoin() {
+    let mut load = after_ejection(SLOW_DISK);
+    load.depth = 0;
+    load.run(1);
+    let mut bad_sector = None;
+    load.result = Box::new(move |leg, lba, _| {
+        if leg == LegId(1) && *bad_sector.get_or_insert(lba) == lba { Err(LegError::Unreadable) } else { Ok(()) }
+    });
+    load.add(2);
+    load.run(5);
+    assert_eq!(load.drops, [(LegId(2), DropReason::Slow)]);
+}
+
+#[test]
+fn rule_27_a_peer_without_space_for_the_repetition_of_a_write_keeps_that_write() {
+    let mut load = Load::new(&[FAST, FAST, SLOW_DISK], 4, 100, 1);
+    let mut written = BTreeSet::new();
+    load.result = Box::new(move |leg, _, payload| match payload {
+        Payload::Host(id) if !written.insert((leg.0, id.0)) => Err(LegError::NoSpace),
+        _ => Ok(()),
+    });
+    load.run(30);
+    assert!(load.writes[0] > load.writes[2]);
+    assert!(load.drops.iter().all(|drop| *drop == (LegId(2), DropReason::Slow)));
 }
 
 #[test]
