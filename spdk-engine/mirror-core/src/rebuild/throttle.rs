@@ -32,6 +32,9 @@ const GAP_MAX: Nanos = 4 * MS;
 /// Window size in bytes while hosts are active. The throttle cannot measure how long a command waits in its socket
 /// while a window is processed, so only the window size bounds that delay.
 pub(super) const BUSY_WINDOW_BYTES: u64 = 64 << 10;
+/// Size that the gap assumes for a smaller window, whose cost is in its round trips and disk requests. The maximum gap thus
+/// allows 2,000 windows per second.
+const CHARGED_BYTES_MIN: u64 = 8 << 10;
 /// Time without commands after which hosts count as idle.
 const IDLE_AFTER: Nanos = 100 * MS;
 /// Maximum interval between baseline measurements, and maximum duration of one.
@@ -222,7 +225,8 @@ impl Throttle {
             self.measuring_since = None;
             return Ok(());
         }
-        let by_gap = self.last.saturating_add(self.gap.after(self.last_bytes.min(BUSY_WINDOW_BYTES)));
+        let by_gap =
+            self.last.saturating_add(self.gap.after(self.last_bytes.clamp(CHARGED_BYTES_MIN, BUSY_WINDOW_BYTES)));
         if now < by_gap {
             return Err(by_gap);
         }
@@ -396,7 +400,7 @@ mod tests {
         pace.gap = Gap(GAP_MAX);
         pace.set_copying(MS, true);
         pace.began(MS, BUSY_WINDOW_BYTES / 16);
-        assert_eq!(pace.may_begin(MS), Err(MS + GAP_MAX / 16));
+        assert_eq!(pace.may_begin(MS), Err(MS + GAP_MAX / 8));
     }
 
     #[test]
