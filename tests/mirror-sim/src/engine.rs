@@ -1160,7 +1160,11 @@ impl World {
             Some(Job::Serving(core)) => core.note_of(leg, io),
             _ => mirror_core::write_table::Note::NONE,
         };
-        self.send_replica(me, state.replica, ToReplica::Io { conn, epoch, io, leg, op, lba, data, is_copy, note });
+        self.send_replica(
+            me,
+            state.replica,
+            ToReplica::Io { conn, epoch, io, leg, op, lba, data, is_copy, restores: false, note },
+        );
     }
 
     /// Returns the superseded engines that are still serving I/O.

@@ -112,6 +112,7 @@ impl World {
         let now = self.now;
         let Some(process) = self.process(me) else { return };
         let epoch = process.epoch;
+        let restores = matches!(&process.job, Job::Serving(core) if core.restores_checksums(leg, io));
         let Some(state) = process.legs.get(&leg).copied() else { return };
         let Some(conn) = state.conn else {
             return self.fail(format!("the core asks {leg:?} for hashes, which it was told is lost"));
@@ -127,7 +128,18 @@ impl World {
         self.send_replica(
             me,
             state.replica,
-            ToReplica::Io { conn, epoch, io, leg, op: Op::Read, lba, data, is_copy: false, note: Default::default() },
+            ToReplica::Io {
+                conn,
+                epoch,
+                io,
+                leg,
+                op: Op::Read,
+                lba,
+                data,
+                is_copy: false,
+                restores,
+                note: Default::default(),
+            },
         );
     }
 

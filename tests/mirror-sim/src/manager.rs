@@ -9,6 +9,7 @@
 
 use mirror_core::{LegId, Op};
 
+use crate::disk::Disk;
 use crate::engine::{Job, LegState, Process};
 use crate::faults::MS;
 use crate::model_bug::ModelBug;
@@ -253,6 +254,11 @@ impl World {
         let size = usize::try_from(self.membership_store.record.size_blocks).unwrap_or(usize::MAX);
         if let Some(lba) = self.replicas.iter().find_map(|replica| replica.media.checksums.first_outdated(size)) {
             self.fail(format!("block {lba} has an outdated checksum after a clean close"));
+        }
+        // A block of zeroes stands for a hole, which needs no checksum.
+        let is_unknown = |disk: &Disk, at: usize| disk.blocks()[at] != 0 && disk.checksums.check(at..at + 1).is_err();
+        if let Some(lba) = (0..size).find(|at| self.replicas.iter().any(|replica| is_unknown(&replica.media, *at))) {
+            self.fail(format!("block {lba} has an unknown checksum after a clean close"));
         }
         for r in 1..REPLICAS {
             let a = &self.replicas[0].media.blocks()[..size];

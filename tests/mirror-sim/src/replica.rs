@@ -34,6 +34,8 @@ pub(crate) struct DiskIo {
     pub(crate) data: Vec<u64>,
     /// The I/O writes from a copy buffer.
     pub(crate) is_copy: bool,
+    /// The replica first computes the unknown checksums of the range, as it does for the hashes of a rebuild.
+    pub(crate) restores: bool,
     /// Set for an I/O to the metadata area, in which case `op`, `lba` and `data` are unused.
     pub(crate) meta: Option<MetaOp>,
 }
@@ -160,6 +162,9 @@ impl Replica {
         let hints = bug == Some(ModelBug::Rule05UnmapIsAHint);
         let from = usize::try_from(io.lba).unwrap_or(0);
         let to = usize::try_from(io.lba).unwrap_or(0) + io.data.len();
+        if io.restores {
+            self.media.checksums.compute(from..to);
+        }
         match io.op {
             Op::Read | Op::AcceptAndRead if now < self.read_errors_until => Err(LegError::Media),
             Op::Read => self.media.checksums.verify(from..to).map(|()| self.media.read(from, to - from)),
@@ -212,6 +217,9 @@ impl Replica {
             {
                 result = Err(LegError::NoSpace);
             }
+        }
+        if io.is_copy && result.is_ok() {
+            self.media.checksums.compute(io.lba as usize..io.lba as usize + io.data.len());
         }
         result
     }

@@ -5,8 +5,8 @@
 //! flush, also after force unit access and on a disk without a volatile cache.
 //!
 //! *Checks.* The mirror accepts mismatching data only in a dirty region, and never marks an intact block as lost. No
-//! outdated checksum is left for a host's read, a snapshot or a clean close. Corruption is removed after the last fault,
-//! but outdated checksums are not.
+//! outdated checksum is left for a host's read, a snapshot or a clean close. No unknown one is left for a clean close.
+//! Corruption is removed after the last fault, but outdated checksums are not.
 //!
 //! *Not checked.* A corrupt block keeps its value, because the mirror may accept it in a dirty region. `dataplane-sim`
 //! flips real bits.

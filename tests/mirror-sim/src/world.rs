@@ -220,6 +220,7 @@ pub(crate) enum ToReplica {
         lba: u64,
         data: Vec<u64>,
         is_copy: bool,
+        restores: bool,
         note: mirror_core::write_table::Note,
     },
     /// An operation on the write table.
@@ -813,7 +814,7 @@ impl World {
                     }
                 }
             }
-            ToReplica::Io { conn, epoch, io, leg, op, lba, data, is_copy, note } => {
+            ToReplica::Io { conn, epoch, io, leg, op, lba, data, is_copy, restores, note } => {
                 if self.replicas[r].session.map(|s| s.0) != Some(conn) {
                     let error = if epoch < self.replicas[r].epoch { LegError::Fenced } else { LegError::Gone };
                     self.send_engine(from, r, ToEngine::IoReply { conn, leg, io, result: Err(error) });
@@ -822,7 +823,10 @@ impl World {
                 if op.changes_blocks() {
                     self.replicas[r].table.view().record(note);
                 }
-                self.start_disk(r, DiskIo { key: 0, conn, from, io, leg, op, lba, data, is_copy, meta: None });
+                self.start_disk(
+                    r,
+                    DiskIo { key: 0, conn, from, io, leg, op, lba, data, is_copy, restores, meta: None },
+                );
             }
             ToReplica::Table { conn, epoch, target, op } => self.execute_table_op(r, from, conn, epoch, target, &op),
             ToReplica::Meta { conn, epoch, io, leg, op } => {
@@ -836,7 +840,19 @@ impl World {
                 let data = Vec::new();
                 self.start_disk(
                     r,
-                    DiskIo { key: 0, conn, from, io, leg, op: Op::Read, lba: 0, data, is_copy: false, meta: Some(op) },
+                    DiskIo {
+                        key: 0,
+                        conn,
+                        from,
+                        io,
+                        leg,
+                        op: Op::Read,
+                        lba: 0,
+                        data,
+                        is_copy: false,
+                        restores: false,
+                        meta: Some(op),
+                    },
                 );
             }
             ToReplica::Snapshot { id, epoch, instance } => self.take_snapshot(r, from, id, (epoch, instance)),

@@ -2,7 +2,8 @@
 //!
 //! A resync writes whole windows, although most blocks are already equal. Those blocks may lie in a snapshot or in a hole of a
 //! sparse file, where writing them needs space. After writing a window has failed for lack of space, the window is
-//! therefore read from the leg, and only the blocks that differ are written, each by itself.
+//! therefore read from the leg, and only the blocks that differ are written, each by itself. The leg then computes the
+//! checksums of the other blocks, which the failed write or a power loss may have left unknown.
 //!
 //! *Invariants.* Nothing is written once the mirror state machine has stopped tracking the I/O, which happens when the
 //! leg's session is lost.
@@ -13,9 +14,10 @@ use addax_hugepages::{Buf, BufSlice};
 use futures::future::join_all;
 use mirror_core::LegIo;
 use nvme_wire::Status;
+use nvme_wire::checksums::Mode;
 
 use super::{Device, LegRun, Part};
-use crate::bdev::{IoOp, IoStatus, awaited};
+use crate::bdev::{Bufs, IoOp, IoStatus, awaited};
 use crate::reactor::Core;
 
 impl Device {
@@ -47,14 +49,18 @@ impl Device {
 
         let wanted = data.to_vec();
         let present = present.to_vec();
-        let channel = channel()?;
+        let target = channel()?;
         let blocks = wanted.chunks(size).zip(present.chunks(size)).enumerate();
         let writes = blocks.filter(|(_, (wanted, present))| wanted != present).map(|(index, _)| {
             let block = smallvec::smallvec![data.slice(index * size..(index + 1) * size)];
-            awaited::try_run(core, &channel, IoOp::Write { fua: false }, (lba + index as u64, 1), block)
+            awaited::try_run(core, &target, IoOp::Write { fua: false }, (lba + index as u64, 1), block)
         });
         // If the writes failed for different reasons, report an error other than Capacity Exceeded.
         let failures = join_all(writes).await.into_iter().filter_map(Result::err);
-        failures.min_by_key(|status| status.is(Status::CAPACITY_EXCEEDED)).map_or(Ok(()), Err)
+        failures.min_by_key(|status| status.is(Status::CAPACITY_EXCEEDED)).map_or(Ok(()), Err)?;
+        // A replica without checksums rejects this command, and the copy is complete in any case.
+        let compute = IoOp::ComputeChecksums { mode: Mode::Compute };
+        let _ = awaited::run(core, &channel()?, compute, range, Bufs::new()).await;
+        Ok(())
     }
 }
