@@ -153,6 +153,12 @@ impl Replica {
         self.spec.last_failure.as_ref().is_some_and(|failure| failure.slow)
     }
 
+    /// Whether a read of the replica is known to detect corruption. Copies prefer such a source (rule 31).
+    pub fn has_checksums(&self) -> bool {
+        let integrity = self.status.as_ref().and_then(|status| status.integrity.as_ref());
+        integrity.is_some_and(|integrity| integrity.checksums == crate::integrity::ChecksumState::Active)
+    }
+
     /// Whether the replica is persistently slower than its peers. `mode` is its entry in the status of a running engine.
     pub fn is_slow(&self, mode: Option<&crate::engine::ReplicaMode>) -> bool {
         self.left_as_slow() || mode.is_some_and(|mode| mode.cause == Some(crate::engine::FailureCause::Slow))

@@ -292,7 +292,8 @@ impl<'a> Source<'a> {
         replicas.sort_by_key(|replica| {
             let serves_hosts = replica.spec.node_id == self.volume.spec.node_id;
             let lacks_image = image_below(observed, self.volume, replica).is_none();
-            (lacks_image, base.is_some_and(|base| !holds(base, replica)), serves_hosts, !holds(self.taken, replica))
+            let lacks_base = base.is_some_and(|base| !holds(base, replica));
+            (!replica.has_checksums(), lacks_image, lacks_base, serves_hosts, !holds(self.taken, replica))
         });
         (failures as usize).checked_rem(replicas.len()).map(|index| replicas[index]).ok_or_else(|| {
             let snapshot = name(self.snapshot);

@@ -394,6 +394,15 @@ fn a_backup_is_retried_on_another_replica_and_fails_when_its_volume_is_deleted()
 }
 
 #[test]
+fn rule_31_a_backup_reads_the_replica_that_has_checksums() {
+    for node in ["n1", "n2"] {
+        let mut world = World::new(json!({}));
+        world.set("Replica", node, json!({"status": {"integrity": {"checksums": "active"}}}));
+        assert_eq!(world.begin_backup("b1").node, node);
+    }
+}
+
+#[test]
 fn a_job_is_restarted_when_the_url_of_its_target_changes() {
     let mut world = World::new(json!({}));
     world.begin_backup("b1");

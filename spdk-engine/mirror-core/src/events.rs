@@ -35,7 +35,8 @@
 //! - Hash all legs with the same key, which is generated for each rebuild and never exposed to hosts. Equal hashes then
 //!   imply equal blocks. First compute unknown checksums if [`crate::Mirror::restores_checksums`] says so.
 //! - If a write of [`Payload::Copy`] runs out of space, still write every block that can be written. Report
-//!   [`LegError::NoSpace`] only if a block that could not be written differs from the new data (rule 27).
+//!   [`LegError::NoSpace`] only if a block that could not be written differs from the new data (rule 27). Otherwise have
+//!   the replica compute the unknown checksums of the range.
 //! - Report [`LegError::Unreadable`] only for a read of data, and only if the rest of the disk works. Return an
 //!   unreadable block of a metadata area as [`crate::format::UNREADABLE_BLOCK`] (rule 35).
 //! - Time out a hung transport and report it as `LegLost`. The mirror itself detects a hung disk behind a live
@@ -129,7 +130,7 @@ pub enum Op {
     /// operation. A leg that does not support it fails with [`LegError::Other`].
     WriteUncorrectable,
     /// Succeed if the replica knows the checksums of all blocks that it stores, and otherwise fail with
-    /// [`LegError::Unverified`]. A replica without checksums fails with [`LegError::Other`]. Only a resync issues this operation.
+    /// [`LegError::Unverified`]. A replica without checksums fails with [`LegError::Other`].
     CheckChecksums,
     /// Compute the checksums that the replica does not know. Only the mirror issues this operation, and ignores its result.
     ComputeChecksums,

@@ -14,6 +14,7 @@ use addax_api::{Replica, Snapshot};
 use addax_proto::backup_v1::{LostRange, ReadSnapshotRequest};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use indicatif::ProgressBar;
+use kube::ResourceExt;
 use tempfile::NamedTempFile;
 use tokio::process::Command;
 use tokio::time::timeout;
@@ -101,7 +102,7 @@ async fn qemu_img(command: &mut Command) -> Result<()> {
     Ok(())
 }
 
-/// Writes the snapshot to a sparse file, from the first of its replicas that can be read.
+/// Writes the snapshot to a sparse file, from the first of its replicas that can be read. Those with checksums come first.
 async fn read(cx: &Context, args: &ExportArgs, name: &str, file: &File) -> Result<()> {
     let snapshots = api::<Snapshot>(&cx.client);
     let limit = Duration::from_secs(args.timeout);
@@ -113,14 +114,19 @@ async fn read(cx: &Context, args: &ExportArgs, name: &str, file: &File) -> Resul
     let bar = bar(cx.quiet, format!("{owner}: exporting"), size_bytes);
     let mut failures = Vec::new();
     file.set_len(size_bytes)?;
-    for replica in status.replicas.into_keys() {
+    let mut replicas = Vec::new();
+    for name in status.replicas.keys() {
+        replicas.extend(api::<Replica>(&cx.client).get_opt(name).await.map_err(api_error)?);
+    }
+    replicas.sort_by_key(|replica| !replica.has_checksums());
+    for replica in replicas {
         let request = ReadSnapshotRequest {
-            replica,
+            replica: replica.name_any(),
             snapshot: status.uuid.clone(),
             size_bytes,
             zero_lost_blocks: args.zero_lost_blocks,
         };
-        match read_replica(cx, request, file, limit, &bar).await {
+        match read_replica(cx, &replica.spec.node_id, request, file, limit, &bar).await {
             Ok(()) => return Ok(()),
             Err(error) => failures.push(format!("{error:#}")),
         }
@@ -132,13 +138,13 @@ async fn read(cx: &Context, args: &ExportArgs, name: &str, file: &File) -> Resul
 
 async fn read_replica(
     cx: &Context,
+    node: &str,
     request: ReadSnapshotRequest,
     file: &File,
     limit: Duration,
     bar: &ProgressBar,
 ) -> Result<()> {
-    let node = api::<Replica>(&cx.client).get(&request.replica).await.map_err(api_error)?.spec.node_id;
-    let mut connection = agent::connect(cx, &node).await?;
+    let mut connection = agent::connect(cx, node).await?;
     let size = request.size_bytes;
     let stopped = || format!("the agent of node {node} stopped sending data");
     let response = timeout(limit, connection.read_snapshot(request)).await.with_context(stopped)?;

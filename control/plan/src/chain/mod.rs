@@ -99,8 +99,9 @@ fn sources(
         let agent = observed.agent_address(&holder.spec.node_id).filter(|_| runs)?;
         Some((name.clone(), agent.to_owned()))
     };
-    let holders: Vec<(String, String)> =
+    let mut holders: Vec<(String, String)> =
         status.replicas.iter().filter(|(_, holder)| holder.reported).filter_map(|(name, _)| address(name)).collect();
+    holders.sort_by_key(|(name, _)| !observed.replicas.get(name).is_some_and(Replica::has_checksums));
     // The agent reports a snapshot before the Snapshot object does, and the next copy is requested at that moment.
     let is_here = |base: &&SnapshotStatus| {
         let is_listed = seen.snapshots.as_ref().is_some_and(|lvols| lvols.contains_key(&base.uuid));

@@ -21,6 +21,7 @@
 use crate::LEGS_MAX;
 use crate::bitmap::persist::LegMeta;
 use crate::events::{CopySlot, DropReason, IoId, LegError, LegId, Nanos, Op};
+use crate::integrity::support::ChecksumSupport;
 use crate::io::read_policy::ReadPolicy;
 use crate::membership::record::ReplicaId;
 use crate::slow::Gauge;
@@ -147,6 +148,7 @@ pub(crate) struct Leg {
     pub(crate) probe_after: Nanos,
     /// Latencies for the comparison with the other legs.
     pub(crate) gauge: Gauge,
+    pub(crate) checksums: ChecksumSupport,
     /// The metadata area.
     pub(crate) meta: Box<LegMeta>,
 }
@@ -178,6 +180,7 @@ impl Leg {
             failed_probes: 0,
             probe_after: 0,
             gauge: Gauge::default(),
+            checksums: ChecksumSupport::default(),
             meta: Box::new(meta),
         }
     }
@@ -339,10 +342,11 @@ impl Legs {
     pub(crate) fn choose_source(&mut self, prefer_local: bool, not: LegMask) -> Option<LegId> {
         let mut best = (u64::MAX, None);
         for leg in self.iter().filter(|l| l.is_source() && !not.contains(l.id)) {
-            // Ranks slow legs last. Ranks the others by locality, then by load, then by round-robin distance.
+            // Ranks the legs by whether they verify their data, then by speed, locality, load and round-robin distance.
+            let penalty = u64::from(leg.checksums.is_missing) << 42 | leg.gauge.read_penalty;
             let distance = leg.id.0.wrapping_sub(self.turn) % u32::BITS;
             let far = u64::from(prefer_local && leg.local == self.policy.avoids_local) << 40;
-            let rank = leg.gauge.read_penalty | far | u64::from(leg.reading) << 5 | u64::from(distance);
+            let rank = penalty | far | u64::from(leg.reading) << 5 | u64::from(distance);
             if rank < best.0 {
                 best = (rank, Some(leg.id));
             }
@@ -372,6 +376,8 @@ pub(crate) enum Owner {
     CloseFlush,
     /// A probe that renews the read lease.
     Probe,
+    /// The query whether a replica has checksums.
+    ChecksumSupport,
     /// The flush before the size changes.
     ExpandFlush,
     /// The flush before a snapshot.

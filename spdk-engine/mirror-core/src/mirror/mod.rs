@@ -378,6 +378,7 @@ impl Mirror {
             // Runs before any copy, whose writes would invalidate the tables that are to be compared.
             self.pump_tables(out);
             self.pump_lease(out);
+            self.pump_checksum_support(out);
             self.pump_repair(out);
             self.pump_copies(out);
             self.pump_bits(out);
@@ -520,6 +521,7 @@ impl Mirror {
             Owner::JoinFlush => self.join_flush_done(id, result, out),
             Owner::CloseFlush => self.close_flush_done(id, result, out),
             Owner::Probe => self.probe_done(id, result),
+            Owner::ChecksumSupport => self.checksum_support_done(id, result),
             Owner::ExpandFlush => self.expand_flush_done(id, result, out),
             Owner::SnapshotFlush => self.snapshot_flush_done(id, result, out),
             Owner::ClearFlush { round } => self.clear_flush_done(round, id, result),

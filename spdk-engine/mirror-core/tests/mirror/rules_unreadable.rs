@@ -32,6 +32,8 @@ struct Volume {
     fails_host_writes: bool,
     /// A leg that fails every read.
     dead: Option<LegId>,
+    /// A leg whose disk has no checksums.
+    unchecked: Option<LegId>,
 }
 
 /// Returns a disk on which these sectors are unreadable.
@@ -54,6 +56,7 @@ impl Volume {
             can_mark: true,
             fails_host_writes: false,
             dead: None,
+            unchecked: None,
         }
     }
 
@@ -80,6 +83,7 @@ impl Volume {
             self.unknown.retain(|sector| !sectors.contains(sector));
         }
         match op {
+            Op::CheckChecksums if self.unchecked == Some(leg) => result = Err(LegError::Other),
             Op::CheckChecksums => {
                 result = self.unknown.range(sectors).next().map_or(Ok(()), |_| Err(LegError::Unverified))
             }
@@ -225,6 +229,21 @@ fn rule_35_a_replica_that_lost_its_cache_does_not_supply_an_unreadable_block() {
     volume.settle();
     assert_eq!(volume.disks, [disk(&[5]), disk(&[5])]);
     assert!(volume.bench.has_event(|event| *event == Event::Resynced));
+}
+
+#[test]
+fn rule_31_reads_and_rebuilds_avoid_a_replica_while_it_has_no_checksums() {
+    let mut volume = Volume::new(&[&[], &[]]);
+    for unchecked in [0, 1] {
+        volume.unchecked = Some(LegId(unchecked));
+        volume.disks = vec![disk(&[]), disk(&[])];
+        volume.disks[unchecked as usize].fill(Some(STALE));
+        volume.bench.advance(10_000 * MS);
+        volume.settle();
+        (0..4).for_each(|_| assert_eq!(volume.run(Op::Read, 2..4), Ok(vec![2, 3])));
+    }
+    assert!(volume.rebuild(false));
+    assert_eq!(volume.disks[2], disk(&[]));
 }
 
 #[test]
