@@ -77,7 +77,7 @@ fn unsuitable_devices_are_rejected(node: &Node) {
         assert!(output.contains(reason) && output.ends_with(driver), "{output}");
     };
     reject("true", "0000:00:01.0", "not an NVMe drive", "virtio-pci");
-    reject("mkfs.ext4 -q $(block $A) 8M; mount -t ext4 $(block $A) /mnt", "$A", "it is mounted", "nvme");
+    reject("mkfs.ext4 -q $(block $A) 8M; mount -t ext4 $(block $A) /mnt", "$A", "is mounted", "nvme");
     let open = "exec 5</dev/vfio/$(basename $(readlink $PCI/devices/$A/iommu_group))";
     reject(&format!("umount /mnt; modprobe vfio-pci; bind $A vfio-pci; {open}"), "$A", "DeviceInUse", "vfio-pci");
     reject("true", "$A", "holds an ext file system", "nvme");

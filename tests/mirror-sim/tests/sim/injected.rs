@@ -491,7 +491,7 @@ fn rule_23_updates_by_a_manager_are_found() {
 fn every_bug_is_injected() {
     let source: String = include_str!("injected.rs").split_whitespace().collect();
     let is_injected = |bug: &str| {
-        ["is_found(", "is_found_on_disk(", "is_found_during(", "is_found_in(", "is_found_with(", "finds("]
+        ["is_found(", "is_found_on_disk(", "is_found_during(", "is_found_in(", "is_found_with(", "finds(", "search("]
             .iter()
             .any(|finds| source.contains(&format!("{finds}{bug},")))
     };
