@@ -58,7 +58,7 @@ impl Device {
         // If the writes failed for different reasons, report an error other than Capacity Exceeded.
         let failures = join_all(writes).await.into_iter().filter_map(Result::err);
         failures.min_by_key(|status| status.is(Status::CAPACITY_EXCEEDED)).map_or(Ok(()), Err)?;
-        // A replica without checksums rejects this command, and the copy is complete in any case.
+        // A replica without checksums rejects this command, and has the data in any case.
         let compute = IoOp::ComputeChecksums { mode: Mode::Compute };
         let _ = awaited::run(core, &channel()?, compute, range, Bufs::new()).await;
         Ok(())
