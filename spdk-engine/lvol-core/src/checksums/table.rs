@@ -18,7 +18,7 @@ use std::{
 pub(super) const PAGES_PER_CLUSTER: u64 = CLUSTER / BLOCK;
 /// Number of pages (64 MiB, for 63 GiB of data) that every store may cache.
 const CACHED_PAGES_MIN: usize = 16384;
-/// Number of pages that each cluster of the table adds to the cache, which is 64 MiB per TiB.
+/// Number of pages that a larger store may cache for each cluster of the table, which is 64 MiB per TiB.
 const CACHED_PAGES_PER_CLUSTER: usize = 2;
 
 #[derive(Default)]
@@ -227,7 +227,7 @@ impl Table {
         page.apply_changes(&mut sums);
         page.cached = Some(sums);
         self.cached.push_back(fetch.page);
-        if self.cached.len() > CACHED_PAGES_MIN + CACHED_PAGES_PER_CLUSTER * self.groups.len()
+        if self.cached.len() > CACHED_PAGES_MIN.max(CACHED_PAGES_PER_CLUSTER * self.groups.len())
             && let Some(oldest) = self.cached.pop_front().and_then(|page| self.page_mut(page))
         {
             oldest.cached = None;
