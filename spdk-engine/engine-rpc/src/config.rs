@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mirror_core::{
-    Config, ConfigError, ConfigNumber, EngineIncarnation, Epoch, Head, HeadId, LastSnapshot, Lineage, ReplicaId,
-    SnapshotId, Tree, TreeVersion,
+    Checkpoint, Config, ConfigError, ConfigNumber, EngineIncarnation, Epoch, Head, HeadId, LastSnapshot, Lineage,
+    ReplicaId, SnapshotId, Tree, TreeVersion,
 };
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -37,15 +37,6 @@ pub struct MirrorConfig {
     /// The confirmed checkpoint of each in-sync replica.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub checkpoints: BTreeMap<String, Checkpoint>,
-}
-
-/// A checkpoint of a replica.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Checkpoint {
-    /// The epoch in which the checkpoint was written.
-    pub epoch: u64,
-    /// The sequence number of the checkpoint.
-    pub sequence: u64,
 }
 
 /// The snapshot state in the membership record.
@@ -150,23 +141,11 @@ fn strict_checkpoints<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTre
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
     struct Strict {
-        epoch: u64,
+        epoch: Epoch,
         sequence: u64,
     }
     let entries = BTreeMap::<String, Strict>::deserialize(deserializer)?.into_iter();
     Ok(entries.map(|(replica, Strict { epoch, sequence })| (replica, Checkpoint { epoch, sequence })).collect())
-}
-
-impl From<mirror_core::Checkpoint> for Checkpoint {
-    fn from(checkpoint: mirror_core::Checkpoint) -> Self {
-        Self { epoch: checkpoint.epoch.0, sequence: checkpoint.sequence }
-    }
-}
-
-impl From<Checkpoint> for mirror_core::Checkpoint {
-    fn from(checkpoint: Checkpoint) -> Self {
-        Self { epoch: Epoch(checkpoint.epoch), sequence: checkpoint.sequence }
-    }
 }
 
 fn names(replicas: &BTreeSet<ReplicaId>) -> Vec<String> {
@@ -218,7 +197,7 @@ impl MirrorConfig {
             size: config.size_blocks.saturating_mul(u64::from(block_size)),
             clean: config.clean,
             snapshots: SnapshotTree::of(&config.tree),
-            checkpoints: config.checkpoints.iter().map(|(replica, at)| (replica.to_string(), (*at).into())).collect(),
+            checkpoints: config.checkpoints.iter().map(|(replica, at)| (replica.to_string(), *at)).collect(),
         }
     }
 
@@ -227,7 +206,7 @@ impl MirrorConfig {
     /// # Errors
     /// Returns an error if a name is invalid.
     pub fn parse(&self, block_size: u32) -> Result<Config, ConfigError> {
-        let checkpoint = |(replica, at): (&String, &Checkpoint)| Ok((ReplicaId::new(replica)?, (*at).into()));
+        let checkpoint = |(replica, at): (&String, &Checkpoint)| Ok((ReplicaId::new(replica)?, *at));
         Ok(Config {
             lineage: Lineage::new(&self.lineage)?,
             epoch: Epoch(self.epoch),

@@ -7,7 +7,8 @@
 //! request. Responses and events are lenient, so that an older agent can drive a newer engine: unknown fields are
 //! ignored, and unknown states, reasons and event types are read as `Unknown`.
 //!
-//! Field names and the strings of the enums are the wire format and must not change.
+//! Field names and the strings of the enums are the wire format and must not change. That includes the types that
+//! are re-exported from `mirror-core`.
 
 pub mod bdev;
 pub mod checksums;
@@ -28,8 +29,9 @@ mod states;
 #[cfg(test)]
 mod tests;
 
-pub use config::{Checkpoint, MirrorConfig, RequestConfig, SnapshotTree, UpdateLog};
+pub use config::{MirrorConfig, RequestConfig, SnapshotTree, UpdateLog};
 pub use event::{Event, EventBatch};
+pub use mirror_core::Checkpoint;
 pub use response::{
     Committed, CorruptedRange, DataPlane, Departure, EngineInfo, InSyncReplicas, LegStatus, Liveness, MetadataBlocks,
     MirrorIntegrity, MirrorStatus, PendingUpdate, RebuildLimit, RebuildTotals, Rollback, ScrubResults, VerdictWait,

@@ -2,6 +2,7 @@
 
 use std::num::NonZeroU32;
 
+pub use mirror_core::Verdict;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -199,16 +200,6 @@ pub struct SetVerdict {
     pub round: u64,
     /// The answer.
     pub verdict: Verdict,
-}
-
-/// When a mirror may eject half or more of its in-sync replicas (consistency rule 34).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Verdict {
-    /// Now, because no other node can use them.
-    Eject,
-    /// Only when a host's I/O waits for them.
-    EjectWhenAwaited,
 }
 
 /// Parameters of `addax_mirror_update_logged`.

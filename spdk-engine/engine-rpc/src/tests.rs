@@ -71,6 +71,9 @@ fn requests_reject_missing_fields_and_invalid_values() {
     }
     assert!(from_value::<request::CompleteUpdate>(complete("other")).is_err());
     assert!(from_value::<request::SetReplicaCount>(json!({"name": "m", "count": 0})).is_err());
+    for verdict in ["eject", "eject_when_awaited"] {
+        round_trip::<request::SetVerdict>(&json!({"name": "m", "round": 1, "verdict": verdict}));
+    }
     let changed = json!({"name": "m", "replica": "a", "bdev_name": "d", "meta_bdev_name": "t", "changed": true});
     assert!(from_value::<request::AddLeg>(changed).is_err());
 }

@@ -119,7 +119,7 @@ impl World {
                 self.outcome.coverage.moves += 1;
                 return self.manager.suspect_engine();
             }
-            true => Verdict::EjectForHost,
+            true => Verdict::EjectWhenAwaited,
             false => Verdict::Eject,
         };
         let config = self.commits.config.clone();

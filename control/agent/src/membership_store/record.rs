@@ -149,11 +149,7 @@ pub fn mirror_to_config(mirror: &MirrorConfig) -> Result<Config, RecordParseErro
         size: i64::try_from(mirror.size).unwrap_or(-1),
         clean: mirror.clean,
         snapshots: SnapshotTree { version, last, replicas, head, head_parent },
-        checkpoints: mirror
-            .checkpoints
-            .iter()
-            .map(|(replica, at)| (replica.clone(), checkpoint_to_api((*at).into())))
-            .collect(),
+        checkpoints: mirror.checkpoints.iter().map(|(replica, at)| (replica.clone(), checkpoint_to_api(*at))).collect(),
     })
 }
 

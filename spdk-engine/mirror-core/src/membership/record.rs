@@ -197,6 +197,7 @@ macro_rules! number_type {
 
 number_type!(
     /// Epoch `g`: rises with every engine that opens the volume.
+    #[derive(serde::Serialize, serde::Deserialize)]
     Epoch
 );
 number_type!(

@@ -11,7 +11,7 @@
 //! | Verdict | The attachment can move | The unreachable replicas are ejected |
 //! |---|---|---|
 //! | [`Verdict::Eject`] | either | at once |
-//! | [`Verdict::EjectForHost`] | either | when a host's I/O waits |
+//! | [`Verdict::EjectWhenAwaited`] | either | when a host's I/O waits |
 //! | none yet | no | when a host's I/O waits, since both verdicts would then eject them |
 //! | none yet | yes | never; the driver closes the mirror to move the volume |
 //!
@@ -35,13 +35,14 @@ use crate::mirror::legs::{Leg, LegMask, Link, Role};
 use crate::mirror::{Lifecycle, Mirror};
 
 /// The decision that ends a wait without moving the volume.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Verdict {
     /// No other node can use the unreachable replicas. The engine ejects them, even if it is idle.
     Eject,
     /// Another node could open the volume, but the attachment cannot move. The engine ejects the unreachable replicas
     /// only when a host's I/O waits for them.
-    EjectForHost,
+    EjectWhenAwaited,
 }
 
 /// An engine cannot reach half or more of its in-sync replicas, and has not ejected them.
@@ -181,7 +182,7 @@ impl Mirror {
     fn ejects_for_host(&self) -> bool {
         let stays = |wait: &VerdictWait| match wait.verdict {
             None => !self.verdicts.movable,
-            Some(verdict) => verdict == Verdict::EjectForHost,
+            Some(verdict) => verdict == Verdict::EjectWhenAwaited,
         };
         self.verdicts.wait.as_ref().is_some_and(stays)
             && (self.host_waits() || injected!(self.options, Rule34EjectsWhileIdle))

@@ -19,7 +19,7 @@ use crate::format::Superblock;
 use crate::membership::record::{Config, Epoch, ReplicaId};
 
 /// A position in the history of a volume. The default precedes all others and stands for a blank metadata area.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, serde::Serialize, serde::Deserialize)]
 pub struct Checkpoint {
     /// Epoch of the engine that wrote the checkpoint.
     pub epoch: Epoch,

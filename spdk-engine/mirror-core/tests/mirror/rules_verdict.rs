@@ -68,7 +68,7 @@ fn rule_34_an_engine_that_can_move_does_not_eject_for_a_host() {
 
 #[test]
 fn rule_34_an_engine_that_cannot_move_ejects_only_for_a_host() {
-    for verdict in [None, Some(Verdict::EjectForHost)] {
+    for verdict in [None, Some(Verdict::EjectWhenAwaited)] {
         let mut b = cut_off(&["a", "b"], false);
         verdict.into_iter().for_each(|verdict| b.decide(verdict));
         pass(&mut b, 60_000);

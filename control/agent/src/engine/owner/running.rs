@@ -59,10 +59,8 @@ impl Owner {
     pub(super) async fn keep_rollbacks(&mut self, mirror: &MirrorStatus) {
         let mut evidence: Option<MirrorConfig> = None;
         for (replica, found) in &mirror.rollbacks {
-            let rollback = Rollback {
-                found: checkpoint_to_api(found.found.into()),
-                confirmed: checkpoint_to_api(found.confirmed.into()),
-            };
+            let rollback =
+                Rollback { found: checkpoint_to_api(found.found), confirmed: checkpoint_to_api(found.confirmed) };
             if self.rollbacks.get(replica).is_none_or(|known| known.confirmed < rollback.confirmed) {
                 self.rollbacks.insert(replica.clone(), rollback);
                 // The mirror's record has no checkpoint for a replica that it has ejected.

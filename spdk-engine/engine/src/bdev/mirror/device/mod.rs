@@ -854,7 +854,7 @@ impl Device {
             Event::Checkpointed => return self.event(core, |name| RpcEvent::Checkpoint { name }),
             Event::RolledBack { rollback, rebooted } => {
                 tracing::warn!(mirror = self.name, %rollback, rebooted, "a replica is behind its confirmed checkpoint");
-                let finding = Rollback { found: rollback.found.into(), confirmed: rollback.confirmed.into(), rebooted };
+                let finding = Rollback { found: rollback.found, confirmed: rollback.confirmed, rebooted };
                 self.rollbacks.borrow_mut().insert(rollback.replica.to_string(), finding);
                 Some((rollback.replica.to_string(), LegState::RolledBack))
             }

@@ -2,8 +2,7 @@
 
 use std::rc::Rc;
 
-use engine_rpc::request::Verdict;
-use mirror_core::Input;
+use mirror_core::{Input, Verdict};
 
 use super::Device;
 use crate::reactor::Core;
@@ -17,10 +16,6 @@ impl Device {
 
     /// Delivers the verdict for a round. A round that is over ignores it.
     pub fn set_verdict(self: &Rc<Self>, core: &Core, round: u64, verdict: Verdict) {
-        let verdict = match verdict {
-            Verdict::Eject => mirror_core::Verdict::Eject,
-            Verdict::EjectWhenAwaited => mirror_core::Verdict::EjectForHost,
-        };
         self.input(core, Input::Verdict { round, verdict });
     }
 
@@ -29,10 +24,7 @@ impl Device {
             round: wait.round,
             lost: wait.lost.iter().map(ToString::to_string).collect(),
             waited_ms: core.now().saturating_sub(self.verdict_needed_at.get()) / NANOS_PER_MS,
-            verdict: wait.verdict.map(|verdict| match verdict {
-                mirror_core::Verdict::Eject => Verdict::Eject,
-                mirror_core::Verdict::EjectForHost => Verdict::EjectWhenAwaited,
-            }),
+            verdict: wait.verdict,
         }
     }
 }
