@@ -5,13 +5,17 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         ["addax/engine/v1/engine.proto", "addax/credentials/v1/credentials.proto", "addax/backup/v1/backup.proto"],
         ["."],
     )?;
-    // Counters are passed as JSON from the data plane to `addax top`, and the agent stores limits as JSON.
+    // Counters are passed as JSON from the data plane to `addax top`, and the agent stores limits and settings as JSON.
     let with_serde = |builder: tonic_prost_build::Builder, message| {
         builder.type_attribute(message, "#[derive(serde::Serialize, serde::Deserialize)]")
     };
     ["GetIoStatsResponse", "IoStats", "OpStats", "Limits"]
         .into_iter()
         .fold(tonic_prost_build::configure(), with_serde)
+        .type_attribute(
+            "EngineSettings",
+            r#"#[derive(serde::Serialize, serde::Deserialize)] #[serde(default, rename_all = "camelCase")]"#,
+        )
         .skip_debug([".addax.engine.v1.Keys", ".addax.backup.v1.Target"])
         .btree_map(".addax.backup.v1")
         .compile_fds(files)?;

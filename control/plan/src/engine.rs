@@ -19,17 +19,18 @@
 
 use std::collections::BTreeMap;
 
-use addax_api::access::AccessPolicy;
+use addax_api::access::{AccessPolicy, Frontend};
 use addax_api::condition;
 use addax_api::engine::{CONDITION_INSTANCE_READY, FailureCause, Mode, ReplicaMode};
 use addax_api::nqn::LOCAL_HOST;
 use addax_api::volume_attachment::Ticket;
-use addax_api::{DesiredState, Engine, InstanceState, ReplicaAddress};
+use addax_api::{DesiredState, Engine, InstanceState};
+use addax_proto::engine_v1 as pb;
 use jiff::Timestamp;
 
 use crate::failover;
 use crate::failover::verdict::{self, Decision};
-use crate::model::action::{Action, AgentCall, CallTarget, Verdict};
+use crate::model::action::{Action, AgentCall, CallTarget, Verdict, endpoint};
 use crate::model::observed::{AgentEngine, AgentMember, AgentView, CallFailure, MemberMode, Observed, Tabled};
 use crate::model::patch;
 
@@ -52,6 +53,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
         patch::release(&mut new.metadata);
     }
     let mut actions = patch::patches(old, &new);
+    actions.extend(pass.configure());
     actions.extend(pass.verdict());
     actions.extend(pass.ask());
     actions
@@ -195,26 +197,38 @@ impl<'a> Pass<'a> {
         CallTarget::Member(self.volume.to_owned(), replica.to_owned())
     }
 
-    fn is_movable(&self) -> bool {
+    /// The settings that the engine should have.
+    fn settings(&self) -> pb::EngineSettings {
         let volume = self.observed.volumes.get(self.volume);
-        volume.is_some_and(|volume| failover::is_movable(self.observed, volume, self.node))
+        let known = self.seen().and_then(|seen| seen.settings).unwrap_or_default();
+        pb::EngineSettings {
+            replica_count: volume.map_or(known.replica_count, |volume| volume.spec.number_of_replicas),
+            keep_slow: !self.observed.settings_in_force().slow_replica_ejection,
+            movable: volume.is_some_and(|volume| failover::is_movable(self.observed, volume, self.node)),
+        }
     }
 
-    /// Tells a running engine whether it can move, and answers its wait for a verdict (rule 34).
+    /// Sends the settings to an engine that has others.
+    fn configure(&self) -> Option<Action> {
+        let agent = self.agent().filter(|_| self.is_wanted())?;
+        let seen = self.seen().filter(|seen| matches!(seen.state, InstanceState::Starting | InstanceState::Running))?;
+        let settings = self.settings();
+        let call = || AgentCall::ConfigureEngine { volume: self.volume.to_owned(), settings };
+        (seen.settings? != settings).then(|| agent.ask(self.node, call(), self.now))
+    }
+
+    /// Answers the wait of a running engine for a verdict (rule 34).
     fn verdict(&self) -> Option<Action> {
         let agent = self.agent()?;
         let seen = self.seen().filter(|seen| matches!(seen.state, InstanceState::Running | InstanceState::Stopping))?;
         let volume = self.volume.to_owned();
-        let movable = self.is_movable();
-        if self.is_wanted() && seen.state == InstanceState::Running && seen.movable == Some(!movable) {
-            return Some(agent.ask(self.node, AgentCall::SetMovable { volume, movable }, self.now));
-        }
         let wait = seen.verdict_wait.as_ref().filter(|wait| wait.verdict != Some(Verdict::Eject))?;
         match verdict::decide(self.observed, self.observed.volumes.get(self.volume)?, self.node, wait, self.now) {
             Decision::WaitUntil(due) => Some(Action::RequeueAt(due)),
             Decision::Give(verdict) if wait.verdict == Some(verdict) => None,
             Decision::Give(verdict) => {
-                Some(agent.ask(self.node, AgentCall::SetVerdict { volume, round: wait.round, verdict }, self.now))
+                let request = pb::SetVerdictRequest { volume, round: wait.round, verdict: verdict.into() };
+                Some(agent.ask(self.node, AgentCall::SetVerdict(request), self.now))
             }
         }
     }
@@ -308,14 +322,6 @@ impl<'a> Pass<'a> {
             }
             InstanceState::Running => {
                 let mut actions = self.host_calls(seen);
-                let count = self.replica_count();
-                let keep_slow = !self.observed.settings_in_force().slow_replica_ejection;
-                let differs = seen.replica_count.is_some_and(|known| known != count)
-                    || seen.keep_slow.is_some_and(|known| known != keep_slow);
-                if actions.is_empty() && count > 0 && differs {
-                    let volume = self.volume.to_owned();
-                    actions.push(self.call(AgentCall::SetReplicaCount { volume, count, keep_slow }));
-                }
                 actions.extend(self.address_calls(seen));
                 actions.extend(self.replica_calls(seen));
                 actions
@@ -323,11 +329,6 @@ impl<'a> Pass<'a> {
             InstanceState::Starting => self.address_calls(seen).collect(),
             _ => Vec::new(),
         }
-    }
-
-    /// The number of replicas that the volume should have; 0 if the Volume object is not known.
-    fn replica_count(&self) -> u32 {
-        self.observed.volumes.get(self.volume).map_or(0, |volume| volume.spec.number_of_replicas)
     }
 
     /// Returns the engine image for a volume that runs in a dedicated process. This is the volume's own image if it has
@@ -348,26 +349,36 @@ impl<'a> Pass<'a> {
 
     fn start(&self) -> Action {
         let spec = &self.engine.spec;
-        let replicas: Vec<(String, ReplicaAddress)> =
-            spec.replica_addresses.iter().map(|(name, address)| (name.clone(), address.clone())).collect();
-        self.call(AgentCall::StartEngine {
+        let frontend = match spec.frontend {
+            // A subsystem without allowed hosts grants no access.
+            Frontend::Nvmf | Frontend::None => pb::Frontend::Nvmf,
+            Frontend::Rdma => pb::Frontend::Rdma,
+            Frontend::Nbd => pb::Frontend::Nbd,
+            Frontend::Ublk => pb::Frontend::Ublk,
+            Frontend::Vhost => pb::Frontend::Vhost,
+        };
+        let settings = self.settings();
+        let request = Box::new(pb::StartEngineRequest {
             volume: self.volume.to_owned(),
-            size_bytes: spec.size,
-            replicas,
+            size_bytes: u64::try_from(spec.size).unwrap_or(0),
+            replicas: spec.replica_addresses.iter().map(|(name, at)| endpoint(name.clone(), at.clone())).collect(),
             allowed_hosts: spec.allowed_hosts.clone(),
-            access_policy: spec.access_policy.clone(),
-            frontend: spec.frontend,
+            access_policy: None,
+            frontend: frontend.into(),
             reservations: spec.reservations,
             uuid: spec.uuid.clone(),
             checksums: spec.checksums,
             write_through: spec.write_through,
             sector_size: spec.sector_size,
             encrypt_replica_traffic: spec.encrypt_replica_traffic,
-            replica_count: self.replica_count(),
+            settings: Some(settings),
+            replica_count: settings.replica_count,
+            movable: settings.movable,
             unreachable: spec.replica_addresses.keys().filter(|name| self.is_unreachable(name)).cloned().collect(),
-            movable: self.is_movable(),
-            own_process: spec.isolated.then(|| self.image().unwrap_or_default().to_owned()),
-        })
+            isolated: spec.isolated,
+            image: self.image().unwrap_or_default().to_owned(),
+        });
+        self.call(AgentCall::StartEngine { request, access_policy: spec.access_policy.clone() })
     }
 
     fn host_calls(&self, seen: &AgentEngine) -> Vec<Action> {
@@ -482,31 +493,34 @@ mod tests {
     use crate::testing::builders::{address, agent, at, calls, engine, failure, node, observed, replica, volume};
 
     #[test]
-    fn rule_34_the_engine_learns_that_slow_replicas_may_be_ejected_again() {
-        let mut observed = running(&[]).with(volume("v"));
-        let count = observed.volumes.get("v").unwrap().spec.number_of_replicas;
-        let set = AgentCall::SetReplicaCount { volume: "v".to_owned(), count, keep_slow: false };
-        for (known, is_set) in [(None, false), (Some(true), true), (Some(false), false)] {
-            observed.agents.get_mut("n1").unwrap().engines.get_mut("v").unwrap().keep_slow = known;
-            assert_eq!(calls(&plan(&observed, "v-e", at(0))).contains(&set), is_set, "{known:?}");
+    fn an_engine_is_configured_until_it_reports_the_desired_settings() {
+        let mut observed = running(&BOTH).with(volume("v").replicas(2));
+        let settings = pb::EngineSettings { replica_count: 2, ..Default::default() };
+        let set = AgentCall::ConfigureEngine { volume: "v".to_owned(), settings };
+        for known in [
+            settings,
+            pb::EngineSettings { replica_count: 3, ..settings },
+            pb::EngineSettings { keep_slow: true, ..settings },
+            pb::EngineSettings { movable: true, ..settings },
+        ] {
+            for state in [InstanceState::Starting, InstanceState::Running] {
+                let engine = observed.agents.get_mut("n1").unwrap().engines.get_mut("v").unwrap();
+                engine.settings = Some(known);
+                engine.state = state;
+                assert_eq!(calls(&plan(&observed, "v-e", at(0))).contains(&set), known != settings, "{known:?}");
+            }
         }
     }
 
     #[test]
-    fn rule_27_the_engine_learns_the_replica_count_and_reports_why_a_replica_left() {
+    fn rule_27_the_engine_reports_why_a_replica_left() {
         let mut observed = running(&[("a", MemberMode::Out)]).with(volume("v"));
-        let count = observed.volumes.get("v").unwrap().spec.number_of_replicas;
-        let set = AgentCall::SetReplicaCount { volume: "v".to_owned(), count, keep_slow: false };
-        for (known, is_set) in [(None, false), (Some(count + 1), true), (Some(count), false)] {
-            let running = observed.agents.get_mut("n1").unwrap().engines.get_mut("v").unwrap();
-            running.replica_count = known;
-            running.replicas.get_mut("a").unwrap().cause = Some(FailureCause::OutOfSpace);
-            let actions = plan(&observed, "v-e", at(0));
-            assert_eq!(calls(&actions).contains(&set), is_set, "{known:?}");
-            let status = observed.apply(&actions).engines.get("v-e").unwrap().status.clone().unwrap();
-            let shown = &status.replica_modes["a"];
-            assert_eq!((shown.mode, shown.cause), (Mode::ERR, Some(FailureCause::OutOfSpace)));
-        }
+        let running = observed.agents.get_mut("n1").unwrap().engines.get_mut("v").unwrap();
+        running.replicas.get_mut("a").unwrap().cause = Some(FailureCause::OutOfSpace);
+        let actions = plan(&observed, "v-e", at(0));
+        let status = observed.apply(&actions).engines.get("v-e").unwrap().status.clone().unwrap();
+        let shown = &status.replica_modes["a"];
+        assert_eq!((shown.mode, shown.cause), (Mode::ERR, Some(FailureCause::OutOfSpace)));
     }
 
     #[test]
@@ -550,8 +564,8 @@ mod tests {
     fn it_is_started_with_its_replicas_and_left_alone_when_it_runs() {
         let seen = seen().with(agent("n1")).with(engine("v").on("n1").replicas(&["a", "b"]).host("nqn.h"));
         let started = calls(&plan(&seen, "v-e", at(0)));
-        assert!(matches!(&started[..], [AgentCall::StartEngine { replicas, allowed_hosts, .. }]
-            if replicas.len() == 2 && allowed_hosts == &["nqn.h"]));
+        assert!(matches!(&started[..], [AgentCall::StartEngine { request, .. }]
+            if request.replicas.len() == 2 && request.allowed_hosts == ["nqn.h"]));
         let seen = running(&BOTH);
         let seen = seen.apply(&plan(&seen, "v-e", at(0)));
         let status = seen.engines.get("v-e").unwrap().status.clone().unwrap();

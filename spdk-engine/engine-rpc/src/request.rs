@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU32;
 
-pub use mirror_core::Verdict;
+pub use mirror_core::{Settings, Verdict};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -167,7 +167,17 @@ pub struct SetBootId {
     pub boot_id: String,
 }
 
-/// Parameters of `addax_mirror_set_replica_count`.
+/// Parameters of `addax_mirror_configure`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Configure {
+    /// The name of the mirror.
+    pub name: String,
+    /// The settings, which replace all earlier ones.
+    pub settings: Settings,
+}
+
+/// Parameters of `addax_mirror_set_replica_count`, which version 0.1 uses instead of [`Configure`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SetReplicaCount {
@@ -180,7 +190,7 @@ pub struct SetReplicaCount {
     pub keep_slow: Option<bool>,
 }
 
-/// Parameters of `addax_mirror_set_movable`.
+/// Parameters of `addax_mirror_set_movable`, which version 0.1 uses instead of [`Configure`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SetMovable {

@@ -92,13 +92,13 @@ pub struct MirrorStatus {
     /// Checksum and scrub status. An older engine omits it.
     #[serde(default)]
     pub integrity: Option<MirrorIntegrity>,
-    /// The requested number of replicas, or 0 if it was not set. An older engine omits it.
+    /// The requested number of replicas, or 0 if it was not set. Only agents of version 0.1 need it.
     #[serde(default)]
     pub replica_count: Option<u32>,
-    /// Whether slow replicas are only reported, and not ejected. An older engine omits it.
+    /// Whether slow replicas are only reported, and not ejected. Only agents of version 0.1 need it.
     #[serde(default)]
     pub keep_slow: Option<bool>,
-    /// Whether the attachment can move to another node. An older engine omits it.
+    /// Whether the attachment can move to another node. Only agents of version 0.1 need it.
     #[serde(default)]
     pub movable: Option<bool>,
     /// Set while the mirror waits for `addax_mirror_set_verdict`.

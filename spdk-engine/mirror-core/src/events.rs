@@ -50,6 +50,7 @@ use crate::membership::record::{
     Config, ConfigNumber, ConfigVersion, Head, HeadId, ReplicaId, SnapshotId, TreeVersion,
 };
 use crate::membership::verdict::Verdict;
+use crate::mirror::params::Settings;
 use crate::rollback::Rollback;
 use crate::write_table::TableOp;
 
@@ -840,27 +841,13 @@ pub enum Input {
     },
     /// All hosts that were attached before this engine opened have detached or restarted.
     HostsDetached,
-    /// The number of replicas that the volume should have, for rule 27. Until the driver reports it, the mirror uses
-    /// the size of the in-sync set.
-    ReplicaCount {
-        /// The requested number.
-        count: u32,
-    },
-    /// Whether slow replicas stay although the volume does not need them (rule 34). By default they are ejected.
-    KeepSlow {
-        /// They are only reported, and reads avoid them.
-        keep: bool,
-    },
+    /// Replaces the mirror's settings.
+    Configure(Settings),
     /// A replica permanently rejected a new session because it was activated for a newer epoch (rule 13). The mirror
     /// stops.
     LegFenced {
         /// The leg.
         leg: LegId,
-    },
-    /// Whether the attachment can move to another node (rule 34). Until the driver reports it, it cannot.
-    Movable {
-        /// The attachment can move.
-        movable: bool,
     },
     /// Response to [`Event::VerdictNeeded`]. Ignored if that round has ended.
     Verdict {

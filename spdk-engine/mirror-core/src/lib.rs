@@ -119,7 +119,7 @@ pub use crate::membership::record::{
 pub use crate::membership::verdict::{Verdict, VerdictWait};
 pub use crate::mirror::Mirror;
 pub use crate::mirror::new::CoreError;
-pub use crate::mirror::params::{LegInit, MetaInit, OpenParams, Options};
+pub use crate::mirror::params::{LegInit, MetaInit, OpenParams, Options, Settings};
 pub use crate::mirror::status::{Healed, Rebuild, Status};
 pub use crate::opener::{
     MetaUnreadable, OpenAction, OpenError, OpenEvent, OpenInput, OpenWaits, Opener, OpenerParams, PromoteError,

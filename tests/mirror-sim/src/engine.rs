@@ -13,8 +13,8 @@ use mirror_core::rollback::merge_evidence;
 use mirror_core::{
     Action, BlockRange, Checkpoint, Checkpoints, Config, ConfigNumber, EngineIncarnation, Epoch, Event as CoreEvent,
     HostId, Input, IoId, LegError, LegId, MetaOp, MetaUnreadable, Mirror, OpenAction, OpenError, OpenEvent, OpenInput,
-    OpenWaits, Opener, OpenerParams, Options, Payload, PromoteError, ReplicaFacts, ReplicaId, StopReason, UpdateLog,
-    UpdateOutcome, UpdateReason, VolumeId,
+    OpenWaits, Opener, OpenerParams, Options, Payload, PromoteError, ReplicaFacts, ReplicaId, Settings, StopReason,
+    UpdateLog, UpdateOutcome, UpdateReason, VolumeId,
 };
 
 use crate::faults::MS;
@@ -674,8 +674,12 @@ impl World {
             }
         }
         self.snapshot_after_open();
-        self.feed_core(me, Input::ReplicaCount { count: self.requested_replicas() });
-        self.feed_core(me, Input::Movable { movable: self.scenario.is_movable });
+        let settings = Settings {
+            replica_count: self.requested_replicas(),
+            movable: self.scenario.is_movable,
+            ..Settings::default()
+        };
+        self.feed_core(me, Input::Configure(settings));
         for leg in legs {
             if !leg.up {
                 if let Some(process) = self.process(me) {

@@ -2,6 +2,9 @@
 //!
 //! *Failures.* [`RpcError`].
 
+use addax_proto::engine_v1 as pb;
+use mirror_core::Settings;
+
 use super::build::mirror_name;
 use crate::rpc::{Client, MirrorStatus, RpcError};
 use crate::supervise::Plane;
@@ -16,6 +19,12 @@ pub(super) struct Device {
 impl Device {
     pub(super) fn of(plane: &Plane, volume: &str) -> Self {
         Self { client: plane.client.clone(), name: mirror_name(volume) }
+    }
+
+    /// Replaces the mirror's settings.
+    pub(super) async fn configure(&self, settings: pb::EngineSettings) -> Result<(), RpcError> {
+        let pb::EngineSettings { replica_count, keep_slow, movable } = settings;
+        self.client.addax_mirror_configure(&self.name, Settings { replica_count, keep_slow, movable }).await
     }
 
     /// Reads the mirror's state, or returns `None` if the mirror does not exist.

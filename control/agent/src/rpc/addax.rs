@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::lvol::ignore_not_found;
-use super::{CALL_DEADLINE, Client, RpcError};
+use super::{CALL_DEADLINE, Client, RpcError, code};
 
 /// Deadline of a call for statistics, whose result is optional.
 const STATISTICS_DEADLINE: Duration = Duration::from_secs(3);
@@ -158,23 +158,22 @@ impl Client {
         self.call("addax_mirror_hosts_detached", params, CALL_DEADLINE).await.map(drop)
     }
 
-    /// Sets the number of replicas that the volume should have (consistency rule 27).
+    /// Replaces the settings of a mirror. A data plane of version 0.1 receives only those that it knows.
     ///
     /// # Errors
     /// See [`RpcError`].
-    pub async fn addax_mirror_set_replica_count(
-        &self,
-        name: &str,
-        count: NonZeroU32,
-        keep_slow: Option<bool>,
-    ) -> Result<(), RpcError> {
-        let params = json!(request::SetReplicaCount { name: name.to_owned(), count, keep_slow });
-        self.call("addax_mirror_set_replica_count", params, CALL_DEADLINE).await.map(drop)
-    }
-
-    /// Declares whether a mirror's attachment can move to another node (rule 34).
-    pub async fn addax_mirror_set_movable(&self, name: &str, movable: bool) -> Result<(), RpcError> {
-        let params = json!(request::SetMovable { name: name.to_owned(), movable });
+    pub async fn addax_mirror_configure(&self, name: &str, settings: request::Settings) -> Result<(), RpcError> {
+        let params = json!(request::Configure { name: name.to_owned(), settings });
+        match self.call("addax_mirror_configure", params, CALL_DEADLINE).await {
+            Err(error) if error.code() == Some(code::METHOD_NOT_FOUND) => {}
+            result => return result.map(drop),
+        }
+        if let Some(count) = NonZeroU32::new(settings.replica_count) {
+            let keep_slow = Some(settings.keep_slow);
+            let params = json!(request::SetReplicaCount { name: name.to_owned(), count, keep_slow });
+            self.call("addax_mirror_set_replica_count", params, CALL_DEADLINE).await?;
+        }
+        let params = json!(request::SetMovable { name: name.to_owned(), movable: settings.movable });
         self.call("addax_mirror_set_movable", params, CALL_DEADLINE).await.map(drop)
     }
 

@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 
 use addax_api::access::Frontend;
 use addax_api::facts::VolumeFacts;
+use addax_proto::engine_v1 as pb;
 use serde::{Deserialize, Serialize};
 
 use super::AccessPolicy;
@@ -66,15 +67,9 @@ pub struct DesiredEngine {
     /// Per-volume mirror options.
     #[serde(default)]
     pub options: MirrorOptions,
-    /// The number of replicas that the volume should have; 0 if no manager has reported it.
-    #[serde(default)]
-    pub replica_count: u32,
-    /// Whether slow replicas stay in sync although the volume does not need them.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub keep_slow: bool,
-    /// Whether the attachment can move to another node (rule 34).
-    #[serde(default)]
-    pub movable: bool,
+    /// The settings that a manager has sent last.
+    #[serde(flatten)]
+    pub settings: pb::EngineSettings,
     /// Replicas for which the requested open does not wait.
     #[serde(skip)]
     pub unreachable: Vec<String>,
@@ -174,6 +169,16 @@ mod tests {
         assert_eq!(allow(&["h1", "h3"]), ["h3"]);
         assert_eq!(allow(&["h3"]), ["h3"]);
         assert_eq!(allow(&["h1", "h2"]), ["h1"], "h2 was never removed from the list");
+    }
+
+    #[test]
+    fn the_settings_of_version_0_1_are_read() {
+        let mut row = serde_json::json!(DesiredEngine::default());
+        row.as_object_mut().unwrap().remove("keepSlow").unwrap();
+        row["replicaCount"] = 3.into();
+        row["movable"] = true.into();
+        let read: DesiredEngine = serde_json::from_value(row).unwrap();
+        assert_eq!(read.settings, pb::EngineSettings { replica_count: 3, movable: true, ..Default::default() });
     }
 
     #[test]

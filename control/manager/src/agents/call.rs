@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use addax_api::access::{AccessPolicy, Frontend, Qos};
+use addax_api::access::{AccessPolicy, Qos};
 use addax_api::recovery::RecoveryAction;
 use addax_api::replica::ReplicaSource;
 use addax_api::{InstanceState, ReplicaAddress};
-use addax_plan::model::action::{AgentCall, DeleteBy, Recovery, Revert, SnapshotCopying, Verdict};
+use addax_plan::model::action::{AgentCall, DeleteBy, Recovery, SnapshotCopying, endpoint};
 use addax_proto::engine_v1 as pb;
 use jiff::Timestamp;
 use pb::data_planes_client::DataPlanesClient;
@@ -14,7 +14,7 @@ use pb::disks_client::DisksClient;
 use pb::engines_client::EnginesClient;
 use pb::replicas_client::ReplicasClient;
 use tonic::transport::Channel;
-use tonic::{Request, Status};
+use tonic::{Code, Request, Status};
 
 use super::view;
 use crate::datastore::{AgentChange, Datastore};
@@ -60,9 +60,8 @@ fn deadline(call: &AgentCall) -> Duration {
         | AgentCall::StartEngine { .. }
         | AgentCall::SetRebuildLimit { .. }
         | AgentCall::SetProbes(_)
-        | AgentCall::SetReplicaCount { .. }
-        | AgentCall::SetMovable { .. }
-        | AgentCall::SetVerdict { .. }
+        | AgentCall::ConfigureEngine { .. }
+        | AgentCall::SetVerdict(_)
         | AgentCall::SetPath { .. }
         | AgentCall::RemovePath { .. }
         | AgentCall::RemoveImage(_)
@@ -88,8 +87,18 @@ async fn send(
     }
     macro_rules! ask {
         ($client:ident . $method:ident, $message:expr) => {
-            $client::new(channel).$method(request($message, deadline)).await?.into_inner()
+            $client::new(channel.clone()).$method(request($message, deadline)).await?.into_inner()
         };
+    }
+    // Returns `None` if the agent has version 0.1, and therefore needs the calls that ConfigureEngine has replaced.
+    async fn configure(
+        channel: &Channel,
+        request: Request<pb::ConfigureEngineRequest>,
+    ) -> Result<Option<pb::Engine>, Status> {
+        match EnginesClient::new(channel.clone()).configure_engine(request).await {
+            Err(status) if status.code() == Code::Unimplemented => Ok(None),
+            result => Ok(Some(result?.into_inner())),
+        }
     }
     Ok(match call.clone() {
         AgentCall::PutDisk { disk, desired } => {
@@ -130,78 +139,41 @@ async fn send(
             let _: pb::DeleteReplicaResponse = ask!(ReplicasClient.delete_replica, message);
             Some(AgentChange::Replica(name, None))
         }
-        AgentCall::StartEngine {
-            volume,
-            size_bytes,
-            replicas,
-            allowed_hosts,
-            access_policy,
-            frontend,
-            reservations,
-            uuid,
-            checksums,
-            write_through,
-            sector_size,
-            encrypt_replica_traffic,
-            replica_count,
-            movable,
-            unreachable,
-            own_process,
-        } => {
-            let isolated = own_process.is_some();
-            let image = own_process.unwrap_or_default();
-            let replicas = replicas.into_iter().map(|(name, address)| member(name, address)).collect();
-            let size_bytes = bytes(size_bytes);
-            let message = pb::StartEngineRequest {
-                volume,
-                size_bytes,
-                replicas,
-                allowed_hosts,
-                access_policy: Some(with_keys(store, access_policy)),
-                frontend: frontend_of(frontend).into(),
-                reservations,
-                uuid,
-                checksums,
-                write_through,
-                sector_size,
-                encrypt_replica_traffic,
-                replica_count,
-                movable,
-                unreachable,
-                isolated,
-                image,
-            };
+        AgentCall::StartEngine { request: start, access_policy } => {
+            let message = pb::StartEngineRequest { access_policy: Some(with_keys(store, access_policy)), ..*start };
             engine(ask!(EnginesClient.start_engine, message))
         }
         AgentCall::StopEngine { volume } => engine(ask!(EnginesClient.stop_engine, pb::StopEngineRequest { volume })),
         AgentCall::AddReplica { volume, replica, address } => {
-            let message = pb::AddReplicaRequest { volume, replica: Some(member(replica, address)) };
+            let message = pb::AddReplicaRequest { volume, replica: Some(endpoint(replica, address)) };
             engine(ask!(EnginesClient.add_replica, message))
         }
         AgentCall::RemoveReplica { volume, replica } => {
             engine(ask!(EnginesClient.remove_replica, pb::RemoveReplicaRequest { volume, replica }))
         }
         AgentCall::SetAllowedHosts { volume, allowed_hosts, access_policy } => {
-            let message = pb::SetAllowedHostsRequest {
-                volume,
-                allowed_hosts,
-                access_policy: Some(with_keys(store, access_policy)),
-            };
+            let access_policy = Some(with_keys(store, access_policy));
+            let hosts = Some(pb::AllowedHosts { nqns: allowed_hosts.clone(), access_policy: access_policy.clone() });
+            let message = pb::ConfigureEngineRequest { volume: volume.clone(), settings: None, hosts };
+            if let Some(configured) = configure(&channel, request(message, deadline)).await? {
+                return Ok(engine(configured));
+            }
+            let message = pb::SetAllowedHostsRequest { volume, allowed_hosts, access_policy };
             engine(ask!(EnginesClient.set_allowed_hosts, message))
         }
-        AgentCall::SetReplicaCount { volume, count, keep_slow } => {
-            engine(ask!(EnginesClient.set_replica_count, pb::SetReplicaCountRequest { volume, count, keep_slow }))
+        AgentCall::ConfigureEngine { volume, settings } => {
+            let message = pb::ConfigureEngineRequest { volume: volume.clone(), settings: Some(settings), hosts: None };
+            if let Some(configured) = configure(&channel, request(message, deadline)).await? {
+                return Ok(engine(configured));
+            }
+            let pb::EngineSettings { replica_count: count, keep_slow, movable } = settings;
+            let message = pb::SetMovableRequest { volume: volume.clone(), movable };
+            let _: pb::Engine = ask!(EnginesClient.set_movable, message);
+            let message = pb::SetReplicaCountRequest { volume, count, keep_slow };
+            let configured = ask!(EnginesClient.set_replica_count, message);
+            engine(configured)
         }
-        AgentCall::SetMovable { volume, movable } => {
-            engine(ask!(EnginesClient.set_movable, pb::SetMovableRequest { volume, movable }))
-        }
-        AgentCall::SetVerdict { volume, round, verdict } => {
-            let verdict = match verdict {
-                Verdict::Eject => pb::Verdict::Eject,
-                Verdict::EjectWhenAwaited => pb::Verdict::EjectWhenAwaited,
-            };
-            engine(ask!(EnginesClient.set_verdict, pb::SetVerdictRequest { volume, round, verdict: verdict.into() }))
-        }
+        AgentCall::SetVerdict(message) => engine(ask!(EnginesClient.set_verdict, message)),
         AgentCall::TrimVolume { volume, id } => {
             engine(ask!(EnginesClient.trim_volume, pb::TrimVolumeRequest { volume, id }))
         }
@@ -262,10 +234,8 @@ async fn send(
                 pb::VerifyVolumeRequest { volume, id, position, bytes_per_second }
             ))
         }
-        AgentCall::RevertVolume(Revert { volume, snapshot, head, holders, accepted }) => {
+        AgentCall::RevertVolume(message) => {
             // The new head appears in the membership record.
-            let accepted = accepted.map(|at| pb::Binding { request: at.request, lineage: at.lineage, epoch: at.epoch });
-            let message = pb::RevertSnapshotRequest { volume, snapshot, head, holders, accepted };
             let _: pb::RevertedVolume = ask!(EnginesClient.revert_snapshot, message);
             None
         }
@@ -328,17 +298,6 @@ fn path_spec(store: &Datastore, desired: addax_plan::paths::DesiredPath) -> pb::
     }
 }
 
-fn frontend_of(frontend: Frontend) -> pb::Frontend {
-    match frontend {
-        // A subsystem without allowed hosts grants no access.
-        Frontend::Nvmf | Frontend::None => pb::Frontend::Nvmf,
-        Frontend::Rdma => pb::Frontend::Rdma,
-        Frontend::Nbd => pb::Frontend::Nbd,
-        Frontend::Ublk => pb::Frontend::Ublk,
-        Frontend::Vhost => pb::Frontend::Vhost,
-    }
-}
-
 /// The response to a stop is empty, so derive the stopped state from the cached replica.
 fn stopped_replica(store: &Datastore, node: &str, name: &str) -> Option<AgentChange> {
     let mut replica = store.read(|observed| observed.agents.get(node)?.replicas.get(name).cloned())?;
@@ -357,7 +316,7 @@ fn recover(recovery: Recovery) -> pb::RecoverVolumeRequest {
         RecoveryAction::Purge => pb::RecoverAction::Unspecified,
     };
     let known = |(replica, place): (String, Option<ReplicaAddress>)| match place {
-        Some(address) => member(replica, address),
+        Some(address) => endpoint(replica, address),
         None => pb::ReplicaEndpoint { replica, ..pb::ReplicaEndpoint::default() },
     };
     pb::RecoverVolumeRequest {
@@ -389,9 +348,4 @@ fn delete_by(by: DeleteBy) -> pb::MembershipRecord {
 /// The schema rejects negative sizes.
 fn bytes(bytes: i64) -> u64 {
     u64::try_from(bytes).unwrap_or(0)
-}
-
-fn member(replica: String, address: ReplicaAddress) -> pb::ReplicaEndpoint {
-    let ReplicaAddress { agent, traddr, trsvcid, nqn } = address;
-    pb::ReplicaEndpoint { replica, agent, address: Some(pb::Address { traddr, trsvcid: trsvcid.into(), nqn }) }
 }

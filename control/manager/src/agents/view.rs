@@ -17,7 +17,6 @@ use addax_api::reach::{Link, StorageNetwork};
 use addax_api::replica::SnapshotProgress;
 use addax_api::volume::{Checkpoint, Rollback};
 use addax_api::{Address, InstanceState};
-use addax_plan::model::action::Verdict;
 use addax_plan::model::observed::{
     AgentAccess, AgentDisk, AgentEngine, AgentIntegrity, AgentMember, AgentReplica, AgentTrim, DesiredDisk, MemberMode,
     Program, Software, VerdictWait,
@@ -174,6 +173,11 @@ fn copying(copy: pb::SnapshotCopy) -> SnapshotProgress {
 
 /// Converts the reported state of an engine.
 pub(crate) fn engine_change(engine: pb::Engine, now: Timestamp) -> AgentChange {
+    let settings_of_0_1 = engine.replica_count.map(|replica_count| pb::EngineSettings {
+        replica_count,
+        keep_slow: engine.keep_slow(),
+        movable: engine.movable(),
+    });
     let seen = AgentEngine {
         state: state(engine.state()),
         address: engine.address.and_then(address),
@@ -184,9 +188,7 @@ pub(crate) fn engine_change(engine: pb::Engine, now: Timestamp) -> AgentChange {
         facts: VolumeFacts::parse(&engine.facts).map(|facts| Box::new(facts.summary())),
         unsupported: engine.unsupported,
         rollbacks: engine.rollbacks.into_iter().map(|(replica, found)| (replica, rollback(found))).collect(),
-        replica_count: engine.replica_count,
-        keep_slow: engine.keep_slow,
-        movable: engine.movable,
+        settings: engine.settings.or(settings_of_0_1),
         verdict_wait: engine.verdict_wait.map(|wait| verdict_wait(wait, now)),
         replicas: engine.replicas.into_iter().map(|replica| member(replica, now)).collect(),
         agents: engine.agents.into_iter().collect(),
@@ -205,11 +207,7 @@ pub(crate) fn engine_change(engine: pb::Engine, now: Timestamp) -> AgentChange {
 }
 
 fn verdict_wait(wait: pb::VerdictWait, now: Timestamp) -> VerdictWait {
-    let verdict = match wait.verdict() {
-        pb::Verdict::Unspecified => None,
-        pb::Verdict::Eject => Some(Verdict::Eject),
-        pb::Verdict::EjectWhenAwaited => Some(Verdict::EjectWhenAwaited),
-    };
+    let verdict = Some(wait.verdict()).filter(|verdict| *verdict != pb::Verdict::Unspecified);
     let since = now.checked_sub(std::time::Duration::from_millis(wait.waited_ms)).unwrap_or(now);
     VerdictWait { round: wait.round, lost: wait.lost.into_iter().collect(), since, verdict }
 }

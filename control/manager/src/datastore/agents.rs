@@ -58,9 +58,10 @@ impl AgentInstance {
             CallTarget::Recovery(volume, _) | CallTarget::Revert(volume, _) | CallTarget::Expansion(volume, _) => {
                 Self::Record(volume.clone())
             }
-            CallTarget::Verify(volume, _) | CallTarget::Trim(volume) | CallTarget::Verdict(volume) => {
-                Self::Engine(volume.clone())
-            }
+            CallTarget::Verify(volume, _)
+            | CallTarget::Trim(volume)
+            | CallTarget::Verdict(volume)
+            | CallTarget::Settings(volume) => Self::Engine(volume.clone()),
             CallTarget::Snapshot(name, _) => Self::Snapshot(name.clone()),
         }
     }

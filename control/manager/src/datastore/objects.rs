@@ -142,7 +142,9 @@ impl State {
             (Kind::Replica, CallTarget::Replica(replica) | CallTarget::Member(_, replica)) => replica == name,
             (Kind::Engine, CallTarget::Member(of, _)) => of == volume,
             (Kind::Volume, CallTarget::Recovery(of, _) | CallTarget::Revert(of, _)) => of == name,
-            (Kind::Volume, CallTarget::Expansion(of, _) | CallTarget::Verify(of, _)) => of == name,
+            (Kind::Volume, CallTarget::Expansion(of, _) | CallTarget::Verify(of, _) | CallTarget::Settings(of)) => {
+                of == name
+            }
             (Kind::Volume, CallTarget::Trim(of) | CallTarget::Path(of) | CallTarget::Verdict(of))
             | (Kind::EngineImage, CallTarget::Image(of)) => of == name,
             _ => false,

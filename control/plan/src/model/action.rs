@@ -13,13 +13,15 @@
 //! - In steady state a plan is empty, or contains only an [`Action::RequeueAt`].
 
 use addax_api::ResourceExt;
-use addax_api::access::{AccessPolicy, Frontend};
+use addax_api::access::AccessPolicy;
 use addax_api::recovery::RecoveryAction;
 use addax_api::replica::ReplicaSource;
 use addax_api::{
     Engine, InstanceManager, Node, Orphan, Replica, ReplicaAddress, Setting, Snapshot, Volume, VolumeAttachment,
     VolumeConfig,
 };
+use addax_proto::engine_v1 as pb;
+pub use addax_proto::engine_v1::Verdict;
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::Value;
@@ -259,7 +261,7 @@ pub enum Severity {
 /// The executor records a failed call in [`AgentView::failures`](crate::model::observed::AgentView::failures) under
 /// [`AgentCall::target`], and clears the entry when a later call for the same target succeeds. The plan does not repeat
 /// the call before the entry's `retry_at`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum AgentCall {
     /// Register a disk, or update its desired configuration.
     PutDisk {
@@ -338,38 +340,10 @@ pub enum AgentCall {
     },
     /// Open a volume: increment the epoch, fence the replicas, then start the mirror and the frontend.
     StartEngine {
-        /// The volume.
-        volume: String,
-        /// Its recorded size.
-        size_bytes: i64,
-        /// The replicas to use, by name.
-        replicas: Vec<(String, ReplicaAddress)>,
-        /// The hosts that may connect.
-        allowed_hosts: Vec<String>,
+        /// The request, without its access policy.
+        request: Box<pb::StartEngineRequest>,
         /// Access policy. The executor adds the hosts' keys.
         access_policy: AccessPolicy,
-        /// The frontend through which hosts access the volume.
-        frontend: Frontend,
-        /// Whether the volume supports reservations.
-        reservations: bool,
-        /// UUID of the namespace.
-        uuid: String,
-        /// Whether checksums are kept.
-        checksums: bool,
-        /// Whether every write is durable before it is acknowledged.
-        write_through: bool,
-        /// The logical sector size in bytes, or 0 for the default.
-        sector_size: u32,
-        /// Whether connections to replicas on other nodes use TLS.
-        encrypt_replica_traffic: bool,
-        /// The number of replicas that the volume should have.
-        replica_count: u32,
-        /// Replicas that the node is known not to reach. The open tries them, but does not wait for them.
-        unreachable: Vec<String>,
-        /// See [`AgentCall::SetMovable`].
-        movable: bool,
-        /// Engine image of a dedicated process (empty for the installed binary). `None` uses the node's shared process.
-        own_process: Option<String>,
     },
     /// Close a volume cleanly.
     StopEngine {
@@ -401,33 +375,15 @@ pub enum AgentCall {
         /// Access policy. The executor adds the hosts' keys.
         access_policy: AccessPolicy,
     },
-    /// Set the volume's requested replica count, which determines whether a replica that is out of space may leave the
-    /// in-sync set (space, rule 27).
-    SetReplicaCount {
+    /// Replace the settings of an engine.
+    ConfigureEngine {
         /// The volume.
         volume: String,
-        /// The requested number.
-        count: u32,
-        /// Whether slow replicas stay in sync although the volume does not need them.
-        keep_slow: bool,
-    },
-    /// Declare whether the attachment can move to another node. If it cannot, the engine does not keep a host's I/O
-    /// waiting for a verdict (rule 34).
-    SetMovable {
-        /// The volume.
-        volume: String,
-        /// Whether the attachment can move.
-        movable: bool,
+        /// The settings.
+        settings: pb::EngineSettings,
     },
     /// Answer an engine's [`VerdictWait`](crate::model::observed::VerdictWait). A round that is over ignores it.
-    SetVerdict {
-        /// The volume.
-        volume: String,
-        /// The round that is answered.
-        round: u64,
-        /// The answer.
-        verdict: Verdict,
-    },
+    SetVerdict(pb::SetVerdictRequest),
     /// Offer a volume's standby path, or update it.
     SetPath {
         /// The volume.
@@ -498,7 +454,7 @@ pub enum AgentCall {
         bytes_per_second: i64,
     },
     /// Revert an open volume to a snapshot while host access is denied. The result appears in the membership record.
-    RevertVolume(Revert),
+    RevertVolume(pb::RevertSnapshotRequest),
     /// Copy a snapshot to a replica from other replicas. The receiving replica reports the progress.
     CopySnapshot(SnapshotCopying),
     /// Delete a snapshot from a replica. Data that its children need is merged into them.
@@ -510,13 +466,10 @@ pub enum AgentCall {
     },
 }
 
-/// When an engine may eject half or more of its in-sync replicas (rule 34).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    /// Now, because no other node can use them.
-    Eject,
-    /// Only when a host's I/O waits for them.
-    EjectWhenAwaited,
+/// Converts the address of a replica for a request.
+pub fn endpoint(replica: String, address: ReplicaAddress) -> pb::ReplicaEndpoint {
+    let ReplicaAddress { agent, traddr, trsvcid, nqn } = address;
+    pb::ReplicaEndpoint { replica, agent, address: Some(pb::Address { traddr, trsvcid: trsvcid.into(), nqn }) }
 }
 
 /// Parameters for copying a snapshot to a replica.
@@ -571,21 +524,6 @@ pub struct Recovery {
     pub not_after: Option<Timestamp>,
 }
 
-/// An attempt to revert a volume.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Revert {
-    /// The volume.
-    pub volume: String,
-    /// UUID of the snapshot.
-    pub snapshot: String,
-    /// UUID of the attempt, which also identifies the new head.
-    pub head: String,
-    /// Where in the volume's history the request was accepted.
-    pub accepted: Option<Box<addax_api::facts::Binding>>,
-    /// The replicas that have the snapshot.
-    pub holders: Vec<String>,
-}
-
 /// The subject of an agent call. Failures are recorded per target.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum CallTarget {
@@ -601,7 +539,9 @@ pub enum CallTarget {
     Path(String),
     /// A trim, by the volume's name.
     Trim(String),
-    /// A verdict or a declaration of mobility, by the volume's name.
+    /// The settings of an engine, by the volume's name.
+    Settings(String),
+    /// A verdict, by the volume's name.
     Verdict(String),
     /// A disk, by its name on the node.
     Disk(String),
@@ -646,19 +586,18 @@ impl AgentCall {
             AgentCall::StartReplica { name, .. }
             | AgentCall::StopReplica { name }
             | AgentCall::DeleteReplica { name, .. } => CallTarget::Replica(name.clone()),
-            AgentCall::StartEngine { volume, .. }
-            | AgentCall::StopEngine { volume }
-            | AgentCall::SetReplicaCount { volume, .. }
-            | AgentCall::SetAllowedHosts { volume, .. } => CallTarget::Engine(volume.clone()),
+            AgentCall::StartEngine { request, .. } => CallTarget::Engine(request.volume.clone()),
+            AgentCall::StopEngine { volume } | AgentCall::SetAllowedHosts { volume, .. } => {
+                CallTarget::Engine(volume.clone())
+            }
             AgentCall::AddReplica { volume, replica, .. } | AgentCall::RemoveReplica { volume, replica } => {
                 CallTarget::Member(volume.clone(), replica.clone())
             }
             AgentCall::PutImage { name, .. } | AgentCall::RemoveImage(name) => CallTarget::Image(name.clone()),
             AgentCall::SetPath { volume, .. } | AgentCall::RemovePath { volume } => CallTarget::Path(volume.clone()),
             AgentCall::UseImage(_) => CallTarget::Program,
-            AgentCall::SetMovable { volume, .. } | AgentCall::SetVerdict { volume, .. } => {
-                CallTarget::Verdict(volume.clone())
-            }
+            AgentCall::ConfigureEngine { volume, .. } => CallTarget::Settings(volume.clone()),
+            AgentCall::SetVerdict(request) => CallTarget::Verdict(request.volume.clone()),
             AgentCall::TrimVolume { volume, .. } => CallTarget::Trim(volume.clone()),
             AgentCall::SetProbes(_) => CallTarget::Probes,
             AgentCall::SetRebuildLimit { .. } => CallTarget::RebuildLimit,

@@ -29,6 +29,7 @@ use addax_api::{
     Address, BackingImage, Engine, EngineImage, InstanceManager, InstanceState, Node, Orphan, RecurringJob, Replica,
     Setting, Snapshot, SupportBundle, Volume, VolumeAttachment, VolumeConfig, name,
 };
+use addax_proto::engine_v1::EngineSettings;
 use jiff::{SignedDuration, Timestamp};
 
 use crate::model::action::{Action, AgentCall, CallTarget, Kind, ObjectRef, Verdict};
@@ -366,12 +367,8 @@ pub struct AgentEngine {
     pub unsupported: bool,
     /// The replicas that it has found rolled back.
     pub rollbacks: BTreeMap<String, addax_api::volume::Rollback>,
-    /// The replica count that it was given last; `None` if its agent does not support one.
-    pub replica_count: Option<u32>,
-    /// Whether the engine keeps slow replicas in sync, or `None` if the agent does not support that choice.
-    pub keep_slow: Option<bool>,
-    /// Whether it was told that its attachment can move; `None` if its agent does not support that.
-    pub movable: Option<bool>,
+    /// The settings that its agent has stored, if it reports any.
+    pub settings: Option<EngineSettings>,
     /// Set while it waits for a verdict on its lost replicas.
     pub verdict_wait: Option<VerdictWait>,
     /// The replicas that it uses or has ejected.

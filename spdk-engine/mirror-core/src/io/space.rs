@@ -32,7 +32,7 @@ impl Mirror {
             _ => {}
         }
         let config = &self.gate.config;
-        let requested = self.replica_count.map_or(config.in_sync.len(), |count| count as usize);
+        let requested = self.settings.requested().map_or(config.in_sync.len(), |count| count as usize);
         holders.len() >= config.members_min() && holders.len() * 2 >= requested
     }
 

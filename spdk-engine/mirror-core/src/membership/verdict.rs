@@ -32,6 +32,7 @@ use crate::events::{Action, DropReason, Event, Nanos, Op, StopReason};
 use crate::io::host::{HostOp, Stage};
 use crate::membership::record::ReplicaId;
 use crate::mirror::legs::{Leg, LegMask, Link, Role};
+use crate::mirror::params::Settings;
 use crate::mirror::{Lifecycle, Mirror};
 
 /// The decision that ends a wait without moving the volume.
@@ -59,8 +60,6 @@ pub struct VerdictWait {
 /// State of the wait.
 #[derive(Debug)]
 pub(crate) struct Verdicts {
-    /// Whether the attachment can move to another node.
-    pub(crate) movable: bool,
     pub(crate) wait: Option<VerdictWait>,
     /// The unreachable legs of the current round.
     legs: LegMask,
@@ -78,7 +77,6 @@ pub(crate) struct Verdicts {
 impl Verdicts {
     pub(crate) fn new(reopens: u8) -> Self {
         Self {
-            movable: false,
             wait: None,
             legs: LegMask::EMPTY,
             since: 0,
@@ -91,8 +89,8 @@ impl Verdicts {
 }
 
 impl Mirror {
-    pub(crate) fn apply_movable(&mut self, movable: bool) {
-        if std::mem::replace(&mut self.verdicts.movable, movable) != movable {
+    pub(crate) fn apply_settings(&mut self, settings: Settings) {
+        if std::mem::replace(&mut self.settings, settings).movable != settings.movable {
             self.verdicts.legs = LegMask::EMPTY; // Starts a new round, because a verdict depends on this option.
         }
     }
@@ -181,7 +179,7 @@ impl Mirror {
     /// Whether the unreachable replicas are to be ejected because a host waits and the volume stays on this node.
     fn ejects_for_host(&self) -> bool {
         let stays = |wait: &VerdictWait| match wait.verdict {
-            None => !self.verdicts.movable,
+            None => !self.settings.movable,
             Some(verdict) => verdict == Verdict::EjectWhenAwaited,
         };
         self.verdicts.wait.as_ref().is_some_and(stays)
@@ -226,7 +224,7 @@ impl Mirror {
         let needs_legs =
             matches!(self.life, Lifecycle::Draining | Lifecycle::ClosingFlush { .. } | Lifecycle::ClosingMeta);
         // The verdict may still allow a clean close. A volume that can move must not wait for that, since it gets none.
-        let is_undecided = (wait.verdict.is_none() && !self.verdicts.movable) || self.ejects_for_host();
+        let is_undecided = (wait.verdict.is_none() && !self.settings.movable) || self.ejects_for_host();
         let patience = if is_undecided { self.options.grace_long_ns } else { 0 };
         (needs_legs && self.awaits_verdict()).then(|| self.verdicts.since.saturating_add(patience))
     }

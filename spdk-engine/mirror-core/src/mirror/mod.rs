@@ -36,7 +36,7 @@ use crate::membership::straggler::Stragglers;
 use crate::membership::verdict::Verdicts;
 use crate::mirror::legs::{IoEntry, IoIds, IoTable, LegMask, Legs, MetaPart, Owner, Role};
 use crate::mirror::new::{CoreError, check_bounds, open_bitmap, open_gate, open_legs};
-use crate::mirror::params::{OpenParams, Options};
+use crate::mirror::params::{OpenParams, Options, Settings};
 use crate::ops::expand::Expansion;
 use crate::ops::revert::Revert;
 use crate::ops::snapshot::Snapshot;
@@ -119,8 +119,7 @@ pub struct Mirror {
     /// No in-sync replica is certain to hold every acknowledged write, and hosts that may have seen the lost writes are
     /// still attached.
     pub(crate) hosts_must_detach: bool,
-    /// Requested number of replicas, or `None` until the driver has reported it.
-    pub(crate) replica_count: Option<u32>,
+    pub(crate) settings: Settings,
     /// Time of the current input.
     pub(crate) now: Nanos,
     /// Legs that must complete a write before it is acknowledged: required legs and mirrored rebuild targets.
@@ -224,7 +223,7 @@ impl Mirror {
             expansion: None,
             life: Lifecycle::Running,
             hosts_must_detach: params.hosts_must_detach,
-            replica_count: None,
+            settings: Settings::default(),
             now: 0,
             expected: LegMask::EMPTY,
             ready: VecDeque::new(),
@@ -281,10 +280,8 @@ impl Mirror {
             Input::LegInstance { leg, instance } => self.apply_leg_instance(leg, &instance),
             Input::LegCloned { leg } => self.legs.get_mut(leg).into_iter().for_each(|leg| leg.cloned = true),
             Input::HostsDetached => self.apply_hosts_detached(),
-            Input::ReplicaCount { count } => self.replica_count = Some(count),
-            Input::KeepSlow { keep } => self.slowness.keeps = keep,
+            Input::Configure(settings) => self.apply_settings(settings),
             Input::LegFenced { leg } => self.apply_leg_fenced(leg, out),
-            Input::Movable { movable } => self.apply_movable(movable),
             Input::Verdict { round, verdict } => self.apply_verdict(round, verdict),
             Input::UpdateLogged { update } => self.gate.logged(update),
             Input::UpdateAnswer { update, outcome } => self.apply_update_answer(now, update, outcome, out),

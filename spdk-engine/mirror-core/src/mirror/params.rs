@@ -198,3 +198,22 @@ impl OpenParams {
         self.log.as_ref().map_or(0, |log| log.reopens)
     }
 }
+
+/// The settings that can change while a mirror is open. The default applies until the driver sends others.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Settings {
+    /// The number of replicas that the volume should have (space, rule 27), or 0 if that is unknown.
+    pub replica_count: u32,
+    /// Whether slow replicas are only reported, even if the volume does not need them (rule 34).
+    pub keep_slow: bool,
+    /// Whether the attachment can move to another node (rule 34).
+    pub movable: bool,
+}
+
+impl Settings {
+    /// Returns the number of replicas that the volume should have, if that is known.
+    pub(crate) fn requested(self) -> Option<u32> {
+        (self.replica_count > 0).then_some(self.replica_count)
+    }
+}

@@ -6,6 +6,7 @@ use crate::integrity::scrub::ScrubStatus;
 use crate::membership::record::{Config, ReplicaId};
 use crate::membership::verdict::VerdictWait;
 use crate::mirror::legs::{Leg, Owner, Role};
+use crate::mirror::params::Settings;
 use crate::rebuild::CopyProgress;
 
 /// Status report of a mirror.
@@ -18,8 +19,8 @@ pub struct Status {
     pub inflight: usize,
     /// The membership store has not confirmed the latest update.
     pub updating: bool,
-    /// Whether the attachment can move to another node, as the driver has reported.
-    pub movable: bool,
+    /// The settings that the driver has sent last.
+    pub settings: Settings,
     /// The wait for a verdict, if half or more of the in-sync replicas are unreachable (rule 34).
     pub verdict_wait: Option<VerdictWait>,
     /// `S` may not shrink further and acknowledgements wait.
@@ -30,10 +31,6 @@ pub struct Status {
     pub held_reads: usize,
     /// Hosts that were attached before the open must detach (rule 1).
     pub hosts_must_detach: bool,
-    /// Requested number of replicas, if the driver has reported it.
-    pub replica_count: Option<u32>,
-    /// See [`crate::Input::KeepSlow`].
-    pub keeps_slow: bool,
     /// Rebuilds in progress.
     pub rebuilds: Vec<Rebuild>,
     /// Rebuild totals since the open.
@@ -147,14 +144,12 @@ impl Mirror {
             config: self.record(),
             inflight: self.host.len(),
             updating: !self.gate.is_caught_up(),
-            movable: self.verdicts.movable,
+            settings: self.settings,
             verdict_wait: self.verdicts.wait.clone(),
             frozen: self.frozen,
             resyncing: self.writes_wait,
             held_reads: self.lease.held,
             hosts_must_detach: self.hosts_must_detach,
-            replica_count: self.replica_count,
-            keeps_slow: self.slowness.keeps,
             rebuilds: self.legs.iter().filter(|l| l.is_mirrored_rebuild_target() || l.unequal).map(rebuild).collect(),
             healed: self.copies.healed,
             lost: self.legs.iter().filter(|l| !l.is_up() && l.role != Role::Dropped).map(|l| l.id).collect(),

@@ -103,7 +103,7 @@ impl Mirror {
             self.missed.retain(|record| record.replica.is_some());
         }
         let staying = || self.legs.mask(|leg| leg.role == Role::Member && leg.eject.is_none()).len();
-        if !self.missed.is_empty() && self.replica_count.is_some_and(|count| staying() >= count as usize) {
+        if !self.missed.is_empty() && self.settings.requested().is_some_and(|count| staying() >= count as usize) {
             self.missed.clear();
         }
     }

@@ -74,8 +74,6 @@ pub(crate) struct Slowness {
     /// Start of the current window, and of the collection of writes, which may span several windows.
     window_began: Nanos,
     writes_began: Nanos,
-    /// See [`crate::Input::KeepSlow`].
-    pub(crate) keeps: bool,
     /// Legs that receive only probes.
     pub(crate) probed: LegMask,
     /// Legs that are on trial.
@@ -272,7 +270,7 @@ impl Mirror {
     /// Whether enough fast in-sync replicas remain without this leg. That is unknown until the driver has reported the
     /// requested count. If slow replicas are to be kept, every leg counts as needed.
     fn can_spare(&self, id: LegId) -> bool {
-        let Some(requested) = self.replica_count.filter(|_| !self.slowness.keeps) else { return false };
+        let Some(requested) = self.settings.requested().filter(|_| !self.settings.keep_slow) else { return false };
         let fast = self.legs.mask(|leg| leg.id != id && leg.is_source() && !leg.gauge.history.is_suspect());
         let majority = if injected!(self.options, Rule34SlowBelowMajority) { 1 } else { requested as usize / 2 + 1 };
         fast.len() >= majority.max(self.gate.config.members_min())

@@ -7,7 +7,8 @@ use crate::common::{self, MS, Meta, config, geometry, regions, replica, with_bit
 use mirror_core::format::{META_BLOCK_BYTES, RegionBits, decode_bits};
 use mirror_core::{
     Action, Config, ConfigVersion, DropReason, Event, Head, HeadId, HostId, Input, IoId, LegError, LegId, MetaOp,
-    Mirror, Op, Options, Payload, ReplicaId, RevertError, SnapshotError, SnapshotId, UpdateId, UpdateOutcome, Verdict,
+    Mirror, Op, Options, Payload, ReplicaId, RevertError, Settings, SnapshotError, SnapshotId, UpdateId, UpdateOutcome,
+    Verdict,
 };
 use proptest::prelude::*;
 
@@ -275,7 +276,7 @@ impl Any {
             Step::Logged => {
                 self.updates.last().map_or(Input::Tick, |(update, ..)| Input::UpdateLogged { update: *update })
             }
-            Step::Movable(movable) => Input::Movable { movable },
+            Step::Movable(movable) => Input::Configure(Settings { movable, ..Settings::default() }),
             Step::Verdict(verdict) => {
                 Input::Verdict { round: self.core.status().verdict_wait.map_or(0, |wait| wait.round), verdict }
             }

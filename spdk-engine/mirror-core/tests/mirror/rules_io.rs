@@ -2,7 +2,7 @@
 
 use crate::common::{self, BLOCKS, Bench, MS, params, replica, set};
 use mirror_core::{
-    CoreError, DropReason, Event, HostError, HostId, Input, LegError, LegId, Mirror, Op, Payload, StopReason,
+    CoreError, DropReason, Event, HostError, HostId, Input, LegError, LegId, Mirror, Op, Payload, Settings, StopReason,
     UpdateReason,
 };
 
@@ -289,7 +289,7 @@ fn no_space_on_a_rebuild_target_ends_its_rebuild_and_the_host_hears_nothing_of_i
 #[test]
 fn replica_that_fails_a_repair_leaves_before_the_write_completes() {
     let mut b = Bench::of(&["a", "b"]);
-    b.input(Input::ReplicaCount { count: 3 });
+    b.input(Input::Configure(Settings { replica_count: 3, ..Settings::default() }));
     let w = b.write(0, 4);
     b.reply(w, 0, Ok(()));
     b.reply(w, 1, Err(LegError::NoSpace));

@@ -3,7 +3,8 @@
 use crate::common::{Bench, MS, Meta, REGION, opened, params, replica, set, warm, with_bits};
 use mirror_core::format::ReplicaState;
 use mirror_core::{
-    ConfigNumber, CoreError, DropReason, Epoch, Event, Input, LegError, LegId, MetaOp, Mirror, Op, UpdateReason,
+    ConfigNumber, CoreError, DropReason, Epoch, Event, Input, LegError, LegId, MetaOp, Mirror, Op, Settings,
+    UpdateReason,
 };
 
 fn add(b: &mut Bench, leg: u32, name: &str) {
@@ -96,7 +97,7 @@ fn rule_06_a_member_that_is_welcome_again_carries_the_record_before_anything_is_
     b.settle_meta();
     let w = b.write(1, 1);
     // The mirror waits for a verdict, so b cannot leave when its grace window expires.
-    b.input(Input::Movable { movable: true });
+    b.input(Input::Configure(Settings { movable: true, ..Settings::default() }));
     b.advance(1000 * MS);
     b.back(1);
     b.finish_meta(&b.metas[0].clone(), Ok(()));

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mirror_core::{
-    Action, DropReason, Event, HostId, Input, LegError, LegId, Mirror, Nanos, Op, Payload, UpdateOutcome,
+    Action, DropReason, Event, HostId, Input, LegError, LegId, Mirror, Nanos, Op, Payload, Settings, UpdateOutcome,
 };
 use proptest::prelude::*;
 
@@ -100,7 +100,7 @@ impl Load {
         for leg in 0..count {
             load.queues[leg].slice_end = load.below(SLICE);
         }
-        load.apply(Input::ReplicaCount { count: count as u32 });
+        load.apply(Input::Configure(Settings { replica_count: count as u32, ..Settings::default() }));
         load
     }
 
@@ -366,7 +366,7 @@ fn rule_34_two_of_five_replicas_can_leave() {
 fn rule_34_a_slow_replica_that_must_stay_is_reported_until_it_recovers() {
     let slow = Device { service: 30 * MS, ..FAST };
     let mut kept = Load::new(&[FAST, FAST, slow], 2, 50, 1);
-    kept.apply(Input::KeepSlow { keep: true });
+    kept.apply(Input::Configure(Settings { replica_count: 3, keep_slow: true, ..Settings::default() }));
     let strict = Load::strict(&[FAST, FAST, slow], 2, 50, 1, 3);
     let pair = Load::new(&[FAST, slow], 2, 50, 1);
     for mut load in [kept, strict, pair] {

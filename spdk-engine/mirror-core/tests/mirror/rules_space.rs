@@ -1,7 +1,7 @@
 //! Rule 27: replicas that run out of space.
 
 use crate::common::{Bench, MS, REGION, opened, params, set, warm};
-use mirror_core::{DropReason, HostError, Input, LegError, LegId, MetaOp, Op};
+use mirror_core::{DropReason, HostError, Input, LegError, LegId, MetaOp, Op, Settings};
 
 const FULL: Result<(), LegError> = Err(LegError::NoSpace);
 
@@ -22,7 +22,7 @@ fn rule_27_a_full_replica_leaves_if_min_in_sync_and_half_of_the_requested_count_
     ] {
         let case = format!("{holders} of {members} take it, minInSync {min}, {count} requested");
         let mut b = Bench::automatic(params(&names[..members], &[], min));
-        b.input(Input::ReplicaCount { count });
+        b.input(Input::Configure(Settings { replica_count: count, ..Settings::default() }));
         let w = b.write(0, 4);
         (0..members).for_each(|leg| b.reply(w, leg as u32, if leg < holders { Ok(()) } else { FULL }));
         assert_eq!(b.result_of(w), None, "{case}");

@@ -1,7 +1,9 @@
 //! Rule 34: an engine that has lost half of its replicas learns first whether other nodes can use them.
 
 use crate::common::{Bench, MS, params, set};
-use mirror_core::{Event, HostError, Input, LegError, StopReason, UpdateOutcome, UpdateReason, Verdict, VerdictWait};
+use mirror_core::{
+    Event, HostError, Input, LegError, Settings, StopReason, UpdateOutcome, UpdateReason, Verdict, VerdictWait,
+};
 
 const THREE: [&str; 3] = ["a", "b", "c"];
 
@@ -10,7 +12,7 @@ fn mirror(members: &[&str], movable: bool) -> Bench {
     let mut p = params(members, &[], 1);
     p.legs[0].local = true;
     let mut b = Bench::automatic(p);
-    b.input(Input::Movable { movable });
+    b.input(Input::Configure(Settings { movable, ..Settings::default() }));
     b
 }
 
@@ -62,7 +64,7 @@ fn rule_34_an_engine_that_can_move_does_not_eject_for_a_host() {
     b.settle_io();
     pass(&mut b, 60_000);
     assert!(b.updates.is_empty());
-    b.input(Input::Movable { movable: false });
+    b.input(Input::Configure(Settings { movable: false, ..Settings::default() }));
     assert_eq!(b.asked().next.in_sync, set(&["a"]));
 }
 

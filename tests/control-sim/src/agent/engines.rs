@@ -156,7 +156,7 @@ impl Agent {
             allowed_hosts: request.allowed_hosts,
             access_policy: request.access_policy,
             image_state: program,
-            movable: Some(request.movable),
+            settings: request.settings,
             integrity: Some(pb::Integrity::default()),
             ..pb::Engine::default()
         };
@@ -203,6 +203,23 @@ impl Agent {
 
     pub(super) async fn set_movable(self, request: pb::SetMovableRequest) -> RpcResult<pb::Engine> {
         self.engine(&request.volume, |engine| engine.movable = Some(request.movable))
+    }
+
+    pub(super) async fn set_replica_count(self, request: pb::SetReplicaCountRequest) -> RpcResult<pb::Engine> {
+        self.engine(&request.volume, |engine| {
+            engine.replica_count = Some(request.count);
+            engine.keep_slow = Some(request.keep_slow);
+        })
+    }
+
+    pub(super) async fn configure_engine(self, request: pb::ConfigureEngineRequest) -> RpcResult<pb::Engine> {
+        self.engine(&request.volume, |engine| {
+            engine.settings = request.settings.or(engine.settings);
+            if let Some(hosts) = request.hosts {
+                engine.allowed_hosts = hosts.nqns;
+                engine.access_policy = hosts.access_policy;
+            }
+        })
     }
 
     pub(super) async fn set_verdict(self, request: pb::SetVerdictRequest) -> RpcResult<pb::Engine> {

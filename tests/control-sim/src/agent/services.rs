@@ -112,11 +112,12 @@ service! {
         trim_volume(TrimVolumeRequest) -> Engine;
         set_path(SetPathRequest) -> Path;
         remove_path(RemovePathRequest) -> RemovePathResponse;
+        configure_engine(ConfigureEngineRequest) -> Engine;
+        set_replica_count(SetReplicaCountRequest) -> Engine;
         set_movable(SetMovableRequest) -> Engine;
         set_verdict(SetVerdictRequest) -> Engine;
     } not modelled {
         get_engine(GetEngineRequest) -> Engine;
-        set_replica_count(SetReplicaCountRequest) -> Engine;
         list_engines(ListEnginesRequest) -> ListEnginesResponse;
         delete_snapshot(DeleteSnapshotRequest) -> DeleteSnapshotResponse;
     }

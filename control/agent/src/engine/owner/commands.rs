@@ -42,13 +42,10 @@ impl Owner {
                 let result = self.set_hosts(hosts, access_policy).await;
                 let _ = reply.send(result.map(|()| self.describe()));
             }
-            Command::SetReplicaCount { count, keep_slow, reply } => {
-                let result = self.keep(DesiredEngine { replica_count: count, keep_slow, ..self.desired.clone() }).await;
-                self.settle_replica_count().await;
-                let _ = reply.send(result.map(|()| self.describe()));
-            }
-            Command::SetMovable { movable, reply } => {
-                let result = self.keep(DesiredEngine { movable, ..self.desired.clone() }).await;
+            Command::Configure { change, reply } => {
+                let settings = change.applied_to(self.desired.settings);
+                let result = self.keep(DesiredEngine { settings, ..self.desired.clone() }).await;
+                self.settle_settings().await;
                 self.refresh(true).await;
                 let _ = reply.send(result.map(|()| self.describe()));
             }
@@ -137,8 +134,7 @@ impl Owner {
         let hosts_changed = desired.allowed_hosts != self.desired.allowed_hosts;
         let policy_changed = desired.access_policy != self.desired.access_policy;
         self.keep(desired).await?;
-        self.settle_replica_count().await;
-        self.settle_movable().await;
+        self.settle_settings().await;
         if policy_changed && !hosts_changed {
             self.allow_hosts().await?;
         }

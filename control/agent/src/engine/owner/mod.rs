@@ -65,8 +65,8 @@ use super::device::Device;
 use super::log::EngineLog;
 use super::open::{FailedAttempts, OpenFailure, Opened, Progress};
 use super::{
-    BegunRestore, DesiredStore, EngineContext, FailedDeletions, Fill, LoadChange, RevertRequest, SettledReplicas,
-    Signals,
+    BegunRestore, DesiredStore, EngineContext, FailedDeletions, Fill, LoadChange, RevertRequest, SettingsChange,
+    SettledReplicas, Signals,
 };
 use crate::backup::JobExport;
 use crate::error::AgentError;
@@ -97,8 +97,7 @@ pub(super) enum Command {
     AddReplica { member: DesiredMember, reply: Reply<pb::Engine> },
     RemoveReplica { replica: String, reply: Reply<pb::Engine> },
     SetHosts { hosts: Vec<String>, access_policy: AccessPolicy, reply: Reply<pb::Engine> },
-    SetReplicaCount { count: u32, keep_slow: bool, reply: Reply<pb::Engine> },
-    SetMovable { movable: bool, reply: Reply<pb::Engine> },
+    Configure { change: SettingsChange, reply: Reply<pb::Engine> },
     SetVerdict { round: u64, verdict: Verdict, reply: Reply<pb::Engine> },
     Snapshot { snapshot: Uuid, reply: Reply<pb::Snapshot> },
     Revert { request: RevertRequest, reply: Reply<pb::RevertedVolume> },
@@ -146,10 +145,8 @@ struct Open {
     hosts_must_detach: bool,
     /// Data corruption that the mirror has detected.
     integrity: Option<MirrorIntegrity>,
-    /// The replica count set in the mirror, if the mirror reports one.
-    replica_count: Option<u32>,
-    /// Whether the mirror keeps slow replicas, or `None` if the data plane does not support that choice.
-    keep_slow: Option<bool>,
+    /// The settings that the mirror is known to have.
+    settings: Option<pb::EngineSettings>,
     /// The mirror's state under rule 34.
     verdicts: verdicts::Verdicts,
     cutoff: cutoff::Cutoff,

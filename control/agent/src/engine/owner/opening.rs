@@ -329,8 +329,7 @@ impl Owner {
             resyncing: false,
             hosts_must_detach: opened.hosts_must_detach,
             integrity: None,
-            replica_count: Some(0),
-            keep_slow: None,
+            settings: None,
             verdicts: super::verdicts::Verdicts::new(),
             cutoff: super::cutoff::Cutoff::default(),
             departures: Vec::new(),
@@ -342,7 +341,7 @@ impl Owner {
             closing: opened.closing,
             stop_updates,
         }));
-        self.settle_replica_count().await;
+        self.settle_settings().await;
         self.export().await;
         self.signals.stale();
     }

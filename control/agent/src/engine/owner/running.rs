@@ -13,7 +13,6 @@
 //! replica reports a newer epoch, the owner checks the membership record, which is authoritative.
 
 use std::collections::BTreeSet;
-use std::num::NonZeroU32;
 
 use addax_api::volume::Rollback;
 use addax_proto::engine_v1 as pb;
@@ -22,7 +21,6 @@ use tokio::time::Instant;
 
 use super::{Owner, Phase, REPAIR_BACKOFF_MAX, REPAIR_BACKOFF_MIN};
 use crate::engine::build;
-use crate::engine::device::Device;
 use crate::engine::open::boot_id_of;
 use crate::error::AgentError;
 use crate::membership_store::checkpoint_to_api;
@@ -81,9 +79,7 @@ impl Owner {
         open.frozen = mirror.frozen;
         open.resyncing = mirror.resyncing;
         open.integrity = mirror.integrity;
-        open.replica_count = mirror.replica_count;
-        open.keep_slow = mirror.keep_slow;
-        open.verdicts.observe(mirror.movable, mirror.verdict_wait);
+        open.verdicts.observe(mirror.verdict_wait);
         open.departures = mirror.departures;
         match mirror.state {
             MirrorState::Stopped => {
@@ -108,7 +104,6 @@ impl Owner {
         if let Err(error) = build::detach_others(&open.plane.client, &open.identity.volume, wanted).await {
             tracing::warn!(volume = %self.desired.volume, %error, "cannot detach the legs that the mirror has dropped");
         }
-        self.settle_movable().await;
         if self.needs_repair() {
             self.repair_backoff = REPAIR_BACKOFF_MIN;
             self.schedule_repair();
@@ -125,34 +120,23 @@ impl Owner {
         let Phase::Open(open) = &self.phase else { return false };
         open.unexported.is_some()
             || (self.has_awaited_facts() && !open.closing)
-            || self.unsent_replica_count().is_some()
-            || open.verdicts.differs(self.desired.movable)
+            || open.settings != Some(self.desired.settings)
             || !self.lost_legs().is_empty()
             || !self.unconnected_targets().is_empty()
     }
 
-    fn unsent_replica_count(&self) -> Option<NonZeroU32> {
-        let Phase::Open(open) = &self.phase else { return None };
-        let count = NonZeroU32::new(self.desired.replica_count)?;
-        let differs = open.replica_count.is_some_and(|known| known != count.get())
-            || open.keep_slow.is_some_and(|known| known != self.desired.keep_slow);
-        differs.then_some(count)
-    }
-
-    /// Sends the requested replica count to the mirror if it differs.
-    pub(super) async fn settle_replica_count(&mut self) {
-        let (Some(count), Phase::Open(open)) = (self.unsent_replica_count(), &mut self.phase) else { return };
-        let Device { client, name: mirror } = &open.device;
-        let keep_slow = open.keep_slow.map(|_| self.desired.keep_slow);
-        match client.addax_mirror_set_replica_count(mirror, count, keep_slow).await {
-            Ok(()) => {
-                open.replica_count = Some(count.get());
-                open.keep_slow = keep_slow;
-            }
-            Err(error) => {
-                tracing::warn!(volume = %self.desired.volume, %error, "cannot set the mirror's replica count yet");
-                self.schedule_repair();
-            }
+    /// Sends the settings to the mirror, unless it is known to have them.
+    pub(super) async fn settle_settings(&mut self) {
+        let settings = self.desired.settings;
+        let Phase::Open(open) = &mut self.phase else { return };
+        if open.settings == Some(settings) {
+            return;
+        }
+        let result = open.device.configure(settings).await;
+        open.settings = result.is_ok().then_some(settings);
+        if let Err(error) = result {
+            tracing::warn!(volume = %self.desired.volume, %error, "cannot pass the settings to the mirror yet");
+            self.schedule_repair();
         }
     }
 
@@ -193,7 +177,7 @@ impl Owner {
         if matches!(&self.phase, Phase::Open(open) if open.unexported.is_some() || self.has_awaited_facts()) {
             self.export().await;
         }
-        self.settle_replica_count().await;
+        self.settle_settings().await;
         let disconnected = [self.lost_legs(), self.unconnected_targets()].concat();
         if let Phase::Open(open) = &mut self.phase {
             disconnected.into_iter().for_each(|member| open.lookups.start(&self.context.peers, member));

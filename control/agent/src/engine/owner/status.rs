@@ -103,9 +103,10 @@ impl Owner {
                 .iter()
                 .map(|(replica, found)| (replica.clone(), describe_rollback(*found)))
                 .collect(),
-            replica_count: Some(self.desired.replica_count),
-            keep_slow: Some(self.desired.keep_slow),
-            movable: Some(self.desired.movable),
+            settings: Some(self.desired.settings),
+            replica_count: Some(self.desired.settings.replica_count),
+            keep_slow: Some(self.desired.settings.keep_slow),
+            movable: Some(self.desired.settings.movable),
             verdict_wait: open.and_then(|open| open.verdicts.describe()),
             image_state: self.desired.own_port.map(|_| {
                 let reported = self.context.plane.borrow().program.clone().unwrap_or_default();

@@ -3,7 +3,7 @@
 //! *Invariants.* Every mirror counts its rounds from the start, so the rounds that managers see have a random offset.
 //! A verdict that was meant for an earlier mirror of the volume therefore has no effect.
 //!
-//! *Failures.* A declaration of mobility that does not reach the mirror is retried. Managers repeat their verdicts.
+//! *Failures.* Managers repeat a verdict that does not reach the mirror.
 
 use addax_proto::engine_v1 as pb;
 use engine_rpc::VerdictWait;
@@ -16,23 +16,16 @@ use crate::error::AgentError;
 /// What the owner last read from one mirror.
 pub(super) struct Verdicts {
     round_offset: u64,
-    movable: Option<bool>,
     wait: Option<VerdictWait>,
 }
 
 impl Verdicts {
     pub(super) fn new() -> Self {
-        Self { round_offset: Uuid::new_v4().as_u64_pair().1, movable: None, wait: None }
+        Self { round_offset: Uuid::new_v4().as_u64_pair().1, wait: None }
     }
 
-    pub(super) fn observe(&mut self, movable: Option<bool>, wait: Option<VerdictWait>) {
-        self.movable = movable;
+    pub(super) fn observe(&mut self, wait: Option<VerdictWait>) {
         self.wait = wait;
-    }
-
-    /// Returns whether the mirror has another declaration than `movable`.
-    pub(super) fn differs(&self, movable: bool) -> bool {
-        self.movable == Some(!movable)
     }
 
     /// Returns whether the mirror has lost half or more of its replicas, and has not ejected them.
@@ -57,22 +50,6 @@ impl Verdicts {
 }
 
 impl Owner {
-    /// Tells the mirror whether the attachment can move, if it has another declaration.
-    pub(super) async fn settle_movable(&mut self) {
-        let movable = self.desired.movable;
-        let Phase::Open(open) = &mut self.phase else { return };
-        if !open.verdicts.differs(movable) {
-            return;
-        }
-        match open.device.client.addax_mirror_set_movable(&open.device.name, movable).await {
-            Ok(()) => open.verdicts.movable = Some(movable),
-            Err(error) => {
-                tracing::warn!(volume = %self.desired.volume, %error, "cannot tell the mirror whether it can move yet");
-                self.schedule_repair();
-            }
-        }
-    }
-
     pub(super) async fn set_verdict(&mut self, round: u64, verdict: Verdict) -> Result<(), AgentError> {
         let Phase::Open(open) = &self.phase else { return Ok(()) };
         let round = round.wrapping_sub(open.verdicts.round_offset);

@@ -928,3 +928,19 @@ async fn a_stop_whose_caller_is_gone_still_removes_the_engine() {
     };
     tokio::time::timeout(Duration::from_secs(60), removed).await.unwrap();
 }
+
+#[tokio::test]
+async fn a_data_plane_of_version_0_1_gets_changed_settings_through_its_own_calls() {
+    let cluster = cluster(1).await;
+    cluster.open(0).await;
+    let node = &cluster.nodes[0];
+    let unknown = (engine_rpc::code::METHOD_NOT_FOUND, "Method not found".to_owned());
+    node.plane.state.lock().unwrap().failing.insert("addax_mirror_configure".to_owned(), unknown);
+    let settings = Some(pb::EngineSettings { replica_count: 3, movable: true, ..Default::default() });
+    for _ in 0..2 {
+        let request = pb::ConfigureEngineRequest { volume: "v".to_owned(), settings, hosts: None };
+        assert_eq!(node.services.engines.configure(request).await.unwrap().settings, settings);
+    }
+    let called = node.plane.state.lock().unwrap().called("addax_mirror_set_");
+    assert_eq!(called, ["addax_mirror_set_replica_count", "addax_mirror_set_movable"]);
+}

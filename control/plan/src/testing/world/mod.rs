@@ -20,7 +20,8 @@ use addax_api::placement::DataLocality;
 use addax_api::replica::ReplicaSource;
 use addax_api::volume::{Robustness, VolumeState};
 use addax_api::volume_attachment::{Ticket, TicketParameters, TicketType};
-use addax_api::{InstanceState, ReplicaAddress, ResourceExt, VolumeConfig, VolumeStatus};
+use addax_api::{InstanceState, ResourceExt, VolumeConfig, VolumeStatus};
+use addax_proto::engine_v1 as pb;
 use jiff::{SignedDuration, Timestamp};
 use proptest::prelude::*;
 
@@ -259,11 +260,12 @@ impl World {
                 self.space.forget(name);
                 Ok(())
             }
-            AgentCall::StartEngine { volume, replicas, allowed_hosts, access_policy, own_process, movable, .. } => {
-                self.open(node, volume, replicas, allowed_hosts)?;
-                self.agent(node).engines.get_mut(volume).unwrap().movable = Some(*movable);
-                self.agent(node).engines.get_mut(volume).unwrap().access.access_policy = access_policy.clone();
-                self.agent(node).engines.get_mut(volume).unwrap().program = own_process.as_deref().map(upkeep::started);
+            AgentCall::StartEngine { request, access_policy } => {
+                self.open(node, &request.volume, &request.replicas, &request.allowed_hosts)?;
+                let engine = self.agent(node).engines.get_mut(&request.volume).unwrap();
+                engine.settings = request.settings;
+                engine.access.access_policy = access_policy.clone();
+                engine.program = request.isolated.then(|| upkeep::started(&request.image));
                 Ok(())
             }
             AgentCall::StopEngine { volume } => {
@@ -278,18 +280,14 @@ impl World {
                 engine.access.access_policy = access_policy.clone();
                 Ok(())
             }
-            AgentCall::SetReplicaCount { volume, count, .. } => {
-                self.agent(node).engines.get_mut(volume).unwrap().replica_count = Some(*count);
+            AgentCall::ConfigureEngine { volume, settings } => {
+                self.agent(node).engines.get_mut(volume).unwrap().settings = Some(*settings);
                 Ok(())
             }
-            AgentCall::SetMovable { volume, movable } => {
-                self.agent(node).engines.get_mut(volume).unwrap().movable = Some(*movable);
-                Ok(())
-            }
-            AgentCall::SetVerdict { volume, round, verdict } => {
+            AgentCall::SetVerdict(request @ pb::SetVerdictRequest { volume, round, .. }) => {
                 let wait = self.agent(node).engines.get_mut(volume).unwrap().verdict_wait.as_mut();
                 if let Some(wait) = wait.filter(|wait| wait.round == *round) {
-                    wait.verdict = Some(*verdict);
+                    wait.verdict = Some(request.verdict());
                 }
                 Ok(())
             }
@@ -408,7 +406,7 @@ impl World {
         &mut self,
         node: &str,
         volume: &str,
-        given: &[(String, ReplicaAddress)],
+        given: &[pb::ReplicaEndpoint],
         hosts: &[String],
     ) -> Result<(), &'static str> {
         if self.agent(node).engines.contains_key(volume) {
@@ -417,10 +415,10 @@ impl World {
         let config = self.config(volume).expect("an engine was started without a record");
         let status = self.status(volume);
         let state = status.state;
-        let aside = given.iter().find(|(name, _)| status.is_discarded(name));
+        let aside = given.iter().find(|one| status.is_discarded(&one.replica));
         assert!(aside.is_none(), "an engine was given a copy that was set aside: {aside:?}");
         assert_ne!(state, VolumeState::Deleting, "an engine was started for a volume that is being deleted");
-        let known: BTreeSet<&str> = given.iter().map(|(name, _)| name.as_str()).collect();
+        let known: BTreeSet<&str> = given.iter().map(|one| one.replica.as_str()).collect();
         let mut reached = config.in_sync.clone();
         reached.retain(|name| known.contains(name.as_str()) && self.reaches(node, name));
         if !config.clean && self.network.is_modeled && 2 * reached.len() < config.in_sync.len() {

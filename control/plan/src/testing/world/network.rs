@@ -87,7 +87,7 @@ impl World {
             _ if wait.lost.len() == in_sync.len() => false,
             Some(Verdict::Eject) => true,
             Some(Verdict::EjectWhenAwaited) => self.network.is_awaited,
-            None => false,
+            Some(Verdict::Unspecified) | None => false,
         };
         let is_informed = at(self.network.changed_at) <= wait.since;
         if needs_verdict && may_eject && wait.verdict == Some(Verdict::Eject) && is_informed && !self.has_peer(node) {

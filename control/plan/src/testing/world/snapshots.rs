@@ -7,7 +7,7 @@ use addax_api::revert::{RevertPhase, RevertRequest};
 use addax_api::snapshot::CONDITION_COMPLETE;
 
 use super::*;
-use crate::model::action::{Revert, SnapshotCopying};
+use crate::model::action::SnapshotCopying;
 use crate::snapshot::unwanted;
 use crate::testing::builders::snapshot;
 
@@ -146,7 +146,11 @@ impl World {
     }
 
     /// Records the new head and reopens the volume.
-    pub(super) fn revert(&mut self, node: &str, revert: &Revert) -> Result<(), &'static str> {
+    pub(super) fn revert(
+        &mut self,
+        node: &str,
+        revert: &addax_proto::engine_v1::RevertSnapshotRequest,
+    ) -> Result<(), &'static str> {
         let volume = &revert.volume;
         if !self.is_current(node, volume) {
             return Err("the volume is not open");

@@ -33,9 +33,10 @@ use addax_api::snapshot::SnapshotStatus;
 use addax_api::volume::VolumeConfig;
 use addax_api::volume_attachment::{Ticket, TicketParameters, TicketType};
 use addax_api::{InstanceState, ResourceExt, Snapshot, Time, Volume};
+use addax_proto::engine_v1 as pb;
 
 use super::Pass;
-use crate::model::action::{Action, AgentCall, CallTarget, Revert, Severity};
+use crate::model::action::{Action, AgentCall, CallTarget, Severity};
 use crate::model::hash::uuid;
 use crate::model::observed::{AgentView, Tabled};
 use crate::model::patch;
@@ -288,7 +289,9 @@ fn advance(pass: &mut Pass<'_>, config: &VolumeConfig, revert: &mut RevertStatus
     let volume = pass.name.to_owned();
     let snapshot = revert.snapshot_uuid.clone();
     let head = revert.head.clone();
-    let call = AgentCall::RevertVolume(Revert { volume, snapshot, head, holders, accepted: revert.accepted.clone() });
+    let accepted =
+        revert.accepted.clone().map(|at| pb::Binding { request: at.request, lineage: at.lineage, epoch: at.epoch });
+    let call = AgentCall::RevertVolume(pb::RevertSnapshotRequest { volume, snapshot, head, holders, accepted });
     Some(Action::Agent { node: agent.0, call })
 }
 

@@ -45,7 +45,7 @@ use engine_rpc::{
 };
 use mirror_core::{
     Action, BlockRange, CopySlot, DropReason, Event, HostError, HostId, Input, IoId, LegError, LegId, LegIo, Op,
-    OpenParams, Payload, UpdateId, UpdateOutcome,
+    OpenParams, Payload, Settings, UpdateId, UpdateOutcome,
 };
 use nvme_wire::Status;
 use slab::Slab;
@@ -380,12 +380,10 @@ impl Device {
         self.input(core, Input::HostsDetached);
     }
 
-    /// Sets the number of replicas that the volume should have (rule 27), and whether slow ones stay (rule 34).
-    pub fn set_replica_count(self: &Rc<Self>, core: &Core, count: u32, keep_slow: Option<bool>) {
-        if let Some(keep) = keep_slow {
-            self.input(core, Input::KeepSlow { keep });
-        }
-        self.input(core, Input::ReplicaCount { count });
+    /// Replaces the settings with the result of `change`.
+    pub fn configure(self: &Rc<Self>, core: &Core, change: impl FnOnce(Settings) -> Settings) {
+        let settings = self.machine.borrow().status().settings;
+        self.input(core, Input::Configure(change(settings)));
     }
 
     /// Removes a replica gracefully, including a rebuild target that has no leg. Returns false if the replica is
@@ -507,9 +505,9 @@ impl Device {
             held_reads: status.held_reads,
             hosts_must_detach: status.hosts_must_detach,
             integrity: Some(self.describe_integrity(&status)),
-            replica_count: Some(status.replica_count.unwrap_or(0)),
-            keep_slow: Some(status.keeps_slow),
-            movable: Some(status.movable),
+            replica_count: Some(status.settings.replica_count),
+            keep_slow: Some(status.settings.keep_slow),
+            movable: Some(status.settings.movable),
             verdict_wait: status.verdict_wait.as_ref().map(|wait| self.describe_wait(core, wait)),
             departures: self.departures.borrow().describe(),
             inherited_regions: status.inherited_regions,

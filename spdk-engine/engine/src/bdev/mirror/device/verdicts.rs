@@ -9,11 +9,6 @@ use crate::reactor::Core;
 use crate::reactor::driver::NANOS_PER_MS;
 
 impl Device {
-    /// Declares whether the attachment can move to another node.
-    pub fn set_movable(self: &Rc<Self>, core: &Core, movable: bool) {
-        self.input(core, Input::Movable { movable });
-    }
-
     /// Delivers the verdict for a round. A round that is over ignores it.
     pub fn set_verdict(self: &Rc<Self>, core: &Core, round: u64, verdict: Verdict) {
         self.input(core, Input::Verdict { round, verdict });
