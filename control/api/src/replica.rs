@@ -277,6 +277,11 @@ pub struct ReplicaStatus {
     #[schemars(length(max = 64))]
     pub volume_uuid: String,
 
+    /// The volume's `minInSync` according to the replica's label. It is reported while the volume is in recovery hold.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = 20))]
+    pub min_in_sync: Option<u32>,
+
     /// Facts about the volume that the replica stores.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub facts: Option<Box<crate::facts::VolumeFacts>>,

@@ -70,6 +70,8 @@ pub const CONDITION_SLOW_REPLICA: &str = "SlowReplica";
 pub const REASON_SLOW_EJECTED: &str = "Ejected";
 /// Reason of [`CONDITION_SLOW_REPLICA`]: a slow replica stays in sync, because the volume needs it.
 pub const REASON_SLOW_NEEDED: &str = "Needed";
+/// Condition: why a change of `spec.minInSync` is not complete yet; absent once it is.
+pub const CONDITION_MIN_IN_SYNC_PENDING: &str = "MinInSyncPending";
 /// Condition: whether the membership record has been created.
 pub const CONDITION_INITIALIZED: &str = "Initialized";
 /// Condition: why the volume does not have the requested size yet. Absent once it does.
@@ -125,7 +127,7 @@ pub const CONDITION_RECOVERY_HOLD: &str = "RecoveryHold";
     validation = Rule::new("!has(oldSelf.status) || !has(oldSelf.status.config) || (has(self.status) && has(self.status.config))").message("status.config cannot be removed once it is set"),
     validation = Rule::new("!self.metadata.name.matches('^addax-image-')").message("metadata.name must not begin with addax-image-, which is reserved for the copies of backing images"),
     validation = Rule::new(no_shrink_rule()).message("size cannot shrink below the current size (status.config.size)"),
-    validation = Rule::new("!has(self.status) || !has(self.status.config) || self.spec.minInSync == oldSelf.spec.minInSync || self.spec.minInSync == self.status.config.minInSync").message("minInSync cannot change once the volume has a membership record (status.config.minInSync)"),
+    validation = Rule::new("!has(self.status) || !has(self.status.config) || self.spec.minInSync <= oldSelf.spec.minInSync || self.spec.minInSync <= self.status.config.minInSync || self.spec.minInSync <= self.status.config.inSync.size()").message("minInSync cannot be raised above the number of in-sync replicas (status.config.inSync); wait until enough replicas are rebuilt"),
     validation = Rule::new("!has(self.spec.recovery) || self.spec.recovery.confirm == self.metadata.name").message("spec.recovery.confirm must be the volume's name"),
     printcolumn(name = "State", type_ = "string", json_path = ".status.state"),
     printcolumn(name = "Robustness", type_ = "string", json_path = ".status.robustness"),
@@ -264,7 +266,8 @@ pub struct VolumeSpec {
     pub reservations: bool,
 
     /// Minimum number of replicas that must have a write before it is acknowledged. If fewer are in sync, writes wait.
-    /// Defaults to 1. Immutable once the volume has been created.
+    /// Defaults to 1. It can be lowered at any time, and raised up to the number of in-sync replicas.
+    /// `status.config.minInSync` is the value in effect.
     #[serde(default = "default_min_in_sync")]
     #[schemars(range(min = 1, max = 20))]
     pub min_in_sync: u32,

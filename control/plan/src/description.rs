@@ -87,7 +87,10 @@ pub(crate) fn update(observed: &Observed, replica: &Replica, agent: &AgentView, 
 pub fn spec_for_adoption(volume: &Volume, size: i64) -> VolumeSpec {
     let restore = volume.status.as_ref().and_then(|status| status.restore.as_ref());
     let needs_source = !restore.is_some_and(|restore| restore.initialized);
+    let config = volume.status.as_ref().and_then(|status| status.config.as_ref());
     VolumeSpec {
+        // A recovery without some replicas relies on this value, so it is the lower one during a change.
+        min_in_sync: volume.spec.min_in_sync.min(config.map_or(u32::MAX, |config| config.min_in_sync)),
         from_backup: unfinished_restore(volume),
         instant_restore: volume.spec.instant_restore && needs_source,
         import_from: volume.spec.import_from.clone().filter(|_| needs_source),

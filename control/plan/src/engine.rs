@@ -205,6 +205,7 @@ impl<'a> Pass<'a> {
             replica_count: volume.map_or(known.replica_count, |volume| volume.spec.number_of_replicas),
             keep_slow: !self.observed.settings_in_force().slow_replica_ejection,
             movable: volume.is_some_and(|volume| failover::is_movable(self.observed, volume, self.node)),
+            min_in_sync: volume.and_then(crate::volume::min_in_sync::requested).unwrap_or(0),
         }
     }
 

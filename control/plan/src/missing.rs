@@ -3,6 +3,7 @@
 //! *Rules.* An engine can eject in-sync replicas that it does not reach, and those replicas do not learn of it. The remaining
 //! replicas therefore cannot show by themselves that they have every acknowledged write. The exception follows from rule 6:
 //! each write is acknowledged by at least `minInSync` replicas, so if fewer are missing, a remaining replica has it.
+//! That assumes that no operator has forced the volume open or lowered `minInSync` while all remaining replicas were unavailable.
 //!
 //! *Invariants.* Only a replica on a node that the operator has named is excluded. A [`Verdict`] never selects a replica:
 //! the recovery does that from the superblocks, and is rejected if they name a replica that was neither read nor excluded.
@@ -62,12 +63,15 @@ impl Survey {
         let own = replicas.iter().filter(|replica| replica.spec.volume_name == name && !is_quarantined(replica));
         let (running, missing): (Vec<&Replica>, Vec<&Replica>) =
             own.partition(|replica| state_of(replica) == InstanceState::Running);
+        // The minimum may have been lowered since the record was backed up.
+        let labeled = running.iter().filter_map(|replica| replica.status.as_ref()?.min_in_sync);
+        // Without a record, the spec may differ from what the engines used.
+        let min_in_sync = labeled.fold(config.map_or(1, |config| config.min_in_sync), u32::min);
         let running = running.into_iter().map(ResourceExt::name_any);
         Self {
             in_sync: running.filter(|replica| config.is_none_or(|config| config.is_in_sync(replica))).collect(),
             missing: missing.iter().map(|replica| (replica.name_any(), Some(replica.spec.node_id.clone()))).collect(),
-            // Without a record, the spec may differ from what the engines used.
-            min_in_sync: config.map_or(1, |config| config.min_in_sync),
+            min_in_sync,
             volume: name,
         }
     }

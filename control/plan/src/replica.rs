@@ -35,7 +35,7 @@ use crate::model::action::{Action, AgentCall, CallTarget, DeleteBy, Severity};
 use crate::model::observed::{AgentReplica, AgentView, Observed, Tabled};
 use crate::model::patch;
 use crate::model::predicates::record_names;
-use crate::model::predicates::{is_purging, removal_obstacle};
+use crate::model::predicates::{held, is_purging, removal_obstacle};
 use crate::{chain, description, health, image, loss, snapshot, source};
 
 /// Delay in seconds before a failed replica is restarted.
@@ -134,6 +134,9 @@ impl Pass<'_> {
         if let Some(label) = label.filter(|_| self.observed.config_of(&self.replica.spec.volume_name).is_none()) {
             status.volume_uuid = VolumeDescription::parse(&label.description).uuid;
         }
+        let label = label.filter(|_| self.volume().and_then(held).is_some());
+        let described = label.and_then(|label| VolumeDescription::parse(&label.description).spec);
+        status.min_in_sync = described.map(|spec| spec.min_in_sync);
         status.rollback = self.latest_rollback(seen.and_then(|seen| seen.checked));
         status.copying = seen.and_then(|seen| seen.copying.clone()).or_else(|| self.failed_copy(agent));
         if let Some(seen) = seen.filter(|seen| seen.state == InstanceState::Running) {

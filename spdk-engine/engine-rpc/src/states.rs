@@ -95,6 +95,7 @@ wire_enum! {
         Snapshot = "snapshot",
         Revert = "revert",
         Expand = "expand",
+        MinInSync = "min_in_sync",
         Close = "close",
     }
 }
@@ -111,6 +112,7 @@ impl From<&mirror_core::UpdateReason> for UpdateReason {
             Core::Snapshot => Self::Snapshot,
             Core::Revert => Self::Revert,
             Core::Expand => Self::Expand,
+            Core::MinInSync => Self::MinInSync,
             Core::Close => Self::Close,
         }
     }

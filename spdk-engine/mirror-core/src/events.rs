@@ -332,6 +332,8 @@ pub enum UpdateReason {
     Revert,
     /// The volume is expanded (rule 20).
     Expand,
+    /// `minInSync` changes (rule 6).
+    MinInSync,
     /// The volume is closed cleanly.
     Close,
     /// Nothing changes. The response shows that the store is available for an ejection that needs it (rule 34).
@@ -349,6 +351,7 @@ impl UpdateReason {
             Self::Snapshot => "snapshot",
             Self::Revert => "revert",
             Self::Expand => "expand",
+            Self::MinInSync => "min_in_sync",
             Self::Close => "close",
             Self::Confirm => "confirm",
         }

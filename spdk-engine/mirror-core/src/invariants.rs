@@ -46,7 +46,8 @@ impl Mirror {
     /// may hold a number that cannot increase.
     pub(crate) fn assert_may_propose(&mut self, next: &Config, reason: UpdateReason) {
         let config = self.gate.latest();
-        let is_large_enough = next.in_sync.len() >= config.members_min().min(config.in_sync.len());
+        let is_large_enough = next.in_sync.len() >= self.gate.members_min().min(config.in_sync.len());
+        let is_minimum_met = next.min_in_sync <= config.min_in_sync || next.in_sync.len() >= next.members_min();
         let is_rebuilt =
             |replica: &ReplicaId| self.legs.iter().any(|leg| leg.replica == *replica && leg.role == Role::Admitted);
         let adds_only_rebuilt = next.in_sync.difference(&config.in_sync).all(is_rebuilt);
@@ -54,6 +55,7 @@ impl Mirror {
         self.assert(may_follow, "only an ejection is sent before the record has caught up (rules 7 and 33)");
         self.assert(next.check().is_ok(), "a proposed record is valid");
         self.assert(is_large_enough, "the in-sync set does not shrink below its minimum (rule 6)");
+        self.assert(is_minimum_met, "the minimum does not rise above the size of the in-sync set (rule 6)");
         self.assert(adds_only_rebuilt, "only a rebuilt and flushed replica joins (rule 10)");
     }
 

@@ -143,6 +143,7 @@ impl Volume {
             volume: VolumeId::new("v").map_err(text)?,
             block_size: BLOCK_BYTES as u32,
             engine_incarnation: EngineIncarnation::new(instance).map_err(text)?,
+            min_in_sync: 0,
             lineage: None,
             local: [ReplicaId::new(&name(machine)).map_err(text)?].into(),
             unreachable: unreachable

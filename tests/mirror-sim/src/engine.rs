@@ -256,6 +256,7 @@ impl World {
             volume: name(VolumeId::new("v1")),
             block_size: 512,
             engine_incarnation: instance.clone(),
+            min_in_sync: 0,
             lineage: None,
             local: [replica_id(node)].into(),
             dead_engines: self.dead_engines(node),

@@ -23,8 +23,10 @@ impl Device {
 
     /// Replaces the mirror's settings.
     pub(super) async fn configure(&self, settings: pb::EngineSettings) -> Result<(), RpcError> {
-        let pb::EngineSettings { replica_count, keep_slow, movable } = settings;
-        self.client.addax_mirror_configure(&self.name, Settings { replica_count, keep_slow, movable }).await
+        let pb::EngineSettings { replica_count, keep_slow, movable, min_in_sync } = settings;
+        self.client
+            .addax_mirror_configure(&self.name, Settings { replica_count, keep_slow, movable, min_in_sync })
+            .await
     }
 
     /// Reads the mirror's state, or returns `None` if the mirror does not exist.

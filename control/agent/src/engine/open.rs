@@ -308,6 +308,7 @@ fn opener_params(attempt: &Attempt) -> Result<OpenerParams, OpenFailure> {
         volume: VolumeId::new(&desired.volume).map_err(OpenError::from)?,
         block_size: block_size(),
         engine_incarnation: EngineIncarnation::new(&attempt.instance).map_err(OpenError::from)?,
+        min_in_sync: desired.settings.min_in_sync,
         lineage: None,
         local,
         dead_engines,

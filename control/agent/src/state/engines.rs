@@ -175,6 +175,7 @@ mod tests {
     fn the_settings_of_version_0_1_are_read() {
         let mut row = serde_json::json!(DesiredEngine::default());
         row.as_object_mut().unwrap().remove("keepSlow").unwrap();
+        row.as_object_mut().unwrap().remove("minInSync").unwrap();
         row["replicaCount"] = 3.into();
         row["movable"] = true.into();
         let read: DesiredEngine = serde_json::from_value(row).unwrap();

@@ -25,6 +25,7 @@ mod libvirt;
 pub mod limit;
 mod lost_nodes;
 pub mod members;
+mod min_in_sync;
 pub mod mount;
 mod names;
 pub mod node;

@@ -205,6 +205,13 @@ pub enum VolumeCommand {
         /// Number of replicas, 1 to 20.
         #[arg(long, allow_hyphen_values = true, value_parser = replica_count_parser())]
         replicas: Option<u32>,
+        /// Minimum number of replicas that must have a write before it is acknowledged, at most the number of in-sync
+        /// replicas. Lower it to resume a volume that waits for lost replicas.
+        #[arg(long, allow_hyphen_values = true, value_parser = replica_count_parser(), help_heading = "Data protection")]
+        min_in_sync: Option<u32>,
+        /// Seconds to wait until a change of --min-in-sync has taken effect.
+        #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..=604800))]
+        timeout: u64,
         #[command(flatten)]
         choices: VolumeOptions,
     },
@@ -577,8 +584,11 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
             bar.finish_and_clear();
             print_one(cx, &name).await
         }
-        VolumeCommand::Set { name, replicas, choices } => {
-            choices.set(client, &name, replicas).await?;
+        VolumeCommand::Set { name, replicas, min_in_sync, timeout, choices } => {
+            let changed = choices.set(client, &name, replicas, min_in_sync).await?;
+            if min_in_sync.is_some() {
+                super::min_in_sync::wait(cx, &changed, Duration::from_secs(timeout)).await?;
+            }
             print_one(cx, &name).await
         }
         VolumeCommand::Export(args) => super::export::run(cx, &args).await,

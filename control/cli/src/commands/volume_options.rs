@@ -112,9 +112,16 @@ impl VolumeOptions {
     }
 
     /// Patches a volume's spec without waiting for the change to take effect.
-    pub async fn set(&self, client: &Client, volume: &str, replicas: Option<u32>) -> Result<()> {
+    pub async fn set(
+        &self,
+        client: &Client,
+        volume: &str,
+        replicas: Option<u32>,
+        min_in_sync: Option<u32>,
+    ) -> Result<Volume> {
         let mut fields = given(self)?;
         fields.extend(replicas.map(|count| ("numberOfReplicas".to_owned(), count.into())));
-        patch_spec::<Volume>(client, volume, fields).await.map(drop)
+        fields.extend(min_in_sync.map(|count| ("minInSync".to_owned(), count.into())));
+        patch_spec(client, volume, fields).await
     }
 }

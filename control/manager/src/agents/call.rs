@@ -166,11 +166,16 @@ async fn send(
             if let Some(configured) = configure(&channel, request(message, deadline)).await? {
                 return Ok(engine(configured));
             }
-            let pb::EngineSettings { replica_count: count, keep_slow, movable } = settings;
+            let pb::EngineSettings { replica_count: count, keep_slow, movable, min_in_sync } = settings;
             let message = pb::SetMovableRequest { volume: volume.clone(), movable };
             let _: pb::Engine = ask!(EnginesClient.set_movable, message);
             let message = pb::SetReplicaCountRequest { volume, count, keep_slow };
             let configured = ask!(EnginesClient.set_replica_count, message);
+            if min_in_sync > 0 {
+                return Err(Status::unimplemented(
+                    "an agent of version 0.1 cannot change minInSync; finish the upgrade",
+                ));
+            }
             engine(configured)
         }
         AgentCall::SetVerdict(message) => engine(ask!(EnginesClient.set_verdict, message)),

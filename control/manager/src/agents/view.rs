@@ -177,6 +177,7 @@ pub(crate) fn engine_change(engine: pb::Engine, now: Timestamp) -> AgentChange {
         replica_count,
         keep_slow: engine.keep_slow(),
         movable: engine.movable(),
+        ..Default::default()
     });
     let seen = AgentEngine {
         state: state(engine.state()),

@@ -153,6 +153,41 @@ fn rule_25_the_remaining_replicas_know_the_node_of_a_missing_one() {
 }
 
 #[test]
+fn rule_21_a_recovery_relies_on_the_lowest_minimum_that_may_have_been_in_effect() {
+    use crate::missing::{Survey, Verdict};
+    let set = |seen: &mut Observed, recorded: u32, wanted: u32| {
+        seen.edit::<Volume>("v", |volume| {
+            volume.spec.min_in_sync = wanted;
+            volume.status.as_mut().unwrap().config.as_mut().unwrap().min_in_sync = recorded;
+        });
+    };
+    let lost = ["n1".to_owned()];
+    for (recorded, wanted, expected) in [(2, 2, Verdict::NothingLost), (1, 2, Verdict::AtRisk), (2, 1, Verdict::AtRisk)]
+    {
+        let mut seen = cluster(3);
+        set(&mut seen, recorded, wanted);
+        run(&mut seen);
+
+        // The Volume is restored from a time when its minimum was 2.
+        set(&mut seen, 2, 2);
+        seen.edit::<Volume>("v", |volume| {
+            let conditions = &mut volume.status.as_mut().unwrap().conditions;
+            condition::set(conditions, CONDITION_RECOVERY_HOLD, true, "Restored", "", at(0));
+        });
+        seen.agents.get_mut("n1").unwrap().replicas.clear();
+        for name in ALL {
+            seen = seen.apply(&crate::replica::plan(&seen, name, at(0)));
+        }
+        let replicas: Vec<_> = seen.replicas.iter().cloned().collect();
+        assert_eq!(Survey::of_held(seen.volumes.get("v").unwrap(), &replicas).verdict(&lost), expected);
+
+        disaster(&mut seen, &[]);
+        let orphans: Vec<Orphan> = seen.orphans.iter().cloned().collect();
+        assert_eq!(Survey::of_found(&FoundVolume::all(&orphans)[0]).verdict(&lost), expected);
+    }
+}
+
+#[test]
 fn rule_21_a_stale_replica_does_not_win_while_a_replica_that_it_knows_is_missing() {
     for epoch in [0, 3] {
         let mut seen = cluster(epoch);

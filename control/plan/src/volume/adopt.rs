@@ -68,8 +68,11 @@ pub(super) fn reclaim(pass: &mut Pass<'_>) {
     if let Some(config) = pass.config().filter(|_| volume.spec.adoption.is_some()) {
         let spec = &mut pass.new.spec;
         spec.size = spec.size.max(config.size);
-        spec.min_in_sync = config.min_in_sync;
-        spec.number_of_replicas = spec.number_of_replicas.max(config.min_in_sync);
+        // Once the adoption is complete, a difference is a request to change the record.
+        if !status.is_some_and(|status| condition::is_true(&status.conditions, CONDITION_INITIALIZED)) {
+            spec.min_in_sync = config.min_in_sync;
+            spec.number_of_replicas = spec.number_of_replicas.max(config.min_in_sync);
+        }
     }
 }
 

@@ -2,7 +2,7 @@
 //! rebuilds replicas, so the volume is attached for that work, without hosts, and detached again afterwards (ADR 36).
 //!
 //! *Rules.* The volume gets this module's ticket while there is work that can make progress: a snapshot, an expansion,
-//! the removal of a replica, a verification, the repair of unreadable blocks, or a rebuild.
+//! a change of `minInSync`, the removal of a replica, a verification, the repair of unreadable blocks, or a rebuild.
 //! A rebuild counts as work if offline rebuilding is enabled, if earlier
 //! maintenance left the volume with too few in-sync replicas, or if a replica is being evicted or deleted, was rolled
 //! back, or is on a failed disk that is still readable.
@@ -77,6 +77,7 @@ fn has_work(pass: &mut Pass<'_>, config: &VolumeConfig) -> bool {
     let is_urgent = |replica: &Replica| config.names(&replica.name_any()) || is_evicting(pass.observed, replica);
     pass.observed.snapshots.of_volume(pass.name).any(snapshot::needs_engine)
         || expansion_needs_engine(pass)
+        || super::min_in_sync::needs_engine(pass, config)
         || super::integrity::needs_engine(pass, config)
         || pass.in_sync(config).any(|replica| health::is_rolled_back(pass.observed, replica))
         || pass.replicas.values().any(leaves_record)

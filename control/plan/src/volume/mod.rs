@@ -49,6 +49,7 @@ mod hosts;
 mod integrity;
 pub(crate) mod maintenance;
 mod members;
+pub(crate) mod min_in_sync;
 mod network;
 mod process;
 mod rebuild_failures;
@@ -201,6 +202,7 @@ impl<'a> Pass<'a> {
                     replenish::step(self, &config);
                 }
                 balance::judge(self, &config);
+                min_in_sync::report(self, &config);
                 maintenance::step(self, &config);
                 // This step runs last because it quotes the conditions that the earlier steps set.
                 report::progress(self, &config);

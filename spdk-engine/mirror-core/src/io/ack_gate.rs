@@ -87,8 +87,8 @@ fn is_same_record(a: &Config, b: &Config) -> bool {
     a.version() == b.version() && a.in_sync == b.in_sync && a.rebuilding == b.rebuilding
 }
 
-/// Infers the reason of a logged update. A snapshot is the only one that leaves the sets unchanged, because the owner
-/// does not reopen a volume after it has sent a revert, an expansion or a close.
+/// Infers the reason of a logged update. A snapshot is the only one that keeps the sets and their minimum, because
+/// the owner does not reopen a volume after it has sent a revert, an expansion or a close.
 fn reason_of(before: &Config, next: &Config) -> UpdateReason {
     // An ejection can also add a replica, if it replaced a join before the driver had logged that.
     if !before.in_sync.is_subset(&next.in_sync) {
@@ -99,6 +99,8 @@ fn reason_of(before: &Config, next: &Config) -> UpdateReason {
         UpdateReason::StartRebuild
     } else if next.rebuilding != before.rebuilding {
         UpdateReason::AbandonRebuild
+    } else if next.min_in_sync != before.min_in_sync {
+        UpdateReason::MinInSync
     } else {
         UpdateReason::Snapshot
     }
@@ -140,6 +142,11 @@ impl Gate {
     /// Returns the configuration that was sent last.
     pub(crate) fn latest(&self) -> &Config {
         self.sent.last().map_or(&self.config, |entry| &entry.next)
+    }
+
+    /// Returns the minimum size of the in-sync set. While it is being changed, the store may have either value.
+    pub(crate) fn members_min(&self) -> usize {
+        self.config.members_min().max(self.latest().members_min())
     }
 
     /// Returns the updates that the store has not confirmed, oldest first.

@@ -33,7 +33,7 @@ impl Mirror {
         }
         let config = &self.gate.config;
         let requested = self.settings.requested().map_or(config.in_sync.len(), |count| count as usize);
-        holders.len() >= config.members_min() && holders.len() * 2 >= requested
+        holders.len() >= self.gate.members_min() && holders.len() * 2 >= requested
     }
 
     /// Acts on in-sync replicas whose metadata area is full.

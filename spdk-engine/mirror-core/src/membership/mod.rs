@@ -2,9 +2,9 @@
 //! 33, 34).
 //!
 //! Inputs about legs and from the membership store set flags on the legs. [`Mirror::pump_update`] compares the flags
-//! with the record and requests the most urgent update: leave, snapshot, revert, expand, abandon a rebuild, start a
-//! rebuild, join, close. All but the first wait until the store has confirmed the earlier ones. An update takes effect
-//! only when it is committed, by the store or on the superblocks ([`majority`]).
+//! with the record and requests the most urgent update: leave, snapshot, revert, expand, change `minInSync`, abandon a
+//! rebuild, start a rebuild, join, close. All but the first wait until the store has confirmed the earlier ones. An
+//! update takes effect only when it is committed, by the store or on the superblocks ([`majority`]).
 //!
 //! *Handling of an in-sync replica whose connection is lost.*
 //!
@@ -32,6 +32,7 @@
 
 pub mod log;
 pub(crate) mod majority;
+mod minimum;
 pub(crate) mod partition;
 pub mod record;
 pub(crate) mod straggler;
@@ -277,7 +278,7 @@ impl Mirror {
     }
 
     fn members_min(&self) -> usize {
-        if self.injects_shrink_below_minimum() { 1 } else { self.gate.config.members_min() }
+        if self.injects_shrink_below_minimum() { 1 } else { self.gate.members_min() }
     }
 
     /// Injected bug (rule 12): ejects replicas although all of them were lost.
@@ -431,6 +432,7 @@ impl Mirror {
             .or_else(|| self.plan_snapshot())
             .or_else(|| self.plan_revert())
             .or_else(|| self.plan_expand())
+            .or_else(|| self.plan_minimum())
             .or_else(|| self.plan_abandon())
             .or_else(|| self.plan_start())
             .or_else(|| self.plan_join())

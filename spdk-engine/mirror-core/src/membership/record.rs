@@ -41,7 +41,7 @@ pub enum ConfigError {
     /// The size is zero.
     #[error("size_blocks is 0: at least 1 is required")]
     ZeroSize,
-    /// The in-sync set would shrink below `minInSync`.
+    /// The in-sync set would shrink below `minInSync`, or `minInSync` would rise above its size.
     #[error("in_sync would have {members} replicas: min_in_sync requires at least {min}")]
     BelowMinimum {
         /// Size of the proposed in-sync set.
@@ -359,7 +359,7 @@ impl Config {
             return Err(ConfigError::HeadChanges(self.tree.version));
         }
         let shrinks = next.in_sync.len() < self.in_sync.len();
-        if shrinks && next.in_sync.len() < next.members_min() {
+        if (shrinks || next.min_in_sync > self.min_in_sync) && next.in_sync.len() < next.members_min() {
             return Err(ConfigError::BelowMinimum { members: next.in_sync.len(), min: next.min_in_sync });
         }
         Ok(())

@@ -209,6 +209,8 @@ pub struct Settings {
     pub keep_slow: bool,
     /// Whether the attachment can move to another node (rule 34).
     pub movable: bool,
+    /// The `minInSync` that the membership record should have, or 0 to keep the recorded value.
+    pub min_in_sync: u32,
 }
 
 impl Settings {

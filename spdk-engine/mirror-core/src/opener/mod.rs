@@ -298,6 +298,10 @@ impl Opener {
         // The update that raises the epoch also clears `clean`. This happens before any write is possible, so that a
         // later crash cannot look like a clean close.
         next.clean = false;
+        // The configuration number must stay, or it would hide an ejection that only the superblocks have (rule 33).
+        if (1..record.min_in_sync).contains(&self.params.min_in_sync) {
+            next.min_in_sync = self.params.min_in_sync;
+        }
         if let Some(previous) = &self.params.previous {
             next.keep_checkpoints(previous);
         }

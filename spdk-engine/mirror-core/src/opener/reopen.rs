@@ -41,7 +41,9 @@ impl Opener {
     pub(super) fn lacks_majority(&self, staying: &BTreeSet<ReplicaId>) -> Option<Shortfall> {
         let log = self.params.log.as_ref()?;
         let latest = log.latest();
-        let is_enough = staying.len() >= super::members_needed(latest) && log.is_majority(staying);
+        // The store may have either the first or the last minimum of the log.
+        let minimum = latest.members_min().max(log.recorded.members_min()).min(latest.in_sync.len());
+        let is_enough = staying.len() >= minimum && log.is_majority(staying);
         let needed = (latest.in_sync.len() / 2 + 1).max(staying.len() + 1);
         (!is_enough).then(|| Shortfall { in_sync: latest.in_sync.clone(), usable: staying.clone(), needed })
     }

@@ -73,6 +73,9 @@ pub struct OpenerParams {
     /// attempts since then ([`crate::Opener::rollback_evidence`]). It may list checkpoints that never reached the
     /// membership store (rule 24).
     pub previous: Option<Config>,
+    /// See [`crate::Settings::min_in_sync`]. A value below the recorded one is recorded together with the new epoch,
+    /// because the volume may be unable to open otherwise. A higher value is left to the mirror.
+    pub min_in_sync: u32,
     /// Limits and timeouts of the mirror.
     pub options: Options,
     /// Timeouts of the opener.

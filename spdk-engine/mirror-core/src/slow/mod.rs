@@ -273,7 +273,7 @@ impl Mirror {
         let Some(requested) = self.settings.requested().filter(|_| !self.settings.keep_slow) else { return false };
         let fast = self.legs.mask(|leg| leg.id != id && leg.is_source() && !leg.gauge.history.is_suspect());
         let majority = if injected!(self.options, Rule34SlowBelowMajority) { 1 } else { requested as usize / 2 + 1 };
-        fast.len() >= majority.max(self.gate.config.members_min())
+        fast.len() >= majority.max(self.gate.members_min())
     }
 
     fn act_on_conclusion(&mut self, id: LegId, conclusion: Option<Conclusion>, out: &mut Vec<Action>) {

@@ -22,7 +22,7 @@ enum Step {
     Update { pick: u8 },
     WrongUpdate(u64),
     Logged,
-    Movable(bool),
+    Configure(bool, u32),
     Verdict(Verdict),
     Add { leg: u32, name: u8 },
     Remove(u32),
@@ -46,7 +46,7 @@ fn step() -> impl Strategy<Value = Step> {
         8 => (0u8..6).prop_map(|pick| Step::Update { pick }),
         1 => any::<u64>().prop_map(Step::WrongUpdate),
         6 => Just(Step::Logged),
-        1 => any::<bool>().prop_map(Step::Movable),
+        2 => (any::<bool>(), 0u32..5).prop_map(|(movable, minimum)| Step::Configure(movable, minimum)),
         2 => prop_oneof![Just(Verdict::Eject), Just(Verdict::EjectWhenAwaited)].prop_map(Step::Verdict),
         2 => (0u32..20, 0u8..5).prop_map(|(leg, name)| Step::Add { leg, name }),
         1 => (0u32..20).prop_map(Step::Remove),
@@ -276,7 +276,9 @@ impl Any {
             Step::Logged => {
                 self.updates.last().map_or(Input::Tick, |(update, ..)| Input::UpdateLogged { update: *update })
             }
-            Step::Movable(movable) => Input::Configure(Settings { movable, ..Settings::default() }),
+            Step::Configure(movable, min_in_sync) => {
+                Input::Configure(Settings { movable, min_in_sync, ..Settings::default() })
+            }
             Step::Verdict(verdict) => {
                 Input::Verdict { round: self.core.status().verdict_wait.map_or(0, |wait| wait.round), verdict }
             }

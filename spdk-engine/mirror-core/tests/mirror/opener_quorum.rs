@@ -213,6 +213,26 @@ fn a_replica_that_is_believed_unreachable_is_not_waited_for() {
     assert!(b.goes_on());
 }
 
+#[test]
+fn rule_33_an_opener_only_lowers_the_minimum_and_keeps_the_configuration_number() {
+    for (min_in_sync, recorded) in [(0, 2), (1, 1), (3, 2)] {
+        let mut b = Bench::started(OpenerParams { min_in_sync, ..Bench::params() });
+        b.record(config(ALL, &[], 2));
+        let (_, next) = b.asked().unwrap();
+        assert_eq!((next.min_in_sync, next.config_number), (recorded, ConfigNumber(10)));
+    }
+}
+
+#[test]
+fn rule_33_the_owner_does_not_reopen_with_a_lower_minimum_that_the_store_may_lack() {
+    let recorded = Config { min_in_sync: 3, ..after(0, ALL) };
+    let engine_incarnation = recorded.engine_incarnation.clone();
+    let log = UpdateLog { sent: vec![after(1, ALL)], reopens: 1, ..UpdateLog::new(recorded) };
+    let mut b = Bench::started(OpenerParams { engine_incarnation, log: Some(log), ..Bench::params() });
+    reach(&mut b, &[stored("a", 0, ALL), stored("b", 0, ALL)]);
+    assert!(waits_for_quorum(&b) && b.ready().is_none());
+}
+
 fn reopening(sent: Vec<Config>) -> Bench {
     let log = UpdateLog { sent, reopens: 1, ..UpdateLog::new(after(0, ALL)) };
     let engine_incarnation = log.recorded.engine_incarnation.clone();

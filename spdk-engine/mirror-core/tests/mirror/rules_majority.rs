@@ -4,7 +4,7 @@ use crate::common::{BLOCKS, Bench, MS, config, opened, replica, set, warm, with_
 use mirror_core::format::{Superblock, decode_stamps, newest_superblock};
 use mirror_core::{
     Config, ConfigNumber, CoreError, DropReason, Epoch, Event, ExpandError, Input, LegError, LegId, Mirror, OpenParams,
-    SnapshotId, StopReason, UpdateLog, UpdateOutcome, UpdateReason, instance_ignoring_flushes,
+    Settings, SnapshotId, StopReason, UpdateLog, UpdateOutcome, UpdateReason, instance_ignoring_flushes,
 };
 
 const THREE: [&str; 3] = ["a", "b", "c"];
@@ -160,6 +160,68 @@ fn rule_33_min_in_sync_holds() {
     b.start();
     kill(&mut b, 2);
     assert!(b.updates.is_empty() && !is_writable(&mut b));
+}
+
+fn request_minimum(b: &mut Bench, min_in_sync: u32) {
+    b.input(Input::Configure(Settings { min_in_sync, ..Settings::default() }));
+}
+
+#[test]
+fn rule_06_a_lower_minimum_thaws_the_volume_once_the_store_has_it() {
+    let mut b = Bench::new(with_bits(&THREE, &[], 3, &[]));
+    b.start();
+    kill(&mut b, 2);
+    let write = b.write(0, 1);
+    request_minimum(&mut b, 2);
+    log(&mut b);
+    b.answer(UpdateOutcome::Unknown);
+    b.advance(1000 * MS);
+    b.settle();
+    assert_eq!((b.asked().reason, b.result_of(write)), (UpdateReason::MinInSync, None));
+    b.commit();
+    assert_eq!(b.asked().reason, UpdateReason::Leave);
+    b.commit();
+    b.settle();
+    assert_eq!(b.result_of(write), Some(Ok(())));
+    assert_eq!(stored(&b, 0).record.min_in_sync, 2);
+}
+
+#[test]
+fn rule_06_a_higher_minimum_waits_for_enough_connected_replicas() {
+    let mut b = serving(&THREE);
+    request_minimum(&mut b, 4);
+    b.lose(2);
+    request_minimum(&mut b, 3);
+    assert!(b.updates.is_empty());
+    b.back(2);
+    b.settle();
+    assert!(is_writable(&mut b), "hosts do not wait for the store");
+    b.commit();
+    b.settle();
+    assert!(b.updates.is_empty() && (0..3).all(|leg| stored(&b, leg).record.min_in_sync == 3));
+}
+
+#[test]
+fn rule_33_an_ejection_respects_both_minimums_while_the_outcome_is_unknown() {
+    for (old, new) in [(1, 2), (1, 3), (2, 1), (3, 1)] {
+        for is_reopened in [false, true] {
+            let mut b = Bench::new(with_bits(&THREE, &[], old, &[]));
+            b.start();
+            request_minimum(&mut b, new);
+            log(&mut b);
+            if is_reopened {
+                b = reopen(&b, &THREE);
+                b.advance(MS);
+                b.settle();
+            }
+            assert_eq!(b.asked().reason, UpdateReason::MinInSync);
+            eject(&mut b, 2);
+            assert_eq!(is_writable(&mut b), old < 3 && new < 3, "{old} to {new}, reopened: {is_reopened}");
+            assert_eq!(stored(&b, 0).record.min_in_sync, old);
+            respond(&mut b, UpdateOutcome::Committed);
+            assert_eq!(b.core.config().min_in_sync, new);
+        }
+    }
 }
 
 #[test]

@@ -23,6 +23,7 @@ impl Opening {
             volume: VolumeId::new("v").unwrap(),
             block_size: 512,
             engine_incarnation: EngineIncarnation::new("e6").unwrap(),
+            min_in_sync: 0,
             lineage: None,
             local: [].into(),
             unreachable: Default::default(),

@@ -57,6 +57,7 @@ fn open(record: &Config, images: &[(&str, &[u8])], facts: &ReplicaFacts) -> Open
         volume: VolumeId::new("v").unwrap(),
         block_size: 512,
         engine_incarnation: EngineIncarnation::new("e6").unwrap(),
+        min_in_sync: 0,
         lineage: None,
         local: [].into(),
         unreachable: Default::default(),

@@ -37,6 +37,7 @@ impl Bench {
             volume: VolumeId::new("v").unwrap(),
             block_size: 512,
             engine_incarnation: EngineIncarnation::new("e6").unwrap(),
+            min_in_sync: 0,
             lineage: Some(Lineage::new("l").unwrap()),
             local: [replica("b")].into(),
             unreachable: Default::default(),

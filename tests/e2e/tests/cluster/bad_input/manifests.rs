@@ -130,7 +130,7 @@ fn manifests() -> Vec<(Value, &'static str)> {
 fn changes() -> Vec<(&'static str, Value, &'static str)> {
     vec![
         ("volumes/data", json!({ "spec": { "size": 1 << 20 } }), "size cannot shrink"),
-        ("volumes/data", json!({ "spec": { "minInSync": 2 } }), "minInSync cannot change"),
+        ("volumes/data", json!({ "spec": { "numberOfReplicas": 4, "minInSync": 4 } }), "cannot be raised above"),
         ("volumes/data", json!({ "spec": { "writeThrough": true } }), "writeThrough cannot change"),
         ("volumes/data", json!({ "spec": { "sectorSize": 512 } }), "sectorSize cannot change"),
         ("volumes/data", json!({ "spec": { "dataLocality": "strict-local" } }), "needs numberOfReplicas: 1"),

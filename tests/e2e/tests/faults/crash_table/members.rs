@@ -118,6 +118,35 @@ fn else_rule_06_strict_freezes_and_refuses_nobody_who_has_everything() {
     scene.finish(load);
 }
 
+/// Rule 6: a higher `minInSync` freezes the volume at the next loss, and a lower one lets it serve or open again.
+#[test]
+#[ignore = "needs minutes of faults"]
+fn rule_06_min_in_sync_changes_on_an_attached_and_on_a_detached_volume() {
+    let scene = Scene::new(turn(), "minimum");
+    let set = |count: &str| scene.cluster.cli(&["volume", "set", "minimum", "--min-in-sync", count]);
+    let load = scene.load(&MIXED);
+    set("3").unwrap();
+    scene.kill_node("node-2");
+    scene.wait_mirror("frozen", |mirror| mirror["frozen"] == true);
+    set("1").unwrap();
+    scene.wait_writes(200);
+    scene.wait("without node-2's replica", |found| in_sync(found) == 2);
+    assert!(format!("{:#}", set("3").unwrap_err()).contains("above the number of in-sync replicas"));
+    scene.end_load(load);
+
+    scene.cluster.cli(&["volume", "detach", "minimum", "--yes"]).unwrap();
+    let is_closed = |found: &serde_json::Value| {
+        found["status"]["state"] == "detached" && found["status"]["config"]["clean"] == true
+    };
+    set("2").unwrap();
+    assert_eq!(number(&scene.wait("closed", is_closed), "minInSync"), 2);
+    scene.kill_node("node-3");
+    set("1").unwrap();
+    scene.cluster.attach("minimum", "node-1", 60).unwrap();
+    scene.check();
+    scene.finish_idle();
+}
+
 /// Rule 12: when most replicas appear to fail together, the engine suspects itself. It waits and ejects no replica,
 /// even if it detects the failures one after another: an idle connection times out later than a busy one.
 #[test]

@@ -154,6 +154,7 @@ impl World {
             volume: VolumeId::new("v1").unwrap(),
             block_size: 512,
             engine_incarnation: instance.clone(),
+            min_in_sync: 0,
             lineage: None,
             local: [].into(),
             unreachable: Default::default(),
