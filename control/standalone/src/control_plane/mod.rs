@@ -115,6 +115,9 @@ async fn start(layout: &Layout, cluster: &Cluster, config: ServerConfig) -> Resu
             sleep(REGISTER_INTERVAL).await;
             continue;
         }
+        if let Some(Etcd(etcd)) = &config.etcd {
+            upkeep::prepare(etcd).await;
+        }
         let imported = match &config.etcd {
             Some(Etcd(etcd)) if layout.api_file().exists() => import(layout, etcd).await,
             _ => Ok(()),

@@ -1,5 +1,5 @@
 //! The upkeep of etcd, which every API server of a replicated control plane performs: membership changes, snapshots of the
-//! objects, and defragmentation. etcd compacts its history by itself.
+//! objects, and the reclamation of space. etcd itself limits its history only by the number of revisions, not by their size.
 //!
 //! *Invariants.* The snapshot is at most [`SNAPSHOT_INTERVAL`] behind this server's objects. It is written at once after a
 //! Member has changed, so that a recovery does not undo a revocation, and when the server stops.
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use addax_apiserver::store::{Scope, Store, write_snapshot};
 use anyhow::{Context, Result};
-use etcd_client::{AlarmAction, AlarmOptions, AlarmType, MemberAddOptions};
+use etcd_client::{AlarmAction, AlarmOptions, AlarmType, CompactionOptions, MemberAddOptions};
 use kube::api::PostParams;
 use kube::{Client, ResourceExt};
 use tokio::time::{sleep, timeout};
@@ -22,10 +22,10 @@ use crate::{api, api_error};
 
 const MEMBERSHIP_INTERVAL: Duration = Duration::from_secs(1);
 const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(60);
-const DEFRAGMENT_INTERVAL: Duration = Duration::from_secs(600);
+const SPACE_INTERVAL: Duration = Duration::from_secs(2);
 const STEP_DEADLINE: Duration = Duration::from_secs(30);
-/// Unused bytes in etcd's database above which it is defragmented, if they are also more than the used ones.
-const UNUSED_BYTES_MAX: i64 = 128 << 20;
+/// Size of etcd's database above which space is reclaimed, if the size has also doubled since the last time.
+const DATABASE_BYTES_MAX: i64 = 256 << 20;
 
 /// Runs until the future is dropped.
 pub(super) async fn run(layout: &Layout, own: &EtcdPeer, etcd: etcd_client::Client, store: &Store, client: &Client) {
@@ -38,19 +38,30 @@ pub(super) async fn run(layout: &Layout, own: &EtcdPeer, etcd: etcd_client::Clie
             }
         }
     };
-    tokio::join!(
-        snapshots,
-        repeat("change the members of etcd", MEMBERSHIP_INTERVAL, || reconcile(own, etcd.clone(), store, client)),
-        repeat("defragment etcd", DEFRAGMENT_INTERVAL, || defragment(etcd.clone())),
-    );
+    let space = async {
+        let mut reclaimed_size = 0;
+        loop {
+            attempt("reclaim space in etcd", reclaim(etcd.clone(), &mut reclaimed_size)).await;
+            sleep(SPACE_INTERVAL).await;
+        }
+    };
+    let members = async {
+        loop {
+            attempt("change the members of etcd", reconcile(own, etcd.clone(), store, client)).await;
+            sleep(MEMBERSHIP_INTERVAL).await;
+        }
+    };
+    tokio::join!(snapshots, members, space);
 }
 
-async fn repeat<F: Future<Output = Result<()>>>(what: &str, interval: Duration, step: impl Fn() -> F) {
-    loop {
-        if let Err(error) = timeout(STEP_DEADLINE, step()).await.context("etcd does not respond").flatten() {
-            tracing::warn!("cannot {what}: {error:#}");
-        }
-        sleep(interval).await;
+/// Clears an alarm that would reject the writes of a starting API server.
+pub(super) async fn prepare(etcd: &etcd_client::Client) {
+    attempt("reclaim space in etcd", reclaim(etcd.clone(), &mut 0)).await;
+}
+
+async fn attempt(what: &str, step: impl Future<Output = Result<()>>) {
+    if let Err(error) = timeout(STEP_DEADLINE, step).await.context("etcd does not respond").flatten() {
+        tracing::warn!("cannot {what}: {error:#}");
     }
 }
 
@@ -110,17 +121,42 @@ async fn reconcile(own: &EtcdPeer, mut etcd: etcd_client::Client, store: &Store,
     rejection
 }
 
-/// Returns the unused space of this member's database to the file system, and lets a database that was full accept writes.
-async fn defragment(mut etcd: etcd_client::Client) -> Result<()> {
-    let status = etcd.status().await?;
-    let used = status.raft_used_db_size();
-    if status.db_size() - used <= used.max(UNUSED_BYTES_MAX) {
+/// Discards the history and shrinks this member's database if it has grown, or if any member has reached its quota.
+/// `reclaimed_size` is the size in bytes after the last time.
+async fn reclaim(mut etcd: etcd_client::Client, reclaimed_size: &mut i64) -> Result<()> {
+    // The API server already reports a member that is down.
+    let Ok(status) = etcd.status().await else { return Ok(()) };
+    let header = status.header().context("its status has no header")?;
+    if status.leader() == 0 || status.is_learner() {
         return Ok(());
     }
+    let mut full = Vec::new();
+    // The list of alarms costs a write to the Raft log.
+    if !status.errors().is_empty() {
+        let listed = etcd.alarm(AlarmAction::Get, AlarmType::Nospace, None).await?;
+        full.extend(listed.alarms().iter().map(|alarm| alarm.member_id()));
+    }
+    if full.is_empty() && status.db_size() <= DATABASE_BYTES_MAX.max(2 * *reclaimed_size) {
+        return Ok(());
+    }
+    // This fails if another server has already compacted the same revision.
+    if let Err(error) = etcd.compact(header.revision(), Some(CompactionOptions::new().with_physical())).await {
+        tracing::info!("etcd has not compacted its history: {error}");
+    }
+    // A defragmentation blocks the member, so one that fails is repeated only for an alarm or after further growth.
+    *reclaimed_size = status.db_size();
     etcd.defragment().await?;
-    let mut own = AlarmOptions::new();
-    own.with_member(status.header().map_or(0, |header| header.member_id()));
-    etcd.alarm(AlarmAction::Deactivate, AlarmType::Nospace, Some(own)).await?;
-    tracing::info!(before = status.db_size(), after = used, "defragmented the database of etcd");
+    *reclaimed_size = etcd.status().await?.db_size();
+    tracing::info!(before = status.db_size(), after = *reclaimed_size, "reclaimed space in the database of etcd");
+    // The alarm of a lost member also blocks all writes. A running member first gets the time to notice its own alarm, and
+    // raises it again if it is still full.
+    if full.iter().any(|member| *member != header.member_id()) {
+        sleep(2 * SPACE_INTERVAL).await;
+    }
+    for member in full {
+        let mut options = AlarmOptions::new();
+        options.with_member(member);
+        etcd.alarm(AlarmAction::Deactivate, AlarmType::Nospace, Some(options)).await?;
+    }
     Ok(())
 }

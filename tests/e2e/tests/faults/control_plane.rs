@@ -2,6 +2,7 @@
 //! `docs/guide/plain-hosts.md` describes.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -209,4 +210,28 @@ fn the_only_control_node_gets_new_addresses_with_and_without_a_dns_name() {
     run(2, &format!("up --server {IPV4}21"));
     check(21);
     wait(|| fs::read_to_string(hosts.dir(2).join("kubeconfig")).unwrap(), |text| !text.contains("one.test"));
+}
+
+#[test]
+fn etcd_accepts_writes_again_after_its_history_has_reached_the_quota() {
+    let hosts = Hosts::with_machines(1).unwrap();
+    setns(fs::File::open(hosts.net.file(HOST_PLACE)).unwrap(), CloneFlags::CLONE_NEWNET).unwrap();
+    let wrapper = hosts.dir(0).with_file_name("small-etcd");
+    let etcd = addax_standalone::control_plane::etcd::program().unwrap();
+    fs::write(&wrapper, format!("#!/bin/sh\nexec {} \"$@\" --quota-backend-bytes 8000000\n", etcd.display())).unwrap();
+    fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755)).unwrap();
+    hosts.run(1, &format!("up --address {IPV4}1 --disk-size 1GiB")).unwrap();
+    let mut convert = hosts.command(1, "join-token node-2 --control-plane").unwrap();
+    assert!(convert.env("ADDAX_ETCD", &wrapper).status().unwrap().success());
+
+    let Objects { mut config, runtime, .. } = Objects::of(&hosts.dir(1).join("kubeconfig")).unwrap();
+    config.default_retry = false;
+    let objects = Objects::new(runtime, config).unwrap();
+    objects.send("POST", "configmaps/large", json!({"data": {"text": "x".repeat(500_000)}})).unwrap();
+    let write = |n: u32| objects.send("PATCH", "configmaps/large", json!({"data": {"n": n.to_string()}})).map(drop);
+    let (_, message) = (0..200).find_map(|n| write(n).err()).unwrap();
+    assert!(message.contains("space exceeded"), "{message}");
+    for n in 200..203 {
+        wait(|| write(n), Result::is_ok).unwrap();
+    }
 }
