@@ -30,7 +30,7 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use futures::future::select_ok;
+use futures::future::{join_all, select_ok};
 use http::StatusCode;
 use jiff::Timestamp;
 use kube::Client;
@@ -46,7 +46,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::control_plane::{self, etcd};
 use crate::layout::{ApiHost, Cluster, Layout, write_durable};
 use crate::member::{self, ControlPlane, EtcdState, Member, MemberSpec, Role};
-use crate::{UpOptions, api, api_error, codes, delete, directory, kubeconfig, pki, process};
+use crate::{UpOptions, api, api_error, codes, delete, directory, failover, kubeconfig, pki, process};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const REQUEST_BYTES_MAX: usize = 16 << 10;
@@ -474,26 +474,53 @@ async fn initial_cluster(client: &Client, node: &str, name: &str) -> Result<Stri
     )
 }
 
+/// Fails unless the other control nodes have a quorum without `node`. Otherwise etcd would keep its member as a voter.
+async fn check_others_have_quorum(client: &Client, layout: &Layout, node: &str) -> Result<()> {
+    let config = crate::config_of(Kubeconfig::read_from(layout.kubeconfig())?).await?;
+    let mut others = member::control_nodes(client).await?;
+    others.retain(|other| other.is_control_node() && other.short_name() != node);
+    let planes = others.iter().filter_map(|other| other.spec.control_plane.as_ref());
+    let servers = planes.map(|plane| failover::single(&config, &plane.server)).collect::<Result<Vec<_>>>()?;
+    let working = join_all(servers.iter().map(failover::probe)).await.iter().flatten().count();
+    ensure!(
+        working > servers.len() / 2,
+        "node {node} cannot leave, because only {working} of the {} other control nodes work, which is not a majority; start \
+         the others, or remove lost ones with `addax node rm`",
+        servers.len()
+    );
+    Ok(())
+}
+
 /// Takes a control node out of etcd while it is still running, because the others may need its vote for that.
 async fn leave_control_plane(client: &Client, layout: &Layout, cluster: &Cluster, node: &str) -> Result<()> {
-    let name = Role::Node.object_name(node);
-    let demotion = Patch::Merge(json!({"spec": {"controlPlane": null}}));
-    api::<Member>(client).patch(&name, &PatchParams::default(), &demotion).await.map_err(api_error)?;
-    let deadline = Instant::now() + MEMBERSHIP_DEADLINE;
     let Some(own) = &cluster.etcd else { return Ok(()) };
     let mut etcd = own.connect(layout).await?;
-    // A member exits when it learns of its removal.
-    while let Ok(Ok(list)) = timeout(REQUEST_TIMEOUT, etcd.member_list()).await
-        && list.members().iter().any(|member| member.name() == own.name)
-    {
-        ensure!(
-            Instant::now() < deadline,
-            "etcd has not removed node {node}, because too few control nodes would be left running; check `addax \
-             control-plane ls`, and run this command again"
-        );
+    let members = api::<Member>(client);
+    let name = Role::Node.object_name(node);
+    let before = members.get(&name).await.map_err(api_error)?.spec.control_plane;
+    let set = async |control_plane: Option<ControlPlane>| {
+        let patch = Patch::Merge(json!({"spec": {"controlPlane": control_plane}}));
+        members.patch(&name, &PatchParams::default(), &patch).await.map(drop).map_err(api_error)
+    };
+    check_others_have_quorum(client, layout, node).await?;
+    set(None).await?;
+    let deadline = Instant::now() + MEMBERSHIP_DEADLINE;
+    while Instant::now() < deadline {
+        // A member exits when it learns of its removal. If it has crashed instead, the others may still need its data.
+        let listed = timeout(REQUEST_TIMEOUT, etcd.member_list()).await;
+        let is_listed = matches!(listed, Ok(Ok(list)) if list.members().iter().any(|member| member.name() == own.name));
+        if !is_listed && node_exists(client, node).await.is_ok() {
+            return Ok(());
+        }
         sleep(POLL_INTERVAL).await;
     }
-    Ok(())
+    let failure = format!(
+        "etcd has not removed node {node}, because too few control nodes would be left running; keep this node running, check \
+         `addax control-plane ls`, and run this command again"
+    );
+    // The member still has a vote, which `addax status` must count.
+    set(before).await.with_context(|| failure.clone())?;
+    bail!(failure)
 }
 
 /// Fails if `node` is the last control node, without which the cluster would have no API server.
@@ -529,6 +556,9 @@ pub async fn leave(
     let is_revoked = matches!(client.apiserver_version().await, Err(kube::Error::Api(status)) if status.code == 401);
     if !is_revoked {
         check_removable(&client, node).await?;
+        if !cluster.is_joined {
+            check_others_have_quorum(&client, layout, node).await?;
+        }
         if node_exists(&client, node).await? {
             vacate(client.clone(), node).await?;
         }

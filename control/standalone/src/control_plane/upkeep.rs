@@ -6,18 +6,21 @@
 //!
 //! *Failures.* Every step has a deadline, and is repeated until it succeeds.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use addax_api::node::CONDITION_READY;
+use addax_api::{Node, condition};
 use addax_apiserver::store::{Scope, Store, write_snapshot};
 use anyhow::{Context, Result};
 use etcd_client::{AlarmAction, AlarmOptions, AlarmType, CompactionOptions, MemberAddOptions};
 use kube::api::PostParams;
 use kube::{Client, ResourceExt};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::membership::{self, Actual, Change};
 use crate::layout::Layout;
-use crate::member::{self, EtcdPeer, Member};
+use crate::member::{self, EtcdPeer, EtcdState, Member, MemberSpec};
 use crate::{api, api_error};
 
 const MEMBERSHIP_INTERVAL: Duration = Duration::from_secs(1);
@@ -26,6 +29,9 @@ const SPACE_INTERVAL: Duration = Duration::from_secs(2);
 const STEP_DEADLINE: Duration = Duration::from_secs(30);
 /// Size of etcd's database above which space is reclaimed, if the size has also doubled since the last time.
 const DATABASE_BYTES_MAX: i64 = 256 << 20;
+
+/// The state of each desired etcd member by its name, and the time at which this server first saw that state.
+type States = BTreeMap<String, (EtcdState, Instant)>;
 
 /// Runs until the future is dropped.
 pub(super) async fn run(layout: &Layout, own: &EtcdPeer, etcd: etcd_client::Client, store: &Store, client: &Client) {
@@ -46,8 +52,9 @@ pub(super) async fn run(layout: &Layout, own: &EtcdPeer, etcd: etcd_client::Clie
         }
     };
     let members = async {
+        let mut states = States::new();
         loop {
-            attempt("change the members of etcd", reconcile(own, etcd.clone(), store, client)).await;
+            attempt("change the members of etcd", reconcile(own, etcd.clone(), store, client, &mut states)).await;
             sleep(MEMBERSHIP_INTERVAL).await;
         }
     };
@@ -78,7 +85,13 @@ pub(super) async fn save_snapshot(layout: &Layout, store: &Store) {
 }
 
 /// Makes one change of etcd's membership, or else updates the status of the Members.
-async fn reconcile(own: &EtcdPeer, mut etcd: etcd_client::Client, store: &Store, client: &Client) -> Result<()> {
+async fn reconcile(
+    own: &EtcdPeer,
+    mut etcd: etcd_client::Client,
+    store: &Store,
+    client: &Client,
+    states: &mut States,
+) -> Result<()> {
     // etcd lists its members without asking a quorum.
     store.refresh().await?;
     let listed = etcd.member_list().await?;
@@ -91,11 +104,27 @@ async fn reconcile(own: &EtcdPeer, mut etcd: etcd_client::Client, store: &Store,
     let actual: Vec<Actual> = actual.collect();
     let nodes = member::control_nodes(client).await?;
     let desired: Vec<_> = nodes.iter().filter_map(Member::etcd_peer).cloned().collect();
+    states.retain(|name, _| desired.iter().any(|peer| peer.name == *name));
+    let mut unready = Vec::new();
+    for (node, peer) in nodes.iter().filter_map(|node| Some((node, node.etcd_peer()?))) {
+        let state = membership::status(peer, &actual).etcd.unwrap_or(EtcdState::Pending);
+        let since = states.get(&peer.name).filter(|seen| seen.0 == state).map_or_else(Instant::now, |seen| seen.1);
+        states.insert(peer.name.clone(), (state, since));
+        // Restored Members that lack this server's member may name no current member at all.
+        if desired.contains(own) && membership::is_abandoned(state, since.elapsed()) {
+            return cancel_join(client, node.clone()).await;
+        }
+        // An operator may switch off a machine whose node has failed to start, so that machine must not have a vote.
+        if state == EtcdState::Learner && !is_ready(client, node.short_name()).await? {
+            unready.extend(actual.iter().filter(|member| member.name == peer.name).map(|member| member.id));
+        }
+    }
     let mut rejection = Ok(());
     for change in membership::changes(own, &actual, &desired) {
         let result = match change.clone() {
             Change::Remove(id) => etcd.member_remove(id).await.map(drop),
             Change::Move(id, url) => etcd.member_update(id, [url]).await.map(drop),
+            Change::Promote(id) if unready.contains(&id) => continue,
             Change::Promote(id) => etcd.member_promote(id).await.map(drop),
             Change::AddLearner(url) => {
                 etcd.member_add([url], Some(MemberAddOptions::new().with_is_learner())).await.map(drop)
@@ -119,6 +148,19 @@ async fn reconcile(own: &EtcdPeer, mut etcd: etcd_client::Client, store: &Store,
         }
     }
     rejection
+}
+
+async fn is_ready(client: &Client, node: &str) -> Result<bool> {
+    let status = api::<Node>(client).get_opt(node).await.map_err(api_error)?.and_then(|node| node.status);
+    Ok(status.is_some_and(|status| condition::is_true(&status.conditions, CONDITION_READY)))
+}
+
+/// Makes a node whose join was abandoned an ordinary node. The next round removes its learner.
+async fn cancel_join(client: &Client, mut node: Member) -> Result<()> {
+    node.spec = MemberSpec { control_plane: None, admin_key: String::new(), ..node.spec };
+    api::<Member>(client).replace(&node.name_any(), &PostParams::default(), &node).await.map_err(api_error)?;
+    tracing::warn!(node = node.short_name(), "the node has not completed its join, and is no longer a control node");
+    Ok(())
 }
 
 /// Discards the history and shrinks this member's database if it has grown, or if any member has reached its quota.

@@ -235,3 +235,26 @@ fn etcd_accepts_writes_again_after_its_history_has_reached_the_quota() {
         wait(|| write(n), Result::is_ok).unwrap();
     }
 }
+
+#[test]
+#[ignore = "needs minutes of faults"]
+fn an_abandoned_leave_or_join_leaves_no_member_in_etcd() {
+    let hosts = Hosts::with_machines(5).unwrap();
+    hosts.start_control_nodes(IPV4).unwrap();
+    hosts.kill(3);
+    hosts.fails(1, "leave", "not a majority");
+    hosts.run(3, "up").unwrap();
+    let three = [(1, 1), (2, 2), (3, 3)];
+    wait_control_nodes(&hosts, &three);
+
+    // The learner of this join never starts, and etcd accepts only one learner.
+    let token = hosts.run(1, "join-token node-4 --control-plane").unwrap();
+    let mut join = hosts.command(4, &format!("join {token} --address {IPV4}4 --disk-size 1GiB")).unwrap();
+    assert!(!join.env("ADDAX_ETCD", "/bin/false").status().unwrap().success());
+    hosts.kill(4);
+    let listed = || hosts.run(2, "control-plane ls").unwrap();
+    assert!(listed().contains("Added"));
+    e2e::objects::wait_longer(Duration::from_secs(120), listed, |text| !text.contains("node-4"));
+    wait_control_nodes(&hosts, &three);
+    hosts.join_control_node(1, 5, IPV4).unwrap();
+}

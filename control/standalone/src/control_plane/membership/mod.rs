@@ -11,6 +11,8 @@
 //! therefore changes other started members only while both its Member and etcd have its own URL, so outdated Members cannot
 //! disconnect all voters.
 
+use std::time::Duration;
+
 use crate::member::{EtcdPeer, EtcdState, MemberStatus};
 
 #[cfg(test)]
@@ -68,6 +70,16 @@ pub(super) fn changes(own: &EtcdPeer, actual: &[Actual], desired: &[EtcdPeer]) -
         changes.extend(missing.map(|peer| Change::AddLearner(peer.url.clone())));
     }
     changes
+}
+
+/// Whether a join that has been in `state` for this long was abandoned. Its member would block all later joins.
+pub(super) fn is_abandoned(state: EtcdState, duration: Duration) -> bool {
+    match state {
+        // `addax join` waits for less time than this.
+        EtcdState::Pending | EtcdState::Added => duration > Duration::from_secs(120),
+        EtcdState::Learner => duration > Duration::from_secs(600),
+        EtcdState::Voter => false,
+    }
 }
 
 /// Returns the status of the Member that asks for `peer`.
