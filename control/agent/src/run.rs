@@ -52,6 +52,8 @@ pub struct CallerKeys {
     /// The keys that were accepted once, and no longer are. Their engines lose access to this node's replicas. A key that is
     /// merely unknown keeps that access, because `accepted` may be incomplete.
     pub revoked: Vec<Vec<u8>>,
+    /// The names of the control nodes.
+    pub control_nodes: Vec<String>,
 }
 
 /// The current [`CallerKeys`].
@@ -345,7 +347,7 @@ impl Agent {
             .add_service(Backups::server(services.clone()))
             .add_service(pb::events_server::EventsServer::new(services))
             .into_axum_router()
-            .layer(from_fn_with_state(config.node.clone(), authorize));
+            .layer(from_fn_with_state((config.node.clone(), callers.clone()), authorize));
         let address = listener.local_addr().unwrap_or(config.listen);
         tracing::info!(node = %config.node, %address, "the agent is up");
         // Cancelling `shutdown` also cancels its child `tasks`, which ends the watch streams so that the connections

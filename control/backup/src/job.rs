@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use addax_api::backup_target::{ENCRYPTION_KEY, credential_keys, suspended_message};
 use addax_api::{BackupTarget, MIB, NAMESPACE};
+use addax_credentials::control_plane::identified;
 use addax_credentials::tls::AgentTls;
 use addax_proto::backup_v1 as pb;
 use jiff::Timestamp;
@@ -232,7 +233,7 @@ impl Call {
         };
         let endpoint = endpoint.map_err(unreachable)?.connect_timeout(CONNECT_TIMEOUT);
         let channel = timeout(SILENCE_MAX, endpoint.connect()).await.map_err(silent)?.map_err(unreachable)?;
-        let mut agent = BackupsClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let mut agent = BackupsClient::new(identified(channel)).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let mut updates = timeout(SILENCE_MAX, agent.run_job(job)).await.map_err(silent)??.into_inner();
         let mut volumes = BTreeMap::<String, pb::VolumeInfo>::new();
         let mut reported = Instant::now();

@@ -9,11 +9,13 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod client;
+pub mod control_plane;
 pub mod host_keys;
 mod identity;
 pub mod tls;
 pub mod validity;
 
+pub use control_plane::ControlPlaneId;
 pub use identity::{AGENT_DNS_NAME, CONTROLLER_DNS_NAME, Identity, public_key};
 
 /// An error that is only logged or shown.

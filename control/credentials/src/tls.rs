@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use addax_listener::tls::TlsConfig;
-use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
+use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 
+use crate::control_plane::{Channel, identified};
 use crate::{AGENT_DNS_NAME, Error};
 
 /// The paths of a component's PEM files.
@@ -42,7 +43,7 @@ pub fn channel(agent: &str, tls: Option<&TlsFiles>, connect_timeout: Duration) -
         Some(tls) => endpoint.tls_config(tls.client()?)?,
         None => endpoint,
     };
-    Ok(endpoint.connect_lazy())
+    Ok(identified(endpoint.connect_lazy()))
 }
 
 impl TlsFiles {

@@ -25,7 +25,7 @@ const OWN_PATHS: &[&str] = &[
     "{cluster,kubeconfig}.part",
     "kubeconfig",
     "{api,etcd,log,nodes,pki,run}",
-    "api/{objects.log.replaced,snapshot.log,snapshot.log.new}",
+    "api/{objects.log.replaced,snapshot.log,snapshot.log.new,superseded,superseded.part}",
     "etcd/{reserve,@-%{,/*}}",
     "api/objects.log{,.copy}{,.new,.lock,.damaged-#}",
     "keys/{,%/,%/%.{dhchapKey,dhchapCtrlrKey,psk,part}}",

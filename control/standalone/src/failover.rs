@@ -5,7 +5,9 @@
 //! asks the others as well, and selects one that responds clearly faster. Watches of the previous server then end, and
 //! resume on the new one from their resource versions.
 //!
-//! *Invariants.* A write is sent to another server only if the first one has certainly not executed it.
+//! *Invariants.* A write is sent to another server only if the first one has certainly not executed it. TLS admits only
+//! the servers of the client's control plane and of its successors. The client switches to a successor only while no server of
+//! its own control plane works, and never switches back (rule 39).
 //!
 //! *Failures.* A request waits for [`WAIT_MAX`] while none of several servers is usable, which covers the election of an
 //! etcd leader. With a single server, it fails as it would with a plain client.
@@ -14,9 +16,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use addax_credentials::ControlPlaneId;
 use anyhow::{Result, anyhow, bail};
 use axum::body::Bytes;
 use futures::StreamExt;
+use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use http::request::Parts;
 use http::{Method, Request, Response, StatusCode};
@@ -49,15 +53,21 @@ const HEAD_START_FIRST: Duration = Duration::from_millis(300);
 /// restarts all watches, which only adds load if all servers are slow.
 const PATIENCE_FACTOR: u32 = 3;
 const PATIENCE_MAX: Duration = Duration::from_secs(2);
+/// Time in which the other servers can contradict a surprising response. It covers the election of an etcd leader.
+const OBJECTION_DEADLINE: Duration = Duration::from_secs(2);
 /// Time that a server which is no longer selected has to respond to a write.
 const WRITE_GRACE: Duration = Duration::from_secs(2);
 /// Longest time for which a request waits for a usable server.
 pub const WAIT_MAX: Duration = Duration::from_secs(12);
+/// The reason why a server of another control plane is not usable.
+const OTHER_CONTROL_PLANE: &str = "it belongs to another control plane; if its machine was restored from an old image, run `addax down` there, and let it join again";
 
 /// One API server.
 #[derive(Clone)]
 struct Server {
     url: String,
+    /// The control plane whose name the client verifies.
+    control_plane: ControlPlaneId,
     client: Client,
     /// Cancelled when another connection takes the place of this one.
     replaced: CancellationToken,
@@ -85,7 +95,8 @@ struct Failover {
 pub(crate) fn client(config: kube::Config, source: Kubeconfig, file: Option<PathBuf>) -> Result<Client> {
     let namespace = config.default_namespace.clone();
     let urls = kubeconfig::servers(&source);
-    let first = Server::new(&config, urls.first().map_or("", String::as_str))?;
+    let control_plane = kubeconfig::control_plane(&source).unwrap_or_default();
+    let first = Server::new(&config, urls.first().map_or("", String::as_str), control_plane)?;
     let (sender, selection) = watch::channel(None);
     let suspect = Arc::new(Notify::new());
     let prober = Prober { config, source, file, urls, selection: sender, suspect: suspect.clone() };
@@ -124,6 +135,35 @@ pub fn single(config: &kube::Config, url: &str) -> Result<Client> {
     Ok(Client::try_from(config)?)
 }
 
+/// As [`single`], for a server whose certificate must have the DNS name `name`.
+pub(crate) fn named(config: &kube::Config, url: &str, name: String) -> Result<Client> {
+    let mut config = config.clone();
+    config.tls_server_name = Some(name);
+    single(&config, url)
+}
+
+/// The control plane as one API server reports it.
+#[derive(Debug, Clone, Default)]
+pub struct View {
+    /// URLs of all API servers.
+    servers: Vec<String>,
+    control_plane: ControlPlaneId,
+    /// Revision of the objects.
+    pub(crate) revision: u64,
+}
+
+impl View {
+    /// Whether a client of the control plane `own` must prefer this view to `other`, which is `None` for a rejection.
+    fn outranks(&self, other: Option<&Self>, own: ControlPlaneId) -> bool {
+        match other {
+            None => true,
+            Some(other) if other.control_plane != self.control_plane && !own.is_first() => self.control_plane == own,
+            // The identity does not expose an image from version 0.1, or one from the time when etcd had one member.
+            Some(other) => self.servers != other.servers && self.revision > other.revision,
+        }
+    }
+}
+
 /// Why an API server is not usable.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Unusable {
@@ -135,22 +175,40 @@ pub enum Unusable {
     NotReady(String),
 }
 
-/// Checks that the server of a [`single`] client can serve requests. Returns the URLs of the cluster's API servers, or an
-/// empty list if the server rejects the client.
-pub async fn probe(client: &Client) -> Result<Vec<String>, Unusable> {
+/// Checks that the server of a [`single`] client can serve requests. Returns `None` if the server rejects the client.
+pub async fn probe(client: &Client) -> Result<Option<View>, Unusable> {
     let listed =
         timeout(PROBE_DEADLINE, api::<Member>(client).list(&ListParams::default().fields(CONTROL_NODES))).await;
     match listed.map_err(|_| Unusable::Unreachable("no response".to_owned()))? {
-        Ok(nodes) => Ok(nodes.into_iter().filter_map(|node| Some(node.spec.control_plane?.server)).collect()),
-        Err(kube::Error::Api(status)) if status.code < 500 => Ok(Vec::new()),
+        Ok(nodes) => {
+            let revision = nodes.metadata.resource_version.and_then(|text| text.parse().ok()).unwrap_or(0);
+            let planes: Vec<_> = nodes.items.into_iter().filter_map(|node| node.spec.control_plane).collect();
+            let control_plane = planes.iter().map(|plane| plane.identity).max().unwrap_or_default();
+            Ok(Some(View { servers: planes.into_iter().map(|plane| plane.server).collect(), control_plane, revision }))
+        }
+        Err(kube::Error::Api(status)) if status.code < 500 => Ok(None),
         Err(kube::Error::Api(status)) => Err(Unusable::NotReady(status.message)),
+        Err(error) if has_other_name(&error) => Err(Unusable::Unreachable(OTHER_CONTROL_PLANE.to_owned())),
         Err(error) => Err(Unusable::Unreachable(anyhow::Error::new(error).root_cause().to_string())),
     }
 }
 
+/// Whether the server's certificate lacks the name of the client's control plane.
+fn has_other_name(error: &(dyn std::error::Error + 'static)) -> bool {
+    if let Some(rustls::Error::InvalidCertificate(why)) = error.downcast_ref::<rustls::Error>() {
+        return matches!(why, rustls::CertificateError::NotValidForNameContext { .. });
+    }
+    // The source of an I/O error skips the error that it wraps.
+    match error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref) {
+        Some(inner) => has_other_name(inner),
+        None => error.source().is_some_and(has_other_name),
+    }
+}
+
 impl Server {
-    fn new(config: &kube::Config, url: &str) -> Result<Self> {
-        Ok(Self { url: url.to_owned(), client: single(config, url)?, replaced: CancellationToken::new() })
+    fn new(config: &kube::Config, url: &str, control_plane: ControlPlaneId) -> Result<Self> {
+        let client = named(config, url, kubeconfig::server_name(control_plane))?;
+        Ok(Self { url: url.to_owned(), control_plane, client, replaced: CancellationToken::new() })
     }
 }
 
@@ -169,11 +227,16 @@ impl Prober {
         let mut has_failed = false;
         loop {
             // The connections of a server that has failed may be dead although the server is back.
-            let preferred = has_failed.then(|| Server::new(&self.config, &current.url).ok()).flatten();
+            let preferred =
+                has_failed.then(|| Server::new(&self.config, &current.url, current.control_plane).ok()).flatten();
             let failure = match self.race(preferred.unwrap_or_else(|| current.clone()), head_start).await {
                 Ok((winner, advertised)) => {
-                    self.learn(&winner.url, advertised).await;
-                    if has_failed || winner.url != current.url {
+                    let is_successor = winner.control_plane != current.control_plane;
+                    if is_successor && ControlPlaneId::current() == Some(current.control_plane) {
+                        winner.control_plane.make_current();
+                    }
+                    self.learn(&winner, advertised, is_successor).await;
+                    if has_failed || is_successor || winner.url != current.url {
                         tracing::info!(server = winner.url, "selected an API server");
                         let previous = std::mem::replace(&mut current, winner);
                         self.publish(&current, None);
@@ -208,20 +271,53 @@ impl Prober {
         let attempt = |url: String| async move {
             let server = match url == preferred.url {
                 true => preferred.clone(),
-                false => Server::new(&self.config, &url).map_err(|error| error.to_string())?,
+                false => Server::new(&self.config, &url, preferred.control_plane).map_err(|error| error.to_string())?,
             };
-            let advertised = probe(&server.client).await.map_err(|error| format!("{url}: {error}"))?;
-            Ok((server, advertised))
+            self.examine(server).await.map_err(|error| format!("{url}: {error}"))
         };
         choose(&self.urls, &preferred.url, head_start, attempt).await
     }
 
+    /// Probes a server. Returns it with its current control plane, and the URLs that it advertises.
+    async fn examine(&self, mut server: Server) -> Result<(Server, Vec<String>)> {
+        let own = server.control_plane;
+        let view = probe(&server.client).await?;
+        let mut others = self.urls.clone();
+        others.retain(|url| *url != server.url);
+        // One machine alone must not make the client leave servers that still work.
+        let is_expected = view.as_ref().is_some_and(|view| {
+            view.servers.is_empty()
+                || (view.control_plane == own && others.iter().all(|url| view.servers.contains(url)))
+        });
+        if !is_expected {
+            let requests: Vec<_> = others.into_iter().map(|url| self.view_of(url, own)).collect();
+            let views = join_all(requests).await;
+            if views.iter().flatten().any(|other| other.outranks(view.as_ref(), own)) {
+                bail!(OTHER_CONTROL_PLANE);
+            }
+        }
+        let view = view.unwrap_or_default();
+        if view.control_plane > own {
+            // Only the certificate is evidence of the identity, because an operator can restore or edit Members.
+            let successor = Server::new(&self.config, &server.url, view.control_plane)?;
+            if probe(&successor.client).await.is_ok() {
+                server = successor;
+            }
+        }
+        Ok((server, view.servers))
+    }
+
+    async fn view_of(&self, url: String, own: ControlPlaneId) -> Option<View> {
+        let server = Server::new(&self.config, &url, own).ok()?;
+        timeout(OBJECTION_DEADLINE, probe(&server.client)).await.ok()?.ok()?
+    }
+
     /// Replaces the known servers with the advertised ones. The URL that works is kept, because it may be an alias.
-    async fn learn(&mut self, working: &str, advertised: Vec<String>) {
+    async fn learn(&mut self, working: &Server, advertised: Vec<String>, is_successor: bool) {
         if advertised.is_empty() {
             return;
         }
-        let mut urls = vec![working.to_owned()];
+        let mut urls = vec![working.url.clone()];
         for url in advertised {
             if !urls.contains(&url) && url.starts_with("https://") && url.parse::<http::Uri>().is_ok() {
                 urls.push(url);
@@ -229,9 +325,10 @@ impl Prober {
         }
         let is_changed = urls.len() != self.urls.len() || urls.iter().any(|url| !self.urls.contains(url));
         self.urls = urls.clone();
-        let Some(file) = self.file.clone().filter(|_| is_changed) else { return };
+        let Some(file) = self.file.clone().filter(|_| is_changed || is_successor) else { return };
         let source = self.source.clone();
-        let updated = tokio::task::spawn_blocking(move || kubeconfig::update_servers(&file, &source, &urls)).await;
+        let id = working.control_plane;
+        let updated = tokio::task::spawn_blocking(move || kubeconfig::update_servers(&file, &source, &urls, id)).await;
         if let Ok(Err(error)) = updated {
             tracing::info!("cannot store the addresses of the API servers: {error:#}");
         }
@@ -458,7 +555,11 @@ mod tests {
         /// Returns a client whose kubeconfig has the first `count` servers, after its first request.
         async fn client(&self, count: usize) -> Client {
             let tls = TlsFiles::named(self.directory.path(), pki::ADMIN).read().unwrap();
-            kubeconfig::write(&self.file(), &kubeconfig::text("admin", &tls, &self.urls[..count], true)).unwrap();
+            kubeconfig::write(
+                &self.file(),
+                &kubeconfig::text("admin", &tls, &self.urls[..count], Some(ControlPlaneId::FIRST)),
+            )
+            .unwrap();
             let client = crate::client_from_file(&self.file()).await.unwrap();
             assert_eq!(count_objects(&client).await, 0);
             client
@@ -496,6 +597,35 @@ mod tests {
 
     async fn count_objects(client: &Client) -> usize {
         api::<ConfigMap>(client).list(&ListParams::default()).await.unwrap().items.len()
+    }
+
+    #[test]
+    fn rule_39_a_client_prefers_its_own_control_plane_and_then_newer_objects() {
+        let view = |servers, id, revision| View {
+            servers: vec![String::new(); servers],
+            control_plane: ControlPlaneId(id),
+            revision,
+        };
+        let current = view(3, 5, 100);
+        // A recovery on a minority, an image with one etcd member, and an image from before the conversion.
+        for (other, own) in [(view(1, 9, 900), 5), (view(1, 5, 50), 5), (view(1, 0, 10), 0)] {
+            assert!(current.outranks(Some(&other), ControlPlaneId(own)), "{other:?}");
+            assert!(!other.outranks(Some(&current), ControlPlaneId(own)), "{other:?}");
+        }
+        assert!(current.outranks(None, ControlPlaneId(5)));
+        assert!(!current.outranks(Some(&view(3, 5, 99)), ControlPlaneId(5)));
+    }
+
+    #[tokio::test]
+    async fn rule_39_a_client_sends_no_request_to_a_predecessor_of_its_control_plane() {
+        let servers = Servers::start([Mode::Serve; 2]).await;
+        let tls = TlsFiles::named(servers.directory.path(), pki::ADMIN).read().unwrap();
+        let text = kubeconfig::text("admin", &tls, &servers.urls[..1], Some(ControlPlaneId(5)));
+        let source = Kubeconfig::from_yaml(&text).unwrap();
+        create_object(&crate::client_from(source.clone()).await.unwrap()).await.unwrap_err();
+        assert_eq!(count_objects(&servers.direct).await, 0);
+        let client = single(&crate::config_of(source).await.unwrap(), &servers.urls[0]).unwrap();
+        assert_eq!(probe(&client).await.unwrap_err(), Unusable::Unreachable(OTHER_CONTROL_PLANE.to_owned()));
     }
 
     #[tokio::test(start_paused = true)]

@@ -24,6 +24,7 @@ use addax_api::name::{MAX_LABEL, validate_label};
 use addax_api::node::CONDITION_READY;
 use addax_api::reason::NodeReason;
 use addax_apiserver::TlsConfig;
+use addax_credentials::ControlPlaneId;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use axum::extract::{DefaultBodyLimit, State};
 use axum::routing::{get, post};
@@ -70,6 +71,9 @@ pub struct Token {
     services: Vec<String>,
     /// Digest of the CA certificate.
     ca: String,
+    /// The control plane that created the token.
+    #[serde(default)]
+    issuer: ControlPlaneId,
     secret: String,
 }
 
@@ -93,6 +97,15 @@ struct Issued {
     servers: Vec<String>,
     /// The contents of [`pki::AUTHORITY_FILES`], for a control node.
     authority: Option<[String; 3]>,
+    /// See [`Cluster::control_planes`].
+    #[serde(default)]
+    control_planes: Vec<ControlPlaneId>,
+}
+
+impl Issued {
+    fn kubeconfig(&self, user: &str, tls: &TlsConfig) -> String {
+        kubeconfig::text(user, tls, &self.servers, Some(self.control_planes.last().copied().unwrap_or_default()))
+    }
 }
 
 impl std::str::FromStr for Token {
@@ -201,8 +214,16 @@ pub async fn create_token(
         None => members.create(&PostParams::default(), &member).await,
     };
     written.map_err(api_error)?;
-    let token =
-        Token { role, name: name.to_owned(), control_plane, keeps_key, services, ca: first.ca_digest.clone(), secret };
+    let token = Token {
+        role,
+        name: name.to_owned(),
+        control_plane,
+        keeps_key,
+        services,
+        ca: first.ca_digest.clone(),
+        issuer: first.identity,
+        secret,
+    };
     Ok(URL_SAFE_NO_PAD.encode(serde_json::to_vec(&token)?))
 }
 
@@ -237,6 +258,7 @@ async fn admit(layout: &Layout, client: &Client, enrollment: Enrollment) -> Resu
     let servers =
         member::control_nodes(client).await?.into_iter().filter_map(|node| Some(node.spec.control_plane?.server));
     let servers = servers.collect();
+    let cluster = layout.require()?;
     loop {
         let mut member = members.get_opt(&enrollment.member).await.map_err(api_error)?.context(invalid)?;
         let token = member.spec.token.take().filter(|token| {
@@ -248,6 +270,10 @@ async fn admit(layout: &Layout, client: &Client, enrollment: Enrollment) -> Resu
         ensure!(
             is_control_node == enrollment.control_plane.is_some(),
             "the token was created for another kind of node"
+        );
+        ensure!(
+            enrollment.control_plane.as_ref().is_none_or(|(plane, _)| plane.identity == cluster.control_plane()),
+            "version 0.1 cannot add a control node to this cluster; upgrade Addax, and create a new token"
         );
         let name = member.short_name().to_owned();
         let (certificate, key) =
@@ -272,17 +298,23 @@ async fn admit(layout: &Layout, client: &Client, enrollment: Enrollment) -> Resu
                 crate::access::grants::rotate(client, &grant.secret).await?;
             }
         }
-        return Ok(Issued { certificate, servers, authority });
+        return Ok(Issued { certificate, servers, authority, control_planes: cluster.control_planes });
     }
 }
 
 /// Calls a join service. Without a `ca`, the server is not authenticated. A `body` makes the request a POST.
-async fn call(service: &str, ca: Option<&str>, path: &str, body: Option<Vec<u8>>) -> Result<String> {
+async fn call(
+    service: &str,
+    issuer: ControlPlaneId,
+    ca: Option<&str>,
+    path: &str,
+    body: Option<Vec<u8>>,
+) -> Result<String> {
     let mut config = kube::Config::new(service.parse()?);
     let roots = CertificateDer::pem_slice_iter(ca.unwrap_or_default().as_bytes()).map(|der| Ok(der?.to_vec()));
     config.root_cert = Some(roots.collect::<Result<_>>()?);
     config.accept_invalid_certs = ca.is_none();
-    config.tls_server_name = Some(kubeconfig::SERVER_NAME.to_owned());
+    config.tls_server_name = Some(kubeconfig::server_name(issuer));
     config.default_retry = false;
     let request = http::Request::builder().method(if body.is_some() { "POST" } else { "GET" }).uri(path);
     let request = request.header(http::header::CONTENT_TYPE, "application/json").body(body.unwrap_or_default())?;
@@ -301,8 +333,10 @@ impl Token {
     async fn find_service(&self) -> Result<(&str, String)> {
         let attempts = self.services.iter().map(|service| {
             Box::pin(async move {
-                let ca_pem = call(service, None, "/ca", None).await?;
+                let ca_pem = call(service, self.issuer, None, "/ca", None).await?;
                 ensure!(codes::digest(&ca_pem) == self.ca, "the server at {service} is not the cluster of this token");
+                // An outdated control plane has the same CA, but not the name of this one.
+                call(service, self.issuer, Some(&ca_pem), "/ca", None).await?;
                 Ok((service.as_str(), ca_pem))
             })
         });
@@ -319,7 +353,8 @@ impl Token {
         let request = rcgen::CertificateParams::default().serialize_request(key)?.pem()?;
         let member = self.role.object_name(&self.name);
         let body = serde_json::to_vec(&Enrollment { member, secret: self.secret.clone(), request, control_plane })?;
-        let issued: Issued = serde_json::from_str(&call(service, Some(&ca_pem), "/enroll", Some(body)).await?)?;
+        let issued: Issued =
+            serde_json::from_str(&call(service, self.issuer, Some(&ca_pem), "/enroll", Some(body)).await?)?;
         Ok((TlsConfig { ca_pem, ..TlsConfig::anonymous(issued.certificate.clone(), key.serialize_pem()) }, issued))
     }
 
@@ -342,7 +377,7 @@ impl Token {
             .and_then(|()| Ok(nix::unistd::access(&directory, nix::unistd::AccessFlags::W_OK)?))
             .with_context(|| format!("cannot write to {}", directory.display()))?;
         let (tls, issued) = self.redeem(service, &KeyPair::generate()?, None).await?;
-        kubeconfig::write(path, &kubeconfig::text(&self.name, &tls, &issued.servers, true))
+        kubeconfig::write(path, &issued.kubeconfig(&self.name, &tls))
     }
 }
 
@@ -420,10 +455,14 @@ pub async fn join(layout: &Layout, token: &Token, options: &UpOptions) -> Result
     let key = old_key.map_or_else(KeyPair::generate, |pem| KeyPair::from_pem(&pem))?;
     let admin_key = KeyPair::generate()?;
     let control_plane = token.control_plane.then(|| {
-        (control_plane::describe(&cluster, &service.1), member::encode_key(&admin_key.subject_public_key_info()))
+        let services = ControlPlane { identity: token.issuer, ..control_plane::describe(&cluster, &service.1) };
+        (services, member::encode_key(&admin_key.subject_public_key_info()))
     });
     let (tls, issued) = token.redeem(service, &key, control_plane).await?;
-    let text = kubeconfig::text(&token.name, &tls, &issued.servers, true);
+    let text = issued.kubeconfig(&token.name, &tls);
+    if token.control_plane {
+        cluster.control_planes.clone_from(&issued.control_planes);
+    }
 
     let mut added = Ok(());
     if let Some(member) = &mut cluster.etcd {
@@ -450,6 +489,7 @@ pub async fn join(layout: &Layout, token: &Token, options: &UpOptions) -> Result
         pki::write_authority(&layout.pki(), &authority, &admin_key)?;
     }
     kubeconfig::write(&layout.kubeconfig(), &text)?;
+    control_plane::superseded::clear(layout)?;
     progress.finish_and_clear();
     drop(lock);
     let cluster = crate::up(layout, &UpOptions { quiet: options.quiet, ..UpOptions::default() }).await?;

@@ -1,8 +1,8 @@
 //! The kubeconfig files that Addax writes.
 //!
 //! A cluster that other machines can reach has one entry and one context for each API server: `addax`, `addax-2` and so on.
-//! These entries verify the name [`SERVER_NAME`] instead of an address, so addresses can change. `kubectl` uses the first
-//! entry, and Addax uses [any](crate::failover).
+//! These entries verify the [name of a control plane](server_name) instead of an address, so addresses can change, and no client
+//! uses an outdated control plane (rule 39). `kubectl` uses the first entry, and Addax uses [any](crate::failover).
 
 use std::fmt::Write;
 use std::fs;
@@ -10,7 +10,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use addax_apiserver::TlsConfig;
-use addax_credentials::Identity;
+use addax_credentials::{ControlPlaneId, Identity};
 use anyhow::{Context, Result, anyhow};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -21,15 +21,44 @@ use serde_json::{Value, json};
 /// The DNS name in the certificate of every API server.
 pub const SERVER_NAME: &str = "apiserver";
 
-/// Returns a kubeconfig with embedded credentials. `is_shared` is set unless the cluster listens only on loopback.
-pub fn text(user: &str, tls: &TlsConfig, servers: &[String], is_shared: bool) -> String {
-    let credentials = json!({"client-certificate-data": STANDARD.encode(&tls.cert_pem), "client-key-data": STANDARD.encode(&tls.key_pem)});
-    render(user, &credentials, &STANDARD.encode(&tls.ca_pem), servers, is_shared)
+/// The DNS name in the certificates of the API servers of a control plane and of its successors.
+pub fn server_name(control_plane: ControlPlaneId) -> String {
+    if control_plane.is_first() { SERVER_NAME.to_owned() } else { format!("{control_plane}.{SERVER_NAME}") }
 }
 
-fn render(user: &str, credentials: &Value, ca: &str, servers: &[String], is_shared: bool) -> String {
+/// The DNS name that only the API servers of a control plane's successors have.
+pub(crate) fn successor_name(control_plane: ControlPlaneId) -> String {
+    format!("after.{}", server_name(control_plane))
+}
+
+/// The control plane whose name an entry verifies.
+fn verified_by(cluster: &Cluster) -> Option<ControlPlaneId> {
+    match cluster.tls_server_name.as_ref()?.strip_suffix(SERVER_NAME)? {
+        "" => Some(ControlPlaneId::FIRST),
+        prefix => prefix.strip_suffix('.')?.parse().ok().map(ControlPlaneId),
+    }
+}
+
+/// The control plane of the current context. Returns `None` unless Addax wrote the entry for a shared cluster.
+pub fn control_plane(config: &Kubeconfig) -> Option<ControlPlaneId> {
+    verified_by(current(config)?)
+}
+
+/// Returns a kubeconfig with embedded credentials. `control_plane` is set unless the cluster listens only on loopback.
+pub fn text(user: &str, tls: &TlsConfig, servers: &[String], control_plane: Option<ControlPlaneId>) -> String {
+    let credentials = json!({"client-certificate-data": STANDARD.encode(&tls.cert_pem), "client-key-data": STANDARD.encode(&tls.key_pem)});
+    render(user, &credentials, &STANDARD.encode(&tls.ca_pem), servers, control_plane)
+}
+
+fn render(
+    user: &str,
+    credentials: &Value,
+    ca: &str,
+    servers: &[String],
+    control_plane: Option<ControlPlaneId>,
+) -> String {
     let user = json!(user);
-    let server_name = if is_shared { format!("    tls-server-name: {SERVER_NAME}\n") } else { String::new() };
+    let server_name = control_plane.map(|id| format!("    tls-server-name: {}\n", server_name(id))).unwrap_or_default();
     let mut clusters = String::new();
     let mut contexts = String::new();
     for (server, number) in servers.iter().zip(1..) {
@@ -66,8 +95,7 @@ fn current(config: &Kubeconfig) -> Option<&Cluster> {
     let context = config.contexts.iter().find(|context| Some(&context.name) == config.current_context.as_ref())?;
     let name = &context.context.as_ref()?.cluster;
     let cluster = config.clusters.iter().find(|cluster| cluster.name == *name)?.cluster.as_ref()?;
-    (cluster.tls_server_name.as_deref() == Some(SERVER_NAME) && cluster.certificate_authority_data.is_some())
-        .then_some(cluster)
+    (verified_by(cluster).is_some() && cluster.certificate_authority_data.is_some()).then_some(cluster)
 }
 
 /// The URLs of all API servers of the current context's cluster, beginning with that of the context. The list is empty
@@ -100,8 +128,9 @@ pub(crate) fn belongs_to(path: &Path, member: &Identity, ca_pem: &str) -> bool {
     })
 }
 
-/// Replaces the API servers in the file at `path`, if it belongs to this user and describes only the cluster of `of`.
-pub(crate) fn update_servers(path: &Path, of: &Kubeconfig, urls: &[String]) -> Result<()> {
+/// Replaces the API servers and the control plane in the file at `path`, if it belongs to this user, describes only the cluster
+/// of `of`, and has no later control plane.
+pub(crate) fn update_servers(path: &Path, of: &Kubeconfig, urls: &[String], id: ControlPlaneId) -> Result<()> {
     let path = path.canonicalize()?;
     let found = Kubeconfig::read_from(&path)?;
     let known = servers(&found);
@@ -110,10 +139,12 @@ pub(crate) fn update_servers(path: &Path, of: &Kubeconfig, urls: &[String]) -> R
     let is_ours = current(of).is_some_and(|cluster| cluster.certificate_authority_data.as_ref() == Some(ca))
         && known.len() == found.clusters.len()
         && fs::metadata(&path)?.uid() == nix::unistd::geteuid().as_raw();
-    if !is_ours || (known.len() == urls.len() && urls.iter().all(|url| known.contains(url))) {
+    let recorded = control_plane(&found).unwrap_or_default();
+    let is_current = recorded == id && known.len() == urls.len() && urls.iter().all(|url| known.contains(url));
+    if !is_ours || is_current || recorded > id {
         return Ok(());
     }
-    write(&path, &render(&user.name, &json!(user.auth_info), ca, urls, true))
+    write(&path, &render(&user.name, &json!(user.auth_info), ca, urls, Some(id)))
 }
 
 #[cfg(test)]
@@ -126,16 +157,19 @@ mod tests {
         let path = directory.path().join("kubeconfig");
         let tls = |ca: &str| TlsConfig { ca_pem: ca.to_owned(), ..TlsConfig::anonymous("cert".into(), "key".into()) };
         let urls = ["https://a:1", "https://[fd00::1]:2", "https://c:3"].map(str::to_owned);
-        let ours = text("123", &tls("ca"), &urls[..1], true);
+        let first = ControlPlaneId::FIRST;
+        let second = first.successor(1);
+        let ours = text("123", &tls("ca"), &urls[..1], Some(first));
         let config = Kubeconfig::from_yaml(&ours).unwrap();
         write(&path, &ours).unwrap();
-        update_servers(&path, &config, &urls[1..]).unwrap();
-        assert_eq!(fs::read_to_string(&path).unwrap(), text("123", &tls("ca"), &urls[1..], true));
+        update_servers(&path, &config, &urls[1..], second).unwrap();
+        update_servers(&path, &config, &urls, first).unwrap();
+        assert_eq!(fs::read_to_string(&path).unwrap(), text("123", &tls("ca"), &urls[1..], Some(second)));
         assert_eq!(servers(&Kubeconfig::read_from(&path).unwrap()), urls[1..]);
 
-        for other in [text("u", &tls("other"), &urls[..1], true), text("u", &tls("ca"), &urls[..1], false)] {
+        for other in [text("u", &tls("other"), &urls[..1], Some(first)), text("u", &tls("ca"), &urls[..1], None)] {
             write(&path, &other).unwrap();
-            update_servers(&path, &config, &urls).unwrap();
+            update_servers(&path, &config, &urls, first).unwrap();
             assert_eq!(fs::read_to_string(&path).unwrap(), other);
         }
     }

@@ -6,6 +6,7 @@
 //! <dir>/pki/                certificate authority and one certificate per component
 //! <dir>/api/objects.log     data file of the embedded API server, duplicated in objects.log.copy
 //! <dir>/api/snapshot.log    recent copy of the objects, if they are in etcd
+//! <dir>/api/superseded      URL of the API server that has replaced the control plane of this machine
 //! <dir>/etcd/<member>/      data of the etcd member
 //! <dir>/nodes/<n>/disks/    disk files of the node, each with an lvstore
 //! <dir>/nodes/<n>/agent/    state of the agent
@@ -23,8 +24,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use addax_credentials::AGENT_DNS_NAME;
 use addax_credentials::tls::TlsFiles;
+use addax_credentials::{AGENT_DNS_NAME, ControlPlaneId};
 use anyhow::{Context, Result, bail, ensure};
 use kube::config::Kubeconfig;
 use serde::{Deserialize, Serialize};
@@ -61,6 +62,9 @@ pub struct Cluster {
     /// The etcd member of this machine, if the control plane is replicated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub etcd: Option<EtcdMember>,
+    /// On a control node, the identities that the control plane has had since the first one, oldest first (rule 39).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub control_planes: Vec<ControlPlaneId>,
     /// Port of every agent on its node's address.
     pub agent_port: u16,
     /// NVMe/TCP port on every node's address.
@@ -165,6 +169,7 @@ impl Cluster {
             api_host: None,
             is_joined: false,
             etcd: None,
+            control_planes: Vec::new(),
             agent_port: free_port(&nodes, 7450)?,
             data_port: free_port(&nodes, data_port)?,
             metrics_port: free_port(&nodes, metrics_port())?,
@@ -192,6 +197,17 @@ impl Cluster {
         self.is_joined = true;
         self.api_host = None;
         self.etcd = None;
+        self.control_planes.clear();
+    }
+
+    /// The identity of the control plane of this control node.
+    pub(crate) fn control_plane(&self) -> ControlPlaneId {
+        self.control_planes.last().copied().unwrap_or_default()
+    }
+
+    /// Gives the control plane of this control node a new identity.
+    pub(crate) fn renew_control_plane(&mut self) {
+        self.control_planes.push(self.control_plane().successor(uuid::Uuid::new_v4().as_fields().0));
     }
 
     /// Returns the first port from `wanted` on that is free on 127.0.0.1 and at the API server's address, and that no
@@ -341,6 +357,12 @@ impl Layout {
         own.iter().cloned().chain(others).collect()
     }
 
+    /// The control plane to which this machine belongs, unless its cluster listens only on loopback.
+    pub(crate) fn control_plane(&self, cluster: &Cluster) -> Option<ControlPlaneId> {
+        let file = Kubeconfig::read_from(self.kubeconfig()).ok().filter(|_| cluster.is_joined);
+        file.as_ref().and_then(kubeconfig::control_plane).or(cluster.is_shared().then(|| cluster.control_plane()))
+    }
+
     /// Returns a kubeconfig with the certificate of a node or of `admin`, for all API servers that this machine knows.
     pub fn kubeconfig_of(&self, cluster: &Cluster, party: &str) -> Result<String> {
         let servers = self.servers(cluster);
@@ -348,7 +370,7 @@ impl Layout {
             !servers.is_empty(),
             "this node knows no API server; name a control node with `addax up --server HOST`"
         );
-        Ok(kubeconfig::text(party, &self.tls(party).read()?, &servers, cluster.is_shared()))
+        Ok(kubeconfig::text(party, &self.tls(party).read()?, &servers, self.control_plane(cluster)))
     }
 
     /// Durably renames the API server's data file, if it exists, and deletes its second copy.

@@ -112,6 +112,7 @@ async fn start(layout: &Layout, options: &UpOptions, is_supervisor: bool) -> Res
         }
     };
     directory::make_private(layout.dir())?;
+    control_plane::superseded::check(layout)?;
     let stored = layout.load()?;
     let cluster = match stored.clone() {
         Some(mut cluster) => {
@@ -167,7 +168,8 @@ async fn start(layout: &Layout, options: &UpOptions, is_supervisor: bool) -> Res
     // A running supervisor starts the processes itself, so that they have the control groups and the limits of its service.
     let is_delegated = !is_supervisor && process::is_supervised(layout);
     let _lock = (!is_delegated).then_some(lock);
-    launch(layout, &cluster, options.quiet, is_supervisor, is_delegated).await.map(|()| cluster)
+    let launched = launch(layout, &cluster, options.quiet, is_supervisor, is_delegated).await;
+    control_plane::superseded::check(layout).and(launched).map(|()| cluster)
 }
 
 /// Stops the processes that listen at an address which has changed.
@@ -495,7 +497,10 @@ fn ensure_credentials(layout: &Layout, cluster: &Cluster, server: Option<&String
         );
         let known = layout.servers(cluster).into_iter().filter(|url| url != server);
         let servers: Vec<_> = [server.clone()].into_iter().chain(known).collect();
-        kubeconfig::write(&layout.kubeconfig(), &kubeconfig::text(party, &layout.tls(party).read()?, &servers, true))?;
+        kubeconfig::write(
+            &layout.kubeconfig(),
+            &kubeconfig::text(party, &layout.tls(party).read()?, &servers, layout.control_plane(cluster)),
+        )?;
     }
     kubeconfig::write(&layout.kubeconfig(), &layout.kubeconfig_of(cluster, party)?).map(|()| is_replaced)
 }
@@ -510,6 +515,7 @@ fn delete(file: &Path) -> Result<()> {
 
 /// Fails with a hint if the cluster's only API server belongs on this machine and is not running.
 pub fn require_running(layout: &Layout) -> Result<()> {
+    control_plane::superseded::check(layout)?;
     let dir = layout.dir().display();
     match Daemon::api_server(layout).find() {
         Some(_) => Ok(()),
@@ -523,9 +529,14 @@ pub async fn client(layout: &Layout) -> Result<Client> {
     client_from_file(&layout.kubeconfig()).await
 }
 
-/// Returns an API client with the rights of one of this machine's nodes.
+/// Returns an API client with the rights of one of this machine's nodes. This process then belongs to the control plane of
+/// that client.
 pub async fn node_client(layout: &Layout, cluster: &Cluster, node: &str) -> Result<Client> {
-    connect(Kubeconfig::from_yaml(&layout.kubeconfig_of(cluster, node)?)?, Some(layout.kubeconfig())).await
+    let source = Kubeconfig::from_yaml(&layout.kubeconfig_of(cluster, node)?)?;
+    if let Some(id) = kubeconfig::control_plane(&source) {
+        id.make_current();
+    }
+    connect(source, Some(layout.kubeconfig())).await
 }
 
 /// Returns an API client for a kubeconfig file. If the file lists the API servers of plain hosts, the client uses any of

@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 
-use addax_credentials::Identity;
+use addax_credentials::{ControlPlaneId, Identity};
 use anyhow::Result;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -113,6 +113,10 @@ pub struct ControlPlane {
     /// SHA-256 digest of the cluster's CA certificate.
     #[serde(default)]
     pub ca_digest: String,
+    /// Identity of the control plane. It is unset until the first recovery or conversion to etcd.
+    #[serde(default, skip_serializing_if = "ControlPlaneId::is_first")]
+    #[schemars(with = "u64")]
+    pub identity: ControlPlaneId,
     /// The node's etcd member. It is unset while a single API server keeps the objects in a file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub etcd: Option<EtcdPeer>,

@@ -11,7 +11,7 @@ use std::path::Path;
 
 use addax_credentials::tls::TlsFiles;
 use addax_credentials::validity::is_valid_at;
-use addax_credentials::{AGENT_DNS_NAME, Identity, public_key};
+use addax_credentials::{AGENT_DNS_NAME, ControlPlaneId, Identity, public_key};
 use anyhow::{Context, Result, ensure};
 use jiff::Timestamp;
 use rcgen::{
@@ -22,6 +22,7 @@ use rustls::pki_types::{CertificateDer, UnixTime, pem::PemObject};
 use rustls::server::WebPkiClientVerifier;
 
 use crate::delete;
+use crate::kubeconfig::{server_name, successor_name};
 use crate::layout::{NodeLayout, write_durable};
 use crate::member::encode_key;
 
@@ -65,6 +66,24 @@ pub fn ensure(pki: &Path, parties: &[(String, Vec<IpAddr>)]) -> Result<bool> {
         }
     }
     Ok(is_replaced)
+}
+
+/// Adds the names of its control plane and of all predecessors to the API server's certificate, unless it has them.
+/// `control_planes` lists the identities after the first one.
+pub(crate) fn name_api_server(pki: &Path, address: IpAddr, control_planes: &[ControlPlaneId]) -> Result<()> {
+    let Some(name) = control_planes.last().copied().map(server_name) else { return Ok(()) };
+    let files = TlsFiles::named(pki, API_SERVER);
+    let certificate = CertificateDer::from_pem_slice(files.read()?.cert_pem.as_bytes())?;
+    if certificate.windows(name.len()).any(|bytes| bytes == name.as_bytes()) {
+        return Ok(());
+    }
+    let mut params = params(API_SERVER, &[address])?;
+    for (old, new) in [&ControlPlaneId::FIRST].into_iter().chain(control_planes).zip(control_planes) {
+        for name in [successor_name(*old), server_name(*new)] {
+            params.subject_alt_names.push(SanType::DnsName(name.try_into()?));
+        }
+    }
+    issue_certificate(&files, params, &issuer(pki, "ca")?)
 }
 
 fn read(pki: &Path, file: &str) -> Result<String> {

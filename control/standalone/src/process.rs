@@ -17,7 +17,7 @@ use addax_agent::supervise::process::{PID_FILE, ProcessId, end, read_pid_file};
 use anyhow::{Context, Result, ensure};
 
 use crate::STOP_TIMEOUT;
-use crate::control_plane::etcd;
+use crate::control_plane::{etcd, superseded};
 use crate::layout::{Cluster, Layout, write_durable};
 
 /// Time that a killed process may take to exit.
@@ -251,6 +251,7 @@ impl Daemon {
 
     /// Starts the process unless it is running.
     pub async fn start(&self) -> Result<()> {
+        superseded::check(&self.layout)?;
         if self.find().is_some() {
             return Ok(());
         }

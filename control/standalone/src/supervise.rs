@@ -21,7 +21,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval at which the DNS names of the node are resolved again.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Starts the cluster, and restarts its processes until `signalled` is cancelled. Fails only if the first start does.
+/// Starts the cluster, and restarts its processes until `signalled` is cancelled. Fails only if the first start does, or if
+/// the control plane of this machine was superseded.
 pub async fn run(layout: &Layout, options: &UpOptions, signalled: CancellationToken) -> Result<()> {
     let mut upgrade = signal(SignalKind::user_defined1())?;
     let supervise = async {
@@ -42,6 +43,7 @@ pub async fn run(layout: &Layout, options: &UpOptions, signalled: CancellationTo
                 tracing::warn!("cannot restart the supervisor from the installed binary: {error}");
             }
             process::reap();
+            crate::control_plane::superseded::check(layout)?;
             if let Err(error) = restart_exited(layout).await {
                 tracing::warn!("{error:#}");
             }

@@ -13,12 +13,12 @@ use std::ops::Range;
 use std::time::Duration;
 
 use addax_api::{InstanceManager, Replica, ResourceExt, Snapshot, Volume};
+use addax_credentials::control_plane::Channel;
 use addax_credentials::tls::{self, TlsFiles};
 use addax_proto::engine_v1::replicas_client::ReplicasClient;
 use addax_proto::engine_v1::{CompareSnapshotsRequest, CompareSnapshotsResponse};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
-use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use super::{Controller, snapshots, volumes};

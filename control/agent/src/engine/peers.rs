@@ -13,12 +13,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use addax_api::facts::VolumeFacts;
+use addax_credentials::control_plane::Channel;
 use addax_credentials::tls::{self, TlsFiles};
 use addax_proto::engine_v1 as pb;
 use mirror_core::PromoteError;
 use pb::replicas_client::ReplicasClient;
 use tonic::Code;
-use tonic::transport::Channel;
 use uuid::Uuid;
 
 use crate::error::AgentError;

@@ -2,12 +2,15 @@
 //!
 //! *Invariant.* Only the node's own manager can make the agent open a path or run a binary on the node. A compromised
 //! node therefore cannot become root on another one. Methods that are not listed here are denied to every other caller.
+//! The agent serves no manager or engine of another control plane (rule 39).
 
-use addax_credentials::Identity;
+use addax_credentials::{ControlPlaneId, Identity};
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
 use tonic::Status;
+
+use crate::run::Callers;
 
 /// Whether `caller` may call the method at `path` (`/PACKAGE.SERVICE/METHOD`) on the agent of `node`.
 fn is_allowed(caller: &Identity, node: &str, path: &str) -> bool {
@@ -48,10 +51,37 @@ fn is_allowed(caller: &Identity, node: &str, path: &str) -> bool {
     }
 }
 
+/// Whether a caller that has `stated` its control plane belongs to another one than `own`.
+///
+/// Commands and nodes of version 0.1 state none. Such a node can be a control node only of the first control plane.
+fn is_foreign(own: ControlPlaneId, stated: Option<ControlPlaneId>, is_control_node: bool) -> bool {
+    stated.or(is_control_node.then_some(ControlPlaneId::FIRST)).is_some_and(|other| other != own)
+}
+
 /// Rejects a request unless its `Option<Identity>` extension allows it on `node`.
-pub(crate) async fn authorize(State(node): State<String>, request: Request, next: Next) -> Response {
+pub(crate) async fn authorize(
+    State((node, callers)): State<(String, Option<Callers>)>,
+    request: Request,
+    next: Next,
+) -> Response {
     let path = request.uri().path();
-    let message = match request.extensions().get::<Option<Identity>>().and_then(Option::as_ref) {
+    let caller = request.extensions().get::<Option<Identity>>().and_then(Option::as_ref);
+    let is_control_node = match (caller, &callers) {
+        (Some(Identity::Host(name)), Some(callers)) => callers.borrow().control_nodes.contains(name),
+        _ => false,
+    };
+    let stated = ControlPlaneId::of_call(request.headers());
+    // The node's own manager may learn of a handover before its agent, and would then report the node as not ready.
+    let is_own_manager = caller.and_then(Identity::managed_node) == Some(node.as_str());
+    if !is_own_manager && ControlPlaneId::current().is_some_and(|own| is_foreign(own, stated, is_control_node)) {
+        // The error is temporary, because the nodes do not learn of a handover at the same moment.
+        let message = format!(
+            "node {node} belongs to another control plane than the caller; if this persists, add the outdated node again with \
+             `addax join`"
+        );
+        return Status::unavailable(message).into_http();
+    }
+    let message = match caller {
         Some(caller) if is_allowed(caller, &node, path) => return next.run(request).await,
         Some(caller) => format!("{caller} may not call {path} on node {node}; only that node's manager may"),
         None => "the client certificate has no Addax identity; use a common name such as addax:host:NODE".to_owned(),
@@ -62,6 +92,19 @@ pub(crate) async fn authorize(State(node): State<String>, request: Request, next
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn rule_39_only_callers_of_the_same_control_plane_are_served() {
+        let first = ControlPlaneId::FIRST;
+        let own = first.successor(1);
+        assert!(!is_foreign(own, Some(own), true));
+        for other in [first, first.successor(2), own.successor(1)] {
+            assert!(is_foreign(own, Some(other), false) && is_foreign(other, Some(own), false));
+        }
+        // These callers have version 0.1.
+        assert!(!is_foreign(first, None, true) && !is_foreign(own, None, false));
+        assert!(is_foreign(own, None, true));
+    }
 
     #[test]
     fn each_identity_can_call_only_what_its_role_needs() {

@@ -6,6 +6,7 @@ use addax_api::access::{AccessPolicy, Qos};
 use addax_api::recovery::RecoveryAction;
 use addax_api::replica::ReplicaSource;
 use addax_api::{InstanceState, ReplicaAddress};
+use addax_credentials::control_plane::Channel;
 use addax_plan::model::action::{AgentCall, DeleteBy, Recovery, SnapshotCopying, endpoint};
 use addax_proto::engine_v1 as pb;
 use jiff::Timestamp;
@@ -13,7 +14,6 @@ use pb::data_planes_client::DataPlanesClient;
 use pb::disks_client::DisksClient;
 use pb::engines_client::EnginesClient;
 use pb::replicas_client::ReplicasClient;
-use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 use super::view;

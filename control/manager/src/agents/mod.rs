@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use addax_credentials::control_plane::{Channel, identified};
 use addax_credentials::tls::AgentTls;
 use addax_plan::model::action::{AgentCall, Key, Kind};
 use addax_plan::model::observed::{Observed, Tabled};
@@ -22,7 +23,7 @@ use jiff::Timestamp;
 use pb::data_planes_client::DataPlanesClient;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 use tonic::{Code, Status};
 
 use crate::datastore::{AgentInstance, Datastore, Refusal};
@@ -112,7 +113,7 @@ impl Agents {
                 continue;
             }
             let channel = match self.endpoint(node, address) {
-                Ok(endpoint) => endpoint.connect_lazy(),
+                Ok(endpoint) => identified(endpoint.connect_lazy()),
                 Err(error) => {
                     tracing::error!(node, address, %error, "the agent's address is invalid");
                     continue;

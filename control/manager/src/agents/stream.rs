@@ -8,11 +8,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use addax_credentials::control_plane::Channel;
 use addax_plan::model::observed::AgentView;
 use addax_proto::engine_v1 as pb;
 use jiff::Timestamp;
 use pb::events_client::EventsClient;
-use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
 use super::view;

@@ -51,7 +51,9 @@ impl Known {
         let all = all.flat_map(|(node, [key, admin])| [(key, Identity::Host(node.clone())), (admin, Identity::Admin)]);
         let accepted: BTreeMap<_, _> = all.filter_map(|(key, identity)| Some((decode_key(key)?, identity))).collect();
         let revoked = self.revoked.iter().filter_map(|key| decode_key(key));
-        CallerKeys { revoked: revoked.filter(|key| !accepted.contains_key(key)).collect(), accepted }
+        let control_nodes = self.nodes.iter().filter(|(_, [_, admin])| !admin.is_empty());
+        let control_nodes = control_nodes.map(|(node, _)| node.clone()).collect();
+        CallerKeys { revoked: revoked.filter(|key| !accepted.contains_key(key)).collect(), accepted, control_nodes }
     }
 }
 

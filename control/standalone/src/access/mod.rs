@@ -160,12 +160,13 @@ impl Rights {
             member["spec"].as_object_mut()?.shift_remove("token");
             return Some(member);
         }
-        let server = member["spec"]["controlPlane"]["server"].as_str()?;
+        let mut control_plane = member["spec"]["controlPlane"].as_object()?.clone();
+        control_plane.retain(|field, _| field == "server" || field == "identity");
         let metadata = &member["metadata"];
         Some(json!({
             "apiVersion": member["apiVersion"], "kind": member["kind"],
             "metadata": {"name": metadata["name"], "namespace": NAMESPACE, "resourceVersion": metadata["resourceVersion"]},
-            "spec": {"role": "node", "controlPlane": {"server": server}},
+            "spec": {"role": "node", "controlPlane": control_plane},
         }))
     }
 }

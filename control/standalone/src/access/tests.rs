@@ -284,7 +284,9 @@ impl Cluster {
 
     async fn add_caller(&mut self, caller: &'static str, tls: &TlsConfig) {
         let url = format!("https://{}", self.server.address());
-        let source = Kubeconfig::from_yaml(&kubeconfig::text("test", tls, std::slice::from_ref(&url), true)).unwrap();
+        let source =
+            Kubeconfig::from_yaml(&kubeconfig::text("test", tls, std::slice::from_ref(&url), Some(Default::default())))
+                .unwrap();
         self.callers.insert(caller, failover::single(&crate::config_of(source).await.unwrap(), &url).unwrap());
     }
 

@@ -2,7 +2,8 @@
 //!
 //! A cluster starts with one control node, which keeps the objects in a file. [`replicate`] moves them into etcd. Further
 //! control nodes then [join](crate::join), and each runs an etcd member and an API server that uses only that member.
-//! [`recover`] turns one surviving node into a single control node with a file again.
+//! [`recover`] turns one surviving node into a single control node with a file again. Both functions give the control
+//! plane a new identity (rule 39).
 //!
 //! *Invariants.* The data file is renamed before the first request is served from etcd. While it exists, it is therefore
 //! current, and only then may a new etcd cluster be created.
@@ -12,6 +13,7 @@
 pub mod etcd;
 mod membership;
 mod recover;
+pub(crate) mod superseded;
 mod upkeep;
 
 use std::fs;
@@ -19,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use addax_apiserver::hooks::Hooks;
-use addax_apiserver::store::{Scope, Store, StoreError};
+use addax_apiserver::store::{Listing, Scope, Store, StoreError};
 use addax_apiserver::{Etcd, Server, ServerConfig, ServerError};
 use anyhow::{Context, Result, bail, ensure};
 use futures::future::join_all;
@@ -55,6 +57,7 @@ pub async fn serve(layout: &Layout, hooks: Hooks, shutdown: CancellationToken) -
         Some(member) => Some(member.connect(layout).await?),
         None => None,
     };
+    pki::name_api_server(&layout.pki(), cluster.api_address().ip(), &cluster.control_planes)?;
     let config = ServerConfig {
         listen: cluster.api_address(),
         data_file: Some(layout.api_file()),
@@ -85,7 +88,9 @@ pub async fn serve(layout: &Layout, hooks: Hooks, shutdown: CancellationToken) -
         }
     };
     let served = async {
-        let Some(server) = shutdown.run_until_cancelled(start(layout, &cluster, config)).await else { return Ok(()) };
+        let Some(server) = shutdown.run_until_cancelled(start(layout, &cluster, config.clone())).await else {
+            return Ok(());
+        };
         let server = server?;
         let store = server.api().store.clone();
         let upkeep = async {
@@ -94,8 +99,14 @@ pub async fn serve(layout: &Layout, hooks: Hooks, shutdown: CancellationToken) -
             }
         };
         let ended = async { tokio::join!(upkeep, grants::run(&store, &client)) };
-        shutdown.run_until_cancelled(ended).await;
+        let successor = tokio::select! {
+            _ = shutdown.run_until_cancelled(ended) => None,
+            found = superseded::wait(layout, &cluster, config.etcd.as_ref(), &store) => Some(found),
+        };
         server.shutdown().await;
+        if let Some(successor) = successor {
+            return Err(superseded::stop(layout, &successor).await);
+        }
         if etcd.is_some() {
             upkeep::save_snapshot(layout, &store).await;
         }
@@ -119,11 +130,12 @@ async fn start(layout: &Layout, cluster: &Cluster, config: ServerConfig) -> Resu
             upkeep::prepare(etcd).await;
         }
         let imported = match &config.etcd {
-            Some(Etcd(etcd)) if layout.api_file().exists() => import(layout, etcd).await,
+            Some(Etcd(etcd)) if layout.api_file().exists() => import(layout, cluster, etcd).await,
             _ => Ok(()),
         };
-        let started = match imported {
-            Ok(()) => Server::start(config.clone()).await,
+        let started = match imported.and(superseded::find_at_start(layout, cluster, config.etcd.as_ref()).await) {
+            Ok(Some(successor)) => return Err(superseded::stop(layout, &successor).await),
+            Ok(None) => Server::start(config.clone()).await,
             Err(error) => Err(error.into()),
         };
         match started {
@@ -150,13 +162,24 @@ async fn rejected_by(layout: &Layout, cluster: &Cluster) -> Result<Option<String
 }
 
 /// Copies the data file into etcd, and keeps it as the first snapshot.
-async fn import(layout: &Layout, etcd: &etcd_client::Client) -> Result<(), StoreError> {
+async fn import(layout: &Layout, cluster: &Cluster, etcd: &etcd_client::Client) -> Result<(), StoreError> {
     let store = Store::open(&layout.api_file(), salvage::store_options())?;
-    addax_apiserver::store::etcd::import(etcd, &store.list(&Scope::all(), None, None)?).await?;
+    let objects = with_identity(store.list(&Scope::all(), None, None)?, cluster);
+    addax_apiserver::store::etcd::import(etcd, &objects).await?;
     store.close();
     layout.move_api_file(&layout.api_snapshot()).map_err(|error| StoreError::Write(format!("{error:#}")))?;
     tracing::info!("the objects were moved from the data file into etcd");
     Ok(())
+}
+
+/// Records a new identity in the Members, so that clients learn it from the first response of the new control plane.
+fn with_identity(mut objects: Listing, cluster: &Cluster) -> Listing {
+    for (_, entry) in objects.entries.iter_mut().filter(|(key, _)| key.resource == member::RESOURCE) {
+        if let Some(control_plane) = Arc::make_mut(&mut entry.value).pointer_mut("/spec/controlPlane") {
+            control_plane["identity"] = cluster.control_plane().0.into();
+        }
+    }
+    objects
 }
 
 /// Describes the services of this control node for its Member.
@@ -165,6 +188,7 @@ pub(crate) fn describe(cluster: &Cluster, ca_pem: &str) -> ControlPlane {
         server: cluster.api_url(),
         join_service: cluster.api_host.map(|host| cluster.url(host.join_port)).unwrap_or_default(),
         ca_digest: codes::digest(ca_pem),
+        identity: cluster.control_plane(),
         etcd: cluster.etcd.as_ref().map(|member| member.peer(cluster)),
     }
 }
@@ -237,6 +261,7 @@ pub async fn replicate(layout: &Layout, quiet: bool) -> Result<()> {
         );
         etcd::program()?;
         cluster.etcd = Some(etcd::EtcdMember::plan(&cluster)?);
+        cluster.renew_control_plane();
         pki::issue_etcd_ca(&layout.pki())?;
         process::stop(layout, STOP_TIMEOUT, |role| *role == Role::ApiServer).await?;
         layout.save(&cluster)?;

@@ -14,7 +14,7 @@ use anyhow::{Context, Result, bail, ensure};
 use futures::future::join_all;
 use serde_json::Value;
 
-use super::etcd;
+use super::{etcd, superseded, with_identity};
 use crate::failover::{self, Unusable};
 use crate::layout::{Cluster, Layout};
 use crate::member::{self, Role};
@@ -53,6 +53,8 @@ pub async fn recover(layout: &Layout, quiet: bool, confirm: impl FnOnce(&Recover
             Recovery::FromSnapshot { .. } => {
                 // The API server has written a newer snapshot when it stopped.
                 let restored = restore(read_snapshot(&layout.api_snapshot())?, &node);
+                cluster.renew_control_plane();
+                let restored = with_identity(restored, &cluster);
                 layout.move_api_file(&layout.api_file().with_extension("log.replaced"))?;
                 write_snapshot(&layout.api_file(), &restored).context("cannot write the API server's data file")?;
             }
@@ -68,6 +70,7 @@ pub async fn recover(layout: &Layout, quiet: bool, confirm: impl FnOnce(&Recover
         crate::delete(&layout.kubeconfig())?;
         pki::forget_cluster(&layout.pki())?;
         etcd::remove_old_data(layout, None)?;
+        superseded::clear(layout)?;
     }
     crate::up(layout, &UpOptions { quiet, ..UpOptions::default() }).await.map(|_| recovery)
 }
@@ -93,7 +96,7 @@ async fn check_is_lost(layout: &Layout, cluster: &Cluster, node: &str) -> Result
     // A node without credentials cannot ask.
     let Ok(text) = layout.kubeconfig_of(cluster, node) else { return Ok(()) };
     let config = crate::config_of(kube::config::Kubeconfig::from_yaml(&text)?).await?;
-    let urls = layout.servers(cluster);
+    let urls: Vec<_> = layout.servers(cluster).into_iter().chain(superseded::by(layout)).collect();
     let probe = async |url: &String| anyhow::Ok(failover::probe(&failover::single(&config, url)?).await);
     for (url, result) in urls.iter().zip(join_all(urls.iter().map(probe)).await) {
         match result? {

@@ -1,9 +1,10 @@
 //! The loss of the only control node, of a quorum, and of a node's installation, as `docs/guide/plain-hosts.md` describes them.
 
 use std::path::PathBuf;
+use std::process::Command;
 
 use e2e::cluster::HOST;
-use e2e::netns::HOST_PLACE;
+use e2e::netns::{HOST_PLACE, HUB};
 use e2e::objects::wait;
 use e2e::plain_hosts::{Hosts, IPV4};
 use e2e::verify::Target;
@@ -144,4 +145,78 @@ fn a_reinstalled_node_rejoins_with_its_disks() {
     assert!(!default.exists());
     hosts.run(1, "disk remove node-3 disk-1").unwrap();
     hosts.run(1, &format!("disk create node-3 disk-1 --file {} --size 1GiB", default.display())).unwrap();
+}
+
+/// Takes an image of the only control node, lets the control plane grow, and puts the image in the place of that machine.
+/// Returns the write log of the volume, which node 2 serves.
+fn restore_first_node_after_growth(hosts: &Hosts) -> PathBuf {
+    let log = write(hosts, 1);
+    let copy =
+        |from: PathBuf, to: PathBuf| assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
+    hosts.kill(1);
+    copy(hosts.dir(1), hosts.dir(0));
+    hosts.run(1, "up").unwrap();
+    for node in [2, 3] {
+        let token = hosts.run(1, &format!("join-token node-{node} --control-plane")).unwrap();
+        hosts.run(node, &format!("join {token}")).unwrap();
+    }
+    hosts.wait_healthy(3);
+    hosts.run(1, "volume move data --node node-2 --timeout 120").unwrap();
+    hosts.wait_healthy(3);
+    copy(hosts.dir(1).join("keys"), hosts.dir(2));
+    hosts.kill(1);
+    std::fs::remove_dir_all(hosts.dir(1)).unwrap();
+    std::fs::rename(hosts.dir(0), hosts.dir(1)).unwrap();
+    hosts.wait_down(2, 1);
+    log
+}
+
+#[test]
+#[ignore = "needs minutes of faults"]
+fn rule_39_a_control_node_from_an_old_image_disturbs_nothing_and_joins_again() {
+    let hosts = with_one_control_node();
+    let log = restore_first_node_after_growth(&hosts);
+    let target = served_by(&hosts, 2, 2);
+    let epoch = status(&hosts, 2)["config"]["epoch"].clone();
+    let load = target.keep_busy(&log).unwrap();
+
+    // The machine reaches the other agents, but not the API servers that would make it stop.
+    let rule = |verb: &str| {
+        for node in [2, 3] {
+            hosts.ip("node-1", &format!("rule {verb} to {IPV4}{node} ipproto tcp dport 7443 prohibit")).unwrap();
+        }
+    };
+    rule("add");
+    hosts.run(1, "up").unwrap();
+    let agent_log = || std::fs::read_to_string(hosts.dir(1).join("log/node-1-agent.log")).unwrap();
+    wait(agent_log, |text| text.contains("belongs to another control plane"));
+    assert!(hosts.run(2, "control-plane ls").unwrap().contains("belongs to another control plane"));
+    rule("delete");
+    let directory = hosts.dir(1).display().to_string();
+    wait(|| addax_standalone::processes_using_directory(&directory), Vec::is_empty);
+
+    // The machine stays stopped even if it reaches no other one.
+    hosts.ip(HUB, "link set port0 down").unwrap();
+    hosts.fails(1, "up", "addax node rm node-1");
+    hosts.ip(HUB, "link set port0 up").unwrap();
+    hosts.run(2, "node rm node-1 --yes").unwrap();
+    hosts.run(1, &format!("join {}", hosts.run(2, "join-token node-1 --control-plane").unwrap())).unwrap();
+    hosts.wait_healthy(3);
+    load.end().unwrap();
+    target.check(&log, &[]).unwrap();
+    assert_eq!(status(&hosts, 2)["config"]["epoch"], epoch);
+}
+
+#[test]
+#[ignore = "needs minutes of faults"]
+fn rule_39_an_image_with_a_single_etcd_member_does_not_start() {
+    let hosts = with_one_control_node();
+    hosts.run(1, "join-token node-2 --control-plane").unwrap();
+    let log = restore_first_node_after_growth(&hosts);
+    // The member could otherwise hear from the leader before it elects itself, and catch up.
+    for port in ["sport", "dport"] {
+        hosts.ip("node-1", &format!("rule add ipproto tcp {port} 7445 prohibit")).unwrap();
+    }
+    hosts.fails(1, "up", "was superseded");
+    served_by(&hosts, 2, 2).check(&log, &[]).unwrap();
 }
