@@ -169,6 +169,9 @@ async fn start(layout: &Layout, options: &UpOptions, is_supervisor: bool) -> Res
     let is_delegated = !is_supervisor && process::is_supervised(layout);
     let _lock = (!is_delegated).then_some(lock);
     let launched = launch(layout, &cluster, options.quiet, is_supervisor, is_delegated).await;
+    if let Err(warning) = control_plane::check_no_unused_file(layout, &cluster) {
+        eprintln!("warning: {warning}");
+    }
     control_plane::superseded::check(layout).and(launched).map(|()| cluster)
 }
 

@@ -121,16 +121,17 @@ fn parse(pair: &KeyValue, base: u64) -> Result<Entry, StoreError> {
 }
 
 /// Copies `objects` into an etcd cluster that no store uses yet. Does nothing if an import was completed before, and
-/// can be repeated after an interruption.
+/// can be repeated after an interruption. Returns false if the completed import was that of another listing.
 ///
 /// All objects get revisions above that of the listing, so earlier watches expire and earlier conditional writes fail.
 ///
 /// # Errors
 /// [`StoreError::Unavailable`] if etcd does not respond.
-pub async fn import(client: &Client, objects: &Listing) -> Result<(), StoreError> {
+pub async fn import(client: &Client, objects: &Listing) -> Result<bool, StoreError> {
     let mut kv = kv(client);
-    if call(kv.get(BASE, None), StoreError::Unavailable).await?.count() > 0 {
-        return Ok(());
+    let base = (objects.revision + REVISION_GAP).to_string();
+    if let Some(marker) = call(kv.get(BASE, None), StoreError::Unavailable).await?.kvs().first() {
+        return Ok(marker.value() == base.as_bytes());
     }
     let mut batches = vec![vec![TxnOp::delete(OBJECTS, Some(etcd_client::DeleteOptions::new().with_prefix()))]];
     let mut bytes = IMPORT_BYTES_MAX;
@@ -147,13 +148,13 @@ pub async fn import(client: &Client, objects: &Listing) -> Result<(), StoreError
             }
         }
     }
-    batches.push(vec![TxnOp::put(BASE, (objects.revision + REVISION_GAP).to_string(), None)]);
+    batches.push(vec![TxnOp::put(BASE, base, None)]);
     for batch in batches {
         // The condition keeps a delayed transaction of an earlier attempt from changing a store that is in use.
         let transaction = Txn::new().when([Compare::version(BASE, CompareOp::Equal, 0)]).and_then(batch);
         call(kv.txn(transaction), StoreError::Unavailable).await?;
     }
-    Ok(())
+    Ok(true)
 }
 
 impl Backend {

@@ -27,6 +27,10 @@ pub enum ControlPlaneCommand {
     /// without objects: the other nodes join again, and `addax volume adopt --all` recreates the volumes.
     #[command(after_help = "Example: addax control-plane recover")]
     Recover {
+        /// Backup from which the API objects are restored: a copy of api/snapshot.log or api/objects.log. Run `addax down` on
+        /// all control nodes first.
+        #[arg(long, value_name = "FILE")]
+        from: Option<PathBuf>,
         /// Skip the confirmation prompt.
         #[arg(long)]
         yes: bool,
@@ -126,7 +130,7 @@ pub async fn run(options: &GlobalOptions, command: ControlPlaneCommand) -> Resul
                 ]
             })
         }
-        ControlPlaneCommand::Recover { yes } => {
+        ControlPlaneCommand::Recover { from, yes } => {
             let confirm = |recovery: &Recovery| {
                 eprintln!("{}", describe(recovery));
                 ensure!(
@@ -135,7 +139,7 @@ pub async fn run(options: &GlobalOptions, command: ControlPlaneCommand) -> Resul
                 );
                 Ok(())
             };
-            let recovery = control_plane::recover(&options.layout()?, options.quiet, confirm).await?;
+            let recovery = control_plane::recover(&options.layout()?, from.as_deref(), options.quiet, confirm).await?;
             if !options.quiet {
                 println!("this machine is now the only control node{}", next_steps(&recovery));
             }
@@ -148,9 +152,11 @@ fn describe(recovery: &Recovery) -> String {
     match recovery {
         Recovery::FromDataFile => "This node returns to its data file, which etcd has not replaced yet.".to_owned(),
         Recovery::FromSnapshot { age_seconds, revoked } => format!(
-            "The cluster continues with this node's copy of the API objects, which is {age_seconds} s old. These control nodes \
-             are revoked: {}. Attached volumes pause until their replicas have been checked.\nContinue only if those nodes are \
-             permanently lost or are switched off. If they can be repaired, the cluster recovers by itself.",
+            "The cluster continues with a copy of the API objects that is {}. Later changes are undone, including the removal of \
+             users, clients and nodes. These control nodes are revoked: {}. Attached volumes pause until their replicas have been \
+             checked.\nContinue only if those nodes are permanently lost or are switched off. If they can be repaired, the cluster \
+             recovers by itself.",
+            age_seconds.map_or_else(|| "of unknown age".to_owned(), |age| format!("up to {age} s old")),
             if revoked.is_empty() { "none".to_owned() } else { output::list(revoked) }
         ),
         Recovery::Empty => "This node is not a control node, so it starts a control plane without any objects. Its volumes stop, \

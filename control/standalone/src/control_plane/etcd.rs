@@ -92,7 +92,7 @@ impl EtcdMember {
         let tls = pki::etcd_files(&layout.pki());
         let is_first = self.initial_cluster.is_empty();
         // A first member that has lost its data must not create the cluster again, because it has already voted.
-        let state = if is_first && layout.api_file().exists() { "new" } else { "existing" };
+        let state = if super::is_converting(layout, cluster) { "new" } else { "existing" };
         let initial_cluster =
             if is_first { format!("{}={}", peer.name, peer.url) } else { self.initial_cluster.clone() };
         let listen = std::net::SocketAddr::new(cluster.api_address().ip(), self.peer_port);

@@ -5,8 +5,8 @@
 //! [`recover`] turns one surviving node into a single control node with a file again. Both functions give the control
 //! plane a new identity (rule 39).
 //!
-//! *Invariants.* The data file is renamed before the first request is served from etcd. While it exists, it is therefore
-//! current, and only then may a new etcd cluster be created.
+//! *Invariants.* The data file is renamed before the first request is served from etcd. Only until then is it current, and
+//! only then may a new etcd cluster be created. A data file that appears later is neither used nor deleted.
 //!
 //! *Failures.* The API server of a node that has no quorum waits for one before it listens.
 
@@ -130,7 +130,7 @@ async fn start(layout: &Layout, cluster: &Cluster, config: ServerConfig) -> Resu
             upkeep::prepare(etcd).await;
         }
         let imported = match &config.etcd {
-            Some(Etcd(etcd)) if layout.api_file().exists() => import(layout, cluster, etcd).await,
+            Some(Etcd(etcd)) if is_converting(layout, cluster) => import(layout, cluster, etcd).await,
             _ => Ok(()),
         };
         let started = match imported.and(superseded::find_at_start(layout, cluster, config.etcd.as_ref()).await) {
@@ -161,11 +161,30 @@ async fn rejected_by(layout: &Layout, cluster: &Cluster) -> Result<Option<String
     Ok(join_all(others.into_iter().map(ask)).await.into_iter().flatten().next())
 }
 
+/// Whether this node has created an etcd member, but its data file has not become the first snapshot yet.
+fn is_converting(layout: &Layout, cluster: &Cluster) -> bool {
+    let is_first = cluster.etcd.as_ref().is_some_and(|member| member.initial_cluster.is_empty());
+    is_first && layout.api_file().exists() && !layout.api_snapshot().exists()
+}
+
+/// Fails if an operator has put a data file on a node whose objects are in etcd.
+pub(crate) fn check_no_unused_file(layout: &Layout, cluster: &Cluster) -> Result<()> {
+    ensure!(
+        cluster.etcd.is_none() || !layout.api_file().exists() || is_converting(layout, cluster),
+        "the data file {0} is not used, because the API objects are in etcd; to restore them from it, run `addax down` on all \
+         control nodes and then `addax control-plane recover --from {0}`; otherwise move it away",
+        layout.api_file().display()
+    );
+    Ok(())
+}
+
 /// Copies the data file into etcd, and keeps it as the first snapshot.
 async fn import(layout: &Layout, cluster: &Cluster, etcd: &etcd_client::Client) -> Result<(), StoreError> {
     let store = Store::open(&layout.api_file(), salvage::store_options())?;
     let objects = with_identity(store.list(&Scope::all(), None, None)?, cluster);
-    addax_apiserver::store::etcd::import(etcd, &objects).await?;
+    if !addax_apiserver::store::etcd::import(etcd, &objects).await? {
+        return Ok(());
+    }
     store.close();
     layout.move_api_file(&layout.api_snapshot()).map_err(|error| StoreError::Write(format!("{error:#}")))?;
     tracing::info!("the objects were moved from the data file into etcd");
@@ -262,6 +281,7 @@ pub async fn replicate(layout: &Layout, quiet: bool) -> Result<()> {
         etcd::program()?;
         cluster.etcd = Some(etcd::EtcdMember::plan(&cluster)?);
         cluster.renew_control_plane();
+        crate::delete(&layout.api_snapshot())?;
         pki::issue_etcd_ca(&layout.pki())?;
         process::stop(layout, STOP_TIMEOUT, |role| *role == Role::ApiServer).await?;
         layout.save(&cluster)?;

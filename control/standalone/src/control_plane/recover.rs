@@ -1,4 +1,5 @@
-//! `addax control-plane recover`: makes this machine the only control node of a cluster whose control plane is lost.
+//! `addax control-plane recover`: makes this machine the only control node of a cluster whose control plane is lost, or
+//! whose objects are restored from a backup.
 //!
 //! *Invariants.* Nothing changes while any known API server has a quorum. Restored objects may be older than the replicas,
 //! so every volume enters recovery hold (rule 21). The other control nodes are revoked, so that no agent of the recovered
@@ -7,39 +8,49 @@
 //! *Failures.* The change of `cluster.json` is the commit point, and the command can be repeated before it.
 
 use std::collections::BTreeMap;
-use std::fs;
+use std::path::Path;
 
 use addax_apiserver::store::{Key, Listing, read_snapshot, write_snapshot};
 use anyhow::{Context, Result, bail, ensure};
 use futures::future::join_all;
+use jiff::Timestamp;
+use k8s_openapi::api::coordination::v1::Lease;
 use serde_json::Value;
 
 use super::{etcd, superseded, with_identity};
 use crate::failover::{self, Unusable};
 use crate::layout::{Cluster, Layout};
 use crate::member::{self, Role};
-use crate::{UpOptions, directory, pki, process, salvage};
+use crate::{UpOptions, access, directory, pki, process, salvage};
 
 /// What a recovery does on this machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Recovery {
-    /// This control node continues with its snapshot of the objects. The other control nodes, which are listed, are revoked.
-    FromSnapshot { age_seconds: u64, revoked: Vec<String> },
+    /// This control node continues with its snapshot of the objects, or with a backup. The other control nodes, which are
+    /// listed, are revoked.
+    FromSnapshot { age_seconds: Option<u64>, revoked: Vec<String> },
     /// This control node continues with its data file, which etcd never replaced.
     FromDataFile,
     /// This node starts a control plane with a new CA and without objects.
     Empty,
 }
 
-/// Recovers the control plane on this machine if `confirm` succeeds, and waits until its node is ready.
-pub async fn recover(layout: &Layout, quiet: bool, confirm: impl FnOnce(&Recovery) -> Result<()>) -> Result<Recovery> {
+/// Recovers the control plane on this machine if `confirm` succeeds, and waits until its node is ready. The objects come
+/// from the `backup` of a snapshot or of a data file, if one is given.
+pub async fn recover(
+    layout: &Layout,
+    backup: Option<&Path>,
+    quiet: bool,
+    confirm: impl FnOnce(&Recovery) -> Result<()>,
+) -> Result<Recovery> {
     let mut cluster = layout.require()?;
     ensure!(
-        cluster.is_joined || cluster.etcd.is_some(),
-        "this machine is already the only control node of its cluster; start it with `addax up`"
+        cluster.needs_other_machines() || backup.is_some(),
+        "this machine is already the only control node of its cluster; start it with `addax up`, or restore its objects \
+         with --from"
     );
     let node = cluster.nodes.first().context("cluster.json has no node")?.name.clone();
-    let recovery = plan(layout, &cluster, &node)?;
+    let recovery = plan(layout, &cluster, &node, backup)?;
     check_is_lost(layout, &cluster, &node).await?;
     confirm(&recovery)?;
     {
@@ -52,9 +63,15 @@ pub async fn recover(layout: &Layout, quiet: bool, confirm: impl FnOnce(&Recover
             Recovery::FromDataFile => {}
             Recovery::FromSnapshot { .. } => {
                 // The API server has written a newer snapshot when it stopped.
-                let restored = restore(read_snapshot(&layout.api_snapshot())?, &node);
-                cluster.renew_control_plane();
-                let restored = with_identity(restored, &cluster);
+                let mut objects = read_snapshot(backup.unwrap_or(&layout.api_snapshot()))?;
+                // Clients have seen the revisions of the objects that a backup replaces.
+                let replaced = [layout.api_snapshot(), layout.api_file()].map(|path| read_snapshot(&path));
+                objects.revision = replaced.iter().flatten().map(|old| old.revision).fold(objects.revision, u64::max);
+                // A single control node that only replaces its objects remains the same control plane.
+                if cluster.etcd.is_some() || superseded::by(layout).is_some() {
+                    cluster.renew_control_plane();
+                }
+                let restored = with_identity(restore(objects, &node), &cluster);
                 layout.move_api_file(&layout.api_file().with_extension("log.replaced"))?;
                 write_snapshot(&layout.api_file(), &restored).context("cannot write the API server's data file")?;
             }
@@ -75,20 +92,35 @@ pub async fn recover(layout: &Layout, quiet: bool, confirm: impl FnOnce(&Recover
     crate::up(layout, &UpOptions { quiet, ..UpOptions::default() }).await.map(|_| recovery)
 }
 
-fn plan(layout: &Layout, cluster: &Cluster, node: &str) -> Result<Recovery> {
+fn plan(layout: &Layout, cluster: &Cluster, node: &str, backup: Option<&Path>) -> Result<Recovery> {
     if cluster.is_joined {
+        ensure!(backup.is_none(), "--from needs the key of the cluster's CA; run this command on a control node");
         return Ok(Recovery::Empty);
     }
-    if layout.api_file().exists() {
-        return Ok(Recovery::FromDataFile);
-    }
-    let path = layout.api_snapshot();
-    let snapshot =
-        read_snapshot(&path).context("this node has no usable snapshot; run this command on another node")?;
+    let snapshot = match backup {
+        Some(path) => read_snapshot(path).context("--from must name a copy of api/snapshot.log or api/objects.log")?,
+        None if super::is_converting(layout, cluster) => return Ok(Recovery::FromDataFile),
+        None => {
+            super::check_no_unused_file(layout, cluster)?;
+            read_snapshot(&layout.api_snapshot()).context(
+                "this node has no usable snapshot; run this command on another node, or pass a backup with --from",
+            )?
+        }
+    };
     let others = snapshot.entries.iter().filter(|(key, entry)| is_other_control_node(key, &entry.value, node));
-    let revoked = others.map(|(key, _)| key.name.trim_start_matches("node.").to_owned()).collect();
-    let age = fs::metadata(&path)?.modified()?.elapsed().unwrap_or_default();
-    Ok(Recovery::FromSnapshot { age_seconds: age.as_secs(), revoked })
+    let others = others.map(|(key, _)| key.name.trim_start_matches("node.").to_owned());
+    // The other nodes of this machine register again.
+    let revoked = others.filter(|name| cluster.node(name).is_err()).collect();
+    Ok(Recovery::FromSnapshot { age_seconds: age_seconds(&snapshot, node, Timestamp::now()), revoked })
+}
+
+/// Returns an upper bound of the age of the objects: the time since `node` renewed its Lease in them, by its own clock. The
+/// time of the file proves nothing, because a node without a quorum keeps writing it.
+fn age_seconds(snapshot: &Listing, node: &str, now: Timestamp) -> Option<u64> {
+    let wanted = access::key::<Lease>(node);
+    let (_, lease) = snapshot.entries.iter().find(|(key, _)| *key == wanted)?;
+    let renewed: Timestamp = lease.value["spec"]["renewTime"].as_str()?.parse().ok()?;
+    (now.as_second() - renewed.as_second()).try_into().ok()
 }
 
 /// Fails if the control plane works, or if a control node survives that could do more than this node.
@@ -102,7 +134,8 @@ async fn check_is_lost(layout: &Layout, cluster: &Cluster, node: &str) -> Result
         match result? {
             Ok(_) => bail!(
                 "nothing was changed, because the API server at {url} is working; to replace a lost control node, use \
-                 `addax node rm` and `addax join-token --control-plane`"
+                 `addax node rm` and `addax join-token --control-plane`. To restore the objects, first run `addax down` on \
+                 all control nodes"
             ),
             Err(Unusable::NotReady(_)) if cluster.is_joined => bail!(
                 "nothing was changed, because the control node at {url} is running and still has the API objects; run this \
@@ -168,6 +201,14 @@ mod tests {
 
     fn find(listing: &Listing, key: &Key) -> Option<Value> {
         listing.entries.iter().find(|(found, _)| found == key).map(|(_, entry)| entry.value.as_ref().clone())
+    }
+
+    #[test]
+    fn the_age_of_a_snapshot_is_that_of_the_last_write_of_this_node() {
+        let lease = json!({"spec": {"renewTime": "1970-01-01T00:01:40.000000Z"}});
+        let snapshot = Listing::restored([(access::key::<Lease>("a"), lease)].into(), 0);
+        let age = |node, now| age_seconds(&snapshot, node, Timestamp::from_second(now).unwrap());
+        assert_eq!([age("a", 700), age("a", 50), age("b", 700)], [Some(600), None, None]);
     }
 
     #[test]

@@ -220,3 +220,39 @@ fn rule_39_an_image_with_a_single_etcd_member_does_not_start() {
     hosts.fails(1, "up", "was superseded");
     served_by(&hosts, 2, 2).check(&log, &[]).unwrap();
 }
+
+#[test]
+#[ignore = "needs minutes of faults"]
+fn the_objects_in_etcd_are_restored_from_a_backup() {
+    let hosts = Hosts::with_machines(2).unwrap();
+    let run = |line: &str| hosts.run(1, line).unwrap();
+    run(&format!("up {}", options(1)));
+    join(&hosts, 1, 2, &options(2));
+    run("user add kept --role viewer");
+    let file = hosts.dir(1).join("api/objects.log");
+    let backup = std::fs::read(&file).unwrap();
+    run("join-token node-3 --control-plane");
+    run("user rm kept");
+
+    std::fs::write(&file, &backup).unwrap();
+    run("restart");
+    let recover = format!("control-plane recover --from {}", file.display());
+    let output = hosts.command(1, "up").unwrap().output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stderr).contains(&recover), "{output:?}");
+    assert!(std::fs::read(&file).unwrap() == backup);
+    hosts.fails(1, &format!("{recover} --yes"), "is working");
+    run("down");
+    run(&format!("{recover} --yes"));
+    assert!(run("user ls").contains("kept"));
+
+    // The other node has followed both changes of the identity.
+    let identity = |node| {
+        let config = kube::config::Kubeconfig::read_from(hosts.dir(node).join("kubeconfig")).unwrap();
+        addax_standalone::kubeconfig::control_plane(&config).unwrap()
+    };
+    wait(|| identity(2), |id| !id.is_first() && *id == identity(1));
+    // The recovery waits only until its own node is ready.
+    wait(|| hosts.run(1, "volume create data --size 16MiB --replicas 2 --timeout 120"), Result::is_ok).unwrap();
+    attach(&hosts, 1, 2);
+    hosts.wait_healthy(2);
+}

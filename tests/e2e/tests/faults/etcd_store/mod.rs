@@ -103,7 +103,8 @@ async fn an_interrupted_import_is_repeated_and_invalidates_old_versions() {
     send(&service, "DELETE", &map("m0"), json!({})).await.unwrap();
     let last = listing();
     etcd::import(&client, &last).await.unwrap();
-    etcd::import(&client, &Listing { revision: 0, entries: Vec::new() }).await.unwrap();
+    assert!(etcd::import(&client, &last).await.unwrap());
+    assert!(!etcd::import(&client, &Listing { revision: 0, entries: Vec::new() }).await.unwrap());
     let expected = identities(&service).await.unwrap();
     assert_eq!(expected.len(), 299);
     file.shutdown().await;
