@@ -145,19 +145,28 @@ impl Node {
         self.kubernetes().is_some_and(|node| node.cordoned)
     }
 
+    /// Whether the node is a witness, which runs no engines and no backup jobs.
+    pub fn is_witness(&self) -> bool {
+        self.status.as_ref().is_some_and(|status| status.witness)
+    }
+
     /// Returns the zone from the spec, or else from the Kubernetes label. It is empty if neither is set.
     pub fn zone(&self) -> &str {
         self.kubernetes().filter(|_| self.spec.zone.is_empty()).map_or(&self.spec.zone, |node| &node.zone)
     }
 
-    /// Explains why the node cannot serve a volume with this frontend, if its data plane is known to lack it.
+    /// Explains why the node cannot serve a volume with this frontend: it is a witness, or its data plane is known to
+    /// lack the frontend.
     pub fn frontend_obstacle(&self, frontend: Frontend) -> Option<String> {
+        let name = self.metadata.name.as_deref().unwrap_or_default();
+        if self.is_witness() {
+            return Some(format!("node {name} is a witness, which serves no volumes; use a storage node"));
+        }
         let status = self.status.as_ref().filter(|status| !status.data_plane.is_empty())?;
         (frontend == Frontend::Rdma && !status.capabilities.iter().any(|name| name == "rdma")).then(|| {
             format!(
-                "the data plane of node {} ({}) does not support frontend rdma; use a node that runs addax-spdk and \
+                "the data plane of node {name} ({}) does not support frontend rdma; use a node that runs addax-spdk and \
                  has an RDMA device, or set the volume's frontend to nvmf",
-                self.metadata.name.as_deref().unwrap_or_default(),
                 status.data_plane
             )
         })
@@ -392,6 +401,9 @@ pub struct NodeStatus {
     /// Capabilities of that data plane, such as `mirror`, `hostTls`, `rdma` and `pci`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub capabilities: Vec<String>,
+    /// Whether the node has joined with `--witness` and has no disk. A witness runs no engines and no backup jobs.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub witness: bool,
     /// State of the Kubernetes Node with the same name. Unset if there has never been one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kubernetes: Option<KubernetesNode>,

@@ -215,9 +215,14 @@ impl Observed {
         (is_ready && !status.agent_address.is_empty()).then_some(status.agent_address.as_str())
     }
 
-    /// The nodes whose agents are ready.
+    /// The nodes whose agents are ready to run jobs.
     pub fn ready_nodes(&self) -> Vec<&str> {
-        self.nodes.iter().map(name).filter(|node| self.agent(node).is_some()).collect()
+        self.nodes
+            .iter()
+            .filter(|node| !node.is_witness())
+            .map(name)
+            .filter(|node| self.agent(node).is_some())
+            .collect()
     }
 
     /// Whether the node is ready and its data plane is up, which is when it reports an incarnation ID.

@@ -118,6 +118,7 @@ async fn run_scenario(layout: &Layout, args: &DemoArgs, timeline: &Timeline) -> 
         server: None,
         data_port: 4420,
         disk_size: None,
+        is_witness: false,
         data_planes,
         quiet: true,
     };

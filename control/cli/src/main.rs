@@ -87,6 +87,10 @@ enum Command {
         /// IP address or DNS name of this machine, at which the other nodes and the hosts reach it. Required for a new node.
         #[arg(long, value_name = "ADDRESS")]
         address: Option<Address>,
+        /// Join as a witness: a control node without a disk, with which two storage nodes survive the loss of any one
+        /// machine. It serves no volumes and runs no backup jobs. Needs a token with --control-plane.
+        #[arg(long, conflicts_with = "disk_size")]
+        witness: bool,
         #[command(flatten)]
         machine: MachineArgs,
     },
@@ -345,7 +349,16 @@ struct MachineArgs {
 impl MachineArgs {
     fn into_options(self, nodes: Option<u32>, address: Option<Address>, quiet: bool) -> UpOptions {
         let Self { storage_address, port, disk_size, data_planes } = self;
-        UpOptions { nodes, address, storage_address, server: None, data_port: port, disk_size, data_planes, quiet }
+        UpOptions {
+            nodes,
+            address,
+            storage_address,
+            data_port: port,
+            disk_size,
+            data_planes,
+            quiet,
+            ..UpOptions::default()
+        }
     }
 }
 
@@ -465,8 +478,8 @@ async fn run(cli: Cli) -> Result<()> {
         Command::JoinToken { node, control_plane, lifetime } => {
             commands::control_plane::join_token(options, &node, control_plane, lifetime).await
         }
-        Command::Join { token, address, machine } => {
-            let up = machine.into_options(Some(1), address, options.quiet);
+        Command::Join { token, address, witness, machine } => {
+            let up = UpOptions { is_witness: witness, ..machine.into_options(Some(1), address, options.quiet) };
             commands::control_plane::join(options, &token, &up).await
         }
         Command::Client { command } => commands::members::run_client(&cx.await?, command).await,

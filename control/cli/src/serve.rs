@@ -166,7 +166,7 @@ impl NodeConfig {
             tls: layout.tls(&node.name),
             controller: None,
             client: addax_standalone::node_client(layout, &cluster, &node.name).await?,
-            disk_size: Some(cluster.disk_size),
+            disk_size: (!cluster.is_witness).then_some(cluster.disk_size),
             cluster: Some(cluster),
         })
     }
@@ -280,6 +280,7 @@ pub async fn manager(
     let config = addax_manager::ManagerConfig {
         node: args.node.clone(),
         agent_address: agent.to_string(),
+        is_witness: cluster.as_ref().is_some_and(|cluster| cluster.is_witness),
         default_disk: disk_size.or(first_disk).map(|size| ("disk-1".to_owned(), disk(size))),
         client,
         controller,

@@ -37,6 +37,8 @@ pub struct ManagerConfig {
     pub agent_address: String,
     /// Name and spec of the disk that a newly created Node object gets.
     pub default_disk: Option<(String, DiskSpec)>,
+    /// Whether the node is a witness while it has no disk.
+    pub is_witness: bool,
     /// The API server.
     pub client: Client,
     /// Certificates for connections to agents. `None` uses plaintext gRPC, for tests.
@@ -195,6 +197,7 @@ impl Manager {
             metrics_address: config.metrics.as_ref().map(published).unwrap_or_default(),
             agent_address: config.agent_address.clone(),
             default_disk: config.default_disk.clone(),
+            is_witness: config.is_witness,
         };
         let store = Arc::new(Datastore::new(this_node));
         let agents = Arc::new(Agents::new(store.clone(), config.tls.clone()).map_err(ManagerError::Tls)?);

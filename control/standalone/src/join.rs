@@ -412,6 +412,12 @@ fn plan(layout: &Layout, token: &Token, options: &UpOptions) -> Result<Cluster> 
             cluster
         }
     };
+    ensure!(
+        token.control_plane || !options.is_witness,
+        "a witness must be a control node; create its token with `addax join-token {} --control-plane`",
+        token.name
+    );
+    cluster.is_witness |= options.is_witness;
     let address = cluster.nodes[0].address;
     ensure!(
         !address.is_loopback(),

@@ -59,6 +59,9 @@ pub struct Cluster {
     /// Whether this machine is not a control node, and so has one node and no API server.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_joined: bool,
+    /// Whether this machine has joined as a witness, and so gets no default disk.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_witness: bool,
     /// The etcd member of this machine, if the control plane is replicated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub etcd: Option<EtcdMember>,
@@ -168,6 +171,7 @@ impl Cluster {
             api_port: 0,
             api_host: None,
             is_joined: false,
+            is_witness: false,
             etcd: None,
             control_planes: Vec::new(),
             agent_port: free_port(&nodes, 7450)?,

@@ -88,6 +88,8 @@ pub struct UpOptions {
     pub data_port: u16,
     /// Size of each node's disk in a new cluster, in bytes.
     pub disk_size: Option<i64>,
+    /// Whether a machine that joins a cluster becomes a witness.
+    pub is_witness: bool,
     pub data_planes: ClusterOptions,
     pub quiet: bool,
 }

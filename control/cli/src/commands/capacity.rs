@@ -21,12 +21,13 @@ use super::list;
 pub async fn require(client: &Client, volume: &str, spec: &VolumeSpec) -> Result<()> {
     let (observed, now) = observe(client).await?;
     let replicas = spec.number_of_replicas;
-    let nodes = observed.nodes.len();
+    let nodes = observed.nodes.iter().filter(|node| !node.is_witness()).count();
     if replicas as usize > nodes && !Request::new(volume, spec, &observed.settings_in_force()).may_share.node {
         let noun = if nodes == 1 { "node" } else { "nodes" };
+        let witnesses = if nodes < observed.nodes.len() { ", not counting witnesses" } else { "" };
         bail!(
             "volume {volume} was not created: each of its {replicas} replicas needs its own node, but the cluster has only \
-             {nodes} {noun}; pass a lower --replicas, or add nodes"
+             {nodes} {noun}{witnesses}; pass a lower --replicas, or add nodes"
         );
     }
     addax_plan::capacity::check(&observed, volume, spec, now)

@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use addax_api::setting::DEFAULT_REPLICA_COUNT;
+use addax_api::{Node, Setting};
 use addax_standalone::control_plane::{self, Recovery};
 use addax_standalone::failover::{self, Unusable};
 use addax_standalone::member::{self, EtcdState, Role};
@@ -195,16 +197,43 @@ pub async fn join_token(options: &GlobalOptions, node: &str, is_control_node: bo
     output::print_value(options.output, "token", &token)
 }
 
+/// Lowers the default replica count to two if the cluster has no third storage node, unless a user has chosen a count.
+async fn fit_replica_count(options: &GlobalOptions) -> Result<()> {
+    let client = options.client().await?;
+    let storage_nodes = super::list::<Node>(&client).await?.iter().filter(|node| !node.is_witness()).count();
+    let setting = super::api::<Setting>(&client).get_opt(DEFAULT_REPLICA_COUNT).await.map_err(super::api_error)?;
+    if storage_nodes <= 2 && setting.is_none_or(|setting| setting.spec.value.is_empty()) {
+        super::setting::write_value(&client, DEFAULT_REPLICA_COUNT, "2").await?;
+        if !options.quiet {
+            println!("the setting {DEFAULT_REPLICA_COUNT} is now 2");
+        }
+    }
+    Ok(())
+}
+
 /// Runs `addax join`.
 pub async fn join(options: &GlobalOptions, token: &str, up: &UpOptions) -> Result<()> {
     let token: join::Token = token.parse()?;
     let cluster = join::join(&options.layout()?, &token, up).await?;
+    if up.is_witness {
+        fit_replica_count(options).await.context(
+            "the witness has joined, but the default replica count is unchanged; run `addax setting set \
+             default-replica-count 2`",
+        )?;
+    }
     if options.quiet {
         return Ok(());
     }
-    let role = if cluster.is_joined { "" } else { " as a control node," };
+    let node = super::existing::<Node>(&options.client().await?, &token.name).await?;
+    let role = match cluster.is_joined {
+        true => "",
+        false if node.is_witness() => " as a witness,",
+        false => " as a control node,",
+    };
     println!("node {} has joined the cluster{role} and is ready", token.name);
-    let node = super::existing::<addax_api::Node>(&options.client().await?, &token.name).await?;
+    if up.is_witness && !node.spec.disks.is_empty() {
+        eprintln!("warning: the node becomes a witness only when you remove its disks with `addax disk remove`");
+    }
     for (disk, status) in node.status.iter().flat_map(|status| &status.disk_status) {
         if let Some(failure) = status.failure() {
             eprintln!("warning: disk {disk} is not ready: {}", output::printable(&failure.message));

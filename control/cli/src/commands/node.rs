@@ -162,7 +162,7 @@ fn row(node: &Node) -> Vec<String> {
         condition(node, CONDITION_READY),
         condition(node, addax_api::node::CONDITION_SCHEDULABLE),
         status.agent_address.clone(),
-        sum(|d| d.storage_maximum),
+        if node.is_witness() { "witness".to_owned() } else { sum(|d| d.storage_maximum) },
         sum(|d| d.storage_available),
         sum(|d| d.storage_scheduled),
         node.zone().to_owned(),

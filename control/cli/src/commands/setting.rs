@@ -78,7 +78,7 @@ pub async fn run(cx: &Context, command: SettingCommand) -> Result<()> {
 }
 
 /// Writes the value, and creates the Setting if the managers have not created it yet.
-async fn write_value(client: &Client, name: &str, value: &str) -> Result<Setting> {
+pub(super) async fn write_value(client: &Client, name: &str, value: &str) -> Result<Setting> {
     setting::validate(name, value)?;
     let settings = api::<Setting>(client);
     if settings.get_opt(name).await.map_err(api_error)?.is_none() {

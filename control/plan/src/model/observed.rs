@@ -88,6 +88,8 @@ pub struct ThisNode {
     pub metrics_address: String,
     /// The disk that a newly created Node object gets; `None` if the administrator adds disks.
     pub default_disk: Option<(String, DiskSpec)>,
+    /// Whether the node is a witness while it has no disk.
+    pub is_witness: bool,
 }
 
 /// A node's liveness lease.

@@ -64,6 +64,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
         next_hold_back_change = crate::failover::hold_back::track_peers(observed, &mut status.flapping_peers, now);
         status.agent_address = observed.this_node.agent_address.clone();
         status.metrics_address = observed.this_node.metrics_address.clone();
+        status.witness = observed.this_node.is_witness && new.spec.disks.is_empty();
         status.version = env!("CARGO_PKG_VERSION").to_owned();
     }
     condition::set(&mut status.conditions, CONDITION_READY, ready, reason, message, now);
@@ -73,9 +74,11 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
             (SchedulingReason::Evicting.as_str(), "the node's replicas are being evicted to other nodes")
         }
         (true, false) => (SchedulingReason::Disabled.as_str(), "scheduling is disabled for the node"),
+        (true, true) if status.witness => ("Witness", "the node is a witness, which has no disk"),
         (true, true) if is_cordoned => ("Cordoned", "the node is cordoned in Kubernetes"),
         (true, true) => (SchedulingReason::Schedulable.as_str(), ""),
     };
+    let schedulable = schedulable && !status.witness;
     condition::set(&mut status.conditions, CONDITION_SCHEDULABLE, schedulable, reason, message, now);
     reach::report(observed, name, status, now);
     let agent = observed.agent(name);
@@ -681,6 +684,19 @@ mod tests {
             assert_eq!(status.storage_available, 50 * GIB + 5);
             assert_eq!(blocked.map_or("", |condition| &condition.message), expansion_error);
             assert_eq!(plan(&observed, "n1", at(1)), []);
+        }
+    }
+
+    #[test]
+    fn a_witness_serves_no_volume_until_it_gets_a_disk() {
+        for (object, is_witness) in [(node("n1"), true), (node("n1").disk("d", GIB), false)] {
+            let mut seen = observed().me("n1").with(object).with(agent("n1"));
+            seen.this_node.is_witness = true;
+            let after = seen.apply(&plan(&seen, "n1", at(0)));
+            let found = after.nodes.get("n1").unwrap();
+            assert_eq!(found.frontend_obstacle(addax_api::access::Frontend::None).is_some(), is_witness);
+            let conditions = &found.status.as_ref().unwrap().conditions;
+            assert_eq!(condition::is_true(conditions, CONDITION_SCHEDULABLE), !is_witness);
         }
     }
 }

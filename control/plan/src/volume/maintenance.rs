@@ -128,7 +128,7 @@ fn place(pass: &Pass<'_>, config: &VolumeConfig) -> Option<String> {
         let is_leaving = local.is_some_and(|replica| evict::is_leaving(pass.observed, replica));
         (failover::is_isolated(node), node.is_cordoned(), local.is_none(), is_leaving, local.map(ResourceExt::name_any))
     };
-    let able = pass.observed.nodes.entries().filter(|(name, _)| can_serve(pass, name));
+    let able = pass.observed.nodes.entries().filter(|(name, node)| !node.is_witness() && can_serve(pass, name));
     able.min_by_key(rank).map(|(name, _)| name.to_owned())
 }
 

@@ -144,6 +144,7 @@ fn redact(node: Node, is_granted: impl Fn(&str) -> bool) -> Node {
     redacted.status = Some(NodeStatus {
         data_plane: status.data_plane,
         capabilities: status.capabilities,
+        witness: status.witness,
         conditions: conditions.collect(),
         disk_status: disks.collect(),
         ..NodeStatus::default()

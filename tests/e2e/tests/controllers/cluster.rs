@@ -144,6 +144,7 @@ impl Cluster {
         let config = |client| ManagerConfig {
             node: node.to_owned(),
             agent_address: self.agents[node].clone(),
+            is_witness: false,
             default_disk: Some(("d".to_owned(), DiskSpec::file("/d", 100 << 30))),
             client,
             tls: Some(self.tls.clone()),

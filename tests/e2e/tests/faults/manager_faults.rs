@@ -37,6 +37,7 @@ fn manager_behind(link: &Link, cluster: &LocalCluster, objects: &Objects, node: 
     let config = |client| ManagerConfig {
         node,
         agent_address,
+        is_witness: false,
         default_disk: None,
         client,
         tls: Some(tls),

@@ -539,7 +539,9 @@ fn causes(
 /// The keys of the findings about nodes that are down, if the volume has more replicas than there are other nodes.
 fn missing_nodes(observed: &Observed, volume: &Volume, places: &BTreeMap<String, Finding>) -> BTreeSet<String> {
     let down = places.values().filter(|finding| matches!(finding.cause, Cause::NodeDown | Cause::DataPlaneDown));
-    let total = observed.nodes.len();
+    let witnesses = || observed.nodes.iter().filter(|node| node.is_witness());
+    let down = down.filter(|finding| witnesses().all(|node| node.name_any() != finding.object));
+    let total = observed.nodes.len() - witnesses().count();
     let wanted = volume.spec.number_of_replicas as usize;
     let needs_them = wanted <= total && wanted + down.clone().count() > total;
     down.filter(|_| needs_them).map(|finding| finding.object.clone()).collect()
