@@ -135,6 +135,10 @@ impl ApiService {
         let registry = &self.inner.api.registry;
         let found = match (route, form) {
             (Route::Health | Route::Ready, _) => return Ok(plain("ok")),
+            (Route::Writable, _) => {
+                let checked = self.inner.api.store.check_writes(std::time::Instant::now());
+                return checked.map(|()| plain("ok")).map_err(|error| ApiError::internal(error.to_string()));
+            }
             (Route::CoreVersions, Ok(Form::Discovery(version))) => return Ok(self.discovery(true, &version)),
             (Route::Groups, Ok(Form::Discovery(version))) => return Ok(self.discovery(false, &version)),
             (Route::CoreVersions, _) => Some(discovery::core_versions()),

@@ -19,6 +19,8 @@ pub enum Route {
     Health,
     /// `/readyz` and below.
     Ready,
+    /// `/readyz/writes`. It is not part of `/readyz`, because a server that rejects writes still serves reads.
+    Writable,
     /// `/openapi/v3`.
     OpenApiIndex,
     /// `/openapi/v3/api/v1`, `/openapi/v3/apis/<group>/<version>`.
@@ -57,6 +59,7 @@ impl Route {
             ["apis"] => Self::Groups,
             ["version"] => Self::Version,
             ["healthz" | "livez", ..] => Self::Health,
+            ["readyz", "writes"] => Self::Writable,
             ["readyz", ..] => Self::Ready,
             ["openapi", "v3"] => Self::OpenApiIndex,
             ["openapi", "v3", "api", version] => Self::OpenApi(String::new(), (*version).to_owned()),

@@ -33,6 +33,7 @@ use std::{
     path::{Path, PathBuf},
     sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
     thread::JoinHandle,
+    time::{Duration, Instant},
 };
 
 pub use file::{read_snapshot, write_snapshot};
@@ -48,6 +49,8 @@ const STAGED_MAX: usize = 4096;
 pub const OBJECT_BYTES_MAX: usize = 3 << 19;
 /// Maximum number of events per call of [`Watcher::next`], so that no watcher holds the lock for long.
 const WATCH_BATCH_MAX: usize = 256;
+/// Time after which [`Store::check_writes`] reports a commit that has not ended.
+const COMMIT_OVERDUE: Duration = Duration::from_secs(5);
 
 /// A salvage, an import into etcd and a restore skip this many revisions, because running clients may have seen revisions
 /// that were lost. Their watches expire and their conditional writes fail, so they read every object again.
@@ -132,6 +135,9 @@ pub enum StoreError {
     /// etcd has not confirmed a change, which may or may not take effect.
     #[error("etcd has not confirmed the change, which may still take effect: {0}")]
     Unconfirmed(String),
+    /// A commit has neither succeeded nor failed.
+    #[error("a write has been waiting for the disk for {} s", .0.as_secs())]
+    Overdue(Duration),
     /// The store was closed.
     #[error("the store is closed")]
     Closed,
@@ -263,6 +269,16 @@ struct Shared {
     work: Condvar,
     /// The newest published revision. Watchers of all resources wait on it.
     published: watch::Sender<u64>,
+    attempt: Mutex<Option<Attempt>>,
+}
+
+/// The attempts to commit a change on top of one revision. A later revision proves that writes work, even if another server
+/// has committed it.
+#[derive(Debug)]
+struct Attempt {
+    revision: u64,
+    began: Instant,
+    error: Option<StoreError>,
 }
 
 impl Shared {
@@ -362,8 +378,9 @@ impl Store {
             None => None,
         };
         if let Some(etcd) = &self.etcd {
-            return etcd.commit(&key, expect, value.zip(encoded), self.get(&key)).await;
+            return self.track(self.revision(), etcd.commit(&key, expect, value.zip(encoded), self.get(&key))).await;
         }
+        let revision = self.revision();
         let durable = {
             let mut state = self.shared.lock();
             let (staged, durable) = Staged::new(key, value, encoded);
@@ -377,7 +394,48 @@ impl Store {
             }
             durable
         };
-        durable.await.unwrap_or(Err(StoreError::Closed))
+        self.track(revision, async { durable.await.unwrap_or(Err(StoreError::Closed)) }).await
+    }
+
+    fn attempt(&self) -> MutexGuard<'_, Option<Attempt>> {
+        self.shared.attempt.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Awaits a commit that began at the published `revision`, and records its outcome for [`Self::check_writes`].
+    async fn track(
+        &self,
+        revision: u64,
+        commit: impl Future<Output = Result<Entry, StoreError>>,
+    ) -> Result<Entry, StoreError> {
+        let began = Instant::now();
+        self.attempt().take_if(|attempt| attempt.revision < revision);
+        self.attempt().get_or_insert(Attempt { revision, began, error: None });
+        let result = commit.await;
+        let error = result.as_ref().err().filter(|error| !matches!(error, StoreError::Conflict { .. })).cloned();
+        let mut attempt = self.attempt();
+        if attempt.as_ref().is_none_or(|attempt| attempt.revision <= revision) {
+            *attempt = error.is_some().then_some(Attempt { revision, began, error });
+        }
+        result
+    }
+
+    /// Checks that the store accepts writes, without making one. The renewals of the nodes' leases keep the result current.
+    ///
+    /// # Errors
+    /// The error of a commit that has failed since the last change, or [`StoreError::Overdue`].
+    pub fn check_writes(&self, now: Instant) -> Result<(), StoreError> {
+        if let Some(why) = &self.shared.lock().failed {
+            return Err(StoreError::Failed(why.clone()));
+        }
+        let revision = self.revision();
+        let attempt = self.attempt();
+        let Some(attempt) = attempt.as_ref().filter(|attempt| attempt.revision == revision) else { return Ok(()) };
+        let waited = now.saturating_duration_since(attempt.began);
+        match &attempt.error {
+            Some(error) => Err(error.clone()),
+            None if waited >= COMMIT_OVERDUE => Err(StoreError::Overdue(waited)),
+            None => Ok(()),
+        }
     }
 
     /// Waits while `revision` is staged, so that a writer that conflicted with it can read the new state.
@@ -432,7 +490,7 @@ impl Drop for Store {
 
 fn shared(state: State) -> Arc<Shared> {
     let (published, _) = watch::channel(state.published);
-    Arc::new(Shared { state: Mutex::new(state), work: Condvar::new(), published })
+    Arc::new(Shared { state: Mutex::new(state), work: Condvar::new(), published, attempt: Mutex::default() })
 }
 
 fn open_error(path: &Path, source: std::io::Error) -> StoreError {

@@ -47,6 +47,29 @@ fn expectations_are_checked_and_revisions_grow() {
 }
 
 #[test]
+fn a_hung_or_failed_commit_is_reported_until_the_next_change() {
+    run(async {
+        let store = Store::in_memory(StoreOptions::default());
+        let start = Instant::now();
+        let check_later = || store.check_writes(Instant::now() + COMMIT_OVERDUE);
+        store.track(0, async { Err(StoreError::Conflict { current: 0 }) }).await.unwrap_err();
+        check_later().unwrap();
+        tokio::time::timeout(Duration::ZERO, store.track(0, std::future::pending())).await.unwrap_err();
+        store.check_writes(start).unwrap();
+        assert!(matches!(check_later(), Err(StoreError::Overdue(_))));
+
+        let fail = || store.track(0, async { Err(StoreError::Write("no space".to_owned())) });
+        fail().await.unwrap_err();
+        assert!(matches!(store.check_writes(start), Err(StoreError::Write(_))));
+        store.commit(key("a"), Expect::Absent, Some(object(1))).await.unwrap();
+        check_later().unwrap();
+        // This commit began before the change.
+        fail().await.unwrap_err();
+        check_later().unwrap();
+    });
+}
+
+#[test]
 fn values_without_metadata_are_refused() {
     run(async {
         let store = Store::in_memory(StoreOptions::default());

@@ -2,7 +2,7 @@
 //!
 //! *Invariants.* The command changes nothing, and asks only API servers. Its table fits on one screen.
 //!
-//! *Failures.* If no API server works, that is the only finding. A kind that the caller may not list is named as not checked.
+//! *Failures.* If no API server works or writes fail, that is the only finding. A kind that the caller may not list is named as not checked.
 
 mod report;
 #[cfg(test)]
@@ -13,12 +13,13 @@ use std::time::Duration;
 
 use addax_api::volume::Robustness;
 use addax_api::{LABEL_NODE, LABEL_VOLUME, Node, ResourceExt, Volume};
-use addax_standalone::{kubeconfig, member};
+use addax_standalone::{failover, kubeconfig, member};
 use anyhow::{Context, Result};
+use futures::future::join_all;
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
 use kube::Client;
-use kube::api::ListParams;
+use kube::api::{ListParams, ObjectMeta, PostParams};
 use kube::config::Kubeconfig;
 use tokio::time::timeout;
 
@@ -32,6 +33,10 @@ use crate::output::{self, Format};
 const CHECK_DEADLINE: Duration = Duration::from_secs(20);
 /// Deadline for listing the objects, once an API server has responded.
 const LIST_DEADLINE: Duration = Duration::from_secs(60);
+/// Deadline for checking that an API server accepts writes.
+const WRITE_CHECK_DEADLINE: Duration = Duration::from_secs(10);
+/// Time without the renewal of any lease after which Kubernetes is suspected of rejecting writes.
+const RENEWAL_SECONDS_MAX: i64 = 6;
 /// Number of findings in the table.
 const FINDINGS_MAX: usize = 5;
 
@@ -76,8 +81,26 @@ async fn observe(options: &GlobalOptions) -> Result<Observed> {
 pub async fn observe_control_plane(path: &Path, is_local: bool) -> Result<Observed> {
     let checked = timeout(CHECK_DEADLINE, control_plane::check_kubeconfig(path)).await;
     let control_nodes = checked.context("the API server has stopped responding; try again")??;
-    let is_kubernetes = !is_local && kubeconfig::servers(&Kubeconfig::read_from(path)?).is_empty();
-    Ok(Observed { control_nodes, is_kubernetes, ..Observed::default() })
+    let source = Kubeconfig::read_from(path)?;
+    let is_kubernetes = !is_local && kubeconfig::servers(&source).is_empty();
+    let config = addax_standalone::config_of(source).await?;
+    let mut checks = Vec::new();
+    for node in control_nodes.iter().filter(|node| node.is_ready) {
+        let client = failover::single(&config, &node.server)?;
+        let request = http::Request::get("/readyz/writes").body(Vec::new())?;
+        checks.push(server_error(async move { client.request_text(request).await }));
+    }
+    let write_error = join_all(checks).await.into_iter().flatten().next();
+    Ok(Observed { control_nodes, is_kubernetes, write_error, ..Observed::default() })
+}
+
+/// Returns the cause if a request fails inside the API server.
+async fn server_error<T>(request: impl Future<Output = kube::Result<T>>) -> Option<String> {
+    match timeout(WRITE_CHECK_DEADLINE, request).await {
+        Ok(Err(kube::Error::Api(status))) if status.code >= 500 => Some(status.message),
+        Ok(_) => None,
+        Err(_) => Some(format!("the API server has not responded within {} s", WRITE_CHECK_DEADLINE.as_secs())),
+    }
 }
 
 /// Adds the objects that `client` may list. With `volume`, the other volumes and the orphans are left out.
@@ -93,11 +116,18 @@ async fn list_all(client: &Client, volume: Option<&str>, observed: &mut Observed
     let skipped = &mut observed.not_checked;
     observed.nodes = list(client, all, skipped).await?.unwrap_or_default();
     let leases = list::<Lease>(client, all, skipped).await?;
+    let lease_name = leases.iter().flatten().next().map(ResourceExt::name_any);
     observed.seconds_since_renewal = leases.map(|leases| {
         let of_nodes = leases.into_iter().filter(|lease| lease.labels().contains_key(LABEL_NODE));
         let latest = of_nodes.filter_map(|lease| Some(lease.spec?.renew_time?.0.as_second())).max();
         Timestamp::now().as_second() - latest.unwrap_or(0)
     });
+    if observed.is_kubernetes && lease_name.is_some() && observed.seconds_since_renewal > Some(RENEWAL_SECONDS_MAX) {
+        // Unlike a dry run, the creation of an existing object reaches etcd. It changes nothing either.
+        let lease = Lease { metadata: ObjectMeta { name: lease_name, ..ObjectMeta::default() }, spec: None };
+        let error = server_error(api::<Lease>(client).create(&PostParams::default(), &lease)).await;
+        observed.write_error = observed.write_error.take().or(error);
+    }
     if let Some(volumes) = list(client, &by_name, skipped).await? {
         observed.volumes = volumes;
         if volume.is_none() {

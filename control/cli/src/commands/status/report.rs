@@ -30,6 +30,8 @@ const EXAMPLES_MAX: usize = 3;
 const QUOTE_CHARS_MAX: usize = 200;
 /// Time without the renewal of any lease after which no manager counts as running. It allows for differences between clocks.
 const SILENCE_SECONDS_MAX: i64 = 120;
+/// The consequence of an API that is unavailable or read-only.
+const OUTAGE_EFFECT: &str = "Attached volumes can keep serving I/O, but nothing can be changed or fail over.";
 
 /// What the command has read. A kind that it may not list is empty.
 #[derive(Debug, Default)]
@@ -39,6 +41,8 @@ pub struct Observed {
     pub control_nodes: Vec<ControlNode>,
     /// Whether a cluster with one control node has nodes on other machines.
     pub has_other_machines: bool,
+    /// Why an API server that serves reads cannot store changes.
+    pub write_error: Option<String>,
     /// Time since any manager renewed its lease.
     pub seconds_since_renewal: Option<i64>,
     pub nodes: Vec<Node>,
@@ -76,6 +80,7 @@ pub enum Severity {
 pub enum Cause {
     NoApiServer,
     NoQuorum,
+    WritesRejected,
     NoManager,
     NodeDown,
     NodeIsolated,
@@ -288,7 +293,9 @@ impl Report {
 
     /// Returns the findings that affect the observed volumes.
     pub fn into_volume_findings(self) -> Vec<Finding> {
-        let is_relevant = |finding: &Finding| !finding.volumes.is_empty() || finding.cause == Cause::NoManager;
+        let is_relevant = |finding: &Finding| {
+            !finding.volumes.is_empty() || matches!(finding.cause, Cause::NoManager | Cause::WritesRejected)
+        };
         self.findings.into_iter().filter(is_relevant).collect()
     }
 }
@@ -324,6 +331,18 @@ fn quote(message: &str) -> String {
 
 /// The finding that makes all others unknowable, if there is one.
 fn outage(observed: &Observed) -> Option<Finding> {
+    if let Some(error) = &observed.write_error {
+        let message = format!("The API rejects writes: {}", quote(error));
+        let next = match observed.is_kubernetes {
+            true => "Check the quota, the alarms and the disks of the etcd cluster of Kubernetes.",
+            false => {
+                "Free space on the system disks of the control nodes, or repair those disks and run `addax restart` there. \
+                 If etcd stays above its quota, delete large API objects."
+            }
+        };
+        let finding = Finding::new(Severity::Critical, Cause::WritesRejected, "", message, next.to_owned());
+        return Some(Finding { details: vec![OUTAGE_EFFECT.to_owned()], ..finding });
+    }
     if observed.has_api() {
         let is_silent = observed.seconds_since_renewal.is_some_and(|seconds| seconds > SILENCE_SECONDS_MAX);
         let message = "No manager has renewed its lease for two minutes, so the state of nodes and volumes is unknown.";
@@ -345,7 +364,7 @@ fn outage(observed: &Observed) -> Option<Finding> {
         }
     };
     let mut finding = Finding::new(Severity::Critical, cause, "", message.to_owned(), next.to_owned());
-    finding.details.push("Attached volumes can keep serving I/O, but nothing can be changed or fail over.".to_owned());
+    finding.details.push(OUTAGE_EFFECT.to_owned());
     let problem = |node: &ControlNode| Some(format!("{}: {}", node.server, quote(&node.problem.as_ref()?.to_string())));
     finding.details.extend(observed.control_nodes.iter().filter_map(problem));
     Some(finding)

@@ -227,6 +227,16 @@ fn one_control_node_is_a_note_only_if_there_are_other_machines() {
 }
 
 #[test]
+fn rejected_writes_are_critical_and_explain_expired_leases() {
+    for seconds in [1, 600] {
+        let write_error = Some("database space exceeded".to_owned());
+        let observed = Observed { write_error, seconds_since_renewal: Some(seconds), ..cluster(1) };
+        assert_eq!(causes(&observed), [(Severity::Critical, Cause::WritesRejected)]);
+        assert!(render(&Report::of(&observed)).contains("The API rejects writes: database space exceeded."));
+    }
+}
+
+#[test]
 fn a_lost_quorum_hides_everything_else_and_recovery_is_the_last_resort() {
     let mut observed = cluster(1);
     volume(&mut observed, 0).robustness = Robustness::Faulted;
