@@ -7,6 +7,7 @@
 mod report;
 #[cfg(test)]
 mod tests;
+mod tolerance;
 
 use std::path::Path;
 use std::time::Duration;
@@ -132,6 +133,7 @@ async fn list_all(client: &Client, volume: Option<&str>, observed: &mut Observed
         observed.volumes = volumes;
         if volume.is_none() {
             observed.orphans = list(client, all, skipped).await?.unwrap_or_default();
+            observed.attachments = list(client, all, skipped).await?;
         }
     }
     // Replicas are the most numerous kind, and are needed only to find out why a volume is not healthy.
@@ -147,6 +149,7 @@ async fn list_all(client: &Client, volume: Option<&str>, observed: &mut Observed
         let local = member::control_nodes(client).await?;
         let is_remote = |node: &Node| local.iter().all(|member| member.short_name() != node.name_any());
         observed.has_other_machines = observed.nodes.iter().any(is_remote);
+        observed.colocated = local.iter().map(|member| member.short_name().to_owned()).collect();
     }
     Ok(())
 }
@@ -178,6 +181,7 @@ fn render(report: &Report) -> String {
     ];
     let counts = counts.into_iter().filter(|(_, count, _)| count.total > 0);
     lines.extend(counts.map(|(name, count, state)| format!("  {name:12} {} of {} {state}", count.ok, count.total)));
+    lines.extend(report.single_points_of_failure.as_deref().map(tolerance::sentence));
     for finding in report.findings.iter().take(FINDINGS_MAX) {
         let label = match finding.severity {
             Severity::Ok => "Note",

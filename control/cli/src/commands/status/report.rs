@@ -14,18 +14,19 @@ use addax_api::reason::{DiskReason, NodeReason};
 use addax_api::recurring_job::{self, JobPhase};
 use addax_api::volume::{self, Robustness};
 use addax_api::{
-    BackupTarget, Condition, ConditionStatus, Node, Orphan, RecurringJob, Replica, ResourceExt, Volume, VolumeStatus,
-    backup_target, condition,
+    BackupTarget, Condition, ConditionStatus, Node, Orphan, RecurringJob, Replica, ResourceExt, Volume,
+    VolumeAttachment, VolumeStatus, backup_target, condition,
 };
 use addax_plan::failover::is_isolated;
 use addax_standalone::failover::Unusable;
 use addax_standalone::member::EtcdState;
 use serde::Serialize;
 
+use super::tolerance::{self, SinglePoint};
 use crate::commands::control_plane::ControlNode;
 
 /// Number of objects that a finding names.
-const EXAMPLES_MAX: usize = 3;
+pub(super) const EXAMPLES_MAX: usize = 3;
 /// Number of characters that a finding quotes from an object's message.
 const QUOTE_CHARS_MAX: usize = 200;
 /// Time without the renewal of any lease after which no manager counts as running. It allows for differences between clocks.
@@ -41,6 +42,8 @@ pub struct Observed {
     pub control_nodes: Vec<ControlNode>,
     /// Whether a cluster with one control node has nodes on other machines.
     pub has_other_machines: bool,
+    /// The nodes on the machine of the only control node.
+    pub colocated: Vec<String>,
     /// Why an API server that serves reads cannot store changes.
     pub write_error: Option<String>,
     /// Time since any manager renewed its lease.
@@ -48,6 +51,8 @@ pub struct Observed {
     pub nodes: Vec<Node>,
     pub volumes: Vec<Volume>,
     pub replicas: Vec<Replica>,
+    /// `None` if the attachments were not listed.
+    pub attachments: Option<Vec<VolumeAttachment>>,
     pub orphans: Vec<Orphan>,
     pub targets: Vec<BackupTarget>,
     pub jobs: Vec<RecurringJob>,
@@ -191,7 +196,7 @@ pub struct Affected {
 }
 
 impl Affected {
-    fn add(&mut self, name: String) {
+    pub(super) fn add(&mut self, name: String) {
         self.count += 1;
         if self.examples.len() < EXAMPLES_MAX {
             self.examples.push(name);
@@ -263,6 +268,8 @@ pub struct Report {
     pub nodes: Count,
     pub disks: Count,
     pub volumes: Count,
+    /// The machines whose loss the cluster would not survive now. `None` if that is unknown.
+    pub single_points_of_failure: Option<Vec<SinglePoint>>,
     pub findings: Vec<Finding>,
     /// The kinds that the caller may not list.
     pub not_checked: Vec<String>,
@@ -286,6 +293,7 @@ impl Report {
             nodes: Count::of(nodes.clone().map(is_ready)),
             disks: Count::of(nodes.flat_map(|node| disks(node).map(move |(_, disk)| is_disk_ready(node, disk)))),
             volumes: Count::of(volumes.map(|(_, status)| status.robustness == Robustness::Healthy)),
+            single_points_of_failure: tolerance::single_points(observed).filter(|_| is_current),
             findings,
             not_checked: observed.not_checked.clone(),
         }
@@ -304,16 +312,16 @@ fn conditions(node: &Node) -> &[Condition] {
     node.status.as_ref().map_or(&[], |status| &status.conditions)
 }
 
-fn is_ready(node: &Node) -> bool {
+pub(super) fn is_ready(node: &Node) -> bool {
     condition::is_true(conditions(node), CONDITION_READY)
 }
 
-fn disks(node: &Node) -> impl Iterator<Item = (&String, &DiskStatus)> {
+pub(super) fn disks(node: &Node) -> impl Iterator<Item = (&String, &DiskStatus)> {
     node.status.iter().flat_map(|status| &status.disk_status)
 }
 
 /// The volumes that have a status and are not being erased.
-fn statuses(observed: &Observed) -> impl Iterator<Item = (&Volume, &VolumeStatus)> {
+pub(super) fn statuses(observed: &Observed) -> impl Iterator<Item = (&Volume, &VolumeStatus)> {
     let kept = observed.volumes.iter().filter(|volume| !volume.is_being_erased());
     kept.filter_map(|volume| Some((volume, volume.status.as_ref()?)))
 }

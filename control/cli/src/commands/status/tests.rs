@@ -237,6 +237,45 @@ fn rejected_writes_are_critical_and_explain_expired_leases() {
 }
 
 #[test]
+fn the_machines_that_two_nodes_and_a_witness_cannot_lose_are_named() {
+    fn attach(observed: &mut Observed, failover: bool) {
+        let ticket = serde_json::json!({"type": "api", "nodeID": "n1", "parameters": {"failover": failover}});
+        let spec = serde_json::from_value(serde_json::json!({"volume": "v0", "tickets": {"cli": ticket}})).unwrap();
+        observed.attachments = Some(vec![addax_api::VolumeAttachment::new("v0", spec)]);
+        volume(observed, 0).current_node_id = "n1".into();
+    }
+    let cases: [(fn(&mut Observed), &str); 7] = [
+        (|_| (), "any one machine"),
+        (|o| attach(o, false), "n1 (no failover for volume v0)"),
+        (|o| stop_api_server(o, 2, Unusable::Unreachable), "n0 (no control plane) or n1 (no control plane)"),
+        (|o| volume(o, 0).config.as_mut().unwrap().in_sync.truncate(1), "n0 (too few replicas for volume v0)"),
+        (|o| set(&mut disk(o, 0).conditions, "Ready", false, "DeviceFailed"), "n1 (too few replicas for volume v0)"),
+        (
+            |o| volume(o, 0).config.as_mut().unwrap().min_in_sync = 2,
+            "n0 (too few replicas for volume v0) or n1 (too few replicas for volume v0)",
+        ),
+        (
+            |o| {
+                o.control_nodes.truncate(1);
+                o.colocated = vec!["n0".into(), "n1".into()];
+            },
+            "n0+n1 (no control plane, too few replicas for volume v0)",
+        ),
+    ];
+    for (change, expected) in cases {
+        let mut observed = cluster(1);
+        volume(&mut observed, 0).config.as_mut().unwrap().in_sync.truncate(2);
+        for number in 0..2 {
+            disk(&mut observed, number).scheduled_replicas.insert(format!("v0-{number}"), 1);
+        }
+        attach(&mut observed, true);
+        change(&mut observed);
+        let text = render(&Report::of(&observed));
+        assert!(text.contains(&format!("survive the loss of {expected}.")), "{text}");
+    }
+}
+
+#[test]
 fn a_lost_quorum_hides_everything_else_and_recovery_is_the_last_resort() {
     let mut observed = cluster(1);
     volume(&mut observed, 0).robustness = Robustness::Faulted;
