@@ -129,6 +129,8 @@ enum Command {
         outdated: Option<String>,
     },
     /// Stop the local cluster, and its service if it has one. Its data is kept by default.
+    ///
+    /// In a cluster of several machines, the volumes that may fail over first move to other nodes, for at most 30 seconds.
     #[command(after_help = "Example: addax down")]
     Down {
         /// Also delete the files that `addax up` created, including its disk files and the volumes on them. Other files,
@@ -460,8 +462,10 @@ async fn run(cli: Cli) -> Result<()> {
             let layout = layout?;
             let up = UpOptions { server, ..machine.into_options(nodes, address, options.quiet) };
             if supervise {
-                return addax_standalone::supervise::run(&layout, &up, serve::on_signals()?).await;
+                let handover = commands::handover::before_stop(&layout, options.quiet);
+                return addax_standalone::supervise::run(&layout, &up, serve::on_signals()?, handover).await;
             }
+            commands::handover::before_address_change(&layout, &up).await;
             let cluster = addax_standalone::up(&layout, &up).await?;
             if !options.quiet {
                 match cluster.nodes.len() {
@@ -480,6 +484,7 @@ async fn run(cli: Cli) -> Result<()> {
         }
         Command::Join { token, address, witness, machine } => {
             let up = UpOptions { is_witness: witness, ..machine.into_options(Some(1), address, options.quiet) };
+            commands::handover::before_address_change(&layout?, &up).await;
             commands::control_plane::join(options, &token, &up).await
         }
         Command::Client { command } => commands::members::run_client(&cx.await?, command).await,
@@ -502,6 +507,7 @@ async fn run(cli: Cli) -> Result<()> {
             if delete {
                 commands::inventory::confirm_deletion(&layout, yes, options.quiet)?;
             }
+            commands::handover::before_stop(&layout, options.quiet).await;
             for path in addax_standalone::down(&layout, delete, options.quiet).await? {
                 println!("Kept {}, which `addax up` did not create.", layout.dir().join(path).display());
             }

@@ -23,7 +23,13 @@ const LOOKUP_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Starts the cluster, and restarts its processes until `signalled` is cancelled. Fails only if the first start does, or if
 /// the control plane of this machine was superseded.
-pub async fn run(layout: &Layout, options: &UpOptions, signalled: CancellationToken) -> Result<()> {
+/// `before_stop` runs between the signal and the stop.
+pub async fn run(
+    layout: &Layout,
+    options: &UpOptions,
+    signalled: CancellationToken,
+    before_stop: impl Future<Output = ()>,
+) -> Result<()> {
     let mut upgrade = signal(SignalKind::user_defined1())?;
     let supervise = async {
         let socket = std::env::var_os("NOTIFY_SOCKET");
@@ -58,7 +64,10 @@ pub async fn run(layout: &Layout, options: &UpOptions, signalled: CancellationTo
     let result: Option<Result<()>> = signalled.run_until_cancelled(supervise).await;
     match result {
         Some(failed) => failed,
-        None => crate::stop_and_delete(layout, false, true).await.map(drop),
+        None => {
+            before_stop.await;
+            crate::stop_and_delete(layout, false, true).await.map(drop)
+        }
     }
 }
 

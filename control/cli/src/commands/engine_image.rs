@@ -7,15 +7,14 @@ use addax_api::engine_image::{CONDITION_DEPLOYED, CONDITION_IN_USE};
 use addax_api::instance_manager::CONDITION_CURRENT;
 use addax_api::reason::{DeploymentReason, RolloutReason};
 use addax_api::setting::DEFAULT_ENGINE_IMAGE;
-use addax_api::{EngineImage, EngineImageSpec, InstanceManager, InstanceState, Setting};
+use addax_api::{EngineImage, EngineImageSpec, InstanceManager, InstanceState};
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Subcommand;
 use kube::ResourceExt;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
-use serde_json::json;
 use tokio::time::Instant;
 
-use super::{api, api_error, list, merge_spec, reason_and_message, wait_until};
+use super::{api, api_error, list, reason_and_message, wait_until};
 use crate::context::Context;
 
 /// Maximum time for the nodes to deploy or delete an image.
@@ -93,7 +92,7 @@ pub async fn run(cx: &Context, command: EngineImageCommand) -> Result<()> {
             if !name.is_empty() {
                 images.get(&name).await.map_err(api_error)?;
             }
-            merge_spec::<Setting>(&cx.client, DEFAULT_ENGINE_IMAGE, json!({ "value": name })).await?;
+            super::setting::write_value(&cx.client, DEFAULT_ENGINE_IMAGE, &name).await?;
             wait_for_rollout(cx, &name, timeout).await?;
         }
         EngineImageCommand::Remove { name } => {

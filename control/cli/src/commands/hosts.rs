@@ -8,16 +8,17 @@
 use std::io::IsTerminal;
 use std::time::Duration;
 
+use addax_api::access::Frontend;
 use addax_api::name::engine_name;
 use addax_api::nqn::LOCAL_HOST;
 use addax_api::paths::HostListener;
 use addax_api::volume_attachment::TICKET_CLI;
-use addax_api::{Engine, EngineStatus, InstanceState, Volume, VolumeAttachment};
+use addax_api::{Engine, EngineSpec, EngineStatus, InstanceState, Volume, VolumeAttachment};
 use anyhow::{Result, ensure};
 use kube::{Client, ResourceExt};
 use tokio::time::{Instant, sleep};
 
-use super::{api, api_error, recovery, tickets};
+use super::{api, api_error, list, recovery, tickets};
 use crate::output;
 
 /// Maximum time to wait for a disconnection to appear in the status before the user is asked.
@@ -113,6 +114,21 @@ pub(super) async fn confirm_loss(
          and disconnect the volume there first."
     );
     recovery::confirm(name, &warning, None)
+}
+
+/// Names the NBD clients of the engines that are about to be stopped or restarted. Unlike the clients of other frontends, most
+/// of them do not reconnect. A caller that cannot list the engines gets no warning.
+pub(super) async fn warn_of_nbd_clients(client: &Client, is_affected: impl Fn(&EngineSpec) -> bool) {
+    for Engine { spec, status, .. } in list::<Engine>(client).await.unwrap_or_default() {
+        let is_connected = status.is_some_and(|status| !status.connected_hosts.is_empty());
+        if spec.frontend == Frontend::Nbd && is_connected && is_affected(&spec) {
+            eprintln!(
+                "warning: the NBD client of volume {} on node {} will be disconnected; its I/O fails unless it reconnects",
+                output::printable(&spec.volume_name),
+                output::printable(&spec.node_id)
+            );
+        }
+    }
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ pub mod events;
 mod expand;
 mod export;
 mod flatten;
+pub mod handover;
 pub mod host_secret;
 mod hosts;
 pub mod hugepages;

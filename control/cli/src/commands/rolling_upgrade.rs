@@ -11,7 +11,7 @@ use addax_api::node::CONDITION_READY;
 use addax_api::{InstanceManager, InstanceState, Node, Volume, condition};
 use addax_standalone::member::{self, EtcdState, Member, Role};
 use addax_standalone::upgrade::decision::{NodeState, Observed, Plan, Restart, Step, decide, plan};
-use addax_standalone::upgrade::{INSPECT, Package, RESTART, Report, Request};
+use addax_standalone::upgrade::{INSPECT, Package, Process, RESTART, Report, Request};
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use kube::api::{Patch, PatchParams};
 use kube::{Client, ResourceExt};
@@ -65,6 +65,11 @@ pub async fn run(options: &GlobalOptions, args: &UpgradeArgs) -> Result<()> {
             );
         }
     }
+    let data_planes = || restarts.iter().filter(|restart| restart.processes.contains(&Process::DataPlane));
+    super::hosts::warn_of_nbd_clients(&cx.client, |engine| {
+        engine.image.is_empty() && data_planes().any(|restart| restart.node == engine.node_id)
+    })
+    .await;
     if restarts.is_empty() && !cx.quiet {
         eprintln!("All nodes already run their installed binaries.");
     }

@@ -81,7 +81,11 @@ pub async fn run(cx: &Context, command: SettingCommand) -> Result<()> {
 pub(super) async fn write_value(client: &Client, name: &str, value: &str) -> Result<Setting> {
     setting::validate(name, value)?;
     let settings = api::<Setting>(client);
-    if settings.get_opt(name).await.map_err(api_error)?.is_none() {
+    let old = settings.get_opt(name).await.map_err(api_error)?;
+    if name == setting::DEFAULT_ENGINE_IMAGE && old.as_ref().is_some_and(|old| old.spec.value != value) {
+        super::hosts::warn_of_nbd_clients(client, |engine| engine.image.is_empty()).await;
+    }
+    if old.is_none() {
         let object = Setting::new(name, SettingSpec { value: value.to_owned() });
         return settings.create(&PostParams::default(), &object).await.map_err(api_error);
     }

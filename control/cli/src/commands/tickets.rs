@@ -77,7 +77,7 @@ pub(super) fn hosts(attachment: &VolumeAttachmentSpec) -> Vec<String> {
 }
 
 /// Applies the merge patch that `decide` derives from the volume's attachment, as a compare-and-swap.
-async fn swap(
+pub(super) async fn swap(
     client: &Client,
     volume: &str,
     mut decide: impl FnMut(&VolumeAttachmentSpec) -> Result<Value>,

@@ -69,6 +69,7 @@ pub(super) async fn warn_of_checksums(client: &Client) -> Result<()> {
 }
 
 pub async fn before(cx: &Context) -> Result<()> {
+    super::hosts::warn_of_nbd_clients(&cx.client, |_| true).await;
     let checks = checks_before(&cx.client).await?;
     warn_of_checksums(&cx.client).await?;
     report(&checks, cx.format)

@@ -119,6 +119,12 @@ impl VolumeOptions {
         replicas: Option<u32>,
         min_in_sync: Option<u32>,
     ) -> Result<Volume> {
+        if let Some(image) = &self.engine_image {
+            super::hosts::warn_of_nbd_clients(client, |engine| {
+                engine.volume_name == volume && engine.isolated && engine.image != *image
+            })
+            .await;
+        }
         let mut fields = given(self)?;
         fields.extend(replicas.map(|count| ("numberOfReplicas".to_owned(), count.into())));
         fields.extend(min_in_sync.map(|count| ("minInSync".to_owned(), count.into())));

@@ -29,6 +29,7 @@ use crate::injected::Bug;
 use crate::model::hash::hash;
 use crate::model::kubernetes::moves_pods;
 use crate::model::observed::Observed;
+use crate::model::predicates::{held, source_obstacle};
 
 /// Time within which a running node confirms a loss that another node has reported: one round of probes, and the
 /// requests to the API server before and after it.
@@ -175,6 +176,12 @@ pub(crate) fn is_movable(observed: &Observed, volume: &Volume, node: &str) -> bo
     let local = || host_tickets(observed, volume).filter(|ticket| ticket.node_id == node);
     let has_only_pods = local().next().is_some() && local().all(|ticket| ticket.type_ == TicketType::CsiAttacher);
     may_move_tickets(observed, volume, node) || (has_only_pods && moves_pods(observed, volume))
+}
+
+/// Returns the node to which the volume moves before a planned stop, if it may move. That is the destination of its failover,
+/// so the nodes that stop must have no lease in `observed`.
+pub fn handover_destination<'a>(observed: &'a Observed, volume: &Volume, now: Timestamp) -> Option<&'a str> {
+    successor(observed, volume, now).filter(|node| held(volume).is_none() && source_obstacle(volume, node).is_none())
 }
 
 /// The node whose manager moves the volume's tickets, because the node of their usual owner is faulty.

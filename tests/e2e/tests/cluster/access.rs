@@ -342,4 +342,12 @@ fn a_connected_host_is_shown_and_loses_its_access_only_after_confirmation() {
     wait_connected("nqn.2026-11.io.addax:host:local");
     cli("volume detach v --yes");
     assert!(cluster.volume("v").unwrap()["status"]["connectedHosts"].is_null());
+
+    cli("volume attach v --node node-1");
+    let _client = runtime.block_on(addax_backup_store::nbd::Client::connect(Path::new(socket), "")).unwrap();
+    wait_connected("nqn.2026-11.io.addax:host:local");
+    for command in ["pre-upgrade", "down"] {
+        let output = cluster.command(&[command]).unwrap().output().unwrap();
+        assert!(String::from_utf8_lossy(&output.stderr).contains("the NBD client of volume v"), "{output:?}");
+    }
 }
