@@ -2,6 +2,7 @@
 //!
 //! The machines are those of [`crate::plain_hosts`], with a second network for NVMe traffic that uses jumbo frames. Machine
 //! 1 runs the API server. The volume `data` has three replicas and failover, and starts on machine 2.
+//! [`Options::has_witness`] selects two storage nodes and a witness instead.
 //!
 //! *Invariants.* Dropping the testbed kills all its processes, and saves their logs in `target/test-logs/availability/`.
 //!
@@ -36,6 +37,8 @@ pub const NODES: [u32; 3] = [1, 2, 3];
 pub const CONTROL_NODE: u32 = 1;
 /// The machine on which the volume is attached at first.
 pub const ENGINE_NODE: u32 = 2;
+/// The machine without a disk, with [`Options::has_witness`].
+pub const WITNESS: u32 = 3;
 /// The NQN of the volume.
 pub const VOLUME_NQN: &str = "nqn.2026-11.io.addax:volume:data";
 /// The MTU of the storage network.
@@ -90,6 +93,8 @@ pub struct Options {
     pub has_slow_disks: bool,
     /// Whether the processes read a wall clock that [`Testbed::set_clock`] changes.
     pub has_fake_clocks: bool,
+    /// Whether all machines are control nodes, and [`WITNESS`] is a witness. Volumes then have two replicas.
+    pub has_witness: bool,
 }
 
 /// The cluster; see the module.
@@ -99,6 +104,8 @@ pub struct Testbed {
     pub hosts: Hosts,
     /// The target that provides the disks with [`Options::has_slow_disks`].
     shelf: Option<Engine>,
+    /// The number of replicas of a healthy volume.
+    replicas: usize,
 }
 
 impl Testbed {
@@ -107,7 +114,8 @@ impl Testbed {
     /// # Errors
     /// The namespaces cannot be created, or a command fails.
     pub fn start(options: Options) -> Result<Self> {
-        let mut testbed = Self { hosts: Hosts::new()?, shelf: None };
+        let mut testbed =
+            Self { hosts: Hosts::new()?, shelf: None, replicas: NODES.len() - usize::from(options.has_witness) };
         testbed.add_storage_network()?;
         for node in NODES {
             testbed.install(node, options)?;
@@ -120,12 +128,12 @@ impl Testbed {
         Ok(testbed)
     }
 
-    /// Creates a volume with three replicas, and attaches it with failover.
+    /// Creates a volume with the default number of replicas, and attaches it with failover.
     ///
     /// # Errors
     /// A command fails.
     pub fn add_volume(&self, name: &str, node: u32) -> Result<()> {
-        self.run(&format!("volume create {name} --size 256MiB --replicas 3 --timeout 180"))?;
+        self.run(&format!("volume create {name} --size 256MiB --timeout 180"))?;
         let hosts: String =
             (0..clients::HOSTS).map(|host| format!(" --host-nqn {}", clients::host_nqn(host))).collect();
         self.run(&format!("volume attach {name} --node node-{node} --failover --no-auth --timeout 180{hosts}"))
@@ -147,12 +155,14 @@ impl Testbed {
     }
 
     fn install(&self, node: u32, options: Options) -> Result<()> {
+        let role = if options.has_witness { "--control-plane" } else { "" };
+        let disk = if options.has_witness && node == WITNESS { "--witness" } else { "--disk-size 2GiB" };
         let verb = match node {
             CONTROL_NODE => "up".to_owned(),
-            _ => format!("join {}", self.run(&format!("join-token node-{node}"))?),
+            _ => format!("join {}", self.run(&format!("join-token node-{node} {role}"))?),
         };
         let addresses = format!("--address {IPV4}{node} --storage-address {}", storage_address(node).ip());
-        let mut command = self.hosts.command(node, &format!("{verb} {addresses} --disk-size 2GiB"))?;
+        let mut command = self.hosts.command(node, &format!("{verb} {addresses} {disk}"))?;
         if options.has_fake_clocks {
             self.set_clock(node, 0)?;
             command
@@ -212,14 +222,14 @@ impl Testbed {
         read().context("cannot read the membership record of the volume")
     }
 
-    /// Waits until the volume is attached and healthy with three in-sync replicas, and returns the number of its node.
+    /// Waits until the volume is attached and healthy with all replicas in sync, and returns the number of its node.
     ///
     /// # Errors
     /// The wait times out.
     pub fn wait_healthy(&self) -> Result<u32> {
         let is_healthy = |status: &Value| {
             let in_sync = status["config"]["inSync"].as_array().map_or(0, Vec::len);
-            status["state"] == "attached" && status["robustness"] == "healthy" && in_sync == NODES.len()
+            status["state"] == "attached" && status["robustness"] == "healthy" && in_sync == self.replicas
         };
         let status = wait("a healthy volume", || self.hosts.status(), is_healthy)?;
         let node = status["currentNodeID"].as_str().context("the attached volume has no node")?;
@@ -258,6 +268,14 @@ impl Testbed {
     /// A link cannot be changed.
     pub fn set_links(&self, node: u32, is_up: bool) -> Result<()> {
         self.set_storage_link(node, is_up)?;
+        self.set_control_link(node, is_up)
+    }
+
+    /// Connects or disconnects the cable of a machine's control network.
+    ///
+    /// # Errors
+    /// The link cannot be changed.
+    pub fn set_control_link(&self, node: u32, is_up: bool) -> Result<()> {
         self.hosts.ip(HUB, &format!("link set port{} {}", node - 1, if is_up { "up" } else { "down" }))
     }
 
@@ -294,13 +312,18 @@ impl Testbed {
     /// # Errors
     /// A rule cannot be changed.
     pub fn set_partitioned(&self, node: u32, is_partitioned: bool) -> Result<()> {
-        let verb = if is_partitioned { "add" } else { "delete" };
-        for other in NODES.into_iter().filter(|other| *other != node) {
-            for (from, to) in [(node, other), (other, node)] {
-                for source in [format!("eth0 from {IPV4}{from}"), format!("eth1 from {}", storage_address(from).ip())] {
-                    self.hosts
-                        .ip(&format!("node-{to}"), &format!("rule {verb} preference 100 iif {source} blackhole"))?;
-                }
+        NODES.into_iter().filter(|other| *other != node).try_for_each(|other| self.set_cut(node, other, is_partitioned))
+    }
+
+    /// Drops or admits the packets between two machines, on both networks.
+    ///
+    /// # Errors
+    /// A rule cannot be changed.
+    pub fn set_cut(&self, node: u32, other: u32, is_cut: bool) -> Result<()> {
+        let verb = if is_cut { "add" } else { "delete" };
+        for (from, to) in [(node, other), (other, node)] {
+            for source in [format!("eth0 from {IPV4}{from}"), format!("eth1 from {}", storage_address(from).ip())] {
+                self.hosts.ip(&format!("node-{to}"), &format!("rule {verb} preference 100 iif {source} blackhole"))?;
             }
         }
         Ok(())

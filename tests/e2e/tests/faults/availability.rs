@@ -25,7 +25,7 @@ fn start(options: Options, interval: Duration) -> (Testbed, Clients) {
 }
 
 /// Waits until the volume has recovered without an operator, and checks the history.
-fn finish(testbed: &Testbed, clients: Clients) {
+pub(crate) fn finish(testbed: &Testbed, clients: Clients) {
     testbed.wait_healthy().unwrap();
     clients.wait_served(&NODES).unwrap();
     let operations = clients.finish().unwrap();

@@ -24,4 +24,5 @@ mod rolling_upgrade;
 mod snapshot_deaths;
 mod snapshot_sectors;
 mod unreadable_blocks;
+mod witness;
 mod write_tables;
