@@ -42,7 +42,6 @@ pub mod backup;
 pub mod backup_backing_image;
 pub mod backup_target;
 pub mod backup_volume;
-pub mod caches;
 pub mod condition;
 pub mod contents;
 pub mod conversion;
@@ -82,6 +81,7 @@ pub mod types;
 pub mod volume;
 pub mod volume_attachment;
 
+pub use addax_facts::caches;
 pub use backing_image::{BackingImage, BackingImageSpec, BackingImageStatus};
 pub use backup::{Backup, BackupSpec, BackupStatus};
 pub use backup_backing_image::{BackupBackingImage, BackupBackingImageSpec};

@@ -210,7 +210,7 @@ impl<'a> Pass<'_, 'a> {
         let config = self.config().filter(|_| held(self.old).is_none()).ok_or_else(|| {
             format!("volume {} is being created or recovered; submit a new request afterwards", name(self.old))
         })?;
-        let binding = Binding::restore(&request.id, config);
+        let binding = config.bind_restore(&request.id);
         self.old.check_binding(&binding).map_err(|refusal| refusal.to_string())?;
         Ok(binding)
     }

@@ -7,7 +7,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use addax_api::description::{DESCRIPTION_BYTES_MAX, SnapshotDescription, VolumeDescription};
-use addax_api::facts::Binding;
 use addax_api::recovery::RecordSummary;
 use addax_api::restore::{BackupReference, RestorePhase, Standby};
 use addax_api::revert::RevertPhase;
@@ -48,9 +47,9 @@ pub(crate) fn update(observed: &Observed, replica: &Replica, agent: &AgentView, 
     let revert =
         status.revert.as_ref().filter(|last| matches!(last.phase, RevertPhase::Rejected | RevertPhase::Failed));
     let restore = status.restore.as_ref().filter(|last| last.phase == RestorePhase::Failed && !last.incomplete);
-    let restore = restore.filter(|last| !last.id.is_empty()).map(|last| Binding::restore(&last.id, config));
+    let restore = restore.filter(|last| !last.id.is_empty()).map(|last| config.bind_restore(&last.id));
     let failed = &mut description.failed_requests;
-    for binding in revert.map(|last| Binding::revert(&last.id, config)).into_iter().chain(restore) {
+    for binding in revert.map(|last| config.bind_revert(&last.id)).into_iter().chain(restore) {
         if !failed.contains(&binding.request) {
             failed.push(binding.request);
         }

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use addax_api::backing_image::{ImageCopy, ImageState, copy_volume_name};
-use addax_api::facts::{Binding, VolumeFacts};
+use addax_api::facts::VolumeFacts;
 use addax_api::replica::{ReplicaSource, SnapshotCopy};
 use addax_api::revert::{RevertPhase, RevertRequest, RevertStatus};
 use addax_api::snapshot::{CONDITION_READY, Holder};
@@ -115,7 +115,7 @@ impl Disk {
             return Err("the volume is in use".to_owned());
         }
         let config = self.config.as_ref().unwrap();
-        let binding = undone.map_or_else(|| Binding::revert(&request.id, config), |restore| restore.binding());
+        let binding = undone.map_or_else(|| config.bind_revert(&request.id), |restore| restore.binding());
         let snapshot = api.observed.snapshots.get(&request.snapshot).filter(|found| !is_deleted(*found));
         let snapshot = snapshot.and_then(taken).and_then(|status| self.snapshots.get(&status.uuid));
         let blocks = snapshot.ok_or("the snapshot does not exist")?.0;

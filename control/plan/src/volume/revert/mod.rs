@@ -134,7 +134,7 @@ fn check(pass: &Pass<'_>, request: &RevertRequest) -> Result<(String, Binding), 
     no_host(pass)?;
     // A revert that undoes a restore is valid only as long as that restore is.
     let undone = restore.filter(|_| pass.old.is_restoring());
-    let binding = undone.map_or_else(|| Binding::revert(&request.id, config), |restore| restore.binding());
+    let binding = undone.map_or_else(|| config.bind_revert(&request.id), |restore| restore.binding());
     pass.new.check_binding(&binding).map_err(|refusal| refusal.to_string())?;
     Ok((status.uuid.clone(), binding))
 }

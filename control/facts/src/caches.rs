@@ -13,9 +13,8 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::Volume;
-use crate::access::Frontend;
-use crate::types::is_default;
+use crate::frontend::Frontend;
+use crate::is_default;
 
 const DEVICES_MAX: usize = 128;
 const SOCKETS_MAX: usize = 16;
@@ -120,17 +119,10 @@ impl HostCaches {
     }
 }
 
-impl Volume {
-    /// Whether the reported facts show that the host may still have a device from before another host had the volume.
-    pub fn has_outdated_device(&self, host: &str, declared: Option<u64>) -> bool {
-        self.facts().is_some_and(|facts| facts.caches.is_outdated(host, declared))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::facts::{Binding, PartialRestore, VolumeFacts};
+    use crate::{Binding, PartialRestore, VolumeFacts};
 
     /// Applies an allow-list, and returns the hosts that are admitted.
     fn allow(caches: &mut HostCaches, allowed: &[&str], declared: &[(&str, u64)]) -> Vec<String> {
