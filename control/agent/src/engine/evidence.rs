@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use addax_owner::stores::record_with;
 use futures::future::join_all;
 use mirror_core::rollback::merge_evidence;
 use mirror_core::{Config, RecordError};
@@ -109,17 +110,6 @@ impl Evidence {
             tracing::error!(volume, %error, "cannot store the evidence of a rollback; check the agent's state directory");
         }
     }
-}
-
-/// Returns `record` with the checkpoints of `evidence`, or `None` if they add nothing to it.
-fn record_with(record: &Config, evidence: &Config) -> Option<Config> {
-    let mut evidence = evidence.clone();
-    // A record with an earlier epoch was restored from a backup. If the disks were restored with it, their checkpoints
-    // continue below these. Otherwise the record needs a recovery (rule 21).
-    evidence.checkpoints.retain(|_, confirmed| confirmed.epoch <= record.epoch);
-    let mut next = record.clone();
-    next.keep_checkpoints(&evidence);
-    (next != *record).then_some(next)
 }
 
 #[cfg(test)]

@@ -1,19 +1,13 @@
-//! The update log of a volume's engine, from which its agent reopens the volume without the API server (rule 33).
+//! Keeps the engine log ([`addax_owner::log`]) in a [`BootFile`], and shares it among the tasks of an engine.
 //!
-//! The log is a [`BootFile`]. Beside the membership updates, it holds everything else that an open would read from the
-//! Volume's status.
-//!
-//! *Invariants.* The file contains every update that the engine has sent, or it is invalid. An engine that has no log
-//! gets one only while the record is known to contain all of its updates.
-//!
-//! *Failures.* If the file can neither be written nor deleted, the update is not sent. Without a log, the engine still
-//! ejects replicas without the API server, and only a reopen waits for it.
+//! *Failures.* If the file can neither be written nor deleted, the change fails, and the update is not sent.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use addax_api::access::Reservations;
+use addax_owner::attempt::Plan;
 use engine_rpc::MirrorConfig;
-use mirror_core::{Config, ConfigNumber, ConfigVersion, UpdateLog};
+use mirror_core::{Config, ConfigNumber, ConfigVersion};
 use serde::{Deserialize, Serialize};
 
 use crate::error::AgentError;
@@ -22,28 +16,8 @@ use crate::state::{BootFile, BootFiles};
 use crate::supervise::process::ProcessId;
 
 /// The contents of a log.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Logged {
-    pub(super) updates: UpdateLog,
-    /// The process that ran the mirror last, if the agent can tell whether it is alive.
-    pub(super) process: Option<ProcessId>,
-    /// The mirror's record with the latest checkpoints that the agent has seen (rule 24).
-    pub(super) checkpoints: Option<Config>,
-    /// The reservations that are in effect, once they have been read.
-    pub(super) reservations: Option<Reservations>,
-}
-
-impl Logged {
-    /// Returns the log of an engine whose updates are all in `record`.
-    pub(super) fn new(record: Config, process: Option<ProcessId>) -> Self {
-        Self { updates: UpdateLog::new(record), process, checkpoints: None, reservations: None }
-    }
-
-    /// Returns the incarnation ID of the engine.
-    pub(super) fn instance(&self) -> &str {
-        self.updates.recorded.engine_incarnation.as_str()
-    }
-}
+pub(super) type Logged = addax_owner::log::Logged<ProcessId, Reservations>;
+type State = addax_owner::log::Log<ProcessId, Reservations>;
 
 /// The form of [`Logged`] in the file.
 #[derive(Serialize, Deserialize)]
@@ -81,39 +55,24 @@ pub(super) struct EngineLog {
     state: Arc<Mutex<State>>,
 }
 
-#[derive(Debug, Default)]
-struct State {
-    logged: Option<Logged>,
-    /// Number of changes so far.
-    changes: u64,
-    /// Number of changes that the file is known to contain.
-    saved: u64,
-}
-
 impl EngineLog {
     pub(super) fn new(files: &BootFiles, volume: &str) -> Self {
-        Self { file: files.file(&format!("log-{volume}")), state: Arc::default() }
+        Self { file: files.file(&format!("log-{volume}")), state: Arc::new(Mutex::new(State::new(None))) }
     }
 
     /// Reads the file that an earlier agent has left.
     pub(super) async fn load(&self) {
         let logged = self.file.read().await.and_then(Stored::parse);
-        // A file that cannot be read now must not become valid again after the next update.
-        let changes = u64::from(logged.is_none());
-        *self.lock() = State { logged, changes, saved: 0 };
+        *self.lock() = State::new(logged);
     }
 
     pub(super) fn get(&self) -> Option<Logged> {
-        self.lock().logged.clone()
+        self.lock().get().cloned()
     }
 
     /// Replaces the log, or deletes it if `logged` is `None`.
     pub(super) async fn replace(&self, logged: Option<Logged>) -> Result<(), AgentError> {
-        {
-            let mut state = self.lock();
-            state.changes += u64::from(state.logged != logged);
-            state.logged = logged;
-        }
+        self.lock().replace(logged);
         self.save().await
     }
 
@@ -124,54 +83,41 @@ impl EngineLog {
         committed: ConfigNumber,
         next: &Config,
     ) -> Result<(), AgentError> {
-        self.change(next.engine_incarnation.as_str(), |logged| {
-            logged.updates.append(expect, committed, next);
-        });
+        self.lock().append(expect, committed, next);
         self.save().await
     }
 
     /// Notes that the membership store has applied an update, so that a reopen needs no replica of an earlier set.
     pub(super) async fn settle(&self, recorded: &Config) -> Result<(), AgentError> {
-        self.change(recorded.engine_incarnation.as_str(), |logged| {
-            // A close and a revert end the epoch, and stay in the log to prevent a reopen.
-            if !recorded.clean && recorded.tree.head == logged.updates.recorded.tree.head {
-                logged.updates.note_recorded(&recorded.version());
-            }
-        });
+        self.lock().settle(recorded);
+        self.save().await
+    }
+
+    /// Counts a reopen. Its mirror may be created once this returns `Ok`.
+    pub(super) async fn reopen(&self, plan: &Plan<ProcessId>) -> Result<(), AgentError> {
+        self.lock().reopen(plan);
         self.save().await
     }
 
     /// Merges the checkpoints of the engine's record `of` into the log in memory.
     pub(super) fn add_checkpoints(&self, of: &Config) {
-        self.change(of.engine_incarnation.as_str(), |logged| {
-            let mut merged = of.clone();
-            merged.keep_checkpoints(logged.checkpoints.as_ref().unwrap_or(of));
-            logged.checkpoints = Some(merged);
-        });
+        self.lock().add_checkpoints(of);
     }
 
     /// Changes the log in memory if it belongs to the engine `instance`. The next [`Self::save`] writes the change.
     pub(super) fn change(&self, instance: &str, change: impl FnOnce(&mut Logged)) {
-        let mut state = self.lock();
-        let Some(logged) = state.logged.as_mut().filter(|logged| logged.instance() == instance) else { return };
-        let before = logged.clone();
-        change(logged);
-        let has_changed = *logged != before;
-        state.changes += u64::from(has_changed);
+        self.lock().change(instance, change);
     }
 
     /// Writes the changes that the file may lack.
     pub(super) async fn save(&self) -> Result<(), AgentError> {
-        let (changes, write) = {
+        let (change, write) = {
             let state = self.lock();
-            if state.saved == state.changes {
-                return Ok(());
-            }
-            (state.changes, self.file.put(state.logged.as_ref().map(Stored::of).as_ref()))
+            let Some(change) = state.unsaved() else { return Ok(()) };
+            (change, self.file.put(state.get().map(Stored::of).as_ref()))
         };
         write.await?;
-        let mut state = self.lock();
-        state.saved = state.saved.max(changes);
+        self.lock().note_saved(change);
         Ok(())
     }
 

@@ -8,13 +8,6 @@
 //!   therefore leaves the in-sync set, like one that cannot be fenced.
 //! - A replica counts as having a metadata area if the mirror's data plane finds that namespace in this epoch's
 //!   session.
-//! - The opener does not wait for the read lease (rule 16) of a *dead* engine, so the agent declares an engine dead
-//!   only if it can verify this on its own node. The engine that last served on this node is dead if it has ended, or
-//!   if this attempt removes it first. If that engine is dead, so are the engines of any failed attempts that this
-//!   agent has made since, unless another engine has opened the volume in between.
-//! - If an attempt raises the epoch but fails before a mirror exists, it reports that epoch as unused. The next attempt
-//!   then knows that nothing was written in that epoch, and still trusts the write-intent bitmap of the last engine
-//!   that served. This report is cleared as soon as a mirror may be created.
 //! - A reopen from the engine's log (rule 33) continues its epoch, and never calls the membership store. The log counts
 //!   the reopen and names the new process before the mirror exists.
 //! - The evidence of a rollback is stored before the attempt takes its next step (rule 24; see [`super::evidence`]).
@@ -34,6 +27,8 @@ use std::time::Duration;
 
 use addax_api::facts::VolumeFacts;
 use addax_api::volume::Rollback;
+use addax_owner::attempt::{FailedAttempts, Plan};
+use addax_owner::{hosts, stores};
 use addax_proto::engine_v1 as pb;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -44,9 +39,8 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use mirror_core::format::SUPERBLOCK_SLOTS;
 use mirror_core::rollback::merge_evidence;
 use mirror_core::{
-    Checkpoint, Checkpoints, Config, EngineIncarnation, Head, LegId, MetaUnreadable, OpenAction, OpenError, OpenEvent,
-    OpenInput, OpenParams, Opener, OpenerParams, Options, PromoteError, ReplicaFacts, ReplicaId, UnservedEpoch,
-    VolumeId,
+    Checkpoint, Checkpoints, Config, Head, LegId, MetaUnreadable, OpenAction, OpenError, OpenEvent, OpenInput,
+    OpenParams, Opener, OpenerParams, PromoteError, ReplicaFacts, ReplicaId,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -54,7 +48,7 @@ use tokio::time::Instant;
 use super::build::{self, Identity};
 use super::device::Device;
 use super::evidence::Evidence;
-use super::log::{EngineLog, Logged};
+use super::log::EngineLog;
 use super::peers::Peers;
 use crate::error::AgentError;
 use crate::membership_store::{MembershipStore, block_size, checkpoint_to_api, config_to_mirror};
@@ -62,9 +56,7 @@ use crate::replica::{DesiredHead, Promotion};
 use crate::rpc::{CreateMirror, LegParams};
 use crate::state::{DesiredEngine, DesiredMember};
 use crate::supervise::Plane;
-
-/// Timeout of a reopen from the log. The next attempt uses the API server if it has returned, and needs fewer replicas.
-const REOPEN_GIVE_UP_NS: u64 = 10_000_000_000;
+use crate::supervise::process::ProcessId;
 
 /// Inputs of one attempt to open a volume.
 #[derive(Clone, Debug)]
@@ -74,53 +66,11 @@ pub(super) struct Attempt {
     pub(super) peers: Peers,
     /// The current desired state. Replica addresses may arrive while the attempt runs.
     pub(super) desired: watch::Receiver<DesiredEngine>,
-    pub(super) instance: String,
+    pub(super) plan: Plan<ProcessId>,
     /// Epochs that earlier attempts raised but did not use. This attempt updates the value.
-    pub(super) unserved: FailedAttempts,
-    /// The record of the last mirror that stopped on its own.
-    pub(super) previous: Option<Config>,
-    /// The incarnation ID of the engine that last served the volume on this node. It is set only if that engine is
-    /// known to have ended, or if it runs in `plane` and will be removed first.
-    pub(super) ended: Option<String>,
+    pub(super) unserved: Arc<Mutex<FailedAttempts>>,
     pub(super) evidence: Evidence,
     pub(super) log: EngineLog,
-    /// The log as it must be once the mirror runs, if the volume is reopened from it.
-    pub(super) reopen: Option<Logged>,
-}
-
-/// State left by failed attempts, shared with later ones.
-#[derive(Clone, Debug, Default)]
-pub(super) struct FailedAttempts(Arc<Mutex<FailedAttemptsState>>);
-
-#[derive(Clone, Debug, Default)]
-struct FailedAttemptsState {
-    raised: Option<UnservedEpoch>,
-    /// Incarnation IDs of engines that never served the volume and whose predecessors have all ended.
-    dead: BTreeSet<EngineIncarnation>,
-}
-
-impl FailedAttempts {
-    fn get(&self) -> FailedAttemptsState {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    /// Records the opener's state after each step. The caller passes `None` once a mirror may start and write, which
-    /// clears everything recorded about failed attempts.
-    fn note(&self, instance: &EngineIncarnation, opener: Option<&Opener>) {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        match opener {
-            Some(opener) if opener.unserved_epoch().is_none() => {}
-            Some(opener) => {
-                state.raised = opener.unserved_epoch();
-                if opener.follows_dead() {
-                    state.dead.insert(instance.clone());
-                } else {
-                    state.dead.remove(instance);
-                }
-            }
-            None => *state = FailedAttemptsState::default(),
-        }
-    }
 }
 
 /// A running mirror.
@@ -190,14 +140,12 @@ pub(super) struct Progress {
 pub(super) async fn open(attempt: &Attempt, progress: &watch::Sender<Progress>) -> Result<Opened, OpenFailure> {
     let volume = attempt.volume();
     let client = &attempt.plane.client;
-    // Remove any previous engine first: the opener treats `attempt.ended` as dead and does not wait for its read lease.
+    // Remove any previous engine first: the opener treats `plan.ended` as dead and does not wait for its read lease.
     build::sweep(&attempt.plane, &volume).await.map_err(AgentError::from)?;
     let steps = async {
         let (params, known) = run(attempt, progress).await?;
-        if let Some(logged) = &attempt.reopen {
-            // This attempt may have added the evidence of a rollback.
-            let checkpoints = attempt.log.get().and_then(|current| current.checkpoints);
-            attempt.log.replace(Some(Logged { checkpoints, ..logged.clone() })).await?;
+        if attempt.plan.reopen.is_some() {
+            attempt.log.reopen(&attempt.plan).await?;
         }
         create(attempt, &params, &known).await.map_err(OpenFailure::from)
     };
@@ -234,7 +182,7 @@ async fn run(attempt: &Attempt, progress: &watch::Sender<Progress>) -> Result<(O
         attempt,
         progress,
         known: Arc::default(),
-        config: attempt.reopen.as_ref().map(|logged| logged.updates.latest().clone()),
+        config: attempt.plan.reopen.as_ref().map(|updates| updates.latest().clone()),
         legs: BTreeMap::new(),
         pending: FuturesUnordered::new(),
         wake_at: Duration::MAX,
@@ -247,9 +195,7 @@ async fn run(attempt: &Attempt, progress: &watch::Sender<Progress>) -> Result<(O
         let mut actions = Vec::new();
         let now = u64::try_from(began.elapsed().as_nanos()).unwrap_or(u64::MAX);
         opener.apply(now, input, &mut actions);
-        // Once the opener is ready, a mirror may write, so this epoch no longer counts as unused.
-        let is_ready = actions.iter().any(|action| matches!(action, OpenAction::Ready(_)));
-        attempt.unserved.note(&instance, Some(&opener).filter(|_| !is_ready));
+        lock(&attempt.unserved).note(&instance, &opener, &actions);
         let found = found_evidence(&opener, run.config.as_ref(), &actions);
         if let Some(found) = found.filter(|found| kept.as_ref() != Some(found)) {
             attempt.evidence.keep(&attempt.volume(), &found, &attempt.log).await;
@@ -286,36 +232,14 @@ fn opener_params(attempt: &Attempt) -> Result<OpenerParams, OpenFailure> {
     let desired = attempt.desired.borrow();
     let local = desired.members.keys().filter(|replica| attempt.peers.is_local(replica));
     let local = local.map(|replica| ReplicaId::new(replica)).collect::<Result<_, _>>().map_err(OpenError::from)?;
-    let FailedAttemptsState { raised: unserved, dead } = attempt.unserved.get();
-    let served = attempt.ended.as_ref().map(|instance| EngineIncarnation::new(instance)).transpose();
-    let served = served.map_err(OpenError::from)?;
-    // Failed attempts count as dead only if the engine that served before them is dead too.
-    let dead_engines = if served.is_some() { dead.into_iter().chain(served).collect() } else { BTreeSet::new() };
+    let unreachable = desired.unreachable.iter().filter_map(|replica| ReplicaId::new(replica).ok()).collect();
     let evidence = attempt.evidence.get(&desired.volume);
-    // The first argument wins if the lineages differ. A log has the lineage that is reopened. Otherwise, the last mirror
-    // may predate a forced open, whereas outdated evidence is deleted as soon as the record can be read.
-    let previous = match attempt.reopen {
-        Some(_) => merge_evidence(attempt.previous.clone(), evidence),
-        None => merge_evidence(evidence, attempt.previous.clone()),
-    };
-    let mut waits = mirror_core::OpenWaits::default();
-    if attempt.reopen.is_some() {
-        waits.give_up_ns = REOPEN_GIVE_UP_NS;
-    }
+    let params = attempt.plan.opener_params(&desired.volume, block_size(), &lock(&attempt.unserved), evidence);
     Ok(OpenerParams {
-        unreachable: desired.unreachable.iter().filter_map(|replica| ReplicaId::new(replica).ok()).collect(),
-        log: attempt.reopen.as_ref().map(|logged| logged.updates.clone()),
-        volume: VolumeId::new(&desired.volume).map_err(OpenError::from)?,
-        block_size: block_size(),
-        engine_incarnation: EngineIncarnation::new(&attempt.instance).map_err(OpenError::from)?,
-        min_in_sync: desired.settings.min_in_sync,
-        lineage: None,
         local,
-        dead_engines,
-        unserved,
-        previous,
-        options: Options::default(),
-        waits,
+        unreachable,
+        min_in_sync: desired.settings.min_in_sync,
+        ..params.map_err(OpenError::from)?
     })
 }
 
@@ -354,7 +278,7 @@ impl<'a> Run<'a> {
         Identity {
             volume: self.attempt.volume(),
             epoch,
-            instance: self.attempt.instance.clone(),
+            instance: self.attempt.plan.instance.clone(),
             lineage: config.lineage.as_str().to_owned(),
             keys: self.attempt.desired.borrow().leg_keys.clone(),
         }
@@ -506,11 +430,11 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
     let identity = Identity {
         volume: desired.volume.clone(),
         epoch: config.epoch.0,
-        instance: attempt.instance.clone(),
+        instance: attempt.plan.instance.clone(),
         lineage: config.lineage.as_str().to_owned(),
         keys: desired.leg_keys.clone(),
     };
-    let facts = match super::facts::of_epoch(&desired, config).map_err(AgentError::from)? {
+    let facts = match stores::kept_facts(&desired.facts, config).map_err(AgentError::from)? {
         Some(facts) => facts,
         None => super::facts::merge(&*attempt.membership_store, &desired.volume, config, &known.facts).await?,
     };
@@ -523,11 +447,7 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
         changed: leg.changed,
         rolled_back: leg.rolled_back,
     };
-    // A write-through volume acknowledges only durable writes, so no host can have seen data that the replicas lack.
-    let was_durable = desired.options.write_through;
-    // A write-intent bit is durable before the data, and is cleared only after a flush. Without one, no write was lost.
-    let was_flushed = params.meta.inherited.count() == 0;
-    let hosts_must_detach = params.hosts_must_detach && !was_durable && !was_flushed;
+    let hosts_must_detach = hosts::must_detach(params, desired.options.write_through);
     let reverted_regions = super::reverted::changed_regions(&attempt.peers, &desired, params).await;
     let mirror = CreateMirror {
         name: build::mirror_name(&desired.volume),
@@ -567,10 +487,10 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
         hosts_must_detach,
         facts,
         closing: false,
-        caught_up: attempt.reopen.is_none(),
+        caught_up: attempt.plan.reopen.is_none(),
     })
 }
 
-fn lock(known: &Mutex<Known>) -> std::sync::MutexGuard<'_, Known> {
-    known.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock<T>(shared: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    shared.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -22,6 +22,7 @@ mod kube;
 mod record;
 
 pub use self::kube::KubeStore;
+pub(crate) use addax_owner::stores::{UpdateDecision, decide_checkpoints, decide_update};
 pub use record::{
     RecordParseError, block_size, checkpoint_from_api, checkpoint_to_api, config_to_mirror, config_to_record,
     describe_rollback, mirror_to_config, record_to_config,
@@ -135,40 +136,4 @@ impl Conclusion {
         }
         all
     }
-}
-
-/// Result of comparing the current record with a proposed update.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum UpdateDecision {
-    /// The record has the expected version. Write this value.
-    Write(Box<Config>),
-    /// The record already equals `next`, because an earlier attempt was committed.
-    Done,
-    /// The record has changed in another way.
-    Refuse,
-}
-
-/// Compares the record with the version that an update expects. Only one engine instance writes within an epoch, and
-/// its agent sends one proposal at a time, so a record equal to `next` was written by an earlier attempt of the same
-/// proposal.
-pub(crate) fn decide_update(current: &Config, expect: &ConfigVersion, next: &Config) -> UpdateDecision {
-    let mut next = next.clone();
-    next.keep_checkpoints(current);
-    if *current == next {
-        UpdateDecision::Done
-    } else if current.version() == *expect {
-        UpdateDecision::Write(Box::new(next))
-    } else {
-        UpdateDecision::Refuse
-    }
-}
-
-/// Decides whether to merge the checkpoints of an engine's record, `of`, into the stored record, `current`.
-pub(crate) fn decide_checkpoints(current: &Config, of: &Config) -> UpdateDecision {
-    if current.engine_incarnation != of.engine_incarnation {
-        return UpdateDecision::Refuse;
-    }
-    let mut next = current.clone();
-    next.keep_checkpoints(of);
-    decide_update(current, &current.version(), &next)
 }

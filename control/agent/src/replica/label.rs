@@ -18,6 +18,7 @@
 
 use std::time::Duration;
 
+use addax_owner::stores::record_admits;
 use mirror_core::RecordError;
 
 use super::owner::Owner;
@@ -224,7 +225,7 @@ impl Owner {
             (Ok(record), _) => {
                 let epoch = record.epoch.0;
                 let instance = record.engine_incarnation.as_str();
-                if promotion.epoch > epoch || (promotion.epoch == epoch && promotion.instance == instance) {
+                if record_admits(&record, promotion.epoch, &promotion.instance) {
                     return Ok(true);
                 }
                 Err(AgentError::Superseded(format!(

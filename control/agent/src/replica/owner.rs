@@ -537,8 +537,7 @@ impl Owner {
         self.require_disk()?;
         let record = self.known_record()?.clone();
         self.check_owner(&record, facts.epoch, instance)?;
-        // A call that timed out may arrive after a later one.
-        if record.facts_version().is_none_or(|old| old.0 != facts.epoch || old <= facts.version()) {
+        if addax_owner::stores::replaces_facts(record.facts_version(), &facts) {
             self.save(ReplicaRecord { facts: Some(Box::new(serde_json::json!(facts))), ..record }).await?;
             self.tell();
         }

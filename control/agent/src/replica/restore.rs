@@ -83,9 +83,6 @@ pub(super) async fn was_opened(disk: &ReadyDisk, meta: &Lvol) -> Result<bool, Ag
 }
 
 /// Returns the cached record or the label, whichever describes the lvols. Returns `None` if neither does.
-///
-/// The cached record takes precedence only if it is newer than the label and was never written as the label. Otherwise,
-/// the label takes precedence even if it is older, because the disk has then been restored from an older image.
 pub(super) fn choose<'a>(
     cached: Option<&'a ReplicaRecord>,
     label: Option<&'a ReplicaRecord>,
@@ -93,8 +90,9 @@ pub(super) fn choose<'a>(
     was_opened: bool,
 ) -> Option<&'a ReplicaRecord> {
     let version = |record: &ReplicaRecord| (record.activated_epoch, record.sequence);
-    let is_ahead =
-        |cached: &&ReplicaRecord| !cached.labeled && label.is_none_or(|label| version(cached) > version(label));
+    let is_ahead = |cached: &&ReplicaRecord| {
+        addax_owner::stores::cache_precedes_label(version(cached), cached.labeled, label.map(version))
+    };
     [cached.filter(is_ahead), label, cached]
         .into_iter()
         .flatten()

@@ -22,10 +22,6 @@ use super::table::{Row, Table};
 use crate::keys::Keys;
 use crate::rpc::MirrorOptions;
 
-/// Number of instances kept per volume. Older ones can no longer be in the membership record, because each open
-/// replaces the previous instance.
-const INSTANCES_MAX: usize = 8;
-
 /// A replica that an engine may use.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -130,14 +126,6 @@ impl DesiredEngine {
             self.facts_recorded = false;
         }
     }
-
-    /// Remembers an instance as the most recent one. Only the most recent ones are kept.
-    pub fn remember(&mut self, instance: &str) {
-        self.instances.retain(|known| known != instance);
-        self.instances.push(instance.to_owned());
-        let surplus = self.instances.len().saturating_sub(INSTANCES_MAX);
-        self.instances.drain(..surplus);
-    }
 }
 
 /// The engines that this node holds, by volume.
@@ -185,20 +173,14 @@ mod tests {
     #[test]
     fn engines_are_persisted_and_removed() {
         let dir = tempfile::tempdir().unwrap();
-        let mut desired = DesiredEngine {
+        let desired = DesiredEngine {
             volume: "v".to_owned(),
             size: 1,
             uuid: uuid::Uuid::new_v4(),
             allowed_hosts: vec!["h".to_owned()],
+            instances: vec!["e".to_owned()],
             ..DesiredEngine::default()
         };
-        for attempt in 0..20 {
-            desired.remember("named by the record");
-            desired.remember(&attempt.to_string());
-        }
-        assert_eq!(desired.instances.iter().filter(|id| *id == "named by the record").count(), 1);
-        assert_eq!(desired.instances.len(), INSTANCES_MAX);
-        assert_eq!(desired.instances.last().unwrap(), "19");
         let mut store = EngineStore::open(dir.path());
         store.put(&desired).unwrap();
         assert_eq!(EngineStore::open(dir.path()).all().collect::<Vec<_>>(), [&desired]);

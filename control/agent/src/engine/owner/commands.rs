@@ -143,18 +143,9 @@ impl Owner {
             // over in the meantime, and an open would fence it.
             return Ok(());
         }
-        match &mut self.phase {
-            Phase::Lost(_) => {
-                self.asked = true;
-                self.phase = Phase::Waiting { reason: "starting".to_owned(), until: Instant::now() };
-            }
-            Phase::Waiting { until, .. } => {
-                self.asked = true;
-                *until = Instant::now();
-            }
-            Phase::Opening(_) => {}
-            Phase::Open(_) if hosts_changed => self.allow_hosts().await?,
-            Phase::Open(_) => {}
+        self.request_open();
+        if hosts_changed && matches!(self.phase, Phase::Open(_)) {
+            self.allow_hosts().await?;
         }
         Ok(())
     }
@@ -302,20 +293,19 @@ impl Owner {
     }
 
     async fn close(&mut self) -> Result<(), AgentError> {
-        let closed = || Phase::Lost("closed".to_owned());
         let superseded = self.is_superseded().await;
         match &mut self.phase {
             Phase::Open(open) if superseded => {
                 // A superseded mirror can neither acknowledge writes nor update membership, so draining would only
                 // stall its hosts.
                 open.release();
-                self.phase = closed();
+                self.mark_closed();
             }
             Phase::Opening(opening) => {
                 opening.task.abort();
                 // Wait for the task to end before removing its objects below.
                 let _ = (&mut opening.task).await;
-                self.phase = closed();
+                self.mark_closed();
             }
             Phase::Open(open) => {
                 frontend::leave(&open.plane, &self.desired, self.context.data_address).await;
@@ -337,7 +327,7 @@ impl Owner {
                 checkpoints::record(&self.desired.volume, &open.device, &*self.context.membership_store, &self.log)
                     .await;
                 open.release();
-                self.phase = closed();
+                self.mark_closed();
             }
             Phase::Waiting { .. } | Phase::Lost(_) => {}
         }

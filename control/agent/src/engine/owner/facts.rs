@@ -1,39 +1,26 @@
 //! Records the facts of an open volume on its replicas (irreversible facts, rule 30).
 //!
-//! *Invariants.*
-//! - The owner acts on a change only when every replica that has a leg has confirmed it. Any other replica can take
-//!   part again only through `connect_leg`, which gives it the facts first.
-//! - A change is in the desired state before any replica has it, and is never taken back. After a failure or a restart,
-//!   the owner completes the change before it admits a host.
+//! This module drives the mirror's [`addax_owner::recorder::Recorder`].
 //!
-//! *Failures.* The change is retried. A replica whose agent has not confirmed it for [`EJECT_AFTER`] is removed from
-//! the mirror if the in-sync set may shrink, as it would be during an open. The progress of a load is exempt while no
-//! host waits for it: the loader retries it, and the gate holds the writes to its units until then.
+//! *Invariants.* The owner acts on a change only after it has succeeded. A replica without a leg can take part again
+//! only through `connect_leg`, which gives it the facts first.
+//!
+//! *Failures.* The caller gets the error of the step that failed, and an awaited change is retried with the export.
 
 use std::time::Duration;
 
 use addax_api::access::Frontend;
 use addax_api::facts::{Refusal, VolumeFacts};
+use addax_owner::hosts::{self, OwnedSocket};
+use addax_owner::recorder::{Action, Input, Outcome, Response, Urgency};
 use futures::future::join_all;
 use nix::time::ClockId;
-use tokio::time::Instant;
 
 use super::{Owner, Phase, REMOVE_DEADLINE};
+use crate::engine::device::Device;
 use crate::error::AgentError;
 use crate::rpc::LegState;
 use crate::state::DesiredEngine;
-
-/// Time for which a replica may fail to store the facts before the volume continues without it.
-const EJECT_AFTER: Duration = Duration::from_secs(3);
-
-/// Whether a change to the facts justifies the removal of a replica that does not store it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Urgency {
-    /// A host or a request waits for the change, so the owner retries it and may remove the replica.
-    Awaited,
-    /// Only the background copy of a load waits, and it retries the change itself.
-    Background,
-}
 
 /// Reads the clock by which the kernel reports the start time of a process.
 fn milliseconds_since_boot() -> Result<u64, AgentError> {
@@ -60,20 +47,8 @@ impl Owner {
             matches!(frontend, Frontend::Nbd | Frontend::Vhost) && !self.desired.access_policy.socket_owner.is_empty();
         let boot = self.context.machine.boot().to_owned();
         let now_ms = milliseconds_since_boot()?;
-        self.record_facts(|facts| {
-            if !allowed.is_empty() {
-                facts.admit_hosts()?;
-            }
-            facts.caches.allow(&allowed, &declared, facts.epoch);
-            facts.attach_hosts(&allowed);
-            match allowed.iter().any(|host| facts.admits(host)) {
-                true if has_owned_socket => facts.caches.serve_socket(&boot, frontend, now_ms),
-                true => facts.caches.outdate_sockets(),
-                false => {}
-            }
-            Ok(())
-        })
-        .await
+        let socket = has_owned_socket.then_some(OwnedSocket { boot: &boot, frontend, now_ms });
+        self.record_facts(|facts| hosts::allow(facts, &allowed, &declared, socket)).await
     }
 
     /// Changes the facts, and returns once they are durable on the replicas. A change that is refused must leave the
@@ -87,8 +62,7 @@ impl Owner {
 
     /// Whether something waits for facts that the replicas have not confirmed.
     pub(super) fn has_awaited_facts(&self) -> bool {
-        !self.desired.facts_recorded
-            && matches!(&self.phase, Phase::Open(open) if open.facts_urgency == Urgency::Awaited)
+        matches!(&self.phase, Phase::Open(open) if open.recorder.is_awaited(self.desired.facts_recorded))
     }
 
     /// Like [`Self::record_facts`]. An earlier change that is still awaited makes this one awaited, too.
@@ -97,33 +71,64 @@ impl Owner {
         urgency: Urgency,
         change: impl FnOnce(&mut VolumeFacts) -> Result<(), Refusal>,
     ) -> Result<(), AgentError> {
-        let urgency = if self.has_awaited_facts() { Urgency::Awaited } else { urgency };
-        let Phase::Open(open) = &mut self.phase else { return Err(self.not_open()) };
-        open.facts_urgency = urgency;
-        let mut facts = self.desired.facts.clone();
-        let verdict = change(&mut facts);
-        if facts != self.desired.facts {
-            facts.sequence += u64::from(facts.clone().summary() != self.desired.facts.clone().summary());
-            let desired = DesiredEngine { facts, facts_recorded: false, ..self.desired.clone() };
-            self.requests.put(&desired).await?;
-            self.desired = desired;
-        }
-        if !self.desired.facts_recorded {
-            let written = self.write_facts().await;
-            if written.is_err() && urgency == Urgency::Awaited {
-                self.schedule_repair();
-            }
-            written?;
-            self.desired.facts_recorded = true;
-            if let Err(error) = self.requests.put(&self.desired).await {
-                // A restarted agent writes the same facts again.
-                tracing::warn!(volume = %self.desired.volume, %error, "cannot persist that the facts are recorded");
+        let Phase::Open(open) = &self.phase else { return Err(self.not_open()) };
+        let Device { client, name: mirror } = open.device.clone();
+        let kept = Box::new(self.desired.facts.clone());
+        let mut next = kept.clone();
+        let verdict = change(&mut next);
+        let mut response = Some(Input::Change { kept, is_recorded: self.desired.facts_recorded, next, urgency });
+        let mut failure = None;
+        while let Some(input) = response.take() {
+            for action in self.apply_to_recorder(input) {
+                match action {
+                    Action::Store(facts) => {
+                        failure = self.store_facts(*facts).await.err();
+                        response = Some(if failure.is_some() { Input::Failed } else { Input::Stored });
+                    }
+                    Action::Write => {
+                        let (written, error) =
+                            self.write_facts().await.unwrap_or_else(|error| (Input::Failed, Some(error)));
+                        response = Some(written);
+                        failure = error;
+                    }
+                    Action::Confirm => {
+                        self.desired.facts_recorded = true;
+                        if let Err(error) = self.requests.put(&self.desired).await {
+                            tracing::warn!(volume = %self.desired.volume, %error, "cannot persist that the facts are recorded");
+                        }
+                    }
+                    Action::Eject(replica) => {
+                        tracing::warn!(volume = %self.desired.volume, replica, ?failure, "removing a replica that does not store the facts");
+                        if let Err(error) = client.addax_mirror_remove_leg(&mirror, &replica, REMOVE_DEADLINE).await {
+                            failure = Some(error.into());
+                        }
+                    }
+                    Action::ScheduleRetry => self.schedule_repair(),
+                    Action::Fail => return Err(failure.unwrap_or_else(|| self.not_open())),
+                }
             }
         }
         Ok(verdict?)
     }
 
-    async fn write_facts(&mut self) -> Result<(), AgentError> {
+    fn apply_to_recorder(&mut self, input: Input) -> Vec<Action> {
+        let now = self.now();
+        let Phase::Open(open) = &mut self.phase else { return vec![Action::Fail] };
+        let mut actions = Vec::new();
+        open.recorder.apply(now, input, &mut actions);
+        debug_assert_eq!(open.recorder.check_invariants(), Ok(()));
+        actions
+    }
+
+    async fn store_facts(&mut self, facts: VolumeFacts) -> Result<(), AgentError> {
+        let desired = DesiredEngine { facts, facts_recorded: false, ..self.desired.clone() };
+        self.requests.put(&desired).await?;
+        self.desired = desired;
+        Ok(())
+    }
+
+    /// Returns the responses of the replicas, and the error of the first one that has failed.
+    async fn write_facts(&self) -> Result<(Input, Option<AgentError>), AgentError> {
         let Phase::Open(open) = &self.phase else { return Err(self.not_open()) };
         let mirror = open.device.get().await?.ok_or_else(|| self.not_open())?;
         let legs: Vec<_> = mirror.legs.iter().filter(|leg| leg.state != LegState::Out).collect();
@@ -138,20 +143,20 @@ impl Owner {
             }
         });
         let results = join_all(writes).await;
-        let is_on_in_sync_replica =
-            legs.iter().zip(&results).any(|(leg, result)| leg.state == LegState::InSync && result.is_ok());
+        let responses = legs.iter().zip(&results).map(|(leg, result)| Response {
+            replica: leg.replica.clone(),
+            is_in_sync: leg.state == LegState::InSync,
+            outcome: match result {
+                Ok(()) => Outcome::Confirmed,
+                Err(AgentError::Superseded(_)) => Outcome::Superseded,
+                Err(_) => Outcome::Failed,
+            },
+        });
+        let written = Input::Written(responses.collect());
         let failure = legs.iter().zip(results).find_map(|(leg, result)| Some((&leg.replica, result.err()?)));
-        let Phase::Open(open) = &mut self.phase else { return Ok(()) };
-        let Some((replica, error)) = failure else {
-            open.facts_failing_since = None;
-            return Ok(());
-        };
-        let is_overdue = open.facts_urgency == Urgency::Awaited
-            && open.facts_failing_since.get_or_insert_with(Instant::now).elapsed() >= EJECT_AFTER;
-        if is_on_in_sync_replica && is_overdue && !matches!(error, AgentError::Superseded(_)) {
-            tracing::warn!(volume = %self.desired.volume, replica, %error, "removing a replica that does not store the facts");
-            open.device.client.addax_mirror_remove_leg(&open.device.name, replica, REMOVE_DEADLINE).await?;
-        }
-        Err(AgentError::Unavailable(format!("replica '{replica}' has not stored the volume's facts yet: {error}")))
+        let failure = failure.map(|(replica, error)| {
+            AgentError::Unavailable(format!("replica '{replica}' has not stored the volume's facts yet: {error}"))
+        });
+        Ok((written, failure))
     }
 }

@@ -8,8 +8,8 @@
 //! *Failures.* No host is admitted until the gate is settled, which is retried with the export.
 
 use addax_api::facts::{Refusal, VolumeFacts};
+use addax_owner::recorder::Urgency;
 
-use super::facts::Urgency;
 use super::{Open, Owner, Phase};
 use crate::backup::JobExport;
 use crate::engine::{Fill, Gate, LoadChange, invalid};

@@ -17,8 +17,7 @@
 //!                                  ▼ closed, removed
 //! ```
 //! *Invariants.*
-//! - Before the owner opens a volume without a manager's request, it reads the membership record. It continues only if
-//!   the record names an engine that this agent started. If the record cannot be read, see `reopening`.
+//! - The phase follows the [`Lifecycle`], which decides whether and how the volume is opened. Only `opening` changes it.
 //! - In `Open`, a separate task serves membership updates, so that no call to the owner delays an acknowledgement.
 //! - A closing mirror is not exported again, even if the close call has failed. If the close completes after the stop
 //!   request has failed, the owner reopens the volume with a new mirror, unless a manager repeats the stop request.
@@ -37,7 +36,6 @@ mod facts;
 mod loads;
 mod lookups;
 mod opening;
-mod reopening;
 mod restores;
 mod reverts;
 mod running;
@@ -46,14 +44,16 @@ mod status;
 mod verdicts;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use addax_api::facts::{Binding, PartialRestore, VolumeFacts};
 use addax_api::volume::Rollback;
+use addax_owner::attempt::FailedAttempts;
+use addax_owner::lifecycle::Lifecycle;
+use addax_owner::recorder::Recorder;
 use addax_proto::engine_v1 as pb;
 use engine_rpc::request::Verdict;
-use mirror_core::Config;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -63,7 +63,7 @@ use uuid::Uuid;
 use super::build::Identity;
 use super::device::Device;
 use super::log::EngineLog;
-use super::open::{FailedAttempts, OpenFailure, Opened, Progress};
+use super::open::{OpenFailure, Opened, Progress};
 use super::{
     BegunRestore, DesiredStore, EngineContext, FailedDeletions, Fill, LoadChange, RevertRequest, SettingsChange,
     SettledReplicas, Signals,
@@ -80,9 +80,6 @@ use crate::supervise::{Plane, PlaneStatus};
 const CLOSE_DEADLINE: Duration = Duration::from_secs(60);
 /// Deadline of removing a leg, which needs a membership update.
 const REMOVE_DEADLINE: Duration = Duration::from_secs(20);
-/// Backoff between attempts to open.
-const PAUSE_MIN: Duration = Duration::from_millis(250);
-const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// Backoff for reconnecting lost legs and rebuild targets without a leg.
 const REPAIR_BACKOFF_MIN: Duration = Duration::from_millis(250);
 const REPAIR_BACKOFF_MAX: Duration = Duration::from_secs(5);
@@ -113,10 +110,9 @@ pub(super) enum Command {
 }
 
 enum Phase {
-    /// Not open. The owner retries at `until` or when the data plane comes up.
+    /// Not open. The owner retries after a backoff or when the data plane comes up.
     Waiting {
         reason: String,
-        until: Instant,
     },
     Opening(Opening),
     Open(Box<Open>),
@@ -125,6 +121,7 @@ enum Phase {
 }
 
 struct Opening {
+    plane: Arc<Plane>,
     task: JoinHandle<Result<Opened, OpenFailure>>,
     progress: watch::Receiver<Progress>,
     /// Whether the volume is reopened from the log.
@@ -154,10 +151,7 @@ struct Open {
     departures: Vec<Departure>,
     /// Queries to the agents of replicas that are not connected.
     lookups: lookups::Lookups,
-    /// The urgency of the facts that the replicas have not confirmed.
-    facts_urgency: facts::Urgency,
-    /// Since when a replica has failed to store awaited facts.
-    facts_failing_since: Option<Instant>,
+    recorder: Recorder,
     /// Why the volume is not exported yet.
     unexported: Option<String>,
     /// Path of a node-local frontend.
@@ -186,22 +180,14 @@ pub(super) struct Owner {
     desired: DesiredEngine,
     /// The desired state, as seen by an open in progress.
     published: watch::Sender<DesiredEngine>,
-    /// Whether a manager has requested an open and no epoch has been raised since.
-    asked: bool,
+    lifecycle: Lifecycle<ProcessId>,
+    /// The origin of the state machines' clock.
+    started: Instant,
     phase: Phase,
-    pause: Duration,
-    unserved: FailedAttempts,
-    /// Whether the last open found a replica that is newer than the record (stale record, rule 21).
-    stale_record: bool,
+    unserved: Arc<Mutex<FailedAttempts>>,
     /// The latest rollback that an open attempt or a mirror has found on each replica (rule 24).
     rollbacks: BTreeMap<String, Rollback>,
-    /// The record of the last mirror that stopped on its own. It may have checkpoints that the membership store lacks.
-    previous: Option<Config>,
-    /// The process that hosted the last serving engine (`served` in the desired state), if this agent has seen it run.
-    served_by: Option<ProcessId>,
     log: EngineLog,
-    /// Whether the last open could read the membership record, but not write it.
-    is_store_read_only: bool,
     repair_at: Option<Instant>,
     repair_backoff: Duration,
     stopping: bool,
@@ -240,21 +226,18 @@ impl Owner {
         image: watch::Sender<String>,
     ) -> Self {
         let published = watch::Sender::new(desired.clone());
-        let phase = Phase::Waiting { reason: "starting".to_owned(), until: Instant::now() };
+        let phase = Phase::Waiting { reason: "starting".to_owned() };
+        let served = desired.served.as_ref().map(|served| served.instance.clone());
         let log = EngineLog::new(&context.boot_files, &desired.volume);
         Self {
             log,
-            is_store_read_only: false,
+            lifecycle: Lifecycle::new(desired.instances.clone(), served, asked),
+            started: Instant::now(),
             desired,
             published,
-            asked,
             phase,
-            pause: PAUSE_MIN,
-            unserved: FailedAttempts::default(),
-            stale_record: false,
+            unserved: Arc::default(),
             rollbacks: BTreeMap::new(),
-            previous: None,
-            served_by: None,
             repair_at: None,
             repair_backoff: REPAIR_BACKOFF_MIN,
             stopping: false,
@@ -306,7 +289,7 @@ impl Owner {
     async fn wait(&mut self, commands: &mut mpsc::Receiver<Command>, plane: &mut watch::Receiver<PlaneStatus>) -> Wake {
         let shutdown = self.context.shutdown.clone();
         let timer = match &self.phase {
-            Phase::Waiting { until, .. } if self.context.plane.borrow().plane.is_some() => Some(*until),
+            Phase::Waiting { .. } if self.context.plane.borrow().plane.is_some() => self.retry_at(),
             Phase::Open(open) => self.repair_at.into_iter().chain(open.cutoff.check_at).min(),
             _ => None,
         };
@@ -343,7 +326,7 @@ impl Owner {
     /// Performs the work that is due: starts an open, reconnects legs, or exports the volume.
     async fn advance(&mut self) {
         match &self.phase {
-            Phase::Waiting { until, .. } if *until <= Instant::now() => self.begin().await,
+            Phase::Waiting { .. } if self.retry_at().is_some_and(|at| at <= Instant::now()) => self.begin().await,
             Phase::Open(_) if self.repair_at.is_some_and(|at| at <= Instant::now()) => {
                 let pause = self.repair_backoff;
                 self.refresh(true).await;

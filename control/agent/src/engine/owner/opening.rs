@@ -1,33 +1,31 @@
 //! Opens a volume, from checking the data plane to exporting the mirror.
 //!
-//! These are the owner's steps in the waiting and opening phases. The owner adopts a running mirror, or checks which
-//! engine the membership record names and opens the volume in a separate task. It then starts serving membership
-//! updates and exports the mirror.
+//! The [`addax_owner::lifecycle::Lifecycle`] makes the decisions, and this module performs its actions. An attempt to
+//! open the volume runs in a separate task. The owner task awaits every other action.
 //!
-//! *Invariants.*
-//! - Without a manager's request, the owner opens a volume only if the membership record names an engine that this
-//!   agent started, or if `reopening` allows it to continue the last epoch.
-//! - An engine's incarnation ID is durable before the record can contain it, so that the agent recognizes it later.
-//! - The owner persists which engine is serving, and which hosts are denied, before it performs that engine's
-//!   membership updates.
+//! *Invariants.* The owner's phase holds the tasks and connections of the lifecycle's state, and changes only with it.
 //!
-//! *Failures.* The open is retried with a backoff from [`PAUSE_MIN`] to [`PAUSE_MAX`], and immediately on a new data
-//! plane. If another engine has raised the epoch, retries stop until a manager requests the volume again.
+//! *Failures.* A failed action is reported to the lifecycle, which schedules the retry.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
-use engine_rpc::Capability;
-use engine_rpc::MirrorState;
-use mirror_core::{OpenError, RecordError};
+use addax_owner::attempt::Plan;
+use addax_owner::hosts;
+use addax_owner::lifecycle::{self, Failure, Inspection, Running};
+use addax_owner::recorder::Recorder;
+use engine_rpc::{Capability, MirrorState, MirrorStatus};
+use futures::future::BoxFuture;
+use mirror_core::{Config, Nanos, OpenError, RecordError};
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
-use super::reopening::Approach;
-use super::{Open, Opening, Owner, PAUSE_MAX, PAUSE_MIN, Phase, REPAIR_BACKOFF_MIN};
-use crate::engine::build::Identity;
+use super::{Open, Opening, Owner, Phase, REPAIR_BACKOFF_MIN};
+use crate::engine::build::{self, Identity};
 use crate::engine::device::Device;
+use crate::engine::log::Logged;
 use crate::engine::membership::MembershipUpdater;
 use crate::engine::open::{Attempt, OpenFailure, Opened, Progress, open};
 use crate::engine::{checkpoints, facts, frontend};
@@ -37,7 +35,138 @@ use crate::state::Served;
 use crate::supervise::Plane;
 use crate::supervise::process::ProcessId;
 
+type Input = lifecycle::Input<ProcessId>;
+type Action = lifecycle::Action<ProcessId>;
+
+/// The objects to which a sequence of actions refers.
+struct Subject {
+    plane: Arc<Plane>,
+    /// The running mirror that the inspection has found, and its record.
+    found: Option<(MirrorStatus, Config)>,
+    /// The mirror that is about to be served.
+    opened: Option<Opened>,
+}
+
 impl Owner {
+    pub(super) fn now(&self) -> Nanos {
+        u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX)
+    }
+
+    /// Returns the time of the next attempt to open the volume.
+    pub(super) fn retry_at(&self) -> Option<Instant> {
+        self.lifecycle.wake_at().map(|at| self.started + Duration::from_nanos(at))
+    }
+
+    fn decide(&mut self, input: Input) -> Vec<Action> {
+        let now = self.now();
+        let mut actions = Vec::new();
+        self.lifecycle.apply(now, input, &mut actions);
+        debug_assert_eq!(self.lifecycle.check_invariants(), Ok(()));
+        actions
+    }
+
+    /// Applies an input that causes no action.
+    fn notify(&mut self, input: Input) {
+        let actions = self.decide(input);
+        debug_assert!(actions.is_empty());
+    }
+
+    /// Applies an input, and performs actions until the lifecycle waits. The future is boxed, because nearly every call
+    /// to the owner would otherwise contain it.
+    fn drive(&mut self, input: Input, plane: Arc<Plane>, opened: Option<Opened>) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let mut subject = Subject { plane, found: None, opened };
+            let mut response = Some(input);
+            while let Some(input) = response.take() {
+                for action in self.decide(input) {
+                    let result = self.perform(action, &mut subject).await;
+                    response = result.unwrap_or_else(|error| Some(Input::Failed(error.to_string())));
+                }
+            }
+        })
+    }
+
+    /// Performs an action, and returns its response if it has one.
+    async fn perform(&mut self, action: Action, subject: &mut Subject) -> Result<Option<Input>, AgentError> {
+        match action {
+            Action::Inspect { served_by } => return self.inspect(served_by, subject).await.map(Some),
+            Action::Adopt => return self.adopt(subject).await.map(Some),
+            Action::ReadRecord { deadline_ns } => {
+                let read = self.context.membership_store.read(&self.desired.volume);
+                let record = match deadline_ns.map(Duration::from_nanos) {
+                    Some(deadline) => timeout(deadline, read).await.unwrap_or(Err(RecordError::Unavailable)),
+                    None => read.await,
+                };
+                return Ok(Some(Input::RecordRead(record.map(|record| record.engine_incarnation.as_str().to_owned()))));
+            }
+            Action::StoreInstances(instances) => {
+                self.desired.instances = instances;
+                self.published.send_replace(self.desired.clone());
+                self.requests.put(&self.desired).await?;
+                return Ok(Some(Input::Stored));
+            }
+            Action::Open(plan) => self.start_attempt(*plan, subject.plane.clone()),
+            Action::StoreServed(instance) => self.store_served(instance).await,
+            Action::StartLog { record, process } => self.replace_log(Some(Logged::new(*record, process))).await,
+            Action::DeleteLog => self.replace_log(None).await,
+            Action::Serve => {
+                if let Some(opened) = subject.opened.take() {
+                    self.serve(opened).await;
+                }
+            }
+            Action::RemoveMirror => {
+                if let Err(error) = build::sweep(&subject.plane, &self.desired.volume).await {
+                    tracing::warn!(volume = %self.desired.volume, %error, "cannot remove the stopped mirror");
+                }
+            }
+            Action::ReportWaiting(reason) => {
+                tracing::warn!(volume = %self.desired.volume, %reason, "the volume is not open");
+                self.phase = Phase::Waiting { reason };
+            }
+            Action::ReportLost(reason) => self.phase = Phase::Lost(reason),
+        }
+        Ok(None)
+    }
+
+    /// Reads the log that an earlier agent has left.
+    pub(super) async fn load_log(&mut self) {
+        self.log.load().await;
+        if let Some(logged) = self.log.get() {
+            self.notify(Input::LogLoaded { instance: logged.instance().to_owned(), process: logged.process });
+        }
+    }
+
+    pub(super) async fn replace_log(&self, logged: Option<Logged>) {
+        // The next update repeats the write, and is not sent unless it succeeds.
+        if let Err(error) = self.log.replace(logged).await {
+            tracing::warn!(volume = %self.desired.volume, %error, "cannot replace the engine's log yet");
+        }
+    }
+
+    /// Notes that a manager has requested the volume.
+    pub(super) fn request_open(&mut self) {
+        self.notify(Input::Requested);
+        if matches!(self.phase, Phase::Lost(_)) {
+            self.phase = Phase::Waiting { reason: "starting".to_owned() };
+        }
+    }
+
+    /// Notes that the volume is closed. The caller has stopped the tasks of the phase.
+    pub(super) fn mark_closed(&mut self) {
+        self.notify(Input::Closed);
+        self.phase = Phase::Lost("closed".to_owned());
+    }
+
+    /// Deletes a mirror that is no longer usable. The volume is reopened if the record is still this agent's.
+    pub(super) async fn end(&mut self, reason: &str) {
+        let Phase::Open(open) = &self.phase else { return };
+        open.release();
+        let plane = open.plane.clone();
+        let record = mirror_to_config(&open.config).ok().map(Box::new);
+        self.repair_at = None;
+        self.drive(Input::Ended { record, reason: reason.to_owned() }, plane, None).await;
+    }
+
     pub(super) fn plane_changed(&mut self) {
         let plane = self.context.plane.borrow().plane.clone();
         let lost = match &self.phase {
@@ -52,10 +181,7 @@ impl Owner {
         if lost {
             self.stop_tasks();
         }
-        if let Phase::Waiting { until, .. } = &mut self.phase {
-            *until = Instant::now();
-            self.pause = PAUSE_MIN;
-        }
+        self.notify(Input::PlaneChanged);
     }
 
     /// Stops the tasks of an open mirror, or aborts the open in progress. Objects in the data plane are left as they
@@ -67,132 +193,89 @@ impl Owner {
             _ => {}
         }
         if !matches!(self.phase, Phase::Lost(_)) {
-            self.phase = Phase::Waiting { reason: "the data plane is down".to_owned(), until: Instant::now() };
+            self.phase = Phase::Waiting { reason: "the data plane is down".to_owned() };
         }
+        self.notify(Input::Disconnected);
         self.repair_at = None;
-    }
-
-    pub(super) fn retry_open_later(&mut self, reason: String) {
-        tracing::warn!(volume = %self.desired.volume, %reason, "the volume is not open");
-        self.phase = Phase::Waiting { reason, until: Instant::now() + self.pause };
-        self.pause = (self.pause * 2).min(PAUSE_MAX);
     }
 
     pub(super) async fn begin(&mut self) {
         let plane = self.context.plane.borrow().plane.clone();
         let Some(plane) = plane else {
             let reason = format!("the data plane is down: {}", self.context.plane.borrow().reason);
-            self.phase = Phase::Waiting { reason, until: Instant::now() };
+            self.phase = Phase::Waiting { reason };
             return;
         };
-        match self.adopt(&plane).await {
-            Ok(true) => return,
-            Ok(false) => {}
-            Err(error) => return self.retry_open_later(error.to_string()),
+        self.drive(Input::Tick, plane, None).await;
+    }
+
+    async fn inspect(&mut self, served_by: Option<ProcessId>, subject: &mut Subject) -> Result<Input, AgentError> {
+        let plane = &subject.plane;
+        let found = Device::of(plane, &self.desired.volume).get().await?;
+        if let Some(mirror) = &found {
+            // A mirror that has stopped at a rollback is about to be deleted.
+            self.keep_rollbacks(mirror).await;
         }
-        if self.gates.receiver_count() > 0 {
-            return self.retry_open_later("the loader has not released the previous mirror yet".to_owned());
-        }
-        if let Err(error) = frontend::check_supported(&plane, &self.desired) {
-            return self.retry_open_later(error.to_string());
-        }
-        let reopen = match self.choose_approach(&plane).await {
-            Ok(Approach::NewEpoch) => None,
-            Ok(Approach::Reopen(logged)) => Some(*logged),
-            Ok(Approach::Superseded) => {
-                self.replace_log(None).await;
-                self.phase = Phase::Lost("another engine has opened the volume since".to_owned());
-                return;
-            }
-            Err(error) => return self.retry_open_later(format!("cannot read the membership record: {error}")),
+        let found = found.filter(|mirror| matches!(mirror.state, MirrorState::Open | MirrorState::Closing));
+        let running = found.as_ref().and_then(|mirror| mirror_to_config(&mirror.config).ok());
+        subject.found = found.zip(running.clone());
+        let obstacle = if self.gates.receiver_count() > 0 {
+            Some("the loader has not released the previous mirror yet".to_owned())
+        } else {
+            frontend::check_supported(plane, &self.desired).err().map(|error| error.to_string())
         };
-        let instance = reopen.as_ref().map_or_else(|| Uuid::new_v4().to_string(), |log| log.instance().to_owned());
-        // Persist the instance before the record can name it, so that a restarted agent recognizes the record as its
-        // own.
-        self.desired.remember(&instance);
-        self.published.send_replace(self.desired.clone());
-        if let Err(error) = self.requests.put(&self.desired).await {
-            return self.retry_open_later(error.to_string());
-        }
-        let ended = self.ended_engine(&plane);
+        let served = self.desired.served.as_ref();
+        let logged = self.log.get();
+        Ok(Input::Inspected(Box::new(Inspection {
+            process: plane.process,
+            is_process_visible: plane.process.is_alive(),
+            has_exited: served_by.is_some_and(|process| !process.is_alive()),
+            has_rebooted: served
+                .is_some_and(|last| self.context.machine.has_restarted_since(&last.machine, &last.boot)),
+            running,
+            obstacle,
+            updates: logged.as_ref().map(|logged| logged.updates.clone()),
+            checkpoints: logged.and_then(|logged| logged.checkpoints),
+            unused_instance: Uuid::new_v4().to_string(),
+        })))
+    }
+
+    fn start_attempt(&mut self, plan: Plan<ProcessId>, plane: Arc<Plane>) {
         let mut progress = Progress::default();
-        let mut previous = self.previous.clone();
-        if let Some(logged) = &reopen {
+        if let Some(updates) = &plan.reopen {
             tracing::warn!(volume = %self.desired.volume, "the API server does not respond; reopening the volume from the engine's log");
-            progress.raised = logged.updates.recorded.epoch.0;
-            previous.clone_from(&logged.checkpoints);
-            self.served_by = logged.process;
+            progress.raised = updates.recorded.epoch.0;
         }
-        let is_reopen = reopen.is_some();
+        let is_reopen = plan.reopen.is_some();
         let attempt = Attempt {
             evidence: self.context.evidence.clone(),
             log: self.log.clone(),
-            reopen,
-            plane,
-            ended,
+            plan,
+            plane: plane.clone(),
             membership_store: self.context.membership_store.clone(),
             peers: self.context.peers.clone(),
             desired: self.published.subscribe(),
-            instance,
             unserved: self.unserved.clone(),
-            previous,
         };
         let (sender, progress) = watch::channel(progress);
         let task = tokio::spawn(async move { open(&attempt, &sender).await });
-        self.phase = Phase::Opening(Opening { task, progress, is_reopen });
+        self.phase = Phase::Opening(Opening { plane, task, progress, is_reopen });
     }
 
-    /// Returns the incarnation ID of the engine that last served here, if that engine cannot serve I/O after the next
-    /// open. This is so if the machine has rebooted, if the engine's process has exited, or if the engine runs in
-    /// `plane`, where the open removes it first.
-    pub(super) fn ended_engine(&self, plane: &Plane) -> Option<String> {
-        let served = self.desired.served.as_ref()?;
-        let process_ended = self.served_by.is_some_and(|by| by == plane.process || !by.is_alive());
-        let restarted = self.context.machine.has_restarted_since(&served.machine, &served.boot);
-        (process_ended || restarted).then(|| served.instance.clone())
-    }
-
-    /// Persists that this engine is now serving.
-    async fn note_served(&mut self, opened: &Opened) {
-        let process = opened.plane.process;
-        self.served_by = Some(process).filter(ProcessId::is_alive);
-        let instance = opened.identity.instance.clone();
+    async fn store_served(&mut self, instance: String) {
         let machine = &self.context.machine;
         let served = Served { instance, machine: machine.identity().to_owned(), boot: machine.boot().to_owned() };
         self.desired.served = Some(served);
         self.desired.unreachable.clear();
         self.published.send_replace(self.desired.clone());
         if let Err(error) = self.requests.put(&self.desired).await {
-            // If the agent restarts now, it errs on the safe side and waits for a lease unnecessarily.
             tracing::error!(volume = %self.desired.volume, %error, "cannot persist the serving engine");
         }
     }
 
-    pub(super) async fn is_record_ours(&mut self) -> Result<bool, RecordError> {
-        let record = self.context.membership_store.read(&self.desired.volume).await?;
-        let named = record.engine_incarnation.as_str();
-        let is_ours = self.desired.instances.iter().any(|instance| instance == named);
-        if is_ours {
-            // Attempts that cannot write the record must not evict the instance that it still names.
-            self.desired.remember(named);
-        }
-        Ok(is_ours)
-    }
-
     /// Adopts a running mirror that this agent created before it restarted.
-    async fn adopt(&mut self, plane: &Arc<Plane>) -> Result<bool, AgentError> {
-        let device = Device::of(plane, &self.desired.volume);
-        let found = device.get().await?;
-        if let Some(mirror) = &found {
-            // A mirror that has stopped at a rollback is about to be deleted.
-            self.keep_rollbacks(mirror).await;
-        }
-        let found = found.filter(|mirror| {
-            matches!(mirror.state, MirrorState::Open | MirrorState::Closing)
-                && self.desired.instances.contains(&mirror.config.engine_incarnation)
-        });
-        let Some(mirror) = found else { return Ok(false) };
-        let Ok(config) = mirror_to_config(&mirror.config) else { return Ok(false) };
+    async fn adopt(&mut self, subject: &mut Subject) -> Result<Input, AgentError> {
+        let (mirror, config) = subject.found.take().ok_or_else(|| self.not_open())?;
         let identity = Identity {
             volume: self.desired.volume.clone(),
             epoch: config.epoch.0,
@@ -202,79 +285,61 @@ impl Owner {
         };
         let facts = facts::of_adopted(&self.context, &self.desired, &config).await?;
         tracing::info!(volume = %self.desired.volume, epoch = identity.epoch, "adopting a running mirror");
-        self.asked = false;
-        let closing = mirror.state == MirrorState::Closing;
-        let hosts_must_detach = mirror.hosts_must_detach;
-        let plane = plane.clone();
-        let planes = BTreeMap::new();
-        let caught_up = mirror.caught_up;
-        self.enter_open(Opened {
-            plane,
-            device,
+        let opened = subject.opened.insert(Opened {
+            plane: subject.plane.clone(),
+            device: Device::of(&subject.plane, &self.desired.volume),
             identity,
             config,
-            planes,
-            hosts_must_detach,
+            planes: BTreeMap::new(),
+            hosts_must_detach: mirror.hosts_must_detach,
             facts,
-            closing,
-            caught_up,
-        })
-        .await;
-        Ok(true)
+            closing: mirror.state == MirrorState::Closing,
+            caught_up: mirror.caught_up,
+        });
+        Ok(self.take_over(opened))
     }
 
-    pub(super) async fn opened(&mut self, result: Result<Opened, OpenFailure>) {
+    pub(super) async fn opened(&mut self, mut result: Result<Opened, OpenFailure>) {
         let Phase::Opening(opening) = &self.phase else { return };
+        let plane = opening.plane.clone();
         let is_reopen = opening.is_reopen;
         let progress = opening.progress.borrow().clone();
         if progress.raised > 0 {
-            self.asked = false;
             self.rollbacks.extend(progress.rollbacks);
         }
-        let is_superseded = matches!(&result, Err(OpenFailure::Rule(OpenError::Superseded)));
-        if is_superseded || (result.is_err() && progress.raised > 0 && !is_reopen) {
-            self.replace_log(None).await;
-        }
-        self.is_store_read_only = matches!(&result, Err(OpenFailure::Rule(OpenError::MembershipStoreTimeout)));
-        self.stale_record = matches!(&result, Err(OpenFailure::Rule(OpenError::StaleRecord { .. })));
-        match result {
-            Ok(opened) => self.enter_open(opened).await,
-            // After a reopen from the log, the next attempt learns from the record whose epoch the replica has.
-            Err(OpenFailure::Rule(OpenError::Superseded)) if !is_reopen => {
-                // Engines raise the record's epoch before they fence. If the record still names an engine of this
-                // agent, a replica has a higher epoch than the record, so the record is stale.
-                self.stale_record = self.is_record_ours().await.unwrap_or(false);
-                self.phase = Phase::Lost(OpenError::Superseded.to_string());
+        let input = match &mut result {
+            Ok(opened) => self.take_over(opened),
+            Err(failure) => Input::OpenFailed(Box::new(Failure {
+                reason: self.describe_failure(failure, is_reopen),
+                error: match failure {
+                    OpenFailure::Rule(error) => Some(error.clone()),
+                    OpenFailure::Agent(_) => None,
+                },
+                has_raised: progress.raised > 0 && !is_reopen,
+                is_plane_up: self.context.plane.borrow().plane.is_some(),
+            })),
+        };
+        self.drive(input, plane, result.ok()).await;
+    }
+
+    fn describe_failure(&self, failure: &OpenFailure, is_reopen: bool) -> String {
+        let volume = &self.desired.volume;
+        match failure {
+            OpenFailure::Rule(OpenError::RolledBack(_)) => format!(
+                "{failure}; bring a current replica back, or detach the volume and run \
+                 `addax volume force-open {volume} --replica REPLICA` to accept the older data"
+            ),
+            OpenFailure::Rule(OpenError::NoQuorum(shortfall)) if !is_reopen => {
+                super::status::describe_shortfall(volume, shortfall)
             }
-            Err(failure) => {
-                let again = self.context.plane.borrow().plane.is_some();
-                let volume = &self.desired.volume;
-                self.retry_open_later(match failure {
-                    OpenFailure::Rule(OpenError::RolledBack(_)) => format!(
-                        "{failure}; bring a current replica back, or detach the volume and run \
-                         `addax volume force-open {volume} --replica REPLICA` to accept the older data"
-                    ),
-                    OpenFailure::Rule(OpenError::NoQuorum(shortfall)) if !is_reopen => {
-                        super::status::describe_shortfall(volume, &shortfall)
-                    }
-                    _ => failure.to_string(),
-                });
-                if !again {
-                    // Retry as soon as the next data plane is up.
-                    self.pause = PAUSE_MIN;
-                }
-            }
+            _ => failure.to_string(),
         }
     }
 
-    /// Starts serving an open mirror.
-    async fn enter_open(&mut self, mut opened: Opened) {
+    /// Takes over the facts of a running mirror, and returns the input that reports the mirror.
+    fn take_over(&mut self, opened: &mut Opened) -> Input {
         if opened.hosts_must_detach {
-            opened.facts.deny_attached_hosts(&self.desired.allowed_hosts);
-            // An engine that continues its epoch must not record different facts under one version.
-            let is_changed =
-                opened.facts != self.desired.facts && opened.facts.version() == self.desired.facts.version();
-            opened.facts.sequence += u64::from(is_changed);
+            hosts::deny(&mut opened.facts, &self.desired.facts, &self.desired.allowed_hosts);
             tracing::error!(volume = %self.desired.volume, hosts = ?opened.facts.denied_hosts,
                 "all replicas may lack acknowledged writes: these hosts are denied until they have detached");
         }
@@ -282,8 +347,17 @@ impl Owner {
             self.desired.facts = opened.facts.clone();
             self.desired.facts_recorded = false;
         }
-        self.note_served(&opened).await;
-        self.start_log(&opened).await;
+        Input::Opened(Box::new(Running {
+            config: opened.config.clone(),
+            process: Some(opened.plane.process).filter(ProcessId::is_alive),
+            is_caught_up: opened.caught_up,
+            is_closing: opened.closing,
+            has_log: self.log.get().is_some_and(|logged| logged.instance() == opened.identity.instance),
+        }))
+    }
+
+    /// Starts serving an open mirror.
+    async fn serve(&mut self, opened: Opened) {
         let stop_updates = self.context.shutdown.child_token();
         let server = MembershipUpdater {
             device: opened.device.clone(),
@@ -316,7 +390,6 @@ impl Owner {
         tokio::spawn(stop_updates.clone().run_until_cancelled_owned(watch));
         // Serve membership updates before exporting, because host writes may have to wait for one.
         tokio::spawn(stop_updates.clone().run_until_cancelled_owned(server.run()));
-        self.pause = PAUSE_MIN;
         self.repair_backoff = REPAIR_BACKOFF_MIN;
         self.phase = Phase::Open(Box::new(Open {
             plane: opened.plane,
@@ -334,8 +407,7 @@ impl Owner {
             cutoff: super::cutoff::Cutoff::default(),
             departures: Vec::new(),
             lookups: super::lookups::Lookups::default(),
-            facts_urgency: super::facts::Urgency::Awaited,
-            facts_failing_since: None,
+            recorder: Recorder::default(),
             unexported: Some("not exported yet".to_owned()),
             path: String::new(),
             closing: opened.closing,

@@ -158,20 +158,6 @@ impl Owner {
         targets.filter_map(|replica| self.desired.members.get(replica).cloned()).collect()
     }
 
-    /// Deletes a mirror that is no longer usable. The volume is reopened if the record is still this agent's.
-    /// Otherwise, `begin` detects the takeover.
-    pub(super) async fn end(&mut self, reason: &str) {
-        let Phase::Open(open) = &self.phase else { return };
-        open.release();
-        self.previous = mirror_to_config(&open.config).ok();
-        self.replace_log(None).await;
-        if let Err(error) = build::sweep(&open.plane, &self.desired.volume).await {
-            tracing::warn!(volume = %self.desired.volume, %error, "cannot remove the stopped mirror");
-        }
-        self.repair_at = None;
-        self.retry_open_later(reason.to_owned());
-    }
-
     pub(super) async fn repair(&mut self) {
         self.repair_at = None;
         if matches!(&self.phase, Phase::Open(open) if open.unexported.is_some() || self.has_awaited_facts()) {

@@ -48,7 +48,7 @@ impl Owner {
         let (state, message) = match &self.phase {
             _ if let Some(error) = &unsupported => (pb::State::Starting, error.to_string()),
             _ if self.stopping => (pb::State::Stopping, String::new()),
-            Phase::Waiting { reason, .. } => (pb::State::Starting, reason.clone()),
+            Phase::Waiting { reason } => (pb::State::Starting, reason.clone()),
             Phase::Opening(opening)
                 if !opening.is_reopen
                     && let Some(shortfall) = opening.progress.borrow().shortfall.clone() =>
@@ -96,7 +96,7 @@ impl Owner {
             path: open.map(|open| open.path.clone()).unwrap_or_default(),
             config_number: open.map_or(0, |open| open.config.config_number),
             facts: open.map(|_| self.desired.facts.clone().summary().to_json()).unwrap_or_default(),
-            stale_record: self.stale_record,
+            stale_record: self.lifecycle.has_stale_record(),
             unsupported: unsupported.is_some(),
             rollbacks: self
                 .rollbacks

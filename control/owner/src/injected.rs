@@ -1,0 +1,33 @@
+//! Bugs that tests inject on purpose, to show that `dataplane-sim` detects them.
+
+use std::cell::Cell;
+
+/// A deliberate violation of a consistency rule.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Bug {
+    /// The owner takes the volume from another engine without a manager's request.
+    UnrequestedTakeover,
+    /// A membership update is sent although the log's file lacks it.
+    UpdateNotSaved,
+    /// Every reopen in an epoch counts as the first.
+    ReopenNotCounted,
+    /// Hosts stay admitted after all replicas have lost their caches.
+    HostsNotDenied,
+    /// The facts count as recorded once one replica has them.
+    FactsOnOneReplica,
+}
+
+thread_local! {
+    static INJECTED: Cell<Option<Bug>> = const { Cell::new(None) };
+}
+
+impl Bug {
+    /// Injects the bug on this thread.
+    pub fn plant(self) {
+        INJECTED.set(Some(self));
+    }
+
+    pub(crate) fn is_injected(self) -> bool {
+        INJECTED.get() == Some(self)
+    }
+}
