@@ -9,8 +9,8 @@ pub enum Bug {
     UnrequestedTakeover,
     /// A membership update is sent although the log's file lacks it.
     UpdateNotSaved,
-    /// Every reopen in an epoch counts as the first.
-    ReopenNotCounted,
+    /// The count of reopens restarts when an agent adopts a mirror whose log is lost.
+    ReopensLostWithLog,
     /// Hosts stay admitted after all replicas have lost their caches.
     HostsNotDenied,
     /// The facts count as recorded once one replica has them.

@@ -64,6 +64,8 @@ pub struct Running<P> {
     pub process: Option<P>,
     /// Whether the stored record is known to be `config`, with no update outstanding.
     pub is_caught_up: bool,
+    /// How many earlier mirrors may have run in its epoch.
+    pub reopens: u8,
     /// Whether it has started to close.
     pub is_closing: bool,
     /// Whether the engine log already belongs to this engine.
@@ -130,8 +132,8 @@ pub enum Action<P> {
     /// Write to the `engines` table that this engine serves, together with its facts. If that fails, the next agent
     /// needs the API server, and may wait for a read lease unnecessarily.
     StoreServed(String),
-    /// Replace the engine log with one that starts at this record.
-    StartLog { record: Box<Config>, process: Option<P> },
+    /// Replace the engine log with one that has these updates.
+    StartLog { updates: Box<UpdateLog>, process: Option<P> },
     /// Delete the engine log.
     DeleteLog,
     /// Start to perform the mirror's membership updates, and then export it.
@@ -360,7 +362,10 @@ impl<P: Copy + Eq> Lifecycle<P> {
         if !running.has_log {
             // A log that starts at an older record would lack updates that the engine has sent.
             actions.push(if running.is_caught_up && !running.is_closing {
-                Action::StartLog { record: Box::new(running.config), process: running.process }
+                // The count keeps checkpoints and region generations unique, so it must survive the loss of the log.
+                let reopens = if injected!(ReopensLostWithLog) { 0 } else { running.reopens };
+                let updates = Box::new(UpdateLog { reopens, ..UpdateLog::new(running.config) });
+                Action::StartLog { updates, process: running.process }
             } else {
                 Action::DeleteLog
             });

@@ -27,9 +27,9 @@ pub struct Logged<P, R> {
 }
 
 impl<P, R> Logged<P, R> {
-    /// Returns the log of an engine whose updates are all in `record`.
-    pub fn new(record: Config, process: Option<P>) -> Self {
-        Self { updates: UpdateLog::new(record), process, checkpoints: None, reservations: None }
+    /// Returns a log without checkpoints and reservations.
+    pub fn new(updates: UpdateLog, process: Option<P>) -> Self {
+        Self { updates, process, checkpoints: None, reservations: None }
     }
 
     /// Returns the incarnation ID of the engine.
@@ -88,7 +88,7 @@ impl<P: Copy + Eq, R: Clone + Eq> Log<P, R> {
 
     /// Counts a reopen and names its process. The driver saves this change before it creates the mirror.
     pub fn reopen(&mut self, plan: &Plan<P>) {
-        let Some(updates) = plan.reopen.as_ref().filter(|_| !injected!(ReopenNotCounted)) else { return };
+        let Some(updates) = &plan.reopen else { return };
         self.change(&plan.instance, |logged| {
             logged.updates.clone_from(updates);
             logged.process = plan.process;

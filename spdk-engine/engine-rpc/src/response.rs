@@ -68,6 +68,9 @@ pub struct MirrorStatus {
     /// Whether the stored record is known to contain every update that was sent. An older engine omits it.
     #[serde(default)]
     pub caught_up: bool,
+    /// How many earlier mirrors may have run in this epoch (rule 33). Version 0.1 omits it.
+    #[serde(default)]
+    pub reopens: u8,
     /// The legs of the mirror.
     #[serde(default)]
     pub legs: Vec<LegStatus>,

@@ -90,6 +90,8 @@ pub(super) struct Opened {
     pub(super) closing: bool,
     /// Whether the stored record is known to be `config`, with no update outstanding.
     pub(super) caught_up: bool,
+    /// How many earlier mirrors may have run in this epoch.
+    pub(super) reopens: u8,
 }
 
 /// Why an attempt failed.
@@ -488,6 +490,7 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
         facts,
         closing: false,
         caught_up: attempt.plan.reopen.is_none(),
+        reopens: params.log.as_ref().map_or(0, |log| log.reopens),
     })
 }
 

@@ -19,6 +19,8 @@ pub struct Status {
     pub inflight: usize,
     /// The membership store has not confirmed the latest update.
     pub updating: bool,
+    /// How many earlier mirrors may have run in this epoch (rule 33).
+    pub reopens: u8,
     /// The settings that the driver has sent last.
     pub settings: Settings,
     /// The wait for a verdict, if half or more of the in-sync replicas are unreachable (rule 34).
@@ -144,6 +146,7 @@ impl Mirror {
             config: self.record(),
             inflight: self.host.len(),
             updating: !self.gate.is_caught_up(),
+            reopens: self.checkpoints.reopens,
             settings: self.settings,
             verdict_wait: self.verdicts.wait.clone(),
             frozen: self.frozen,

@@ -61,13 +61,15 @@ pub(crate) struct Checkpointer {
     unreported: bool,
     /// Version of the superblock with the checkpoint that the next join, snapshot or revert has to record.
     required: u64,
+    /// How many earlier mirrors may have run in this epoch.
+    pub(crate) reopens: u8,
 }
 
 impl Checkpointer {
     pub(crate) fn new(config: &Config, reopens: u8) -> Self {
         let current = Checkpoint { epoch: config.epoch, sequence: u64::from(reopens) * CHECKPOINTS_PER_MIRROR };
         let confirmed = config.checkpoints.clone();
-        Self { current, confirmed, due: None, wanted: false, reports: false, unreported: false, required: 0 }
+        Self { current, confirmed, due: None, wanted: false, reports: false, unreported: false, required: 0, reopens }
     }
 }
 

@@ -107,7 +107,7 @@ impl Owner {
             }
             Action::Open(plan) => self.start_attempt(*plan, subject.plane.clone()),
             Action::StoreServed(instance) => self.store_served(instance).await,
-            Action::StartLog { record, process } => self.replace_log(Some(Logged::new(*record, process))).await,
+            Action::StartLog { updates, process } => self.replace_log(Some(Logged::new(*updates, process))).await,
             Action::DeleteLog => self.replace_log(None).await,
             Action::Serve => {
                 if let Some(opened) = subject.opened.take() {
@@ -295,6 +295,7 @@ impl Owner {
             facts,
             closing: mirror.state == MirrorState::Closing,
             caught_up: mirror.caught_up,
+            reopens: mirror.reopens,
         });
         Ok(self.take_over(opened))
     }
@@ -351,6 +352,7 @@ impl Owner {
             config: opened.config.clone(),
             process: Some(opened.plane.process).filter(ProcessId::is_alive),
             is_caught_up: opened.caught_up,
+            reopens: opened.reopens,
             is_closing: opened.closing,
             has_log: self.log.get().is_some_and(|logged| logged.instance() == opened.identity.instance),
         }))

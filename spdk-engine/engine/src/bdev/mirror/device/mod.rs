@@ -497,6 +497,7 @@ impl Device {
             state: self.state.get(),
             config: MirrorConfig::of(&status.config, self.block_size),
             caught_up: !status.updating,
+            reopens: status.reopens,
             legs,
             pending_update: self.update.borrow().as_ref().map(|p| p.value.clone()),
             inflight: status.inflight,
