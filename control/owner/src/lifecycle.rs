@@ -125,6 +125,8 @@ pub enum Action<P> {
     Adopt,
     /// Read the membership record. A missed deadline counts as [`RecordError::Unavailable`].
     ReadRecord { deadline_ns: Option<Nanos> },
+    /// Mark the facts in the `engines` table as unconfirmed, with its next write.
+    UnconfirmFacts,
     /// Write these incarnation IDs to the `engines` table.
     StoreInstances(Vec<String>),
     /// Remove any earlier mirror, and make one attempt to open the volume.
@@ -348,6 +350,10 @@ impl<P: Copy + Eq> Lifecycle<P> {
 
     fn store(&mut self, plan: Box<Plan<P>>, actions: &mut Vec<Action<P>>) -> State<P> {
         self.remember(&plan.instance);
+        if plan.reopen.is_some() {
+            // A reopen keeps the facts of its epoch, and may connect a replica that had no leg when they were recorded.
+            actions.push(Action::UnconfirmFacts);
+        }
         actions.push(Action::StoreInstances(self.instances.clone()));
         State::Storing(plan)
     }

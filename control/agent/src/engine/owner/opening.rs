@@ -99,6 +99,7 @@ impl Owner {
                 };
                 return Ok(Some(Input::RecordRead(record.map(|record| record.engine_incarnation.as_str().to_owned()))));
             }
+            Action::UnconfirmFacts => self.desired.facts_recorded = false,
             Action::StoreInstances(instances) => {
                 self.desired.instances = instances;
                 self.published.send_replace(self.desired.clone());
