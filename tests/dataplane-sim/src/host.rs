@@ -30,7 +30,7 @@ use crate::disk::BLOCK_BYTES;
 use crate::net::address;
 use crate::pattern::Owner;
 use crate::site::{CallError, Site};
-use crate::volume::{NQN, PORT, Serving};
+use crate::volume::{NQN, PORT, Serving, host_nqn};
 
 /// Time for which a host keeps reading from a superseded engine.
 const LINGERS_NS: Nanos = 400 * NANOS_PER_MS;
@@ -111,8 +111,24 @@ impl Hosts {
         let _ = site.call(core, self.machine(path), "bdev_nvme_detach_controller", name).await;
     }
 
-    /// Attaches a path to this engine. The previous path is detached shortly afterwards, or beforehand if the engine
-    /// requires hosts to detach.
+    /// Detaches all paths after an engine has denied the hosts. From then on, only durable writes must have survived.
+    pub async fn restart(&self, core: &Core, site: &Site) {
+        self.path.take();
+        for path in self.paths.get().saturating_sub(1)..=self.paths.get() {
+            self.leave(core, site, path).await;
+        }
+        while self.active.get() > 0 {
+            core.sleep(NANOS_PER_MS).await;
+        }
+        site.log_event(|| "hosts restart, because all replicas may have lost acknowledged writes".to_owned());
+        if let Err(contradiction) = self.history.borrow().check() {
+            self.fail(contradiction.to_string());
+        }
+        self.history.borrow_mut().restart_after_power_loss(self.blocks);
+        self.caches_lost.set(self.now());
+    }
+
+    /// Attaches a path to this engine. The previous path is detached shortly afterwards.
     ///
     /// # Errors
     /// Fails if the initiator cannot attach the volume.
@@ -123,29 +139,16 @@ impl Hosts {
         let old = self.path.borrow_mut().take();
         // Detach this machine's previous path. It is usually gone already, unless failovers happen in quick succession.
         self.leave(core, site, path.saturating_sub(2)).await;
-        if serving.hosts_must_detach {
-            self.leave(core, site, left).await;
-            while self.active.get() > 0 {
-                core.sleep(NANOS_PER_MS).await;
-            }
-            site.log_event(|| "hosts begin anew: no copy was certain to hold what they were told".to_owned());
-            if let Err(contradiction) = self.history.borrow().check() {
-                self.fail(contradiction.to_string());
-            }
-            self.history.borrow_mut().restart_after_power_loss(self.blocks);
-            self.caches_lost.set(self.now());
-            site.call(core, serving.machine, "addax_mirror_hosts_detached", json!({ "name": "v.v" })).await?;
-        }
         let name = format!("v{path}");
         let machine = self.machine(path);
         let params = json!({ "name": name, "trtype": "TCP", "adrfam": "ipv4",
-            "traddr": address(serving.machine, PORT).ip().to_string(), "trsvcid": PORT.to_string(), "subnqn": NQN,
-            "hostnqn": "nqn.2026-11.io.addax:fleet:host", "ctrlr_loss_timeout_sec": -1, "reconnect_delay_sec": 1 });
+            "traddr": address(serving.engine.machine, PORT).ip().to_string(), "trsvcid": PORT.to_string(), "subnqn": NQN,
+            "hostnqn": host_nqn(serving.host), "ctrlr_loss_timeout_sec": -1, "reconnect_delay_sec": 1 });
         let devices: Value = site.call(core, machine, "bdev_nvme_attach_controller", params).await?;
         let entry = site.process(machine).and_then(|p| p.app.registry().find(devices[0].as_str()?));
         let entry = entry.ok_or_else(|| CallError::Refused("the volume has no namespace".to_owned()))?;
         *self.path.borrow_mut() = Some((path, entry));
-        site.log_event(|| format!("hosts use {}", serving.instance));
+        site.log_event(|| format!("hosts use {}", serving.engine.instance));
         if let (Some((_, old)), Some(process)) = (old, site.process(self.machine(left))) {
             let there = process.app.core();
             for place in (0..self.blocks).step_by(64) {

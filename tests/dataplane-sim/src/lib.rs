@@ -3,16 +3,18 @@
 //! *What it is.* `mirror-sim` runs the mirror state machine against a model of its environment, at many thousands of
 //! operations per second. Here the environment is the product's own code: the reactor, the NVMe/TCP target and
 //! initiator, lvstores, and the mirror device. Only the operating system's part is simulated: clock,
-//! network, disks and power ([`net`], [`disk`], [`driver`]). The agents are a few tasks that perform the same steps in
-//! the same order as the real ones ([`replica`], [`volume`]).
+//! network, disks and power ([`net`], [`disk`], [`driver`]). The agent of the engine's machine runs the product's
+//! state machines ([`addax_owner`]). The agents of the replicas ([`replica`]) and the manager are simulated.
 //!
 //! *Invariants.* The simulator uses one thread and no real time. The seed determines all delays, losses and faults.
 //!
 //! *Failures.* A failing run reports the violation and its seed. `--trace` prints every event with its simulated time.
-//! The mirrors and the opener check their invariants after every input, and a violation ends the process with a panic.
+//! All state machines check their invariants after every input, and a violation ends the process with a panic.
 #![forbid(unsafe_code)]
 
+mod agent;
 pub mod atlas;
+mod checks;
 pub mod disk;
 pub mod driver;
 pub mod host;
@@ -20,6 +22,7 @@ mod lone_disk;
 pub mod membership_store;
 pub mod neighbor;
 pub mod net;
+mod node;
 pub mod pattern;
 pub mod power_cuts;
 pub mod replica;

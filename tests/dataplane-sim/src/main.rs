@@ -118,6 +118,7 @@ fn main() -> ExitCode {
         sum.took_ns / 1_000_000_000
     );
     if !args.power_cuts {
+        println!("owners: {} reopens from the log, {} adopted mirrors", sum.reopens, sum.adoptions);
         let FaultCounts { torn_blocks, flipped_bits, failed_reads, failed_writes, failed_flushes } = sum.drives;
         println!(
             "drives: {torn_blocks} torn blocks, {flipped_bits} flipped bits, {failed_reads} failed reads, \

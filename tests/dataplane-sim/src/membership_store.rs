@@ -5,6 +5,7 @@ use std::cell::{Cell, RefCell};
 
 use addax_engine::reactor::Core;
 use addax_engine::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
+use addax_owner::stores::{UpdateDecision, decide_checkpoints, decide_update};
 use mirror_core::{Config, ConfigVersion, RecordError, UpdateOutcome};
 use mirror_sim::Rng;
 
@@ -56,12 +57,18 @@ impl MembershipStore {
     }
 
     /// Merges an engine's checkpoints into the record, if the engine reaches the membership store and still owns the
-    /// record.
-    pub fn record_checkpoints(&self, site: &Site, from: usize, of: &Config) {
-        let mut record = self.record.borrow_mut();
-        if site.network.joined(from, MEMBERSHIP_STORE) && record.engine_incarnation == of.engine_incarnation {
-            record.keep_checkpoints(of);
+    /// record. Returns whether it did.
+    pub fn record_checkpoints(&self, site: &Site, from: usize, of: &Config) -> bool {
+        site.network.joined(from, MEMBERSHIP_STORE) && self.apply(decide_checkpoints(&self.record(), of))
+    }
+
+    /// Returns whether the record contains the change afterwards.
+    fn apply(&self, decision: UpdateDecision) -> bool {
+        let is_accepted = decision != UpdateDecision::Refuse;
+        if let UpdateDecision::Write(next) = decision {
+            self.record.replace(*next);
         }
+        is_accepted
     }
 
     /// Replaces the record if it still has the expected version.
@@ -83,11 +90,8 @@ impl MembershipStore {
             core.sleep(DEADLINE_NS / 2).await;
         }
         let current = self.record();
-        let outcome = if current.version() == *expect {
+        let outcome = if self.apply(decide_update(&current, expect, next)) {
             site.log_event(|| format!("record: {next:?}"));
-            let mut next = next.clone();
-            next.keep_checkpoints(&current);
-            *self.record.borrow_mut() = next;
             UpdateOutcome::Committed
         } else {
             UpdateOutcome::Refused { current }

@@ -12,7 +12,7 @@ use std::ops::{Range, RangeInclusive};
 use std::rc::Rc;
 
 use addax_engine::bdev::IoOp;
-use addax_engine::reactor::driver::NANOS_PER_MS;
+use addax_engine::reactor::driver::{NANOS_PER_MS, Nanos};
 use serde_json::json;
 
 use crate::disk::{BLOCK_BYTES, SECTOR_BYTES};
@@ -20,12 +20,14 @@ use crate::membership_store::MembershipStore;
 use crate::replica::{Replica, name};
 use crate::run::{Broken, Outcome, REPLICAS, record};
 use crate::site::{CallError, Fleet, Order};
-use crate::volume::{MIRROR, Serving, Volume};
+use crate::volume::{Engine, MIRROR, Volume};
 
 /// Size of the volume.
 const MIB: u64 = 2;
 /// The machine that serves the volume.
 const ENGINE: usize = 1;
+/// Time in which all machines start and load their disks.
+const BOOT_NS: Nanos = 500 * NANOS_PER_MS;
 /// The sectors that are checked. Sector 2048 begins a region and a cluster, which is unallocated at first.
 const CHECKED: Range<usize> = 2016..2080;
 const WRITE: IoOp = IoOp::Write { fua: false };
@@ -98,6 +100,7 @@ fn cut_once(
         let volume = Rc::clone(&host.volume);
         core.spawn(async move { volume.replicas[&machine].supervise(&volume.core, &volume.site).await });
     }
+    core.spawn(crate::agent::supervise(Rc::clone(&host.volume)));
     fleet.drive(Rc::clone(&host).prepare(), || false)?;
     if broken == Some(Broken::Flush) {
         REPLICAS.for_each(|machine| site.disk_image(machine).ignore_flushes());
@@ -108,6 +111,7 @@ fn cut_once(
     let was_cut = image.is_cut();
     for machine in REPLICAS {
         site.order(machine, Order::PowerOff);
+        host.volume.nodes[&machine].lose_power(site.network.now() + BOOT_NS);
     }
     fleet.drive(host.verify(), || false).map(|()| was_cut)
 }
@@ -128,30 +132,26 @@ struct Host {
 
 impl Host {
     /// Starts the machines that are off, and opens the volume.
-    async fn open(&self) -> Result<Serving, String> {
-        let Volume { core, site, .. } = &*self.volume;
+    async fn open(&self) -> Engine {
+        let Volume { core, site, nodes, .. } = &*self.volume;
         REPLICAS.for_each(|machine| site.order(machine, Order::Start));
-        core.sleep(500 * NANOS_PER_MS).await;
-        let serving = self.volume.open(ENGINE).await?;
-        let volume = Rc::clone(&self.volume);
-        let engine = serving.clone();
-        core.spawn(async move {
-            futures::future::join(volume.serve_updates(engine.clone()), volume.maintain_replicas(engine)).await;
-        });
-        if serving.hosts_must_detach {
-            site.call(core, ENGINE, "addax_mirror_hosts_detached", json!({ "name": MIRROR }))
-                .await
-                .map_err(describe)?;
+        core.sleep(BOOT_NS).await;
+        nodes[&ENGINE].must_open.set(true);
+        loop {
+            core.sleep(NANOS_PER_MS).await;
+            if let Some(serving) = nodes[&ENGINE].exported.borrow().clone() {
+                return serving.engine;
+            }
         }
-        Ok(serving)
     }
 
     /// Writes the initial data. The clean close stores its checksums and clears the write-intent bitmap.
     async fn prepare(self: Rc<Self>) -> Result<(), String> {
-        let serving = self.open().await?;
+        self.open().await;
         Rc::clone(&self).perform(vec![(WRITE, CHECKED.start..2048, 1), FLUSH]).await?;
-        self.volume.close(&serving).await.map_err(describe)?;
-        self.open().await.map(drop)
+        self.volume.close(ENGINE).await;
+        self.open().await;
+        Ok(())
     }
 
     /// Performs one I/O on the mirror, and returns the contents of its buffer.
@@ -178,7 +178,7 @@ impl Host {
     }
 
     async fn verify(self: Rc<Self>) -> Result<(), String> {
-        let serving = self.open().await?;
+        let engine = self.open().await;
         let volume = &self.volume;
         let data = self.io((IoOp::Read, CHECKED, 0)).await?;
         for (number, sector) in CHECKED.zip(data.chunks(SECTOR_BYTES)) {
@@ -188,9 +188,8 @@ impl Host {
             }
         }
         loop {
-            let mirror = volume.state(&serving).await.ok_or("the mirror has stopped")?;
-            if mirror["inherited_regions"] == 0
-                && volume.membership_store.record().in_sync.len() == volume.replicas.len()
+            let mirror = volume.state(&engine).await.ok_or("the mirror has stopped")?;
+            if mirror.inherited_regions == 0 && volume.membership_store.record().in_sync.len() == volume.replicas.len()
             {
                 break;
             }
@@ -205,6 +204,6 @@ impl Host {
                 return Err(format!("r{machine} differs from the data that the host read"));
             }
         }
-        volume.false_alarm.take().map_or(Ok(()), Err)
+        volume.checks.violation.take().map_or(Ok(()), Err)
     }
 }

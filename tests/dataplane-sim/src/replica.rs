@@ -12,6 +12,9 @@ use std::cell::{Cell, RefCell};
 use addax_engine::bdev::IoOp;
 use addax_engine::reactor::Core;
 use addax_engine::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
+use addax_facts::VolumeFacts;
+use addax_owner::recorder::Outcome;
+use addax_owner::stores;
 use engine_rpc::lvstore::LvstoreFormat;
 use futures::lock::Mutex;
 use mirror_core::{PromoteError, ReplicaFacts};
@@ -69,6 +72,8 @@ pub struct Replica {
     exported: Cell<u64>,
     /// Durable state: the epoch and engine instance that last fenced the replica.
     promoted: RefCell<(u64, String)>,
+    /// Durable state: the facts in the label.
+    facts: RefCell<Option<VolumeFacts>>,
     formatted: Cell<bool>,
     /// Number of times that the replica has been exported.
     exports: Cell<u64>,
@@ -95,6 +100,7 @@ impl Replica {
             has_checksums: false,
             exported: Cell::new(0),
             promoted,
+            facts: RefCell::default(),
             formatted: Cell::new(false),
             exports: Cell::new(0),
             failed_loads: Cell::new(0),
@@ -283,6 +289,36 @@ impl Replica {
         })?;
         site.log_event(|| format!("{} admits {instance} of epoch {epoch}", name(self.machine)));
         Ok(ReplicaFacts { volatile: true, instance: self.instance(site), idle_ns })
+    }
+
+    /// Returns the epoch of the admitted engine.
+    pub(crate) fn epoch(&self) -> u64 {
+        self.promoted.borrow().0
+    }
+
+    /// Returns the facts as JSON, or an empty string if no engine has recorded any.
+    pub(crate) fn reported_facts(&self) -> String {
+        self.facts.borrow().as_ref().map(VolumeFacts::to_json).unwrap_or_default()
+    }
+
+    /// Returns whether the replica has these facts, or those of a later engine.
+    pub(crate) fn knows(&self, facts: &VolumeFacts) -> bool {
+        self.facts.borrow().as_ref().is_some_and(|stored| stored == facts || stored.epoch > facts.epoch)
+    }
+
+    /// Stores the facts of the admitted engine (rule 30).
+    pub(crate) fn record_facts(&self, site: &Site, facts: &VolumeFacts) -> Outcome {
+        if self.incarnation(site).is_none() {
+            return Outcome::Failed;
+        }
+        if self.epoch() != facts.epoch {
+            return Outcome::Superseded;
+        }
+        let mut stored = self.facts.borrow_mut();
+        if stores::replaces_facts(stored.as_ref().map(VolumeFacts::version), facts) {
+            *stored = Some(facts.clone());
+        }
+        Outcome::Confirmed
     }
 
     /// Replaces the allowed host, and returns the replica's idle time.

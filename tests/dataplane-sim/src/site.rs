@@ -57,7 +57,7 @@ pub struct Process {
     methods: Rc<Methods>,
     /// Incarnation ID, which distinguishes the process from earlier ones on the machine.
     pub run: u64,
-    ended: Shared<oneshot::Receiver<()>>,
+    pub(crate) ended: Shared<oneshot::Receiver<()>>,
 }
 
 impl Process {

@@ -1,78 +1,85 @@
-//! The simulated agent of an engine's machine. It opens the volume with the product's own [`Opener`], forwards
-//! membership updates to the membership store, and reconnects or rebuilds replicas.
+//! The volume of a run, and the calls from its agents to data planes, replicas and the membership store.
 //!
-//! *Invariants.* A replica counts as fenced only once it is also connected. A superseded engine is not notified and
-//! must detect that itself.
+//! *Invariants.* This module makes no decisions. A request to another machine continues if its sender crashes.
 //!
-//! *Failures.* A failed open is retried on the machine that the operator selects at that time.
+//! *Failures.* Corruption or a rollback that a mirror reports without a cause is a violation.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::rc::Rc;
 
 use addax_engine::reactor::Core;
 use addax_engine::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use engine_rpc::{MirrorConfig, RequestConfig};
-use futures::future::LocalBoxFuture;
-use futures::stream::{FuturesUnordered, StreamExt};
-use mirror_core::{
-    Config, ConfigNumber, EngineIncarnation, LegId, MetaUnreadable, OpenAction, OpenEvent, OpenInput, OpenParams,
-    OpenWaits, Opener, OpenerParams, Options, PromoteError, ReplicaFacts, ReplicaId, UpdateOutcome, VolumeId,
-};
+use engine_rpc::{CorruptionOutcome, MirrorConfig, MirrorState, MirrorStatus, UpdateLog};
+use futures::channel::oneshot;
+use futures::future::{Either, select};
+use mirror_core::{Config, ConfigVersion, OpenParams, PromoteError, RecordError, ReplicaFacts, UpdateOutcome};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
+use crate::checks::Checks;
 use crate::disk::BLOCK_BYTES;
 use crate::membership_store::MembershipStore;
 use crate::net::address;
-use crate::replica::{Replica, controller, machine_of, name};
-use crate::site::{CallError, Site};
+use crate::node::Node;
+use crate::replica::{Replica, controller, machine_of};
+use crate::run::REPLICAS;
+use crate::site::Site;
 
 /// Port on which the volume is exported to hosts.
 pub const PORT: u16 = 4421;
 /// Subsystem NQN of the volume.
 pub const NQN: &str = "nqn.2026-11.io.addax:volume:v";
 pub(crate) const MIRROR: &str = "v.v";
+/// Time after the last fault within which the volume must have recovered.
+pub const RECOVERY_TIMEOUT_NS: Nanos = 120 * NANOS_PER_S;
 
-/// An engine that serves the volume, as far as its agent knows.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Serving {
+/// An engine in one data-plane process.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Engine {
     pub machine: usize,
+    /// The [`crate::site::Process::run`] of the process.
+    pub run: u64,
     pub epoch: u64,
     pub instance: String,
-    run: u64,
-    /// Previously attached hosts must detach first.
-    pub hosts_must_detach: bool,
-    /// Machines of the replicas that were in sync when the engine opened the volume.
-    pub members: Vec<usize>,
 }
 
-/// The engine-side agents of the volume.
+/// An export of the volume, as its agent reports it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Serving {
+    pub engine: Engine,
+    /// Number of the allowed host.
+    pub host: u64,
+    /// NQNs of the hosts that are denied, because they may have seen writes that all replicas have lost (rule 1).
+    pub denied: Vec<String>,
+}
+
+/// The volume, and the machines that can serve it.
 pub struct Volume {
     pub core: Core,
     pub site: Rc<Site>,
     pub membership_store: MembershipStore,
     pub replicas: BTreeMap<usize, Replica>,
+    pub(crate) nodes: BTreeMap<usize, Node>,
+    pub(crate) checks: Checks,
     /// The `options` of `addax_mirror_create`.
     pub options: Value,
-    openings: Cell<u64>,
-    /// The [`Replica::incarnation`] of each replica when the replica was fenced.
-    runs: RefCell<BTreeMap<usize, u64>>,
+    /// Number of the host that the manager allows.
+    pub host: Cell<u64>,
+    instances: Cell<u64>,
     /// Whether replicas have been damaged. One whose newest superblock is unreadable appears to be rolled back.
     pub expects_corruption: Cell<bool>,
-    /// Corruption or a rollback that an opener or a mirror has reported without a cause.
-    pub false_alarm: RefCell<Option<String>>,
 }
 
-fn describe(error: &CallError) -> String {
-    format!("{error:?}")
+pub(crate) fn host_nqn(host: u64) -> String {
+    format!("nqn.2026-11.io.addax:fleet:host{host}")
 }
 
-fn parse(record: &Value) -> Result<Config, String> {
-    let RequestConfig(json) = serde_json::from_value(record.clone()).map_err(|e| e.to_string())?;
-    json.parse(BLOCK_BYTES as u32).map_err(|e| e.to_string())
+pub(crate) fn parse(record: &MirrorConfig) -> Result<Config, String> {
+    record.parse(BLOCK_BYTES as u32).map_err(|error| error.to_string())
 }
 
 impl Volume {
@@ -88,44 +95,100 @@ impl Volume {
             site,
             membership_store,
             replicas,
+            nodes: REPLICAS.map(|machine| (machine, Node::default())).collect(),
+            checks: Checks::default(),
             options: json!({}),
-            openings: Cell::new(0),
-            runs: RefCell::default(),
+            host: Cell::new(0),
+            instances: Cell::new(0),
             expects_corruption: Cell::new(false),
-            false_alarm: RefCell::default(),
         }
     }
 
-    async fn call(&self, machine: usize, method: &str, params: Value) -> Result<Value, CallError> {
-        self.site.call(&self.core, machine, method, params).await
+    /// Sleeps until the next multiple of `period`. Tasks that poll together cost fewer steps of the clock.
+    pub(crate) async fn tick(&self, period: Nanos) {
+        self.core.sleep(period - self.core.now() % period).await;
     }
 
-    /// Opens the volume on a machine, superseding any engine that currently serves it.
-    ///
-    /// # Errors
-    /// Returns the reason why the open failed.
-    pub async fn open(&self, machine: usize) -> Result<Serving, String> {
-        self.openings.set(self.openings.get() + 1);
-        let instance = format!("e{}-{}", machine, self.openings.get());
-        self.site.log_event(|| format!("{instance} opens"));
-        let run = self.site.process(machine).ok_or("its engine does not run")?.run;
-        self.sweep(machine).await.map_err(|e| describe(&e))?;
-        let params = self.decide(machine, &instance).await?;
-        let serving = Serving {
-            machine,
-            epoch: params.config.epoch.0,
-            instance,
-            run,
-            hosts_must_detach: params.hosts_must_detach,
-            members: params.config.in_sync.iter().filter_map(|replica| machine_of(replica.as_str())).collect(),
+    pub(crate) fn unused_instance(&self, machine: usize) -> String {
+        self.instances.set(self.instances.get() + 1);
+        format!("e{machine}-{}", self.instances.get())
+    }
+
+    pub(crate) fn reaches_agent(&self, from: usize, there: usize) -> bool {
+        self.site.network.joined(from, there) && self.nodes[&there].is_running()
+    }
+
+    pub(crate) async fn call(&self, machine: usize, method: &str, params: Value) -> Result<Value, String> {
+        let result = self.site.call(&self.core, machine, method, params).await;
+        result.map_err(|error| format!("machine {machine}: {error:?}"))
+    }
+
+    /// Runs `work` until the engine's process ends.
+    pub(crate) async fn while_running<T>(&self, engine: &Engine, work: impl Future<Output = T>) -> Option<T> {
+        let ended = self.site.process(engine.machine).filter(|process| process.run == engine.run)?.ended;
+        match select(ended, pin!(work)).await {
+            Either::Left(_) => None,
+            Either::Right((result, _)) => Some(result),
+        }
+    }
+
+    /// Runs a request in its own task, so that it continues if the caller is aborted.
+    async fn send<T: 'static>(&self, request: impl Future<Output = T> + 'static) -> Option<T> {
+        let (sender, response) = oneshot::channel();
+        self.core.spawn(async move { drop(sender.send(request.await)) });
+        response.await.ok()
+    }
+
+    pub(crate) async fn read_record(&self, from: usize) -> Result<Config, RecordError> {
+        self.membership_store.read(&self.core, &self.site, from).await
+    }
+
+    pub(crate) async fn update_record(
+        self: &Rc<Self>,
+        from: usize,
+        expect: ConfigVersion,
+        next: Config,
+    ) -> UpdateOutcome {
+        let this = Rc::clone(self);
+        let request = async move { this.membership_store.update(&this.core, &this.site, from, (&expect, &next)).await };
+        self.send(request).await.unwrap_or(UpdateOutcome::Unknown)
+    }
+
+    pub(crate) async fn fence(self: &Rc<Self>, engine: &Engine, there: usize) -> Result<ReplicaFacts, PromoteError> {
+        if !self.nodes[&there].is_running() {
+            return Err(PromoteError::Unreachable);
+        }
+        let this = Rc::clone(self);
+        let Engine { machine, epoch, instance, .. } = engine.clone();
+        let request = async move {
+            this.replicas[&there].promote(&this.core, &this.site, (machine, epoch, instance.as_str())).await
         };
-        self.create(&serving, &params).await.map_err(|e| describe(&e))?;
-        self.site.log_event(|| format!("{} serves: {:?}", serving.instance, params.config));
-        Ok(serving)
+        self.send(request).await.unwrap_or(Err(PromoteError::Unreachable))
+    }
+
+    /// Fences and connects a replica, and adds its [`Replica::incarnation`] to `fenced`.
+    pub(crate) async fn connect(
+        self: &Rc<Self>,
+        engine: &Engine,
+        there: usize,
+        fenced: &RefCell<BTreeMap<usize, u64>>,
+    ) -> Result<ReplicaFacts, PromoteError> {
+        let replica = &self.replicas[&there];
+        let facts = self.fence(engine, there).await?;
+        let run = replica.incarnation(&self.site).unwrap_or(0);
+        let old = json!({ "name": controller(there, engine.epoch) });
+        let _ = self.call(engine.machine, "bdev_nvme_detach_controller", old).await;
+        let params = replica.attach_params(engine.epoch, &engine.instance);
+        self.call(engine.machine, "bdev_nvme_attach_controller", params).await.map_err(|error| {
+            self.site.log_event(|| format!("{} cannot connect r{there}: {error}", engine.instance));
+            PromoteError::Unreachable
+        })?;
+        fenced.borrow_mut().insert(there, run);
+        Ok(facts)
     }
 
     /// Removes the objects that earlier engines of the volume left in the process.
-    async fn sweep(&self, machine: usize) -> Result<(), CallError> {
+    pub(crate) async fn sweep(&self, machine: usize) -> Result<(), String> {
         // Delete the mirror first, because host I/O that is stuck in it would keep the hosts' sessions from ending.
         let _ = self.call(machine, "addax_mirror_delete", json!({ "name": MIRROR })).await;
         let _ = self.call(machine, "nvmf_delete_subsystem", json!({ "nqn": NQN })).await;
@@ -136,276 +199,88 @@ impl Volume {
         Ok(())
     }
 
-    async fn decide(&self, machine: usize, instance: &str) -> Result<OpenParams, String> {
-        let text = |e: mirror_core::ConfigError| e.to_string();
-        let unreachable = self.replicas.keys().filter(|there| !self.site.network.joined(machine, **there));
-        let mut opener = Opener::new(OpenerParams {
-            volume: VolumeId::new("v").map_err(text)?,
-            block_size: BLOCK_BYTES as u32,
-            engine_incarnation: EngineIncarnation::new(instance).map_err(text)?,
-            min_in_sync: 0,
-            lineage: None,
-            local: [ReplicaId::new(&name(machine)).map_err(text)?].into(),
-            unreachable: unreachable
-                .map(|there| ReplicaId::new(&name(*there)))
-                .collect::<Result<_, _>>()
-                .map_err(text)?,
-            log: None,
-            dead_engines: Default::default(),
-            unserved: None,
-            previous: None,
-            options: Options::default(),
-            waits: OpenWaits::default(),
-        });
-        let mut pending: FuturesUnordered<LocalBoxFuture<'_, OpenInput>> = FuturesUnordered::new();
-        let mut input = OpenInput::Start;
-        let mut wake_at = Nanos::MAX;
-        let mut epoch = 0;
-        let mut legs: BTreeMap<LegId, usize> = BTreeMap::new();
-        loop {
-            let mut actions = Vec::new();
-            opener.apply(self.core.now(), input, &mut actions);
-            if let Err(violation) = opener.check_invariants() {
-                panic!("opener: {violation}");
-            }
-            for action in actions {
-                match action {
-                    OpenAction::ReadRecord => pending.push(Box::pin(async move {
-                        OpenInput::RecordRead {
-                            result: self.membership_store.read(&self.core, &self.site, machine).await,
-                        }
-                    })),
-                    OpenAction::DoCas { cas, expect, next } => {
-                        epoch = next.epoch.0;
-                        pending.push(Box::pin(async move {
-                            let change = (&expect, &next);
-                            OpenInput::CasAnswer {
-                                cas,
-                                outcome: self.membership_store.update(&self.core, &self.site, machine, change).await,
-                            }
-                        }));
-                    }
-                    OpenAction::Promote { replica, epoch, .. } => pending.push(Box::pin(async move {
-                        let result = self.promote((machine, epoch.0, instance), &replica).await;
-                        OpenInput::Promoted { replica, result }
-                    })),
-                    OpenAction::Connect { leg, replica } => {
-                        legs.extend(machine_of(replica.as_str()).map(|there| (leg, there)));
-                        pending.push(Box::pin(async move { OpenInput::Connected { leg, up: true } }));
-                    }
-                    OpenAction::ReadMeta { leg, block, blocks } => {
-                        let there = legs.get(&leg).copied().unwrap_or_default();
-                        pending.push(Box::pin(async move {
-                            let device = format!("{}n2", controller(there, epoch));
-                            let read = json!({ "bdev_name": device, "block": block, "blocks": blocks });
-                            let read = self.call(machine, "addax_mirror_read_metadata", read).await;
-                            let data = read.ok().and_then(|answer| BASE64.decode(answer["data"].as_str()?).ok());
-                            OpenInput::MetaRead { leg, result: data.map(Into::into).ok_or(MetaUnreadable) }
-                        }));
-                    }
-                    OpenAction::WakeAt { at } => wake_at = at,
-                    OpenAction::Event(OpenEvent::RolledBack(rollback)) if !self.expects_corruption.get() => {
-                        self.false_alarm.replace(Some(format!("{instance} reports a rollback: {rollback}")));
-                    }
-                    OpenAction::Event(event) => self.site.log_event(|| format!("{instance}: {event:?}")),
-                    OpenAction::Ready(params) => return Ok(*params),
-                    OpenAction::Failed { reason } => return Err(reason.to_string()),
-                }
-            }
-            let waits = wake_at.saturating_sub(self.core.now());
-            input = if pending.is_empty() {
-                self.core.sleep(waits).await;
-                OpenInput::Tick
-            } else {
-                self.core.timeout(waits, pending.next()).await.flatten().unwrap_or(OpenInput::Tick)
-            };
-        }
-    }
-
-    async fn promote(
-        &self,
-        (machine, epoch, instance): (usize, u64, &str),
-        replica: &ReplicaId,
-    ) -> Result<ReplicaFacts, PromoteError> {
-        let there = machine_of(replica.as_str()).and_then(|there| self.replicas.get_key_value(&there));
-        let (there, replica) = there.ok_or(PromoteError::Unusable)?;
-        let facts = replica.promote(&self.core, &self.site, (machine, epoch, instance)).await?;
-        let run = replica.incarnation(&self.site).unwrap_or(0);
-        let old = json!({ "name": controller(*there, epoch) });
-        let _ = self.call(machine, "bdev_nvme_detach_controller", old).await;
-        let attached = self.call(machine, "bdev_nvme_attach_controller", replica.attach_params(epoch, instance)).await;
-        attached.map_err(|error| {
-            self.site.log_event(|| format!("{instance} cannot connect r{there}: {error:?}"));
-            PromoteError::Unreachable
-        })?;
-        self.runs.borrow_mut().insert(*there, run);
-        Ok(facts)
-    }
-
-    async fn create(&self, serving: &Serving, params: &OpenParams) -> Result<(), CallError> {
+    pub(crate) async fn create(&self, machine: usize, params: &OpenParams, must_detach: bool) -> Result<(), String> {
         let leg = |leg: &mirror_core::LegInit| {
             let there = machine_of(leg.replica.as_str()).unwrap_or_default();
-            let device = controller(there, serving.epoch);
+            let device = controller(there, params.config.epoch.0);
             json!({ "replica": leg.replica.as_str(), "bdev_name": format!("{device}n1"),
                 "meta_bdev_name": format!("{device}n2"), "local": leg.local,
-                "boot_id": leg.instance, "changed": leg.changed })
+                "boot_id": leg.instance, "changed": leg.changed, "rolled_back": leg.rolled_back })
         };
         let legs: Vec<Value> = params.legs.iter().map(leg).collect();
+        let log = params.log.as_ref().map(|log| UpdateLog::of(log, params.block_size));
         let meta = &params.meta;
         let request = json!({ "name": MIRROR, "uuid": Uuid::from_u128(0xA), "volume": "v",
             "block_size": params.block_size, "size_bytes": params.num_blocks * u64::from(params.block_size),
             "config": MirrorConfig::of(&params.config, params.block_size), "legs": legs,
             "dirty_regions": BASE64.encode(meta.inherited.to_bytes()),
             "served_epoch": meta.served.map(|epoch| epoch.0),
-            "reverted": meta.reverted,
+            "reverted": meta.reverted, "log": log,
             "outdated": meta.outdated, "flushed": params.flushed,
-            "hosts_must_detach": params.hosts_must_detach, "options": self.options });
-        self.call(serving.machine, "addax_mirror_create", request).await?;
-        // Each engine uses a different range of controller IDs from its predecessors.
-        let first = 1 + (serving.epoch % 60) * 1000;
-        let subsystem = json!({ "nqn": NQN, "serial_number": "V", "allow_any_host": true, "max_namespaces": 1,
-            "ana_reporting": true, "min_cntlid": first, "max_cntlid": first + 999 });
-        let _ = self.call(serving.machine, "nvmf_create_transport", json!({ "trtype": "TCP" })).await;
-        self.call(serving.machine, "nvmf_create_subsystem", subsystem).await?;
-        let namespace = json!({ "nqn": NQN, "namespace": { "nsid": 1, "bdev_name": MIRROR, "uuid": Uuid::from_u128(0xB),
-            "nguid": Uuid::from_u128(0xB).simple().to_string().to_uppercase() } });
-        self.call(serving.machine, "nvmf_subsystem_add_ns", namespace).await?;
-        let listen = json!({ "trtype": "TCP", "adrfam": "IPv4",
-            "traddr": address(serving.machine, PORT).ip().to_string(), "trsvcid": PORT.to_string() });
-        self.call(serving.machine, "nvmf_subsystem_add_listener", json!({ "nqn": NQN, "listen_address": listen }))
-            .await?;
+            "hosts_must_detach": must_detach, "options": self.options });
+        self.call(machine, "addax_mirror_create", request).await.map(drop)
+    }
+
+    /// Creates the missing parts of the mirror's subsystem, and admits a host.
+    pub(crate) async fn export(&self, engine: &Engine, host: Option<String>) -> Result<(), String> {
+        let machine = engine.machine;
+        let found = self.call(machine, "nvmf_get_subsystems", json!({ "nqn": NQN })).await.unwrap_or_default();
+        let found = &found[0];
+        if found.is_null() {
+            // Each engine uses a different range of controller IDs from its predecessors.
+            let first = 1 + (engine.epoch % 60) * 1000;
+            let subsystem = json!({ "nqn": NQN, "serial_number": "V", "max_namespaces": 1, "ana_reporting": true,
+                "min_cntlid": first, "max_cntlid": first + 999 });
+            let _ = self.call(machine, "nvmf_create_transport", json!({ "trtype": "TCP" })).await;
+            self.call(machine, "nvmf_create_subsystem", subsystem).await?;
+        }
+        if found["namespaces"][0].is_null() {
+            let namespace = json!({ "nsid": 1, "bdev_name": MIRROR, "uuid": Uuid::from_u128(0xB),
+                "nguid": Uuid::from_u128(0xB).simple().to_string().to_uppercase() });
+            self.call(machine, "nvmf_subsystem_add_ns", json!({ "nqn": NQN, "namespace": namespace })).await?;
+        }
+        if let Some(host) = host
+            && found["hosts"].as_array().into_iter().flatten().all(|known| known["nqn"] != host.as_str())
+        {
+            self.call(machine, "nvmf_subsystem_add_host", json!({ "nqn": NQN, "host": host })).await?;
+        }
+        if found["listen_addresses"][0].is_null() {
+            let listen = json!({ "trtype": "TCP", "adrfam": "IPv4",
+                "traddr": address(machine, PORT).ip().to_string(), "trsvcid": PORT.to_string() });
+            self.call(machine, "nvmf_subsystem_add_listener", json!({ "nqn": NQN, "listen_address": listen })).await?;
+        }
         Ok(())
     }
 
+    /// Returns the mirror on a machine, whichever engine it belongs to.
+    pub(crate) async fn mirror(&self, machine: usize) -> Result<Option<MirrorStatus>, String> {
+        let list = self.call(machine, "addax_mirror_get", json!({})).await?;
+        let mut list: Vec<MirrorStatus> = serde_json::from_value(list).map_err(|error| error.to_string())?;
+        let Some(mirror) = list.pop() else { return Ok(None) };
+        if !self.expects_corruption.get() {
+            let instance = &mirror.config.engine_incarnation;
+            let rollbacks = &mirror.rollbacks;
+            self.checks.ensure(rollbacks.is_empty(), || format!("{instance} reports a rollback: {rollbacks:?}"));
+            for range in mirror.integrity.iter().flat_map(|integrity| &integrity.corruptions) {
+                let is_accepted = range.outcome == CorruptionOutcome::Accepted;
+                self.checks.ensure(is_accepted, || format!("{instance} reports corruption: {range:?}"));
+            }
+        }
+        Ok(Some(mirror))
+    }
+
     /// Returns the state of an engine's mirror, if it is still running in its original process.
-    pub async fn state(&self, serving: &Serving) -> Option<Value> {
-        let same = self.site.process(serving.machine).is_some_and(|p| p.run == serving.run);
-        if !same {
-            return None;
-        }
-        let list = self.call(serving.machine, "addax_mirror_get", json!({ "name": MIRROR })).await.ok()?;
-        let mirror = list.get(0).cloned()?;
-        if !self.expects_corruption.get() && mirror["rollbacks"].as_object().is_some_and(|found| !found.is_empty()) {
-            self.false_alarm.replace(Some(format!("{} reports a rollback: {}", serving.instance, mirror["rollbacks"])));
-        }
-        let corruptions = &mirror["integrity"]["corruptions"];
-        let is_corrupt = corruptions.as_array()?.iter().any(|range| range["outcome"] != "accepted");
-        if !self.expects_corruption.get() && is_corrupt {
-            self.false_alarm.replace(Some(format!("{} reports corruption: {corruptions}", serving.instance)));
-        }
-        let ours = mirror["config"]["engine_incarnation"] == json!(serving.instance);
-        (ours && mirror["state"] != json!("stopped")).then_some(mirror)
+    pub(crate) async fn state(&self, engine: &Engine) -> Option<MirrorStatus> {
+        let mirror = self.while_running(engine, self.mirror(engine.machine)).await?.ok()??;
+        (mirror.config.engine_incarnation == engine.instance && mirror.state != MirrorState::Stopped).then_some(mirror)
     }
 
-    /// Forwards the engine's membership updates to the membership store for as long as the engine serves.
-    pub async fn serve_updates(&self, serving: Serving) {
-        let mut answered = None;
-        while let Some(mirror) = self.state(&serving).await {
-            let pending = &mirror["pending_update"];
-            match pending["update"].as_u64() {
-                Some(update) if answered != Some(update) => {
-                    answered = Some(update);
-                    if let Err(error) = self.update(&serving, &mirror, pending).await {
-                        self.site.log_event(|| format!("{}: update {update}: {error}", serving.instance));
-                    }
-                }
-                _ => self.core.sleep(5 * NANOS_PER_MS).await,
-            }
+    /// Makes the agent of a machine close the volume. It is a violation if the close fails.
+    pub(crate) async fn close(&self, machine: usize) {
+        let node = &self.nodes[&machine];
+        node.must_close.set(true);
+        while node.must_close.get() {
+            self.tick(10 * NANOS_PER_MS).await;
         }
-    }
-
-    /// Lets the engine commit its ejections on the replicas (rule 33). This must not wait for the membership store. The
-    /// simulated agent never reopens a volume from its log, so it does not store one.
-    pub async fn release_updates(&self, serving: Serving) {
-        while let Some(mirror) = self.state(&serving).await {
-            if let Some(update) = mirror["pending_update"]["update"].as_u64() {
-                let logged = json!({ "name": MIRROR, "update": update });
-                // The update may have been answered in the meantime.
-                let _ = self.call(serving.machine, "addax_mirror_update_logged", logged).await;
-            }
-            self.core.sleep(50 * NANOS_PER_MS).await;
-        }
-    }
-
-    async fn update(&self, serving: &Serving, mirror: &Value, pending: &Value) -> Result<(), String> {
-        let now = parse(&mirror["config"])?;
-        let next = parse(&pending["next"])?;
-        let mut expect = now.version();
-        if let Some(number) = pending["expect_config_number"].as_u64() {
-            expect.config_number = ConfigNumber(number);
-        }
-        self.site.log_event(|| format!("{} asks for {}", serving.instance, pending["reason"]));
-        let outcome = self.membership_store.update(&self.core, &self.site, serving.machine, (&expect, &next)).await;
-        let mut answer = json!({ "name": MIRROR, "update": pending["update"], "outcome": "committed" });
-        match outcome {
-            UpdateOutcome::Committed => {}
-            UpdateOutcome::Unknown => answer["outcome"] = json!("unknown"),
-            UpdateOutcome::Refused { current } => {
-                answer["outcome"] = json!("refused");
-                answer["config"] = json!(MirrorConfig::of(&current, BLOCK_BYTES as u32));
-            }
-        }
-        let answered = self.call(serving.machine, "addax_mirror_complete_update", answer).await;
-        answered.map(drop).map_err(|e| describe(&e))
-    }
-
-    /// Reconnects or rebuilds replicas and records checkpoints for as long as the engine serves.
-    pub async fn maintain_replicas(&self, serving: Serving) {
-        while let Some(mirror) = self.state(&serving).await {
-            if let Ok(record) = parse(&mirror["config"]) {
-                self.membership_store.record_checkpoints(&self.site, serving.machine, &record);
-            }
-            for (there, replica) in &self.replicas {
-                let leg =
-                    mirror["legs"].as_array().into_iter().flatten().find(|leg| leg["replica"] == name(*there).as_str());
-                if let Err(error) = self.restore_leg(&serving, (*there, replica), leg).await {
-                    self.site.log_event(|| format!("{}: r{there} is not back: {error}", serving.instance));
-                }
-            }
-            self.core.sleep(200 * NANOS_PER_MS).await;
-        }
-    }
-
-    async fn restore_leg(
-        &self,
-        serving: &Serving,
-        (there, replica): (usize, &Replica),
-        leg: Option<&Value>,
-    ) -> Result<(), String> {
-        let who = (serving.machine, serving.epoch, serving.instance.as_str());
-        let id = ReplicaId::new(&name(there)).map_err(|e| e.to_string())?;
-        let Some(leg) = leg.filter(|leg| leg["state"] != json!("out")) else {
-            let facts = self.promote(who, &id).await.map_err(|e| e.to_string())?;
-            let device = controller(there, serving.epoch);
-            let leg = json!({ "name": MIRROR, "replica": name(there), "bdev_name": format!("{device}n1"),
-                "meta_bdev_name": format!("{device}n2"), "local": there == serving.machine, "boot_id": facts.instance });
-            return self.call(serving.machine, "addax_mirror_add_leg", leg).await.map(drop).map_err(|e| describe(&e));
-        };
-        let run = replica.incarnation(&self.site);
-        if leg["state"] != json!("lost") || run.is_none() || run == self.runs.borrow().get(&there).copied() {
-            return Ok(());
-        }
-        // The replica was exported again and admits no engine. The mirror must learn the new boot ID before the
-        // replica is fenced (rule 1).
-        let instance = replica.instance(&self.site);
-        let told = json!({ "name": MIRROR, "replica": name(there), "boot_id": instance });
-        self.call(serving.machine, "addax_mirror_set_boot_id", told).await.map_err(|e| describe(&e))?;
-        replica.promote(&self.core, &self.site, who).await.map_err(|e| e.to_string())?;
-        self.runs.borrow_mut().extend(run.map(|run| (there, run)));
-        // The controller's reconnects were rejected until now. Without a reset it would wait for its full reconnect
-        // delay, which exceeds the mirror's grace window.
-        let connection = json!({ "name": controller(there, serving.epoch) });
-        self.call(serving.machine, "bdev_nvme_reset_controller", connection).await.map(drop).map_err(|e| describe(&e))
-    }
-
-    /// Closes the volume cleanly.
-    ///
-    /// # Errors
-    /// Fails if the engine does not close it.
-    pub async fn close(&self, serving: &Serving) -> Result<(), CallError> {
-        self.call(serving.machine, "addax_mirror_close", json!({ "name": MIRROR })).await.map(drop)
     }
 }
-
-/// Time after the last fault within which the volume must have recovered.
-pub const RECOVERY_TIMEOUT_NS: Nanos = 120 * NANOS_PER_S;

@@ -119,40 +119,34 @@ impl Run {
     }
 
     fn engine(&self) -> Result<usize, String> {
-        Ok(self.serving.borrow().as_ref().ok_or("no engine serves the volume")?.machine)
-    }
-
-    async fn call(&self, machine: usize, method: &str, params: Value) -> Result<Value, String> {
-        self.site
-            .call(&self.core, machine, method, params)
-            .await
-            .map_err(|error| format!("machine {machine}: {error:?}"))
+        Ok(self.serving_engine()?.machine)
     }
 
     /// Moves a replica's data into a snapshot. The mirror does not need to know.
     async fn take_snapshot(&self, machine: usize) -> Result<Value, String> {
-        self.call(machine, "bdev_lvol_snapshot", json!({ "lvol_name": DATA, "snapshot_name": "parent" })).await
+        self.volume.call(machine, "bdev_lvol_snapshot", json!({ "lvol_name": DATA, "snapshot_name": "parent" })).await
     }
 
     /// Like an agent that finds no other holder, this accepts the loss of each bad sector that stops the merge.
     async fn delete_snapshot(&self, machine: usize) -> Result<Value, String> {
-        let delete = || self.call(machine, "bdev_lvol_delete", json!({ "name": "store/parent" }));
+        let delete = || self.volume.call(machine, "bdev_lvol_delete", json!({ "name": "store/parent" }));
         for _ in 0..64 {
             if let Ok(deleted) = delete().await {
                 return Ok(deleted);
             }
             let everything = json!({ "lvol_name": "store/parent", "offset": 0, "length": u64::MAX });
-            self.call(machine, "addax_lvol_accept_loss", everything).await?;
+            self.volume.call(machine, "addax_lvol_accept_loss", everything).await?;
         }
         delete().await
     }
 
     async fn integrity(&self) -> Result<Value, String> {
-        Ok(self.call(self.engine()?, "addax_mirror_get", json!({ "name": MIRROR })).await?[0]["integrity"].take())
+        Ok(self.volume.call(self.engine()?, "addax_mirror_get", json!({ "name": MIRROR })).await?[0]["integrity"]
+            .take())
     }
 
     async fn scrub(&self) -> Result<(), String> {
-        self.call(self.engine()?, "addax_mirror_scrub_begin", json!({ "name": MIRROR })).await?;
+        self.volume.call(self.engine()?, "addax_mirror_scrub_begin", json!({ "name": MIRROR })).await?;
         loop {
             let integrity = self.integrity().await?;
             if integrity["corrupted"] == true {

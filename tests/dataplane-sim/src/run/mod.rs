@@ -8,8 +8,10 @@
 //! is reported as rolled back, and hosts are rejected only when every in-sync replica has lost its cache.
 //! Every fourth seed begins with the loss of the engine's node, and the open elsewhere must take at most [`OPEN_NS`].
 //! Every eighth begins with the loss of the membership store and a replica, which may pause hosts for [`PAUSE_NS`].
+//! Every fourth begins with a scenario of the engine owner, and every seed has faults of agents and their state files.
 
 mod bad_sectors;
+mod owner;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,6 +20,7 @@ use std::rc::Rc;
 use addax_engine::bdev::IoOp;
 use addax_engine::reactor::Core;
 use addax_engine::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
+use engine_rpc::LegState;
 use mirror_core::{Config, ConfigNumber, EngineIncarnation, Epoch, Lineage, ReplicaId};
 use mirror_sim::Rng;
 
@@ -25,9 +28,10 @@ use crate::disk::{BLOCK_BYTES, Failure, FaultCounts};
 use crate::host::Hosts;
 use crate::membership_store::{MEMBERSHIP_STORE, MembershipStore};
 use crate::neighbor::{NEIGHBOR, Neighbor};
+use crate::node::Task;
 use crate::replica::{Replica, name};
 use crate::site::{Fleet, Order, Site};
-use crate::volume::{RECOVERY_TIMEOUT_NS, Serving, Volume};
+use crate::volume::{Engine, RECOVERY_TIMEOUT_NS, Serving, Volume};
 
 pub(crate) const REPLICAS: std::ops::RangeInclusive<usize> = 1..=3;
 const HOSTS: [usize; 2] = [4, 5];
@@ -49,6 +53,10 @@ pub struct Outcome {
     pub commands: u64,
     pub errors: u64,
     pub openings: u64,
+    /// Mirrors that were reopened from the engine log.
+    pub reopens: u64,
+    /// Mirrors that a restarted agent has adopted.
+    pub adoptions: u64,
     pub faults: u64,
     pub drives: FaultCounts,
     /// Simulated duration of the run.
@@ -60,6 +68,8 @@ impl std::ops::AddAssign for Outcome {
         self.commands += other.commands;
         self.errors += other.errors;
         self.openings += other.openings;
+        self.reopens += other.reopens;
+        self.adoptions += other.adoptions;
         self.faults += other.faults;
         self.drives += other.drives;
         self.took_ns += other.took_ns;
@@ -73,6 +83,8 @@ pub enum Part {
     LoneDisk,
     /// The volume with unreadable sectors, but without the random faults before them.
     BadSectors,
+    /// One scenario of the engine owner, without the random faults after it.
+    Owner,
     /// The volume with all of its faults.
     Volume,
 }
@@ -89,7 +101,7 @@ enum Fault {
     Reset(usize, usize),
     /// A disk does not respond.
     Hang(usize),
-    /// The volume is opened on the given machine, whether or not its engine is still running.
+    /// The volume is requested on the given machine, whether or not its engine is still running.
     Move(usize),
     /// A disk fails one request.
     Fail(usize, Failure),
@@ -137,9 +149,9 @@ struct Run {
     serving: RefCell<Option<Serving>>,
     /// The machine that should serve the volume.
     wanted: Cell<usize>,
-    moves: Cell<bool>,
-    /// Machines that have lost power.
-    lost_power: RefCell<BTreeSet<usize>>,
+    /// Whether the manager moves the volume when its data plane is down, instead of waiting for the restart.
+    fails_over: Cell<bool>,
+    manager: RefCell<Option<Task>>,
     outcome: Cell<Outcome>,
     end: RefCell<Option<Result<(), String>>>,
 }
@@ -181,7 +193,7 @@ pub fn run(seed: u64, trace: bool, broken: Option<Broken>, only: Option<Part>) -
     for part in only.map_or(vec![Part::LoneDisk, Part::Volume], |part| vec![part]) {
         outcome += match part {
             Part::LoneDisk => crate::lone_disk::run(seed, trace)?,
-            Part::BadSectors | Part::Volume => run_volume(seed, trace, broken, part)?,
+            Part::BadSectors | Part::Owner | Part::Volume => run_volume(seed, trace, broken, part)?,
         };
     }
     Ok(outcome)
@@ -207,8 +219,8 @@ fn run_volume(seed: u64, trace: bool, broken: Option<Broken>, part: Part) -> Res
         hosts: Rc::new(Hosts::new(HOSTS, (MIB << 20) / BLOCK_BYTES as u64)),
         serving: RefCell::default(),
         wanted: Cell::new(1),
-        moves: Cell::new(false),
-        lost_power: RefCell::default(),
+        fails_over: Cell::new(!seed.is_multiple_of(5)),
+        manager: RefCell::default(),
         outcome: Cell::default(),
         end: RefCell::default(),
     });
@@ -223,11 +235,13 @@ fn run_volume(seed: u64, trace: bool, broken: Option<Broken>, part: Part) -> Res
             core.spawn(Rc::clone(&run).run_neighbor(machine, seed));
         }
     }
-    core.spawn(Rc::clone(&run).manage());
+    core.spawn(crate::agent::supervise(Rc::clone(&run.volume)));
+    run.manager.replace(Some(Task::spawn(&core, Rc::clone(&run).manage())));
     core.spawn(Rc::clone(&run).play(seed, part));
-    let ended = Rc::clone(&run);
-    fleet.run(NODE_LEASE_NS + OPEN_NS + FAULTS_NS + 2 * RECOVERY_TIMEOUT_NS, move || ended.end.borrow().is_some())?;
-    let end = run.end.borrow_mut().take().unwrap_or(Ok(()));
+    let checks = &run.volume.checks;
+    let has_ended = || run.end.borrow().is_some() || checks.violation.borrow().is_some();
+    fleet.run(NODE_LEASE_NS + OPEN_NS + FAULTS_NS + 2 * RECOVERY_TIMEOUT_NS, has_ended)?;
+    let end = checks.violation.take().map(Err).or(run.end.take()).unwrap_or(Ok(()));
     let took_ns = site.network.now();
     for machine in 1..MACHINES {
         run.count(|outcome| outcome.drives += site.disk_image(machine).counts());
@@ -238,6 +252,8 @@ fn run_volume(seed: u64, trace: bool, broken: Option<Broken>, part: Part) -> Res
         took_ns,
         commands: run.hosts.commands.get(),
         errors: run.hosts.errors.get(),
+        reopens: checks.reopens.get(),
+        adoptions: checks.adoptions.get(),
         ..run.outcome.get()
     })
 }
@@ -262,60 +278,59 @@ impl Run {
         }
     }
 
-    /// Ensures that an engine serves the volume.
+    /// Requests the volume on the wanted machine, and connects the hosts to its exports. Other agents are not notified.
     async fn manage(self: Rc<Self>) {
-        while !self.volume.replicas.values().all(Replica::is_formatted) {
+        let volume = &self.volume;
+        while !volume.replicas.values().all(Replica::is_formatted) {
             self.core.sleep(10 * NANOS_PER_MS).await;
         }
+        let mut restarted: BTreeSet<String> = BTreeSet::new();
         loop {
-            let serving = self.serving.borrow().clone();
-            let well = match &serving {
-                Some(serving) if !self.moves.get() => self.volume.state(serving).await.is_some(),
-                _ => false,
+            volume.tick(20 * NANOS_PER_MS).await;
+            if self.fails_over.get() && self.site.process(self.wanted.get()).is_none() {
+                self.wanted.set(self.wanted.get() % 3 + 1);
+            }
+            let node = &volume.nodes[&self.wanted.get()];
+            let Some(serving) = self.current_export() else {
+                let needs_request = node.is_idle.get() || node.exported.borrow().is_some();
+                if needs_request && volume.reaches_agent(MEMBERSHIP_STORE, self.wanted.get()) {
+                    node.must_open.set(true);
+                }
+                continue;
             };
-            if !well {
-                self.moves.set(false);
-                self.serving.borrow_mut().take();
-                let serving = self.volume.open(self.wanted.get()).await;
-                match serving {
-                    Ok(serving) => self.serve(serving).await,
+            if serving.denied.iter().any(|host| !restarted.contains(host)) {
+                self.serving.take();
+                self.hosts.restart(&self.core, &self.site).await;
+                restarted.extend(serving.denied);
+                volume.host.set(volume.host.get() + 1);
+            } else if serving.host == volume.host.get() && self.serving.borrow().as_ref() != Some(&serving) {
+                self.serving.take();
+                self.count(|outcome| outcome.openings += 1);
+                match self.hosts.attach(&self.core, &self.site, &serving).await {
+                    Ok(()) => *self.serving.borrow_mut() = Some(serving),
                     Err(error) => {
-                        self.site.log_event(|| format!("not opened: {error}"));
-                        self.wanted.set(self.wanted.get() % 3 + 1);
+                        self.site.log_event(|| format!("hosts cannot attach {:?}: {error:?}", serving.engine));
+                        self.core.sleep(100 * NANOS_PER_MS).await;
                     }
                 }
             }
-            self.core.sleep(100 * NANOS_PER_MS).await;
         }
     }
 
-    async fn serve(self: &Rc<Self>, serving: Serving) {
-        self.count(|outcome| outcome.openings += 1);
-        let spared = serving.members.iter().find(|machine| {
-            !self.lost_power.borrow().contains(machine) && self.site.count_cache_losses(**machine) == 0
-        });
-        if let Some(machine) = spared.filter(|_| serving.hosts_must_detach) {
-            self.end.borrow_mut().get_or_insert(Err(format!("hosts are refused although r{machine} kept its cache")));
-        }
-        let updates = Rc::clone(&self.volume);
-        let maintained = Rc::clone(&self.volume);
-        let released = Rc::clone(&self.volume);
-        let for_release = serving.clone();
-        self.core.spawn(async move { released.release_updates(for_release).await });
-        let for_updates = serving.clone();
-        let maintenance_serving = serving.clone();
-        self.core.spawn(async move { updates.serve_updates(for_updates).await });
-        self.core.spawn(async move { maintained.maintain_replicas(maintenance_serving).await });
-        match self.hosts.attach(&self.core, &self.site, &serving).await {
-            Ok(()) => *self.serving.borrow_mut() = Some(serving),
-            Err(error) => self.site.log_event(|| format!("hosts cannot attach {}: {error:?}", serving.instance)),
-        }
+    /// Returns the export on the wanted machine, unless the membership record has superseded it.
+    fn current_export(&self) -> Option<Serving> {
+        let exported = self.volume.nodes[&self.wanted.get()].exported.borrow().clone();
+        exported.filter(|serving| serving.engine.epoch == self.volume.membership_store.record().epoch.0)
+    }
+
+    /// Returns the engine that the hosts use.
+    fn serving_engine(&self) -> Result<Engine, String> {
+        Ok(self.serving.borrow().clone().ok_or("no engine serves the volume")?.engine)
     }
 
     async fn play(self: Rc<Self>, seed: u64, part: Part) {
         let end = self.run_scenario(seed, part).await;
-        let alarm = self.volume.false_alarm.borrow_mut().take();
-        self.end.borrow_mut().get_or_insert(end.and(alarm.map_or(Ok(()), Err)));
+        self.end.borrow_mut().get_or_insert(end);
     }
 
     async fn run_scenario(self: &Rc<Self>, seed: u64, part: Part) -> Result<(), String> {
@@ -323,12 +338,19 @@ impl Run {
         while self.serving.borrow().is_none() {
             self.core.sleep(10 * NANOS_PER_MS).await;
         }
+        let clients = if part == Part::Owner { 1 } else { CLIENTS };
         for machine in HOSTS {
             let there = self.site.process(machine).ok_or("a host's engine does not run")?.app.core().clone();
-            for client in 0..CLIENTS {
+            for client in 0..clients {
                 let rng = Rng::salted(seed.rotate_left(17) ^ client ^ ((machine as u64) << 8));
                 there.spawn(Rc::clone(&self.hosts).client(machine, there.clone(), rng));
             }
+        }
+        if part == Part::Owner {
+            self.run_owner_scenario(seed).await?;
+            self.wait_until_in_sync().await?;
+            self.stop_hosts().await;
+            return self.verify_hosts().await;
         }
         if part == Part::Volume {
             self.inject_random_faults(seed, &mut rng).await?;
@@ -348,10 +370,12 @@ impl Run {
             0 => self.lose_membership_store().await?,
             1 | 5 => self.power_cycle_engine().await,
             2 => self.fail_over(NODE_LEASE_NS).await?,
+            3 | 7 => self.run_owner_scenario(seed / 12).await?,
             6 => self.fail_over(NANOS_PER_S / 2).await?,
             _ => {}
         }
         let until = self.core.now() + FAULTS_NS;
+        self.core.spawn(Rc::clone(self).inject_agent_faults(rng.fork(), until));
         let mut last_end = until;
         while self.core.now() < until {
             self.volume.replicas.values().try_for_each(Replica::check_store)?;
@@ -409,7 +433,7 @@ impl Run {
     /// engine can read from its local replica until its read lease expires. The random faults are too short for that.
     async fn fail_over(&self, delay: Nanos) -> Result<(), String> {
         self.core.sleep(NANOS_PER_S).await;
-        let old = self.wanted.replace(self.wanted.get() % 3 + 1);
+        let old = self.wanted.get();
         let partition = |apart| {
             for other in REPLICAS.chain([MEMBERSHIP_STORE]).filter(|other| *other != old) {
                 self.site.network.cut(old, other, apart);
@@ -421,8 +445,8 @@ impl Run {
         let clock = || self.core.now() - self.volume.membership_store.held_ns.get();
         let deadline = clock() + delay + OPEN_NS;
         self.core.sleep(delay).await;
-        self.moves.set(true);
-        while self.serving.borrow().as_ref().is_none_or(|serving| serving.machine == old) {
+        self.wanted.set(old % 3 + 1);
+        while self.serving.borrow().as_ref().is_none_or(|serving| serving.engine.machine == old) {
             if clock() > deadline {
                 return Err(format!("the failover from machine {old} took more than {} s", OPEN_NS / NANOS_PER_S));
             }
@@ -439,7 +463,9 @@ impl Run {
         match fault {
             Fault::Kill(machine) | Fault::PowerOff(machine) => {
                 let order = if matches!(fault, Fault::Kill(_)) { Order::Kill } else { Order::PowerOff };
-                self.lost_power.borrow_mut().extend(matches!(fault, Fault::PowerOff(_)).then_some(machine));
+                if order == Order::PowerOff {
+                    self.volume.nodes[&machine].lose_power(self.core.now() + NANOS_PER_MS);
+                }
                 self.site.order(machine, order);
                 self.core.sleep(lasts).await;
                 self.site.order(machine, Order::Start);
@@ -452,10 +478,7 @@ impl Run {
             }
             Fault::Reset(one, other) if other != MEMBERSHIP_STORE => self.site.network.reset(one, other),
             Fault::Hang(machine) => self.site.disk_image(machine).hang_until(self.core.now() + lasts),
-            Fault::Move(machine) => {
-                self.wanted.set(machine);
-                self.moves.set(true);
-            }
+            Fault::Move(machine) => self.wanted.set(machine),
             Fault::Fail(machine, failure) => self.site.disk_image(machine).fail_next(failure),
             Fault::FailNeighbor(machine) => {
                 self.site.disk_image(machine).fail_next(Failure::Flush);
@@ -472,17 +495,19 @@ impl Run {
         loop {
             self.volume.replicas.values().try_for_each(Replica::check_store)?;
             let record = self.volume.membership_store.record();
-            let serving = self.serving.borrow().clone();
+            let serving = self.current_export().filter(|export| self.serving.borrow().as_ref() == Some(export));
             let mirror = match &serving {
-                Some(serving) => self.volume.state(serving).await,
+                Some(serving) => self.volume.state(&serving.engine).await,
                 None => None,
             };
-            let equal =
-                mirror.as_ref().is_some_and(|mirror| mirror["inherited_regions"] == 0 && mirror["caught_up"] == true);
-            let mut is_stable =
-                !self.moves.get() && mirror.as_ref().is_some_and(|mirror| mirror["pending_update"].is_null());
-            for (index, replica) in self.volume.replicas.values().enumerate() {
-                is_stable &= mirror.as_ref().is_some_and(|mirror| mirror["legs"][index]["state"] != "lost")
+            let equal = mirror.as_ref().is_some_and(|mirror| mirror.inherited_regions == 0 && mirror.caught_up);
+            let mut is_stable = mirror.as_ref().is_some_and(|mirror| {
+                mirror.pending_update.is_none() && mirror.legs.iter().all(|leg| leg.state != LegState::Lost)
+            });
+            for (machine, replica) in &self.volume.replicas {
+                let node = &self.volume.nodes[machine];
+                is_stable &= (node.is_idle.get() || *machine == self.wanted.get())
+                    && !node.must_open.get()
                     && replica.incarnation(&self.site).is_some()
                     && !replica.has_lost_cache(&self.core, &self.site).await;
             }
@@ -490,7 +515,7 @@ impl Run {
                 return Ok(());
             }
             if self.core.now() > limit {
-                return Err(format!("not healed: {record:?}, {}", mirror.unwrap_or_default()));
+                return Err(format!("not healed: {record:?}, {mirror:?}"));
             }
             self.core.sleep(100 * NANOS_PER_MS).await;
         }
@@ -510,8 +535,8 @@ impl Run {
 
     /// Closes the volume and compares the replicas.
     async fn equal(&self) -> Result<(), String> {
-        let serving = self.serving.borrow().clone().ok_or("nobody serves the volume")?;
-        self.volume.close(&serving).await.map_err(|error| format!("not closed: {error:?}"))?;
+        self.manager.take();
+        self.volume.close(self.serving_engine()?.machine).await;
         let mut first: Option<Vec<u8>> = None;
         for (machine, replica) in &self.volume.replicas {
             let bytes = replica.contents(&self.site).await.map_err(|error| format!("{error:?}"))?;

@@ -1,7 +1,9 @@
-//! The simulator finds an injected bug for each clause of rule 35 that the data plane implements.
+//! The simulator finds an injected bug for each clause of rule 35 that the data plane implements, and
+//! the injected bugs of the engine owner.
 //!
 //! A release build has no injected bugs, so these tests run the short parts of a seed in their own process.
 
+use addax_owner::injected::Bug as OwnerBug;
 use dataplane_sim::Part;
 use lvol_core::injected::{self, Bug};
 use mirror_core::InjectedBug;
@@ -49,4 +51,9 @@ found! {
     a_stale_replica_is_the_source_of_a_repair: BadSectors, InjectedBug::Rule35RepairFromAnyReplica.plant();
     a_rebuild_copies_a_lost_block_as_zeroes: BadSectors, InjectedBug::Rule35LostBecomesZeroes.plant();
     a_lost_block_stops_a_rebuild: BadSectors, InjectedBug::Rule35LostStopsRebuild.plant();
+    the_owner_takes_over_without_a_request: Owner, OwnerBug::UnrequestedTakeover.plant();
+    the_owner_sends_an_unlogged_update: Owner, OwnerBug::UpdateNotSaved.plant();
+    the_owner_loses_the_count_of_reopens: Owner, OwnerBug::ReopensLostWithLog.plant();
+    the_owner_admits_hosts_after_a_power_loss: Owner, OwnerBug::HostsNotDenied.plant();
+    the_owner_records_facts_on_one_replica: Owner, OwnerBug::FactsOnOneReplica.plant();
 }
