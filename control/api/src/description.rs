@@ -111,3 +111,26 @@ impl VolumeDescription {
         serde_json::to_string(self).unwrap_or_default()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    /// Replica labels embed the API's `VolumeSpec`. If a change to the API fails this test, keep reading this form.
+    #[test]
+    fn the_spec_in_existing_labels_stays_readable() {
+        let stored = json!({
+            "size": 1 << 30, "backingImage": "image", "numberOfReplicas": 5, "frontend": "nbd", "socketOwner": "qemu",
+            "reservations": true, "minInSync": 2, "writeThrough": true, "sectorSize": 512, "engineImage": "engine",
+            "nodeSelector": ["rack"], "diskSelector": ["ssd"], "snapshotMaxCount": 7, "snapshotMaxSize": 1 << 29,
+            "replicaZoneSoftAntiAffinity": false, "replicaDiskSoftAntiAffinity": false, "offlineReplicaRebuilding": true,
+        });
+        let description = VolumeDescription::parse(&json!({ "spec": stored }).to_string());
+        let written: Value = serde_json::from_str(&description.to_json()).unwrap();
+        for (field, value) in stored.as_object().unwrap() {
+            assert_eq!(written["spec"][field], *value, "{field}");
+        }
+    }
+}
