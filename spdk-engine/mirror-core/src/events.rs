@@ -531,8 +531,8 @@ pub enum StopReason {
         /// The replica's leg.
         leg: LegId,
     },
-    /// A close needs a replica that may not be ejected: the last in-sync replica could not flush, or half or more are
-    /// unreachable (rule 34). The record stays unclean.
+    /// A close needs a replica that may not be ejected: the last in-sync replica could not flush, half or more are
+    /// unreachable (rule 34), or the in-sync set is at its minimum. The record stays unclean.
     CloseFailed {
         /// The leg.
         leg: LegId,

@@ -393,6 +393,7 @@ impl Mirror {
             .chain(self.checkpoints.due)
             .chain(self.verification_deadline())
             .chain(self.verdict_deadlines())
+            .chain(self.blocked_close_ends_at())
             // An expired deadline can remain, such as that of a lost replica that may not leave. Waking up for it would
             // spin.
             .filter(|at| *at > now)

@@ -28,12 +28,12 @@
 
 use std::collections::BTreeSet;
 
-use crate::events::{Action, DropReason, Event, Nanos, Op, StopReason};
+use crate::events::{Action, DropReason, Event, Nanos, Op};
 use crate::io::host::{HostOp, Stage};
 use crate::membership::record::ReplicaId;
+use crate::mirror::Mirror;
 use crate::mirror::legs::{Leg, LegMask, Link, Role};
 use crate::mirror::params::Settings;
-use crate::mirror::{Lifecycle, Mirror};
 
 /// The decision that ends a wait without moving the volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
@@ -219,23 +219,12 @@ impl Mirror {
     }
 
     /// Returns the time at which a close stops waiting for a verdict.
-    fn close_gives_up_at(&self) -> Option<Nanos> {
+    pub(crate) fn close_gives_up_at(&self) -> Option<Nanos> {
         let wait = self.verdicts.wait.as_ref()?;
-        let needs_legs =
-            matches!(self.life, Lifecycle::Draining | Lifecycle::ClosingFlush { .. } | Lifecycle::ClosingMeta);
         // The verdict may still allow a clean close. A volume that can move must not wait for that, since it gets none.
         let is_undecided = (wait.verdict.is_none() && !self.settings.movable) || self.ejects_for_host();
         let patience = if is_undecided { self.options.grace_long_ns } else { 0 };
-        (needs_legs && self.awaits_verdict()).then(|| self.verdicts.since.saturating_add(patience))
-    }
-
-    /// Stops the mirror if a close could complete only by an ejection that rule 34 forbids.
-    pub(crate) fn give_up_close(&mut self, now: Nanos, out: &mut Vec<Action>) {
-        if self.close_gives_up_at().is_some_and(|at| at <= now)
-            && let Some(leg) = self.verdicts.legs.iter().next()
-        {
-            self.stop(StopReason::CloseFailed { leg }, out);
-        }
+        (self.close_needs_legs() && self.awaits_verdict()).then(|| self.verdicts.since.saturating_add(patience))
     }
 
     /// Returns the times at which a wait may begin, a reprieve ends, or a close may give up.

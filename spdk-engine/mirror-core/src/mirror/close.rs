@@ -12,10 +12,11 @@
 //! checkpoint, and has recovered or left the in-sync set by the end of the flush, the close returns to `Draining`.
 //!
 //! *Failures.* A replica that cannot flush is first removed by a membership update. If it is the last in-sync replica,
-//! the mirror stops and the record stays unclean.
+//! the mirror stops and the record stays unclean. The same happens if the close still waits for replicas that may not
+//! be ejected after the long grace window. The commands that the mirror holds then fail (rule 37).
 
 use super::{Lifecycle, Mirror};
-use crate::events::{Action, BlockRange, DropReason, LegError, LegId, Op, Payload, StopReason, UpdateReason};
+use crate::events::{Action, BlockRange, DropReason, LegError, LegId, Nanos, Op, Payload, StopReason, UpdateReason};
 use crate::membership::record::Config;
 use crate::mirror::legs::{Leg, LegMask, Owner, Role};
 
@@ -77,6 +78,32 @@ impl Mirror {
             self.meta.closing = self.inherited_left() == 0 && !self.hosts_must_detach;
             self.meta.outdate();
             self.rescan = true;
+        }
+    }
+
+    /// Returns the time at which a close stops waiting for in-sync replicas that may not be ejected.
+    pub(crate) fn blocked_close_ends_at(&self) -> Option<Nanos> {
+        let is_blocked = (self.all_lost || self.frozen) && self.close_needs_legs();
+        is_blocked.then(|| self.close_began.saturating_add(self.options.grace_long_ns))
+    }
+
+    /// Whether a close has begun, and cannot complete without the replicas.
+    pub(crate) fn close_needs_legs(&self) -> bool {
+        matches!(self.life, Lifecycle::Draining | Lifecycle::ClosingFlush { .. } | Lifecycle::ClosingMeta)
+    }
+
+    /// Stops the mirror if a close could complete only by an ejection that rule 6 or rule 34 forbids.
+    pub(crate) fn give_up_close(&mut self, now: Nanos, out: &mut Vec<Action>) {
+        if !self.close_needs_legs() {
+            return; // The usual case.
+        }
+        let is_due = |deadline: Option<Nanos>| deadline.is_some_and(|at| at <= now);
+        let hung = self.stragglers.unresponsive;
+        let members = self.legs.iter().filter(|leg| leg.role == Role::Member);
+        let awaited = members.min_by_key(|leg| leg.is_sendable() && !hung.contains(leg.id)).map(|leg| leg.id);
+        if let Some(leg) = awaited.filter(|_| is_due(self.blocked_close_ends_at()) || is_due(self.close_gives_up_at()))
+        {
+            self.stop(StopReason::CloseFailed { leg }, out);
         }
     }
 

@@ -116,6 +116,8 @@ pub struct Mirror {
     pub(crate) revert: Option<Revert>,
     pub(crate) expansion: Option<Expansion>,
     pub(crate) life: Lifecycle,
+    /// Time at which the close was requested, if it was.
+    close_began: Nanos,
     /// No in-sync replica is certain to hold every acknowledged write, and hosts that may have seen the lost writes are
     /// still attached.
     pub(crate) hosts_must_detach: bool,
@@ -222,6 +224,7 @@ impl Mirror {
             revert: None,
             expansion: None,
             life: Lifecycle::Running,
+            close_began: 0,
             hosts_must_detach: params.hosts_must_detach,
             settings: Settings::default(),
             now: 0,
@@ -304,6 +307,7 @@ impl Mirror {
                     self.close_snapshot(out);
                     self.scrub.end();
                     self.life = Lifecycle::Draining;
+                    self.close_began = now;
                     self.retry_full_meta();
                     self.checkpoints.wanted = true;
                 }

@@ -235,3 +235,25 @@ fn rule_34_a_replica_that_returns_after_its_ejection_was_sent_does_not_end_the_w
     assert!(wait(&b).is_some());
     assert_eq!(b.log.latest().in_sync, set(&["a", "b"]));
 }
+
+#[test]
+fn rule_37_a_close_that_cannot_drain_ends_unclean_and_acknowledges_nothing() {
+    for (members, minimum, lost) in [(1, 1, 1), (2, 1, 2), (2, 2, 1), (3, 3, 1)] {
+        let mut b = Bench::automatic(params(&THREE[..members], &[], minimum));
+        let write = b.write(0, 1);
+        (0..lost).for_each(|leg| b.lose(leg));
+        b.settle_io();
+        pass(&mut b, 1000);
+        if wait(&b).is_some() {
+            b.decide(Verdict::Eject);
+        }
+        b.input(Input::Close);
+        b.settle_io();
+        pass(&mut b, 9_999);
+        assert_eq!(b.stopped, None, "the replicas may still return");
+        pass(&mut b, 1);
+        assert!(matches!(b.stopped, Some(StopReason::CloseFailed { .. })), "{lost} of {members} are lost");
+        assert_eq!(b.result_of(write), Some(Err(HostError::PathGone)));
+        assert!(!b.core.config().clean);
+    }
+}

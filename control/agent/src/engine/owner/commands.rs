@@ -310,11 +310,11 @@ impl Owner {
             Phase::Open(open) => {
                 frontend::leave(&open.plane, &self.desired, self.context.data_address).await;
                 let done = open.device.client.addax_mirror_close(&open.device.name, CLOSE_DEADLINE).await;
-                let is_closed = |found: &Option<MirrorStatus>| {
-                    found.as_ref().is_some_and(|found| found.state == MirrorState::Closed)
-                };
-                if let Err(error) = done.map_err(AgentError::from)
-                    && !open.device.get().await.is_ok_and(|found| is_closed(&found))
+                let has_begun =
+                    |found: Option<MirrorStatus>| found.is_none_or(|found| found.state != MirrorState::Open);
+                let failure = done.err().map(AgentError::from);
+                if let Some(error) = failure.clone()
+                    && !open.device.get().await.is_ok_and(has_begun)
                 {
                     // The export may be gone and the final membership update in progress, so reread the device's state.
                     open.unexported = Some(format!("the volume could not be closed: {error}"));
@@ -326,6 +326,11 @@ impl Owner {
                 // update that would include them.
                 checkpoints::record(&self.desired.volume, &open.device, &*self.context.membership_store, &self.log)
                     .await;
+                if let Some(error) = failure {
+                    // Deleting the mirror fails the commands that it holds, for which the frontend would wait (rule 37).
+                    tracing::warn!(volume = %self.desired.volume, %error, "abandoning the clean close");
+                    open.device.client.addax_mirror_delete(&open.device.name).await?;
+                }
                 open.release();
                 self.mark_closed();
             }

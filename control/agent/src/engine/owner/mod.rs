@@ -76,8 +76,8 @@ use crate::state::{AccessPolicy, DesiredEngine, DesiredMember};
 use crate::supervise::process::ProcessId;
 use crate::supervise::{Plane, PlaneStatus};
 
-/// Deadline of closing a mirror: drain, flush, and the final membership update.
-const CLOSE_DEADLINE: Duration = Duration::from_secs(60);
+/// Deadline of closing a mirror: drain, flush, and the final membership update. After it, the close is unclean.
+const CLOSE_DEADLINE: Duration = Duration::from_secs(45);
 /// Deadline of removing a leg, which needs a membership update.
 const REMOVE_DEADLINE: Duration = Duration::from_secs(20);
 /// Backoff for reconnecting lost legs and rebuild targets without a leg.

@@ -783,6 +783,21 @@ async fn volume_is_served_again_or_reopened_after_a_failed_close() {
 }
 
 #[tokio::test]
+async fn rule_37_a_close_that_times_out_ends_as_an_unclean_close() {
+    let cluster = cluster(1).await;
+    cluster.open(0).await;
+    let node = &cluster.nodes[0];
+    {
+        let mut state = node.plane.state.lock().unwrap();
+        state.mirrors.get_mut("v.v").unwrap().state = "closing".to_owned();
+        state.failing.insert("addax_mirror_close".to_owned(), (-110, "Connection timed out".to_owned()));
+    }
+    node.services.engines.stop("v").await.unwrap();
+    assert!(node.plane.state.lock().unwrap().mirrors.is_empty());
+    assert!(!cluster.membership_store.get("v").unwrap().clean);
+}
+
+#[tokio::test]
 async fn replicas_are_added_removed_and_detached() {
     let cluster = cluster(3).await;
     cluster.membership_store.put("v", record(&NAMES[..2]));
