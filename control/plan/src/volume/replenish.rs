@@ -14,6 +14,7 @@
 //!   (rule 27).
 //! - A replica that fails repeatedly is [held back](hold_back), unless the volume needs it for a majority and cannot
 //!   replace it (rule 34).
+//! - While no in-sync replica is readable, no replica is created, rebuilt or removed (rule 37).
 //! - Quarantined replicas (`status.quarantined`) are not used, awaited or removed.
 //!
 //! *Failures.* A failed rebuild is retried a few times with a growing backoff; then the replica is replaced. A new
@@ -23,6 +24,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use addax_api::engine::Mode;
 use addax_api::placement::DataLocality;
 use addax_api::volume::{CONDITION_REDUNDANT, VolumeConfig};
 use addax_api::{DesiredState, InstanceState, LABEL_NODE, Replica, ReplicaAddress, ReplicaSpec, ResourceExt, name};
@@ -53,7 +55,7 @@ const SLOT_POLL_SECONDS: i64 = 5;
 
 /// Creates missing replicas and removes surplus ones.
 pub(crate) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
-    if !serving(pass) {
+    if !serving(pass) || !has_source(pass, config) {
         return;
     }
     let wanted = pass.new.spec.number_of_replicas as usize;
@@ -73,6 +75,12 @@ pub(crate) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     } else if let Some(place) = find_place(pass, config, used) {
         make(pass, vec![InitialReplica::empty(place)]);
     }
+}
+
+/// Whether the engine can read an in-sync replica.
+fn has_source(pass: &Pass<'_>, config: &VolumeConfig) -> bool {
+    let is_connected = |replica: &Replica| pass.mode(replica).is_none_or(|mode| mode.mode != Mode::LOST);
+    pass.in_sync(config).any(|replica| pass.is_readable(replica) && is_connected(replica))
 }
 
 /// Whether the replica is in sync, or is becoming in sync, and is not leaving.
@@ -255,7 +263,7 @@ pub(crate) fn choose_rebuild(
     let incoming = balance::incoming(pass, config);
     let wanted = pass.new.spec.number_of_replicas as usize + usize::from(incoming.is_some());
     let mut lacking = wanted.saturating_sub(has);
-    if lacking == 0 {
+    if lacking == 0 || !has_source(pass, config) {
         return;
     }
     let mut candidates: Vec<(u32, bool, String)> = Vec::new();

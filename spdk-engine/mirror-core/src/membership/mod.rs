@@ -484,9 +484,14 @@ impl Mirror {
         Some((next, UpdateReason::AbandonRebuild))
     }
 
+    /// Whether a rebuild may start. Without a source, it would only invalidate the target's contents (rule 37).
+    fn may_start_rebuild(&self) -> bool {
+        self.life == Lifecycle::Running && self.expansion.is_none() && self.legs.iter().any(Leg::is_healthy_member)
+    }
+
     fn plan_start(&self) -> Option<(Config, UpdateReason)> {
         let announced = |l: &&Leg| l.role == Role::Announced && l.eject.is_none();
-        if self.life != Lifecycle::Running || self.expansion.is_some() || !self.legs.iter().any(|l| announced(&l)) {
+        if !self.legs.iter().any(|l| announced(&l)) || !self.may_start_rebuild() {
             return None;
         }
         let mut next = self.next_config();
@@ -521,7 +526,7 @@ impl Mirror {
 
     /// Starts mirroring and copying to announced legs whose replica is recorded in `R`.
     fn begin_announced(&mut self, out: &mut Vec<Action>) {
-        if self.life != Lifecycle::Running || self.expansion.is_some() {
+        if !self.may_start_rebuild() {
             return;
         }
         let recorded = &self.gate.config.rebuilding;

@@ -635,3 +635,19 @@ fn a_frozen_volume_is_healed_under_several_writes_that_failed() {
         assert_eq!(b.result_of(id), Some(Err(HostError::NoSpace)));
     }
 }
+
+#[test]
+fn rule_37_a_rebuild_waits_for_a_source() {
+    let has_started = |b: &Bench| b.has_event(|event| matches!(event, Event::RebuildStarted { .. }));
+    let mut b = Bench::of(&["a"]);
+    b.lose(0);
+    add(&mut b, 1, "b");
+    assert!(b.updates.is_empty());
+    b.back(0);
+    assert_eq!(b.asked().reason, UpdateReason::StartRebuild);
+    b.lose(0);
+    b.commit();
+    assert!(!has_started(&b));
+    b.back(0);
+    assert!(has_started(&b));
+}
