@@ -53,6 +53,11 @@ impl MembershipStore {
         if self.hold {
             return Ok(None);
         }
+        // A clean close repeats the version of the raised record. The API server also compares resource versions, so it
+        // rejects a request that was delayed since the open.
+        if expect.clean && expect.epoch == next.epoch && self.past.last().is_some_and(|last| last.epoch == next.epoch) {
+            return Ok(None);
+        }
         self.record.check_successor(&next).map_err(|e| format!("the arbiter was given an unlawful record: {e}"))?;
         next.keep_checkpoints(&self.record);
         self.past.push(std::mem::replace(&mut self.record, next));

@@ -307,10 +307,15 @@ impl<'a> Run<'a> {
         let attempt = self.attempt;
         let known = self.known.clone();
         let identity = self.identity(config, epoch);
+        // Every clean close records checkpoints, so no mirror has served a clean volume that has none.
+        let is_unused = epoch == 1 || (config.clean && config.checkpoints.is_empty());
+        // With a confirmed checkpoint, the opener detects an emptied replica itself (rule 24).
+        let may_be_emptied = !is_unused && confirmed.is_none() && config.in_sync.contains(&replica);
         let members: Vec<String> = config.in_sync.iter().map(|member| member.as_str().to_owned()).collect();
         self.pending.push(Box::pin(async move {
             let result =
-                promote_and_attach(attempt, &identity, replica.as_str(), (&members, head, confirmed), &known).await;
+                promote_and_attach(attempt, &identity, replica.as_str(), (&members, head, may_be_emptied), &known)
+                    .await;
             OpenInput::Promoted { replica, result }
         }));
     }
@@ -343,15 +348,13 @@ async fn promote_and_attach(
     attempt: &Attempt,
     identity: &Identity,
     replica: &str,
-    (members, head, confirmed): (&[String], DesiredHead, Option<Checkpoint>),
+    (members, head, may_be_emptied): (&[String], DesiredHead, bool),
     known: &Mutex<Known>,
 ) -> Result<ReplicaFacts, PromoteError> {
     // Treat a replica without an address as unreachable rather than unusable, because a manager may send the address
     // while this attempt runs.
     let member = attempt.member(replica).ok_or(PromoteError::Unreachable)?;
-    // The check for an emptied replica is skipped in two cases. In epoch 1, no replica can have held data yet. With a
-    // confirmed checkpoint, the opener detects the rollback itself (rule 24).
-    if identity.epoch > 1 && members.iter().any(|name| name == replica) && confirmed.is_none() {
+    if may_be_emptied {
         check_not_emptied(attempt, identity, &member, members, known).await?;
     }
     // Fence only after the check above, because fencing clears the `fresh` flag that identifies an emptied replica.

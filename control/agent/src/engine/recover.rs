@@ -10,8 +10,8 @@
 //! - The epoch is raised in the membership store first (if there is a record), then on the replicas, and only then are
 //!   superblocks read. An older engine can therefore neither commit a membership update nor write one to a replica that
 //!   was read.
-//! - The raised record is not marked clean until the replicas confirm a clean shutdown, so their write-intent bitmaps
-//!   are consulted whatever happens next.
+//! - A record that may be stale is not marked clean until the replicas confirm a clean shutdown, so their write-intent
+//!   bitmaps are consulted whatever happens next.
 //! - The record, the history entry and the quarantine list change in one update, and only if the record is still the
 //!   one on which the decision was based. Each request is executed at most once.
 //! - An unreachable older engine may still serve reads from unfenced (quarantined or lost) replicas until its read
@@ -551,7 +551,9 @@ impl Work<'_> {
 
     /// Acquires a new epoch for the recovery, which supersedes any current or concurrently opening engine.
     async fn raise(&self, record: &Config, epoch: Epoch) -> Result<Config, AgentError> {
-        let next = Config { epoch, engine_incarnation: self.author.clone(), clean: false, ..record.clone() };
+        // A larger step means that the record may be stale.
+        let clean = record.clean && epoch == record.epoch.next();
+        let next = Config { epoch, engine_incarnation: self.author.clone(), clean, ..record.clone() };
         for _ in 0..UPDATE_ATTEMPTS {
             match self.context.membership_store.swap(&self.request.volume, &record.version(), &next).await {
                 UpdateOutcome::Committed => return Ok(next),

@@ -119,6 +119,11 @@ impl Opener {
         let trusted = superblock.as_ref().is_some_and(|s| self.is_trusted(s, replica, &geometry));
         if let Some(superblock) = superblock.filter(|s| self.is_own(s, replica)) {
             let closed = superblock.state == ReplicaState::ClosedClean;
+            if !closed && self.closed_in.is_some_and(|epoch| epoch < superblock.checkpoint.epoch) {
+                // The record was restored to its state during an open, and that engine has served since (rule 21).
+                self.was_clean = false;
+                self.follows_clean_close = false;
+            }
             self.recorded.insert(replica.clone(), Recorded { instance: superblock.instance.clone(), closed });
             self.superblocks.insert(replica.clone(), superblock);
         }

@@ -86,13 +86,16 @@ impl Opener {
         let stored = self.superblocks.values().filter(|s| s.record.lineage == record.lineage);
         let highest = stored.map(|s| s.record.config_number).fold(record.config_number, Ord::max);
         let is_same = next.in_sync == record.in_sync && next.rebuilding == record.rebuilding;
-        if is_same && !has_rollback && highest == record.config_number {
+        let keeps_number = is_same && !has_rollback && highest == record.config_number;
+        // The flag is cleared before any write is possible, so that a later crash cannot look like a clean close.
+        next.clean = false;
+        if keeps_number && !record.clean {
             self.config = Some(next.clone());
             out.push(OpenAction::Event(OpenEvent::Decided { config: next, dropped }));
             self.ready(out);
             return;
         }
-        next.config_number = highest.next();
+        next.config_number = if keeps_number { highest } else { highest.next() };
         out.push(OpenAction::Event(OpenEvent::Decided { config: next.clone(), dropped }));
         // The sets are committed before `Ready`, so that no I/O completes while an excluded replica is recorded as in
         // sync (rule 15).

@@ -3,7 +3,7 @@
 //!
 //! *Flow.*
 //! ```text
-//! Start ─▶ read record ─▶ CAS epoch g+1, clean=false ─▶ activate S (and R) ─▶ connect ─▶ bitmaps ─▶ CAS sets ─▶ Ready
+//! Start ─▶ read record ─▶ CAS to the next epoch, g+1 ─▶ activate S (and R) ─▶ connect ─▶ bitmaps ─▶ CAS sets ─▶ Ready
 //!              ▲  rejected: record changed  │                  │ retry until enough or timeout
 //!              └────────────────────────────┘                  ▼
 //!                                                            Failed
@@ -12,6 +12,9 @@
 //! membership store. A replica is used only after its activation has ended and drained the sessions of older engines,
 //! so no late write can reach it. Replicas that were not activated are removed from `S` before `Ready`, and therefore
 //! before any I/O completes. A replica outside `S` is never a source.
+//!
+//! A clean record stays clean until the update of the sets, which is then sent even if no set changes. An open that
+//! fails or crashes earlier has written nothing, and leaves the volume clean (rule 37).
 //!
 //! After an unclean shutdown, replicas may differ where writes were in flight. Their write-intent bitmaps identify
 //! these regions (rule 18), and are read only after the activations (see [`bits`], and [`reread`] for retries). The
@@ -135,6 +138,8 @@ pub struct Opener {
     was_clean: bool,
     /// The last engine that may have served I/O recorded a clean close, so the record has all of its ejections.
     follows_clean_close: bool,
+    /// The epoch of the last checkpoint in the record, if the record is clean.
+    closed_in: Option<Epoch>,
     /// The previous owner of the record and all engines before it are known to have terminated.
     follows_dead: bool,
     candidates: BTreeMap<ReplicaId, Candidate>,
@@ -170,6 +175,7 @@ impl Opener {
             short_of: None,
             was_clean: false,
             follows_clean_close: false,
+            closed_in: None,
             follows_dead: false,
             candidates: BTreeMap::new(),
             lease_wait_reported: false,
@@ -240,7 +246,7 @@ impl Opener {
             return ensure(is_early, "no replica is activated before the epoch is committed (rule 15)");
         };
         let is_own = config.engine_incarnation == self.params.engine_incarnation;
-        ensure(is_own && !config.clean, "the raised record names this engine and is not clean (rule 15)")?;
+        ensure(is_own, "the raised record names this engine (rule 15)")?;
         let sets = self.newest.as_ref().unwrap_or(config);
         let are_fenced = self.legs.iter().all(|leg| self.is_promoted(&leg.replica));
         ensure(are_fenced, "only activated replicas are used (rule 13)")?;
@@ -255,6 +261,7 @@ impl Opener {
                 ensure(is_fenced || has_waited, "the open waits for the old engine's read lease (rule 16)")
             }
             Phase::Deciding(cas) => {
+                ensure(!cas.next.clean, "the record is unclean before any write is possible (rule 15)")?;
                 let may_stay = |replica| sets.in_sync.contains(replica) && self.is_promoted(replica);
                 ensure(cas.next.in_sync.iter().all(may_stay), "only activated replicas stay in sync (rule 15)")
             }
@@ -295,9 +302,6 @@ impl Opener {
         let mut next = record.clone();
         next.epoch = record.epoch.next();
         next.engine_incarnation = self.params.engine_incarnation.clone();
-        // The update that raises the epoch also clears `clean`. This happens before any write is possible, so that a
-        // later crash cannot look like a clean close.
-        next.clean = false;
         // The configuration number must stay, or it would hide an ejection that only the superblocks have (rule 33).
         if (1..record.min_in_sync).contains(&self.params.min_in_sync) {
             next.min_in_sync = self.params.min_in_sync;
@@ -305,7 +309,8 @@ impl Opener {
         if let Some(previous) = &self.params.previous {
             next.keep_checkpoints(previous);
         }
-        // Saved now, because the raised record no longer shows whether the last close was clean.
+        let checkpoint_epoch = record.checkpoints.values().map(|checkpoint| checkpoint.epoch).max();
+        self.closed_in = record.clean.then_some(checkpoint_epoch.unwrap_or_default());
         self.was_clean = record.clean;
         self.follows_dead = self.params.dead_engines.contains(&record.engine_incarnation);
         let unserved = self.params.unserved.filter(|v| v.raised == record.epoch);

@@ -13,7 +13,7 @@ fn rule_15_epoch_is_raised_before_any_replica_is_activated() {
     let mut b = Bench::new();
     b.record(clean(&["a", "b"], &[], 1));
     let (_, next) = b.asked().unwrap();
-    assert_eq!((next.epoch, next.engine_incarnation.as_str(), next.clean), (Epoch(6), "e6", false));
+    assert_eq!((next.epoch, next.engine_incarnation.as_str(), next.clean), (Epoch(6), "e6", true));
     assert_eq!(next.config_number, ConfigNumber(10), "no set changed");
     assert!(b.promotes().is_empty());
     b.cas(UpdateOutcome::Committed);
@@ -25,8 +25,11 @@ fn after_a_clean_close_all_promoted_members_stay() {
     let mut b = Bench::raised(&clean(&["a", "b"], &[], 1));
     b.promoted("a", Ok(()));
     b.promoted("b", Ok(()));
-    assert!(b.asked().is_none(), "nothing changed, nothing to update");
-    let params = b.connect();
+    assert!(b.connect_and_read().is_none(), "the record is marked unclean first");
+    let (_, next) = b.asked().unwrap();
+    assert_eq!((next.clean, next.config_number), (false, ConfigNumber(10)));
+    b.cas(UpdateOutcome::Committed);
+    let params = b.ready().unwrap();
     assert_eq!(params.config.in_sync, set(&["a", "b"]));
     assert!(params.legs.iter().all(|l| l.up) && params.legs[1].local);
     assert!(b.opener.is_finished());
@@ -265,7 +268,9 @@ fn a_member_that_was_promoted_but_does_not_connect_is_given_to_the_core_as_lost(
     }
     b.input(OpenInput::Connected { leg: LegId(0), up: true });
     b.advance(2_000 * MS);
-    let params = b.read_empty().unwrap();
+    b.read_empty();
+    b.cas(UpdateOutcome::Committed);
+    let params = b.ready().unwrap();
     let legs: Vec<_> = params.legs.iter().map(|l| (l.replica.as_str(), l.up)).collect();
     assert_eq!(legs, [("a", true), ("b", false)], "a replica of R is added later");
     mirror_core::Mirror::open(params).unwrap();

@@ -161,6 +161,7 @@ fn rule_18_after_a_clean_close_nothing_is_inherited() {
     b.promoted("b", Ok(()));
     b.connect_all();
     (0..2).for_each(|leg| b.bits(leg, Ok(vec![0; 3 * 4096].into())));
+    b.cas(UpdateOutcome::Committed);
     assert!(inherited(&b.ready().unwrap()).is_empty());
 }
 

@@ -265,3 +265,14 @@ fn rule_33_the_owner_does_not_reopen_after_its_close_or_from_an_outdated_log() {
     reach(&mut b, &[stored("a", 1, &["a", "b"])]);
     assert!(matches!(b.failed(), Some(OpenError::StaleRecord { .. })));
 }
+
+#[test]
+fn rule_37_an_interrupted_open_leaves_the_volume_clean_unless_a_replica_was_written_since() {
+    let mut first = Bench::new();
+    first.record(clean(ALL, &[], 1));
+    let (_, raised) = first.asked().unwrap();
+    assert_eq!(open(&raised, &[stored("c", 0, ALL)]).asked().unwrap().1.in_sync, set(&["c"]));
+
+    let written = Superblock { checkpoint: Checkpoint { epoch: raised.epoch, sequence: 1 }, ..stored("c", 0, ALL) };
+    assert!(waits_for_quorum(&open(&raised, &[written])));
+}

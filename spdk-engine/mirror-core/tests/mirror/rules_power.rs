@@ -159,13 +159,14 @@ fn rule_01_after_a_clean_close_everything_was_flushed() {
     let record = Config { clean: true, ..config(&["a", "b"], &[], 1) };
     let mut b = Opening::new(&record, &[("a", "a2"), ("b", "b2")], true);
     b.connect(&[("a", Some("a1")), ("b", Some("b1"))]);
+    b.commit();
     let params = b.ready().unwrap();
     assert!(params.flushed && !params.hosts_must_detach);
 }
 
 #[test]
 fn rule_01_what_was_closed_in_order_lost_nothing_though_an_opening_failed_since() {
-    // The failed open has raised the epoch, so the record is no longer clean.
+    // The open has failed after it marked the record unclean.
     let record = Config { epoch: Epoch(6), ..config(&["a", "b"], &[], 1) };
     let mut b = Opening::new(&record, &[("a", "a2"), ("b", "b2")], true);
     b.connect_with(&[("a", Some("a1")), ("b", Some("b1"))], ReplicaState::ClosedClean);

@@ -14,7 +14,7 @@ impl Majorities {
         let newest = usize::from(state.epoch);
         match step {
             Step::Raise => {
-                let was_clean = std::mem::take(&mut state.clean);
+                let was_clean = state.clean;
                 let phase = Phase::Opening { was_clean, fenced: Set::EMPTY, waited: Set::EMPTY };
                 // An opener that was superseded can only fence, which its successor can do as well.
                 if matches!(state.engines[newest].phase, Phase::Opening { .. }) {
@@ -167,6 +167,7 @@ impl Majorities {
         require(in_sync.len() >= self.min_in_sync)?;
         // The number exceeds those in the remaining superblocks, so that no later opener follows one of them.
         state.record = Config { number: newest.number + 1, in_sync };
+        state.clean = false;
         let engine = &mut state.engines[index];
         engine.phase = Phase::Serving;
         engine.first_number = state.record.number;

@@ -848,6 +848,10 @@ async fn a_member_whose_disk_was_emptied_is_no_source() {
     let cluster = cluster(2).await;
     cluster.open(0).await;
     cluster.nodes[0].services.engines.stop("v").await.unwrap();
+    // Only a volume that has crashed can hold data without a checkpoint in its record.
+    cluster
+        .membership_store
+        .put("v", mirror_core::Config { clean: false, ..cluster.membership_store.get("v").unwrap() });
     // Node 0 loses its data and gets an empty replica of the same name. Node 1 is initially unavailable.
     cluster.nodes[0].services.replicas.delete(NAMES[0], "d").await.unwrap();
     cluster.nodes[0].add_replica(NAMES[0]).await;
@@ -879,6 +883,23 @@ async fn a_volume_opens_whichever_replicas_an_interrupted_first_open_has_fenced(
         }
         assert_eq!(cluster.open(2).await.epoch, 2, "{fenced} replicas were fenced");
     }
+}
+
+#[tokio::test]
+async fn rule_37_one_replica_suffices_after_an_interrupted_first_open() {
+    let cluster = cluster(3).await;
+    cluster.nodes[2].kill_plane();
+    let engines = &cluster.nodes[0].services.engines;
+    let replicas = vec![cluster.nodes[2].member(NAMES[2])];
+    engines.start(pb::StartEngineRequest { replicas, ..cluster.request() }).await.unwrap();
+    cluster.nodes[0].wait_engine("opening", |engine| engine.epoch == 1).await;
+    engines.stop("v").await.unwrap();
+    assert!(cluster.membership_store.get("v").unwrap().clean);
+
+    let replicas = vec![cluster.nodes[1].member(NAMES[1])];
+    cluster.nodes[1].services.engines.start(pb::StartEngineRequest { replicas, ..cluster.request() }).await.unwrap();
+    assert_eq!(cluster.nodes[1].running().await.epoch, 2);
+    assert_eq!(in_sync(&cluster.membership_store), [NAMES[1]]);
 }
 
 #[tokio::test]
