@@ -237,7 +237,8 @@ pub struct ReplicaStatus {
     #[schemars(range(min = 0))]
     pub allocated_bytes: i64,
 
-    /// Bytes that deleted snapshots occupy on the replica, because several children still share their data.
+    /// Bytes that deleted snapshots occupy on the replica, because several children still share their data. Includes the
+    /// snapshot that preserves the replica's earlier contents during a rebuild.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0))]
     pub retained_bytes: i64,
@@ -245,6 +246,11 @@ pub struct ReplicaStatus {
     /// Whether no engine has ever used the replica, so that it holds no volume data. Unset until its agent reports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fresh: Option<bool>,
+
+    /// Whether the replica has no consistent contents until its rebuild completes, so that the volume cannot be forced
+    /// open from it. The replica is new, or its disk had no space to preserve its earlier contents.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub inconsistent: bool,
 
     /// UUID of the snapshot from which the replica was cloned, as reported by its agent. Empty if the replica is not a
     /// clone or has not been created yet.

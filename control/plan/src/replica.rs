@@ -128,6 +128,7 @@ impl Pass<'_> {
         }
         if let Some(seen) = seen {
             status.facts.clone_from(&seen.facts);
+            status.inconsistent = seen.inconsistent;
         }
         // Only a volume without a record needs the UUID, so other replicas are spared the parsing of their descriptions.
         let label = seen.and_then(|seen| seen.label.as_ref());

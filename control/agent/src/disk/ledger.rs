@@ -3,7 +3,8 @@
 //! Each replica reserves its size and its metadata area. Every other lvol of a replica (a snapshot, a partial copy of
 //! one, a metadata snapshot, a previous head) is charged the clusters that it has allocated. An operation that raises
 //! the sum of these reservations and charges is admitted only if the sum stays within the disk's limit. A replica of a
-//! standby volume reserves twice its size, and its other lvols are not charged.
+//! standby volume reserves twice its size, and its other lvols are not charged. The fallback snapshot of a rebuild
+//! target is charged only what the head can have overwritten, because its owner deletes it when space runs low.
 //!
 //! On a journaled disk, snapshots must also leave enough metadata pages for every replica to be written in full.
 //!
@@ -26,7 +27,7 @@ use engine_rpc::lvstore::CLUSTERS_PER_EXTENT_PAGE;
 use super::{MIB, ReadyDisk, Usage};
 use crate::error::AgentError;
 use crate::rpc::Lvol;
-use crate::state::{ReplicaRecord, lvol_prefixes, meta_lvol_name};
+use crate::state::{ReplicaRecord, lvol_prefixes, meta_lvol_name, snapshot_lvol_name};
 
 /// Maximum number of admission attempts while other grants are outstanding. Their space may be counted twice (as a
 /// grant and in the lvol listing), so a rejected claim may fit on a retry.
@@ -63,6 +64,8 @@ struct State {
 struct Reservation {
     /// Name of the head lvol.
     head: String,
+    /// Name of the lvol of the fallback snapshot.
+    fallback: Option<String>,
     /// Size of the replica in bytes.
     size: i64,
     standby: bool,
@@ -131,7 +134,8 @@ impl Ledger {
     /// Records the reservation of an existing replica, even if it exceeds the limit.
     pub fn record(&self, record: &ReplicaRecord) {
         let head = record.data_name().to_owned();
-        let reservation = Reservation { head, size: signed(record.size), standby: record.is_standby() };
+        let fallback = record.fallback_snapshot().map(|snapshot| snapshot_lvol_name(&record.replica, &snapshot));
+        let reservation = Reservation { head, fallback, size: signed(record.size), standby: record.is_standby() };
         self.lock().replicas.insert(record.replica.clone(), reservation);
     }
 
@@ -180,7 +184,11 @@ impl State {
             self.replicas.iter().filter(|(_, has)| has.standby).flat_map(|(name, _)| lvol_prefixes(name)).collect();
         let charged = lvols.iter().filter(|lvol| !covered.contains(&lvol.name) && !self.unmanaged.contains(&lvol.name));
         let charged = charged.filter(|lvol| !standby.iter().any(|prefix| lvol.name.starts_with(prefix)));
-        let snapshots = charged.map(allocated).fold(concurrent, i64::saturating_add);
+        let head_bytes = |has: &Reservation| lvols.iter().find(|lvol| lvol.name == has.head).map_or(0, allocated);
+        let limits: BTreeMap<&String, i64> =
+            self.replicas.values().filter_map(|has| Some((has.fallback.as_ref()?, head_bytes(has)))).collect();
+        let charge = |lvol: &Lvol| allocated(lvol).min(limits.get(&lvol.name).copied().unwrap_or(i64::MAX));
+        let snapshots = charged.map(charge).fold(concurrent, i64::saturating_add);
         let reserved = |size, standby| reserved_bytes(scheduled_size(size, standby), cluster);
         let replicas = self.replicas.values().map(|has| reserved(has.size, has.standby)).fold(0, i64::saturating_add);
         let limit = self.limit.unwrap_or(i64::MAX);
@@ -210,7 +218,7 @@ impl State {
             )));
         }
         if let Claim::Size(replica, size) = claim {
-            let created = || Reservation { head: replica.to_owned(), size: 0, standby: false };
+            let created = || Reservation { head: replica.to_owned(), fallback: None, size: 0, standby: false };
             let has = self.replicas.entry(replica.to_owned()).or_insert_with(created);
             has.size = signed(size).max(has.size);
             return Ok(0);

@@ -428,8 +428,32 @@ async fn was_written(attempt: &Attempt, identity: &Identity, replica: &str, know
     Some(bytes.iter().any(|byte| *byte != 0))
 }
 
+/// Has the replicas that the mirror will rebuild preserve their contents (rule 37). The opener may have activated them as
+/// in-sync replicas. A rebuild target that fails to do so gets no leg, and the owner adds it later.
+async fn with_fallbacks(attempt: &Attempt, params: &OpenParams) -> Result<OpenParams, AgentError> {
+    let config = &params.config;
+    let mut calls = Vec::new();
+    for leg in &params.legs {
+        let is_rebuilt = leg.rolled_back || config.rebuilding.contains(&leg.replica);
+        if is_rebuilt && let Some(member) = attempt.member(leg.replica.as_str()) {
+            calls.push(async move { (&leg.replica, attempt.peers.prepare_fallback(&member, config, false).await) });
+        }
+    }
+    let mut prepared = params.clone();
+    for (replica, result) in join_all(calls).await {
+        let Err(error) = result else { continue };
+        if config.in_sync.contains(replica) {
+            return Err(error);
+        }
+        tracing::warn!(%replica, %error, "cannot preserve the contents of a rebuild target yet");
+        prepared.legs.retain(|leg| leg.replica != *replica);
+    }
+    Ok(prepared)
+}
+
 /// Creates the mirror that the opener decided on.
 async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result<Opened, AgentError> {
+    let params = &with_fallbacks(attempt, params).await?;
     let desired = attempt.desired.borrow().clone();
     let config = &params.config;
     let identity = Identity {

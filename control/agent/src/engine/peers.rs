@@ -175,6 +175,36 @@ impl Peers {
         call_result(tokio::time::timeout(CALL_DEADLINE, client.prepare_head(request)).await)
     }
 
+    /// Calls `PrepareFallback` for the admitted engine. An agent of version 0.1 yields the default response.
+    pub(crate) async fn prepare_fallback(
+        &self,
+        member: &DesiredMember,
+        admitted: &mirror_core::Config,
+        restore: bool,
+    ) -> Result<pb::PrepareFallbackResponse, AgentError> {
+        let request = pb::PrepareFallbackRequest {
+            name: member.replica.clone(),
+            epoch: admitted.epoch.0,
+            engine_incarnation: admitted.engine_incarnation.to_string(),
+            restore,
+        };
+        if self.is_local(&member.replica) {
+            let late = |_| AgentError::Unavailable(format!("no response within {CALL_DEADLINE:?}"));
+            return tokio::time::timeout(CALL_DEADLINE, self.local.prepare_fallback(request)).await.map_err(late)?;
+        }
+        let mut client = self.client(&member.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
+        let call = async {
+            match client.prepare_fallback(request).await {
+                // With TLS, an agent denies the methods that it does not know.
+                Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {
+                    Ok(tonic::Response::new(pb::PrepareFallbackResponse::default()))
+                }
+                result => result,
+            }
+        };
+        query(call).await
+    }
+
     /// Deletes a prepared head on a replica.
     ///
     /// # Errors

@@ -19,7 +19,8 @@
 //!   recovery therefore waits for one lease period after it has fenced the last replica, and only then commits the new
 //!   record. After a clean shutdown, there is no such engine.
 //! - Replicas that were declared lost leave the record, unless no in-sync replica with data would remain.
-//! - No data is written to a replica, and unused or quarantined replicas are not fenced.
+//! - No data changes before the new record is committed. A rebuild target that is forced open then returns to its
+//!   fallback snapshot (rule 37). Unused or quarantined replicas are not fenced.
 //! - If the recovery history shows that a replica's lineage has been superseded, the recovery treats that replica as
 //!   empty.
 //!
@@ -52,6 +53,7 @@ use super::{EngineContext, Engines, invalid, parse_member};
 use crate::error::AgentError;
 use crate::keys::Keys;
 use crate::membership_store::{Conclusion, History, WriteOutcome, config_to_record};
+use crate::replica::Promotion;
 use crate::state::DesiredMember;
 use crate::supervise::Plane;
 
@@ -231,8 +233,27 @@ impl Work<'_> {
             .fence_and_read(chosen, epoch)
             .await
             .map_err(|reason| AgentError::Unavailable(format!("replica {chosen} cannot be used: {reason}")))?;
-        let incomplete = knows.as_ref().is_some_and(|s| s.state == ReplicaState::Rebuilding);
         let rolled_back = Rollback::detect(chosen, Checkpoint::of(knows.as_ref()), &record.checkpoints).is_some();
+        let rebuilding = knows.as_ref().filter(|superblock| superblock.state == ReplicaState::Rebuilding);
+        // A superblock shows a rebuild until shortly after the join has been recorded.
+        let is_current = record.in_sync.contains(chosen)
+            && !rolled_back
+            && rebuilding.is_none_or(|superblock| superblock.record.config_number < record.config_number);
+        let member = self.request.replicas.get(chosen).and_then(Option::as_ref);
+        let member = member.ok_or_else(|| refused(ForceRefusal::Unreachable(chosen.clone())))?;
+        let fallback = match is_current {
+            true => pb::PrepareFallbackResponse::default(),
+            false => self.context.peers.prepare_fallback(member, &raised, true).await?,
+        };
+        let incomplete = match fallback.state() {
+            _ if is_current => false,
+            pb::FallbackState::Kept => false,
+            pb::FallbackState::Lost => true,
+            pb::FallbackState::Unneeded => rebuilding.is_some(),
+            pb::FallbackState::Unspecified => rebuilding.is_some() || record.rebuilding.contains(chosen),
+        };
+        let restores = fallback.state() == pb::FallbackState::Kept;
+        let rolled_back = rolled_back || restores;
         found.insert(chosen.clone(), Found::Used { promoted: epoch, incomplete, rolled_back });
         let mut stored =
             BTreeMap::from_iter(knows.iter().map(|superblock| (chosen.clone(), superblock.record.clone())));
@@ -244,16 +265,25 @@ impl Work<'_> {
             }
         }
         let fenced = Instant::now();
-        let held = self.head_of(chosen).await?;
+        let held = match restores {
+            true => parse_head(chosen, &fallback.head, &fallback.head_parent)?,
+            false => self.head_of(chosen).await?,
+        };
         let base = Config { clean: record.clean, ..raised.clone() };
         let forced = self.decide_force(&base, &found, stored, chosen, held).map_err(refused)?;
-        let message = forced_open_message(chosen, record, knows.as_ref(), &forced);
+        let message = forced_open_message(chosen, record, knows.as_ref(), &forced, restores);
         let quarantined = forced.discarded.iter().map(|replica| replica.as_str().to_owned()).collect();
         let entry = self.history_entry(message, Some(record), &forced.config, quarantined);
         if !record.clean {
             self.wait_for_lease_expiry(fenced).await;
         }
-        self.conclude(Some(&raised), forced.config, entry).await
+        let head = Some(super::open::head_desired(forced.config.tree.head.as_ref(), true));
+        let promotion = Promotion { head, ..self.identity(epoch)?.promotion() };
+        let message = self.conclude(Some(&raised), forced.config, entry).await?;
+        if restores && let Err(error) = self.context.peers.promote(member, promotion).await {
+            tracing::warn!(replica = %chosen, %error, "cannot restore the fallback snapshot yet; the next open will");
+        }
+        Ok(message)
     }
 
     /// Rejects a forced open that the replicas remember although the recovery history does not (rule 30).
@@ -275,13 +305,7 @@ impl Work<'_> {
             None => None,
         };
         let found = found.ok_or_else(|| AgentError::Unavailable(format!("replica {replica} cannot be reached")))?;
-        if found.head.is_empty() {
-            return Ok(None);
-        }
-        let damaged = |error: ConfigError| AgentError::Damaged(format!("replica {replica}: {error}"));
-        let id = HeadId::new(&found.head).map_err(damaged)?;
-        let of = SnapshotId::new(&found.head_parent).map_err(damaged)?;
-        Ok(Some(Head { id, of }))
+        parse_head(replica, &found.head, &found.head_parent)
     }
 
     /// Waits until an older engine's read lease has expired, so that it cannot serve stale data under the new record.
@@ -570,19 +594,23 @@ impl Work<'_> {
         ))
     }
 
-    /// Fences a replica and reads its superblock over the new session. Returns `None` if it has none.
-    async fn fence_and_read(&self, replica: &ReplicaId, epoch: Epoch) -> Result<Option<Superblock>, String> {
-        let Some(Some(member)) = self.request.replicas.get(replica) else {
-            return Err("it cannot be reached".to_owned());
-        };
-        let identity = Identity {
+    fn identity(&self, epoch: Epoch) -> Result<Identity, AgentError> {
+        Ok(Identity {
             volume: self.request.volume.clone(),
             epoch: epoch.0,
             instance: self.author.as_str().to_owned(),
             lineage: self.lineage.as_str().to_owned(),
             // The session only reads superblocks, so it needs no encryption.
-            keys: Keys::generate_seed(false).map_err(|error| error.to_string())?,
+            keys: Keys::generate_seed(false).map_err(|error| AgentError::Internal(error.to_string()))?,
+        })
+    }
+
+    /// Fences a replica and reads its superblock over the new session. Returns `None` if it has none.
+    async fn fence_and_read(&self, replica: &ReplicaId, epoch: Epoch) -> Result<Option<Superblock>, String> {
+        let Some(Some(member)) = self.request.replicas.get(replica) else {
+            return Err("it cannot be reached".to_owned());
         };
+        let identity = self.identity(epoch).map_err(|error| error.to_string())?;
         self.promote(member, &identity).await.map_err(|error| format!("it cannot be fenced: {error}"))?;
         let attached = build::attach(self.plane, &identity, member, &self.context.peers, true).await;
         attached.map_err(|error| format!("the connection to it failed: {error}"))?;
@@ -671,6 +699,15 @@ impl Work<'_> {
     }
 }
 
+/// Parses the head that a replica has reported.
+fn parse_head(replica: &ReplicaId, head: &str, parent: &str) -> Result<Option<Head>, AgentError> {
+    if head.is_empty() {
+        return Ok(None);
+    }
+    let damaged = |error: ConfigError| AgentError::Damaged(format!("replica {replica}: {error}"));
+    Ok(Some(Head { id: HeadId::new(head).map_err(damaged)?, of: SnapshotId::new(parent).map_err(damaged)? }))
+}
+
 // --- messages ---
 
 /// Returns the newest record stored on any replica.
@@ -705,8 +742,15 @@ fn names(replicas: &BTreeSet<ReplicaId>) -> String {
     }
 }
 
-fn forced_open_message(chosen: &ReplicaId, record: &Config, knows: Option<&Superblock>, forced: &Forced) -> String {
+fn forced_open_message(
+    chosen: &ReplicaId,
+    record: &Config,
+    knows: Option<&Superblock>,
+    forced: &Forced,
+    restores: bool,
+) -> String {
     let knew = match knows {
+        _ if restores => "returned to its contents from before its unfinished rebuild".to_owned(),
         Some(s) if s.record.lineage == record.lineage => format!("was at configuration {}", s.record.config_number),
         Some(s) => format!("was at configuration {} of another lineage, {}", s.record.config_number, s.record.lineage),
         None => "had no superblock".to_owned(),

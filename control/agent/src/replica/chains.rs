@@ -270,6 +270,7 @@ impl Owner {
 
     /// Locates the head that the replica serves.
     pub(super) fn locate_head(&self) -> Result<Located, AgentError> {
+        self.require_restored()?;
         let disk = self.require_disk()?;
         Ok(Located { lvol: self.data_lvol(self.known_record()?)?.to_string(), base: None, disk: disk.clone() })
     }

@@ -114,7 +114,9 @@ impl Owner {
         self.check_owner(&record, request.epoch, &request.instance)?;
         let disk = self.require_disk()?;
         self.data_lvol(&record)?;
-        self.require_not_retained(&request.snapshot)?;
+        if record.fallback_snapshot() != Some(request.snapshot) {
+            self.require_not_retained(&request.snapshot)?;
+        }
         let head = request.head.to_string();
         let spare = record.heads.iter().find(|spare| spare.head == head);
         if record.head == head || spare.is_some_and(|spare| spare.left) {
@@ -196,7 +198,7 @@ impl Owner {
         Ok(())
     }
 
-    async fn delete_head(&mut self, spare: &SpareHead) -> Result<(), AgentError> {
+    pub(super) async fn delete_head(&mut self, spare: &SpareHead) -> Result<(), AgentError> {
         let disk = self.require_disk()?;
         tracing::info!(replica = %self.name, head = spare.head, lvol = spare.lvol_name, "deleting a head");
         disk.plane.client.bdev_lvol_delete(&disk.lvol_alias(&spare.lvol_name)).await?;

@@ -16,6 +16,7 @@ mod checksums;
 mod clones;
 mod copies;
 mod export;
+mod fallback;
 mod flatten;
 mod foreign;
 mod grow;
@@ -431,6 +432,15 @@ impl Replicas {
     pub async fn prepare_head(&self, name: &str, request: HeadRequest) -> Result<(), AgentError> {
         let handle = self.owner(name)?;
         call_owner(&handle, |reply| Command::PrepareHead { request, reply }).await
+    }
+
+    /// See `PrepareFallback` in `engine.proto`.
+    pub(crate) async fn prepare_fallback(
+        &self,
+        request: pb::PrepareFallbackRequest,
+    ) -> Result<pb::PrepareFallbackResponse, AgentError> {
+        let handle = self.owner(&request.name)?;
+        call_owner(&handle, |reply| Command::PrepareFallback { request, reply }).await
     }
 
     /// Deletes a prepared head. Succeeds if the head does not exist.

@@ -49,6 +49,7 @@ use super::checksums::Checksums;
 use super::clones::SourceCheck;
 use super::copies::{Copier, CopyRequest, Copying, next_progress};
 use super::export::Lvols;
+use super::fallback::RebuildWatch;
 use super::flatten::Flattening;
 use super::heads::{HEAD_CLEANUP_INTERVAL, promoted_to};
 use super::merge::Merge;
@@ -91,6 +92,7 @@ pub(super) enum Command {
     Snapshots { reply: Reply<Vec<pb::ReplicaSnapshot>> },
     PrepareHead { request: HeadRequest, reply: Reply<()> },
     DiscardHead { head: Uuid, reply: Reply<()> },
+    PrepareFallback { request: pb::PrepareFallbackRequest, reply: Reply<pb::PrepareFallbackResponse> },
     Copy { request: CopyRequest, copier: Copier, reply: Reply<()> },
     Flatten { cancel: bool, copy_permit: Arc<Semaphore>, reply: Reply<pb::Replica> },
     ReportUnreadable { outcome: pb::CorruptionOutcome, ranges: Vec<Range<u64>>, reply: Reply<()> },
@@ -122,7 +124,7 @@ pub(super) struct Owner {
     pub(super) disk: String,
     disks: Disks,
     disk_state: watch::Receiver<DiskState>,
-    disk_usage: watch::Receiver<Arc<Usage>>,
+    pub(super) disk_usage: watch::Receiver<Arc<Usage>>,
     pub(super) context: ReplicaContext,
     /// All replicas of the node. The owner task itself must not wait for their calls.
     pub(super) replicas: Replicas,
@@ -155,6 +157,7 @@ pub(super) struct Owner {
     pub(super) flattening: Option<Flattening>,
     /// The snapshot deletions that need more steps, oldest first.
     pub(super) merges: VecDeque<Merge>,
+    pub(super) rebuild_watch: RebuildWatch,
     unreadable: Findings,
     pub(super) checksums: Checksums,
     /// When the deletion of the lvols last failed on a disk that fails writes.
@@ -205,6 +208,7 @@ impl Owner {
             copies_checked: None,
             flattening: None,
             merges: VecDeque::new(),
+            rebuild_watch: RebuildWatch::default(),
             unreadable: Findings::default(),
             checksums: Checksums::default(),
             deletion_deferred: None,
@@ -222,6 +226,7 @@ impl Owner {
         let [mut retry_timer, mut cleanup_timer, mut tree_timer, mut flatten_timer] = [const { Timer(None) }; 4];
         let mut retained_timer = Timer(None);
         let mut merge_timer = Timer(None);
+        let mut fallback_timer = Timer(None);
         let mut revoked = self.replicas.revoked.subscribe();
         let monitor = monitor::run(self.replicas.clone(), self.name.clone(), self.disk_usage.clone());
         let _monitor = AbortOnDropHandle::new(tokio::spawn(monitor));
@@ -241,6 +246,7 @@ impl Owner {
             let tree_pause = self.reshaping.pause().filter(|_| ready && self.opening().is_some());
             let pause = self.flattening.as_ref().and_then(Flattening::pause);
             let has_retained = ready && self.has_retained();
+            let has_fallback = ready && self.fallback().is_some();
             let merge_pause = self.merges.front().map(|merge| merge.pause);
             tokio::select! {
                 () = shutdown.cancelled() => return,
@@ -266,6 +272,7 @@ impl Owner {
                     self.free_retained().await;
                 }
                 () = retained_timer.fire(has_retained, RETAINED_CHECK_INTERVAL) => self.free_retained().await,
+                () = fallback_timer.fire(has_fallback, self.rebuild_watch.interval()) => self.check_fallback().await,
                 () = next_progress(&mut self.copying) => self.handle_copy_progress().await,
                 () = tree_timer.fire(tree_pause.is_some(), tree_pause.unwrap_or_default()) => self.reshape_step().await,
                 () = flatten_timer.fire(pause.is_some(), pause.unwrap_or_default()) => self.flatten_step().await,
@@ -320,6 +327,9 @@ impl Owner {
             }
             Command::PrepareHead { request, reply } => {
                 let _ = reply.send(self.prepare_head(&request).await);
+            }
+            Command::PrepareFallback { request, reply } => {
+                let _ = reply.send(self.prepare_fallback(&request).await);
             }
             Command::DiscardHead { head, reply } => {
                 let _ = reply.send(self.discard_head(&head).await);
@@ -727,6 +737,8 @@ impl Owner {
             Export::Damaged(reason) => return Err(AgentError::Damaged(reason.clone())),
         }
         let is_checked = self.fenced || self.check_fence(&record, &promotion).await?;
+        self.settle_fallback(&promotion).await?;
+        let record = self.known_record()?.clone();
         let mut next = ReplicaRecord {
             activated_epoch: promotion.epoch,
             activated_incarnation: promotion.instance.clone(),
@@ -773,7 +785,7 @@ impl Owner {
     }
 
     /// Recreates the export with the lvol that the record now names.
-    async fn reexport(&mut self) -> Result<(), AgentError> {
+    pub(super) async fn reexport(&mut self) -> Result<(), AgentError> {
         tracing::info!(replica = %self.name, lvol = self.record.as_ref().map(ReplicaRecord::data_name), "switching to another head");
         self.export = Export::Waiting("the replica is switching to another head".to_owned());
         self.measure_disk();
@@ -1115,6 +1127,7 @@ impl Owner {
             idle_ns: 0,
             integrity: self.checksums.describe(),
             unreadable: self.unreadable.list(),
+            inconsistent: self.is_inconsistent(),
             corrupt_source: matches!(self.source_check, SourceCheck::Corrupt(_)),
         }
     }

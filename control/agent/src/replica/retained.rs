@@ -69,7 +69,8 @@ impl Owner {
         loop {
             let before = self.known_record()?.retained.clone();
             for snapshot in &before {
-                if !self.is_shared(&disk, snapshot).await? {
+                let is_fallback = self.known_record()?.fallback_snapshot() == Some(*snapshot);
+                if !is_fallback && !self.is_shared(&disk, snapshot).await? {
                     self.start_deletion(*snapshot, None).await;
                 }
             }

@@ -39,6 +39,7 @@ fn is_allowed(caller: &Identity, node: &str, path: &str) -> bool {
                 | "SnapshotReplica"
                 | "PrepareHead"
                 | "DiscardHead"
+                | "PrepareFallback"
                 | "DeleteReplicaSnapshot"
                 | "SendSnapshot"
                 | "HashSnapshot"

@@ -224,6 +224,13 @@ impl pb::replicas_server::Replicas for Services {
         answer(prepared.map(|()| pb::PrepareHeadResponse {}))
     }
 
+    async fn prepare_fallback(
+        &self,
+        request: Request<pb::PrepareFallbackRequest>,
+    ) -> Answer<pb::PrepareFallbackResponse> {
+        answer(self.replicas.prepare_fallback(request.into_inner()).await)
+    }
+
     async fn discard_head(&self, request: Request<pb::DiscardHeadRequest>) -> Answer<pb::DiscardHeadResponse> {
         let pb::DiscardHeadRequest { name, head } = request.into_inner();
         let discarded = match parse_uuid("head", &head) {

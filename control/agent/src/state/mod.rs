@@ -215,6 +215,40 @@ pub struct Part {
     pub whole: bool,
 }
 
+/// The state of a replica before a rebuild that has not completed (rule 37).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Fallback {
+    /// Location of the data.
+    pub contents: FallbackContents,
+    /// Epoch and sequence number of the checkpoint in the superblock.
+    pub checkpoint: (u64, u64),
+    /// ID of the served head.
+    pub head: String,
+    /// Parent snapshot of that head.
+    pub head_parent: String,
+    /// The facts that describe the data.
+    pub facts: Option<Box<serde_json::Value>>,
+    /// Whether all of the data had checksums.
+    pub checksums_complete: bool,
+    /// Lineage of the latest forced open that has chosen the replica. It may never have been committed.
+    pub forced_lineage: Option<String>,
+}
+
+/// Location of the last consistent contents of a rebuild target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum FallbackContents {
+    /// The retained snapshot with this UUID.
+    Snapshot(Uuid),
+    /// The head, until the rebuild begins. The disk had no space for a snapshot.
+    InPlace,
+    /// The head, which a forced open has recreated from the snapshot.
+    Restored,
+    /// The contents were overwritten, or the replica never had any.
+    Lost,
+}
+
 /// A change of an lvol's parent that preserves its content.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rebase {
@@ -318,6 +352,9 @@ pub struct ReplicaRecord {
     /// Deleted snapshots whose lvols remain because they have several children.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub retained: BTreeSet<Uuid>,
+    /// The state before an unfinished rebuild.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fallback: Option<Box<Fallback>>,
     /// The latest rebase, until the clusters that it made unnecessary have been freed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rebase: Option<Rebase>,
@@ -351,6 +388,14 @@ impl ReplicaRecord {
     /// Returns the snapshot from which the data was initialized, once the data lvol exists.
     pub fn source_snapshot_id(&self) -> Option<Uuid> {
         self.lvol.and(self.source.as_ref()).map(|source| source.snapshot)
+    }
+
+    /// Returns the snapshot that preserves the contents from before an unfinished rebuild.
+    pub fn fallback_snapshot(&self) -> Option<Uuid> {
+        match self.fallback.as_ref()?.contents {
+            FallbackContents::Snapshot(snapshot) => Some(snapshot),
+            _ => None,
+        }
     }
 
     /// Its meta lvol, once that exists.

@@ -103,6 +103,7 @@ pub(crate) fn replica_change(replica: pb::Replica, now: Timestamp) -> AgentChang
         source: replica.source_snapshot,
         integrity: replica.integrity.map(replica_integrity),
         corrupt_source: replica.corrupt_source,
+        inconsistent: replica.inconsistent,
         unreadable: replica.unreadable.into_iter().map(corruption).collect(),
         copied: replica.snapshots.iter().flat_map(copied).collect(),
         snapshots: replica.snapshots.map(snapshots),

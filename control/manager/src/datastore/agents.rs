@@ -424,6 +424,7 @@ mod tests {
     fn replica(state: InstanceState, second: i64) -> AgentReplica {
         AgentReplica {
             corrupt_source: false,
+            inconsistent: false,
             integrity: None,
             unreadable: Vec::new(),
             facts: None,

@@ -326,6 +326,8 @@ pub struct AgentReplica {
     pub copying: Option<SnapshotProgress>,
     /// Whether it is a linked clone that was not created, because its snapshot is corrupt.
     pub corrupt_source: bool,
+    /// Whether it has no consistent contents until its rebuild completes.
+    pub inconsistent: bool,
     /// The state of its checksums; `None` while unknown, and from an agent of version 0.1.
     pub integrity: Option<Box<addax_api::integrity::ReplicaIntegrity>>,
     /// The ranges that it has failed to read.

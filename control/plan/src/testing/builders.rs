@@ -263,6 +263,7 @@ impl AgentBuilder {
     pub(crate) fn running_replica(mut self, name: &str, fresh: bool) -> Self {
         let replica = AgentReplica {
             corrupt_source: false,
+            inconsistent: false,
             integrity: None,
             unreadable: Vec::new(),
             facts: None,

@@ -33,7 +33,7 @@ pub enum Found {
     Used {
         /// Epoch for which the replica was last activated.
         promoted: Epoch,
-        /// Its superblock shows an unfinished rebuild, so its data is inconsistent.
+        /// An unfinished rebuild may have changed the replica, and its earlier contents were not preserved (rule 37).
         incomplete: bool,
         /// The replica is behind the checkpoint that the record lists for it.
         rolled_back: bool,
@@ -104,8 +104,8 @@ pub enum ForceRefusal {
     NeverUsed(ReplicaId),
     /// The replica was being rebuilt.
     #[error(
-        "replica {0} was being rebuilt and holds a mixture of old and new data: choose a replica that was \
-         once in sync"
+        "replica {0} was being rebuilt and holds a mixture of old and new data: choose another replica, export a \
+         snapshot, or restore a backup"
     )]
     Incomplete(ReplicaId),
     /// The replica no longer exists.
@@ -130,7 +130,7 @@ pub fn force_open(evidence: &ForceEvidence) -> Result<Forced, ForceRefusal> {
         Some(Found::Fresh) => return Err(ForceRefusal::NeverUsed(chosen.clone())),
         Some(Found::Gone) => return Err(ForceRefusal::Gone(chosen.clone())),
         Some(Found::Unreachable) => return Err(ForceRefusal::Unreachable(chosen.clone())),
-        Some(Found::Used { incomplete, .. }) if *incomplete || record.rebuilding.contains(chosen) => {
+        Some(Found::Used { incomplete: true, .. }) => {
             return Err(ForceRefusal::Incomplete(chosen.clone()));
         }
         Some(Found::Used { promoted, .. }) => *promoted,

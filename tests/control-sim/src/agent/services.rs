@@ -86,6 +86,7 @@ service! {
         snapshot_replica(SnapshotReplicaRequest) -> ReplicaSnapshot;
         prepare_head(PrepareHeadRequest) -> PrepareHeadResponse;
         discard_head(DiscardHeadRequest) -> DiscardHeadResponse;
+        prepare_fallback(PrepareFallbackRequest) -> PrepareFallbackResponse;
         list_replica_snapshots(ListReplicaSnapshotsRequest) -> ListReplicaSnapshotsResponse;
         compare_snapshots(CompareSnapshotsRequest) -> CompareSnapshotsResponse;
         hash_snapshot(HashSnapshotRequest) -> HashSnapshotResponse;

@@ -297,3 +297,33 @@ fn a_cluster_restored_from_a_backup_is_held_until_every_copy_was_read() {
     assert!(cluster.equal_images(3).unwrap(), "the copies differ");
     timeline.log_step("read back, and all copies are equal");
 }
+
+#[test]
+#[ignore = "needs minutes of faults"]
+fn rule_37_a_replica_whose_source_is_lost_during_its_rebuild_serves_its_earlier_data() {
+    let cluster = LocalCluster::up(3).unwrap();
+    let run = |line: &str| cluster.cli(&line.split(' ').collect::<Vec<_>>()).unwrap();
+    run("node set node-1 --allow-scheduling false");
+    run("setting set rebuild-bandwidth-per-node-limit 1");
+    run("volume create data --size 64MiB --replicas 2");
+    let target = cluster.attach("data", "node-1", 60).unwrap();
+    cluster.wait_healthy("data", 2).unwrap();
+    let stale = replicas(&cluster, "node-2").remove(0);
+    let logs = tempfile::tempdir().unwrap();
+    let [old, missed] = ["old", "missed"].map(|name| logs.path().join(name));
+    write(&target, &old, "0");
+    cluster.kill_node("node-2").unwrap();
+    write(&target, &missed, "0");
+    cluster.start_node("node-2").unwrap();
+    wait("the rebuild has changed the replica", || {
+        let mirrors = cluster.rpc("node-1", "addax_mirror_get", serde_json::json!({"name": "v.data"})).unwrap();
+        mirrors[0]["copied_blocks"].as_u64() > Some(256)
+    });
+    cluster.kill_node("node-3").unwrap();
+
+    run("volume detach data --yes --timeout 90");
+    let command = format!("volume force-open data --replica {stale}");
+    wait("a condition recommends the replica", || run("volume show data").contains(&command));
+    run(&format!("{command} --yes-i-lose-writes data"));
+    check(&cluster.attach("data", "node-1", 60).unwrap(), &old, "0");
+}

@@ -16,6 +16,7 @@ use uuid::Uuid;
 mod checksums;
 mod clones;
 mod copies;
+mod fallback;
 mod grow;
 mod merge;
 mod restore;

@@ -119,6 +119,10 @@ impl Owner {
         let Some(record) = self.record.as_ref().filter(|record| !record.deleted).filter(may_differ) else {
             return Ok(None);
         };
+        // The head must be compared with its proper parent, not with a snapshot that is about to be merged into it.
+        if record.fallback_snapshot().is_some() || !self.merges.is_empty() {
+            return Ok(None);
+        }
         let description = VolumeDescription::parse(&record.description);
         if description.snapshots.is_empty() {
             return Ok(None);

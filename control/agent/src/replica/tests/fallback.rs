@@ -1,0 +1,83 @@
+//! The fallback snapshot of a rebuild target (rule 37).
+
+use super::*;
+
+const NAME: &str = "v-r-1";
+
+fn activation(epoch: u64, lineage: &str, member: Option<bool>) -> Promotion {
+    let head = member.map(|member| DesiredHead { head: String::new(), of: String::new(), member });
+    Promotion { head, lineage: lineage.to_owned(), ..promotion(epoch, "e") }
+}
+
+fn write_superblock(node: &Node, state: ReplicaState, sequence: u64) {
+    let checkpoint = mirror_core::Checkpoint { epoch: Epoch(3), sequence };
+    let bytes = Superblock { state, checkpoint, ..superblock(NAME, 1, "l") }.encode().unwrap();
+    let area = node.with_store(|store| store.lvols["v-r-1-meta"].uuid.clone());
+    node.plane.state.lock().unwrap().metas.insert(area, bytes);
+}
+
+fn snapshots(node: &Node) -> Vec<String> {
+    node.lvols().into_iter().filter(|name| name.contains("-snap-")).collect()
+}
+
+/// Returns a node whose stale replica is being rebuilt. The replica had `clusters` of the disk's 64.
+async fn rebuilding(clusters: u64) -> Node {
+    let node = node().await;
+    node.replicas.start(request(true)).await.unwrap();
+    node.replicas.promote(NAME, activation(3, "l", Some(true))).await.unwrap();
+    write_superblock(&node, ReplicaState::Member, 1);
+    node.with_store(|store| store.lvols.get_mut(NAME).unwrap().clusters = clusters);
+    node.replicas.promote(NAME, activation(3, "l", Some(false))).await.unwrap();
+    write_superblock(&node, ReplicaState::Rebuilding, 2);
+    node
+}
+
+/// Performs the steps of a forced open that precede the new record.
+async fn choose(node: &Node, epoch: u64, lineage: &str) -> pb::FallbackState {
+    node.replicas.promote(NAME, activation(epoch, lineage, None)).await.unwrap();
+    let request =
+        pb::PrepareFallbackRequest { name: NAME.to_owned(), epoch, engine_incarnation: "e".to_owned(), restore: true };
+    node.replicas.prepare_fallback(request).await.unwrap().state()
+}
+
+#[tokio::test]
+async fn the_snapshot_is_hidden_and_stays_until_a_rebuild_completes() {
+    let node = rebuilding(0).await;
+    let taken = snapshots(&node);
+    assert_eq!(taken.len(), 1);
+    assert!(node.replicas.snapshots(NAME).await.unwrap().is_empty());
+    node.replicas.promote(NAME, activation(4, "l", Some(false))).await.unwrap();
+    node.replicas.delete_snapshot(NAME, Uuid::new_v4()).await.unwrap();
+    assert_eq!(choose(&node, 5, "uncommitted").await, pb::FallbackState::Kept);
+    node.replicas.promote(NAME, activation(6, "l", Some(true))).await.unwrap();
+    assert_eq!(snapshots(&node), taken);
+    write_superblock(&node, ReplicaState::Member, 3);
+    node.plane.wait_until("released", |_| snapshots(&node).is_empty()).await;
+    assert_eq!(node.lvols(), [NAME, "v-r-1-meta"]);
+}
+
+#[tokio::test]
+async fn a_forced_open_replaces_the_head_and_ends_the_old_rebuild() {
+    let node = rebuilding(0).await;
+    let restored = snapshots(&node)[0].replace("-snap-", "-head-");
+    assert_eq!(choose(&node, 4, "forced").await, pb::FallbackState::Kept);
+    assert!(node.replicas.head_bdev(NAME).await.is_err());
+    for epoch in [5, 6] {
+        assert_eq!(node.replicas.promote(NAME, activation(epoch, "forced", Some(true))).await.unwrap().head, "");
+        assert_eq!(node.lvols(), [restored.as_str(), "v-r-1-meta"]);
+    }
+    let resumed = node.replicas.promote(NAME, activation(7, "l", Some(false))).await;
+    assert!(matches!(resumed, Err(AgentError::Forbidden(_))), "{resumed:?}");
+}
+
+#[tokio::test]
+async fn a_full_disk_rebuilds_without_the_snapshot() {
+    for clusters in [0, 63] {
+        let node = rebuilding(clusters).await;
+        assert_eq!(snapshots(&node).len(), usize::from(clusters == 0));
+        node.with_store(|store| store.lvols.get_mut(NAME).unwrap().clusters = 63);
+        node.plane.wait_until("released", |_| snapshots(&node).is_empty()).await;
+        assert_eq!(choose(&node, 4, "forced").await, pb::FallbackState::Lost);
+        assert!(node.hub.replica(NAME).unwrap().inconsistent);
+    }
+}
