@@ -190,7 +190,8 @@ fn warning(ask: &RecoveryParams, volume: &Volume) -> Option<String> {
         RecoveryAction::ForceOpen => {
             let in_sync = config.map(|config| config.in_sync.join(", ")).unwrap_or_default();
             let kind = match config.is_some_and(|config| config.is_in_sync(&ask.replica)) {
-                true => "It has every acknowledged write".to_owned(),
+                true => "It has every acknowledged write, unless it was rolled back or the other replicas ejected it"
+                    .to_owned(),
                 false => format!("Acknowledged writes that it missed will be lost; they exist only on {in_sync}"),
             };
             Some(format!(

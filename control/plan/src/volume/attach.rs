@@ -27,7 +27,7 @@ use addax_api::{
 use jiff::Timestamp;
 
 use super::replenish;
-use super::{Pass, hosts, members, process, report, revert};
+use super::{Pass, hosts, members, process, remedy, report, revert};
 use crate::model::action::{Action, Object};
 use crate::model::observed::Tabled;
 use crate::model::patch;
@@ -117,6 +117,17 @@ fn report_engine(pass: &mut Pass<'_>, config: &VolumeConfig, engine: &Engine, st
         _ if pass.now < due => {
             pass.actions.push(Action::RequeueAt(due));
             ("Starting", format!("the engine is starting on node {}", engine.spec.node_id))
+        }
+        _ if !remedy::steps(pass, config).is_empty() => {
+            let faults = pass.in_sync(config).filter_map(|replica| pass.fault(replica));
+            let faults: Vec<String> = faults.map(|fault| fault.with_remedy()).collect();
+            let unclean = if config.clean { "" } else { ", which was not closed cleanly" };
+            let message = format!(
+                "too few in-sync replicas can be read to open the volume{unclean}: {}; if they will not return, {}",
+                faults.join("; "),
+                remedy::describe(pass, config)
+            );
+            ("NotRunning", message)
         }
         _ if pass.healthy(config) < config.in_sync.len() => ("NotRunning", engine_error(engine)),
         _ => (OPEN_FAILED, engine_error(engine)),

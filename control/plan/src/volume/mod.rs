@@ -55,6 +55,7 @@ mod process;
 mod rebuild_failures;
 mod recovery;
 pub(crate) mod recurring_run;
+pub(crate) mod remedy;
 pub(crate) mod replenish;
 mod report;
 mod revert;

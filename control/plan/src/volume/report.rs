@@ -13,7 +13,7 @@ use addax_api::volume::{
 use addax_api::{ConditionStatus, InstanceState, Replica, ResourceExt, condition};
 
 use super::{Pass, attach, serving};
-use super::{evict, maintenance, replenish};
+use super::{evict, maintenance, remedy, replenish};
 use crate::failover::hold_back;
 use crate::health::{self, Cause, named};
 use crate::loss;
@@ -197,46 +197,8 @@ pub(super) fn no_source(pass: &Pass<'_>, config: &VolumeConfig) -> String {
         Some(fault) if matches!(fault.cause, Cause::Disk(_)) => format!("{fault}; restore the disk"),
         Some(fault) => fault.with_remedy(),
     };
-    let volume = pass.name;
-    let is_older = |(name, replica): &(&String, &Replica)| {
-        !config.is_in_sync(name) || health::is_rolled_back(pass.observed, replica)
-    };
-    let older: Vec<&Replica> = pass.replicas.iter().filter(is_older).map(|(_, replica)| replica).collect();
-    let force_open = |replica: &str| {
-        format!(
-            "run `addax volume force-open {volume} --replica {replica}`, which loses the writes that this replica missed"
-        )
-    };
-    let way_out = match most_recent(&older) {
-        Some(replica) => force_open(&replica.name_any()),
-        None if older.is_empty() && pass.in_sync(config).any(health::is_damaged) => format!(
-            "save any intact snapshots with `addax volume export {volume} --snapshot NAME --to FILE` before you delete \
-             the volume with `addax volume rm {volume}`"
-        ),
-        None if older.is_empty() => format!("delete the volume with `addax volume rm {volume}`"),
-        None => {
-            let names: Vec<_> = older.iter().map(|replica| replica.name_any()).collect();
-            format!("{}; of {}, choose the one that left the in-sync set last", force_open("REPLICA"), names.join(", "))
-        }
-    };
+    let way_out = remedy::describe(pass, config);
     format!("no in-sync replica can be reached: {why}; if no in-sync replica will return, {way_out}")
-}
-
-/// The stale replica that has missed the fewest writes. Returns `None` unless that is known, because a wrong suggestion
-/// would lose more writes than necessary.
-fn most_recent<'a>(stale: &[&'a Replica]) -> Option<&'a Replica> {
-    if let [only] = stale {
-        return Some(only);
-    }
-    // A replica that was never in sync cannot be forced open.
-    let used = stale.iter().filter(|replica| !replenish::is_new(replica));
-    let left = used.map(|replica| Some((replica.spec.out_of_sync_since.as_ref()?.0.as_second(), *replica)));
-    let mut left: Vec<_> = left.collect::<Option<_>>()?;
-    left.sort_by_key(|(second, _)| *second);
-    match left[..] {
-        [.., (before, _), (last, _)] if before == last => None,
-        _ => left.last().map(|(_, replica)| *replica),
-    }
 }
 
 /// Why a replica that is evicted, deleted, surplus or on a failed disk is still there: a reason and a message.

@@ -274,13 +274,13 @@ fn without_a_healthy_replica_the_volume_is_faulted_and_gets_no_engine() {
 }
 
 #[test]
-fn a_faulted_volume_suggests_a_replica_for_force_open_only_if_there_is_no_choice() {
-    for (in_sync, suggestion) in [(&["b", "c"][..], "--replica a`"), (&["c"], "--replica REPLICA`")] {
+fn a_faulted_volume_suggests_only_a_running_replica_for_force_open() {
+    for (in_sync, suggestion) in [(&["b", "c"][..], "--replica a`"), (&["c"], "bring back replica b")] {
         let seen = ["n2", "n3"]
             .iter()
             .fold(detached(), |seen, name| seen.with(node(name).disk("d", GIB).dead()))
             .with(volume("v").in_sync(in_sync).wanted_on("n1"))
-            .with(replica("a", "v").on("n1", "d").was_healthy(0).failed(0))
+            .with(replica("a", "v").on("n1", "d").running().was_healthy(0).failed(0))
             .with(replica("b", "v").on("n2", "d").was_healthy(0).state(InstanceState::Unknown))
             .with(replica("c", "v").on("n3", "d").state(InstanceState::Unknown));
         let conditions = status(&step(step(seen, 0).1, 20).1).conditions;
@@ -296,8 +296,8 @@ fn a_faulted_volume_suggests_the_replica_that_left_the_in_sync_set_last() {
             .fold(detached(), |seen, name| seen.with(node(name).disk("d", GIB).dead()))
             .with(volume("v").in_sync(&["c"]).wanted_on("n1"))
             // The later failure of `a` was a failed rebuild, which must not count.
-            .with(replica("a", "v").on("n1", "d").was_healthy(0).out_of_sync_since(a_left).failed(9))
-            .with(replica("b", "v").on("n2", "d").was_healthy(0).out_of_sync_since(b_left).failed(b_left))
+            .with(replica("a", "v").on("n1", "d").running().was_healthy(0).out_of_sync_since(a_left).failed(9))
+            .with(replica("b", "v").on("n1", "d").running().was_healthy(0).out_of_sync_since(b_left).failed(b_left))
             .with(replica("c", "v").on("n3", "d").state(InstanceState::Unknown));
         let conditions = status(&step(step(seen, 10).1, 30).1).conditions;
         assert!(conditions.iter().any(|found| found.message.contains(suggestion)), "{conditions:?}");

@@ -1,0 +1,124 @@
+//! The steps with which an operator continues if the unreadable in-sync replicas of a volume never return (rule 37).
+//!
+//! Conditions are formatted from these values, and the simulated operator of the property tests executes them.
+//!
+//! *Invariant.* Each step is accepted once the earlier ones have completed. A forced open names only replicas that are
+//! running and have consistent contents.
+
+use addax_api::volume::VolumeConfig;
+use addax_api::{InstanceState, Replica, ResourceExt};
+
+use super::{Pass, replenish};
+use crate::health;
+use crate::model::predicates::state_of;
+
+/// One command of an operator.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Remedy {
+    /// Detach the volume.
+    Detach,
+    /// Lower `minInSync` to this number.
+    LowerMinInSync(usize),
+    /// Force the volume open from one of these replicas. There are several only if the most recent one is unknown.
+    ForceOpen(Vec<String>),
+    /// Export the snapshots of a replica whose head is unusable.
+    ExportSnapshots,
+    /// Delete the volume.
+    Delete,
+}
+
+impl Remedy {
+    fn describe(&self, volume: &str) -> String {
+        let force_open = |replica: &str| {
+            format!(
+                "run `addax volume force-open {volume} --replica {replica}`, which loses the writes that this replica missed"
+            )
+        };
+        match self {
+            Self::Detach => format!("run `addax volume detach {volume}`"),
+            Self::LowerMinInSync(count) => format!("run `addax volume set {volume} --min-in-sync {count}`"),
+            Self::ForceOpen(names) => match names.as_slice() {
+                [only] => force_open(only),
+                _ => format!(
+                    "{}; of {}, choose the one that left the in-sync set last",
+                    force_open("REPLICA"),
+                    names.join(", ")
+                ),
+            },
+            Self::ExportSnapshots => {
+                format!("save any intact snapshots with `addax volume export {volume} --snapshot NAME --to FILE`")
+            }
+            Self::Delete => format!("delete the volume with `addax volume rm {volume}`"),
+        }
+    }
+}
+
+/// Returns the steps in order, or none if the readable in-sync replicas suffice to open the volume.
+pub(crate) fn steps(pass: &Pass<'_>, config: &VolumeConfig) -> Vec<Remedy> {
+    let readable: Vec<&Replica> = pass.in_sync(config).filter(|replica| pass.is_readable(replica)).collect();
+    // After an unclean shutdown, the other replicas may have ejected a minority (rule 33).
+    if !readable.is_empty() && (config.clean || 2 * readable.len() >= config.in_sync.len()) {
+        let is_short = readable.len() < config.in_sync.len().min(config.min_in_sync as usize);
+        return Vec::from_iter(is_short.then_some(Remedy::LowerMinInSync(readable.len())));
+    }
+    let mut stale = stale_replicas(pass, config);
+    stale.retain(|replica| is_running(pass, replica));
+    let is_attached = pass.engine.is_some_and(|engine| !engine.spec.maintenance);
+    let mut steps = Vec::from_iter(is_attached.then_some(Remedy::Detach));
+    if let Some(best) = readable.first().copied().or_else(|| most_recent(&stale)) {
+        steps.push(Remedy::ForceOpen(vec![best.name_any()]));
+    } else if !stale.is_empty() {
+        steps.push(Remedy::ForceOpen(stale.iter().map(|replica| replica.name_any()).collect()));
+    } else {
+        steps.extend(pass.in_sync(config).any(health::is_damaged).then_some(Remedy::ExportSnapshots));
+        if !is_attached && !pass.new.spec.node_id.is_empty() {
+            steps.push(Remedy::Detach);
+        }
+        steps.push(Remedy::Delete);
+    }
+    steps
+}
+
+/// Formats the steps for a condition, after any stale replicas that are worth waiting for.
+pub(super) fn describe(pass: &Pass<'_>, config: &VolumeConfig) -> String {
+    let commands: Vec<String> = steps(pass, config).iter().map(|step| step.describe(pass.name)).collect();
+    let commands = commands.join(", and then ");
+    let stale = stale_replicas(pass, config);
+    let mut awaited = most_recent(&stale).map_or_else(|| stale.clone(), |best| vec![best]);
+    awaited.retain(|replica| !is_running(pass, replica));
+    if awaited.is_empty() || pass.in_sync(config).any(|replica| pass.is_readable(replica)) {
+        return commands;
+    }
+    let names: Vec<String> = awaited.into_iter().map(health::named).collect();
+    format!("bring back {}, which may have the most recent remaining data; otherwise, {commands}", names.join(" and "))
+}
+
+fn is_running(pass: &Pass<'_>, replica: &Replica) -> bool {
+    state_of(replica) == InstanceState::Running && pass.is_node_up(&replica.spec.node_id)
+}
+
+/// Returns the replicas that hold an earlier, consistent state of the volume.
+fn stale_replicas<'p>(pass: &'p Pass<'_>, config: &VolumeConfig) -> Vec<&'p Replica> {
+    let is_stale = |replica: &&Replica| {
+        let is_older = !config.is_in_sync(&replica.name_any()) || health::is_rolled_back(pass.observed, replica);
+        is_older && replica.status.as_ref().is_some_and(|status| status.fresh != Some(true) && !status.inconsistent)
+    };
+    pass.replicas.values().filter(is_stale).collect()
+}
+
+/// The stale replica that has missed the fewest writes. Returns `None` unless that is known, because a wrong suggestion
+/// would lose more writes than necessary.
+fn most_recent<'a>(stale: &[&'a Replica]) -> Option<&'a Replica> {
+    if let [only] = stale {
+        return Some(only);
+    }
+    // A replica that was never in sync cannot be forced open.
+    let used = stale.iter().filter(|replica| !replenish::is_new(replica));
+    let left = used.map(|replica| Some((replica.spec.out_of_sync_since.as_ref()?.0.as_second(), *replica)));
+    let mut left: Vec<_> = left.collect::<Option<_>>()?;
+    left.sort_by_key(|(second, _)| *second);
+    match left[..] {
+        [.., (before, _), (last, _)] if before == last => None,
+        _ => left.last().map(|(_, replica)| *replica),
+    }
+}
