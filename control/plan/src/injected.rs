@@ -19,6 +19,11 @@ pub(crate) enum Bug {
     OwnNodeCounts,
     /// A node or replica that fails repeatedly returns at once (rule 34).
     NoHoldBack,
+    /// A rebuild starts although no in-sync replica is readable (rule 37).
+    RebuildWithoutSource,
+    /// The modeled engine does not close while its in-sync replicas are lost (rule 37).
+    #[cfg(test)]
+    CloseWaitsForReplicas,
 }
 
 #[cfg(test)]

@@ -81,6 +81,7 @@ pub(crate) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
 fn has_source(pass: &Pass<'_>, config: &VolumeConfig) -> bool {
     let is_connected = |replica: &Replica| pass.mode(replica).is_none_or(|mode| mode.mode != Mode::LOST);
     pass.in_sync(config).any(|replica| pass.is_readable(replica) && is_connected(replica))
+        || Bug::RebuildWithoutSource.is_enabled()
 }
 
 /// Whether the replica is in sync, or is becoming in sync, and is not leaving.

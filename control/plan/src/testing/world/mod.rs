@@ -9,7 +9,7 @@
 //! every in-sync replica has its data. The final check is that plans converge once all nodes are up. `mishaps` adds
 //! failed disks and the invariants of rule 26. `space` adds writes, full disks and the invariants of rule 27.
 //! `deletion` adds pending deletions and the invariant of rule 32. `network` adds failed links and the invariants of
-//! rule 34.
+//! rule 34. `operator` adds permanent losses and an operator who follows the remedies of rule 37.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,6 +40,7 @@ mod kubernetes;
 mod maintenance;
 mod mishaps;
 mod network;
+mod operator;
 mod paths;
 mod placement;
 mod recovery;
@@ -78,6 +79,8 @@ struct World {
     network: network::Network,
     /// Disk space usage.
     space: space::Space,
+    /// The age of the data on each replica.
+    contents: operator::Contents,
     /// Volumes that were deleted while they were in use, and whose deletion has not been confirmed.
     unconfirmed: BTreeSet<String>,
 }
@@ -102,6 +105,7 @@ impl World {
             mishaps: mishaps::Mishaps::default(),
             network: network::Network::default(),
             space: space::Space::default(),
+            contents: operator::Contents::default(),
             unconfirmed: BTreeSet::new(),
         };
         world.tick();
@@ -132,6 +136,7 @@ impl World {
             self.truth.leases.insert(node.clone(), lease);
         }
         let mut busy = self.move_mirrors();
+        self.report_contents();
         self.report_space();
         self.report_links();
         for node in self.up.clone() {
@@ -268,6 +273,7 @@ impl World {
                 engine.program = request.isolated.then(|| upkeep::started(&request.image));
                 Ok(())
             }
+            AgentCall::StopEngine { volume } if self.close_hangs(node, volume) => Err("the close has timed out"),
             AgentCall::StopEngine { volume } => {
                 self.close(node, volume);
                 Ok(())
@@ -421,7 +427,10 @@ impl World {
         let known: BTreeSet<&str> = given.iter().map(|one| one.replica.as_str()).collect();
         let mut reached = config.in_sync.clone();
         reached.retain(|name| known.contains(name.as_str()) && self.reaches(node, name));
-        if !config.clean && self.network.is_modeled && 2 * reached.len() < config.in_sync.len() {
+        if !config.clean
+            && (self.network.is_modeled || self.contents.needs_quorum)
+            && 2 * reached.len() < config.in_sync.len()
+        {
             return Err("less than half of the in-sync set can be reached");
         }
         if !config.clean && !self.network.is_modeled {
@@ -458,7 +467,10 @@ impl World {
         let Some(engine) = self.agent(node).engines.remove(volume) else {
             return;
         };
-        if engine.verdict_wait.is_none() && self.config(volume).is_some_and(|config| config.epoch == engine.epoch) {
+        if engine.verdict_wait.is_none()
+            && self.has_source(node, volume)
+            && self.config(volume).is_some_and(|config| config.epoch == engine.epoch)
+        {
             self.swap(volume, |config| config.clean = true);
         }
     }
@@ -479,6 +491,7 @@ impl World {
         if self.sizes[replica] < self.config(volume).unwrap().size {
             return Err("the replica is smaller than the record");
         }
+        self.begin_rebuild(node, volume, replica)?;
         self.promote(replica);
         // A replica enters the record only here, as a rebuild target, never directly as in sync.
         let mut object = self.truth.volumes.get(volume).unwrap().clone();
@@ -539,6 +552,7 @@ impl World {
                 self.swap(volume, |config| eject(config, replica));
                 entry.mode = MemberMode::Out;
             }
+            MemberMode::Rebuilding if !self.has_source(node, volume) => {}
             MemberMode::Rebuilding if entry.copied_bytes < entry.total_bytes => entry.copied_bytes += 1,
             MemberMode::Rebuilding if !self.fill_head(volume, replica) => {
                 self.swap(volume, |config| eject(config, replica));

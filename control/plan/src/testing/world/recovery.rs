@@ -1,7 +1,7 @@
 //! Recovery in the simulated cluster: a model of the agent, an operator, and the safety invariants.
 //!
-//! The model follows the agent's rules. A forced open requires a reachable replica and no reachable in-sync replica. A
-//! record is confirmed or rebuilt only when every known replica is reachable, except those that the operator declares
+//! The model follows the agent's rules. A forced open requires a reachable, consistent replica, and too few reachable
+//! in-sync replicas for a normal open. A record is confirmed or rebuilt only when every known replica is reachable, except those that the operator declares
 //! lost. The model remembers the contents of a lost record, as the replicas' superblocks would.
 
 use addax_api::recovery::{
@@ -29,11 +29,16 @@ impl World {
         let lineage = format!("l-{}", recovery.id);
         let (next, quarantined) = match (recovery.action, &status.config) {
             (RecoveryAction::ForceOpen, Some(config)) => {
-                if config.in_sync.iter().any(reachable) {
+                let members = config.in_sync.iter().filter(|name| reachable(name)).count();
+                let is_minority = !config.clean && 2 * members < config.in_sync.len();
+                if members > 0 && !(is_minority && config.is_in_sync(&recovery.replica)) {
                     return Err("a member can be reached");
                 }
                 if !reachable(&recovery.replica) {
                     return Err("the replica cannot be reached");
+                }
+                if self.contents.inconsistent.contains(&recovery.replica) {
+                    return Err("the replica was being rebuilt");
                 }
                 let others = known.iter().filter(|name| **name != recovery.replica && used(name)).cloned().collect();
                 let next = VolumeConfig {
@@ -119,7 +124,7 @@ impl World {
     }
 
     /// Submits an operator's request.
-    fn ask(&mut self, action: RecoveryAction, replica: &str, lost: &[String]) -> String {
+    pub(super) fn ask(&mut self, action: RecoveryAction, replica: &str, lost: &[String]) -> String {
         self.requests += 1;
         let id = format!("r{}", self.requests);
         let request = RecoveryRequest {
@@ -167,7 +172,7 @@ impl World {
         self.truth.replicas.get(replica).unwrap().spec.node_id.clone()
     }
 
-    fn account(&self, id: &str) -> RecoveryHistoryEntry {
+    pub(super) fn account(&self, id: &str) -> RecoveryHistoryEntry {
         find(&self.status("v").recoveries, id).cloned().unwrap_or_else(|| panic!("no account of {id}"))
     }
 }

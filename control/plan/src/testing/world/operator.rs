@@ -1,0 +1,158 @@
+//! Permanent losses, and an operator who does only what the planner recommends (rule 37).
+//!
+//! *Property.* Every recommended step is accepted and completes. The volume ends up serving the most recent contents that
+//! survive on any replica, and is deleted only if there are none.
+
+use addax_api::recovery::{RecoveryAction, RecoveryOutcome};
+use proptest::strategy::ValueTree;
+use proptest::test_runner::TestRunner;
+
+use super::*;
+use crate::injected::{Bug, ENABLED};
+use crate::volume::Pass;
+use crate::volume::remedy::{self, Remedy};
+
+/// The data on the replicas.
+#[derive(Default)]
+pub(super) struct Contents {
+    /// The last second in which each replica was in sync, unless a rebuild from a source has overwritten its data.
+    in_sync_at: BTreeMap<String, i64>,
+    /// The replicas that a forced open rejects.
+    pub(super) inconsistent: BTreeSet<String>,
+    /// Whether the disks have no space for fallback snapshots.
+    lacks_space: bool,
+    /// Whether an open after an unclean shutdown needs half of the in-sync set, as it does if links are modeled.
+    pub(super) needs_quorum: bool,
+}
+
+impl World {
+    pub(super) fn has_source(&self, node: &str, volume: &str) -> bool {
+        self.config(volume).is_some_and(|config| config.in_sync.iter().any(|name| self.reaches(node, name)))
+    }
+
+    pub(super) fn close_hangs(&self, node: &str, volume: &str) -> bool {
+        Bug::CloseWaitsForReplicas.is_enabled() && !self.has_source(node, volume)
+    }
+
+    pub(super) fn begin_rebuild(&mut self, node: &str, volume: &str, replica: &str) -> Result<(), &'static str> {
+        let has_source = self.has_source(node, volume);
+        if !has_source && !Bug::RebuildWithoutSource.is_enabled() {
+            return Err("the rebuild has no source");
+        }
+        if self.contents.lacks_space || !self.contents.in_sync_at.contains_key(replica) {
+            self.contents.inconsistent.insert(replica.to_owned());
+            self.contents.in_sync_at.retain(|name, _| name != replica || !has_source);
+        }
+        Ok(())
+    }
+
+    pub(super) fn report_contents(&mut self) {
+        let configs = self.truth.volumes.iter().filter_map(|volume| volume.status.as_ref()?.config.as_ref());
+        for name in configs.flat_map(|config| &config.in_sync) {
+            self.contents.in_sync_at.insert(name.clone(), self.second);
+            self.contents.inconsistent.remove(name);
+        }
+        for (name, replica) in self.truth.agents.values_mut().flat_map(|agent| &mut agent.replicas) {
+            replica.inconsistent = self.contents.inconsistent.contains(name);
+        }
+    }
+
+    /// Executes one step, and checks its result.
+    fn follow_remedy(&mut self, remedy: &Remedy) -> Result<(), &'static str> {
+        let age = |name: &String| self.contents.in_sync_at.get(name).copied();
+        let best = self.up.iter().flat_map(|node| self.data[node].keys()).filter_map(age).max();
+        let check = |holds: bool, violation| if holds { Ok(()) } else { Err(violation) };
+        match remedy {
+            Remedy::Detach => {
+                self.want("v", None);
+                self.ticks(15);
+                check(self.truth.engine_of("v").is_none_or(|engine| engine.spec.maintenance), DETACH_HANGS)
+            }
+            Remedy::ForceOpen(names) => {
+                // If the planner cannot rank the replicas, the operator consults the logs.
+                let chosen = names.iter().max_by_key(|name| age(name)).unwrap();
+                check(age(chosen) == best, LOSES_DATA)?;
+                let id = self.ask(RecoveryAction::ForceOpen, chosen, &[]);
+                self.ticks(15);
+                check(self.account(&id).outcome == RecoveryOutcome::Done, "the forced open is rejected")
+            }
+            Remedy::Delete => {
+                check(best.is_none(), LOSES_DATA)?;
+                self.delete(Kind::Volume, "v");
+                self.ticks(15);
+                let is_erased = self.up.iter().all(|node| self.data[node].is_empty());
+                check(is_erased && self.status("v").state == VolumeState::Deleting, "the volume is not deleted")
+            }
+            Remedy::LowerMinInSync(_) | Remedy::ExportSnapshots => Err("no modeled fault calls for this remedy"),
+        }
+    }
+}
+
+const DETACH_HANGS: &str = "the detach does not end";
+const LOSES_DATA: &str = "the remedy abandons the best surviving replica";
+
+/// Each step sets which nodes are up, and lasts some seconds. Nodes that are down after the last step are lost.
+#[derive(Clone, Debug)]
+struct Outages {
+    steps: Vec<([bool; 4], u32)>,
+    lacks_space: bool,
+}
+
+fn outages() -> impl Strategy<Value = Outages> {
+    let up = (proptest::bool::weighted(0.8), any::<[bool; 3]>()).prop_map(|(engine, [a, b, c])| [engine, a, b, c]);
+    let steps = proptest::collection::vec((up, 1..16_u32), 1..6);
+    (steps, any::<bool>()).prop_map(|(steps, lacks_space)| Outages { steps, lacks_space })
+}
+
+fn recover_from(outages: &Outages) -> Result<(), &'static str> {
+    let mut world = World::new();
+    world.contents.lacks_space = outages.lacks_space;
+    world.contents.needs_quorum = true;
+    world.settle();
+    // The engine's node has no replica, so that the engine can outlive all of them.
+    world.evict("n1", true);
+    world.truth = world.truth.clone().with(volume("v"));
+    world.settle();
+    world.want("v", Some("n1"));
+    world.settle();
+    for (up, seconds) in &outages.steps {
+        for (node, is_up) in NODES.into_iter().zip(*up) {
+            if is_up { world.power_on(node) } else { world.power_off(node) }
+        }
+        world.ticks(*seconds);
+    }
+    world.power_on("n1");
+    world.ticks(40);
+
+    let object = world.truth.volumes.get("v").unwrap();
+    let steps = remedy::steps(&Pass::new(&world.truth, "v", object, world.now()), &world.config("v").unwrap());
+    steps.iter().try_for_each(|step| world.follow_remedy(step))?;
+    if steps.contains(&Remedy::Delete) {
+        return Ok(());
+    }
+    world.want("v", Some("n1"));
+    world.ticks(20);
+    let is_served = world.status("v").state == VolumeState::Attached && world.has_source("n1", "v");
+    if is_served { Ok(()) } else { Err("the volume is not served") }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { max_shrink_iters: 200, ..ProptestConfig::with_cases(24) })]
+
+    #[test]
+    fn rule_37_the_remedies_lead_to_the_best_surviving_replica(outages in outages()) {
+        prop_assert_eq!(recover_from(&outages), Ok(()));
+    }
+}
+
+#[test]
+fn rule_37_the_operator_finds_injected_dead_ends() {
+    for (bug, violation) in [(Bug::CloseWaitsForReplicas, DETACH_HANGS), (Bug::RebuildWithoutSource, LOSES_DATA)] {
+        let mut runner = TestRunner::deterministic();
+        let mut cases = (0..200).map(|_| outages().new_tree(&mut runner).unwrap().current());
+        ENABLED.set(Some(bug));
+        let found = cases.find(|case| recover_from(case) == Err(violation));
+        ENABLED.set(None);
+        assert_eq!(found.as_ref().map(recover_from), Some(Ok(())), "{bug:?}: {found:?}");
+    }
+}
