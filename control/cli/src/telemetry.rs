@@ -11,11 +11,13 @@
 use std::io::{self, Write};
 
 use anyhow::{Context, Result};
+use engine_rpc::log_writer::LogWriter;
 use opentelemetry::trace::TracerProvider;
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::SdkTracerProvider;
 use tracing::field::Field;
 use tracing_subscriber::fmt::format::{Writer, debug_fn};
+use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::prelude::*;
 use tracing_subscriber::{EnvFilter, fmt};
 
@@ -25,7 +27,13 @@ pub fn start(service: Option<&'static str>) -> Result<Option<SdkTracerProvider>>
     // Client commands report API errors themselves, so the log of `kube_client` would be redundant.
     let default = if service.is_some() { "info" } else { "warn,kube_client=off" };
     let filter = EnvFilter::try_from_env("ADDAX_LOG").unwrap_or_else(|_| EnvFilter::new(default));
-    let logs = fmt::layer().with_writer(|| Redacting(std::io::stderr())).with_ansi(false);
+    let output = if service.is_some() {
+        let writer = LogWriter::start(io::stderr()).context("cannot start the log thread")?;
+        BoxMakeWriter::new(move || Redacting(writer.clone()))
+    } else {
+        BoxMakeWriter::new(|| Redacting(io::stderr()))
+    };
+    let logs = fmt::layer().with_writer(output).with_ansi(false);
     let is_json = std::env::var("ADDAX_LOG_FORMAT").as_deref() == Ok("json");
     let logs =
         if is_json { logs.json().boxed() } else { logs.fmt_fields(debug_fn(write_field).delimited(" ")).boxed() };

@@ -19,6 +19,7 @@ pub mod cpus;
 mod event;
 pub mod frontend;
 pub mod gate;
+pub mod log_writer;
 pub mod lvol;
 pub mod lvstore;
 pub mod nvme;

@@ -11,6 +11,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use addax_hugepages::{BufPool, ClassConfig, Hugepages, MapPolicy, PoolConfig};
+use engine_rpc::log_writer::LogWriter;
 use nix::sys::stat::{Mode, umask};
 use tracing_subscriber::reload;
 
@@ -115,16 +116,17 @@ fn filter(level: &str, flags: &BTreeSet<String>) -> String {
 
 type Reload = reload::Handle<tracing_subscriber::EnvFilter, tracing_subscriber::Registry>;
 
-fn start_logging(args: &Args) -> Reload {
+fn start_logging(args: &Args) -> Result<Reload, String> {
     use tracing_subscriber::layer::SubscriberExt;
     use tracing_subscriber::util::SubscriberInitExt;
     let first = tracing_subscriber::EnvFilter::new(filter(&args.log_level, &log_flags(args)));
     let (layer, handle) = reload::Layer::new(first);
-    let output = || Escaped(std::io::stderr());
-    let text = (!args.log_json).then(|| tracing_subscriber::fmt::layer().with_ansi(false).with_writer(output));
+    let writer = LogWriter::start(std::io::stderr()).map_err(|e| format!("cannot start the log thread: {e}"))?;
+    let output = move || Escaped(writer.clone());
+    let text = (!args.log_json).then(|| tracing_subscriber::fmt::layer().with_ansi(false).with_writer(output.clone()));
     let json = args.log_json.then(|| tracing_subscriber::fmt::layer().json().with_writer(output));
     tracing_subscriber::registry().with(layer).with(text).with(json).init();
-    handle
+    Ok(handle)
 }
 
 fn pool(args: &Args) -> Result<BufPool, String> {
@@ -181,8 +183,7 @@ pub fn main(args: Args, platform: impl Platform + 'static) -> ExitCode {
     let name = platform.name();
     // Replace the inherited umask, which could remove the owner's permissions from new files and sockets.
     umask(Mode::S_IRWXG | Mode::S_IRWXO);
-    let reload = start_logging(&args);
-    match start(args, reload, Rc::new(platform)) {
+    match start(args, Rc::new(platform)) {
         Ok(code) => code,
         Err(error) => {
             eprintln!("{name}: {error}");
@@ -200,7 +201,10 @@ struct Process {
     failed: Cell<bool>,
 }
 
-fn start(args: Args, reload: Reload, platform: Rc<dyn Platform>) -> Result<ExitCode, String> {
+fn start(args: Args, platform: Rc<dyn Platform>) -> Result<ExitCode, String> {
+    // Every thread inherits the signal mask, including the log thread.
+    block_signals()?;
+    let reload = start_logging(&args)?;
     let config = args.config.as_deref().map(Config::read).transpose()?;
     let pool = pool(&args)?;
     let options = Options {
@@ -210,7 +214,6 @@ fn start(args: Args, reload: Reload, platform: Rc<dyn Platform>) -> Result<ExitC
         rebuild_limit: Arc::new(RebuildLimit::new(args.rebuild_mib_per_s)),
         check_invariants: false,
     };
-    block_signals()?;
     let process = Rc::new(Process { platform, server: RefCell::default(), failed: Cell::new(false) });
     let inside = Rc::clone(&process);
     let start = StartConfig { cpus: args.cpumask.0.clone(), pool, options, pin: true };
