@@ -7,11 +7,12 @@
 //!
 //! *Invariants.* Keys never appear in logs, errors, process arguments or RPC parameters. Key files have mode 0600.
 //!
-//! *Failures.* Files left by a cancelled call are removed the next time the agent connects to the data plane.
+//! *Failures.* Files left by a cancelled call are removed the next time the agent connects to the data plane. While the
+//! system disk cannot be written, the files are created in the agent's memory directory.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -25,6 +26,8 @@ use zeroize::Zeroizing;
 use crate::error::{AgentError, blocking};
 use crate::rpc::{AttachParams, CALL_DEADLINE, RpcError};
 use crate::state::reserve::with_space;
+use crate::state::slots::remove_file;
+use crate::state::{memory, system_disk};
 use crate::supervise::Plane;
 
 /// Name prefix of every temporary key.
@@ -241,17 +244,32 @@ impl Plane {
         std::path::absolute(&self.socket).unwrap_or_else(|_| self.socket.clone()).with_added_extension(name)
     }
 
+    fn key_file_in_memory(&self, name: &str) -> Option<PathBuf> {
+        Some(memory::of(&self.runtime_dir)?.join(self.key_file(name).file_name()?))
+    }
+
     async fn add_key(&self, name: &str, key: Key) -> Result<(), AgentError> {
-        let path = self.key_file(name);
-        let params = json!({"name": name, "path": path.display().to_string()});
+        let on_disk = self.key_file(name);
+        let in_memory = self.key_file_in_memory(name);
         let runtime_dir = self.runtime_dir.clone();
         let write = move || {
-            let file = std::fs::File::options().write(true).create_new(true).mode(0o600).open(&path);
-            let written =
-                file.and_then(|file| with_space(&runtime_dir, || file.write_all_at(key.text().as_bytes(), 0)));
-            written.map_err(|error| AgentError::Unavailable(format!("cannot write {}: {error}", path.display())))
+            let to_disk = {
+                let path = on_disk.clone();
+                let key = key.clone();
+                let runtime_dir = runtime_dir.clone();
+                move || write_key(&path, &key, &runtime_dir)
+            };
+            // An externally managed data plane may have another `/dev/shm`, so the disk is preferred.
+            let Err(error) = system_disk::write(&runtime_dir, to_disk) else { return Ok(on_disk) };
+            let is_written = |path: &PathBuf| {
+                memory::create(&path.with_file_name("")).and_then(|()| write_key(path, &key, path)).is_ok()
+            };
+            in_memory
+                .filter(is_written)
+                .ok_or_else(|| AgentError::Unavailable(format!("cannot write {}: {error}", on_disk.display())))
         };
-        blocking(write).await??;
+        let path = blocking(write).await??;
+        let params = json!({"name": name, "path": path.display().to_string()});
         Ok(self.client.call("keyring_file_add_key", params, CALL_DEADLINE).await.map(drop)?)
     }
 
@@ -259,21 +277,28 @@ impl Plane {
         // Ignore errors: the key may never have been added, or the process may have exited. A keyring entry without its
         // file exposes no secret.
         let _ = self.client.call("keyring_file_remove_key", json!({"name": name}), CALL_DEADLINE).await;
-        if let Err(error) = tokio::fs::remove_file(self.key_file(name)).await
-            && error.kind() != std::io::ErrorKind::NotFound
-        {
+        let on_disk = self.key_file(name);
+        let in_memory = self.key_file_in_memory(name);
+        let runtime_dir = self.runtime_dir.clone();
+        let remove = move || {
+            let was_in_memory = in_memory.is_some_and(|path| std::fs::remove_file(path).is_ok());
+            let removed = system_disk::write(&runtime_dir, move || remove_file(&on_disk));
+            removed.err().filter(|_| !was_in_memory)
+        };
+        if let Ok(Some(error)) = blocking(remove).await {
             tracing::warn!(%error, name, "cannot remove key file");
         }
     }
 
     /// Removes keys that neither a call nor the data plane uses. Failed removals are retried in the next sweep.
     pub(crate) async fn sweep_keys(&self) {
-        let socket = self.key_file("");
-        let list = move || {
+        let sockets = [Some(self.key_file("")), self.key_file_in_memory("")];
+        let names_at = |socket: PathBuf| {
             let files = std::fs::read_dir(socket.with_file_name(".")).into_iter().flatten().flatten();
             let own = files.map(|file| file.path()).filter(|path| path.with_extension("") == socket);
             own.filter_map(|path| Some(path.extension()?.to_str()?.to_owned())).collect::<Vec<_>>()
         };
+        let list = move || sockets.into_iter().flatten().flat_map(names_at).collect::<Vec<_>>();
         let mut names = blocking(list).await.unwrap_or_default();
         // Exclude the keys of calls in progress before reading the reference counts. In the opposite order, a call
         // could finish in between, and the outdated count would show its key as unused.
@@ -290,6 +315,12 @@ impl Plane {
             self.remove_key(name).await;
         }
     }
+}
+
+/// Creates a key file, if necessary with the reserved space that is found in or above `reserve`.
+fn write_key(path: &Path, key: &Key, reserve: &Path) -> std::io::Result<()> {
+    let file = std::fs::File::options().write(true).create_new(true).mode(0o600).open(path)?;
+    with_space(reserve, || file.write_all_at(key.text().as_bytes(), 0))
 }
 
 #[cfg(test)]

@@ -30,7 +30,8 @@ use crate::membership_store::{KubeStore, MembershipStore};
 use crate::replica::{ReplicaContext, Replicas};
 use crate::server::authorize::authorize;
 use crate::server::{Declarations, Services};
-use crate::state::{BootFiles, DiskStore, EngineStore, EvidenceStore, reserve};
+use crate::state::system_disk::Health;
+use crate::state::{BootFiles, DiskStore, EngineStore, EvidenceStore, memory, reserve};
 use crate::supervise::images::Images;
 use crate::supervise::isolated::Isolator;
 use crate::supervise::{self, PlaneStatus, Supervision};
@@ -43,6 +44,9 @@ const WAIT_FOR_RPC: &str = "--wait-for-rpc";
 
 /// Time for which a connection waits for its key to be listed, because this node may learn of a new one a moment late.
 const CALLER_DELAY: Duration = Duration::from_secs(2);
+
+/// Interval between two checks of the system disk.
+const SYSTEM_DISK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The keys of an agent's callers, each as the SubjectPublicKeyInfo of its certificate.
 #[derive(Clone, Debug, Default)]
@@ -220,6 +224,7 @@ impl Agent {
         let prepare = move || {
             std::fs::create_dir_all(&made)?;
             reserve::create(&made);
+            memory::attach(&made)?;
             clean_stop::resume(&made, &boot)
         };
         let machine = machine.with_kept_boot(&blocking(prepare).await?.map_err(unusable)?);
@@ -279,15 +284,18 @@ impl Agent {
         let engines = Engines::open(store, context.clone());
         tokio::spawn(crate::engine::paths::run(context));
         tokio::spawn(shutdown.clone().run_until_cancelled_owned(limit_rebuilds(plane.clone(), limit.clone())));
-        tokio::spawn(publish_info(
+        let (health, system_disk) = watch::channel(Health::default());
+        let monitor = monitor_system_disk(runtime_dir.clone(), engines.clone(), health);
+        tokio::spawn(shutdown.clone().run_until_cancelled_owned(monitor));
+        tokio::spawn(shutdown.clone().run_until_cancelled_owned(publish_info(
             config.node.clone(),
             data.address,
             hub.clone(),
             plane.clone(),
             limit,
             images.present.subscribe(),
-            shutdown.clone(),
-        ));
+            system_disk,
+        )));
         let (probes, requests) = watch::channel(pb::Probes::default());
         let prober = crate::reach::start(hub.clone(), requests, plane.clone(), data.address, shutdown.clone());
         prober.await.map_err(RunError::Prober)?;
@@ -403,6 +411,22 @@ async fn apply_revocations(mut callers: Callers, replicas: Replicas) {
     }
 }
 
+/// Checks the system disk periodically, and completes the writes that it has missed once it works again.
+async fn monitor_system_disk(state_directory: PathBuf, engines: Engines, health: watch::Sender<Health>) {
+    loop {
+        let last = health.borrow().clone();
+        let directory = state_directory.clone();
+        let found = blocking(move || last.check(&directory)).await.unwrap_or_default();
+        health.send_if_modified(|known| std::mem::replace(known, found.clone()) != found);
+        if found.error.is_none()
+            && let Err(error) = engines.write_back().await
+        {
+            tracing::warn!(%error, "cannot write the state of the engines back to the system disk");
+        }
+        tokio::time::sleep(SYSTEM_DISK_INTERVAL).await;
+    }
+}
+
 /// Publishes the version and status of the agent and its data plane.
 async fn publish_info(
     node: String,
@@ -411,7 +435,7 @@ async fn publish_info(
     mut plane: watch::Receiver<PlaneStatus>,
     mut limit: watch::Receiver<u64>,
     mut images: watch::Receiver<Vec<pb::Image>>,
-    shutdown: CancellationToken,
+    mut system_disk: watch::Receiver<Health>,
 ) {
     loop {
         let info = describe(&node, &plane.borrow_and_update(), *limit.borrow_and_update(), &images.borrow_and_update());
@@ -420,9 +444,11 @@ async fn publish_info(
             trsvcid: data_address.port().into(),
             discovery_port: plane.borrow().replica_address(data_address).port().into(),
         });
-        hub.set(Key::Info, Object::Info(pb::Info { host_listener, ..info }));
+        let Health { error, is_full: system_disk_full, .. } = system_disk.borrow_and_update().clone();
+        let system_disk_error = error.unwrap_or_default();
+        hub.set(Key::Info, Object::Info(pb::Info { host_listener, system_disk_error, system_disk_full, ..info }));
         tokio::select! {
-            () = shutdown.cancelled() => return,
+            changed = system_disk.changed() => if changed.is_err() { return },
             changed = plane.changed() => if changed.is_err() { return },
             changed = limit.changed() => if changed.is_err() { return },
             changed = images.changed() => if changed.is_err() { return },
@@ -461,7 +487,7 @@ fn describe(node: &str, status: &PlaneStatus, rebuild_limit: u64, images: &[pb::
         rebuild_limit,
         image_state: status.program.clone(),
         images: images.to_vec(),
-        host_listener: None,
+        ..pb::Info::default()
     }
 }
 

@@ -171,6 +171,9 @@ pub fn preexisting(dir: &Path, cluster: &Cluster) -> Result<BTreeSet<PathBuf>> {
 pub fn delete(dir: &Path, cluster: &Cluster) -> Result<Vec<PathBuf>> {
     let Contents { own, foreign: mut kept } = Contents::of(dir, cluster)?;
     kept.retain(|path| path != Path::new(CLUSTER_FILE));
+    for node in &cluster.nodes {
+        addax_agent::state::memory::remove(&dir.join("nodes").join(&node.name).join("agent"));
+    }
     for path in own.into_iter().chain([PathBuf::from(CLUSTER_FILE)]) {
         let full = dir.join(&path);
         if kept.iter().any(|kept| kept.starts_with(&path)) {

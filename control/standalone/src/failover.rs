@@ -16,6 +16,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use addax_agent::state::system_disk;
 use addax_credentials::ControlPlaneId;
 use anyhow::{Result, anyhow, bail};
 use axum::body::Bytes;
@@ -328,7 +329,9 @@ impl Prober {
         let Some(file) = self.file.clone().filter(|_| is_changed || is_successor) else { return };
         let source = self.source.clone();
         let id = working.control_plane;
-        let updated = tokio::task::spawn_blocking(move || kubeconfig::update_servers(&file, &source, &urls, id)).await;
+        let path = file.clone();
+        let update = move || kubeconfig::update_servers(&file, &source, &urls, id).map_err(std::io::Error::other);
+        let updated = tokio::task::spawn_blocking(move || system_disk::write(&path, update)).await;
         if let Ok(Err(error)) = updated {
             tracing::info!("cannot store the addresses of the API servers: {error:#}");
         }

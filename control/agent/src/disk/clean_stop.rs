@@ -56,8 +56,11 @@ pub(crate) fn resume(directory: &Path, boot: &str) -> io::Result<String> {
         fs::remove_file(directory.join(MARKER))?;
     }
     // An earlier agent may have crashed right after the deletion.
-    File::open(directory)?.sync_all()?;
-    Ok(id)
+    match File::open(directory)?.sync_all() {
+        // No data plane can start on a read-only file system, and a running one needs its agent.
+        Err(error) if error.kind() != io::ErrorKind::ReadOnlyFilesystem => Err(error),
+        _ => Ok(id),
+    }
 }
 
 /// Gives a disk a new boot ID. Linux reports a failed writeback only once, so a later flush would succeed.

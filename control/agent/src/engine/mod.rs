@@ -341,6 +341,11 @@ impl Engines {
         self.ask(&handle, |reply| Command::Start { desired: Box::new(desired), reply }).await
     }
 
+    /// Writes the changes to the system disk that were made while it was unwritable.
+    pub(crate) async fn write_back(&self) -> Result<(), AgentError> {
+        self.requests.change(EngineStore::write_back).await
+    }
+
     /// Closes a volume. Succeeds if it has no engine.
     ///
     /// # Errors

@@ -18,8 +18,8 @@ use futures::future::BoxFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::reserve;
 use super::slots::{SlotsError, checksum};
+use super::{memory, reserve};
 use crate::error::{AgentError, blocking};
 use crate::machine::Machine;
 
@@ -31,9 +31,10 @@ pub struct BootFiles {
 }
 
 impl BootFiles {
-    /// Uses the subdirectory `boot` of an agent's state directory.
+    /// Uses the subdirectory `boot` of an agent's [`memory`] directory, or of its state directory if it has none.
     pub fn new(state_directory: &Path, machine: &Machine) -> Self {
-        Self { directory: state_directory.join("boot"), boot: machine.boot().to_owned() }
+        let directory = memory::of(state_directory).as_deref().unwrap_or(state_directory).join("boot");
+        Self { directory, boot: machine.boot().to_owned() }
     }
 
     /// Returns the record with this name. Only one caller may use a name at a time.
@@ -87,6 +88,7 @@ impl BootFile {
     }
 
     fn read_now(&self) -> Option<Vec<u8>> {
+        memory::create(&self.files.directory).ok()?;
         // A file that cannot be written may have missed a change.
         let mut file = File::options().read(true).write(true).open(self.path()).ok()?;
         let mut bytes = Vec::new();
@@ -118,7 +120,7 @@ impl BootFile {
     }
 
     fn write(&self, staged: &Path, payload: &[u8]) -> io::Result<()> {
-        fs::create_dir_all(&self.files.directory)?;
+        memory::create(&self.files.directory)?;
         let _ = fs::remove_file(staged);
         let mut file = File::options().write(true).create_new(true).mode(0o600).open(staged)?;
         let header = self.header(&file, payload)?;

@@ -133,6 +133,9 @@ pub type EngineStore = Table<DesiredEngine>;
 
 impl Row for DesiredEngine {
     const FILE: &str = "engines";
+    // A node whose system disk has failed must still rebuild and close its volumes. An open reads the membership record and
+    // the facts again, and managers repeat the rest.
+    const MAY_SPILL: bool = true;
 
     fn key(&self) -> &str {
         &self.volume

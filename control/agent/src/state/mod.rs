@@ -3,8 +3,8 @@
 //! The directory holds the records `disks`, `engines` and `replicas/<name>`, each stored in two files (see [`slots`]).
 //! `replicas/<name>` caches a replica's [`ReplicaRecord`], which is stored on the replica's disk as its label. The
 //! cached copy lets the agent report and delete a replica while its disk is unavailable, and stands in for the label
-//! where the data plane cannot write one. `boot/` holds the [`BootFiles`], and the record `rollbacks` holds the
-//! [`EvidenceStore`].
+//! where the data plane cannot write one. The record `rollbacks` holds the [`EvidenceStore`]. The [`BootFiles`] are in
+//! the [`memory`] directory, or else in `boot/`.
 //!
 //! *Invariants.* Data on intact disks remains usable if this directory is lost (rule 25). Managers declare disks and
 //! engines again, and replicas are found on their disks.
@@ -16,8 +16,10 @@ mod boot_files;
 mod disks;
 mod engines;
 mod evidence;
+pub mod memory;
 pub(crate) mod reserve;
 pub mod slots;
+pub mod system_disk;
 mod table;
 
 pub use access_policy::AccessPolicy;
@@ -37,7 +39,7 @@ use mirror_core::format::{Geometry, META_BLOCK_BYTES, MetaError, SumsArea, sum_b
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use slots::{Slots, SlotsError, remove_file, sync_directory};
+use slots::{Slots, SlotsError};
 
 /// Block size of every volume and replica, in bytes.
 pub const BLOCK_SIZE: u32 = 4096;
@@ -453,7 +455,10 @@ pub fn cached_replica(directory: &Path, name: &str) -> Option<ReplicaRecord> {
 /// See [`SlotsError`].
 pub fn cache_replica(directory: &Path, record: &ReplicaRecord) -> Result<(), SlotsError> {
     // The directory may have been deleted under the running agent. If it cannot be created, the write reports why.
-    let _ = fs::create_dir_all(directory);
+    if !directory.exists() {
+        let missing = directory.to_owned();
+        let _ = system_disk::write(directory, move || fs::create_dir_all(missing));
+    }
     Slots::open(directory, &record.replica).0.write(record.to_json().as_bytes())
 }
 
@@ -462,9 +467,7 @@ pub fn cache_replica(directory: &Path, record: &ReplicaRecord) -> Result<(), Slo
 /// # Errors
 /// See [`SlotsError`].
 pub fn remove_replica(directory: &Path, name: &str) -> Result<(), SlotsError> {
-    remove_file(&directory.join(format!("{name}.a")))?;
-    remove_file(&directory.join(format!("{name}.b")))?;
-    if directory.exists() { sync_directory(directory) } else { Ok(()) }
+    if directory.exists() { Slots::open(directory, name).0.remove() } else { Ok(()) }
 }
 
 /// All readable records in the cache.

@@ -8,7 +8,7 @@
 //! *Invariants.* The file holds no data; losing it, or failing to allocate it, only loses the reserve.
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Write};
 use std::path::Path;
 
 use nix::fcntl::{FallocateFlags, fallocate};
@@ -32,7 +32,9 @@ pub(crate) fn create(directory: &Path) {
 /// # Errors
 /// The last error of `write`.
 pub(crate) fn with_space<T>(directory: &Path, mut write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-    let reserve = directory.ancestors().map(|parent| parent.join(FILE)).find(|path| path.is_file());
+    // Every user can create files in `/dev/shm`.
+    let parents = directory.ancestors().take_while(|parent| *parent != Path::new(super::memory::MOUNT_POINT));
+    let reserve = parents.map(|parent| parent.join(FILE)).find(|path| path.is_file());
     let mut result = write();
     let Some(reserve) = reserve else { return result };
     if result.is_ok() {
@@ -45,6 +47,13 @@ pub(crate) fn with_space<T>(directory: &Path, mut write: impl FnMut() -> io::Res
         result = write();
     }
     result
+}
+
+/// Tests the file system with a durable write to the reserve, which needs no free space.
+pub(super) fn probe(directory: &Path) -> io::Result<()> {
+    let mut file = File::options().write(true).create(true).truncate(false).open(directory.join(FILE))?;
+    file.write_all(&[0])?;
+    file.sync_data()
 }
 
 /// Whether the file system is full, or the quota is used up.

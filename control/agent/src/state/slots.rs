@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 
 use sha2::{Digest, Sha256};
 
-use super::reserve;
+use super::{reserve, system_disk};
 
 const MAGIC: &str = "addax-slot-1";
 const SUFFIXES: [&str; 2] = ["a", "b"];
@@ -80,29 +80,33 @@ impl Slots {
     /// Makes `payload` the record. It is durable when this returns.
     ///
     /// # Errors
-    /// [`SlotsError::Io`]: readers find the previous record. If power is lost before the next successful write, they
-    /// may find the new record instead.
+    /// [`SlotsError::Io`]: readers find the previous record. After a timeout, or if power is lost before the next
+    /// successful write, they may find the new record instead.
     pub fn write(&mut self, payload: &[u8]) -> Result<(), SlotsError> {
         crate::steps::before("state");
         let sequence = self.sequence + 1;
         let path = self.path(self.next);
         let bytes = encode(sequence, payload);
         let staged = path.with_added_extension("new");
-        let written = reserve::with_space(&self.directory, || {
-            if self.sequence == 0 {
-                overwrite(&staged, &bytes)?;
-                fs::rename(&staged, &path)?;
-            } else {
-                overwrite(&path, &bytes)?;
+        let directory = self.directory.clone();
+        let write = move || {
+            let written = reserve::with_space(&directory, || {
+                if sequence == 1 {
+                    overwrite(&staged, &bytes)?;
+                    fs::rename(&staged, &path)?;
+                } else {
+                    overwrite(&path, &bytes)?;
+                }
+                File::open(&directory)?.sync_all()
+            });
+            if written.is_err() {
+                // Remove the file. After a failed sync, the page cache may hold a complete record that a reader would
+                // mistake for a durable one.
+                let _ = (fs::remove_file(&staged), fs::remove_file(&path));
             }
-            File::open(&self.directory)?.sync_all()
-        });
-        if let Err(error) = written {
-            // Remove the file. After a failed sync, the page cache may hold a complete record that a reader would
-            // mistake for a durable one.
-            let _ = (fs::remove_file(&staged), fs::remove_file(&path));
-            return Err(io_error(&path)(error));
-        }
+            written
+        };
+        system_disk::write(&self.directory, write).map_err(io_error(&self.path(self.next)))?;
         self.sequence = sequence;
         self.next = 1 - self.next;
         Ok(())
@@ -114,10 +118,13 @@ impl Slots {
     /// [`SlotsError::Io`].
     pub fn remove(&mut self) -> Result<(), SlotsError> {
         // Remove the older file first, so that a crash in between cannot expose an older record.
-        for slot in [self.next, 1 - self.next] {
-            remove_file(&self.path(slot))?;
-        }
-        sync_directory(&self.directory)?;
+        let paths = [self.next, 1 - self.next].map(|slot| self.path(slot));
+        let directory = self.directory.clone();
+        let remove = move || {
+            paths.iter().try_for_each(|path| remove_file(path))?;
+            File::open(directory)?.sync_all()
+        };
+        system_disk::write(&self.directory, remove).map_err(io_error(&self.directory))?;
         self.sequence = 0;
         self.next = 0;
         Ok(())
@@ -135,16 +142,11 @@ fn overwrite(path: &Path, bytes: &[u8]) -> io::Result<()> {
 }
 
 /// Removes a file, if it exists.
-pub(super) fn remove_file(path: &Path) -> Result<(), SlotsError> {
+pub(crate) fn remove_file(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error(path)(error)),
-        _ => Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
     }
-}
-
-/// Syncs a directory, which makes its entries durable.
-pub(super) fn sync_directory(directory: &Path) -> Result<(), SlotsError> {
-    File::open(directory).and_then(|file| file.sync_all()).map_err(io_error(directory))
 }
 
 pub(super) fn checksum(sequence: u64, payload: &[u8]) -> String {

@@ -3,19 +3,26 @@
 //! *Invariants.* The map in memory changes only after the write has succeeded. When a call returns `Ok`, the map on
 //! disk equals the map in memory. To guarantee this, the first call after a failed write always writes, even if it
 //! changes nothing.
+//!
+//! *Failures.* A table with [`Row::MAY_SPILL`] that cannot be written to the disk is written to the [`memory`] directory,
+//! and that copy takes precedence until the next successful write. A reboot before that write restores an earlier map,
+//! as an image of the system disk would (rule 25).
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::memory;
 use super::slots::{Slots, SlotsError};
 
 /// A record of a [`Table`].
 pub trait Row: Clone + PartialEq + Serialize + DeserializeOwned {
     /// Name of the table's files, without suffix.
     const FILE: &str;
+    /// Whether a change may be kept in the memory directory while the disk cannot be written.
+    const MAY_SPILL: bool = false;
 
     /// The name under which the record is stored.
     fn key(&self) -> &str;
@@ -28,6 +35,10 @@ pub struct Table<T> {
     rows: BTreeMap<String, T>,
     /// The last write failed, so the disk may hold either version.
     uncertain: bool,
+    /// The memory directory, if the table may spill.
+    memory: Option<PathBuf>,
+    /// Whether the current version is in the memory directory.
+    is_spilled: bool,
 }
 
 impl<T: Row> Table<T> {
@@ -39,7 +50,16 @@ impl<T: Row> Table<T> {
             let rows = serde_json::from_slice(&payload);
             rows.inspect_err(|error| tracing::warn!(table = T::FILE, %error, "ignoring a damaged state file")).ok()
         };
-        Self { slots, rows: payload.and_then(parse).unwrap_or_default(), uncertain: false }
+        let memory = memory::of(directory).filter(|_| T::MAY_SPILL);
+        let spilled = memory.as_ref().and_then(|memory| Slots::open(memory, T::FILE).1);
+        let is_spilled = spilled.is_some();
+        Self {
+            slots,
+            rows: spilled.or(payload).and_then(parse).unwrap_or_default(),
+            uncertain: false,
+            memory,
+            is_spilled,
+        }
     }
 
     /// All records, ordered by name.
@@ -63,6 +83,31 @@ impl<T: Row> Table<T> {
         self.set(key, None)
     }
 
+    /// Tries to move the table back to the disk, if it has spilled.
+    ///
+    /// # Errors
+    /// See [`SlotsError`].
+    pub fn write_back(&mut self) -> Result<(), SlotsError> {
+        if self.is_spilled { self.write(&serde_json::to_vec(&self.rows).unwrap_or_default()) } else { Ok(()) }
+    }
+
+    fn write(&mut self, payload: &[u8]) -> Result<(), SlotsError> {
+        let written = self.slots.write(payload);
+        let Some(directory) = self.memory.as_ref().filter(|_| written.is_err() || self.is_spilled) else {
+            return written;
+        };
+        memory::create(directory).map_err(|source| SlotsError::Io { path: directory.clone(), source })?;
+        let mut spilled = Slots::open(directory, T::FILE).0;
+        if let Err(error) = written {
+            tracing::warn!(table = T::FILE, %error, "cannot write the state file; keeping the change in memory");
+            self.is_spilled = true;
+            return spilled.write(payload);
+        }
+        spilled.remove()?;
+        self.is_spilled = false;
+        Ok(())
+    }
+
     fn set(&mut self, key: &str, row: Option<&T>) -> Result<(), SlotsError> {
         if self.rows.get(key) == row && !self.uncertain {
             return Ok(());
@@ -74,7 +119,8 @@ impl<T: Row> Table<T> {
         };
         self.uncertain = true;
         // Plain maps of strings and numbers always serialise.
-        self.slots.write(&serde_json::to_vec(&next).unwrap_or_default())?;
+        let payload = serde_json::to_vec(&next).unwrap_or_default();
+        self.write(&payload)?;
         self.uncertain = false;
         match row {
             Some(row) => self.rows.insert(key.to_owned(), row.clone()),
@@ -92,6 +138,7 @@ mod tests {
 
     impl Row for String {
         const FILE: &str = "words";
+        const MAY_SPILL: bool = true;
 
         fn key(&self) -> &str {
             self
@@ -124,5 +171,23 @@ mod tests {
         fs::rename(&moved, &directory).unwrap();
         table.remove(&word).unwrap();
         assert_eq!(stored(), 0);
+    }
+
+    #[test]
+    fn rule_39_a_change_that_the_disk_rejects_survives_a_restart_and_is_written_back() {
+        let state = tempfile::tempdir().unwrap();
+        memory::attach(state.path()).unwrap();
+        let open = || Table::<String>::open(state.path());
+        open().put(&"first".to_owned()).unwrap();
+        let obstacle = state.path().join("words.b");
+        fs::create_dir(&obstacle).unwrap();
+        open().put(&"second".to_owned()).unwrap();
+        open().remove("first").unwrap();
+        open().write_back().unwrap();
+        assert!(open().is_spilled && open().all().eq(["second"]));
+        fs::remove_dir(obstacle).unwrap();
+        open().write_back().unwrap();
+        assert!(!open().is_spilled && open().all().eq(["second"]));
+        memory::remove(state.path());
     }
 }

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 
+use addax_agent::state::system_disk;
 use addax_agent::{CallerKeys, Callers};
 use addax_credentials::Identity;
 use addax_credentials::client::replace;
@@ -83,7 +84,9 @@ pub fn follow(layout: &Layout, cluster: &Cluster, client: &Client) -> Result<Cal
             let text = serde_json::json!(known).to_string();
             let directory = directory.clone();
             let file = file.clone();
-            if let Ok(Err(error)) = tokio::task::spawn_blocking(move || replace(&directory, &file, &text)).await {
+            let path = file.clone();
+            let store = move || replace(&directory, &file, &text).map_err(std::io::Error::other);
+            if let Ok(Err(error)) = tokio::task::spawn_blocking(move || system_disk::write(&path, store)).await {
                 tracing::warn!(%error, "cannot store the keys of the other nodes");
             }
         }
