@@ -16,6 +16,10 @@ use crate::types::is_default;
 
 /// Condition: whether the node's manager and agent are alive.
 pub const CONDITION_READY: &str = "Ready";
+/// Condition of a node, present only while it is true: the file system of the agent's state directory is full or unwritable.
+pub const CONDITION_SYSTEM_DISK_FAULT: &str = "SystemDiskFault";
+/// Reason of [`CONDITION_SYSTEM_DISK_FAULT`]: writes fail or hang.
+pub const REASON_UNWRITABLE: &str = "Unwritable";
 /// Condition of a cordoned node: whether its drain can proceed, and if not, what it is waiting for.
 pub const CONDITION_DRAINABLE: &str = "Drainable";
 /// Block size of replicas, in bytes. A disk's block size must divide it.

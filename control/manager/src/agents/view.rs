@@ -19,7 +19,7 @@ use addax_api::volume::{Checkpoint, Rollback};
 use addax_api::{Address, InstanceState};
 use addax_plan::model::observed::{
     AgentAccess, AgentDisk, AgentEngine, AgentIntegrity, AgentMember, AgentReplica, AgentTrim, DesiredDisk, MemberMode,
-    Program, Software, VerdictWait,
+    Program, Software, SystemDisk, VerdictWait,
 };
 use addax_plan::model::reach::{AgentReach, Peer, Probes};
 use addax_plan::paths::{AgentPath, DesiredPath};
@@ -49,6 +49,11 @@ pub(crate) fn change(event: pb::event::Object, now: Timestamp) -> Option<AgentCh
             data_plane_incarnation: info.data_plane_incarnation,
             api_version: API_VERSION,
             rebuild_limit: info.rebuild_limit,
+            system_disk: match info.system_disk_error {
+                error if !error.is_empty() => SystemDisk::Unwritable(error),
+                _ if info.system_disk_full => SystemDisk::Full,
+                _ => SystemDisk::Healthy,
+            },
             software: Software {
                 version: info.version,
                 capabilities: info.capabilities,

@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use addax_plan::model::action::{CallTarget, Key, Kind};
-use addax_plan::model::observed::{AgentDisk, AgentEngine, AgentReplica, AgentView, CallFailure, Observed, Software};
+use addax_plan::model::observed::{
+    AgentDisk, AgentEngine, AgentReplica, AgentView, CallFailure, Observed, Software, SystemDisk,
+};
 use addax_plan::model::reach::AgentReach;
 use addax_plan::related;
 use jiff::{SignedDuration, Timestamp};
@@ -141,6 +143,8 @@ pub(crate) enum AgentChange {
         rebuild_limit: u64,
         /// The agent's version and engine images.
         software: Software,
+        /// Health of the disk that holds the agent's state.
+        system_disk: SystemDisk,
     },
 }
 
@@ -168,7 +172,15 @@ impl AgentChange {
             Self::Disk(name, disk) => put(&mut view.disks, name, disk.map(|disk| *disk), |_, _| {}),
             Self::Reach(reach) => view.reach.replace(reach) != view.reach,
             Self::Path(volume, path) => put(&mut view.paths, volume, path, |_, _| {}),
-            Self::Info { host_listener, data_plane, data_plane_incarnation, api_version, rebuild_limit, software } => {
+            Self::Info {
+                host_listener,
+                data_plane,
+                data_plane_incarnation,
+                api_version,
+                rebuild_limit,
+                software,
+                system_disk,
+            } => {
                 let old = (
                     view.data_plane.clone(),
                     view.data_plane_incarnation.clone(),
@@ -176,8 +188,12 @@ impl AgentChange {
                     view.rebuild_limit,
                 );
                 let new = (data_plane, data_plane_incarnation, api_version, rebuild_limit);
-                let differs = old != new || view.software != software || view.host_listener != host_listener;
+                let differs = old != new
+                    || view.software != software
+                    || view.system_disk != system_disk
+                    || view.host_listener != host_listener;
                 view.software = software;
+                view.system_disk = system_disk;
                 view.host_listener = host_listener;
                 (view.data_plane, view.data_plane_incarnation, view.api_version, view.rebuild_limit) = new;
                 differs

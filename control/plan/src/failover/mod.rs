@@ -30,6 +30,7 @@ use crate::model::hash::hash;
 use crate::model::kubernetes::moves_pods;
 use crate::model::observed::Observed;
 use crate::model::predicates::{held, source_obstacle};
+use crate::node::system_disk;
 
 /// Time within which a running node confirms a loss that another node has reported: one round of probes, and the
 /// requests to the API server before and after it.
@@ -68,6 +69,7 @@ pub(crate) fn destination<'a>(
     let is_witness = |replica: &Replica| view(replica).is_some_and(Link::is_lost);
     // A data plane that answers keeps serving without its manager (rule 33).
     let is_down = !observed.is_alive(from, now) && !members().any(|replica| view(replica) == Some(Link::Reached));
+    let is_down = is_down || observed.nodes.get(from).is_some_and(system_disk::prevents_restart);
     if !is_down && !members().any(is_witness) {
         return None;
     }

@@ -127,6 +127,8 @@ pub struct AgentView {
     pub rebuild_limit: u64,
     /// The agent's version and engine images.
     pub software: Software,
+    /// Health of the disk that holds the agent's state.
+    pub system_disk: SystemDisk,
     /// Disks, by name.
     pub disks: BTreeMap<String, AgentDisk>,
     /// Replicas, by name.
@@ -151,6 +153,18 @@ impl AgentView {
             _ => Action::Agent { node: node.to_owned(), call },
         }
     }
+}
+
+/// Health of the disk that holds an agent's state.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum SystemDisk {
+    /// The agent reports no fault.
+    #[default]
+    Healthy,
+    /// The agent writes its state to reserved space.
+    Full,
+    /// Writes fail with this error.
+    Unwritable(String),
 }
 
 /// An agent's version and the data planes that it can run.

@@ -24,6 +24,7 @@ mod media;
 pub(crate) mod moves;
 mod pods;
 mod reach;
+pub(crate) mod system_disk;
 
 use addax_api::condition;
 use addax_api::node::{
@@ -68,6 +69,8 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
         status.version = env!("CARGO_PKG_VERSION").to_owned();
     }
     condition::set(&mut status.conditions, CONDITION_READY, ready, reason, message, now);
+    system_disk::report(observed.agent(name), &mut status.conditions, now);
+    let is_writable = !system_disk::is_unwritable(&status.conditions);
     let (reason, message) = match (ready, new.spec.allow_scheduling) {
         (false, _) => ("NotReady", "the node is not ready"),
         (true, false) if new.spec.eviction_requested => {
@@ -75,10 +78,11 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
         }
         (true, false) => (SchedulingReason::Disabled.as_str(), "scheduling is disabled for the node"),
         (true, true) if status.witness => ("Witness", "the node is a witness, which has no disk"),
+        (true, true) if !is_writable => ("SystemDiskFault", "the node cannot write to its system disk"),
         (true, true) if is_cordoned => ("Cordoned", "the node is cordoned in Kubernetes"),
         (true, true) => (SchedulingReason::Schedulable.as_str(), ""),
     };
-    let schedulable = schedulable && !status.witness;
+    let schedulable = schedulable && !status.witness && is_writable;
     condition::set(&mut status.conditions, CONDITION_SCHEDULABLE, schedulable, reason, message, now);
     reach::report(observed, name, status, now);
     let agent = observed.agent(name);

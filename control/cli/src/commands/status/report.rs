@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use addax_api::backing_image::COPY_PREFIX;
 use addax_api::node::{
-    CONDITION_IO_ERRORS, CONDITION_LOW_SPACE, CONDITION_METADATA_DAMAGED, CONDITION_READY, DiskStatus,
+    CONDITION_IO_ERRORS, CONDITION_LOW_SPACE, CONDITION_METADATA_DAMAGED, CONDITION_READY, CONDITION_SYSTEM_DISK_FAULT,
+    DiskStatus, REASON_UNWRITABLE,
 };
 use addax_api::reason::{DiskReason, NodeReason};
 use addax_api::recurring_job::{self, JobPhase};
@@ -87,6 +88,7 @@ pub enum Cause {
     NoQuorum,
     WritesRejected,
     NoManager,
+    SystemDiskFault,
     NodeDown,
     NodeIsolated,
     DataPlaneDown,
@@ -395,6 +397,7 @@ fn findings(observed: &Observed) -> Vec<Finding> {
         .into_iter()
         .chain(unexplained)
         .chain(of_media(observed))
+        .chain(observed.nodes.iter().filter_map(of_system_disk))
         .chain(of_orphans(observed))
         .chain(of_versions(observed))
         .collect()
@@ -430,6 +433,21 @@ fn of_node(node: &Node) -> Vec<Finding> {
         findings.extend(whole(Cause::NodeIsolated, message, "Check its cables, its firewall and its MTU.".to_owned()));
     }
     findings
+}
+
+fn of_system_disk(node: &Node) -> Option<Finding> {
+    let fault = condition::get(conditions(node), CONDITION_SYSTEM_DISK_FAULT)?;
+    let name = node.name_any();
+    let next = match fault.reason == REASON_UNWRITABLE {
+        true => {
+            "Check the node's kernel log and free space. Move or detach its volumes before you restart it for a repair."
+        }
+        false => {
+            "Delete files on that file system, or enlarge it. If it holds a disk file, deleting volumes also frees space."
+        }
+    };
+    let message = format!("The system disk of node {name} has a fault: {}", quote(&fault.message));
+    Some(Finding::new(Severity::Warning, Cause::SystemDiskFault, &name, message, next.to_owned()))
 }
 
 fn of_disk(node: &str, disk: &str, status: &DiskStatus) -> Option<Finding> {
