@@ -35,7 +35,7 @@ const OWN_PATHS: &[&str] = &[
     "run/{apiserver,etcd,@-agent,@-manager}.{pid,part}",
     "run/{,#-}@.{job,%.nbd,%.vhost}",
     "run/{,#-}@.sock{,.spdk}{,.lock,.addax-key-%}",
-    "run/{ui.url,code.%}",
+    "run/{ui.url,code.%,reserve,reserve/#}",
     "nodes/@{,/agent,/disks}",
     "nodes/@/disks/{disk-1,.disk-1.addax-new}",
     "nodes/@/agent/data-plane.{pid,pid.new,log,log.#}",

@@ -22,6 +22,7 @@ use std::fs;
 use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use addax_credentials::tls::TlsFiles;
@@ -470,7 +471,6 @@ impl Layout {
 
 /// Writes a file atomically and durably.
 pub fn write_durable(path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
-    use std::os::unix::fs::OpenOptionsExt;
     let part = path.with_extension("part");
     let write = || -> std::io::Result<()> {
         let mut file = fs::OpenOptions::new().create(true).truncate(true).write(true).mode(mode).open(&part)?;

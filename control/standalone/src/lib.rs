@@ -31,6 +31,7 @@ pub mod logs;
 pub mod member;
 pub mod pki;
 pub mod process;
+mod reserve;
 pub mod resources;
 pub mod salvage;
 pub mod supervise;
@@ -157,6 +158,7 @@ async fn start(layout: &Layout, options: &UpOptions, is_supervisor: bool) -> Res
         stop_for_new_addresses(layout, stored, &cluster).await?;
     }
     layout.save(&cluster)?;
+    reserve::adjust(layout);
     if ensure_credentials(layout, &cluster, options.server.as_ref())? {
         eprintln!("warning: invalid certificates in {} were replaced", layout.pki().display());
         // Data planes do not use the certificates, and keep serving volumes.
@@ -492,7 +494,13 @@ fn ensure_credentials(layout: &Layout, cluster: &Cluster, server: Option<&String
         is_replaced = pki::ensure(&layout.pki(), &parties)?;
     }
     if cluster.etcd.is_some() {
-        pki::issue_for_etcd(&layout.pki(), first)?;
+        match pki::issue_for_etcd(&layout.pki(), first) {
+            // The certificate differs only after a change of address, and a full disk must not prevent the start.
+            Err(error) if pki::etcd_files(&layout.pki()).read().is_ok() => {
+                tracing::warn!("etcd keeps its previous certificate: {error:#}")
+            }
+            result => result?,
+        }
     }
     let party = if cluster.is_joined { &first.name } else { pki::ADMIN };
     if let Some(server) = server {
@@ -507,7 +515,13 @@ fn ensure_credentials(layout: &Layout, cluster: &Cluster, server: Option<&String
             &kubeconfig::text(party, &layout.tls(party).read()?, &servers, layout.control_plane(cluster)),
         )?;
     }
-    kubeconfig::write(&layout.kubeconfig(), &layout.kubeconfig_of(cluster, party)?).map(|()| is_replaced)
+    match kubeconfig::write(&layout.kubeconfig(), &layout.kubeconfig_of(cluster, party)?) {
+        Err(error) if !is_replaced && layout.kubeconfig().is_file() => {
+            tracing::warn!("the node keeps its previous kubeconfig: {error:#}")
+        }
+        result => result?,
+    }
+    Ok(is_replaced)
 }
 
 /// Deletes a file if it exists.

@@ -258,11 +258,18 @@ impl Daemon {
         if let Some(old) = self.recorded().filter(|old| is_exiting(*old)) {
             ensure!(old.wait_gone(EXIT_TIMEOUT).await, "{} (PID {}) was killed but does not exit", self.name, old.pid);
         }
-        let log = fs::OpenOptions::new().create(true).append(true).open(self.log_file());
-        let log = log.with_context(|| format!("cannot open {}", self.log_file().display()))?;
         if self.role == Role::Etcd {
             etcd::adjust_reserve(&self.layout);
         }
+        // The volumes of a node whose system disk is full or read-only still need its daemons.
+        let log = fs::OpenOptions::new().create(true).append(true).open(self.log_file()).or_else(|error| {
+            tracing::warn!(
+                "the {} has no log, because {} cannot be opened: {error}",
+                self.role,
+                self.log_file().display()
+            );
+            fs::OpenOptions::new().write(true).open("/dev/null")
+        })?;
         let mut command = self.command()?;
         command.current_dir(self.layout.dir()).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         // Use a separate process group, so that a signal to the shell's group does not stop the data plane.
@@ -270,7 +277,11 @@ impl Daemon {
         let child = command.spawn().with_context(|| format!("cannot start {}", self.name))?;
         let ProcessId { pid, start_time } = ProcessId::of(i32::try_from(child.id())?)
             .with_context(|| format!("{} exited immediately; see {}", self.name, self.log_file().display()))?;
-        write_durable(&self.pid_file(), format!("{pid} {start_time}\n").as_bytes(), 0o644)
+        // Without the file, the process is found by its command line.
+        if let Err(error) = write_durable(&self.pid_file(), format!("{pid} {start_time}\n").as_bytes(), 0o644) {
+            tracing::warn!("{error:#}");
+        }
+        Ok(())
     }
 
     /// Removes the PID file after the process was stopped. A file that stays is harmless.
