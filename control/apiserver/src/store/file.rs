@@ -15,6 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, fallocate};
 use serde_json::Value;
 
@@ -157,7 +158,8 @@ impl DataFile {
                 self.with_copy(|copy| copy.sync_data());
                 self.copy_synced = Instant::now();
             }
-            self.compact_if_due(shared);
+            let is_full = !self.reserve_space();
+            self.compact_if_due(shared, is_full);
         }
         self.with_copy(|copy| copy.sync_data());
         // Wake watchers so that they see the end.
@@ -193,19 +195,23 @@ impl DataFile {
         self.file.sync_data().map_err(|error| StoreError::Failed(format!("syncing the data file failed: {error}")))?;
         self.good_bytes += frame.len() as u64;
         self.with_copy(|copy| copy.write_all(frame));
-        self.reserve_space();
         Ok(())
     }
 
     /// Allocates space behind the end of both files. They may share a file system with disk files, and when that is full, only
-    /// a change of objects can free space (rule 27). A failure loses nothing but the reserve.
-    fn reserve_space(&self) {
+    /// a change of objects can free space (rule 27). Returns false if the file system is full.
+    fn reserve_space(&self) -> bool {
         for file in [Some(&self.file), self.copy.as_ref()].into_iter().flatten() {
             if file.metadata().is_ok_and(|meta| meta.blocks() * 512 < self.good_bytes + RESERVE_BYTES / 2) {
                 let length = (self.good_bytes + RESERVE_BYTES).cast_signed();
-                let _ = fallocate(file, FallocateFlags::FALLOC_FL_KEEP_SIZE, 0, length);
+                if let Err(Errno::ENOSPC | Errno::EDQUOT) =
+                    fallocate(file, FallocateFlags::FALLOC_FL_KEEP_SIZE, 0, length)
+                {
+                    return false;
+                }
             }
         }
+        true
     }
 
     fn undo_write(&mut self, error: &io::Error) -> StoreError {
@@ -221,14 +227,16 @@ impl DataFile {
     }
 
     /// Rewrites both files when the log has grown, and when one of them was deleted or could not be written.
-    fn compact_if_due(&mut self, shared: &Shared) {
+    /// If the file system `is_full`, the log is compacted before it has used up its reserve.
+    fn compact_if_due(&mut self, shared: &Shared, is_full: bool) {
         let copy_path = beside(&self.path, "copy");
         let is_incomplete = self.copy.is_none() || !self.path.exists() || !copy_path.exists();
         let must_rewrite = is_incomplete && Instant::now() >= self.next_rewrite;
         let (due, live, revision) = {
             let state = shared.lock();
             let log_bytes = self.good_bytes - self.base_bytes;
-            let has_grown = log_bytes > state.compact_bytes_min().max(4 * state.live_bytes);
+            let has_grown = log_bytes > state.compact_bytes_min().max(4 * state.live_bytes)
+                || (is_full && log_bytes > RESERVE_BYTES / 4);
             let due = state.failed.is_none() && (has_grown || must_rewrite);
             let live: Vec<(Key, u64, Arc<Value>)> = if due {
                 state.objects.iter().map(|(key, entry)| (key.clone(), entry.revision, entry.value.clone())).collect()
@@ -242,7 +250,21 @@ impl DataFile {
         }
         self.base_bytes = self.good_bytes;
         let objects = live.iter().map(|(key, revision, value)| (key, *revision, value.as_ref()));
-        let written = encode_base(objects, revision).and_then(|bytes| Ok((write_new(&self.path, &bytes)?, bytes)));
+        let written = encode_base(objects, revision).and_then(|bytes| {
+            let file = match write_new(&self.path, &bytes) {
+                // The second copy gives up its space, and is rewritten in the space of the old data file.
+                Err(error)
+                    if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+                        && self.path.exists() =>
+                {
+                    self.copy = None;
+                    fs::remove_file(&copy_path).or(Err(error))?;
+                    write_new(&self.path, &bytes)
+                }
+                result => result,
+            };
+            Ok((file?, bytes))
+        });
         let (file, bytes) = match written {
             Ok(written) => written,
             Err(error) => {
@@ -263,6 +285,7 @@ impl DataFile {
         self.good_bytes = bytes.len() as u64;
         self.base_bytes = bytes.len() as u64;
         self.set_copy(replace(&copy_path, &bytes));
+        self.reserve_space();
     }
 }
 
