@@ -341,7 +341,7 @@ struct MachineArgs {
     /// First NVMe/TCP port to try. addax-spdk also uses the port below it.
     #[arg(long, default_value_t = 4420)]
     port: u16,
-    /// Size of each node's disk, which is a sparse file. Defaults to the free space of the file system.
+    /// Size of each node's disk, which is a sparse file. By default, the machine's nodes share up to 80% of the free space.
     #[arg(long, value_parser = output::parse_size)]
     disk_size: Option<i64>,
     #[command(flatten)]

@@ -45,8 +45,17 @@ pub const NODES_MAX: u32 = 32;
 pub const CLUSTER_FILE: &str = "cluster.json";
 
 /// Bounds of the default disk size, in bytes.
-const DISK_SIZE_MIN: i64 = 1 << 30;
+const DISK_SIZE_MIN: i64 = 512 << 20;
 const DISK_SIZE_MAX: i64 = 256 << 30;
+/// Minimum space that the default disks leave to the system, in bytes, unless that is more than half of the free space.
+const SYSTEM_BYTES_MIN: i64 = 1 << 30;
+
+/// Divides the `free` bytes of a file system among the disks of `nodes` nodes, and leaves a fifth to the system.
+fn disk_size_within(free: i64, nodes: u32) -> i64 {
+    let for_system = (free / 5).max(SYSTEM_BYTES_MIN).min(free / 2);
+    let size = ((free - for_system) / i64::from(nodes.max(1))).clamp(DISK_SIZE_MIN, DISK_SIZE_MAX);
+    size / addax_api::MIB * addax_api::MIB
+}
 
 /// Configuration of a local cluster, stored in `cluster.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -407,13 +416,11 @@ impl Layout {
         };
         (1..=NODES_MAX).flat_map(of_node).collect()
     }
-    /// Default disk size of a new cluster, in bytes: the free space of the file system, within bounds. The file is
-    /// sparse.
-    pub fn disk_size_default(&self) -> i64 {
+    /// Default disk size of a new cluster with `nodes` nodes on this machine, in bytes. The files are sparse.
+    pub fn disk_size_default(&self, nodes: u32) -> i64 {
         let there = self.dir.ancestors().find_map(|dir| nix::sys::statvfs::statvfs(dir).ok());
         let free = there.map_or(0, |stat| stat.blocks_available().saturating_mul(stat.fragment_size()));
-        let free = i64::try_from(free).unwrap_or(i64::MAX).clamp(DISK_SIZE_MIN, DISK_SIZE_MAX);
-        free / addax_api::MIB * addax_api::MIB
+        disk_size_within(i64::try_from(free).unwrap_or(i64::MAX), nodes)
     }
     /// Path of a node's data-plane RPC socket. It is short because Unix socket paths are limited to 107 bytes.
     pub fn engine_socket(&self, node: &str) -> PathBuf {
@@ -518,5 +525,14 @@ mod tests {
         fs::write(dir.path().join("cluster.json"), "{").unwrap();
         let layout = Layout::new(Some(dir.path().to_owned())).unwrap();
         assert!(layout.load().unwrap_err().to_string().contains("damaged"));
+    }
+
+    #[test]
+    fn full_default_disks_leave_space_for_the_system() {
+        for (free_gib, nodes, size_mib) in
+            [(1, 1, 512), (3, 1, 2048), (100, 1, 80 << 10), (30, 3, 8 << 10), (10_240, 1, 256 << 10)]
+        {
+            assert_eq!(disk_size_within(free_gib << 30, nodes) >> 20, size_mib);
+        }
     }
 }

@@ -289,12 +289,12 @@ fn plan(layout: &Layout, options: &UpOptions) -> Result<Cluster> {
         !has_foreign_kubeconfig && !has_foreign_ca,
         "{dir} contains a kubeconfig or a pki/ca.crt that Addax did not create; choose another directory with --dir"
     );
-    let size = options.disk_size.unwrap_or_else(|| layout.disk_size_default());
     let last_with_disks = layout.disk_files().into_iter().map(|(number, _)| number).max();
     let first = options.address.as_ref().map_or(Ipv4Addr::LOCALHOST.into(), |address| address.ip);
     let nodes_default = if first.is_loopback() { NODES_DEFAULT } else { 1 };
-    let mut cluster =
-        Cluster::plan(first, options.nodes.or(last_with_disks).unwrap_or(nodes_default), options.data_port, size)?;
+    let nodes = options.nodes.or(last_with_disks).unwrap_or(nodes_default);
+    let size = options.disk_size.unwrap_or_else(|| layout.disk_size_default(nodes));
+    let mut cluster = Cluster::plan(first, nodes, options.data_port, size)?;
     if let Some(address) = &options.storage_address {
         cluster.plan_storage_address(address.ip, options.data_port)?;
     }
