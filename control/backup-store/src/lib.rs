@@ -38,6 +38,7 @@ mod layout;
 mod lock;
 pub mod nbd;
 mod object_lock;
+pub mod proxy;
 pub mod ranges;
 mod restore;
 mod store;

@@ -174,9 +174,12 @@ impl NodeConfig {
 
 /// Returns a client for the kubeconfig, or for the in-cluster configuration if there is none.
 pub async fn client_of_pod(kubeconfig: Option<&Path>) -> Result<kube::Client> {
-    match kubeconfig {
-        Some(path) => addax_standalone::client_from_file(path).await,
-        None => kube::Client::try_default()
+    if let Some(path) = kubeconfig {
+        return addax_standalone::client_from_file(path).await;
+    }
+    match kube::config::Kubeconfig::read() {
+        Ok(source) if source.current_context.is_some() => addax_standalone::client_from(source).await,
+        _ => kube::Client::try_default()
             .await
             .context("cannot load a Kubernetes configuration; pass --kubeconfig when running outside a pod"),
     }

@@ -19,6 +19,7 @@
 
 pub mod access;
 pub mod address;
+mod client_config;
 pub mod codes;
 pub mod control_plane;
 pub mod data_plane;
@@ -59,6 +60,7 @@ use kube::{Api, Client};
 use serde_json::json;
 
 use crate::address::Address;
+pub use crate::client_config::config_of;
 use crate::data_plane::ClusterOptions;
 use crate::layout::{Cluster, Layout};
 use crate::process::{Daemon, Role};
@@ -576,11 +578,6 @@ async fn connect(source: Kubeconfig, file: Option<PathBuf>) -> Result<Client> {
         true => Ok(Client::try_from(config)?),
         false => failover::client(config, source, file),
     }
-}
-
-/// Returns the client configuration of a kubeconfig's current context.
-pub async fn config_of(source: Kubeconfig) -> Result<kube::Config> {
-    Ok(kube::Config::from_custom_kubeconfig(source, &kube::config::KubeConfigOptions::default()).await?)
 }
 
 /// Returns the typed API for the Addax namespace.

@@ -19,6 +19,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, DigitallySignedStruct, SignatureScheme};
 
 use super::{Credentials, credential};
+use crate::proxy;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const SYSTEM_CERTIFICATES: &str = "/etc/ssl/certs/ca-certificates.crt";
@@ -45,6 +46,12 @@ impl Client {
             // The error omits the value, which may contain a password.
             let proxy = proxy.map_err(|_| format!("{key} must be a URL such as http://proxy:3128"))?;
             builder = builder.proxy(proxy.no_proxy(credential(credentials, "NO_PROXY").and_then(NoProxy::from_string)));
+        }
+        if ["HTTP_PROXY", "HTTPS_PROXY"].iter().all(|key| credential(credentials, key).is_none()) {
+            let direct = credential(credentials, "NO_PROXY").unwrap_or_default().to_owned();
+            builder = builder.proxy(Proxy::custom(move |url| {
+                proxy::for_url(url.as_str()).filter(|_| !proxy::is_listed(&direct, url))
+            }));
         }
         builder = match credential(credentials, certificate_key) {
             Some(pem) => builder.tls_backend_preconfigured(

@@ -17,7 +17,7 @@ use std::path::PathBuf;
 use addax_listener::tls::acceptor_from;
 use addax_standalone::layout::Layout;
 use anyhow::{Context, Result, anyhow, ensure};
-use kube::config::{KubeConfigOptions, Kubeconfig};
+use kube::config::Kubeconfig;
 use tokio::net::TcpListener;
 
 use self::routes::Server;
@@ -89,10 +89,7 @@ pub async fn run(options: &GlobalOptions, args: UiArgs) -> Result<()> {
     let url = format!("{}://{}", if tls_dir.is_some() { "https" } else { "http" }, listener.local_addr()?);
     let (login, local) = if token_login {
         let config = match &options.kubeconfig {
-            Some(path) => {
-                kube::Config::from_custom_kubeconfig(Kubeconfig::read_from(path)?, &KubeConfigOptions::default())
-                    .await?
-            }
+            Some(path) => addax_standalone::config_of(Kubeconfig::read_from(path)?).await?,
             None => kube::Config::incluster().context("--token-login needs --kubeconfig outside a pod")?,
         };
         (Login::Token(Box::new(config)), None)

@@ -20,6 +20,7 @@ mod manager_faults;
 mod plain_hosts;
 mod postgres;
 mod power;
+mod proxy;
 mod rolling_upgrade;
 mod snapshot_deaths;
 mod snapshot_sectors;

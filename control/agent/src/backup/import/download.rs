@@ -2,7 +2,8 @@
 //!
 //! *Invariants.*
 //! - The address policy applies to every connection: to literal addresses, to resolved names and to redirects. The
-//!   client connects only to addresses that were checked, and therefore uses no proxy.
+//!   client connects only to addresses that were checked, or to the proxy in the agent's environment. A proxy resolves
+//!   the name again, so it must enforce its own policy.
 //! - A download resumes only if the server confirms that the file is unchanged, and the node has not restarted since.
 //! - Errors omit the path, query and credentials of a URL, which can contain secrets.
 
@@ -10,9 +11,9 @@ use std::error::Error;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use addax_backup_store::Progress;
+use addax_backup_store::{Progress, proxy};
 use reqwest::header::{CONTENT_RANGE, ETAG, HeaderName, IF_RANGE, LAST_MODIFIED, LOCATION, RANGE};
-use reqwest::{Response, StatusCode, Url};
+use reqwest::{Proxy, Response, StatusCode, Url};
 use rustls::CertificateError;
 use tokio::fs;
 use tokio::time::timeout;
@@ -151,7 +152,7 @@ fn explain(problem: &CertificateError) -> String {
 async fn get(mut url: Url, is_denied: fn(IpAddr) -> bool, resume: Option<(u64, &str)>) -> Result<Response, Status> {
     for _ in 0..=REDIRECTS_MAX {
         let server = origin(&url);
-        let mut request = client(&url, is_denied).await?.get(url.clone());
+        let mut request = client(&url, proxy::for_url(url.as_str()), is_denied).await?.get(url.clone());
         if let Some((offset, validator)) = resume {
             request = request.header(RANGE, format!("bytes={offset}-")).header(IF_RANGE, validator);
         }
@@ -175,16 +176,18 @@ async fn get(mut url: Url, is_denied: fn(IpAddr) -> bool, resume: Option<(u64, &
     Err(Status::invalid_argument(format!("the URL has more than {REDIRECTS_MAX} redirects; use the final URL")))
 }
 
-/// Resolves the host of the URL, checks its addresses, and returns a client that uses only these addresses.
-async fn client(url: &Url, is_denied: fn(IpAddr) -> bool) -> Result<reqwest::Client, Status> {
+/// Resolves the host of the URL, checks its addresses, and returns a client that uses only these addresses or the `proxy`.
+async fn client(url: &Url, proxy: Option<String>, is_denied: fn(IpAddr) -> bool) -> Result<reqwest::Client, Status> {
     let ("http" | "https", Some(host), Some(port)) = (url.scheme(), url.host_str(), url.port_or_known_default()) else {
         return Err(Status::invalid_argument("the URL must begin with http:// or https://"));
     };
     let resolved = timeout(CONNECT_TIMEOUT, tokio::net::lookup_host(format!("{host}:{port}"))).await;
-    let addresses: Vec<SocketAddr> = resolved
-        .unwrap_or_else(|late| Err(late.into()))
-        .map_err(|error| Status::unavailable(format!("cannot resolve {host}: {error}")))?
-        .collect();
+    let addresses: Vec<SocketAddr> = match resolved.unwrap_or_else(|late| Err(late.into())) {
+        Ok(addresses) => addresses.collect(),
+        // A node behind a proxy often cannot resolve external names.
+        Err(_) if proxy.is_some() => Vec::new(),
+        Err(error) => return Err(Status::unavailable(format!("cannot resolve {host}: {error}"))),
+    };
     if let Some(address) = addresses.iter().map(SocketAddr::ip).find(|address| is_denied(*address)) {
         return Err(Status::invalid_argument(format!(
             "the URL leads to {address}, which is a loopback, link-local or cloud metadata address; to allow such \
@@ -201,8 +204,15 @@ async fn client(url: &Url, is_denied: fn(IpAddr) -> bool) -> Result<reqwest::Cli
         .no_proxy()
         .http1_only()
         .resolve_to_addrs(host, &addresses);
+    let uses_tls = url.scheme() == "https" || proxy.as_ref().is_some_and(|proxy| proxy.starts_with("https:"));
+    // The error omits the value, which may contain a password.
+    let invalid = |_| Status::unavailable("the agent's proxy variable must be a URL such as http://proxy:3128");
+    let builder = match proxy {
+        Some(proxy) => builder.proxy(Proxy::all(proxy).map_err(invalid)?),
+        None => builder,
+    };
     // Plain HTTP must work on a node without CA certificates.
-    let builder = if url.scheme() == "http" { builder.tls_certs_only([]) } else { builder };
+    let builder = if uses_tls { builder } else { builder.tls_certs_only([]) };
     builder.build().map_err(|error| failed(&origin(url), error))
 }
 
@@ -233,7 +243,7 @@ mod tests {
     async fn local_addresses_are_denied_in_every_notation() {
         let hosts = "localhost 127.1 0x7f000001 0.0.0.0 169.254.169.254 [::] [::1] [::ffff:127.0.0.1] [fe80::1]";
         for host in hosts.split(' ') {
-            let error = client(&format!("http://{host}/").parse().unwrap(), is_local).await.unwrap_err();
+            let error = client(&format!("http://{host}/").parse().unwrap(), None, is_local).await.unwrap_err();
             assert!(error.message().contains("loopback"), "{host}: {error}");
         }
         assert!(["10.0.0.1", "192.0.2.1", "2001:db8::1"].iter().all(|address| !is_local(address.parse().unwrap())));
@@ -273,5 +283,14 @@ mod tests {
             fetch(&url, |_| false, &scratch, &progress).await.unwrap();
             assert_eq!(std::fs::read_to_string(scratch.source()).unwrap(), expected, "{second}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_proxy_is_used_only_for_allowed_addresses() {
+        let proxy = Some(serve(vec!["200 OK|Content-Length: 0||"]).await);
+        let closed: Url = "http://127.0.0.1:1/image".parse().unwrap();
+        client(&closed, proxy.clone(), is_local).await.unwrap_err();
+        let client = client(&closed, proxy, |_| false).await.unwrap();
+        assert_eq!(client.get(closed).send().await.unwrap().status(), StatusCode::OK);
     }
 }
