@@ -24,6 +24,7 @@ mod proxy;
 mod rolling_upgrade;
 mod snapshot_deaths;
 mod snapshot_sectors;
+mod system_disk;
 mod unreadable_blocks;
 mod witness;
 mod write_tables;
