@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use e2e::cluster::{LocalCluster, Target};
+use e2e::cluster::{LocalCluster, Random, Target};
 use e2e::disk_image;
 use e2e::kubectl::Kubectl;
 use serde_json::Value;
@@ -326,4 +326,59 @@ fn rule_37_a_replica_whose_source_is_lost_during_its_rebuild_serves_its_earlier_
     wait("a condition recommends the replica", || run("volume show data").contains(&command));
     run(&format!("{command} --yes-i-lose-writes data"));
     check(&cluster.attach("data", "node-1", 60).unwrap(), &old, "0");
+}
+
+/// Returns the commands that a faulted volume's condition recommends if no node returns, with their confirmations.
+fn recommended_commands(volume: &Value) -> Vec<String> {
+    let conditions = volume["status"]["conditions"].as_array().unwrap();
+    let condition = conditions.iter().find(|condition| condition["reason"] == "NoSource");
+    let message = condition.map_or("", |condition| condition["message"].as_str().unwrap());
+    let confirmed = |command: &str| match command.starts_with("force-open") {
+        true => format!("volume {command} --yes-i-lose-writes data"),
+        false => format!("volume {command} --yes"),
+    };
+    message.split('`').filter_map(|quoted| quoted.strip_prefix("addax volume ")).map(confirmed).collect()
+}
+
+/// The replicas fail one after another between writes. Some stale ones return, and the others are permanently lost.
+#[test]
+#[ignore = "needs minutes of faults"]
+fn rule_37_the_recommended_commands_lead_to_the_best_surviving_replica() {
+    let mut random = Random::seeded();
+    for survivors in [2, 1, 0] {
+        let cluster = LocalCluster::up(4).unwrap();
+        let run = |line: &str| cluster.cli(&line.split(' ').collect::<Vec<_>>()).unwrap();
+        run("node set node-1 --allow-scheduling false");
+        run("volume create data --size 64MiB --replicas 3");
+        let target = cluster.attach("data", "node-1", 60).unwrap();
+        cluster.wait_healthy("data", 3).unwrap();
+        let mut nodes = ["node-2", "node-3", "node-4"];
+        random.shuffle(&mut nodes);
+        let logs = tempfile::tempdir().unwrap();
+        for node in nodes {
+            write(&target, &logs.path().join(node), "0");
+            cluster.kill_node(node).unwrap();
+        }
+        cluster.wait("data", "faulted", |found| found["status"]["robustness"] == "faulted").unwrap();
+        let mut stale = [nodes[0], nodes[1]];
+        random.shuffle(&mut stale);
+        let (returning, lost): (Vec<&str>, Vec<&str>) =
+            nodes.into_iter().partition(|node| stale[..survivors].contains(node));
+        for node in &returning {
+            cluster.start_node(node).unwrap();
+        }
+        for node in lost {
+            wait("the lost node is removed", || cluster.cli(&["node", "rm", node, "--yes-i-lose-data", node]).is_ok());
+        }
+        // The condition asks for a stale replica until its node has returned or was removed.
+        let advised = cluster.wait("data", "advised", |found| !found.to_string().contains("bring back")).unwrap();
+        for command in recommended_commands(&advised) {
+            println!("{command}");
+            run(&command);
+        }
+        match returning.last() {
+            Some(best) => check(&cluster.attach("data", "node-1", 60).unwrap(), &logs.path().join(best), "0"),
+            None => assert_eq!(cluster.json(&["volume", "ls"]).unwrap(), serde_json::json!([])),
+        }
+    }
 }
