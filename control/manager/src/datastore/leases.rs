@@ -30,6 +30,10 @@ impl State {
     fn lease_watched(&mut self, lease: &Lease) -> bool {
         let name = lease.name_any();
         let was_alive = self.is_alive(&name);
+        match lease.spec.as_ref().and_then(|spec| spec.holder_identity.as_deref()) {
+            Some("") => self.observed.released_leases.insert(name.clone()),
+            _ => self.observed.released_leases.remove(&name),
+        };
         let before = self.observed.leases.get(&name).map(|lease| lease.renewed_at);
         match self.time_lease(&name, &lease.spec.clone().unwrap_or_default()) {
             Some(timed) => self.observed.leases.insert(name.clone(), timed),
@@ -92,6 +96,7 @@ impl Datastore {
     pub fn lease_ended(&self, name: &str) {
         let mut state = self.lock();
         state.renewals.remove(name);
+        state.observed.released_leases.remove(name);
         let removed = state.observed.leases.remove(name);
         drop(state);
         if removed.is_some() {

@@ -62,6 +62,10 @@ pub(crate) fn decide(observed: &Observed, volume: &Volume, node: &str, wait: &Ve
     if 2 * usable < in_sync.len() || !lost().any(is_remote) || !has_witness {
         return Decision::Give(Verdict::Eject);
     }
+    // After a planned stop, no manager is left on the other side to report.
+    if lost().all(|replica| observed.released_leases.contains(&replica.spec.node_id)) {
+        return Decision::Give(Verdict::Eject);
+    }
     let is_alone = observed.reach_report(node, now).is_some() && peers(observed, node, now) == 0;
     let has_lease = |replica: &Replica| observed.is_alive(&replica.spec.node_id, now);
     if is_alone || 2 * wait.lost.len() > in_sync.len() || !lost().all(has_lease) {
@@ -73,4 +77,25 @@ pub(crate) fn decide(observed: &Observed, volume: &Volume, node: &str, wait: &Ve
         seen.map_or(wait.since, |seen| seen.since.min(wait.since))
     };
     after(lost().map(noticed).max().unwrap_or(wait.since), SHORT_WAIT, Verdict::Eject)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::builders::{at, node, observed, replica, volume};
+
+    #[test]
+    fn the_replica_of_a_node_that_has_stopped_gracefully_is_ejected_without_a_wait() {
+        for (stopped, is_ejected) in [("n2", true), ("n3", false)] {
+            let nodes = ["n1", "n2", "n3"].into_iter().fold(observed(), |seen, name| seen.with(node(name)));
+            let mut seen = nodes
+                .with(volume("v").in_sync(&["a", "b"]).attached_to("n1"))
+                .with(replica("a", "v").on("n1", "d").running())
+                .with(replica("b", "v").on("n2", "d").running());
+            seen.released_leases.insert(stopped.to_owned());
+            let wait = VerdictWait { round: 1, lost: ["b".to_owned()].into(), since: at(0), verdict: None };
+            let decision = decide(&seen, seen.volumes.get("v").unwrap(), "n1", &wait, at(0));
+            assert_eq!(decision == Decision::Give(Verdict::Eject), is_ejected);
+        }
+    }
 }

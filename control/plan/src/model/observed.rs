@@ -71,6 +71,8 @@ pub struct Observed {
     pub kubernetes: Kubernetes,
     /// The nodes' leases, by the nodes' names.
     pub leases: BTreeMap<String, NodeLease>,
+    /// The nodes whose managers have stopped gracefully. Their leases stay valid until they expire.
+    pub released_leases: BTreeSet<String>,
     /// The state that each agent reports, by node name.
     pub agents: BTreeMap<String, AgentView>,
     /// The nodes' reports of whom they reach on the storage network.
