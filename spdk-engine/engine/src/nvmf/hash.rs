@@ -27,7 +27,9 @@ pub const HASH_BYTES_MAX: u32 = 1 << 20;
 
 /// Whether a namespace backed by this device supports the command.
 pub fn supports_hash_blocks(bdev: &dyn Bdev) -> bool {
-    !bdev.has_other_paths()
+    // An lvol, which has a write table, also reports other paths while its disk has lost its cache. A host that attaches
+    // during that time keeps the result after the lvstore is reloaded.
+    bdev.has_write_table() || !bdev.has_other_paths()
 }
 
 /// Starts the command in `slot`.

@@ -42,7 +42,7 @@ pub mod errors;
 pub mod events;
 pub mod features;
 mod fused;
-mod hash;
+pub(crate) mod hash;
 pub mod identify;
 pub mod io;
 pub mod limits;

@@ -83,6 +83,8 @@ fn rule_35_io_that_overlaps_a_failed_flush_fails() {
             futures::future::join_all(ops.map(|op| start(&core, &chan, op, 0, 8, bufs(&[0; 4096]))))
         });
         assert_eq!(statuses.await, [Ok(Status::INTERNAL_ERROR); 4]);
+        let lvol = e.app.registry().find("lvs/b").unwrap();
+        assert!(crate::nvmf::hash::supports_hash_blocks(lvol.bdev.as_ref()), "a host that attaches now needs hashes");
     });
 }
 
