@@ -137,7 +137,11 @@ pub(crate) async fn stop_matching(layout: &Layout, matches: impl Fn(&Role) -> bo
     stop(layout, STOP_TIMEOUT, |role| matches!(role, Role::Manager(_) | Role::Agent(_)) && matches(role)).await?;
     stop(layout, STOP_TIMEOUT, |role| *role == Role::DataPlane && matches(role)).await?;
     stop(layout, STOP_TIMEOUT, |role| *role == Role::ApiServer && matches(role)).await?;
-    stop(layout, etcd::STOP_TIMEOUT, |role| *role == Role::Etcd && matches(role)).await
+    if matches(&Role::Etcd) {
+        stop(layout, etcd::STOP_TIMEOUT, |role| *role == Role::Etcd).await?;
+        etcd::refill_reserve(layout);
+    }
+    Ok(())
 }
 
 /// The processes of the cluster, including this one, whose binary was replaced or deleted after they started.

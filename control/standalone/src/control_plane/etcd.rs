@@ -24,6 +24,8 @@ const PEER_PORT: u16 = 7445;
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 /// Size of the reserve, which holds the files that etcd allocates when it starts.
 const RESERVE_BYTES: u64 = 256 << 20;
+/// Size of the spare segment of the write-ahead log, which etcd allocates when it starts and deletes when it stops.
+const SEGMENT_BYTES: u64 = 64_000_000;
 
 /// Options whose names or defaults differ between releases of etcd, which only warns about an unknown variable.
 pub(crate) const ENVIRONMENT: [(&str, &str); 5] = [
@@ -135,18 +137,29 @@ impl EtcdMember {
     }
 }
 
-/// Sets space aside while there is plenty, and releases it if etcd is about to start on a full file system. A disk file may
+/// Sets space aside while there is plenty, and releases a part if etcd is about to start on a full file system. A disk file may
 /// have filled it, and only the API can free that space (rule 27). A failure loses nothing but the reserve.
 pub(crate) fn adjust_reserve(layout: &Layout) {
     let path = layout.etcd_dir().join("reserve");
     let Ok(stat) = nix::sys::statvfs::statvfs(layout.dir()) else { return };
     let free = stat.blocks_available().saturating_mul(stat.fragment_size());
     if free < RESERVE_BYTES {
-        let _ = fs::remove_file(path);
+        // Another program may take whatever etcd does not use, so the rest is kept for later starts.
+        let file = fs::File::options().write(true).open(path);
+        let _ = file.and_then(|file| file.set_len(file.metadata()?.len().saturating_sub(RESERVE_BYTES / 3)));
     } else if free > 3 * RESERVE_BYTES
         && let Ok(file) = fs::create_dir_all(layout.etcd_dir()).and_then(|()| fs::File::create(path))
     {
         let _ = nix::fcntl::posix_fallocate(&file, 0, RESERVE_BYTES.cast_signed());
+    }
+}
+
+/// Returns the space that a stopped etcd has freed to a reserve that was partly released.
+pub(crate) fn refill_reserve(layout: &Layout) {
+    if let Ok(file) = fs::File::options().write(true).open(layout.etcd_dir().join("reserve"))
+        && let Ok(found) = file.metadata()
+    {
+        let _ = nix::fcntl::posix_fallocate(&file, 0, (found.len() + SEGMENT_BYTES).min(RESERVE_BYTES).cast_signed());
     }
 }
 
