@@ -225,6 +225,10 @@ impl Work<'_> {
         let refused = |refusal: ForceRefusal| AgentError::Forbidden(refusal.to_string());
         self.check_not_repeated().await?;
         let mut found = self.query_replicas().await;
+        // A replica that its node does not list may be on a released or moved disk, so it must be quarantined too.
+        for (_, other) in found.iter_mut().filter(|(name, other)| *name != chosen && matches!(other, Found::Gone)) {
+            *other = Found::Unreachable;
+        }
         // Validate before raising the epoch, so that a rejected request fences nothing.
         self.decide_force(record, &found, BTreeMap::new(), chosen, None).map_err(refused)?;
         let epoch = self.epochs(&found).max().unwrap_or_default().next();
@@ -269,7 +273,14 @@ impl Work<'_> {
             true => parse_head(chosen, &fallback.head, &fallback.head_parent)?,
             false => self.head_of(chosen).await?,
         };
-        let base = Config { clean: record.clean, ..raised.clone() };
+        let mut base = Config { clean: record.clean, ..raised.clone() };
+        // A record that was restored from a backup lacks later expansions, snapshots and reverts (rule 21).
+        if let Some(known) = stored.get(chosen) {
+            base.size_blocks = base.size_blocks.max(known.size_blocks);
+            if known.tree.version > base.tree.version {
+                base.tree = known.tree.clone();
+            }
+        }
         let forced = self.decide_force(&base, &found, stored, chosen, held).map_err(refused)?;
         let message = forced_open_message(chosen, record, knows.as_ref(), &forced, restores);
         let quarantined = forced.discarded.iter().map(|replica| replica.as_str().to_owned()).collect();

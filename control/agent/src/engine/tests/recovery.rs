@@ -132,6 +132,32 @@ async fn forced_open_fences_the_stale_replica_and_quarantines_the_lost_ones() {
     assert_eq!(modes(&cluster.nodes[2].running().await), [("v-r-2", pb::Mode::InSync)]);
 }
 
+#[tokio::test]
+async fn forced_open_quarantines_a_replica_that_its_node_does_not_list() {
+    let cluster = Cluster::used(2).await;
+    let old = Config { in_sync: ids(&["v-r-2"]), ..cluster.membership_store.get("v").unwrap() };
+    cluster.membership_store.put("v", old);
+    let replicas = vec![cluster.nodes[1].member("v-r-1"), cluster.nodes[0].member("v-r-2")];
+    cluster.ask(1, pb::RecoverVolumeRequest { replicas, ..cluster.force("f1", "v-r-1") }).await.unwrap();
+    let history = cluster.membership_store.read_history("v").await.unwrap();
+    assert!(history.quarantined.iter().any(|entry| entry.replica == "v-r-2"));
+}
+
+#[tokio::test]
+async fn rule_21_a_forced_open_keeps_the_changes_that_a_restored_record_lacks() {
+    let cluster = Cluster::used(2).await;
+    let old = Config { min_in_sync: 2, ..cluster.membership_store.get("v").unwrap() };
+    let mut newer = superblock("v-r-1", 9, &NAMES[..2], ReplicaState::ClosedClean);
+    newer.record.size_blocks *= 2;
+    newer.record.tree.version = old.tree.version.next();
+    cluster.membership_store.put("v", old);
+    cluster.remember(&newer);
+    cluster.nodes[0].kill_plane();
+    cluster.ask(1, cluster.force("f1", "v-r-1")).await.unwrap();
+    let record = cluster.membership_store.get("v").unwrap();
+    assert_eq!((record.size_blocks, record.tree), (newer.record.size_blocks, newer.record.tree));
+}
+
 /// Rule 16, strict mode: `v-r-0` and an engine that did not close are unreachable. That engine can serve reads until
 /// the lease that `v-r-1` confirmed expires, so the record that recovers the volume from `v-r-1` is not committed
 /// before then.
