@@ -634,6 +634,11 @@ spec:
               version:
                 description: Version of the manager.
                 type: string
+              witness:
+                description: >-
+                  Whether the node has joined with `--witness` and has no disk. A witness runs no
+                  engines and no backup jobs.
+                type: boolean
             type: object
         required:
         - spec

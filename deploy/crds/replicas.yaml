@@ -558,6 +558,11 @@ spec:
                   Unset until its agent reports it.
                 nullable: true
                 type: boolean
+              inconsistent:
+                description: |-
+                  Whether the replica has no consistent contents until its rebuild completes, so that the volume cannot be forced
+                  open from it. The replica is new, or its disk had no space to preserve its earlier contents.
+                type: boolean
               instanceManagerName:
                 description: Name of the InstanceManager that runs the replica.
                 type: string
@@ -616,13 +621,22 @@ spec:
                 required:
                 - checksums
                 type: object
+              minInSync:
+                description: >-
+                  The volume's `minInSync` according to the replica's label. It is reported while
+                  the volume is in recovery hold.
+                format: int32
+                maximum: 20.0
+                minimum: 1.0
+                nullable: true
+                type: integer
               ownerID:
                 description: Node whose manager reconciles this object.
                 type: string
               retainedBytes:
-                description: >-
-                  Bytes that deleted snapshots occupy on the replica, because several children
-                  still share their data.
+                description: |-
+                  Bytes that deleted snapshots occupy on the replica, because several children still share their data. Includes the
+                  snapshot that preserves the replica's earlier contents during a rebuild.
                 format: int64
                 minimum: 0.0
                 type: integer

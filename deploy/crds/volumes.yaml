@@ -262,7 +262,8 @@ spec:
                 default: 1
                 description: |-
                   Minimum number of replicas that must have a write before it is acknowledged. If fewer are in sync, writes wait.
-                  Defaults to 1. Immutable once the volume has been created.
+                  Defaults to 1. It can be lowered at any time, and raised up to the number of in-sync replicas.
+                  `status.config.minInSync` is the value in effect.
                 format: int32
                 maximum: 20.0
                 minimum: 1.0
@@ -2236,9 +2237,9 @@ spec:
         - message: size cannot shrink below the current size (status.config.size)
           rule: "(self.spec.size == string(self.spec.size) ? quantity(self.spec.size).asInteger() : self.spec.size) >= (oldSelf.spec.size == string(oldSelf.spec.size) ? quantity(oldSelf.spec.size).asInteger() : oldSelf.spec.size) || (has(self.status) && has(self.status.config) && (self.spec.size == string(self.spec.size) ? quantity(self.spec.size).asInteger() : self.spec.size) >= self.status.config.size)"
         - message: >-
-            minInSync cannot change once the volume has a membership record
-            (status.config.minInSync)
-          rule: "!has(self.status) || !has(self.status.config) || self.spec.minInSync == oldSelf.spec.minInSync || self.spec.minInSync == self.status.config.minInSync"
+            minInSync cannot be raised above the number of in-sync replicas
+            (status.config.inSync); wait until enough replicas are rebuilt
+          rule: "!has(self.status) || !has(self.status.config) || self.spec.minInSync <= oldSelf.spec.minInSync || self.spec.minInSync <= self.status.config.minInSync || self.spec.minInSync <= self.status.config.inSync.size()"
         - message: spec.recovery.confirm must be the volume's name
           rule: "!has(self.spec.recovery) || self.spec.recovery.confirm == self.metadata.name"
     served: true
