@@ -33,6 +33,10 @@ struct Stolen {
 
 impl Stolen {
     fn new(hosts: &Hosts, pki: &Path, party: &str) -> Self {
+        // The identity of the control plane is no secret, so only the revocation may stop these calls.
+        let cluster = fs::read(hosts.dir(2).join("cluster.json")).unwrap();
+        let cluster: addax_standalone::layout::Cluster = serde_json::from_slice(&cluster).unwrap();
+        cluster.control_planes.last().unwrap().make_current();
         let files = TlsFiles { server_name: Some(AGENT_DNS_NAME.to_owned()), ..TlsFiles::named(pki, party) };
         let Objects { mut config, runtime, .. } = Objects::of(&hosts.dir(2).join("kubeconfig")).unwrap();
         config.cluster_url = format!("https://{IPV4}2:7443").parse().unwrap();
