@@ -14,6 +14,9 @@
 use crate::metadata::{MetadataError, Parent, internal};
 use crate::{BlobId, Metadata};
 
+/// The attribute of a snapshot whose clusters are moving to its clone. A cluster that both list belongs to the clone.
+pub const ABANDONED_ATTRIBUTE: &str = "addax.abandoned";
+
 /// The mark of an unfinished operation on a snapshot, with the other blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mark {

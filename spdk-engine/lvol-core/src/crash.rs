@@ -79,6 +79,7 @@
 //! | overwrite of such a subcluster, until its record is settled | fill the rest of the cluster, F; record that settles the earlier ones, F; data | the checksum is no longer consulted |
 //! | unmap, thin | record; grace; F; clear; free | old data or zeroes |
 //! | inflate, decouple, flatten, rebase | as above, but the journal is written before the last flush, and an inflate makes a checkpoint | content unchanged |
+//! | exchange with an abandoned snapshot | block writes to a batch; settle; copy into the snapshot's clusters, F; records of the clone; records of the snapshot; settle | the clone's content is unchanged, and it owns the clusters that both list |
 //! | checkpoint | journal, F; extent pages, and chains for new ones; F; new tail, F | the records are applied again |
 //! | snapshot, resize, delete | pause I/O; checkpoint; then as above | no record refers to a map that has moved |
 //! | conversion to SPDK's format | like an inflate of every partial entry; checkpoint; super block, F | either format, with the same content |

@@ -273,6 +273,15 @@ impl Lvol {
         inner.delete(blob).await
     }
 
+    /// Durably gives up the content of a snapshot, which may then only be deleted. Its clones keep their content.
+    /// [`Self::prepare_delete`] then copies only what the clone has overwritten. Only a redundant store is affected.
+    ///
+    /// Errors: [`Error::Invalid`] when it is not read-only, [`Error::Busy`].
+    pub async fn abandon(&self) -> Result<(), Error> {
+        let (inner, blob) = self.parts()?;
+        inner.abandon(blob).await
+    }
+
     /// Copies one batch of the data that [`Self::delete`] would have to copy before the volume's clone can inherit its
     /// clusters. Returns the cluster at which to continue, or `None` when done. Only a journaled store copies anything.
     /// Until its parent changes, the clone then fills whole clusters at their first write.

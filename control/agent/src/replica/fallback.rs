@@ -294,7 +294,17 @@ impl Owner {
         let changed = self.fallback().cloned().zip(contents);
         let fallback = changed.map(|(fallback, contents)| Box::new(Fallback { contents, ..fallback }));
         let record = self.known_record()?.clone();
+        let snapshot = record.fallback_snapshot();
         self.save(ReplicaRecord { fallback, ..record }).await?;
+        if let Some(snapshot) = snapshot
+            && self.known_record()?.fallback_snapshot().is_none()
+            && let Ok(disk) = self.require_disk()
+        {
+            let lvol = disk.lvol_alias(&snapshot_lvol_name(&self.name, &snapshot));
+            if let Err(error) = disk.plane.client.addax_lvol_abandon(&lvol).await {
+                tracing::warn!(replica = %self.name, %error, "the merge of the fallback snapshot will copy whole clusters");
+            }
+        }
         self.free_retained().await;
         self.tell();
         Ok(())

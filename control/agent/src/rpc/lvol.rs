@@ -196,6 +196,15 @@ impl Client {
             .map(|next| next.next_cluster)
     }
 
+    /// Gives up the content of a snapshot, which makes its deletion cheaper.
+    ///
+    /// # Errors
+    /// See [`RpcError`].
+    pub async fn addax_lvol_abandon(&self, lvol: &str) -> Result<(), RpcError> {
+        let params = json!(LvolName { lvol_name: lvol.to_owned() });
+        self.call_as::<bool>("addax_lvol_abandon", params, CALL_DEADLINE).await.map(drop)
+    }
+
     /// Returns the number of clusters that an lvol reads from its ancestors.
     ///
     /// # Errors

@@ -560,7 +560,7 @@ impl FakeState {
             }
             "addax_lvol_set_checksums" if self.is_redundant => yes,
             "addax_lvol_verify" => Ok(json!({"read_bytes": 4096, "failed_blocks": 0, "unknown_blocks": 0})),
-            "bdev_examine" | "addax_nvmf_set_psk" | "addax_set_qos" => yes,
+            "bdev_examine" | "addax_lvol_abandon" | "addax_nvmf_set_psk" | "addax_set_qos" => yes,
             // Every cluster of the lvol counts as shared.
             "addax_lvol_flatten" => Ok(json!({"next_cluster": params["max_clusters"]})),
             "addax_lvol_preallocate" | "addax_lvol_grow_lvstore_to_limit" => yes,

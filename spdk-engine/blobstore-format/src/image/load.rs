@@ -6,7 +6,7 @@ use super::claims::{Blobs, Claims};
 use super::{Blob, Image, ImageError, Lost, Lvol, Mode, Problem, Scan};
 use crate::lvs::{LvolNames, LvsError, NAME, StoreNames, name_text};
 use crate::metadata::{MetadataError, Parent, Reading};
-use crate::repair::{Mark, Verdict, verdict};
+use crate::repair::{ABANDONED_ATTRIBUTE, Mark, Verdict, verdict};
 use crate::superblock::BsType;
 use crate::{Bits, BlobId, MaskKind, Metadata, ReadAt};
 
@@ -169,7 +169,21 @@ pub(crate) fn decide_marks(blobs: &mut Blobs) -> (Vec<BlobId>, BTreeSet<BlobId>)
     for snapshot in &kept {
         revert_partial_merge(blobs, *snapshot);
     }
+    let clones: Vec<BlobId> = blobs.values().filter(|blob| blob.opens()).map(|blob| blob.id).collect();
+    for clone in clones {
+        complete_exchanges(blobs, clone);
+    }
     (removed, kept)
+}
+
+/// Removes the clusters that a clone has taken over from its parent, if the parent is abandoned.
+fn complete_exchanges(blobs: &mut Blobs, clone: BlobId) -> Option<()> {
+    let clone = blobs.get(&clone)?;
+    let Ok(Parent::Snapshot(parent)) = clone.metadata.as_ref()?.parent() else { return None };
+    blobs.get(&parent)?.metadata.as_ref()?.xattr(ABANDONED_ATTRIBUTE)?;
+    let above = clone.map.clone();
+    blobs.get_mut(&parent)?.map.remove_shared(&above);
+    Some(())
 }
 
 /// Removes the clusters of a snapshot that is kept from its clone, into which they may have been merged in place.

@@ -26,6 +26,9 @@ impl Inner {
         if !blob.thin() || !parent.data_read_only() {
             return Err(Error::Invalid(format!("{:?} is not a thin clone of a read-only volume", blob.name())));
         }
+        if parent.is_abandoned() {
+            return Ok(None);
+        }
         let table = blob.map.table();
         let most = usize::try_from(part.most.max(1)).unwrap_or(usize::MAX);
         let own = table.entries(part.first).filter(|(_, entry)| entry.cluster() != 0);

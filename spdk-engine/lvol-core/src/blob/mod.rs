@@ -3,6 +3,7 @@
 mod clear;
 mod commit;
 mod duplicates;
+mod exchange;
 mod extents;
 mod fill;
 mod first_write;

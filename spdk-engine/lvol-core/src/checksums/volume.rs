@@ -108,6 +108,8 @@ impl Lvol {
         while let Some(cluster) = view.first_data(left.clone(), CLUSTER).filter(|_| inner.verifies(blob)) {
             left.start = cluster + 1;
             let _inside = self.enter(false).await?;
+            // An exchange would leave the new checksums behind in the old cluster.
+            blob.busy_ended.until(|| (!blob.busy.borrow().contains(&cluster)).then_some(())).await;
             let _access = inner.accesses.enter();
             let within = range.start.max(cluster * CLUSTER)..range.end.min(left.start * CLUSTER);
             for span in spans(&mut view, within, CLUSTER) {
@@ -135,6 +137,7 @@ impl Lvol {
             let _inside = self.enter(false).await?;
             let _access = inner.accesses.enter();
             let stored = blob.map.table().entries(next).find(|(_, entry)| entry.cluster() != 0);
+            let stored = stored.filter(|_| !blob.is_abandoned());
             let Some((cluster, entry)) = stored else { return inner.flush_checksums(blob).await.map(|()| report) };
             if report.read_bytes + skipped / SKIPPED_PER_READ >= most.max(1) {
                 return Ok(Verified { next_offset: Some(cluster * size), ..report });

@@ -16,6 +16,7 @@ use blobstore_format::{
     descriptor::Flags,
     lvs::StoreNames,
     metadata::{Parent, internal},
+    repair::ABANDONED_ATTRIBUTE,
 };
 
 /// One repair. Variants are in execution order: the space of a removed snapshot may be reused only after its removal,
@@ -54,6 +55,7 @@ impl Loader<'_> {
             self.repair_snapshot(id, mark, other, &mut repairs);
         }
         if !self.clean {
+            self.complete_exchanges(&mut repairs);
             for blob in self.blobs.values().filter(|blob| !blob.mismatched_chunks.is_empty()) {
                 repairs.push(Repair::Rewrite(blob.id, blob.mismatched_chunks.clone()));
             }
@@ -119,14 +121,31 @@ impl Loader<'_> {
     /// commits the clone, and so does a store that has few free pages.
     fn revert_partial_merge(&mut self, snapshot: BlobId, clone: BlobId, repairs: &mut Vec<Repair>) {
         let (Some(parent), Some(child)) = (self.blobs.get(&snapshot), self.blobs.get(&clone)) else { return };
-        let mut chunks: Vec<usize> = Vec::new();
-        for (n, at) in parent.table.allocated() {
-            if child.table.get(n) == at {
-                child.table.set(n, Entry::zeroed(child.table.entry(n).zeroes()));
-                chunks.push((n / crate::map::CHUNK) as usize);
+        repairs.push(remove_shared(child, parent));
+    }
+
+    /// Removes the clusters that their clones have taken over from abandoned snapshots.
+    fn complete_exchanges(&self, repairs: &mut Vec<Repair>) {
+        for child in self.blobs.values().filter(|blob| self.usable(blob.id)) {
+            if let Parent::Snapshot(id) = child.parent
+                && let Some(parent) = self.blobs.get(&id)
+                && parent.md.xattr(ABANDONED_ATTRIBUTE).is_some()
+            {
+                repairs.push(remove_shared(parent, child));
             }
         }
-        chunks.dedup();
-        repairs.push(Repair::Rewrite(clone, chunks));
     }
+}
+
+/// Removes the clusters that `owner` lists at the same index from a blob's map, and returns the repair that persists this.
+fn remove_shared(blob: &Loading, owner: &Loading) -> Repair {
+    let mut chunks: Vec<usize> = Vec::new();
+    for (n, at) in owner.table.allocated() {
+        if blob.table.get(n) == at {
+            blob.table.set(n, Entry::zeroed(blob.table.entry(n).zeroes()));
+            chunks.push((n / crate::map::CHUNK) as usize);
+        }
+    }
+    chunks.dedup();
+    Repair::Rewrite(blob.id, chunks)
 }

@@ -204,6 +204,7 @@ impl Inner {
         let _relink = self.relink.lock().await;
         let _inside = blob.io.enter().await;
         blob.check()?;
+        blob.check_not_abandoned()?;
         for range in unreadable {
             for span in spans(&mut blob.map.view(), range, self.cluster_size()) {
                 let _access = self.accesses.enter();

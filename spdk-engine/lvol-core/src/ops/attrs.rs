@@ -5,6 +5,7 @@ use blobstore_format::{
     checksums::{BLOB_NAME, OFF_ATTRIBUTE},
     descriptor::Flags,
     lvs,
+    repair::ABANDONED_ATTRIBUTE,
 };
 use std::rc::Rc;
 
@@ -83,7 +84,7 @@ impl Inner {
 
     /// Sets (`Some`) or removes a user attribute.
     pub(crate) async fn change_xattr(&self, blob: &Rc<Blob>, name: &str, value: Option<&[u8]>) -> Result<(), Error> {
-        if name.is_empty() || [lvs::NAME, lvs::UUID, OFF_ATTRIBUTE].contains(&name) {
+        if name.is_empty() || [lvs::NAME, lvs::UUID, OFF_ATTRIBUTE, ABANDONED_ATTRIBUTE].contains(&name) {
             return Err(Error::Invalid(format!("the attribute {name:?} cannot be changed")));
         }
         self.check_writable(blob)?;

@@ -17,6 +17,7 @@ impl Inner {
             )));
         }
         let _operation = self.begin(&[blob])?;
+        blob.check_not_abandoned()?;
         let parent = Parent::Snapshot(blob.id);
         let mut md = draft.metadata(true)?;
         blob.pass_on_checksums(&mut md);

@@ -50,6 +50,13 @@ impl Inner {
         let mut operation = self.begin(&[blob])?;
         let Some(clone) = self.heir(blob)? else { return Ok(None) };
         operation.add(&clone)?;
+        match self.exchange(blob, &clone, part).await {
+            Ok(Some(next)) => return Ok(Some(next)),
+            Ok(None) => {}
+            // The ordinary merge needs no free page, and handles bad sectors.
+            Err(error) => tracing::debug!(lvol = blob.name(), %error, "cannot exchange clusters with the clone"),
+        }
+        self.check_not_failed()?;
         self.prepare_merge(blob, &clone, part).await
     }
 

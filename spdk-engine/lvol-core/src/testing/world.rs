@@ -76,6 +76,14 @@ pub fn vol_of(uuid: Uuid) -> VolId {
     u32::try_from(uuid.as_u128() & 0xFFFF_FFFF).unwrap_or(0)
 }
 
+async fn delete_in_steps(lvol: &Lvol) -> Result<(), Error> {
+    let mut next = Some(0);
+    while let Some(first) = next {
+        next = lvol.prepare_delete(CopyPart { first, most: 1 }).await?;
+    }
+    lvol.delete().await
+}
+
 impl World {
     /// On a disk without a store. The external device must hold [`EXTERNAL_TAG`] (see [`World::external_disk`]).
     pub fn new(layout: Layout, disk: PowerDisk, external: Option<PowerDisk>) -> Rc<Self> {
@@ -176,7 +184,7 @@ impl World {
         Ok(())
     }
 
-    /// Opens the store.
+    /// Opens the store, and completes the deletion of an abandoned snapshot.
     ///
     /// # Errors
     /// Any error of the store.
@@ -187,6 +195,11 @@ impl World {
         };
         let device = Rc::new(self.disk.clone());
         let (store, report) = Store::load(device, self.gates.clone(), LoadOptions::default(), &find, &|_| {}).await?;
+        for lvol in store.lvols() {
+            if lvol.parts()?.1.is_abandoned() {
+                delete_in_steps(&lvol).await?;
+            }
+        }
         *self.store.borrow_mut() = Some(store);
         Ok(report)
     }
@@ -426,7 +439,16 @@ impl World {
                 let size = self.layout.external_clusters.unwrap_or(0) * cluster;
                 store.clone_external(EXTERNAL_ID, size, device, name, uuid_of(*id)).await.map(drop)
             }
-            Call::Delete { vol } => lvol(vol)?.delete().await,
+            Call::Delete { vol } => {
+                let lvol = lvol(vol)?;
+                let has_one_clone = self.ledger.borrow().model().clones(*vol).len() == 1;
+                if self.layout.redundant && has_one_clone && vol % 2 == 0 {
+                    lvol.abandon().await?;
+                    delete_in_steps(&lvol).await
+                } else {
+                    lvol.delete().await
+                }
+            }
             Call::Resize { vol, clusters } => lvol(vol)?.resize(clusters * cluster).await,
             Call::Inflate { vol } => lvol(vol)?.inflate(&|_| {}).await,
             Call::Decouple { vol } => lvol(vol)?.decouple_parent(&|_| {}).await,

@@ -12,7 +12,7 @@ use futures::future::{join, join_all};
 use lvol_core::checksums::{Pass, RETAINED_WORDS, Retained, Sum};
 use lvol_core::store::no_external;
 use lvol_core::testing::{DiskOp, Exec, Fill, PowerDisk, PowerOptions, Tear, Unmapped};
-use lvol_core::{CreateOptions, FormatOptions, LoadOptions, Lvol, NoHooks, Store};
+use lvol_core::{CopyPart, CreateOptions, FormatOptions, LoadOptions, Lvol, NoHooks, Store};
 use sim_rng::Rng;
 use uuid::Uuid;
 
@@ -112,6 +112,32 @@ fn corruption_stays_detectable_in_snapshots_clones_and_merges() {
         assert_eq!(verify(&v).await, (0, 0));
         v.store().convert_to_spdk(&|_| {}).await.unwrap();
         assert_eq!(load(&disk).await.lvols().len(), 1);
+    });
+}
+
+#[test]
+fn the_merge_of_an_abandoned_snapshot_moves_only_overwritten_blocks_and_keeps_all_checksums() {
+    let disk = drive(0);
+    on(&disk, async {
+        let v = create(&disk, &memory()).await;
+        fill(&v, 1).await;
+        let offsets = || (0..BLOCKS).map(|block| offset_of(&v, block)).collect::<Vec<_>>();
+        let before = offsets();
+        let s = snapshot(&v).await;
+        for block in [3, 40, 70] {
+            v.write(block * BLOCK, &[2; BLOCK as usize]).await.unwrap();
+        }
+        disk.flip_bit(offset_of(&v, 5));
+        disk.flip_bit(offset_of(&v, 40));
+        s.abandon().await.unwrap();
+        assert!(s.clone_to("c", options("c", 0, true).uuid).await.is_err());
+        assert!(s.repair(5 * BLOCK, &[1; BLOCK as usize]).await.is_err());
+        assert_eq!(s.prepare_delete(CopyPart { first: 0, most: 64 }).await.unwrap(), None);
+        s.delete().await.unwrap();
+        assert_eq!(offsets(), before);
+        assert_eq!(v.read(70 * BLOCK, BLOCK as usize).await.unwrap(), [2; BLOCK as usize]);
+        assert_eq!(failing(&v).await, [5, 40].into());
+        assert_eq!(verify(&v).await, (2, 0));
     });
 }
 

@@ -1,9 +1,10 @@
-//! Freeing the clusters that equal the parent's, while a host writes and the power fails, in both formats.
+//! Freeing the clusters that equal the parent's, and merging an abandoned parent, while a host writes and the power fails.
 
 use std::cell::{Cell, RefCell};
 use std::ops::ControlFlow;
 use std::rc::Rc;
 
+use blobstore_format::check::{Severity, check};
 use futures::join;
 use lvol_core::store::no_external;
 use lvol_core::testing::exec::pause;
@@ -18,6 +19,8 @@ const CLUSTER: u64 = BLOCK * BLOCKS_PER_CLUSTER;
 const CLUSTERS: u64 = 12;
 /// Clusters per step.
 const STEP: u64 = 2;
+/// The length of the journal that selects the redundant format.
+const REDUNDANT: u32 = 8;
 /// The byte that fills the parent, and initially the head.
 const SHARED: u8 = 1;
 
@@ -74,6 +77,7 @@ impl Scene {
                 cluster_size: CLUSTER as u32,
                 md_pages_per_cluster_ratio: 25,
                 journal_pages,
+                redundant: journal_pages == REDUNDANT,
                 ..FormatOptions::new("lvs", Uuid::from_u128(9))
             };
             let store = Store::format(Rc::new(disk.clone()), gates.clone(), options).await.unwrap();
@@ -95,6 +99,33 @@ impl Scene {
         while let Some(first) = self.next.get() {
             self.next.set(lvol.deduplicate(CopyPart { first, most: STEP }).await.unwrap());
         }
+    }
+
+    /// A head that has overwritten a few blocks in most clusters of its abandoned parent.
+    fn with_abandoned_parent(seed: u64) -> Self {
+        let scene = Self::new(seed, REDUNDANT);
+        let setup = async {
+            let parent = scene.head.snapshot("abandoned", Uuid::from_u128(3)).await.unwrap();
+            for cluster in (0..CLUSTERS).filter(|cluster| cluster % 4 != 3) {
+                for block in [0, 7, 8].map(|within| cluster * BLOCKS_PER_CLUSTER + within) {
+                    scene.write(block, 250, 0).await;
+                    scene.allowed.borrow_mut()[block as usize] = vec![250];
+                }
+            }
+            scene.head.flush().await.unwrap();
+            parent.abandon().await.unwrap();
+        };
+        Exec::new(seed, &[&scene.disk]).run(setup).unwrap();
+        scene
+    }
+
+    /// Merges the abandoned parent if there is one, and deduplicates the head otherwise.
+    async fn shrink(&self) {
+        let Some(parent) = self.store.lvol_by_name("abandoned") else { return self.deduplicate(&self.head).await };
+        while let Some(first) = self.next.get() {
+            self.next.set(parent.prepare_delete(CopyPart { first, most: 1 }).await.unwrap());
+        }
+        parent.delete().await.unwrap();
     }
 
     /// Writes a block as a reactor does: directly to the disk if the map allows it.
@@ -137,10 +168,10 @@ impl Scene {
         self.allowed.borrow_mut().iter_mut().for_each(|bytes| drop(bytes.drain(..bytes.len() - 1)));
     }
 
-    /// Runs the host and the deduplication concurrently, and calls `executed` after each operation of the disk.
+    /// Runs the host and [`Self::shrink`] concurrently, and calls `executed` after each operation of the disk.
     fn race(&self, seed: u64, mut executed: impl FnMut()) {
         let both = async {
-            join!(self.deduplicate(&self.head), self.host(Rng::new(seed)));
+            join!(self.shrink(), self.host(Rng::new(seed)));
         };
         let mut exec = Exec::new(seed, &[&self.disk]);
         exec.run_with(both, |_, _| {
@@ -211,5 +242,26 @@ fn a_power_cut_after_any_operation_loses_nothing_that_was_flushed() {
         let mut cuts = Vec::new();
         scene.race(seed, || cuts.push((scene.disk.cut(cuts.len() as u64), scene.allowed.borrow().clone())));
         cuts.into_iter().for_each(|(image, allowed)| scene.assert_recovers(image, &allowed));
+    }
+}
+
+#[test]
+fn the_merge_of_an_abandoned_parent_loses_no_concurrent_write() {
+    for seed in 0..100 {
+        Scene::with_abandoned_parent(seed).race(seed, || ());
+    }
+}
+
+#[test]
+fn the_merge_of_an_abandoned_parent_survives_a_power_cut_after_any_operation() {
+    for seed in 0..6 {
+        let scene = Scene::with_abandoned_parent(seed);
+        let mut cuts = Vec::new();
+        scene.race(seed, || cuts.push((scene.disk.cut(cuts.len() as u64), scene.allowed.borrow().clone())));
+        for (image, allowed) in cuts {
+            let findings = check(&image).unwrap().findings;
+            assert!(findings.iter().all(|finding| finding.severity != Severity::Error), "{findings:?}");
+            scene.assert_recovers(image, &allowed);
+        }
     }
 }

@@ -18,7 +18,8 @@
 //! It has the parameters and the result of `addax_lvol_flatten`.
 //!
 //! `addax_lvol_prepare_delete` copies one batch of what the deletion of a snapshot would have to copy. It has the
-//! parameters and the result of `addax_lvol_flatten`.
+//! parameters and the result of `addax_lvol_flatten`. `addax_lvol_abandon` gives up the snapshot's content beforehand, so
+//! that only the blocks that its clone has overwritten are copied.
 
 use std::rc::Rc;
 
@@ -44,6 +45,7 @@ pub fn register(m: &mut Methods) {
     m.add("addax_lvol_deduplicate", When::Runtime, |app, p| async move { deduplicate(&app, p).await });
     m.add("addax_lvol_get_shared_clusters", When::Runtime, |app, p| async move { get_shared(&app, p).await });
     m.add("addax_lvol_flatten", When::Runtime, |app, p| async move { flatten(&app, p).await });
+    m.add("addax_lvol_abandon", When::Runtime, |app, p| async move { abandon(&app, p).await });
     m.add("addax_lvol_prepare_delete", When::Runtime, |app, p| async move { prepare_delete(&app, p).await });
 }
 
@@ -147,6 +149,19 @@ async fn flatten(app: &App, params: Option<Value>) -> RpcResult {
     let (next, changed) = done.await.map_err(|e| failed_with_errno(&e))?;
     apply_volumes(&lvols, &store, changed);
     Ok(json!(Flattened { next_cluster: next }))
+}
+
+async fn abandon(app: &App, params: Option<Value>) -> RpcResult {
+    let request: LvolName = decode(params, decode_failed)?;
+    let lvols = Lvols::of(app);
+    let (store, volume) = find_volume(&lvols, &request.lvol_name)?;
+    let blob = volume.blob();
+    let abandoned = lvols.on_owner(&store, move |_, owned| async move {
+        let _change = owned.shared.durability.change();
+        owned.lvol(blob)?.abandon().await
+    });
+    abandoned.await.map_err(|e| failed_with_errno(&e))?;
+    Ok(json!(true))
 }
 
 async fn prepare_delete(app: &App, params: Option<Value>) -> RpcResult {
