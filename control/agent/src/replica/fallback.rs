@@ -7,11 +7,14 @@
 //! ```text
 //! Snapshot ── forced open ──▶ Restored           every state ends when the superblock
 //!     └────── space runs low ──▶ Lost            shows that the replica is in sync again
-//! InPlace ─── rebuild begins ──▶ Lost
+//! InPlace ─── forced open ──▶ Restored
+//!     └────── first write ──▶ Lost
 //! ```
 //! *Invariants.*
 //! - The snapshot is taken while no engine writes, and is kept across interrupted rebuilds.
 //! - The snapshot is released for lack of space only after the head has grown, so never while the rebuild has no source.
+//! - A disk without space gets no snapshot, because overwrites would then fail. The head counts as unchanged only while the
+//!   data plane's counters prove it, and so not after the disk was reopened or the agent restarted.
 //! - The region generations describe the rebuilt data, not the restored data. A replica is therefore restored only in the
 //!   committed lineage of a forced open, and is no rebuild target until an engine has rewritten its metadata area.
 //!
@@ -50,6 +53,16 @@ pub(super) struct RebuildWatch {
     began: Option<Instant>,
     /// Bytes allocated to the head at the last check.
     head_bytes: Option<u64>,
+    /// The writes that the head had received before a rebuild without a snapshot.
+    writes_before: Option<WriteCount>,
+}
+
+/// The number of commands that may have changed an lvol under one [`ReadyDisk::opening`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct WriteCount {
+    opening: Uuid,
+    lvol: Uuid,
+    commands: u64,
 }
 
 impl RebuildWatch {
@@ -69,9 +82,9 @@ fn is_rebuilding(superblock: Option<&Superblock>) -> bool {
 }
 
 /// Returns the state that follows from the replica's superblock, or `None` if the replica has been in sync since.
-fn next_contents(fallback: &Fallback, superblock: Option<&Superblock>) -> Option<FallbackContents> {
+fn next_contents(fallback: &Fallback, superblock: Option<&Superblock>, is_unchanged: bool) -> Option<FallbackContents> {
     match (fallback.contents, is_rebuilding(superblock)) {
-        (FallbackContents::InPlace, true) => Some(FallbackContents::Lost),
+        (FallbackContents::InPlace, true) if !is_unchanged => Some(FallbackContents::Lost),
         (_, false) if checkpoint_of(superblock) > fallback.checkpoint => None,
         (contents, _) => Some(contents),
     }
@@ -132,20 +145,26 @@ impl Owner {
         let disk = self.require_disk()?;
         self.check_owner(self.known_record()?, request.epoch, &request.engine_incarnation)?;
         self.follow_superblock(&disk).await?;
-        let mut record = self.known_record()?.clone();
         if !request.restore {
             self.keep_fallback(&disk).await?;
-        } else if let Some(fallback) = &mut record.fallback {
-            fallback.forced_lineage = Some(record.lineage.clone());
-            self.save(record).await?;
         }
-        let fallback = self.fallback();
-        let state = match fallback.map(|fallback| fallback.contents) {
+        // A forced open has drained all earlier engines, so the counters are final.
+        let is_unchanged = self.is_unchanged_in_place(&disk).await?;
+        let state = match self.fallback().map(|fallback| fallback.contents) {
             None => pb::FallbackState::Unneeded,
             Some(FallbackContents::Snapshot(_) | FallbackContents::Restored) => pb::FallbackState::Kept,
+            Some(FallbackContents::InPlace) if is_unchanged => pb::FallbackState::Kept,
             Some(FallbackContents::InPlace) => pb::FallbackState::Unspecified,
             Some(FallbackContents::Lost) => pb::FallbackState::Lost,
         };
+        let mut record = self.known_record()?.clone();
+        if request.restore
+            && let Some(fallback) = &mut record.fallback
+        {
+            fallback.forced_lineage = Some(record.lineage.clone()).filter(|_| state == pb::FallbackState::Kept);
+            self.save(record).await?;
+        }
+        let fallback = self.fallback();
         Ok(pb::PrepareFallbackResponse {
             state: state.into(),
             head: fallback.map(|fallback| fallback.head.clone()).unwrap_or_default(),
@@ -168,6 +187,9 @@ impl Owner {
         let superblock = read_superblock(disk, self.known_record()?).await?;
         let is_consistent = !self.known_record()?.is_fresh() && !is_rebuilding(superblock.as_ref());
         let contents = if is_consistent { self.take_fallback_snapshot(disk).await? } else { FallbackContents::Lost };
+        if contents == FallbackContents::InPlace {
+            self.rebuild_watch.writes_before = Some(self.write_count(disk).await?);
+        }
         let mut record = self.known_record()?.clone();
         record.fallback = Some(Box::new(Fallback {
             contents,
@@ -183,6 +205,18 @@ impl Owner {
         self.rebuild_watch.head_bytes = Some(0);
         self.refresh_snapshots().await;
         Ok(())
+    }
+
+    async fn write_count(&self, disk: &ReadyDisk) -> Result<WriteCount, AgentError> {
+        let lvol = self.data_lvol(self.known_record()?)?;
+        let commands = disk.plane.client.bdev_write_count(&lvol.to_string()).await?;
+        Ok(WriteCount { opening: disk.opening, lvol, commands })
+    }
+
+    /// Whether the replica has no fallback snapshot, and its head is known to have completed no write of the rebuild.
+    async fn is_unchanged_in_place(&self, disk: &ReadyDisk) -> Result<bool, AgentError> {
+        let is_in_place = self.fallback().is_some_and(|fallback| fallback.contents == FallbackContents::InPlace);
+        Ok(is_in_place && self.rebuild_watch.writes_before == Some(self.write_count(disk).await?))
     }
 
     async fn take_fallback_snapshot(&mut self, disk: &ReadyDisk) -> Result<FallbackContents, AgentError> {
@@ -208,19 +242,24 @@ impl Owner {
         }
     }
 
-    /// Replaces the head with the fallback snapshot. Can resume an interrupted attempt.
+    /// Returns the replica to the state that a forced open has chosen. Can resume an interrupted attempt.
     async fn restore_fallback(&mut self) -> Result<(), AgentError> {
         let Some(fallback) = self.fallback().cloned() else { return Ok(()) };
-        if let FallbackContents::Snapshot(snapshot) = fallback.contents {
+        let mut record = self.known_record()?.clone();
+        let snapshot = record.fallback_snapshot();
+        if let Some(snapshot) = snapshot {
             let epoch = self.known_record()?.activated_epoch;
             let instance = self.known_record()?.activated_incarnation.clone();
             self.prepare_head(&HeadRequest { head: snapshot, snapshot, epoch, instance }).await?;
-            let mut record = self.known_record()?.clone();
+            record = self.known_record()?.clone();
             promoted_to(
                 &mut record,
                 &DesiredHead { head: snapshot.to_string(), of: String::new(), member: true },
                 epoch,
             )?;
+        }
+        // Without a snapshot, the head was unchanged when the forced open chose it, and no engine has been admitted since.
+        if fallback.contents != FallbackContents::Restored {
             record.head.clone_from(&fallback.head);
             record.head_parent.clone_from(&fallback.head_parent);
             record.facts =
@@ -228,6 +267,8 @@ impl Owner {
             record.checksums_complete &= fallback.checksums_complete;
             record.fallback = Some(Box::new(Fallback { contents: FallbackContents::Restored, ..fallback }));
             self.save(record).await?;
+        }
+        if snapshot.is_some() {
             self.reexport().await?;
         }
         // The head must own its clusters before the resync, which replaces outdated checksums only there (ADR 80).
@@ -286,7 +327,7 @@ impl Owner {
     async fn follow_superblock(&mut self, disk: &ReadyDisk) -> Result<(), AgentError> {
         let Some(fallback) = self.fallback() else { return Ok(()) };
         let superblock = read_superblock(disk, self.known_record()?).await?;
-        let next = next_contents(fallback, superblock.as_ref());
+        let next = next_contents(fallback, superblock.as_ref(), self.is_unchanged_in_place(disk).await?);
         if next == Some(fallback.contents) { Ok(()) } else { self.set_fallback_contents(next).await }
     }
 

@@ -344,6 +344,24 @@ impl Client {
         }
     }
 
+    /// Returns the number of completed commands that may have changed the data of a bdev, including all failed ones.
+    /// Addax's data plane counts Write Zeroes as an unmap.
+    pub(crate) async fn bdev_write_count(&self, name: &str) -> Result<u64, RpcError> {
+        #[derive(Deserialize)]
+        struct Counters {
+            num_write_ops: u64,
+            num_unmap_ops: u64,
+            io_error: BTreeMap<String, u64>,
+        }
+        #[derive(Deserialize)]
+        struct Statistics {
+            bdevs: [Counters; 1],
+        }
+        let statistics: Statistics = self.call_as("bdev_get_iostat", json!({"names": [name]}), CALL_DEADLINE).await?;
+        let [counters] = statistics.bdevs;
+        Ok(counters.num_write_ops + counters.num_unmap_ops + counters.io_error.values().sum::<u64>())
+    }
+
     /// Returns the size of every bdev in bytes, by name.
     ///
     /// # Errors

@@ -243,9 +243,9 @@ pub struct Fallback {
 pub enum FallbackContents {
     /// The retained snapshot with this UUID.
     Snapshot(Uuid),
-    /// The head, until the rebuild begins. The disk had no space for a snapshot.
+    /// The head, until the rebuild writes to it. The disk had no space for a snapshot.
     InPlace,
-    /// The head, which a forced open has recreated from the snapshot.
+    /// The head, which a forced open has found unchanged or has recreated from the snapshot.
     Restored,
     /// The contents were overwritten, or the replica never had any.
     Lost,

@@ -165,6 +165,8 @@ pub(crate) struct FakeState {
     pub(crate) damaged: Vec<engine_rpc::lvol::DamagedLvol>,
     /// Number of clusters that the deletion of a snapshot has yet to copy.
     pub(crate) unmerged: u64,
+    /// The numbers of writes, unmaps and failed commands of every bdev.
+    pub(crate) io_counts: [u64; 3],
     /// Contents of the reachable metadata areas, by replica name or lvol UUID. All others read as zeroes.
     pub(crate) metas: BTreeMap<String, Vec<u8>>,
 }
@@ -590,6 +592,12 @@ impl FakeState {
             _ if method.starts_with("addax_mirror_gate_") => Ok(json!({"state": "closed"})),
             "addax_get_liveness" => Ok(json!({})),
             "nvmf_get_transports" => Ok(json!([])),
+            "bdev_get_iostat" => {
+                let [writes, unmaps, errors] = self.io_counts;
+                Ok(
+                    json!({"bdevs": [{"num_write_ops": writes, "num_unmap_ops": unmaps, "io_error": {"error": errors}}]}),
+                )
+            }
             "bdev_get_bdevs" if params.is_null() => Ok(self.all_bdevs().into_values().collect()),
             "bdev_get_bdevs" => match self.all_bdevs().remove(&name) {
                 Some(bdev) => Ok(json!([bdev])),

@@ -76,8 +76,32 @@ async fn a_full_disk_rebuilds_without_the_snapshot() {
         let node = rebuilding(clusters).await;
         assert_eq!(snapshots(&node).len(), usize::from(clusters == 0));
         node.with_store(|store| store.lvols.get_mut(NAME).unwrap().clusters = 63);
+        node.plane.state.lock().unwrap().io_counts = [1, 0, 0];
         node.plane.wait_until("released", |_| snapshots(&node).is_empty()).await;
         assert_eq!(choose(&node, 4, "forced").await, pb::FallbackState::Lost);
         assert!(node.hub.replica(NAME).unwrap().inconsistent);
     }
+}
+
+#[tokio::test]
+async fn a_full_disk_keeps_the_contents_until_the_first_write_unmap_or_failed_command() {
+    for counts in [[1, 0, 0], [0, 1, 0], [0, 0, 1]] {
+        let node = rebuilding(63).await;
+        assert_eq!(choose(&node, 4, "forced").await, pb::FallbackState::Kept);
+        assert!(!node.hub.replica(NAME).unwrap().inconsistent);
+        // The forced open is not committed, and the rebuild resumes.
+        node.replicas.promote(NAME, activation(5, "l", Some(false))).await.unwrap();
+        node.plane.state.lock().unwrap().io_counts = counts;
+        assert_eq!(choose(&node, 6, "forced").await, pb::FallbackState::Lost);
+    }
+}
+
+#[tokio::test]
+async fn a_forced_open_returns_an_unchanged_head_to_its_id_before_a_missed_revert() {
+    let node = rebuilding(63).await;
+    let head = Some(DesiredHead { head: Uuid::new_v4().to_string(), of: Uuid::new_v4().to_string(), member: false });
+    assert_ne!(node.replicas.promote(NAME, Promotion { head, ..activation(4, "l", None) }).await.unwrap().head, "");
+    assert_eq!(choose(&node, 5, "forced").await, pb::FallbackState::Kept);
+    assert_eq!(node.replicas.promote(NAME, activation(6, "forced", Some(true))).await.unwrap().head, "");
+    assert_eq!(node.lvols(), [NAME, "v-r-1-meta"]);
 }
