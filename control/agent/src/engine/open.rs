@@ -19,7 +19,8 @@
 //!   replica as rolled back (rule 24).
 //!
 //! *Failures.* The attempt fails, and everything that it attached is removed. The caller retries with a new instance. A
-//! failed attempt leaves a raised epoch, which is harmless.
+//! failed attempt leaves a raised epoch, which is harmless. A clean volume stays clean, unless the attempt has changed
+//! the sets or its mirror may have run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -39,8 +40,8 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use mirror_core::format::SUPERBLOCK_SLOTS;
 use mirror_core::rollback::merge_evidence;
 use mirror_core::{
-    Checkpoint, Checkpoints, Config, Head, LegId, MetaUnreadable, OpenAction, OpenError, OpenEvent, OpenInput,
-    OpenParams, Opener, OpenerParams, PromoteError, ReplicaFacts, ReplicaId,
+    Checkpoint, Checkpoints, Config, ConfigVersion, Head, LegId, MetaUnreadable, OpenAction, OpenError, OpenEvent,
+    OpenInput, OpenParams, Opener, OpenerParams, PromoteError, ReplicaFacts, ReplicaId,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -112,6 +113,8 @@ struct Known {
     fresh: BTreeMap<String, bool>,
     /// The facts on the in-sync replicas that were fenced, as JSON.
     facts: Vec<String>,
+    /// The version of the record that the attempt's last update replaced.
+    replaced: Option<ConfigVersion>,
     planes: BTreeMap<String, String>,
 }
 
@@ -149,7 +152,12 @@ pub(super) async fn open(attempt: &Attempt, progress: &watch::Sender<Progress>) 
         if attempt.plan.reopen.is_some() {
             attempt.log.reopen(&attempt.plan).await?;
         }
-        create(attempt, &params, &known).await.map_err(OpenFailure::from)
+        let mut may_have_mirror = false;
+        let created = create(attempt, &params, &known, &mut may_have_mirror).await;
+        if !may_have_mirror {
+            restore_clean_flag(attempt, &params, &known).await;
+        }
+        created.map_err(OpenFailure::from)
     };
     let opened = tokio::select! {
         opened = steps => opened,
@@ -163,6 +171,17 @@ pub(super) async fn open(attempt: &Attempt, progress: &watch::Sender<Progress>) 
         tracing::warn!(volume, %error, "cannot clean up after a failed open");
     }
     opened
+}
+
+/// Undoes the last update of an attempt that has created no mirror, if that update only cleared the clean flag and the
+/// replicas have confirmed the clean shutdown (rule 37). A late commit is harmless, because this epoch is never served.
+async fn restore_clean_flag(attempt: &Attempt, params: &OpenParams, known: &Known) {
+    let clean = Config { clean: true, ..params.config.clone() };
+    if params.flushed && known.replaced == Some(clean.version()) {
+        let volume = attempt.volume();
+        let outcome = attempt.membership_store.swap(&volume, &params.config.version(), &clean).await;
+        tracing::info!(volume, ?outcome, "marking the volume as clean again after a failed open");
+    }
 }
 
 struct Run<'a> {
@@ -255,6 +274,7 @@ impl<'a> Run<'a> {
             })),
             OpenAction::DoCas { cas, expect, next } => {
                 self.config = Some(next.clone());
+                lock(&self.known).replaced = Some(expect.clone());
                 self.pending.push(Box::pin(async move {
                     let outcome = attempt.membership_store.swap(&attempt.volume(), &expect, &next).await;
                     OpenInput::CasAnswer { cas, outcome }
@@ -451,8 +471,13 @@ async fn with_fallbacks(attempt: &Attempt, params: &OpenParams) -> Result<OpenPa
     Ok(prepared)
 }
 
-/// Creates the mirror that the opener decided on.
-async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result<Opened, AgentError> {
+/// Creates the mirror that the opener decided on. Sets `may_have_mirror` unless it is certain that none was created.
+async fn create(
+    attempt: &Attempt,
+    params: &OpenParams,
+    known: &Known,
+    may_have_mirror: &mut bool,
+) -> Result<Opened, AgentError> {
     let params = &with_fallbacks(attempt, params).await?;
     let desired = attempt.desired.borrow().clone();
     let config = &params.config;
@@ -502,7 +527,9 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
             ..CreateOptions::default()
         },
     };
-    attempt.plane.client.addax_mirror_create(&mirror).await?;
+    let created = attempt.plane.client.addax_mirror_create(&mirror).await;
+    *may_have_mirror = !matches!(&created, Err(error) if error.code().is_some() && !error.is_already_exists());
+    created?;
     // Close the connections to replicas that the opener did not select.
     let legs: BTreeSet<&str> = params.legs.iter().map(|leg| leg.replica.as_str()).collect();
     let wanted = |replica: &str, epoch| epoch == identity.epoch && legs.contains(replica);

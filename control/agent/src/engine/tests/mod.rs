@@ -980,3 +980,15 @@ async fn a_data_plane_of_version_0_1_gets_changed_settings_through_its_own_calls
     let called = node.plane.state.lock().unwrap().called("addax_mirror_set_");
     assert_eq!(called, ["addax_mirror_set_replica_count", "addax_mirror_set_movable"]);
 }
+
+#[tokio::test]
+async fn rule_37_an_open_that_cannot_create_its_mirror_keeps_the_clean_flag() {
+    for clean in [true, false] {
+        let cluster = cluster(2).await;
+        cluster.membership_store.put("v", mirror_core::Config { clean, ..record(&NAMES[..2]) });
+        cluster.nodes[0].plane.state.lock().unwrap().failing_once.insert("addax_mirror_create".to_owned());
+        assert_eq!(cluster.open(0).await.epoch, 2);
+        assert_eq!(cluster.nodes[0].created()["flushed"], json!(clean));
+        assert!(!cluster.membership_store.get("v").unwrap().clean);
+    }
+}
