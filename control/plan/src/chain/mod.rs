@@ -3,7 +3,8 @@
 //! *Rules.* A replica that was unavailable, or was created later, lacks some of its volume's snapshots. Once it is in
 //! sync and no rebuild is running, it copies them from other replicas, one at a time and oldest first. Rebuilds go
 //! first because restoring the volume's redundancy is more urgent than copying snapshots. A missed snapshot is never
-//! created from the replica's head, so it cannot contain later writes (snapshots, rule 19).
+//! created from the replica's head, so it cannot contain later writes (snapshots, rule 19). A snapshot without a running
+//! holder is skipped, because that holder may never return.
 //!
 //! *Invariants.* Only a replica that is confirmed to hold a snapshot is used as a source. A snapshot that is being
 //! deleted is never copied: the object is read again before the agent is called.
@@ -58,7 +59,7 @@ fn pending_clone_source<'a>(observed: &'a Observed, replica: &Replica) -> Option
     observed.snapshots.iter().filter_map(usable).find(|(_, status)| status.uuid == wanted)
 }
 
-/// The oldest snapshot that the replica lacks.
+/// The oldest snapshot that the replica lacks and another one can provide.
 fn missed<'a>(
     observed: &'a Observed,
     replica: &Replica,
@@ -73,7 +74,7 @@ fn missed<'a>(
         return None;
     }
     let lacks = |(_, status): &(&Snapshot, &SnapshotStatus)| {
-        !status.replicas.contains_key(&name) && !seen.copied.contains(&status.uuid)
+        !status.replicas.contains_key(&name) && !seen.copied.contains(&status.uuid) && has_source(observed, status)
     };
     observed.snapshots.of_volume(volume).filter_map(usable).filter(lacks).min_by_key(|(_, status)| status.tree_version)
 }
@@ -84,6 +85,22 @@ fn serving(volume: &Volume) -> Option<&VolumeConfig> {
     status.config.as_ref().filter(|_| !volume.is_being_erased())
 }
 
+/// Returns the running replicas that are confirmed to hold the snapshot, each with the address of its agent.
+fn running_holders(observed: &Observed, status: &SnapshotStatus) -> Vec<(String, String)> {
+    let address = |name: &String| {
+        // A replica that is being deleted keeps running while it holds the last copy of a snapshot.
+        let holder = observed.replicas.get(name)?;
+        let runs = holder.status.as_ref().is_some_and(|status| status.current_state == InstanceState::Running);
+        let agent = observed.agent_address(&holder.spec.node_id).filter(|_| runs)?;
+        Some((name.clone(), agent.to_owned()))
+    };
+    status.replicas.iter().filter(|(_, holder)| holder.reported).filter_map(|(name, _)| address(name)).collect()
+}
+
+fn has_source(observed: &Observed, status: &SnapshotStatus) -> bool {
+    !running_holders(observed, status).is_empty()
+}
+
 /// Returns a base snapshot that the replica shares with the sources (empty if none), and the sources.
 fn sources(
     observed: &Observed,
@@ -92,15 +109,8 @@ fn sources(
     status: &SnapshotStatus,
 ) -> Option<(String, Vec<(String, String)>)> {
     let own = replica.name_any();
-    let address = |name: &String| {
-        // A replica that is being deleted keeps running while it holds the last copy of a snapshot.
-        let holder = observed.replicas.get(name).filter(|_| *name != own)?;
-        let runs = holder.status.as_ref().is_some_and(|status| status.current_state == InstanceState::Running);
-        let agent = observed.agent_address(&holder.spec.node_id).filter(|_| runs)?;
-        Some((name.clone(), agent.to_owned()))
-    };
-    let mut holders: Vec<(String, String)> =
-        status.replicas.iter().filter(|(_, holder)| holder.reported).filter_map(|(name, _)| address(name)).collect();
+    let mut holders = running_holders(observed, status);
+    holders.retain(|(name, _)| *name != own);
     holders.sort_by_key(|(name, _)| !observed.replicas.get(name).is_some_and(Replica::has_checksums));
     // The agent reports a snapshot before the Snapshot object does, and the next copy is requested at that moment.
     let is_here = |base: &&SnapshotStatus| {
@@ -159,7 +169,20 @@ pub(crate) fn shortfall(observed: &Observed, volume: &str, config: &VolumeConfig
         Some(format!("{} lacks {missing} of {} snapshots{why}", health::named(replica), snapshots.len()))
     };
     let findings: Vec<String> = config.in_sync.iter().filter_map(describe).collect();
-    let advice = format!("they are copied in the background, and `addax snapshot list {volume}` shows the progress");
+    let is_stranded = |status: &SnapshotStatus| {
+        !config.in_sync.iter().any(|name| status.replicas.contains_key(name)) && !has_source(observed, status)
+    };
+    let advice = match snapshots.iter().find(|(_, status)| is_stranded(status)) {
+        Some((snapshot, status)) => {
+            let name = snapshot.name_any();
+            let holders: Vec<&str> = status.replicas.keys().map(String::as_str).collect();
+            format!(
+                "no running replica has snapshot {name}; bring back replica {}, or run `addax snapshot delete {name}`",
+                holders.join(" or ")
+            )
+        }
+        None => format!("they are copied in the background, and `addax snapshot list {volume}` shows the progress"),
+    };
     (!findings.is_empty()).then(|| format!("{}; {advice}", findings.join("; ")))
 }
 

@@ -108,3 +108,18 @@ fn the_data_of_a_full_clone_is_copied_until_it_is_there() {
     let made = seen.with(replica("x", "w").on("n2", "d").copy_of("uuid-3").running().made_as("uuid-3"));
     assert_eq!(asked(&made, "x"), None);
 }
+
+#[test]
+fn a_snapshot_without_a_running_holder_does_not_delay_later_ones() {
+    let mut seen = seen().with(replica("x", "v").on("n1", "d"));
+    seen.edit::<Snapshot>("s2", |snapshot| {
+        let status = snapshot.status.as_mut().unwrap();
+        let holder = status.replicas.remove("a").unwrap();
+        status.replicas = [("x".to_owned(), holder)].into();
+    });
+    assert_eq!(asked(&seen, "c"), copy("uuid-3", "uuid-1", &["a"]));
+    let message = shortfall(&seen, "v", seen.config_of("v").unwrap()).unwrap();
+    assert!(message.contains("bring back replica x, or run `addax snapshot delete s2`"), "{message}");
+    let returned = seen.with(replica("x", "v").on("n1", "d").running());
+    assert_eq!(asked(&returned, "c"), copy("uuid-2", "", &["x"]));
+}
