@@ -223,6 +223,11 @@ impl<'a> Pass<'_, 'a> {
         self.old.status.as_ref().is_some_and(|status| status.reverting().is_some())
     }
 
+    fn damage_obstacle(&self) -> Option<String> {
+        let why = addax_plan::health::damage_obstacle(self.old, |replica| self.plan.observed.replicas.get(replica))?;
+        Some(format!("{why}; restore the backup to a new volume instead"))
+    }
+
     /// Starts or rejects a request to restore in place. Returns false if it must wait for the engine to close.
     fn admit(&mut self, request: &RestoreRequest) -> bool {
         let volume = name(self.old);
@@ -235,7 +240,7 @@ impl<'a> Pass<'_, 'a> {
         } else if self.is_reverting() {
             Some(format!("volume {volume} is being reverted to a snapshot"))
         } else {
-            binding.clone().err()
+            binding.clone().err().or_else(|| self.damage_obstacle())
         };
         if rejection.is_none() && (self.state() != VolumeState::Detached || !node.is_empty()) {
             self.plan.wake_at(after(request.not_after.0, 1));
@@ -357,6 +362,9 @@ impl<'a> Pass<'_, 'a> {
             return Err(Obstacle::Failed(job.error.clone()));
         }
         let is_in_place = !self.status.id.is_empty();
+        if let Some(why) = self.damage_obstacle().filter(|_| is_in_place && !self.status.incomplete) {
+            return Err(Obstacle::Failed(why));
+        }
         let wanted = self.current(source).unwrap_or_else(|| source.clone());
         let (info, began) = self.list(source, "restore")?;
         let backup = select(info, &wanted);

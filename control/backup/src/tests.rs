@@ -518,6 +518,22 @@ fn a_restore_in_place_is_rejected_if_it_has_expired_or_a_host_wants_the_volume()
 }
 
 #[test]
+fn rule_37_a_restore_in_place_fails_if_all_in_sync_replicas_are_damaged() {
+    let mut world = World::new(json!({}));
+    let type_ = addax_api::replica::CONDITION_INSTANCE_READY;
+    let damaged = json!({"type": type_, "status": "False", "reason": "Damaged", "lastTransitionTime": world.now()});
+    world.request_restore("accepted", 60);
+    for replica in ["n1", "n2"] {
+        assert!(world.volume().is_restoring());
+        world.set("Replica", replica, json!({"status": {"currentState": "error", "conditions": [damaged]}}));
+        world.settle();
+    }
+    assert!(world.restore().error.contains("to a new volume") && !world.volume().is_restoring());
+    world.request_restore("rejected", 60);
+    assert_eq!((world.restore().id.as_str(), world.restore().phase), ("rejected", RestorePhase::Failed));
+}
+
+#[test]
 fn a_restore_in_place_is_undone_if_it_fails_or_is_cancelled() {
     for is_cancelled in [false, true] {
         let mut world = World::new(json!({}));

@@ -10,7 +10,7 @@ use std::fmt;
 
 use addax_api::node::CONDITION_READY;
 use addax_api::replica::CONDITION_INSTANCE_READY;
-use addax_api::{Condition, ConditionStatus, DesiredState, InstanceState, Replica, ResourceExt, condition};
+use addax_api::{Condition, ConditionStatus, DesiredState, InstanceState, Replica, ResourceExt, Volume, condition};
 use jiff::Timestamp;
 
 use crate::injected::Bug;
@@ -76,6 +76,18 @@ pub(crate) fn agent_message(replica: &Replica) -> &str {
 /// Whether the replica's agent has found one of its lvols damaged or missing, which no restart repairs.
 pub(crate) fn is_damaged(replica: &Replica) -> bool {
     instance_ready(replica).is_some_and(|ready| ready.reason == addax_api::replica::REASON_DAMAGED)
+}
+
+/// Explains why the volume cannot be opened if all its in-sync replicas are damaged. `find` looks up a replica by name.
+pub fn damage_obstacle<'a>(volume: &Volume, find: impl Fn(&str) -> Option<&'a Replica>) -> Option<String> {
+    let in_sync = &volume.status.as_ref()?.config.as_ref()?.in_sync;
+    let is_lost = !in_sync.is_empty() && in_sync.iter().all(|name| find(name).is_some_and(is_damaged));
+    let name = volume.name_any();
+    is_lost.then(|| {
+        format!(
+            "volume {name} cannot be opened, because all its in-sync replicas are damaged (see `addax volume show {name}`)"
+        )
+    })
 }
 
 fn instance_ready(replica: &Replica) -> Option<&Condition> {

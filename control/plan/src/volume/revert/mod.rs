@@ -23,7 +23,7 @@
 //! *Failures.* If an attempt fails permanently, a new attempt starts, until the revert times out. After the timeout,
 //! hosts are allowed again regardless of the last attempt's outcome. This is safe because an agent never reverts while
 //! hosts are allowed, and an engine completes no command until its pending membership update is resolved. A corrupt
-//! snapshot fails the revert immediately.
+//! snapshot, or damage to all in-sync replicas, fails the revert immediately.
 
 use addax_api::access::Frontend;
 use addax_api::facts::Binding;
@@ -115,6 +115,9 @@ fn check(pass: &Pass<'_>, request: &RevertRequest) -> Result<(String, Binding), 
         return Err(why);
     }
     let status = usable(snapshot)?;
+    if let Some(why) = damage_obstacle(pass, name) {
+        return Err(why);
+    }
     if status.size > config.size {
         let has = status.size;
         let size = config.size;
@@ -137,6 +140,12 @@ fn check(pass: &Pass<'_>, request: &RevertRequest) -> Result<(String, Binding), 
     let binding = undone.map_or_else(|| config.bind_revert(&request.id), |restore| restore.binding());
     pass.new.check_binding(&binding).map_err(|refusal| refusal.to_string())?;
     Ok((status.uuid.clone(), binding))
+}
+
+/// A revert needs an open volume, whereas an export reads only the snapshot.
+fn damage_obstacle(pass: &Pass<'_>, snapshot: &str) -> Option<String> {
+    let why = crate::health::damage_obstacle(pass.old, |name| pass.observed.replicas.get(name))?;
+    Some(format!("{why}; save the snapshot with `addax volume export {} --snapshot {snapshot} --to FILE`", pass.name))
 }
 
 fn usable(snapshot: &Snapshot) -> Result<&SnapshotStatus, String> {
@@ -232,6 +241,10 @@ fn advance(pass: &mut Pass<'_>, config: &VolumeConfig, revert: &mut RevertStatus
     }
     if let Some(refusal) = revert.accepted.as_deref().and_then(|binding| pass.new.check_binding(binding).err()) {
         end(pass, revert, RevertPhase::Failed, &refusal.to_string());
+        return None;
+    }
+    if let Some(why) = damage_obstacle(pass, &revert.snapshot) {
+        end(pass, revert, RevertPhase::Failed, &why);
         return None;
     }
     let began = revert.started_at.clone().map_or(pass.now, |time| time.0);

@@ -242,3 +242,30 @@ fn rule_30_a_revert_in_a_rolled_back_status_fails_if_a_host_was_admitted_later()
     assert_eq!(revert(&seen).phase, RevertPhase::Failed);
     assert!(!calls.iter().any(|call| matches!(call, AgentCall::RevertVolume(_))));
 }
+
+#[test]
+fn rule_37_a_revert_ends_if_all_in_sync_replicas_are_damaged() {
+    use addax_api::replica::{CONDITION_INSTANCE_READY, REASON_DAMAGED};
+    let damage = |mut seen: Observed, name: &str| {
+        seen.edit::<addax_api::Replica>(name, |replica| {
+            let status = replica.status.as_mut().unwrap();
+            status.current_state = InstanceState::Error;
+            addax_api::condition::set(
+                &mut status.conditions,
+                CONDITION_INSTANCE_READY,
+                false,
+                REASON_DAMAGED,
+                "",
+                at(0),
+            );
+        });
+        seen
+    };
+    let (accepted, _) = step(&damage(asked(), "a"), 0);
+    assert_eq!(revert(&accepted).phase, RevertPhase::Reverting);
+    for (seen, phase) in [(damage(asked(), "a"), RevertPhase::Rejected), (accepted, RevertPhase::Failed)] {
+        let (seen, _) = step(&damage(seen, "b"), 1);
+        assert_eq!((revert(&seen).phase, tickets(&seen).len()), (phase, 0));
+        assert!(revert(&seen).message.contains("`addax volume export v --snapshot s --to FILE`"));
+    }
+}
