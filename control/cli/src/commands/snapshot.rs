@@ -212,7 +212,7 @@ pub(super) async fn create(client: &Client, volume: &str, snapshot: &str, descri
 }
 
 /// Waits until the snapshot is ready. After a timeout the request remains. If a disk lacks space, the request is
-/// withdrawn.
+/// withdrawn. A lost snapshot fails immediately.
 pub(super) async fn wait_taken(client: &Client, snapshot: &str, limit: Duration) -> Result<()> {
     let mut reason = String::new();
     let mut message = String::new();
@@ -221,12 +221,15 @@ pub(super) async fn wait_taken(client: &Client, snapshot: &str, limit: Duration)
         name = format!("{}/{}", found?.volume_name(), found?.given_name());
         let status = found?.status.as_ref()?;
         (reason, message) = reason_and_message(&status.conditions, CONDITION_READY);
-        (status.ready || reason == SnapshotReason::NoSpace).then_some(())
+        (status.ready || reason == SnapshotReason::NoSpace || reason == SnapshotReason::Lost).then_some(())
     })
     .await;
     if reason == SnapshotReason::NoSpace {
         delete(client, snapshot, None).await?;
         bail!("snapshot {name} was not taken: {message}");
+    }
+    if reason == SnapshotReason::Lost {
+        bail!("snapshot {name} is lost: {message}; choose another one from `addax snapshot list`");
     }
     let cancel = format!("to cancel the pending snapshot, run `addax snapshot delete {name}`");
     let why = format!("{reason}: {message}; {cancel}");

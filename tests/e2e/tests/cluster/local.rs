@@ -113,3 +113,21 @@ fn volumes_are_held_and_then_served_after_the_store_was_damaged_or_replaced_by_a
     }
     cluster.attach("unused", "node-1", 90).unwrap();
 }
+
+#[test]
+fn the_export_of_a_snapshot_that_only_the_restored_objects_list_fails() {
+    let cluster = LocalCluster::up(1).unwrap();
+    let backup = cluster.dir().join("backup");
+    cluster.cli(&["volume", "create", "data", "--size", "16MiB", "--replicas", "1"]).unwrap();
+    cluster.cli(&["snapshot", "create", "data", "--name", "old"]).unwrap();
+    fs::copy(cluster.dir().join("api/objects.log"), &backup).unwrap();
+    cluster.cli(&["snapshot", "delete", "old", "--yes"]).unwrap();
+    cluster.cli(&["down"]).unwrap();
+    cluster.restore_store(&backup).unwrap();
+    cluster.up_again().unwrap();
+    let is_lost = || cluster.cli(&["snapshot", "list", "data"]).unwrap().contains("Lost");
+    cluster.wait("data", "without its snapshot", |_| is_lost()).unwrap();
+    let file = cluster.dir().join("export");
+    let exported = cluster.cli(&["volume", "export", "data", "--snapshot", "old", "--to", file.to_str().unwrap()]);
+    assert!(format!("{exported:?}").contains("snapshot data/old is lost"), "{exported:?}");
+}
