@@ -18,7 +18,9 @@
 //!   lease expires (rule 16). The next engine does not wait for that lease if it can fence all in-sync replicas. The
 //!   recovery therefore waits for one lease period after it has fenced the last replica, and only then commits the new
 //!   record. After a clean shutdown, there is no such engine.
-//! - Replicas that were declared lost leave the record, unless no in-sync replica with data would remain.
+//! - Replicas that were declared lost leave the record, unless no in-sync replica with data would remain. The
+//!   volume is then faulted, and keeps its lineage, so that an engine notices if a lost replica returns with a newer record.
+//! - In recovery hold, a forced open is decided from the newest record on the reachable replicas.
 //! - No data changes before the new record is committed. A rebuild target that is forced open then returns to its
 //!   fallback snapshot (rule 37). Unused or quarantined replicas are not fenced.
 //! - If the recovery history shows that a replica's lineage has been superseded, the recovery treats that replica as
@@ -222,21 +224,35 @@ impl Work<'_> {
             let text = "the volume has no membership record to force open; run `addax volume recover` first";
             return Err(AgentError::Forbidden(text.to_owned()));
         };
-        let refused = |refusal: ForceRefusal| AgentError::Forbidden(refusal.to_string());
         self.check_not_repeated().await?;
         let mut found = self.query_replicas().await;
         // A replica that its node does not list may be on a released or moved disk, so it must be quarantined too.
         for (_, other) in found.iter_mut().filter(|(name, other)| *name != chosen && matches!(other, Found::Gone)) {
             *other = Found::Unreachable;
         }
-        // Validate before raising the epoch, so that a rejected request fences nothing.
-        self.decide_force(record, &found, BTreeMap::new(), chosen, None).map_err(refused)?;
-        let epoch = self.epochs(&found).max().unwrap_or_default().next();
+        // Validate before raising the epoch, so that a rejected request fences nothing unless the superblocks must decide.
+        match self.decide_force(record, &found, BTreeMap::new(), chosen, None) {
+            Ok(_) => {}
+            Err(ForceRefusal::NotNeeded(_) | ForceRefusal::MemberReachable { .. }) if self.is_in_doubt(record) => {}
+            Err(refusal) => return Err(self.rejection(&refusal, record, &found)),
+        }
+        let epoch = match self.history.is_held {
+            true => fence_epoch(self.epochs(&found)),
+            false => self.epochs(&found).max().unwrap_or_default().next(),
+        };
         let raised = self.raise(record, epoch).await?;
         let knows = self
             .fence_and_read(chosen, epoch)
             .await
             .map_err(|reason| AgentError::Unavailable(format!("replica {chosen} cannot be used: {reason}")))?;
+        let mut stored = self.read_peers(record, chosen, &mut found, epoch).await;
+        stored.extend(knows.as_ref().map(|superblock| (chosen.clone(), superblock.record.clone())));
+        let fenced = Instant::now();
+        let record = &self.newest_record(record, &stored);
+        let reachable = found.clone();
+        let refused = |refusal: ForceRefusal| self.rejection(&refusal, record, &reachable);
+        // Validate again before the chosen replica is told to return to its fallback snapshot.
+        self.decide_force(record, &found, stored.clone(), chosen, None).map_err(refused)?;
         let rolled_back = Rollback::detect(chosen, Checkpoint::of(knows.as_ref()), &record.checkpoints).is_some();
         let rebuilding = knows.as_ref().filter(|superblock| superblock.state == ReplicaState::Rebuilding);
         // A superblock shows a rebuild until shortly after the join has been recorded.
@@ -259,21 +275,11 @@ impl Work<'_> {
         let restores = fallback.state() == pb::FallbackState::Kept;
         let rolled_back = rolled_back || restores;
         found.insert(chosen.clone(), Found::Used { promoted: epoch, incomplete, rolled_back });
-        let mut stored =
-            BTreeMap::from_iter(knows.iter().map(|superblock| (chosen.clone(), superblock.record.clone())));
-        // Another reachable replica may know that the chosen one was ejected (rule 33).
-        let is_reachable = |replica: &&ReplicaId| matches!(found.get(*replica), Some(Found::Used { .. }));
-        for peer in record.in_sync.iter().filter(|replica| *replica != chosen).filter(is_reachable) {
-            if let Ok(Some(superblock)) = self.fence_and_read(peer, epoch).await {
-                stored.insert(peer.clone(), superblock.record);
-            }
-        }
-        let fenced = Instant::now();
         let held = match restores {
             true => parse_head(chosen, &fallback.head, &fallback.head_parent)?,
             false => self.head_of(chosen).await?,
         };
-        let mut base = Config { clean: record.clean, ..raised.clone() };
+        let mut base = Config { epoch, ..record.clone() };
         // A record that was restored from a backup lacks later expansions, snapshots and reverts (rule 21).
         if let Some(known) = stored.get(chosen) {
             base.size_blocks = base.size_blocks.max(known.size_blocks);
@@ -281,7 +287,9 @@ impl Work<'_> {
                 base.tree = known.tree.clone();
             }
         }
-        let forced = self.decide_force(&base, &found, stored, chosen, held).map_err(refused)?;
+        let mut forced = self.decide_force(&base, &found, stored, chosen, held).map_err(refused)?;
+        // Only a current record shows that the missing replicas have not continued alone.
+        forced.lossless &= !self.history.is_held;
         let message = forced_open_message(chosen, record, knows.as_ref(), &forced, restores);
         let quarantined = forced.discarded.iter().map(|replica| replica.as_str().to_owned()).collect();
         let entry = self.history_entry(message, Some(record), &forced.config, quarantined);
@@ -295,6 +303,87 @@ impl Work<'_> {
             tracing::warn!(replica = %chosen, %error, "cannot restore the fallback snapshot yet; the next open will");
         }
         Ok(message)
+    }
+
+    /// Returns whether the volume may be unable to open although its in-sync replicas are running: it is on hold, its
+    /// latest epoch has reached no checkpoint, or an operator has declared one of these replicas lost.
+    fn is_in_doubt(&self, record: &Config) -> bool {
+        let served = record.checkpoints.values().map(|checkpoint| checkpoint.epoch).max();
+        let latest = self.history.accounts.iter().rfind(|entry| entry.to.is_some());
+        let is_declared_lost = |member: &ReplicaId| {
+            latest.is_some_and(|entry| entry.quarantined.iter().any(|name| name == member.as_str()))
+        };
+        self.history.is_held
+            || served.is_some_and(|epoch| epoch < record.epoch)
+            || record.in_sync.iter().any(is_declared_lost)
+    }
+
+    /// Returns the records of the other replicas that may know of an ejection of the chosen one (rule 33). A replica that
+    /// cannot be read becomes unreachable in `found`, because no engine could use it either.
+    async fn read_peers(
+        &self,
+        record: &Config,
+        chosen: &ReplicaId,
+        found: &mut BTreeMap<ReplicaId, Found>,
+        epoch: Epoch,
+    ) -> BTreeMap<ReplicaId, Config> {
+        let mut peers = Vec::new();
+        let mut reads = Vec::new();
+        for peer in self.request.replicas.keys() {
+            let may_be_in_sync = record.in_sync.contains(peer) || (self.history.is_held && self.must_read(peer));
+            if peer != chosen && may_be_in_sync && matches!(found.get(peer), Some(Found::Used { .. })) {
+                peers.push(peer.clone());
+                reads.push(self.fence_and_read(peer, epoch));
+            }
+        }
+        let results = join_all(reads).await;
+        let mut stored = BTreeMap::new();
+        for (peer, result) in peers.into_iter().zip(results) {
+            match result {
+                Ok(superblock) => stored.extend(superblock.map(|superblock| (peer, superblock.record))),
+                Err(reason) => {
+                    tracing::warn!(replica = %peer, reason, "the forced open treats a running replica as unreachable");
+                    found.insert(peer, Found::Unreachable);
+                }
+            }
+        }
+        stored
+    }
+
+    /// Returns the record from which a forced open is decided. In recovery hold, a superblock may have a newer one.
+    fn newest_record(&self, record: &Config, stored: &BTreeMap<ReplicaId, Config>) -> Config {
+        if !self.history.is_held {
+            return record.clone();
+        }
+        let valid = stored.iter().filter(|(replica, known)| self.must_read(replica) && !self.is_superseded(known));
+        match valid.map(|(_, known)| known).max_by_key(|known| (known.epoch, known.config_number)) {
+            Some(known) if known.config_number > record.config_number => updated(record, known),
+            _ => Config { clean: false, ..record.clone() },
+        }
+    }
+
+    /// Describes a rejected forced open, with the command that applies instead.
+    fn rejection(&self, refusal: &ForceRefusal, record: &Config, found: &BTreeMap<ReplicaId, Found>) -> AgentError {
+        let command = format!("addax volume recover {}", self.request.volume);
+        AgentError::Forbidden(match refusal {
+            ForceRefusal::NotNeeded(member) if self.history.is_held => {
+                let is_missing = |replica: &&ReplicaId| {
+                    self.must_read(replica) && found.get(*replica).is_none_or(|state| missing_text(*state).is_some())
+                };
+                let named = found.keys().chain(&record.in_sync).chain(&record.rebuilding);
+                let missing: BTreeSet<&str> = named.filter(is_missing).map(ReplicaId::as_str).collect();
+                let command = missing.iter().fold(command, |command, name| format!("{command} --lost {name}"));
+                format!(
+                    "replica {member} is in sync and can be reached: no force is needed; to end the recovery hold, run `{command}`"
+                )
+            }
+            ForceRefusal::NotNeeded(member) | ForceRefusal::MemberReachable { member, .. }
+                if !self.is_in_doubt(record) =>
+            {
+                format!("{refusal}; if no engine can use that replica, exclude it with `{command} --lost {member}`")
+            }
+            _ => refusal.to_string(),
+        })
     }
 
     /// Rejects a forced open that the replicas remember although the recovery history does not (rule 30).
@@ -390,9 +479,22 @@ impl Work<'_> {
                 (*config, message)
             }
             (_, Recovery::Wait(unread)) => return Err(AgentError::Forbidden(unread_text(&unread, &reasons))),
-            (_, Recovery::Ask(reason)) => return Err(AgentError::Forbidden(undecided_message(&reason, &reports))),
+            (_, Recovery::Ask(reason)) => {
+                let undecided = || AgentError::Forbidden(self.undecided_message(&reason, &reports, &found));
+                (
+                    self.faulted(&reason, &evidence, epoch).ok_or_else(undecided)?,
+                    "the newest known membership record applies".to_owned(),
+                )
+            }
         };
-        let (next, message) = self.without_lost(&next, &found).unwrap_or((next, message));
+        let (next, mut message) = self.without_lost(&next, &found).unwrap_or((next, message));
+        if next.in_sync.is_subset(&self.request.lost) {
+            message = format!(
+                "{message}; all in-sync replicas ({}) were declared lost; {}",
+                names(&next.in_sync),
+                self.last_resort(&found)
+            );
+        }
         let mut entry = self.history_entry(message, self.history.record.as_ref(), &next, lost);
         if entry.from.is_none() {
             // The old record is missing, so use the newest one stored on the replicas.
@@ -403,6 +505,57 @@ impl Work<'_> {
             self.wait_for_lease_expiry(fenced).await;
         }
         self.conclude(raised.as_ref(), next, entry).await
+    }
+
+    /// Returns the newest known record if all its in-sync replicas were declared lost, and the API server accepts it.
+    fn faulted(&self, reason: &ManualRecoveryReason, evidence: &Evidence, epoch: Epoch) -> Option<Config> {
+        let known = evidence.replicas.values().filter_map(|report| match report {
+            Report::Knows(knows) => Some(&knows.record),
+            Report::Unread | Report::Empty => None,
+        });
+        let newest = known.max_by_key(|known| (known.epoch, known.config_number));
+        let next = match (reason, &evidence.record, newest) {
+            (ManualRecoveryReason::NoData, Some(record), _) => record.clone(),
+            (ManualRecoveryReason::MembersGone(_), None, Some(newest)) if self.history.is_held => newest.clone(),
+            // Within a lineage, only a replica that the record names can become in sync.
+            (ManualRecoveryReason::MembersGone(_), Some(record), Some(newest))
+                if newest.lineage != record.lineage
+                    || newest.in_sync.is_subset(&(&record.in_sync | &record.rebuilding)) =>
+            {
+                updated(record, newest)
+            }
+            _ => return None,
+        };
+        let lineage = next.lineage.clone();
+        let next = Config { epoch, engine_incarnation: self.author.clone(), clean: false, ..next };
+        next.in_sync.is_subset(&self.request.lost).then(|| with_checkpoints(next, &lineage, evidence))
+    }
+
+    /// Names the command that continues without any in-sync replica.
+    fn last_resort(&self, found: &BTreeMap<ReplicaId, Found>) -> String {
+        let volume = &self.request.volume;
+        let mut used: BTreeSet<ReplicaId> = found.keys().cloned().collect();
+        used.retain(|replica| matches!(found.get(replica), Some(Found::Used { .. })));
+        match used.is_empty() {
+            true => format!("bring back or repair a replica, or, if none is left, run `addax volume rm {volume}`"),
+            false => format!(
+                "to continue from a running replica ({}), run `addax volume force-open {volume} --replica REPLICA`",
+                names(&used)
+            ),
+        }
+    }
+
+    fn undecided_message(
+        &self,
+        reason: &ManualRecoveryReason,
+        reports: &BTreeMap<ReplicaId, Report>,
+        found: &BTreeMap<ReplicaId, Found>,
+    ) -> String {
+        let remedy = match reason {
+            ManualRecoveryReason::NoData | ManualRecoveryReason::MembersGone(_) => self.last_resort(found),
+            _ => "to exclude a replica, pass it with --lost".to_owned(),
+        };
+        format!("{reason}: {}; {remedy}", reports_text(reports))
     }
 
     /// Removes the lost replicas from a record that would otherwise be kept, and describes the result. An open needs half
@@ -444,7 +597,17 @@ impl Work<'_> {
         });
         let reasons: BTreeMap<ReplicaId, String> = missing.collect();
         let unread: BTreeSet<ReplicaId> = reasons.keys().cloned().collect();
-        if unread.is_empty() { Ok(()) } else { Err(AgentError::Forbidden(unread_text(&unread, &reasons))) }
+        if unread.is_empty() {
+            return Ok(());
+        }
+        let mut text = unread_text(&unread, &reasons);
+        if found.values().all(|state| *state == Found::Gone) {
+            let volume = &self.request.volume;
+            text = format!(
+                "{text}; if the volume was deleted after its object was backed up, run `addax volume rm {volume}`"
+            );
+        }
+        Err(AgentError::Forbidden(text))
     }
 
     /// Returns whether the replica must be read: it is neither quarantined nor declared lost.
@@ -541,13 +704,18 @@ impl Work<'_> {
     /// Fences the replica and reads its superblock. Returns `None` if it has no superblock.
     async fn report(&self, replica: &ReplicaId, epoch: Epoch) -> Result<Option<Report>, String> {
         let Some(superblock) = self.fence_and_read(replica, epoch).await? else { return Ok(None) };
-        let present = self.history.record.as_ref().map(|record| record.lineage.as_str());
-        let found = superblock.record.lineage.as_str();
-        let replaced = |entry: &RecoveryHistoryEntry| entry.from.as_ref().is_some_and(|from| from.lineage == found);
-        if present.is_some_and(|present| present != found) && self.history.accounts.iter().any(replaced) {
+        if self.is_superseded(&superblock.record) {
             return Ok(Some(Report::Empty));
         }
         Ok(Some(Report::Knows(Box::new(ReplicaView::of(&superblock, epoch)))))
+    }
+
+    /// Returns whether an earlier recovery has replaced the lineage of a superblock's record.
+    fn is_superseded(&self, known: &Config) -> bool {
+        let present = self.history.record.as_ref().map(|record| record.lineage.as_str());
+        let found = known.lineage.as_str();
+        let replaced = |entry: &RecoveryHistoryEntry| entry.from.as_ref().is_some_and(|from| from.lineage == found);
+        present.is_some_and(|present| present != found) && self.history.accounts.iter().any(replaced)
     }
 
     // --- I/O ---
@@ -710,6 +878,18 @@ impl Work<'_> {
     }
 }
 
+/// Returns the record `known` of a superblock as a successor of the stale `record`.
+fn updated(record: &Config, known: &Config) -> Config {
+    Config {
+        config_number: known.config_number.max(record.config_number.next()),
+        size_blocks: known.size_blocks.max(record.size_blocks),
+        // Superblocks do not store the last snapshot.
+        tree: if known.tree.version > record.tree.version { known.tree.clone() } else { record.tree.clone() },
+        clean: false,
+        ..known.clone()
+    }
+}
+
 /// Parses the head that a replica has reported.
 fn parse_head(replica: &ReplicaId, head: &str, parent: &str) -> Result<Option<Head>, AgentError> {
     if head.is_empty() {
@@ -784,7 +964,7 @@ fn unread_text(unread: &BTreeSet<ReplicaId>, reasons: &BTreeMap<ReplicaId, Strin
     format!("every replica must be read, or declared lost with --lost; cannot read {}", why.join("; "))
 }
 
-fn undecided_message(reason: &ManualRecoveryReason, reports: &BTreeMap<ReplicaId, Report>) -> String {
+fn reports_text(reports: &BTreeMap<ReplicaId, Report>) -> String {
     let knows = reports.iter().map(|(replica, report)| match report {
         Report::Unread => format!("{replica} was not read"),
         Report::Empty => format!("{replica} counts as empty"),
@@ -794,5 +974,5 @@ fn undecided_message(reason: &ManualRecoveryReason, reports: &BTreeMap<ReplicaId
         }
     });
     let knows: Vec<String> = knows.collect();
-    format!("{reason}: {}; to exclude a replica, pass it with --lost", knows.join(", "))
+    knows.join(", ")
 }

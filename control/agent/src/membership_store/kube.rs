@@ -260,8 +260,18 @@ fn history_of(volume: &str, object: &DynamicObject) -> Result<History, RecordErr
         "adoption": spec["adoption"],
     });
     let spec = serde_json::from_value(spec).map_err(|error| unreadable(error.to_string()))?;
-    let load = Volume { metadata: object.metadata.clone(), spec, status: Some(status.clone()) }.expected_load();
-    Ok(History { record, accounts: status.recoveries, quarantined: status.quarantined, facts: status.facts, load })
+    let parsed = Volume { metadata: object.metadata.clone(), spec, status: Some(status.clone()) };
+    let load = parsed.expected_load();
+    let is_held = addax_api::condition::is_true(&status.conditions, addax_api::volume::CONDITION_RECOVERY_HOLD)
+        && !parsed.is_adopting();
+    Ok(History {
+        record,
+        accounts: status.recoveries,
+        quarantined: status.quarantined,
+        facts: status.facts,
+        load,
+        is_held,
+    })
 }
 
 /// Preserves the order of sets that do not change, because the API server compares them as lists.

@@ -93,6 +93,8 @@ pub struct History {
     pub facts: Option<Box<addax_api::facts::VolumeFacts>>,
     /// The load that the Volume requests or shows, unless it has ended.
     pub load: Option<addax_api::facts::ExpectedLoad>,
+    /// Whether the volume is in recovery hold, for another reason than its adoption.
+    pub is_held: bool,
 }
 
 /// The result of a recovery.

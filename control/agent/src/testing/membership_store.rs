@@ -51,6 +51,11 @@ pub struct MemoryStore {
 }
 
 impl MemoryStore {
+    /// Begins or ends a volume's recovery hold.
+    pub fn set_held(&self, volume: &str, is_held: bool) {
+        self.lock().told.entry(volume.to_owned()).or_default().is_held = is_held;
+    }
+
     /// Stores a record, as the volume's creator or another engine would.
     pub fn put(&self, volume: &str, config: Config) {
         self.lock().write(volume, config);

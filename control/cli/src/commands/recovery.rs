@@ -170,6 +170,8 @@ async fn end_hold(client: &Client, ask: &RecoveryParams) -> Result<()> {
     put(&volumes, &ask.volume, &json!(request)).await?;
     let account = outcome(&volumes, ask, &request.id).await?;
     ensure!(account.outcome == RecoveryOutcome::Done || !is_held().await?, "{}", account.message);
+    let is_faulted = account.to.as_ref().is_some_and(|to| to.in_sync.iter().all(|name| ask.lost.contains(name)));
+    ensure!(!is_faulted, "{}", account.message);
     Ok(())
 }
 

@@ -71,6 +71,24 @@ impl Cluster {
         pb::RecoverVolumeRequest { replica: replica.to_owned(), ..self.recovery(id, pb::RecoverAction::ForceOpen) }
     }
 
+    fn without(&self, id: &str, lost: &[&str]) -> pb::RecoverVolumeRequest {
+        let lost = lost.iter().map(|name| (*name).to_owned()).collect();
+        pb::RecoverVolumeRequest { lost, ..self.recovery(id, pb::RecoverAction::Recover) }
+    }
+
+    /// The restored record lists three replicas as in sync. Only the rebuild target `v-r-2` knows that the lost `v-r-0`
+    /// has continued alone.
+    async fn held_without_source() -> Self {
+        let cluster = Self::used(3).await;
+        let mut target = superblock("v-r-2", 7, &NAMES[..1], ReplicaState::Rebuilding);
+        target.record.rebuilding = ids(&["v-r-2"]);
+        cluster.remember(&target);
+        cluster.remember(&superblock("v-r-1", 1, &NAMES, ReplicaState::Member));
+        cluster.membership_store.set_held("v", true);
+        cluster.nodes[0].kill_plane();
+        cluster
+    }
+
     async fn ask(&self, node: usize, request: pb::RecoverVolumeRequest) -> Result<String, AgentError> {
         self.nodes[node].services.engines.recover(request).await.map(|answer| answer.message)
     }
@@ -301,6 +319,83 @@ async fn an_old_record_is_replaced_and_a_right_one_stays() {
     let message = cluster.ask(0, cluster.recovery("r3", pb::RecoverAction::Recover)).await.unwrap();
     assert!(message.contains("no replica that was read contradicts it"), "{message}");
     assert_eq!(cluster.membership_store.get("v").unwrap().in_sync, rebuilt.in_sync);
+}
+
+#[tokio::test]
+async fn rule_37_a_hold_ends_in_a_faulted_volume_if_all_in_sync_replicas_are_lost() {
+    for has_record in [true, false] {
+        let cluster = Cluster::held_without_source().await;
+        if !has_record {
+            cluster.membership_store.lose("v");
+        }
+        let message = cluster.ask(1, cluster.without("r1", &NAMES[..1])).await.unwrap();
+        assert!(message.contains("`addax volume force-open v "), "{message}");
+        let record = cluster.membership_store.get("v").unwrap();
+        assert_eq!((record.lineage.as_str(), record.config_number.0), ("l", 7));
+        assert_eq!((record.in_sync, record.rebuilding), (ids(&["v-r-0"]), ids(&["v-r-2"])));
+    }
+}
+
+#[tokio::test]
+async fn rule_37_a_forced_open_on_hold_is_decided_from_the_newest_superblock() {
+    let cluster = Cluster::held_without_source().await;
+    let mixed = cluster.ask(1, cluster.force("f1", "v-r-2")).await.unwrap_err();
+    assert!(mixed.to_string().contains("holds a mixture"), "{mixed}");
+    cluster.ask(1, cluster.force("f2", "v-r-1")).await.unwrap();
+    let record = cluster.membership_store.get("v").unwrap();
+    assert_eq!((record.in_sync, record.config_number.0), (ids(&["v-r-1"]), 8));
+}
+
+#[tokio::test]
+async fn rule_21_a_forced_open_on_hold_does_not_bypass_a_replica_that_has_joined_since_the_backup() {
+    let cluster = Cluster::held_without_source().await;
+    let old = Config { in_sync: ids(&["v-r-0"]), ..cluster.membership_store.get("v").unwrap() };
+    cluster.membership_store.put("v", old);
+    cluster.remember(&superblock("v-r-2", 8, &["v-r-0", "v-r-2"], ReplicaState::Member));
+    let rejected = cluster.ask(1, cluster.force("f1", "v-r-1")).await.unwrap_err();
+    assert!(rejected.to_string().contains("`addax volume recover v --lost v-r-0`"), "{rejected}");
+    cluster.ask(1, cluster.without("r1", &NAMES[..1])).await.unwrap();
+    assert_eq!(in_sync(&cluster.membership_store), ["v-r-2"]);
+}
+
+#[tokio::test]
+async fn rule_37_the_recovery_of_a_deleted_volume_recommends_its_removal() {
+    let cluster = Cluster::used(1).await;
+    let old = Config { in_sync: ids(&["v-r-2"]), ..cluster.membership_store.get("v").unwrap() };
+    cluster.membership_store.put("v", old);
+    let request = |id: &str, lost: &[&str]| pb::RecoverVolumeRequest {
+        replicas: vec![cluster.nodes[0].member("v-r-2")],
+        ..cluster.without(id, lost)
+    };
+    let rejected = cluster.ask(0, request("r1", &[])).await.unwrap_err().to_string();
+    let accepted = cluster.ask(0, request("r2", &["v-r-2"])).await.unwrap();
+    for message in [rejected, accepted] {
+        assert!(message.contains("`addax volume rm v`"), "{message}");
+    }
+}
+
+#[tokio::test]
+async fn rule_37_a_running_replica_that_cannot_be_read_does_not_prevent_a_forced_open() {
+    for has_failed_to_open in [true, false] {
+        let cluster = Cluster::used(2).await;
+        let mut record = Config { in_sync: ids(&["v-r-0"]), ..cluster.membership_store.get("v").unwrap() };
+        let checkpoint = mirror_core::Checkpoint { epoch: record.epoch, sequence: 0 };
+        record.checkpoints = [(ReplicaId::new("v-r-0").unwrap(), checkpoint)].into();
+        record.epoch.0 += u64::from(has_failed_to_open);
+        cluster.membership_store.put("v", record);
+        let rejected = cluster.ask(1, cluster.force("f1", "v-r-1")).await.unwrap_err().to_string();
+        assert!(rejected.contains("no force is needed"), "{rejected}");
+        let unusable = superblock("v-r-0", 1, &NAMES[..1], ReplicaState::Member);
+        cluster.remember(&Superblock { volume: VolumeId::new("other").unwrap(), ..unusable });
+        cluster.remember(&superblock("v-r-1", 1, &NAMES[..2], ReplicaState::Member));
+        if !has_failed_to_open {
+            assert!(rejected.contains("`addax volume recover v --lost v-r-0`"), "{rejected}");
+            cluster.ask(1, cluster.without("r1", &NAMES[..1])).await.unwrap();
+        }
+        cluster.ask(1, cluster.force("f2", "v-r-1")).await.unwrap();
+        assert_eq!(in_sync(&cluster.membership_store), ["v-r-1"]);
+        assert_eq!(cluster.membership_store.read_history("v").await.unwrap().quarantined[0].replica, "v-r-0");
+    }
 }
 
 /// Replicas that `spdk_tgt` wrote may have no superblocks (ADR 59).
