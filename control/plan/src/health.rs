@@ -49,7 +49,8 @@ pub fn fault<'a>(observed: &'a Observed, replica: &'a Replica, now: Timestamp) -
     let cause = match (state_of(replica), disk_failure(observed, replica)) {
         _ if observed.nodes.get(node).is_none() => Cause::NodeRemoved,
         (state, _) if state == InstanceState::Unknown || !observed.is_alive(node, now) => Cause::NodeDown,
-        _ if is_rolled_back(observed, replica) => Cause::RolledBack,
+        // A damaged metadata area has no checkpoint either.
+        _ if is_rolled_back(observed, replica) && !is_damaged(replica) => Cause::RolledBack,
         (_, Some(failure)) => Cause::Disk(failure),
         (InstanceState::Running, None) => return None,
         (InstanceState::Error, None) => Cause::Failed,

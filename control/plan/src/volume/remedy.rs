@@ -3,7 +3,7 @@
 //! Conditions are formatted from these values, and the simulated operator of the property tests executes them.
 //!
 //! *Invariant.* Each step is accepted once the earlier ones have completed. A forced open names only replicas that are
-//! running and have consistent contents.
+//! running and have consistent contents. No data is given up while a damaged replica may still have it.
 
 use addax_api::volume::VolumeConfig;
 use addax_api::{InstanceState, Replica, ResourceExt};
@@ -21,6 +21,8 @@ pub(crate) enum Remedy {
     LowerMinInSync(usize),
     /// Force the volume open from one of these replicas. There are several only if the most recent one is unknown.
     ForceOpen(Vec<String>),
+    /// Delete the damaged lvols that keep a replica from starting. Any further steps depend on the result.
+    DeleteDamaged { replica: String, node: String, disk: String },
     /// Export the snapshots of a replica whose head is unusable.
     ExportSnapshots,
     /// Delete the volume.
@@ -45,6 +47,11 @@ impl Remedy {
                     names.join(", ")
                 ),
             },
+            Self::DeleteDamaged { replica, node, disk } => format!(
+                "run `addax disk delete-damaged {node} {disk}`, so that replica {replica} starts if its head is intact; if \
+                 the replica then runs but the volume stays faulted, detach the volume and {}",
+                force_open(replica)
+            ),
             Self::ExportSnapshots => {
                 format!("save any intact snapshots with `addax volume export {volume} --snapshot NAME --to FILE`")
             }
@@ -62,7 +69,15 @@ pub(crate) fn steps(pass: &Pass<'_>, config: &VolumeConfig) -> Vec<Remedy> {
         return Vec::from_iter(is_short.then_some(Remedy::LowerMinInSync(readable.len())));
     }
     let mut stale = stale_replicas(pass, config);
-    stale.retain(|replica| is_running(pass, replica));
+    stale.retain(|replica| is_running(pass, replica) || is_repairable(pass, replica));
+    let mut candidates: Vec<&Replica> = pass.in_sync(config).collect();
+    candidates.extend(most_recent(&stale).map_or_else(|| stale.clone(), |best| vec![best]));
+    if readable.is_empty()
+        && let Some(replica) = candidates.into_iter().find(|replica| is_repairable(pass, replica))
+    {
+        let node = replica.spec.node_id.clone();
+        return vec![Remedy::DeleteDamaged { replica: replica.name_any(), node, disk: replica.spec.disk_id.clone() }];
+    }
     let is_attached = pass.engine.is_some_and(|engine| !engine.spec.maintenance);
     let mut steps = Vec::from_iter(is_attached.then_some(Remedy::Detach));
     if let Some(best) = readable.first().copied().or_else(|| most_recent(&stale)) {
@@ -85,7 +100,7 @@ pub(super) fn describe(pass: &Pass<'_>, config: &VolumeConfig) -> String {
     let commands = commands.join(", and then ");
     let stale = stale_replicas(pass, config);
     let mut awaited = most_recent(&stale).map_or_else(|| stale.clone(), |best| vec![best]);
-    awaited.retain(|replica| !is_running(pass, replica));
+    awaited.retain(|replica| !is_running(pass, replica) && !is_repairable(pass, replica));
     if awaited.is_empty() || pass.in_sync(config).any(|replica| pass.is_readable(replica)) {
         return commands;
     }
@@ -95,6 +110,16 @@ pub(super) fn describe(pass: &Pass<'_>, config: &VolumeConfig) -> String {
 
 fn is_running(pass: &Pass<'_>, replica: &Replica) -> bool {
     state_of(replica) == InstanceState::Running && pass.is_node_up(&replica.spec.node_id)
+}
+
+/// Whether a damaged replica may start once the damaged lvols of its disk are deleted. A head that a revert has created is
+/// not recognized by its name, so its loss shows only after that deletion.
+fn is_repairable(pass: &Pass<'_>, replica: &Replica) -> bool {
+    let Some(disk) = pass.observed.disk_of(replica).filter(|disk| disk.failure().is_none()) else { return false };
+    health::is_damaged(replica)
+        && pass.is_node_up(&replica.spec.node_id)
+        && !disk.damaged.is_empty()
+        && disk.damaged.values().all(|lvol| lvol.name != replica.name_any())
 }
 
 /// Returns the replicas that hold an earlier, consistent state of the volume.

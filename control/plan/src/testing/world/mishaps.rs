@@ -14,7 +14,7 @@ use crate::loss;
 use crate::model::predicates::removal_obstacle;
 use crate::volume::evict::is_evicting;
 
-const MISSING: &str = "DeviceMissing";
+pub(super) const MISSING: &str = "DeviceMissing";
 const ENOSPC: &str = "No space left on device (os error 28)";
 
 /// Injected failures other than those of disks.
@@ -36,7 +36,7 @@ impl World {
     }
 
     /// Sets the disk's failure reason. An empty reason repairs the disk.
-    fn set_disk(&mut self, node: &str, reason: &str) {
+    pub(super) fn set_disk(&mut self, node: &str, reason: &str) {
         let getting: Vec<String> = self.data[node].keys().filter(|name| self.clones.gets(name)).cloned().collect();
         let agent = self.agent(node);
         reason.clone_into(&mut agent.disks.get_mut("d").unwrap().reason);

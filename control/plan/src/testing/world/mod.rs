@@ -225,13 +225,12 @@ impl World {
         let retry_at = at(self.second + 5);
         let over = outcome == Err(snapshots::NO_SNAPSHOT);
         let no_space = outcome == Err(space::NO_SPACE);
+        let corrupt = outcome == Err(operator::DAMAGED);
         let failures = &mut self.agent(node).failures;
         match outcome {
             Ok(()) => failures.remove(&call.target()),
-            Err(message) => failures.insert(
-                call.target(),
-                CallFailure { message: message.to_owned(), retry_at, over, no_space, corrupt: false },
-            ),
+            Err(message) => failures
+                .insert(call.target(), CallFailure { message: message.to_owned(), retry_at, over, no_space, corrupt }),
         };
         outcome.is_ok()
     }
@@ -246,6 +245,7 @@ impl World {
             AgentCall::SetReplicaDescription { .. } => Err("the modeled agent stores no descriptions"),
             AgentCall::VerifyReplica { .. } => Err("the modeled agent does not verify snapshots"),
             AgentCall::FlattenReplica { .. } => Err("the modeled agent does not flatten replicas"),
+            AgentCall::StartReplica { name, .. } if self.contents.damaged.contains_key(name) => Err(operator::DAMAGED),
             AgentCall::StartReplica { name, create, size_bytes, source, .. } => {
                 self.start_replica(node, name, (*create, *size_bytes), source.as_ref())
             }

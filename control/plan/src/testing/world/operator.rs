@@ -3,6 +3,7 @@
 //! *Property.* Every recommended step is accepted and completes. The volume ends up serving the most recent contents that
 //! survive on any replica, and is deleted only if there are none.
 
+use addax_api::node::{DamagedLvol, FORMAT_REDUNDANT};
 use addax_api::recovery::{RecoveryAction, RecoveryOutcome};
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
@@ -12,6 +13,19 @@ use crate::injected::{Bug, ENABLED};
 use crate::volume::Pass;
 use crate::volume::remedy::{self, Remedy};
 
+pub(super) const DAMAGED: &str = "an lvol of the replica is damaged";
+
+/// A permanent fault of a node's storage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Damage {
+    /// The disk is lost.
+    Disk,
+    /// The heads of its replicas are damaged.
+    Head,
+    /// Lvols that the heads do not depend on are damaged.
+    OtherLvol,
+}
+
 /// The data on the replicas.
 #[derive(Default)]
 pub(super) struct Contents {
@@ -19,6 +33,8 @@ pub(super) struct Contents {
     in_sync_at: BTreeMap<String, i64>,
     /// The replicas that a forced open rejects.
     pub(super) inconsistent: BTreeSet<String>,
+    /// The replicas that cannot start.
+    pub(super) damaged: BTreeMap<String, Damage>,
     /// Whether the disks have no space for fallback snapshots.
     lacks_space: bool,
     /// Whether an open after an unclean shutdown needs half of the in-sync set, as it does if links are modeled.
@@ -57,10 +73,40 @@ impl World {
         }
     }
 
+    fn damage_storage(&mut self, node: &str, damage: Damage) {
+        if damage == Damage::Disk {
+            return self.set_disk(node, mishaps::MISSING);
+        }
+        for replica in self.data[node].clone().into_keys() {
+            let name = if damage == Damage::Head { replica.clone() } else { format!("{replica}-other") };
+            let lvol = DamagedLvol { name: name.clone(), reason: DAMAGED.to_owned() };
+            let disk = self.agent(node).disks.get_mut("d").unwrap();
+            // The planner reads the damaged lvols only from a disk that reports its format.
+            FORMAT_REDUNDANT.clone_into(&mut disk.format);
+            disk.damaged.insert(name, lvol);
+            self.agent(node).replicas.remove(&replica);
+            if self.contents.damaged.get(&replica) != Some(&Damage::Head) {
+                self.contents.damaged.insert(replica, damage);
+            }
+        }
+    }
+
+    /// Returns the replicas on the remaining disks.
+    fn surviving_replicas(&self) -> Vec<String> {
+        let nodes = self.up.iter().filter(|node| !self.has_lost_disk(node));
+        nodes.flat_map(|node| self.data[node].keys().cloned()).collect()
+    }
+
+    fn remedies(&self) -> Vec<Remedy> {
+        let object = self.truth.volumes.get("v").unwrap();
+        remedy::steps(&Pass::new(&self.truth, "v", object, self.now()), &self.config("v").unwrap())
+    }
+
     /// Executes one step, and checks its result.
     fn follow_remedy(&mut self, remedy: &Remedy) -> Result<(), &'static str> {
         let age = |name: &String| self.contents.in_sync_at.get(name).copied();
-        let best = self.up.iter().flat_map(|node| self.data[node].keys()).filter_map(age).max();
+        let has_head = |name: &&String| self.contents.damaged.get(*name) != Some(&Damage::Head);
+        let best = self.surviving_replicas().iter().filter(has_head).filter_map(age).max();
         let check = |holds: bool, violation| if holds { Ok(()) } else { Err(violation) };
         match remedy {
             Remedy::Detach => {
@@ -80,10 +126,21 @@ impl World {
                 check(best.is_none(), LOSES_DATA)?;
                 self.delete(Kind::Volume, "v");
                 self.ticks(15);
-                let is_erased = self.up.iter().all(|node| self.data[node].is_empty());
-                check(is_erased && self.status("v").state == VolumeState::Deleting, "the volume is not deleted")
+                let is_erased = self.surviving_replicas().is_empty();
+                let is_deleted =
+                    self.truth.volumes.get("v").is_none() || self.status("v").state == VolumeState::Deleting;
+                check(is_erased && is_deleted, "the volume is not deleted")
             }
-            Remedy::LowerMinInSync(_) | Remedy::ExportSnapshots => Err("no modeled fault calls for this remedy"),
+            Remedy::DeleteDamaged { node, disk, .. } => {
+                let deleted = std::mem::take(&mut self.agent(node).disks.get_mut(disk).unwrap().damaged);
+                self.contents
+                    .damaged
+                    .retain(|name, damage| *damage == Damage::Head || !self.data[node].contains_key(name));
+                self.ticks(40);
+                check(!deleted.is_empty(), "the disk has no damaged lvols")
+            }
+            Remedy::ExportSnapshots => Ok(()),
+            Remedy::LowerMinInSync(_) => Err("no modeled fault calls for this remedy"),
         }
     }
 }
@@ -96,12 +153,20 @@ const LOSES_DATA: &str = "the remedy abandons the best surviving replica";
 struct Outages {
     steps: Vec<([bool; 4], u32)>,
     lacks_space: bool,
+    /// The storage faults, each with the indexes of its step and its node.
+    damages: Vec<(usize, usize, Damage)>,
 }
 
 fn outages() -> impl Strategy<Value = Outages> {
     let up = (proptest::bool::weighted(0.8), any::<[bool; 3]>()).prop_map(|(engine, [a, b, c])| [engine, a, b, c]);
     let steps = proptest::collection::vec((up, 1..16_u32), 1..6);
-    (steps, any::<bool>()).prop_map(|(steps, lacks_space)| Outages { steps, lacks_space })
+    (steps, any::<bool>()).prop_map(|(steps, lacks_space)| Outages { steps, lacks_space, damages: Vec::new() })
+}
+
+fn outages_with_damage() -> impl Strategy<Value = Outages> {
+    let damage = prop_oneof![Just(Damage::Disk), Just(Damage::Head), Just(Damage::OtherLvol)];
+    let damages = proptest::collection::vec((0..5_usize, 1..NODES.len(), damage), 0..5);
+    (outages(), damages).prop_map(|(outages, damages)| Outages { damages, ..outages })
 }
 
 fn recover_from(outages: &Outages) -> Result<(), &'static str> {
@@ -115,17 +180,23 @@ fn recover_from(outages: &Outages) -> Result<(), &'static str> {
     world.settle();
     world.want("v", Some("n1"));
     world.settle();
-    for (up, seconds) in &outages.steps {
+    for (index, (up, seconds)) in outages.steps.iter().enumerate() {
         for (node, is_up) in NODES.into_iter().zip(*up) {
             if is_up { world.power_on(node) } else { world.power_off(node) }
+        }
+        for (_, node, damage) in outages.damages.iter().filter(|(step, ..)| step % outages.steps.len() == index) {
+            world.damage_storage(NODES[*node], *damage);
         }
         world.ticks(*seconds);
     }
     world.power_on("n1");
     world.ticks(40);
 
-    let object = world.truth.volumes.get("v").unwrap();
-    let steps = remedy::steps(&Pass::new(&world.truth, "v", object, world.now()), &world.config("v").unwrap());
+    let mut steps = world.remedies();
+    while let [repair @ Remedy::DeleteDamaged { .. }] = steps.as_slice() {
+        world.follow_remedy(repair)?;
+        steps = world.remedies();
+    }
     steps.iter().try_for_each(|step| world.follow_remedy(step))?;
     if steps.contains(&Remedy::Delete) {
         return Ok(());
@@ -140,8 +211,19 @@ proptest! {
     #![proptest_config(ProptestConfig { max_shrink_iters: 200, ..ProptestConfig::with_cases(24) })]
 
     #[test]
-    fn rule_37_the_remedies_lead_to_the_best_surviving_replica(outages in outages()) {
+    fn rule_37_the_remedies_lead_to_the_best_surviving_replica(outages in outages_with_damage()) {
         prop_assert_eq!(recover_from(&outages), Ok(()));
+    }
+}
+
+#[test]
+fn rule_37_an_intact_head_is_not_abandoned() {
+    use Damage::{Disk, Head, OtherLvol};
+    // The replicas fail one after another, so the last one stays in sync.
+    for order in [[Disk, Head, OtherLvol], [OtherLvol, OtherLvol, Head], [Head, Disk, Head]] {
+        let damages = order.into_iter().enumerate().map(|(step, damage)| (step, step + 1, damage)).collect();
+        let outages = Outages { steps: vec![([true; 4], 2); 3], lacks_space: false, damages };
+        assert_eq!(recover_from(&outages), Ok(()), "{order:?}");
     }
 }
 
