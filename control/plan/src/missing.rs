@@ -1,9 +1,9 @@
 //! Decides whether a volume can be adopted or recovered without the replicas of lost nodes (rules 21 and 33).
 //!
 //! *Rules.* An engine can eject in-sync replicas that it does not reach, and those replicas do not learn of it. The remaining
-//! replicas therefore cannot show by themselves that they have every acknowledged write. The exception follows from rule 6:
-//! each write is acknowledged by at least `minInSync` replicas, so if fewer are missing, a remaining replica has it.
-//! That assumes that no operator has forced the volume open or lowered `minInSync` while all remaining replicas were unavailable.
+//! replicas therefore cannot show by themselves that they have every acknowledged write. Each write is acknowledged by at least
+//! `minInSync` replicas (rule 6), so if fewer are missing, a remaining replica has it, unless an operator has forced the volume
+//! open or lowered `minInSync` while all remaining replicas were unavailable. Only the operator can rule that out.
 //!
 //! *Invariants.* Only a replica on a node that the operator has named is excluded. A [`Verdict`] never selects a replica:
 //! the recovery does that from the superblocks, and is rejected if they name a replica that was neither read nor excluded.
@@ -33,6 +33,8 @@ pub struct Survey {
 pub enum Verdict {
     /// The available replicas have every acknowledged write.
     NothingLost,
+    /// The missing replicas can have continued alone only after a forced open or with a lower `minInSync`.
+    AtRiskIfOverridden,
     /// The missing replicas may have ejected the available ones, and acknowledged writes afterwards.
     AtRisk,
     /// A missing replica is not known to be on a lost node, so it may return.
@@ -85,7 +87,7 @@ impl Survey {
         } else if self.in_sync.is_empty() {
             Verdict::NoInSyncReplica
         } else if self.missing.len() < self.min_in_sync as usize {
-            Verdict::NothingLost
+            Verdict::AtRiskIfOverridden
         } else {
             Verdict::AtRisk
         }
@@ -120,11 +122,13 @@ mod tests {
     }
 
     #[test]
-    fn rule_33_nothing_is_lost_exactly_if_no_possible_in_sync_set_avoids_the_available_replicas() {
+    fn rule_33_writes_are_at_risk_if_a_possible_in_sync_set_avoids_the_available_replicas() {
         for (missing, min_in_sync) in (0..16).flat_map(|missing| (1..=4).map(move |min| (missing, min))) {
             let can_lose = (1..16_u32).any(|set| set.count_ones() >= min_in_sync && set & !missing == 0);
             let verdict = survey(missing, min_in_sync).verdict(&members(missing));
-            assert_eq!(verdict != Verdict::NothingLost, can_lose, "{missing:04b} {min_in_sync}");
+            let is_at_risk = matches!(verdict, Verdict::AtRisk | Verdict::NoInSyncReplica);
+            assert_eq!(is_at_risk, can_lose, "{missing:04b} {min_in_sync}");
+            assert_eq!(verdict == Verdict::NothingLost, missing == 0, "the minimum may have been lowered to 1");
             assert_eq!(verdict == Verdict::NoInSyncReplica, missing == 0b1111);
         }
     }

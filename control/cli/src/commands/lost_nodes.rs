@@ -44,7 +44,10 @@ pub(super) async fn decide(
          nodes or let it join again; if one is permanently lost, name it with --lost-node",
         output::list(&awaited)
     );
-    let at_risk = surveys.iter().filter(|survey| survey.verdict(nodes) == Verdict::AtRisk).count();
+    let at_risk = surveys
+        .iter()
+        .filter(|survey| matches!(survey.verdict(nodes), Verdict::AtRisk | Verdict::AtRiskIfOverridden))
+        .count();
     let is_asked = at_risk > 0 && given.is_none();
     if is_asked || (!cx.quiet && !surveys.is_empty()) {
         let rows = surveys.iter().map(|survey| row(survey, nodes));
@@ -83,6 +86,7 @@ fn missing_replicas(survey: &Survey) -> Vec<String> {
 fn row(survey: &Survey, nodes: &[String]) -> Vec<String> {
     let writes = match survey.verdict(nodes) {
         Verdict::NothingLost => "kept",
+        Verdict::AtRiskIfOverridden => "at risk after a forced open or a lowered minInSync",
         Verdict::AtRisk => "AT RISK",
         Verdict::NotLost => "skipped: a missing replica may return",
         Verdict::NoInSyncReplica => "skipped: no in-sync replica is left",
@@ -97,8 +101,8 @@ fn exclusion(subcommand: &str, survey: &Survey, nodes: &[String], is_confirmed: 
     let missing = missing_replicas(survey).join(", ");
     match survey.verdict(nodes) {
         Verdict::NothingLost => Ok(lost),
-        Verdict::AtRisk if is_confirmed => Ok(lost),
-        Verdict::AtRisk => bail!(
+        Verdict::AtRisk | Verdict::AtRiskIfOverridden if is_confirmed => Ok(lost),
+        Verdict::AtRisk | Verdict::AtRiskIfOverridden => bail!(
             "its missing replicas may hold newer writes ({missing}); to accept their loss, add --yes-i-lose-writes {}",
             nodes.join(",")
         ),

@@ -18,7 +18,7 @@ pub async fn wait(cx: &Context, changed: &Volume, limit: Duration) -> Result<()>
     if changed.spec.min_in_sync < config.min_in_sync && status.robustness != Robustness::Healthy {
         eprintln!(
             "warning: the unavailable replicas of volume {name} do not learn of the lower minimum. Until they are rebuilt, \
-             a recovery from only those replicas loses the writes from now on, even if it reports them as kept"
+             a recovery from only those replicas loses the writes from now on"
         );
     }
     let _bar = cx.progress(format!("{name}: changing minInSync"));

@@ -162,7 +162,8 @@ fn rule_21_a_recovery_relies_on_the_lowest_minimum_that_may_have_been_in_effect(
         });
     };
     let lost = ["n1".to_owned()];
-    for (recorded, wanted, expected) in [(2, 2, Verdict::NothingLost), (1, 2, Verdict::AtRisk), (2, 1, Verdict::AtRisk)]
+    for (recorded, wanted, expected) in
+        [(2, 2, Verdict::AtRiskIfOverridden), (1, 2, Verdict::AtRisk), (2, 1, Verdict::AtRisk)]
     {
         let mut seen = cluster(3);
         set(&mut seen, recorded, wanted);

@@ -76,11 +76,12 @@ fn the_volumes_are_adopted_after_the_only_control_node_is_lost() {
     let adopt = "volume adopt --all --lost-node node-1";
     hosts.fails(2, &format!("{adopt} --yes-i-lose-writes node-1"), "have not joined: node-3");
     join(&hosts, 2, 3, "");
-    // Only the volume that provably has all its writes is adopted without a confirmation.
+    // Both volumes need a confirmation, because the lost node may have continued with a lower minimum.
     hosts.fails(2, adopt, "volume data was not adopted");
-    hosts.run(2, "volume show strict").unwrap();
+    hosts.fails(2, "volume show strict", "strict");
     hosts.fails(2, "volume show data", "data");
     hosts.run(2, &format!("{adopt} --yes-i-lose-writes node-1")).unwrap();
+    hosts.run(2, "volume show strict").unwrap();
     attach(&hosts, 2, 2).check(&log, &[]).unwrap();
     assert_eq!(status(&hosts, 2)["config"]["inSync"].as_array().unwrap().len(), 2);
 }
