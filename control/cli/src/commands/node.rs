@@ -180,6 +180,7 @@ fn show(node: &Node, format: Format) -> Result<()> {
     if !status.capabilities.is_empty() {
         println!("capabilities: {}", output::printable(&status.capabilities.join(", ")));
     }
+    output::print_conditions(&status.conditions);
     println!();
     output::print(
         format,

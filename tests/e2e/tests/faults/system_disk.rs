@@ -12,6 +12,8 @@ use serde_json::json;
 fn wait_for_report(cluster: &LocalCluster, is_reported: bool) {
     let status = || cluster.cli(&["status"]).unwrap_or_else(|error| error.to_string());
     wait(status, |text| text.contains("system disk of node node-1") == is_reported);
+    let node = || cluster.cli(&["node", "show", "node-1"]).unwrap();
+    wait(node, |text| text.contains("SystemDiskFault: True") == is_reported);
 }
 
 #[test]
