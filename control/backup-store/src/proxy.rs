@@ -6,8 +6,7 @@
 //!
 //! *Failures.* An entry of `NO_PROXY` that cannot be parsed matches no server.
 
-use std::net::IpAddr;
-
+use hyper_util::client::proxy::matcher::Matcher;
 use reqwest::Url;
 
 /// The servers that a proxy on another machine cannot reach, in the syntax of `NO_PROXY`.
@@ -33,29 +32,14 @@ fn select(url: &str, environment: impl Fn(&str) -> Option<String>) -> Option<Str
 
 /// Whether a list in the syntax of `NO_PROXY` contains the server of `url`.
 pub(crate) fn is_listed(list: &str, url: &Url) -> bool {
-    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']', '.']);
+    let host = url.host_str().unwrap_or_default().trim_end_matches('.');
+    let Ok(server) = format!("http://{host}").parse() else { return false };
     let port = format!(":{}", url.port_or_known_default().unwrap_or_default());
-    list.to_lowercase().split([',', ' ']).any(|entry| {
+    // Unlike `kubectl`, the matcher accepts neither ports nor `*.DOMAIN`, and does not apply `*` to addresses.
+    list.split([',', ' ']).any(|entry| {
         let name = entry.strip_suffix(&port).unwrap_or(entry).trim_matches(['[', ']', '.', '*']);
-        entry == "*"
-            || match host.parse() {
-                Ok(address) => is_in_network(address, name) == Some(true),
-                Err(_) => host.strip_suffix(name).is_some_and(|rest| rest.is_empty() || rest.ends_with('.')),
-            }
+        entry == "*" || Matcher::builder().all("http://proxy").no(name).build().intercept(&server).is_none()
     })
-}
-
-/// Whether `address` is in a network such as `10.0.0.0/8`. Returns `None` if the two cannot be compared.
-fn is_in_network(address: IpAddr, network: &str) -> Option<bool> {
-    let Some((first, length)) = network.split_once('/') else {
-        return Some(address == network.parse::<IpAddr>().ok()?);
-    };
-    let common_bits = match (address, first.parse::<IpAddr>().ok()?) {
-        (IpAddr::V4(one), IpAddr::V4(other)) => (one.to_bits() ^ other.to_bits()).leading_zeros(),
-        (IpAddr::V6(one), IpAddr::V6(other)) => (one.to_bits() ^ other.to_bits()).leading_zeros(),
-        _ => return None,
-    };
-    Some(common_bits >= length.parse::<u32>().ok()?)
 }
 
 #[cfg(test)]
