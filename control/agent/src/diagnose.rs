@@ -13,7 +13,7 @@ use flate2::{Compression, write::GzEncoder};
 use serde_json::Value;
 
 use crate::rpc::{Client, RpcError};
-use crate::supervise::{isolated, process::LOG_FILE};
+use crate::supervise::{isolated, process::LOG_FILE, socket};
 
 /// Timeout of each RPC call.
 const DEADLINE: Duration = Duration::from_secs(5);
@@ -64,7 +64,7 @@ async fn gather_process(name: String, directory: PathBuf, socket: PathBuf) -> Fi
         .await
         .unwrap_or_else(|error| Err(error.into()));
     let mut files = vec![(format!("logs/{name}-data-plane.log"), log)];
-    match Client::connect(&socket).await {
+    match Client::connect(&socket::current(&socket)).await {
         Err(error) => files.push((format!("data-planes/{name}"), Err(io::Error::other(error)))),
         Ok(client) => {
             for method in METHODS {

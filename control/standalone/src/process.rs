@@ -14,6 +14,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use addax_agent::supervise::process::{PID_FILE, ProcessId, end, read_pid_file};
+use addax_agent::supervise::socket;
 use anyhow::{Context, Result, ensure};
 
 use crate::STOP_TIMEOUT;
@@ -75,7 +76,10 @@ fn role_of<'a>(args: &[&'a OsStr]) -> Option<(Role, &'a Path)> {
 /// The role of process `pid`, if it belongs to the cluster in `dir`.
 fn role_in(dir: &Path, pid: i32) -> Option<Role> {
     let line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
-    let args: Vec<_> = line.split(|byte| *byte == 0).map(OsStr::from_bytes).collect();
+    // The socket of a data plane is outside the directory if that was unwritable.
+    let resolve = |arg: &[u8]| socket::configured(Path::new(OsStr::from_bytes(arg)));
+    let args: Vec<_> = line.split(|byte| *byte == 0).map(resolve).collect();
+    let args: Vec<_> = args.iter().map(|arg| arg.as_os_str()).collect();
     let (role, named) = role_of(&args)?;
     // The path is resolved as the process sees it, which differs in a container.
     let root = PathBuf::from(format!("/proc/{pid}/root"));

@@ -17,13 +17,14 @@ use std::sync::{Mutex, PoisonError};
 
 use nix::unistd::geteuid;
 
-pub(super) const MOUNT_POINT: &str = "/dev/shm";
+pub(crate) const MOUNT_POINT: &str = "/dev/shm";
 const MARKER_PREFIX: &str = "memory-";
 
 /// The memory directories by state directory, so that finding one needs no access to the system disk.
 static ATTACHED: Mutex<BTreeMap<PathBuf, PathBuf>> = Mutex::new(BTreeMap::new());
 
-fn parent() -> PathBuf {
+/// Returns the directory that all agents of this user share.
+pub(crate) fn parent() -> PathBuf {
     Path::new(MOUNT_POINT).join(format!("addax-agent-{}", geteuid()))
 }
 

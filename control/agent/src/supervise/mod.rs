@@ -33,6 +33,7 @@ pub mod images;
 pub mod isolated;
 mod ping;
 pub mod process;
+pub mod socket;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -49,7 +50,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::error::AgentError;
+use crate::error::{AgentError, blocking};
 use crate::keys::KeysInUse;
 use crate::rpc::{Client, RpcError};
 use choice::ImageChoice;
@@ -357,6 +358,10 @@ impl Supervisor {
         }
     }
 
+    fn socket(&self) -> PathBuf {
+        if self.config.program.is_some() { socket::current(&self.config.socket) } else { self.config.socket.clone() }
+    }
+
     fn publish(&self, plane: Option<Arc<Plane>>, reason: String) {
         let restarts = self.starts.saturating_sub(1);
         let ended = plane.is_none() && self.has_ended();
@@ -452,7 +457,7 @@ impl Supervisor {
 
     /// Finds a running data plane. One that runs but does not respond is killed.
     async fn find(&self) -> Option<(Client, ProcessId)> {
-        if let Some(found) = connect(&self.config.socket).await {
+        if let Some(found) = connect(&self.socket()).await {
             if self.config.program.is_none() {
                 return Some(found);
             }
@@ -487,7 +492,15 @@ impl Supervisor {
             "" => program.clone(),
             image => images::program(&self.config.images, image),
         };
-        let (child, process) = process::spawn(runtime_dir, program, args)
+        let configured = socket.clone();
+        let directory = runtime_dir.clone();
+        if let Ok(Err(error)) = blocking(move || socket::choose(&configured, &directory)).await {
+            tracing::warn!(%error, "cannot prepare the socket of the data plane");
+        }
+        let chosen = self.socket();
+        let replace = |arg: &String| if Path::new(arg) == socket { chosen.display().to_string() } else { arg.clone() };
+        let args: Vec<_> = args.iter().map(replace).collect();
+        let (child, process) = process::spawn(runtime_dir, program, &args, chosen == *socket)
             .map_err(|source| SuperviseError::Spawn { program: program.clone(), source })?;
         self.child = Some(child);
         self.starts += 1;
@@ -501,7 +514,7 @@ impl Supervisor {
     async fn wait_for_socket(&self, process: &ProcessId) -> Result<(Client, ProcessId), SuperviseError> {
         let end = Instant::now() + self.config.start_deadline;
         loop {
-            if let Some((client, peer)) = connect(&self.config.socket).await
+            if let Some((client, peer)) = connect(&self.socket()).await
                 && peer == *process
             {
                 return Ok((client, peer));
@@ -512,7 +525,7 @@ impl Supervisor {
             }
             if Instant::now() >= end {
                 let after = self.config.start_deadline;
-                return Err(SuperviseError::Silent { socket: self.config.socket.clone(), after });
+                return Err(SuperviseError::Silent { socket: self.socket(), after });
             }
             sleep(POLL).await;
         }
@@ -533,7 +546,7 @@ impl Supervisor {
             let info = client.addax_get_info().await?;
             let mut plane = Plane {
                 client,
-                socket: self.config.socket.clone(),
+                socket: self.socket(),
                 instance: info.engine_incarnation,
                 version: format!("{} {}", info.data_plane.name, info.version),
                 process,
@@ -551,7 +564,7 @@ impl Supervisor {
         };
         match timeout(self.config.start_deadline, setup).await {
             Ok(Ok(Some(plane))) => Ok(plane),
-            Ok(Ok(None)) => Err(SuperviseError::Unsupported { socket: self.config.socket.clone(), pid: process.pid }),
+            Ok(Ok(None)) => Err(SuperviseError::Unsupported { socket: self.socket(), pid: process.pid }),
             Ok(Err(RpcError::Disconnected { .. })) if process.wait_gone(Duration::from_secs(1)).await => {
                 let log = process::log_tail(&self.config.runtime_dir);
                 Err(SuperviseError::Ended { pid: process.pid, log })
@@ -563,7 +576,7 @@ impl Supervisor {
             Err(_) => {
                 self.kill(&process).await;
                 let after = self.config.start_deadline;
-                Err(SuperviseError::Silent { socket: self.config.socket.clone(), after })
+                Err(SuperviseError::Silent { socket: self.socket(), after })
             }
         }
     }
@@ -586,10 +599,11 @@ impl Supervisor {
 
     /// Returns when the data plane exits, or is killed because it hangs.
     async fn watch(&mut self, plane: &Plane) -> String {
+        let config = Supervision { socket: plane.socket.clone(), ..self.config.clone() };
         let hang = tokio::select! {
             () = plane.client.closed() => None,
             () = plane.host_target().client.closed() => None,
-            hang = ping::until_hung(&self.config, plane.process.pid) => Some(hang),
+            hang = ping::until_hung(&config, plane.process.pid) => Some(hang),
         };
         let Some(hang) = hang else { return self.ended(plane).await };
         self.kill(&plane.process).await;

@@ -10,8 +10,8 @@
 //! its socket.
 
 use std::fs;
-use std::io::{self, Write};
-use std::path::Path;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep};
 
-use crate::state::reserve;
+use crate::state::{memory, reserve, system_disk};
 
 /// Name of the PID file in the runtime directory.
 pub const PID_FILE: &str = "data-plane.pid";
@@ -85,34 +85,46 @@ impl ProcessId {
     }
 }
 
+/// Returns the path of the PID file's copy in the agent's memory directory.
+fn pid_file_in_memory(runtime_dir: &Path) -> Option<PathBuf> {
+    Some(memory::of(runtime_dir)?.join(runtime_dir.file_name()?).with_added_extension("pid"))
+}
+
 /// The process in the pid file, if it runs.
 pub fn read_pid_file(runtime_dir: &Path) -> Option<ProcessId> {
-    let text = fs::read(runtime_dir.join(PID_FILE)).ok()?;
-    let process: ProcessId = serde_json::from_slice(&text).ok()?;
-    process.is_alive().then_some(process)
+    let read = |path: PathBuf| serde_json::from_slice(&fs::read(path).ok()?).ok().filter(ProcessId::is_alive);
+    pid_file_in_memory(runtime_dir).and_then(read).or_else(|| read(runtime_dir.join(PID_FILE)))
 }
 
-/// Writes the PID file.
+/// Writes the PID file and its copy in memory. Blocks for up to 5 seconds.
 ///
 /// # Errors
-/// Fails if the file cannot be written.
+/// Fails if neither file can be written.
 pub fn write_pid_file(runtime_dir: &Path, process: &ProcessId) -> io::Result<()> {
-    let new = runtime_dir.join(format!("{PID_FILE}.new"));
     let bytes = serde_json::to_vec(process)?;
-    reserve::with_space(runtime_dir, || {
-        let mut file = fs::File::create(&new)?;
-        file.write_all(&bytes)?;
-        file.sync_all()
-    })?;
-    fs::rename(new, runtime_dir.join(PID_FILE))
+    let is_in_memory = pid_file_in_memory(runtime_dir)
+        .is_some_and(|path| memory::create(&path.with_file_name("")).and_then(|()| fs::write(&path, &bytes)).is_ok());
+    let directory = runtime_dir.to_owned();
+    // The file is not flushed, because a reboot ends the process.
+    let write = move || {
+        let new = directory.join(format!("{PID_FILE}.new"));
+        reserve::with_space(&directory, || fs::write(&new, &bytes))?;
+        fs::rename(new, directory.join(PID_FILE))
+    };
+    let written = system_disk::write(&runtime_dir.join(PID_FILE), write);
+    if is_in_memory { Ok(()) } else { written }
 }
 
-/// Starts the binary and writes the PID file.
+pub(super) fn open_log(runtime_dir: &Path) -> io::Result<fs::File> {
+    fs::OpenOptions::new().create(true).append(true).open(runtime_dir.join(LOG_FILE))
+}
+
+/// Starts the binary and writes the PID file. The output is discarded unless `has_log` is set.
 ///
 /// # Errors
-/// Fails if the binary cannot be executed or the runtime directory cannot be written.
-pub fn spawn(runtime_dir: &Path, program: &Path, args: &[String]) -> io::Result<(Child, ProcessId)> {
-    let log = fs::OpenOptions::new().create(true).append(true).open(runtime_dir.join(LOG_FILE))?;
+/// Fails if the binary cannot be executed, or if the log or the PID file cannot be written.
+pub fn spawn(runtime_dir: &Path, program: &Path, args: &[String], has_log: bool) -> io::Result<(Child, ProcessId)> {
+    let log = if has_log { open_log(runtime_dir)? } else { fs::OpenOptions::new().write(true).open("/dev/null")? };
     let mut child = Command::new(program)
         .args(args)
         .stdin(Stdio::null())
@@ -159,7 +171,7 @@ mod tests {
     #[tokio::test]
     async fn a_process_is_known_by_pid_and_start_time() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut child, process) = spawn(dir.path(), Path::new("/bin/sleep"), &["1000".to_owned()]).unwrap();
+        let (mut child, process) = spawn(dir.path(), Path::new("/bin/sleep"), &["1000".to_owned()], true).unwrap();
         assert!(process.is_alive());
         assert_eq!(read_pid_file(dir.path()), Some(process));
         let other = ProcessId { start_time: process.start_time + 1, ..process };
@@ -191,6 +203,6 @@ mod tests {
     #[tokio::test]
     async fn a_missing_program_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(spawn(dir.path(), Path::new("/no/such/program"), &[]).is_err());
+        assert!(spawn(dir.path(), Path::new("/no/such/program"), &[], true).is_err());
     }
 }

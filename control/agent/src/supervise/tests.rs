@@ -52,7 +52,7 @@ async fn status_reports_whether_the_old_process_exited() {
     let own = supervision(dir.path());
     let foreign = Supervision { program: None, ..supervision(dir.path()) };
     let (status, _) = watch::channel(PlaneStatus::default());
-    let (mut child, process) = process::spawn(dir.path(), Path::new("/bin/sleep"), &["1000".to_owned()]).unwrap();
+    let (mut child, process) = process::spawn(dir.path(), Path::new("/bin/sleep"), &["1000".to_owned()], true).unwrap();
     let of = |config: &Supervision, last| Supervisor {
         config: config.clone(),
         status: status.clone(),

@@ -7,6 +7,7 @@ use addax_apiserver::store::{Expect, Key, Store, StoreOptions};
 use e2e::cluster::LocalCluster;
 use e2e::disks::{MIB, Tmpfs, connect, fill, mebibyte, shell};
 use e2e::objects::wait;
+use nix::sys::signal::Signal;
 use serde_json::json;
 
 fn wait_for_report(cluster: &LocalCluster, is_reported: bool) {
@@ -65,7 +66,8 @@ impl Drop for Mounted<'_> {
 }
 
 /// Puts the agent's state and the logs of `node-1` on ext4, runs the script `fault`, and then uses a volume there.
-fn serves_despite(fault: &str, repair: Option<&str>) {
+/// `crashes` also kills the data plane during the fault.
+fn serves_despite(fault: &str, repair: Option<&str>, crashes: bool) {
     let cluster = LocalCluster::up(3).unwrap();
     cluster.cli(&["down"]).unwrap();
     let state = cluster.dir().join("nodes/node-1/agent");
@@ -76,7 +78,14 @@ fn serves_despite(fault: &str, repair: Option<&str>) {
         "mkfs.ext4 -q -d agent system 64M; mount -o loop,errors=remount-ro system agent
          for daemon in agent manager; do ln -sf $PWD/agent/$daemon.log ../../log/node-1-$daemon.log; done",
     );
+    // A process cannot exit while it writes to a frozen log, so only the second data plane gets one on that disk.
+    if crashes {
+        shell(node, "ln -sf $PWD/first.log agent/data-plane.log");
+    }
     cluster.up_again().unwrap();
+    if crashes {
+        shell(node, "rm agent/data-plane.log; touch agent/data-plane.log");
+    }
     cluster.create("data", 32).unwrap();
     let mut host = connect(&cluster, "data");
     cluster.wait_healthy("data", 3).unwrap();
@@ -87,6 +96,14 @@ fn serves_despite(fault: &str, repair: Option<&str>) {
     wait_for_report(&cluster, true);
     cluster.start_node("node-3").unwrap();
     cluster.wait_healthy("data", 3).unwrap();
+
+    // The data plane restarts, and the volume reopens without an operator.
+    if crashes {
+        let epoch = cluster.epoch("data").unwrap();
+        LocalCluster::signal(&[cluster.engine("node-1").unwrap()], Signal::SIGKILL).unwrap();
+        wait(|| cluster.epoch("data").unwrap(), |current| *current > epoch);
+        cluster.wait_healthy("data", 3).unwrap();
+    }
     cluster.cli(&["volume", "detach", "data", "--yes"]).unwrap();
     assert!(connect(&cluster, "data").read(0, MIB).unwrap() == mebibyte(1));
     cluster.cli(&["volume", "detach", "data", "--yes"]).unwrap();
@@ -95,16 +112,30 @@ fn serves_despite(fault: &str, repair: Option<&str>) {
         shell(node, repair);
         wait_for_report(&cluster, false);
     }
+
+    // Other processes find the data plane, even if its socket has moved.
+    let data_plane = cluster.engine("node-1").unwrap();
+    cluster.cli(&["restart"]).unwrap();
+    cluster.up_again().unwrap();
+    assert_eq!(cluster.engine("node-1").unwrap(), data_plane);
+    cluster.cli(&["down"]).unwrap();
+    assert!(cluster.node_processes("node-1").is_empty());
 }
 
 #[test]
 #[ignore = "needs minutes of faults"]
 fn rule_39_a_node_with_a_read_only_system_disk_ejects_rebuilds_and_detaches() {
-    serves_despite("echo test >/sys/fs/ext4/$(basename $(findmnt -no SOURCE $PWD/agent))/trigger_fs_error", None);
+    serves_despite("echo test >/sys/fs/ext4/$(basename $(findmnt -no SOURCE $PWD/agent))/trigger_fs_error", None, true);
 }
 
 #[test]
 #[ignore = "needs minutes of faults"]
 fn rule_39_a_node_with_a_hung_system_disk_ejects_rebuilds_and_detaches() {
-    serves_despite("fsfreeze --freeze agent", Some("fsfreeze --unfreeze agent"));
+    serves_despite("fsfreeze --freeze agent", Some("fsfreeze --unfreeze agent"), false);
+}
+
+#[test]
+#[ignore = "needs minutes of faults"]
+fn rule_39_a_data_plane_restarts_on_a_hung_system_disk() {
+    serves_despite("fsfreeze --freeze agent", Some("fsfreeze --unfreeze agent"), true);
 }

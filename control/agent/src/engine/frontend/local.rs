@@ -15,11 +15,13 @@ use super::socket_owner::SocketOwner;
 use crate::engine::build::{mirror_name, mirror_uuid};
 use crate::error::{AgentError, blocking};
 use crate::state::DesiredEngine;
-use crate::supervise::Plane;
+use crate::supervise::{Plane, socket};
 
 /// Returns the two paths that a volume's socket can have: first the one that the access policy selects, then the other.
 pub(super) fn sockets(plane: &Plane, desired: &DesiredEngine) -> [String; 2] {
-    let own = std::path::absolute(&plane.socket).unwrap_or_else(|_| plane.socket.clone());
+    // Clients reconnect to the path that they know, even if the data plane's own socket has moved.
+    let own = socket::configured(&plane.socket);
+    let own = std::path::absolute(&own).unwrap_or(own);
     let kind = if desired.frontend == Frontend::Nbd { "nbd" } else { "vhost" };
     let private = own.with_extension(format!("{}.{kind}", desired.volume)).display().to_string();
     let owned = desired.frontend.owned_socket(&desired.volume, desired.uuid.as_u128()).unwrap_or_default();
