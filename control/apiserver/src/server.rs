@@ -12,6 +12,7 @@ use futures::future::LocalBoxFuture;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use tokio::{
     net::{TcpListener, TcpStream},
+    sync::watch,
     task::JoinHandle,
 };
 use tokio_rustls::TlsAcceptor;
@@ -170,11 +171,17 @@ impl Embedded {
 }
 
 /// A running server.
-#[derive(Debug)]
 pub struct Server {
     embedded: Embedded,
     address: SocketAddr,
     acceptor: JoinHandle<()>,
+    tls: watch::Sender<Option<TlsAcceptor>>,
+}
+
+impl std::fmt::Debug for Server {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Server").field("address", &self.address).finish_non_exhaustive()
+    }
 }
 
 impl Server {
@@ -185,7 +192,7 @@ impl Server {
     pub fn start(config: ServerConfig) -> LocalBoxFuture<'static, Result<Self, ServerError>> {
         // A boxed future is compiled in this crate, and not in every crate that awaits it.
         Box::pin(async move {
-            let tls = config.tls.as_ref().map(TlsConfig::acceptor).transpose()?;
+            let (tls, current) = watch::channel(config.tls.as_ref().map(TlsConfig::acceptor).transpose()?);
             let listen = |source| ServerError::Listen { address: config.listen, source };
             // The store comes first, so that clients turn to another server while this one waits for etcd.
             let embedded = Embedded::start(&config).await?;
@@ -200,13 +207,23 @@ impl Server {
             let service = embedded.service();
             let shutdown = embedded.shutdown.clone();
             let acceptor = tokio::spawn(async move {
-                let handle =
-                    |stream, handshake| connection(stream, handshake, tls.clone(), service.clone(), shutdown.clone());
+                let handle = |stream, handshake| {
+                    connection(stream, handshake, current.borrow().clone(), service.clone(), shutdown.clone())
+                };
                 addax_listener::serve(listener, CONNECTIONS_MAX, &shutdown, handle).await;
             });
             tracing::info!(%address, "API server listens");
-            Ok(Self { embedded, address, acceptor })
+            Ok(Self { embedded, address, acceptor, tls })
         })
+    }
+
+    /// Replaces the certificate for new connections.
+    ///
+    /// # Errors
+    /// See [`TlsError`].
+    pub fn set_tls(&self, config: &TlsConfig) -> Result<(), TlsError> {
+        self.tls.send_replace(Some(config.acceptor()?));
+        Ok(())
     }
 
     /// Where it listens.

@@ -40,9 +40,15 @@ impl ControlPlaneId {
         *self == Self::FIRST
     }
 
-    /// Returns the identity of a successor. `random` distinguishes it from other successors of the same control plane.
+    /// Returns the identity after a conversion or a recovery. `random` distinguishes it from other successors of the same
+    /// control plane.
     pub fn successor(self, random: u32) -> Self {
-        Self(self.0 + 1 + u64::from(random))
+        Self((self.0 | 1) + 1 + 2 * u64::from(random))
+    }
+
+    /// Returns the first identity from this one on that suits the number of voters. It is odd if there are several.
+    pub fn for_voters(self, has_several: bool) -> Self {
+        Self(self.0 + ((self.0 & 1) ^ u64::from(has_several)))
     }
 
     /// The control plane to which this process belongs.

@@ -159,7 +159,7 @@ impl View {
         match other {
             None => true,
             Some(other) if other.control_plane != self.control_plane && !own.is_first() => self.control_plane == own,
-            // The identity does not expose an image from version 0.1, or one from the time when etcd had one member.
+            // The identity does not expose an image while the cluster has nodes of version 0.1.
             Some(other) => self.servers != other.servers && self.revision > other.revision,
         }
     }
@@ -291,7 +291,7 @@ impl Prober {
                 || (view.control_plane == own && others.iter().all(|url| view.servers.contains(url)))
         });
         if !is_expected {
-            let requests: Vec<_> = others.into_iter().map(|url| self.view_of(url, own)).collect();
+            let requests: Vec<_> = others.iter().map(|url| self.view_of(url.clone(), own)).collect();
             let views = join_all(requests).await;
             if views.iter().flatten().any(|other| other.outranks(view.as_ref(), own)) {
                 bail!(OTHER_CONTROL_PLANE);
@@ -303,6 +303,12 @@ impl Prober {
             let successor = Server::new(&self.config, &server.url, view.control_plane)?;
             if probe(&successor.client).await.is_ok() {
                 server = successor;
+            } else {
+                // A server that cannot store a handover must not hold back its clients, whose calls the other nodes reject.
+                let requests: Vec<_> = others.into_iter().map(|url| self.view_of(url, view.control_plane)).collect();
+                if join_all(requests).await.iter().any(Option::is_some) {
+                    bail!("it has not stored the new identity of the control plane yet; check its system disk");
+                }
             }
         }
         Ok((server, view.servers))

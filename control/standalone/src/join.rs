@@ -229,8 +229,8 @@ pub async fn create_token(
 
 /// On a control node: runs the join service in the background. `client` has the rights of an administrator.
 pub(crate) async fn serve(layout: &Layout, host: ApiHost, client: Client) -> Result<()> {
-    let tls = layout.tls(pki::API_SERVER).read()?;
-    let acceptor = TlsConfig::anonymous(tls.cert_pem, tls.key_pem).acceptor()?;
+    let files = layout.tls(pki::API_SERVER);
+    let tls = files.read()?;
     let address = SocketAddr::new(host.address, host.join_port);
     let listener = TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
     let enroll = async |State((layout, client)): State<(Layout, Client)>, Json(enrollment): Json<Enrollment>| {
@@ -246,7 +246,11 @@ pub(crate) async fn serve(layout: &Layout, host: ApiHost, client: Client) -> Res
         .route("/enroll", post(enroll))
         .layer(DefaultBodyLimit::max(REQUEST_BYTES_MAX))
         .with_state((layout.clone(), client));
-    tokio::spawn(addax_listener::http::serve_anonymous(listener, router, move || Ok(Some(acceptor.clone()))));
+    tokio::spawn(addax_listener::http::serve_anonymous(listener, router, move || {
+        // A handover replaces the certificate.
+        let current = files.read()?;
+        Ok(Some(TlsConfig::anonymous(current.cert_pem, current.key_pem).acceptor()?))
+    }));
     Ok(())
 }
 
@@ -271,9 +275,11 @@ async fn admit(layout: &Layout, client: &Client, enrollment: Enrollment) -> Resu
             is_control_node == enrollment.control_plane.is_some(),
             "the token was created for another kind of node"
         );
+        // The token may predate a handover, so any identity will do.
+        let lacks_identity = enrollment.control_plane.as_ref().is_some_and(|(plane, _)| plane.identity.is_first());
         ensure!(
-            enrollment.control_plane.as_ref().is_none_or(|(plane, _)| plane.identity == cluster.control_plane()),
-            "version 0.1 cannot add a control node to this cluster; upgrade Addax, and create a new token"
+            !lacks_identity || cluster.control_plane().is_first(),
+            "this machine runs version 0.1, or its token is outdated; upgrade Addax, and create a new token"
         );
         let name = member.short_name().to_owned();
         let (certificate, key) =

@@ -219,6 +219,12 @@ impl Cluster {
         self.control_planes.last().copied().unwrap_or_default()
     }
 
+    /// Records all consecutive identities up to `target`, because a client may have seen any of them.
+    pub(crate) fn advance_control_plane(&mut self, target: ControlPlaneId) {
+        let next = self.control_plane().0 + 1;
+        self.control_planes.extend((next..=target.0).map(ControlPlaneId));
+    }
+
     /// Gives the control plane of this control node a new identity.
     pub(crate) fn renew_control_plane(&mut self) {
         self.control_planes.push(self.control_plane().successor(uuid::Uuid::new_v4().as_fields().0));

@@ -113,7 +113,7 @@ pub struct ControlPlane {
     /// SHA-256 digest of the cluster's CA certificate.
     #[serde(default)]
     pub ca_digest: String,
-    /// Identity of the control plane. It is unset until the first recovery or conversion to etcd.
+    /// Identity of the control plane. It is unset until its first change.
     #[serde(default, skip_serializing_if = "ControlPlaneId::is_first")]
     #[schemars(with = "u64")]
     pub identity: ControlPlaneId,

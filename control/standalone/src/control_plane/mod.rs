@@ -11,6 +11,7 @@
 //! *Failures.* The API server of a node that has no quorum waits for one before it listens.
 
 pub mod etcd;
+mod handover;
 mod membership;
 mod recover;
 pub(crate) mod superseded;
@@ -95,7 +96,10 @@ pub async fn serve(layout: &Layout, hooks: Hooks, shutdown: CancellationToken) -
         let store = server.api().store.clone();
         let upkeep = async {
             if let Some((etcd, own)) = etcd.clone().zip(cluster.etcd.as_ref()) {
-                upkeep::run(layout, &own.peer(&cluster), etcd, &store, &client).await;
+                let peer = own.peer(&cluster);
+                // Each enclosing future copies these large ones, which would overflow the stack of a debug build.
+                let handover = Box::pin(handover::run(layout, Etcd(etcd.clone()), &server, &client));
+                tokio::join!(Box::pin(upkeep::run(layout, &peer, etcd, &store, &client)), handover);
             }
         };
         let ended = async { tokio::join!(upkeep, grants::run(&store, &client)) };
@@ -218,6 +222,9 @@ pub(crate) fn describe(cluster: &Cluster, ca_pem: &str) -> ControlPlane {
 pub(crate) async fn register(client: &Client, layout: &Layout, cluster: &Cluster) -> Result<()> {
     let members = api::<Member>(client);
     let control_plane = describe(cluster, &fs::read_to_string(layout.pki().join("ca.crt"))?);
+    // A handover may have changed the identity since the caller read `cluster`.
+    let identity = layout.load().ok().flatten().map_or(control_plane.identity, |stored| stored.control_plane());
+    let control_plane = ControlPlane { identity, ..control_plane };
     let admin_key = pki::key_of(&layout.pki(), pki::ADMIN)?;
     let register = async |node: &str| {
         let name = member::Role::Node.object_name(node);

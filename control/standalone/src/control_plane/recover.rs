@@ -67,6 +67,10 @@ pub async fn recover(
                 // Clients have seen the revisions of the objects that a backup replaces.
                 let replaced = [layout.api_snapshot(), layout.api_file()].map(|path| read_snapshot(&path));
                 objects.revision = replaced.iter().flatten().map(|old| old.revision).fold(objects.revision, u64::max);
+                // The other control nodes may have completed a handover that this one has missed.
+                if cluster.etcd.is_some() {
+                    cluster.advance_control_plane(cluster.control_plane().for_voters(true));
+                }
                 // A single control node that only replaces its objects remains the same control plane.
                 if cluster.etcd.is_some() || superseded::by(layout).is_some() {
                     cluster.renew_control_plane();

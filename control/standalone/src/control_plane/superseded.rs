@@ -94,7 +94,7 @@ pub(super) async fn wait(layout: &Layout, cluster: &Cluster, etcd: Option<&Etcd>
     }
 }
 
-async fn is_only_voter(cluster: &Cluster, etcd: Option<&Etcd>) -> Result<bool, StoreError> {
+pub(super) async fn is_only_voter(cluster: &Cluster, etcd: Option<&Etcd>) -> Result<bool, StoreError> {
     let Some(Etcd(mut client)) = etcd.cloned() else { return Ok(cluster.is_shared()) };
     let listed = timeout(DEADLINE, client.member_list()).await.ok().and_then(Result::ok);
     let listed = listed.ok_or_else(|| StoreError::Unavailable("its member is not a running voter yet".to_owned()))?;

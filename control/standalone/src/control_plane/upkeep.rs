@@ -66,7 +66,7 @@ pub(super) async fn prepare(etcd: &etcd_client::Client) {
     attempt("reclaim space in etcd", reclaim(etcd.clone(), &mut 0)).await;
 }
 
-async fn attempt(what: &str, step: impl Future<Output = Result<()>>) {
+pub(super) async fn attempt(what: &str, step: impl Future<Output = Result<()>>) {
     if let Err(error) = timeout(STEP_DEADLINE, step).await.context("etcd does not respond").flatten() {
         tracing::warn!("cannot {what}: {error:#}");
     }

@@ -157,8 +157,9 @@ fn restore_first_node_after_growth(hosts: &Hosts) -> PathBuf {
     hosts.kill(1);
     copy(hosts.dir(1), hosts.dir(0));
     hosts.run(1, "up").unwrap();
-    for node in [2, 3] {
-        let token = hosts.run(1, &format!("join-token node-{node} --control-plane")).unwrap();
+    // The second token must survive the handover that the first join causes.
+    let tokens = [2, 3].map(|node| (node, hosts.run(1, &format!("join-token node-{node} --control-plane")).unwrap()));
+    for (node, token) in tokens {
         hosts.run(node, &format!("join {token}")).unwrap();
     }
     hosts.wait_healthy(3);
@@ -172,10 +173,18 @@ fn restore_first_node_after_growth(hosts: &Hosts) -> PathBuf {
     log
 }
 
-#[test]
-#[ignore = "needs minutes of faults"]
-fn rule_39_a_control_node_from_an_old_image_disturbs_nothing_and_joins_again() {
+/// Adds or deletes rules that keep the restored etcd member from hearing from the leader, with which it would catch up.
+fn isolate_etcd(hosts: &Hosts, verb: &str) {
+    for port in ["sport", "dport"] {
+        hosts.ip("node-1", &format!("rule {verb} ipproto tcp {port} 7445 prohibit")).unwrap();
+    }
+}
+
+fn old_image_disturbs_nothing_and_joins_again(has_etcd: bool) {
     let hosts = with_one_control_node();
+    if has_etcd {
+        hosts.run(1, "join-token node-2 --control-plane").unwrap();
+    }
     let log = restore_first_node_after_growth(&hosts);
     let target = served_by(&hosts, 2, 2);
     let epoch = status(&hosts, 2)["config"]["epoch"].clone();
@@ -188,6 +197,7 @@ fn rule_39_a_control_node_from_an_old_image_disturbs_nothing_and_joins_again() {
         }
     };
     rule("add");
+    isolate_etcd(&hosts, "add");
     hosts.run(1, "up").unwrap();
     let agent_log = || std::fs::read_to_string(hosts.dir(1).join("log/node-1-agent.log")).unwrap();
     wait(agent_log, |text| text.contains("belongs to another control plane"));
@@ -200,6 +210,7 @@ fn rule_39_a_control_node_from_an_old_image_disturbs_nothing_and_joins_again() {
     hosts.ip(HUB, "link set port0 down").unwrap();
     hosts.fails(1, "up", "addax node rm node-1");
     hosts.ip(HUB, "link set port0 up").unwrap();
+    isolate_etcd(&hosts, "delete");
     hosts.run(2, "node rm node-1 --yes").unwrap();
     hosts.run(1, &format!("join {}", hosts.run(2, "join-token node-1 --control-plane").unwrap())).unwrap();
     hosts.wait_healthy(3);
@@ -210,14 +221,23 @@ fn rule_39_a_control_node_from_an_old_image_disturbs_nothing_and_joins_again() {
 
 #[test]
 #[ignore = "needs minutes of faults"]
+fn rule_39_a_control_node_from_an_old_image_disturbs_nothing_and_joins_again() {
+    old_image_disturbs_nothing_and_joins_again(false);
+}
+
+#[test]
+#[ignore = "needs minutes of faults"]
+fn rule_39_an_image_with_a_single_etcd_member_fences_no_replica() {
+    old_image_disturbs_nothing_and_joins_again(true);
+}
+
+#[test]
+#[ignore = "needs minutes of faults"]
 fn rule_39_an_image_with_a_single_etcd_member_does_not_start() {
     let hosts = with_one_control_node();
     hosts.run(1, "join-token node-2 --control-plane").unwrap();
     let log = restore_first_node_after_growth(&hosts);
-    // The member could otherwise hear from the leader before it elects itself, and catch up.
-    for port in ["sport", "dport"] {
-        hosts.ip("node-1", &format!("rule add ipproto tcp {port} 7445 prohibit")).unwrap();
-    }
+    isolate_etcd(&hosts, "add");
     hosts.fails(1, "up", "was superseded");
     served_by(&hosts, 2, 2).check(&log, &[]).unwrap();
 }
