@@ -406,3 +406,27 @@ fn rule_30_descriptions_keep_a_rejected_revert_and_a_standby_volume() {
     assert_eq!(description.failed_requests, ["revert/r1"]);
     assert_eq!(description.spec.unwrap().standby, Some(addax_api::restore::Standby::Follow));
 }
+
+/// Records a completed recovery, as the agent does.
+fn complete(seen: &mut Observed, id: &str, action: RecoveryAction, change: impl Fn(&mut addax_api::VolumeConfig)) {
+    seen.edit::<Volume>("v", |volume| {
+        let status = volume.status.as_mut().unwrap();
+        let config = status.config.as_mut().unwrap();
+        change(config);
+        let to = RecordSummary::from(&*config);
+        status.quarantined.retain(|entry| !to.in_sync.contains(&entry.replica));
+        let entry = serde_json::json!(
+            {"id": id, "action": action, "outcome": "done", "message": "", "requestedBy": "me", "at": at(0), "to": to}
+        );
+        status.recoveries.push(serde_json::from_value(entry).unwrap());
+    });
+    run(seen);
+}
+
+#[test]
+fn rule_21_the_spec_follows_an_expansion_that_a_recovery_finds() {
+    let mut seen = cluster(3);
+    let size = 2 * seen.volumes.get("v").unwrap().spec.size;
+    complete(&mut seen, "hold", RecoveryAction::Recover, |config| config.size = size);
+    assert_eq!(seen.volumes.get("v").unwrap().spec.size, size);
+}

@@ -39,8 +39,8 @@ use crate::model::{hash, patch};
 /// that used the lost record may have raised the epoch without writing it to these replicas.
 const FORCED_EPOCH_MARGIN: u64 = 1 << 16;
 
-/// Recreates the Replica objects that the status of a volume names, and adjusts the spec of an adopted volume to match
-/// its membership record.
+/// Recreates the Replica objects that the status of a volume names, and adjusts the spec of an adopted or recovered
+/// volume to match its membership record.
 pub(super) fn reclaim(pass: &mut Pass<'_>) {
     let observed = pass.observed;
     let volume = pass.old;
@@ -65,14 +65,16 @@ pub(super) fn reclaim(pass: &mut Pass<'_>) {
         let found = FoundVolume::of(observed.orphans.of_volume(pass.name), pass.name, volume.uuid());
         found.replicas.iter().filter(is_newer).for_each(|replica| create_replica(pass, replica));
     }
-    if let Some(config) = pass.config().filter(|_| volume.spec.adoption.is_some()) {
-        let spec = &mut pass.new.spec;
+    let Some((config, status)) = pass.config().zip(status) else { return };
+    let spec = &mut pass.new.spec;
+    // A spec that was restored or recreated lacks later expansions.
+    if spec.adoption.is_some() || !status.recoveries.is_empty() {
         spec.size = spec.size.max(config.size);
-        // Once the adoption is complete, a difference is a request to change the record.
-        if !status.is_some_and(|status| condition::is_true(&status.conditions, CONDITION_INITIALIZED)) {
-            spec.min_in_sync = config.min_in_sync;
-            spec.number_of_replicas = spec.number_of_replicas.max(config.min_in_sync);
-        }
+    }
+    // Once the adoption is complete, a difference is a request to change the record.
+    if spec.adoption.is_some() && !condition::is_true(&status.conditions, CONDITION_INITIALIZED) {
+        spec.min_in_sync = config.min_in_sync;
+        spec.number_of_replicas = spec.number_of_replicas.max(config.min_in_sync);
     }
 }
 
