@@ -1,8 +1,8 @@
 //! The owner task of one replica, which manages its record, lvols, export and epoch.
 //!
 //! *States.* `Stopped` (not exported), `Starting` (the disk is unavailable or the export failed; retried), `Running`,
-//! and `Error` (damaged; retried only on the next start request). A *deleted* replica is no longer reported, and its
-//! lvols are deleted when its disk returns or accepts writes again.
+//! and `Error` (damaged; retried on a start request, or once its damaged lvols are deleted). A *deleted* replica is no
+//! longer reported, and its lvols are deleted when its disk returns or accepts writes again.
 //!
 //! *Invariants.*
 //! - Fencing proceeds in this order: validate, end and drain all sessions, persist the engine's epoch and incarnation
@@ -259,7 +259,7 @@ impl Owner {
                     Ok(()) => self.settle().await,
                     Err(_) => return,
                 },
-                Ok(()) = self.disk_usage.changed() => self.tell(),
+                Ok(()) = self.disk_usage.changed() => self.follow_usage().await,
                 Ok(()) = revoked.changed() => {}
                 checked = rollback::result(&mut self.check) => {
                     self.checked = checked;
@@ -922,6 +922,20 @@ impl Owner {
                 tracing::warn!(replica = %self.name, %error, "cannot export the replica yet");
                 Export::Waiting(error.to_string())
             }
+        }
+    }
+
+    /// Reports a new measurement of the disk, and starts a replica whose damaged lvols have been deleted. No manager
+    /// would do that for an orphan.
+    async fn follow_usage(&mut self) {
+        let may_be_repaired = self.is_damaged()
+            && self.require_disk().is_ok_and(|disk| disk.had_damage)
+            && !self.disk_usage.borrow().damaged.iter().any(self.owns());
+        if may_be_repaired {
+            self.export = Export::Stopped;
+            self.settle().await;
+        } else {
+            self.tell();
         }
     }
 

@@ -372,3 +372,19 @@ async fn rule_35_a_replica_with_a_damaged_lvol_fails_and_its_deletion_frees_the_
         node.plane.wait_until("no damaged lvol is left", |state| state.damaged.is_empty()).await;
     }
 }
+
+#[tokio::test]
+async fn rule_37_a_replica_with_an_intact_head_starts_by_itself_when_its_damaged_lvol_is_deleted() {
+    for lvol in [state::meta_lvol_name(R), state::snapshot_lvol_name(R, &Uuid::from_u128(7))] {
+        let (mut node, _) = Node::used().await;
+        node.reboot().await;
+        node.with_store(|store| store.lvols.remove(&lvol)).unwrap();
+        let damaged = engine_rpc::lvol::DamagedLvol { blob_id: 0, name: Some(lvol), reason: "bad CRC".to_owned() };
+        node.plane.state.lock().unwrap().damaged.push(damaged);
+        node.restart(&MemoryStore::default(), |_| {}).await;
+        node.until(|found| found.is_some_and(|replica| replica.state() == pb::State::Error)).await;
+        let spec = node.hub.disk("d").unwrap().spec.unwrap();
+        node.disks.put(pb::PutDiskRequest { delete_damaged: vec!["0x0".to_owned()], ..spec }).await.unwrap();
+        node.running().await;
+    }
+}
