@@ -9,7 +9,7 @@
 use addax_api::backing_image::image_of_copy;
 use addax_api::description::VolumeDescription;
 use addax_api::orphan::{CONDITION_RETAINED, ReplicaLabel};
-use addax_api::{NAMESPACE, Orphan, OrphanSpec, Replica, ResourceExt, condition};
+use addax_api::{InstanceState, NAMESPACE, Orphan, OrphanSpec, Replica, ResourceExt, condition};
 use jiff::Timestamp;
 
 use crate::adoption::FoundVolume;
@@ -110,12 +110,16 @@ pub(crate) fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Actio
     [patch::patches(old, &new), more].concat()
 }
 
-/// The label of a running replica, with only those snapshots in its description that the replica has.
+/// The label of a replica, without the snapshots that the replica is known to lack. An agent lists only the snapshots
+/// of running replicas, but those of a failed one may still be readable (rule 37).
 fn read_label(seen: &AgentReplica) -> Option<ReplicaLabel> {
-    let label = seen.label.as_ref().filter(|_| seen.state == addax_api::InstanceState::Running)?;
+    let label = seen.label.as_ref()?;
     let mut description = VolumeDescription::parse(&label.description);
-    let lvols = seen.snapshots.as_ref()?;
-    description.snapshots.retain(|uuid, _| lvols.contains_key(uuid));
+    match (seen.state, &seen.snapshots) {
+        (InstanceState::Running, Some(lvols)) => description.snapshots.retain(|uuid, _| lvols.contains_key(uuid)),
+        (InstanceState::Error | InstanceState::Stopped, _) => {}
+        _ => return None,
+    }
     Some(ReplicaLabel { description: description.to_json(), volume_uuid: description.uuid, ..label.clone() })
 }
 

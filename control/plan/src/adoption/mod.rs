@@ -23,7 +23,7 @@ pub struct FoundVolume<'a> {
     pub name: &'a str,
     /// Its UUID; empty if no disk records it.
     pub uuid: &'a str,
-    /// Its readable replicas, the one with the newest description first.
+    /// Its replicas, including failed ones, the one with the newest description first.
     pub replicas: Vec<FoundReplica<'a>>,
 }
 

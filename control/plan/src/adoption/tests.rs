@@ -3,7 +3,7 @@
 use addax_api::recovery::{RecoveryAction, RecoveryRequest};
 use addax_api::snapshot::Holder;
 use addax_api::volume::{CONDITION_RECOVERY_HOLD, LvolReference};
-use addax_api::{Snapshot, Time, condition};
+use addax_api::{InstanceState, Snapshot, Time, condition};
 
 use super::*;
 use crate::model::action::{AgentCall, Recovery};
@@ -429,4 +429,17 @@ fn rule_21_the_spec_follows_an_expansion_that_a_recovery_finds() {
     let size = 2 * seen.volumes.get("v").unwrap().spec.size;
     complete(&mut seen, "hold", RecoveryAction::Recover, |config| config.size = size);
     assert_eq!(seen.volumes.get("v").unwrap().spec.size, size);
+}
+
+#[test]
+fn rule_37_the_snapshots_of_a_damaged_orphan_get_their_objects_while_the_volume_stays_on_hold() {
+    let mut seen = cluster(3);
+    let damaged = stored(&mut seen, ALL[0]);
+    damaged.state = InstanceState::Error;
+    damaged.snapshots = None;
+    disaster(&mut seen, &ALL[1..]);
+    assert!(adopt(&mut seen, ALL[0]).iter().all(|call| matches!(call, AgentCall::StartReplica { create: false, .. })));
+    assert!(hold(&seen).contains("`addax volume export v --snapshot") && status(&seen).config.is_none());
+    let snapshot = seen.snapshots.get("s").unwrap().status.as_ref().unwrap();
+    assert!(snapshot.ready && snapshot.replicas.contains_key(ALL[0]), "{snapshot:?}");
 }

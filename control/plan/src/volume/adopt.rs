@@ -134,14 +134,19 @@ fn advance(pass: &mut Pass<'_>, request: Option<&RecoveryRequest>) -> Result<(),
     if found.replicas.iter().any(|replica| !pass.replicas.contains_key(replica.name)) {
         return Err(Stop::Waiting("creating the Replica objects".to_owned()));
     }
+    let mut failed = None;
     for replica in &needed {
-        require_running(pass, replica.name).map_err(|stop| match stop {
-            Stop::Rejected(why) => Stop::Rejected(format!("{why}; {}", lost_hint(pass, replica.name))),
-            waiting => waiting,
-        })?;
+        match require_running(pass, replica.name) {
+            Err(Stop::Rejected(why)) => failed = Some(format!("{why}; {}", failed_hint(pass, replica))),
+            other => other?,
+        }
     }
     pass.status().deleted_snapshots = found.deleted_snapshots();
+    // The snapshots of a failed replica get their objects too, so that they can be exported (rule 37).
     restore_snapshots(pass, &found)?;
+    if let Some(why) = failed {
+        return Err(Stop::Rejected(why));
+    }
     super::sectors::adopt(pass, &found);
     if let Some(forced) = forced {
         return force(pass, &found, forced, request);
@@ -172,6 +177,18 @@ fn advance(pass: &mut Pass<'_>, request: Option<&RecoveryRequest>) -> Result<(),
     }
     write_record(pass, &found, &members, &excluded, request);
     Ok(())
+}
+
+fn failed_hint(pass: &Pass<'_>, replica: &FoundReplica<'_>) -> String {
+    format!(
+        "save its intact snapshots with `addax volume export {volume} --snapshot NAME --to FILE`; if its head is \
+         intact, run `addax disk delete-damaged {node} {disk}`; to continue with other replicas, run \
+         `addax volume recover {volume} --lost {name}`",
+        volume = pass.name,
+        node = replica.orphan.spec.node_id,
+        disk = replica.orphan.spec.disk_id,
+        name = replica.name,
+    )
 }
 
 fn lost_hint(pass: &Pass<'_>, replica: &str) -> String {
