@@ -136,6 +136,12 @@ pub(crate) fn restore_snapshots(
     };
     let description = VolumeDescription::parse(&label.description);
     let deleted = crate::snapshot::deleted::pending(observed, volume);
+    // The Snapshot objects do not list a replica that was an orphan until the volume was forced open from it.
+    let status = observed.volumes.get(volume).and_then(|volume| volume.status.as_ref());
+    let forced = status.and_then(|status| status.recoveries.iter().rev().find_map(|entry| entry.to.as_ref()));
+    let is_forced = forced
+        .zip(observed.config_of(volume))
+        .is_some_and(|(to, config)| to.in_sync == [name.as_str()] && config.in_sync == to.in_sync);
     let mut names = BTreeSet::new();
     // Skip entries without a creation time. They were derived from lvols, which may be left over from failed snapshot
     // attempts.
@@ -148,7 +154,7 @@ pub(crate) fn restore_snapshots(
             let confirm = observed.volumes.get(volume).map(|volume| Action::Confirm { object: volume.reference() });
             confirm.into_iter().chain([create_snapshot(observed, volume, (uuid, entry), &mut names)]).collect()
         }
-        Some(old) if old.spec.adopted_uuid.is_empty() || old.is_deleting() => Vec::new(),
+        Some(old) if (old.spec.adopted_uuid.is_empty() && !is_forced) || old.is_deleting() => Vec::new(),
         Some(old) => {
             let mut new = old.clone();
             let status = new.status.get_or_insert_default();

@@ -9,22 +9,74 @@
 use addax_api::backing_image::image_of_copy;
 use addax_api::description::VolumeDescription;
 use addax_api::orphan::{CONDITION_RETAINED, ReplicaLabel};
-use addax_api::{InstanceState, NAMESPACE, Orphan, OrphanSpec, Replica, ResourceExt, condition};
+use addax_api::{InstanceState, NAMESPACE, Orphan, OrphanSpec, Replica, ResourceExt, Volume, condition};
 use jiff::Timestamp;
 
 use crate::adoption::FoundVolume;
 use crate::model::action::{Action, AgentCall, CallTarget, DeleteBy, Object};
 use crate::model::observed::{AgentReplica, AgentView, Observed, Tabled};
 use crate::model::patch;
-use crate::model::predicates::record_names;
+use crate::model::predicates::{held, record_names};
 use crate::replica::{authorizing_record, is_discarded};
 use crate::{health, loss, source};
+
+/// Reason of the condition `Retained` of an orphan from which its volume can be forced open.
+const REASON_VOLUME_FAULTED: &str = "VolumeFaulted";
+
+/// Returns the orphans that an engine of this volume has used, if the volume has no healthy in-sync replica or is on
+/// hold. They may then hold its best remaining data (rule 37).
+pub(crate) fn survivors<'a>(observed: &'a Observed, volume: &Volume, now: Timestamp) -> Vec<&'a Orphan> {
+    let name = volume.name_any();
+    let orphans = observed.orphans.of_volume(&name);
+    orphans.filter(|orphan| is_survivor(observed, volume, orphan, now)).collect()
+}
+
+fn is_survivor(observed: &Observed, volume: &Volume, orphan: &Orphan, now: Timestamp) -> bool {
+    let label = orphan.status.as_ref().and_then(|status| status.label.as_ref());
+    let config = volume.status.as_ref().and_then(|status| status.config.as_ref());
+    let in_sync = config.into_iter().flat_map(|config| &config.in_sync);
+    let mut replicas = in_sync.filter_map(|name| observed.replicas.get(name));
+    label.is_some_and(|label| label.epoch > 0 && label.volume_uuid == volume.uuid())
+        && !orphan.spec.delete_data
+        && !is_claimed(observed, &orphan.name_any())
+        && (held(volume).is_some() || replicas.all(|replica| health::fault(observed, replica, now).is_some()))
+}
+
+/// Whether the node of one of the [`survivors`] reports that the volume can be forced open from it.
+pub(crate) fn is_usable(orphan: &Orphan) -> bool {
+    orphan.status.iter().flat_map(|status| &status.conditions).any(|retained| retained.reason == REASON_VOLUME_FAULTED)
+}
+
+/// Says how an operator reaches the data of one of the [`survivors`].
+fn keep_survivor(orphan: &Orphan, seen: &AgentReplica) -> Retention {
+    let OrphanSpec { volume_name: volume, node_id: node, disk_id: disk, .. } = &orphan.spec;
+    let name = orphan.name_any();
+    let what = format!("the orphan may be all that is left of volume {volume}");
+    let export = format!(
+        "to export its snapshots, run `kubectl -n {NAMESPACE} delete volumes.addax.io {volume} --cascade=orphan`, and \
+         then `addax volume adopt {volume}`"
+    );
+    let obstacle = match seen.state {
+        _ if seen.inconsistent => format!("its rebuild was interrupted; {export}"),
+        InstanceState::Running | InstanceState::Stopped => {
+            let command = format!("addax volume force-open {volume} --replica {name}");
+            let message = format!("{what}; if no in-sync replica will return, detach the volume and run `{command}`");
+            return Retention::Keep(REASON_VOLUME_FAULTED, message);
+        }
+        InstanceState::Error => format!(
+            "it has failed ({}); if its head is intact, run `addax disk delete-damaged {node} {disk}`; {export}",
+            seen.message
+        ),
+        _ => format!("it is not running; {}", health::fix_on_node(node)),
+    };
+    Retention::Keep("Unusable", format!("{what}, but {obstacle}"))
+}
 
 /// Whether a Replica object accounts for the data. Returns false while the volume is being adopted, so that the Orphan
 /// object is kept: the adoption reads the replica's label from that object.
 fn is_claimed(observed: &Observed, name: &str) -> bool {
     let volume = |replica: &Replica| observed.volumes.get(&replica.spec.volume_name);
-    observed.replicas.get(name).is_some_and(|replica| !volume(replica).is_some_and(addax_api::Volume::is_adopting))
+    observed.replicas.get(name).is_some_and(|replica| !volume(replica).is_some_and(Volume::is_adopting))
 }
 
 /// Creates an Orphan for each replica on the node's agent that has no Replica object.
@@ -144,7 +196,7 @@ fn decide(observed: &Observed, orphan: &Orphan, seen: &AgentReplica, now: Timest
     }
     let uuid = orphan.status.as_ref().and_then(|status| status.label.as_ref()).map(|label| label.volume_uuid.as_str());
     let is_of_other = uuid.is_some_and(|uuid| !uuid.is_empty() && volume.is_some_and(|volume| volume.uuid() != uuid));
-    if !is_of_other && volume.is_some_and(addax_api::Volume::is_adopting) {
+    if !is_of_other && volume.is_some_and(Volume::is_adopting) {
         return Retention::Keep("Adopting", format!("volume {of} is being adopted; see `addax volume show {of}`"));
     }
     if let Some(image) = image_of_copy(&name) {
@@ -157,6 +209,9 @@ fn decide(observed: &Observed, orphan: &Orphan, seen: &AgentReplica, now: Timest
                 Retention::Keep("NotRequested", format!("{what}, and `addax orphan delete {name}` deletes the copy"))
             }
         };
+    }
+    if volume.is_some_and(|volume| is_survivor(observed, volume, orphan, now)) {
+        return keep_survivor(orphan, seen);
     }
     if let Some(message) = source::keeps(observed, &name) {
         return Retention::Keep("Cloned", message);
@@ -180,7 +235,7 @@ fn decide(observed: &Observed, orphan: &Orphan, seen: &AgentReplica, now: Timest
         let adopt = format!("run `addax volume adopt {of}` to recreate that volume once the name is free");
         return Retention::Keep("OtherVolume", format!("the orphan {is} to an earlier volume named {of}; {adopt}"));
     }
-    let trusted = volume.filter(|volume| crate::model::predicates::held(volume).is_none());
+    let trusted = volume.filter(|volume| held(volume).is_none());
     let Some((volume, by)) = trusted.and_then(|volume| Some((volume, authorizing_record(volume, &name)?))) else {
         return Retention::Keep(
             "NoMembershipRecord",

@@ -154,7 +154,9 @@ pub async fn run(cx: &Context, args: AdoptArgs) -> Result<()> {
     match &args.name {
         None if !args.all => return cx.print(&HEADER, &listed, Listed::row),
         Some(name) if found.is_empty() && existing(name).is_some_and(|volume| !volume.is_adopting()) => {
-            bail!("volume {name} exists already, and no other volume of that name was found")
+            let has_orphans = orphans.iter().any(|orphan| orphan.spec.volume_name == *name);
+            let hint = if has_orphans { "; `addax orphan ls` shows how to use or delete its orphans" } else { "" };
+            bail!("volume {name} exists already, and no other volume of that name was found{hint}")
         }
         Some(name) if found.is_empty() => {
             bail!(

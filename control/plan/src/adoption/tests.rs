@@ -408,7 +408,7 @@ fn rule_30_descriptions_keep_a_rejected_revert_and_a_standby_volume() {
 }
 
 /// Records a completed recovery, as the agent does.
-fn complete(seen: &mut Observed, id: &str, action: RecoveryAction, change: impl Fn(&mut addax_api::VolumeConfig)) {
+fn complete(seen: &mut Observed, id: &str, action: RecoveryAction, change: impl FnOnce(&mut addax_api::VolumeConfig)) {
     seen.edit::<Volume>("v", |volume| {
         let status = volume.status.as_mut().unwrap();
         let config = status.config.as_mut().unwrap();
@@ -442,4 +442,32 @@ fn rule_37_the_snapshots_of_a_damaged_orphan_get_their_objects_while_the_volume_
     assert!(hold(&seen).contains("`addax volume export v --snapshot") && status(&seen).config.is_none());
     let snapshot = seen.snapshots.get("s").unwrap().status.as_ref().unwrap();
     assert!(snapshot.ready && snapshot.replicas.contains_key(ALL[0]), "{snapshot:?}");
+}
+
+#[test]
+fn rule_37_a_faulted_volume_is_forced_open_from_its_orphan() {
+    let mut seen = cluster(3);
+    update_record(&mut seen, "l", &ALL[2..]);
+    for name in &ALL[..2] {
+        seen.replicas.remove(name);
+    }
+    stored(&mut seen, ALL[1]).inconsistent = true;
+    run(&mut seen);
+    request(&mut seen, RecoveryAction::ForceOpen, ALL[1], &[]);
+    assert_eq!((kept(&seen, ALL[0]).0.as_str(), seen.orphans.len()), ("NotRequested", 2));
+
+    stored(&mut seen, ALL[2]).state = InstanceState::Error;
+    run(&mut seen);
+    let command = "`addax volume force-open v --replica v-r-1`";
+    let advice = &status(&seen).conditions.iter().find(|found| found.reason == "NoSource").unwrap().message;
+    assert!(advice.contains(command) && !advice.contains("volume rm"), "{advice}");
+    assert!(kept(&seen, ALL[0]).1.contains(command));
+    assert_eq!(kept(&seen, ALL[1]).0, "Unusable");
+
+    let mut calls = request(&mut seen, RecoveryAction::ForceOpen, ALL[0], &[]);
+    calls.retain(|call| matches!(call, AgentCall::RecoverVolume(_)));
+    assert!(recovery(&calls).replicas.iter().any(|(name, _)| name == ALL[0]));
+    assert!(status(&seen).is_discarded(ALL[0]), "a rejected request must not expose the replica to a rebuild");
+    complete(&mut seen, &recovery(&calls).id, RecoveryAction::ForceOpen, |config| config.in_sync = vec![ALL[0].into()]);
+    assert!(seen.snapshots.get("s").unwrap().status.as_ref().unwrap().replicas.contains_key(ALL[0]));
 }

@@ -78,6 +78,26 @@ pub(super) fn reclaim(pass: &mut Pass<'_>) {
     }
 }
 
+/// Takes back the orphan that a pending forced open names, and returns whether the request has to wait for that. The
+/// orphan is quarantined, so [`reclaim`] recreates its Replica object, and nothing uses it if the request is rejected.
+pub(super) fn awaits_orphan(pass: &mut Pass<'_>) -> bool {
+    let is_valid = |request: &RecoveryRequest| {
+        request.action == RecoveryAction::ForceOpen && recovery::check_confirmed(pass, request).is_ok()
+    };
+    let Some(request) = recovery::unanswered(pass).filter(is_valid) else { return false };
+    let RecoveryRequest { id, replica, not_after, .. } = request;
+    let survivors = crate::orphan::survivors(pass.observed, pass.old, pass.now);
+    if survivors.iter().any(|orphan| orphan.name_any() == replica) && !pass.is_discarded(&replica) {
+        let entry = QuarantinedReplica { replica: replica.clone(), at: Time(pass.now), by: id.clone(), purging: false };
+        pass.status().quarantined.push(entry);
+    }
+    let state = pass.replicas.get(&replica).map(state_of);
+    let is_awaited = !matches!(state, Some(InstanceState::Running | InstanceState::Error))
+        && pass.status().quarantined.iter().any(|entry| entry.replica == replica && entry.by == id);
+    pass.actions.extend(is_awaited.then(|| Action::RequeueAt(patch::after(not_after.0, 1))));
+    is_awaited
+}
+
 /// One step of the adoption of a volume that has no membership record yet.
 pub(super) fn step(pass: &mut Pass<'_>) {
     recovery::emit_events(pass);

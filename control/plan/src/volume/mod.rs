@@ -171,7 +171,7 @@ impl<'a> Pass<'a> {
             return;
         }
         adopt::reclaim(self);
-        if recovery::step(self) == recovery::Flow::Held {
+        if adopt::awaits_orphan(self) || recovery::step(self) == recovery::Flow::Held {
             return;
         }
         match self.config().cloned() {

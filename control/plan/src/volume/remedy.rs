@@ -9,8 +9,8 @@ use addax_api::volume::VolumeConfig;
 use addax_api::{InstanceState, Replica, ResourceExt};
 
 use super::{Pass, replenish};
-use crate::health;
 use crate::model::predicates::state_of;
+use crate::{health, orphan};
 
 /// One command of an operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,10 +80,12 @@ pub(crate) fn steps(pass: &Pass<'_>, config: &VolumeConfig) -> Vec<Remedy> {
     }
     let is_attached = pass.engine.is_some_and(|engine| !engine.spec.maintenance);
     let mut steps = Vec::from_iter(is_attached.then_some(Remedy::Detach));
-    if let Some(best) = readable.first().copied().or_else(|| most_recent(&stale)) {
+    // Nothing records when an orphan left the in-sync set.
+    let orphans = orphans(pass, true);
+    if let Some(best) = readable.first().copied().or_else(|| most_recent(&stale).filter(|_| orphans.is_empty())) {
         steps.push(Remedy::ForceOpen(vec![best.name_any()]));
-    } else if !stale.is_empty() {
-        steps.push(Remedy::ForceOpen(stale.iter().map(|replica| replica.name_any()).collect()));
+    } else if !stale.is_empty() || !orphans.is_empty() {
+        steps.push(Remedy::ForceOpen(stale.iter().map(|replica| replica.name_any()).chain(orphans).collect()));
     } else {
         steps.extend(pass.in_sync(config).any(health::is_damaged).then_some(Remedy::ExportSnapshots));
         if !is_attached && !pass.new.spec.node_id.is_empty() {
@@ -97,7 +99,12 @@ pub(crate) fn steps(pass: &Pass<'_>, config: &VolumeConfig) -> Vec<Remedy> {
 /// Formats the steps for a condition, after any stale replicas that are worth waiting for.
 pub(super) fn describe(pass: &Pass<'_>, config: &VolumeConfig) -> String {
     let commands: Vec<String> = steps(pass, config).iter().map(|step| step.describe(pass.name)).collect();
-    let commands = commands.join(", and then ");
+    let mut commands = commands.join(", and then ");
+    let unusable = orphans(pass, false).join(", ");
+    if !unusable.is_empty() {
+        commands =
+            format!("see `addax orphan ls` for how to reach the data of orphan {unusable}; otherwise, {commands}");
+    }
     let stale = stale_replicas(pass, config);
     let mut awaited = most_recent(&stale).map_or_else(|| stale.clone(), |best| vec![best]);
     awaited.retain(|replica| !is_running(pass, replica) && !is_repairable(pass, replica));
@@ -106,6 +113,12 @@ pub(super) fn describe(pass: &Pass<'_>, config: &VolumeConfig) -> String {
     }
     let names: Vec<String> = awaited.into_iter().map(health::named).collect();
     format!("bring back {}, which may have the most recent remaining data; otherwise, {commands}", names.join(" and "))
+}
+
+/// Returns the names of the volume's orphans from which it can be forced open now, or else of those from which it cannot.
+fn orphans(pass: &Pass<'_>, usable: bool) -> Vec<String> {
+    let survivors = orphan::survivors(pass.observed, pass.old, pass.now).into_iter();
+    survivors.filter(|found| orphan::is_usable(found) == usable).map(ResourceExt::name_any).collect()
 }
 
 fn is_running(pass: &Pass<'_>, replica: &Replica) -> bool {
