@@ -20,7 +20,7 @@
 //!   record. After a clean shutdown, there is no such engine.
 //! - Replicas that were declared lost leave the record, unless no in-sync replica with data would remain. The
 //!   volume is then faulted, and keeps its lineage, so that an engine notices if a lost replica returns with a newer record.
-//! - In recovery hold, a forced open is decided from the newest record on the reachable replicas.
+//! - In recovery hold or without a record, a forced open is decided from the newest record on the reachable replicas.
 //! - No data changes before the new record is committed. A rebuild target that is forced open then returns to its
 //!   fallback snapshot (rule 37). Unused or quarantined replicas are not fenced.
 //! - If the recovery history shows that a replica's lineage has been superseded, the recovery treats that replica as
@@ -32,6 +32,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use addax_api::Time;
+use addax_api::description::VolumeDescription;
 use addax_api::facts::VolumeFacts;
 use addax_api::name;
 use addax_api::recovery::{self as api, RecordSummary, RecoveryAction, RecoveryHistoryEntry, RecoveryOutcome};
@@ -44,8 +45,8 @@ use mirror_core::opener::recover::{
     Evidence, ManualRecoveryReason, Recovery, ReplicaView, Report, fence_epoch, recover, with_checkpoints,
 };
 use mirror_core::{
-    Checkpoint, Config, ConfigError, EngineIncarnation, Epoch, Head, HeadId, Lineage, OpenWaits, Options, PromoteError,
-    RecordError, ReplicaId, Rollback, SnapshotId, UpdateOutcome,
+    Checkpoint, Config, ConfigError, ConfigNumber, EngineIncarnation, Epoch, Head, HeadId, Lineage, OpenWaits, Options,
+    PromoteError, RecordError, ReplicaId, Rollback, SnapshotId, Tree, TreeVersion, UpdateOutcome,
 };
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -56,7 +57,7 @@ use crate::error::AgentError;
 use crate::keys::Keys;
 use crate::membership_store::{Conclusion, History, WriteOutcome, config_to_record};
 use crate::replica::Promotion;
-use crate::state::DesiredMember;
+use crate::state::{BLOCK_SIZE, DesiredMember};
 use crate::supervise::Plane;
 
 /// Overall deadline of a recovery, including the wait for an old engine's read lease.
@@ -195,7 +196,7 @@ async fn run(context: &EngineContext, request: &Request) -> Result<String, Agent
     request.check_time()?;
     let plane = context.plane.borrow().plane.clone();
     let plane = plane.ok_or_else(|| AgentError::Unavailable("the data plane of this node is down".to_owned()))?;
-    let history = context.membership_store.read_history(&request.volume).await.map_err(|error| match error {
+    let mut history = context.membership_store.read_history(&request.volume).await.map_err(|error| match error {
         RecordError::NotFound => AgentError::NotFound { kind: "volume", name: request.volume.clone() },
         RecordError::Unavailable => AgentError::Unavailable("the API server does not respond".to_owned()),
     })?;
@@ -205,6 +206,8 @@ async fn run(context: &EngineContext, request: &Request) -> Result<String, Agent
             RecoveryOutcome::Rejected => Err(AgentError::Forbidden(entry.message.clone())),
         };
     }
+    // A forced open without a record, as during an adoption, is decided from the superblocks too.
+    history.is_held |= history.record.is_none() && request.chosen.is_some();
     let text = Uuid::new_v4().to_string();
     let internal = |error: mirror_core::ConfigError| AgentError::Internal(error.to_string());
     let author = EngineIncarnation::new(&format!("recovery-{text}")).map_err(internal)?;
@@ -220,9 +223,9 @@ impl Work<'_> {
     // --- forced open ---
 
     async fn force(&self, chosen: &ReplicaId) -> Result<String, AgentError> {
-        let Some(record) = &self.history.record else {
-            let text = "the volume has no membership record to force open; run `addax volume recover` first";
-            return Err(AgentError::Forbidden(text.to_owned()));
+        let record = &match &self.history.record {
+            Some(record) => record.clone(),
+            None => self.placeholder(chosen).await?,
         };
         self.check_not_repeated().await?;
         let mut found = self.query_replicas().await;
@@ -240,7 +243,10 @@ impl Work<'_> {
             true => fence_epoch(self.epochs(&found)),
             false => self.epochs(&found).max().unwrap_or_default().next(),
         };
-        let raised = self.raise(record, epoch).await?;
+        let raised = match &self.history.record {
+            Some(record) => self.raise(record, epoch).await?,
+            None => Config { epoch, ..record.clone() },
+        };
         let knows = self
             .fence_and_read(chosen, epoch)
             .await
@@ -292,17 +298,40 @@ impl Work<'_> {
         forced.lossless &= !self.history.is_held;
         let message = forced_open_message(chosen, record, knows.as_ref(), &forced, restores);
         let quarantined = forced.discarded.iter().map(|replica| replica.as_str().to_owned()).collect();
-        let entry = self.history_entry(message, Some(record), &forced.config, quarantined);
+        let replaced = (record.lineage != self.lineage).then_some(record);
+        let entry = self.history_entry(message, replaced, &forced.config, quarantined);
         if !record.clean {
             self.wait_for_lease_expiry(fenced).await;
         }
         let head = Some(super::open::head_desired(forced.config.tree.head.as_ref(), true));
         let promotion = Promotion { head, ..self.identity(epoch)?.promotion() };
-        let message = self.conclude(Some(&raised), forced.config, entry).await?;
+        let message = self.conclude(self.history.record.is_some().then_some(&raised), forced.config, entry).await?;
         if restores && let Err(error) = self.context.peers.promote(member, promotion).await {
             tracing::warn!(replica = %chosen, %error, "cannot restore the fallback snapshot yet; the next open will");
         }
         Ok(message)
+    }
+
+    /// Returns a substitute for a missing record, which is never stored. It lists no replica and is older than every
+    /// superblock. Its other fields come from the chosen replica's label, because there may be no superblock (ADR 59).
+    async fn placeholder(&self, chosen: &ReplicaId) -> Result<Config, AgentError> {
+        let replica = self.query(chosen).await?;
+        let description = VolumeDescription::parse(replica.description());
+        let version = description.snapshots.values().map(|entry| entry.tree_version).max().unwrap_or(0);
+        let head = parse_head(chosen, &replica.head, &replica.head_parent)?;
+        Ok(Config {
+            lineage: self.lineage.clone(),
+            epoch: Epoch(0),
+            engine_incarnation: self.author.clone(),
+            config_number: ConfigNumber(0),
+            in_sync: BTreeSet::new(),
+            rebuilding: BTreeSet::new(),
+            min_in_sync: description.spec.map_or(1, |spec| spec.min_in_sync),
+            size_blocks: replica.size_bytes / u64::from(BLOCK_SIZE),
+            clean: false,
+            tree: Tree { version: TreeVersion(version), last: None, head },
+            checkpoints: Default::default(),
+        })
     }
 
     /// Returns whether the volume may be unable to open although its in-sync replicas are running: it is on hold, its
@@ -399,13 +428,17 @@ impl Work<'_> {
 
     /// Returns the head that a replica serves (snapshots, rule 19).
     async fn head_of(&self, replica: &ReplicaId) -> Result<Option<Head>, AgentError> {
+        let found = self.query(replica).await?;
+        parse_head(replica, &found.head, &found.head_parent)
+    }
+
+    async fn query(&self, replica: &ReplicaId) -> Result<pb::Replica, AgentError> {
         let place = self.request.replicas.get(replica).and_then(Option::as_ref);
         let found = match place {
             Some(member) => self.context.peers.replica(member).await.ok().flatten(),
             None => None,
         };
-        let found = found.ok_or_else(|| AgentError::Unavailable(format!("replica {replica} cannot be reached")))?;
-        parse_head(replica, &found.head, &found.head_parent)
+        found.ok_or_else(|| AgentError::Unavailable(format!("replica {replica} cannot be reached")))
     }
 
     /// Waits until an older engine's read lease has expired, so that it cannot serve stale data under the new record.

@@ -206,16 +206,22 @@ fn rule_21_a_stale_replica_does_not_win_while_a_replica_that_it_knows_is_missing
 }
 
 #[test]
-fn rule_11_replicas_of_an_ended_lineage_are_excluded_and_cannot_be_forced_over_an_in_sync_one() {
+fn rule_11_replicas_of_an_ended_lineage_are_excluded() {
     let mut seen = cluster(3);
     update_record(&mut seen, "forced", &ALL[2..]);
     disaster(&mut seen, &[]);
     assert_eq!(recovery(&adopt(&mut seen, ALL[0])).lost, ALL[..2]);
-    request(&mut seen, RecoveryAction::ForceOpen, ALL[0], &[]);
-    assert!(status(&seen).recoveries[0].message.contains("not in sync") && status(&seen).config.is_none());
-    request(&mut seen, RecoveryAction::ForceOpen, ALL[2], &[]);
-    let config = status(&seen).config.as_ref().unwrap();
-    assert!(config.in_sync == ALL[2..] && config.epoch > 3 && !config.clean && status(&seen).quarantined.len() == 2);
+}
+
+#[test]
+fn rule_37_the_agent_decides_a_forced_open_whatever_the_descriptions_say() {
+    let mut seen = cluster(3);
+    disaster(&mut seen, &ALL[1..]);
+    adopt(&mut seen, ALL[0]);
+    let calls = request(&mut seen, RecoveryAction::ForceOpen, ALL[0], &[]);
+    let call = recovery(&calls);
+    assert_eq!((call.action, call.replica.as_str()), (RecoveryAction::ForceOpen, ALL[0]));
+    assert!(call.replicas.iter().map(|(name, _)| name).eq(ALL) && status(&seen).config.is_none());
 }
 
 #[test]

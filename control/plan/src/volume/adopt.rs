@@ -4,8 +4,8 @@
 //! *Flow.* While a volume with `spec.adoption` has no membership record, it is on recovery hold, and each reconcile
 //! 1. creates a Replica for each of the volume's orphans, or a single Replica that takes over an unmanaged lvol;
 //! 2. creates a Snapshot for each snapshot that they hold, and fills in its status;
-//! 3. has the agent recover the record from the superblocks. If no engine has ever used the replicas, or an operator
-//!    forces one of them open, the record is written here.
+//! 3. has the agent recover the record from the superblocks, or force the volume open. The record is written here only
+//!    if no engine has ever used the replicas, because descriptions lag behind what engines do.
 //!
 //! *Invariants.* Adoption deletes nothing. It ignores a missing replica only if an operator names that replica as lost.
 //! Deleting the volume before it has a record leaves all data on the disks.
@@ -28,16 +28,16 @@ use addax_api::{
 use super::{Pass, recovery};
 use crate::adoption::{FoundReplica, FoundVolume, Role};
 use crate::description;
-use crate::model::action::{Action, Object};
+use crate::model::action::{Action, Object, Recovery};
 use crate::model::observed::Tabled;
 use crate::model::predicates::is_purging;
 use crate::model::predicates::record_names;
 use crate::model::predicates::state_of;
 use crate::model::{hash, patch};
 
-/// The margin by which a forced record's epoch exceeds the highest epoch on the replicas that were found. An engine
+/// The margin by which a new record's epoch exceeds the highest epoch on the replicas that were found. An engine
 /// that used the lost record may have raised the epoch without writing it to these replicas.
-const FORCED_EPOCH_MARGIN: u64 = 1 << 16;
+const EPOCH_MARGIN: u64 = 1 << 16;
 
 /// Recreates the Replica objects that the status of a volume names, and adjusts the spec of an adopted or recovered
 /// volume to match its membership record.
@@ -154,6 +154,10 @@ fn advance(pass: &mut Pass<'_>, request: Option<&RecoveryRequest>) -> Result<(),
     if found.replicas.iter().any(|replica| !pass.replicas.contains_key(replica.name)) {
         return Err(Stop::Waiting("creating the Replica objects".to_owned()));
     }
+    // The agent needs the addresses of the other replicas to find out whether one of them is a better choice.
+    if forced.is_some() && pass.replicas.values().any(|replica| is_unreported(pass, replica)) {
+        return Err(Stop::Waiting("waiting for the replicas to report their state".to_owned()));
+    }
     let mut failed = None;
     for replica in &needed {
         match require_running(pass, replica.name) {
@@ -168,8 +172,17 @@ fn advance(pass: &mut Pass<'_>, request: Option<&RecoveryRequest>) -> Result<(),
         return Err(Stop::Rejected(why));
     }
     super::sectors::adopt(pass, &found);
-    if let Some(forced) = forced {
-        return force(pass, &found, forced, request);
+    if let Some(request) = request.filter(|_| forced.is_some()) {
+        if needed.iter().all(|replica| replica.label.epoch == 0) {
+            return Err(Stop::Rejected(format!(
+                "replica {:?} was not found, or no engine has used it; run `addax volume adopt {}` instead",
+                request.replica, pass.name
+            )));
+        }
+        let mut call = Recovery { lost: Vec::new(), ..recovery::recovery(pass, request) };
+        let unknown = found.missing().into_iter().filter(|name| !pass.replicas.contains_key(*name));
+        call.replicas.extend(unknown.map(|name| (name.to_owned(), None)));
+        return Err(ask(pass, call));
     }
     let missing: Vec<&str> = found.missing().into_iter().filter(|name| !lost.iter().any(|lost| lost == name)).collect();
     if !missing.is_empty() {
@@ -197,6 +210,10 @@ fn advance(pass: &mut Pass<'_>, request: Option<&RecoveryRequest>) -> Result<(),
     }
     write_record(pass, &found, &members, &excluded, request);
     Ok(())
+}
+
+fn is_unreported(pass: &Pass<'_>, replica: &Replica) -> bool {
+    pass.is_node_up(&replica.spec.node_id) && replica.status.as_ref().is_none_or(|status| status.conditions.is_empty())
 }
 
 fn failed_hint(pass: &Pass<'_>, replica: &FoundReplica<'_>) -> String {
@@ -348,6 +365,10 @@ fn recover(pass: &mut Pass<'_>, request: Option<&RecoveryRequest>, excluded: &BT
         (None, _) => {}
     }
     call.lost = excluded.iter().map(|name| (*name).to_owned()).collect();
+    ask(pass, call)
+}
+
+fn ask(pass: &mut Pass<'_>, call: Recovery) -> Stop {
     match pass.observed.agent(&pass.observed.this_node.name) {
         Some(_) => recovery::ask(pass, call),
         None => recovery::poll_agent_later(pass),
@@ -355,34 +376,7 @@ fn recover(pass: &mut Pass<'_>, request: Option<&RecoveryRequest>, excluded: &BT
     Stop::Waiting("recovering the membership record from the replicas".to_owned())
 }
 
-/// Forces the volume open from one replica. This function reads no superblocks, because a replica that no mirror
-/// has used has none.
-fn force(
-    pass: &mut Pass<'_>,
-    found: &FoundVolume<'_>,
-    name: &str,
-    request: Option<&RecoveryRequest>,
-) -> Result<(), Stop> {
-    let reject = |why: String| Err(Stop::Rejected(why));
-    let Some(chosen) = found.replica(name) else {
-        return reject(format!(
-            "replica is {name:?}: a readable replica of the volume is required; see `addax orphan ls`"
-        ));
-    };
-    if chosen.description.record.as_ref().is_some_and(|record| record.rebuilding.iter().any(|other| other == name)) {
-        return reject(format!("replica {name} was being rebuilt, so it holds a mixture of old and new data"));
-    }
-    let is_better =
-        |other: &&FoundReplica<'_>| found.role(other) == Role::InSync && require_running(pass, other.name).is_ok();
-    if let Some(better) = found.replicas.iter().find(is_better).filter(|_| found.role(chosen) != Role::InSync) {
-        return reject(format!("replica {name} is not in sync, while replica {} is and can be reached", better.name));
-    }
-    let others = found.replicas.iter().map(|other| other.name).chain(found.missing()).filter(|other| *other != name);
-    write_record(pass, found, &[chosen], &others.collect(), request);
-    Ok(())
-}
-
-/// Writes the first record of a new lineage, quarantines the `excluded` replicas, and completes the request.
+/// Writes the first record of unused replicas, quarantines the `excluded` replicas, and completes the request.
 fn write_record(
     pass: &mut Pass<'_>,
     found: &FoundVolume<'_>,
@@ -395,13 +389,11 @@ fn write_record(
     let described_size = first.description.spec.as_ref().map(|spec| spec.size);
     let config = VolumeConfig {
         lineage: pass.old.uid().unwrap_or_default(),
-        epoch: last_epoch.map_or(0, |epoch| epoch.saturating_add(FORCED_EPOCH_MARGIN)),
+        epoch: last_epoch.map_or(0, |epoch| epoch.saturating_add(EPOCH_MARGIN)),
         config_number: found.record().map_or(0, |record| record.config_number) + 1,
         in_sync: members.iter().map(|member| member.name.to_owned()).collect(),
         min_in_sync: pass.old.spec.min_in_sync,
-        // Use the size in the volume description only if no engine has used the replica. Otherwise, the volume may have
-        // been expanded since the description was written.
-        size: described_size.filter(|_| first.label.epoch == 0).unwrap_or(first.size),
+        size: described_size.unwrap_or(first.size),
         clean: last_epoch.is_none(),
         snapshots: SnapshotTree {
             version: found.snapshots().values().map(|(entry, _)| entry.tree_version).max().unwrap_or(0),

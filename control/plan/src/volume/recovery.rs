@@ -138,14 +138,8 @@ fn check(pass: &Pass<'_>, request: &RecoveryRequest) -> Result<(), String> {
     let known: Vec<&str> = pass.replicas.keys().map(String::as_str).collect();
     let is_known = |name: &str| known.contains(&name);
     let allowed = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
-    if request.action == RecoveryAction::ForceOpen {
-        if !is_known(&request.replica) {
-            return Err(format!("the volume has no replica {:?} (its replicas: {allowed})", request.replica));
-        }
-        if pass.config().is_none() {
-            let why = "the volume has no membership record to force open; run `addax volume recover` first";
-            return Err(why.to_owned());
-        }
+    if request.action == RecoveryAction::ForceOpen && !is_known(&request.replica) {
+        return Err(format!("the volume has no replica {:?} (its replicas: {allowed})", request.replica));
     }
     // A replica that was created after the objects were saved is named only by the superblocks.
     let is_own = |name: &str| is_known(name) || addax_api::name::volume_of_replica(name) == Some(pass.name);

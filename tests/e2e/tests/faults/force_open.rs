@@ -298,9 +298,9 @@ fn a_cluster_restored_from_a_backup_is_held_until_every_copy_was_read() {
     timeline.log_step("read back, and all copies are equal");
 }
 
-#[test]
-#[ignore = "needs minutes of faults"]
-fn rule_37_a_replica_whose_source_is_lost_during_its_rebuild_serves_its_earlier_data() {
+/// Loses the only in-sync replica of the volume `data` during a rebuild. Then calls `prepare` with the command that
+/// forces the volume open from the rebuild target, runs that command, and expects the target's earlier data.
+fn force_open_a_rebuild_target(prepare: impl FnOnce(&LocalCluster, &str)) {
     let cluster = LocalCluster::up(3).unwrap();
     let run = |line: &str| cluster.cli(&line.split(' ').collect::<Vec<_>>()).unwrap();
     run("node set node-1 --allow-scheduling false");
@@ -323,9 +323,37 @@ fn rule_37_a_replica_whose_source_is_lost_during_its_rebuild_serves_its_earlier_
 
     run("volume detach data --yes --timeout 90");
     let command = format!("volume force-open data --replica {stale}");
-    wait("a condition recommends the replica", || run("volume show data").contains(&command));
+    prepare(&cluster, &command);
     run(&format!("{command} --yes-i-lose-writes data"));
     check(&cluster.attach("data", "node-1", 60).unwrap(), &old, "0");
+}
+
+#[test]
+#[ignore = "needs minutes of faults"]
+fn rule_37_a_replica_whose_source_is_lost_during_its_rebuild_serves_its_earlier_data() {
+    force_open_a_rebuild_target(|cluster, command| {
+        wait("a condition recommends the replica", || {
+            cluster.cli(&["volume", "show", "data"]).unwrap().contains(command)
+        });
+    });
+}
+
+#[test]
+#[ignore = "needs minutes of faults"]
+fn rule_37_an_adopted_rebuild_target_serves_its_earlier_data() {
+    force_open_a_rebuild_target(|cluster, _| {
+        let source = in_sync(&cluster.volume("data").unwrap()).remove(0);
+        let disk = cluster.disk_file("node-2");
+        let saved = cluster.dir().with_file_name("saved-disk");
+        cluster.kill_all(|_| {}).unwrap();
+        std::fs::rename(&disk, &saved).unwrap();
+        std::fs::remove_dir_all(cluster.dir()).unwrap();
+        std::fs::create_dir_all(disk.parent().unwrap()).unwrap();
+        std::fs::rename(&saved, &disk).unwrap();
+        cluster.up_again().unwrap();
+        let why = refused(cluster, &["volume", "adopt", "data", "--lost", &source, "--yes-i-lose-writes", "data"]);
+        assert!(why.contains("addax volume force-open data"), "{why}");
+    });
 }
 
 /// Returns the commands that a faulted volume's condition recommends if no node returns, with their confirmations.

@@ -236,6 +236,25 @@ async fn rejected_forced_open_changes_nothing() {
 }
 
 #[tokio::test]
+async fn rule_37_a_forced_open_without_a_record_is_decided_from_the_superblocks() {
+    let cluster = Cluster::used(3).await;
+    cluster.membership_store.lose("v");
+    cluster.remember(&superblock("v-r-0", 4, &NAMES[..1], ReplicaState::Member));
+    cluster.remember(&superblock("v-r-1", 2, &NAMES, ReplicaState::Member));
+    cluster.remember(&superblock("v-r-2", 4, &NAMES[..1], ReplicaState::Rebuilding));
+    let needless = cluster.ask(2, cluster.force("a", "v-r-1")).await.unwrap_err().to_string();
+    assert!(needless.contains("replica v-r-0 is in sync") && needless.contains("volume recover v"), "{needless}");
+    cluster.nodes[0].kill_plane();
+    let mixed = cluster.ask(2, cluster.force("b", "v-r-2")).await.unwrap_err();
+    assert!(mixed.to_string().contains("holds a mixture"), "{mixed}");
+    assert_eq!(cluster.membership_store.get("v"), None);
+    cluster.ask(2, cluster.force("c", "v-r-1")).await.unwrap();
+    let record = cluster.membership_store.get("v").unwrap();
+    assert_eq!((record.in_sync, record.config_number.0, record.size_blocks), (ids(&["v-r-1"]), 5, SIZE / 4096));
+    assert_eq!(cluster.membership_store.read_history("v").await.unwrap().quarantined.len(), 2);
+}
+
+#[tokio::test]
 async fn a_record_that_is_gone_is_rebuilt_from_what_all_replicas_know() {
     let cluster = Cluster::used(3).await;
     cluster.membership_store.lose("v");
