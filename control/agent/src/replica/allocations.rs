@@ -124,7 +124,7 @@ impl Replicas {
         let description = self.context.hub.replica(name).and_then(|replica| replica.description);
         self.cluster.get().is_some()
             && image_of_copy(name).is_none()
-            && checksums::are_requested(&description.unwrap_or_default())
+            && checksums::are_requested(description.as_deref())
     }
 
     async fn comparison(&self, name: &str, snapshot: Uuid) -> Result<Comparison, AgentError> {

@@ -255,8 +255,9 @@ impl Owner {
     /// Returns the name of the lvol of one of the replica's snapshots, or of its backing image if that has the UUID.
     fn snapshot_or_image(&self, uuid: &Uuid) -> String {
         let source = self.record.as_ref().and_then(|record| record.source.as_ref());
-        let image = source.filter(|source| source.snapshot == *uuid && image_of_copy(&source.replica).is_some());
-        snapshot_lvol_name(image.map_or(&self.name, |image| &image.replica), uuid)
+        let holder = source.filter(|source| source.snapshot == *uuid).and_then(|source| source.replica.as_deref());
+        let image = holder.filter(|replica| image_of_copy(replica).is_some());
+        snapshot_lvol_name(image.unwrap_or(&self.name), uuid)
     }
 
     /// Locates a snapshot and its base for a copy by another agent.
@@ -289,5 +290,5 @@ impl Owner {
 
 /// Returns whether the replica's data has yet to be initialized by copying this snapshot.
 pub(super) fn wants_data(record: &ReplicaRecord, snapshot: Uuid) -> bool {
-    record.lvol.is_none() && record.source.as_ref().is_some_and(|of| of.replica.is_empty() && of.snapshot == snapshot)
+    record.lvol.is_none() && record.source.as_ref().is_some_and(|of| of.replica.is_none() && of.snapshot == snapshot)
 }

@@ -21,7 +21,7 @@ use super::owner::Owner;
 use super::{check_name, invalid};
 use crate::disk::ReadyDisk;
 use crate::error::AgentError;
-use crate::state::{ReplicaSource, snapshot_lvol_name};
+use crate::state::{ReplicaSource, non_empty, snapshot_lvol_name};
 
 /// Time for which one attempt waits for a busy snapshot, and the pause between its calls.
 const BUSY_DEADLINE: Duration = Duration::from_secs(1);
@@ -46,22 +46,21 @@ pub(super) fn parse(source: pb::ReplicaSource) -> Result<ReplicaSource, AgentErr
     }
     let snapshot = source.snapshot.parse();
     let snapshot = snapshot.map_err(|_| invalid("source.snapshot", &source.snapshot, "must be a UUID"))?;
-    Ok(ReplicaSource { replica: source.replica, snapshot })
+    Ok(ReplicaSource { replica: non_empty(&source.replica), snapshot })
 }
 
-fn alias(disk: &ReadyDisk, source: &ReplicaSource) -> String {
-    disk.lvol_alias(&snapshot_lvol_name(&source.replica, &source.snapshot))
+fn alias(disk: &ReadyDisk, replica: &str, snapshot: &Uuid) -> String {
+    disk.lvol_alias(&snapshot_lvol_name(replica, snapshot))
 }
 
 impl Owner {
     /// Fails if the source snapshot does not exist.
     pub(super) async fn check_source(&self, disk: &ReadyDisk, source: &ReplicaSource) -> Result<(), AgentError> {
-        let ReplicaSource { replica, snapshot } = source;
-        if replica.is_empty() {
+        let ReplicaSource { replica: Some(replica), snapshot } = source else {
             // The snapshot is copied from another disk.
             return Ok(());
-        }
-        if disk.plane.client.find_bdev(&alias(disk, source)).await?.is_some() {
+        };
+        if disk.plane.client.find_bdev(&alias(disk, replica, snapshot)).await?.is_some() {
             return Ok(());
         }
         let text = format!("replica '{replica}' has no snapshot {snapshot} on the disk of replica '{}'", self.name);
@@ -70,11 +69,11 @@ impl Owner {
 
     /// Compares the snapshot's allocations in the background, and fails until they are known to be intact (rule 31).
     pub(super) async fn verify_source(&mut self, disk: &ReadyDisk, source: &ReplicaSource) -> Result<(), AgentError> {
-        let ReplicaSource { replica, snapshot } = source;
+        let ReplicaSource { replica: Some(replica), snapshot } = source else { return Ok(()) };
         // `clone_lvol` reports a missing snapshot.
         if matches!(self.source_check, SourceCheck::NotStarted)
             && self.replicas.compares_allocations(replica)
-            && disk.plane.client.find_bdev(&alias(disk, source)).await?.is_some()
+            && disk.plane.client.find_bdev(&alias(disk, replica, snapshot)).await?.is_some()
         {
             let task = tokio::spawn(self.replicas.clone().check_clone_source(replica.clone(), *snapshot));
             self.source_check = SourceCheck::Running(AbortOnDropHandle::new(task));
@@ -103,7 +102,8 @@ impl Owner {
         size: u64,
     ) -> Result<Uuid, AgentError> {
         let client = &disk.plane.client;
-        let snapshot = alias(disk, source);
+        let replica = source.replica.as_deref().unwrap_or_default();
+        let snapshot = alias(disk, replica, &source.snapshot);
         if client.find_bdev(&snapshot).await?.is_none() {
             let text = format!("lvol {snapshot}, the clone source of replica '{}', is gone", self.name);
             return Err(AgentError::Damaged(text));
@@ -120,7 +120,7 @@ impl Owner {
             }
         };
         self.fit(disk, lvol, size).await?;
-        tracing::info!(replica = %self.name, of = source.replica, snapshot = %source.snapshot, "cloned from a snapshot");
+        tracing::info!(replica = %self.name, of = replica, snapshot = %source.snapshot, "cloned from a snapshot");
         Ok(lvol)
     }
 }

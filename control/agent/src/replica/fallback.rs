@@ -118,7 +118,9 @@ impl Owner {
     /// Fails if a forced open has chosen the fallback snapshot, but the head still has the partly rebuilt data.
     pub(super) fn require_restored(&self) -> Result<(), AgentError> {
         let record = self.known_record()?;
-        if record.fallback_snapshot().is_some() && self.is_forced_in(&record.lineage) {
+        if record.fallback_snapshot().is_some()
+            && record.lineage.as_deref().is_some_and(|lineage| self.is_forced_in(lineage))
+        {
             let text = format!("the forced open from replica '{}' is incomplete; attach the volume first", self.name);
             return Err(AgentError::Unavailable(text));
         }
@@ -161,14 +163,14 @@ impl Owner {
         if request.restore
             && let Some(fallback) = &mut record.fallback
         {
-            fallback.forced_lineage = Some(record.lineage.clone()).filter(|_| state == pb::FallbackState::Kept);
+            fallback.forced_lineage = record.lineage.clone().filter(|_| state == pb::FallbackState::Kept);
             self.save(record).await?;
         }
         let fallback = self.fallback();
         Ok(pb::PrepareFallbackResponse {
             state: state.into(),
-            head: fallback.map(|fallback| fallback.head.clone()).unwrap_or_default(),
-            head_parent: fallback.map(|fallback| fallback.head_parent.clone()).unwrap_or_default(),
+            head: fallback.and_then(|fallback| fallback.head.clone()).unwrap_or_default(),
+            head_parent: fallback.and_then(|fallback| fallback.head_parent.clone()).unwrap_or_default(),
         })
     }
 
@@ -249,7 +251,7 @@ impl Owner {
         let snapshot = record.fallback_snapshot();
         if let Some(snapshot) = snapshot {
             let epoch = self.known_record()?.activated_epoch;
-            let instance = self.known_record()?.activated_incarnation.clone();
+            let instance = self.known_record()?.incarnation().to_owned();
             self.prepare_head(&HeadRequest { head: snapshot, snapshot, epoch, instance }).await?;
             record = self.known_record()?.clone();
             promoted_to(

@@ -60,7 +60,7 @@ pub(super) async fn plan(disk: &ReadyDisk, mut record: ReplicaRecord, name: &str
     }
     record.size = record.size.max(head.size.next_multiple_of(MIB));
     check_size(record.size)?;
-    record.description = description.to_json();
+    record.description = Some(description.to_json());
     record.foreign = Some(ForeignLvol { name: name.to_owned(), uuid: lvol.uuid });
     Ok(record)
 }
@@ -105,7 +105,7 @@ pub(super) async fn take_over(
             return Err(AgentError::Damaged(text));
         }
     }
-    let chosen = VolumeDescription::parse(&record.description).snapshots;
+    let chosen = record.volume_description().snapshots;
     for lvol in lvols.iter().filter(|lvol| chosen.contains_key(&lvol.uuid.to_string())) {
         let name = snapshot_lvol_name(&record.replica, &lvol.uuid);
         if lvol.name != name {

@@ -26,14 +26,14 @@ use super::permit::read_superblock;
 use super::{DesiredHead, HeadRequest};
 use crate::disk::{MIB, ReadyDisk};
 use crate::error::AgentError;
-use crate::state::{ReplicaRecord, SpareHead, head_lvol_name, head_of_lvol, snapshot_lvol_name};
+use crate::state::{ReplicaRecord, SpareHead, head_lvol_name, head_of_lvol, non_empty, snapshot_lvol_name};
 
 /// Interval between attempts to delete obsolete heads.
 pub(super) const HEAD_CLEANUP_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Converts a head's name to the mirror's ID type.
-fn head_id(head: &str) -> Result<Option<HeadId>, ConfigError> {
-    if head.is_empty() { Ok(None) } else { HeadId::new(head).map(Some) }
+fn head_id(head: Option<&str>) -> Result<Option<HeadId>, ConfigError> {
+    head.map(HeadId::new).transpose()
 }
 
 fn damaged(error: ConfigError) -> AgentError {
@@ -42,29 +42,30 @@ fn damaged(error: ConfigError) -> AgentError {
 
 /// Updates the record for the head that a new engine requests. Returns whether the served lvol changes.
 pub(super) fn promoted_to(record: &mut ReplicaRecord, desired: &DesiredHead, epoch: u64) -> Result<bool, AgentError> {
-    let index = record.heads.iter().position(|spare| spare.head == desired.head && spare.lvol.is_some());
+    let head = non_empty(&desired.head);
+    let index = record.heads.iter().position(|spare| spare.head == head && spare.lvol.is_some());
     if std::mem::take(&mut record.head_unconfirmed) {
         // The recorded head ID was derived from an lvol name. It may be outdated, because a rebuild assigns a new head
         // ID without renaming the lvol. If the replica has only one head, assume that it is the requested one.
-        if record.heads.is_empty() || record.head == desired.head {
-            record.head = desired.head.clone();
-            record.head_parent = desired.of.clone();
+        if record.heads.is_empty() || record.head == head {
+            record.head.clone_from(&head);
+            record.head_parent = non_empty(&desired.of);
         }
         record.heads.iter_mut().for_each(|spare| spare.epoch = epoch);
     }
-    let serves = head_id(&record.head).map_err(damaged)?;
-    let wanted = head_id(&desired.head).map_err(damaged)?;
+    let serves = head_id(record.head.as_deref()).map_err(damaged)?;
+    let wanted = head_id(head.as_deref()).map_err(damaged)?;
     match change_over(serves.as_ref(), wanted.as_ref(), index.is_some(), desired.member) {
         Over::Stays => return Ok(false),
         Over::Renames => {
-            record.head.clone_from(&desired.head);
-            record.head_parent.clone_from(&desired.of);
+            record.head = head;
+            record.head_parent = non_empty(&desired.of);
             return Ok(false);
         }
         Over::Changes => {}
         Over::Refused => {
-            let text =
-                format!("replica '{}' has the head '{}', and not '{}'", record.replica, record.head, desired.head);
+            let served = record.head.as_deref().unwrap_or_default();
+            let text = format!("replica '{}' has the head '{served}', and not '{}'", record.replica, desired.head);
             return Err(AgentError::Forbidden(text));
         }
     }
@@ -79,14 +80,15 @@ pub(super) fn promoted_to(record: &mut ReplicaRecord, desired: &DesiredHead, epo
     };
     record.lvol_name = (spare.lvol_name != record.replica).then_some(spare.lvol_name);
     record.heads.push(left);
-    record.head_parent.clone_from(&desired.of);
+    record.head_parent = non_empty(&desired.of);
     Ok(true)
 }
 
-/// Returns the head that the replica's superblock names, or `None` if there is no superblock.
-async fn stored_head(disk: &ReadyDisk, record: &ReplicaRecord) -> Result<Option<String>, AgentError> {
+/// Returns the head that the replica's superblock names, or `None` if there is no superblock. The original head is
+/// `Some(None)`.
+async fn stored_head(disk: &ReadyDisk, record: &ReplicaRecord) -> Result<Option<Option<String>>, AgentError> {
     let superblock = read_superblock(disk, record).await?;
-    Ok(superblock.map(|s| s.record.tree.head.map(|head| head.id.to_string()).unwrap_or_default()))
+    Ok(superblock.map(|s| s.record.tree.head.map(|head| head.id.to_string())))
 }
 
 impl Owner {
@@ -117,10 +119,10 @@ impl Owner {
         if record.fallback_snapshot() != Some(request.snapshot) {
             self.require_not_retained(&request.snapshot)?;
         }
-        let head = request.head.to_string();
+        let head = Some(request.head.to_string());
         let spare = record.heads.iter().find(|spare| spare.head == head);
         if record.head == head || spare.is_some_and(|spare| spare.left) {
-            return Err(AgentError::Exists(format!("replica '{}' has served head {head}", self.name)));
+            return Err(AgentError::Exists(format!("replica '{}' has served head {}", self.name, request.head)));
         }
         // A head prepared in an older epoch may be deleted at any time, so it is recreated.
         if spare.is_some_and(|spare| spare.lvol.is_some() && spare.epoch == request.epoch) {
@@ -156,8 +158,8 @@ impl Owner {
 
     /// Deletes a prepared head, if it exists. Call this only after the revert has definitely failed.
     pub(super) async fn discard_head(&mut self, head: &Uuid) -> Result<(), AgentError> {
-        let head = head.to_string();
-        let spare = self.known_record()?.heads.iter().find(|spare| spare.head == head).cloned();
+        let id = Some(head.to_string());
+        let spare = self.known_record()?.heads.iter().find(|spare| spare.head == id).cloned();
         match spare {
             Some(spare) if spare.left => {
                 Err(AgentError::Forbidden(format!("head {head} has been served and cannot be discarded")))
@@ -200,7 +202,7 @@ impl Owner {
 
     pub(super) async fn delete_head(&mut self, spare: &SpareHead) -> Result<(), AgentError> {
         let disk = self.require_disk()?;
-        tracing::info!(replica = %self.name, head = spare.head, lvol = spare.lvol_name, "deleting a head");
+        tracing::info!(replica = %self.name, head = spare.head.as_deref(), lvol = spare.lvol_name, "deleting a head");
         disk.plane.client.bdev_lvol_delete(&disk.lvol_alias(&spare.lvol_name)).await?;
         let mut record = self.known_record()?.clone();
         record.heads.retain(|other| other.head != spare.head);
@@ -243,7 +245,7 @@ mod tests {
         record.lvol = Some(Uuid::from_u128(1));
         let lvol = Some(Uuid::from_u128(2));
         let lvol_name = "r-head-x".to_owned();
-        record.heads = vec![SpareHead { head: "h".to_owned(), lvol, lvol_name, epoch: 3, left: false }];
+        record.heads = vec![SpareHead { head: Some("h".to_owned()), lvol, lvol_name, epoch: 3, left: false }];
         record
     }
 
@@ -255,11 +257,11 @@ mod tests {
     fn rule_19_fencing_switches_to_a_prepared_head_and_back() {
         let mut changed = record();
         assert!(promoted_to(&mut changed, &desired("h", true), 4).unwrap());
-        assert_eq!((changed.head.as_str(), changed.head_parent.as_str()), ("h", "s"));
+        assert_eq!((changed.head.as_deref(), changed.head_parent.as_deref()), (Some("h"), Some("s")));
         assert_eq!(changed.lvol, Some(Uuid::from_u128(2)));
         assert_eq!(changed.data_name(), "r-head-x");
         let left = &changed.heads[0];
-        assert_eq!((left.head.as_str(), left.lvol, left.left, left.epoch), ("", Some(Uuid::from_u128(1)), true, 4));
+        assert_eq!((left.head.as_deref(), left.lvol, left.left, left.epoch), (None, Some(Uuid::from_u128(1)), true, 4));
         assert_eq!(left.lvol_name, "r");
         assert!(!promoted_to(&mut changed, &desired("h", true), 5).unwrap());
         assert!(promoted_to(&mut changed, &desired("", true), 6).unwrap());
@@ -276,7 +278,7 @@ mod tests {
             assert!(matches!(promoted_to(&mut given, &desired(head, true), 4), Err(AgentError::Forbidden(_))));
             assert_eq!(given, before);
             assert!(!promoted_to(&mut given, &desired(head, false), 4).unwrap());
-            assert_eq!((given.head.as_str(), given.lvol, given.data_name()), (head, before.lvol, "r"));
+            assert_eq!((given.head.as_deref(), given.lvol, given.data_name()), (Some(head), before.lvol, "r"));
         }
     }
 }

@@ -32,7 +32,7 @@ const OPTIONAL_CHECK_DEADLINE: Duration = Duration::from_millis(200);
 
 /// Identifies a replica on its disk, and the engine that it has admitted.
 fn admission(record: &ReplicaRecord) -> String {
-    let host = host_nqn(&record.volume, record.activated_epoch, &record.activated_incarnation);
+    let host = host_nqn(&record.volume, record.activated_epoch, record.incarnation());
     format!("{} {} {} {host}", record.disk, record.lvstore, record.uuid)
 }
 
@@ -192,7 +192,7 @@ impl Owner {
 
     /// Checks an engine before a record that may be stale admits it. Returns whether the record is current from now on.
     pub(super) async fn check_fence(&self, record: &ReplicaRecord, promotion: &Promotion) -> Result<bool, AgentError> {
-        let returns = record.activated_epoch == promotion.epoch && record.activated_incarnation == promotion.instance;
+        let returns = record.activated_epoch == promotion.epoch && record.incarnation() == promotion.instance;
         if !returns || self.admission_file().read().await != Some(admission(record)) {
             return self.check_membership(promotion).await;
         }

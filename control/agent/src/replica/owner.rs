@@ -67,7 +67,7 @@ use crate::disk::{ChecksumTable, Claim, DiskState, Disks, Ledger, MIB, NotReady,
 use crate::error::AgentError;
 use crate::hub::Key;
 use crate::membership_store::describe_rollback;
-use crate::state::{BLOCK_SIZE, MetaArea, ReplicaRecord, meta_lvol_name};
+use crate::state::{BLOCK_SIZE, MetaArea, ReplicaRecord, meta_lvol_name, non_empty};
 
 /// Pause before a failed export is tried again.
 const RETRY: Duration = Duration::from_secs(1);
@@ -536,6 +536,7 @@ impl Owner {
     async fn set_description(&mut self, description: String) -> Result<pb::Replica, AgentError> {
         self.require_disk()?;
         let record = self.known_record()?.clone();
+        let description = non_empty(&description);
         if record.description != description {
             self.save(ReplicaRecord { description, ..record }).await?;
             self.tell();
@@ -741,10 +742,10 @@ impl Owner {
         let record = self.known_record()?.clone();
         let mut next = ReplicaRecord {
             activated_epoch: promotion.epoch,
-            activated_incarnation: promotion.instance.clone(),
+            activated_incarnation: Some(promotion.instance.clone()),
             activated_by: caller,
             legacy_engine: promotion.legacy_engine,
-            lineage: promotion.lineage.clone(),
+            lineage: Some(promotion.lineage.clone()),
             ..record.clone()
         };
         let changes = match &promotion.head {
@@ -829,15 +830,15 @@ impl Owner {
             return Err(AgentError::Forbidden(text));
         }
         // A record that was derived from the lvols has no incarnation ID, so it accepts any engine of its epoch.
-        let same = record.activated_epoch == promotion.epoch && !record.activated_incarnation.is_empty();
-        let other = record.activated_incarnation != promotion.instance || record.lineage != promotion.lineage;
+        let same = record.activated_epoch == promotion.epoch && record.activated_incarnation.is_some();
+        let other = record.incarnation() != promotion.instance || record.lineage.as_ref() != Some(&promotion.lineage);
         if record.activated_epoch > promotion.epoch || (same && other) {
             return Err(AgentError::Superseded(format!(
                 "replica '{}' has admitted epoch {} of engine '{}' (lineage '{}'); epoch {} of '{}' is too old",
                 self.name,
                 record.activated_epoch,
-                record.activated_incarnation,
-                record.lineage,
+                record.incarnation(),
+                record.lineage.as_deref().unwrap_or_default(),
                 promotion.epoch,
                 promotion.instance
             )));
@@ -897,10 +898,10 @@ impl Owner {
         if matches!(&self.export, Export::Running { opening, .. } if *opening == disk.opening) {
             return self.export.clone();
         }
-        if let Some(source) = record.source.as_ref().filter(|of| record.lvol.is_none() && of.replica.is_empty()) {
+        if let Some(source) = record.source.as_ref().filter(|of| record.lvol.is_none() && of.replica.is_none()) {
             return Export::Waiting(format!("the replica's data is being copied from snapshot {}", source.snapshot));
         }
-        let host = host_nqn(&record.volume, record.activated_epoch, &record.activated_incarnation);
+        let host = host_nqn(&record.volume, record.activated_epoch, record.incarnation());
         let keep = (!record.is_fresh()).then_some(host.as_str());
         let made = match self.ensure_lvols(&disk, record).await {
             Ok(lvols) => export::make(&disk.plane, record, lvols, self.data_address(), keep).await,
@@ -1119,23 +1120,23 @@ impl Owner {
             address: Some(address),
             fresh: record.is_some_and(ReplicaRecord::is_fresh),
             activated_epoch: record.map_or(0, |record| record.activated_epoch),
-            activated_incarnation: record.map(|record| record.activated_incarnation.clone()).unwrap_or_default(),
+            activated_incarnation: record.and_then(|record| record.activated_incarnation.clone()).unwrap_or_default(),
             data_plane_incarnation: instance,
             allocated_bytes: record.and_then(|record| usage.allocated.get(record.data_name())).copied().unwrap_or(0),
-            lineage: record.map(|record| record.lineage.clone()).unwrap_or_default(),
+            lineage: record.and_then(|record| record.lineage.clone()).unwrap_or_default(),
             volatile,
             boot_id,
             snapshots: self.listing.told.clone(),
             retained_bytes: self.listing.retained_bytes,
-            head: record.map(|record| record.head.clone()).unwrap_or_default(),
-            head_parent: record.map(|record| record.head_parent.clone()).unwrap_or_default(),
+            head: record.and_then(|record| record.head.clone()).unwrap_or_default(),
+            head_parent: record.and_then(|record| record.head_parent.clone()).unwrap_or_default(),
             source_snapshot: record
                 .and_then(ReplicaRecord::source_snapshot_id)
                 .map(|uuid| uuid.to_string())
                 .unwrap_or_default(),
             copying: self.copying_now(),
             flatten: self.flatten_progress(),
-            description: record.map(|record| record.description.clone()),
+            description: record.map(|record| record.description.clone().unwrap_or_default()),
             checked: self.checked.map(describe_rollback),
             facts: record.and_then(ReplicaRecord::reported_facts).unwrap_or_default(),
             idle_ns: 0,

@@ -82,7 +82,7 @@ impl Permit {
             None => {
                 // A replica record that was derived from the lvols has no lineage, so use that of the membership
                 // record.
-                let lineage = if replica.lineage.is_empty() { self.record.lineage.as_str() } else { &replica.lineage };
+                let lineage = replica.lineage.as_deref().unwrap_or(self.record.lineage.as_str());
                 let record = Config {
                     lineage: Lineage::new(lineage).map_err(damaged)?,
                     config_number: ConfigNumber(0),
@@ -144,7 +144,11 @@ mod tests {
     }
 
     fn replica(name: &str, activated_epoch: u64, lineage: &str) -> ReplicaRecord {
-        ReplicaRecord { lineage: lineage.to_owned(), activated_epoch, ..crate::state::tests::record(name) }
+        ReplicaRecord {
+            lineage: crate::state::non_empty(lineage),
+            activated_epoch,
+            ..crate::state::tests::record(name)
+        }
     }
 
     fn superblock(number: u64, lineage: &str) -> Superblock {

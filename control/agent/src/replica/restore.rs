@@ -39,11 +39,11 @@ pub(super) fn belongs_to(replica: &str) -> impl Fn(&str) -> bool {
     move |lvol| lvol == replica || lvol == meta || prefixes.iter().any(|prefix| lvol.starts_with(prefix))
 }
 
-/// Returns the lvols that the replica may serve, keyed by head ID. The original head has an empty ID and sorts first.
-fn heads<'a>(replica: &str, lvols: &'a [Lvol]) -> BTreeMap<String, &'a Lvol> {
+/// Returns the lvols that the replica may serve, keyed by head ID. The original head has no ID and sorts first.
+fn heads<'a>(replica: &str, lvols: &'a [Lvol]) -> BTreeMap<Option<String>, &'a Lvol> {
     let head = |lvol: &'a Lvol| match lvol.name == replica {
-        true => Some((String::new(), lvol)),
-        false => Some((head_of_lvol(replica, &lvol.name)?.to_string(), lvol)),
+        true => Some((None, lvol)),
+        false => Some((Some(head_of_lvol(replica, &lvol.name)?.to_string()), lvol)),
     };
     lvols.iter().filter_map(head).collect()
 }
@@ -136,14 +136,18 @@ pub(super) async fn derive(
         root = disk.plane.client.relatives_of(&disk.lvol_alias(parent)).await?;
     }
     let source = root.base_snapshot.and_then(|base| {
-        let of = |replica: String| Some(ReplicaSource { snapshot: snapshot_of_lvol(&replica, &base)?, replica });
+        let of = |replica: String| {
+            Some(ReplicaSource { snapshot: snapshot_of_lvol(&replica, &base)?, replica: Some(replica) })
+        };
         replica_names(lvols).into_iter().find_map(of)
     });
-    let mut description = VolumeDescription::parse(outdated.map_or("", |old| &old.description));
-    if let Some(ReplicaSource { replica, snapshot }) = source.clone().filter(|_| description.sources.is_empty()) {
+    let mut description = outdated.map(ReplicaRecord::volume_description).unwrap_or_default();
+    if let Some(ReplicaSource { replica: Some(replica), snapshot }) =
+        source.clone().filter(|_| description.sources.is_empty())
+    {
         description.sources.push(addax_api::replica::ReplicaSource { replica, snapshot: snapshot.to_string() });
     }
-    let spare = |(head, lvol): (String, &Lvol)| SpareHead {
+    let spare = |(head, lvol): (Option<String>, &Lvol)| SpareHead {
         head,
         lvol: Some(lvol.uuid),
         lvol_name: lvol.name.clone(),
@@ -168,7 +172,7 @@ pub(super) async fn derive(
         head,
         heads: heads.into_iter().map(spare).collect(),
         head_unconfirmed: true,
-        description: description.to_json(),
+        description: Some(description.to_json()),
         // Empty facts tell the next engine that facts were lost, which differs from never having had any.
         facts: outdated.and_then(|old| old.facts.clone()).or_else(|| was_used.then(|| Box::new(serde_json::json!({})))),
         retained: outdated.map(|old| old.retained.clone()).unwrap_or_default(),
@@ -186,7 +190,7 @@ pub(super) async fn describe_unknown_snapshots(
     let snapshots = lvols.iter().filter(|lvol| lvol.is_snapshot);
     let own: Vec<_> =
         snapshots.filter_map(|lvol| Some((snapshot_of_lvol(&record.replica, &lvol.name)?, lvol))).collect();
-    let mut description = VolumeDescription::parse(&record.description);
+    let mut description = record.volume_description();
     let data = record.lvol.filter(|data| lvols.iter().any(|lvol| lvol.uuid == *data));
     let is_unknown = |id: &Uuid| !record.retained.contains(id) && !description.snapshots.contains_key(&id.to_string());
     let Some(data) = data.filter(|_| own.iter().any(|(id, _)| is_unknown(id))) else {
@@ -201,7 +205,7 @@ pub(super) async fn describe_unknown_snapshots(
     for deleted in &record.retained {
         description.snapshots.remove(&deleted.to_string());
     }
-    record.description = description.to_json();
+    record.description = Some(description.to_json());
     record.labeled = false;
     Ok(())
 }
@@ -227,7 +231,7 @@ pub(super) fn describe_tree(
         // taken. A snapshot that is not an ancestor of the served head therefore gets a placeholder head, whose parent
         // is the snapshot's parent.
         let (head, head_parent) = match under_head.contains(name) {
-            true => (record.head.clone(), record.head_parent.clone()),
+            true => (record.head.clone().unwrap_or_default(), record.head_parent.clone().unwrap_or_default()),
             false => (id.to_string(), parent(name).map(|parent| tree[parent].0.to_string()).unwrap_or_default()),
         };
         description.snapshots.entry(id.to_string()).or_insert_with(|| {

@@ -203,13 +203,15 @@ _ => error.into(),
 
     /// Rejects a request from any engine other than the admitted one.
     pub(super) fn check_owner(&self, record: &ReplicaRecord, epoch: u64, instance: &str) -> Result<(), AgentError> {
-        if record.activated_epoch == epoch && record.activated_incarnation == instance {
+        if record.activated_epoch == epoch && record.incarnation() == instance {
             return Ok(());
         }
         Err(AgentError::Superseded(format!(
             "replica '{}' has admitted epoch {} of engine '{}'; epoch {epoch} of '{instance}' may not take \
              snapshots, prepare heads or record facts",
-            self.name, record.activated_epoch, record.activated_incarnation
+            self.name,
+            record.activated_epoch,
+            record.incarnation()
         )))
     }
 

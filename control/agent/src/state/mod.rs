@@ -150,6 +150,24 @@ pub fn meta_snapshot_of_lvol(replica: &str, lvol: &str) -> Option<Uuid> {
     lvol.strip_prefix(&lvol_prefix(replica, META_SNAPSHOT_INFIX))?.parse().ok()
 }
 
+/// Converts a string from a request or a label, in which an absent value is empty.
+pub(crate) fn non_empty(text: &str) -> Option<String> {
+    (!text.is_empty()).then(|| text.to_owned())
+}
+
+/// Stores `None` as an empty string, because release 0.1 rejects a label with `null` in these fields.
+mod empty_as_none {
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    pub fn serialize<S: Serializer>(text: &Option<String>, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(text.as_deref().unwrap_or_default())
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
+        String::deserialize(deserializer).map(|text| super::non_empty(&text))
+    }
+}
+
 /// The metadata area of a replica: a small, separate lvol that the engine uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -185,8 +203,9 @@ impl MetaArea {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct SpareHead {
-    /// ID of the head. Empty for the replica's original head.
-    pub head: String,
+    /// ID of the head. `None` for the replica's original head.
+    #[serde(with = "empty_as_none")]
+    pub head: Option<String>,
     /// UUID of the lvol, or `None` until it is created.
     #[serde(default)]
     pub lvol: Option<Uuid>,
@@ -225,10 +244,12 @@ pub struct Fallback {
     pub contents: FallbackContents,
     /// Epoch and sequence number of the checkpoint in the superblock.
     pub checkpoint: (u64, u64),
-    /// ID of the served head.
-    pub head: String,
+    /// ID of the served head. `None` for the original head.
+    #[serde(with = "empty_as_none")]
+    pub head: Option<String>,
     /// Parent snapshot of that head.
-    pub head_parent: String,
+    #[serde(with = "empty_as_none")]
+    pub head_parent: Option<String>,
     /// The facts that describe the data.
     pub facts: Option<Box<serde_json::Value>>,
     /// Whether all of the data had checksums.
@@ -261,12 +282,13 @@ pub struct Rebase {
 }
 
 /// A snapshot from which a replica is initialized. If `replica` is set, the snapshot is cloned from that replica on the
-/// same disk. If `replica` is empty, the snapshot is copied from another disk.
+/// same disk. Otherwise, the snapshot is copied from another disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ReplicaSource {
     /// The replica.
-    pub replica: String,
+    #[serde(with = "empty_as_none")]
+    pub replica: Option<String>,
     /// The snapshot.
     pub snapshot: Uuid,
 }
@@ -306,15 +328,15 @@ pub struct ReplicaRecord {
     pub meta: Option<MetaArea>,
     /// UUID of the replica, from which its namespace UUID is derived.
     pub uuid: Uuid,
-    /// Lineage of the admitted engine. Empty before the first engine is admitted.
-    #[serde(default)]
-    pub lineage: String,
+    /// Lineage of the admitted engine. `None` before the first engine is admitted.
+    #[serde(default, with = "empty_as_none")]
+    pub lineage: Option<String>,
     /// Epoch of the admitted engine. 0 before the first engine is admitted.
     #[serde(default, rename = "promotedEpoch")]
     pub activated_epoch: u64,
-    /// Instance of the admitted engine.
-    #[serde(default, rename = "promotedInstance")]
-    pub activated_incarnation: String,
+    /// Incarnation ID of the admitted engine. `None` if there is none, or if the record was derived from the lvols.
+    #[serde(default, rename = "promotedInstance", with = "empty_as_none")]
+    pub activated_incarnation: Option<String>,
     /// Public key of the node that runs the admitted engine, in Base64. `None` for this node, and where keys are not pinned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub activated_by: Option<String>,
@@ -333,12 +355,12 @@ pub struct ReplicaRecord {
     /// Whether the replica was deleted while its disk was unavailable. Its lvols are deleted when the disk returns.
     #[serde(default)]
     pub deleted: bool,
-    /// ID of the served head. Empty for the original head.
-    #[serde(default)]
-    pub head: String,
-    /// Parent snapshot of the served head. Empty for the original head.
-    #[serde(default, rename = "headOf")]
-    pub head_parent: String,
+    /// ID of the served head. `None` for the original head.
+    #[serde(default, with = "empty_as_none")]
+    pub head: Option<String>,
+    /// Parent snapshot of the served head. `None` for the original head.
+    #[serde(default, rename = "headOf", with = "empty_as_none")]
+    pub head_parent: Option<String>,
     /// Name of the data lvol, if it differs from the replica's name.
     #[serde(default)]
     pub lvol_name: Option<String>,
@@ -360,9 +382,10 @@ pub struct ReplicaRecord {
     /// The latest rebase, until the clusters that it made unnecessary have been freed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rebase: Option<Rebase>,
-    /// The description of its volume as JSON; see [`addax_api::description`].
-    #[serde(default)]
-    pub description: String,
+    /// The description of its volume as JSON; see [`addax_api::description`]. It is kept as text, so that the fields of
+    /// a later release survive when the record is rewritten.
+    #[serde(default, with = "empty_as_none")]
+    pub description: Option<String>,
     /// The facts about its volume that an engine last recorded (irreversible facts, rule 30). They are untyped, so that
     /// facts which this release cannot read neither invalidate the record nor change when it is rewritten.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -410,9 +433,19 @@ impl ReplicaRecord {
         self.lvol_name.as_deref().unwrap_or(&self.replica)
     }
 
+    /// Returns the admitted engine's incarnation ID as it appears in requests and NQNs, where an unknown ID is empty.
+    pub fn incarnation(&self) -> &str {
+        self.activated_incarnation.as_deref().unwrap_or_default()
+    }
+
+    /// Parses the description of the volume. The result is empty if the record has no readable description.
+    pub fn volume_description(&self) -> VolumeDescription {
+        self.description.as_deref().map(VolumeDescription::parse).unwrap_or_default()
+    }
+
     /// Whether the replica belongs to a standby volume, according to its description.
     pub fn is_standby(&self) -> bool {
-        VolumeDescription::parse(&self.description).spec.is_some_and(|spec| spec.standby.is_some())
+        self.volume_description().spec.is_some_and(|spec| spec.standby.is_some())
     }
 
     /// The version of the recorded facts, if this release can parse them.
@@ -425,7 +458,7 @@ impl ReplicaRecord {
     pub fn reported_facts(&self) -> Option<String> {
         let stored = self.facts.as_ref()?.to_string();
         let Ok(Some(mut facts)) = VolumeFacts::read(&stored) else { return Some(stored) };
-        VolumeDescription::parse(&self.description).failed_requests.iter().for_each(|request| facts.remember(request));
+        self.volume_description().failed_requests.iter().for_each(|request| facts.remember(request));
         Some(facts.to_json())
     }
 
@@ -552,10 +585,33 @@ pub(crate) mod tests {
         assert_eq!(parse_record("r1", record("r2").to_json().as_bytes()), None);
     }
 
+    /// Release 0.1.0 wrote the first two labels. The third has every field, and a description and facts with unknown
+    /// fields. The fourth has every string that can be absent.
     #[test]
-    fn labels_keep_their_on_disk_keys() {
-        let replica = serde_json::to_value(record("r1")).unwrap();
-        let stored_keys = ["promotedEpoch", "promotedInstance", "headOf"];
-        assert!(stored_keys.iter().all(|key| replica.get(key).is_some()), "{replica}");
+    fn labels_are_rewritten_byte_for_byte() {
+        let labels: Vec<&str> = include_str!("labels.jsonl").lines().collect();
+        let records: Vec<ReplicaRecord> = labels.iter().map(|label| serde_json::from_str(label).unwrap()).collect();
+        assert_eq!(records.iter().map(ReplicaRecord::to_json).collect::<Vec<_>>(), labels);
+        for record in &records[..2] {
+            assert_eq!(Some(record.volume_description().to_json()), record.description);
+        }
+        for record in &records {
+            assert_eq!(record.reported_facts(), record.facts.as_ref().map(|facts| facts.to_string()));
+        }
+
+        let sparse = &records[3];
+        let fallback = sparse.fallback.as_ref().unwrap();
+        let strings = [
+            &sparse.lineage,
+            &sparse.activated_incarnation,
+            &sparse.head,
+            &sparse.head_parent,
+            &sparse.description,
+            &sparse.heads[0].head,
+            &sparse.source.as_ref().unwrap().replica,
+            &fallback.head,
+            &fallback.head_parent,
+        ];
+        assert!(strings.iter().all(|text| text.is_none()), "{strings:?}");
     }
 }

@@ -26,7 +26,8 @@ use crate::state::{BLOCK_SIZE, ReplicaRecord, meta_lvol_name, meta_snapshot_lvol
 pub(super) async fn run(disk: &Arc<ReadyDisk>, record: &ReplicaRecord, lvols: &[Lvol]) -> Result<(), AgentError> {
     for lvol in lvols {
         if Some(lvol.uuid) == record.lvol {
-            import(disk, lvol, &disk.lvol_alias(&meta_lvol_name(&record.replica)), Some(&record.head)).await?;
+            let head = record.head.as_deref().unwrap_or_default();
+            import(disk, lvol, &disk.lvol_alias(&meta_lvol_name(&record.replica)), Some(head)).await?;
         } else if let Some(snapshot) = snapshot_of_lvol(&record.replica, &lvol.name) {
             let area = disk.lvol_alias(&meta_snapshot_lvol_name(&record.replica, &snapshot));
             import(disk, lvol, &area, None).await?;

@@ -29,8 +29,8 @@ use crate::error::AgentError;
 use crate::state::{ReplicaRecord, ReplicaSource};
 
 /// Returns whether a volume description requests checksums.
-pub(super) fn are_requested(description: &str) -> bool {
-    VolumeDescription::parse(description).spec.is_none_or(|spec| spec.checksums)
+pub(super) fn are_requested(description: Option<&str>) -> bool {
+    description.and_then(|text| VolumeDescription::parse(text).spec).is_none_or(|spec| spec.checksums)
 }
 
 /// Everything that determines the flag of the head and the reported state.
@@ -99,8 +99,9 @@ impl Owner {
     /// Returns whether all data of a new replica with this source has checksums.
     pub(super) fn starts_with_checksums(&self, source: Option<&ReplicaSource>) -> bool {
         let inherits = |source: &ReplicaSource| {
-            let report = self.context.hub.replica(&source.replica).and_then(|replica| replica.integrity);
-            source.replica.is_empty() || report.is_some_and(|report| report.checksums() == ChecksumState::Active)
+            let Some(holder) = &source.replica else { return true };
+            let report = self.context.hub.replica(holder).and_then(|replica| replica.integrity);
+            report.is_some_and(|report| report.checksums() == ChecksumState::Active)
         };
         self.checksum_table() == ChecksumTable::Present && source.is_none_or(inherits)
     }
@@ -108,15 +109,15 @@ impl Owner {
     fn checksum_inputs(&self) -> Option<Inputs> {
         let record = self.known_record().ok()?;
         // Enabling the checksums of a linked clone also affects its source, so that waits for a request.
-        let is_linked = record.source.as_ref().is_some_and(|source| !source.replica.is_empty());
-        if is_linked && record.description.is_empty() && !record.checksums_complete && !record.legacy_engine {
+        let is_linked = record.source.as_ref().is_some_and(|source| source.replica.is_some());
+        if is_linked && record.description.is_none() && !record.checksums_complete && !record.legacy_engine {
             return None;
         }
         Some(Inputs {
             opening: self.opening()?,
             head: record.lvol?,
             table: Some(self.checksum_table()).filter(|table| *table != ChecksumTable::Unknown)?,
-            is_requested: are_requested(&record.description),
+            is_requested: are_requested(record.description.as_deref()),
             legacy_engine: record.legacy_engine,
             is_complete: record.checksums_complete,
         })

@@ -16,7 +16,6 @@ mod plan;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use addax_api::description::VolumeDescription;
 use uuid::Uuid;
 
 use self::plan::{Parents, Task, Tree};
@@ -115,7 +114,7 @@ impl Owner {
     async fn choose_task(&mut self, disk: &ReadyDisk) -> Result<Option<Task>, AgentError> {
         // Unless a snapshot was copied or the volume was reverted, the lvols have the right shape by construction.
         let may_differ =
-            |record: &&ReplicaRecord| !record.copied.is_empty() || !record.head.is_empty() || record.rebase.is_some();
+            |record: &&ReplicaRecord| !record.copied.is_empty() || record.head.is_some() || record.rebase.is_some();
         let Some(record) = self.record.as_ref().filter(|record| !record.deleted).filter(may_differ) else {
             return Ok(None);
         };
@@ -123,7 +122,7 @@ impl Owner {
         if record.fallback_snapshot().is_some() || !self.merges.is_empty() {
             return Ok(None);
         }
-        let description = VolumeDescription::parse(&record.description);
+        let description = record.volume_description();
         if description.snapshots.is_empty() {
             return Ok(None);
         }
@@ -206,11 +205,9 @@ impl Owner {
 
 /// Fails while a replica that missed a revert is being rebuilt. Its head does not have the content to compare yet.
 async fn require_rebuilt(disk: &ReadyDisk, record: &ReplicaRecord) -> Result<(), AgentError> {
-    if record.head.is_empty() {
-        return Ok(());
-    }
+    let Some(served) = &record.head else { return Ok(()) };
     let Some(superblock) = read_superblock(disk, record).await? else { return Ok(()) };
-    let has_head = superblock.record.tree.head.as_ref().is_some_and(|head| head.id.to_string() == record.head);
+    let has_head = superblock.record.tree.head.as_ref().is_some_and(|head| head.id.as_str() == served.as_str());
     if has_head && !superblock.record.rebuilding.contains(&superblock.replica) {
         return Ok(());
     }

@@ -80,7 +80,9 @@ impl<'a> Tree<'a> {
         });
         let head = self.parents.get_key_value(record.data_name()).filter(|_| !record.head_unconfirmed);
         snapshots.chain(head.and_then(|(lvol, _)| {
-            self.rebase(lvol, self.proper_parent(lvol, &record.head, &record.head_parent, u64::MAX)?)
+            let id = record.head.as_deref().unwrap_or_default();
+            let parent = record.head_parent.as_deref().unwrap_or_default();
+            self.rebase(lvol, self.proper_parent(lvol, id, parent, u64::MAX)?)
         }))
     }
 
@@ -195,12 +197,12 @@ mod tests {
     impl Replica {
         /// The volume was reverted to `to`, and `later` snapshots were taken afterwards.
         fn reverted(mut self, to: u128, later: &[u128]) -> Self {
-            self.record.head = "h".to_owned();
-            self.record.head_parent = Uuid::from_u128(to).to_string();
+            self.record.head = Some("h".to_owned());
+            self.record.head_parent = Some(Uuid::from_u128(to).to_string());
             for entry in self.description.snapshots.values_mut() {
                 if later.contains(&entry.tree_version.into()) {
-                    entry.head.clone_from(&self.record.head);
-                    entry.head_parent.clone_from(&self.record.head_parent);
+                    entry.head = "h".to_owned();
+                    entry.head_parent = Uuid::from_u128(to).to_string();
                 }
             }
             self
