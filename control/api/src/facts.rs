@@ -3,7 +3,8 @@
 //! [`addax_facts`] defines the facts. `status.facts` may be behind the replicas.
 
 pub use addax_facts::{
-    Binding, ExpectedLoad, LoadProgress, Loaded, Loading, PartialRestore, Refusal, UNIT_BYTES_MIN, VolumeFacts,
+    Binding, DataState, ExpectedLoad, LoadProgress, LoadState, Loaded, Loading, PartialRestore, Refusal,
+    UNIT_BYTES_MIN, VolumeFacts,
 };
 
 use crate::{Volume, VolumeConfig};

@@ -129,6 +129,36 @@ pub struct VolumeFacts {
     pub unknown: Map<String, Value>,
 }
 
+/// The stage of a volume's data in its lifecycle, as [`VolumeFacts::data_state`] parses it from the stored fields.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DataState<'a> {
+    /// The volume has the data with which it was created.
+    Unwritten,
+    /// A restore has begun to write, so the volume holds a mixture of old and new data.
+    Restoring(&'a PartialRestore),
+    /// The volume equals a backup.
+    Restored {
+        /// Name of the backup in the store.
+        backup: &'a str,
+        /// ID of the backup.
+        id: &'a str,
+    },
+    /// A host, a load or a revert may have changed the data.
+    Modified,
+}
+
+/// The stage of an instant restore or live import. It is separate from [`DataState`], because a load remains complete
+/// through later restores and reverts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LoadState<'a> {
+    /// No load has begun.
+    NotStarted,
+    /// The volume still depends on its source.
+    Loading(&'a Loading),
+    /// The load has completed.
+    Loaded(&'a Loaded),
+}
+
 /// What the API objects say about a load that has not completed. They may be older or newer than the facts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExpectedLoad {
@@ -387,6 +417,25 @@ impl VolumeFacts {
         self.epoch == 0
     }
 
+    /// Returns the state of the volume's data.
+    pub fn data_state(&self) -> DataState<'_> {
+        match &self.partial {
+            Some(partial) => DataState::Restoring(partial),
+            None if !self.backup.is_empty() => DataState::Restored { backup: &self.backup, id: &self.backup_id },
+            None if self.sealed || !self.head.is_empty() => DataState::Modified,
+            None => DataState::Unwritten,
+        }
+    }
+
+    /// Returns the state of the volume's load.
+    pub fn load_state(&self) -> LoadState<'_> {
+        match (&self.loading, &self.loaded) {
+            (Some(loading), _) => LoadState::Loading(loading),
+            (None, Some(loaded)) => LoadState::Loaded(loaded),
+            (None, None) => LoadState::NotStarted,
+        }
+    }
+
     /// Returns the JSON form.
     pub fn to_json(&self) -> String {
         // Structs of strings and numbers always serialize.
@@ -549,7 +598,10 @@ impl VolumeFacts {
     /// # Errors
     /// [`Refusal::Partial`] while a restore is partly applied.
     pub fn check_complete(&self) -> Result<(), Refusal> {
-        self.partial.as_ref().map_or(Ok(()), |partial| Err(Refusal::Partial(partial.backup.clone())))
+        match self.data_state() {
+            DataState::Restoring(partial) => Err(Refusal::Partial(partial.backup.clone())),
+            DataState::Unwritten | DataState::Restored { .. } | DataState::Modified => Ok(()),
+        }
     }
 
     /// Checks that the replicas hold all of the volume's contents.
@@ -557,7 +609,10 @@ impl VolumeFacts {
     /// # Errors
     /// [`Refusal::Loading`] while the volume is loading.
     pub fn check_loaded(&self) -> Result<(), Refusal> {
-        if self.loading.is_some() { Err(Refusal::Loading) } else { Ok(()) }
+        match self.load_state() {
+            LoadState::Loading(_) => Err(Refusal::Loading),
+            LoadState::NotStarted | LoadState::Loaded(_) => Ok(()),
+        }
     }
 
     /// Records that a load begins, unless it has begun or completed before. This seals the volume.
@@ -566,10 +621,10 @@ impl VolumeFacts {
     /// [`Refusal::OtherSource`] if the volume is loading another source, and [`Refusal::Sealed`] if it holds other data.
     pub fn begin_load(&mut self, backup: &str, source_id: &str, size_bytes: u64) -> Result<(), Refusal> {
         let is_same = |name: &str, id: &str| name == backup && id == source_id;
-        match (&self.loading, &self.loaded) {
-            (Some(loading), _) if is_same(&loading.backup, &loading.source_id) => Ok(()),
-            (Some(_), _) => Err(Refusal::OtherSource),
-            (_, Some(loaded)) if is_same(&loaded.backup, &loaded.source_id) => Ok(()),
+        match self.load_state() {
+            LoadState::Loading(loading) if is_same(&loading.backup, &loading.source_id) => Ok(()),
+            LoadState::Loading(_) => Err(Refusal::OtherSource),
+            LoadState::Loaded(loaded) if is_same(&loaded.backup, &loaded.source_id) => Ok(()),
             _ if self.is_unwritten() => {
                 let backup = backup.to_owned();
                 self.loading =
@@ -665,12 +720,12 @@ impl VolumeFacts {
 
     /// Whether neither a host nor a restore has written to the volume.
     pub fn is_unwritten(&self) -> bool {
-        !self.sealed && self.partial.is_none() && self.backup.is_empty() && self.head.is_empty()
+        self.data_state() == DataState::Unwritten
     }
 
     /// Whether the volume equals the backup with this name and ID.
     pub fn holds(&self, backup: &str, id: &str) -> bool {
-        self.partial.is_none() && !backup.is_empty() && self.backup == backup && self.backup_id == id
+        self.data_state() == DataState::Restored { backup, id }
     }
 
     fn forget_backup(&mut self) {
@@ -777,6 +832,23 @@ mod tests {
         stale.attach_hosts(&hosts);
         assert_eq!(stale.denied_hosts, ["a"]);
         assert_eq!(stale.attached_hosts, ["b"]);
+    }
+
+    #[test]
+    fn a_load_remains_complete_while_the_data_passes_through_later_states() {
+        let mut facts = open(1);
+        assert_eq!((facts.data_state(), facts.load_state()), (DataState::Unwritten, LoadState::NotStarted));
+        facts.begin_load("b1", "id", UNIT_BYTES_MIN).unwrap();
+        assert!(matches!((facts.data_state(), facts.load_state()), (DataState::Modified, LoadState::Loading(_))));
+        facts.commit_load(std::slice::from_ref(&(0..UNIT_BYTES_MIN)), 0);
+        for backup in ["b2", "b3"] {
+            facts.begin_restore(&accepted(&format!("restore/{backup}"), 1), of_backup(backup)).unwrap();
+            assert!(matches!(facts.data_state(), DataState::Restoring(partial) if partial.backup == backup));
+            facts.finish_restore();
+            assert_eq!(facts.data_state(), DataState::Restored { backup, id: "id" });
+        }
+        facts.opened("l", 2, "reverted");
+        assert!(matches!((facts.data_state(), facts.load_state()), (DataState::Modified, LoadState::Loaded(_))));
     }
 
     #[test]

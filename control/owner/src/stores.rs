@@ -113,7 +113,7 @@ pub fn kept_facts(kept: &VolumeFacts, config: &Config) -> Result<Option<VolumeFa
 /// The parts of a Volume that can add to the facts on its replicas.
 #[derive(Clone, Debug, Default)]
 pub struct StatusFacts {
-    /// The copy of the facts.
+    /// The facts in `status.facts`.
     pub facts: Option<Box<VolumeFacts>>,
     /// The load that the Volume requests or shows, unless it has ended.
     pub load: Option<ExpectedLoad>,
@@ -123,8 +123,8 @@ pub struct StatusFacts {
 
 /// The facts in the labels of the in-sync replicas (irreversible facts, rule 30).
 ///
-/// Every in-sync replica has all facts on which an engine has acted, so the newest copy among them is current, even if
-/// some of them were rolled back. Only a forced open makes a replica in sync that has missed facts. The first engine of
+/// Every in-sync replica has all facts on which an engine has acted, so the newest version is current, even if
+/// some replicas were rolled back. Only a forced open makes a replica in sync that has missed facts. The first engine of
 /// a new lineage therefore adds the facts in the Volume's status. Facts that show an unwritten volume are compared with
 /// the Volume too, which may know of a load that they lack (ADR 73).
 #[derive(Clone, Debug)]
@@ -137,16 +137,16 @@ impl ReportedFacts {
     /// Parses the JSON that each replica reports.
     ///
     /// # Errors
-    /// Fails if a copy cannot be read, because it may be the newest one.
+    /// Fails if the facts of any replica cannot be read, because they may be the newest.
     pub fn read(reported: &[String]) -> Result<Self, Refusal> {
-        let copies = reported.iter().filter_map(|text| VolumeFacts::read(text).transpose());
-        let copies = copies.collect::<Result<Vec<_>, _>>()?;
-        let mut newest = copies.iter().max_by_key(|copy| copy.version()).cloned().unwrap_or_default();
-        // Copies of one version differ if a failed request has reached only some of the descriptions.
+        let parsed = reported.iter().filter_map(|text| VolumeFacts::read(text).transpose());
+        let parsed = parsed.collect::<Result<Vec<_>, _>>()?;
+        let mut newest = parsed.iter().max_by_key(|facts| facts.version()).cloned().unwrap_or_default();
+        // Facts with the same version differ if a failed request has reached only some of the descriptions.
         let version = newest.version();
-        let current = copies.iter().filter(|copy| copy.version() == version);
-        current.flat_map(|copy| &copy.past_requests).for_each(|request| newest.remember(request));
-        Ok(Self { newest, are_any_lost: copies.iter().any(VolumeFacts::are_lost) })
+        let current = parsed.iter().filter(|facts| facts.version() == version);
+        current.flat_map(|facts| &facts.past_requests).for_each(|request| newest.remember(request));
+        Ok(Self { newest, are_any_lost: parsed.iter().any(VolumeFacts::are_lost) })
     }
 
     /// Whether [`Self::resolve`] needs the Volume's status.

@@ -6,7 +6,7 @@
 //! *Invariants.* `status.facts` may be behind the replicas. That a volume is sealed or a request is void stays true, so
 //! any copy proves it. What the volume holds is taken only from facts that are newer than the last outcome.
 
-use addax_api::facts::{Binding, Loading, PartialRestore, Refusal, VolumeFacts};
+use addax_api::facts::{Binding, DataState, Loading, PartialRestore, Refusal, VolumeFacts};
 use addax_api::history::BackupIdentity;
 use addax_api::restore::{RestorePhase, RestoreStatus};
 use addax_plan::model::action::Severity;
@@ -44,9 +44,9 @@ impl Pass<'_, '_> {
             return true;
         }
         let Some(facts) = old.facts_after_restore() else { return false };
-        match &facts.partial {
-            Some(partial) if !self.status.incomplete => self.resume(facts, partial),
-            None if awaits_source && self.has_missed(facts) => self.accept(facts),
+        match facts.data_state() {
+            DataState::Restoring(partial) if !self.status.incomplete => self.resume(facts, partial),
+            DataState::Restored { .. } if awaits_source && self.has_missed(facts) => self.accept(facts),
             _ => return false,
         }
         true

@@ -22,7 +22,7 @@ mod tests;
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock, Mutex};
 
-use addax_api::facts::{Refusal, UNIT_BYTES_MIN, VolumeFacts};
+use addax_api::facts::{LoadState, Refusal, UNIT_BYTES_MIN, VolumeFacts};
 use addax_backup_store::Progress;
 use addax_proto::backup_v1 as pb;
 use pb::job::Task;
@@ -129,7 +129,7 @@ impl Shared {
             declarations.require_abandoned_source(volume).await.map_err(local_error)?;
         }
         let facts = self.change_load(volume, LoadChange::Abandon).await?;
-        if facts.loading.is_none() && facts.loaded.is_none() {
+        if facts.load_state() == LoadState::NotStarted {
             return Ok(pb::JobUpdate::default());
         }
         self.follow(volume, facts, None, None, report).await
@@ -149,7 +149,7 @@ impl Shared {
             let opened = origin.insert(location.open().await?);
             let begin = LoadChange::Begin { backup, source_id: opened.id.clone(), size_bytes: opened.size };
             facts = self.change_load(volume, begin).await?;
-        } else if facts.loading.is_none() && facts.loaded.is_none() {
+        } else if facts.load_state() == LoadState::NotStarted {
             return Err(local_error(Refusal::Sealed.into()));
         }
         self.follow(volume, facts, Some(location), origin, report).await

@@ -7,7 +7,7 @@
 //!
 //! *Failures.* No host is admitted until the gate is settled, which is retried with the export.
 
-use addax_api::facts::{Refusal, VolumeFacts};
+use addax_api::facts::{LoadState, Refusal, VolumeFacts};
 use addax_owner::recorder::Urgency;
 
 use super::{Open, Owner, Phase};
@@ -76,11 +76,15 @@ impl Owner {
         let Phase::Open(open) = &self.phase else { return Err(self.not_open()) };
         let client = &open.device.client;
         let mirror = &open.device.name;
-        if let Some(loading) = &self.desired.facts.loading {
-            client.addax_mirror_gate_close(mirror, loading.size_bytes).await?;
-            client.addax_mirror_gate_update(mirror, &[], &loading.loaded_ranges(), &[]).await?;
-        } else if self.desired.facts.loaded.is_some() {
-            client.open_closed_gate(mirror).await?;
+        match self.desired.facts.load_state() {
+            LoadState::NotStarted => {}
+            LoadState::Loading(loading) => {
+                client.addax_mirror_gate_close(mirror, loading.size_bytes).await?;
+                client.addax_mirror_gate_update(mirror, &[], &loading.loaded_ranges(), &[]).await?;
+            }
+            LoadState::Loaded(_) => {
+                client.open_closed_gate(mirror).await?;
+            }
         }
         Ok(())
     }
