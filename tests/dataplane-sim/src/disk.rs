@@ -114,6 +114,18 @@ impl Medium {
         Arc::clone(self.blocks.get(&lba).unwrap_or(&self.initial))
     }
 
+    /// Passes each part of a range of bytes to `put`, together with its position in the range.
+    fn read_bytes(&self, offset: u64, length: usize, mut put: impl FnMut(&[u8], usize)) {
+        let mut at = 0;
+        while at < length {
+            let position = offset + at as u64;
+            let block = self.blocks.get(&(position / BLOCK_BYTES as u64)).unwrap_or(&self.initial);
+            let rest = &block[position as usize % BLOCK_BYTES..];
+            put(&rest[..rest.len().min(length - at)], at);
+            at += rest.len();
+        }
+    }
+
     fn write(&mut self, lba: u64, block: Block) {
         self.writes += 1;
         let before = self.read(lba);
@@ -172,12 +184,12 @@ impl Medium {
                 return Status::UNRECOVERED_READ_ERROR;
             }
             IoOp::Read => {
-                let bytes = range.map(|lba| self.read(lba)).collect::<Vec<_>>().concat();
-                let mut at = 0;
+                let mut offset = io.lba * BLOCK_BYTES as u64;
                 for buf in &io.bufs {
-                    buf.copy_from(&bytes[at..at + buf.len()], 0);
-                    at += buf.len();
+                    self.read_bytes(offset, buf.len(), |part, at| buf.copy_from(part, at));
+                    offset += buf.len() as u64;
                 }
+                assert!(offset <= range.end * BLOCK_BYTES as u64, "the buffers of a read exceed its blocks");
             }
             IoOp::Write { .. } => {
                 let fails = self.fails_with(Failure::Write);
@@ -346,10 +358,7 @@ impl ReadAt for DiskImage {
     }
 
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> std::io::Result<()> {
-        let medium = self.lock();
-        let range = offset / BLOCK_BYTES as u64..(offset + buf.len() as u64).div_ceil(BLOCK_BYTES as u64);
-        let bytes = range.map(|lba| medium.read(lba)).collect::<Vec<_>>().concat();
-        buf.copy_from_slice(&bytes[offset as usize % BLOCK_BYTES..][..buf.len()]);
+        self.lock().read_bytes(offset, buf.len(), |part, at| buf[at..at + part.len()].copy_from_slice(part));
         Ok(())
     }
 }

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::RawFd;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use addax_engine::reactor::driver::Nanos;
@@ -81,9 +82,22 @@ struct Inner {
     powered_off: BTreeSet<usize>,
 }
 
+/// Every reactor polls the clock and all of its sockets in each step, so most of these polls must not need the lock.
+#[derive(Debug)]
+struct Shared {
+    inner: Mutex<Inner>,
+    now: AtomicU64,
+    /// The [`bit`]s whose sockets had nothing in flight when the clock last advanced. Later data has not arrived yet.
+    silent: AtomicU64,
+}
+
 /// The simulated network. Clones share their state.
 #[derive(Debug, Clone)]
-pub struct Network(Arc<Mutex<Inner>>);
+pub struct Network(Arc<Shared>);
+
+fn bit(fd: RawFd) -> u64 {
+    1 << (fd & 63)
+}
 
 fn pair(a: usize, b: usize) -> (usize, usize) {
     (a.min(b), a.max(b))
@@ -145,7 +159,7 @@ impl Network {
     /// Creates a network whose delays are generated from `seed`.
     #[must_use]
     pub fn new(seed: u64) -> Self {
-        Self(Arc::new(Mutex::new(Inner {
+        let inner = Mutex::new(Inner {
             now: 0,
             rng: Rng::salted(seed),
             next_fd: 0,
@@ -153,11 +167,12 @@ impl Network {
             listeners: BTreeMap::new(),
             cuts: BTreeSet::new(),
             powered_off: BTreeSet::new(),
-        })))
+        });
+        Self(Arc::new(Shared { inner, now: AtomicU64::new(0), silent: AtomicU64::new(0) }))
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the network interface for a machine's engine.
@@ -169,22 +184,42 @@ impl Network {
     /// Returns the current simulated time.
     #[must_use]
     pub fn now(&self) -> Nanos {
-        self.lock().now
+        self.0.now.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn set_now(&self, now: Nanos) {
-        self.lock().now = now;
-    }
-
-    /// Returns the time of the next network event.
-    #[must_use]
-    pub fn next_arrival(&self) -> Option<Nanos> {
-        let inner = self.lock();
-        let ends = inner.ends.values().filter(|end| inner.joined(end)).flat_map(|end| {
-            [end.inbox.front().map(|(at, _)| *at), Some(end.ready_at), end.ends_at, end.reset_at].into_iter().flatten()
-        });
-        let callers = inner.listeners.values().filter_map(|l| l.queue.front().map(|(at, _)| *at));
-        ends.chain(callers).filter(|at| *at > inner.now).min()
+    /// Advances the clock to the next network event or to `timer`, whichever is earlier. Returns false instead if both
+    /// are after `limit`.
+    pub(crate) fn advance(&self, timer: Option<Nanos>, limit: Nanos) -> bool {
+        let mut inner = self.lock();
+        let now = inner.now;
+        let mut next = timer.unwrap_or(Nanos::MAX).max(now);
+        let earlier = |next: Nanos, at: Nanos| if at > now { next.min(at) } else { next };
+        let mut open = 0;
+        let mut active = 0;
+        for (fd, end) in &inner.ends {
+            open |= bit(*fd);
+            let arrivals = [end.inbox.front().map(|(at, _)| *at), end.ends_at, end.reset_at];
+            if end.refused || end.ready_at > now || arrivals.iter().any(Option::is_some) {
+                active |= bit(*fd);
+                if inner.joined(end) {
+                    next = arrivals.into_iter().flatten().fold(earlier(next, end.ready_at), earlier);
+                }
+            }
+        }
+        for (fd, listener) in &inner.listeners {
+            open |= bit(*fd);
+            if let Some((at, _)) = listener.queue.front() {
+                active |= bit(*fd);
+                next = earlier(next, *at);
+            }
+        }
+        if next > limit {
+            return false;
+        }
+        inner.now = next;
+        self.0.now.store(next, Ordering::Relaxed);
+        self.0.silent.store(open & !active, Ordering::Relaxed);
+        true
     }
 
     /// Starts or ends a partition between two machines.
@@ -208,6 +243,7 @@ impl Network {
     pub fn reset(&self, a: usize, b: usize) {
         let mut inner = self.lock();
         let at = inner.now;
+        self.0.silent.store(0, Ordering::Relaxed);
         for end in inner.ends.values_mut().filter(|end| pair(end.machine, end.other_machine) == pair(a, b)) {
             end.reset_at = Some(at);
         }
@@ -216,6 +252,7 @@ impl Network {
     /// Closes a machine's sockets because its engine has exited or, with `power`, because it has lost power.
     pub fn ended(&self, machine: usize, power: bool) {
         let mut inner = self.lock();
+        self.0.silent.store(0, Ordering::Relaxed);
         inner.listeners.retain(|_, listener| listener.machine != machine);
         let ends: Vec<RawFd> = inner.ends.iter().filter(|(_, e)| e.machine == machine).map(|(fd, _)| *fd).collect();
         ends.into_iter().for_each(|fd| inner.close(fd, power, true));
@@ -238,8 +275,12 @@ impl Network {
         }
     }
 
+    fn is_silent(&self, fd: RawFd) -> bool {
+        self.0.silent.load(Ordering::Relaxed) & bit(fd) != 0
+    }
+
     pub(crate) fn readable(&self, fd: RawFd) -> bool {
-        self.lock().readable(fd)
+        !self.is_silent(fd) && self.lock().readable(fd)
     }
 
     pub(crate) fn writable(&self, fd: RawFd) -> bool {
@@ -344,6 +385,9 @@ struct Stream {
 
 impl Stream {
     fn take(&self, mut put: impl FnMut(&[u8]) -> usize) -> io::Result<usize> {
+        if self.network.is_silent(self.fd) {
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
         let mut inner = self.network.lock();
         let end = inner.ends.get(&self.fd).ok_or(io::ErrorKind::ConnectionReset)?;
         if inner.is_reset(end) {
@@ -397,7 +441,7 @@ impl net::Stream for Stream {
         }
         let free_window = inner.free_window(end);
         let other = end.other;
-        let mut bytes = Vec::new();
+        let mut bytes = Vec::with_capacity(pieces.iter().map(Piece::len).sum());
         for piece in pieces {
             match piece {
                 Piece::Bytes(part) => bytes.extend_from_slice(part),

@@ -360,7 +360,7 @@ impl Fleet {
                     idle = 0;
                     due = None;
                 }
-                due = [due, next].into_iter().flatten().min();
+                due = next.map(|next| next.min(due.unwrap_or(next))).or(due);
             }
             idle += 1;
             if idle == count {
@@ -386,10 +386,8 @@ impl Fleet {
             if done() {
                 return Ok(());
             }
-            let next = [due, self.site.network.next_arrival()].into_iter().flatten().min();
-            match next {
-                Some(next) if next <= limit => self.site.network.set_now(next.max(self.site.network.now())),
-                _ => return Err(format!("not done after {} s", limit / NANOS_PER_S)),
+            if !self.site.network.advance(due, limit) {
+                return Err(format!("not done after {} s", limit / NANOS_PER_S));
             }
         }
     }
