@@ -28,14 +28,14 @@ use addax_api::replica::{
     ReplicaSource, SnapshotCopy, SnapshotProgress,
 };
 use addax_api::volume::{Rollback, VolumeState};
-use addax_api::{DesiredState, InstanceState, Replica, ResourceExt, Volume};
+use addax_api::{DesiredState, InstanceState, Replica, Volume};
 use jiff::Timestamp;
 
 use crate::model::action::{Action, AgentCall, CallTarget, DeleteBy, Severity};
 use crate::model::observed::{AgentReplica, AgentView, Observed, Tabled};
 use crate::model::patch;
 use crate::model::predicates::record_names;
-use crate::model::predicates::{held, is_purging, removal_obstacle};
+use crate::model::predicates::{held, is_orphaning, is_purging, owns, removal_obstacle};
 use crate::{chain, description, health, image, loss, snapshot, source};
 
 /// Delay in seconds before a failed replica is restarted.
@@ -242,9 +242,11 @@ impl Pass<'_> {
         Some(patch::event(self.volume()?, Severity::Warning, "ReplicaRolledBack", message))
     }
 
-    /// Whether the volume was deleted with `--cascade=orphan`, which removes the owner references of its replicas.
+    /// Whether the volume is being deleted without the replica's data. `--cascade=orphan` removes only the owner
+    /// references that have the Volume's UID, so no other reference permits erasing the data.
     fn is_spared(&self) -> bool {
-        self.volume().is_some_and(Volume::is_being_erased) && self.replica.owner_references().is_empty()
+        self.volume()
+            .is_some_and(|volume| volume.is_being_erased() && (is_orphaning(volume) || !owns(volume, self.replica)))
     }
 
     /// The error with which the agent rejected the copy of a snapshot that the replica still lacks.
@@ -454,7 +456,10 @@ impl Pass<'_> {
         }
         let seen = self.agent().and_then(|agent| agent.replicas.get(self.name));
         let unrecorded = volume.status.as_ref().is_none_or(|status| status.config.is_none());
-        if unrecorded && !is_permanently_deleting(volume) && seen.is_some_and(|replica| !replica.fresh) {
+        // An agent does not list a restored replica until it has loaded the disk.
+        let was_fresh = self.replica.status.as_ref().is_some_and(|status| status.fresh == Some(true));
+        let is_unused = seen.map_or(was_fresh || owns(volume, self.replica), |seen| seen.fresh);
+        if unrecorded && !is_permanently_deleting(volume) && !is_unused {
             // Only an operator can decide whether the data is needed (deletion, rule 22), and a recovery finds the
             // replica only through its object.
             let name = &self.replica.spec.volume_name;
@@ -693,6 +698,31 @@ mod tests {
             .with(volume("v").in_sync(&["a"]).state(VolumeState::Deleting))
             .with(replica("a", "v").on("n1", "d").deleting());
         assert_eq!(calls(&plan(&seen, "a", at(0))), [delete()]);
+    }
+
+    #[test]
+    fn rule_22_a_deleted_volume_erases_only_the_replicas_that_it_owns() {
+        for (uid, finalizer, erases) in [("uid-v", None, true), ("new", None, false), ("uid-v", Some("orphan"), false)]
+        {
+            let mut seen = seen()
+                .with(volume("v").state(VolumeState::Deleting).deleting())
+                .with(replica("a", "v").on("n1", "d").deleting());
+            seen.edit::<Volume>("v", |volume| {
+                volume.metadata.uid = Some(uid.to_owned());
+                volume.metadata.finalizers.get_or_insert_default().extend(finalizer.map(str::to_owned));
+            });
+            let actions = plan(&seen, "a", at(0));
+            assert_eq!(calls(&actions).contains(&delete()), erases);
+            assert!(seen.apply(&actions).replicas.is_empty());
+        }
+    }
+
+    #[test]
+    fn rule_22_a_restored_replica_is_not_deleted_before_its_disk_is_loaded() {
+        let seen = seen().with(volume("v")).with(replica("a", "v").on("n1", "d").of_an_earlier_volume().deleting());
+        let actions = plan(&seen, "a", at(0));
+        assert_eq!(condition_reason(&actions), "NoMembershipRecord");
+        assert!(!calls(&actions).contains(&delete()));
     }
 
     #[test]

@@ -13,6 +13,17 @@ use addax_api::{ConditionStatus, InstanceState, Replica, ResourceExt, Volume, Vo
 /// The finalizer with which Kubernetes marks a foreground cascading deletion.
 pub(crate) const FINALIZER_FOREGROUND: &str = "foregroundDeletion";
 
+/// Whether the volume was deleted with orphan propagation, and the garbage collector has yet to release its dependents.
+pub(crate) fn is_orphaning(volume: &Volume) -> bool {
+    volume.finalizers().iter().any(|finalizer| finalizer == "orphan")
+}
+
+/// Whether this Volume object owns the replica. A restored Replica may refer to an earlier object of the same name.
+pub(crate) fn owns(volume: &Volume, replica: &Replica) -> bool {
+    let uid = volume.uid().unwrap_or_default();
+    replica.owner_references().iter().any(|owner| !uid.is_empty() && owner.uid == uid)
+}
+
 /// The current state of a replica.
 pub(crate) fn state_of(replica: &Replica) -> InstanceState {
     replica.status.as_ref().map_or(InstanceState::Stopped, |status| status.current_state)

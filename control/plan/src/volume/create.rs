@@ -18,7 +18,7 @@ use super::{Pass, clone};
 use crate::model::action::Action;
 use crate::model::observed::Tabled;
 use crate::model::patch;
-use crate::model::predicates::state_of;
+use crate::model::predicates::{owns, state_of};
 use crate::scheduler::Place;
 use crate::{health, source};
 
@@ -70,7 +70,7 @@ fn can_use_image(pass: &mut Pass<'_>) -> bool {
             let is_foreign = |replica: &&Replica| !replica.is_deleting() && source::first(replica) != Some(uuid);
             let Some(foreign) = observed.replicas.of_volume(pass.name).find(is_foreign) else { return true };
             // Any other replica may hold data (missing record, rule 21).
-            if is_fresh(foreign) == Some(true) || is_created_by(pass, foreign) {
+            if is_fresh(foreign) == Some(true) || owns(pass.old, foreign) {
                 pass.delete_replica(&foreign.name_any());
             }
             format!("{} is not a clone of the backing image, and is replaced if it is unused", health::named(foreign))
@@ -152,16 +152,10 @@ fn is_doomed(pass: &Pass<'_>, replica: &Replica) -> bool {
     if !pass.is_node_up(&replica.spec.node_id) {
         // A replica that this volume did not create (the objects were recreated) may hold data, so wait for its node to
         // return and report (missing record, rule 21).
-        return is_fresh(replica) == Some(true) || is_created_by(pass, replica);
+        return is_fresh(replica) == Some(true) || owns(pass.old, replica);
     }
     // A new replica on the same disk would find the same corruption, so this one stays as a marker (see `clone`).
     source::corruption(replica).is_none() && abandon_at(replica).is_some_and(|due| due <= pass.now)
-}
-
-/// Whether the replica was created for this Volume object rather than for an earlier one of the same name.
-fn is_created_by(pass: &Pass<'_>, replica: &Replica) -> bool {
-    let uid = pass.old.uid().unwrap_or_default();
-    replica.owner_references().iter().any(|owner| !uid.is_empty() && owner.uid == uid)
 }
 
 /// The time at which a failed replica is abandoned.

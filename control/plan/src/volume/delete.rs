@@ -18,7 +18,7 @@ use crate::injected::Bug;
 use crate::model::action::Action;
 use crate::model::observed::Tabled;
 use crate::model::patch;
-use crate::model::predicates::{FINALIZER_FOREGROUND, attachment_obstacle, is_eligible};
+use crate::model::predicates::{FINALIZER_FOREGROUND, attachment_obstacle, is_eligible, is_orphaning, owns};
 
 /// Time in seconds after which a pending foreground deletion becomes a background deletion. Admission rejects the garbage
 /// collector's requests only until then, so its first requests must have been answered.
@@ -76,11 +76,10 @@ fn host_ticket<'a>(pass: &Pass<'a>) -> Option<(&'a String, &'a Ticket)> {
     tickets.find(|(_, ticket)| ticket.type_.is_for_hosts() && (!is_confirmed || is_eligible(pass.old, ticket)))
 }
 
-/// Whether the deletion leaves all data on the disks: the volume is still being adopted, or was deleted with orphan propagation.
+/// Whether the deletion leaves all data on the disks: the volume is still being adopted, or owns none of its replicas.
 fn erases_nothing(pass: &Pass<'_>) -> bool {
     let knows_replicas = !pass.replicas.is_empty() || pass.config().is_none();
-    pass.old.is_adopting()
-        || (knows_replicas && pass.replicas.values().all(|replica| replica.owner_references().is_empty()))
+    pass.old.is_adopting() || (knows_replicas && pass.replicas.values().all(|replica| !owns(pass.old, replica)))
 }
 
 /// Reports the pending deletion, and stops the garbage collector from deleting the objects that the volume needs.
@@ -118,7 +117,7 @@ fn detaching(pass: &Pass<'_>) -> String {
 fn erase(pass: &mut Pass<'_>) {
     // The volume is being deleted with orphan propagation. Wait until the garbage collector has removed the replicas'
     // owner references, because a replica without one keeps its data.
-    if pass.old.finalizers().iter().any(|finalizer| finalizer == "orphan") {
+    if is_orphaning(pass.old) {
         return;
     }
     let mut left = Vec::new();

@@ -567,3 +567,11 @@ fn rule_29_a_volume_that_is_recreated_from_its_manifest_keeps_the_uuid_of_its_re
     assert_eq!(uuid_with(["old", "", "old"]), "old");
     assert_eq!(uuid_with(["old", "other", "old"]), uuid_with(["", "", ""]), "the replicas of two volumes");
 }
+
+#[test]
+fn the_deletion_of_a_volume_that_does_not_own_its_restored_replicas_needs_no_confirmation() {
+    let mut seen = nodes().with(volume("v").deleting()).with(replica("a", "v").on("n1", "d").running().fresh(false));
+    assert!(status(&step(seen.clone(), 0).1).in_use);
+    seen.edit::<Volume>("v", |volume| volume.metadata.uid = Some("new".to_owned()));
+    assert_eq!(status(&step(seen, 0).1).state, VolumeState::Deleting);
+}
