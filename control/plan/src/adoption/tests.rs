@@ -477,3 +477,30 @@ fn rule_37_a_faulted_volume_is_forced_open_from_its_orphan() {
     complete(&mut seen, &recovery(&calls).id, RecoveryAction::ForceOpen, |config| config.in_sync = vec![ALL[0].into()]);
     assert!(seen.snapshots.get("s").unwrap().status.as_ref().unwrap().replicas.contains_key(ALL[0]));
 }
+
+#[test]
+fn rule_21_a_restored_volume_does_not_start_empty_beside_its_orphans() {
+    let mut lost = cluster(3);
+    disaster(&mut lost, &[]);
+    for (uid, generation, epoch, is_held) in [
+        ("uid-v", "0", None, true),
+        ("new", "0", None, false),
+        ("new", "1", None, true),
+        ("new", "1", Some(0), true),
+        ("new", "1", Some(1), false),
+    ] {
+        let mut seen = lost.clone().with(volume("v").in_sync(&["a"])).with(setting("recovery-generation", generation));
+        seen.edit::<Volume>("v", |volume| {
+            volume.metadata.uid = Some(uid.to_owned());
+            match epoch {
+                Some(epoch) => volume.status.as_mut().unwrap().config.as_mut().unwrap().epoch = epoch,
+                None => volume.status = None,
+            }
+        });
+        let seen = seen.apply(&crate::volume::plan(&seen, "v", at(0)));
+        assert_eq!(status(&seen).conditions.iter().any(|found| found.reason == "ExistingData"), is_held);
+        if is_held {
+            assert!(seen.replicas.is_empty() && hold(&seen).contains("`addax volume adopt v`"));
+        }
+    }
+}

@@ -9,6 +9,7 @@
 //! | Hold | Cause | Ends when |
 //! |---|---|---|
 //! | `RecordMissing` | there is no record, but a replica has been used | an operator recovers the record (rule 21) |
+//! | `ExistingData` | the volume is unused, but the disks may hold its data | that data is adopted or ruled out |
 //! | `ClusterRestored` | the `recovery-generation` setting was raised | all replicas are checked or declared lost |
 //! | `StaleRecord` | an engine found a replica with newer metadata than the record | as above |
 //!
@@ -25,15 +26,20 @@ use addax_api::volume::{
     CONDITION_ENGINE_READY, CONDITION_INITIALIZED, CONDITION_REBUILDING, CONDITION_RECOVERY_HOLD, Robustness,
     VolumeState,
 };
-use addax_api::{Replica, ReplicaAddress, Time, condition};
+use addax_api::{NAMESPACE, Node, Orphan, Replica, ReplicaAddress, Time, condition};
 
+use super::create::is_fresh;
 use super::{Pass, attach};
+use crate::health;
 use crate::model::action::{Action, AgentCall, CallTarget, Recovery, Severity};
 use crate::model::observed::{CallFailure, Tabled};
 use crate::model::patch;
+use crate::model::predicates::owns;
 
 /// Interval in seconds at which to check again for this node's agent.
 const AGENT_POLL_SECONDS: i64 = 1;
+/// Interval in seconds at which to check again whether the disks may hold the data of an unused volume.
+const EXISTING_DATA_POLL_SECONDS: i64 = 5;
 
 /// Whether the reconcile continues after the recovery step.
 #[derive(Debug, PartialEq, Eq)]
@@ -48,6 +54,7 @@ pub(super) enum Flow {
 #[derive(Debug, PartialEq, Eq)]
 enum Hold {
     Missing(Vec<String>),
+    ExistingData(String),
     Restored,
     Stale,
 }
@@ -159,7 +166,7 @@ fn check(pass: &Pass<'_>, request: &RecoveryRequest) -> Result<(), String> {
 }
 
 pub(super) fn recovery(pass: &Pass<'_>, request: &RecoveryRequest) -> Recovery {
-    let rolled_back = pass.replicas.iter().filter(|(_, replica)| crate::health::is_rolled_back(pass.observed, replica));
+    let rolled_back = pass.replicas.iter().filter(|(_, replica)| health::is_rolled_back(pass.observed, replica));
     Recovery {
         volume: pass.name.to_owned(),
         id: request.id.clone(),
@@ -282,11 +289,17 @@ fn purge(pass: &mut Pass<'_>) {
 
 fn hold(pass: &mut Pass<'_>) -> Option<Hold> {
     if pass.config().is_none() {
-        let fresh = |replica: &Replica| replica.status.as_ref().and_then(|status| status.fresh);
-        let used = pass.replicas.iter().filter(|(_, replica)| fresh(replica) == Some(false));
+        let used = pass.replicas.iter().filter(|(_, replica)| is_fresh(replica) == Some(false));
         let used: Vec<String> = used.map(|(name, _)| name.clone()).collect();
-        return (!used.is_empty()).then_some(Hold::Missing(used));
+        if !used.is_empty() {
+            return Some(Hold::Missing(used));
+        }
     }
+    if let Some(why) = orphaned_data(pass).or_else(|| unread_data(pass)) {
+        pass.actions.push(Action::RequeueAt(patch::after(pass.now, EXISTING_DATA_POLL_SECONDS)));
+        return Some(Hold::ExistingData(why));
+    }
+    pass.config()?;
     let found_stale = pass.engine.and_then(|engine| engine.status.as_ref()).is_some_and(|status| status.stale_record);
     let generation = pass.settings.recovery_generation;
     let status = pass.status();
@@ -295,6 +308,61 @@ fn hold(pass: &mut Pass<'_>) -> Option<Hold> {
         true => Some(Hold::Restored),
         false => status.stale_record.then_some(Hold::Stale),
     }
+}
+
+/// Describes an orphan that may hold the data of a volume which no engine has opened. A Volume that was restored without
+/// its status cannot be told from a new one, so in a restored cluster the orphans of any volume of this name count.
+fn orphaned_data(pass: &Pass<'_>) -> Option<String> {
+    let is_recorded = pass.config().is_some();
+    let is_unused = pass.config().is_none_or(|config| config.epoch == 0)
+        && pass.replicas.values().all(|replica| is_fresh(replica) != Some(false));
+    if !is_unused || pass.old.spec.adoption.is_some() {
+        return None;
+    }
+    let is_restored = pass.settings.recovery_generation > 0;
+    let may_hold_data = |orphan: &Orphan| {
+        let status = orphan.status.as_ref();
+        match status.and_then(|status| status.label.as_ref()) {
+            Some(label) if label.epoch == 0 => false,
+            // A record is checked against the volume's own replicas by the other holds.
+            Some(label) if label.volume_uuid == pass.old.uuid() => !is_recorded,
+            Some(_) => is_restored,
+            None => is_restored && !is_recorded && status.is_none_or(|status| status.conditions.is_empty()),
+        }
+    };
+    let name = pass.name;
+    let orphans = pass.observed.orphans.of_volume(name).filter(|orphan| may_hold_data(orphan));
+    let orphan = orphans.map(|orphan| orphan.reference().name).find(|orphan| !pass.replicas.contains_key(orphan))?;
+    Some(format!(
+        "orphan {orphan} may hold its data; run `kubectl -n {NAMESPACE} delete volumes.addax.io {name} \
+         --cascade=orphan`, and then `addax volume adopt {name}`; for a new volume, choose another name"
+    ))
+}
+
+/// Describes a restored replica or node that has not reported whether it holds data of a volume without a record.
+fn unread_data(pass: &Pass<'_>) -> Option<String> {
+    if pass.config().is_some() {
+        return None;
+    }
+    // The garbage collector deletes a Replica that was restored with its old owner reference.
+    let is_unread =
+        |replica: &&Replica| replica.is_deleting() && is_fresh(replica).is_none() && !owns(pass.old, replica);
+    if let Some(replica) = pass.replicas.values().find(is_unread) {
+        let node = replica.spec.node_id.as_str();
+        let remedy = if pass.is_node_up(node) { health::fix_on_node(node) } else { health::revive_node(node) };
+        return Some(format!("{} has not started and may hold its data; {remedy}", health::named(replica)));
+    }
+    if pass.settings.recovery_generation == 0 {
+        return None;
+    }
+    let is_unreported = |node: &&Node| {
+        !node.spec.disks.is_empty() && node.status.as_ref().is_none_or(|status| status.agent_address.is_empty())
+    };
+    let node = pass.observed.nodes.iter().find(is_unreported)?.reference().name;
+    Some(format!(
+        "node {node} has not reported since the restore and may hold its data; {}",
+        health::revive_node(&node)
+    ))
 }
 
 /// The ID of the automatic recovery that ends this hold.
@@ -357,6 +425,7 @@ fn report_hold(pass: &mut Pass<'_>, hold: Option<&Hold>) {
                 were(used)
             ),
         ),
+        Hold::ExistingData(why) => ("ExistingData", format!("the volume is not started as a new one, because {why}")),
         Hold::Restored => ("ClusterRestored", format!("the cluster was restored from a backup: {compared}")),
         Hold::Stale => ("StaleRecord", format!("a replica has newer metadata than the membership record: {compared}")),
     };
@@ -364,7 +433,7 @@ fn report_hold(pass: &mut Pass<'_>, hold: Option<&Hold>) {
     pass.status().robustness = Robustness::Unknown;
     // The message of the `Rebuilding` condition was derived from a membership record that may be stale.
     condition::remove(&mut pass.status().conditions, CONDITION_REBUILDING);
-    if matches!(hold, Hold::Missing(_)) {
+    if pass.config().is_none() {
         pass.set_condition(CONDITION_INITIALIZED, false, reason, &message);
     }
 }

@@ -575,3 +575,17 @@ fn the_deletion_of_a_volume_that_does_not_own_its_restored_replicas_needs_no_con
     seen.edit::<Volume>("v", |volume| volume.metadata.uid = Some("new".to_owned()));
     assert_eq!(status(&step(seen, 0).1).state, VolumeState::Deleting);
 }
+
+#[test]
+fn rule_21_a_restored_volume_waits_for_the_replicas_and_nodes_that_have_not_reported() {
+    let late = nodes().with(volume("v").replicas(1)).with(node("n2").disk("d", GIB).dead());
+    let collected = late.clone().with(replica("a", "v").on("n2", "d").of_an_earlier_volume().deleting());
+    let mut restored = late.with(setting("recovery-generation", "1"));
+    assert_eq!(created(&step(restored.clone(), 0).0).len(), 1);
+    restored.edit::<addax_api::Node>("n2", |node| node.status = None);
+    for seen in [collected, restored] {
+        let (actions, after) = step(seen, 0);
+        assert!(created(&actions).is_empty());
+        assert!(message(&after, CONDITION_INITIALIZED).contains("start node n2"));
+    }
+}
