@@ -101,9 +101,12 @@ pub(super) fn awaits_orphan(pass: &mut Pass<'_>) -> bool {
 /// One step of the adoption of a volume that has no membership record yet.
 pub(super) fn step(pass: &mut Pass<'_>) {
     recovery::emit_events(pass);
+    // An Engine exists if the objects of an adopted volume were restored without their status.
+    recovery::keep_closed(pass);
     let request = recovery::unanswered(pass);
     let outcome = match request.as_ref().map(|request| check(pass, request)) {
         Some(Err(why)) => Err(Stop::Rejected(why)),
+        _ if pass.engine.is_some() => Err(Stop::Waiting("stopping the volume's engine".to_owned())),
         _ => advance(pass, request.as_ref()),
     };
     let (reason, message) = match (outcome, &request) {

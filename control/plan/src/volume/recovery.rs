@@ -446,7 +446,7 @@ fn were(used: &[String]) -> String {
 }
 
 /// Keeps the volume closed during a hold: an existing engine is stopped, and none is created.
-fn keep_closed(pass: &mut Pass<'_>) {
+pub(super) fn keep_closed(pass: &mut Pass<'_>) {
     if let Some(engine) = pass.engine {
         return attach::detach(pass, engine);
     }

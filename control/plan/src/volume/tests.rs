@@ -589,3 +589,13 @@ fn rule_21_a_restored_volume_waits_for_the_replicas_and_nodes_that_have_not_repo
         assert!(message(&after, CONDITION_INITIALIZED).contains("start node n2"));
     }
 }
+
+#[test]
+fn an_adoption_removes_a_restored_engine() {
+    let restored = volume("v").wanted_on("n1").change(|spec| spec.adoption = Some(Default::default()));
+    let (_, seen) = step(nodes().with(restored).with(engine("v").on("n1")), 0);
+    let (actions, mut seen) = step(seen, 1);
+    assert_eq!(deleted(&actions), [addax_api::name::engine_name("v")]);
+    seen.engines = Default::default();
+    assert_eq!(status(&step(seen, 2).1).state, VolumeState::Creating);
+}
