@@ -93,6 +93,22 @@ securityContext:
 {{- end }}
 {{- end }}
 
+{{/*
+Egress to the agents. After a change of ports.agent, a pod listens on its former port until it is replaced. The default
+port is always included, because `helm template` cannot look up pods.
+*/}}
+{{- define "addax.agentEgress" -}}
+{{- $ports := list 7450 (int .Values.ports.agent) }}
+{{- range (lookup "v1" "Pod" "addax-system" "").items }}
+{{- if eq (dig "spec" "serviceAccountName" "" .) "addax-agent" }}
+{{- range .spec.containers }}
+{{- $ports = append $ports (dig "readinessProbe" "tcpSocket" "port" 0 . | int) }}
+{{- end }}
+{{- end }}
+{{- end -}}
+[{ ports: [{ port: {{ without $ports 0 | uniq | sortAlpha | join " }, { port: " }} }] }]
+{{- end }}
+
 {{/* Arguments common to the manager and the agent. */}}
 {{- define "addax.nodeArgs" -}}
 - --node=$(NODE_NAME)

@@ -31,7 +31,7 @@ spec:
   {{- with .metricsFrom }}
   ingress: [{ ports: [{ port: metrics }], from: {{ toJson . }} }]
   {{- end }}
-  egress: [{ ports: [{ port: {{ $.Values.ports.agent }} }] }]
+  egress: {{ include "addax.agentEgress" $ }}
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -40,7 +40,7 @@ spec:
   podSelector: { matchLabels: { app.kubernetes.io/name: addax-cluster-controller } }
   policyTypes: [Ingress, Egress]
   # The backup controller runs its jobs on the agents.
-  egress: [{ ports: [{ port: {{ $.Values.ports.agent }} }] }]
+  egress: {{ include "addax.agentEgress" $ }}
   # No selector can match the API server or the pods on the host network.
   ingress: [{ ports: [{ port: credentials }, { port: webhook }] }]
 {{- end }}

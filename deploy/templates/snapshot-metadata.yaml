@@ -24,7 +24,7 @@ spec:
   policyTypes: [Ingress, Egress]
   # Clients authenticate with tokens.
   ingress: [{ ports: [{ port: metadata }] }]
-  egress: [{ ports: [{ port: {{ $.Values.ports.agent }} }] }]
+  egress: {{ include "addax.agentEgress" $ }}
 {{- end }}
 {{- end }}
 {{- end }}

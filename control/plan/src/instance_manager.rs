@@ -51,7 +51,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     }
     if node == observed.this_node.name {
         // The address is known locally, and it must be in the status before the event stream can be opened.
-        status.address = observed.this_node.agent_address.clone();
+        status.address = observed.own_agent_address();
     }
     let mut actions = patch::patches(old, &new);
     actions.extend(stop_old_engines(observed, node, now));

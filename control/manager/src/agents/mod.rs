@@ -3,6 +3,9 @@
 //! *Invariant.* A stream is held for an InstanceManager exactly while this manager owns it and its own lease is valid.
 //! When ownership is lost, the stream is closed and the agent's view is removed from the cache.
 //!
+//! After a change of the agent's port, the manager tries the configured and the former address of its own agent. Calls go
+//! to the address that last delivered a stream.
+//!
 //! *Failures.* Calls have deadlines. A failed call is recorded in the view, where plans can see it.
 
 mod call;
@@ -47,8 +50,16 @@ pub(crate) struct Agents {
 #[derive(Debug)]
 struct Open {
     address: String,
-    channel: Channel,
+    /// The channel to `address`, followed by the one to the agent's former address if it has one.
+    routes: Vec<Route>,
     stream: JoinHandle<()>,
+}
+
+/// An address at which an agent may listen.
+#[derive(Clone, Debug)]
+struct Route {
+    address: String,
+    channel: Channel,
 }
 
 impl Drop for Open {
@@ -107,21 +118,24 @@ impl Agents {
             let _ = (&mut open.stream).await;
             self.store.agent_left(&node);
         }
+        let this_node = self.store.read(|observed| observed.this_node.name.clone());
+        let former = self.store.read(Observed::former_agent_address);
         let mut open = self.lock();
         for (node, address) in wanted {
             if open.contains_key(node) {
                 continue;
             }
-            let channel = match self.endpoint(node, address) {
-                Ok(endpoint) => identified(endpoint.connect_lazy()),
-                Err(error) => {
-                    tracing::error!(node, address, %error, "the agent's address is invalid");
-                    continue;
+            let mut routes = Vec::new();
+            for address in std::iter::once(address).chain(former.as_ref().filter(|_| *node == this_node)) {
+                match self.endpoint(node, address) {
+                    Ok(endpoint) => {
+                        routes.push(Route { address: address.clone(), channel: identified(endpoint.connect_lazy()) });
+                    }
+                    Err(error) => tracing::error!(node, address, %error, "the agent's address is invalid"),
                 }
-            };
-            let follow = stream::follow(self.store.clone(), node.clone(), address.clone(), channel.clone());
-            let stream = tokio::spawn(follow);
-            open.insert(node.clone(), Open { address: address.clone(), channel, stream });
+            }
+            let stream = tokio::spawn(stream::follow(self.store.clone(), node.clone(), routes.clone()));
+            open.insert(node.clone(), Open { address: address.clone(), routes, stream });
         }
     }
 
@@ -162,9 +176,11 @@ impl Agents {
     }
 
     fn channel(&self, node: &str) -> Result<Channel, CallError> {
+        let used = self.store.read(|observed| observed.agents.get(node).map(|agent| agent.address.clone()));
         self.lock()
             .get(node)
-            .map(|open| open.channel.clone())
+            .and_then(|open| open.routes.iter().find(|route| used.as_ref().is_none_or(|used| *used == route.address)))
+            .map(|route| route.channel.clone())
             .ok_or_else(|| CallError::NotConnected { node: node.to_owned() })
     }
 

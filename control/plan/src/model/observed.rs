@@ -11,6 +11,7 @@
 //! `stopped`, and a node without a lease is dead.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use addax_api::ResourceExt;
@@ -537,6 +538,23 @@ impl Observed {
     pub fn agent_address(&self, node: &str) -> Option<&str> {
         let status = self.nodes.get(node)?.status.as_ref()?;
         Some(status.agent_address.as_str()).filter(|address| !address.is_empty())
+    }
+
+    /// The address of this node's agent with its last published port, if another port is configured now. The agent
+    /// listens there until it is restarted, which may happen long after the restart of the manager.
+    pub fn former_agent_address(&self) -> Option<String> {
+        let status = self.instance_managers.get(&self.this_node.name)?.status.as_ref()?;
+        let port = status.address.parse::<SocketAddr>().ok()?.port();
+        let configured = self.this_node.agent_address.parse::<SocketAddr>().ok()?;
+        (port != configured.port()).then(|| SocketAddr::new(configured.ip(), port).to_string())
+    }
+
+    /// The address to publish for this node's agent. Its port changes only after the agent has responded on the new one.
+    pub fn own_agent_address(&self) -> String {
+        match self.agent(&self.this_node.name) {
+            Some(agent) => agent.address.clone(),
+            None => self.former_agent_address().unwrap_or_else(|| self.this_node.agent_address.clone()),
+        }
     }
 
     /// The effective settings.

@@ -63,7 +63,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     let mut next_hold_back_change = None;
     if name == observed.this_node.name {
         next_hold_back_change = crate::failover::hold_back::track_peers(observed, &mut status.flapping_peers, now);
-        status.agent_address = observed.this_node.agent_address.clone();
+        status.agent_address = observed.own_agent_address();
         status.metrics_address = observed.this_node.metrics_address.clone();
         status.witness = observed.this_node.is_witness && new.spec.disks.is_empty();
         status.version = env!("CARGO_PKG_VERSION").to_owned();

@@ -43,7 +43,7 @@ pub struct Cluster {
     pub managers: BTreeMap<&'static str, RunningManager>,
     pub fleet: Fleet,
     pub link: Link,
-    agents: BTreeMap<&'static str, String>,
+    pub agents: BTreeMap<&'static str, String>,
     tls: AgentTls,
     objects: Objects,
     real: Option<RealApi>,

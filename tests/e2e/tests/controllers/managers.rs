@@ -2,6 +2,8 @@
 
 use crate::cluster::*;
 use control_sim::link::FaultMode;
+use tokio::net::{TcpSocket, TcpStream};
+use tokio::runtime::Runtime;
 
 fn short_leases(c: &Cluster) {
     c.set("node-lease-duration-seconds", "5");
@@ -75,6 +77,61 @@ fn a_manager_that_ends_in_order_is_followed_at_once(c: &mut Cluster) {
     c.bring("n1");
     c.snapshot("s");
     assert_eq!((c.calls("start_engine"), c.calls("stop_engine")), (1, 0));
+}
+
+/// Reserves an address that refuses connections.
+fn reserve_address() -> (TcpSocket, String) {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let address = socket.local_addr().unwrap().to_string();
+    (socket, address)
+}
+
+/// Forwards the connections of `socket` to `target` until the returned runtime is dropped.
+fn forward(socket: TcpSocket, target: String) -> Runtime {
+    let runtime = Runtime::new().unwrap();
+    let listener = runtime.block_on(async move { socket.listen(16).unwrap() });
+    runtime.spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            let mut server = TcpStream::connect(target.as_str()).await.unwrap();
+            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut server).await });
+        }
+    });
+    runtime
+}
+
+fn a_manager_uses_the_former_port_until_its_agent_has_moved(c: &mut Cluster) {
+    let restart = |c: &mut Cluster, address: &str| {
+        c.managers.remove("n1").unwrap().stop().unwrap();
+        c.agents.insert("n1", address.to_owned());
+        c.bring("n1");
+    };
+    let publishes = |c: &Cluster, address: &str| {
+        c.status("nodes/n1", json!({ "agentAddress": address }));
+        c.status("instancemanagers/n1", json!({"address": address, "currentState": "running"}));
+    };
+    let agent = c.agents["n1"].clone();
+    let other_agent = c.agents["n2"].clone();
+    let (old_socket, old) = reserve_address();
+    let (new_socket, new) = reserve_address();
+    let old_port = forward(old_socket, agent.clone());
+    restart(c, &old);
+    publishes(c, &old);
+    c.serve("12");
+
+    // A snapshot needs calls to the agent of n1.
+    for (configured, snapshot) in [(&other_agent, "s1"), (&new, "s2")] {
+        restart(c, configured);
+        c.snapshot(snapshot);
+        publishes(c, &old);
+    }
+    let _new_port = forward(new_socket, agent.clone());
+    drop(old_port);
+    publishes(c, &new);
+    c.snapshot("s3");
+
+    restart(c, &agent);
+    publishes(c, &agent);
 }
 
 fn the_death_of_a_manager_leaves_its_engines_alone(c: &mut Cluster) {
@@ -167,6 +224,7 @@ fn an_api_server_that_was_away_for_longer_than_a_lease_changes_nothing(c: &mut C
 
 scenarios![
     every_node_tells_of_itself_and_its_agent,
+    a_manager_uses_the_former_port_until_its_agent_has_moved,
     objects_of_a_node_that_lives_are_made_again,
     ownership_follows_the_attachment,
     one_successor_takes_over_and_gives_back,

@@ -64,6 +64,18 @@ fn an_installation_fails_if_pod_security_would_reject_the_agents() {
     site.helm("install addax ./deploy --set podSecurityCheck=false");
 }
 
+#[test]
+fn network_policies_allow_the_former_port_of_an_agent() {
+    let site = Site::begin();
+    site.helm("install addax ./deploy --set ports.agent=7460");
+    let container = json!({"name": "agent", "image": "none", "readinessProbe": {"tcpSocket": {"port": 7460}}});
+    site.objects
+        .create("pods/agent", json!({"spec": {"serviceAccountName": "addax-agent", "containers": [container]}}));
+    site.helm("upgrade addax ./deploy --set ports.agent=7470");
+    let ports = site.kubectl("get networkpolicy/addax-manager -o jsonpath={.spec.egress[0].ports[*].port}");
+    assert_eq!(ports.trim(), "7450 7460 7470");
+}
+
 struct Site {
     programs: Vec<Child>,
     objects: Objects,
