@@ -7,7 +7,8 @@
 //! *Invariants.* An agent pod is deleted only after its new image has run on its node, and never while another agent
 //! pod is missing or terminating. The rollout moves to another node only if every up-to-date agent works and all
 //! attached volumes are healthy. Only a node with an unverified replacement is exempt from these two conditions,
-//! because its pod may be the cause of the failure that a rollback is meant to fix.
+//! because its pod may be the cause of the failure that a rollback is meant to fix. The replacement of an agent that
+//! does not work waits only for the volumes that have their engine or an in-sync replica on its node.
 
 /// An agent pod and the state of its node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -53,7 +54,8 @@ pub struct Observed {
     pub incomplete_daemon_set: Option<String>,
     /// Whether a manager is outdated or not ready. The status of its volumes may then be stale.
     pub managers_are_unavailable: bool,
-    /// A volume that is attached and not healthy, or is being opened.
+    /// A volume that is attached and not healthy, or is being opened. If the next step replaces an agent that does not
+    /// work, only the volumes that depend on its node count.
     pub unhealthy_volume: Option<String>,
 }
 

@@ -16,7 +16,7 @@ use std::time::Duration;
 use addax_api::kubernetes::GUARD;
 use addax_api::node::CONDITION_READY;
 use addax_api::volume::{Robustness, VolumeState};
-use addax_api::{InstanceManager, NAMESPACE, Node, Volume, condition};
+use addax_api::{InstanceManager, LABEL_NODE, NAMESPACE, Node, Replica, Volume, condition};
 use addax_credentials::Error;
 use addax_plan::model::action::Severity;
 use addax_plan::model::observed::Tabled;
@@ -141,8 +141,13 @@ impl Rollout {
     async fn next_step(&mut self) -> kube::Result<Step> {
         let mut observed = self.observe().await?;
         // Volumes are numerous, so they are read only if the step can depend on them.
-        if needs_settling(&decide(&observed)) {
-            self.unhealthy_volume = self.find_unhealthy_volume().await?;
+        let step = decide(&observed);
+        if needs_settling(&step) {
+            let failed_node = match &step {
+                Step::Replace(agent) if agent.problem.is_some() => Some(agent.node.as_str()),
+                _ => None,
+            };
+            self.unhealthy_volume = self.find_unhealthy_volume(failed_node).await?;
             observed.unhealthy_volume.clone_from(&self.unhealthy_volume);
         }
         Ok(decide(&observed))
@@ -211,17 +216,28 @@ impl Rollout {
         Ok(found.and_then(|found| found.status).map(|status| status.engine_incarnation).unwrap_or_default())
     }
 
-    async fn find_unhealthy_volume(&self) -> kube::Result<Option<String>> {
+    /// With `failed_node`, only the volumes that depend on that node count. The others may be unable to recover until its
+    /// agent is replaced.
+    async fn find_unhealthy_volume(&self, failed_node: Option<&str>) -> kube::Result<Option<String>> {
+        let mut replicas: Vec<String> = Vec::new();
+        if let Some(node) = failed_node {
+            let on_node = ListParams::default().labels(&format!("{LABEL_NODE}={node}"));
+            let listed = self.api::<Replica>().list(&on_node).await?;
+            replicas.extend(listed.iter().map(ResourceExt::name_any));
+        }
+        let blocks = |volume: &Volume| {
+            is_unhealthy(volume) && failed_node.is_none_or(|node| depends_on(volume, node, &replicas))
+        };
         let volumes = self.api::<Volume>();
         if let Some(name) = &self.unhealthy_volume
-            && volumes.get_opt(name).await?.as_ref().is_some_and(is_unhealthy)
+            && volumes.get_opt(name).await?.as_ref().is_some_and(blocks)
         {
             return Ok(Some(name.clone()));
         }
         let mut params = ListParams::default().limit(PAGE_SIZE);
         loop {
             let page = volumes.list(&params).await?;
-            let found = page.iter().find(|volume| is_unhealthy(volume)).map(ResourceExt::name_any);
+            let found = page.iter().find(|volume| blocks(volume)).map(ResourceExt::name_any);
             params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
             if found.is_some() || params.continue_token.is_none() {
                 return Ok(found);
@@ -277,6 +293,15 @@ pub fn is_unhealthy(volume: &Volume) -> bool {
         // A volume whose engine has failed passes through these states before it is opened again.
         VolumeState::Detaching | VolumeState::Detached => volume.node().is_some(),
         VolumeState::Creating | VolumeState::Deleting => false,
+    })
+}
+
+/// Whether the volume has its engine on the node, or one of the node's `replicas` in its in-sync set. A data plane can
+/// serve both while its agent does not work.
+fn depends_on(volume: &Volume, node: &str, replicas: &[String]) -> bool {
+    volume.status.as_ref().is_some_and(|status| {
+        let mut in_sync = status.config.iter().flat_map(|config| &config.in_sync);
+        status.current_node_id == node || in_sync.any(|name| replicas.contains(name))
     })
 }
 
@@ -369,4 +394,19 @@ fn pull_pod(
             }],
         },
     }))?)
+}
+
+#[cfg(test)]
+mod tests {
+    use addax_api::{Volume, VolumeConfig, VolumeSpec, VolumeStatus};
+
+    use super::depends_on;
+
+    #[test]
+    fn a_volume_depends_on_the_nodes_of_its_engine_and_its_in_sync_replicas() {
+        let config = Some(VolumeConfig { in_sync: vec!["v-b".to_owned()], ..VolumeConfig::default() });
+        let status = VolumeStatus { current_node_id: "a".to_owned(), config, ..VolumeStatus::default() };
+        let volume = Volume { status: Some(status), ..Volume::new("v", VolumeSpec::with_size(1 << 20)) };
+        assert_eq!(["a", "b", "c"].map(|node| depends_on(&volume, node, &[format!("v-{node}")])), [true, true, false]);
+    }
 }
