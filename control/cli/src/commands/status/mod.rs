@@ -2,7 +2,8 @@
 //!
 //! *Invariants.* The command changes nothing, and asks only API servers. Its table fits on one screen.
 //!
-//! *Failures.* If no API server works or writes fail, that is the only finding. A kind that the caller may not list is named as not checked.
+//! *Failures.* If no API server works, writes fail or Addax is not installed, that is the only finding.
+//! A kind that the caller may not list is named as not checked.
 
 mod report;
 #[cfg(test)]
@@ -13,19 +14,21 @@ use std::path::Path;
 use std::time::Duration;
 
 use addax_api::volume::Robustness;
-use addax_api::{LABEL_NODE, LABEL_VOLUME, Node, ResourceExt, Volume};
+use addax_api::{GROUP, LABEL_NODE, LABEL_VOLUME, NAMESPACE, Node, ResourceExt, Volume};
 use addax_standalone::{failover, kubeconfig, member};
 use anyhow::{Context, Result};
 use futures::future::join_all;
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
-use kube::Client;
+use k8s_openapi::api::core::v1::Namespace;
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::api::{ListParams, ObjectMeta, PostParams};
 use kube::config::Kubeconfig;
+use kube::{Api, Client};
 use tokio::time::timeout;
 
-use self::report::Severity;
 pub use self::report::{Observed, Report};
+use self::report::{Removed, Severity};
 use super::{Object, api, api_error, control_plane};
 use crate::context::GlobalOptions;
 use crate::output::{self, Format};
@@ -73,9 +76,31 @@ async fn observe(options: &GlobalOptions) -> Result<Observed> {
     let path = control_plane::kubeconfig_path(options)?;
     let mut observed = observe_control_plane(&path, options.kubeconfig.is_none()).await?;
     if observed.has_api() {
-        observe_objects(&options.client().await?, None, &mut observed).await?;
+        let client = options.client().await?;
+        if let Err(error) = observe_objects(&client, None, &mut observed).await {
+            observed.removed = Some(error.downcast::<Removed>()?);
+        } else if observed.is_kubernetes {
+            observed.removed = timeout(CHECK_DEADLINE, find_removed(&client)).await.unwrap_or_default();
+        }
     }
     Ok(observed)
+}
+
+/// Looks for a deletion that the lists of objects do not reveal. Errors are ignored, because the caller need not have
+/// access to cluster-scoped objects.
+async fn find_removed(client: &Client) -> Option<Removed> {
+    let namespace = Api::<Namespace>::all(client.clone()).get_opt(NAMESPACE).await;
+    if namespace.is_ok_and(|found| found.is_none_or(|found| found.metadata.deletion_timestamp.is_some())) {
+        return Some(Removed::Namespace);
+    }
+    let definitions = Api::<CustomResourceDefinition>::all(client.clone());
+    let listed = definitions.list_metadata(&ListParams::default()).await.ok()?;
+    let suffix = format!(".{GROUP}");
+    let deleted = listed.items.into_iter().filter(|found| found.metadata.deletion_timestamp.is_some());
+    deleted
+        .filter_map(|found| found.metadata.name)
+        .find(|name| name.ends_with(suffix.as_str()))
+        .map(Removed::Definition)
 }
 
 /// Checks the API servers of a kubeconfig file. `is_local` says whether the file belongs to this machine's cluster.
@@ -160,6 +185,9 @@ async fn list<K: Object>(client: &Client, selector: &ListParams, skipped: &mut V
         Err(kube::Error::Api(status)) if status.code == 403 => {
             skipped.push(K::plural(&()).into_owned());
             Ok(None)
+        }
+        Err(kube::Error::Api(status)) if status.code == 404 => {
+            Err(Removed::Definition(format!("{}.{GROUP}", K::plural(&()))).into())
         }
         listed => Ok(Some(listed.map_err(api_error).with_context(|| format!("cannot list {}", K::plural(&())))?.items)),
     }

@@ -35,10 +35,30 @@ const SILENCE_SECONDS_MAX: i64 = 120;
 /// The consequence of an API that is unavailable or read-only.
 const OUTAGE_EFFECT: &str = "Attached volumes can keep serving I/O, but nothing can be changed or fail over.";
 
+/// A part of the installation in Kubernetes that is missing or being deleted.
+#[derive(Clone, Debug)]
+pub enum Removed {
+    Namespace,
+    /// A CustomResourceDefinition, by name.
+    Definition(String),
+}
+
+impl std::fmt::Display for Removed {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Namespace => write!(f, "namespace {} is missing or being deleted", addax_api::NAMESPACE),
+            Self::Definition(name) => write!(f, "CustomResourceDefinition {name} is missing or being deleted"),
+        }
+    }
+}
+
+impl std::error::Error for Removed {}
+
 /// What the command has read. A kind that it may not list is empty.
 #[derive(Debug, Default)]
 pub struct Observed {
     pub is_kubernetes: bool,
+    pub removed: Option<Removed>,
     /// Empty if the API server of Kubernetes works.
     pub control_nodes: Vec<ControlNode>,
     /// Whether a cluster with one control node has nodes on other machines.
@@ -86,6 +106,7 @@ pub enum Severity {
 pub enum Cause {
     NoApiServer,
     NoQuorum,
+    NotInstalled,
     WritesRejected,
     NoManager,
     SystemDiskFault,
@@ -341,6 +362,13 @@ fn quote(message: &str) -> String {
 
 /// The finding that makes all others unknowable, if there is one.
 fn outage(observed: &Observed) -> Option<Finding> {
+    if let Some(removed) = &observed.removed {
+        let message = format!("The {removed}.");
+        let next = "Check that the kubeconfig selects the right cluster. After a deletion, remove the finalizers of the \
+                    remaining objects, install Addax again, and run `addax volume adopt`. See \"Deleting the namespace or \
+                    the CRDs\" in docs/guide/volumes.md.";
+        return Some(Finding::new(Severity::Critical, Cause::NotInstalled, "", message, next.to_owned()));
+    }
     if let Some(error) = &observed.write_error {
         let message = format!("The API rejects writes: {}", quote(error));
         let next = match observed.is_kubernetes {

@@ -218,6 +218,15 @@ fn each_fault_of_a_node_or_of_the_control_plane_is_one_finding() {
 }
 
 #[test]
+fn a_deleted_namespace_or_definition_explains_the_nodes_that_are_down() {
+    for removed in [Removed::Namespace, Removed::Definition("volumes.addax.io".into())] {
+        let mut observed = Observed { removed: Some(removed), ..cluster(1) };
+        set(&mut node(&mut observed, 0).conditions, "Ready", false, "ManagerDown");
+        assert_eq!(causes(&observed), [(Severity::Critical, Cause::NotInstalled)]);
+    }
+}
+
+#[test]
 fn one_control_node_is_a_note_only_if_there_are_other_machines() {
     let mut observed = cluster(1);
     observed.control_nodes.truncate(1);

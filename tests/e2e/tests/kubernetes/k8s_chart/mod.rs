@@ -76,6 +76,20 @@ fn network_policies_allow_the_former_port_of_an_agent() {
     assert_eq!(ports.trim(), "7450 7460 7470");
 }
 
+#[test]
+fn status_reports_missing_definitions_and_a_deleted_namespace() {
+    let site = Site::begin();
+    let status = || {
+        let mut command = Command::new(e2e::programs::program("addax").unwrap());
+        let output = command.arg("--kubeconfig").arg(site.api.kubeconfig()).arg("status").output().unwrap();
+        String::from_utf8(output.stdout).unwrap()
+    };
+    wait(status, |text| text.contains("Critical: The CustomResourceDefinition nodes.addax.io is missing"));
+    site.helm("install addax ./deploy");
+    site.kubectl("delete namespace addax-system --wait=false");
+    wait(status, |text| text.contains("Critical: The namespace addax-system is missing or being deleted"));
+}
+
 struct Site {
     programs: Vec<Child>,
     objects: Objects,
