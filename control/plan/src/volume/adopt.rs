@@ -209,7 +209,11 @@ fn advance(pass: &mut Pass<'_>, request: Option<&RecoveryRequest>) -> Result<(),
         members.extend(needed.iter().copied().max_by_key(|replica| !replica.description.sources.is_empty()));
     }
     if members.is_empty() {
-        return Err(Stop::Rejected("none of the remaining replicas holds the volume's data".to_owned()));
+        return Err(Stop::Rejected(format!(
+            "none of the remaining replicas holds the volume's data; if an excluded replica is running, run \
+             `addax volume force-open {} --replica REPLICA`",
+            pass.name
+        )));
     }
     write_record(pass, &found, &members, &excluded, request);
     Ok(())
