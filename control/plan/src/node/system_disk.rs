@@ -25,10 +25,12 @@ pub(super) fn is_unwritable(conditions: &[Condition]) -> bool {
     condition::get(conditions, CONDITION_SYSTEM_DISK_FAULT).is_some_and(|fault| fault.reason == REASON_UNWRITABLE)
 }
 
-/// Whether the node has lost its agent or its manager, and its system disk may keep that process from starting again.
+/// Whether the node has lost one of its processes, and its system disk may keep that process from starting again.
 pub(crate) fn prevents_restart(node: &Node) -> bool {
-    let conditions = node.status.as_ref().map_or(&[][..], |status| &status.conditions);
-    is_unwritable(conditions) && !condition::is_true(conditions, CONDITION_READY)
+    let Some(status) = &node.status else { return false };
+    // A node withdraws its address while its data plane is down, so no probe reports that loss.
+    let lacks_data_plane = status.storage_network.as_ref().is_some_and(|report| report.address.is_empty());
+    is_unwritable(&status.conditions) && (lacks_data_plane || !condition::is_true(&status.conditions, CONDITION_READY))
 }
 
 #[cfg(test)]
@@ -37,6 +39,20 @@ mod tests {
 
     use super::*;
     use crate::testing::builders::{agent, at, node, observed};
+
+    #[test]
+    fn rule_39_a_node_with_an_unwritable_disk_is_faulty_while_its_data_plane_is_down() {
+        for (reason, address, expected) in
+            [(REASON_UNWRITABLE, "", true), (REASON_UNWRITABLE, "10.0.0.1:4420", false), ("Full", "", false)]
+        {
+            let mut node = Node::new("n1", Default::default());
+            let status = node.status.get_or_insert_default();
+            condition::set(&mut status.conditions, CONDITION_READY, true, "Ready", "", at(0));
+            condition::set(&mut status.conditions, CONDITION_SYSTEM_DISK_FAULT, true, reason, "", at(0));
+            status.storage_network.get_or_insert_default().address = address.to_owned();
+            assert_eq!(prevents_restart(&node), expected);
+        }
+    }
 
     #[test]
     fn rule_39_a_node_that_cannot_write_its_state_reports_it_and_gets_no_replicas() {
