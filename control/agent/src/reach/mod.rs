@@ -4,8 +4,8 @@
 //! that engines use. The peer's data plane responds, so the result does not depend on the peer's agent. [`schedule`] makes
 //! all decisions.
 //!
-//! *Invariants.* A peer has at most nine probes in flight, and only a watched peer keeps a connection. This node publishes
-//! its own address only while its data plane is up and accepts probes, so a restart is not reported as a loss.
+//! *Invariants.* A peer has at most nine probes in flight, and only a watched peer keeps a connection. This node withdraws
+//! its own address for up to [`RESTART_GRACE`] while its data plane is down, so a restart is not reported as a loss.
 
 mod alarm;
 mod schedule;
@@ -38,6 +38,8 @@ use crate::supervise::PlaneStatus;
 const PROBE_DEADLINE: Duration = Duration::from_secs(2);
 /// Delay before the data plane is asked again to listen.
 const LISTEN_RETRY: Duration = Duration::from_secs(5);
+/// Time after which other nodes probe a data plane that has not started, so that its volumes fail over.
+const RESTART_GRACE: Duration = Duration::from_secs(30);
 
 /// Runs the probes that `requests` asks for, and lets this node's data plane respond to those of other nodes, until
 /// `shutdown`.
@@ -69,20 +71,24 @@ pub(crate) async fn start(
     result.await.map_err(io::Error::other)?
 }
 
-/// Opens the port in each data-plane process, and publishes the address while it is open.
+/// Opens the port in each data-plane process, and publishes the address while it is open or overdue.
 async fn listen(
     mut plane: watch::Receiver<PlaneStatus>,
     data_address: SocketAddr,
     published: watch::Sender<Option<SocketAddr>>,
 ) {
+    let mut down_since: Option<Instant> = None;
     loop {
         let status = plane.borrow_and_update().clone();
+        down_since = status.plane.is_none().then(|| down_since.unwrap_or_else(Instant::now));
+        let grace = down_since.map(|since| RESTART_GRACE.saturating_sub(since.elapsed()));
+        let is_overdue = grace == Some(Duration::ZERO);
         let address = status.replica_address(data_address);
         let result = match &status.plane {
             Some(plane) => Some(plane.client.addax_nvmf_listen_for_probes(address).await),
             None => None,
         };
-        published.send_replace(matches!(result, Some(Ok(()))).then_some(address));
+        published.send_replace((is_overdue || matches!(result, Some(Ok(())))).then_some(address));
         let error = result.and_then(Result::err);
         if let Some(error) = &error {
             tracing::warn!(%address, %error, "the data plane cannot listen for the probes of other nodes; retrying");
@@ -90,6 +96,7 @@ async fn listen(
         tokio::select! {
             changed = plane.changed() => if changed.is_err() { return },
             () = tokio::time::sleep(LISTEN_RETRY), if error.is_some() => {}
+            () = tokio::time::sleep(grace.unwrap_or_default()), if grace.is_some() && !is_overdue => {}
         }
     }
 }
@@ -225,4 +232,22 @@ async fn exchange(mut connection: TcpStream) -> io::Result<TcpStream> {
     connection.write_all(&frame).await?;
     connection.read_exact(&mut frame).await?;
     if frame.starts_with(&probe::MAGIC) { Ok(connection) } else { Err(ErrorKind::InvalidData.into()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn rule_34_a_data_plane_that_keeps_failing_to_start_is_probed_again() {
+        let address = SocketAddr::from(([127, 0, 0, 1], 4420));
+        let (status, plane) = watch::channel(PlaneStatus::default());
+        let (sender, published) = watch::channel(None);
+        tokio::spawn(listen(plane, address, sender));
+        tokio::time::sleep(RESTART_GRACE * 2 / 3).await;
+        assert_eq!(*published.borrow(), None);
+        status.send_modify(|status| status.restarts += 1);
+        tokio::time::sleep(RESTART_GRACE * 2 / 3).await;
+        assert_eq!(*published.borrow(), Some(address));
+    }
 }

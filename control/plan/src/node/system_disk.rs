@@ -28,7 +28,7 @@ pub(super) fn is_unwritable(conditions: &[Condition]) -> bool {
 /// Whether the node has lost one of its processes, and its system disk may keep that process from starting again.
 pub(crate) fn prevents_restart(node: &Node) -> bool {
     let Some(status) = &node.status else { return false };
-    // A node withdraws its address while its data plane is down, so no probe reports that loss.
+    // A node withdraws its address while its data plane is down, so probes report that loss only later.
     let lacks_data_plane = status.storage_network.as_ref().is_some_and(|report| report.address.is_empty());
     is_unwritable(&status.conditions) && (lacks_data_plane || !condition::is_true(&status.conditions, CONDITION_READY))
 }
