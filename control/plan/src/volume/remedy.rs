@@ -23,6 +23,9 @@ pub(crate) enum Remedy {
     ForceOpen(Vec<String>),
     /// Delete the damaged lvols that keep a replica from starting. Any further steps depend on the result.
     DeleteDamaged { replica: String, node: String, disk: String },
+    /// Adopt the head of a replica that has lost its label as a new volume. The replica is not restarted, because only
+    /// the label shows whether the head is complete and current. `lvol` is `None` if the operator must identify the head.
+    AdoptHead { replica: String, node: String, disk: String, lvol: Option<String> },
     /// Export the snapshots of a replica whose head is unusable.
     ExportSnapshots,
     /// Delete the volume.
@@ -52,6 +55,12 @@ impl Remedy {
                  the replica then runs but the volume stays faulted, detach the volume and {}",
                 force_open(replica)
             ),
+            Self::AdoptHead { replica, node, disk, lvol } => format!(
+                "run `addax volume adopt NEW-NAME --lvol {node}/{disk}/{}` to recover the head of replica {replica}, \
+                 which cannot start without its metadata area (`addax disk show {node} {disk}` lists the lvols); check \
+                 the new volume's data, which may be partly rebuilt, partly restored or superseded by a revert",
+                lvol.as_deref().unwrap_or("LVOL")
+            ),
             Self::ExportSnapshots => {
                 format!("save any intact snapshots with `addax volume export {volume} --snapshot NAME --to FILE`")
             }
@@ -79,14 +88,18 @@ pub(crate) fn steps(pass: &Pass<'_>, config: &VolumeConfig) -> Vec<Remedy> {
         return vec![Remedy::DeleteDamaged { replica: replica.name_any(), node, disk: replica.spec.disk_id.clone() }];
     }
     let is_attached = pass.engine.is_some_and(|engine| !engine.spec.maintenance);
-    let mut steps = Vec::from_iter(is_attached.then_some(Remedy::Detach));
+    let mut holders = pass.in_sync(config).chain(stale_replicas(pass, config));
+    let adoption = holders.find_map(|replica| adopt_head(pass, replica)).filter(|_| readable.is_empty());
+    let has_head = adoption.is_some();
+    let mut steps = Vec::from_iter(adoption);
+    steps.extend(is_attached.then_some(Remedy::Detach));
     // Nothing records when an orphan left the in-sync set.
     let orphans = orphans(pass, true);
     if let Some(best) = readable.first().copied().or_else(|| most_recent(&stale).filter(|_| orphans.is_empty())) {
         steps.push(Remedy::ForceOpen(vec![best.name_any()]));
     } else if !stale.is_empty() || !orphans.is_empty() {
         steps.push(Remedy::ForceOpen(stale.iter().map(|replica| replica.name_any()).chain(orphans).collect()));
-    } else {
+    } else if !has_head {
         steps.extend(pass.in_sync(config).any(health::is_damaged).then_some(Remedy::ExportSnapshots));
         if !is_attached && !pass.new.spec.node_id.is_empty() {
             steps.push(Remedy::Detach);
@@ -133,6 +146,36 @@ fn is_repairable(pass: &Pass<'_>, replica: &Replica) -> bool {
         && pass.is_node_up(&replica.spec.node_id)
         && !disk.damaged.is_empty()
         && disk.damaged.values().all(|lvol| lvol.name != replica.name_any())
+}
+
+/// Returns the step that recovers a replica's head, if that may be among the unmanaged lvols of its disk.
+fn adopt_head(pass: &Pass<'_>, replica: &Replica) -> Option<Remedy> {
+    let disk = pass.observed.disk_of(replica).filter(|disk| disk.failure().is_none())?;
+    let name = replica.name_any();
+    // The lvols of an intact replica are also unmanaged until the agent has read its label.
+    let is_recognized = state_of(replica) == InstanceState::Running
+        || health::is_damaged(replica)
+        || disk.unmanaged.contains_key(&format!("{name}-meta"));
+    if is_recognized || !pass.is_node_up(&replica.spec.node_id) {
+        return None;
+    }
+    let heads: Vec<&str> = disk.unmanaged.keys().map(String::as_str).filter(|lvol| may_be_head(&name, lvol)).collect();
+    let is_complete = disk.unmanaged.len() >= disk.unmanaged_count as usize;
+    let lvol = match heads[..] {
+        [] if is_complete || state_of(replica) != InstanceState::Error => return None,
+        [only] if is_complete && only.starts_with(name.as_str()) => Some(only.to_owned()),
+        _ => None,
+    };
+    let node = replica.spec.node_id.clone();
+    Some(Remedy::AdoptHead { replica: name, node, disk: replica.spec.disk_id.clone(), lvol })
+}
+
+/// Whether an lvol may be the original head of a replica, or one that a revert has created. In the name of the latter,
+/// the agent replaces a long replica name with a hexadecimal hash.
+fn may_be_head(replica: &str, lvol: &str) -> bool {
+    const UNHASHED_LENGTH_MAX: usize = 25;
+    let is_hash = |text: &str| replica.len() > UNHASHED_LENGTH_MAX && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    lvol == replica || lvol.rsplit_once("-head-").is_some_and(|(owner, _)| owner == replica || is_hash(owner))
 }
 
 /// Returns the replicas that hold an earlier, consistent state of the volume.

@@ -140,7 +140,7 @@ impl World {
                 check(!deleted.is_empty(), "the disk has no damaged lvols")
             }
             Remedy::ExportSnapshots => Ok(()),
-            Remedy::LowerMinInSync(_) => Err("no modeled fault calls for this remedy"),
+            Remedy::LowerMinInSync(_) | Remedy::AdoptHead { .. } => Err("no modeled fault calls for this remedy"),
         }
     }
 }
@@ -224,6 +224,33 @@ fn rule_37_an_intact_head_is_not_abandoned() {
         let damages = order.into_iter().enumerate().map(|(step, damage)| (step, step + 1, damage)).collect();
         let outages = Outages { steps: vec![([true; 4], 2); 3], lacks_space: false, damages };
         assert_eq!(recover_from(&outages), Ok(()), "{order:?}");
+    }
+}
+
+#[test]
+fn rule_37_a_head_without_a_label_is_adopted_instead_of_deleted() {
+    let mut world = World::new();
+    world.settle();
+    world.truth = world.truth.clone().with(volume("v").replicas(1));
+    world.settle();
+    world.want("v", Some("n1"));
+    world.settle();
+    world.want("v", None);
+    world.settle();
+    let name = world.config("v").unwrap().in_sync[0].clone();
+    let home = world.truth.replicas.get(&name).unwrap().spec.node_id.clone();
+    world.truth.edit::<addax_api::Replica>(&name, |object| {
+        object.status.as_mut().unwrap().current_state = addax_api::InstanceState::Error;
+    });
+    assert!(world.remedies().contains(&Remedy::Delete));
+    // With a second head, only the operator can tell which one is current.
+    for (added, lvol) in [(name.clone(), Some(name.clone())), (format!("{name}-head-1"), None)] {
+        world.truth.edit::<addax_api::Node>(&home, |object| {
+            let status = object.status.as_mut().unwrap().disk_status.get_mut("d").unwrap();
+            status.unmanaged.insert(added, addax_api::node::UnmanagedLvol::default());
+        });
+        let expected = Remedy::AdoptHead { replica: name.clone(), node: home.clone(), disk: "d".to_owned(), lvol };
+        assert_eq!(world.remedies(), [expected]);
     }
 }
 
