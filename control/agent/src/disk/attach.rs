@@ -184,7 +184,7 @@ fn decide_use(record: &DiskRecord, device: &str, seen: Seen) -> UseDecision {
         }
         Seen::Remote { store: None, fingerprint } if may_erase(&fingerprint) => UseDecision::Form { wipe: false },
         Seen::Remote { store: None, fingerprint } => {
-            let text = "the device holds no lvstore, and this data plane cannot check whether it is empty".to_owned();
+            let text = "no lvstore was recognized on the device, but it may hold other or damaged data".to_owned();
             refuse(DiskReason::ContentUnknown, text, fingerprint)
         }
     }
@@ -451,15 +451,20 @@ impl Attach<'_> {
                     format!("the device holds the lvstore '{}' ({}) instead of {expected}", store.name, store.uuid);
                 Err(NotReady::lasting(DiskReason::DiskChanged, text).into())
             }
-            None => Err(self.explain_failed_load(expected).await?.into()),
+            None => {
+                let text = format!("cannot load the lvstore {expected}");
+                let absent = NotReady::lasting(DiskReason::DiskChanged, format!("{text}: the device holds no lvstore"));
+                Err(self.explain_failed_load(&text, absent).await?.into())
+            }
         }
     }
 
-    /// Returns why the data plane has not loaded an lvstore from the open device.
-    async fn explain_failed_load(&self, expected: Uuid) -> Result<NotReady, RpcError> {
+    /// Returns why the data plane has not loaded an lvstore from the open device, in a message that begins with
+    /// `text`. Returns `absent` if a remote device shows no trace of an lvstore.
+    async fn explain_failed_load(&self, text: &str, absent: NotReady) -> Result<NotReady, RpcError> {
         let client = &self.plane.client;
-        let text = format!("cannot load the lvstore {expected}");
         let super_block = SuperBlock::find(&self.read_super_blocks().await.unwrap_or_default()).ok();
+        let has_blobstore = super_block.is_some();
         let is_supported = match super_block.and_then(|found| Geometry::of(&found, found.size).ok()) {
             Some(geometry) if geometry.is_redundant() => client.supports_redundancy().await?,
             _ => true,
@@ -485,10 +490,10 @@ impl Attach<'_> {
                 NotReady::lasting(DiskReason::DeviceFailed, text)
             }
             Some(error) => NotReady::lasting(DiskReason::Corrupted, format!("{text}: {error}")),
-            None if self.local().is_some() => {
+            None if has_blobstore || self.local().is_some() => {
                 NotReady::lasting(DiskReason::Corrupted, format!("{text}; the data plane's log says why"))
             }
-            None => NotReady::lasting(DiskReason::DiskChanged, format!("{text}: the device holds no lvstore")),
+            None => absent,
         })
     }
 
@@ -500,7 +505,12 @@ impl Attach<'_> {
                 (UseDecision::Open { .. }, Some(store)) => Ok(Step::Use(store)),
                 (UseDecision::Open { uuid, name }, None) => self.open(uuid, &name).await,
                 (UseDecision::Form { wipe }, _) => Ok(Step::Form { wipe }),
-                (UseDecision::Refuse(refusal), _) => Err(refusal),
+                (UseDecision::Refuse(refusal), None) => {
+                    let text = "cannot load the lvstore on the device";
+                    let away = self.explain_failed_load(text, refusal.away.clone()).await?;
+                    Err(Refusal { away, ..refusal })
+                }
+                (UseDecision::Refuse(refusal), Some(_)) => Err(refusal),
             };
         }
         if self.is_open().await? {

@@ -508,6 +508,21 @@ mod tests {
         (ready.reason, ready.message, status.disk_uuid)
     }
 
+    #[test]
+    fn the_repair_of_an_imported_disk_names_the_lvstore_of_its_replicas() {
+        let mut observed = observed().with(agent("n1").disk("d", GIB)).with(replica("r", "v").on("n1", "d"));
+        observed.edit::<addax_api::Replica>("r", |one| one.status.get_or_insert_default().disk_uuid = "u".to_owned());
+        let mut seen = observed.agents.get_mut("n1").unwrap().disks.remove("d").unwrap();
+        seen.reason = "Corrupted".to_owned();
+        seen.uuid.clear();
+        seen.desired.uuid.clear();
+        let spec = DiskSpec { create: false, ..far("nqn") };
+        for (disk, expected) in [("d", "`--uuid u`"), ("renamed", "status.diskUUID")] {
+            let message = moves::with_remedy(&observed, ("n1", disk), &spec, &seen);
+            assert!(message.contains("blob repair") && message.contains(expected), "{message}");
+        }
+    }
+
     fn far(nqn: &str) -> DiskSpec {
         let at = RemoteNamespace { traddr: "10.0.0.1".to_owned(), trsvcid: 4420, nqn: nqn.to_owned(), nsid: 1 };
         DiskSpec { nvme: Some(at), ..DiskSpec::of(DiskType::Nvme) }

@@ -254,6 +254,24 @@ fn an_lvstore_of_others_is_imported_counted_and_left_alone() {
 }
 
 #[test]
+fn a_remote_namespace_with_a_damaged_lvstore_is_corrupted() {
+    const NQN: &str = "nqn.2026-11.io.example:damaged";
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("damaged.img");
+    let mut contents = b"SPDKBLOB".to_vec();
+    contents.resize(16 << 20, 0);
+    std::fs::write(&path, contents).unwrap();
+    let far = Engine::start(&["-s", "256"]).unwrap();
+    far.rpc("bdev_aio_create", json!({"name": "F", "filename": path, "block_size": 4096})).unwrap();
+    far.rpc("bdev_wait_for_examine", json!(null)).unwrap();
+    let address = far.export("F", NQN, e2e::spdk::free_port().unwrap()).unwrap();
+    let cluster = LocalCluster::up(1).unwrap();
+    let place = format!("{address}/{NQN}");
+    let message = refused(&cluster, &["disk", "import", "node-1", "far", "--nvme", &place]);
+    assert!(message.contains("Corrupted") && message.contains("blob repair"), "{message}");
+}
+
+#[test]
 fn a_remote_namespace_is_a_disk() {
     const NQN: &str = "nqn.2026-11.io.example:far";
     let far = Engine::start(&["-s", "256"]).unwrap();

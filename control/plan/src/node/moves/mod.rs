@@ -167,11 +167,23 @@ pub(super) fn with_remedy(
         (Some(DiskReason::DiskChanged | DiskReason::DeviceChanged), _) if !found.is_empty() => {
             format!("if that disk has moved here, run `addax disk import {node} NEW-NAME {place}`")
         }
-        (Some(DiskReason::Corrupted), _) if !(seen.uuid.is_empty() && seen.desired.uuid.is_empty()) => {
+        (Some(DiskReason::Corrupted), _) if !(spec.create && seen.uuid.is_empty() && seen.desired.uuid.is_empty()) => {
+            // A release removes the UUID from the status of the disk, but not from that of its replicas.
+            let replicas = observed.replicas.on_node(node).filter(|replica| replica.spec.disk_id == disk);
+            let recorded =
+                replicas.filter_map(|replica| replica.status.as_ref()).map(|status| status.disk_uuid.as_str());
+            let mut known = [seen.uuid.as_str(), seen.desired.uuid.as_str()].into_iter().chain(recorded);
+            let option = match known.find(|uuid| !uuid.is_empty()) {
+                Some(uuid) => format!("`--uuid {uuid}`"),
+                None => {
+                    "--uuid with status.diskUUID of a Replica that was on the disk, or else with a new UUID".to_owned()
+                }
+            };
             let path = if matches!(spec.type_, DiskType::File | DiskType::Block) { &spec.path } else { "BLOCK-DEVICE" };
             format!(
                 "to keep its intact replicas, run `addax disk release {node} {disk}`, then `addax-engine blob repair \
-                 {path}` on the node, and then `addax disk import {node} {disk} {place}`"
+                 {path}` on the node, and then `addax disk import {node} {disk} {place}`; if the repair needs the \
+                 lvstore's UUID, add {option}"
             )
         }
         _ => return seen.message.clone(),
