@@ -195,6 +195,9 @@ async fn list<K: Object>(client: &Client, selector: &ListParams, skipped: &mut V
 
 fn render(report: &Report) -> String {
     let verdict = match report.health {
+        Severity::Ok if report.not_checked.is_empty() && report.nodes.total == 0 => {
+            "The cluster has no nodes, so it cannot store volumes."
+        }
         Severity::Ok if report.not_checked.is_empty() => "The cluster is healthy.",
         Severity::Ok => "No problem was found.",
         Severity::Warning => "The cluster needs attention.",

@@ -93,6 +93,9 @@ fn a_healthy_cluster_has_no_findings_even_while_volumes_are_created_and_erased()
     observed.volumes[1].metadata.deletion_timestamp = Some(Time(Timestamp::UNIX_EPOCH));
     assert_eq!(causes(&observed), []);
     assert!(render(&Report::of(&observed)).starts_with("The cluster is healthy.\n"));
+    let mut empty = Report::of(&observed);
+    empty.nodes.total = 0;
+    assert!(render(&empty).starts_with("The cluster has no nodes"));
     let text = render(&Report::of(&Observed { not_checked: vec!["nodes".into()], ..Observed::default() }));
     assert!(!text.contains("is healthy") && text.ends_with("nodes."), "{text}");
 }
