@@ -36,7 +36,7 @@ const GRACE_SECONDS: i64 = 5;
 /// Seconds by which the API server's clock may be ahead. A later creation time is wrong, and is not waited for.
 const CLOCK_SKEW_SECONDS: i64 = 600;
 /// Reason of the `Ready` condition while something is wrong that may still be corrected.
-const RETRYING: &str = "Retrying";
+pub const RETRYING: &str = "Retrying";
 
 /// Why a backup makes no progress.
 enum Obstacle {

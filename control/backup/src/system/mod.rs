@@ -275,10 +275,11 @@ fn advance(
             waiting = back_up_volumes(plan, system);
         }
         if !waiting.is_empty() {
+            let cause = waiting.iter().find_map(|volume| delay_of(observed, system, volume)).unwrap_or_default();
             return (
                 BackupState::InProgress,
                 "BackingUpVolumes",
-                format!("waiting for the backups of {}", some_of(&waiting)),
+                format!("waiting for the backups of {}{cause}", some_of(&waiting)),
             );
         }
     }
@@ -445,6 +446,13 @@ fn back_up_volumes<'a>(plan: &mut Plan<'a>, system: &SystemBackup) -> Vec<&'a st
         }
     }
     waiting
+}
+
+/// Why the backup of the volume is being retried, as a suffix of a message.
+fn delay_of(observed: &Observed, system: &SystemBackup, volume: &str) -> Option<String> {
+    let status = volume_backup(observed, system, volume)?.status.as_ref()?;
+    let ready = condition::get(&status.conditions, addax_api::backup::CONDITION_READY)?;
+    (ready.reason == crate::backups::RETRYING).then(|| format!("; volume {volume}: {}", ready.message))
 }
 
 /// Describes the volumes for which the system backup has no backup, or an older one than requested.
