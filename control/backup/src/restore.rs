@@ -17,6 +17,7 @@ mod loading;
 mod select;
 
 use addax_api::backing_image::ImageState;
+use addax_api::contents::ContentsVersion;
 use addax_api::facts::Binding;
 use addax_api::history::sequence;
 use addax_api::restore::{
@@ -154,7 +155,7 @@ struct Pass<'p, 'a> {
 impl<'a> Pass<'_, 'a> {
     /// Advances the restore. Returns false if there is none.
     fn step(&mut self) -> bool {
-        if self.follow_facts() {
+        if self.follow_recovery() || self.follow_facts() {
             return true;
         }
         let spec = &self.old.spec;
@@ -299,7 +300,19 @@ impl<'a> Pass<'_, 'a> {
     fn point(&self) -> Option<&'a Snapshot> {
         let is_usable =
             |point: &&Snapshot| !is_deleted(*point) && snapshot_obstacle(point).is_none_or(|(is_lost, _)| !is_lost);
-        self.plan.observed.snapshots.get(&self.status.snapshot).filter(is_usable)
+        self.plan
+            .observed
+            .snapshots
+            .get(&self.status.snapshot)
+            .filter(is_usable)
+            .filter(|point| !self.is_discarded(point))
+    }
+
+    /// Whether a recovery has left the restore point without an in-sync replica that holds it.
+    fn is_discarded(&self, point: &Snapshot) -> bool {
+        let Some((status, config)) = taken(point).zip(self.config()) else { return false };
+        status.epoch < ContentsVersion::of(self.old).recovery_epoch
+            && !config.in_sync.iter().any(|replica| status.replicas.contains_key(replica))
     }
 
     fn rollback_prefix(&self) -> String {
@@ -491,7 +504,9 @@ impl<'a> Pass<'_, 'a> {
             self.attach()?;
             self.take_point(point, format!("contents of backup {}", self.status.restored_backup), POINT_STANDBY)?;
         }
-        let Some(earlier) = superseded_points(self.plan.observed, volume, &self.status).pop() else { return Ok(()) };
+        // A discarded restore point uses no space on the in-sync replicas, and its holders may never return.
+        let points = superseded_points(self.plan.observed, volume, &self.status);
+        let Some(earlier) = points.into_iter().rfind(|point| !self.is_discarded(point)) else { return Ok(()) };
         self.status.error = format!("waiting for the earlier restore point {} to be deleted", name(earlier));
         Err(Obstacle::Busy)
     }

@@ -602,6 +602,59 @@ fn a_standby_volume_has_one_restore_point_before_it_applies_a_backup() {
     );
 }
 
+/// Returns a standby volume that has applied `b1`, and was then forced open from replica `n2`, which missed that backup.
+/// The volume has been opened since, and has reported these facts.
+fn stale_standby(mode: &str, facts: Value) -> World {
+    let mut world = standby();
+    let point = world.restore().snapshot;
+    world.set(
+        "Snapshot",
+        &point,
+        json!({"metadata": {"finalizers": ["addax.io"]}, "status": {"replicas": {"n2": null}}}),
+    );
+    let config = json!({"lineage": "m", "epoch": 2, "configNumber": 2, "inSync": ["n2"], "rebuilding": []});
+    let entry = json!({
+        "id": "1", "action": "forceOpen", "outcome": "done", "message": "", "requestedBy": "test",
+        "at": world.now(), "to": config,
+    });
+    let lost = json!({"lineage": "l", "epoch": 1, "backup": "b1", "backupId": "b1@10"});
+    let status = json!({"config": config, "recoveries": [entry], "facts": lost});
+    world.set("Volume", "v", json!({"spec": {"standby": mode}, "status": status}));
+    assert!(world.serve_ticket() && world.volume().is_restoring());
+    world.assert_idle();
+
+    let opened = json!({"lineage": "m", "epoch": 3, "backup": null, "backupId": null});
+    world.set("Volume", "v", json!({"status": {"config": {"epoch": 3}, "facts": opened}}));
+    world.set("Volume", "v", json!({"status": {"facts": facts}}));
+    world.settle();
+    world
+}
+
+#[test]
+fn a_stale_standby_volume_applies_the_missed_backup_without_waiting_for_the_lost_replica() {
+    let mut world = stale_standby("activate", json!({"backup": "b0", "backupId": "b0@5"}));
+    let listing = world.started();
+    world.finish(&listing, &[stored("b0", 5), stored("b1", 10)]);
+    assert!(world.serve_ticket());
+    world.take_snapshots();
+    let job = world.started();
+    assert_eq!(contents(&job), Some(Contents::Base("b0".to_owned())));
+    world.finish(&job, &[]);
+    world.take_snapshots();
+    assert_eq!((world.restore().restored_backup.as_str(), world.volume().is_restoring()), ("b1", false));
+}
+
+#[test]
+fn a_stale_standby_volume_is_activated_by_force_only_at_a_backup_that_it_holds() {
+    let world = stale_standby("forceActivate", json!({"backup": "b0", "backupId": "b0@5"}));
+    assert_eq!((world.restore().restored_backup.as_str(), world.volume().is_restoring()), ("b0", false));
+
+    for facts in [json!({}), json!({"partial": {"backup": "b1", "backupId": "b1@10"}})] {
+        let world = stale_standby("forceActivate", facts);
+        assert!(world.restore().incomplete && world.restore().restored_backup.is_empty());
+    }
+}
+
 /// Reports facts from a later epoch than the status has seen.
 fn report_facts(world: &mut World, facts: Value) {
     world.set("Volume", "v", json!({"status": {"facts": {"epoch": 9, "lineage": "l"}}}));

@@ -1,11 +1,13 @@
 //! Corrects `status.restore` when the facts on the replicas contradict it (irreversible facts, rule 30).
 //!
 //! A status contradicts the facts after it was lost or rolled back. The agent refuses whatever such a status asks for,
-//! so the data is safe without this module, which makes the volume usable again.
+//! so the data is safe without this module, which makes the volume usable again. The exception is a forced open, after
+//! which the status may name a backup that the remaining replica has missed. Only this module prevents its activation.
 //!
 //! *Invariants.* `status.facts` may be behind the replicas. That a volume is sealed or a request is void stays true, so
 //! any copy proves it. What the volume holds is taken only from facts that are newer than the last outcome.
 
+use addax_api::contents::ContentsVersion;
 use addax_api::facts::{Binding, DataState, Loading, PartialRestore, Refusal, VolumeFacts};
 use addax_api::history::BackupIdentity;
 use addax_api::restore::{RestorePhase, RestoreStatus};
@@ -16,6 +18,53 @@ use crate::injected::Bug;
 use crate::plan::signed;
 
 impl Pass<'_, '_> {
+    /// Determines what a standby volume or an unfinished new volume holds after a recovery that may have lost writes.
+    /// Returns false if there was no such recovery, or if the status already reflects it.
+    pub(super) fn follow_recovery(&mut self) -> bool {
+        let old = self.old;
+        let recovered = ContentsVersion::of(old).recovery_epoch;
+        if recovered == 0 || self.status.settled_epoch > recovered {
+            return false;
+        }
+        let awaits_backup = old.spec.from_backup.is_some()
+            && !old.loads_source()
+            && !self.status.initialized
+            && matches!(self.status.phase, RestorePhase::Restoring | RestorePhase::Standby);
+        if !awaits_backup || old.check_binding(&self.status.binding()).is_err() {
+            return false;
+        }
+        let Some(config) = self.config() else { return false };
+        if self.rollback_request().is_some() {
+            // The remaining replica may need another restore point, or none.
+            self.new.spec.revert = None;
+            return true;
+        }
+        // Until an engine has opened the volume, `status.facts` may describe the replicas that were lost.
+        let current = old.facts().filter(|facts| facts.lineage == config.lineage && facts.epoch == config.epoch);
+        let Some(facts) = current.filter(|_| config.epoch > recovered && !self.is_reverting()) else {
+            self.status.phase = RestorePhase::Restoring;
+            let _ = self.attach();
+            return true;
+        };
+        self.settle();
+        if facts.backup.is_empty() {
+            self.status.restored_backup.clear();
+            self.status.restored = None;
+            self.status.restored_at = None;
+        }
+        match facts.data_state() {
+            DataState::Restored { .. } => self.accept(facts),
+            DataState::Restoring(partial) => self.resume(facts, partial),
+            DataState::Unwritten | DataState::Modified => {
+                // The replica may have lost its facts, so the next job must compare the contents.
+                self.status.phase = RestorePhase::Restoring;
+                self.status.incomplete = true;
+                self.status.snapshot.clear();
+            }
+        }
+        true
+    }
+
     /// Makes one correction. Returns false if the status agrees with the facts.
     pub(super) fn follow_facts(&mut self) -> bool {
         if Bug::IgnoreFacts.is_enabled() {

@@ -279,17 +279,17 @@ pub async fn activate(cx: &Context, name: &str, force: bool, wait: &WaitArgs) ->
     let standby = if force { Standby::ForceActivate } else { Standby::Activate };
     merge_spec::<Volume>(&cx.client, name, json!({ "standby": standby })).await?;
     let Some(limit) = wait.limit() else { return print(cx, name).await };
-    let hint = match before.restored_backup.as_str() {
-        backup if force || backup.is_empty() => String::new(),
-        backup => format!("; `addax volume activate {name} --force` activates the volume at backup {backup}"),
-    };
     follow::<Volume, _>(cx, name, &format!("{name}: activating"), limit, |found| {
         let found = found.with_context(|| format!("volume {name} was removed"))?;
         let mut status = status(&found).cloned().unwrap_or_default();
         if !found.is_restoring() {
             return Ok(Step::Done(()));
         }
-        if !status.error.is_empty() {
+        if !force && !status.error.is_empty() && !status.restored_backup.is_empty() {
+            let hint = format!(
+                "; `addax volume activate {name} --force` activates the volume at backup {} and skips newer ones",
+                status.restored_backup
+            );
             status.error.push_str(&hint);
         }
         let error = output::printable(&status.error);
