@@ -11,7 +11,7 @@
 //! metadata area could not be read, or an in-sync replica may have lost its cache.
 
 use mirror_core::format::RegionBits;
-use mirror_core::{Config, CopySlot, Epoch, LegId};
+use mirror_core::{Config, CopySlot, Epoch, LegId, OpenParams};
 
 use crate::engine::COPY_QUEUE_DEPTH;
 use crate::faults::MS;
@@ -85,6 +85,17 @@ impl World {
     pub(crate) fn note_generations_reset(&mut self, epoch: Epoch) {
         self.changes.generations_reset = self.changes.generations_reset.max(epoch);
         self.note_unknown(None);
+    }
+
+    /// Records a clean open that follows an interrupted open of another driver. The record does not show that the interrupted
+    /// engine never served, so the region generations are renewed. After an unclean shutdown, all regions are dirty instead.
+    pub(crate) fn note_skipped_epoch(&mut self, params: &OpenParams) {
+        let previous = Epoch(params.config.epoch.0.saturating_sub(1));
+        let mut members = params.config.in_sync.iter().map(|member| self.replicas[replica_index(member)].superblock());
+        let is_skipped = members.all(|superblock| superblock.is_some_and(|known| known.record.epoch < previous));
+        if params.flushed && params.meta.served == Some(previous) && is_skipped {
+            self.note_unknown(None);
+        }
     }
 
     /// Records a change of the committed membership.

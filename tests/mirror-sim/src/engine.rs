@@ -656,6 +656,7 @@ impl World {
         if params.legs.iter().any(|l| l.changed) {
             self.note_unknown(None);
         }
+        self.note_skipped_epoch(&params);
         self.note_unconfirmed(&params.config, params.log.is_some());
         let legs = params.legs.clone();
         let core = match Mirror::open(params) {

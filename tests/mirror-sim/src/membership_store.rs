@@ -31,6 +31,11 @@ pub(crate) struct MembershipStore {
 }
 
 impl MembershipStore {
+    /// Whether a restore has brought back the first record of an epoch, whose clean flag describes the previous engine.
+    pub(crate) fn is_restored_to_an_open(&self) -> bool {
+        self.hold && self.past.last().is_some_and(|before| before.epoch < self.record.epoch)
+    }
+
     pub(crate) fn new(record: Config) -> Self {
         let lineages = [record.lineage.clone()].into();
         Self { record, past: Vec::new(), lineages, hold: false, gone: false, recoveries: 0 }

@@ -45,7 +45,11 @@ impl World {
     pub(crate) fn check_reopen(&mut self, me: EngineRef, config: &Config) {
         self.outcome.coverage.reopens += 1;
         let record = &self.membership_store.record;
-        if record.clean && record.epoch == config.epoch && self.scenario.check_bits {
+        if record.clean
+            && !self.membership_store.is_restored_to_an_open()
+            && record.epoch == config.epoch
+            && self.scenario.check_bits
+        {
             self.fail(format!("{me:?} reopens a volume that is recorded as closed"));
         }
     }

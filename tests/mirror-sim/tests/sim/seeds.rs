@@ -241,3 +241,12 @@ fn rule_24_a_restore_does_not_undo_a_flush_a_snapshot_or_a_revert() {
         assert_eq!(run(&Scenario::new(seed)).violation, None, "seed {seed}");
     }
 }
+
+/// The record of an open that has not chosen its replicas yet is still clean. In these seeds, another node opens the
+/// volume from such a record, or a restore brings it back.
+#[test]
+fn rule_37_the_clean_record_of_an_unfinished_open_is_safe() {
+    for seed in [19_600, 24_920, 45_427] {
+        assert_eq!(run(&Scenario::new(seed)).violation, None, "seed {seed}");
+    }
+}
