@@ -89,7 +89,11 @@ async fn check_contract(target: &dyn Target) -> Result<(), TargetError> {
     let writers = (0..4).map(|writer| async move {
         let key = format!("top/shared/deep/{writer}");
         for size in 1..6 {
-            target.put(&key, noise(size)).await?;
+            match target.put(&key, noise(size)).await {
+                // MinIO prunes its own directories, and has answered such a concurrent write with status 403.
+                Err(TargetError::Denied(_)) => target.put(&key, noise(size)).await?,
+                result => result?,
+            }
             assert_eq!(target.get(&key, 10).await?, noise(size));
             target.delete(&key).await?;
         }
