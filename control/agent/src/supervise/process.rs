@@ -96,7 +96,7 @@ pub fn read_pid_file(runtime_dir: &Path) -> Option<ProcessId> {
     pid_file_in_memory(runtime_dir).and_then(read).or_else(|| read(runtime_dir.join(PID_FILE)))
 }
 
-/// Writes the PID file and its copy in memory. Blocks for up to 5 seconds.
+/// Writes the PID file to the disk and to memory. Blocks for up to 5 seconds.
 ///
 /// # Errors
 /// Fails if neither file can be written.

@@ -27,7 +27,7 @@ use crate::{access, member, pki};
 
 /// Time between two checks while no Member changes.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// Number of handovers that a joining node may have missed. A Member that is further ahead was edited, or is a copy from
+/// Number of handovers that a joining node may have missed. A Member that is further ahead was edited, or was restored from
 /// another control plane.
 const MISSED_MAX: u64 = 16;
 

@@ -1,8 +1,8 @@
 //! Merges an *abandoned* snapshot into its clone at the cost of what the clone has overwritten (ADR 89).
 //!
-//! Nobody reads an abandoned snapshot, so the blocks that its clone hides may change. The clone's subclusters are
+//! An abandoned snapshot is never read, so the blocks that its clone hides may change. The clone's subclusters are
 //! therefore copied into the snapshot's cluster, and the two blobs exchange their clusters. Clusters that only the snapshot
-//! has move without a copy, so one pass completes the merge however fast a host writes.
+//! has move without copying, so one pass completes the merge however fast a host writes.
 //!
 //! Sequence for one batch: make the clusters busy → settle the journal → guard the entries → grace period → copy → flush →
 //! publish the clone's entries → grace period → publish the snapshot's entries → settle the journal. Reads never wait.
@@ -32,7 +32,7 @@ use blobstore_format::{
 };
 use std::rc::Rc;
 
-/// The cost of copying a subcluster, relative to that of moving a cluster without a copy.
+/// The cost of copying a subcluster, relative to that of moving a cluster without copying.
 const COPY_COST: u64 = 4;
 
 /// The change of one cluster.
