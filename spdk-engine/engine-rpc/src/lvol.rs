@@ -9,8 +9,8 @@ use uuid::Uuid;
 
 use crate::request::whole;
 
-/// Parameters of `addax_lvol_get_label`, which returns a string, and of `addax_lvol_get_shared_clusters`, which returns
-/// a number.
+/// Parameters of `addax_lvol_abandon`, of `addax_lvol_get_label`, which returns a string, and of
+/// `addax_lvol_get_shared_clusters`, which returns a number.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LvolName {
