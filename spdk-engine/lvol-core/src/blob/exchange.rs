@@ -1,11 +1,12 @@
 //! Merges an *abandoned* snapshot into its clone at the cost of what the clone has overwritten (ADR 89).
 //!
 //! An abandoned snapshot is never read, so the blocks that its clone hides may change. The clone's subclusters are
-//! therefore copied into the snapshot's cluster, and the two blobs exchange their clusters. Clusters that only the snapshot
-//! has move without copying, so one pass completes the merge however fast a host writes.
+//! therefore copied into the snapshot's cluster, which the clone receives in exchange for its own. Clusters that only the
+//! snapshot has move without copying, so one pass completes the merge however fast a host writes.
 //!
 //! Sequence for one batch: make the clusters busy → settle the journal → guard the entries → grace period → copy → flush →
-//! publish the clone's entries → grace period → publish the snapshot's entries → settle the journal. Reads never wait.
+//! publish the clone's entries → grace period → remove the snapshot's entries → settle the journal → free the clone's old
+//! clusters. Reads never wait.
 //!
 //! *Invariants.*
 //! * The content of the clone does not change. A block of the snapshot is overwritten only if the clone durably hides it.
@@ -39,7 +40,7 @@ const COPY_COST: u64 = 4;
 #[derive(Clone, Copy)]
 struct Exchange {
     cluster: u64,
-    /// The clone's entry, which the snapshot receives.
+    /// The clone's entry, whose cluster is freed.
     old: Entry,
     /// The clone's entry afterwards.
     new: Entry,
@@ -111,14 +112,16 @@ impl Inner {
             return Ok(None);
         }
         clone.absorbs_parent.set(false);
+        let mut released = Vec::new();
         let exchanged = async {
             self.copy_to_snapshot(journal, clone, &batch).await?;
-            self.publish_exchanges(journal, snapshot, clone, &batch).await
+            self.publish_exchanges(journal, snapshot, clone, &batch, &mut released).await
         }
         .await;
         let clusters = batch.iter().map(|exchange| exchange.cluster);
         clusters.filter(|n| journal.guard(clone, *n).is_none()).for_each(|n| mine.unguard(n));
-        exchanged.map(|()| next)
+        drop(busy);
+        self.free_released(clone, released, Ok(())).await.and(exchanged).map(|()| next)
     }
 
     /// Guards the clone's entries, and durably copies their subclusters into the snapshot's clusters.
@@ -145,12 +148,14 @@ impl Inner {
         self.flush().await
     }
 
+    /// Changes both maps, and adds the disk clusters that have durably left them to `released`.
     async fn publish_exchanges(
         &self,
         journal: &Journal,
         snapshot: &Blob,
         clone: &Blob,
         batch: &[Exchange],
+        released: &mut Vec<u32>,
     ) -> Result<(), Error> {
         let mut count = 0;
         let published = async {
@@ -166,10 +171,12 @@ impl Inner {
         .await;
         // A lookup that has seen the clone's old entry may be about to read the snapshot's.
         self.grace().await;
-        for Exchange { cluster, old, .. } in batch[..count].iter().copied() {
+        for Exchange { cluster, .. } in batch[..count].iter().copied() {
             self.prepare_entry(journal, snapshot, cluster).await.inspect_err(|_| self.has_failed.set(true))?;
-            self.publish(journal, snapshot, cluster, old);
+            self.publish(journal, snapshot, cluster, Entry::HOLE);
         }
-        self.settle(journal, journal.head()).await.and(published)
+        self.settle(journal, journal.head()).await.inspect_err(|_| self.set_uncertain())?;
+        released.extend(batch[..count].iter().map(|exchange| exchange.old.cluster()).filter(|at| *at != 0));
+        published
     }
 }

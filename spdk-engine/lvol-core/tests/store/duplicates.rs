@@ -9,7 +9,7 @@ use futures::join;
 use lvol_core::store::no_external;
 use lvol_core::testing::exec::pause;
 use lvol_core::testing::gates::Gates;
-use lvol_core::testing::{Exec, Fill, Image, PowerDisk, PowerOptions, Rng, Tear, Unmapped};
+use lvol_core::testing::{DiskFailure, Exec, Fill, Image, PowerDisk, PowerOptions, Rng, Tear, Unmapped};
 use lvol_core::{ClearMethod, CopyPart, CreateOptions, Device, FormatOptions, LoadOptions, Lvol, NoHooks, Store};
 use uuid::Uuid;
 
@@ -262,6 +262,43 @@ fn the_merge_of_an_abandoned_parent_survives_a_power_cut_after_any_operation() {
             let findings = check(&image).unwrap().findings;
             assert!(findings.iter().all(|finding| finding.severity != Severity::Error), "{findings:?}");
             scene.assert_recovers(image, &allowed);
+        }
+    }
+}
+
+#[test]
+fn each_batch_of_an_abandoned_parent_frees_the_clusters_that_it_replaces() {
+    let scene = Scene::with_abandoned_parent(0);
+    let parent = scene.store.lvol_by_name("abandoned").unwrap();
+    let free = scene.store.info().free_clusters;
+    let batch = parent.prepare_delete(CopyPart { first: 0, most: 1 });
+    assert_eq!(Exec::new(0, &[&scene.disk]).run(batch).unwrap().unwrap(), Some(3));
+    assert_eq!(scene.store.info().free_clusters, free + 3);
+}
+
+#[test]
+fn the_merge_of_an_abandoned_parent_survives_the_failure_of_any_write_or_flush() {
+    for fail in [PowerDisk::fail_next, PowerDisk::fail_next_flush] {
+        for failing in 1.. {
+            let scene = Scene::with_abandoned_parent(0);
+            let parent = scene.store.lvol_by_name("abandoned").unwrap();
+            let merge = async {
+                parent.prepare_delete(CopyPart { first: 0, most: 1 }).await?;
+                parent.delete().await
+            };
+            let mut executed = 0;
+            let run = Exec::new(0, &[&scene.disk]).run_with(merge, |_, _| {
+                executed += 1;
+                if executed == failing {
+                    fail(&scene.disk, DiskFailure::Io);
+                }
+                ControlFlow::Continue(())
+            });
+            assert!(run.is_ok(), "the merge hangs after a failure at operation {failing}");
+            scene.assert_recovers(scene.disk.cut(failing), &scene.allowed.take());
+            if executed < failing {
+                break;
+            }
         }
     }
 }
