@@ -371,8 +371,9 @@ pub(super) async fn warn_of_orphans(client: &Client, volume: &str) {
     if list::<Orphan>(client).await.is_ok_and(|orphans| orphans.iter().any(|orphan| orphan.spec.volume_name == volume))
     {
         eprintln!(
-            "note: the disks hold replicas of an earlier volume named {volume}. They are kept, and the new volume does not use \
-             them. To get the earlier volume back, remove the new one and run `addax volume adopt {volume}`."
+            "note: the disks hold replicas of an earlier volume named {volume}. If that volume was ever attached, the new one \
+             waits until they are deleted (see `addax orphan ls`). To get the earlier volume back, remove the new one and run \
+             `addax volume adopt {volume}`."
         );
     }
 }

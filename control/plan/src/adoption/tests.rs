@@ -484,7 +484,9 @@ fn rule_21_a_restored_volume_does_not_start_empty_beside_its_orphans() {
     disaster(&mut lost, &[]);
     for (uid, generation, epoch, is_held) in [
         ("uid-v", "0", None, true),
-        ("new", "0", None, false),
+        ("new", "0", None, true),
+        ("new", "0", Some(0), true),
+        ("new", "0", Some(1), false),
         ("new", "1", None, true),
         ("new", "1", Some(0), true),
         ("new", "1", Some(1), false),
@@ -502,5 +504,42 @@ fn rule_21_a_restored_volume_does_not_start_empty_beside_its_orphans() {
         if is_held {
             assert!(seen.replicas.is_empty() && hold(&seen).contains("`addax volume adopt v`"));
         }
+    }
+}
+
+/// Whether a new Volume `v` gets a replica in its first reconcile.
+fn is_scheduled(seen: &Observed) -> bool {
+    let seen = seen.clone().with(volume("v").replicas(1));
+    !seen.apply(&crate::volume::plan(&seen, "v", at(0))).replicas.is_empty()
+}
+
+#[test]
+fn rule_21_a_new_volume_waits_only_for_nodes_that_have_reported_a_replica_of_its_name() {
+    let instance = serde_json::json!({"kind": "replica", "state": "running"});
+    for (reported, expected) in [("v-r-1a2b3c4d", false), ("v-2-r-1a2b3c4d", true)] {
+        for other in [node("n2"), node("n2").dead()] {
+            let mut seen = observed().with(node("n1").disk("d", 100 * GIB)).with(other.disk("d", GIB));
+            seen = seen.with(crate::testing::builders::instance_manager("n2"));
+            seen.edit::<addax_api::InstanceManager>("n2", |manager| {
+                let instances = &mut manager.status.get_or_insert_default().instances;
+                instances.insert(reported.to_owned(), serde_json::from_value(instance.clone()).unwrap());
+            });
+            assert_eq!(is_scheduled(&seen), expected, "{reported}");
+            seen.nodes.remove("n2");
+            assert!(is_scheduled(&seen));
+        }
+    }
+}
+
+#[test]
+fn rule_21_a_new_volume_waits_a_limited_time_for_the_first_load_of_a_disk() {
+    for (since, expected) in [(-1, false), (-60, true)] {
+        let mut seen = observed().with(node("n1").disk("d", 100 * GIB)).with(node("n2").disk("d", GIB));
+        seen.edit::<addax_api::Node>("n2", |node| {
+            let mut disk = addax_api::node::DiskStatus { disk_uuid: "u".to_owned(), ..Default::default() };
+            condition::set(&mut disk.conditions, "Ready", false, "Starting", "", at(since));
+            node.status.get_or_insert_default().disk_status.insert("d".to_owned(), disk);
+        });
+        assert_eq!(is_scheduled(&seen), expected);
     }
 }

@@ -7,9 +7,11 @@
 
 use std::collections::BTreeSet;
 
+use addax_api::node::{CONDITION_READY, DiskStatus};
+use addax_api::reason::DiskReason;
 use addax_api::replica::{CONDITION_INSTANCE_READY, REASON_NO_SPACE};
 use addax_api::volume::{CONDITION_INITIALIZED, CONDITION_SCHEDULED, Robustness, VolumeConfig, VolumeState};
-use addax_api::{InstanceState, Replica, ResourceExt, condition};
+use addax_api::{InstanceState, Replica, ResourceExt, condition, name};
 
 use jiff::Timestamp;
 
@@ -24,11 +26,20 @@ use crate::{health, source};
 
 /// Time in seconds after which a failed new replica is rescheduled.
 const ABANDON_AFTER_SECONDS: i64 = 60;
+/// Maximum time in seconds for which the first load of a disk delays new volumes.
+const DISK_LOAD_SECONDS: i64 = 60;
 
 pub(super) fn step(pass: &mut Pass<'_>) {
     let status = pass.status();
     status.state = VolumeState::Creating;
     status.robustness = Robustness::Unknown;
+    if pass.replicas.is_empty()
+        && let Some(message) = unread_replica(pass).or_else(|| unread_disk(pass))
+    {
+        pass.actions.push(Action::RequeueAt(patch::after(pass.now, 1)));
+        pass.set_condition(CONDITION_INITIALIZED, false, "Waiting", &message);
+        return;
+    }
     if !pass.old.spec.backing_image.is_empty() && !can_use_image(pass) {
         return;
     }
@@ -59,6 +70,40 @@ pub(super) fn step(pass: &mut Pass<'_>) {
         pass.delete_replica(surplus);
     }
     initialise(pass, &good[..wanted]);
+}
+
+/// Describes a replica of this volume name that an agent has reported, and whose label has not been read. The label
+/// decides whether `recovery` puts the volume on hold. A node that is down counts with its last report.
+fn unread_replica(pass: &Pass<'_>) -> Option<String> {
+    let observed = pass.observed;
+    let is_unread = |replica: &&String| {
+        let label = observed.orphans.get(replica).and_then(|orphan| orphan.status.as_ref()?.label.as_ref());
+        name::volume_of_replica(replica) == Some(pass.name) && label.is_none()
+    };
+    let prefix = format!("{}-", pass.name);
+    observed.instance_managers.iter().find_map(|manager| {
+        let node = manager.spec.node_id.as_str();
+        observed.nodes.get(node)?.spec.disks.values().find(|disk| !disk.released)?;
+        let instances = manager.status.as_ref()?.instances.range(prefix.clone()..).map(|(instance, _)| instance);
+        let replica = instances.take_while(|instance| instance.starts_with(&prefix)).find(is_unread)?;
+        let remedy = if pass.is_node_up(node) { "see `addax orphan ls`".to_owned() } else { health::revive_node(node) };
+        Some(format!("replica {replica} on node {node} has not been read, and may hold the volume's data; {remedy}"))
+    })
+}
+
+/// Describes a disk of a live node whose replicas the agent has yet to report.
+fn unread_disk(pass: &Pass<'_>) -> Option<String> {
+    let is_unread = |disk: &DiskStatus| {
+        let Some(ready) = condition::get(&disk.conditions, CONDITION_READY) else { return false };
+        let is_loading = ready.reason == DiskReason::Starting || ready.reason == DiskReason::LvstoreFound;
+        let is_first_load = is_loading && !disk.disk_uuid.is_empty() && disk.storage_maximum == 0;
+        let has_replica = disk.unmanaged.keys().any(|lvol| name::volume_of_replica(lvol) == Some(pass.name));
+        (is_first_load || has_replica) && pass.now < patch::after(ready.last_transition_time.0, DISK_LOAD_SECONDS)
+    };
+    pass.observed.nodes.entries().filter(|(node, _)| pass.is_node_up(node)).find_map(|(node, object)| {
+        let (disk, _) = object.status.as_ref()?.disk_status.iter().find(|(_, disk)| is_unread(disk))?;
+        Some(format!("waiting for disk {node}/{disk} to be loaded, because it may hold the volume's data"))
+    })
 }
 
 /// Returns whether the volume's backing image is stored and all replicas are clones of it. Hosts would read other data

@@ -311,7 +311,8 @@ fn hold(pass: &mut Pass<'_>) -> Option<Hold> {
 }
 
 /// Describes an orphan that may hold the data of a volume which no engine has opened. A Volume that was restored without
-/// its status cannot be told from a new one, so in a restored cluster the orphans of any volume of this name count.
+/// its status cannot be told from a new one, so the orphans of any volume of this name count. A deleted volume leaves
+/// orphans only on the nodes and disks that were removed from the cluster.
 fn orphaned_data(pass: &Pass<'_>) -> Option<String> {
     let is_recorded = pass.config().is_some();
     let is_unused = pass.config().is_none_or(|config| config.epoch == 0)
@@ -326,7 +327,7 @@ fn orphaned_data(pass: &Pass<'_>) -> Option<String> {
             Some(label) if label.epoch == 0 => false,
             // A record is checked against the volume's own replicas by the other holds.
             Some(label) if label.volume_uuid == pass.old.uuid() => !is_recorded,
-            Some(_) => is_restored,
+            Some(_) => true,
             None => is_restored && !is_recorded && status.is_none_or(|status| status.conditions.is_empty()),
         }
     };
@@ -335,7 +336,8 @@ fn orphaned_data(pass: &Pass<'_>) -> Option<String> {
     let orphan = orphans.map(|orphan| orphan.reference().name).find(|orphan| !pass.replicas.contains_key(orphan))?;
     Some(format!(
         "orphan {orphan} may hold its data; run `kubectl -n {NAMESPACE} delete volumes.addax.io {name} \
-         --cascade=orphan`, and then `addax volume adopt {name}`; for a new volume, choose another name"
+         --cascade=orphan`, and then `addax volume adopt {name}`; for a new volume, choose another name, or run \
+         `addax orphan delete {orphan}`"
     ))
 }
 

@@ -158,7 +158,10 @@ fn rule_25_volumes_and_snapshots_are_adopted_from_shuffled_disks_alone() {
     assert!(cluster.cli(&["orphan", "ls"]).unwrap().contains("addax volume adopt"));
 
     // A new volume with an old name leaves the old data alone.
-    cluster.create("reverted", 8).unwrap();
+    cluster.cli(&["volume", "create", "reverted", "--size", "8MiB", "--no-wait"]).unwrap();
+    cluster
+        .wait("reverted", "on hold", |found| found["status"]["conditions"].to_string().contains("ExistingData"))
+        .unwrap();
     assert!(refused(&cluster, &["volume", "adopt", "reverted"]).contains("another volume has that name"));
     cluster.cli(&["volume", "rm", "reverted", "--yes"]).unwrap();
 
