@@ -124,9 +124,31 @@ pub struct RecoveryHistoryEntry {
     #[schemars(length(max = 40), inner(length(min = 1, max = 63)))]
     pub quarantined: Vec<String>,
 
+    /// Point in the volume's history to which a forced open has returned. Unset if no write was lost.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub point: Option<RecoveryPoint>,
+
     /// Whether an event has been emitted for this entry.
     #[serde(default, skip_serializing_if = "is_default")]
     pub event_emitted: bool,
+}
+
+/// The contents of the replica from which a volume was forced open.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct RecoveryPoint {
+    /// Last epoch in which the replica was in sync.
+    #[schemars(range(min = 0, max = 9007199254740991_i64))]
+    pub epoch: u64,
+    /// Last version of the snapshot tree that the replica had.
+    #[schemars(range(min = 0, max = 9007199254740991_i64))]
+    pub tree_version: u64,
+    /// Version of the snapshot tree that the volume had reached.
+    #[schemars(range(min = 0, max = 9007199254740991_i64))]
+    pub latest_tree_version: u64,
+    /// ID of the backup or import that the replica had just restored or loaded, in whole or in part.
+    #[serde(default, rename = "sourceID", skip_serializing_if = "String::is_empty")]
+    pub source_id: String,
 }
 
 /// Summary of a membership record.
@@ -208,6 +230,7 @@ mod tests {
             from: None,
             to: None,
             quarantined: Vec::new(),
+            point: None,
             event_emitted: false,
         }
     }

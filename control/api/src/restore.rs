@@ -126,7 +126,7 @@ spelled! {
         /// The volume has the contents of `restoredBackup` or of the imported disk, and hosts can connect.
         Restored = "restored",
         /// The restore failed, was rejected or was cancelled. A volume that was to be restored in place has its
-        /// earlier contents. A new volume stays unusable.
+        /// earlier contents. A new volume stays unusable, unless a forced open has undone its completed restore.
         Failed = "failed",
     }
 }

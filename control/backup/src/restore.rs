@@ -155,7 +155,7 @@ struct Pass<'p, 'a> {
 impl<'a> Pass<'_, 'a> {
     /// Advances the restore. Returns false if there is none.
     fn step(&mut self) -> bool {
-        if self.follow_recovery() || self.follow_facts() {
+        if self.follow_forced_open() || self.follow_recovery() || self.follow_facts() {
             return true;
         }
         let spec = &self.old.spec;

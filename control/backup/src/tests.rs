@@ -655,6 +655,32 @@ fn a_stale_standby_volume_is_activated_by_force_only_at_a_backup_that_it_holds()
     }
 }
 
+#[test]
+fn a_completed_restore_is_forgotten_if_a_forced_open_has_undone_it() {
+    // The restore completes in epoch 5.
+    for (last_in_sync, source, forced, is_undone) in
+        [(4, "b0@5", 8, true), (5, "", 8, true), (5, "b1@10", 8, false), (6, "", 8, false), (2, "", 3, false)]
+    {
+        let mut world = World::new(json!({"fromBackup": {"volume": "v", "backup": "b1"}}));
+        let job = world.begin_restore(&[stored("b1", 10)]);
+        world.set("Volume", "v", json!({"status": {"config": {"epoch": 5}}}));
+        world.finish(&job, &[]);
+        world.serve_ticket();
+        let entry = json!({
+            "id": "1", "action": "forceOpen", "outcome": "done", "message": "", "requestedBy": "test", "at": world.now(),
+            "to": {"lineage": "m", "epoch": forced, "configNumber": 2, "inSync": ["n2"]},
+            "point": {"epoch": last_in_sync, "treeVersion": 0, "latestTreeVersion": 0, "sourceID": source},
+        });
+        world.set("Volume", "v", json!({"status": {"recoveries": [entry]}}));
+        world.settle();
+        let status = world.restore();
+        let forgotten =
+            [status.phase == RestorePhase::Failed, status.restored.is_none(), status.restored_backup.is_empty()];
+        assert_eq!(forgotten, [is_undone; 3], "{last_in_sync} {source}: {status:?}");
+        assert!(!world.volume().is_restoring() && !world.serve_ticket());
+    }
+}
+
 /// Reports facts from a later epoch than the status has seen.
 fn report_facts(world: &mut World, facts: Value) {
     world.set("Volume", "v", json!({"status": {"facts": {"epoch": 9, "lineage": "l"}}}));

@@ -663,6 +663,7 @@ mod tests {
             from: Some(RecordSummary { lineage: lineage.to_owned(), ..RecordSummary::default() }),
             to: None,
             quarantined: Vec::new(),
+            point: None,
             event_emitted: true,
         };
         let seen = |purging: Option<bool>| {

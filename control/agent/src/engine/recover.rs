@@ -35,7 +35,9 @@ use addax_api::Time;
 use addax_api::description::VolumeDescription;
 use addax_api::facts::VolumeFacts;
 use addax_api::name;
-use addax_api::recovery::{self as api, RecordSummary, RecoveryAction, RecoveryHistoryEntry, RecoveryOutcome};
+use addax_api::recovery::{
+    self as api, RecordSummary, RecoveryAction, RecoveryHistoryEntry, RecoveryOutcome, RecoveryPoint,
+};
 use addax_proto::engine_v1 as pb;
 use futures::future::join_all;
 use jiff::Timestamp;
@@ -281,9 +283,10 @@ impl Work<'_> {
         let restores = fallback.state() == pb::FallbackState::Kept;
         let rolled_back = rolled_back || restores;
         found.insert(chosen.clone(), Found::Used { promoted: epoch, incomplete, rolled_back });
+        let replica = self.query(chosen).await?;
         let held = match restores {
             true => parse_head(chosen, &fallback.head, &fallback.head_parent)?,
-            false => self.head_of(chosen).await?,
+            false => parse_head(chosen, &replica.head, &replica.head_parent)?,
         };
         let mut base = Config { epoch, ..record.clone() };
         // A record that was restored from a backup lacks later expansions, snapshots and reverts (rule 21).
@@ -299,7 +302,19 @@ impl Work<'_> {
         let message = forced_open_message(chosen, record, knows.as_ref(), &forced, restores);
         let quarantined = forced.discarded.iter().map(|replica| replica.as_str().to_owned()).collect();
         let replaced = (record.lineage != self.lineage).then_some(record);
-        let entry = self.history_entry(message, replaced, &forced.config, quarantined);
+        let mut entry = self.history_entry(message, replaced, &forced.config, quarantined);
+        let known = knows.as_ref().map(|superblock| &superblock.record);
+        let latest = base.tree.version.0;
+        entry.point = match restores {
+            _ if forced.lossless => None,
+            true => recovery_point(&fallback.facts, None, fallback.tree_version, latest),
+            false => recovery_point(
+                &replica.facts,
+                known.map(|known| known.epoch.0),
+                known.map(|known| known.tree.version.0),
+                latest,
+            ),
+        };
         if !record.clean {
             self.wait_for_lease_expiry(fenced).await;
         }
@@ -424,12 +439,6 @@ impl Work<'_> {
             }
         }
         Ok(())
-    }
-
-    /// Returns the head that a replica serves (snapshots, rule 19).
-    async fn head_of(&self, replica: &ReplicaId) -> Result<Option<Head>, AgentError> {
-        let found = self.query(replica).await?;
-        parse_head(replica, &found.head, &found.head_parent)
     }
 
     async fn query(&self, replica: &ReplicaId) -> Result<pb::Replica, AgentError> {
@@ -875,6 +884,7 @@ impl Work<'_> {
             from: from.map(summary),
             to: Some(summary(to)),
             quarantined,
+            point: None,
             event_emitted: false,
         }
     }
@@ -989,6 +999,21 @@ fn forced_open_message(
         names(&forced.discarded),
         record.config_number
     )
+}
+
+/// Describes the contents of a replica from its facts, and from the epoch and tree version in its superblock. The next
+/// engine overwrites both. Returns `None` if neither shows when the replica was last in sync.
+fn recovery_point(facts: &str, epoch: Option<u64>, tree_version: Option<u64>, latest: u64) -> Option<RecoveryPoint> {
+    let facts = VolumeFacts::parse(facts).unwrap_or_default();
+    let epoch = if facts.are_lost() { epoch? } else { facts.epoch };
+    let sources = [
+        facts.partial.map(|partial| partial.backup_id),
+        Some(facts.backup_id),
+        facts.loading.map(|loading| loading.source_id),
+        facts.loaded.map(|loaded| loaded.source_id),
+    ];
+    let source_id = sources.into_iter().flatten().find(|id| !id.is_empty()).unwrap_or_default();
+    Some(RecoveryPoint { epoch, tree_version: tree_version.unwrap_or(latest), latest_tree_version: latest, source_id })
 }
 
 fn unread_text(unread: &BTreeSet<ReplicaId>, reasons: &BTreeMap<ReplicaId, String>) -> String {

@@ -544,6 +544,7 @@ mod tests {
             from: None,
             to: None,
             quarantined: vec!["a".to_owned(), "b".to_owned()],
+            point: None,
             event_emitted: false,
         };
         Conclusion { config, account, generation: 2 }

@@ -171,6 +171,8 @@ impl Owner {
             state: state.into(),
             head: fallback.and_then(|fallback| fallback.head.clone()).unwrap_or_default(),
             head_parent: fallback.and_then(|fallback| fallback.head_parent.clone()).unwrap_or_default(),
+            facts: fallback.and_then(|fallback| fallback.facts.as_deref()).map(ToString::to_string).unwrap_or_default(),
+            tree_version: fallback.and_then(|fallback| fallback.tree_version),
         })
     }
 
@@ -196,6 +198,7 @@ impl Owner {
         record.fallback = Some(Box::new(Fallback {
             contents,
             checkpoint: checkpoint_of(superblock.as_ref()),
+            tree_version: superblock.as_ref().map(|superblock| superblock.record.tree.version.0),
             head: record.head.clone(),
             head_parent: record.head_parent.clone(),
             facts: record.facts.clone(),

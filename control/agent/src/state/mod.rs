@@ -244,6 +244,9 @@ pub struct Fallback {
     pub contents: FallbackContents,
     /// Epoch and sequence number of the checkpoint in the superblock.
     pub checkpoint: (u64, u64),
+    /// Version of the snapshot tree in the superblock.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tree_version: Option<u64>,
     /// ID of the served head. `None` for the original head.
     #[serde(with = "empty_as_none")]
     pub head: Option<String>,

@@ -2,14 +2,16 @@
 //!
 //! A status contradicts the facts after it was lost or rolled back. The agent refuses whatever such a status asks for,
 //! so the data is safe without this module, which makes the volume usable again. The exception is a forced open, after
-//! which the status may name a backup that the remaining replica has missed. Only this module prevents its activation.
+//! which the status may name a backup that the remaining replica has missed. Only this module prevents its activation,
+//! and keeps the volume's own backups from recording that backup as their ancestor.
 //!
 //! *Invariants.* `status.facts` may be behind the replicas. That a volume is sealed or a request is void stays true, so
 //! any copy proves it. What the volume holds is taken only from facts that are newer than the last outcome.
 
 use addax_api::contents::ContentsVersion;
 use addax_api::facts::{Binding, DataState, Loading, PartialRestore, Refusal, VolumeFacts};
-use addax_api::history::BackupIdentity;
+use addax_api::history::{BackupIdentity, sequence};
+use addax_api::recovery::RecoveryHistoryEntry;
 use addax_api::restore::{RestorePhase, RestoreStatus};
 use addax_plan::model::action::Severity;
 
@@ -48,9 +50,7 @@ impl Pass<'_, '_> {
         };
         self.settle();
         if facts.backup.is_empty() {
-            self.status.restored_backup.clear();
-            self.status.restored = None;
-            self.status.restored_at = None;
+            self.forget_restored();
         }
         match facts.data_state() {
             DataState::Restored { .. } => self.accept(facts),
@@ -63,6 +63,38 @@ impl Pass<'_, '_> {
             }
         }
         true
+    }
+
+    /// Forgets a completed restore that a forced open has undone. Returns false if there is none. The restore is not
+    /// repeated, because hosts may have written to the volume since (rule 30).
+    pub(super) fn follow_forced_open(&mut self) -> bool {
+        let old = self.old;
+        let has_begun_to_serve = self.status.initialized || !old.has_restore_source();
+        let mut entries = old.status.iter().flat_map(|status| &status.recoveries);
+        if !has_begun_to_serve || !entries.any(|entry| undoes(entry, &self.status)) {
+            return false;
+        }
+        let what = match self.status.restored_backup.as_str() {
+            "" => "its source".to_owned(),
+            backup => format!("backup {backup}"),
+        };
+        self.forget_restored();
+        if self.status.phase == RestorePhase::Restored {
+            self.status.progress = 0;
+            self.fail(format!(
+                "the volume was forced open from a replica that missed the data of {what}; restore that data again if \
+                 it is needed"
+            ));
+        }
+        true
+    }
+
+    fn forget_restored(&mut self) {
+        self.status.restored_backup.clear();
+        self.status.restored = None;
+        self.status.restored_at = None;
+        self.status.restored_sequence = 0;
+        self.status.restored_head = None;
     }
 
     /// Makes one correction. Returns false if the status agrees with the facts.
@@ -160,6 +192,11 @@ impl Pass<'_, '_> {
 
     /// Takes over a restore that has begun to write, so that it is completed or undone.
     fn resume(&mut self, facts: &VolumeFacts, partial: &PartialRestore) {
+        // After a forced open, only lost replicas may have completed the restore.
+        let was_completed = self.status.restored.as_ref().is_some_and(|restored| restored.id == partial.backup_id);
+        if was_completed && ContentsVersion::of(self.old).recovery_epoch > 0 {
+            self.forget_restored();
+        }
         let id = partial.request.strip_prefix(Binding::RESTORE).unwrap_or_default();
         let binding = Binding { request: partial.request.clone(), lineage: facts.lineage.clone(), epoch: facts.epoch };
         id.clone_into(&mut self.status.id);
@@ -225,4 +262,21 @@ impl Pass<'_, '_> {
         self.status.incomplete = false;
         self.status.settled_epoch = self.config().map_or(0, |config| config.epoch);
     }
+}
+
+/// Whether a forced open has returned the volume to a point before the last completed restore or load. A replica that
+/// holds a part of it does not count, because its facts make the restore or load continue.
+fn undoes(entry: &RecoveryHistoryEntry, status: &RestoreStatus) -> bool {
+    let Some((point, to)) = entry.point.as_ref().zip(entry.to.as_ref()) else { return false };
+    let has_source = match &status.restored {
+        Some(restored) => restored.id == point.source_id,
+        None => !point.source_id.is_empty(),
+    };
+    let completed = match status.restored_sequence {
+        // A status that was recovered from the facts has no sequence number.
+        0 if status.restored.is_some() => sequence(status.settled_epoch, 0),
+        completed => completed,
+    };
+    let missed = sequence(point.epoch, 0)..sequence(to.epoch.saturating_add(1), 0);
+    !has_source && status.settled_epoch <= to.epoch && missed.contains(&completed)
 }

@@ -226,6 +226,7 @@ pub(super) fn answer(
         from: None,
         to: None,
         quarantined,
+        point: None,
         event_emitted: false,
     };
     api::append(&mut pass.status().recoveries, entry);

@@ -106,6 +106,7 @@ impl World {
                 from: from.map(RecordSummary::from),
                 to: Some(RecordSummary::from(&next)),
                 quarantined: aside,
+                point: None,
                 event_emitted: false,
             };
             append(&mut status.recoveries, account);
