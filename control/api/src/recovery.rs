@@ -209,6 +209,23 @@ pub fn append(accounts: &mut Vec<RecoveryHistoryEntry>, account: RecoveryHistory
     accounts.drain(..surplus);
 }
 
+/// Whether a forced open has discarded the writes of the snapshot with tree version `older` from the history that leads to
+/// tree version `newer`.
+pub fn is_discarded_snapshot(entries: &[RecoveryHistoryEntry], older: u64, newer: u64) -> bool {
+    let mut epoch = u64::MAX;
+    for (point, to) in entries.iter().rev().filter_map(|entry| entry.point.as_ref().zip(entry.to.as_ref())) {
+        // A later forced open from a quarantined replica undoes this one.
+        if point.latest_tree_version >= newer || to.epoch >= epoch {
+            continue;
+        }
+        if older > point.tree_version {
+            return older <= point.latest_tree_version;
+        }
+        epoch = point.epoch;
+    }
+    false
+}
+
 /// Finds the history entry of a request.
 pub fn find<'a>(accounts: &'a [RecoveryHistoryEntry], id: &str) -> Option<&'a RecoveryHistoryEntry> {
     accounts.iter().find(|account| account.id == id)

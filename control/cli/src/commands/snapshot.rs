@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use addax_api::reason::SnapshotReason;
+use addax_api::recovery::{RecoveryHistoryEntry, is_discarded_snapshot};
 use addax_api::revert::{RevertPhase, RevertRequest, RevertStatus};
 use addax_api::scoped_name::{Names, Scoped, spec_name};
 use addax_api::snapshot::{CONDITION_COMPLETE, CONDITION_DELETION_BLOCKED, CONDITION_READY};
@@ -133,7 +134,7 @@ pub async fn run(cx: &Context, command: SnapshotCommand) -> Result<()> {
             }
             let volumes = list::<Volume>(client).await?;
             let snapshots = of(client, Some(&volume)).await?;
-            let mut tree = tree(&snapshots, &record);
+            let mut tree = tree(&snapshots, &record, &status.recoveries);
             add_clones(&mut tree, &volumes);
             show_names(&mut tree, &Names::new(&snapshots));
             match cx.format {
@@ -383,15 +384,16 @@ struct Branch {
 
 /// Builds the tree of the snapshots that have been taken. The head's parent is the latest snapshot since the last
 /// revert, or otherwise the snapshot to which the volume was reverted.
-fn tree(snapshots: &[Snapshot], record: &SnapshotTree) -> Vec<Branch> {
+fn tree(snapshots: &[Snapshot], record: &SnapshotTree, recoveries: &[RecoveryHistoryEntry]) -> Vec<Branch> {
     let taken: Vec<&Snapshot> =
         snapshots.iter().filter(|snapshot| snapshot.status.as_ref().is_some_and(|status| status.is_taken())).collect();
-    let is = |snapshot: &Snapshot, holds: fn(&SnapshotStatus, &SnapshotTree) -> bool| {
-        snapshot.status.as_ref().is_some_and(|status| holds(status, record))
-    };
     let mut kept = taken.iter().filter(|snapshot| snapshot.metadata.deletion_timestamp.is_none());
-    let since = kept.clone().rfind(|snapshot| is(snapshot, |status, record| status.head == record.head));
-    let reverted_to = || kept.find(|snapshot| is(snapshot, |status, record| status.uuid == record.head_parent));
+    let is_ancestor = |status: &SnapshotStatus| {
+        status.head == record.head && !is_discarded_snapshot(recoveries, status.tree_version, u64::MAX)
+    };
+    let since = kept.clone().rfind(|snapshot| snapshot.status.as_ref().is_some_and(is_ancestor));
+    let reverted_to =
+        || kept.find(|snapshot| snapshot.status.as_ref().is_some_and(|status| status.uuid == record.head_parent));
     let last = since.or_else(reverted_to).map(|snapshot| snapshot.name_any()).unwrap_or_default();
     let known = |name: &str| taken.iter().any(|snapshot| snapshot.name_any() == name);
     let root = |snapshot: &&&Snapshot| !known(&parent(snapshot));
@@ -518,7 +520,7 @@ mod tests {
     #[test]
     fn a_long_chain_is_not_indented_without_limit() {
         let chain: Vec<_> = (1..250).map(|n| taken(&format!("s{n}"), n, &format!("s{}", n - 1))).collect();
-        let text = draw("v", &tree(&chain, &SnapshotTree::default()));
+        let text = draw("v", &tree(&chain, &SnapshotTree::default(), &[]));
         assert_eq!(text.lines().count(), 251);
         assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
     }
@@ -526,12 +528,12 @@ mod tests {
     #[test]
     fn the_head_follows_the_latest_snapshot() {
         let never = SnapshotTree::default();
-        assert_eq!(draw("v", &tree(&[], &never)), "v\n└─ (volume head)\n");
+        assert_eq!(draw("v", &tree(&[], &never, &[])), "v\n└─ (volume head)\n");
         let chain = [taken("a", 1, ""), taken("b", 2, "a")];
-        let text = draw("v", &tree(&chain, &never));
+        let text = draw("v", &tree(&chain, &never, &[]));
         assert_eq!(text, "v\n└─ a  Created, 0 B\n   └─ b  Created, 0 B\n      └─ (volume head)\n");
         let fork = [taken("a", 1, ""), taken("b", 2, "a"), taken("c", 3, "a")];
-        let text = draw("v", &tree(&fork, &never));
+        let text = draw("v", &tree(&fork, &never, &[]));
         assert_eq!(
             text,
             "v\n└─ a  Created, 0 B\n   ├─ b  Created, 0 B\n   └─ c  Created, 0 B\n      └─ (volume head)\n"
@@ -542,20 +544,20 @@ mod tests {
     fn after_a_revert_the_head_follows_the_revert_target_until_the_next_snapshot() {
         let mut record = SnapshotTree { head: "h".to_owned(), head_parent: "a".to_owned(), ..SnapshotTree::default() };
         let mut all = vec![taken("a", 1, ""), taken("b", 2, "a")];
-        let text = draw("v", &tree(&all, &record));
+        let text = draw("v", &tree(&all, &record, &[]));
         assert_eq!(text, "v\n└─ a  Created, 0 B\n   ├─ b  Created, 0 B\n   └─ (volume head)\n");
         let mut since = taken("c", 4, "a");
         since.status.as_mut().unwrap().head = "h".to_owned();
         all.push(since);
-        assert!(draw("v", &tree(&all, &record)).ends_with("└─ c  Created, 0 B\n      └─ (volume head)\n"));
+        assert!(draw("v", &tree(&all, &record, &[])).ends_with("└─ c  Created, 0 B\n      └─ (volume head)\n"));
         // The snapshot to which the volume was reverted has been deleted.
         record = SnapshotTree { head: "i".to_owned(), head_parent: "gone".to_owned(), ..record };
-        assert!(draw("v", &tree(&all, &record)).ends_with("\n└─ (volume head)\n"));
+        assert!(draw("v", &tree(&all, &record, &[])).ends_with("\n└─ (volume head)\n"));
     }
 
     #[test]
     fn clones_are_shown_under_their_source_snapshots() {
-        let mut tree = tree(&[taken("a", 1, ""), taken("b", 2, "a")], &SnapshotTree::default());
+        let mut tree = tree(&[taken("a", 1, ""), taken("b", 2, "a")], &SnapshotTree::default(), &[]);
         let volume = |name: &str, snapshot: Option<&str>| {
             let source = snapshot.map(|snapshot| VolumeSource { snapshot: snapshot.to_owned(), full: false });
             Volume::new(name, VolumeSpec { source, ..VolumeSpec::with_size(1 << 20) })
@@ -573,7 +575,7 @@ mod tests {
             taken("c", 3, "b"),
             Snapshot::new("d", SnapshotSpec::default()),
         ];
-        let text = draw("v", &tree(&odd, &SnapshotTree::default()));
+        let text = draw("v", &tree(&odd, &SnapshotTree::default(), &[]));
         assert!(text.contains("a  Created") && !text.contains("d  "), "{text}");
     }
 

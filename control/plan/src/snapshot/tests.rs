@@ -221,6 +221,33 @@ fn replicas_that_lost_it_are_not_named_and_without_any_it_is_not_ready() {
 }
 
 #[test]
+fn a_snapshot_that_a_forced_open_has_discarded_is_not_a_parent_of_later_ones() {
+    let forced = |epoch: u64, last_in_sync: u64, version: u64, latest: u64| {
+        serde_json::json!({
+            "id": "r", "action": "forceOpen", "outcome": "done", "message": "", "requestedBy": "me", "at": at(0),
+            "to": {"lineage": "m", "epoch": epoch, "configNumber": 2, "inSync": ["a"]},
+            "point": {"epoch": last_in_sync, "treeVersion": version, "latestTreeVersion": latest},
+        })
+    };
+    let names = ["s1", "s2", "s3", "s4", "s5"];
+    for (entries, parents) in [
+        (vec![forced(2, 1, 1, 3)], ["", "s1", "s2", "s1", "s4"]),
+        (vec![forced(2, 1, 1, 3), forced(4, 3, 3, 4)], ["", "s1", "s2", "s1", "s1"]),
+        // The second forced open chooses a replica that the first one has quarantined.
+        (vec![forced(2, 1, 1, 3), forced(4, 1, 3, 4)], ["", "s1", "s2", "s1", "s3"]),
+    ] {
+        let mut seen = seen();
+        for (version, name) in (1..).zip(names) {
+            seen = seen.with(snapshot(name, "v").taken(version, &["a"]));
+        }
+        seen.edit::<Volume>("v", |volume| {
+            volume.status.as_mut().unwrap().recoveries = serde_json::from_value(serde_json::json!(entries)).unwrap();
+        });
+        assert_eq!(names.map(|name| status_of(&step(&seen, name, 1).0, name).parent), parents);
+    }
+}
+
+#[test]
 fn the_parent_is_the_latest_one_before_that_stays() {
     let seen = seen()
         .with(snapshot("one", "v").taken(1, &["a"]))

@@ -121,6 +121,7 @@ fn force_open_serves_a_stale_replica_and_quarantines_the_others() {
     assert_eq!(account["from"]["lineage"], record(&before)["lineage"], "{account:#}");
     assert_eq!(account["to"]["inSync"], serde_json::json!([stale]), "{account:#}");
     assert!(!account["requestedBy"].as_str().unwrap().is_empty(), "{account:#}");
+    assert_eq!(account["point"]["epoch"], record(&before)["epoch"], "{account:#}");
     timeline.log_step("forced");
     let served = Target { address: target.address.replace("127.0.0.1", "127.0.0.3"), ..target };
     let forced = cluster.wait("forced", "attached", |found| found["status"]["state"] == "attached").unwrap();

@@ -14,6 +14,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use addax_api::recovery::is_discarded_snapshot;
 use addax_api::snapshot::{DELETED_SNAPSHOTS_MAX, DeletedSnapshot};
 use addax_api::volume::VolumeState;
 use addax_api::{Snapshot, SnapshotStatus};
@@ -44,15 +45,19 @@ pub(crate) fn pending(observed: &Observed, volume: &str) -> BTreeSet<String> {
 }
 
 /// Returns a snapshot's parent: the latest earlier snapshot of the same head, or else the snapshot from which that head
-/// was created. Ancestors that were deleted or are being deleted are skipped.
+/// was created. Ancestors that were deleted or are being deleted are skipped, as are snapshots whose writes a forced
+/// open has discarded.
 pub(super) fn parent<'a>(observed: &'a Observed, volume: &str, child: &SnapshotStatus) -> Option<Taken<'a>> {
+    let own = observed.volumes.get(volume).and_then(|found| found.status.as_ref());
+    let recoveries = own.map_or(&[][..], |own| &own.recoveries);
     let mut child = child;
     // Each step moves to a lower version, so the loop terminates even if the objects are inconsistent.
     loop {
         let version = child.tree_version;
         let older = || taken(observed, volume).filter(move |(_, other)| other.tree_version < version);
         let same_head = older().filter(|(object, other)| !object.is_deleting() && other.head == child.head);
-        if let Some(found) = same_head.max_by_key(|(_, other)| other.tree_version) {
+        let ancestors = same_head.filter(|(_, other)| !is_discarded_snapshot(recoveries, other.tree_version, version));
+        if let Some(found) = ancestors.max_by_key(|(_, other)| other.tree_version) {
             return Some(found);
         }
         let with_uuid = |uuid: &str| older().find(|(_, other)| other.uuid == uuid);
