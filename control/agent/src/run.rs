@@ -483,6 +483,7 @@ fn describe(node: &str, status: &PlaneStatus, rebuild_limit: u64, images: &[pb::
         data_plane: plane.map(|plane| plane.version.clone()).unwrap_or_default(),
         data_plane_incarnation: plane.map(|plane| plane.instance.clone()).unwrap_or_default(),
         data_plane_restarts: status.restarts,
+        data_plane_error: if status.cannot_start { status.reason.clone() } else { String::new() },
         capabilities: plane.iter().flat_map(|plane| &plane.capabilities).map(ToString::to_string).collect(),
         rebuild_limit,
         image_state: status.program.clone(),

@@ -20,6 +20,8 @@ pub const CONDITION_READY: &str = "Ready";
 pub const CONDITION_SYSTEM_DISK_FAULT: &str = "SystemDiskFault";
 /// Reason of [`CONDITION_SYSTEM_DISK_FAULT`]: writes fail or hang.
 pub const REASON_UNWRITABLE: &str = "Unwritable";
+/// Condition of a node, present only while it is true: the data plane cannot start.
+pub const CONDITION_DATA_PLANE_FAULT: &str = "DataPlaneFault";
 /// Condition of a cordoned node: whether its drain can proceed, and if not, what it is waiting for.
 pub const CONDITION_DRAINABLE: &str = "Drainable";
 /// Block size of replicas, in bytes. A disk's block size must divide it.
@@ -154,17 +156,27 @@ impl Node {
         self.status.as_ref().is_some_and(|status| status.witness)
     }
 
+    /// Whether the node's data plane cannot start. Such a node gets no new replicas or engines.
+    pub fn has_data_plane_fault(&self) -> bool {
+        self.status.as_ref().is_some_and(|status| condition::is_true(&status.conditions, CONDITION_DATA_PLANE_FAULT))
+    }
+
     /// Returns the zone from the spec, or else from the Kubernetes label. It is empty if neither is set.
     pub fn zone(&self) -> &str {
         self.kubernetes().filter(|_| self.spec.zone.is_empty()).map_or(&self.spec.zone, |node| &node.zone)
     }
 
-    /// Explains why the node cannot serve a volume with this frontend: it is a witness, or its data plane is known to
-    /// lack the frontend.
+    /// Explains why the node cannot serve a volume with this frontend: it is a witness, or its data plane cannot
+    /// start or is known to lack the frontend.
     pub fn frontend_obstacle(&self, frontend: Frontend) -> Option<String> {
         let name = self.metadata.name.as_deref().unwrap_or_default();
         if self.is_witness() {
             return Some(format!("node {name} is a witness, which serves no volumes; use a storage node"));
+        }
+        if self.has_data_plane_fault() {
+            return Some(format!(
+                "the data plane of node {name} cannot start; run `addax node show {name}` for the cause, or use another node"
+            ));
         }
         let status = self.status.as_ref().filter(|status| !status.data_plane.is_empty())?;
         (frontend == Frontend::Rdma && !status.capabilities.iter().any(|name| name == "rdma")).then(|| {

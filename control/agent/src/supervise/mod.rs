@@ -193,6 +193,8 @@ pub struct PlaneStatus {
     pub plane: Option<Arc<Plane>>,
     /// Why it is down.
     pub reason: String,
+    /// Whether its starts have failed for longer than [`Supervision::pause_max`].
+    pub cannot_start: bool,
     /// Whether the process is known to have exited, so that none of its devices or exports remain. False while an
     /// unreachable process may still exist.
     pub ended: bool,
@@ -339,14 +341,28 @@ struct Supervisor {
 impl Supervisor {
     async fn run(mut self, shutdown: CancellationToken) {
         let mut pause = self.config.pause_min;
+        let mut down_since = Instant::now();
         loop {
             let began = Instant::now();
-            let reason = tokio::select! {
+            let mut reason = tokio::select! {
                 () = shutdown.cancelled() => return,
                 reason = self.run_process() => reason,
             };
+            if self.status.borrow().plane.is_some() {
+                down_since = Instant::now();
+            }
+            let cannot_start = down_since.elapsed() > self.config.pause_max;
+            // The process inherits the agent's restrictions, and its own error does not name io_uring.
+            if cannot_start
+                && self.config.program.is_some()
+                && let Err(error) = io_uring::IoUring::new(1)
+            {
+                reason = format!(
+                    "io_uring is unavailable: {error}; allow it in kernel.io_uring_disabled and in seccomp filters; {reason}"
+                );
+            }
             tracing::warn!(%reason, "the data plane is down");
-            self.publish(None, reason);
+            self.publish(None, reason, cannot_start);
             if began.elapsed() > self.config.pause_max {
                 pause = self.config.pause_min;
             }
@@ -362,12 +378,12 @@ impl Supervisor {
         if self.config.program.is_some() { socket::current(&self.config.socket) } else { self.config.socket.clone() }
     }
 
-    fn publish(&self, plane: Option<Arc<Plane>>, reason: String) {
+    fn publish(&self, plane: Option<Arc<Plane>>, reason: String, cannot_start: bool) {
         let restarts = self.starts.saturating_sub(1);
         let ended = plane.is_none() && self.has_ended();
         let program = self.choice.to_message().filter(|_| self.config.program.is_some());
         let embeds_spdk = plane.as_ref().map_or(self.status.borrow().embeds_spdk, |plane| plane.spdk.is_some());
-        self.status.send_replace(PlaneStatus { plane, reason, ended, restarts, program, embeds_spdk });
+        self.status.send_replace(PlaneStatus { plane, reason, cannot_start, ended, restarts, program, embeds_spdk });
     }
 
     /// Returns whether no data-plane process is left. An externally managed process counts as exited only if this
@@ -404,7 +420,7 @@ impl Supervisor {
         tracing::info!(instance = %plane.instance, version = %plane.version, pid = plane.process.pid, "the data plane is up");
         let mut wanted = self.config.image.clone();
         while self.config.program.is_none() || self.choice.next() == self.choice.running {
-            self.publish(Some(plane.clone()), String::new());
+            self.publish(Some(plane.clone()), String::new(), false);
             let is_on_trial = self.choice.is_on_trial();
             tokio::select! {
                 reason = self.watch(&plane) => return self.count_exit(reason).await,

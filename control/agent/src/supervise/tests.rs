@@ -227,3 +227,24 @@ async fn no_process_is_started_while_a_killed_one_is_alive() {
     stuck.wait().unwrap();
     supervisor.check_previous_exited().unwrap();
 }
+
+#[tokio::test]
+async fn only_a_lasting_failure_to_start_is_reported_as_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = Supervision { program: None, ..supervision(dir.path()) };
+    let shutdown = CancellationToken::new();
+    let mut patient = start(Supervision { pause_max: 100 * LONG, ..config.clone() }, shutdown.clone());
+    timeout(LONG, patient.changed()).await.unwrap().unwrap();
+    assert!(!patient.borrow().cannot_start);
+    shutdown.cancel();
+
+    let shutdown = CancellationToken::new();
+    let mut status = start(config, shutdown.clone());
+    timeout(LONG, status.wait_for(|status| status.cannot_start)).await.unwrap().unwrap();
+    let plane = FakePlane::serve(dir.path(), Fabric::default());
+    up(&mut status, "").await;
+    assert!(!status.borrow().cannot_start);
+    plane.kill();
+    timeout(LONG, status.wait_for(|status| status.plane.is_none() && !status.cannot_start)).await.unwrap().unwrap();
+    shutdown.cancel();
+}

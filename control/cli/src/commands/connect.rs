@@ -269,12 +269,14 @@ async fn fetch(client: &Client, kubeconfig: &Path, volume: &Volume, nqn: &str) -
 /// Returns a ready node, preferably one that other nodes reach and that has a replica of the volume.
 async fn choose_node(client: &Client, volume: &str) -> Result<String> {
     let nodes = api::<Node>(client).list(&ListParams::default()).await.map_err(api_error)?;
-    let candidates = nodes.iter().filter(|node| !node.is_witness()).filter_map(|node| {
-        let status = node.status.as_ref().filter(|status| condition::is_true(&status.conditions, CONDITION_READY))?;
-        let mut replicas = status.disk_status.values().flat_map(|disk| disk.scheduled_replicas.keys());
-        let is_remote = !replicas.any(|replica| volume_of_replica(replica) == Some(volume));
-        Some(((addax_plan::failover::is_isolated(node), is_remote), node.name_any()))
-    });
+    let candidates =
+        nodes.iter().filter(|node| !node.is_witness() && !node.has_data_plane_fault()).filter_map(|node| {
+            let status =
+                node.status.as_ref().filter(|status| condition::is_true(&status.conditions, CONDITION_READY))?;
+            let mut replicas = status.disk_status.values().flat_map(|disk| disk.scheduled_replicas.keys());
+            let is_remote = !replicas.any(|replica| volume_of_replica(replica) == Some(volume));
+            Some(((addax_plan::failover::is_isolated(node), is_remote), node.name_any()))
+        });
     candidates.min().map(|(_, node)| node).context("no node is ready; see `addax node ls`")
 }
 

@@ -166,7 +166,7 @@ fn row(node: &Node) -> Vec<String> {
         sum(|d| d.storage_available),
         sum(|d| d.storage_scheduled),
         node.zone().to_owned(),
-        status.data_plane.clone(),
+        if node.has_data_plane_fault() { "cannot start".to_owned() } else { status.data_plane.clone() },
     ]
 }
 

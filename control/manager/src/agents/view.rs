@@ -57,6 +57,7 @@ pub(crate) fn change(event: pb::event::Object, now: Timestamp) -> Option<AgentCh
             software: Software {
                 version: info.version,
                 capabilities: info.capabilities,
+                start_error: Some(info.data_plane_error).filter(|error| !error.is_empty()),
                 program: info.image_state.map(program),
                 images: info.images.into_iter().map(|image| (image.name, (image.sha256, image.version))).collect(),
             },

@@ -177,6 +177,8 @@ pub struct Software {
     pub version: String,
     /// Capabilities of the data plane; empty while it is down.
     pub capabilities: Vec<String>,
+    /// Why the data plane cannot start; `None` while it runs, and during an ordinary restart.
+    pub start_error: Option<String>,
     /// Image state of the node's data-plane process; `None` if the agent cannot replace that process.
     pub program: Option<Program>,
     /// Digest and version of each deployed image, by name.

@@ -3,7 +3,7 @@
 //!
 //! *States.* Ready is True while the lease is valid and the agent responds. The reason is ManagerDown when the lease
 //! has expired (the manager that takes over the Node writes this reason), and AgentDown when only the agent does not
-//! respond.
+//! respond. A node whose data plane cannot start is not lost, so it stays ready, but it is not schedulable.
 //!
 //! *Flow.* The plan registers every disk in the spec with the agent, passing the UUID of the lvstore that was first
 //! found on that disk. It unregisters disks that were removed from the spec. The agent's findings are written to the
@@ -28,13 +28,14 @@ pub(crate) mod system_disk;
 
 use addax_api::condition;
 use addax_api::node::{
-    BLOCK_SIZE, CONDITION_CHANGE_REJECTED, CONDITION_EXPANSION_BLOCKED, CONDITION_IO_ERRORS, CONDITION_LOW_SPACE,
-    CONDITION_READY, CONDITION_RELEASE_BLOCKED, CONDITION_SCHEDULABLE, DiskSpec, DiskStatus, DiskType,
+    BLOCK_SIZE, CONDITION_CHANGE_REJECTED, CONDITION_DATA_PLANE_FAULT, CONDITION_EXPANSION_BLOCKED,
+    CONDITION_IO_ERRORS, CONDITION_LOW_SPACE, CONDITION_READY, CONDITION_RELEASE_BLOCKED, CONDITION_SCHEDULABLE,
+    DiskSpec, DiskStatus, DiskType,
 };
 use addax_api::reason::{DiskReason, NodeReason, SchedulingReason};
 use addax_api::replica::reserved_bytes;
 use addax_api::setting::Settings;
-use addax_api::{LABEL_NODE, NAMESPACE, Node, NodeSpec, ResourceExt};
+use addax_api::{Condition, LABEL_NODE, NAMESPACE, Node, NodeSpec, ResourceExt};
 use jiff::Timestamp;
 
 use crate::injected::Bug;
@@ -70,6 +71,8 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     }
     condition::set(&mut status.conditions, CONDITION_READY, ready, reason, message, now);
     system_disk::report(observed.agent(name), &mut status.conditions, now);
+    report_data_plane(observed.agent(name), &mut status.conditions, now);
+    let can_start = !condition::is_true(&status.conditions, CONDITION_DATA_PLANE_FAULT);
     let is_writable = !system_disk::is_unwritable(&status.conditions);
     let (reason, message) = match (ready, new.spec.allow_scheduling) {
         (false, _) => ("NotReady", "the node is not ready"),
@@ -79,10 +82,11 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
         (true, false) => (SchedulingReason::Disabled.as_str(), "scheduling is disabled for the node"),
         (true, true) if status.witness => ("Witness", "the node is a witness, which has no disk"),
         (true, true) if !is_writable => ("SystemDiskFault", "the node cannot write to its system disk"),
+        (true, true) if !can_start => (CONDITION_DATA_PLANE_FAULT, "the node's data plane cannot start"),
         (true, true) if is_cordoned => ("Cordoned", "the node is cordoned in Kubernetes"),
         (true, true) => (SchedulingReason::Schedulable.as_str(), ""),
     };
-    let schedulable = schedulable && !status.witness && is_writable;
+    let schedulable = schedulable && !status.witness && is_writable && can_start;
     condition::set(&mut status.conditions, CONDITION_SCHEDULABLE, schedulable, reason, message, now);
     reach::report(observed, name, status, now);
     let agent = observed.agent(name);
@@ -116,6 +120,16 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     actions.extend(in_kubernetes);
     actions.extend(next_hold_back_change.map(Action::RequeueAt));
     actions
+}
+
+/// Sets the condition `DataPlaneFault`. Only a running data plane ends it, because a restarted agent has no error yet.
+fn report_data_plane(agent: Option<&AgentView>, conditions: &mut Vec<Condition>, now: Timestamp) {
+    let Some(agent) = agent else { return };
+    if let Some(error) = &agent.software.start_error {
+        condition::set(conditions, CONDITION_DATA_PLANE_FAULT, true, "CannotStart", error, now);
+    } else if !agent.data_plane_incarnation.is_empty() {
+        condition::remove(conditions, CONDITION_DATA_PLANE_FAULT);
+    }
 }
 
 /// Returns the calls that bring the agent's disks to the desired state. The agent of a node that is not `ready` only
@@ -716,6 +730,26 @@ mod tests {
             assert_eq!(found.frontend_obstacle(addax_api::access::Frontend::None).is_some(), is_witness);
             let conditions = &found.status.as_ref().unwrap().conditions;
             assert_eq!(condition::is_true(conditions, CONDITION_SCHEDULABLE), !is_witness);
+        }
+    }
+
+    #[test]
+    fn a_node_whose_data_plane_cannot_start_stays_ready_but_is_not_schedulable() {
+        let mut seen = observed().with(node("n1")).with(agent("n1"));
+        // The data plane restarts, fails to start, gets a new agent, and runs.
+        for (incarnation, error, expected) in
+            [("", None, None), ("", Some("cause"), Some("cause")), ("", None, Some("cause")), ("2", None, None)]
+        {
+            let view = seen.agents.get_mut("n1").unwrap();
+            view.data_plane_incarnation = incarnation.to_owned();
+            view.software.start_error = error.map(str::to_owned);
+            let actions = plan(&seen, "n1", at(0));
+            seen = seen.apply(&actions);
+            let conditions = &seen.nodes.get("n1").unwrap().status.as_ref().unwrap().conditions;
+            let fault = condition::get(conditions, CONDITION_DATA_PLANE_FAULT);
+            assert_eq!(fault.map(|fault| fault.message.as_str()), expected);
+            assert_eq!(condition::is_true(conditions, CONDITION_SCHEDULABLE), expected.is_none());
+            assert!(condition::is_true(conditions, CONDITION_READY));
         }
     }
 }

@@ -206,6 +206,9 @@ fn start(pass: &mut Pass<'_>, config: &VolumeConfig, node: &str) {
     let frontend = if maintenance { Frontend::None } else { pass.new.spec.frontend };
     let unsupported = pass.observed.nodes.get(node).and_then(|node| node.frontend_obstacle(frontend));
     match &unsupported {
+        Some(why) if pass.observed.nodes.get(node).is_some_and(addax_api::Node::has_data_plane_fault) => {
+            pass.set_condition(CONDITION_ENGINE_READY, false, addax_api::node::CONDITION_DATA_PLANE_FAULT, why)
+        }
         Some(why) => pass.set_condition(CONDITION_ENGINE_READY, false, REASON_UNSUPPORTED, why),
         None => forget_engine(pass),
     }

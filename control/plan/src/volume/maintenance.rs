@@ -132,9 +132,11 @@ fn place(pass: &Pass<'_>, config: &VolumeConfig) -> Option<String> {
     able.min_by_key(rank).map(|(name, _)| name.to_owned())
 }
 
-/// Whether the node's manager is alive, its agent responds, and it is not cut off from the replicas.
+/// Whether the node's manager is alive, its agent responds, its data plane can start, and it is not cut off from the
+/// replicas.
 fn can_serve(pass: &Pass<'_>, name: &str) -> bool {
-    let status = pass.observed.nodes.get(name).and_then(|node| node.status.as_ref());
+    let status =
+        pass.observed.nodes.get(name).filter(|node| !node.has_data_plane_fault()).and_then(|node| node.status.as_ref());
     pass.is_node_up(name)
         && !failover::is_faulty_node(pass.observed, pass.old, name, pass.now)
         && status.is_some_and(|status| condition::is_true(&status.conditions, node::CONDITION_READY))

@@ -599,3 +599,15 @@ fn an_adoption_removes_a_restored_engine() {
     seen.engines = Default::default();
     assert_eq!(status(&step(seen, 2).1).state, VolumeState::Creating);
 }
+
+#[test]
+fn no_engine_is_created_on_a_node_whose_data_plane_cannot_start() {
+    for start_error in [Some("cause".to_owned()), None] {
+        let mut seen = detached().with(volume("v").in_sync(&["a", "b", "c"]).attached_to("n4"));
+        seen = seen.with(node("n4")).with(agent("n4"));
+        seen.agents.get_mut("n4").unwrap().software.start_error.clone_from(&start_error);
+        let actions = crate::node::plan(&seen, "n4", at(0));
+        let (_, after) = step(seen.apply(&actions), 0);
+        assert_eq!(after.engine_of("v").is_some(), start_error.is_none());
+    }
+}

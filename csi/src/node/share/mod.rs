@@ -235,7 +235,7 @@ impl Context {
     async fn step(self: &Arc<Self>, name: &str, tracked: &mut Tracked, mut node: Local<'_>) -> Result<()> {
         let own = self.objects.find::<Node>(&self.node).await?;
         let share = self.objects.find::<ShareManager>(name).await?;
-        let status = own.as_ref().and_then(|own| own.status.as_ref());
+        let status = own.as_ref().filter(|own| !own.has_data_plane_fault()).and_then(|own| own.status.as_ref());
         node.is_ready = status.is_some_and(|status| condition::is_true(&status.conditions, CONDITION_READY));
         node.is_cordoned = own.as_ref().is_some_and(Node::is_cordoned);
         tracked.observe(share.as_ref());

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use addax_api::backing_image::COPY_PREFIX;
 use addax_api::node::{
-    CONDITION_IO_ERRORS, CONDITION_LOW_SPACE, CONDITION_METADATA_DAMAGED, CONDITION_READY, CONDITION_SYSTEM_DISK_FAULT,
-    DiskStatus, REASON_UNWRITABLE,
+    CONDITION_DATA_PLANE_FAULT, CONDITION_IO_ERRORS, CONDITION_LOW_SPACE, CONDITION_METADATA_DAMAGED, CONDITION_READY,
+    CONDITION_SYSTEM_DISK_FAULT, DiskStatus, REASON_UNWRITABLE,
 };
 use addax_api::reason::{DiskReason, NodeReason};
 use addax_api::recurring_job::{self, JobPhase};
@@ -451,9 +451,14 @@ fn of_node(node: &Node) -> Vec<Finding> {
     let lacks_data_plane = |(_, disk): (&String, &DiskStatus)| {
         unmet(&disk.conditions, CONDITION_READY).is_some_and(|ready| ready.reason == DiskReason::DataPlaneDown)
     };
-    if disks(node).any(lacks_data_plane) {
+    let fault = condition::get(conditions(node), CONDITION_DATA_PLANE_FAULT);
+    if fault.is_some() || disks(node).any(lacks_data_plane) {
         let next = format!("Run `addax node show {name}`, and `addax doctor` on the node.");
-        return whole(Cause::DataPlaneDown, format!("The data plane of node {name} is not running."), next);
+        let message = match fault {
+            Some(fault) => format!("The data plane of node {name} cannot start: {}", quote(&fault.message)),
+            None => format!("The data plane of node {name} is not running."),
+        };
+        return whole(Cause::DataPlaneDown, message, next);
     }
     let mut findings: Vec<Finding> = disks(node).filter_map(|(disk, status)| of_disk(&name, disk, status)).collect();
     if is_isolated(node) {

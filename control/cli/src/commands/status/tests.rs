@@ -371,3 +371,10 @@ fn isolated_disk_errors_are_a_note_but_a_failing_or_damaged_disk_is_a_warning() 
     set(&mut disk(&mut observed, 0).conditions, "MetadataDamaged", true, "DamagedLvols");
     assert_eq!(causes(&observed), [(Severity::Warning, Cause::DiskFailing), (Severity::Warning, Cause::DiskDamaged)]);
 }
+
+#[test]
+fn a_data_plane_that_cannot_start_is_reported_with_its_cause() {
+    let mut observed = cluster(0);
+    set(&mut node(&mut observed, 1).conditions, "DataPlaneFault", true, "CannotStart");
+    assert!(render(&Report::of(&observed)).contains("The data plane of node n1 cannot start: the explanation."));
+}
