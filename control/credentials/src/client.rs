@@ -50,7 +50,8 @@ pub struct ControllerClient {
     api: Client,
     token_file: PathBuf,
     address: Option<String>,
-    channel: Arc<Mutex<Option<Channel>>>,
+    /// The connection and its address.
+    channel: Arc<Mutex<Option<(Channel, String)>>>,
 }
 
 impl ControllerClient {
@@ -63,7 +64,7 @@ impl ControllerClient {
         Api::namespaced(self.api.clone(), NAMESPACE)
     }
 
-    fn channel(&self) -> MutexGuard<'_, Option<Channel>> {
+    fn channel(&self) -> MutexGuard<'_, Option<(Channel, String)>> {
         self.channel.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -80,16 +81,17 @@ impl ControllerClient {
         method: impl FnOnce(CredentialsClient<Channel>, Request<T>) -> F,
     ) -> Result<R, Error> {
         let cached = self.channel().clone();
-        let channel = match cached {
-            Some(channel) => channel,
+        let (channel, address) = match cached {
+            Some(cached) => cached,
             None => {
                 let (ca, address) = self.published().await?;
+                let address = self.address.clone().unwrap_or(address);
                 let tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(ca));
-                let endpoint = Endpoint::from_shared(format!("https://{}", self.address.as_ref().unwrap_or(&address)))?
+                let endpoint = Endpoint::from_shared(format!("https://{address}"))?
                     .tls_config(tls.domain_name(CONTROLLER_DNS_NAME))?
                     .connect_timeout(CONNECT_TIMEOUT)
                     .http2_keep_alive_interval(CONNECT_TIMEOUT);
-                self.channel().get_or_insert_with(|| endpoint.connect_lazy()).clone()
+                self.channel().get_or_insert_with(|| (endpoint.connect_lazy(), address)).clone()
             }
         };
         // The kubelet replaces the token before it expires, so it is read for each request.
@@ -101,7 +103,8 @@ impl ControllerClient {
             if status.code() != Code::PermissionDenied {
                 self.channel().take();
             }
-            format!("request to the cluster controller failed ({:?}): {}", status.code(), status.message()).into()
+            format!("request to the cluster controller at {address} failed ({:?}): {}", status.code(), status.message())
+                .into()
         })
     }
 

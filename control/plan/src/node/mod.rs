@@ -69,7 +69,11 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
         status.witness = observed.this_node.is_witness && new.spec.disks.is_empty();
         status.version = env!("CARGO_PKG_VERSION").to_owned();
     }
-    condition::set(&mut status.conditions, CONDITION_READY, ready, reason, message, now);
+    let message = match reason == NodeReason::AgentDown.as_str() && !status.agent_address.is_empty() {
+        true => format!("{message} at {}", status.agent_address),
+        false => message.to_owned(),
+    };
+    condition::set(&mut status.conditions, CONDITION_READY, ready, reason, &message, now);
     system_disk::report(observed.agent(name), &mut status.conditions, now);
     report_data_plane(observed.agent(name), &mut status.conditions, now);
     let can_start = !condition::is_true(&status.conditions, CONDITION_DATA_PLANE_FAULT);

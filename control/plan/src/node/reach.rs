@@ -29,9 +29,10 @@ pub(super) fn report(observed: &Observed, name: &str, status: &mut NodeStatus, n
         Some(nodes) => {
             let is_reachable = reached.len() >= lost.len();
             let reason = if is_reachable { "PartlyReachable" } else { "Unreachable" };
+            let address = observed.reach.reports.get(name).map_or("", |report| report.address.as_str());
             let message = format!(
-                "the node's data plane does not respond to full-size packets from {nodes}; check the links, the MTU and the \
-                 firewalls between these nodes"
+                "the node's data plane at {address} does not respond to full-size packets from {nodes}; check the links, \
+                 the MTU and the firewalls between these nodes"
             );
             condition::set(conditions, CONDITION_STORAGE_REACHABLE, is_reachable, reason, &message, now)
         }
@@ -104,7 +105,9 @@ mod tests {
         let found = ["n1", "n2", "n3"].map(|name| {
             let mut status = NodeStatus::default();
             report(&seen, name, &mut status, at(0));
-            condition::get(&status.conditions, CONDITION_STORAGE_REACHABLE).unwrap().status
+            let found = condition::get(&status.conditions, CONDITION_STORAGE_REACHABLE).unwrap();
+            assert!(found.message.contains(&format!("{name}:4420")));
+            found.status
         });
         assert_eq!(found, [ConditionStatus::True, ConditionStatus::False, ConditionStatus::True]);
     }

@@ -26,9 +26,12 @@ fn problem(pass: &Pass<'_>, config: &VolumeConfig) -> Option<(&'static str, Stri
     // The other conditions report nodes that are down.
     let is_cut = |other: &&str| pass.is_node_up(other) && failover::is_cut(pass.observed, node, other, pass.now);
     let others: BTreeSet<&str> = others.filter(is_cut).collect();
-    let others = patch::some(others.into_iter().map(str::to_owned))?;
+    let reports = others.iter().copied().chain([node]).filter_map(|name| pass.observed.reach.reports.get(name));
+    let others = patch::some(others.iter().copied().map(str::to_owned))?;
+    let addresses = reports.filter(|report| !report.address.is_empty()).map(|report| report.address.clone());
+    let addresses = patch::some(addresses).unwrap_or_default();
     let fault = format!("node {node} does not reach node {others} on the storage network");
-    let check = "check the links, the MTU and the data planes of these nodes";
+    let check = format!("check the links, the MTU, the firewalls and the data planes at {addresses}");
     Some(match failover::destination(pass.observed, pass.old, node, pass.now) {
         None => ("LinkDown", format!("{fault}; {check}")),
         Some(_) if failover::is_movable(pass.observed, pass.old, node) => {

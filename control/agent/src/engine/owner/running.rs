@@ -268,7 +268,8 @@ impl Owner {
             Promotion { head: Some(open.head_desired(&member.replica)), ..open.identity.promotion_on(&open.plane) };
         let promoted = self.context.peers.promote(member, promotion).await;
         let promoted = promoted.map_err(|error| {
-            let text = format!("replica '{}' cannot be fenced: {error}", member.replica);
+            let text =
+                format!("replica '{}' cannot be fenced through its agent at {}: {error}", member.replica, member.agent);
             if error == PromoteError::Newer { AgentError::Superseded(text) } else { AgentError::Unavailable(text) }
         })?;
         // The replica must have the facts before it can join the in-sync set (irreversible facts, rule 30).

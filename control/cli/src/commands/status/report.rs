@@ -463,7 +463,10 @@ fn of_node(node: &Node) -> Vec<Finding> {
     let mut findings: Vec<Finding> = disks(node).filter_map(|(disk, status)| of_disk(&name, disk, status)).collect();
     if is_isolated(node) {
         let message = format!("Node {name} is isolated: most other nodes do not reach it on the storage network.");
-        findings.extend(whole(Cause::NodeIsolated, message, "Check its cables, its firewall and its MTU.".to_owned()));
+        let network = node.status.as_ref().and_then(|status| status.storage_network.as_ref());
+        let address = network.map_or("its data plane", |network| network.address.as_str());
+        let next = format!("Check its cables and its MTU, and that no firewall blocks TCP connections to {address}.");
+        findings.extend(whole(Cause::NodeIsolated, message, next));
     }
     findings
 }
