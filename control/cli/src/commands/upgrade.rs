@@ -48,7 +48,7 @@ pub(super) fn report(checks: &[Check], format: Format) -> Result<()> {
     Ok(())
 }
 
-/// Checks that the cluster controller has no agent pod left to replace or verify.
+/// Checks that no agent pod is left to replace or verify.
 async fn agent_pods(rollout: &mut Rollout) -> Result<Check> {
     // The embedded API server has no DaemonSets.
     let failed = ignore_not_found(rollout.pending().await).context("cannot read the rollout of the agent pods")?;

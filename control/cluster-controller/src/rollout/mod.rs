@@ -125,13 +125,18 @@ impl Rollout {
         Self { client, regarding: None, desired: BTreeMap::new(), unhealthy_volume: None }
     }
 
-    /// Describes the current step, or returns `None` if no rollout is pending. It changes no object.
+    /// Describes the current step, or returns `None` if no rollout is pending. A rollout that the operator or
+    /// Kubernetes performs also counts. This method changes no object.
     ///
     /// # Errors
     /// When a request to the API server fails.
     pub async fn pending(&mut self) -> kube::Result<Option<String>> {
         let step = self.next_step().await?;
-        Ok((step != Step::Done).then(|| describe(&step).2))
+        if step != Step::Done {
+            return Ok(Some(describe(&step).2));
+        }
+        let sets = self.api::<DaemonSet>().list(&ListParams::default()).await?;
+        Ok(sets.items.iter().find_map(other_rollout))
     }
 
     fn api<K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>>(&self) -> Api<K> {
@@ -285,6 +290,19 @@ fn is_updated(set: &DaemonSet) -> bool {
     })
 }
 
+/// Describes the pending rollout of an agent DaemonSet whose pods this module does not replace.
+fn other_rollout(set: &DaemonSet) -> Option<String> {
+    let name = set.name_any();
+    if !name.starts_with(AGENT) || annotation(set, ANNOTATION_ROLLOUT) == "automatic" || is_updated(set) {
+        return None;
+    }
+    let remedy = match set.spec.as_ref().and_then(|spec| spec.update_strategy.as_ref()?.type_.as_deref()) {
+        Some("OnDelete") => "its update strategy is OnDelete, so delete them one node at a time",
+        _ => "wait until Kubernetes has replaced them",
+    };
+    Some(format!("DaemonSet {name} has outdated pods; {remedy} (see docs/guide/upgrade.md)"))
+}
+
 /// Whether the volume is in use or about to be, and is not both attached and healthy.
 pub fn is_unhealthy(volume: &Volume) -> bool {
     volume.status.as_ref().is_some_and(|status| match status.state {
@@ -400,7 +418,7 @@ fn pull_pod(
 mod tests {
     use addax_api::{Volume, VolumeConfig, VolumeSpec, VolumeStatus};
 
-    use super::depends_on;
+    use super::{DaemonSet, depends_on, other_rollout};
 
     #[test]
     fn a_volume_depends_on_the_nodes_of_its_engine_and_its_in_sync_replicas() {
@@ -408,5 +426,25 @@ mod tests {
         let status = VolumeStatus { current_node_id: "a".to_owned(), config, ..VolumeStatus::default() };
         let volume = Volume { status: Some(status), ..Volume::new("v", VolumeSpec::with_size(1 << 20)) };
         assert_eq!(["a", "b", "c"].map(|node| depends_on(&volume, node, &[format!("v-{node}")])), [true, true, false]);
+    }
+
+    #[test]
+    fn outdated_agent_pods_are_pending_without_an_automatic_rollout() {
+        for (name, observed, updated, is_pending) in [
+            ("addax-agent", 2, 3, false),
+            ("addax-agent", 2, 2, true),
+            ("addax-agent-spdk", 1, 3, true),
+            ("other", 2, 0, false),
+        ] {
+            let mut set = DaemonSet::default();
+            set.spec.get_or_insert_default().update_strategy.get_or_insert_default().type_ = Some("OnDelete".into());
+            set.metadata.name = Some(name.to_owned());
+            set.metadata.generation = Some(2);
+            let status = set.status.get_or_insert_default();
+            status.observed_generation = Some(observed);
+            status.desired_number_scheduled = 3;
+            status.updated_number_scheduled = Some(updated);
+            assert_eq!(other_rollout(&set).is_some_and(|message| message.contains("delete them")), is_pending);
+        }
     }
 }
