@@ -3,6 +3,7 @@
 //! *Invariants.* A process belongs to a cluster only if its arguments name the cluster's directory. A PID file is never enough
 //! to signal a process: the PID may have been reused after a reboot, and the file may have been copied with the directory.
 //! Starting a running process does nothing. A killed process that is still exiting is waited for, because it holds its ports.
+//! Only a manager can start while its predecessor is blocked in the kernel, because it needs no port except for metrics.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -11,8 +12,9 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
+use addax_agent::state::system_disk;
 use addax_agent::supervise::process::{PID_FILE, ProcessId, end, read_pid_file};
 use addax_agent::supervise::socket;
 use anyhow::{Context, Result, ensure};
@@ -23,6 +25,8 @@ use crate::layout::{Cluster, Layout, write_durable};
 
 /// Time that a killed process may take to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The remedy for a process that does not exit.
+const BLOCKED_REMEDY: &str = "it is probably blocked on a hung disk; restore that disk, or reset the machine";
 /// The text that the kernel appends to the path of a process's binary when the file is replaced.
 const DELETED: &[u8] = b" (deleted)";
 
@@ -122,7 +126,11 @@ pub fn runs_in_other_cgroup(layout: &Layout) -> bool {
 pub async fn stop(layout: &Layout, grace: Duration, matches: impl Fn(&Role) -> bool) -> Result<()> {
     let found = running(layout).into_iter().filter(|(role, _)| matches(role));
     let stopped = found.map(async |(role, process)| {
-        ensure!(end(&process, grace).await, "process {} ({role}) does not exit after SIGKILL", process.pid);
+        ensure!(
+            end(&process, grace).await,
+            "process {} ({role}) does not exit after SIGKILL: {BLOCKED_REMEDY}",
+            process.pid
+        );
         Ok(())
     });
     let results = futures::future::join_all(stopped).await;
@@ -264,20 +272,17 @@ impl Daemon {
             return Ok(());
         }
         if let Some(old) = self.recorded().filter(|old| is_exiting(*old)) {
-            ensure!(old.wait_gone(EXIT_TIMEOUT).await, "{} (PID {}) was killed but does not exit", self.name, old.pid);
+            let can_start = old.wait_gone(EXIT_TIMEOUT).await || matches!(self.role, Role::Manager(_));
+            // A process that is just starting has no command line either.
+            if self.find().is_some() {
+                return Ok(());
+            }
+            ensure!(can_start, "{} (PID {}) was killed but does not exit: {BLOCKED_REMEDY}", self.name, old.pid);
         }
         if self.role == Role::Etcd {
             etcd::adjust_reserve(&self.layout);
         }
-        // The volumes of a node whose system disk is full or read-only still need its daemons.
-        let log = fs::OpenOptions::new().create(true).append(true).open(self.log_file()).or_else(|error| {
-            tracing::warn!(
-                "the {} has no log, because {} cannot be opened: {error}",
-                self.role,
-                self.log_file().display()
-            );
-            fs::OpenOptions::new().write(true).open("/dev/null")
-        })?;
+        let log = self.open_log()?;
         let mut command = self.command()?;
         command.current_dir(self.layout.dir()).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         // Use a separate process group, so that a signal to the shell's group does not stop the data plane.
@@ -286,10 +291,33 @@ impl Daemon {
         let ProcessId { pid, start_time } = ProcessId::of(i32::try_from(child.id())?)
             .with_context(|| format!("{} exited immediately; see {}", self.name, self.log_file().display()))?;
         // Without the file, the process is found by its command line.
-        if let Err(error) = write_durable(&self.pid_file(), format!("{pid} {start_time}\n").as_bytes(), 0o644) {
-            tracing::warn!("{error:#}");
+        let path = self.pid_file();
+        let write = move || {
+            let written = write_durable(&path, format!("{pid} {start_time}\n").as_bytes(), 0o644);
+            written.map_err(|error| std::io::Error::other(format!("{error:#}")))
+        };
+        if let Err(error) = system_disk::write(&self.pid_file(), write) {
+            tracing::warn!("the {} has no PID file: {error}", self.role);
         }
         Ok(())
+    }
+
+    /// Opens the log, or else `/dev/null`, because volumes need the daemons even on a full, read-only or hung system disk.
+    /// Blocks for up to 5 seconds.
+    fn open_log(&self) -> std::io::Result<fs::File> {
+        let path = self.log_file();
+        let (sender, opened) = std::sync::mpsc::sync_channel(1);
+        let open = move || {
+            let log = fs::OpenOptions::new().create(true).append(true).open(path)?;
+            // An existing file can be opened even on a frozen file system, but this call blocks there.
+            let _ = log.set_modified(SystemTime::now());
+            sender.send(log).map_err(std::io::Error::other)
+        };
+        let path = self.log_file();
+        system_disk::write(&path, open).and_then(|()| opened.recv().map_err(std::io::Error::other)).or_else(|error| {
+            tracing::warn!("the {} has no log, because {} cannot be opened: {error}", self.role, path.display());
+            fs::OpenOptions::new().write(true).open("/dev/null")
+        })
     }
 
     /// Removes the PID file after the process was stopped. A file that stays is harmless.
@@ -362,5 +390,16 @@ mod tests {
         addax_agent::supervise::process::write_pid_file(&agent, &other).unwrap();
         forget_foreign_data_planes(&layout, "n").unwrap();
         assert!(!agent.join(PID_FILE).exists());
+    }
+
+    #[test]
+    fn rule_39_a_hung_log_is_replaced_by_the_null_device() {
+        let dir = tempfile::tempdir().unwrap();
+        let layout = Layout::new(Some(dir.path().to_owned())).unwrap();
+        let daemon = Daemon::api_server(&layout);
+        fs::create_dir_all(layout.log()).unwrap();
+        // Opening a FIFO blocks until it has a reader.
+        nix::unistd::mkfifo(&daemon.log_file(), nix::sys::stat::Mode::S_IRWXU).unwrap();
+        assert_eq!(daemon.open_log().unwrap().metadata().unwrap().rdev(), fs::metadata("/dev/null").unwrap().rdev());
     }
 }

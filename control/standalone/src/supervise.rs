@@ -71,9 +71,10 @@ pub async fn run(
     }
 }
 
-/// Starts the processes that have exited. The configuration is read again, because a join can change it.
+/// Starts the processes that are not running. The configuration is read again, because a join can change it.
 async fn restart_exited(layout: &Layout) -> Result<()> {
-    let exited = || anyhow::Ok(Daemon::all(layout, &layout.require()?).into_iter().filter(Daemon::has_exited));
+    let exited =
+        || anyhow::Ok(Daemon::all(layout, &layout.require()?).into_iter().filter(|daemon| daemon.find().is_none()));
     if exited()?.next().is_none() {
         return Ok(());
     }

@@ -266,7 +266,10 @@ pub enum SuperviseError {
         after: Duration,
     },
     /// A killed process has not exited.
-    #[error("the data plane (pid {pid}) was killed but has not exited, so no new one can start; check for a hung disk")]
+    #[error(
+        "the data plane (pid {pid}) was killed but has not exited, so no new one can start; it is probably \
+         blocked on a hung disk; restore that disk, or reset the machine"
+    )]
     StillAlive {
         /// Its pid.
         pid: i32,

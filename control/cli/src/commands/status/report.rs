@@ -444,6 +444,11 @@ fn of_node(node: &Node) -> Vec<Finding> {
         };
         let next = match ready.is_some_and(|ready| ready.reason == NodeReason::ManagerDown) {
             true => format!("{start} If it is permanently lost, run `addax node rm {name}`."),
+            // A detachment waits for the agent for as long as the node's manager renews its lease.
+            false if ready.is_some_and(|ready| ready.reason == NodeReason::AgentDown) => format!(
+                "{start} If a hung disk keeps its agent from restarting, reset the machine, or power it off and attach \
+                 its volumes to other nodes."
+            ),
             false => start.to_owned(),
         };
         return whole(Cause::NodeDown, format!("Node {name} is down: {why}"), next);
@@ -476,7 +481,8 @@ fn of_system_disk(node: &Node) -> Option<Finding> {
     let name = node.name_any();
     let next = match fault.reason == REASON_UNWRITABLE {
         true => {
-            "Check the node's kernel log and free space. Move or detach its volumes before you restart it for a repair."
+            "Check the node's kernel log and free space. Move or detach its volumes before you restart it for a repair. \
+             If that does not finish, power the machine off first."
         }
         false => {
             "Delete files on that file system, or enlarge it. If it holds a disk file, deleting volumes also frees space."

@@ -378,3 +378,10 @@ fn a_data_plane_that_cannot_start_is_reported_with_its_cause() {
     set(&mut node(&mut observed, 1).conditions, "DataPlaneFault", true, "CannotStart");
     assert!(render(&Report::of(&observed)).contains("The data plane of node n1 cannot start: the explanation."));
 }
+
+#[test]
+fn rule_37_an_agent_that_cannot_restart_has_a_remedy_even_if_it_has_not_reported_its_disk() {
+    let mut observed = cluster(0);
+    set(&mut node(&mut observed, 1).conditions, "Ready", false, "AgentDown");
+    assert!(render(&Report::of(&observed)).contains("reset the machine"));
+}
