@@ -64,6 +64,10 @@ pub struct RecoveryRequest {
     #[schemars(length(max = 40), inner(length(min = 1, max = 63)))]
     pub lost: Vec<String>,
 
+    /// Whether `forceOpen` accepts a replica that an unfinished rebuild may have left with a mixture of old and new data.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub allow_inconsistent: bool,
+
     /// Name of the volume, as confirmation that the requester accepts any data loss.
     #[schemars(length(min = 1, max = 63))]
     pub confirm: String,

@@ -247,8 +247,8 @@ pub struct ReplicaStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fresh: Option<bool>,
 
-    /// Whether the replica has no consistent contents until its rebuild completes, so that the volume cannot be forced
-    /// open from it. The replica is new, or its disk had no space to preserve its earlier contents.
+    /// Whether the replica may have no consistent contents until its rebuild completes, so that a forced open needs
+    /// `allowInconsistent`. The replica is new, or its disk had no space to preserve its earlier contents.
     #[serde(default, skip_serializing_if = "is_default")]
     pub inconsistent: bool,
 

@@ -18,6 +18,7 @@ use crate::model::observed::{AgentReplica, AgentView, Observed, Tabled};
 use crate::model::patch;
 use crate::model::predicates::{held, record_names};
 use crate::replica::{authorizing_record, is_discarded};
+use crate::volume::remedy::Remedy;
 use crate::{health, loss, source};
 
 /// Reason of the condition `Retained` of an orphan from which its volume can be forced open.
@@ -57,7 +58,10 @@ fn keep_survivor(orphan: &Orphan, seen: &AgentReplica) -> Retention {
          then `addax volume adopt {volume}`"
     );
     let obstacle = match seen.state {
-        _ if seen.inconsistent => format!("its rebuild was interrupted; {export}"),
+        InstanceState::Running | InstanceState::Stopped if seen.inconsistent => format!(
+            "its rebuild was interrupted; to reach its data and its snapshots, detach the volume, {}",
+            Remedy::ForceOpenInconsistent(name).describe(volume)
+        ),
         InstanceState::Running | InstanceState::Stopped => {
             let command = format!("addax volume force-open {volume} --replica {name}");
             let message = format!("{what}; if no in-sync replica will return, detach the volume and run `{command}`");

@@ -87,6 +87,8 @@ struct Request {
     /// All known replicas, with their addresses if they have any.
     replicas: BTreeMap<ReplicaId, Option<DesiredMember>>,
     lost: BTreeSet<ReplicaId>,
+    /// Whether a forced open accepts a partly rebuilt replica.
+    allow_inconsistent: bool,
     /// Replicas that the manager knows to be rolled back. The agent cannot check this in advance: reading a superblock
     /// fences the replica, and a rejected request must fence nothing.
     rolled_back: Vec<String>,
@@ -188,6 +190,7 @@ fn parse(request: pb::RecoverVolumeRequest) -> Result<Request, AgentError> {
         chosen,
         replicas,
         lost,
+        allow_inconsistent: request.allow_inconsistent,
         requested_by: request.requested_by,
         generation: request.generation,
         not_after,
@@ -273,15 +276,17 @@ impl Work<'_> {
             true => pb::PrepareFallbackResponse::default(),
             false => self.context.peers.prepare_fallback(member, &raised, true).await?,
         };
-        let incomplete = match fallback.state() {
+        let is_inconsistent = match fallback.state() {
             _ if is_current => false,
             pb::FallbackState::Kept => false,
             pb::FallbackState::Lost => true,
             pb::FallbackState::Unneeded => rebuilding.is_some(),
             pb::FallbackState::Unspecified => rebuilding.is_some() || record.rebuilding.contains(chosen),
         };
-        let restores = fallback.state() == pb::FallbackState::Kept;
-        let rolled_back = rolled_back || restores;
+        // A replica without preserved contents also returns to its earlier head ID and facts, because it may be unchanged.
+        let restores = matches!(fallback.state(), pb::FallbackState::Kept | pb::FallbackState::Lost);
+        let rolled_back = rolled_back || restores || is_inconsistent;
+        let incomplete = is_inconsistent && !self.request.allow_inconsistent;
         found.insert(chosen.clone(), Found::Used { promoted: epoch, incomplete, rolled_back });
         let replica = self.query(chosen).await?;
         let held = match restores {
@@ -299,7 +304,7 @@ impl Work<'_> {
         let mut forced = self.decide_force(&base, &found, stored, chosen, held).map_err(refused)?;
         // Only a current record shows that the missing replicas have not continued alone.
         forced.lossless &= !self.history.is_held;
-        let message = forced_open_message(chosen, record, knows.as_ref(), &forced, restores);
+        let message = forced_open_message(chosen, record, knows.as_ref(), &forced, restores, is_inconsistent);
         let quarantined = forced.discarded.iter().map(|replica| replica.as_str().to_owned()).collect();
         let replaced = (record.lineage != self.lineage).then_some(record);
         let mut entry = self.history_entry(message, replaced, &forced.config, quarantined);
@@ -426,6 +431,11 @@ impl Work<'_> {
             {
                 format!("{refusal}; if no engine can use that replica, exclude it with `{command} --lost {member}`")
             }
+            ForceRefusal::Incomplete(chosen) => format!(
+                "replica {chosen} was being rebuilt, and holds a mixture of old and new data if it was written meanwhile: \
+                 choose another replica, export a snapshot, or restore a backup; as a last resort, repeat the command with \
+                 --allow-inconsistent, and check the data"
+            ),
             _ => refusal.to_string(),
         })
     }
@@ -982,8 +992,10 @@ fn forced_open_message(
     knows: Option<&Superblock>,
     forced: &Forced,
     restores: bool,
+    is_inconsistent: bool,
 ) -> String {
     let knew = match knows {
+        _ if is_inconsistent => "may hold a mixture of old and new data, which you must check".to_owned(),
         _ if restores => "returned to its contents from before its unfinished rebuild".to_owned(),
         Some(s) if s.record.lineage == record.lineage => format!("was at configuration {}", s.record.config_number),
         Some(s) => format!("was at configuration {} of another lineage, {}", s.record.config_number, s.record.lineage),

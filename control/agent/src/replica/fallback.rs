@@ -9,6 +9,7 @@
 //!     └────── space runs low ──▶ Lost            shows that the replica is in sync again
 //! InPlace ─── forced open ──▶ Restored
 //!     └────── first write ──▶ Lost
+//! Lost ────── forced open that allows an inconsistent replica ──▶ Restored
 //! ```
 //! *Invariants.*
 //! - The snapshot is taken while no engine writes, and is kept across interrupted rebuilds.
@@ -163,7 +164,7 @@ impl Owner {
         if request.restore
             && let Some(fallback) = &mut record.fallback
         {
-            fallback.forced_lineage = record.lineage.clone().filter(|_| state == pb::FallbackState::Kept);
+            fallback.forced_lineage = record.lineage.clone().filter(|_| state != pb::FallbackState::Unspecified);
             self.save(record).await?;
         }
         let fallback = self.fallback();
@@ -263,12 +264,15 @@ impl Owner {
                 epoch,
             )?;
         }
-        // Without a snapshot, the head was unchanged when the forced open chose it, and no engine has been admitted since.
+        // Without a snapshot, the forced open has accepted the head as it was, and no engine has been admitted since.
         if fallback.contents != FallbackContents::Restored {
             record.head.clone_from(&fallback.head);
             record.head_parent.clone_from(&fallback.head_parent);
-            record.facts =
-                restored_facts(fallback.facts.as_deref(), record.facts.as_deref()).or(fallback.facts.clone());
+            // A new replica has no earlier facts, and all of its data comes from the rebuild.
+            if fallback.facts.is_some() || fallback.contents != FallbackContents::Lost {
+                record.facts =
+                    restored_facts(fallback.facts.as_deref(), record.facts.as_deref()).or(fallback.facts.clone());
+            }
             record.checksums_complete &= fallback.checksums_complete;
             record.fallback = Some(Box::new(Fallback { contents: FallbackContents::Restored, ..fallback }));
             self.save(record).await?;

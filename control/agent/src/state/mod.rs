@@ -269,9 +269,9 @@ pub enum FallbackContents {
     Snapshot(Uuid),
     /// The head, until the rebuild writes to it. The disk had no space for a snapshot.
     InPlace,
-    /// The head, which a forced open has found unchanged or has recreated from the snapshot.
+    /// The head, which a forced open has accepted as it was or has recreated from the snapshot.
     Restored,
-    /// The contents were overwritten, or the replica never had any.
+    /// The contents may have been overwritten, or the replica never had any.
     Lost,
 }
 

@@ -236,6 +236,7 @@ async fn adopt(client: &Client, mut volume: Volume, exists: bool, lost: &[String
         action: RecoveryAction::Recover,
         replica: String::new(),
         lost: lost.to_vec(),
+        allow_inconsistent: false,
         limit,
     };
     let request = recovery::request(&ask);

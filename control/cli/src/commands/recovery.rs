@@ -68,6 +68,8 @@ pub struct RecoveryParams {
     pub replica: String,
     /// Permanently lost replicas to exclude.
     pub lost: Vec<String>,
+    /// Whether a forced open accepts a partly rebuilt replica.
+    pub allow_inconsistent: bool,
     /// Maximum time to wait.
     pub limit: Duration,
 }
@@ -106,6 +108,7 @@ pub async fn recover(cx: &Context, args: RecoverArgs) -> Result<()> {
         action: RecoveryAction::Recover,
         replica: String::new(),
         lost,
+        allow_inconsistent: false,
         limit,
     };
     if let Some(name) = &args.name {
@@ -192,6 +195,9 @@ fn warning(ask: &RecoveryParams, volume: &Volume) -> Option<String> {
         RecoveryAction::ForceOpen => {
             let in_sync = config.map(|config| config.in_sync.join(", ")).unwrap_or_default();
             let kind = match config.is_some_and(|config| config.is_in_sync(&ask.replica)) {
+                _ if ask.allow_inconsistent => {
+                    "It lacks the writes that it missed, and may hold a corrupt mixture of old and new data".to_owned()
+                }
                 true => "It has every acknowledged write, unless it was rolled back or the other replicas ejected it"
                     .to_owned(),
                 false => format!("Acknowledged writes that it missed will be lost; they exist only on {in_sync}"),
@@ -248,6 +254,7 @@ pub(super) fn request(ask: &RecoveryParams) -> RecoveryRequest {
         action: ask.action,
         replica: ask.replica.clone(),
         lost: ask.lost.clone(),
+        allow_inconsistent: ask.allow_inconsistent,
         confirm: ask.volume.clone(),
         requested_by: requester(),
         not_after: Time(Timestamp::now().checked_add(limit).unwrap_or(Timestamp::MAX)),
@@ -281,6 +288,13 @@ pub(super) async fn outcome(volumes: &Api<Volume>, ask: &RecoveryParams, id: &st
 }
 
 pub(super) async fn put(volumes: &Api<Volume>, volume: &str, request: &Value) -> Result<()> {
+    let mut request = request.clone();
+    // A merge patch would otherwise keep these options from the request of an interrupted command.
+    if let Some(fields) = request.as_object_mut() {
+        for option in ["lost", "allowInconsistent"] {
+            fields.entry(option).or_insert(Value::Null);
+        }
+    }
     let patch = Patch::Merge(json!({ "spec": { "recovery": request } }));
     volumes.patch(volume, &PatchParams::default(), &patch).await.map_err(api_error)?;
     Ok(())
@@ -297,6 +311,7 @@ mod tests {
             action,
             replica: "c".to_owned(),
             lost: lost.iter().map(|name| (*name).to_owned()).collect(),
+            allow_inconsistent: false,
             limit: Duration::from_secs(1),
         }
     }

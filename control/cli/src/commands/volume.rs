@@ -398,6 +398,9 @@ pub enum VolumeCommand {
         /// Replica to recover from, as listed by `addax volume show`.
         #[arg(long)]
         replica: String,
+        /// Accept a replica that an unfinished rebuild may have left with a mixture of old and new data.
+        #[arg(long)]
+        allow_inconsistent: bool,
         /// Skip the confirmation prompt. The value must be the name of the volume.
         #[arg(long, value_name = "NAME")]
         yes_i_lose_writes: Option<String>,
@@ -646,8 +649,8 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
             verify::run(cx, &name, mib_per_second, Work::Verification(&name).limit(timeout, 86400), &bar).await
         }
         VolumeCommand::Adopt(args) => adopt::run(cx, args).await,
-        VolumeCommand::ForceOpen { name, replica, yes_i_lose_writes, timeout } => {
-            let ask = RecoveryParams { replica, ..ask(name, RecoveryAction::ForceOpen, timeout) };
+        VolumeCommand::ForceOpen { name, replica, allow_inconsistent, yes_i_lose_writes, timeout } => {
+            let ask = RecoveryParams { replica, allow_inconsistent, ..ask(name, RecoveryAction::ForceOpen, timeout) };
             recovery::run(cx, ask, yes_i_lose_writes).await
         }
         VolumeCommand::Recover(args) => recovery::recover(cx, args).await,
@@ -664,7 +667,14 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
 }
 
 fn ask(volume: String, action: RecoveryAction, timeout: u64) -> RecoveryParams {
-    RecoveryParams { volume, action, replica: String::new(), lost: Vec::new(), limit: Duration::from_secs(timeout) }
+    RecoveryParams {
+        volume,
+        action,
+        replica: String::new(),
+        lost: Vec::new(),
+        allow_inconsistent: false,
+        limit: Duration::from_secs(timeout),
+    }
 }
 
 /// Fails if a volume with this name exists.

@@ -331,6 +331,7 @@ fn recover(recovery: Recovery) -> pb::RecoverVolumeRequest {
         replica: recovery.replica,
         replicas: recovery.replicas.into_iter().map(known).collect(),
         lost: recovery.lost,
+        allow_inconsistent: recovery.allow_inconsistent,
         rolled_back: recovery.rolled_back,
         requested_by: recovery.requested_by,
         generation: recovery.generation,

@@ -88,6 +88,7 @@ fn request(seen: &mut Observed, action: RecoveryAction, replica: &str, lost: &[&
         action,
         replica: replica.to_owned(),
         lost: lost.iter().map(|name| (*name).to_owned()).collect(),
+        allow_inconsistent: false,
         confirm: "v".to_owned(),
         requested_by: "me".to_owned(),
         not_after: Time(at(60)),
@@ -469,6 +470,7 @@ fn rule_37_a_faulted_volume_is_forced_open_from_its_orphan() {
     assert!(advice.contains(command) && !advice.contains("volume rm"), "{advice}");
     assert!(kept(&seen, ALL[0]).1.contains(command));
     assert_eq!(kept(&seen, ALL[1]).0, "Unusable");
+    assert!(kept(&seen, ALL[1]).1.contains("--allow-inconsistent`"));
 
     let mut calls = request(&mut seen, RecoveryAction::ForceOpen, ALL[0], &[]);
     calls.retain(|call| matches!(call, AgentCall::RecoverVolume(_)));

@@ -514,6 +514,8 @@ pub struct Recovery {
     pub replicas: Vec<(String, Option<ReplicaAddress>)>,
     /// The replicas that are excluded as permanently lost.
     pub lost: Vec<String>,
+    /// Whether a forced open accepts a partly rebuilt replica.
+    pub allow_inconsistent: bool,
     /// The in-sync replicas that were found rolled back (rule 24).
     pub rolled_back: Vec<String>,
     /// The requester.

@@ -3,7 +3,7 @@
 //! Conditions are formatted from these values, and the simulated operator of the property tests executes them.
 //!
 //! *Invariant.* Each step is accepted once the earlier ones have completed. A forced open names only replicas that are
-//! running and have consistent contents. No data is given up while a damaged replica may still have it.
+//! running, and a partly rebuilt one only if no other is left. No data is given up while a damaged replica may still have it.
 
 use addax_api::volume::VolumeConfig;
 use addax_api::{InstanceState, Replica, ResourceExt};
@@ -21,6 +21,8 @@ pub(crate) enum Remedy {
     LowerMinInSync(usize),
     /// Force the volume open from one of these replicas. There are several only if the most recent one is unknown.
     ForceOpen(Vec<String>),
+    /// Force the volume open from a replica that an unfinished rebuild may have changed.
+    ForceOpenInconsistent(String),
     /// Delete the damaged lvols that keep a replica from starting. Any further steps depend on the result.
     DeleteDamaged { replica: String, node: String, disk: String },
     /// Adopt the head of a replica that has lost its label as a new volume. The replica is not restarted, because only
@@ -33,7 +35,7 @@ pub(crate) enum Remedy {
 }
 
 impl Remedy {
-    fn describe(&self, volume: &str) -> String {
+    pub(crate) fn describe(&self, volume: &str) -> String {
         let force_open = |replica: &str| {
             format!(
                 "run `addax volume force-open {volume} --replica {replica}`, which loses the writes that this replica missed"
@@ -50,6 +52,10 @@ impl Remedy {
                     names.join(", ")
                 ),
             },
+            Self::ForceOpenInconsistent(replica) => format!(
+                "run `addax volume force-open {volume} --replica {replica} --allow-inconsistent` and check the data, \
+                 which an unfinished rebuild may have left as a mixture of old and new blocks"
+            ),
             Self::DeleteDamaged { replica, node, disk } => format!(
                 "run `addax disk delete-damaged {node} {disk}`, so that replica {replica} starts if its head is intact; if \
                  the replica then runs but the volume stays faulted, detach the volume and {}",
@@ -101,10 +107,13 @@ pub(crate) fn steps(pass: &Pass<'_>, config: &VolumeConfig) -> Vec<Remedy> {
         steps.push(Remedy::ForceOpen(stale.iter().map(|replica| replica.name_any()).chain(orphans).collect()));
     } else if !has_head {
         steps.extend(pass.in_sync(config).any(health::is_damaged).then_some(Remedy::ExportSnapshots));
+        // A pending attachment must also end, so that no host uses unchecked data.
         if !is_attached && !pass.new.spec.node_id.is_empty() {
             steps.push(Remedy::Detach);
         }
-        steps.push(Remedy::Delete);
+        let running = partly_rebuilt(pass).into_iter().filter(|replica| is_running(pass, replica));
+        let last = running.max_by_key(|replica| replica.spec.out_of_sync_since.as_ref().map(|since| since.0));
+        steps.push(last.map_or(Remedy::Delete, |replica| Remedy::ForceOpenInconsistent(replica.name_any())));
     }
     steps
 }
@@ -118,7 +127,10 @@ pub(super) fn describe(pass: &Pass<'_>, config: &VolumeConfig) -> String {
         commands =
             format!("see `addax orphan ls` for how to reach the data of orphan {unusable}; otherwise, {commands}");
     }
-    let stale = stale_replicas(pass, config);
+    let mut stale = stale_replicas(pass, config);
+    if stale.is_empty() {
+        stale = partly_rebuilt(pass);
+    }
     let mut awaited = most_recent(&stale).map_or_else(|| stale.clone(), |best| vec![best]);
     awaited.retain(|replica| !is_running(pass, replica) && !is_repairable(pass, replica));
     if awaited.is_empty() || pass.in_sync(config).any(|replica| pass.is_readable(replica)) {
@@ -185,6 +197,12 @@ fn stale_replicas<'p>(pass: &'p Pass<'_>, config: &VolumeConfig) -> Vec<&'p Repl
         is_older && replica.status.as_ref().is_some_and(|status| status.fresh != Some(true) && !status.inconsistent)
     };
     pass.replicas.values().filter(is_stale).collect()
+}
+
+/// Returns the replicas that were once in sync, and whose contents an unfinished rebuild may have changed.
+fn partly_rebuilt<'p>(pass: &'p Pass<'_>) -> Vec<&'p Replica> {
+    let used = pass.replicas.values().filter(|replica| !replenish::is_new(replica));
+    used.filter(|replica| replica.status.as_ref().is_some_and(|status| status.inconsistent)).collect()
 }
 
 /// The stale replica that has missed the fewest writes. Returns `None` unless that is known, because a wrong suggestion

@@ -357,6 +357,38 @@ fn rule_37_an_adopted_rebuild_target_serves_its_earlier_data() {
     });
 }
 
+#[test]
+#[ignore = "needs minutes of faults"]
+fn rule_37_a_partly_rebuilt_replica_without_a_fallback_is_served_on_request() {
+    let cluster = LocalCluster::up(2).unwrap();
+    let run = |line: &str| cluster.cli(&line.split(' ').collect::<Vec<_>>()).unwrap();
+    run("node set node-1 --allow-scheduling false");
+    run("setting set rebuild-bandwidth-per-node-limit 1");
+    run("volume create data --size 64MiB --replicas 1");
+    let target = cluster.attach("data", "node-1", 60).unwrap();
+    let logs = tempfile::tempdir().unwrap();
+    let [old, new] = ["old", "new"].map(|name| logs.path().join(name));
+    for offset in ["0", "16M", "32M"] {
+        write(&target, &old.with_extension(offset), offset);
+    }
+    run("node set node-1 --allow-scheduling true");
+    run("volume set data --replicas 2");
+    wait("the rebuild has changed the replica", || {
+        let mirrors = cluster.rpc("node-1", "addax_mirror_get", serde_json::json!({"name": "v.data"})).unwrap();
+        mirrors[0]["copied_blocks"].as_u64() > Some(256)
+    });
+    write(&target, &new, "0");
+    cluster.kill_node("node-2").unwrap();
+    run("volume detach data --yes --timeout 90");
+
+    let partial = replicas(&cluster, "node-1").remove(0);
+    let command = format!("volume force-open data --replica {partial} --yes-i-lose-writes data");
+    let why = refused(&cluster, &command.split(' ').collect::<Vec<_>>());
+    assert!(why.contains("--allow-inconsistent"), "{why}");
+    run(&format!("{command} --allow-inconsistent"));
+    check(&cluster.attach("data", "node-1", 60).unwrap(), &new, "0");
+}
+
 /// Returns the commands that a faulted volume's condition recommends if no node returns, with their confirmations.
 fn recommended_commands(volume: &Value) -> Vec<String> {
     let conditions = volume["status"]["conditions"].as_array().unwrap();

@@ -417,6 +417,23 @@ async fn rule_37_a_running_replica_that_cannot_be_read_does_not_prevent_a_forced
     }
 }
 
+#[tokio::test]
+async fn rule_37_a_partly_rebuilt_replica_is_forced_open_only_on_request() {
+    let cluster = Cluster::used(2).await;
+    let record = Config { in_sync: ids(&["v-r-0"]), ..cluster.membership_store.get("v").unwrap() };
+    cluster.membership_store.put("v", record);
+    cluster.remember(&superblock("v-r-1", 1, &NAMES[..1], ReplicaState::Rebuilding));
+    let allowed = |id: &str| pb::RecoverVolumeRequest { allow_inconsistent: true, ..cluster.force(id, "v-r-1") };
+    let needless = cluster.ask(1, allowed("f1")).await.unwrap_err().to_string();
+    assert!(needless.contains("no force is needed"), "{needless}");
+    cluster.nodes[0].kill_plane();
+    let rejected = cluster.ask(1, cluster.force("f2", "v-r-1")).await.unwrap_err().to_string();
+    assert!(rejected.contains("--allow-inconsistent"), "{rejected}");
+    let message = cluster.ask(1, allowed("f3")).await.unwrap();
+    assert!(message.contains("may hold a mixture"), "{message}");
+    assert_eq!(in_sync(&cluster.membership_store), ["v-r-1"]);
+}
+
 /// Replicas that `spdk_tgt` wrote may have no superblocks (ADR 59).
 #[tokio::test]
 async fn record_is_kept_when_replicas_without_superblocks_are_excluded() {

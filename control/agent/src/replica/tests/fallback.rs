@@ -105,3 +105,16 @@ async fn a_forced_open_returns_an_unchanged_head_to_its_id_before_a_missed_rever
     assert_eq!(node.replicas.promote(NAME, activation(6, "forced", Some(true))).await.unwrap().head, "");
     assert_eq!(node.lvols(), [NAME, "v-r-1-meta"]);
 }
+
+#[tokio::test]
+async fn a_changed_head_stays_inconsistent_until_a_forced_open_is_committed() {
+    let node = rebuilding(63).await;
+    node.plane.state.lock().unwrap().io_counts = [1, 0, 0];
+    assert_eq!(choose(&node, 4, "rejected").await, pb::FallbackState::Lost);
+    let head = Some(DesiredHead { head: Uuid::new_v4().to_string(), of: Uuid::new_v4().to_string(), member: false });
+    assert_ne!(node.replicas.promote(NAME, Promotion { head, ..activation(5, "l", None) }).await.unwrap().head, "");
+    assert_eq!(choose(&node, 6, "forced").await, pb::FallbackState::Lost);
+    let replica = node.replicas.promote(NAME, activation(7, "forced", Some(true))).await.unwrap();
+    assert!(replica.head.is_empty() && !replica.inconsistent, "{replica:?}");
+    assert_eq!(node.lvols(), [NAME, "v-r-1-meta"]);
+}

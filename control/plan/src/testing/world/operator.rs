@@ -31,7 +31,7 @@ pub(super) enum Damage {
 pub(super) struct Contents {
     /// The last second in which each replica was in sync, unless a rebuild from a source has overwritten its data.
     in_sync_at: BTreeMap<String, i64>,
-    /// The replicas that a forced open rejects.
+    /// The replicas that a forced open rejects by default.
     pub(super) inconsistent: BTreeSet<String>,
     /// The replicas that cannot start.
     pub(super) damaged: BTreeMap<String, Damage>,
@@ -119,6 +119,13 @@ impl World {
                 let chosen = names.iter().max_by_key(|name| age(name)).unwrap();
                 check(age(chosen) == best, LOSES_DATA)?;
                 let id = self.ask(RecoveryAction::ForceOpen, chosen, &[]);
+                self.ticks(15);
+                check(self.account(&id).outcome == RecoveryOutcome::Done, "the forced open is rejected")
+            }
+            Remedy::ForceOpenInconsistent(name) => {
+                check(best.is_none(), LOSES_DATA)?;
+                let id = self.ask(RecoveryAction::ForceOpen, name, &[]);
+                self.change("v", |object| object.spec.recovery.as_mut().unwrap().allow_inconsistent = true);
                 self.ticks(15);
                 check(self.account(&id).outcome == RecoveryOutcome::Done, "the forced open is rejected")
             }
@@ -252,6 +259,25 @@ fn rule_37_a_head_without_a_label_is_adopted_instead_of_deleted() {
         let expected = Remedy::AdoptHead { replica: name.clone(), node: home.clone(), disk: "d".to_owned(), lvol };
         assert_eq!(world.remedies(), [expected]);
     }
+}
+
+#[test]
+fn rule_37_a_partly_rebuilt_replica_is_the_last_resort() {
+    let mut world = World::new();
+    world.settle();
+    world.truth = world.truth.clone().with(volume("v"));
+    world.settle();
+    world.want("v", Some("n1"));
+    world.settle();
+    world.want("v", None);
+    world.settle();
+    let names = world.config("v").unwrap().in_sync;
+    world.change("v", |object| object.status.as_mut().unwrap().config.as_mut().unwrap().in_sync.truncate(1));
+    world.truth.replicas.remove(&names[0]);
+    world.truth.edit::<addax_api::Replica>(&names[1], |object| object.status.as_mut().unwrap().inconsistent = true);
+    assert_eq!(world.remedies(), [Remedy::ForceOpen(vec![names[2].clone()])]);
+    world.truth.replicas.remove(&names[2]);
+    assert_eq!(world.remedies(), [Remedy::ForceOpenInconsistent(names[1].clone())]);
 }
 
 #[test]

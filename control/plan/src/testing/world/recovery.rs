@@ -37,7 +37,7 @@ impl World {
                 if !reachable(&recovery.replica) {
                     return Err("the replica cannot be reached");
                 }
-                if self.contents.inconsistent.contains(&recovery.replica) {
+                if self.contents.inconsistent.contains(&recovery.replica) && !recovery.allow_inconsistent {
                     return Err("the replica was being rebuilt");
                 }
                 let others = known.iter().filter(|name| **name != recovery.replica && used(name)).cloned().collect();
@@ -116,7 +116,7 @@ impl World {
         });
     }
 
-    fn change(&mut self, volume: &str, change: impl FnOnce(&mut Volume)) {
+    pub(super) fn change(&mut self, volume: &str, change: impl FnOnce(&mut Volume)) {
         let mut object = self.truth.volumes.get(volume).unwrap().clone();
         change(&mut object);
         let version: u64 = object.resource_version().unwrap().parse().unwrap();
@@ -133,6 +133,7 @@ impl World {
             action,
             replica: replica.to_owned(),
             lost: lost.to_vec(),
+            allow_inconsistent: false,
             confirm: "v".to_owned(),
             requested_by: "test".to_owned(),
             not_after: Time(at(self.second + 60)),
