@@ -59,7 +59,7 @@ pub struct RecoveryRequest {
     #[schemars(length(max = 63))]
     pub replica: String,
 
-    /// Permanently lost replicas to exclude. Applies only to `recover`.
+    /// Permanently lost or unusable replicas to exclude. Applies to `recover` and `forceOpen`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 40), inner(length(min = 1, max = 63)))]
     pub lost: Vec<String>,

@@ -20,6 +20,7 @@
 //!   record. After a clean shutdown, there is no such engine.
 //! - Replicas that were declared lost leave the record, unless no in-sync replica with data would remain. The
 //!   volume is then faulted, and keeps its lineage, so that an engine notices if a lost replica returns with a newer record.
+//! - A forced open treats the replicas that its request declares lost as unreachable, even if they are running.
 //! - In recovery hold or without a record, a forced open is decided from the newest record on the reachable replicas.
 //! - No data changes before the new record is committed. A rebuild target that is forced open then returns to its
 //!   fallback snapshot (rule 37). Unused or quarantined replicas are not fenced.
@@ -178,6 +179,9 @@ fn parse(request: pb::RecoverVolumeRequest) -> Result<Request, AgentError> {
         let known = replicas.keys().map(ReplicaId::as_str).collect::<Vec<_>>().join(", ");
         return Err(invalid("lost", unknown, format!("must be one of the volume's replicas: {known}")));
     }
+    if let Some(chosen) = chosen.as_ref().filter(|chosen| lost.contains(*chosen)) {
+        return Err(invalid("lost", chosen, "must not be the replica from which the volume is forced open"));
+    }
     let not_after = match request.not_after_unix_ms {
         0 => None,
         ms => Some(Timestamp::from_millisecond(ms).map_err(|error| invalid("not_after_unix_ms", ms, error))?),
@@ -238,6 +242,7 @@ impl Work<'_> {
         for (_, other) in found.iter_mut().filter(|(name, other)| *name != chosen && matches!(other, Found::Gone)) {
             *other = Found::Unreachable;
         }
+        found.extend(self.request.lost.iter().map(|replica| (replica.clone(), Found::Unreachable)));
         // Validate before raising the epoch, so that a rejected request fences nothing unless the superblocks must decide.
         match self.decide_force(record, &found, BTreeMap::new(), chosen, None) {
             Ok(_) => {}
@@ -426,10 +431,20 @@ impl Work<'_> {
                     "replica {member} is in sync and can be reached: no force is needed; to end the recovery hold, run `{command}`"
                 )
             }
-            ForceRefusal::NotNeeded(member) | ForceRefusal::MemberReachable { member, .. }
-                if !self.is_in_doubt(record) =>
-            {
-                format!("{refusal}; if no engine can use that replica, exclude it with `{command} --lost {member}`")
+            ForceRefusal::NotNeeded(member) | ForceRefusal::MemberReachable { member, .. } => {
+                let mut running = record.in_sync.clone();
+                running.retain(|replica| matches!(found.get(replica), Some(Found::Used { rolled_back: false, .. })));
+                running.insert(member.clone());
+                let mut text = refusal.to_string();
+                if record.in_sync.len() > 1 {
+                    text = format!("{text}; if one replica keeps the volume closed, run `{command} --lost REPLICA`");
+                }
+                let is_in_sync = self.request.chosen.as_ref().is_some_and(|chosen| running.remove(chosen));
+                if !is_in_sync || matches!(refusal, ForceRefusal::MemberReachable { .. }) {
+                    let lost = running.iter().map(ReplicaId::as_str).collect::<Vec<_>>().join(" --lost ");
+                    text = format!("{text}; if no in-sync replica is usable, add `--lost {lost}` to the forced open");
+                }
+                text
             }
             ForceRefusal::Incomplete(chosen) => format!(
                 "replica {chosen} was being rebuilt, and holds a mixture of old and new data if it was written meanwhile: \

@@ -398,6 +398,9 @@ pub enum VolumeCommand {
         /// Replica to recover from, as listed by `addax volume show`.
         #[arg(long)]
         replica: String,
+        /// In-sync replica to treat as unreachable, because it is running but no engine can use it. May be repeated.
+        #[arg(long, value_name = "REPLICA")]
+        lost: Vec<String>,
         /// Accept a replica that an unfinished rebuild may have left with a mixture of old and new data.
         #[arg(long)]
         allow_inconsistent: bool,
@@ -649,8 +652,9 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
             verify::run(cx, &name, mib_per_second, Work::Verification(&name).limit(timeout, 86400), &bar).await
         }
         VolumeCommand::Adopt(args) => adopt::run(cx, args).await,
-        VolumeCommand::ForceOpen { name, replica, allow_inconsistent, yes_i_lose_writes, timeout } => {
-            let ask = RecoveryParams { replica, allow_inconsistent, ..ask(name, RecoveryAction::ForceOpen, timeout) };
+        VolumeCommand::ForceOpen { name, replica, lost, allow_inconsistent, yes_i_lose_writes, timeout } => {
+            let ask =
+                RecoveryParams { replica, lost, allow_inconsistent, ..ask(name, RecoveryAction::ForceOpen, timeout) };
             recovery::run(cx, ask, yes_i_lose_writes).await
         }
         VolumeCommand::Recover(args) => recovery::recover(cx, args).await,

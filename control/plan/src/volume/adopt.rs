@@ -183,6 +183,7 @@ fn advance(pass: &mut Pass<'_>, request: Option<&RecoveryRequest>) -> Result<(),
             )));
         }
         let mut call = Recovery { lost: Vec::new(), ..recovery::recovery(pass, request) };
+        call.lost.extend(lost.iter().filter(|name| pass.replicas.contains_key(*name)).cloned());
         let unknown = found.missing().into_iter().filter(|name| !pass.replicas.contains_key(*name));
         call.replicas.extend(unknown.map(|name| (name.to_owned(), None)));
         return Err(ask(pass, call));

@@ -408,7 +408,6 @@ async fn rule_37_a_running_replica_that_cannot_be_read_does_not_prevent_a_forced
         cluster.remember(&Superblock { volume: VolumeId::new("other").unwrap(), ..unusable });
         cluster.remember(&superblock("v-r-1", 1, &NAMES[..2], ReplicaState::Member));
         if !has_failed_to_open {
-            assert!(rejected.contains("`addax volume recover v --lost v-r-0`"), "{rejected}");
             cluster.ask(1, cluster.without("r1", &NAMES[..1])).await.unwrap();
         }
         cluster.ask(1, cluster.force("f2", "v-r-1")).await.unwrap();
@@ -432,6 +431,24 @@ async fn rule_37_a_partly_rebuilt_replica_is_forced_open_only_on_request() {
     let message = cluster.ask(1, allowed("f3")).await.unwrap();
     assert!(message.contains("may hold a mixture"), "{message}");
     assert_eq!(in_sync(&cluster.membership_store), ["v-r-1"]);
+}
+
+#[tokio::test]
+async fn rule_37_a_rejected_forced_open_names_the_readable_replicas_to_exclude() {
+    let cluster = Cluster::used(3).await;
+    let record = Config { in_sync: ids(&NAMES[..2]), ..cluster.membership_store.get("v").unwrap() };
+    cluster.membership_store.put("v", record);
+    let force = |id: &str, lost: &[&str]| pb::RecoverVolumeRequest {
+        lost: cluster.without(id, lost).lost,
+        ..cluster.force(id, "v-r-2")
+    };
+    for (count, advice) in [(0, "`--lost v-r-0 --lost v-r-1`"), (1, "`--lost v-r-1`"), (3, "must not be the replica")] {
+        let rejected = cluster.ask(2, force("f1", &NAMES[..count])).await.unwrap_err().to_string();
+        assert!(rejected.contains(advice), "{rejected}");
+    }
+    cluster.ask(2, force("f2", &NAMES[..2])).await.unwrap();
+    assert_eq!(in_sync(&cluster.membership_store), ["v-r-2"]);
+    assert_eq!(cluster.membership_store.read_history("v").await.unwrap().quarantined.len(), 2);
 }
 
 /// Replicas that `spdk_tgt` wrote may have no superblocks (ADR 59).
