@@ -3,6 +3,7 @@
 //! Concurrent hosts run throughout each test. They must see no I/O error, and Porcupine must accept their history. The first
 //! test is in the `faults` tier, and the others are in the `availability` tier.
 
+use std::fs::{self, File};
 use std::process::{Child, Command};
 use std::thread::sleep;
 use std::time::Duration;
@@ -198,6 +199,24 @@ fn the_volume_leaves_a_data_plane_with_a_hung_data_reactor_and_the_agent_restart
     let _reactor = HungReactor::stop(data_plane).unwrap();
     clients.wait_served(&other_nodes(ENGINE_NODE)).unwrap();
     wait("the end of the data plane", processes, |left| !left.contains(&data_plane)).unwrap();
+    finish(&testbed, clients);
+}
+
+#[test]
+#[ignore = "needs minutes of faults"]
+fn the_volume_leaves_a_node_whose_data_plane_cannot_restart() {
+    let (testbed, clients) = start(Options::default(), LIGHT_LOAD);
+    let processes = testbed.processes(ENGINE_NODE).unwrap();
+    let socket = processes.into_iter().flat_map(arguments).find(|argument| argument.ends_with(".sock")).unwrap();
+    // A data plane exits unless it can lock this file. The running one keeps its lock on the deleted file.
+    let path = format!("{socket}.lock");
+    fs::remove_file(&path).unwrap();
+    let lock = File::create(&path).unwrap();
+    lock.lock().unwrap();
+    testbed.crash_data_plane(ENGINE_NODE).unwrap();
+    clients.wait_served(&other_nodes(ENGINE_NODE)).unwrap();
+    testbed.wait_in_sync(2).unwrap();
+    drop(lock);
     finish(&testbed, clients);
 }
 
