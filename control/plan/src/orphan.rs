@@ -54,8 +54,9 @@ fn keep_survivor(orphan: &Orphan, seen: &AgentReplica) -> Retention {
     let name = orphan.name_any();
     let what = format!("the orphan may be all that is left of volume {volume}");
     let export = format!(
-        "to export its snapshots, run `kubectl -n {NAMESPACE} delete volumes.addax.io {volume} --cascade=orphan`, and \
-         then `addax volume adopt {volume}`"
+        "to export its snapshots, run `addax volume export {volume} --snapshot NAME --to FILE`; for one that this does \
+         not find, first run `kubectl -n {NAMESPACE} delete volumes.addax.io {volume} --cascade=orphan`, and then \
+         `addax volume adopt {volume}`"
     );
     let obstacle = match seen.state {
         InstanceState::Running | InstanceState::Stopped if seen.inconsistent => format!(

@@ -2,7 +2,7 @@
 //!
 //! *Invariant.* The file appears under its name only when it is complete and durable.
 //!
-//! *Failures.* If a replica cannot be read, the next one is tried. The temporary files and the temporary snapshot are
+//! *Failures.* If a replica cannot be read, the next one is tried, and finally the orphans. The temporary files and the temporary snapshot are
 //! deleted after a failure or an interrupt.
 
 use std::fs::File;
@@ -10,7 +10,8 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use addax_api::{Replica, Snapshot};
+use addax_api::description::VolumeDescription;
+use addax_api::{Orphan, Replica, Snapshot};
 use addax_proto::backup_v1::{LostRange, ReadSnapshotRequest};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use indicatif::ProgressBar;
@@ -20,7 +21,7 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::backup::wait::bar;
-use super::{agent, api, api_error, names, snapshot};
+use super::{agent, api, api_error, list, names, snapshot};
 use crate::context::Context;
 
 #[derive(Debug, clap::Args)]
@@ -106,9 +107,16 @@ async fn qemu_img(command: &mut Command) -> Result<()> {
 async fn read(cx: &Context, args: &ExportArgs, name: &str, file: &File) -> Result<()> {
     let snapshots = api::<Snapshot>(&cx.client);
     let limit = Duration::from_secs(args.timeout);
-    let owner = snapshots.get(name).await.map_err(api_error)?.spec.volume;
+    let found = snapshots.get(name).await.map_err(api_error)?;
+    let owner = found.spec.volume;
     ensure!(owner == args.name, "snapshot {name} belongs to volume {owner}");
-    snapshot::wait_taken(&cx.client, name, limit).await?;
+    let uuid = found.status.unwrap_or_default().uuid;
+    // An ordinary export must not depend on the permission to list orphans.
+    let mut orphans = list::<Orphan>(&cx.client).await.unwrap_or_default();
+    orphans.retain(|orphan| orphan.spec.volume_name == owner && holds_snapshot(orphan, &uuid));
+    if orphans.is_empty() {
+        snapshot::wait_taken(&cx.client, name, limit).await?;
+    }
     let status = snapshots.get(name).await.map_err(api_error)?.status.unwrap_or_default();
     let size_bytes = u64::try_from(status.size)?;
     let bar = bar(cx.quiet, format!("{owner}: exporting"), size_bytes);
@@ -119,14 +127,17 @@ async fn read(cx: &Context, args: &ExportArgs, name: &str, file: &File) -> Resul
         replicas.extend(api::<Replica>(&cx.client).get_opt(name).await.map_err(api_error)?);
     }
     replicas.sort_by_key(|replica| !replica.has_checksums());
-    for replica in replicas {
+    let holders = replicas.into_iter().map(|replica| (replica.name_any(), replica.spec.node_id));
+    let mut holders: Vec<(String, String)> = holders.collect();
+    holders.extend(orphans.into_iter().map(|orphan| (orphan.name_any(), orphan.spec.node_id)));
+    for (replica, node) in holders {
         let request = ReadSnapshotRequest {
-            replica: replica.name_any(),
+            replica,
             snapshot: status.uuid.clone(),
             size_bytes,
             zero_lost_blocks: args.zero_lost_blocks,
         };
-        match read_replica(cx, &replica.spec.node_id, request, file, limit, &bar).await {
+        match read_replica(cx, &node, request, file, limit, &bar).await {
             Ok(()) => return Ok(()),
             Err(error) => failures.push(format!("{error:#}")),
         }
@@ -134,6 +145,13 @@ async fn read(cx: &Context, args: &ExportArgs, name: &str, file: &File) -> Resul
     ensure!(!failures.is_empty(), "no replica holds snapshot {name}");
     failures.dedup();
     Err(anyhow!(failures.join("; ")))
+}
+
+/// Whether a manager has recorded the snapshot in the orphan's label. An entry without a creation time was derived from an
+/// lvol, which the replica may have created too late.
+fn holds_snapshot(orphan: &Orphan, uuid: &str) -> bool {
+    let Some(label) = orphan.status.as_ref().and_then(|status| status.label.as_ref()) else { return false };
+    VolumeDescription::parse(&label.description).snapshots.get(uuid).is_some_and(|entry| entry.created_at.is_some())
 }
 
 async fn read_replica(
@@ -161,5 +179,23 @@ async fn read_replica(
         }
         file.write_all_at(&chunk.data, chunk.offset)?;
         bar.set_position(chunk.offset);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use addax_api::{OrphanSpec, Time};
+
+    #[test]
+    fn an_orphan_is_read_only_for_the_snapshots_that_a_manager_has_recorded() {
+        let mut description = VolumeDescription::default();
+        for (uuid, created_at) in [("recorded", Some(Time(jiff::Timestamp::UNIX_EPOCH))), ("derived", None)] {
+            description.snapshots.entry(uuid.to_owned()).or_default().created_at = created_at;
+        }
+        let mut orphan = Orphan::new("v-r-1", OrphanSpec::default());
+        let label = orphan.status.get_or_insert_default().label.get_or_insert_default();
+        label.description = description.to_json();
+        assert_eq!(["recorded", "derived", "other"].map(|uuid| holds_snapshot(&orphan, uuid)), [true, false, false]);
     }
 }
