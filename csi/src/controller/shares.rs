@@ -61,7 +61,12 @@ impl Controller {
             )));
         }
         let share = match share {
-            Some(share) => share,
+            Some(share) if is_active(&share) => share,
+            // The PersistentVolume may have been corrected since the share was last used.
+            Some(_) => {
+                let spec = json!({"fsType": how.file_system.map(|file_system| file_system.name()), "mkfsOptions": context.mkfs_options});
+                self.objects.patch::<ShareManager>(&id, json!({"spec": spec})).await?
+            }
             None => self.create_share(volume, how, &context).await?,
         };
         if share.spec.encrypted != context.encrypted {
