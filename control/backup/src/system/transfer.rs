@@ -446,6 +446,12 @@ impl Creator<'_> {
         }
         let what = format!("create {title}");
         if let Some(existing) = require(&what, api.get(name)).await? {
+            if existing.data["status"]["phase"] == "Released" {
+                self.review.push(format!(
+                    "{title} still belongs to a deleted claim; to bind the restored one, run `kubectl patch pv {name} \
+                     -p '{{\"spec\":{{\"claimRef\":{{\"uid\":null}}}}}}'`"
+                ));
+            }
             let is_same = json!(existing).pointer(identity) == body.pointer(identity);
             self.notes.extend((!is_same).then(|| format!("{title}: it already exists, and is not replaced")));
             return Ok(is_same);
