@@ -9,7 +9,7 @@ use uuid::Uuid;
 /// Topology key of a node.
 pub const TOPOLOGY_NODE: &str = "topology.addax.io/node";
 /// Annotation of a Volume: the parameters and source of its CreateVolume request, as JSON.
-pub const ORIGIN: &str = "addax.io/csi-origin";
+pub const ORIGIN: &str = addax_api::volume::ANNOTATION_CSI_ORIGIN;
 /// Label of a Volume that was deleted through CSI, but is kept for its snapshots.
 pub const RETIRED: &str = "addax.io/csi-retired";
 /// Annotation of a VolumeAttachment: the access mode of each node to which the volume is published, as JSON.

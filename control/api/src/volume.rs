@@ -106,6 +106,10 @@ pub const ANNOTATION_CONFIRM_DELETION: &str = "addax.io/confirm-deletion";
 /// Annotation of a Volume: the UUID of the file system or LUKS header that is being created, followed by the
 /// Volume's UID and its last recovery. While these still match, no workload has used the volume since formatting began.
 pub const ANNOTATION_FORMATTING: &str = "addax.io/csi-formatting";
+/// Annotation of a Volume: the parameters and source of its CreateVolume request, as JSON.
+pub const ANNOTATION_CSI_ORIGIN: &str = "addax.io/csi-origin";
+/// Label of a Volume: `true` or `false`, for whether Addax encrypts it. Unlike the annotations, it survives an adoption.
+pub const LABEL_ENCRYPTED: &str = "addax.io/encrypted";
 /// Condition: the membership record may be stale, so the volume is not opened. The message explains what to do. Absent
 /// otherwise.
 pub const CONDITION_RECOVERY_HOLD: &str = "RecoveryHold";
@@ -473,6 +477,15 @@ pub struct LvolReference {
 }
 
 impl Volume {
+    /// Whether Addax encrypts the volume on its hosts. Returns `None` if that is not recorded, as after a manual restore.
+    pub fn is_encrypted(&self) -> Option<bool> {
+        let label = self.metadata.labels.as_ref().and_then(|labels| labels.get(LABEL_ENCRYPTED)?.parse().ok());
+        label.or_else(|| {
+            let origin = self.metadata.annotations.as_ref()?.get(ANNOTATION_CSI_ORIGIN)?;
+            Some(serde_json::from_str::<serde_json::Value>(origin).ok()?["parameters"]["encrypted"] == "true")
+        })
+    }
+
     /// UUID by which hosts and backups identify the volume. It is the UID of the object that first created the data.
     pub fn uuid(&self) -> &str {
         let adopted = self.spec.adoption.as_ref().map(|adoption| adoption.uuid.as_str());

@@ -11,6 +11,7 @@ use addax_api::recovery::RecordSummary;
 use addax_api::restore::{BackupReference, RestorePhase, Standby};
 use addax_api::revert::RevertPhase;
 use addax_api::scoped_name::spec_name;
+use addax_api::volume::LABEL_ENCRYPTED;
 use addax_api::{
     InstanceState, LABEL_VOLUME, NAMESPACE, Replica, ResourceExt, Snapshot, SnapshotSpec, SnapshotStatus, Time, Volume,
     VolumeSpec, name,
@@ -58,6 +59,7 @@ pub(crate) fn update(observed: &Observed, replica: &Replica, agent: &AgentView, 
     description.uuid = volume.uuid().to_owned();
     description.spec = Some(spec_for_adoption(volume, config.size));
     description.labels = labels(volume);
+    description.labels.extend(volume.is_encrypted().map(|value| (LABEL_ENCRYPTED.to_owned(), value.to_string())));
     // Omit the epoch, so that attaching the volume does not change the description.
     description.record = Some(RecordSummary { epoch: 0, ..config.into() });
     let peers = observed.replicas.of_volume(&replica.spec.volume_name);
@@ -71,7 +73,7 @@ pub(crate) fn update(observed: &Observed, replica: &Replica, agent: &AgentView, 
 
     let mut text = description.to_json();
     if text.len() > DESCRIPTION_BYTES_MAX {
-        description.labels.clear();
+        description.labels.retain(|key, _| key == LABEL_ENCRYPTED);
         for snapshot in description.snapshots.values_mut() {
             snapshot.labels = Default::default();
             snapshot.description = Default::default();

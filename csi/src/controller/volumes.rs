@@ -51,7 +51,7 @@ pub fn overhead(parameters: &Map) -> i64 {
 }
 
 pub fn overhead_of(volume: &Volume) -> i64 {
-    Origin::of(volume).map_or(0, |origin| overhead(&origin.parameters))
+    if volume.is_encrypted() == Some(true) { LUKS_HEADER } else { 0 }
 }
 
 /// Whether the volume is visible through CSI.
@@ -85,7 +85,7 @@ pub fn describe(volume: &Volume) -> pb::Volume {
         Source::Volume(volume_id) => Type::Volume(CloneSource { volume_id }),
     });
     pb::Volume {
-        capacity_bytes: present_size(volume).unwrap_or(volume.spec.size) - overhead(&origin.parameters),
+        capacity_bytes: present_size(volume).unwrap_or(volume.spec.size) - overhead_of(volume),
         volume_id: volume.name_any(),
         volume_context: Context::part(&origin.parameters),
         content_source: source.map(|source| pb::VolumeContentSource { r#type: Some(source) }),
@@ -193,7 +193,7 @@ impl Controller {
                     (self.objects.get(&found.spec.volume).await?, snapshots::size(&found), id.clone())
                 }
             };
-            if Origin::of(&from).is_some() && overhead_of(&from) != overhead {
+            if from.is_encrypted().is_some() && overhead_of(&from) != overhead {
                 let is = overhead == 0;
                 return Err(Status::invalid_argument(format!(
                     "parameter encrypted must be {is}, as it is for the source"

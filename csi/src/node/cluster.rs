@@ -30,6 +30,8 @@ pub struct Access {
     pub has_stale_device: bool,
     /// See [`Cluster::mark`].
     pub formatting: Option<String>,
+    /// See [`Volume::is_encrypted`].
+    pub is_encrypted: Option<bool>,
 }
 
 pub trait Cluster: Send + Sync {
@@ -60,6 +62,7 @@ impl Cluster for Api {
         })?;
         Ok(found.map(|found| {
             let formatting = formatting_of(&found);
+            let is_encrypted = found.is_encrypted();
             let contents = ContentsVersion::of(&found);
             let host = csi_host_nqn(&self.node);
             let has_stale_device =
@@ -73,6 +76,7 @@ impl Cluster for Api {
                 contents,
                 has_stale_device,
                 formatting,
+                is_encrypted,
             }
         }))
     }

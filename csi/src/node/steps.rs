@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use addax_api::nqn::volume_nqn;
+use addax_api::volume::LABEL_ENCRYPTED;
 use tonic::Status;
 
 use super::cluster::Cluster;
@@ -233,6 +234,9 @@ impl Steps {
         if !is_mounted {
             self.change(Change::File(FileChange::Directory(&desired.path)))?;
             if desired.how.block {
+                if desired.passphrases.is_none() && access.is_encrypted != Some(false) {
+                    self.refuse_ciphertext(volume, &device)?;
+                }
                 self.mark(&mut staging, None)?;
                 self.change(Change::File(FileChange::Empty(&point)))?;
                 self.change(Change::Bind { from: &device.path, to: &point })?;
@@ -243,6 +247,19 @@ impl Steps {
         // The volume may be larger than its source, or may have been expanded while it was not staged.
         self.grow(&record, &device)?;
         self.give_to_group(&desired.path, &desired.how)
+    }
+
+    /// Fails if the device has a LUKS header, which a workload that expects the decrypted data would overwrite.
+    fn refuse_ciphertext(&self, volume: &str, device: &Device) -> Result<()> {
+        match Content::signed(&self.host.read(&device.path, 0, SIGNATURES)?) {
+            Some(Content::Known(Format::Luks, _)) => Err(Status::failed_precondition(format!(
+                "volume {volume} has a LUKS header, so its PersistentVolume needs the attribute encrypted: \"true\" and a \
+                 nodeStageSecretRef; if the workload decrypts the volume itself, run `kubectl -n {} label --overwrite \
+                 volumes.addax.io {volume} {LABEL_ENCRYPTED}=false`",
+                addax_api::NAMESPACE
+            ))),
+            _ => Ok(()),
+        }
     }
 
     /// Stages an inline volume directly at its target path. It is formatted even if it will be used read-only.

@@ -398,3 +398,14 @@ fn a_file_system_frozen_by_a_crashed_plugin_is_thawed() {
     scene.steps.thaw("v").unwrap();
     assert!(scene.machine.state().frozen.is_empty());
 }
+
+#[test]
+fn a_block_volume_is_staged_as_ciphertext_only_if_the_workload_has_encrypted_it() {
+    for is_encrypted in [None, Some(true), Some(false)] {
+        let scene = Scene::new(true, false);
+        scene.disk(|disk| disk.outer = Layer::Made(Format::Luks, OTHER.to_owned(), true));
+        scene.cluster.1.lock().unwrap().is_encrypted = is_encrypted;
+        let refusal = scene.call(Call::Stage).err().map(|status| status.code());
+        assert_eq!(refusal, (is_encrypted != Some(false)).then_some(Code::FailedPrecondition));
+    }
+}

@@ -5,6 +5,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use addax_api::Volume;
+use addax_api::volume::ANNOTATION_CSI_ORIGIN;
 use addax_api::volume::{ANNOTATION_CONFIRM_DELETION, VolumeState};
 use addax_plan::model::action::{CallTarget, Key, Kind};
 use addax_plan::model::observed::{Observed, Tabled};
@@ -54,8 +55,10 @@ impl<K: Tabled + Clone + DeserializeOwned + 'static> Table for Objects<K> {
 /// stripped fields are not lost.
 fn slim<K: Tabled + Clone>(mut object: K) -> Arc<K> {
     let meta = object.meta_mut();
-    let confirmation = meta.annotations.take().and_then(|mut all| all.remove_entry(ANNOTATION_CONFIRM_DELETION));
-    meta.annotations = confirmation.map(|entry| [entry].into());
+    meta.annotations.take_if(|all| {
+        all.retain(|key, _| [ANNOTATION_CONFIRM_DELETION, ANNOTATION_CSI_ORIGIN].contains(&key.as_str()));
+        all.is_empty()
+    });
     if matches!(K::KIND, Kind::Replica | Kind::Engine | Kind::VolumeAttachment) {
         meta.labels = None;
     }
@@ -204,5 +207,13 @@ mod tests {
         assert!(woken.contains(&Key::new(Kind::Volume, "v")) && woken.contains(&Key::new(Kind::Engine, "v-e")));
         cache.watched(&object);
         assert_eq!(drain(&store), []);
+    }
+
+    #[test]
+    fn a_cached_volume_keeps_its_encryption() {
+        let mut volume = Volume::new("v", addax_api::VolumeSpec::with_size(addax_api::MIB));
+        let origin = r#"{"parameters": {"encrypted": "true"}}"#;
+        volume.metadata.annotations = Some([(ANNOTATION_CSI_ORIGIN.to_owned(), origin.to_owned())].into());
+        assert_eq!(slim(volume).is_encrypted(), Some(true));
     }
 }
