@@ -94,6 +94,13 @@ fn is_live(snapshot: &Snapshot) -> bool {
     is_taken && !is_deleting(snapshot) && !snapshot.labels().contains_key(LABEL_SNAPSHOT_FOR)
 }
 
+/// Whether the driver may have taken the snapshot. An object that was recreated from a replica lacks the driver's labels.
+pub fn may_be_ours(snapshot: &Snapshot) -> bool {
+    let has = |label: &str| snapshot.labels().contains_key(label);
+    let is_automatic = has(LABEL_SNAPSHOT_FOR) || has(addax_api::recurring_job::LABEL_TAKEN_BY);
+    has(names::PURPOSE) || !(snapshot.spec.adopted_uuid.is_empty() || is_automatic)
+}
+
 /// Size of the volume when the snapshot was taken, in bytes.
 pub fn size(snapshot: &Snapshot) -> i64 {
     snapshot.status.as_ref().map_or(0, |status| status.size)

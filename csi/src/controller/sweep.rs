@@ -110,12 +110,16 @@ mod tests {
             put::<Volume>(objects, name, json!({"annotations": annotations}), spec).await;
         }
         put::<Snapshot>(objects, "by-hand", json!({}), json!({"volume": "busy"})).await;
+        put::<Volume>(objects, "adopted", json!({"labels": {names::RETIRED: "true"}}), json!({"size": addax_api::MIB}))
+            .await;
+        let spec = json!({"volume": "adopted", "adoptedUUID": names::uuid("adopted").to_string()});
+        put::<Snapshot>(objects, "adopted", json!({"labels": {addax_api::LABEL_VOLUME: "adopted"}}), spec).await;
 
         let controller = Controller::new(objects.clone());
         let mut seen = BTreeSet::new();
         for (volumes, snapshots, frozen) in [
-            ("busy coming mine needed spent vain", "by-hand good half in-use orphan", "busy"),
-            ("busy coming mine needed", "by-hand good in-use", ""),
+            ("adopted busy coming mine needed spent vain", "adopted by-hand good half in-use orphan", "busy"),
+            ("adopted busy coming mine needed", "adopted by-hand good in-use", ""),
         ] {
             seen = round(&controller, &seen).await.unwrap();
             assert_eq!(listed::<Volume>(objects, "").await, volumes);

@@ -253,7 +253,8 @@ impl Controller {
         let Some(volume) = found.filter(|found| found.labels().contains_key(names::RETIRED)) else {
             return Ok(());
         };
-        let ours: Vec<Snapshot> = self.objects.list(&format!("{LABEL_VOLUME}={name},{}", names::PURPOSE)).await?;
+        let mut ours: Vec<Snapshot> = self.objects.list(&format!("{LABEL_VOLUME}={name}")).await?;
+        ours.retain(snapshots::may_be_ours);
         // An operator may have attached the volume since it was retired.
         let is_unused = self.objects.find(name).await?.as_ref().and_then(tickets::user).is_none();
         if is_unused && ours.iter().all(is_deleting) {
