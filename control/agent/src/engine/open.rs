@@ -427,6 +427,8 @@ async fn check_not_emptied(
     let written = join_all(members.iter().map(|name| was_written(attempt, identity, name, known))).await;
     if written.contains(&Some(true)) {
         tracing::error!(replica = %member.replica, "the membership record lists the replica as in sync, but it has never held data; not using it");
+        // The replica was not fenced, and its original disk may return before the opener asks again.
+        lock(known).fresh.remove(&member.replica);
         return Err(PromoteError::Unusable);
     }
     // A replica that has not responded yet may be the one that holds the data.

@@ -504,7 +504,12 @@ impl Opener {
             }
         }
         let Some(config) = &self.config else { return };
+        let lacks_replicas = self.peers_awaited_until().is_none();
         for (replica, candidate) in &mut self.candidates {
+            // An operator can make a replica usable again, for example by importing its disk (rule 37).
+            if lacks_replicas && candidate.unusable && !candidate.promoted && !candidate.is_requested {
+                candidate.retry_at.get_or_insert(now.saturating_add(self.params.waits.promote_wait_ns));
+            }
             if candidate.retry_at.is_some_and(|at| at <= now) {
                 candidate.retry_at = None;
                 candidate.is_requested = true;

@@ -251,6 +251,18 @@ fn a_replica_without_usable_data_is_not_waited_for() {
 }
 
 #[test]
+fn rule_37_an_unusable_replica_is_tried_again_while_the_open_needs_it() {
+    let mut b = Bench::raised(&clean(&["a"], &[], 1));
+    for _ in 0..2 {
+        b.promoted("a", Err(PromoteError::Unusable));
+        b.advance(5_000 * MS);
+        assert!(b.out.iter().any(|action| matches!(action, OpenAction::Promote { .. })));
+    }
+    b.promoted("a", Ok(()));
+    assert!(b.goes_on());
+}
+
+#[test]
 fn unresponsive_membership_store_is_retried_until_timeout() {
     let mut b = Bench::new();
     b.input(OpenInput::RecordRead { result: Err(RecordError::Unavailable) });
