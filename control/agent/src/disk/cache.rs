@@ -39,7 +39,7 @@ impl CacheFile {
         reserve::with_space(self.0.parent().unwrap_or(&self.0), || id.write(&self.0))
     }
 
-    /// Records a failed flush.
+    /// Records a loss of the cache.
     pub(super) fn renew(&self) -> io::Result<()> {
         self.write(CacheId::random())
     }

@@ -439,7 +439,10 @@ impl Owner {
                 Ok(LvstoreCheck::Lost(refusal)) => return self.set_not_ready(refusal.away),
                 // Let the kernel finish removing the drive before its driver is changed.
                 Ok(LvstoreCheck::Gone(away)) if self.is_pci() => return self.set_not_ready(away),
-                Ok(LvstoreCheck::Gone(away)) => self.set_not_ready(away),
+                Ok(LvstoreCheck::Gone(away)) => {
+                    self.set_not_ready(away);
+                    self.record_removal(&plane).await;
+                }
                 Err(error) => return tracing::warn!(disk = %self.name(), %error, "cannot check the disk"),
             }
         }
@@ -491,6 +494,13 @@ impl Owner {
         let subsystems = ready.plane.client.nvmf_get_subsystems().await?;
         let is_bare = subsystems.iter().any(|found| found.namespaces.is_empty() && nqns.contains(&found.nqn));
         Ok(if is_bare { LvstoreCheck::Reopened } else { LvstoreCheck::Open(store) })
+    }
+
+    /// Records that a device which has disappeared may return without the contents of its cache (rule 1).
+    async fn record_removal(&mut self, plane: &Plane) {
+        if let Some(file) = self.cache_file(plane) {
+            self.has_lost_cache |= !matches!(blocking(move || file.renew()).await, Ok(Ok(())));
+        }
     }
 
     /// Stops using a disk that has failed a flush.
@@ -714,6 +724,7 @@ impl Owner {
                 return false;
             }
             Health::Lost(away) => {
+                self.record_removal(&ready.plane).await;
                 self.close_lost(&ready.plane, away).await;
                 return false;
             }

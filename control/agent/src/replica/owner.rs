@@ -112,8 +112,6 @@ enum Export {
     /// The replica is exported. `opening` is the value of [`ReadyDisk::opening`] when the export was created.
     Running {
         opening: Uuid,
-        /// Incarnation ID of the data plane.
-        instance: String,
     },
     /// Damaged.
     Damaged(String),
@@ -885,7 +883,7 @@ impl Owner {
     /// Returns the [`ReadyDisk::opening`] under which the replica is exported, or `None` if it is not exported.
     pub(super) fn opening(&self) -> Option<Uuid> {
         match &self.export {
-            Export::Running { opening, .. } => Some(*opening),
+            Export::Running { opening } => Some(*opening),
             _ => None,
         }
     }
@@ -895,7 +893,7 @@ impl Owner {
             Ok(disk) => disk,
             Err(error) => return Export::Waiting(error.to_string()),
         };
-        if matches!(&self.export, Export::Running { opening, .. } if *opening == disk.opening) {
+        if matches!(&self.export, Export::Running { opening } if *opening == disk.opening) {
             return self.export.clone();
         }
         if let Some(source) = record.source.as_ref().filter(|of| record.lvol.is_none() && of.replica.is_none()) {
@@ -912,8 +910,7 @@ impl Owner {
                 // If the admitted engine is still on the allow-list, the data plane has been running since that engine
                 // was admitted, so the recorded epoch cannot have rolled back.
                 self.fenced |= kept;
-                // After a failed flush, the engine must fence the replica again as after a restart of the data plane.
-                Export::Running { opening: disk.opening, instance: disk.cache.qualify(&disk.plane.instance) }
+                Export::Running { opening: disk.opening }
             }
             // The lvols of a disk that was closed meanwhile only seem to be gone.
             Err(error) if self.require_disk().is_err() => Export::Waiting(error.to_string()),
@@ -1084,7 +1081,7 @@ impl Owner {
     /// volatile, with an unknown ID.
     fn cache_and_boot_id(&self) -> (bool, String) {
         match (&self.export, &*self.disk_state.borrow()) {
-            (Export::Running { opening, .. }, DiskState::Ready(disk)) if *opening == disk.opening => {
+            (Export::Running { opening }, DiskState::Ready(disk)) if *opening == disk.opening => {
                 (disk.volatile, disk.instance(&self.context.machine))
             }
             _ => (true, String::new()),
@@ -1097,10 +1094,11 @@ impl Owner {
             Export::Stopped => (pb::State::Stopped, String::new(), String::new()),
             Export::Waiting(reason) => (pb::State::Starting, reason.clone(), String::new()),
             // An engine fences a replica again only if this ID has changed, and its node may have joined with a new key.
-            Export::Running { instance, .. } if self.is_shut_out => {
-                (pb::State::Running, String::new(), format!("{instance}-revoked"))
+            Export::Running { opening } if self.is_shut_out => {
+                (pb::State::Running, String::new(), format!("{opening}-revoked"))
             }
-            Export::Running { instance, .. } => (pb::State::Running, String::new(), instance.clone()),
+            // Each opening of the disk can begin with an empty allow-list, even in the same data plane.
+            Export::Running { opening } => (pb::State::Running, String::new(), opening.to_string()),
             Export::Damaged(reason) => (pb::State::Error, reason.clone(), String::new()),
         };
         let address = pb::Address {

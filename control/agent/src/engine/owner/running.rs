@@ -188,7 +188,7 @@ impl Owner {
 
     /// Reconnects a lost leg.
     ///
-    /// A restarted data plane has an empty allow-list until the replica is fenced again. If the process is unchanged,
+    /// A reopened disk has an empty allow-list until the replica is fenced again. If the export is unchanged,
     /// the controller reconnects automatically, and fencing would only disconnect it again. The replica's machine may
     /// have lost power (rule 1), so the mirror learns the boot ID before the leg can connect.
     async fn reconnect_leg(&mut self, member: &DesiredMember, found: pb::Replica) {

@@ -497,7 +497,7 @@ async fn a_start_that_made_nothing_leaves_no_owner_although_its_caller_is_gone()
 async fn returning_device_is_exported_with_an_empty_allow_list() {
     let node = node().await;
     node.replicas.start(request(true)).await.unwrap();
-    node.replicas.promote("v-r-1", promotion(3, "e3")).await.unwrap();
+    let before = node.replicas.promote("v-r-1", promotion(3, "e3")).await.unwrap();
     assert!(node.plane.connect(NQN, &host_nqn("v", 3, "e3")));
     {
         // Simulate a removed device: the data plane drops the namespace but keeps the host and the session.
@@ -513,7 +513,9 @@ async fn returning_device_is_exported_with_an_empty_allow_list() {
         let state = node.plane.state.lock().unwrap();
         assert!(state.subsystems[NQN].hosts.is_empty() && state.subsystems[NQN].sessions.is_empty());
     }
-    node.replicas.promote("v-r-1", promotion(3, "e3")).await.unwrap();
+    let after = node.replicas.promote("v-r-1", promotion(3, "e3")).await.unwrap();
+    assert_ne!(after.data_plane_incarnation, before.data_plane_incarnation, "an engine would not fence it again");
+    assert_ne!(after.boot_id, before.boot_id, "the device may have lost its cache");
     assert_eq!(hosts(&node.plane), [host_nqn("v", 3, "e3")]);
 }
 

@@ -110,7 +110,12 @@ async fn rule_25_a_replica_is_restored_from_its_label_whatever_happens_to_the_st
         node.restart(&MemoryStore::default(), |dir| state_files(dir).iter().for_each(|file| damage(file))).await;
         // The usage and the state of the checksums are reported after the replica runs.
         let after = pb::Replica { allocated_bytes: 0, integrity: None, ..node.running().await };
-        assert_eq!(after, pb::Replica { allocated_bytes: 0, integrity: None, ..before.clone().unwrap() });
+        // A new ID only makes an engine that has lost its connection fence the replica again.
+        let data_plane_incarnation = after.data_plane_incarnation.clone();
+        assert_eq!(
+            after,
+            pb::Replica { allocated_bytes: 0, integrity: None, data_plane_incarnation, ..before.clone().unwrap() }
+        );
         assert_eq!(node.plane.state.lock().unwrap().subsystems[NQN].sessions.len(), 1, "the session was ended");
     }
 }
