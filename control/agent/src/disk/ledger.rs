@@ -237,7 +237,7 @@ impl State {
             None => Ok(()),
             Some(free) => Err(AgentError::NoSpace(format!(
                 "{what} needs metadata pages on disk {}, but only {free} are free, and replicas reserve {needed}; \
-                 `addax disk upgrade` removes this limit",
+                 `addax disk upgrade` removes this limit, which more space does not raise",
                 self.place
             ))),
         }
