@@ -106,6 +106,8 @@ pub const ANNOTATION_CONFIRM_DELETION: &str = "addax.io/confirm-deletion";
 /// Annotation of a Volume: the UUID of the file system or LUKS header that is being created, followed by the
 /// Volume's UID and its last recovery. While these still match, no workload has used the volume since formatting began.
 pub const ANNOTATION_FORMATTING: &str = "addax.io/csi-formatting";
+/// Reason of [`CONDITION_ACCESSIBLE`]: a host may have cached writes that all replicas have lost.
+pub const REASON_HOST_DENIED: &str = "HostDenied";
 /// Annotation of a Volume: the parameters and source of its CreateVolume request, as JSON.
 pub const ANNOTATION_CSI_ORIGIN: &str = "addax.io/csi-origin";
 /// Label of a Volume: `true` or `false`, for whether Addax encrypts it. Unlike the annotations, it survives an adoption.

@@ -2,8 +2,8 @@
 
 use addax_api::contents::ContentsVersion;
 use addax_api::nqn::csi_host_nqn;
-use addax_api::volume::{ANNOTATION_FORMATTING, Endpoint};
-use addax_api::{ResourceExt, Volume, VolumeAttachment};
+use addax_api::volume::{ANNOTATION_FORMATTING, CONDITION_ACCESSIBLE, Endpoint, REASON_HOST_DENIED};
+use addax_api::{ResourceExt, Volume, VolumeAttachment, condition};
 use serde_json::json;
 use tokio::runtime::Handle;
 
@@ -28,6 +28,8 @@ pub struct Access {
     pub contents: ContentsVersion,
     /// Whether engines do not admit this node until it has called [`Cluster::declare_device`].
     pub has_stale_device: bool,
+    /// Whether the engine denies this node, whose device can then never work again (rule 1).
+    pub is_denied: bool,
     /// See [`Cluster::mark`].
     pub formatting: Option<String>,
     /// See [`Volume::is_encrypted`].
@@ -67,6 +69,7 @@ impl Cluster for Api {
             let host = csi_host_nqn(&self.node);
             let has_stale_device =
                 attachment.as_ref().is_some_and(|found| found.spec.has_stale_device(&host, &contents));
+            let is_denied = is_denied(&found, &host);
             let status = found.status.unwrap_or_default();
             Access {
                 is_published: attachment.is_some_and(|found| tickets::nodes(&found).contains_key(&self.node)),
@@ -75,6 +78,7 @@ impl Cluster for Api {
                 sector_size: found.spec.sector_size,
                 contents,
                 has_stale_device,
+                is_denied,
                 formatting,
                 is_encrypted,
             }
@@ -93,6 +97,13 @@ impl Cluster for Api {
         let patch = json!({"spec": {"devices": {csi_host_nqn(&self.node): contents.to_patch()}}});
         self.runtime.block_on(self.objects.patch::<VolumeAttachment>(volume, patch)).map(drop)
     }
+}
+
+/// Whether the running engine denies a host. The facts name the host but may be outdated, so the condition must confirm them.
+fn is_denied(volume: &Volume, host: &str) -> bool {
+    let accessible = volume.status.as_ref().and_then(|status| condition::get(&status.conditions, CONDITION_ACCESSIBLE));
+    accessible.is_some_and(|condition| condition.reason == REASON_HOST_DENIED)
+        && volume.facts().is_some_and(|facts| facts.denied_hosts.iter().any(|denied| denied == host))
 }
 
 /// Implements [`Cluster::mark`].

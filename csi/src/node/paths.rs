@@ -2,7 +2,7 @@
 //!
 //! *Invariants.* A device is used only if its NQN and UUID match the volume. With multipath, the old connection is
 //! deleted only after the new one is live, because the kernel removes a device with its last path. When a volume is
-//! unpublished from the node, its connections are deleted, so that I/O fails instead of blocking forever. They are
+//! unpublished from the node or denies it, its connections are deleted, so that I/O fails instead of blocking forever. They are
 //! also deleted when the volume's contents were replaced, because the device's caches no longer match them. Engines
 //! admit the node to replaced contents only after it has declared that this was done (ADR 55).
 
@@ -232,7 +232,7 @@ impl Steps {
         let Some(access) = self.cluster.access(volume)?.filter(|access| access.is_published) else {
             return self.disconnect(&present);
         };
-        if self.stale_record(volume, &access)?.is_some() {
+        if access.is_denied || self.stale_record(volume, &access)?.is_some() {
             return self.disconnect(&present);
         }
         match access.endpoint {

@@ -409,3 +409,17 @@ fn a_block_volume_is_staged_as_ciphertext_only_if_the_workload_has_encrypted_it(
         assert_eq!(refusal, (is_encrypted != Some(false)).then_some(Code::FailedPrecondition));
     }
 }
+
+#[test]
+fn rule_37_the_device_of_a_denied_node_is_removed_so_that_its_pods_can_stop() {
+    let scene = Scene::new(false, false);
+    scene.calls(&[Call::Stage, Call::Publish]);
+    scene.machine.state().connections[0].serves = false;
+    for is_denied in [false, true] {
+        scene.cluster.1.lock().unwrap().is_denied = is_denied;
+        scene.steps.reconnect("v").unwrap();
+        assert_eq!(scene.machine.state().connections.is_empty(), is_denied);
+    }
+    scene.calls(&[Call::Unpublish, Call::Unstage]);
+    scene.check(Call::Unstage);
+}

@@ -128,7 +128,7 @@ pub(super) fn judge(pass: &mut Pass<'_>) {
              Kubernetes, stop the volume's pods until it is detached; `addax connect` does this by itself",
             pass.name
         );
-        pass.set_condition(CONDITION_ACCESSIBLE, false, "HostDenied", &message);
+        pass.set_condition(CONDITION_ACCESSIBLE, false, addax_api::volume::REASON_HOST_DENIED, &message);
     } else if let Some(hosts) = stale {
         let message = format!(
             "host {hosts} is not admitted, because it may still have a device from before the volume was reverted, restored, \
