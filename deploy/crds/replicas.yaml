@@ -560,8 +560,8 @@ spec:
                 type: boolean
               inconsistent:
                 description: |-
-                  Whether the replica has no consistent contents until its rebuild completes, so that the volume cannot be forced
-                  open from it. The replica is new, or its disk had no space to preserve its earlier contents.
+                  Whether the replica may have no consistent contents until its rebuild completes, so that a forced open needs
+                  `allowInconsistent`. The replica is new, or its disk had no space to preserve its earlier contents.
                 type: boolean
               instanceManagerName:
                 description: Name of the InstanceManager that runs the replica.

@@ -356,6 +356,11 @@ spec:
                     - recover
                     - purge
                     type: string
+                  allowInconsistent:
+                    description: >-
+                      Whether `forceOpen` accepts a replica that an unfinished rebuild may have left
+                      with a mixture of old and new data.
+                    type: boolean
                   confirm:
                     description: Name of the volume, as confirmation that the requester accepts any data loss.
                     maxLength: 63
@@ -367,7 +372,9 @@ spec:
                     minLength: 1
                     type: string
                   lost:
-                    description: Permanently lost replicas to exclude. Applies only to `recover`.
+                    description: >-
+                      Permanently lost or unusable replicas to exclude. Applies to `recover` and
+                      `forceOpen`.
                     items:
                       maxLength: 63
                       minLength: 1
@@ -1708,6 +1715,40 @@ spec:
                       - done
                       - rejected
                       type: string
+                    point:
+                      description: >-
+                        Point in the volume's history to which a forced open has returned. Unset if no
+                        write was lost.
+                      nullable: true
+                      properties:
+                        epoch:
+                          description: Last epoch in which the replica was in sync.
+                          format: int64
+                          maximum: 9007199254740991.0
+                          minimum: 0.0
+                          type: integer
+                        latestTreeVersion:
+                          description: Version of the snapshot tree that the volume had reached.
+                          format: int64
+                          maximum: 9007199254740991.0
+                          minimum: 0.0
+                          type: integer
+                        sourceID:
+                          description: >-
+                            ID of the backup or import that the replica had just restored or loaded, in
+                            whole or in part.
+                          type: string
+                        treeVersion:
+                          description: Last version of the snapshot tree that the replica had.
+                          format: int64
+                          maximum: 9007199254740991.0
+                          minimum: 0.0
+                          type: integer
+                      required:
+                      - epoch
+                      - latestTreeVersion
+                      - treeVersion
+                      type: object
                     quarantined:
                       description: Replicas that were quarantined or purged.
                       items:
