@@ -200,7 +200,18 @@ impl Steps {
         Ok((old, record))
     }
 
+    /// Undoes an earlier staging whose NBD device has lost its connection, unless a pod still uses it. Such a device never
+    /// recovers, and the kubelet does not unstage a volume whose staging has failed.
+    fn discard_dead_nbd(&self, volume: &str, path: &Path) -> Result<()> {
+        let is_dead = self.host.nbd(volume)?.is_some_and(|device| self.host.read(&device.path, 0, SIGNATURES).is_err());
+        if is_dead && self.published(&self.load(volume)?.unwrap_or_default())?.is_empty() {
+            self.unstage(volume, path)?;
+        }
+        Ok(())
+    }
+
     pub fn stage(&self, volume: &str, desired: &Stage) -> Result<()> {
+        self.discard_dead_nbd(volume, &desired.path)?;
         let (old, mut record) = self.records(volume, desired)?;
         let (access, raw) = self.attach(volume)?;
         record.contents.take_if(|device| access.contents.replaces(device));

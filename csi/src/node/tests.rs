@@ -423,3 +423,18 @@ fn rule_37_the_device_of_a_denied_node_is_removed_so_that_its_pods_can_stop() {
     scene.calls(&[Call::Unpublish, Call::Unstage]);
     scene.check(Call::Unstage);
 }
+
+#[test]
+fn rule_37_staging_replaces_a_dead_nbd_device_that_no_pod_uses() {
+    for (block, encrypted) in [(false, false), (false, true), (true, false)] {
+        let scene = Scene::new(block, encrypted);
+        scene.cluster.1.lock().unwrap().endpoint.as_mut().unwrap().path = "nbd+unix:///?socket=/run/addax/v.nbd".into();
+        let connected = || scene.machine.state().nbd.values().copied().collect::<Vec<_>>();
+        scene.calls(&[Call::Stage, Call::Publish]);
+        scene.machine.state().nbd.values_mut().for_each(|is_connected| *is_connected = false);
+        let _ = scene.call(Call::Stage);
+        assert_eq!(connected(), [false]);
+        scene.calls(&[Call::Unpublish, Call::Stage, Call::Publish]);
+        assert_eq!(connected(), [true]);
+    }
+}

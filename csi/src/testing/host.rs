@@ -9,6 +9,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use addax_api::nqn::volume_nqn;
+
 use crate::node::content::{Format, KNOWN, XFS_IN_PROGRESS};
 use crate::node::host::{Change, Connection, Device, Host, Key, Mounted};
 use crate::parameters::LUKS_HEADER;
@@ -56,6 +58,8 @@ pub(crate) struct State {
     pub points: Vec<String>,
     /// Number of the fault point at which the plugin crashes.
     pub fatal: Option<usize>,
+    /// The numbers of the NBD devices, and whether each still has its connection.
+    pub nbd: BTreeMap<u64, bool>,
     devices: BTreeMap<u64, Node>,
     last: u64,
 }
@@ -204,7 +208,19 @@ impl Host for Machine {
                 raw.for_each(|node| node.size = (self.volumes)(&node.nqn).1);
             }
             Change::Disconnect { connection } => state.disconnect(connection),
-            Change::AttachNbd { .. } | Change::DetachNbd { .. } => return Err(io::ErrorKind::Unsupported.into()),
+            Change::AttachNbd { volume, .. } => {
+                let nqn = volume_nqn(volume);
+                let (_, size) = (self.volumes)(&nqn);
+                state.add(Node { nqn, size, mapping: None });
+                let number = state.last;
+                state.nbd.insert(number, true);
+            }
+            Change::DetachNbd { device } => {
+                let number = state.number(device)?;
+                assert!(!state.is_held(number), "a device is removed while it is in use");
+                state.devices.remove(&number);
+                state.nbd.remove(&number);
+            }
             Change::Protect { device, read_only } => state.disk(device)?.read_only = read_only,
             Change::Encrypt { device, uuid, key } => {
                 state.disk(device)?.passphrases = vec![key.clone()];
@@ -297,8 +313,12 @@ impl Host for Machine {
         Ok(state.raw(nqn).and_then(|number| state.device(number)).map(|device| (device, (self.volumes)(nqn).0)))
     }
 
-    fn nbd(&self, _: &str) -> io::Result<Option<Device>> {
-        Ok(None)
+    fn nbd(&self, volume: &str) -> io::Result<Option<Device>> {
+        let state = self.state();
+        Ok(state
+            .raw(&volume_nqn(volume))
+            .filter(|number| state.nbd.contains_key(number))
+            .and_then(|number| state.device(number)))
     }
 
     fn device(&self, path: &Path) -> io::Result<Option<Device>> {
@@ -310,8 +330,8 @@ impl Host for Machine {
         Ok(false)
     }
 
-    fn is_nbd_socket(&self, _: &str, _: &str) -> bool {
-        false
+    fn is_nbd_socket(&self, volume: &str, socket: &str) -> bool {
+        socket == format!("/run/addax/{volume}.nbd")
     }
 
     fn header_weakness(&self, _: &Path) -> io::Result<Option<String>> {
@@ -340,6 +360,9 @@ impl Host for Machine {
 
     fn read(&self, device: &Path, offset: u64, length: usize) -> io::Result<Vec<u8>> {
         let mut state = self.state();
+        if state.nbd.get(&state.number(device)?) == Some(&false) {
+            return Err(io::ErrorKind::NotConnected.into());
+        }
         let mut bytes = vec![0; length];
         let is_mapping = state.devices[&state.number(device)?].mapping.is_some();
         let is_behind_header = offset == LUKS_HEADER.unsigned_abs() && state.disk(device)?.inner != Layer::Zeroes;
