@@ -1,7 +1,7 @@
 //! Applies a pod's `fsGroup` to a file system. No supported file system has a mount option for this, so each file is
 //! changed.
 //!
-//! *Invariants.* The root directory is changed last. If it has the group, all files do, and the walk is skipped. A pod
+//! *Invariants.* The root directory is changed last. If it has the group, all mutable files do, and the walk is skipped. A pod
 //! may rename files concurrently, so all access goes through file descriptors and symbolic links are never followed.
 
 use std::fs::{self, File, Permissions, ReadDir};
@@ -10,7 +10,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
-use nix::libc::{O_NOFOLLOW, O_PATH};
+use nix::libc::{EPERM, O_NOFOLLOW, O_PATH};
 
 const FILE_BITS: u32 = 0o660;
 /// Includes the setgid bit, so that new files inherit the directory's group.
@@ -38,6 +38,17 @@ fn set(file: &File, group: u32, bits: u32) -> io::Result<()> {
     Ok(())
 }
 
+/// Ignores the refusal to change an immutable or append-only file, as the kubelet does. Other errors name the file.
+fn skip_immutable(file: &File, result: io::Result<()>) -> io::Result<()> {
+    let Err(error) = result else { return Ok(()) };
+    let path = fs::read_link(name(file)).unwrap_or_default();
+    if error.raw_os_error() != Some(EPERM) {
+        return Err(super::about(&path)(error));
+    }
+    tracing::warn!(?path, %error, "cannot apply fsGroup to a file, which keeps its group");
+    Ok(())
+}
+
 pub fn give(path: &Path, group: u32) -> io::Result<()> {
     let top = open(path)?;
     if has(&top, group, DIRECTORY_BITS)? {
@@ -47,7 +58,7 @@ pub fn give(path: &Path, group: u32) -> io::Result<()> {
     let mut way: Vec<(ReadDir, File)> = vec![(fs::read_dir(name(&top))?, top)];
     while let Some((entries, directory)) = way.last_mut() {
         let Some(entry) = entries.next() else {
-            set(directory, group, DIRECTORY_BITS)?;
+            skip_immutable(directory, set(directory, group, DIRECTORY_BITS))?;
             way.pop();
             continue;
         };
@@ -59,15 +70,24 @@ pub fn give(path: &Path, group: u32) -> io::Result<()> {
         if kind.is_dir() {
             way.push((fs::read_dir(name(&file))?, file));
         } else if !kind.is_symlink() {
-            set(&file, group, FILE_BITS)?;
+            skip_immutable(&file, set(&file, group, FILE_BITS))?;
         }
     }
-    Ok(())
+    // A pod cannot use the volume without access to its root directory, so that failure is not ignored.
+    set(&open(path)?, group, DIRECTORY_BITS)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_immutable_file_is_skipped_and_other_errors_name_the_file() {
+        let file = tempfile::NamedTempFile::with_prefix("sealed").unwrap();
+        let fail = |code| skip_immutable(file.as_file(), Err(io::Error::from_raw_os_error(code)));
+        fail(EPERM).unwrap();
+        assert!(fail(nix::libc::EIO).unwrap_err().to_string().contains("sealed"));
+    }
 
     #[test]
     fn ownership_is_changed_once_and_symlinks_are_not_followed() {
