@@ -18,6 +18,8 @@ use crate::objects::Objects;
 pub struct Access {
     /// Whether the volume is published to this node.
     pub is_published: bool,
+    /// Whether the deletion of the volume has been confirmed.
+    pub is_deleted: bool,
     /// Current endpoint of the volume.
     pub endpoint: Option<Endpoint>,
     /// Size that the engine exposes, in bytes.
@@ -70,9 +72,11 @@ impl Cluster for Api {
             let has_stale_device =
                 attachment.as_ref().is_some_and(|found| found.spec.has_stale_device(&host, &contents));
             let is_denied = is_denied(&found, &host);
+            let is_deleted = found.is_deletion_confirmed();
             let status = found.status.unwrap_or_default();
             Access {
                 is_published: attachment.is_some_and(|found| tickets::nodes(&found).contains_key(&self.node)),
+                is_deleted,
                 endpoint: status.endpoint,
                 size: status.config.map_or(0, |config| config.size.unsigned_abs()),
                 sector_size: found.spec.sector_size,

@@ -215,6 +215,8 @@ pub trait Host: Send + Sync {
     fn mapping(&self, name: &str) -> io::Result<Option<(Device, Option<Device>)>>;
     /// Returns the topmost mount at a path.
     fn mounted(&self, path: &Path) -> io::Result<Option<Mounted>>;
+    /// Whether the file system at a path has shut down or has made itself read-only. A freeze does not block this call.
+    fn has_failed(&self, path: &Path) -> io::Result<bool>;
     /// Whether a file system or a mapping holds the device, including one in another mount namespace.
     fn is_held(&self, device: &Path) -> io::Result<bool>;
     /// Reads whole blocks from a device, bypassing the page cache.

@@ -16,6 +16,7 @@ mod record;
 mod service;
 mod share;
 mod steps;
+mod teardown;
 #[cfg(test)]
 mod tests;
 mod upkeep;

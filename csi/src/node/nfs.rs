@@ -64,7 +64,7 @@ impl Steps {
         if self.host.mounted(path)?.is_some_and(|found| found.nfs) {
             self.change(if abort { Change::AbortNfs { path } } else { Change::Unmount { path } })?;
         }
-        self.change(Change::File(FileChange::Remove(&record::file(&self.state, volume))))
+        self.change_if_writable(FileChange::Remove(&record::file(&self.state, volume)))
     }
 }
 
@@ -82,7 +82,12 @@ impl Plugin {
         match self.blocking(move |steps| Ok((steps.load(&name)?, steps.host.mounted(&path)?))).await? {
             (Some(record), _) => Ok(record.how.nfs),
             (None, Some(mounted)) => Ok(mounted.nfs),
-            (None, None) => Ok(shares::find_active(&self.objects, volume).await?.is_some()),
+            (None, None) => match tokio::time::timeout(USAGE_TIMEOUT, shares::find_active(&self.objects, volume)).await
+            {
+                Ok(Ok(share)) => Ok(share.is_some()),
+                // Unstaging must work without the cluster, and a server on this node has its own record.
+                _ => Ok(self.shares.steps_of(volume).is_some()),
+            },
         }
     }
 

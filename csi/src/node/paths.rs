@@ -235,6 +235,10 @@ impl Steps {
         if access.is_denied || self.stale_record(volume, &access)?.is_some() {
             return self.disconnect(&present);
         }
+        // The deletion waits for the pods, which cannot stop while their I/O waits for the volume.
+        if access.is_deleted && !present.iter().any(|one| one.serves) {
+            return self.disconnect(&present);
+        }
         match access.endpoint {
             Some(endpoint) if endpoint.path.is_empty() && !present.is_empty() => {
                 self.converge_connections(volume, &address(volume, &endpoint)?, self.can.multipath)

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use addax_api::contents::ContentsVersion;
 use serde::{Deserialize, Serialize};
 
-use crate::capability::VolumeAccess;
+use crate::capability::{FileSystem, VolumeAccess};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
@@ -21,6 +21,9 @@ pub struct Record {
     pub targets: BTreeMap<PathBuf, bool>,
     /// Whether this plugin may have frozen the file system.
     pub frozen: bool,
+    /// The file system that was unmounted after a failure, and must be mounted again before it is published.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remount: Option<FileSystem>,
     /// Version of the contents to which the staged device was connected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub contents: Option<ContentsVersion>,

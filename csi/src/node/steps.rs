@@ -87,7 +87,7 @@ struct Staging<'a> {
     formatting: Option<String>,
 }
 
-fn mapping_name(volume: &str) -> String {
+pub(super) fn mapping_name(volume: &str) -> String {
     format!("addax-{volume}")
 }
 
@@ -106,7 +106,7 @@ fn mount_options(how: &VolumeAccess, file_system: FileSystem) -> Vec<String> {
 }
 
 /// Maps an I/O error to a gRPC status. A refused connection is transient and can be retried.
-fn failed(error: std::io::Error) -> Status {
+pub(super) fn failed(error: std::io::Error) -> Status {
     match error.kind() {
         std::io::ErrorKind::ConnectionRefused => Status::unavailable(error.to_string()),
         std::io::ErrorKind::PermissionDenied => Status::permission_denied(error.to_string()),
@@ -117,7 +117,7 @@ fn failed(error: std::io::Error) -> Status {
 
 /// A fault-injection point. With `ADDAX_CSI_DEATHS=FILE`, a debug build kills itself after each step that the file does
 /// not list yet, and adds the step to the file. Release builds only log the step.
-fn done(step: &dyn std::fmt::Debug) {
+pub(super) fn done(step: &dyn std::fmt::Debug) {
     tracing::debug!("{step:?}");
     if cfg!(debug_assertions)
         && let Some(file) = std::env::var_os("ADDAX_CSI_DEATHS")
@@ -159,7 +159,7 @@ impl Steps {
     }
 
     /// Returns the record's target paths that are mounted, and whether each is read-only.
-    fn published<'a>(&self, record: &'a Record) -> Result<Vec<(&'a Path, bool)>> {
+    pub(super) fn published<'a>(&self, record: &'a Record) -> Result<Vec<(&'a Path, bool)>> {
         let mut all = Vec::new();
         for (path, read_only) in &record.targets {
             all.extend(self.host.mounted(path)?.map(|_| (path.as_path(), *read_only)));
@@ -212,6 +212,7 @@ impl Steps {
 
     pub fn stage(&self, volume: &str, desired: &Stage) -> Result<()> {
         self.discard_dead_nbd(volume, &desired.path)?;
+        self.unmount_failed(volume)?;
         let (old, mut record) = self.records(volume, desired)?;
         let (access, raw) = self.attach(volume)?;
         record.contents.take_if(|device| access.contents.replaces(device));
@@ -275,6 +276,8 @@ impl Steps {
 
     /// Stages an inline volume directly at its target path. It is formatted even if it will be used read-only.
     pub fn stage_inline(&self, volume: &str, desired: &Stage, read_only: bool) -> Result<()> {
+        // The staged mount is the pod's own, so it must not be replaced.
+        self.load(volume)?.map_or(Ok(()), |record| self.refuse_failed(volume, &record))?;
         if read_only && self.host.mounted(&desired.path)?.is_some_and(|found| found.read_only) {
             return Ok(());
         }
@@ -452,8 +455,18 @@ impl Steps {
             }
         };
         self.mark(staging, None)?;
-        // The other file systems check themselves when they are mounted.
-        if file_system == FileSystem::Ext4 && !how.read_only {
+        self.check_and_mount(device, path, file_system, how)
+    }
+
+    pub(super) fn check_and_mount(
+        &self,
+        device: &Path,
+        path: &Path,
+        file_system: FileSystem,
+        how: &VolumeAccess,
+    ) -> Result<()> {
+        // The other file systems check themselves when they are mounted. One that is still mounted elsewhere cannot be checked.
+        if file_system == FileSystem::Ext4 && !how.read_only && !self.host.is_held(device)? {
             self.change(Change::Check { device })?;
         }
         self.change(Change::Mount { device, path, file_system, options: &mount_options(how, file_system) })
@@ -503,25 +516,35 @@ impl Steps {
             |found: &Mounted| is_recorded || devices.iter().flatten().any(|one| found.device == Some(one.number));
         let block = record::block_point(path);
         if self.host.mounted(path)?.is_some_and(|found| is_ours(&found)) {
+            self.thaw_unused(path)?;
             self.change(Change::Unmount { path })?;
+        }
+        if record.as_ref().is_some_and(|record| record.point() == path)
+            && let Some(top) = devices.iter().flatten().next()
+            && self.host.is_held(&top.path)?
+        {
+            self.remove_leaked_mounts(path)?;
         }
         let is_bound = self.host.mounted(&block)?.is_some_and(|found| is_ours(&found));
         if is_bound {
             self.change(Change::Unmount { path: &block })?;
         }
         if is_bound || record.as_ref().is_some_and(|record| record.point() == block) {
-            self.change(Change::File(FileChange::Remove(&block)))?;
+            self.change_if_writable(FileChange::Remove(&block))?;
         }
         if mapping.is_some() {
             self.change(Change::Close { name })?;
         }
         self.detach(volume)?;
-        record.map_or(Ok(()), |_| self.change(Change::File(FileChange::Remove(&record::file(&self.state, volume)))))
+        record.map_or(Ok(()), |_| self.change_if_writable(FileChange::Remove(&record::file(&self.state, volume))))
     }
 
     pub fn publish(&self, volume: &str, staging: &Path, target: &Path, how: &VolumeAccess) -> Result<()> {
         let refused = |why: String| Status::failed_precondition(format!("volume {volume} {why}"));
         let not_staged = || refused(format!("is not staged at {} for this use", staging.display()));
+        if self.host.mounted(target)?.is_none() {
+            self.remount_failed(volume)?;
+        }
         let record = self.load(volume)?.filter(|record| record.path == staging && record.how.block == how.block);
         let mut record = record.ok_or_else(not_staged)?;
         let point = record.point();
@@ -568,12 +591,17 @@ impl Steps {
 
     pub fn unpublish(&self, volume: &str, target: &Path) -> Result<()> {
         if self.host.mounted(target)?.is_some() {
+            // A writer that waits for the thaw keeps the mount busy. The freeze stays while another pod may need it.
+            if let Ok(Some(record)) = self.load(volume)
+                && matches!(self.published(&record)?[..], [(only, _)] if only == target)
+            {
+                self.thaw_unused(target)?;
+            }
             self.change(Change::Unmount { path: target })?;
         }
-        self.change(Change::File(FileChange::Remove(target)))?;
+        self.change_if_writable(FileChange::Remove(target))?;
         let Some(mut record) = self.load(volume)? else { return Ok(()) };
-        record.targets.remove(target);
-        self.save(volume, &record)
+        record.targets.remove(target).map_or(Ok(()), |_| self.save_if_writable(volume, &record))
     }
 
     /// Returns the record of a volume that is staged or published at `path`, or `NOT_FOUND`.
@@ -638,6 +666,9 @@ impl Steps {
             Some(Mounted { read_only: true, .. }) if !record.how.block && !record.how.read_only => {
                 Some((Degraded, "ReadOnly", "the volume's file system has become read-only; restart its pods"))
             }
+            Some(_) if self.has_failed(&record)? => {
+                Some((Inaccessible, "FileSystemFailed", "the volume's file system has shut down; restart its pods"))
+            }
             Some(_) => None,
         };
         let entry = |(kind, reason, message): (pb::VolumeHealthErrorType, &str, &str)| VolumeHealthEntry {
@@ -668,7 +699,7 @@ impl Steps {
         if self.host.mounted(&record.path)?.is_some() {
             self.change(Change::Thaw { path: &record.path })?;
         }
-        self.save(volume, &Record { frozen: false, ..record })
+        self.save_if_writable(volume, &Record { frozen: false, ..record })
     }
 
     /// Cleans up a volume that was unpublished from the node without being unstaged, for example after a reboot.

@@ -18,6 +18,8 @@ use crate::capability::VolumeAccess;
 use crate::testing::host::{Disk, Layer, Machine};
 use crate::{Abilities, Map, Result};
 
+mod teardown;
+
 const SIZE: u64 = 64 << 20;
 const OTHER: &str = "00000000-0000-0000-0000-000000000001";
 

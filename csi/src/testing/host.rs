@@ -12,7 +12,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use addax_api::nqn::volume_nqn;
 
 use crate::node::content::{Format, KNOWN, XFS_IN_PROGRESS};
-use crate::node::host::{Change, Connection, Device, Host, Key, Mounted};
+use crate::node::host::{Change, Connection, Device, FileChange, Host, Key, Mounted};
 use crate::parameters::LUKS_HEADER;
 use crate::pb::VolumeUsage;
 use crate::pb::volume_usage::Unit;
@@ -51,7 +51,14 @@ pub(crate) struct State {
     pub disks: BTreeMap<String, Disk>,
     pub connections: Vec<Connection>,
     pub mounts: BTreeMap<PathBuf, Mounted>,
-    pub frozen: Vec<PathBuf>,
+    /// The devices whose file systems are frozen.
+    pub frozen: Vec<Option<u64>>,
+    /// The mount points of failed file systems.
+    pub failed: Vec<PathBuf>,
+    /// The devices that another mount namespace has mounted, by mount point.
+    pub leaked: BTreeMap<PathBuf, u64>,
+    /// The error with which the system disk rejects changes.
+    pub disk_error: Option<io::ErrorKind>,
     /// Whether mappings have a null cipher.
     pub null_cipher: bool,
     /// Fault points that have been passed.
@@ -115,8 +122,13 @@ impl State {
         self.disk(path).map(|disk| if is_mapping { &mut disk.inner } else { &mut disk.outer })
     }
 
+    fn is_leaked(&self, number: u64) -> bool {
+        self.leaked.values().any(|leaked| *leaked == number)
+    }
+
     fn is_held(&self, number: u64) -> bool {
         self.mounts.values().any(|found| found.device == Some(number))
+            || self.frozen.contains(&Some(number))
             || self.find(|node| node.mapping.as_ref().is_some_and(|mapping| mapping.1 == number)).is_some()
     }
 
@@ -191,7 +203,12 @@ impl Host for Machine {
         let state = &mut *self.state();
         let missing = || io::Error::from(io::ErrorKind::NotFound);
         match change {
-            Change::File(change) => change.apply()?,
+            Change::File(change) => {
+                state.disk_error.map_or_else(|| change.apply(), |kind| Err(kind.into()))?;
+                if let FileChange::Remove(path) = change {
+                    state.leaked.remove(path);
+                }
+            }
             Change::Connect { to, keys } => {
                 let name = format!("nvme{}-{}", state.last, state.points.len());
                 state.connections.push(Connection { name, to: to.clone(), serves: true, keys: keys.clone() });
@@ -260,7 +277,10 @@ impl Host for Machine {
             Change::Format { device, file_system, uuid, .. } => {
                 state.make(device, Format::FileSystem(file_system), uuid)?
             }
-            Change::Check { device } => assert!(!state.is_held(state.number(device)?), "what is mounted is checked"),
+            Change::Check { device } => {
+                let number = state.number(device)?;
+                assert!(!state.is_held(number) && !state.is_leaked(number), "a mounted file system is checked");
+            }
             Change::Mount { device, path, file_system, options } => {
                 let holds = state.layer(device)?.clone();
                 assert!(
@@ -296,10 +316,23 @@ impl Host for Machine {
             }
             Change::Restrict { path } => state.mounts.get_mut(path).ok_or_else(missing)?.read_only = true,
             Change::Unmount { path } | Change::AbortNfs { path } => {
+                state.failed.retain(|failed| failed != path);
                 state.mounts.remove(path).map(|_| ()).ok_or_else(missing)?
             }
-            Change::Freeze { path } => state.frozen.push(path.to_owned()),
-            Change::Thaw { path } => state.frozen.retain(|other| other != path),
+            Change::Freeze { path } => {
+                let device = state.mounts.get(path).ok_or_else(missing)?.device;
+                if state.frozen.contains(&device) {
+                    return Err(io::ErrorKind::ResourceBusy.into());
+                }
+                state.frozen.push(device);
+            }
+            Change::Thaw { path } => {
+                let device = state.mounts.get(path).ok_or_else(missing)?.device;
+                if !state.frozen.contains(&device) {
+                    return Ok(());
+                }
+                state.frozen.retain(|other| *other != device);
+            }
         }
         state.point(format!("{change:?}").split([' ', '(']).next().unwrap_or_default())
     }
@@ -353,9 +386,14 @@ impl Host for Machine {
         Ok(state.mounts.get(path).map(|found| Mounted { device: state.number(path).ok(), ..found.clone() }))
     }
 
+    fn has_failed(&self, path: &Path) -> io::Result<bool> {
+        Ok(self.state().failed.iter().any(|failed| failed == path))
+    }
+
     fn is_held(&self, device: &Path) -> io::Result<bool> {
         let state = self.state();
-        Ok(state.is_held(state.number(device)?))
+        let number = state.number(device)?;
+        Ok(state.is_held(number) || state.is_leaked(number))
     }
 
     fn read(&self, device: &Path, offset: u64, length: usize) -> io::Result<Vec<u8>> {

@@ -371,6 +371,10 @@ impl Host for Linux {
         }))
     }
 
+    fn has_failed(&self, path: &Path) -> io::Result<bool> {
+        mounts::has_failed(path)
+    }
+
     fn is_held(&self, device: &Path) -> io::Result<bool> {
         // A device that cannot be opened for another reason is unusable, so it counts as not held.
         let opened = File::options().read(true).custom_flags(O_EXCL).open(device);

@@ -6,6 +6,8 @@ use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
+use nix::NixPath;
+use nix::errno::Errno;
 use nix::sys::stat::makedev;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -31,6 +33,24 @@ pub fn top(path: &Path) -> io::Result<Option<Mount>> {
     let real = path.parent().and_then(|directory| directory.canonicalize().ok()).zip(path.file_name());
     let real = real.map_or_else(|| path.to_owned(), |(directory, name)| directory.join(name));
     Ok(find(&String::from_utf8_lossy(&std::fs::read("/proc/self/mountinfo")?), &real))
+}
+
+/// Whether the file system at a path has become read-only under a writable mount, or has shut down.
+///
+/// The mount table does not show a shutdown of XFS, or of ext4 before Linux 6.15. Both then reject every request for an
+/// extended attribute, which they otherwise answer from the cached root inode.
+#[allow(unsafe_code)]
+pub fn has_failed(path: &Path) -> io::Result<bool> {
+    let Some(mount) = top(path)? else { return Ok(false) };
+    if mount.read_only && mount.flags.split(',').any(|flag| flag == "rw") {
+        return Ok(true);
+    }
+    let result = path.with_nix_path(|path| {
+        // SAFETY: Both strings are terminated and outlive the call, which writes nothing if the size is zero.
+        let size = unsafe { nix::libc::getxattr(path.as_ptr(), c"user.addax".as_ptr(), std::ptr::null_mut(), 0) };
+        Errno::result(size)
+    })?;
+    Ok(result == Err(Errno::EIO))
 }
 
 fn find(table: &str, path: &Path) -> Option<Mount> {

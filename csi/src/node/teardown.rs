@@ -1,0 +1,115 @@
+//! Steps that release a file system in any state, and that replace a failed one. The caller must hold the volume's lock.
+//!
+//! *Invariants.*
+//! - Teardown needs neither the cluster nor a writable system disk (rule 37).
+//! - A file system is thawed before its last mount is removed, because the kernel would otherwise keep it forever.
+//! - A failed file system is never published to a new pod, and is never unmounted while it is published.
+
+use std::io::{self, ErrorKind};
+use std::path::Path;
+
+use tonic::Status;
+
+use super::host::{Change, FileChange};
+use super::record::{self, Record};
+use super::steps::{Steps, done, failed, mapping_name};
+use crate::Result;
+
+impl Steps {
+    /// Applies a change that teardown can do without if the system disk is full or read-only.
+    pub(super) fn change_if_writable(&self, change: FileChange<'_>) -> Result<()> {
+        let unwritable = [ErrorKind::StorageFull, ErrorKind::QuotaExceeded, ErrorKind::ReadOnlyFilesystem];
+        let change = Change::File(change);
+        match self.host.apply(change) {
+            Ok(()) => done(&change),
+            Err(error) if unwritable.contains(&error.kind()) => tracing::warn!(%error, "cannot clean up a file"),
+            Err(error) => return Err(failed(error)),
+        }
+        Ok(())
+    }
+
+    /// Saves a record after a step was undone. The outdated record is harmless, as it is after a reboot.
+    pub(super) fn save_if_writable(&self, volume: &str, record: &Record) -> Result<()> {
+        let text = serde_json::to_string(record).map_err(io::Error::from)?;
+        self.change_if_writable(FileChange::Write(&record::file(&self.state, volume), &text))
+    }
+
+    /// Thaws a file system that no pod uses any more, whoever froze it. A failed file system may reject the request.
+    pub(super) fn thaw_unused(&self, path: &Path) -> Result<()> {
+        if self.host.mounted(path)?.is_some_and(|found| found.file_system.is_some())
+            && path.is_dir()
+            && let Err(status) = self.change(Change::Thaw { path })
+        {
+            tracing::warn!("cannot thaw a file system: {}", status.message());
+        }
+        Ok(())
+    }
+
+    /// Removes the copies of a former mount from other mount namespaces, which Linux does when the mount point is deleted.
+    pub(super) fn remove_leaked_mounts(&self, path: &Path) -> Result<()> {
+        if let Err(status) = self.change(Change::File(FileChange::Remove(path))) {
+            tracing::warn!("cannot remove leaked mounts: {}", status.message());
+        }
+        self.change_if_writable(FileChange::Directory(path))
+    }
+
+    /// Whether the staged file system has failed although its device still exists.
+    pub(super) fn has_failed(&self, record: &Record) -> Result<bool> {
+        let staged = self.host.mounted(&record.path)?;
+        Ok(!record.how.block
+            && staged.is_some_and(|found| found.device.is_some() && found.file_system.is_some())
+            && self.host.has_failed(&record.path)?)
+    }
+
+    pub(super) fn refuse_failed(&self, volume: &str, record: &Record) -> Result<()> {
+        if self.has_failed(record)? {
+            return Err(Status::failed_precondition(format!(
+                "the file system of volume {volume} has failed (see the kernel log); stop all pods that use it on this \
+                 node, so that it can be checked and mounted again"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Unmounts the staged file system if it has failed. Returns an error if a pod still uses it.
+    pub(super) fn unmount_failed(&self, volume: &str) -> Result<()> {
+        let Some(record) = self.load(volume)? else { return Ok(()) };
+        if !self.published(&record)?.is_empty() {
+            return self.refuse_failed(volume, &record);
+        }
+        if self.has_failed(&record)? {
+            let path = record.path.as_path();
+            let remount = self.host.mounted(path)?.and_then(|found| found.file_system);
+            self.save(volume, &Record { remount, ..record.clone() })?;
+            self.thaw_unused(path)?;
+            self.change(Change::Unmount { path })?;
+            self.remove_leaked_mounts(path)?;
+        }
+        Ok(())
+    }
+
+    /// Replaces a failed file system before it is published, because the kubelet does not stage a volume again for a pod
+    /// that replaces another one. This never formats the device.
+    pub(super) fn remount_failed(&self, volume: &str) -> Result<()> {
+        // Only staging can tell whether a read-only mount would show every synced file.
+        if let Some(record) = self.load(volume)?.filter(|record| record.how.read_only) {
+            return self.refuse_failed(volume, &record);
+        }
+        self.unmount_failed(volume)?;
+        let Some(mut record) = self.load(volume)? else { return Ok(()) };
+        let Some(file_system) = record.remount else { return Ok(()) };
+        if self.host.mounted(&record.path)?.is_none() {
+            let (access, raw) = self.attach(volume)?;
+            record.contents.take_if(|device| access.contents.replaces(device));
+            record.contents.get_or_insert(access.contents);
+            self.save(volume, &record)?;
+            let device = self.host.mapping(&mapping_name(volume))?.map_or(raw, |(mapping, _)| mapping);
+            self.change(Change::File(FileChange::Directory(&record.path)))?;
+            self.check_and_mount(&device.path, &record.path, file_system, &record.how)?;
+        }
+        record.remount = None;
+        self.save(volume, &record)?;
+        // A mount that remains elsewhere keeps the failed instance of the file system alive.
+        self.refuse_failed(volume, &record)
+    }
+}

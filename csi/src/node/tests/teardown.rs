@@ -1,0 +1,88 @@
+//! Tests of frozen, leaked and failed file systems.
+
+use std::io::ErrorKind;
+
+use tonic::Code;
+
+use super::{Call, Scene};
+use crate::node::host::Change;
+
+fn published(block: bool, encrypted: bool) -> Scene {
+    let scene = Scene::new(block, encrypted);
+    scene.calls(&[Call::Stage, Call::Publish]);
+    scene
+}
+
+#[test]
+fn rule_37_a_frozen_file_system_is_thawed_when_its_last_user_leaves() {
+    let scene = published(false, true);
+    let second = scene.target.with_extension("2");
+    scene.steps.publish("v", &scene.desired.path, &second, &scene.desired.how).unwrap();
+    for call in [Call::Unpublish, Call::Unstage] {
+        scene.steps.change(Change::Freeze { path: &scene.desired.path }).unwrap();
+        scene.steps.unpublish("v", &second).unwrap();
+        assert_eq!(scene.machine.state().frozen.len(), 1);
+        scene.calls(&[call]);
+        assert!(scene.machine.state().frozen.is_empty());
+    }
+    scene.check(Call::Unstage);
+}
+
+#[test]
+fn rule_37_teardown_needs_no_writable_system_disk() {
+    for error in [ErrorKind::StorageFull, ErrorKind::ReadOnlyFilesystem] {
+        for block in [false, true] {
+            let scene = published(block, true);
+            scene.machine.state().disk_error = Some(error);
+            scene.calls(&[Call::Unpublish, Call::Unstage, Call::Unstage]);
+            assert!(scene.machine.state().is_clean());
+            scene.machine.state().disk_error = None;
+            scene.calls(&[Call::Stage, Call::Publish]);
+        }
+    }
+}
+
+#[test]
+fn rule_37_a_leaked_mount_is_removed_or_reused() {
+    for is_copy in [true, false] {
+        let scene = published(false, false);
+        let device = scene.machine.state().mounts[&scene.target].device.unwrap();
+        let path = if is_copy { scene.desired.path.clone() } else { "/elsewhere".into() };
+        scene.machine.state().leaked.insert(path, device);
+        scene.calls(&[Call::Unpublish]);
+        assert_eq!(scene.call(Call::Unstage).is_ok(), is_copy);
+        scene.calls(&[Call::Stage, Call::Publish]);
+    }
+}
+
+#[test]
+fn rule_37_an_outage_fails_io_only_after_the_deletion_is_confirmed() {
+    for (is_deleted, serves) in [(false, false), (true, true), (true, false)] {
+        let scene = published(false, false);
+        scene.cluster.1.lock().unwrap().is_deleted = is_deleted;
+        scene.machine.state().connections[0].serves = serves;
+        scene.steps.reconnect("v").unwrap();
+        assert_eq!(scene.machine.state().connections.is_empty(), is_deleted && !serves);
+    }
+}
+
+#[test]
+fn a_failed_file_system_is_refused_while_in_use_and_then_replaced_despite_a_crash() {
+    for (call, encrypted) in [(Call::Stage, false), (Call::Publish, false), (Call::Publish, true)] {
+        for crash in 0..10 {
+            let scene = published(false, encrypted);
+            scene.machine.state().failed.push(scene.desired.path.clone());
+            assert_eq!(scene.steps.health("v").unwrap()[0].reason, "FileSystemFailed");
+            let second = scene.target.with_extension("2");
+            let refusal = scene.steps.publish("v", &scene.desired.path, &second, &scene.desired.how).unwrap_err();
+            assert_eq!(refusal.code(), Code::FailedPrecondition);
+            scene.calls(&[Call::Unpublish]);
+            let before = scene.machine.changes().len();
+            scene.machine.state().fatal = Some(before + crash);
+            scene.call(call).or_else(|_| scene.call(call)).unwrap();
+            scene.check(call);
+            assert!(scene.steps.health("v").unwrap().is_empty());
+            assert!(scene.machine.changes()[before..].iter().any(|change| change == "Check"));
+        }
+    }
+}
