@@ -7,7 +7,8 @@
 //! ```
 //!
 //! *Invariants.* A node always thaws after [`LIMIT`], and when its plugin starts. It responds `thawed` only if the file
-//! system stayed frozen ever since it responded `frozen`. Otherwise it responds `failed ID REASON`.
+//! system stayed frozen ever since it responded `frozen`. Otherwise it responds `failed ID REASON`. If another program
+//! has frozen the file system, the node leaves it frozen, and checks that it still is after the snapshot.
 
 use std::time::Duration;
 

@@ -185,7 +185,9 @@ pub enum Change<'a> {
     Restrict { path: &'a Path },
     /// Removes the topmost mount at a path. For an NFS mount, this does not require the server.
     Unmount { path: &'a Path },
-    /// Flushes a file system and blocks its writers.
+    /// Flushes a file system without blocking its writers.
+    Sync { path: &'a Path },
+    /// Flushes a file system and blocks its writers. Fails with `ResourceBusy` if it is already frozen.
     Freeze { path: &'a Path },
     /// Unblocks the writers, if the file system is frozen.
     Thaw { path: &'a Path },

@@ -13,6 +13,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use addax_api::nqn::volume_nqn;
 use addax_api::volume::LABEL_ENCRYPTED;
@@ -679,18 +680,48 @@ impl Steps {
         Ok(found.map(entry).into_iter().collect())
     }
 
-    /// Freezes the volume's file system, if one is mounted.
-    pub fn freeze(&self, volume: &str) -> Result<()> {
+    /// Returns the record of a volume with a mounted file system. At any other path, the node's own could be frozen.
+    fn freezable(&self, volume: &str) -> Result<Option<Record>> {
         let Some(record) = self.load(volume)?.filter(|record| !record.how.block && !record.how.nfs) else {
-            return Ok(());
+            return Ok(None);
         };
-        // Without this check, the node's own file system could be frozen.
-        if self.host.mounted(&record.path)?.is_some() {
-            // Record the freeze first, so that a restarted plugin knows that it must thaw.
-            self.save(volume, &Record { frozen: true, ..record.clone() })?;
-            self.change(Change::Freeze { path: &record.path })?;
+        Ok(self.host.mounted(&record.path)?.map(|_| record))
+    }
+
+    /// Flushes the volume's file system until one flush takes less than `limit`. A freeze blocks the writers during its own
+    /// flush, which cannot be interrupted.
+    pub fn sync(&self, volume: &str, limit: Duration) -> Result<()> {
+        const ATTEMPTS: usize = 3;
+        let Some(record) = self.freezable(volume)? else { return Ok(()) };
+        for _ in 0..ATTEMPTS {
+            let began = Instant::now();
+            self.change(Change::Sync { path: &record.path })?;
+            if began.elapsed() < limit {
+                return Ok(());
+            }
         }
-        Ok(())
+        Err(Status::aborted(
+            "the file system has too much unwritten data to be frozen in time; reduce the writes, or set the parameter \
+             freeze: \"false\"",
+        ))
+    }
+
+    /// Freezes the volume's file system, if one is mounted. Returns true if another program has already frozen it.
+    pub fn freeze(&self, volume: &str) -> Result<bool> {
+        let Some(record) = self.freezable(volume)? else { return Ok(false) };
+        // Record the freeze first, so that a restarted plugin knows that it must thaw.
+        self.save(volume, &Record { frozen: true, ..record.clone() })?;
+        let change = Change::Freeze { path: &record.path };
+        match self.host.apply(change) {
+            Ok(()) => {
+                done(&change);
+                Ok(false)
+            }
+            Err(error) if error.kind() == std::io::ErrorKind::ResourceBusy => {
+                self.save(volume, &record).map(|()| !record.frozen)
+            }
+            Err(error) => Err(failed(error)),
+        }
     }
 
     /// Thaws the file system, if this plugin or an earlier instance froze it.

@@ -15,6 +15,7 @@ use kube::runtime::{WatchStreamExt, watcher};
 use tokio::task::{JoinHandle, JoinSet};
 use tonic::Status;
 
+use super::steps::Steps;
 use super::{Plugin, record};
 use crate::Result;
 use crate::freeze::{self, Step};
@@ -150,30 +151,51 @@ impl Plugin {
     /// thaw.
     async fn keep_frozen(&self, volume: &str, id: &str) -> Result<()> {
         let _turn = self.locks.take(&[volume]).await?;
-        let frozen = volume.to_owned();
-        let thawed = volume.to_owned();
-        let share = self.shares.steps_of(volume);
-        let frozen_share = share.clone();
+        let held = self.hold_freeze(volume, id).await;
+        self.on_file_system(volume, Steps::thaw).await.and(held)
+    }
+
+    async fn hold_freeze(&self, volume: &str, id: &str) -> Result<()> {
+        self.on_file_system(volume, sync).await?;
+        // The controller plugin may have given up during the flush.
+        self.requested_step(volume, id).await?;
+        let deadline = tokio::time::Instant::now() + freeze::LIMIT;
+        let is_foreign = self.on_file_system(volume, Steps::freeze).await?;
         let waited = async {
             freeze::answer(&self.objects, volume, Step::Freeze, id, Ok(())).await?;
             let timeout = Backoff::new();
-            loop {
-                match freeze::request(&self.objects.get(volume).await?).filter(|(_, asked)| *asked == id) {
-                    Some((Step::Freeze, _)) => timeout.pause("the snapshot has not been taken yet").await?,
-                    Some((Step::Thaw, _)) => return Ok(()),
-                    None => return Err(Status::aborted("the request was withdrawn")),
-                }
+            while self.requested_step(volume, id).await? == Step::Freeze {
+                timeout.pause("the snapshot has not been taken yet").await?;
             }
+            Ok::<(), Status>(())
         };
-        let held = match self.blocking(move |steps| share.as_deref().unwrap_or(steps).freeze(&frozen)).await {
-            Ok(()) => tokio::time::timeout(freeze::LIMIT, waited).await.unwrap_or_else(|_| {
-                Err(Status::aborted(format!(
-                    "the freeze timed out and the file system was thawed after {} s",
-                    freeze::LIMIT.as_secs()
-                )))
-            }),
-            failed => failed,
-        };
-        self.blocking(move |steps| frozen_share.as_deref().unwrap_or(steps).thaw(&thawed)).await.and(held)
+        let expired = |_| Status::aborted(format!("the freeze timed out after {} s", freeze::LIMIT.as_secs()));
+        tokio::time::timeout_at(deadline, waited).await.map_err(expired)??;
+        if is_foreign {
+            // Only another attempt to freeze shows whether a file system is still frozen.
+            self.on_file_system(volume, sync).await?;
+            if !self.on_file_system(volume, Steps::freeze).await? {
+                return Err(Status::aborted("another program thawed the file system during the snapshot"));
+            }
+        }
+        Ok(())
     }
+
+    async fn requested_step(&self, volume: &str, id: &str) -> Result<Step> {
+        let found: Volume = self.objects.get(volume).await?;
+        let request = freeze::request(&found).filter(|(_, asked)| *asked == id);
+        request.map(|(step, _)| step).ok_or_else(|| Status::aborted("the request was withdrawn"))
+    }
+
+    /// Runs a step on the volume's local file system, which belongs to the NFS server if the volume is shared.
+    async fn on_file_system<T: Send + 'static>(&self, volume: &str, step: fn(&Steps, &str) -> Result<T>) -> Result<T> {
+        let share = self.shares.steps_of(volume);
+        let volume = volume.to_owned();
+        self.blocking(move |steps| step(share.as_deref().unwrap_or(steps), &volume)).await
+    }
+}
+
+/// Prepares a freeze, so that half of its time remains for the snapshot.
+fn sync(steps: &Steps, volume: &str) -> Result<()> {
+    steps.sync(volume, freeze::LIMIT / 2)
 }

@@ -300,7 +300,16 @@ impl Host for Linux {
                 self.unmount_nfs(path, false)
             }
             Change::Unmount { path } => self.program("umount").arg("-n").arg(path).run(),
-            Change::Freeze { path } => self.program("fsfreeze").arg("--freeze").arg(path).run(),
+            Change::Sync { path } => File::open(path)
+                .and_then(|root| nix::unistd::syncfs(root).map_err(io::Error::from))
+                .map_err(about(path)),
+            Change::Freeze { path } => {
+                let was_frozen = |_, said: &str| said.contains("resource busy");
+                match self.program("fsfreeze").arg("--freeze").arg(path).ends(was_frozen)? {
+                    0 => Ok(()),
+                    _ => Err(io::ErrorKind::ResourceBusy.into()),
+                }
+            }
             Change::Thaw { path } => {
                 let was_not_frozen = |_, said: &str| said.contains("Invalid argument");
                 self.program("fsfreeze").arg("--unfreeze").arg(path).ends(was_not_frozen).map(drop)

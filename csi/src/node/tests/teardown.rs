@@ -1,6 +1,7 @@
 //! Tests of frozen, leaked and failed file systems.
 
 use std::io::ErrorKind;
+use std::time::Duration;
 
 use tonic::Code;
 
@@ -85,4 +86,21 @@ fn a_failed_file_system_is_refused_while_in_use_and_then_replaced_despite_a_cras
             assert!(scene.machine.changes()[before..].iter().any(|change| change == "Check"));
         }
     }
+}
+
+#[test]
+fn the_freeze_of_another_program_is_not_thawed() {
+    let scene = published(false, false);
+    scene.steps.change(Change::Freeze { path: &scene.target }).unwrap();
+    assert!(scene.steps.freeze("v").unwrap());
+    scene.steps.thaw("v").unwrap();
+    assert_eq!(scene.machine.state().frozen.len(), 1);
+}
+
+#[test]
+fn a_freeze_is_refused_if_no_flush_is_fast_enough() {
+    let scene = published(false, false);
+    scene.steps.sync("v", Duration::MAX).unwrap();
+    assert!(scene.machine.changes().ends_with(&["Sync".into()]));
+    assert_eq!(scene.steps.sync("v", Duration::ZERO).unwrap_err().code(), Code::Aborted);
 }
