@@ -218,7 +218,7 @@ csi:
     caCert: ""
   # Frontend through which nodes access volumes. `auto` selects the best one that the kernel supports.
   frontend: auto
-  # Authenticate nodes to volumes with DH-HMAC-CHAP keys, if the kernel supports it.
+  # Authenticate nodes to volumes with DH-HMAC-CHAP keys. NVMe/TCP then needs a kernel that supports them.
   hostKeys: true
   # Namespaces, other than that of the PersistentVolumeClaim, in which a StorageClass may refer to Secrets.
   secretNamespaces: []

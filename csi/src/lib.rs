@@ -26,7 +26,7 @@ mod server;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 
-pub use registration::Abilities;
+pub use registration::{Abilities, kernel_features};
 pub use server::{InvalidEndpoint, parse_endpoint};
 
 use addax_proto::csi_v1 as pb;

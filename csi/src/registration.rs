@@ -13,12 +13,15 @@ use serde_json::json;
 use tonic::Status;
 
 use crate::Result;
+use crate::node::linux::kernel::{self, Features};
 use crate::objects::Objects;
 
 /// The entry of the ConfigMap that holds [`Abilities`] as JSON.
 const ENTRY: &str = "capabilities";
 /// The entry that holds the IP address from which the node connects to Services. It is empty outside Kubernetes.
 const SOURCE_ENTRY: &str = "serviceSourceAddress";
+/// The entry that holds the [`Features`] of the node's kernel as JSON. Version 0.1 does not write it.
+const KERNEL_ENTRY: &str = "kernel";
 
 /// The features that a node supports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,9 +43,12 @@ pub async fn register(objects: &Objects, node: &str, abilities: Abilities) -> Re
     let owner = objects.find::<Node>(node).await?.and_then(|found| found.owner_ref(&()));
     let owner_references = owner.clone().map(|owner| vec![owner]);
     let source = local_source_address().map(|address| address.to_string()).unwrap_or_default();
+    let features = tokio::task::spawn_blocking(|| kernel::local().features()).await.unwrap_or_default();
+    let data =
+        [(ENTRY, json!(abilities).to_string()), (SOURCE_ENTRY, source), (KERNEL_ENTRY, json!(features).to_string())];
     let desired = ConfigMap {
         metadata: ObjectMeta { name: Some(name.clone()), owner_references, ..ObjectMeta::default() },
-        data: Some([(ENTRY.to_owned(), json!(abilities).to_string()), (SOURCE_ENTRY.to_owned(), source)].into()),
+        data: Some(data.map(|(entry, text)| (entry.to_owned(), text)).into()),
         ..ConfigMap::default()
     };
     let Some(found) = objects.find::<ConfigMap>(&name).await? else { return objects.create(&desired).await.map(drop) };
@@ -58,6 +64,13 @@ pub async fn abilities(objects: &Objects, node: &str) -> Result<Abilities> {
     found.and_then(|found| serde_json::from_str(found.data?.get(ENTRY)?).ok()).ok_or_else(|| {
         Status::not_found(format!("node {node:?} has no registered CSI plugin; start `addax csi node` on it"))
     })
+}
+
+/// Returns the kernel features that the plugin of `node` has registered, or `None` if they cannot be read.
+pub async fn kernel_features(client: &kube::Client, node: &str) -> Option<Features> {
+    let found = Objects(client.clone()).find::<ConfigMap>(&csi_object_name(node)).await.ok()??;
+    let data = found.data?;
+    serde_json::from_str(data.get(KERNEL_ENTRY)?).ok()
 }
 
 /// Returns the source address of this node's route to Services. Connecting a UDP socket sends no packet.

@@ -10,6 +10,7 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use addax_csi::node::linux::kernel::{Kernel, NoAuthentication};
 use anyhow::{Result, ensure};
 use nix::fcntl::OFlag;
 use serde::Serialize;
@@ -63,6 +64,7 @@ pub fn run(args: &DoctorArgs, format: Format) -> Result<()> {
 /// Runs all checks against the file system under `root`.
 pub fn examine(root: &Path, args: &DoctorArgs) -> Vec<Finding> {
     let host = Host(root);
+    let features = Kernel::at(root).features();
     let own = [
         ("io_uring", host.io_uring()),
         ("open files", host.open_files()),
@@ -70,7 +72,8 @@ pub fn examine(root: &Path, args: &DoctorArgs) -> Vec<Finding> {
         ("iommu", host.iommu()),
         ("rdma", host.rdma()),
         ("nvme-tcp", host.nvme_tcp()),
-        ("multipath", host.multipath()),
+        ("nvme authentication", authentication(features.authentication)),
+        ("multipath", multipath(features.multipath)),
     ];
     let own = own.into_iter().map(|(check, said)| (check.to_owned(), said));
     let ports = args.ports.iter().map(|number| (format!("port {number}"), port(*number)));
@@ -206,16 +209,27 @@ impl Host<'_> {
             )
         }
     }
+}
 
-    fn multipath(&self) -> CheckResult {
-        match self.read("sys/module/nvme_core/parameters/multipath").as_str() {
-            "Y" => (Verdict::Ok, "native".into()),
-            "N" => (
-                Verdict::Warning,
-                "disabled, so mounted volumes cannot migrate; boot with nvme_core.multipath=Y".into(),
-            ),
-            _ => (Verdict::Warning, "unknown; nvme_core is not loaded or has no multipath parameter".into()),
-        }
+fn not_probed() -> CheckResult {
+    (Verdict::Warning, "unknown; run modprobe nvme-tcp, and repeat this check".into())
+}
+
+fn authentication(found: Option<bool>) -> CheckResult {
+    let alternative = "attach volumes with --no-auth (in Kubernetes, csi.hostKeys=false)";
+    match found {
+        Some(true) => (Verdict::Ok, "DH-HMAC-CHAP".into()),
+        Some(false) => (Verdict::Warning, format!("{NoAuthentication}, or {alternative}")),
+        None => not_probed(),
+    }
+}
+
+fn multipath(found: Option<bool>) -> CheckResult {
+    let remedy = "boot a kernel that has CONFIG_NVME_MULTIPATH with nvme_core.multipath=Y";
+    match found {
+        Some(true) => (Verdict::Ok, "native".into()),
+        Some(false) => (Verdict::Warning, format!("disabled, so mounted volumes cannot move or fail over; {remedy}")),
+        None => not_probed(),
     }
 }
 
@@ -249,11 +263,12 @@ fn disk(path: &Path) -> CheckResult {
 mod tests {
     use super::*;
 
-    const GOOD: [(&str, &str); 4] = [
+    const GOOD: [(&str, &str); 5] = [
         ("proc/sys/kernel/osrelease", "6.1.0-9-amd64\n"),
         ("proc/self/limits", "Max open files   1024   524288   files\n"),
         ("lib/modules/6.1.0-9-amd64/modules.builtin", "kernel/drivers/nvme/host/nvme-tcp.ko\n"),
         ("sys/module/nvme_core/parameters/multipath", "Y\n"),
+        ("proc/kallsyms", "0 T nvme_init_ctrl\n0 T nvme_auth_negotiate\n"),
     ];
 
     /// Returns the warnings and problems found on a healthy machine after these files are changed.
@@ -281,6 +296,8 @@ mod tests {
             (&[(GOOD[2].0, "")], "Warning: not available in this kernel"),
             (&as_module, "Warning: not loaded; run modprobe"),
             (&[(GOOD[3].0, "N")], "Warning: disabled"),
+            (&[(GOOD[4].0, "0 T nvme_init_ctrl")], "Warning: the kernel was built without NVMe authentication"),
+            (&[(GOOD[4].0, "")], "Warning: unknown"),
             (&[("proc/meminfo", "HugePages_Total: 8\nHugePages_Free: 4")], "Warning: 4 of 8 are free, but"),
             (&[("sys/kernel/iommu_groups/0/type", "DMA")], "Warning: enabled, but PCIe disks"),
             (&[("sys/class/infiniband/rxe0/ports/1/state", "1: DOWN")], "Warning: no active port on rxe0"),

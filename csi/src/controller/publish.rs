@@ -17,6 +17,8 @@ use super::tickets::{self, PublishMode};
 use super::volumes::pending_reason;
 use super::{Controller, shares};
 use crate::capability::VolumeAccess;
+use crate::node::linux::WITHOUT_KEYS;
+use crate::node::linux::kernel::NoAuthentication;
 use crate::objects::Backoff;
 use crate::registration::{self, Abilities};
 use crate::{Map, Result, pb, required};
@@ -95,6 +97,13 @@ impl Controller {
     async fn add_ticket(&self, volume: &Volume, node: &str, terms: PublishMode, can: Abilities) -> Result<()> {
         let id = volume.name_any();
         if can.frontend == Frontend::None {
+            let features = registration::kernel_features(&self.objects.0, node).await.unwrap_or_default();
+            if features.authentication == Some(false) {
+                let why = format!("{NoAuthentication}, or {WITHOUT_KEYS}");
+                return Err(Status::failed_precondition(format!(
+                    "node {node} has no frontend for accessing volumes: {why}"
+                )));
+            }
             let why = "has no frontend for accessing volumes; load the kernel module nvme-tcp, and see the log of its \
              CSI plugin";
             return Err(Status::failed_precondition(format!("node {node} {why}")));

@@ -36,6 +36,8 @@ use addax_api::volume_attachment::TicketType;
 use addax_api::{Engine, Node, Volume, VolumeAttachment, condition};
 use addax_credentials::Identity;
 use addax_csi::node::host::{HostKeys, Key};
+use addax_csi::node::linux::check_fabrics;
+use addax_csi::node::linux::kernel::NoAuthentication;
 use addax_csi::node::linux::plain_host::{PlainHost, load_driver};
 use addax_standalone::access::client::{PLACEHOLDER_PREFIX, host_nqn, name_in, replace_host};
 use addax_standalone::client_from_file as client;
@@ -70,16 +72,27 @@ pub struct ConnectArgs {
     /// Node on which a detached volume's engine starts. Defaults to a ready node with one of its replicas.
     #[arg(long)]
     node: Option<String>,
-    /// Connect only with TLS. An administrator's kubeconfig generates the key. A client uses TLS if its grant has a key, even
-    /// without this option.
-    #[arg(long)]
-    tls: bool,
+    #[command(flatten)]
+    security: Security,
     /// Keep all connected volumes connected and all mounted volumes mounted, until interrupted. The service addax-connect
     /// runs this.
-    #[arg(long, conflicts_with_all = ["volume", "node", "tls"])]
+    #[arg(long, conflicts_with_all = ["volume", "node", "tls", "no_auth"])]
     pub follow: bool,
     #[command(flatten)]
     state: State,
+}
+
+/// How the connections of a new attachment are protected.
+#[derive(Clone, Copy, Debug, Default, clap::Args)]
+pub(super) struct Security {
+    /// Connect only with TLS. An administrator's kubeconfig generates the key. A client uses TLS if its grant has a key, even
+    /// without this option.
+    #[arg(long)]
+    pub(super) tls: bool,
+    /// Attach the volume without authentication, for kernels that do not support it. Any process that reaches the port and
+    /// knows this host's NQN can then use the volume. Needs an administrator's kubeconfig.
+    #[arg(long, conflicts_with = "tls")]
+    pub(super) no_auth: bool,
 }
 
 #[derive(Debug, Clone, clap::Args)]
@@ -225,10 +238,25 @@ impl State {
             }
             let key = |entry| record.keys.get(entry).map(|text| Key::new(text.trim()));
             let keys = HostKeys { own: key(ENTRY_DHCHAP), controller: key(ENTRY_DHCHAP_CTRLR) };
-            Ok(host.converge(volume, &record.endpoint, &keys, key(ENTRY_PSK).as_ref())?)
+            let nqn = state.nqn()?;
+            let device = host.converge(volume, &record.endpoint, &keys, key(ENTRY_PSK).as_ref());
+            Ok(device.map_err(|error| with_alternative(error, &nqn, true))?)
         })
         .await
     }
+}
+
+/// If the kernel lacks authentication, adds to the error how the host `nqn` can connect without it.
+fn with_alternative(error: std::io::Error, nqn: &str, is_attached: bool) -> std::io::Error {
+    if !error.get_ref().is_some_and(|cause| cause.is::<NoAuthentication>()) {
+        return error;
+    }
+    let alternative = match is_attached {
+        _ if name_in(nqn).is_some() => "because a client must authenticate",
+        true => "or detach the volume, and pass --no-auth to connect without authentication",
+        false => "or pass --no-auth to `addax mount`, `addax connect` or `addax volume-plugin` to connect without it",
+    };
+    std::io::Error::new(error.kind(), format!("{error}, {alternative}"))
 }
 
 fn random_nqn() -> String {
@@ -339,7 +367,14 @@ async fn remove_stale_device(client: &Client, state: &State, volume: &Volume) ->
 }
 
 /// Requests an attachment with failover for the host `nqn`, unless that host is already allowed.
-async fn attach(client: &Client, state: &State, name: &str, node: Option<String>, nqn: &str, tls: bool) -> Result<()> {
+async fn attach(
+    client: &Client,
+    state: &State,
+    name: &str,
+    node: Option<String>,
+    nqn: &str,
+    security: Security,
+) -> Result<()> {
     let hosts = hosts_of(client, name).await?;
     if hosts.iter().any(|host| host == nqn) {
         // A client keeps its NQN when it enrolls on another machine, and when its kubeconfig is copied.
@@ -359,7 +394,7 @@ async fn attach(client: &Client, state: &State, name: &str, node: Option<String>
             "volume {name} is attached for host {other}; detach it first, or also allow {nqn} with `addax volume attach`"
         );
     }
-    request(client, state, name, node, nqn, tls, hosts).await
+    request(client, state, name, node, nqn, security, hosts).await
 }
 
 /// Makes `nqn` the only host of the volume's ticket. Fails unless the tickets still allow exactly the hosts that it `replaces`.
@@ -369,9 +404,16 @@ pub(super) async fn request(
     name: &str,
     node: Option<String>,
     nqn: &str,
-    tls: bool,
+    security: Security,
     replaces: Vec<String>,
 ) -> Result<()> {
+    let Security { tls, no_auth } = security;
+    // A host that cannot connect must not take the volume from another one. Other errors are left to the connection.
+    if let Err(error) = check_fabrics(!no_auth)
+        && error.kind() == std::io::ErrorKind::Unsupported
+    {
+        bail!("volume {name} was not attached: {}", with_alternative(error, nqn, false));
+    }
     // The kernel would reconnect an old device as soon as this host is allowed. The status of a detached volume may be
     // outdated, and does not show whether another host has written to it.
     state.locked(name, |_, volume, host| State::remove_device(volume, &host, "the volume was detached")).await?;
@@ -380,7 +422,8 @@ pub(super) async fn request(
         true => Some(tickets::tls_secret(client, &existing::<Volume>(client, name).await?, nqn).await?),
         false => None,
     };
-    let hosts = HostArgs { host_nqn: vec![nqn.to_owned()], host_secret, failover: true, ..HostArgs::default() };
+    let hosts =
+        HostArgs { host_nqn: vec![nqn.to_owned()], host_secret, no_auth, failover: true, ..HostArgs::default() };
     let hosts = HostArgs { yes: !replaces.is_empty(), replaces: Some(replaces), ..hosts };
     volume::request_attachment(client, name, &node, &hosts).await
 }
@@ -430,14 +473,14 @@ pub async fn connect(
     quiet: bool,
 ) -> Result<()> {
     require_root()?;
-    let ConnectArgs { volume, node, tls, state, .. } = args;
+    let ConnectArgs { volume, node, security, state, .. } = args;
     let Some(name) = volume else { return follow(state).await };
     validate_volume_name(&name)?;
     let kubeconfig = state.kubeconfig(layout.ok().as_ref(), kubeconfig)?;
     let bar = progress(quiet, format!("{name}: connecting"));
     let (client, nqn) = prepare(&state, &kubeconfig, &name).await?;
-    within(Duration::from_secs(state.timeout), attach(&client, &state, &name, node, &nqn, tls)).await?;
-    let device = establish(&client, &state, &kubeconfig, &name, tls).await?;
+    within(Duration::from_secs(state.timeout), attach(&client, &state, &name, node, &nqn, security)).await?;
+    let device = establish(&client, &state, &kubeconfig, &name, security.tls).await?;
     bar.finish_and_clear();
     start_follower(&state);
     output::print_value(format, "device", &device.to_string_lossy())
@@ -680,6 +723,17 @@ pub(super) async fn detach(state: &State, kubeconfig: &Path, name: &str) -> Resu
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_host_that_may_skip_authentication_is_told_to() {
+        let kind = std::io::ErrorKind::Unsupported;
+        let explain = |nqn: &str| with_alternative(std::io::Error::new(kind, NoAuthentication), nqn, false);
+        let error = explain(&random_nqn());
+        assert_eq!(error.kind(), kind);
+        assert!(error.to_string().contains("--no-auth"));
+        assert!(!explain("nqn.2026-11.io.addax:client:a:1").to_string().contains("--no-auth"));
+        assert!(!with_alternative(kind.into(), &random_nqn(), false).to_string().contains("--no-auth"));
+    }
 
     #[test]
     fn the_nqn_follows_the_kubeconfig_unless_a_volume_is_connected() {

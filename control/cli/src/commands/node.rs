@@ -5,6 +5,7 @@ use std::time::Duration;
 use addax_api::node::CONDITION_READY;
 use addax_api::reason::NodeReason;
 use addax_api::{Node, Volume};
+use addax_csi::node::linux::kernel::Features;
 use anyhow::{Result, bail};
 use clap::Subcommand;
 use kube::ResourceExt;
@@ -89,7 +90,7 @@ pub async fn run(cx: &Context, command: NodeCommand) -> Result<()> {
         NodeCommand::Ls => cx.print(&HEADER, &list::<Node>(&cx.client).await?, row),
         NodeCommand::Show { name } => {
             let node = existing::<Node>(&cx.client, &name).await?;
-            show(&node, cx.format)
+            show(&node, addax_csi::kernel_features(&cx.client, &name).await, cx.format)
         }
         NodeCommand::Set { name, zone, tags, allow_scheduling } => {
             let evicts = (allow_scheduling == Some(true)).then_some(false);
@@ -170,7 +171,7 @@ fn row(node: &Node) -> Vec<String> {
     ]
 }
 
-fn show(node: &Node, format: Format) -> Result<()> {
+fn show(node: &Node, kernel: Option<Features>, format: Format) -> Result<()> {
     if format != Format::Table {
         return output::print(format, &[], std::slice::from_ref(node), |_| Vec::new());
     }
@@ -179,6 +180,10 @@ fn show(node: &Node, format: Format) -> Result<()> {
     let status = node.status.clone().unwrap_or_default();
     if !status.capabilities.is_empty() {
         println!("capabilities: {}", output::printable(&status.capabilities.join(", ")));
+    }
+    if let Some(Features { authentication, multipath }) = kernel {
+        let word = |found: Option<bool>| found.map_or("unknown", |has| if has { "available" } else { "unavailable" });
+        println!("NVMe authentication: {}\nNVMe multipath: {}", word(authentication), word(multipath));
     }
     output::print_conditions(&status.conditions);
     println!();

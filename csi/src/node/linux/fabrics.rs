@@ -14,6 +14,7 @@ use addax_api::access::Transport;
 use uuid::Uuid;
 use zeroize::Zeroizing;
 
+use super::kernel::{self, NoAuthentication};
 use super::{attribute, entries};
 use crate::node::host::{Connection, FileChange, HostKeys, Key, TransportId};
 
@@ -43,17 +44,16 @@ pub(super) fn has_option(name: &str) -> bool {
     String::from_utf8_lossy(&known[..length]).split([',', '=']).any(|word| word.trim() == name)
 }
 
-/// Checks that NVMe/TCP is available, including authentication if `keys` is set.
-pub(crate) fn check(keys: bool) -> Result<(), String> {
-    match has_option(OWN_KEY) {
-        _ if !Path::new(DEVICE).exists() => Err(format!("{DEVICE} does not exist")),
-        false if keys => {
-            Err("the kernel does not support DH-HMAC-CHAP (added in Linux 6.0); pass --no-host-keys to connect \
-         without authentication"
-                .to_owned())
-        }
-        _ => Ok(()),
+/// Checks that the loaded driver can connect, with authentication if `keys` is set.
+///
+/// # Errors
+/// The driver's device is missing, or the error has the kind [`io::ErrorKind::Unsupported`] and contains [`NoAuthentication`].
+pub fn check(keys: bool) -> io::Result<()> {
+    fs::metadata(DEVICE).map_err(super::about(Path::new(DEVICE)))?;
+    if keys && !kernel::local().authentication().unwrap_or_else(|| has_option(OWN_KEY)) {
+        return Err(io::Error::new(io::ErrorKind::Unsupported, NoAuthentication));
     }
+    Ok(())
 }
 
 fn named(keys: &HostKeys) -> impl Iterator<Item = (&'static str, &Key)> {

@@ -7,6 +7,7 @@
 
 mod fabrics;
 mod group;
+pub mod kernel;
 mod local;
 mod luks;
 mod mounts;
@@ -14,6 +15,7 @@ pub mod plain_host;
 pub mod plain_mount;
 pub(super) mod programs;
 
+pub use fabrics::check as check_fabrics;
 pub use programs::is_long_command_running;
 
 use std::fs::{self, File};
@@ -34,6 +36,9 @@ use crate::Abilities;
 use crate::pb::VolumeUsage;
 use crate::pb::volume_usage::Unit;
 
+/// The alternative to a kernel with NVMe authentication.
+pub(crate) const WITHOUT_KEYS: &str =
+    "connect without authentication by passing --no-host-keys to the CSI node plugin (chart value csi.hostKeys=false)";
 const BLOCK: usize = 4096;
 /// The second recommended option of RFC 9106. By default, cryptsetup uses up to 1 GiB of memory for each volume that it
 /// opens.
@@ -126,9 +131,12 @@ impl Linux {
         }
         let works = |frontend: &Frontend| {
             let found = match frontend {
-                Frontend::Nvmf => {
-                    self.load_module("nvme-tcp", "/sys/module/nvme_tcp").and_then(|()| fabrics::check(keys))
-                }
+                Frontend::Nvmf => self.load_module("nvme-tcp", "/sys/module/nvme_tcp").and_then(|()| {
+                    fabrics::check(keys).map_err(|error| match error.kind() {
+                        io::ErrorKind::Unsupported => format!("{error}, or {WITHOUT_KEYS}"),
+                        _ => error.to_string(),
+                    })
+                }),
                 Frontend::Ublk => self.load_module("ublk_drv", "/dev/ublk-control"),
                 Frontend::Nbd => self.load_module("nbd", "/sys/block/nbd0"),
                 Frontend::Rdma => Err("it is selected per volume".to_owned()),
@@ -138,7 +146,7 @@ impl Linux {
         };
         let frontend = allowed.iter().copied().find(works).unwrap_or(Frontend::None);
         let is_nvmf = frontend == Frontend::Nvmf;
-        let multipath = is_nvmf && attribute("/sys/module/nvme_core/parameters/multipath").is_some_and(|on| on == "Y");
+        let multipath = is_nvmf && kernel::local().multipath() == Some(true);
         tracing::info!(?frontend, multipath, "selected the frontend for volumes");
         Abilities { frontend, multipath, keys: keys && is_nvmf, max_volumes: 0 }
     }

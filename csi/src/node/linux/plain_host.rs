@@ -17,7 +17,7 @@ use addax_api::volume::Endpoint;
 use nvme_auth::psk::Psk;
 
 use super::fabrics::{self, Fabrics};
-use super::{attribute, find_namespace};
+use super::{find_namespace, kernel};
 use crate::node::host::{Connection, HostKeys, Key, TransportId};
 use crate::node::paths::{self, Renewal};
 
@@ -42,7 +42,7 @@ pub fn load_driver(transport: Transport) -> io::Result<()> {
 }
 
 fn has_multipath() -> bool {
-    attribute("/sys/module/nvme_core/parameters/multipath").as_deref() == Some("Y")
+    kernel::local().multipath() == Some(true)
 }
 
 /// The NVMe-oF controllers of one host NQN.
@@ -104,7 +104,7 @@ impl PlainHost {
     ///
     /// # Errors
     /// The endpoint or a key is invalid, the kernel lacks a feature, or the connection fails. The kind is
-    /// [`io::ErrorKind::Unsupported`] if the driver or a prerequisite of TLS is missing.
+    /// [`io::ErrorKind::Unsupported`] if the driver, authentication or a prerequisite of TLS is missing.
     pub fn converge(
         &self,
         volume: &str,
@@ -120,7 +120,7 @@ impl PlainHost {
         let install_psk = || psk.map_or(Ok(()), |psk| self.install_psk(&to.nqn, psk));
         if is_missing {
             load_driver(to.transport)?;
-            fabrics::check(keys.own.is_some()).map_err(io::Error::other)?;
+            fabrics::check(keys.own.is_some())?;
             install_psk()?;
             if to.transport == Transport::Tcp {
                 let address = SocketAddr::new(to.traddr.parse().map_err(io::Error::other)?, to.trsvcid);

@@ -65,7 +65,7 @@ pub struct MountArgs {
     #[command(flatten)]
     access: Access,
     /// Change nothing, and wait until an earlier mount of the volume is back, for example in ExecStartPre of a service.
-    #[arg(long, conflicts_with_all = ["directory", "fs_type", "options", "node", "tls", "force"])]
+    #[arg(long, conflicts_with_all = ["directory", "fs_type", "options", "node", "tls", "no_auth", "force"])]
     wait: bool,
     #[command(flatten)]
     state: State,
@@ -77,9 +77,8 @@ struct Access {
     /// Node on which a detached volume's engine starts. Defaults to a ready node with one of its replicas.
     #[arg(long)]
     node: Option<String>,
-    /// Connect only with TLS, as with `addax connect`.
-    #[arg(long)]
-    tls: bool,
+    #[command(flatten)]
+    security: connect::Security,
     /// Take the volume over from another host at once. That host's I/O fails, and the writes that it has cached are lost.
     #[arg(long)]
     force: bool,
@@ -302,7 +301,7 @@ impl Mount {
                         tracing::warn!(volume = name, "taking the volume over from host {host}");
                         node = Some(volume.spec.node_id).filter(|node| !node.is_empty()).or(node);
                     }
-                    let request = connect::request(client, state, name, node, &nqn, access.tls, replaces);
+                    let request = connect::request(client, state, name, node, &nqn, access.security, replaces);
                     return within(self.limit(), request).await;
                 }
                 Step::InUse { host } => bail!(
@@ -378,7 +377,7 @@ impl Mount {
         }
         let mounted = async {
             self.claim(&client, access).await?;
-            connect::establish(&client, state, &record.kubeconfig, name, access.tls).await?;
+            connect::establish(&client, state, &record.kubeconfig, name, access.security.tls).await?;
             let deadline = Instant::now() + self.limit();
             let (volume, device) = loop {
                 let (volume, holder) = observe(&client, name, &nqn).await?;

@@ -55,6 +55,9 @@ pub struct PluginArgs {
     /// Unix socket on which to listen. Docker derives the driver's name from the file name.
     #[arg(long, value_name = "PATH", default_value = "/run/docker/plugins/addax.sock")]
     socket: PathBuf,
+    /// Attach volumes without authentication, as with `addax mount --no-auth`.
+    #[arg(long)]
+    no_auth: bool,
     #[command(flatten)]
     state: State,
 }
@@ -111,6 +114,7 @@ fn volume_name(name: &str) -> String {
 }
 
 struct Plugin {
+    access: Access,
     state: State,
     layout: Option<Layout>,
     kubeconfig: Option<PathBuf>,
@@ -244,7 +248,7 @@ impl Plugin {
         let volume = self.find(name).await?.with_context(|| missing(name))?;
         spec.file_system = volume.annotations().get(ANNOTATION_FILE_SYSTEM).and_then(|text| FileSystem::named(text));
         let record = Record { kubeconfig: self.kubeconfig()?, uuid: String::new(), spec, users };
-        mount.establish(record.clone(), &Access::default()).await?;
+        mount.establish(record.clone(), &self.access).await?;
         // Container engines and databases initialize only an empty volume. The directory stays if it contains files.
         let _ = mount.blocking(&record, |spec| fs::remove_dir(spec.directory.join("lost+found"))).await;
         Ok(directory)
@@ -330,7 +334,8 @@ async fn respond(plugin: Arc<Plugin>, uri: Uri, body: Bytes) -> Response {
 /// Runs `addax volume-plugin` until it is interrupted. Volumes stay mounted when it exits.
 pub async fn run(global: &GlobalOptions, args: PluginArgs) -> Result<()> {
     connect::require_root()?;
-    let PluginArgs { socket, state } = args;
+    let PluginArgs { socket, no_auth, state } = args;
+    let access = Access { security: connect::Security { tls: false, no_auth }, ..Access::default() };
     let path = socket.display();
     let signalled = crate::serve::on_signals()?;
     ensure!(UnixStream::connect(&socket).await.is_err(), "another process is already listening on {path}");
@@ -344,7 +349,8 @@ pub async fn run(global: &GlobalOptions, args: PluginArgs) -> Result<()> {
         std::os::unix::net::UnixDatagram::unbound()?.send_to(b"READY=1", manager)?;
     }
     tracing::info!(socket = %path, "serving; `addax connect --follow` must also run, or volumes do not fail over");
-    let plugin = Arc::new(Plugin { state, layout: global.layout().ok(), kubeconfig: global.kubeconfig.clone() });
+    let plugin =
+        Arc::new(Plugin { access, state, layout: global.layout().ok(), kubeconfig: global.kubeconfig.clone() });
     let router = Router::new().fallback(move |uri: Uri, body: Bytes| respond(plugin.clone(), uri, body));
     signalled.run_until_cancelled(addax_listener::http::serve_anonymous(listener, router, || Ok(None))).await;
     Ok(fs::remove_file(&socket)?)
@@ -382,7 +388,7 @@ mod tests {
         let record = Record { kubeconfig: directory.path().join("absent"), uuid: "u".to_owned(), spec, users };
         Mount::lock(&state, "v").await.unwrap().save(&record).unwrap();
         let ask = async |method: &str, body: &str| {
-            let plugin = Plugin { state: state.clone(), layout: None, kubeconfig: None };
+            let plugin = Plugin { access: Access::default(), state: state.clone(), layout: None, kubeconfig: None };
             plugin.answer(method, body.as_bytes()).await
         };
         for body in ["", "null\n", "{}"] {
