@@ -33,6 +33,10 @@ pub struct ContentsVersion {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 9007199254740991_i64))]
     pub handover: Option<u64>,
+    /// Whether the host's kernel lacks NVMe multipath, so that a move of the volume removes the device. Only `addax connect` and
+    /// `addax mount` set it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub single_path: bool,
 }
 
 impl ContentsVersion {
@@ -50,6 +54,7 @@ impl ContentsVersion {
             generation: volume.facts().map_or(0, |facts| facts.generation),
             recovery_epoch: losses.filter_map(|entry| Some(entry.to.as_ref()?.epoch)).max().unwrap_or(0),
             handover: None,
+            single_path: false,
         }
     }
 
@@ -64,6 +69,7 @@ impl ContentsVersion {
         let mut patch = json!({"uuid": self.uuid, "generation": self.generation, "recoveryEpoch": self.recovery_epoch});
         if let Some(handover) = self.handover {
             patch["handover"] = json!(handover);
+            patch["singlePath"] = json!(self.single_path.then_some(true));
         }
         patch
     }

@@ -37,7 +37,7 @@ use addax_api::{Engine, Node, Volume, VolumeAttachment, condition};
 use addax_credentials::Identity;
 use addax_csi::node::host::{HostKeys, Key};
 use addax_csi::node::linux::check_fabrics;
-use addax_csi::node::linux::kernel::NoAuthentication;
+use addax_csi::node::linux::kernel::{self, NoAuthentication};
 use addax_csi::node::linux::plain_host::{PlainHost, load_driver};
 use addax_standalone::access::client::{PLACEHOLDER_PREFIX, host_nqn, name_in, replace_host};
 use addax_standalone::client_from_file as client;
@@ -318,9 +318,20 @@ pub(super) async fn within<T>(limit: Duration, requests: impl Future<Output = Re
     timeout(limit, requests).await.with_context(|| format!("the API server did not respond within {limit:?}"))?
 }
 
+/// Whether a move of a volume would remove its device from this machine.
+fn is_single_path() -> bool {
+    kernel::local().multipath() == Some(false)
+}
+
+/// Returns this host's entry in the VolumeAttachment for a recorded device.
+fn declaration(device: ContentsVersion) -> ContentsVersion {
+    // The record of an earlier version has no handover.
+    ContentsVersion { handover: device.handover.or(Some(0)), single_path: is_single_path(), ..device }
+}
+
 /// Records in the VolumeAttachment to which contents this host's device is connected, or that it has no device.
 async fn declare_device(client: &Client, name: &str, nqn: &str, contents: Option<&ContentsVersion>) -> Result<()> {
-    let device = contents.map(ContentsVersion::to_patch);
+    let device = contents.map(|contents| declaration(contents.clone()).to_patch());
     let patch = Patch::Merge(json!({"spec": {"devices": {nqn: device}}}));
     ignore_not_found(api::<VolumeAttachment>(client).patch(name, &PatchParams::default(), &patch).await).map(drop)
 }
@@ -358,15 +369,14 @@ async fn remove_stale_device(client: &Client, state: &State, volume: &Volume) ->
         }
         Ok(state.load(volume).ok().flatten().and_then(|record| record.contents))
     });
-    // The record of an earlier version has no handover.
-    let device = remove.await?.map(|device| ContentsVersion { handover: device.handover.or(Some(0)), ..device });
+    let device = remove.await?.map(declaration);
     if device != declared && (device.is_some() || is_declared_stale) {
         within(API_TIMEOUT, declare_device(client, &name, &nqn, device.as_ref())).await?;
     }
     Ok(())
 }
 
-/// Requests an attachment with failover for the host `nqn`, unless that host is already allowed.
+/// Requests an attachment for the host `nqn`, unless that host is already allowed.
 async fn attach(
     client: &Client,
     state: &State,
@@ -422,8 +432,12 @@ pub(super) async fn request(
         true => Some(tickets::tls_secret(client, &existing::<Volume>(client, name).await?, nqn).await?),
         false => None,
     };
-    let hosts =
-        HostArgs { host_nqn: vec![nqn.to_owned()], host_secret, no_auth, failover: true, ..HostArgs::default() };
+    // A ticket with failover also lets a planned stop of the node move the volume.
+    let failover = !is_single_path();
+    if !failover {
+        eprintln!("warning: this kernel has no NVMe multipath, so volume {name} cannot fail over; see `addax doctor`");
+    }
+    let hosts = HostArgs { host_nqn: vec![nqn.to_owned()], host_secret, no_auth, failover, ..HostArgs::default() };
     let hosts = HostArgs { yes: !replaces.is_empty(), replaces: Some(replaces), ..hosts };
     volume::request_attachment(client, name, &node, &hosts).await
 }
@@ -614,6 +628,10 @@ async fn rotated(
 
 /// Follows one volume until its record is deleted, and logs each change of its state.
 async fn follow_volume(state: State, name: String) {
+    // After a reboot, the driver must be loaded before it can be probed. The connection reports a failure to load it.
+    if let Ok(Some(record)) = state.load(&name) {
+        let _ = tokio::task::spawn_blocking(move || load_driver(record.endpoint.transport)).await;
+    }
     let mut cached = None::<Client>;
     let mut changes = stream::pending::<()>().boxed();
     let mut reported = String::new();

@@ -76,6 +76,12 @@ pub(super) fn hosts(attachment: &VolumeAttachmentSpec) -> Vec<String> {
     hosts.map(|host| host_of(host).to_owned()).collect()
 }
 
+/// The allowed hosts that would lose their device if the volume moved, even if they are disconnected at the moment.
+pub(super) fn single_path_hosts(attachment: &VolumeAttachmentSpec) -> Vec<String> {
+    let is_single_path = |host: &String| attachment.devices.get(host).is_some_and(|device| device.single_path);
+    hosts(attachment).into_iter().filter(is_single_path).collect()
+}
+
 /// Applies the merge patch that `decide` derives from the volume's attachment, as a compare-and-swap.
 pub(super) async fn swap(
     client: &Client,
@@ -344,6 +350,16 @@ mod tests {
             assert_eq!(json!(allowed(&volume.spec, &old, node)), case["allowedBefore"], "{}", case["name"]);
             assert_eq!(patch, case["patch"], "{}", case["name"]);
         }
+    }
+
+    #[test]
+    fn only_an_allowed_host_without_multipath_prevents_a_move() {
+        let ticket =
+            json!({"type": "api", "nodeID": "n", "parameters": {"allowedHosts": ["single", "multi", "manual"]}});
+        let single = json!({"uuid": "u", "singlePath": true});
+        let devices = json!({"single": single, "replaced": single, "multi": {"uuid": "u"}});
+        let spec = json!({"volume": "v", "tickets": {"cli": ticket}, "devices": devices});
+        assert_eq!(single_path_hosts(&serde_json::from_value(spec).unwrap()), ["single"]);
     }
 
     #[test]

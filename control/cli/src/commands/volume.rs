@@ -274,8 +274,8 @@ pub enum VolumeCommand {
         /// Destination node.
         #[arg(long)]
         node: String,
-        /// Skip the confirmation prompt. The I/O of a client on the current node fails.
-        #[arg(long)]
+        /// Move the volume even if a client on the current node, or a host without NVMe multipath, uses it. Their I/O fails.
+        #[arg(long, visible_alias = "force")]
         yes: bool,
         #[command(flatten)]
         keys: KeyStore,
@@ -815,6 +815,16 @@ async fn request_move(client: &Client, volume: &str, node: &str, yes: bool) -> R
     }
     if !yes && ticket.node_id != node && found.spec.frontend.is_local() {
         super::hosts::confirm_loss(client, volume, |_| true, "").await?;
+    }
+    if !yes
+        && ticket.node_id != node
+        && let Some(host) = tickets::single_path_hosts(&attachment.spec).first()
+    {
+        bail!(
+            "volume {volume} was not moved: host {} has no NVMe multipath, so it would lose its device and the writes that it \
+             has cached; unmount and disconnect the volume there first, or pass --force",
+            output::printable(host)
+        );
     }
     tickets::move_to(client, volume, node).await
 }

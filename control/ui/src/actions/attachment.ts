@@ -192,6 +192,12 @@ export function move(volume: Volume): Action {
         from === node || !holder,
         `Ticket ${holder?.[0]} also holds volume ${name} on ${from}. Try again when it is released.`,
       );
+      const hosts = tickets.flatMap(([, ticket]) => ticket.parameters?.allowedHosts ?? []);
+      const singlePath = hosts.find((host) => spec.devices?.[host]?.singlePath);
+      ensure(
+        from === node || !singlePath,
+        `Host ${singlePath} has no NVMe multipath, and would lose its device. Disconnect volume ${name} there first.`,
+      );
       return patch("VolumeAttachment", name, {
         metadata: { resourceVersion: metadata.resourceVersion },
         spec: { tickets: { [TICKET]: { nodeID: node } } },
