@@ -517,7 +517,7 @@ impl Steps {
             |found: &Mounted| is_recorded || devices.iter().flatten().any(|one| found.device == Some(one.number));
         let block = record::block_point(path);
         if self.host.mounted(path)?.is_some_and(|found| is_ours(&found)) {
-            self.thaw_unused(path)?;
+            self.thaw_unused(path, true)?;
             self.change(Change::Unmount { path })?;
         }
         if record.as_ref().is_some_and(|record| record.point() == path)
@@ -596,7 +596,8 @@ impl Steps {
             if let Ok(Some(record)) = self.load(volume)
                 && matches!(self.published(&record)?[..], [(only, _)] if only == target)
             {
-                self.thaw_unused(target)?;
+                // An outage can block the request, which must then not hold the target path open.
+                self.thaw_unused(&record.path, false)?;
             }
             self.change(Change::Unmount { path: target })?;
         }
@@ -728,7 +729,7 @@ impl Steps {
     pub fn thaw(&self, volume: &str) -> Result<()> {
         let Some(record) = self.load(volume)?.filter(|record| record.frozen) else { return Ok(()) };
         if self.host.mounted(&record.path)?.is_some() {
-            self.change(Change::Thaw { path: &record.path })?;
+            self.change(Change::Thaw { path: &record.path, may_wait: true })?;
         }
         self.save_if_writable(volume, &Record { frozen: false, ..record })
     }

@@ -35,10 +35,10 @@ impl Steps {
     }
 
     /// Thaws a file system that no pod uses any more, whoever froze it. A failed file system may reject the request.
-    pub(super) fn thaw_unused(&self, path: &Path) -> Result<()> {
+    pub(super) fn thaw_unused(&self, path: &Path, may_wait: bool) -> Result<()> {
         if self.host.mounted(path)?.is_some_and(|found| found.file_system.is_some())
             && path.is_dir()
-            && let Err(status) = self.change(Change::Thaw { path })
+            && let Err(status) = self.change(Change::Thaw { path, may_wait })
         {
             tracing::warn!("cannot thaw a file system: {}", status.message());
         }
@@ -81,7 +81,7 @@ impl Steps {
             let path = record.path.as_path();
             let remount = self.host.mounted(path)?.and_then(|found| found.file_system);
             self.save(volume, &Record { remount, ..record.clone() })?;
-            self.thaw_unused(path)?;
+            self.thaw_unused(path, true)?;
             self.change(Change::Unmount { path })?;
             self.remove_leaked_mounts(path)?;
         }
@@ -97,7 +97,7 @@ impl Steps {
         }
         self.unmount_failed(volume)?;
         let Some(mut record) = self.load(volume)? else { return Ok(()) };
-        let Some(file_system) = record.remount else { return Ok(()) };
+        let Some(file_system) = record.remount.filter(|_| !record.how.block) else { return Ok(()) };
         if self.host.mounted(&record.path)?.is_none() {
             let (access, raw) = self.attach(volume)?;
             record.contents.take_if(|device| access.contents.replaces(device));

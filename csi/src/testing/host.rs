@@ -327,7 +327,7 @@ impl Host for Machine {
                 }
                 state.frozen.push(device);
             }
-            Change::Thaw { path } => {
+            Change::Thaw { path, .. } => {
                 let device = state.mounts.get(path).ok_or_else(missing)?.device;
                 if !state.frozen.contains(&device) {
                     return Ok(());

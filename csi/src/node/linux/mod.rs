@@ -43,6 +43,8 @@ const BLOCK: usize = 4096;
 /// The second recommended option of RFC 9106. By default, cryptsetup uses up to 1 GiB of memory for each volume that it
 /// opens.
 const KEY_DERIVATION: [&str; 3] = ["--pbkdf=argon2id", "--pbkdf-memory=65536", "--pbkdf-force-iterations=4"];
+/// Timeout of a thaw that must not wait for an unreachable device.
+const THAW_TIMEOUT: Duration = Duration::from_secs(5);
 /// Exit code of cryptsetup for a wrong passphrase.
 const WRONG_KEY: i32 = 2;
 /// Timeout of a `mount` or `umount` command that may wait for an NFS server.
@@ -318,9 +320,11 @@ impl Host for Linux {
                     _ => Err(io::ErrorKind::ResourceBusy.into()),
                 }
             }
-            Change::Thaw { path } => {
+            Change::Thaw { path, may_wait } => {
                 let was_not_frozen = |_, said: &str| said.contains("Invalid argument");
-                self.program("fsfreeze").arg("--unfreeze").arg(path).ends(was_not_frozen).map(drop)
+                let thaw = self.program("fsfreeze").arg("--unfreeze").arg(path);
+                let thaw = if may_wait { thaw } else { thaw.timeout(THAW_TIMEOUT) };
+                thaw.ends(was_not_frozen).map(drop)
             }
         }
     }
