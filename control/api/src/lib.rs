@@ -63,6 +63,7 @@ pub mod paths;
 pub mod placement;
 pub mod quantity;
 pub mod reach;
+pub mod readmission;
 pub mod reason;
 pub mod recovery;
 pub mod recurring_job;

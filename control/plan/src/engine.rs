@@ -289,7 +289,9 @@ impl<'a> Pass<'a> {
         let is_in_spec = volume.is_some_and(|volume| volume.spec.allowed_hosts.contains(host));
         let requests = |ticket: &Ticket| {
             // The client of a node-local frontend does not follow the volume to another node.
-            let is_implied = is_in_spec || (host == LOCAL_HOST && ticket.node_id == self.node);
+            let is_local = host == LOCAL_HOST && ticket.node_id == self.node;
+            let is_implied =
+                is_in_spec || (is_local && !addax_api::readmission::is_withdrawn(&ticket.parameters, host));
             ticket.parameters.allowed_hosts.contains(host) || (is_implied && ticket.type_.is_for_hosts())
         };
         let is_requested = attachment.is_some_and(|found| found.spec.tickets.values().any(requests));

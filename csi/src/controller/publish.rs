@@ -162,7 +162,8 @@ impl Controller {
                 let volume: Volume = self.objects.get(id).await?;
                 // Staging removes an old device, and the kubelet stages a volume only after this call has completed.
                 let awaits_staging =
-                    attachment.spec.has_stale_device(&csi_host_nqn(node), &ContentsVersion::of(&volume));
+                    attachment.spec.has_stale_device(&csi_host_nqn(node), &ContentsVersion::of(&volume))
+                        || tickets::is_withdrawn(&attachment, node);
                 if awaits_staging && told.is_some_and(|told| told.satisfied) {
                     return Ok(None);
                 }

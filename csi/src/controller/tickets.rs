@@ -13,9 +13,9 @@ use std::collections::BTreeMap;
 use addax_api::access::Frontend;
 use addax_api::contents::ContentsVersion;
 use addax_api::kubernetes::csi_object_name;
-use addax_api::nqn::csi_host_nqn;
+use addax_api::nqn::{LOCAL_HOST, csi_host_nqn};
 use addax_api::volume_attachment::{Ticket, TicketParameters, TicketType};
-use addax_api::{ResourceExt, VolumeAttachment};
+use addax_api::{ResourceExt, VolumeAttachment, readmission};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tonic::Status;
@@ -92,7 +92,7 @@ pub fn publish(
             return refused(format!("is published to node {other} and must be unpublished there first"));
         }
         let Some(ticket) = attachment.spec.tickets.get(&ticket_name(other)) else { continue };
-        if can.frontend.transport().is_none() || ticket.parameters.allowed_hosts.is_empty() {
+        if can.frontend.transport().is_none() || host(attachment, other) == LOCAL_HOST {
             return refused(format!("can be shared by nodes {other} and {node} only if both have NVMe/TCP"));
         }
         place = &ticket.node_id;
@@ -125,6 +125,34 @@ pub fn unpublish(attachment: &VolumeAttachment, node: &str) -> Option<Value> {
         nodes.keys().for_each(|other| tickets[ticket_name(other)] = json!({"nodeID": next}));
     }
     Some(patch(attachment, &nodes, json!({"tickets": tickets, "devices": {csi_host_nqn(node): null}})))
+}
+
+/// Whether a node has withdrawn from its ticket in order to end its denial.
+pub fn is_withdrawn(attachment: &VolumeAttachment, node: &str) -> bool {
+    let ticket = attachment.spec.tickets.get(&ticket_name(node));
+    ticket.is_some_and(|ticket| readmission::is_withdrawn(&ticket.parameters, &host(attachment, node)))
+}
+
+/// Returns the NQN by which engines know a node. The ticket of a node-local frontend lists no host.
+pub fn host(attachment: &VolumeAttachment, node: &str) -> String {
+    let is_local = attachment.spec.tickets.get(&ticket_name(node)).is_some_and(|ticket| {
+        ticket.parameters.allowed_hosts.is_empty() || readmission::is_withdrawn(&ticket.parameters, LOCAL_HOST)
+    });
+    if is_local { LOCAL_HOST.to_owned() } else { csi_host_nqn(node) }
+}
+
+/// Returns the patch for the next step of a node's [`readmission`], or `None` if its ticket needs no change.
+pub fn readmit(attachment: &VolumeAttachment, node: &str, is_denied: bool) -> Option<Value> {
+    let old = &attachment.spec.tickets.get(&ticket_name(node))?.parameters;
+    let mut new = old.clone();
+    if !readmission::step(&mut new, &host(attachment, node), is_denied) {
+        return None;
+    }
+    let hosts = old.host_secrets.keys().chain(new.host_secrets.keys());
+    let secrets: BTreeMap<_, _> = hosts.map(|host| (host, new.host_secrets.get(host))).collect();
+    let secrets = Some(secrets).filter(|secrets| !secrets.is_empty());
+    let ticket = json!({"parameters": {"allowedHosts": new.allowed_hosts, "hostSecrets": secrets}});
+    Some(patch(attachment, &nodes(attachment), json!({"tickets": {ticket_name(node): ticket}})))
 }
 
 /// Builds a patch that applies only if the attachment has not changed since it was read.

@@ -32,6 +32,8 @@ pub struct Access {
     pub has_stale_device: bool,
     /// Whether the engine denies this node, whose device can then never work again (rule 1).
     pub is_denied: bool,
+    /// Whether this node has begun its readmission, and must call [`Cluster::readmit`] again.
+    pub is_withdrawn: bool,
     /// See [`Cluster::mark`].
     pub formatting: Option<String>,
     /// See [`Volume::is_encrypted`].
@@ -49,6 +51,10 @@ pub trait Cluster: Send + Sync {
     fn mark(&self, volume: &str, uuid: Option<&str>) -> Result<()>;
     /// Records in the VolumeAttachment that this node has no device of a version older than `contents`.
     fn declare_device(&self, volume: &str, contents: &ContentsVersion) -> Result<()>;
+    /// Takes one step of this node's [`addax_api::readmission`]. If the node is denied, its old device must be gone.
+    fn readmit(&self, _volume: &str, _is_denied: bool) -> Result<()> {
+        Err(tonic::Status::unimplemented("this host has no ticket of the CSI driver"))
+    }
 }
 
 /// Implementation backed by the API server.
@@ -68,7 +74,9 @@ impl Cluster for Api {
             let formatting = formatting_of(&found);
             let is_encrypted = found.is_encrypted();
             let contents = ContentsVersion::of(&found);
-            let host = csi_host_nqn(&self.node);
+            let host =
+                attachment.as_ref().map_or_else(|| csi_host_nqn(&self.node), |found| tickets::host(found, &self.node));
+            let is_withdrawn = attachment.as_ref().is_some_and(|found| tickets::is_withdrawn(found, &self.node));
             let has_stale_device =
                 attachment.as_ref().is_some_and(|found| found.spec.has_stale_device(&host, &contents));
             let is_denied = is_denied(&found, &host);
@@ -83,10 +91,21 @@ impl Cluster for Api {
                 contents,
                 has_stale_device,
                 is_denied,
+                is_withdrawn,
                 formatting,
                 is_encrypted,
             }
         }))
+    }
+
+    fn readmit(&self, volume: &str, is_denied: bool) -> Result<()> {
+        let attachment = self.runtime.block_on(self.objects.get::<VolumeAttachment>(volume))?;
+        let Some(patch) = tickets::readmit(&attachment, &self.node, is_denied) else { return Ok(()) };
+        match self.runtime.block_on(self.objects.patch::<VolumeAttachment>(volume, patch)) {
+            // The caller reads the objects again, and repeats the step.
+            Err(status) if status.code() == tonic::Code::Aborted => Ok(()),
+            result => result.map(drop),
+        }
     }
 
     fn keys(&self) -> Result<HostKeys> {

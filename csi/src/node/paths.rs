@@ -121,6 +121,9 @@ impl Steps {
                 self.cluster.declare_device(volume, &access.contents)?;
             }
             let reached = match &access.endpoint {
+                _ if access.is_denied || access.is_withdrawn => self
+                    .readmit(volume, access.is_denied)
+                    .and_then(|()| Err(Status::unavailable("its engine has not readmitted this node yet"))),
                 None => Err(Status::unavailable("no engine is serving it")),
                 Some(endpoint) if endpoint.path.is_empty() => self.reach(volume, endpoint, access.size),
                 Some(endpoint) => self.reach_local(volume, endpoint, access.sector_size),
@@ -138,6 +141,29 @@ impl Steps {
                 Err(_) => std::thread::sleep((began.elapsed() / 4).clamp(PAUSE / 10, PAUSE * 4)),
             }
         }
+    }
+
+    /// Takes one step towards ending this node's denial. A cache that may hold lost writes must be gone first (rule 1).
+    fn readmit(&self, volume: &str, is_denied: bool) -> Result<()> {
+        if is_denied {
+            self.disconnect(&self.connections(volume)?)?;
+            if let Some(record) = self.load(volume)? {
+                for path in record.targets.keys() {
+                    if self.host.mounted(path)?.is_some() {
+                        return Err(Status::failed_precondition(format!(
+                            "volume {volume} denies this node, because its replicas have lost unflushed writes; stop the \
+                             pod that still uses {}",
+                            path.display()
+                        )));
+                    }
+                }
+                self.unstage(volume, &record.path)?;
+            }
+            if self.host.namespace(&volume_nqn(volume))?.is_some() || self.host.nbd(volume)?.is_some() {
+                return Err(Status::unavailable("this node is denied, and its old device still exists"));
+            }
+        }
+        self.cluster.readmit(volume, is_denied)
     }
 
     fn reach(&self, volume: &str, endpoint: &Endpoint, size: u64) -> Result<Device> {

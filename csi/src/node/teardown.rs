@@ -100,6 +100,12 @@ impl Steps {
         let Some(file_system) = record.remount.filter(|_| !record.how.block) else { return Ok(()) };
         if self.host.mounted(&record.path)?.is_none() {
             let (access, raw) = self.attach(volume)?;
+            // Ending a denial unstages the volume, and only staging has the passphrase to open it again.
+            if self.load(volume)?.is_none() {
+                return Err(Status::failed_precondition(format!(
+                    "volume {volume} is no longer staged; stop its pods on this node"
+                )));
+            }
             record.contents.take_if(|device| access.contents.replaces(device));
             record.contents.get_or_insert(access.contents);
             self.save(volume, &record)?;

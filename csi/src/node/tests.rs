@@ -30,6 +30,15 @@ impl Cluster for OneVolume {
         Ok(Some(self.1.lock().unwrap().clone()))
     }
 
+    fn readmit(&self, _: &str, is_denied: bool) -> Result<()> {
+        assert!(self.0.state().connections.is_empty(), "the kernel would reconnect the old device");
+        assert!(self.0.state().mounts.is_empty(), "the old cache is still in use");
+        let mut access = self.1.lock().unwrap();
+        access.is_withdrawn = is_denied;
+        access.is_denied = false;
+        Ok(())
+    }
+
     fn keys(&self) -> Result<HostKeys> {
         Ok(HostKeys { own: Some(Key::new("first")), controller: None })
     }
@@ -424,6 +433,25 @@ fn rule_37_the_device_of_a_denied_node_is_removed_so_that_its_pods_can_stop() {
     }
     scene.calls(&[Call::Unpublish, Call::Unstage]);
     scene.check(Call::Unstage);
+}
+
+#[test]
+fn rule_1_staging_ends_a_denial_once_no_pod_uses_the_old_device() {
+    for (block, encrypted) in [(false, false), (false, true), (true, false)] {
+        let scene = Scene::new(block, encrypted);
+        // An earlier process was killed between the two steps.
+        scene.cluster.1.lock().unwrap().is_withdrawn = true;
+        scene.calls(&[Call::Stage, Call::Publish]);
+        assert!(!scene.cluster.1.lock().unwrap().is_withdrawn);
+
+        scene.cluster.1.lock().unwrap().is_denied = true;
+        scene.machine.state().connections[0].serves = false;
+        assert_eq!(scene.call(Call::Stage).unwrap_err().code(), Code::FailedPrecondition);
+        scene.calls(&[Call::Unpublish, Call::Stage]);
+        scene.check(Call::Stage);
+        let access = scene.cluster.1.lock().unwrap();
+        assert!(!access.is_denied && !access.is_withdrawn);
+    }
 }
 
 #[test]

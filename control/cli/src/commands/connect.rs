@@ -33,13 +33,13 @@ use addax_api::name::{engine_name, validate_volume_name, volume_of_replica};
 use addax_api::node::CONDITION_READY;
 use addax_api::volume::{Endpoint, VolumeState};
 use addax_api::volume_attachment::TicketType;
-use addax_api::{Engine, Node, Volume, VolumeAttachment, condition};
+use addax_api::{Engine, Node, Volume, VolumeAttachment, condition, readmission};
 use addax_credentials::Identity;
 use addax_csi::node::host::{HostKeys, Key};
 use addax_csi::node::linux::check_fabrics;
 use addax_csi::node::linux::kernel::{self, NoAuthentication};
 use addax_csi::node::linux::plain_host::{PlainHost, load_driver};
-use addax_standalone::access::client::{PLACEHOLDER_PREFIX, host_nqn, name_in, replace_host};
+use addax_standalone::access::client::{host_nqn, name_in};
 use addax_standalone::client_from_file as client;
 use addax_standalone::layout::{Layout, write_durable};
 use anyhow::{Context, Result, bail, ensure};
@@ -449,9 +449,7 @@ fn is_denied(engine: Option<&Engine>, nqn: &str) -> bool {
 
 /// Takes one step towards the readmission of this host after all replicas lost power. Returns whether it is still denied.
 ///
-/// The old device can never work again, because its users may have seen writes that were lost. Once it is removed, a
-/// placeholder takes the host's place in its ticket, so the engine sees the host detach. The ticket thus records the
-/// progress, and keeps other hosts out meanwhile.
+/// The old device can never work again, because its users may have seen writes that were lost.
 async fn readmit(client: &Client, state: &State, name: &str) -> Result<bool> {
     let nqn = state.nqn()?;
     let engines = api::<Engine>(client);
@@ -461,12 +459,10 @@ async fn readmit(client: &Client, state: &State, name: &str) -> Result<bool> {
         tracing::warn!(volume = name, "all replicas lost power, and unflushed writes may be lost");
         state.locked(name, |_, volume, host| State::remove_device(volume, &host, "this host is denied")).await?;
     }
-    let placeholder = format!("{PLACEHOLDER_PREFIX}{nqn}");
-    let (old, new) = if is_denied { (nqn, placeholder) } else { (placeholder, nqn) };
     let replace = async {
         let mut attachment = tickets::get(client, name).await?;
         let mut all = attachment.spec.tickets.values_mut().map(|ticket| &mut ticket.parameters);
-        if !all.any(|parameters| replace_host(parameters, &old, &new)) {
+        if !all.any(|parameters| readmission::step(parameters, &nqn, is_denied)) {
             return Ok(is_denied);
         }
         // The resource version protects concurrent changes, such as a detach.

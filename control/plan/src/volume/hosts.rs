@@ -12,6 +12,7 @@ use addax_api::access::{AccessPolicy, Frontend};
 use addax_api::contents::ContentsVersion;
 use addax_api::nqn::LOCAL_HOST;
 use addax_api::placement::DataLocality;
+use addax_api::readmission::is_withdrawn;
 use addax_api::volume::{CONDITION_ACCESSIBLE, Endpoint};
 use addax_api::volume_attachment::Ticket;
 use addax_api::{Engine, condition};
@@ -54,7 +55,8 @@ pub(super) fn wanted(pass: &Pass<'_>, node: &str, frontend: Frontend) -> (Vec<St
     }
     let mut tickets = tickets(pass, node);
     if frontend.is_local() {
-        let is_used = tickets.any(|ticket| ticket.type_.is_for_hosts());
+        let is_used =
+            tickets.any(|ticket| ticket.type_.is_for_hosts() && !is_withdrawn(&ticket.parameters, LOCAL_HOST));
         return (is_used.then(|| LOCAL_HOST.to_owned()).into_iter().collect(), access_policy);
     }
     // The engine also needs the declaration of a host that was replaced before the engine saw it.

@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use addax_api::name::{engine_name, volume_of_replica};
 use addax_api::node::{DiskStatus, NodeStatus};
+use addax_api::readmission::{PLACEHOLDER_PREFIX, replace_host};
 use addax_api::volume::ANNOTATION_FORMATTING;
 use addax_api::volume_attachment::{TICKET_CLI, Ticket, TicketParameters, TicketType, VolumeAttachmentSpec};
 use addax_api::{Condition, Node, NodeSpec, Volume};
@@ -30,8 +31,6 @@ use crate::member::{Grant, Member};
 
 /// The start of the host NQN of every client.
 const NQN_PREFIX: &str = "nqn.2026-11.io.addax:client:";
-/// The start of the NQN that stands in for a host while `addax connect` readmits it. The host's own NQN follows.
-pub const PLACEHOLDER_PREFIX: &str = "nqn.2026-11.io.addax:detaching:";
 
 /// Size of `managedFields` beyond which a client may not enlarge it, because the entries outlive its grant.
 const OWNER_BYTES_MAX: usize = 32 << 10;
@@ -56,17 +55,6 @@ pub fn host_of(entry: &str) -> &str {
 /// The name of the client whose NQN or placeholder this is. Returns `None` for any other host.
 pub fn name_in(nqn: &str) -> Option<&str> {
     host_of(nqn).strip_prefix(NQN_PREFIX)?.split(':').next()
-}
-
-/// Replaces a host in a ticket, and returns whether the ticket allowed it. The new host takes over the Secret, because
-/// anyone could otherwise connect with its NQN.
-pub fn replace_host(parameters: &mut TicketParameters, old: &str, new: &str) -> bool {
-    let Some(host) = parameters.allowed_hosts.iter_mut().find(|host| *host == old) else { return false };
-    new.clone_into(host);
-    if let Some(secret) = parameters.host_secrets.remove(old) {
-        parameters.host_secrets.insert(new.to_owned(), secret);
-    }
-    true
 }
 
 /// The client's grant for the volume that has this name now.

@@ -227,8 +227,8 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::access::client::PLACEHOLDER_PREFIX;
     use crate::member::{Grant, MemberSpec};
+    use addax_api::readmission::PLACEHOLDER_PREFIX;
 
     const NQN: &str = "nqn.2026-11.io.addax:client:a:member-1";
 
