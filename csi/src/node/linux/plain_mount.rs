@@ -154,11 +154,25 @@ impl MountSpec {
         machine().apply(Change::Grow { device: &device.path, path: &self.directory, file_system })
     }
 
-    /// Removes the topmost mount at the directory.
+    /// Removes the topmost mount at the directory even if it is in use. This is for the mount of a removed device.
+    ///
+    /// # Errors
+    /// The command fails, or does not end within `limit`.
+    pub fn unmount_lazily(&self, limit: Duration) -> io::Result<()> {
+        Program::new(&Handle::current(), "umount").timeout(limit).arg("-l").arg(&self.directory).run()
+    }
+
+    /// Thaws and removes the topmost mount at the directory. A frozen file system would keep its device after the unmount.
     ///
     /// # Errors
     /// The file system is in use, or its data is not written within `limit`.
     pub fn unmount(&self, limit: Duration) -> io::Result<()> {
+        // The command fails if the file system is not frozen.
+        let thawed =
+            Program::new(&Handle::current(), "fsfreeze").timeout(limit).arg("--unfreeze").arg(&self.directory).run();
+        if thawed.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::TimedOut) {
+            return thawed;
+        }
         Program::new(&Handle::current(), "umount").timeout(limit).arg(&self.directory).run()
     }
 

@@ -16,13 +16,14 @@
 //! releases such a volume, so an interrupted command leaves nothing attached.
 
 mod follower;
+mod force;
 pub mod plugin;
 mod rules;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -89,6 +90,7 @@ pub struct UnmountArgs {
     /// Name of the volume, or its mount point.
     #[arg(value_name = "VOLUME|DIR")]
     target: String,
+    /// Remove the device if it is unreachable, or if its data is not written within the timeout. Unsynced writes are then lost.
     /// Also unmount a volume that the volume plugin has mounted for containers.
     #[arg(long)]
     force: bool,
@@ -255,6 +257,28 @@ impl Mount {
         write_durable(&record_file(&self.state, &self.name), &serde_json::to_vec(record)?, 0o600)
     }
 
+    /// Records that the volume has no users. On a full file system, the shorter record overwrites the old one in place.
+    fn save_unused(&self, record: &Record) -> Result<()> {
+        let unused = Record { users: Users::None, ..record.clone() };
+        if self.save(&unused).is_ok() {
+            return Ok(());
+        }
+        let file = File::options().write(true).open(record_file(&self.state, &self.name))?;
+        let mut text = serde_json::to_vec(&unused)?;
+        text.resize(text.len().max(usize::try_from(file.metadata()?.len())?), b' ');
+        file.write_all_at(&text, 0)?;
+        Ok(file.sync_data()?)
+    }
+
+    /// Whether the volume was deleted, detached or taken over.
+    async fn is_lost(&self, record: &Record) -> Result<bool> {
+        let client = addax_standalone::client_from_file(&record.kubeconfig).await?;
+        let volume = api::<Volume>(&client).get_opt(&self.name).await.map_err(api_error)?;
+        let Some(volume) = volume.filter(|volume| volume.uuid() == record.uuid) else { return Ok(true) };
+        let attachment = tickets::get(&client, &self.name).await?;
+        Ok(Holder::of(&volume.spec, &attachment, &self.state.nqn()?).excludes_this_host())
+    }
+
     /// Runs `work` on a blocking thread. It does not hold the lock of the connections, so it never delays a failover.
     async fn blocking<T: Send + 'static>(
         &self,
@@ -416,19 +440,22 @@ impl Mount {
     async fn release(&self, record: &Record) -> Result<()> {
         let Self { state, name, .. } = self;
         let limit = self.limit();
-        if record.spec.state(name)? == MountState::Live && self.device(record)?.is_none() {
-            // The final writes of a host that has lost the volume would wait forever.
-            let client = addax_standalone::client_from_file(&record.kubeconfig).await?;
-            if observe(&client, name, &state.nqn()?).await.is_ok_and(|(_, holder)| holder.excludes_this_host()) {
-                self.remove_device().await?;
-            }
+        // The final writes of a host that has lost the volume would wait forever, also those of an unmount that has timed out.
+        let is_connected = state.record_file(name).exists() || record.spec.state(name)? == MountState::Live;
+        if is_connected
+            && self.device(record)?.is_none()
+            && within(API_TIMEOUT, self.is_lost(record)).await.unwrap_or(false)
+        {
+            self.remove_device().await?;
         }
         if matches!(record.spec.state(name)?, MountState::Live | MountState::Dead) {
             let unmounted = self.blocking(record, move |spec| spec.unmount(limit)).await;
-            unmounted.with_context(|| format!("cannot unmount volume {name}; stop the processes that use it"))?;
+            unmounted.with_context(|| {
+                format!("cannot unmount volume {name}; stop the processes that use it, or pass --force if it is lost")
+            })?;
         }
         // A full file system must not keep the volume attached.
-        if let Err(error) = self.save(&Record { users: Users::None, ..record.clone() }) {
+        if let Err(error) = self.save_unused(record) {
             tracing::warn!(volume = name, "{error:#}");
         }
         if record.spec.state(name)? == MountState::Absent {
@@ -453,7 +480,8 @@ impl Mount {
         };
         disconnected.await.with_context(|| {
             format!(
-                "volume {name} is unmounted, but still attached; the service addax-connect keeps trying to detach it"
+                "volume {name} is unmounted, but still attached; the service addax-connect keeps trying to detach it, and \
+                 `addax unmount {name} --force` stops waiting"
             )
         })?;
         Ok(fs::remove_file(record_file(state, name))?)
@@ -546,13 +574,17 @@ pub async fn unmount(global: &GlobalOptions, args: UnmountArgs) -> Result<()> {
         || format!("{target} is neither a volume nor a directory that `addax mount` has mounted on this machine");
     let name = name.with_context(missing)?;
     let bar = progress(global.quiet, format!("{name}: unmounting"));
-    let mount = Mount::lock(&state, &name).await?;
-    if let Some(record) = mount.load()? {
-        ensure!(
-            force || !matches!(record.users, Users::Containers { .. }),
-            "volume {name} is mounted for containers; stop them, or pass --force if they no longer run"
-        );
-        mount.release(&record).await?;
+    if force {
+        force::unmount(&state, &name).await?;
+    } else {
+        let mount = Mount::lock(&state, &name).await?;
+        if let Some(record) = mount.load()? {
+            ensure!(
+                !matches!(record.users, Users::Containers { .. }),
+                "volume {name} is mounted for containers; stop them, or pass --force if they no longer run"
+            );
+            mount.release(&record).await?;
+        }
     }
     bar.finish_and_clear();
     if global.output == Format::Table && !global.quiet {

@@ -1,0 +1,154 @@
+//! `addax unmount --force`: removes a mount and its device without depending on the volume or the cluster (rule 37).
+//!
+//! *Invariants.* A working file system is unmounted cleanly, and keeps its device while it is mounted anywhere. A device is
+//! abandoned only if it is unreachable, or if its last writes do not complete within the timeout.
+//!
+//! *Failures.* If the volume cannot be detached, its record stays so that the follower detaches it later. Repeating the
+//! command deletes that record.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+use std::time::Duration;
+
+use addax_csi::node::linux::plain_host::PlainHost;
+use addax_csi::node::linux::plain_mount::{MountSpec, MountState};
+use anyhow::{Context, Result, ensure};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{Mount, POLL_INTERVAL, Record, Users, load, record_file};
+use crate::commands::connect::State;
+
+/// Maximum time to wait for a failover, for another process and for the cluster, in seconds.
+const PATIENCE: u64 = 15;
+
+/// Unmounts and disconnects a volume, and detaches it if the cluster responds.
+pub(super) async fn unmount(state: &State, name: &str) -> Result<()> {
+    let brief = State { timeout: state.timeout.min(PATIENCE), ..state.clone() };
+    let failover_deadline = Instant::now() + Duration::from_secs(brief.timeout);
+    // The holder of the lock may itself be waiting for the device.
+    let locked = Mount::lock(&brief, name).await;
+    let Some(record) = load(state, name)? else { return Ok(()) };
+    let is_connected = state.record_file(name).exists() || record.spec.state(name)? == MountState::Live;
+    if is_connected {
+        if !unmount_cleanly(state, name, &record, failover_deadline).await? {
+            eprintln!("warning: volume {name} does not respond, so its device is removed; unsynced writes are lost");
+        }
+        remove_device(state, name).await?;
+    }
+    for step in [MountSpec::unmount, MountSpec::unmount_lazily] {
+        if record.spec.state(name)? == MountState::Dead {
+            // The next step or the check below handles a failure.
+            let _ = run(&brief, &record, step).await;
+        }
+    }
+    let is_mounted = matches!(record.spec.state(name)?, MountState::Live | MountState::Dead);
+    ensure!(!is_mounted, "the kernel has not unmounted volume {name}; see its log, and run this command again");
+
+    let locked = if locked.is_ok() { locked } else { Mount::lock(&brief, name).await };
+    let Some(record) = load(state, name)? else { return Ok(()) };
+    let mount = match locked {
+        // The follower is already detaching the volume.
+        Err(_) if record.users == Users::None => return Ok(()),
+        locked => locked?,
+    };
+    if let Err(error) = mount.release(&record).await {
+        let remedy = if (record.users == Users::None && !is_connected) || !record.kubeconfig.exists() {
+            fs::remove_file(record_file(state, name))?;
+            format!("if its cluster still exists, run `addax volume detach {name}`")
+        } else {
+            "the service addax-connect keeps trying until you repeat this command".to_owned()
+        };
+        eprintln!("warning: volume {name} was not detached: {}; {remedy}", error.root_cause());
+    }
+    Ok(())
+}
+
+async fn run(state: &State, record: &Record, step: fn(&MountSpec, Duration) -> io::Result<()>) -> io::Result<()> {
+    let spec = record.spec.clone();
+    let limit = Duration::from_secs(state.timeout);
+    spawn_blocking(move || step(&spec, limit)).await?
+}
+
+/// Tries to unmount the volume without losing writes. Returns `false` if its device must be abandoned.
+async fn unmount_cleanly(state: &State, name: &str, record: &Record, failover_deadline: Instant) -> Result<bool> {
+    let host = PlainHost::new(state.nqn()?, &state.state_dir);
+    let device = loop {
+        match host.serving_device(name, &record.uuid)? {
+            Some(device) => break device,
+            None if !host.has_device(name)? => return Ok(true),
+            None if Instant::now() >= failover_deadline => return Ok(false),
+            None => sleep(POLL_INTERVAL).await,
+        }
+    };
+    if record.spec.state(name)? == MountState::Live {
+        match run(state, record, MountSpec::unmount).await {
+            Err(error) if error.kind() == ErrorKind::TimedOut => return Ok(false),
+            result => {
+                result.with_context(|| format!("cannot unmount volume {name}; stop the processes that use it"))?
+            }
+        }
+    }
+    // An earlier unmount may still be writing.
+    let deadline = Instant::now() + Duration::from_secs(state.timeout);
+    while state.locked(name, |_, volume, host| Ok(host.disconnect(volume)?)).await.is_err() {
+        let path = device.path.display();
+        ensure!(
+            !is_mounted_anywhere(&device.path),
+            "{path} of volume {name} is still mounted elsewhere, such as in a container; unmount it there"
+        );
+        if Instant::now() >= deadline {
+            return Ok(false);
+        }
+        sleep(POLL_INTERVAL * 4).await;
+    }
+    Ok(true)
+}
+
+/// Whether the mount namespace of any process has a mount of the device.
+fn is_mounted_anywhere(device: &Path) -> bool {
+    let source = format!("{} ", device.display());
+    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let mut tables = processes.filter_map(|process| fs::read(process.path().join("mounts")).ok());
+    tables.any(|table| String::from_utf8_lossy(&table).lines().any(|line| line.starts_with(&source)))
+}
+
+/// Removes the device even if it is in use, and keeps the follower from connecting it again.
+async fn remove_device(state: &State, name: &str) -> Result<()> {
+    // The first attempt takes no lock, because the holder may be waiting for this device.
+    let host = PlainHost::new(state.nqn()?, &state.state_dir);
+    let volume = name.to_owned();
+    let _ = timeout(Duration::from_secs(state.timeout), spawn_blocking(move || host.remove_device(&volume))).await;
+    let removed = state.locked(name, |state, volume, host| {
+        State::remove_device(volume, &host, "the unmount is forced")?;
+        let file = state.record_file(volume);
+        if file.exists() {
+            fs::remove_file(file)?;
+        }
+        Ok(())
+    });
+    removed.await
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn rule_37_a_forced_unmount_ends_without_a_cluster() {
+        let directory = tempfile::tempdir().unwrap();
+        let state = State { state_dir: directory.path().to_owned(), timeout: 60 };
+        let kubeconfig = directory.path().join("kubeconfig");
+        fs::write(&kubeconfig, "damaged").unwrap();
+        let spec = json!({"directory": directory.path().join("mounted"), "options": []});
+        let record = json!({"kubeconfig": kubeconfig, "uuid": "", "spec": spec, "users": "machine"});
+        Mount::lock(&state, "v").await.unwrap().save(&serde_json::from_value(record).unwrap()).unwrap();
+        for remaining in [Some(Users::None), None] {
+            unmount(&state, "v").await.unwrap();
+            assert_eq!(load(&state, "v").unwrap().map(|record| record.users), remaining);
+        }
+    }
+}
