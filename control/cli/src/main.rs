@@ -147,7 +147,7 @@ enum Command {
     #[command(after_help = "Example: addax ui --kubeconfig ~/.kube/config")]
     Ui(ui::UiArgs),
     /// Attach a volume, connect it as a block device of this machine, and print the device. The connection follows the
-    /// volume when it moves or fails over, and returns after a reboot. Needs root.
+    /// volume when it moves or fails over, and returns after a reboot. Uses sudo unless it runs as root.
     #[command(after_help = "Example: addax connect data")]
     Connect(commands::connect::ConnectArgs),
     /// Remove the block device of `addax connect`, and detach the volume unless other hosts may use it.
@@ -165,6 +165,12 @@ enum Command {
     /// takes it over.
     #[command(after_help = "Example: addax mount data /srv/data")]
     Mount(commands::mount::MountArgs),
+    /// List the volumes that `addax mount` and the volume plugin have mounted on this machine.
+    #[command(after_help = "Example: addax mounts")]
+    Mounts {
+        #[command(flatten)]
+        state: commands::connect::State,
+    },
     /// Unmount a volume of `addax mount`, disconnect it and detach it.
     #[command(visible_alias = "umount", after_help = "Example: addax unmount /srv/data")]
     Unmount(commands::mount::UnmountArgs),
@@ -505,6 +511,7 @@ async fn run(cli: Cli) -> Result<()> {
         Command::Down { delete, yes } => {
             let layout = layout?;
             if delete {
+                commands::inventory::check_mounts(&layout).await?;
                 commands::inventory::confirm_deletion(&layout, yes, options.quiet)?;
             }
             commands::handover::before_stop(&layout, options.quiet).await;
@@ -518,6 +525,7 @@ async fn run(cli: Cli) -> Result<()> {
         }
         Command::Disconnect { volume, state } => commands::connect::disconnect(&volume, state, options.quiet).await,
         Command::Mount(args) => commands::mount::mount(options, args).await,
+        Command::Mounts { state } => commands::mount::list::run(options, &state),
         Command::Unmount(args) => commands::mount::unmount(options, args).await,
         Command::VolumePlugin(args) => commands::mount::plugin::run(options, args).await,
         Command::Ui(args) => ui::run(options, args).await,

@@ -78,6 +78,9 @@ pub struct ConnectArgs {
     /// runs this.
     #[arg(long, conflicts_with_all = ["volume", "node", "tls", "no_auth"])]
     pub follow: bool,
+    /// Exit when no volume is left or another follower runs. `addax mount` passes this.
+    #[arg(long, hide = true, requires = "follow")]
+    temporary: bool,
     #[command(flatten)]
     state: State,
 }
@@ -125,7 +128,7 @@ pub(super) fn kubeconfig_in(state_dir: &Path) -> PathBuf {
 
 impl State {
     /// The names of the volumes that have a record.
-    fn volumes(&self) -> Vec<String> {
+    pub(super) fn volumes(&self) -> Vec<String> {
         let entries = fs::read_dir(&self.state_dir).into_iter().flatten().flatten();
         entries.filter_map(|entry| Some(entry.file_name().to_str()?.strip_suffix(".json")?.to_owned())).collect()
     }
@@ -483,8 +486,8 @@ pub async fn connect(
     quiet: bool,
 ) -> Result<()> {
     require_root()?;
-    let ConnectArgs { volume, node, security, state, .. } = args;
-    let Some(name) = volume else { return follow(state).await };
+    let ConnectArgs { volume, node, security, state, temporary, .. } = args;
+    let Some(name) = volume else { return follow(state, temporary).await };
     validate_volume_name(&name)?;
     let kubeconfig = state.kubeconfig(layout.ok().as_ref(), kubeconfig)?;
     let bar = progress(quiet, format!("{name}: connecting"));
@@ -492,7 +495,9 @@ pub async fn connect(
     within(Duration::from_secs(state.timeout), attach(&client, &state, &name, node, &nqn, security)).await?;
     let device = establish(&client, &state, &kubeconfig, &name, security.tls).await?;
     bar.finish_and_clear();
-    start_follower(&state);
+    if !enable_service(&state) {
+        eprintln!("warning: {SERVICE} was not started; run `addax connect --follow` now and at every boot");
+    }
     output::print_value(format, "device", &device.to_string_lossy())
 }
 
@@ -570,16 +575,19 @@ pub(super) async fn establish(
     }
 }
 
-/// Starts the service that runs `addax connect --follow`, or tells the user to run that command.
-pub(super) fn start_follower(state: &State) {
+/// Starts the service that runs `addax connect --follow`, and returns whether that has succeeded.
+pub(super) fn enable_service(state: &State) -> bool {
     let enable = || Command::new("systemctl").args(["enable", "--now", "--quiet", SERVICE]).output();
-    if state.state_dir != Path::new(STATE_DEFAULT) || !enable().is_ok_and(|output| output.status.success()) {
-        eprintln!("warning: {SERVICE} was not started; run `addax connect --follow` now and at every boot");
-    }
+    state.state_dir == Path::new(STATE_DEFAULT) && enable().is_ok_and(|output| output.status.success())
 }
 
 /// Keeps every recorded volume connected, each in its own task, so that none delays another.
-async fn follow(state: State) -> Result<()> {
+async fn follow(state: State, is_temporary: bool) -> Result<()> {
+    // A full file system must not stop the service.
+    let registration = mount::launch::register(&state, is_temporary);
+    if is_temporary && registration.is_err() {
+        return Ok(());
+    }
     let signalled = crate::serve::on_signals()?;
     tokio::spawn(mount::follow(state.clone()));
     let mut tasks = BTreeMap::<String, tokio::task::JoinHandle<()>>::new();
@@ -588,7 +596,9 @@ async fn follow(state: State) -> Result<()> {
         for volume in state.volumes() {
             tasks.entry(volume).or_insert_with_key(|volume| tokio::spawn(follow_volume(state.clone(), volume.clone())));
         }
-        if signalled.run_until_cancelled(sleep(POLL_INTERVAL)).await.is_none() {
+        if signalled.run_until_cancelled(sleep(POLL_INTERVAL)).await.is_none()
+            || (is_temporary && !mount::launch::is_needed(&state))
+        {
             return Ok(());
         }
     }

@@ -19,7 +19,7 @@ use serde_json::json;
 
 use super::adopt::{self, AdoptArgs};
 use super::limit::Limit;
-use super::{api, api_error, existing, ignore_not_found, list, prompt, wait_until, with_reason};
+use super::{api, api_error, existing, ignore_not_found, list, mount, prompt, tickets, wait_until, with_reason};
 use crate::context::Context;
 use crate::output;
 
@@ -83,7 +83,13 @@ pub(super) async fn remove(cx: &Context, name: &str, yes: bool, limit: Limit<'_>
     let holds = |ticket: &Ticket| {
         ticket.type_ == TicketType::SnapshotRevert || (ticket.type_.is_for_hosts() && !volume.is_restoring())
     };
-    require_detached(client, name, holds).await?;
+    if let Err(error) = require_detached(client, name, holds).await {
+        let attachment = tickets::get(client, name).await?;
+        return Err(match mount::list::local(name, volume.uuid()).or_else(|| mount::list::remote(&attachment.spec)) {
+            Some(text) => anyhow::anyhow!("{text}, or `addax volume detach {name}` if the host is lost"),
+            None => error,
+        });
+    }
     let bar = cx.progress(format!("{name}: removing the volume and its data"));
     erase(client, &volume).await?;
     wait_gone(client, &volume, limit).await?;

@@ -8,11 +8,38 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
+use std::time::Duration;
 
+use addax_api::{ResourceExt, Volume, VolumeAttachment};
+use addax_csi::node::linux::plain_mount::find_mount;
 use addax_standalone::layout::{Cluster, Layout};
 use anyhow::{Result, ensure};
 
+use super::mount;
 use crate::{commands, output};
+
+/// Fails if this machine has mounted a volume of a running cluster that ends with it, and warns about other hosts, which may
+/// no longer exist.
+pub async fn check_mounts(layout: &Layout) -> Result<()> {
+    if layout.load()?.is_none_or(|cluster| cluster.needs_other_machines()) {
+        return Ok(());
+    }
+    let read = async {
+        addax_standalone::require_running(layout)?;
+        let client = addax_standalone::client(layout).await?;
+        anyhow::Ok((commands::list::<Volume>(&client).await?, commands::list::<VolumeAttachment>(&client).await?))
+    };
+    let Ok(Ok((volumes, attachments))) = tokio::time::timeout(Duration::from_secs(3), read).await else {
+        return Ok(());
+    };
+    let local: Vec<_> =
+        volumes.iter().filter_map(|volume| mount::list::local(&volume.name_any(), volume.uuid())).collect();
+    ensure!(local.is_empty(), "the cluster was not deleted: {}", local.join("; "));
+    for text in attachments.iter().filter_map(|attachment| mount::list::remote(&attachment.spec)) {
+        eprintln!("warning: {text}");
+    }
+    Ok(())
+}
 
 /// Lists the data of the cluster in `layout`, and fails unless `yes` is set or the user confirms its deletion.
 pub fn confirm_deletion(layout: &Layout, yes: bool, quiet: bool) -> Result<()> {
@@ -50,6 +77,10 @@ fn describe(layout: &Layout, cluster: &Cluster) -> String {
             let used = output::size(found.blocks().saturating_mul(512));
             notes.push(format!("The disk file {} ({used} allocated) will be deleted.{unlisted}", file.display()));
         }
+    }
+    for volume in volumes.keys() {
+        let mounted = find_mount(volume);
+        notes.extend(mounted.map(|(_, path)| format!("A volume named {volume} is mounted at {}.", path.display())));
     }
     notes.push("Other disks keep their data.".to_owned());
     if cluster.needs_other_machines() {

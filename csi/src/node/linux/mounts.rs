@@ -70,6 +70,13 @@ fn find(table: &str, path: &Path) -> Option<Mount> {
     })
 }
 
+/// Returns the first mount point of a device.
+pub fn point_of(device: &Path) -> Option<PathBuf> {
+    let table = std::fs::read("/proc/self/mounts").ok()?;
+    let source = format!("{} ", device.display());
+    String::from_utf8_lossy(&table).lines().find_map(|line| line.strip_prefix(&source)?.split(' ').next().map(unescape))
+}
+
 /// Decodes a path from the mount table, which escapes white space and backslashes as three octal digits.
 fn unescape(text: &str) -> PathBuf {
     let mut parts = text.split('\\');

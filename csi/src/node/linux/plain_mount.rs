@@ -82,6 +82,12 @@ fn machine() -> Linux {
     Linux::new("", Path::new(""), Vec::new())
 }
 
+/// Returns the UUID and a mount point of the volume with this name, if it is mounted. This does not need root.
+pub fn find_mount(volume: &str) -> Option<(String, PathBuf)> {
+    let (device, uuid) = find_namespace(&volume_nqn(volume)).ok()??;
+    Some((uuid, mounts::point_of(&device.path)?))
+}
+
 impl PlainHost {
     /// Returns the device of the volume with this UUID, if it serves I/O.
     ///
@@ -96,6 +102,11 @@ impl PlainHost {
 impl MountSpec {
     fn is_read_only(&self) -> bool {
         self.options.iter().any(|option| option == "ro")
+    }
+
+    /// Returns the type of the file system that is mounted at the directory.
+    pub fn mounted_file_system(&self) -> Option<FileSystem> {
+        FileSystem::named(&mounts::top(&self.directory).ok()??.kind)
     }
 
     /// Returns what is mounted at the directory, without accessing it.

@@ -52,7 +52,9 @@ fn a_mount_survives_an_expansion_and_a_reboot() {
     client.run(&format!("addax enroll {}", run("client add web --volume data")));
     assert_eq!(client.run("addax mount data /srv/data"), "/srv/data");
     let write = |name: &str| client.run(&format!("dd if=/dev/urandom of=/srv/data/{name} bs=64k count=4 conv=fsync"));
-    client.run(&format!("{FOLLOW} grep '^/dev/nvme.* /srv/data ext4 rw' /proc/mounts"));
+    client.run("grep '^/dev/nvme.* /srv/data ext4 rw' /proc/mounts; addax mounts | grep '/srv/data  *mounted'");
+    assert!(client.run("! addax mount data /srv/data --fs-type xfs 2>&1").contains("already mounted"));
+    hosts.fails(1, "volume rm data --yes", "addax unmount data");
     write("before");
 
     let is_expanded = "[ $(($(stat -f -c '%b * %S' /srv/data) >> 20)) -gt 64 ]";
@@ -70,7 +72,7 @@ fn a_mount_survives_an_expansion_and_a_reboot() {
     assert_eq!(client.run(&format!("{FOLLOW} addax mount --wait data --timeout 280")), "/srv/data");
     assert_eq!(client.run(&format!("{is_expanded}; {digests}")), expected);
 
-    client.run("addax unmount /srv/data");
+    client.run("fsfreeze --freeze /srv/data; addax unmount /srv/data");
     assert_eq!(client.run("ls -A /srv/data; ls /sys/class/nvme"), "");
     assert_eq!(hosts.status()["state"], "detached");
     scenario::no_io_errors(&client.0).unwrap();

@@ -17,6 +17,8 @@
 
 mod follower;
 mod force;
+pub(super) mod launch;
+pub mod list;
 pub mod plugin;
 mod rules;
 
@@ -385,6 +387,9 @@ impl Mount {
             "volume {name} has frontend {}, but a mount needs nvmf or rdma",
             output::word(&volume.spec.frontend)
         );
+        if holder == Holder::ThisHost && access.node.as_ref().is_some_and(|node| *node != volume.spec.node_id) {
+            eprintln!("warning: --node is ignored, because volume {name} is already attached; use `addax volume move`");
+        }
         volume.uuid().clone_into(&mut record.uuid);
         let is_new = !is_recorded(state, name) && !state.record_file(name).exists();
         // A client keeps its NQN when it enrolls on another machine, so the engine could not tell the two apart.
@@ -517,7 +522,7 @@ async fn wait_mounted(state: &State, name: &str) -> Result<PathBuf> {
 
 /// Runs `addax mount`.
 pub async fn mount(global: &GlobalOptions, args: MountArgs) -> Result<()> {
-    connect::require_root()?;
+    launch::become_root(global)?;
     let MountArgs { volume: name, directory, fs_type, options, access, state, .. } = args;
     validate_volume_name(&name)?;
     let print = |directory: &Path| output::print_value(global.output, "directory", &directory.to_string_lossy());
@@ -540,12 +545,15 @@ pub async fn mount(global: &GlobalOptions, args: MountArgs) -> Result<()> {
             if spec.options.is_empty() {
                 spec.options.clone_from(&old.spec.options);
             }
-            let is_same = spec.options == old.spec.options
-                && (old.spec.file_system.is_none() || spec.file_system == old.spec.file_system);
+            let is_same =
+                spec.options == old.spec.options && (fs_type.is_none() || fs_type == old.spec.mounted_file_system());
             ensure!(
                 old.spec.directory == directory && (is_same || found != MountState::Live),
-                "volume {name} is already mounted at {}; to change its directory or options, run `addax unmount {name}` first",
-                old.spec.directory.display()
+                "volume {name} is already mounted at {} (file system: {}; options: {}); to mount it differently, run \
+                 `addax unmount {name}` first",
+                old.spec.directory.display(),
+                old.spec.mounted_file_system().map_or("unknown", |found| found.name()),
+                output::list(&old.spec.options)
             );
             if found == MountState::Live {
                 spec = old.spec;
@@ -560,13 +568,15 @@ pub async fn mount(global: &GlobalOptions, args: MountArgs) -> Result<()> {
     mount.establish(record, &access).await?;
     drop(mount);
     bar.finish_and_clear();
-    connect::start_follower(&state);
+    if let Err(error) = launch::start_follower(&state) {
+        eprintln!("warning: the mount will not follow volume {name}: {error:#}; run `addax connect --follow`");
+    }
     print(&directory)
 }
 
 /// Runs `addax unmount`.
 pub async fn unmount(global: &GlobalOptions, args: UnmountArgs) -> Result<()> {
-    connect::require_root()?;
+    launch::become_root(global)?;
     let UnmountArgs { target, force, state } = args;
     let is_name = validate_volume_name(&target).is_ok() && is_recorded(&state, &target);
     let name = if is_name { Some(target.clone()) } else { volume_at(&state, &resolve(Path::new(&target))?) };
