@@ -13,6 +13,7 @@
 
 mod capability;
 pub mod controller;
+pub mod format_marker;
 mod freeze;
 mod identity;
 mod locks;

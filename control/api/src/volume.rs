@@ -103,8 +103,7 @@ pub const REASON_DELETION_PENDING: &str = "DeletionPending";
 /// Annotation that confirms a pending deletion. Its value must be `UID/DELETION_TIMESTAMP` of the Volume, so that it cannot be
 /// written before the deletion and does not apply to any other.
 pub const ANNOTATION_CONFIRM_DELETION: &str = "addax.io/confirm-deletion";
-/// Annotation of a Volume: the UUID of the file system or LUKS header that is being created, followed by the
-/// Volume's UID and its last recovery. While these still match, no workload has used the volume since formatting began.
+/// Annotation of a Volume: the formatting marker, which permits a mount to format the volume (ADR 90).
 pub const ANNOTATION_FORMATTING: &str = "addax.io/csi-formatting";
 /// Reason of [`CONDITION_ACCESSIBLE`]: a host may have cached writes that all replicas have lost.
 pub const REASON_HOST_DENIED: &str = "HostDenied";

@@ -17,6 +17,7 @@ use super::tickets::{self, PublishMode};
 use super::volumes::pending_reason;
 use super::{Controller, shares};
 use crate::capability::VolumeAccess;
+use crate::format_marker::{self, Event};
 use crate::node::linux::WITHOUT_KEYS;
 use crate::node::linux::kernel::NoAuthentication;
 use crate::objects::Backoff;
@@ -126,6 +127,12 @@ impl Controller {
         let attachment = self.attachment(&id).await?;
         if tickets::publish(&attachment, volume.uuid(), node, terms, can)?.is_some() {
             self.set_frontend(volume, can.frontend).await?;
+            if tickets::nodes(&attachment).is_empty() {
+                // A node plugin of version 0.1 would leave the marker on a raw block volume.
+                let is_raw = terms.block && super::volumes::overhead_of(volume) == 0;
+                format_marker::record(&self.objects.0, &id, if is_raw { Event::RawAccess } else { Event::Attach })
+                    .await?;
+            }
         }
         self.change(&id, |now| tickets::publish(now, volume.uuid(), node, terms, can)).await
     }
@@ -186,6 +193,9 @@ impl Controller {
         };
         let nodes =
             if node.is_empty() { tickets::nodes(&attachment).into_keys().collect() } else { vec![node.to_owned()] };
+        if tickets::is_held_by_driver(&attachment) {
+            format_marker::before_detach(&self.objects.0, id).await;
+        }
         for node in &nodes {
             self.change(id, |now| Ok(tickets::unpublish(now, node))).await?;
         }

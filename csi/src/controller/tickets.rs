@@ -62,6 +62,11 @@ pub fn foreign(attachment: &VolumeAttachment) -> Option<&str> {
         .map(|(name, _)| name.as_str())
 }
 
+/// Whether the driver, and no other client, has attached the volume for hosts.
+pub fn is_held_by_driver(attachment: &VolumeAttachment) -> bool {
+    user(attachment).is_some() && foreign(attachment).is_none()
+}
+
 /// Returns the patch that publishes the volume with this `uuid` to a node, or `None` if it is already published there.
 pub fn publish(
     attachment: &VolumeAttachment,

@@ -2,8 +2,8 @@
 
 use addax_api::contents::ContentsVersion;
 use addax_api::nqn::csi_host_nqn;
-use addax_api::volume::{ANNOTATION_FORMATTING, CONDITION_ACCESSIBLE, Endpoint, REASON_HOST_DENIED};
-use addax_api::{ResourceExt, Volume, VolumeAttachment, condition};
+use addax_api::volume::{CONDITION_ACCESSIBLE, Endpoint, REASON_HOST_DENIED};
+use addax_api::{Volume, VolumeAttachment, condition};
 use serde_json::json;
 use tokio::runtime::Handle;
 
@@ -11,6 +11,7 @@ use super::host::HostKeys;
 use super::keys::NodeKeys;
 use crate::Result;
 use crate::controller::tickets;
+use crate::format_marker::{self, Event, FormatMarker};
 use crate::objects::Objects;
 
 /// State of a volume that is relevant to this node.
@@ -35,7 +36,7 @@ pub struct Access {
     /// Whether this node has begun its readmission, and must call [`Cluster::readmit`] again.
     pub is_withdrawn: bool,
     /// See [`Cluster::mark`].
-    pub formatting: Option<String>,
+    pub formatting: Option<FormatMarker>,
     /// See [`Volume::is_encrypted`].
     pub is_encrypted: Option<bool>,
 }
@@ -45,10 +46,10 @@ pub trait Cluster: Send + Sync {
     fn access(&self, volume: &str) -> Result<Option<Access>>;
     /// Returns the host keys of this node.
     fn keys(&self) -> Result<HostKeys>;
-    /// Records the UUID of the format that is being created on a volume, or clears it. The marker is stored on the
+    /// Replaces the formatting marker of a volume, or clears it. The marker is stored on the
     /// Volume rather than on the node, because another node may finish formatting, and this node must not overwrite the
     /// data written after that.
-    fn mark(&self, volume: &str, uuid: Option<&str>) -> Result<()>;
+    fn mark(&self, volume: &str, from: Option<&FormatMarker>, to: Option<&FormatMarker>) -> Result<()>;
     /// Records in the VolumeAttachment that this node has no device of a version older than `contents`.
     fn declare_device(&self, volume: &str, contents: &ContentsVersion) -> Result<()>;
     /// Takes one step of this node's [`addax_api::readmission`]. If the node is denied, its old device must be gone.
@@ -71,7 +72,7 @@ impl Cluster for Api {
             tokio::try_join!(self.objects.find::<Volume>(volume), self.objects.find::<VolumeAttachment>(volume))
         })?;
         Ok(found.map(|found| {
-            let formatting = formatting_of(&found);
+            let formatting = format_marker::of(&found);
             let is_encrypted = found.is_encrypted();
             let contents = ContentsVersion::of(&found);
             let host =
@@ -112,8 +113,8 @@ impl Cluster for Api {
         self.runtime.block_on(self.keys.current())
     }
 
-    fn mark(&self, volume: &str, uuid: Option<&str>) -> Result<()> {
-        self.runtime.block_on(mark(&self.objects, volume, uuid))
+    fn mark(&self, volume: &str, from: Option<&FormatMarker>, to: Option<&FormatMarker>) -> Result<()> {
+        self.runtime.block_on(format_marker::record(&self.objects.0, volume, Event::Replace { from, to }))
     }
 
     fn declare_device(&self, volume: &str, contents: &ContentsVersion) -> Result<()> {
@@ -127,46 +128,4 @@ fn is_denied(volume: &Volume, host: &str) -> bool {
     let accessible = volume.status.as_ref().and_then(|status| condition::get(&status.conditions, CONDITION_ACCESSIBLE));
     accessible.is_some_and(|condition| condition.reason == REASON_HOST_DENIED)
         && volume.facts().is_some_and(|facts| facts.denied_hosts.iter().any(|denied| denied == host))
-}
-
-/// Implements [`Cluster::mark`].
-pub(super) async fn mark(objects: &Objects, volume: &str, uuid: Option<&str>) -> Result<()> {
-    let found = if uuid.is_some() { objects.find::<Volume>(volume).await? } else { None };
-    let marker = uuid.zip(found).map(|(uuid, found)| format!("{uuid} {}", history_of(&found)));
-    objects
-        .patch::<Volume>(volume, json!({"metadata": {"annotations": {ANNOTATION_FORMATTING: marker}}}))
-        .await
-        .map(drop)
-}
-
-/// Returns a value that changes when the Volume is recreated, or is recovered after a rollback.
-fn history_of(volume: &Volume) -> String {
-    let recovery = volume.status.as_ref().and_then(|status| status.recoveries.last());
-    format!("{}/{}", volume.uid().unwrap_or_default(), recovery.map_or("", |entry| entry.id.as_str()))
-}
-
-/// Returns the UUID in the volume's formatting marker. A marker that came back with a backup of the object is ignored,
-/// because the volume may have been used since (irreversible facts, rule 30).
-pub(super) fn formatting_of(volume: &Volume) -> Option<String> {
-    let marker = volume.annotations().get(ANNOTATION_FORMATTING)?;
-    let (uuid, history) = marker.split_once(' ')?;
-    (history == history_of(volume)).then(|| uuid.to_owned())
-}
-
-#[cfg(test)]
-mod tests {
-    use addax_api::VolumeSpec;
-
-    use super::*;
-
-    #[test]
-    fn rule_30_a_formatting_marker_is_void_on_a_recreated_volume() {
-        let mut volume = Volume::new("v", VolumeSpec::with_size(addax_api::MIB));
-        volume.metadata.uid = Some("first".to_owned());
-        let marker = format!("uuid {}", history_of(&volume));
-        volume.annotations_mut().insert(ANNOTATION_FORMATTING.to_owned(), marker);
-        assert_eq!(formatting_of(&volume).as_deref(), Some("uuid"));
-        volume.metadata.uid = Some("second".to_owned());
-        assert_eq!(formatting_of(&volume), None);
-    }
 }

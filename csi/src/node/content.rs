@@ -1,7 +1,4 @@
-//! Detects the contents of a device, and decides whether it may be formatted.
-//!
-//! *Invariants.* A device counts as blank only if it is zero in the regions where on-disk formats keep their metadata.
-//! Data in an unrecognized format is therefore also preserved.
+//! Detects the contents of a device from the regions where on-disk formats keep their metadata.
 
 use uuid::Uuid;
 
@@ -47,7 +44,10 @@ pub const KNOWN: [(Format, usize, &[u8], usize); 4] = [
 /// Contents of a device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Content {
+    /// Both ends are zero. The rest can still hold data.
     Blank,
+    /// A partition table or a boot sector, which the driver never writes.
+    Partitioned,
     /// A recognized format and its UUID.
     Known(Format, String),
     /// A file system whose superblock shows that it is not the remains of an interrupted format operation.
@@ -74,24 +74,5 @@ impl Content {
             Format::FileSystem(_) => Uuid::from_slice(head.get(at..at + 16)?).ok()?.to_string(),
         };
         Some(Self::Known(format, uuid))
-    }
-
-    /// Whether formatting would lose no data. `begun` is the UUID of an interrupted format operation, whose remains can
-    /// look like anything except a finished file system, or a known format with a different UUID.
-    pub fn is_disposable(&self, begun: Option<&str>) -> bool {
-        match self {
-            Self::Blank => true,
-            Self::Known(_, uuid) => begun == Some(uuid),
-            Self::Finished(_) => false,
-            Self::Unknown => begun.is_some(),
-        }
-    }
-
-    pub fn describe(&self) -> &'static str {
-        match self {
-            Self::Blank => "nothing",
-            Self::Known(format, _) | Self::Finished(format) => format.name(),
-            Self::Unknown => "data in an unknown format",
-        }
     }
 }

@@ -6,6 +6,7 @@
 
 mod cluster;
 pub(crate) mod content;
+mod format;
 pub mod host;
 mod inline;
 mod keys;

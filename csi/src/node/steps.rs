@@ -7,8 +7,7 @@
 //!
 //! *Invariants.*
 //! - No path is mounted twice, and no volume is staged at two paths.
-//! - A device is formatted only if it is blank or holds the remains of an interrupted format operation. The Volume is
-//!   marked before the first write, and the marker is removed before any workload can use the volume.
+//! - The formatting marker is removed before any workload can use the volume.
 //! - A mounted device is disconnected only if its volume was unpublished or its contents were replaced.
 
 use std::path::{Path, PathBuf};
@@ -21,9 +20,11 @@ use tonic::Status;
 
 use super::cluster::Cluster;
 use super::content::{BLANK_HEAD, BLANK_TAIL, Content, Format, SIGNATURES};
+use super::format::{Decision, decide};
 use super::host::{Change, Device, FileChange, FileSystem, Host, Key, Mounted};
 use super::record::{self, Record};
 use crate::capability::VolumeAccess;
+use crate::format_marker::FormatMarker;
 use crate::parameters::{Context, LUKS_HEADER};
 use crate::pb::VolumeHealthErrorType::{Degraded, Inaccessible};
 use crate::pb::volume_health::VolumeHealthEntry;
@@ -80,12 +81,12 @@ pub struct Steps {
 }
 
 /// State of a staging operation in progress.
-struct Staging<'a> {
-    volume: &'a str,
-    desired: &'a Stage,
-    raw: Device,
+pub(super) struct Staging<'a> {
+    pub volume: &'a str,
+    pub desired: &'a Stage,
+    pub raw: Device,
     /// Formatting marker of the Volume.
-    formatting: Option<String>,
+    pub formatting: Option<FormatMarker>,
 }
 
 pub(super) fn mapping_name(volume: &str) -> String {
@@ -93,16 +94,8 @@ pub(super) fn mapping_name(volume: &str) -> String {
 }
 
 fn mount_options(how: &VolumeAccess, file_system: FileSystem) -> Vec<String> {
-    // Clones have the same file system UUID as their source. Readers on multiple nodes must not replay the journal.
-    let own = [
-        (file_system == FileSystem::Xfs).then_some("nouuid"),
-        how.read_only.then_some("ro"),
-        how.shared.then_some(match file_system {
-            FileSystem::Ext4 => "noload",
-            FileSystem::Xfs => "norecovery",
-            FileSystem::Btrfs => "rescue=nologreplay",
-        }),
-    ];
+    // Clones have the same file system UUID as their source.
+    let own = [(file_system == FileSystem::Xfs).then_some("nouuid"), how.read_only.then_some("ro")];
     how.flags.iter().cloned().chain(own.into_iter().flatten().map(str::to_owned)).collect()
 }
 
@@ -138,11 +131,11 @@ impl Steps {
         Ok(())
     }
 
-    fn mark(&self, staging: &mut Staging<'_>, uuid: Option<String>) -> Result<()> {
-        if staging.formatting != uuid {
-            self.cluster.mark(staging.volume, uuid.as_deref())?;
-            done(&format_args!("Mark {{ from: {:?}, to: {uuid:?} }}", staging.formatting));
-            staging.formatting = uuid;
+    pub(super) fn mark(&self, staging: &mut Staging<'_>, marker: Option<FormatMarker>) -> Result<()> {
+        if staging.formatting != marker {
+            self.cluster.mark(staging.volume, staging.formatting.as_ref(), marker.as_ref())?;
+            done(&format_args!("Mark {{ from: {:?}, to: {marker:?} }}", staging.formatting));
+            staging.formatting = marker;
         }
         Ok(())
     }
@@ -237,9 +230,7 @@ impl Steps {
             let read_only = desired.how.read_only && (desired.how.block || desired.how.shared);
             self.change(Change::Protect { device: &raw.path, read_only })?;
         }
-        // The mark becomes an argument of mkfs and cryptsetup.
-        let formatting = access.formatting.filter(|mark| uuid::Uuid::try_parse(mark).is_ok());
-        let mut staging = Staging { volume, desired, raw, formatting };
+        let mut staging = Staging { volume, desired, raw, formatting: access.formatting };
         let device = match &desired.passphrases {
             Some(passphrases) => self.decrypt(&mut staging, passphrases)?,
             None => staging.raw.clone(),
@@ -257,6 +248,7 @@ impl Steps {
                 self.mount(&mut staging, &device)?;
             }
         }
+        self.mark(&mut staging, None)?;
         // The volume may be larger than its source, or may have been expanded while it was not staged.
         self.grow(&record, &device)?;
         self.give_to_group(&desired.path, &desired.how)
@@ -293,14 +285,13 @@ impl Steps {
         volume: &str,
         desired: &Stage,
         raw: Device,
-        formatting: Option<String>,
+        formatting: Option<FormatMarker>,
     ) -> Result<()> {
-        let formatting = formatting.filter(|mark| uuid::Uuid::try_parse(mark).is_ok());
         let found = self.content(&raw, &raw, 0)?;
         let refused = |why: String| Err(Status::failed_precondition(format!("volume {volume} {why}")));
-        if let Content::Known(format, _) | Content::Finished(format) = found
-            && !found.is_disposable(formatting.as_deref())
-        {
+        let mut staging = Staging { volume, desired, raw: raw.clone(), formatting };
+        if let Decision::Keep(format) = decide(&found, staging.formatting.as_ref()) {
+            self.mark(&mut staging, None)?;
             let Format::FileSystem(file_system) = format else {
                 return refused(
                     "is encrypted, which only the CSI driver supports; use `addax connect` and cryptsetup".into(),
@@ -315,14 +306,18 @@ impl Steps {
                 return self.change(Change::Mount { device: &raw.path, path: &desired.path, file_system, options });
             }
         }
-        self.mount(&mut Staging { volume, desired, raw: raw.clone(), formatting }, &raw)
+        self.mount(&mut staging, &raw)
     }
 
     /// Detects the contents of a device. The check for zeroes reads the raw device from `offset`, because decrypted
     /// zeroes look like random data.
-    fn content(&self, device: &Device, raw: &Device, offset: u64) -> Result<Content> {
-        if let Some(known) = Content::signed(&self.host.read(&device.path, 0, SIGNATURES)?) {
+    pub(super) fn content(&self, device: &Device, raw: &Device, offset: u64) -> Result<Content> {
+        let start = self.host.read(&device.path, 0, SIGNATURES)?;
+        if let Some(known) = Content::signed(&start) {
             return Ok(known);
+        }
+        if offset == 0 && start[510..512] == [0x55, 0xaa] {
+            return Ok(Content::Partitioned);
         }
         let size = raw.size.saturating_sub(offset);
         let head = BLANK_HEAD.min(size);
@@ -335,40 +330,6 @@ impl Steps {
         Ok(Content::Blank)
     }
 
-    /// Formats a device whose contents are `found`, unless that would lose data. Returns the format that the device has
-    /// afterwards.
-    fn format(
-        &self,
-        staging: &mut Staging<'_>,
-        found: &Content,
-        wanted: Format,
-        make: impl FnOnce(&str) -> Result<()>,
-    ) -> Result<Format> {
-        let volume = staging.volume;
-        let holds = found.describe();
-        let name = wanted.name();
-        if !found.is_disposable(staging.formatting.as_deref()) {
-            return match found {
-                Content::Known(format, _) | Content::Finished(format) => Ok(*format),
-                _ => Err(Status::failed_precondition(format!(
-                    "volume {volume} holds {holds}, not {name}; it was left unchanged"
-                ))),
-            };
-        }
-        if staging.desired.how.read_only {
-            return Err(Status::failed_precondition(format!(
-                "volume {volume} has no {name} yet, and cannot be formatted because it is read-only on this \
-                 node"
-            )));
-        }
-        // Reuse the UUID of an earlier attempt, so that its remains can still be recognized after another crash.
-        let uuid = staging.formatting.clone().unwrap_or_else(|| uuid::Uuid::new_v4().to_string());
-        self.mark(staging, Some(uuid.clone()))?;
-        make(&uuid)?;
-        self.mark(staging, None)?;
-        Ok(wanted)
-    }
-
     /// Opens an encrypted volume and returns its mapping. Creates the LUKS header or rotates the passphrase if
     /// necessary.
     fn decrypt(&self, staging: &mut Staging<'_>, Passphrases { current, previous }: &Passphrases) -> Result<Device> {
@@ -378,7 +339,7 @@ impl Steps {
         let device = raw.path.as_path();
         let name = &mapping_name(volume);
         let encrypt = |uuid: &str| self.change(Change::Encrypt { device, uuid, key: current });
-        let holds = self.format(staging, &self.content(&raw, &raw, 0)?, Format::Luks, encrypt)?;
+        let holds = self.format(staging, &raw, Format::Luks, encrypt)?;
         if holds != Format::Luks {
             let holds = holds.name();
             return Err(Status::failed_precondition(format!(
@@ -441,10 +402,9 @@ impl Steps {
         let volume = staging.volume;
         let Stage { path, how, mkfs_options: options, .. } = staging.desired;
         let device = top.path.as_path();
-        let found = self.content(top, &staging.raw, staging.raw.size.saturating_sub(top.size))?;
         let new = how.file_system.unwrap_or_default();
         let make = |uuid: &str| self.change(Change::Format { device, file_system: new, uuid, options });
-        let file_system = match self.format(staging, &found, Format::FileSystem(new), make)? {
+        let file_system = match self.format(staging, top, Format::FileSystem(new), make)? {
             Format::FileSystem(has) if how.file_system.is_none_or(|wanted| wanted == has) => has,
             has => {
                 let hint = if has == Format::Luks { "encrypted: \"true\"" } else { "that fsType" };
@@ -470,7 +430,15 @@ impl Steps {
         if file_system == FileSystem::Ext4 && !how.read_only && !self.host.is_held(device)? {
             self.change(Change::Check { device })?;
         }
-        self.change(Change::Mount { device, path, file_system, options: &mount_options(how, file_system) })
+        match self.change(Change::Mount { device, path, file_system, options: &mount_options(how, file_system) }) {
+            // The device of multiple readers is write-protected, so the kernel rejects a journal that needs recovery.
+            Err(error) if how.read_only && how.shared => Err(Status::failed_precondition(format!(
+                "cannot mount the volume as ReadOnlyMany: {}; if it was not unmounted cleanly, as in a snapshot of a \
+                 mounted volume, mount it once as ReadWriteOnce to recover its journal",
+                error.message()
+            ))),
+            result => result,
+        }
     }
 
     fn grow(&self, record: &Record, device: &Device) -> Result<()> {

@@ -1,5 +1,7 @@
 //! Tests of the steps on a simulated machine, which panics on a double mount or if data is formatted.
 
+mod formatting;
+
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -15,6 +17,7 @@ use super::content::Format;
 use super::host::{Change, FileSystem, HostKeys, Key};
 use super::steps::{Stage, Steps};
 use crate::capability::VolumeAccess;
+use crate::format_marker::FormatMarker;
 use crate::testing::host::{Disk, Layer, Machine};
 use crate::{Abilities, Map, Result};
 
@@ -43,8 +46,8 @@ impl Cluster for OneVolume {
         Ok(HostKeys { own: Some(Key::new("first")), controller: None })
     }
 
-    fn mark(&self, _: &str, uuid: Option<&str>) -> Result<()> {
-        self.1.lock().unwrap().formatting = uuid.map(str::to_owned);
+    fn mark(&self, _: &str, _: Option<&FormatMarker>, to: Option<&FormatMarker>) -> Result<()> {
+        self.1.lock().unwrap().formatting = to.cloned();
         Ok(self.0.state().point("Mark")?)
     }
 
@@ -81,8 +84,14 @@ fn map(entries: &[(&str, &str)]) -> Map {
 
 impl Scene {
     fn new(block: bool, encrypted: bool) -> Self {
+        let scene = Self::sized(block, encrypted, SIZE);
+        scene.cluster.1.lock().unwrap().formatting = Some(FormatMarker::default());
+        scene
+    }
+
+    fn sized(block: bool, encrypted: bool, size: u64) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let machine = Arc::new(Machine::new(|_| ("uuid".to_owned(), SIZE)));
+        let machine = Arc::new(Machine::new(move |_| ("uuid".to_owned(), size)));
         let endpoint = Some(Endpoint {
             nqn: volume_nqn("v"),
             uuid: "uuid".into(),
@@ -90,7 +99,7 @@ impl Scene {
             trsvcid: 1,
             ..Endpoint::default()
         });
-        let access = Access { is_published: true, endpoint, size: SIZE, sector_size: 4096, ..Access::default() };
+        let access = Access { is_published: true, endpoint, size, sector_size: 4096, ..Access::default() };
         let cluster = Arc::new(OneVolume(machine.clone(), Mutex::new(access)));
         let can = Abilities { multipath: true, keys: true, ..Abilities::default() };
         let steps = Steps { host: machine.clone(), cluster: cluster.clone(), can, state: directory.path().into() };
@@ -219,7 +228,7 @@ fn a_device_with_data_is_never_formatted() {
         let mut scene = Scene::new(false, encrypted);
         scene.desired.how.file_system = Some(FileSystem::Ext4);
         scene.disk(|disk| {
-            *disk = Disk { outer, inner, used: true, passphrases: vec![Key::new("old")], read_only: false }
+            *disk = Disk { outer, inner, used: true, passphrases: vec![Key::new("old")], ..Disk::default() }
         });
         let refusal = scene.call(Call::Stage).unwrap_err();
         assert!(refusal.code() == Code::FailedPrecondition && refusal.message().contains(said), "{refusal:?}");
@@ -229,7 +238,10 @@ fn a_device_with_data_is_never_formatted() {
 #[test]
 fn a_stale_formatting_marker_does_not_allow_overwriting_a_newer_file_system() {
     let scene = Scene::new(false, false);
-    scene.cluster.mark("v", Some(&uuid::Uuid::nil().to_string())).unwrap();
+    scene
+        .cluster
+        .mark("v", None, Some(&FormatMarker { begun: Some(uuid::Uuid::nil().to_string()), ..FormatMarker::default() }))
+        .unwrap();
     let outer = Layer::Made(Format::FileSystem(FileSystem::Btrfs), OTHER.to_owned(), true);
     scene.disk(|disk| *disk = Disk { outer, used: true, ..Disk::default() });
     scene.calls(&[Call::Stage]);
@@ -239,7 +251,10 @@ fn a_stale_formatting_marker_does_not_allow_overwriting_a_newer_file_system() {
 #[test]
 fn rule_30_a_formatting_marker_that_returns_does_not_allow_overwriting_its_finished_file_system() {
     let scene = Scene::new(false, false);
-    scene.cluster.mark("v", Some(OTHER)).unwrap();
+    scene
+        .cluster
+        .mark("v", None, Some(&FormatMarker { begun: Some(OTHER.to_owned()), ..FormatMarker::default() }))
+        .unwrap();
     let outer = Layer::Made(Format::FileSystem(FileSystem::Xfs), OTHER.to_owned(), true);
     scene.disk(|disk| *disk = Disk { outer, used: true, ..Disk::default() });
     scene.calls(&[Call::Stage]);

@@ -34,6 +34,10 @@ pub(crate) struct Disk {
     pub passphrases: Vec<Key>,
     /// Whether the disk may hold user data.
     pub used: bool,
+    /// Whether the middle of the disk holds data, regardless of its layers.
+    pub has_hidden_data: bool,
+    /// Whether synced files exist only in the journal.
+    pub needs_replay: bool,
     pub read_only: bool,
 }
 
@@ -65,6 +69,8 @@ pub(crate) struct State {
     pub points: Vec<String>,
     /// Number of the fault point at which the plugin crashes.
     pub fatal: Option<usize>,
+    /// Whether reads fail after that point, so that the plugin cannot examine the failure.
+    pub stays_dead: bool,
     /// The numbers of the NBD devices, and whether each still has its connection.
     pub nbd: BTreeMap<u64, bool>,
     devices: BTreeMap<u64, Node>,
@@ -287,6 +293,15 @@ impl Host for Machine {
                     matches!(holds, Layer::Made(Format::FileSystem(has), _, true) if has == file_system),
                     "{holds:?}"
                 );
+                let disk = state.disk(device)?;
+                if disk.needs_replay {
+                    let skips = ["noload", "norecovery", "rescue=nologreplay"];
+                    assert!(!options.iter().any(|option| skips.contains(&option.as_str())), "synced files are missing");
+                    if disk.read_only {
+                        return Err(io::ErrorKind::ReadOnlyFilesystem.into());
+                    }
+                    disk.needs_replay = false;
+                }
                 let number = state.number(device)?;
                 let read_only = options.iter().any(|option| option == "ro");
                 assert!(!state.is_held(number), "a file system is mounted twice");
@@ -402,7 +417,12 @@ impl Host for Machine {
         if state.nbd.get(&state.number(device)?) == Some(&false) {
             return Err(io::ErrorKind::NotConnected.into());
         }
+        if state.stays_dead && state.fatal.is_some_and(|fatal| fatal <= state.points.len()) {
+            return Err(io::Error::other("killed"));
+        }
         let mut bytes = vec![0; length];
+        let middle = state.devices[&state.number(device)?].size / 2;
+        bytes[0] = u8::from(state.disk(device)?.has_hidden_data && (offset..offset + length as u64).contains(&middle));
         let is_mapping = state.devices[&state.number(device)?].mapping.is_some();
         let is_behind_header = offset == LUKS_HEADER.unsigned_abs() && state.disk(device)?.inner != Layer::Zeroes;
         match state.layer(device)?.clone() {

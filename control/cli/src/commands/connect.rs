@@ -493,6 +493,7 @@ pub async fn connect(
     let bar = progress(quiet, format!("{name}: connecting"));
     let (client, nqn) = prepare(&state, &kubeconfig, &name).await?;
     within(Duration::from_secs(state.timeout), attach(&client, &state, &name, node, &nqn, security)).await?;
+    super::format::record(&client, &name, super::format::Event::RawAccess).await?;
     let device = establish(&client, &state, &kubeconfig, &name, security.tls).await?;
     bar.finish_and_clear();
     if !enable_service(&state) {
@@ -728,6 +729,11 @@ pub(super) async fn detach(state: &State, kubeconfig: &Path, name: &str) -> Resu
         return Ok(());
     }
     let detached = async {
+        if super::mount::is_recorded(state, name)
+            && tickets::get(&client, name).await.is_ok_and(|found| tickets::hosts(&found.spec) == [nqn.as_str()])
+        {
+            super::format::before_detach(&client, name).await;
+        }
         if tickets::leave(&client, name, &nqn).await? {
             // Another host may attach the volume before it is seen to be detached.
             let closed = [VolumeState::Detached, VolumeState::Creating, VolumeState::Deleting];

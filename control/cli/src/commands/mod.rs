@@ -16,6 +16,7 @@ pub mod events;
 mod expand;
 mod export;
 mod flatten;
+mod format;
 pub mod handover;
 pub mod host_secret;
 mod hosts;

@@ -366,6 +366,18 @@ pub enum VolumeCommand {
         #[arg(long, default_value_t = 120)]
         timeout: u32,
     },
+    /// Let the next mount format a volume that may hold data, but has no recognized file system. That data is lost.
+    #[command(after_help = "Example: addax volume allow-format data")]
+    AllowFormat {
+        /// Name of the volume.
+        name: String,
+        /// Skip the confirmation prompt. The value must be the name of the volume.
+        #[arg(long, value_name = "NAME")]
+        yes_i_lose_data: Option<String>,
+        /// Withdraw the permission.
+        #[arg(long, conflicts_with = "yes_i_lose_data")]
+        cancel: bool,
+    },
     /// Trim the volume's file systems to release unused space. They must be mounted on the node to which the volume is
     /// attached.
     #[command(after_help = "Example: addax volume trim data")]
@@ -643,6 +655,9 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
             let _bar = cx.progress(format!("{name}: stopping the NFS server"));
             super::share::unshare(client, &name, Duration::from_secs(timeout.into())).await
         }
+        VolumeCommand::AllowFormat { name, yes_i_lose_data, cancel } => {
+            super::format::allow(client, &name, yes_i_lose_data, cancel).await
+        }
         VolumeCommand::Trim { name, timeout } => {
             let _bar = cx.progress(format!("{name}: trimming"));
             super::trim::run(cx, &name, Duration::from_secs(timeout.into())).await
@@ -745,6 +760,10 @@ pub async fn request_attachment(client: &Client, volume: &str, node: &str, hosts
     }
     if !hosts.yes {
         super::hosts::confirm_removal(client, &found, Some(&hosts.host_nqn)).await?;
+    }
+    // `addax connect` and `addax mount` update the formatting marker themselves.
+    if hosts.replaces.is_none() {
+        super::format::record(client, volume, super::format::Event::RawAccess).await?;
     }
     tickets::put(client, &found, node, hosts).await
 }

@@ -22,7 +22,8 @@ use super::programs::Program;
 use super::{Linux, device, find_namespace, mounts};
 use crate::capability::VolumeAccess;
 use crate::controller::volumes::overhead_of;
-use crate::node::cluster::{self, Access, Cluster};
+use crate::format_marker::{self, Event, FormatMarker};
+use crate::node::cluster::{Access, Cluster};
 use crate::node::host::{Change, Device, FileSystem, Host, HostKeys};
 use crate::node::steps::{Stage, Steps};
 use crate::objects::Objects;
@@ -60,8 +61,8 @@ pub enum MountState {
 struct Marker(Objects);
 
 impl Cluster for Marker {
-    fn mark(&self, volume: &str, uuid: Option<&str>) -> Result<()> {
-        Handle::current().block_on(cluster::mark(&self.0, volume, uuid))
+    fn mark(&self, volume: &str, from: Option<&FormatMarker>, to: Option<&FormatMarker>) -> Result<()> {
+        Handle::current().block_on(format_marker::record(&self.0.0, volume, Event::Replace { from, to }))
     }
 
     fn access(&self, _: &str) -> Result<Option<Access>> {
@@ -131,7 +132,7 @@ impl MountSpec {
         })
     }
 
-    /// Formats the device if it is blank, under the marker of ADR 31, and then checks and mounts it.
+    /// Formats the device if it is unused (ADR 90), and then checks and mounts it.
     ///
     /// # Errors
     /// The device holds other data, the marker cannot be written, or a command fails.
@@ -151,7 +152,7 @@ impl MountSpec {
             ..VolumeAccess::default()
         };
         let desired = Stage { path: self.directory.clone(), how, mkfs_options: Vec::new(), passphrases: None };
-        let mounted = steps.mount_plain(&volume.name_any(), &desired, device, cluster::formatting_of(volume));
+        let mounted = steps.mount_plain(&volume.name_any(), &desired, device, format_marker::of(volume));
         mounted.map_err(|status| io::Error::other(status.message()))
     }
 

@@ -38,6 +38,7 @@ use super::plan::{self, Phase, Report};
 use super::recovery::Records;
 use crate::capability::{FileSystem, VolumeAccess};
 use crate::controller::tickets::{self, PublishMode};
+use crate::format_marker::{self, Event};
 use crate::node::record;
 use crate::node::steps::{Passphrases, Stage};
 use crate::objects::Backoff;
@@ -327,6 +328,8 @@ impl Worker {
         if volume.spec.frontend != steps.can.frontend && !keeps_rdma {
             objects.patch::<Volume>(name, json!({"spec": {"frontend": steps.can.frontend}})).await?;
         }
+        let is_held = objects.find::<VolumeAttachment>(name).await?.as_ref().is_some_and(tickets::is_held_by_driver);
+        format_marker::record(&objects.0, name, if is_held { Event::Held } else { Event::Attach }).await?;
         self.update_tickets(Some(&volume)).await?;
         let timeout = Backoff::new();
         loop {
@@ -342,6 +345,12 @@ impl Worker {
 
     /// Removes this node's ticket. It retries, because no successor does so for a share without clients.
     async fn detach(&self) -> Result<()> {
+        let objects = &self.context.objects;
+        if let Ok(attachment) = objects.get::<VolumeAttachment>(&self.volume).await
+            && tickets::is_held_by_driver(&attachment)
+        {
+            format_marker::before_detach(&objects.0, &self.volume).await;
+        }
         let timeout = Backoff::of(START_TIMEOUT);
         while let Err(error) = self.update_tickets(None).await {
             timeout.pause(error.message()).await?;

@@ -44,6 +44,7 @@ use tokio::time::{Instant, sleep, timeout};
 pub(super) use self::follower::follow;
 use self::rules::{Claim, GRACE, Holder, Presence, Step};
 use super::connect::{self, API_TIMEOUT, State, within};
+use super::format::{self, Event};
 use super::{api, api_error, existing, progress, tickets};
 use crate::context::GlobalOptions;
 use crate::output::{self, Format};
@@ -327,6 +328,7 @@ impl Mount {
                         tracing::warn!(volume = name, "taking the volume over from host {host}");
                         node = Some(volume.spec.node_id).filter(|node| !node.is_empty()).or(node);
                     }
+                    format::record(client, name, Event::Attach).await?;
                     let request = connect::request(client, state, name, node, &nqn, access.security, replaces);
                     return within(self.limit(), request).await;
                 }
@@ -400,6 +402,9 @@ impl Mount {
             "volume {name} is attached for host {nqn}, but another machine or state directory has its device; unmount it \
              there, or run `addax volume detach {name}`"
         );
+        if holder == Holder::ThisHost && !is_recorded(state, name) {
+            format::record(&client, name, Event::Inherit).await?;
+        }
         let unused = Record { users: Users::None, ..record.clone() };
         if is_new {
             self.save(&unused)?;

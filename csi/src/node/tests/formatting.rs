@@ -1,0 +1,219 @@
+//! Tests of rule 38, with the real marker logic on a simulated Volume. The machine panics if data is formatted.
+
+use addax_api::volume::ANNOTATION_FORMATTING;
+use addax_api::{ResourceExt, Volume, VolumeSpec};
+use serde_json::json;
+
+use super::*;
+use crate::format_marker::{self, Event};
+
+const LARGE: u64 = 10 << 40;
+
+fn new_volume() -> Volume {
+    let mut volume = Volume::new("v", VolumeSpec::with_size(addax_api::MIB));
+    let config = json!({"lineage": "l", "epoch": 0, "configNumber": 1, "inSync": ["r"], "minInSync": 1, "size": SIZE});
+    volume.metadata.uid = Some("first".to_owned());
+    volume.status = serde_json::from_value(json!({"config": config})).unwrap();
+    volume
+}
+
+/// Starts an engine for hosts. Only the membership record shows it, as if the rest of the status lagged.
+fn open(volume: &mut Volume) {
+    volume.status.as_mut().unwrap().config.as_mut().unwrap().epoch += 1;
+}
+
+fn apply(volume: &mut Volume, event: Event<'_>) -> Option<FormatMarker> {
+    let value = format_marker::after(volume, event).unwrap();
+    assert!(value.as_ref().is_none_or(|text| text.len() <= 256), "a client may not write a longer marker");
+    volume.metadata.annotations = value.map(|text| map(&[(ANNOTATION_FORMATTING, &text)]));
+    format_marker::of(volume)
+}
+
+struct World {
+    scene: Scene,
+    volume: Volume,
+}
+
+impl World {
+    fn new(size: u64, encrypted: bool, file_system: FileSystem) -> Self {
+        let mut scene = Scene::sized(false, encrypted, size);
+        scene.desired.how.file_system = Some(file_system);
+        Self { scene, volume: new_volume() }
+    }
+
+    fn attach(&mut self) {
+        apply(&mut self.volume, Event::Attach);
+        open(&mut self.volume);
+    }
+
+    fn call(&mut self, call: Call) -> Result<()> {
+        let from = format_marker::of(&self.volume);
+        self.scene.cluster.1.lock().unwrap().formatting.clone_from(&from);
+        let result = self.scene.call(call);
+        let to = self.scene.cluster.1.lock().unwrap().formatting.clone();
+        if from != to {
+            apply(&mut self.volume, Event::Replace { from: from.as_ref(), to: to.as_ref() });
+        }
+        result
+    }
+
+    /// Runs a pod until a fault at the point with this number. Returns whether the fault occurred.
+    fn run(&mut self, point: usize, is_killed: bool) -> bool {
+        let fatal = self.scene.machine.changes().len() + point;
+        self.scene.machine.state().fatal = Some(fatal);
+        self.scene.machine.state().stays_dead = is_killed;
+        let _ = [Call::Stage, Call::Publish, Call::Unpublish, Call::Unstage]
+            .into_iter()
+            .try_for_each(|call| self.call(call));
+        self.scene.machine.state().fatal = None;
+        self.scene.machine.changes().len() >= fatal
+    }
+
+    fn tear_down(&mut self) {
+        self.scene.calls(&[Call::Unpublish, Call::Unstage]);
+        self.scene.check(Call::Unstage);
+        apply(&mut self.volume, Event::Held);
+    }
+
+    fn write(&self, outer: Layer) {
+        self.scene.disk(|disk| *disk = Disk { outer, has_hidden_data: true, used: true, ..Disk::default() });
+    }
+
+    /// Checks that the volume is rejected, and that the recommended command resolves that.
+    fn check_rejected(&mut self) {
+        let error = self.call(Call::Stage).unwrap_err();
+        assert!(error.message().contains("addax volume allow-format v"), "{error:?}");
+        apply(&mut self.volume, Event::Request);
+        self.scene.disk(|disk| disk.used = false);
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Between {
+    Nothing,
+    Reboot,
+    Reattach,
+    /// A client that does not know the marker attaches the volume, and leaves both ends zero.
+    HiddenWrite,
+    /// `addax connect` exposes the device within the same epoch.
+    RawWrite,
+}
+
+#[test]
+fn rule_38_data_is_never_formatted_and_teardown_ends_whichever_steps_fail() {
+    use Between::*;
+    let mut run = 0;
+    for (encrypted, is_killed) in [(false, false), (false, true), (true, false), (true, true)] {
+        for between in [Nothing, Reboot, Reattach, HiddenWrite, RawWrite] {
+            for point in 1..100 {
+                run += 1;
+                println!("encrypted: {encrypted}, killed: {is_killed}, point {point}, then {between:?}");
+                let mut world =
+                    World::new(LARGE, encrypted, [FileSystem::Ext4, FileSystem::Xfs, FileSystem::Btrfs][run % 3]);
+                world.attach();
+                if !world.run(point, is_killed) {
+                    assert!(point > 10);
+                    break;
+                }
+                match between {
+                    Nothing => {}
+                    Reboot => {
+                        world.scene.machine.state().reboot();
+                        open(&mut world.volume);
+                    }
+                    Reattach => {
+                        world.tear_down();
+                        world.attach();
+                    }
+                    HiddenWrite => {
+                        world.tear_down();
+                        open(&mut world.volume);
+                        world.write(Layer::Zeroes);
+                        world.attach();
+                        world.check_rejected();
+                    }
+                    RawWrite => {
+                        world.scene.machine.state().reboot();
+                        apply(&mut world.volume, Event::RawAccess);
+                        world.write(Layer::Noise);
+                        world.check_rejected();
+                    }
+                }
+                // The recovery is interrupted too.
+                world.run(1 + run % 17, run % 4 < 2);
+                world.call(Call::Stage).unwrap();
+                assert_eq!(format_marker::of(&world.volume), None);
+                world.tear_down();
+            }
+        }
+    }
+}
+
+#[test]
+fn rule_38_a_small_volume_without_a_marker_is_formatted_only_if_all_of_it_is_zero() {
+    for (encrypted, has_data) in [(false, false), (false, true), (true, false), (true, true)] {
+        let mut world = World::new(SIZE, encrypted, FileSystem::Ext4);
+        if has_data {
+            world.write(Layer::Zeroes);
+            world.check_rejected();
+        }
+        world.call(Call::Stage).unwrap();
+    }
+}
+
+#[test]
+fn rule_38_a_write_to_the_connected_device_after_a_failed_format_is_kept() {
+    let mut world = World::new(LARGE, false, FileSystem::Ext4);
+    world.attach();
+    world.call(Call::Stage).unwrap();
+    let point = world.scene.machine.changes().iter().position(|name| name == "HalfMade").unwrap() + 1;
+    let mut world = World::new(LARGE, false, FileSystem::Ext4);
+    world.attach();
+    assert!(world.run(point, false));
+    world.write(Layer::Noise);
+    world.check_rejected();
+}
+
+#[test]
+fn rule_38_only_a_volume_without_a_source_or_an_earlier_host_gets_a_marker() {
+    let pasts: [fn(&mut Volume); 3] = [
+        open,
+        |volume| volume.spec.backing_image = "image".into(),
+        |volume| volume.status.as_mut().unwrap().uuid = "earlier".into(),
+    ];
+    for past in pasts {
+        let mut volume = new_volume();
+        // Version 0.1 wrote this marker.
+        volume.annotations_mut().insert(ANNOTATION_FORMATTING.to_owned(), format!("{OTHER} first/"));
+        past(&mut volume);
+        assert_eq!(apply(&mut volume, Event::Attach), None);
+    }
+    let mut maintained = new_volume();
+    open(&mut maintained);
+    maintained.status.as_mut().unwrap().idle_after_epoch = Some(0);
+    assert!(apply(&mut maintained, Event::Attach).is_some());
+    assert_eq!(apply(&mut maintained, Event::Inherit), None);
+}
+
+#[test]
+fn rule_30_a_formatting_marker_is_void_on_a_recreated_volume() {
+    let mut volume = new_volume();
+    let marker = apply(&mut volume, Event::Request).unwrap();
+    volume.metadata.uid = Some("second".to_owned());
+    assert_eq!(format_marker::of(&volume), None);
+    format_marker::after(&volume, Event::Replace { from: Some(&marker), to: Some(&marker) }).unwrap_err();
+}
+
+#[test]
+fn rule_38_a_reader_replays_the_journal_or_is_rejected() {
+    for file_system in [FileSystem::Ext4, FileSystem::Xfs, FileSystem::Btrfs] {
+        let mut scene = Scene::new(false, false);
+        let outer = Layer::Made(Format::FileSystem(file_system), OTHER.to_owned(), true);
+        scene.disk(|disk| *disk = Disk { outer, used: true, needs_replay: true, ..Disk::default() });
+        for (shared, is_mounted) in [(true, false), (false, true), (true, true)] {
+            scene.desired.how = VolumeAccess { read_only: true, shared, ..VolumeAccess::default() };
+            assert_eq!(scene.call(Call::Stage).is_ok(), is_mounted);
+            scene.calls(&[Call::Unstage]);
+        }
+    }
+}
