@@ -61,6 +61,11 @@ spec:
                       maximum: 9007199254740991.0
                       minimum: 0.0
                       type: integer
+                    singlePath:
+                      description: |-
+                        Whether the host's kernel lacks NVMe multipath, so that a move of the volume removes the device. Only `addax connect` and
+                        `addax mount` set it.
+                      type: boolean
                     uuid:
                       description: UUID of the volume.
                       maxLength: 64
