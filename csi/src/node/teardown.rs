@@ -16,7 +16,7 @@ use super::steps::{Steps, done, failed, mapping_name};
 use crate::Result;
 
 impl Steps {
-    /// Applies a change that teardown can do without if the system disk is full or read-only.
+    /// Applies a change that teardown skips if the system disk is full or read-only.
     pub(super) fn change_if_writable(&self, change: FileChange<'_>) -> Result<()> {
         let unwritable = [ErrorKind::StorageFull, ErrorKind::QuotaExceeded, ErrorKind::ReadOnlyFilesystem];
         let change = Change::File(change);
@@ -34,7 +34,7 @@ impl Steps {
         self.change_if_writable(FileChange::Write(&record::file(&self.state, volume), &text))
     }
 
-    /// Thaws a file system that no pod uses any more, whoever froze it. A failed file system may reject the request.
+    /// Thaws a file system that no pod uses any more, even if another program froze it. A failed file system may reject the request.
     pub(super) fn thaw_unused(&self, path: &Path, may_wait: bool) -> Result<()> {
         if self.host.mounted(path)?.is_some_and(|found| found.file_system.is_some())
             && path.is_dir()
