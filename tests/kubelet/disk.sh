@@ -22,7 +22,7 @@ else
 fi
 
 for need in buildah:buildah crun:crun modprobe:kmod mkfs.btrfs:btrfs-progs cryptsetup:cryptsetup-bin nbd-client:nbd-client qemu-img:qemu-utils \
-	nft:nftables sysctl:procps curl:curl; do
+	nft:nftables sysctl:procps curl:curl jq:jq; do
 	command -v "${need%:*}" >/dev/null || apt-get install -y -qq --no-install-recommends "${need#*:}" >/dev/null
 done
 [ -x "$CACHE/kubernetes/bin/kubelet" ] ||

@@ -1,7 +1,7 @@
 #!/bin/bash
-# Runs a StatefulSet under write load on two nodes through an upgrade, a drain and the loss of a node, and then drains
-# the server of a shared file system. Arguments select the parts to run. The first part is `previous`. The parts `upgrade`,
-# `drain` and `loss` can each be left out, and need `workload` before them and `finish` after them.
+# Runs a StatefulSet under write load on two nodes through an upgrade, a drain, the loss of a node and a power cut, and then
+# drains the server of a shared file system. Arguments select the parts to run. The first part is `previous`. The parts `upgrade`,
+# `drain`, `loss` and `power_cut` can each be left out, and need `workload` before them and `finish` after them.
 # shellcheck source=tests/kubelet/common.sh
 . "$(dirname "$0")/common.sh"
 ((nodes == 2)) || fail "this script needs two nodes; select its test with FILTER=two_kubelets"
@@ -12,11 +12,15 @@ runs_on() { [ "$(field "$1" spec.nodeName) $(field "$1" 'status.containerStatuse
 are_healthy() { [ "$(kubectl -n addax-system get volumes.addax.io -o 'jsonpath={.items[*].status.robustness}')" = "healthy healthy" ]; }
 ours_field() { kubectl -n addax-system get "${@:2}" -o "jsonpath={.items[*].$1}"; }
 
-# Ends the script if the container of a pod has restarted.
+# The UIDs of the pods whose container was stopped by a power cut, which counts as one restart.
+interrupted=
+
+# Ends the script if the container of a pod has restarted for another reason.
 has_not_failed() {
-	local restarts
+	local restarts allowed=0
+	[[ -z $interrupted || $interrupted != *" $(field "$1" metadata.uid) "* ]] || allowed=1
 	restarts=$(field "$1" 'status.containerStatuses[0].restartCount') || return
-	((${restarts:-0} == 0)) || fail "$1 saw an I/O error or wrong data: $(kubectl logs "$1" --previous --tail 5 2>&1)"
+	((${restarts:-0} <= allowed)) || fail "$1 saw an I/O error or wrong data: $(kubectl logs "$1" --previous --tail 5 2>&1)"
 }
 
 # A kubelet finds logs by the name of the pod, so it can still return those of a deleted pod that had the same name. The
@@ -178,6 +182,37 @@ loss() {
 	eventually are_healthy
 }
 
+# runs_again POD CONTAINER: the pod runs in another container.
+runs_again() {
+	local status
+	status=$(field "$1" 'status.containerStatuses[0]') &&
+		jq -e --arg old "$2" '.ready and .containerID != $old' <<<"${status:-null}" >/dev/null
+}
+
+power_cut() {
+	step "all nodes lose power"
+	local pod began
+	local -A counts containers
+	for pod in db-{0,1}; do
+		is_writing $pod
+		containers[$pod]=$(field $pod 'status.containerStatuses[0].containerID')
+		interrupted+=" $(field $pod metadata.uid) "
+	done
+	for pod in db-{0,1}; do counts[$pod]=$(written $pod); done
+	touch "$WORK"/node-{1,2}.off
+	await condition=Ready=Unknown node/node-{1,2}
+
+	step "the nodes return, and the pods start without an operator"
+	began=$SECONDS
+	rm "$WORK"/node-{1,2}.off
+	for pod in db-{0,1}; do
+		eventually runs_again $pod "${containers[$pod]}"
+		echo "$pod runs $((SECONDS - began)) s after the power has returned"
+		has_kept $pod "${counts[$pod]}"
+	done
+	eventually are_healthy
+}
+
 finish() {
 	step "both pods verify their volumes"
 	local first second
@@ -218,6 +253,6 @@ shared() {
 
 storage=fd00:1::/64
 [ "${ADDAX_KUBELET_FAMILY:-}" != ipv6 ] || storage=192.0.2.0/24
-[ $# != 0 ] || set -- previous workload upgrade drain loss finish shared
+[ $# != 0 ] || set -- previous workload upgrade drain loss power_cut finish shared
 for part; do $part; done
 step passed
