@@ -13,23 +13,21 @@
 
 mod capability;
 pub mod controller;
-pub mod format_marker;
+mod error;
 mod freeze;
 mod identity;
 mod locks;
-mod mkfs;
 mod names;
 pub mod node;
 mod objects;
 pub mod parameters;
 mod registration;
 mod server;
-#[cfg(any(test, feature = "testing"))]
-pub mod testing;
 
-pub use registration::{Abilities, kernel_features};
+pub use registration::kernel_features;
 pub use server::{InvalidEndpoint, parse_endpoint};
 
+use addax_host::Abilities;
 use addax_proto::csi_v1 as pb;
 
 type Result<T> = std::result::Result<T, tonic::Status>;

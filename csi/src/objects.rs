@@ -12,9 +12,8 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use crate::Result;
+use crate::error::to_status;
 
-/// Timeout of one API request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of one wait for the managers.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(100);
 
@@ -115,22 +114,7 @@ pub fn is_deleting(object: &impl Resource) -> bool {
 }
 
 async fn ask<T>(request: impl Future<Output = kube::Result<T>>) -> Result<T> {
-    match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
-        Ok(Ok(answer)) => Ok(answer),
-        Ok(Err(kube::Error::Api(status))) => {
-            let code = match status.code {
-                400 | 422 => Code::InvalidArgument,
-                404 => Code::NotFound,
-                409 => Code::Aborted,
-                _ => Code::Unavailable,
-            };
-            Err(Status::new(code, status.message.clone()))
-        }
-        Ok(Err(error)) => Err(Status::unavailable(format!("the API server cannot be reached: {error}"))),
-        Err(_) => {
-            Err(Status::unavailable(format!("the API server did not respond within {} s", REQUEST_TIMEOUT.as_secs())))
-        }
-    }
+    addax_host::cluster::ask(request).await.map_err(to_status)
 }
 
 /// Backoff for polling. The delay grows with the elapsed time, until a timeout expires.

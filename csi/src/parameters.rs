@@ -22,9 +22,6 @@ pub(crate) const MKFS_OPTIONS: &str = "mkfsOptions";
 const CLONE_MODE: &str = "cloneMode";
 const INSTANT_RESTORE: &str = "instantRestore";
 
-/// Size of the LUKS header at the start of an encrypted volume, in bytes.
-pub(crate) const LUKS_HEADER: i64 = 16 * addax_api::MIB;
-
 /// Definition of a volume parameter.
 #[derive(Debug)]
 pub struct Parameter {

@@ -4,16 +4,15 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
-use addax_api::access::Frontend;
 use addax_api::kubernetes::csi_object_name;
 use addax_api::{Node, ObjectMeta, Resource, ResourceExt};
+use addax_host::Abilities;
+use addax_host::linux::kernel::{self, Features};
 use k8s_openapi::api::core::v1::ConfigMap;
-use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tonic::Status;
 
 use crate::Result;
-use crate::node::linux::kernel::{self, Features};
 use crate::objects::Objects;
 
 /// The entry of the ConfigMap that holds [`Abilities`] as JSON.
@@ -22,20 +21,6 @@ const ENTRY: &str = "capabilities";
 const SOURCE_ENTRY: &str = "serviceSourceAddress";
 /// The entry that holds the [`Features`] of the node's kernel as JSON. Version 0.1 does not write it.
 const KERNEL_ENTRY: &str = "kernel";
-
-/// The features that a node supports.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Abilities {
-    /// The frontend through which the node uses volumes, or [`Frontend::None`] if its kernel supports none.
-    pub frontend: Frontend,
-    /// Whether a device survives the move of its engine.
-    pub multipath: bool,
-    /// Whether the node authenticates with DH-HMAC-CHAP.
-    pub keys: bool,
-    /// Maximum number of attached volumes; 0 means unlimited.
-    pub max_volumes: u32,
-}
 
 /// Creates or updates the ConfigMap.
 pub async fn register(objects: &Objects, node: &str, abilities: Abilities) -> Result<()> {

@@ -10,7 +10,7 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use addax_csi::node::linux::kernel::{Kernel, NoAuthentication};
+use addax_host::linux::kernel::{Kernel, NoAuthentication};
 use anyhow::{Result, ensure};
 use nix::fcntl::OFlag;
 use serde::Serialize;

@@ -13,13 +13,14 @@ use addax_api::backup_target::{self, LABEL_TARGET};
 use addax_api::name::{MAX_LABEL, validate_label};
 use addax_api::restore::BackupReference;
 use addax_api::{Backup, BackupSpec, BackupTarget, LABEL_VOLUME, MIB, ResourceExt, Snapshot, condition};
+use addax_host::LUKS_HEADER;
 use serde_json::json;
 use tonic::Status;
 
 use super::snapshots::{self, Purpose, SnapshotRequest};
 use super::{Controller, volumes};
 use crate::objects::{absent, is_deleting};
-use crate::parameters::{LUKS_HEADER, SnapshotClass};
+use crate::parameters::SnapshotClass;
 use crate::{Result, names, pb};
 
 /// The stored label, and its value, with which Longhorn marks a backup that begins with a LUKS header.

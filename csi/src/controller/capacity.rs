@@ -12,7 +12,6 @@ use jiff::Timestamp;
 use tonic::Status;
 
 use super::Controller;
-use crate::capability::VolumeAccess;
 use crate::objects::Objects;
 use crate::parameters::Class;
 use crate::{Map, Result, names, pb};
@@ -143,7 +142,7 @@ impl Controller {
         // The external provisioner sends a capability without an access mode.
         let with_mode =
             request.volume_capabilities.iter().filter(|one| one.access_mode.is_some_and(|mode| mode.mode != 0));
-        if with_mode.into_iter().any(|one| VolumeAccess::of(Some(one)).is_err()) {
+        if with_mode.into_iter().any(|one| crate::capability::parse(Some(one)).is_err()) {
             return Ok(pb::GetCapacityResponse::default());
         }
         let recent = || self.room.0.lock().unwrap_or_else(PoisonError::into_inner);

@@ -10,19 +10,19 @@ use addax_api::name::engine_name;
 use addax_api::nqn::{LOCAL_HOST, csi_host_nqn};
 use addax_api::volume::{CONDITION_ACCESSIBLE, CONDITION_REPLICAS_READY};
 use addax_api::{Engine, Node, ResourceExt, Volume, VolumeAttachment};
+use addax_host::capability::VolumeAccess;
+use addax_host::format_marker::{self, Event};
+use addax_host::linux::WITHOUT_KEYS;
+use addax_host::linux::kernel::NoAuthentication;
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
 use super::tickets::{self, PublishMode};
 use super::volumes::pending_reason;
 use super::{Controller, shares};
-use crate::capability::VolumeAccess;
-use crate::format_marker::{self, Event};
-use crate::node::linux::WITHOUT_KEYS;
-use crate::node::linux::kernel::NoAuthentication;
+use crate::error::to_status;
 use crate::objects::Backoff;
-use crate::registration::{self, Abilities};
-use crate::{Map, Result, pb, required};
+use crate::{Abilities, Map, Result, pb, registration, required};
 
 /// Key of the publish context that restricts the node to read-only access.
 pub(crate) const READ_ONLY: &str = "readOnly";
@@ -72,7 +72,7 @@ impl Controller {
     ) -> Result<pb::ControllerPublishVolumeResponse> {
         let id = required("volume_id", &request.volume_id)?;
         let node = required("node_id", &request.node_id)?;
-        let how = VolumeAccess::of(request.volume_capability.as_ref())?;
+        let how = crate::capability::parse(request.volume_capability.as_ref())?;
         let _turn = self.locks.take(&[id]).await?;
         let volume = self.volume(id).await?;
         let found = self.objects.get::<Node>(node).await?;
@@ -131,7 +131,8 @@ impl Controller {
                 // A node plugin of version 0.1 would leave the marker on a raw block volume.
                 let is_raw = terms.block && super::volumes::overhead_of(volume) == 0;
                 format_marker::record(&self.objects.0, &id, if is_raw { Event::RawAccess } else { Event::Attach })
-                    .await?;
+                    .await
+                    .map_err(to_status)?;
             }
         }
         self.change(&id, |now| tickets::publish(now, volume.uuid(), node, terms, can)).await

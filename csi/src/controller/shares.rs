@@ -9,12 +9,13 @@ use std::time::Duration;
 
 use addax_api::share_manager::{ShareClient, ShareManagerSpec, service_port};
 use addax_api::{Node, Resource, ResourceExt, ShareManager, Volume};
+use addax_host::capability::VolumeAccess;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 use tonic::Status;
 
 use super::{Controller, share_address, tickets};
-use crate::capability::VolumeAccess;
+use crate::error::to_status;
 use crate::objects::{Backoff, Objects};
 use crate::parameters::Context;
 use crate::{Map, Result, registration};
@@ -52,7 +53,7 @@ impl Controller {
         let id = volume.name_any();
         let name = node.name_any();
         let context = Context::parse(context)?;
-        crate::mkfs::check_request(how, &context.mkfs_options)?;
+        addax_host::mkfs::check_request(how, &context.mkfs_options).map_err(to_status)?;
         let attachment = self.attachment(&id).await?;
         let share = self.objects.find::<ShareManager>(&id).await?;
         if let Some(user) = tickets::user(&attachment).filter(|_| !share.as_ref().is_some_and(is_active)) {

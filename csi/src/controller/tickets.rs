@@ -20,8 +20,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tonic::Status;
 
-use crate::registration::Abilities;
-use crate::{Result, names};
+use crate::{Abilities, Result, names};
 
 /// Prefix of the name of a node's ticket.
 const PREFIX: &str = "csi-node-";

@@ -12,6 +12,8 @@
 use addax_api::restore::RestorePhase;
 use addax_api::volume::{CONDITION_EXPANDED, CONDITION_INITIALIZED, CONDITION_SCHEDULED, VolumeSource};
 use addax_api::{ConditionStatus, LABEL_VOLUME, ResourceExt, Snapshot, Volume, condition};
+use addax_host::LUKS_HEADER;
+use addax_host::capability::VolumeAccess;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tonic::Status;
@@ -19,9 +21,9 @@ use tonic::Status;
 use super::capacity::{self, CapacityView};
 use super::snapshots::{self, Purpose, SnapshotRequest};
 use super::{Controller, backups, tickets};
-use crate::capability::VolumeAccess;
+use crate::error::to_status;
 use crate::objects::{Backoff, absent, is_deleting};
-use crate::parameters::{self, Class, Context, LUKS_HEADER};
+use crate::parameters::{self, Class, Context};
 use crate::pb::volume_content_source::{SnapshotSource, Type, VolumeSource as CloneSource};
 use crate::{Map, Result, names, pb, required};
 
@@ -97,7 +99,7 @@ fn uses(capabilities: &[pb::VolumeCapability]) -> Result<Vec<VolumeAccess>> {
     if capabilities.is_empty() {
         return Err(Status::invalid_argument("volume_capabilities is required"));
     }
-    capabilities.iter().map(|one| VolumeAccess::of(Some(one))).collect()
+    capabilities.iter().map(|one| crate::capability::parse(Some(one))).collect()
 }
 
 impl Controller {
@@ -112,7 +114,7 @@ impl Controller {
         let least = uses.iter().map(VolumeAccess::min_size).fold(0, i64::max);
         let class = Class::parse(&request.parameters, &request.mutable_parameters)?;
         let mkfs_options = Context::parse(&Context::part(&request.parameters))?.mkfs_options;
-        uses.iter().try_for_each(|how| crate::mkfs::check_request(how, &mkfs_options))?;
+        uses.iter().try_for_each(|how| addax_host::mkfs::check_request(how, &mkfs_options)).map_err(to_status)?;
         let source = match request.volume_content_source.map(|source| source.r#type) {
             None => None,
             Some(Some(Type::Snapshot(from))) => Some(Source::Snapshot(from.snapshot_id)),

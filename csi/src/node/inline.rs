@@ -7,11 +7,11 @@
 
 use addax_api::name::MAX_VOLUME_NAME;
 use addax_api::{MIB, quantity};
+use addax_host::capability::VolumeAccess;
+use addax_host::steps::Stage;
 use tonic::Status;
 
 use super::Plugin;
-use super::steps::Stage;
-use crate::capability::VolumeAccess;
 use crate::controller::Controller;
 use crate::parameters::{self, KUBERNETES, REPLICAS};
 use crate::{Map, Result, names, pb};

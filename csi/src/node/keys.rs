@@ -9,10 +9,10 @@ use std::time::Duration;
 use addax_api::access::{ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR};
 use addax_api::kubernetes::csi_object_name;
 use addax_credentials::host_keys::KeySource;
+use addax_host::host::{HostKeys, Key};
 use tonic::Status;
 use zeroize::Zeroizing;
 
-use super::host::{HostKeys, Key};
 use crate::Result;
 
 const FILE: &str = "host.keys";

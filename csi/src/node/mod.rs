@@ -1,25 +1,14 @@
 //! The node plugin, which exposes volumes as devices and mounts on one machine.
 //!
-//! `service` validates requests, `steps` and `paths` determine the missing steps, and a [`host::Host`] performs them:
-//! [`linux::Linux`], or a simulation in tests. Devices and mounts belong to the kernel, so they outlive the plugin.
-//! `upkeep` maintains them in the background.
+//! `service` validates requests, and [`addax_host`] performs them. Devices and mounts belong to the kernel, so they outlive
+//! the plugin. `upkeep` maintains them in the background.
 
 mod cluster;
-pub(crate) mod content;
-mod format;
-pub mod host;
 mod inline;
 mod keys;
-pub mod linux;
 mod nfs;
-mod paths;
-mod record;
 mod service;
 mod share;
-mod steps;
-mod teardown;
-#[cfg(test)]
-mod tests;
 mod upkeep;
 
 use std::io;
@@ -27,6 +16,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use addax_credentials::host_keys::KeySource;
+use addax_host::capability::VolumeAccess;
+use addax_host::steps::{Passphrases, Stage, Steps};
+use addax_host::{host, mkfs};
 use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -34,12 +26,13 @@ use tonic::service::Routes;
 
 use self::keys::NodeKeys;
 use self::share::Shares;
-use self::steps::Steps;
+use crate::error::to_status;
 use crate::identity::Identity;
 use crate::locks::Locks;
 use crate::objects::Objects;
+use crate::parameters::Context;
 use crate::pb::node_server::NodeServer;
-use crate::{Abilities, Result, registration, server};
+use crate::{Abilities, Map, Result, registration, server};
 
 /// Options of the node plugin.
 #[derive(Clone, Debug)]
@@ -95,6 +88,14 @@ pub fn run(
     })
 }
 
+/// Parses the parameters of a NodeStageVolume request.
+fn parse_stage(path: PathBuf, how: VolumeAccess, context: &Map, secrets: &Map) -> Result<Stage> {
+    let Context { encrypted, mkfs_options } = Context::parse(context)?;
+    mkfs::check_request(&how, &mkfs_options).map_err(to_status)?;
+    let passphrases = encrypted.then(|| Passphrases::of(secrets)).transpose().map_err(to_status)?;
+    Ok(Stage { path, how, mkfs_options, passphrases })
+}
+
 #[derive(Clone)]
 struct Plugin {
     steps: Arc<Steps>,
@@ -106,15 +107,20 @@ struct Plugin {
 }
 
 impl Plugin {
-    async fn blocking<T: Send + 'static>(&self, work: impl FnOnce(&Steps) -> Result<T> + Send + 'static) -> Result<T> {
+    async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Steps) -> addax_host::Result<T> + Send + 'static,
+    ) -> Result<T> {
         let steps = self.steps.clone();
-        tokio::task::spawn_blocking(move || work(&steps)).await.map_err(|error| Status::internal(error.to_string()))?
+        tokio::task::spawn_blocking(move || work(&steps).map_err(to_status))
+            .await
+            .map_err(|error| Status::internal(error.to_string()))?
     }
 
     async fn with_lock<T: Send + 'static>(
         &self,
         volume: String,
-        work: impl FnOnce(&Steps, &str) -> Result<T> + Send + 'static,
+        work: impl FnOnce(&Steps, &str) -> addax_host::Result<T> + Send + 'static,
     ) -> Result<T> {
         let _turn = self.locks.take(&[&volume]).await?;
         self.blocking(move |steps| work(steps, &volume)).await

@@ -12,16 +12,17 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use addax_api::ShareManager;
+use addax_host::LUKS_HEADER;
+use addax_host::capability::VolumeAccess;
+use addax_host::host::VolumeUsage;
+use addax_host::record::Record;
+use addax_host::steps::{Stage, Steps};
 use tonic::{Code, Status};
 
 use super::Plugin;
-use super::host::{Change, FileChange};
-use super::record::{self, Record};
-use super::steps::{Stage, Steps};
-use crate::capability::VolumeAccess;
 use crate::controller::shares;
+use crate::error::to_status;
 use crate::objects::Backoff;
-use crate::parameters::LUKS_HEADER;
 use crate::pb::volume_health::VolumeHealthEntry;
 use crate::{Map, Result, pb};
 
@@ -30,42 +31,9 @@ const USAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for which a call waits for `fsGroup` to be applied. The work continues afterwards, and a retry waits again.
 const GROUP_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Returns the mount options. Those of the StorageClass override the defaults, but not the server's address.
-fn mount_options(share: &ShareManager, how: &VolumeAccess) -> String {
-    let mut options = vec![share.mount_options()];
-    options.extend(how.flags.iter().cloned());
-    options.extend(how.read_only.then(|| "ro".to_owned()));
-    options.push(format!("addr={}", share.spec.address));
-    options.join(",")
-}
-
 fn usable_size(share: &ShareManager) -> u64 {
     let header = if share.spec.encrypted { LUKS_HEADER } else { 0 };
     share.status.as_ref().map_or(0, |status| status.size.saturating_sub(header).max(0).unsigned_abs())
-}
-
-impl Steps {
-    fn mount_share(&self, volume: &str, desired: &Stage, share: &ShareManager) -> Result<()> {
-        let (old, record) = self.records(volume, desired)?;
-        let path = desired.path.as_path();
-        let device = self.host.mounted(path)?.filter(|found| found.nfs && old == record).and_then(|found| found.device);
-        if self.has_mount(path, device, old.path == path)? {
-            return Ok(());
-        }
-        self.save(volume, &record)?;
-        self.change(Change::File(FileChange::Directory(path)))?;
-        self.change(Change::MountNfs { source: &share.source(), path, options: &mount_options(share, &desired.how) })
-    }
-
-    fn unmount_share(&self, volume: &str, path: &Path, abort: bool) -> Result<()> {
-        if !self.should_unstage(volume, self.load(volume)?.as_ref(), path)? {
-            return Ok(());
-        }
-        if self.host.mounted(path)?.is_some_and(|found| found.nfs) {
-            self.change(if abort { Change::AbortNfs { path } } else { Change::Unmount { path } })?;
-        }
-        self.change_if_writable(FileChange::Remove(&record::file(&self.state, volume)))
-    }
 }
 
 impl Plugin {
@@ -97,7 +65,7 @@ impl Plugin {
         volume: &str,
         operation: &str,
         timeout: Duration,
-        work: impl FnOnce(&Steps, &str) -> Result<T> + Send + 'static,
+        work: impl FnOnce(&Steps, &str) -> addax_host::Result<T> + Send + 'static,
     ) -> Result<T> {
         let subject = format!("the {operation} of volume {volume}");
         let finished = async {
@@ -107,7 +75,7 @@ impl Plugin {
             let (sender, receiver) = tokio::sync::oneshot::channel::<Result<T>>();
             std::thread::Builder::new().name("nfs-client".to_owned()).spawn(move || {
                 // The receiver no longer exists after a timeout.
-                let _ = sender.send(work(&steps, &volume));
+                let _ = sender.send(work(&steps, &volume).map_err(to_status));
                 drop(guard);
             })?;
             receiver.await.map_err(|_| Status::internal(format!("{subject} ended without a result")))?
@@ -182,7 +150,7 @@ impl Plugin {
     }
 
     /// Queries the server for the usage. Fails with `UNAVAILABLE` if it does not respond.
-    pub(super) async fn nfs_usage(&self, volume: &str, path: PathBuf) -> Result<Vec<pb::VolumeUsage>> {
+    pub(super) async fn nfs_usage(&self, volume: &str, path: PathBuf) -> Result<Vec<VolumeUsage>> {
         self.with_timeout(volume, "usage query", USAGE_TIMEOUT, move |steps, volume| steps.usage(volume, &path)).await
     }
 

@@ -3,11 +3,12 @@
 use std::path::PathBuf;
 
 use addax_api::access::Frontend;
+use addax_host::capability::VolumeAccess;
+use addax_host::host::{Unit, VolumeUsage};
+use addax_host::steps::{Problem, Severity};
 use tonic::{Request, Response, Status};
 
-use super::steps::Stage;
 use super::{Plugin, inline};
-use crate::capability::VolumeAccess;
 use crate::controller::publish::{NFS, READ_ONLY};
 use crate::locks::run_to_completion;
 use crate::{Map, Result, RpcResult, names, pb, required};
@@ -24,9 +25,25 @@ fn absolute(field: &str, path: &str) -> Result<PathBuf> {
 }
 
 fn how(capability: Option<&pb::VolumeCapability>, publish_context: &Map, read_only: bool) -> Result<VolumeAccess> {
-    let how = VolumeAccess::of(capability)?;
+    let how = crate::capability::parse(capability)?;
     let nfs = how.nfs || publish_context.contains_key(NFS);
     Ok(VolumeAccess { nfs, read_only: how.read_only || read_only || publish_context.contains_key(READ_ONLY), ..how })
+}
+
+fn usage_entry(VolumeUsage { unit, total, used, available }: VolumeUsage) -> pb::VolumeUsage {
+    let unit = match unit {
+        Unit::Bytes => pb::volume_usage::Unit::Bytes,
+        Unit::Inodes => pb::volume_usage::Unit::Inodes,
+    };
+    pb::VolumeUsage { available, total, used, unit: unit.into() }
+}
+
+fn health_entry(Problem { severity, reason, message }: Problem) -> pb::volume_health::VolumeHealthEntry {
+    let status = match severity {
+        Severity::Degraded => pb::VolumeHealthErrorType::Degraded,
+        Severity::Inaccessible => pb::VolumeHealthErrorType::Inaccessible,
+    };
+    pb::volume_health::VolumeHealthEntry { status: status.into(), reason: reason.into(), message: message.into() }
 }
 
 #[tonic::async_trait]
@@ -72,7 +89,7 @@ impl pb::node_server::Node for Plugin {
             let volume = volume(&request.volume_id)?;
             let path = absolute("staging_target_path", &request.staging_target_path)?;
             let how = how(request.volume_capability.as_ref(), &request.publish_context, false)?;
-            let desired = Stage::new(path, how, &request.volume_context, &request.secrets)?;
+            let desired = super::parse_stage(path, how, &request.volume_context, &request.secrets)?;
             if desired.how.nfs {
                 this.stage_nfs(volume, desired, &request.secrets).await?;
             } else {
@@ -181,7 +198,7 @@ impl pb::node_server::Node for Plugin {
         } else {
             self.blocking(move |steps| steps.usage(&volume, &path)).await?
         };
-        Ok(Response::new(pb::NodeGetVolumeStatsResponse { usage }))
+        Ok(Response::new(pb::NodeGetVolumeStatsResponse { usage: usage.into_iter().map(usage_entry).collect() }))
     }
 
     async fn node_get_volume_health(
@@ -192,7 +209,7 @@ impl pb::node_server::Node for Plugin {
         let volume = volume(&volume_id)?;
         let health_statuses = match self.nfs_record(&volume).await? {
             Some(record) => self.nfs_health(&volume, record).await,
-            None => self.blocking(move |steps| steps.health(&volume)).await?,
+            None => self.blocking(move |steps| steps.health(&volume)).await?.into_iter().map(health_entry).collect(),
         };
         Ok(Response::new(pb::NodeGetVolumeHealthResponse {
             volume_health: Some(pb::VolumeHealth { volume_id, health_statuses }),

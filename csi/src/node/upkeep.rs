@@ -10,14 +10,16 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use addax_api::{ResourceExt, Volume};
+use addax_host::record;
+use addax_host::steps::Steps;
 use futures::StreamExt;
 use kube::runtime::{WatchStreamExt, watcher};
 use tokio::task::{JoinHandle, JoinSet};
 use tonic::Status;
 
-use super::steps::Steps;
-use super::{Plugin, record};
+use super::Plugin;
 use crate::Result;
+use crate::error::to_status;
 use crate::freeze::{self, Step};
 use crate::objects::Backoff;
 
@@ -77,7 +79,7 @@ impl Plugin {
                 let start = |volume: &String| {
                     let volume = volume.clone();
                     tokio::task::spawn_blocking(move || {
-                        logged(&format!("reconnecting volume {volume}"), steps.reconnect(&volume))
+                        logged(&format!("reconnecting volume {volume}"), steps.reconnect(&volume).map_err(to_status))
                     })
                 };
                 mending.entry(volume).or_insert_with_key(start);
@@ -188,7 +190,11 @@ impl Plugin {
     }
 
     /// Runs a step on the volume's local file system, which belongs to the NFS server if the volume is shared.
-    async fn on_file_system<T: Send + 'static>(&self, volume: &str, step: fn(&Steps, &str) -> Result<T>) -> Result<T> {
+    async fn on_file_system<T: Send + 'static>(
+        &self,
+        volume: &str,
+        step: fn(&Steps, &str) -> addax_host::Result<T>,
+    ) -> Result<T> {
         let share = self.shares.steps_of(volume);
         let volume = volume.to_owned();
         self.blocking(move |steps| step(share.as_deref().unwrap_or(steps), &volume)).await
@@ -196,6 +202,6 @@ impl Plugin {
 }
 
 /// Prepares a freeze, so that half of its time remains for the snapshot.
-fn sync(steps: &Steps, volume: &str) -> Result<()> {
+fn sync(steps: &Steps, volume: &str) -> addax_host::Result<()> {
     steps.sync(volume, freeze::LIMIT / 2)
 }

@@ -1,19 +1,19 @@
 //! `addax volume allow-format`, and the other commands' updates of a volume's formatting marker (ADR 90).
 
-pub(super) use addax_csi::format_marker::{Event, before_detach};
+pub(super) use addax_host::format_marker::{Event, before_detach};
 use anyhow::{Result, anyhow};
 use kube::Client;
 
 /// Applies an event to the formatting marker of a volume.
 pub(super) async fn record(client: &Client, name: &str, event: Event<'_>) -> Result<()> {
-    addax_csi::format_marker::record(client, name, event).await.map_err(|status| anyhow!("{}", status.message()))
+    addax_host::format_marker::record(client, name, event).await.map_err(|status| anyhow!("{}", status.message()))
 }
 
 /// Permits the next mount to format a volume, after a confirmation, or withdraws the permission.
 pub(super) async fn allow(client: &Client, name: &str, confirmation: Option<String>, cancel: bool) -> Result<()> {
     let volume = super::existing::<addax_api::Volume>(client, name).await?;
     if cancel {
-        let from = addax_csi::format_marker::of(&volume).filter(|marker| marker.requested);
+        let from = addax_host::format_marker::of(&volume).filter(|marker| marker.requested);
         let event = Event::Replace { from: from.as_ref(), to: None };
         return if from.is_some() { record(client, name, event).await } else { Ok(()) };
     }

@@ -11,7 +11,7 @@ use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 use addax_api::{ResourceExt, Volume, VolumeAttachment};
-use addax_csi::node::linux::plain_mount::find_mount;
+use addax_host::linux::plain_mount::find_mount;
 use addax_standalone::layout::{Cluster, Layout};
 use anyhow::{Result, ensure};
 

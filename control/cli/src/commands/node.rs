@@ -5,7 +5,7 @@ use std::time::Duration;
 use addax_api::node::CONDITION_READY;
 use addax_api::reason::NodeReason;
 use addax_api::{Node, Volume};
-use addax_csi::node::linux::kernel::Features;
+use addax_host::linux::kernel::Features;
 use anyhow::{Result, bail};
 use clap::Subcommand;
 use kube::ResourceExt;

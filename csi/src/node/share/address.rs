@@ -8,11 +8,10 @@ use std::os::fd::AsRawFd;
 use std::path::PathBuf;
 use std::{fs, io};
 
+use addax_host::host::FileChange;
+use addax_host::linux::programs::Program;
 use nix::sys::socket::{self, AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrIn6, sockopt};
 use tokio::runtime::Handle;
-
-use crate::node::host::FileChange;
-use crate::node::linux::programs::Program;
 
 const LIFETIME_SECONDS: &str = "30";
 

@@ -15,10 +15,9 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use addax_api::share_manager::{ShareClient, is_client_address};
+use addax_host::host::FileChange;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-
-use crate::node::host::FileChange;
 
 /// Time limit of a start, a reload and a request.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -21,6 +21,8 @@ use std::time::{Duration, Instant};
 use addax_api::access::Frontend;
 use addax_api::node::CONDITION_READY;
 use addax_api::{Node, ResourceExt, ShareManager, condition};
+use addax_host::record;
+use addax_host::steps::{Passphrases, Steps};
 use futures::StreamExt;
 use kube::runtime::{WatchStreamExt, reflector, watcher};
 use serde_json::json;
@@ -30,8 +32,7 @@ use zeroize::Zeroizing;
 
 use self::plan::{Local, Phase, Step};
 use self::server::Server;
-use super::record;
-use super::steps::{Passphrases, Steps};
+use crate::error::to_status;
 use crate::locks::Locks;
 use crate::objects::Objects;
 use crate::{Map, Result};
@@ -120,7 +121,7 @@ impl Shares {
 
     /// Keeps the passphrases of a NodeStageVolume request, so that this node can serve the encrypted volume.
     pub fn store_passphrases(&self, volume: &str, secrets: &Map) -> Result<()> {
-        Passphrases::of(secrets)?;
+        Passphrases::of(secrets).map_err(to_status)?;
         let Some(context) = &self.0 else { return Ok(()) };
         let text = Zeroizing::new(serde_json::to_string(secrets).map_err(io::Error::from)?);
         addax_credentials::client::replace(&context.steps.state, &context.passphrase_file(volume), &text)

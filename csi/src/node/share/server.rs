@@ -25,6 +25,10 @@ use std::time::{Duration, Instant};
 use addax_api::access::Frontend;
 use addax_api::share_manager::{SERVICE_PORTS, ShareClient};
 use addax_api::{ShareManager, ShareManagerSpec, Volume, VolumeAttachment};
+use addax_host::capability::{FileSystem, VolumeAccess};
+use addax_host::format_marker::{self, Event};
+use addax_host::record;
+use addax_host::steps::{Passphrases, Stage};
 use nix::libc::{O_EXCL, O_TMPFILE};
 use serde_json::json;
 use tokio::runtime::Handle;
@@ -36,11 +40,8 @@ use super::address::FloatingAddress;
 use super::ganesha::{Export, Ganesha};
 use super::plan::{self, Phase, Report};
 use super::recovery::Records;
-use crate::capability::{FileSystem, VolumeAccess};
 use crate::controller::tickets::{self, PublishMode};
-use crate::format_marker::{self, Event};
-use crate::node::record;
-use crate::node::steps::{Passphrases, Stage};
+use crate::error::to_status;
 use crate::objects::Backoff;
 use crate::{Map, Result};
 
@@ -105,7 +106,7 @@ impl Server {
     /// Returns the current phase. A server that has missed its deadline is stopped and reported as failed.
     pub fn phase(&self) -> Phase {
         let mut state = lock(&self.state);
-        if matches!(state.phase, Phase::Starting) && crate::node::linux::is_long_command_running() {
+        if matches!(state.phase, Phase::Starting) && addax_host::linux::is_long_command_running() {
             state.deadline = state.deadline.max(Instant::now() + STALL_TIMEOUT);
         }
         if state.deadline < Instant::now() && !matches!(state.phase, Phase::Stopped | Phase::Failed(_)) {
@@ -189,8 +190,8 @@ impl Worker {
         let stage = self.stage_request(spec)?;
         self.clean_up()?;
         self.runtime.block_on(self.attach())?;
-        let mut size = self.context.steps.access(&self.volume)?.size.cast_signed();
-        self.context.steps.stage(&self.volume, &stage)?;
+        let mut size = self.context.steps.access(&self.volume).map_err(to_status)?.size.cast_signed();
+        self.context.steps.stage(&self.volume, &stage).map_err(to_status)?;
         let mut records = Records::load(&self.root(), self.recovery()).map_err(recovery_error)?;
         let mut failed_at = None::<Instant>;
         loop {
@@ -291,7 +292,7 @@ impl Worker {
             async { tokio::time::timeout(CHECK_INTERVAL, self.context.objects.get::<Volume>(&self.volume)).await };
         let config = self.runtime.block_on(request).ok().and_then(|found| found.ok()?.status?.config);
         if let Some(config) = config.filter(|config| config.size > *size) {
-            self.context.steps.expand(&self.volume, &self.root(), 0)?;
+            self.context.steps.expand(&self.volume, &self.root(), 0).map_err(to_status)?;
             *size = config.size;
         }
         Ok(())
@@ -304,14 +305,14 @@ impl Worker {
         let options = Some(spec.mkfs_options.join(" ")).filter(|options| !options.is_empty());
         let context =
             options.map(|options| (crate::parameters::MKFS_OPTIONS.to_owned(), options)).into_iter().collect();
-        let mut stage = Stage::new(self.root(), how, &context, &Map::new())?;
+        let mut stage = crate::node::parse_stage(self.root(), how, &context, &Map::new())?;
         if spec.encrypted {
             let file = self.context.passphrase_file(&self.volume);
             let secrets =
                 fs::read(&file).ok().and_then(|text| serde_json::from_slice::<Map>(&Zeroizing::new(text)).ok());
             let invalid =
                 || Status::failed_precondition(format!("{} is missing or is not a JSON object", file.display()));
-            stage.passphrases = Some(Passphrases::of(&secrets.ok_or_else(invalid)?)?);
+            stage.passphrases = Some(Passphrases::of(&secrets.ok_or_else(invalid)?).map_err(to_status)?);
         }
         Ok(stage)
     }
@@ -329,7 +330,9 @@ impl Worker {
             objects.patch::<Volume>(name, json!({"spec": {"frontend": steps.can.frontend}})).await?;
         }
         let is_held = objects.find::<VolumeAttachment>(name).await?.as_ref().is_some_and(tickets::is_held_by_driver);
-        format_marker::record(&objects.0, name, if is_held { Event::Held } else { Event::Attach }).await?;
+        format_marker::record(&objects.0, name, if is_held { Event::Held } else { Event::Attach })
+            .await
+            .map_err(to_status)?;
         self.update_tickets(Some(&volume)).await?;
         let timeout = Backoff::new();
         loop {
@@ -395,8 +398,8 @@ impl Worker {
             // The lock lets a freeze finish. A client on this node may hold it while it waits for a server, so the
             // cleanup continues after a timeout.
             let _guard = self.runtime.block_on(self.context.locks.take(&[&self.volume]));
-            steps.thaw(&self.volume)?;
-            steps.unstage(&self.volume, &self.root())?;
+            steps.thaw(&self.volume).map_err(to_status)?;
+            steps.unstage(&self.volume, &self.root()).map_err(to_status)?;
         }
         if steps.host.mounted(&self.recovery())?.is_none() {
             match fs::remove_dir_all(self.recovery()) {

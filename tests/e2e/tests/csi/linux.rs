@@ -230,7 +230,7 @@ fn each_file_system_is_frozen_restored_cloned_and_grown() {
 fn encryption_hides_data_from_all_disks_refuses_a_wrong_key_and_takes_a_new_one() {
     let of = Orchestrator::start();
     let linux = Linux::boot(&of);
-    let node = linux.plugin(1, "ADDAX_LOG=info,addax_csi=debug", "");
+    let node = linux.plugin(1, "ADDAX_LOG=info,addax_csi=debug,addax_host=debug", "");
     let plain = of.create("plain", 32, "", &[]);
     let mut secret = of.create("secret", 32, "", ENCRYPTED);
     let [first, second] = ["the-first-passphrase", "the-second-passphrase"];
@@ -378,7 +378,7 @@ fn without_nvme_tcp_ublk_is_chosen_and_without_that_nbd() {
         linux.run(modules);
         linux.start(
             "node",
-            "ADDAX_LOG=info,addax_csi=debug",
+            "ADDAX_LOG=info,addax_csi=debug,addax_host=debug",
             &format!("node --node-id node-1 --state-dir /c/csi --max-volumes {}", sanity::MAX_VOLUMES),
         );
         let script =

@@ -6,8 +6,9 @@ use std::sync::Arc;
 
 use addax_api::access::Frontend;
 use addax_api::nqn::{csi_host_nqn, volume_nqn};
-use addax_csi::testing::host::Machine;
-use addax_csi::{Abilities, node};
+use addax_csi::node;
+use addax_host::Abilities;
+use addax_host::testing::Machine;
 use addax_proto::csi_v1 as pb;
 use e2e::objects::Objects;
 use kube::config::{KubeConfigOptions, Kubeconfig};

@@ -7,8 +7,8 @@
 
 use std::collections::BTreeMap;
 
-use addax_csi::node::host::Device;
-use addax_csi::node::linux::plain_mount::MountState;
+use addax_host::host::Device;
+use addax_host::linux::plain_mount::MountState;
 use anyhow::{Result, ensure};
 use tokio::time::sleep;
 

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use addax_api::VolumeAttachmentSpec;
-use addax_csi::node::linux::plain_host::PlainHost;
-use addax_csi::node::linux::plain_mount::{MountState, find_mount};
+use addax_host::linux::plain_host::PlainHost;
+use addax_host::linux::plain_mount::{MountState, find_mount};
 use anyhow::Result;
 use serde::Serialize;
 

@@ -31,9 +31,9 @@ use std::time::Duration;
 
 use addax_api::name::{engine_name, validate_volume_name};
 use addax_api::{Engine, EngineStatus, InstanceState, Volume};
-use addax_csi::node::host::{Device, FileSystem};
-use addax_csi::node::linux::plain_host::PlainHost;
-use addax_csi::node::linux::plain_mount::{MountSpec, MountState};
+use addax_host::host::{Device, FileSystem};
+use addax_host::linux::plain_host::PlainHost;
+use addax_host::linux::plain_mount::{MountSpec, MountState};
 use addax_standalone::access::client::name_in;
 use addax_standalone::layout::write_durable;
 use anyhow::{Context, Result, bail, ensure};
@@ -293,7 +293,7 @@ impl Mount {
         let late = || format!("the device of volume {} does not respond; see the kernel log", self.name);
         loop {
             match timeout(STEP_TIMEOUT, &mut task).await {
-                Err(_) if addax_csi::node::linux::is_long_command_running() => {}
+                Err(_) if addax_host::linux::is_long_command_running() => {}
                 result => return Ok(result.with_context(late)???),
             }
         }

@@ -19,8 +19,8 @@ use std::time::Duration;
 
 use addax_api::name::{MAX_VOLUME_NAME, validate_volume_name};
 use addax_api::{Volume, VolumeSpec};
-use addax_csi::node::host::FileSystem;
-use addax_csi::node::linux::plain_mount::{MountSpec, MountState};
+use addax_host::host::FileSystem;
+use addax_host::linux::plain_mount::{MountSpec, MountState};
 use addax_standalone::layout::Layout;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use axum::Router;

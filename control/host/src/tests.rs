@@ -10,16 +10,15 @@ use addax_api::access::Transport;
 use addax_api::contents::ContentsVersion;
 use addax_api::nqn::volume_nqn;
 use addax_api::volume::Endpoint;
-use tonic::Code;
 
-use super::cluster::{Access, Cluster};
-use super::content::Format;
-use super::host::{Change, FileSystem, HostKeys, Key};
-use super::steps::{Stage, Steps};
 use crate::capability::VolumeAccess;
+use crate::cluster::{Access, Cluster};
+use crate::content::Format;
 use crate::format_marker::FormatMarker;
-use crate::testing::host::{Disk, Layer, Machine};
-use crate::{Abilities, Map, Result};
+use crate::host::{Change, FileSystem, HostKeys, Key};
+use crate::steps::{Passphrases, Stage, Steps};
+use crate::testing::{Disk, Layer, Machine};
+use crate::{Abilities, ErrorKind, Map, Result};
 
 mod teardown;
 
@@ -104,16 +103,14 @@ impl Scene {
         let can = Abilities { multipath: true, keys: true, ..Abilities::default() };
         let steps = Steps { host: machine.clone(), cluster: cluster.clone(), can, state: directory.path().into() };
         let how = VolumeAccess { block, group: (!block).then_some(7), ..VolumeAccess::default() };
-        let context = map(&[("encrypted", &encrypted.to_string())]);
-        let desired =
-            Stage::new(directory.path().join("staging"), how, &context, &map(&[("passphrase", "old")])).unwrap();
+        let passphrases = encrypted.then(|| Passphrases::of(&map(&[("passphrase", "old")])).unwrap());
+        let desired = Stage { path: directory.path().join("staging"), how, mkfs_options: Vec::new(), passphrases };
         Self { machine, cluster, steps, desired, target: directory.path().join("target"), _directory: directory }
     }
 
     fn stage_with(&self, secrets: &[(&str, &str)]) -> Result<()> {
-        let context = map(&[("encrypted", &self.desired.passphrases.is_some().to_string())]);
-        self.steps
-            .stage("v", &Stage::new(self.desired.path.clone(), self.desired.how.clone(), &context, &map(secrets))?)
+        let passphrases = self.desired.passphrases.as_ref().map(|_| Passphrases::of(&map(secrets))).transpose()?;
+        self.steps.stage("v", &Stage { passphrases, ..self.desired.clone() })
     }
 
     fn call(&self, call: Call) -> Result<()> {
@@ -231,7 +228,7 @@ fn a_device_with_data_is_never_formatted() {
             *disk = Disk { outer, inner, used: true, passphrases: vec![Key::new("old")], ..Disk::default() }
         });
         let refusal = scene.call(Call::Stage).unwrap_err();
-        assert!(refusal.code() == Code::FailedPrecondition && refusal.message().contains(said), "{refusal:?}");
+        assert!(refusal.kind() == ErrorKind::FailedPrecondition && refusal.message().contains(said), "{refusal:?}");
     }
 }
 
@@ -266,27 +263,27 @@ fn a_wrong_passphrase_opens_nothing() {
     let scene = Scene::new(false, true);
     scene.calls(&[Call::Stage, Call::Unstage]);
     assert_eq!(
-        scene.stage_with(&[("passphrase", "a"), ("previousPassphrase", "b")]).unwrap_err().code(),
-        Code::PermissionDenied
+        scene.stage_with(&[("passphrase", "a"), ("previousPassphrase", "b")]).unwrap_err().kind(),
+        ErrorKind::PermissionDenied
     );
-    assert_eq!(scene.stage_with(&[]).unwrap_err().code(), Code::InvalidArgument);
+    assert_eq!(scene.stage_with(&[]).unwrap_err().kind(), ErrorKind::InvalidArgument);
     assert!(scene.machine.state().mounts.is_empty());
 }
 
 #[test]
 fn a_volume_is_staged_once_and_stays_while_it_is_published() {
     let scene = Scene::new(false, false);
-    assert_eq!(scene.call(Call::Publish).unwrap_err().code(), Code::FailedPrecondition);
+    assert_eq!(scene.call(Call::Publish).unwrap_err().kind(), ErrorKind::FailedPrecondition);
     scene.calls(&[Call::Stage, Call::Publish]);
     let elsewhere = Stage { path: scene.target.with_extension("2"), ..scene.desired.clone() };
-    assert_eq!(scene.steps.stage("v", &elsewhere).unwrap_err().code(), Code::FailedPrecondition);
+    assert_eq!(scene.steps.stage("v", &elsewhere).unwrap_err().kind(), ErrorKind::FailedPrecondition);
     let otherwise = Stage { how: VolumeAccess { read_only: true, ..VolumeAccess::default() }, ..scene.desired.clone() };
-    assert_eq!(scene.steps.stage("v", &otherwise).unwrap_err().code(), Code::AlreadyExists);
+    assert_eq!(scene.steps.stage("v", &otherwise).unwrap_err().kind(), ErrorKind::AlreadyExists);
     assert_eq!(
-        scene.steps.publish("v", &scene.desired.path, &scene.target, &scene.desired.how).unwrap_err().code(),
-        Code::AlreadyExists
+        scene.steps.publish("v", &scene.desired.path, &scene.target, &scene.desired.how).unwrap_err().kind(),
+        ErrorKind::AlreadyExists
     );
-    assert_eq!(scene.call(Call::Unstage).unwrap_err().code(), Code::FailedPrecondition);
+    assert_eq!(scene.call(Call::Unstage).unwrap_err().kind(), ErrorKind::FailedPrecondition);
     scene.steps.unstage("v", &elsewhere.path).unwrap();
     scene.steps.tidy("v").unwrap();
     assert_eq!(scene.machine.state().mounts.len(), 2);
@@ -400,7 +397,7 @@ fn a_forged_endpoint_is_refused_before_any_change() {
     for forge in forgeries {
         let scene = Scene::new(false, false);
         forge(scene.cluster.1.lock().unwrap().endpoint.as_mut().unwrap());
-        assert_eq!(scene.call(Call::Stage).unwrap_err().code(), Code::FailedPrecondition);
+        assert_eq!(scene.call(Call::Stage).unwrap_err().kind(), ErrorKind::FailedPrecondition);
         assert!(scene.machine.changes().is_empty());
     }
 }
@@ -409,7 +406,7 @@ fn a_forged_endpoint_is_refused_before_any_change() {
 fn a_mapping_with_a_null_cipher_is_closed_unused() {
     let scene = Scene::new(false, true);
     scene.machine.state().null_cipher = true;
-    assert_eq!(scene.call(Call::Stage).unwrap_err().code(), Code::FailedPrecondition);
+    assert_eq!(scene.call(Call::Stage).unwrap_err().kind(), ErrorKind::FailedPrecondition);
     assert!(scene.machine.changes().ends_with(&["Open".into(), "Close".into()]));
 }
 
@@ -431,8 +428,8 @@ fn a_block_volume_is_staged_as_ciphertext_only_if_the_workload_has_encrypted_it(
         let scene = Scene::new(true, false);
         scene.disk(|disk| disk.outer = Layer::Made(Format::Luks, OTHER.to_owned(), true));
         scene.cluster.1.lock().unwrap().is_encrypted = is_encrypted;
-        let refusal = scene.call(Call::Stage).err().map(|status| status.code());
-        assert_eq!(refusal, (is_encrypted != Some(false)).then_some(Code::FailedPrecondition));
+        let refusal = scene.call(Call::Stage).err().map(|status| status.kind());
+        assert_eq!(refusal, (is_encrypted != Some(false)).then_some(ErrorKind::FailedPrecondition));
     }
 }
 
@@ -461,7 +458,7 @@ fn rule_1_staging_ends_a_denial_once_no_pod_uses_the_old_device() {
 
         scene.cluster.1.lock().unwrap().is_denied = true;
         scene.machine.state().connections[0].serves = false;
-        assert_eq!(scene.call(Call::Stage).unwrap_err().code(), Code::FailedPrecondition);
+        assert_eq!(scene.call(Call::Stage).unwrap_err().kind(), ErrorKind::FailedPrecondition);
         scene.calls(&[Call::Unpublish, Call::Stage]);
         scene.check(Call::Stage);
         let access = scene.cluster.1.lock().unwrap();

@@ -11,7 +11,6 @@ use addax_api::access::Transport;
 use zeroize::Zeroizing;
 
 pub use crate::capability::FileSystem;
-use crate::pb::VolumeUsage;
 
 /// A key or a passphrase. Its `Debug` output is redacted.
 #[derive(Clone, PartialEq, Eq)]
@@ -92,6 +91,22 @@ pub struct Mounted {
     pub read_only: bool,
     /// Whether this is an NFS mount. Its device number is that of the kernel's anonymous device.
     pub nfs: bool,
+}
+
+/// The unit of a [`VolumeUsage`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Unit {
+    Bytes,
+    Inodes,
+}
+
+/// The usage of a file system or a device.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct VolumeUsage {
+    pub unit: Unit,
+    pub total: i64,
+    pub used: i64,
+    pub available: i64,
 }
 
 /// An idempotent change to a file or directory.

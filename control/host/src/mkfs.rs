@@ -5,8 +5,7 @@
 //!
 //! *Invariant.* Every accepted option has exactly one value, and no value can name a file.
 
-use tonic::Status;
-
+use crate::Error;
 use crate::capability::{FileSystem, VolumeAccess};
 
 /// The allowed options of a file system. An option with suboptions lists the allowed ones.
@@ -61,10 +60,10 @@ fn allowed(file_system: FileSystem) -> &'static [(&'static str, &'static str)] {
 /// Checks `options` for the file system of a request. A block volume is never formatted.
 ///
 /// # Errors
-/// `INVALID_ARGUMENT`, which names the first argument that is not allowed and lists the alternatives.
-pub(crate) fn check_request(how: &VolumeAccess, options: &[String]) -> Result<(), Status> {
+/// The error names the first argument that is not allowed and lists the alternatives.
+pub fn check_request(how: &VolumeAccess, options: &[String]) -> Result<(), Error> {
     let checked = if how.block { Ok(()) } else { check(how.file_system.unwrap_or_default(), options) };
-    checked.map_err(|error| Status::invalid_argument(format!("mkfsOptions: {error}")))
+    checked.map_err(|error| Error::invalid_argument(format!("mkfsOptions: {error}")))
 }
 
 fn check(file_system: FileSystem, options: &[String]) -> Result<(), String> {

@@ -12,7 +12,7 @@ use nix::sys::memfd::{MFdFlags, memfd_create};
 use tokio::process::Command;
 use tokio::runtime::Handle;
 
-use crate::node::host::Key;
+use crate::host::Key;
 
 /// Time for which a command may read and write nothing. The CSI caller times out much earlier and retries.
 const DEADLINE: Duration = Duration::from_secs(3600);

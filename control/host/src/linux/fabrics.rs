@@ -16,7 +16,7 @@ use zeroize::Zeroizing;
 
 use super::kernel::{self, NoAuthentication};
 use super::{attribute, entries};
-use crate::node::host::{Connection, FileChange, HostKeys, Key, TransportId};
+use crate::host::{Connection, FileChange, HostKeys, Key, TransportId};
 
 const DEVICE: &str = "/dev/nvme-fabrics";
 const CONTROLLERS: &str = "/sys/class/nvme";

@@ -16,20 +16,16 @@ use std::time::{Duration, Instant};
 
 use addax_api::nqn::volume_nqn;
 use addax_api::volume::LABEL_ENCRYPTED;
-use tonic::Status;
 
-use super::cluster::Cluster;
-use super::content::{BLANK_HEAD, BLANK_TAIL, Content, Format, SIGNATURES};
-use super::format::{Decision, decide};
-use super::host::{Change, Device, FileChange, FileSystem, Host, Key, Mounted};
-use super::record::{self, Record};
+use self::Severity::{Degraded, Inaccessible};
 use crate::capability::VolumeAccess;
+use crate::cluster::Cluster;
+use crate::content::{BLANK_HEAD, BLANK_TAIL, Content, Format, SIGNATURES};
+use crate::format::{Decision, decide};
 use crate::format_marker::FormatMarker;
-use crate::parameters::{Context, LUKS_HEADER};
-use crate::pb::VolumeHealthErrorType::{Degraded, Inaccessible};
-use crate::pb::volume_health::VolumeHealthEntry;
-use crate::pb::volume_usage::Unit;
-use crate::{Abilities, Map, Result, pb};
+use crate::host::{Change, Device, FileChange, FileSystem, Host, Key, Mounted, Unit, VolumeUsage};
+use crate::record::{self, Record};
+use crate::{Abilities, Error, ErrorKind, LUKS_HEADER, Map, Result};
 
 /// Secret entry with the passphrase of an encrypted volume.
 const PASSPHRASE: &str = "passphrase";
@@ -48,7 +44,7 @@ impl Passphrases {
         let entry = |name: &str| secrets.get(name).filter(|text| !text.is_empty()).map(|text| Key::new(text));
         let current = entry(PASSPHRASE).ok_or_else(|| {
             let hint = "set csi.storage.k8s.io/node-stage-secret-name in the StorageClass to a Secret with this key";
-            Status::invalid_argument(format!("an encrypted volume needs the secret {PASSPHRASE}: {hint}"))
+            Error::invalid_argument(format!("an encrypted volume needs the secret {PASSPHRASE}: {hint}"))
         })?;
         Ok(Self { previous: entry(PREVIOUS).filter(|previous| *previous != current), current })
     }
@@ -64,12 +60,19 @@ pub struct Stage {
     pub passphrases: Option<Passphrases>,
 }
 
-impl Stage {
-    pub fn new(path: PathBuf, how: VolumeAccess, context: &Map, secrets: &Map) -> Result<Self> {
-        let Context { encrypted, mkfs_options } = Context::parse(context)?;
-        crate::mkfs::check_request(&how, &mkfs_options)?;
-        Ok(Self { path, how, mkfs_options, passphrases: encrypted.then(|| Passphrases::of(secrets)).transpose()? })
-    }
+/// A problem with a staged volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Problem {
+    pub severity: Severity,
+    pub reason: &'static str,
+    pub message: &'static str,
+}
+
+/// How much a [`Problem`] affects the workload.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Severity {
+    Degraded,
+    Inaccessible,
 }
 
 pub struct Steps {
@@ -81,7 +84,7 @@ pub struct Steps {
 }
 
 /// State of a staging operation in progress.
-pub(super) struct Staging<'a> {
+pub(crate) struct Staging<'a> {
     pub volume: &'a str,
     pub desired: &'a Stage,
     pub raw: Device,
@@ -89,7 +92,7 @@ pub(super) struct Staging<'a> {
     pub formatting: Option<FormatMarker>,
 }
 
-pub(super) fn mapping_name(volume: &str) -> String {
+pub(crate) fn mapping_name(volume: &str) -> String {
     format!("addax-{volume}")
 }
 
@@ -99,19 +102,9 @@ fn mount_options(how: &VolumeAccess, file_system: FileSystem) -> Vec<String> {
     how.flags.iter().cloned().chain(own.into_iter().flatten().map(str::to_owned)).collect()
 }
 
-/// Maps an I/O error to a gRPC status. A refused connection is transient and can be retried.
-pub(super) fn failed(error: std::io::Error) -> Status {
-    match error.kind() {
-        std::io::ErrorKind::ConnectionRefused => Status::unavailable(error.to_string()),
-        std::io::ErrorKind::PermissionDenied => Status::permission_denied(error.to_string()),
-        std::io::ErrorKind::TimedOut => Status::deadline_exceeded(error.to_string()),
-        _ => Status::internal(error.to_string()),
-    }
-}
-
 /// A fault-injection point. With `ADDAX_CSI_DEATHS=FILE`, a debug build kills itself after each step that the file does
 /// not list yet, and adds the step to the file. Release builds only log the step.
-pub(super) fn done(step: &dyn std::fmt::Debug) {
+pub(crate) fn done(step: &dyn std::fmt::Debug) {
     tracing::debug!("{step:?}");
     if cfg!(debug_assertions)
         && let Some(file) = std::env::var_os("ADDAX_CSI_DEATHS")
@@ -125,13 +118,13 @@ pub(super) fn done(step: &dyn std::fmt::Debug) {
 }
 
 impl Steps {
-    pub(super) fn change(&self, change: Change<'_>) -> Result<()> {
-        self.host.apply(change).map_err(failed)?;
+    pub(crate) fn change(&self, change: Change<'_>) -> Result<()> {
+        self.host.apply(change)?;
         done(&change);
         Ok(())
     }
 
-    pub(super) fn mark(&self, staging: &mut Staging<'_>, marker: Option<FormatMarker>) -> Result<()> {
+    pub(crate) fn mark(&self, staging: &mut Staging<'_>, marker: Option<FormatMarker>) -> Result<()> {
         if staging.formatting != marker {
             self.cluster.mark(staging.volume, staging.formatting.as_ref(), marker.as_ref())?;
             done(&format_args!("Mark {{ from: {:?}, to: {marker:?} }}", staging.formatting));
@@ -140,11 +133,11 @@ impl Steps {
         Ok(())
     }
 
-    pub(super) fn load(&self, volume: &str) -> Result<Option<Record>> {
+    pub fn load(&self, volume: &str) -> Result<Option<Record>> {
         Ok(record::load(&self.state, volume)?)
     }
 
-    pub(super) fn save(&self, volume: &str, record: &Record) -> Result<()> {
+    pub(crate) fn save(&self, volume: &str, record: &Record) -> Result<()> {
         if self.load(volume)?.as_ref() == Some(record) {
             return Ok(());
         }
@@ -153,7 +146,7 @@ impl Steps {
     }
 
     /// Returns the record's target paths that are mounted, and whether each is read-only.
-    pub(super) fn published<'a>(&self, record: &'a Record) -> Result<Vec<(&'a Path, bool)>> {
+    pub(crate) fn published<'a>(&self, record: &'a Record) -> Result<Vec<(&'a Path, bool)>> {
         let mut all = Vec::new();
         for (path, read_only) in &record.targets {
             all.extend(self.host.mounted(path)?.map(|_| (path.as_path(), *read_only)));
@@ -162,12 +155,12 @@ impl Steps {
     }
 
     /// Whether `device` is mounted at `path`. If the path `is_ours`, a stale mount of an earlier device is removed.
-    pub(super) fn has_mount(&self, path: &Path, device: Option<u64>, is_ours: bool) -> Result<bool> {
+    pub(crate) fn has_mount(&self, path: &Path, device: Option<u64>, is_ours: bool) -> Result<bool> {
         match self.host.mounted(path)? {
             None => Ok(false),
             Some(found) if device.is_some() && found.device == device => Ok(true),
             Some(_) if is_ours => self.change(Change::Unmount { path }).map(|()| false),
-            Some(_) => Err(Status::failed_precondition(format!(
+            Some(_) => Err(Error::failed_precondition(format!(
                 "another device or file system is mounted at {}",
                 path.display()
             ))),
@@ -175,7 +168,7 @@ impl Steps {
     }
 
     /// Returns the volume's current record and the desired one. Fails if the volume is staged differently.
-    pub(super) fn records(&self, volume: &str, desired: &Stage) -> Result<(Record, Record)> {
+    pub(crate) fn records(&self, volume: &str, desired: &Stage) -> Result<(Record, Record)> {
         let how = VolumeAccess { group: None, ..desired.how.clone() };
         let old = self.load(volume)?.unwrap_or_default();
         let record = Record { path: desired.path.clone(), how, ..old.clone() };
@@ -186,9 +179,9 @@ impl Steps {
                 serde_json::json!(old.how)
             );
             return Err(if old.path == record.path {
-                Status::already_exists(said)
+                Error::already_exists(said)
             } else {
-                Status::failed_precondition(said)
+                Error::failed_precondition(said)
             });
         }
         Ok((old, record))
@@ -257,7 +250,7 @@ impl Steps {
     /// Fails if the device has a LUKS header, which a workload that expects the decrypted data would overwrite.
     fn refuse_ciphertext(&self, volume: &str, device: &Device) -> Result<()> {
         match Content::signed(&self.host.read(&device.path, 0, SIGNATURES)?) {
-            Some(Content::Known(Format::Luks, _)) => Err(Status::failed_precondition(format!(
+            Some(Content::Known(Format::Luks, _)) => Err(Error::failed_precondition(format!(
                 "volume {volume} has a LUKS header, so its PersistentVolume needs the attribute encrypted: \"true\" and a \
                  nodeStageSecretRef; if the workload decrypts the volume itself, run `kubectl -n {} label --overwrite \
                  volumes.addax.io {volume} {LABEL_ENCRYPTED}=false`",
@@ -280,7 +273,7 @@ impl Steps {
 
     /// Formats a connected device if it is blank, and checks and mounts it, for a host without Kubernetes. `formatting` is the
     /// marker of the Volume.
-    pub(super) fn mount_plain(
+    pub(crate) fn mount_plain(
         &self,
         volume: &str,
         desired: &Stage,
@@ -288,7 +281,7 @@ impl Steps {
         formatting: Option<FormatMarker>,
     ) -> Result<()> {
         let found = self.content(&raw, &raw, 0)?;
-        let refused = |why: String| Err(Status::failed_precondition(format!("volume {volume} {why}")));
+        let refused = |why: String| Err(Error::failed_precondition(format!("volume {volume} {why}")));
         let mut staging = Staging { volume, desired, raw: raw.clone(), formatting };
         if let Decision::Keep(format) = decide(&found, staging.formatting.as_ref()) {
             self.mark(&mut staging, None)?;
@@ -311,7 +304,7 @@ impl Steps {
 
     /// Detects the contents of a device. The check for zeroes reads the raw device from `offset`, because decrypted
     /// zeroes look like random data.
-    pub(super) fn content(&self, device: &Device, raw: &Device, offset: u64) -> Result<Content> {
+    pub(crate) fn content(&self, device: &Device, raw: &Device, offset: u64) -> Result<Content> {
         let start = self.host.read(&device.path, 0, SIGNATURES)?;
         if let Some(known) = Content::signed(&start) {
             return Ok(known);
@@ -342,12 +335,12 @@ impl Steps {
         let holds = self.format(staging, &raw, Format::Luks, encrypt)?;
         if holds != Format::Luks {
             let holds = holds.name();
-            return Err(Status::failed_precondition(format!(
+            return Err(Error::failed_precondition(format!(
                 "volume {volume} holds {holds} without encryption; it was left unchanged"
             )));
         }
         let refused = |why: String| {
-            Status::failed_precondition(format!(
+            Error::failed_precondition(format!(
                 "the encryption of volume {volume} is unsafe: {why}; its LUKS header may have been tampered with, so restore \
                  the volume from a trusted copy"
             ))
@@ -371,12 +364,12 @@ impl Steps {
         }
         if self.host.mapping(name)?.is_none() {
             let read_only = how.read_only && (how.block || how.shared);
-            self.change(Change::Open { device, name, key, read_only }).map_err(|status| match status.code() {
-                tonic::Code::PermissionDenied => Status::permission_denied(format!(
+            self.change(Change::Open { device, name, key, read_only }).map_err(|error| match error.kind() {
+                ErrorKind::PermissionDenied => Error::permission_denied(format!(
                     "the {PASSPHRASE} does not open volume {volume}; if it was changed, set {PREVIOUS} to \
                      the old one"
                 )),
-                _ => status,
+                _ => error,
             })?;
         }
         if let Some(why) = self.host.mapping_weakness(name)? {
@@ -386,7 +379,7 @@ impl Steps {
             return Err(refused(why));
         }
         self.resized_mapping(volume, &raw)?
-            .ok_or_else(|| Status::internal(format!("the dm-crypt mapping {name} has disappeared")))
+            .ok_or_else(|| Error::internal(format!("the dm-crypt mapping {name} has disappeared")))
     }
 
     /// Returns the volume's mapping, after expanding it to the size of its device.
@@ -410,7 +403,7 @@ impl Steps {
                 let hint = if has == Format::Luks { "encrypted: \"true\"" } else { "that fsType" };
                 let has = has.name();
                 let wanted = new.name();
-                return Err(Status::failed_precondition(format!(
+                return Err(Error::failed_precondition(format!(
                     "volume {volume} holds {has}, not {wanted}: it needs {hint}"
                 )));
             }
@@ -419,7 +412,7 @@ impl Steps {
         self.check_and_mount(device, path, file_system, how)
     }
 
-    pub(super) fn check_and_mount(
+    pub(crate) fn check_and_mount(
         &self,
         device: &Path,
         path: &Path,
@@ -432,7 +425,7 @@ impl Steps {
         }
         match self.change(Change::Mount { device, path, file_system, options: &mount_options(how, file_system) }) {
             // The device of multiple readers is write-protected, so the kernel rejects a journal that needs recovery.
-            Err(error) if how.read_only && how.shared => Err(Status::failed_precondition(format!(
+            Err(error) if how.read_only && how.shared => Err(Error::failed_precondition(format!(
                 "cannot mount the volume as ReadOnlyMany: {}; if it was not unmounted cleanly, as in a snapshot of a \
                  mounted volume, mount it once as ReadWriteOnce to recover its journal",
                 error.message()
@@ -449,19 +442,19 @@ impl Steps {
         }
     }
 
-    pub(super) fn give_to_group(&self, path: &Path, how: &VolumeAccess) -> Result<()> {
+    pub fn give_to_group(&self, path: &Path, how: &VolumeAccess) -> Result<()> {
         how.group.filter(|_| !how.read_only).map_or(Ok(()), |group| self.change(Change::GiveToGroup { path, group }))
     }
 
     /// Returns false if the volume is staged at another path. Fails if it is still published.
-    pub(super) fn should_unstage(&self, volume: &str, record: Option<&Record>, path: &Path) -> Result<bool> {
+    pub(crate) fn should_unstage(&self, volume: &str, record: Option<&Record>, path: &Path) -> Result<bool> {
         let Some(record) = record else { return Ok(true) };
         if record.path != path && self.host.mounted(&record.point())?.is_some() {
             return Ok(false);
         }
         match self.published(record)?.first() {
             Some((target, _)) => {
-                Err(Status::failed_precondition(format!("volume {volume} is still published at {}", target.display())))
+                Err(Error::failed_precondition(format!("volume {volume} is still published at {}", target.display())))
             }
             None => Ok(true),
         }
@@ -509,7 +502,7 @@ impl Steps {
     }
 
     pub fn publish(&self, volume: &str, staging: &Path, target: &Path, how: &VolumeAccess) -> Result<()> {
-        let refused = |why: String| Status::failed_precondition(format!("volume {volume} {why}"));
+        let refused = |why: String| Error::failed_precondition(format!("volume {volume} {why}"));
         let not_staged = || refused(format!("is not staged at {} for this use", staging.display()));
         if self.host.mounted(target)?.is_none() {
             self.remount_failed(volume)?;
@@ -523,7 +516,7 @@ impl Steps {
             let is_same = other == target;
             let other = other.display();
             if is_same && read_only != how.read_only {
-                return Err(Status::already_exists(format!(
+                return Err(Error::already_exists(format!(
                     "volume {volume} is published at {other} with readonly {read_only}"
                 )));
             }
@@ -575,14 +568,14 @@ impl Steps {
     }
 
     /// Returns the record of a volume that is staged or published at `path`, or `NOT_FOUND`.
-    pub(super) fn at(&self, volume: &str, path: &Path) -> Result<Record> {
+    pub fn at(&self, volume: &str, path: &Path) -> Result<Record> {
         if let Some(record) =
             self.load(volume)?.filter(|record| record.path == path || record.targets.contains_key(path))
             && self.host.mounted(&if record.path == path { record.point() } else { path.to_owned() })?.is_some()
         {
             return Ok(record);
         }
-        Err(Status::not_found(format!("volume {volume} is not staged or published at {}", path.display())))
+        Err(Error::not_found(format!("volume {volume} is not staged or published at {}", path.display())))
     }
 
     /// Expands the mapping and the file system, and returns the usable size in bytes.
@@ -593,13 +586,13 @@ impl Steps {
             let has = raw.size;
             let size = access.size;
             let why = "with ublk and NBD, the new size takes effect at the next attachment";
-            return Err(Status::failed_precondition(format!(
+            return Err(Error::failed_precondition(format!(
                 "the device has {has} of the {size} bytes of {volume}: {why}"
             )));
         }
         let device = self.resized_mapping(volume, &raw)?.unwrap_or(raw);
         if device.size < least {
-            return Err(Status::out_of_range(format!(
+            return Err(Error::out_of_range(format!(
                 "volume {volume} has {} bytes, less than the required {least}",
                 device.size
             )));
@@ -608,21 +601,21 @@ impl Steps {
         Ok(device.size)
     }
 
-    pub fn usage(&self, volume: &str, path: &Path) -> Result<Vec<pb::VolumeUsage>> {
+    pub fn usage(&self, volume: &str, path: &Path) -> Result<Vec<VolumeUsage>> {
         let record = self.at(volume, path)?;
         if !record.how.block {
             return Ok(self.host.usage(path)?);
         }
         let device = self.host.device(&record.point())?;
         let size =
-            device.ok_or_else(|| Status::not_found(format!("the device of volume {volume} has disappeared")))?.size;
-        Ok(vec![pb::VolumeUsage { total: size.cast_signed(), unit: Unit::Bytes.into(), ..Default::default() }])
+            device.ok_or_else(|| Error::not_found(format!("the device of volume {volume} has disappeared")))?.size;
+        Ok(vec![VolumeUsage { total: size.cast_signed(), unit: Unit::Bytes, used: 0, available: 0 }])
     }
 
-    pub fn health(&self, volume: &str) -> Result<Vec<VolumeHealthEntry>> {
+    pub fn health(&self, volume: &str) -> Result<Vec<Problem>> {
         let record = self
             .load(volume)?
-            .ok_or_else(|| Status::not_found(format!("volume {volume} is not staged on this node")))?;
+            .ok_or_else(|| Error::not_found(format!("volume {volume} is not staged on this node")))?;
         let staged = self.host.mounted(&record.point())?;
         let connections = self.connections(volume)?;
         let found = match staged {
@@ -641,12 +634,7 @@ impl Steps {
             }
             Some(_) => None,
         };
-        let entry = |(kind, reason, message): (pb::VolumeHealthErrorType, &str, &str)| VolumeHealthEntry {
-            status: kind.into(),
-            reason: reason.to_owned(),
-            message: message.to_owned(),
-        };
-        Ok(found.map(entry).into_iter().collect())
+        Ok(found.map(|(severity, reason, message)| Problem { severity, reason, message }).into_iter().collect())
     }
 
     /// Returns the record of a volume with a mounted file system. At any other path, the node's own could be frozen.
@@ -669,7 +657,7 @@ impl Steps {
                 return Ok(());
             }
         }
-        Err(Status::aborted(
+        Err(Error::aborted(
             "the file system has too much unwritten data to be frozen in time; reduce the writes, or set the parameter \
              freeze: \"false\"",
         ))
@@ -689,7 +677,7 @@ impl Steps {
             Err(error) if error.kind() == std::io::ErrorKind::ResourceBusy => {
                 self.save(volume, &record).map(|()| !record.frozen)
             }
-            Err(error) => Err(failed(error)),
+            Err(error) => Err(error.into()),
         }
     }
 

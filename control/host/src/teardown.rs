@@ -8,62 +8,60 @@
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
-use tonic::Status;
-
-use super::host::{Change, FileChange};
-use super::record::{self, Record};
-use super::steps::{Steps, done, failed, mapping_name};
-use crate::Result;
+use crate::host::{Change, FileChange};
+use crate::record::{self, Record};
+use crate::steps::{Steps, done, mapping_name};
+use crate::{Error, Result};
 
 impl Steps {
     /// Applies a change that teardown skips if the system disk is full or read-only.
-    pub(super) fn change_if_writable(&self, change: FileChange<'_>) -> Result<()> {
+    pub(crate) fn change_if_writable(&self, change: FileChange<'_>) -> Result<()> {
         let unwritable = [ErrorKind::StorageFull, ErrorKind::QuotaExceeded, ErrorKind::ReadOnlyFilesystem];
         let change = Change::File(change);
         match self.host.apply(change) {
             Ok(()) => done(&change),
             Err(error) if unwritable.contains(&error.kind()) => tracing::warn!(%error, "cannot clean up a file"),
-            Err(error) => return Err(failed(error)),
+            Err(error) => return Err(error.into()),
         }
         Ok(())
     }
 
     /// Saves a record after a step was undone. The outdated record is harmless, as it is after a reboot.
-    pub(super) fn save_if_writable(&self, volume: &str, record: &Record) -> Result<()> {
+    pub(crate) fn save_if_writable(&self, volume: &str, record: &Record) -> Result<()> {
         let text = serde_json::to_string(record).map_err(io::Error::from)?;
         self.change_if_writable(FileChange::Write(&record::file(&self.state, volume), &text))
     }
 
     /// Thaws a file system that no pod uses any more, even if another program froze it. A failed file system may reject the request.
-    pub(super) fn thaw_unused(&self, path: &Path, may_wait: bool) -> Result<()> {
+    pub(crate) fn thaw_unused(&self, path: &Path, may_wait: bool) -> Result<()> {
         if self.host.mounted(path)?.is_some_and(|found| found.file_system.is_some())
             && path.is_dir()
-            && let Err(status) = self.change(Change::Thaw { path, may_wait })
+            && let Err(error) = self.change(Change::Thaw { path, may_wait })
         {
-            tracing::warn!("cannot thaw a file system: {}", status.message());
+            tracing::warn!("cannot thaw a file system: {}", error.message());
         }
         Ok(())
     }
 
     /// Removes the copies of a former mount from other mount namespaces, which Linux does when the mount point is deleted.
-    pub(super) fn remove_leaked_mounts(&self, path: &Path) -> Result<()> {
-        if let Err(status) = self.change(Change::File(FileChange::Remove(path))) {
-            tracing::warn!("cannot remove leaked mounts: {}", status.message());
+    pub(crate) fn remove_leaked_mounts(&self, path: &Path) -> Result<()> {
+        if let Err(error) = self.change(Change::File(FileChange::Remove(path))) {
+            tracing::warn!("cannot remove leaked mounts: {}", error.message());
         }
         self.change_if_writable(FileChange::Directory(path))
     }
 
     /// Whether the staged file system has failed although its device still exists.
-    pub(super) fn has_failed(&self, record: &Record) -> Result<bool> {
+    pub(crate) fn has_failed(&self, record: &Record) -> Result<bool> {
         let staged = self.host.mounted(&record.path)?;
         Ok(!record.how.block
             && staged.is_some_and(|found| found.device.is_some() && found.file_system.is_some())
             && self.host.has_failed(&record.path)?)
     }
 
-    pub(super) fn refuse_failed(&self, volume: &str, record: &Record) -> Result<()> {
+    pub(crate) fn refuse_failed(&self, volume: &str, record: &Record) -> Result<()> {
         if self.has_failed(record)? {
-            return Err(Status::failed_precondition(format!(
+            return Err(Error::failed_precondition(format!(
                 "the file system of volume {volume} has failed (see the kernel log); stop all pods that use it on this \
                  node, so that it can be checked and mounted again"
             )));
@@ -72,7 +70,7 @@ impl Steps {
     }
 
     /// Unmounts the staged file system if it has failed. Returns an error if a pod still uses it.
-    pub(super) fn unmount_failed(&self, volume: &str) -> Result<()> {
+    pub(crate) fn unmount_failed(&self, volume: &str) -> Result<()> {
         let Some(record) = self.load(volume)? else { return Ok(()) };
         if !self.published(&record)?.is_empty() {
             return self.refuse_failed(volume, &record);
@@ -90,7 +88,7 @@ impl Steps {
 
     /// Replaces a failed file system before it is published, because the kubelet does not stage a volume again for a pod
     /// that replaces another one. This never formats the device.
-    pub(super) fn remount_failed(&self, volume: &str) -> Result<()> {
+    pub(crate) fn remount_failed(&self, volume: &str) -> Result<()> {
         // Only staging can tell whether a read-only mount would show every synced file.
         if let Some(record) = self.load(volume)?.filter(|record| record.how.read_only) {
             return self.refuse_failed(volume, &record);
@@ -102,7 +100,7 @@ impl Steps {
             let (access, raw) = self.attach(volume)?;
             // Ending a denial unstages the volume, and only staging has the passphrase to open it again.
             if self.load(volume)?.is_none() {
-                return Err(Status::failed_precondition(format!(
+                return Err(Error::failed_precondition(format!(
                     "volume {volume} is no longer staged; stop its pods on this node"
                 )));
             }

@@ -10,24 +10,21 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use addax_api::Volume;
 use addax_api::nqn::volume_nqn;
 use addax_api::volume::Endpoint;
-use tonic::Status;
 
-use super::cluster::Access;
-use super::host::{Change, Connection, Device, HostKeys, TransportId};
-use super::record::Record;
-use super::steps::Steps;
-use crate::Result;
-use crate::objects::absent;
+use crate::cluster::Access;
+use crate::host::{Change, Connection, Device, HostKeys, TransportId};
+use crate::record::Record;
+use crate::steps::Steps;
+use crate::{Error, ErrorKind, Result};
 
 /// Maximum time to wait for a device to appear or to have its new size.
 const DEVICE_TIMEOUT: Duration = Duration::from_secs(90);
 const PAUSE: Duration = Duration::from_millis(250);
 
 /// Returns the connections to delete, and whether a new one must be created afterwards.
-pub(super) fn decide<'a>(present: &'a [Connection], to: &TransportId, multipath: bool) -> (Vec<&'a Connection>, bool) {
+pub(crate) fn decide<'a>(present: &'a [Connection], to: &TransportId, multipath: bool) -> (Vec<&'a Connection>, bool) {
     let (right, wrong): (Vec<_>, Vec<_>) = present.iter().partition(|one| one.to == *to);
     let can_go = !multipath || right.iter().any(|one| one.serves);
     (if can_go { wrong } else { Vec::new() }, right.is_empty())
@@ -35,7 +32,7 @@ pub(super) fn decide<'a>(present: &'a [Connection], to: &TransportId, multipath:
 
 /// The next step for a connection whose keys were rotated.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Renewal {
+pub(crate) enum Renewal {
     /// Create a second connection to the same address, with the new keys.
     Duplicate,
     /// Wait until that connection serves I/O.
@@ -51,7 +48,7 @@ pub(super) enum Renewal {
 /// A connection that serves I/O is replaced if possible. Linux takes its two keys in separate writes, and authenticates
 /// after each. The first attempt can therefore fail, and the kernel's error recovery can then block the device forever. A
 /// second connection that is rejected does no harm.
-pub(super) fn renewal(one: &Connection, present: &[Connection], keys: &HostKeys, multipath: bool) -> Option<Renewal> {
+pub(crate) fn renewal(one: &Connection, present: &[Connection], keys: &HostKeys, multipath: bool) -> Option<Renewal> {
     let second = present.iter().find(|other| other.to == one.to && other.keys == *keys);
     (one.keys != *keys).then_some(match second {
         Some(second) if second.serves => Renewal::Delete,
@@ -62,13 +59,13 @@ pub(super) fn renewal(one: &Connection, present: &[Connection], keys: &HostKeys,
 }
 
 fn invalid(volume: &str, field: &str, value: &str, allowed: &str) -> Status {
-    Status::failed_precondition(format!(
+    Error::failed_precondition(format!(
         "status.endpoint.{field} of volume {volume} is {value:?}, which is not {allowed}; find out who wrote that status"
     ))
 }
 
 /// Validates the endpoint, because any manager can write it and its fields become options of the kernel.
-pub(super) fn address(volume: &str, endpoint: &Endpoint) -> Result<TransportId> {
+pub(crate) fn address(volume: &str, endpoint: &Endpoint) -> Result<TransportId> {
     if endpoint.nqn != volume_nqn(volume) {
         return Err(invalid(volume, "nqn", &endpoint.nqn, "the volume's NQN"));
     }
@@ -80,15 +77,18 @@ pub(super) fn address(volume: &str, endpoint: &Endpoint) -> Result<TransportId> 
 }
 
 impl Steps {
-    pub(super) fn connections(&self, volume: &str) -> Result<Vec<Connection>> {
+    pub(crate) fn connections(&self, volume: &str) -> Result<Vec<Connection>> {
         let nqn = volume_nqn(volume);
         Ok(self.host.connections()?.into_iter().filter(|one| one.to.nqn == nqn).collect())
     }
 
     /// Returns the state of a volume, and fails unless it is published to this node.
-    pub(super) fn access(&self, volume: &str) -> Result<Access> {
-        let access = self.cluster.access(volume)?.ok_or_else(|| absent::<Volume>(volume))?;
-        let not_ours = || Status::failed_precondition(format!("volume {volume} is not published to this node"));
+    pub fn access(&self, volume: &str) -> Result<Access> {
+        let access = self
+            .cluster
+            .access(volume)?
+            .ok_or_else(|| Error::not_found(format!("there is no Volume {volume:?} in Addax")))?;
+        let not_ours = || Error::failed_precondition(format!("volume {volume} is not published to this node"));
         Some(access).filter(|access| access.is_published).ok_or_else(not_ours)
     }
 
@@ -104,7 +104,7 @@ impl Steps {
     }
 
     /// Returns the volume's device once it has the volume's size, and connects it if necessary.
-    pub(super) fn attach(&self, volume: &str) -> Result<(Access, Device)> {
+    pub(crate) fn attach(&self, volume: &str) -> Result<(Access, Device)> {
         let began = Instant::now();
         loop {
             let access = self.access(volume)?;
@@ -123,17 +123,17 @@ impl Steps {
             let reached = match &access.endpoint {
                 _ if access.is_denied || access.is_withdrawn => self
                     .readmit(volume, access.is_denied)
-                    .and_then(|()| Err(Status::unavailable("its engine has not readmitted this node yet"))),
-                None => Err(Status::unavailable("no engine is serving it")),
+                    .and_then(|()| Err(Error::unavailable("its engine has not readmitted this node yet"))),
+                None => Err(Error::unavailable("no engine is serving it")),
                 Some(endpoint) if endpoint.path.is_empty() => self.reach(volume, endpoint, access.size),
                 Some(endpoint) => self.reach_local(volume, endpoint, access.sector_size),
             };
             match reached {
                 Ok(device) => return Ok((access, device)),
-                Err(why) if why.code() != tonic::Code::Unavailable => return Err(why),
+                Err(why) if why.kind() != ErrorKind::Unavailable => return Err(why),
                 Err(why) if began.elapsed() > DEVICE_TIMEOUT => {
                     let hint = format!("see `addax volume show {volume}` and the kernel log for details");
-                    return Err(Status::unavailable(format!(
+                    return Err(Error::unavailable(format!(
                         "volume {volume} has no device: {}; {hint}",
                         why.message()
                     )));
@@ -150,7 +150,7 @@ impl Steps {
             if let Some(record) = self.load(volume)? {
                 for path in record.targets.keys() {
                     if self.host.mounted(path)?.is_some() {
-                        return Err(Status::failed_precondition(format!(
+                        return Err(Error::failed_precondition(format!(
                             "volume {volume} denies this node, because its replicas have lost unflushed writes; stop the \
                              pod that still uses {}",
                             path.display()
@@ -160,7 +160,7 @@ impl Steps {
                 self.unstage(volume, &record.path)?;
             }
             if self.host.namespace(&volume_nqn(volume))?.is_some() || self.host.nbd(volume)?.is_some() {
-                return Err(Status::unavailable("this node is denied, and its old device still exists"));
+                return Err(Error::unavailable("this node is denied, and its old device still exists"));
             }
         }
         self.cluster.readmit(volume, is_denied)
@@ -172,7 +172,7 @@ impl Steps {
         let connection = self.connections(volume)?.into_iter().find(|one| one.to == to && one.serves);
         let found = connection.zip(self.host.namespace(&to.nqn)?);
         let (connection, (device, uuid)) =
-            found.ok_or_else(|| Status::unavailable("the kernel has not found its namespace"))?;
+            found.ok_or_else(|| Error::unavailable("the kernel has not found its namespace"))?;
         if uuid == endpoint.uuid && device.size >= size {
             return Ok(device);
         }
@@ -180,7 +180,7 @@ impl Steps {
         let path = device.path.display();
         let has = device.size;
         let wanted = &endpoint.uuid;
-        Err(Status::unavailable(format!("{path} has the UUID {uuid} and {has} bytes, not {wanted} and {size}")))
+        Err(Error::unavailable(format!("{path} has the UUID {uuid} and {has} bytes, not {wanted} and {size}")))
     }
 
     fn reach_local(&self, volume: &str, Endpoint { path, uuid, .. }: &Endpoint, sector_size: u32) -> Result<Device> {
@@ -190,7 +190,7 @@ impl Steps {
                     if !self.host.is_nbd_socket(volume, socket) {
                         // The socket is also absent while the data plane restarts, so the caller retries.
                         let allowed = "the volume's socket in the agent's run directory (see --dir)";
-                        return Err(Status::unavailable(format!("{socket:?} is not {allowed}")));
+                        return Err(Error::unavailable(format!("{socket:?} is not {allowed}")));
                     }
                     self.change(Change::AttachNbd { volume, socket, sector_size })?;
                 }
@@ -208,7 +208,7 @@ impl Steps {
                 device
             }
         };
-        found.ok_or_else(|| Status::unavailable(format!("{path} is not a block device on this node")))
+        found.ok_or_else(|| Error::unavailable(format!("{path} is not a block device on this node")))
     }
 
     /// Takes one step towards having a single connection, to `to`.
@@ -224,14 +224,14 @@ impl Steps {
     }
 
     /// Disconnects the device of a volume. Fails if the device is still in use.
-    pub(super) fn detach(&self, volume: &str) -> Result<()> {
+    pub(crate) fn detach(&self, volume: &str) -> Result<()> {
         let connections = self.connections(volume)?;
         let nbd = self.host.nbd(volume)?;
         let namespace = self.host.namespace(&volume_nqn(volume))?.map(|(device, _)| device);
         for device in namespace.iter().chain(&nbd) {
             if self.host.is_held(&device.path)? {
                 let path = device.path.display();
-                return Err(Status::failed_precondition(format!(
+                return Err(Error::failed_precondition(format!(
                     "{path} of volume {volume} is still mounted somewhere"
                 )));
             }
@@ -241,7 +241,7 @@ impl Steps {
     }
 
     /// Returns the volumes that have a connection that is not live. This queries only the kernel.
-    pub(super) fn disconnected_volumes(&self) -> Result<BTreeSet<String>> {
+    pub fn disconnected_volumes(&self) -> Result<BTreeSet<String>> {
         let prefix = volume_nqn("");
         let all = self.host.connections()?;
         let disconnected_volumes =
@@ -251,7 +251,7 @@ impl Steps {
 
     /// Reconnects a volume's device to the current address of its engine. This does not take the volume's lock, because
     /// the lock holder may be blocked in a read or an unmount until the device is reconnected.
-    pub(super) fn reconnect(&self, volume: &str) -> Result<()> {
+    pub fn reconnect(&self, volume: &str) -> Result<()> {
         // List the connections first. Otherwise one that a concurrent NodeStageVolume creates could be deleted based on
         // outdated volume state.
         let present = self.connections(volume)?;
@@ -274,7 +274,7 @@ impl Steps {
     }
 
     /// Takes one step towards connections that all have these keys, and returns whether they already had them.
-    pub(super) fn rekey(&self, keys: &HostKeys) -> Result<bool> {
+    pub fn rekey(&self, keys: &HostKeys) -> Result<bool> {
         let all = self.host.connections()?;
         let mut result = Ok(true);
         for one in all.iter().filter(|one| one.keys.own.is_some()) {

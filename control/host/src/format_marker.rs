@@ -9,12 +9,12 @@
 
 use addax_api::volume::ANNOTATION_FORMATTING;
 use addax_api::{ResourceExt, Volume};
+use kube::api::{Api, Patch, PatchParams};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use tonic::{Code, Status};
 
-use crate::objects::Objects;
-use crate::{Result, names};
+use crate::cluster::ask;
+use crate::{Error, ErrorKind, Result};
 
 /// Maximum number of attempts to update a Volume that changes concurrently.
 const ATTEMPTS: usize = 20;
@@ -66,7 +66,7 @@ fn history_of(volume: &Volume) -> String {
         status.and_then(|status| status.revert.as_ref()).map(|revert| &revert.id),
         status.and_then(|status| status.restore.as_ref()).map(|restore| &restore.id),
     ]);
-    names::uuid(&history.to_string()).to_string()
+    uuid::Uuid::new_v5(&uuid::Uuid::NAMESPACE_OID, history.to_string().as_bytes()).to_string()
 }
 
 /// Returns the last epoch in which a host can have written.
@@ -114,7 +114,7 @@ pub(crate) fn after(volume: &Volume, event: Event<'_>) -> Result<Option<String>>
         Event::Request => Some(FormatMarker { requested: true, ..FormatMarker::default() }),
         Event::Replace { from, to: Some(_) } if of(volume).as_ref() != from => {
             let name = volume.name_any();
-            return Err(Status::aborted(format!("the formatting marker of volume {name} has just changed; try again")));
+            return Err(Error::aborted(format!("the formatting marker of volume {name} has just changed; try again")));
         }
         Event::Replace { to, .. } => to.cloned(),
     };
@@ -127,23 +127,21 @@ pub(crate) fn after(volume: &Volume, event: Event<'_>) -> Result<Option<String>>
 /// # Errors
 /// The Volume cannot be read or updated, or another client has changed the marker that is to be replaced.
 pub async fn record(client: &kube::Client, name: &str, event: Event<'_>) -> Result<()> {
-    let objects = Objects(client.clone());
+    let volumes = Api::<Volume>::namespaced(client.clone(), addax_api::NAMESPACE);
     for _ in 0..ATTEMPTS {
-        let volume = objects.get::<Volume>(name).await?;
+        let volume = ask(volumes.get(name)).await?;
         let value = after(&volume, event)?;
         if volume.annotations().get(ANNOTATION_FORMATTING) == value.as_ref() {
             return Ok(());
         }
         let metadata =
             json!({"resourceVersion": volume.resource_version(), "annotations": {ANNOTATION_FORMATTING: value}});
-        match objects.patch::<Volume>(name, json!({"metadata": metadata})).await {
-            Err(status) if status.code() == Code::Aborted => {}
+        match ask(volumes.patch(name, &PatchParams::default(), &Patch::Merge(json!({"metadata": metadata})))).await {
+            Err(error) if error.kind() == ErrorKind::Aborted => {}
             result => return result.map(drop),
         }
     }
-    Err(Status::aborted(format!(
-        "cannot update the formatting marker, because volume {name} keeps changing; try again"
-    )))
+    Err(Error::aborted(format!("cannot update the formatting marker, because volume {name} keeps changing; try again")))
 }
 
 /// Keeps the marker valid for the next mount. A failure only invalidates the marker, and must not prevent the detachment.

@@ -13,7 +13,7 @@ mod luks;
 mod mounts;
 pub mod plain_host;
 pub mod plain_mount;
-pub(super) mod programs;
+pub mod programs;
 
 pub use fabrics::check as check_fabrics;
 pub use programs::is_long_command_running;
@@ -31,13 +31,13 @@ use nix::sys::stat::{major, minor};
 use tokio::runtime::Handle;
 
 use self::programs::Program;
-use super::host::{Change, Connection, Device, FileChange, FileSystem, Host, HostKeys, Key, Mounted, TransportId};
+use super::host::{
+    Change, Connection, Device, FileChange, FileSystem, Host, HostKeys, Key, Mounted, TransportId, Unit, VolumeUsage,
+};
 use crate::Abilities;
-use crate::pb::VolumeUsage;
-use crate::pb::volume_usage::Unit;
 
 /// The alternative to a kernel with NVMe authentication.
-pub(crate) const WITHOUT_KEYS: &str =
+pub const WITHOUT_KEYS: &str =
     "connect without authentication by passing --no-host-keys to the CSI node plugin (chart value csi.hostKeys=false)";
 const BLOCK: usize = 4096;
 /// The second recommended option of RFC 9106. By default, cryptsetup uses up to 1 GiB of memory for each volume that it
@@ -249,7 +249,7 @@ impl Host for Linux {
                 self.program("blockdev").arg(if read_only { "--setro" } else { "--setrw" }).arg(device).run()
             }
             Change::Encrypt { device, uuid, key } => {
-                let offset = format!("--offset={}", crate::parameters::LUKS_HEADER / 512);
+                let offset = format!("--offset={}", crate::LUKS_HEADER / 512);
                 let cipher = ["--type=luks2", "--cipher=aes-xts-plain64", "--key-size=512", "--sector-size=4096"];
                 let format =
                     self.cryptsetup("luksFormat").args(cipher).args(KEY_DERIVATION).args([&offset, "--uuid", uuid]);
@@ -421,7 +421,7 @@ impl Host for Linux {
         let usage = |unit: Unit, each: u64, [total, free, available]: [u64; 3]| {
             let [total, used, available] =
                 [total, total.saturating_sub(free), available].map(|count| count.saturating_mul(each).cast_signed());
-            VolumeUsage { available, total, used, unit: unit.into() }
+            VolumeUsage { available, total, used, unit }
         };
         Ok(vec![
             usage(Unit::Bytes, found.fragment_size(), [found.blocks(), found.blocks_free(), found.blocks_available()]),

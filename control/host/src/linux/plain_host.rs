@@ -18,8 +18,8 @@ use nvme_auth::psk::Psk;
 
 use super::fabrics::{self, Fabrics};
 use super::{find_namespace, kernel};
-use crate::node::host::{Connection, HostKeys, Key, TransportId};
-use crate::node::paths::{self, Renewal};
+use crate::host::{Connection, HostKeys, Key, TransportId};
+use crate::paths::{self, Renewal};
 
 /// Deadline of the check that precedes a connection. The kernel itself would wait for minutes for a lost node.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -15,19 +15,16 @@ use addax_api::{ResourceExt, Volume};
 use nix::sys::stat::{major, minor};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
-use tonic::Status;
 
 use super::plain_host::PlainHost;
 use super::programs::Program;
 use super::{Linux, device, find_namespace, mounts};
 use crate::capability::VolumeAccess;
-use crate::controller::volumes::overhead_of;
+use crate::cluster::{Access, Cluster};
 use crate::format_marker::{self, Event, FormatMarker};
-use crate::node::cluster::{Access, Cluster};
-use crate::node::host::{Change, Device, FileSystem, Host, HostKeys};
-use crate::node::steps::{Stage, Steps};
-use crate::objects::Objects;
-use crate::{Abilities, Result};
+use crate::host::{Change, Device, FileSystem, Host, HostKeys};
+use crate::steps::{Stage, Steps};
+use crate::{Abilities, Error, Result};
 
 /// The mount option that makes systemd unmount a file system before it stops the network.
 pub(super) const NETWORK_DEVICE: &str = "_netdev";
@@ -58,23 +55,27 @@ pub enum MountState {
 }
 
 /// The part of the cluster that formatting needs.
-struct Marker(Objects);
+struct Marker(kube::Client);
 
 impl Cluster for Marker {
     fn mark(&self, volume: &str, from: Option<&FormatMarker>, to: Option<&FormatMarker>) -> Result<()> {
-        Handle::current().block_on(format_marker::record(&self.0.0, volume, Event::Replace { from, to }))
+        Handle::current().block_on(format_marker::record(&self.0, volume, Event::Replace { from, to }))
     }
 
     fn access(&self, _: &str) -> Result<Option<Access>> {
-        Err(Status::unimplemented("a plain host has no publications"))
+        Err(Error::unsupported("a plain host has no publications"))
+    }
+
+    fn readmit(&self, _: &str, _: bool) -> Result<()> {
+        Err(Error::unsupported("a plain host readmits itself"))
     }
 
     fn keys(&self) -> Result<HostKeys> {
-        Err(Status::unimplemented("a plain host has no node keys"))
+        Err(Error::unsupported("a plain host has no node keys"))
     }
 
     fn declare_device(&self, _: &str, _: &ContentsVersion) -> Result<()> {
-        Err(Status::unimplemented("a plain host declares its own devices"))
+        Err(Error::unsupported("a plain host declares its own devices"))
     }
 }
 
@@ -138,11 +139,11 @@ impl MountSpec {
     /// The device holds other data, the marker cannot be written, or a command fails.
     pub fn mount(&self, client: kube::Client, volume: &Volume, device: Device) -> io::Result<()> {
         // A volume of an encrypted StorageClass has no LUKS header until it is first staged.
-        if overhead_of(volume) > 0 {
+        if volume.is_encrypted() == Some(true) {
             let name = volume.name_any();
             return Err(io::Error::other(format!("volume {name} is encrypted, which only the CSI driver supports")));
         }
-        let cluster = Arc::new(Marker(Objects(client)));
+        let cluster = Arc::new(Marker(client));
         let steps = Steps { host: Arc::new(machine()), cluster, can: Abilities::default(), state: PathBuf::new() };
         let flags = self.options.iter().cloned().chain([NETWORK_DEVICE.to_owned()]).collect();
         let how = VolumeAccess {

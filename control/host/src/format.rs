@@ -3,19 +3,17 @@
 //! *Invariant.* Zeroes at both ends of a device prove nothing about the rest. A device is formatted only under a
 //! [`FormatMarker`] that agrees with its contents, or after all of it was read as zeroes.
 
-use tonic::Status;
-
-use super::content::{BLANK_HEAD, BLANK_TAIL, Content, Format};
-use super::host::{Device, FileSystem};
-use super::steps::{Staging, Steps};
-use crate::Result;
+use crate::content::{BLANK_HEAD, BLANK_TAIL, Content, Format};
 use crate::format_marker::FormatMarker;
+use crate::host::{Device, FileSystem};
+use crate::steps::{Staging, Steps};
+use crate::{Error, Result};
 
 /// Maximum size of a volume that is read completely to show that it is empty.
 const SCAN_BYTES_MAX: u64 = 16 << 30;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Decision {
+pub(crate) enum Decision {
     Keep(Format),
     Format,
     FormatIfAllZero,
@@ -23,7 +21,7 @@ pub(super) enum Decision {
 }
 
 /// Decides what happens to a device with the contents `found`.
-pub(super) fn decide(found: &Content, marker: Option<&FormatMarker>) -> Decision {
+pub(crate) fn decide(found: &Content, marker: Option<&FormatMarker>) -> Decision {
     let begun = marker.and_then(|marker| marker.begun.as_ref());
     let is_requested = marker.is_some_and(|marker| marker.requested);
     match found {
@@ -68,7 +66,7 @@ impl Steps {
 
     /// Formats the raw device or its mapping, unless that could lose data. Returns the format that `device` has afterwards.
     /// The caller must remove the marker before a workload gets the device.
-    pub(super) fn format(
+    pub(crate) fn format(
         &self,
         staging: &mut Staging<'_>,
         device: &Device,
@@ -94,7 +92,7 @@ impl Steps {
             }
             Decision::Reject => Some(format!("holds data in an unknown format, not {name}")),
             _ if staging.desired.how.read_only => {
-                return Err(Status::failed_precondition(format!(
+                return Err(Error::failed_precondition(format!(
                     "volume {volume} has no {name} yet, and cannot be formatted because it is read-only on this node"
                 )));
             }
@@ -107,7 +105,7 @@ impl Steps {
             Decision::Format | Decision::FormatIfAllZero => None,
         };
         if let Some(why) = obstacle {
-            return Err(Status::failed_precondition(format!(
+            return Err(Error::failed_precondition(format!(
                 "volume {volume} {why}; it was left unchanged. Repair or restore it, or run `addax volume allow-format \
                  {volume}` to let the next mount erase it"
             )));

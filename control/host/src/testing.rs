@@ -11,11 +11,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use addax_api::nqn::volume_nqn;
 
-use crate::node::content::{Format, KNOWN, XFS_IN_PROGRESS};
-use crate::node::host::{Change, Connection, Device, FileChange, Host, Key, Mounted};
-use crate::parameters::LUKS_HEADER;
-use crate::pb::VolumeUsage;
-use crate::pb::volume_usage::Unit;
+use crate::LUKS_HEADER;
+use crate::content::{Format, KNOWN, XFS_IN_PROGRESS};
+use crate::host::{Change, Connection, Device, FileChange, Host, Key, Mounted, Unit, VolumeUsage};
 
 /// Contents of a volume, or of the mapping of an encrypted volume.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -448,6 +446,6 @@ impl Host for Machine {
     fn usage(&self, path: &Path) -> io::Result<Vec<VolumeUsage>> {
         drop(self.stall());
         let total = self.device(path)?.ok_or(io::ErrorKind::NotFound)?.size.cast_signed();
-        Ok(vec![VolumeUsage { total, available: total, used: 0, unit: Unit::Bytes.into() }])
+        Ok(vec![VolumeUsage { total, available: total, used: 0, unit: Unit::Bytes }])
     }
 }

@@ -1,12 +1,11 @@
 //! Tests of frozen, leaked and failed file systems.
 
-use std::io::ErrorKind;
+use std::io;
 use std::time::Duration;
 
-use tonic::Code;
-
 use super::{Call, Scene};
-use crate::node::host::Change;
+use crate::ErrorKind;
+use crate::host::Change;
 
 fn published(block: bool, encrypted: bool) -> Scene {
     let scene = Scene::new(block, encrypted);
@@ -31,7 +30,7 @@ fn rule_37_a_frozen_file_system_is_thawed_when_its_last_user_leaves() {
 
 #[test]
 fn rule_37_teardown_needs_no_writable_system_disk() {
-    for error in [ErrorKind::StorageFull, ErrorKind::ReadOnlyFilesystem] {
+    for error in [io::ErrorKind::StorageFull, io::ErrorKind::ReadOnlyFilesystem] {
         for block in [false, true] {
             let scene = published(block, true);
             scene.machine.state().disk_error = Some(error);
@@ -76,7 +75,7 @@ fn a_failed_file_system_is_refused_while_in_use_and_then_replaced_despite_a_cras
             assert_eq!(scene.steps.health("v").unwrap()[0].reason, "FileSystemFailed");
             let second = scene.target.with_extension("2");
             let refusal = scene.steps.publish("v", &scene.desired.path, &second, &scene.desired.how).unwrap_err();
-            assert_eq!(refusal.code(), Code::FailedPrecondition);
+            assert_eq!(refusal.kind(), ErrorKind::FailedPrecondition);
             scene.calls(&[Call::Unpublish]);
             let before = scene.machine.changes().len();
             scene.machine.state().fatal = Some(before + crash);
@@ -102,5 +101,5 @@ fn a_freeze_is_refused_if_no_flush_is_fast_enough() {
     let scene = published(false, false);
     scene.steps.sync("v", Duration::MAX).unwrap();
     assert!(scene.machine.changes().ends_with(&["Sync".into()]));
-    assert_eq!(scene.steps.sync("v", Duration::ZERO).unwrap_err().code(), Code::Aborted);
+    assert_eq!(scene.steps.sync("v", Duration::ZERO).unwrap_err().kind(), ErrorKind::Aborted);
 }

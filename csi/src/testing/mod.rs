@@ -1,3 +1,0 @@
-//! Test doubles.
-
-pub mod host;
