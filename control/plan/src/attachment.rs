@@ -126,9 +126,10 @@ pub fn release(volume: &str, id: &str, ticket: &Ticket) -> String {
     match ticket.type_ {
         TicketType::Api if id == TICKET_CLI => format!("run `addax volume detach {volume}`"),
         TicketType::Api => format!("remove the ticket with `kubectl -n {NAMESPACE} edit axva {volume}`"),
-        TicketType::CsiAttacher => {
-            format!("stop the pods that use the volume (`kubectl -n {NAMESPACE} describe axv {volume}` lists them)")
-        }
+        TicketType::CsiAttacher => format!(
+            "stop the pods that use the volume (`kubectl -n {NAMESPACE} describe axv {volume}` lists them), or run \
+             `addax volume detach {volume} --force` if they cannot stop"
+        ),
         TicketType::Restore => "wait for the restore to end".to_owned(),
         TicketType::Maintenance | TicketType::SnapshotRevert => "wait for the maintenance to end".to_owned(),
     }
