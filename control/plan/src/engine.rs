@@ -616,6 +616,28 @@ mod tests {
     }
 
     #[test]
+    fn rule_01_the_denial_of_a_local_host_ends_only_when_it_has_withdrawn() {
+        for is_withdrawn in [false, true] {
+            let mut parameters = TicketParameters::default();
+            addax_api::readmission::step(&mut parameters, LOCAL_HOST, is_withdrawn);
+            let ticket = Ticket { type_: TicketType::CsiAttacher, node_id: "n1".to_owned(), parameters };
+            let mut attachment = VolumeAttachment::new("v", VolumeAttachmentSpec::default());
+            attachment.spec.tickets.insert("pod".to_owned(), ticket);
+            attachment.metadata.generation = Some(3);
+            let mut object = Volume::new("v", VolumeSpec::with_size(1));
+            object.status.get_or_insert_default().config = Some(VolumeConfig { epoch: 3, ..VolumeConfig::default() });
+            let mut seen = running(&BOTH);
+            seen.volumes.put(object.into());
+            seen.attachments.put(attachment.into());
+            let reported = seen.agents.get_mut("n1").unwrap().engines.get_mut("v").unwrap();
+            reported.allowed_hosts = vec![LOCAL_HOST.to_owned()];
+            reported.access.denied = vec![LOCAL_HOST.to_owned()];
+            let removes = |call: &AgentCall| matches!(call, AgentCall::SetAllowedHosts { .. });
+            assert_eq!(calls(&plan(&seen, "v-e", at(0))).iter().any(removes), is_withdrawn);
+        }
+    }
+
+    #[test]
     fn rule_01_hosts_are_detached_before_the_engine_of_an_unwanted_volume_is_closed() {
         let closing = |seen: Observed| {
             let mut seen = seen.with(engine("v").on("n1").replicas(&["a", "b"]).host("nqn.h").stop_wanted());

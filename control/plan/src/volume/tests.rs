@@ -511,6 +511,28 @@ fn connected_and_denied_hosts_are_reported() {
 }
 
 #[test]
+fn rule_01_a_local_host_leaves_its_engine_and_returns_during_its_readmission() {
+    use addax_api::access::Frontend;
+    let host = addax_api::nqn::LOCAL_HOST;
+    for frontend in [Frontend::Nbd, Frontend::Ublk] {
+        let mut seen = attached().with(attachment("v").ticket("pod", TicketType::CsiAttacher, "n1"));
+        let mut object = seen.volumes.get("v").unwrap().clone();
+        object.spec.frontend = frontend;
+        seen.volumes.put(object.into());
+        let mut object = seen.engines.get("v-e").unwrap().clone();
+        object.spec.frontend = frontend;
+        seen.engines.put(object.into());
+        for (is_denied, allowed) in [(false, vec![host]), (true, vec![]), (false, vec![host])] {
+            let mut object = seen.attachments.get("v").unwrap().clone();
+            addax_api::readmission::step(&mut object.spec.tickets.get_mut("pod").unwrap().parameters, host, is_denied);
+            seen.attachments.put(object.into());
+            seen = step(seen, 0).1;
+            assert_eq!(seen.engines.get("v-e").unwrap().spec.allowed_hosts, allowed);
+        }
+    }
+}
+
+#[test]
 fn a_host_is_not_allowed_while_its_device_belongs_to_replaced_contents() {
     for (generation, allowed) in [(2, vec![]), (3, vec!["nqn.h"])] {
         let mut seen = attached().with(attachment("v").ticket("cli", TicketType::Api, "n1"));
