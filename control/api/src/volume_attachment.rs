@@ -58,6 +58,12 @@ impl VolumeAttachmentSpec {
     pub fn has_stale_device(&self, host: &str, current: &ContentsVersion) -> bool {
         self.devices.get(host).is_some_and(|device| current.replaces(device))
     }
+
+    /// Whether a ticket requests failover, and all its hosts keep their devices when the volume moves.
+    pub fn allows_failover(&self, ticket: &Ticket) -> bool {
+        let mut devices = ticket.parameters.allowed_hosts.iter().filter_map(|host| self.devices.get(host));
+        ticket.parameters.failover && devices.all(|device| !device.single_path)
+    }
 }
 
 /// A request to attach the volume to a node.
@@ -94,7 +100,8 @@ pub struct TicketParameters {
     pub host_secrets: BTreeMap<String, String>,
 
     /// Whether the managers change `nodeID` to a node with an in-sync replica when the requested node is lost. The hosts
-    /// must then connect to the new address, as `addax connect` does.
+    /// must then connect to the new address, as `addax connect` does. It has no effect while the device of an allowed host
+    /// has `singlePath`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub failover: bool,
 }

@@ -305,6 +305,27 @@ mod tests {
     }
 
     #[test]
+    fn a_host_without_multipath_prevents_a_handover_and_a_failover() {
+        for (single_path_host, destination) in [("host", None), ("former-host", Some("n2"))] {
+            let mut seen = seen()
+                .with(volume("v").in_sync(&["r1", "r2"]).attached_to("n1"))
+                .with(attachment("v").ticket("a", TicketType::Api, "n1"))
+                .with(replica("r1", "v").on("n1", "d"))
+                .with(replica("r2", "v").on("n2", "d"))
+                .with(node("n1").dead());
+            seen.edit::<VolumeAttachment>("v", |attachment| {
+                let parameters = &mut attachment.spec.tickets.get_mut("a").unwrap().parameters;
+                parameters.failover = true;
+                parameters.allowed_hosts = vec!["host".to_owned()];
+                attachment.spec.devices.entry(single_path_host.to_owned()).or_default().single_path = true;
+            });
+            assert_eq!(failover::handover_destination(&seen, seen.volumes.get("v").unwrap(), at(0)), destination);
+            let after = seen.apply(&plan(&seen, "v", at(0)));
+            assert_eq!(after.attachments.get("v").unwrap().spec.tickets["a"].node_id, destination.unwrap_or("n1"));
+        }
+    }
+
+    #[test]
     fn a_dead_node_wins_nothing() {
         let seen =
             seen().with(detached()).with(node("n2").dead()).with(attachment("v").ticket("a", TicketType::Api, "n2"));

@@ -120,7 +120,7 @@ fn connected_hosts(volume: &Volume) -> &[String] {
 async fn move_one(client: &Client, volume: &Volume, to: &str, quiet: bool) -> Result<()> {
     let name = volume.name_any();
     let redirect = |attachment: &VolumeAttachmentSpec| {
-        let movable = attachment.tickets.iter().filter(|(_, ticket)| ticket.parameters.failover);
+        let movable = attachment.tickets.iter().filter(|(_, ticket)| attachment.allows_failover(ticket));
         let local = movable.filter(|(_, ticket)| ticket.node_id == volume.spec.node_id);
         let moved: Map<String, Value> = local.map(|(id, _)| (id.clone(), json!({"nodeID": to}))).collect();
         Ok(json!({"spec": {"tickets": moved}}))

@@ -165,10 +165,13 @@ fn host_tickets<'a>(observed: &'a Observed, volume: &Volume) -> impl Iterator<It
 }
 
 /// Whether the managers may move all tickets of hosts away from the node. This also holds if none is left there.
+///
+/// A host without multipath also prevents a failover, which would otherwise follow every planned stop of the node.
 pub(crate) fn may_move_tickets(observed: &Observed, volume: &Volume, node: &str) -> bool {
     let tickets = || host_tickets(observed, volume);
+    let Some(attachment) = observed.attachments.get(&volume.name_any()) else { return false };
     tickets().any(|ticket| ticket.parameters.failover)
-        && tickets().all(|ticket| ticket.parameters.failover || ticket.node_id != node)
+        && tickets().all(|ticket| attachment.spec.allows_failover(ticket) || ticket.node_id != node)
         && !volume.spec.frontend.is_local()
         && !volume.is_being_erased()
 }

@@ -73,7 +73,7 @@ pub fn single_points(observed: &Observed) -> Option<Vec<SinglePoint>> {
 
 /// The volume and the node of each ticket that only an operator can move. The ticket of a pod follows that pod.
 fn pins(attachment: &VolumeAttachment) -> impl Iterator<Item = (&str, &str)> {
-    let is_pinned = |ticket: &&Ticket| ticket.type_ == TicketType::Api && !ticket.parameters.failover;
+    let is_pinned = move |ticket: &&Ticket| ticket.type_ == TicketType::Api && !attachment.spec.allows_failover(ticket);
     let tickets = attachment.spec.tickets.values().filter(is_pinned);
     tickets.map(|ticket| (attachment.spec.volume.as_str(), ticket.node_id.as_str()))
 }
