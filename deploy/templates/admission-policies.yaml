@@ -103,7 +103,7 @@ spec:
     - message: the cluster controller may write only its own Secrets, with type Opaque
       expression: >-
         variables.resource != '/secrets' || (object == null || object.type == 'Opaque') &&
-        (variables.name in ['addax-node', 'addax-webhook'] || variables.name.startsWith('addax-csi-'))
+        (variables.name in ['addax-node', 'addax-webhook'] || variables.name.startsWith('addax-csi-') || variables.name.startsWith('addax-psk-'))
     # An arbitrary pod in this namespace would be root on any node.
     {{- $agentImages := list (include "addax.imageReference" (list . "addax-node")) (include "addax.imageReference" (list . "addax-spdk")) }}
     - message: the cluster controller may create only unprivileged guard pods, and pull pods for the agent images of the chart

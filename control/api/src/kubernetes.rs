@@ -33,6 +33,12 @@ pub fn csi_object_name(node: &str) -> String {
     format!("addax-csi-{node}")
 }
 
+/// The name of the Secret with the host keys of a node's CSI plugin, for volumes with or without TLS. These are separate
+/// Secrets, because a pre-shared key makes TLS mandatory. Their prefixes differ, so that no two nodes share a name.
+pub fn csi_secret_name(node: &str, tls: bool) -> String {
+    if tls { format!("addax-psk-{node}") } else { csi_object_name(node) }
+}
+
 /// State of the Kubernetes Node with the same name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use addax_api::kubernetes::{CA, csi_object_name};
+use addax_api::kubernetes::{CA, csi_secret_name};
 use addax_api::name::{engine_name, validate_volume_name};
 use addax_api::{Engine, NAMESPACE, Volume, VolumeAttachment};
 use addax_credentials::client::{ENTRY_ADDRESS, ENTRY_CA, TOKEN_AUDIENCE};
@@ -155,7 +155,7 @@ impl Service {
     async fn authorize(&self, caller: &Identity, request: &GetHostSecretRequest) -> Result<(), Status> {
         let GetHostSecretRequest { name, volume, .. } = request;
         let is_needed = match caller.managed_node() {
-            Some(node) if *name == csi_object_name(node) => true,
+            Some(node) if [false, true].into_iter().any(|tls| *name == csi_secret_name(node, tls)) => true,
             Some(node) if validate_volume_name(volume).is_ok() => {
                 let engines = Api::<Engine>::namespaced(self.client.clone(), NAMESPACE);
                 let client = &self.client;
@@ -252,9 +252,9 @@ impl Credentials for Service {
         let secrets = KeySource::Secrets(self.client.clone());
         let known = message.known_version.as_deref();
         if let Identity::CsiNode(node) = caller
-            && message.name == csi_object_name(node)
+            && let Some(tls) = [false, true].into_iter().find(|tls| message.name == csi_secret_name(node, *tls))
         {
-            return secrets.get_for_csi_node(node, known).await.map(Response::new).map_err(unavailable);
+            return secrets.get_for_csi_node(node, tls, known).await.map(Response::new).map_err(unavailable);
         }
         self.authorize(caller, message).await?;
         let secret = secrets.get(&message.name, &message.volume, known).await.map_err(unavailable)?;

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use addax_api::access::{ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR, ENTRY_PSK};
-use addax_api::kubernetes::csi_object_name;
+use addax_api::kubernetes::csi_secret_name;
 use addax_api::{Engine, NAMESPACE, Node, ObjectMeta, Resource, ResourceExt, Volume, VolumeAttachment};
 use addax_proto::credentials_v1::GetHostSecretRequest;
 use addax_proto::engine_v1::{HostSecret, Keys};
@@ -58,15 +58,16 @@ impl KeySource {
         timeout(REQUEST_TIMEOUT + known.map_or(Duration::ZERO, |_| POLL_PERIOD), request).await?
     }
 
-    /// Like [`Self::get`], for the keys with which the CSI node plugin of `node` connects. They are created if they do not exist.
+    /// Like [`Self::get`], for the keys with which the CSI node plugin of `node` connects with or without `tls`. They are
+    /// created if they do not exist.
     ///
     /// # Errors
     /// As [`Self::get`].
-    pub async fn get_for_csi_node(&self, node: &str, known: Option<&str>) -> Result<HostSecret, Error> {
+    pub async fn get_for_csi_node(&self, node: &str, tls: bool, known: Option<&str>) -> Result<HostSecret, Error> {
         if let Self::Secrets(client) = self {
-            timeout(REQUEST_TIMEOUT, ensure_csi_secret(client, node)).await??;
+            timeout(REQUEST_TIMEOUT, ensure_csi_secret(client, node, tls)).await??;
         }
-        self.get(&csi_object_name(node), "", known).await
+        self.get(&csi_secret_name(node, tls), "", known).await
     }
 }
 
@@ -96,9 +97,9 @@ fn host_secret(name: &str, secret: Option<Secret>) -> HostSecret {
 }
 
 /// Creates the Secret, or makes the Node its owner so that they are deleted together. Existing keys are never replaced.
-async fn ensure_csi_secret(client: &Client, node: &str) -> Result<(), Error> {
+async fn ensure_csi_secret(client: &Client, node: &str, tls: bool) -> Result<(), Error> {
     let secrets = Api::<Secret>::namespaced(client.clone(), NAMESPACE);
-    let name = csi_object_name(node);
+    let name = csi_secret_name(node, tls);
     let owner = Api::<Node>::namespaced(client.clone(), NAMESPACE).get_opt(node).await?;
     let owners = owner.and_then(|node| node.owner_ref(&())).map(|owner| vec![owner]);
     match secrets.get_opt(&name).await? {
@@ -108,8 +109,12 @@ async fn ensure_csi_secret(client: &Client, node: &str) -> Result<(), Error> {
             secrets.patch(&name, &PatchParams::default(), &patch).await?;
         }
         None => {
-            let generate = |entry: &str| Key::new_dhchap().map(|key| (entry.to_owned(), ByteString(key.text().into())));
-            let data = Some([generate(ENTRY_DHCHAP)?, generate(ENTRY_DHCHAP_CTRLR)?].into());
+            let mut keys = vec![(ENTRY_DHCHAP, Key::new_dhchap()?), (ENTRY_DHCHAP_CTRLR, Key::new_dhchap()?)];
+            if tls {
+                keys.push((ENTRY_PSK, Key::new_psk()?));
+            }
+            let data =
+                Some(keys.into_iter().map(|(entry, key)| (entry.to_owned(), ByteString(key.text().into()))).collect());
             let metadata = ObjectMeta { name: Some(name), owner_references: owners, ..ObjectMeta::default() };
             match secrets.create(&PostParams::default(), &Secret { metadata, data, ..Secret::default() }).await {
                 // A concurrent request has created it.

@@ -31,10 +31,10 @@ impl NodeKeys {
     /// Fetches and stores the keys, and returns them with their version. With a `known` version it waits for a change.
     pub async fn fetch(&self, known: Option<&str>) -> Result<(String, HostKeys)> {
         let failed = |error| Status::unavailable(format!("cannot get the host keys of node {}: {error}", self.node));
-        let mut secret = self.source.get_for_csi_node(&self.node, known).await.map_err(failed)?;
+        let mut secret = self.source.get_for_csi_node(&self.node, false, known).await.map_err(failed)?;
         if secret.version.is_empty() {
             // The Secret was deleted during the wait. The next request creates it again.
-            secret = self.source.get_for_csi_node(&self.node, None).await.map_err(failed)?;
+            secret = self.source.get_for_csi_node(&self.node, false, None).await.map_err(failed)?;
         }
         let keys = secret.keys.unwrap_or_default();
         let parsed = self.parse(&keys.dhchap, &keys.dhchap_ctrlr)?;

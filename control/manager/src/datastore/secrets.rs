@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use addax_api::VolumeAttachment;
-use addax_api::kubernetes::csi_object_name;
+use addax_api::kubernetes::csi_secret_name;
 use addax_credentials::host_keys::{KeySource, needed_on_node};
 use addax_plan::model::observed::Observed;
 use addax_plan::related;
@@ -61,7 +61,7 @@ fn needed(observed: &Observed, source: &KeySource) -> BTreeMap<String, String> {
             let names = needed_on_node(node, None, observed.volumes.get(volume), Some(attachment));
             needed.extend(names.map(|name| (name.clone(), volume.to_owned())));
         }
-        needed.insert(csi_object_name(node), String::new());
+        needed.extend([false, true].map(|tls| (csi_secret_name(node, tls), String::new())));
     }
     needed
 }

@@ -288,10 +288,13 @@ fn credentials_are_limited(site: &Site) {
     fs::write(site.root("a").join("unbound"), site.kubectl("create token addax-manager --audience addax.io")).unwrap();
     fs::write(site.root("a").join("for-api"), site.kubectl("create token addax-csi-controller")).unwrap();
     assert!(may_read("a", "manager.token", secret) && may_read("b", "csi-node.token", "addax-csi-b"));
+    assert!(may_read("b", "csi-node.token", "addax-psk-b"));
     for (node, token, name) in [
         ("b", "manager.token", secret),
         ("b", "csi-node.token", "addax-csi-a"),
         ("a", "manager.token", "addax-csi-b"),
+        ("b", "csi-node.token", "addax-psk-a"),
+        ("a", "manager.token", "addax-psk-b"),
         ("a", "manager.token", "addax-node"),
         ("a", "agent.token", secret),
         ("a", "unbound", secret),
