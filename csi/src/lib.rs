@@ -24,7 +24,6 @@ pub mod parameters;
 mod registration;
 mod server;
 
-pub use registration::kernel_features;
 pub use server::{InvalidEndpoint, parse_endpoint};
 
 use addax_host::Abilities;

@@ -417,6 +417,10 @@ pub struct NodeStatus {
     /// Capabilities of that data plane, such as `mirror`, `hostTls`, `rdma` and `pci`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub capabilities: Vec<String>,
+    /// Optional features of the NVMe host in the node's kernel. A feature is unset if it is unknown, for example because
+    /// the NVMe driver is not loaded.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub kernel: KernelFeatures,
     /// Whether the node has joined with `--witness` and has no disk. A witness runs no engines and no backup jobs.
     #[serde(default, skip_serializing_if = "is_default")]
     pub witness: bool,
@@ -440,6 +444,17 @@ pub struct NodeStatus {
     /// Other nodes that this node has recently lost on the storage network, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub flapping_peers: BTreeMap<String, FlappingPeer>,
+}
+
+/// Optional features of a kernel's NVMe host.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct KernelFeatures {
+    /// Whether the kernel supports NVMe authentication (DH-HMAC-CHAP).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub authentication: Option<bool>,
+    /// Whether native NVMe multipath is active.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub multipath: Option<bool>,
 }
 
 /// Recent losses of another node on the storage network.

@@ -284,6 +284,7 @@ pub async fn manager(
         node: args.node.clone(),
         agent_address: agent.to_string(),
         is_witness: cluster.as_ref().is_some_and(|cluster| cluster.is_witness),
+        probe_kernel: || addax_host::linux::kernel::local().features(),
         default_disk: disk_size.or(first_disk).map(|size| ("disk-1".to_owned(), disk(size))),
         client,
         controller,

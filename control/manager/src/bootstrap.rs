@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use addax_api::node::DiskSpec;
+use addax_api::node::{DiskSpec, KernelFeatures};
 use addax_credentials::client::ControllerClient;
 use addax_credentials::host_keys::KeySource;
 use addax_credentials::tls::AgentTls;
@@ -39,6 +39,8 @@ pub struct ManagerConfig {
     pub default_disk: Option<(String, DiskSpec)>,
     /// Whether the node is a witness while it has no disk.
     pub is_witness: bool,
+    /// Probes the node's kernel. It may block.
+    pub probe_kernel: fn() -> KernelFeatures,
     /// The API server.
     pub client: Client,
     /// Certificates for connections to agents. `None` uses plaintext gRPC, for tests.
@@ -198,6 +200,7 @@ impl Manager {
             agent_address: config.agent_address.clone(),
             default_disk: config.default_disk.clone(),
             is_witness: config.is_witness,
+            kernel: KernelFeatures::default(),
         };
         let store = Arc::new(Datastore::new(this_node));
         let agents = Arc::new(Agents::new(store.clone(), config.tls.clone()).map_err(ManagerError::Tls)?);
@@ -218,6 +221,8 @@ impl Manager {
             self.config.controller.clone().map_or_else(|| KeySource::Secrets(client.clone()), KeySource::Controller);
         self.tasks.spawn(end.clone().run_until_cancelled_owned(secrets::follow_needed(self.store.clone(), keys)));
         self.tasks.spawn(end.clone().run_until_cancelled_owned(kubernetes::run(self.store.clone(), client.clone())));
+        let kernel = self.store.clone().follow_kernel(self.config.probe_kernel);
+        self.tasks.spawn(end.clone().run_until_cancelled_owned(kernel));
         let leases = Untyped::of::<Lease>(client, Some(namespace));
         let leases_listed = CancellationToken::new();
         let lease_watch = watch::follow_leases(self.store.clone(), leases, leases_listed.clone());

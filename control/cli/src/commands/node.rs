@@ -5,7 +5,6 @@ use std::time::Duration;
 use addax_api::node::CONDITION_READY;
 use addax_api::reason::NodeReason;
 use addax_api::{Node, Volume};
-use addax_host::linux::kernel::Features;
 use anyhow::{Result, bail};
 use clap::Subcommand;
 use kube::ResourceExt;
@@ -88,10 +87,7 @@ pub async fn run(cx: &Context, command: NodeCommand) -> Result<()> {
     let nodes = api::<Node>(&cx.client);
     match command {
         NodeCommand::Ls => cx.print(&HEADER, &list::<Node>(&cx.client).await?, row),
-        NodeCommand::Show { name } => {
-            let node = existing::<Node>(&cx.client, &name).await?;
-            show(&node, addax_csi::kernel_features(&cx.client, &name).await, cx.format)
-        }
+        NodeCommand::Show { name } => show(&existing::<Node>(&cx.client, &name).await?, cx.format),
         NodeCommand::Set { name, zone, tags, allow_scheduling } => {
             let evicts = (allow_scheduling == Some(true)).then_some(false);
             let fields =
@@ -171,7 +167,7 @@ fn row(node: &Node) -> Vec<String> {
     ]
 }
 
-fn show(node: &Node, kernel: Option<Features>, format: Format) -> Result<()> {
+fn show(node: &Node, format: Format) -> Result<()> {
     if format != Format::Table {
         return output::print(format, &[], std::slice::from_ref(node), |_| Vec::new());
     }
@@ -181,10 +177,12 @@ fn show(node: &Node, kernel: Option<Features>, format: Format) -> Result<()> {
     if !status.capabilities.is_empty() {
         println!("capabilities: {}", output::printable(&status.capabilities.join(", ")));
     }
-    if let Some(Features { authentication, multipath }) = kernel {
-        let word = |found: Option<bool>| found.map_or("unknown", |has| if has { "available" } else { "unavailable" });
-        println!("NVMe authentication: {}\nNVMe multipath: {}", word(authentication), word(multipath));
-    }
+    let word = |found: Option<bool>| found.map_or("unknown", |has| if has { "available" } else { "unavailable" });
+    println!(
+        "NVMe authentication: {}\nNVMe multipath: {}",
+        word(status.kernel.authentication),
+        word(status.kernel.multipath)
+    );
     output::print_conditions(&status.conditions);
     println!();
     output::print(

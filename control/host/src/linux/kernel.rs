@@ -11,7 +11,7 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::sync::OnceLock;
 
-use serde::{Deserialize, Serialize};
+pub use addax_api::node::KernelFeatures as Features;
 
 use super::{attribute, entries};
 
@@ -21,15 +21,6 @@ const DRIVER: &str = "sys/module/nvme_core";
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("the kernel was built without NVMe authentication (DH-HMAC-CHAP); install a kernel with CONFIG_NVME_HOST_AUTH")]
 pub struct NoAuthentication;
-
-/// The results of all probes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Features {
-    /// Whether the kernel supports DH-HMAC-CHAP.
-    pub authentication: Option<bool>,
-    /// Whether native multipath is active.
-    pub multipath: Option<bool>,
-}
 
 /// A running kernel.
 #[derive(Debug)]

@@ -26,8 +26,9 @@ pub(crate) mod watch;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use addax_api::node::KernelFeatures;
 use addax_plan::model::action::{CallTarget, Key, Kind};
 use addax_plan::model::observed::{Observed, ThisNode};
 use addax_plan::related;
@@ -41,6 +42,9 @@ use crate::clock::Steps;
 pub(crate) use agents::{AgentChange, AgentInstance, Refusal};
 pub(crate) use leases::renew_interval;
 pub(crate) use objects::{caches, resource};
+
+/// Interval at which the kernel is probed, because its NVMe driver can be loaded at any time.
+const KERNEL_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The cache, the work queues and the change notifications.
 #[derive(Debug)]
@@ -152,6 +156,17 @@ impl Datastore {
     pub fn wake_everything(&self) {
         let keys = self.read(related::everything);
         self.wake(keys);
+    }
+
+    /// Keeps the features of this node's kernel up to date, until the future is dropped.
+    pub(crate) async fn follow_kernel(self: Arc<Self>, probe: fn() -> KernelFeatures) {
+        while let Ok(found) = tokio::task::spawn_blocking(probe).await {
+            let known = std::mem::replace(&mut self.lock().observed.this_node.kernel, found);
+            if known != found {
+                self.wake([self.read(|observed| Key::new(Kind::Node, &observed.this_node.name))]);
+            }
+            tokio::time::sleep(KERNEL_PROBE_INTERVAL).await;
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

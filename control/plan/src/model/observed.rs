@@ -20,8 +20,8 @@ use addax_api::engine::FailureCause;
 use addax_api::engine::Mode;
 use addax_api::integrity::Corruption;
 use addax_api::node::{
-    DamagedLvol, DiskErrors, DiskProgress, DiskSpec, DiskStatus, DiskType, FileSystemSpace, RemoteNamespace,
-    SmartHealth, UnmanagedLvol,
+    DamagedLvol, DiskErrors, DiskProgress, DiskSpec, DiskStatus, DiskType, FileSystemSpace, KernelFeatures,
+    RemoteNamespace, SmartHealth, UnmanagedLvol,
 };
 use addax_api::orphan::ReplicaLabel;
 use addax_api::replica::SnapshotProgress;
@@ -93,6 +93,8 @@ pub struct ThisNode {
     pub default_disk: Option<(String, DiskSpec)>,
     /// Whether the node is a witness while it has no disk.
     pub is_witness: bool,
+    /// The latest result of probing the node's kernel.
+    pub kernel: KernelFeatures,
 }
 
 /// A node's liveness lease.

@@ -67,6 +67,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
         status.agent_address = observed.own_agent_address();
         status.metrics_address = observed.this_node.metrics_address.clone();
         status.witness = observed.this_node.is_witness && new.spec.disks.is_empty();
+        status.kernel = observed.this_node.kernel;
         status.version = env!("CARGO_PKG_VERSION").to_owned();
     }
     let message = match reason == NodeReason::AgentDown.as_str() && !status.agent_address.is_empty() {
@@ -721,6 +722,16 @@ mod tests {
             assert_eq!(status.storage_available, 50 * GIB + 5);
             assert_eq!(blocked.map_or("", |condition| &condition.message), expansion_error);
             assert_eq!(plan(&observed, "n1", at(1)), []);
+        }
+    }
+
+    #[test]
+    fn a_manager_reports_the_kernel_of_its_own_node_only() {
+        let mut seen = observed().me("n1").with(node("n1")).with(node("n2")).with(agent("n1"));
+        seen.this_node.kernel.multipath = Some(false);
+        for (name, multipath) in [("n1", Some(false)), ("n2", None)] {
+            let after = seen.apply(&plan(&seen, name, at(0)));
+            assert_eq!(after.nodes.get(name).unwrap().status.as_ref().unwrap().kernel.multipath, multipath);
         }
     }
 

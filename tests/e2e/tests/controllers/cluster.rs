@@ -145,6 +145,7 @@ impl Cluster {
             node: node.to_owned(),
             agent_address: self.agents[node].clone(),
             is_witness: false,
+            probe_kernel: Default::default,
             default_disk: Some(("d".to_owned(), DiskSpec::file("/d", 100 << 30))),
             client,
             tls: Some(self.tls.clone()),

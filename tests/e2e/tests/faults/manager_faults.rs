@@ -38,6 +38,7 @@ fn manager_behind(link: &Link, cluster: &LocalCluster, objects: &Objects, node: 
         node,
         agent_address,
         is_witness: false,
+        probe_kernel: Default::default,
         default_disk: None,
         client,
         tls: Some(tls),

@@ -477,4 +477,15 @@ fn a_volume_is_a_ublk_disk_that_grows_and_outlives_its_engine() {
         echo 3 >/proc/sys/vm/drop_caches; cmp /sbin/fio /mnt/fio; cmp /sbin/nvme /mnt/nvme; umount /mnt
         addax volume detach v >&2; [ ! -e /dev/ublkb0 ]";
     assert_eq!(guest.check(script, STEP).unwrap(), format!("{}\n", 64 * MIB));
+
+    // The Node follows a driver that is loaded after the node has started, without a CSI plugin.
+    for (switch, multipath, verdict) in [("N", false, "warning"), ("Y", true, "ok")] {
+        let script = format!(
+            "set -ex; export HOME=/root; rmmod nvme-core || true; modprobe nvme-core multipath={switch}
+            until addax node show node-1 -o yaml >node && grep 'multipath: {multipath}' node; do sleep 1; done
+            grep 'authentication: true' node; addax doctor >report || true; cat report >&2
+            grep -i '^nvme authentication  *ok' report; grep -i '^multipath  *{verdict}' report"
+        );
+        guest.check(&script, STEP).unwrap();
+    }
 }
