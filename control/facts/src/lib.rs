@@ -14,6 +14,7 @@
 
 pub mod caches;
 pub mod frontend;
+pub mod undeclared;
 
 use std::ops::Range;
 
@@ -24,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::caches::HostCaches;
+use crate::undeclared::UndeclaredDevices;
 
 /// Maximum length of `pastRequests`.
 const PAST_REQUESTS_MAX: usize = 100;
@@ -82,6 +84,10 @@ pub struct VolumeFacts {
     /// The hosts and sockets that may have cached the volume's data, and whether those caches are outdated.
     #[serde(default, skip_serializing_if = "is_default")]
     pub caches: HostCaches,
+
+    /// The hosts without Addax software that may have a device, and whether its cache is outdated.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub undeclared_devices: Box<UndeclaredDevices>,
 
     /// Name of the last backup that was restored completely, unless a host or a revert has followed. The volume equals
     /// it unless `partial` is set.
@@ -492,6 +498,10 @@ impl VolumeFacts {
             self.attached_hosts.clone_from(&known.attached_hosts);
             self.denied_hosts.clone_from(&known.denied_hosts);
             self.caches.clone_from(&known.caches);
+            // Lost facts name no head, so the open may raise the generation although the contents are unchanged.
+            if !self.are_lost() {
+                *self.undeclared_devices = known.undeclared_devices.carried_over(known.host_epoch, self.host_epoch);
+            }
             self.retire_request();
             known.past_requests.iter().chain([&known.request]).for_each(|request| self.remember(request));
         }
@@ -561,6 +571,7 @@ impl VolumeFacts {
             return Err(Refusal::AwaitsLoad);
         }
         self.sealed = true;
+        *self.undeclared_devices = self.undeclared_devices.carried_over(self.host_epoch, self.epoch);
         self.host_epoch = self.epoch;
         self.forget_backup();
         self.retire_request();
@@ -591,6 +602,7 @@ impl VolumeFacts {
         }
         self.denied_hosts.sort();
         self.denied_hosts.dedup();
+        self.undeclared_devices.outdate(|host| self.denied_hosts.contains(host));
     }
 
     /// Checks that the volume's contents may be served or copied.

@@ -53,6 +53,7 @@ pub fn allow(
     }
     facts.caches.allow(allowed, declared, facts.epoch);
     facts.attach_hosts(allowed);
+    facts.track_undeclared_devices(allowed, declared);
     if allowed.iter().any(|host| facts.admits(host)) {
         match socket {
             Some(socket) => facts.caches.serve_socket(socket.boot, socket.frontend, socket.now_ms),

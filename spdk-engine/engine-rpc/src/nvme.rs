@@ -51,6 +51,28 @@ pub struct ReplacePlaceholder {
     pub reservations: Option<ReservationsJson>,
 }
 
+/// Parameters of `addax_nvmf_set_outdated_hosts`, whose result maps each of the hosts to an [`OutdatedDevice`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SetOutdatedHosts {
+    pub nqn: String,
+    /// The hosts that may create a new device, but may not reconnect an old one.
+    pub hosts: Vec<String>,
+}
+
+/// What the target has seen of a host in [`SetOutdatedHosts`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum OutdatedDevice {
+    /// The host has tried to reconnect its old device.
+    Refused,
+    /// The host has created a new device, which waits for the caller to remove the host from the list.
+    Replaced,
+    /// The host has done neither.
+    #[serde(other)]
+    Absent,
+}
+
 /// Parameters of `addax_nvmf_set_psk`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -199,11 +199,9 @@ impl Signals {
     }
 
     fn set_connected(&self, hosts: BTreeSet<String>) {
-        let mut state = self.lock();
-        if state.connected != hosts {
-            state.connected = hosts;
-            self.changes.notify_one();
-        }
+        self.lock().connected = hosts;
+        // Even if the hosts are the same, one of them may have replaced an outdated device.
+        self.changes.notify_one();
     }
 
     fn set_progress(&self, replica: &str, copied: u64, total: u64) {

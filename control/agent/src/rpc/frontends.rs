@@ -1,7 +1,7 @@
 //! Typed RPC methods for QoS limits, reservations and node-local frontends. All are idempotent and fail with
 //! [`RpcError`].
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use addax_api::access::Reservations;
@@ -10,7 +10,7 @@ use engine_rpc::bdev::{Limits, SetQos};
 use engine_rpc::frontend::{
     NbdExport, NbdExportName, NbdExportStatus, UblkAttach, UblkDetach, UblkDisk, VhostAttach, VhostDetach,
 };
-use engine_rpc::nvme::{ConfirmReservations, NamespaceName, ReservationStatus};
+use engine_rpc::nvme::{ConfirmReservations, NamespaceName, OutdatedDevice, ReservationStatus, SetOutdatedHosts};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -48,6 +48,18 @@ impl Client {
     pub(crate) async fn addax_nvmf_confirm_reservations(&self, nqn: &str, kept: &Reservations) -> Result<(), RpcError> {
         let params = json!(ConfirmReservations { nqn: nqn.to_owned(), nsid: 1, kept });
         self.call("addax_nvmf_confirm_reservations", params, SETTLE_DEADLINE).await.map(drop)
+    }
+
+    /// Sets the hosts that may not reconnect an old device, and returns their states. A data plane of version 0.1 has no
+    /// such method, and yields `None`.
+    pub(crate) async fn addax_nvmf_set_outdated_hosts(
+        &self,
+        params: &SetOutdatedHosts,
+    ) -> Result<Option<BTreeMap<String, OutdatedDevice>>, RpcError> {
+        match self.call_as("addax_nvmf_set_outdated_hosts", json!(params), CALL_DEADLINE).await {
+            Err(error) if error.code() == Some(super::code::METHOD_NOT_FOUND) => Ok(None),
+            result => result.map(Some),
+        }
     }
 
     /// Returns the hosts that have a controller in a subsystem. A subsystem that does not exist has none.

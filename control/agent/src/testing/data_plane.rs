@@ -138,6 +138,8 @@ pub(crate) struct FakeState {
     pub(crate) proposed_reservations: Value,
     /// The idle time of every subsystem.
     pub(crate) idle_ns: u64,
+    /// The result of `addax_nvmf_set_outdated_hosts`. Without one, the method is missing, as in version 0.1.
+    pub(crate) outdated_devices: Value,
     /// Paths of keys, by their names.
     pub(crate) keyring: BTreeMap<String, String>,
     pub(crate) mirrors: BTreeMap<String, FakeMirror>,
@@ -572,6 +574,10 @@ impl FakeState {
             "addax_ublk_detach_disk" | "addax_lvol_watch_disk" => yes,
             "addax_lvol_flush_disk" => Ok(json!({})),
             "addax_nbd_remove_export" | "addax_spdk_unexport_bdev" => Err((-19, "No such device".to_owned())),
+            "addax_nvmf_set_outdated_hosts" if self.outdated_devices.is_null() => {
+                Err((-32601, "Method not found".to_owned()))
+            }
+            "addax_nvmf_set_outdated_hosts" => Ok(self.outdated_devices.clone()),
             "addax_nvmf_get_idle_ns" => Ok(json!(self.idle_ns)),
             "addax_nvmf_get_reservations" => Ok(json!({"proposed": self.proposed_reservations})),
             "addax_nvmf_confirm_reservations" => {

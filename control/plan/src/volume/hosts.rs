@@ -10,7 +10,7 @@
 
 use addax_api::access::{AccessPolicy, Frontend};
 use addax_api::contents::ContentsVersion;
-use addax_api::nqn::LOCAL_HOST;
+use addax_api::nqn::{LOCAL_HOST, volume_nqn};
 use addax_api::placement::DataLocality;
 use addax_api::readmission::is_withdrawn;
 use addax_api::volume::{CONDITION_ACCESSIBLE, Endpoint};
@@ -121,6 +121,9 @@ pub(super) fn judge(pass: &mut Pass<'_>) {
     let requested = tickets(pass, &pass.old.spec.node_id).flat_map(|ticket| &ticket.parameters.allowed_hosts);
     let stale =
         patch::some(requested.filter(|host| has_stale_device(pass, host) || has_outdated_device(pass, host)).cloned());
+    let refused = pass.new.facts().into_iter().flat_map(|facts| &facts.undeclared_devices.refused);
+    let refused =
+        patch::some(refused.filter(|host| engine.is_some_and(|status| status.allowed_hosts.contains(host))).cloned());
     if let Some(problem) = problem {
         pass.set_condition(CONDITION_ACCESSIBLE, false, "AccessPolicyNotApplied", problem);
     } else if let Some(hosts) = denied {
@@ -137,6 +140,14 @@ pub(super) fn judge(pass: &mut Pass<'_>) {
              forced open or given to another host; run `addax connect {}` or `addax mount` on the host, which replaces that \
              device; the CSI node plugin does this when a pod starts",
             pass.name
+        );
+        pass.set_condition(CONDITION_ACCESSIBLE, false, "StaleDevice", &message);
+    } else if let Some(hosts) = refused {
+        let message = format!(
+            "host {hosts} may not reconnect its device, because the volume was reverted, restored, forced open or given to \
+             another host, or has lost power, since the device was created; on the host, run `nvme disconnect -n {}`, \
+             unmount the device, and connect again",
+            volume_nqn(pass.name)
         );
         pass.set_condition(CONDITION_ACCESSIBLE, false, "StaleDevice", &message);
     } else {

@@ -12,7 +12,7 @@ use nvme_wire::{Sqe, Status};
 
 use super::controller::Controller;
 use super::session::Completion;
-use super::{features, identify, logs, poll_group};
+use super::{features, identify, logs, outdated, poll_group};
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_S, Nanos};
 
@@ -83,7 +83,9 @@ fn dispatch(
         return Err(Status::COMMAND_SEQUENCE_ERROR);
     }
     let nsid = sqe.nsid.get();
-    match AdminCommand::parse(sqe)? {
+    let command = AdminCommand::parse(sqe)?;
+    outdated::observe(controller, &command);
+    match command {
         AdminCommand::Identify(identify) => identify::answer(controller, nsid, &identify, room),
         AdminCommand::GetLogPage(page) => logs::answer(controller, nsid, &page, room),
         AdminCommand::GetFeatures(get) => features::get(controller, nsid, &get),
@@ -106,6 +108,9 @@ fn fabrics(controller: &Rc<Controller>, core: &Core, sqe: &Sqe) -> Result<Answer
     match FabricsCommand::parse(sqe)? {
         FabricsCommand::PropertyGet { size, offset } => {
             let value = controller.property(offset, size == PropertySize::Eight)?;
+            if offset == nvme_wire::property::offset::VS {
+                outdated::observe_version_read(controller);
+            }
             let dw0 = value as u32;
             let dw1 = (value >> 32) as u32;
             Ok(Answer::Done(Completion { status: Status::SUCCESS, dw0, dw1 }))

@@ -29,6 +29,7 @@ use super::conn::{Conn, Owner};
 use super::controller::{Association, Controller};
 use super::direct::Placement;
 use super::options::TransportOptions;
+use super::outdated;
 use super::poll_group::{self, Adoption};
 use super::queues::{self, QueueRef};
 use super::secure::{self, Channel, Opened};
@@ -258,6 +259,9 @@ impl PendingConn {
             };
             if is_authorized { Ok(now) } else { Err(Completion::from(Status::CONNECT_CONTROLLER_BUSY)) }
         };
+        if request.command.qid == 1 {
+            outdated::wait_until_recorded(core, &before.subsystem, &request.host).await;
+        }
         if request.command.qid != 0 {
             admitted()?.wait_for_queue_id(core, request).await;
             return self.connect_io(core, &target, &admitted()?, trigger);
@@ -517,6 +521,7 @@ impl Admitted {
         if qid > controller.options.io_queues() || controller.has_qid(qid) {
             return Err(Status::INVALID_QUEUE_ID.into());
         }
+        outdated::check(&controller)?;
         Ok(controller)
     }
 }

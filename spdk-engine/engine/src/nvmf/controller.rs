@@ -28,6 +28,7 @@ use super::events::Events;
 use super::features::Features;
 use super::limits::Permit;
 use super::options::TransportOptions;
+use super::outdated::Origin;
 use super::poll_group;
 use super::queues::{QueueKey, QueueRef};
 use super::session::{BufferQuota, HeldBuffers};
@@ -79,6 +80,7 @@ pub struct Controller {
     /// The entry of an unauthenticated discovery controller in its pool.
     pub ticket: RefCell<Option<Ticket>>,
     pub inbox: RefCell<super::reservation::Inbox>,
+    pub origin: Cell<Origin>,
     cc: Cell<Configuration>,
     csts: Cell<ControllerStatus>,
     aqa: Cell<u32>,
@@ -134,6 +136,7 @@ impl Controller {
             association,
             conn,
             inbox: RefCell::default(),
+            origin: Cell::default(),
             cc: Cell::default(),
             csts: Cell::default(),
             aqa: Cell::new(0),

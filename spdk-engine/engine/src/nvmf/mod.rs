@@ -6,6 +6,7 @@
 //! | [`target`], [`subsystem`] | subsystems, listening sockets, hosts, namespaces | control |
 //! | [`connect`], `secure`, [`limits`] | pending connections; TLS; connection limits | control |
 //! | [`controller`], [`admin`], [`identify`], [`logs`], [`features`] | admin queues | control |
+//! | [`outdated`] | reconnections of devices with an outdated cache | control |
 //! | [`events`], [`discovery`] | asynchronous events; the discovery log page | control |
 //! | [`poll_group`], [`io`], `sequences`, `fused`, `range_lock`, `activity` | I/O queues | data |
 //! | [`direct`] | I/O of initiators in this process | data |
@@ -50,6 +51,7 @@ pub mod log_limit;
 pub mod logs;
 pub mod masking;
 pub mod options;
+pub mod outdated;
 pub mod poll_group;
 mod probe;
 pub mod queues;

@@ -17,6 +17,7 @@ use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
+use engine_rpc::nvme::OutdatedDevice;
 use futures::future::join_all;
 use nvme_auth::psk::Psk;
 use nvme_wire::Nqn;
@@ -176,6 +177,8 @@ pub struct Subsystem {
     pub config: SubsystemConfig,
     pub allow_any_host: Cell<bool>,
     hosts: RefCell<Vec<Host>>,
+    /// The hosts that may not reconnect an old device; see [`super::outdated`].
+    pub(super) outdated: RefCell<BTreeMap<String, OutdatedDevice>>,
     listeners: RefCell<Vec<SubsystemListener>>,
     pub(super) namespaces: RefCell<BTreeMap<u32, Namespace>>,
     controllers: RefCell<BTreeMap<u16, Rc<Controller>>>,
@@ -185,7 +188,7 @@ pub struct Subsystem {
     moved_away: Cell<bool>,
     /// No I/O queue that has ended completed a command after this time.
     idle_since: Cell<Nanos>,
-    /// Woken when a controller or one of its queues ends.
+    /// Woken when a controller or one of its queues ends, and when the outdated hosts are set.
     pub changed: Waiters,
 }
 
@@ -205,6 +208,7 @@ impl Subsystem {
             config,
             allow_any_host: Cell::new(allow_any_host),
             hosts: RefCell::default(),
+            outdated: RefCell::default(),
             listeners: RefCell::default(),
             namespaces: RefCell::default(),
             controllers: RefCell::default(),
@@ -305,6 +309,8 @@ impl Subsystem {
         if !known {
             return Err(SubsystemError::NoHost(nqn.clone()));
         }
+        // Another host may have the volume before this one returns.
+        super::outdated::update(self, nqn.as_str(), OutdatedDevice::Absent);
         self.end_controllers(core, limit, |c| c.host() == nqn.as_str()).await
     }
 

@@ -1,5 +1,5 @@
 //! Linux connects to a volume with the commands that `addax volume attach` prints and the keys of a Secret. A host that
-//! it has fenced stays fenced when the engine crashes or moves.
+//! it has fenced stays fenced when the engine crashes or moves. A device with an outdated cache cannot reconnect.
 
 use std::time::Duration;
 
@@ -64,4 +64,36 @@ fn the_printed_commands_connect_and_a_reservation_goes_with_the_volume() {
     ));
     assert!(other_writes(&cluster));
     assert_eq!(cluster.volume("v").unwrap()["status"]["reservations"]["registrants"][0]["key"], "0000000000000007");
+}
+
+#[test]
+fn rule_30_a_device_from_before_a_revert_is_refused_and_a_new_one_reconnects() {
+    let cluster = LocalCluster::up(1).unwrap();
+    let guest = Guest::boot(GuestConfig::default()).unwrap();
+    let run = |script: &str| guest.check(&format!("set -ex\n{script}"), Duration::from_secs(120)).unwrap();
+    let cli = |line: &str| cluster.cli(&line.split(' ').collect::<Vec<_>>()).unwrap();
+    let attach = format!("volume attach v --node node-1 --host-nqn {GUEST}");
+    cli("volume create v --size 16MiB --replicas 1");
+    let connect = nvme::printed_command(&guest, &cli(&attach), GUEST).unwrap();
+    let connect = format!("modprobe nvme-tcp; {connect} --reconnect-delay 1 --keep-alive-tmo 60");
+    let device =
+        format!("until dev=/dev/$(nvme-device {NQN} | grep ^device | cut -d' ' -f2); [ -b $dev ]; do sleep 0.1; done");
+    let is_zero = format!(
+        "{device}; dd if=$dev of=/tmp/read bs=4k count=1 iflag=direct; head -c 4096 /dev/zero | cmp - /tmp/read"
+    );
+    run(&format!("{connect}; {is_zero}"));
+    cli("snapshot create v --name s");
+    cli("volume detach v --yes");
+    cli("snapshot revert v s --yes");
+    run(&format!("{device}; setsid dd if=/dev/urandom of=$dev bs=4k count=1 oflag=direct >/dev/null 2>&1 &"));
+    cli(&attach);
+    let objects = Objects::of(&cluster.dir().join("kubeconfig")).unwrap();
+    objects.says("volumes/v", "Accessible", "StaleDevice", "nvme disconnect");
+    run(&format!("pidof dd; nvme disconnect -n {NQN}; {connect}; {is_zero}"));
+
+    LocalCluster::signal(&[cluster.engine("node-1").unwrap()], Signal::SIGKILL).unwrap();
+    run(&is_zero);
+    cluster
+        .wait("v", "accessible", |found| !found["status"]["conditions"].to_string().contains("StaleDevice"))
+        .unwrap();
 }

@@ -74,7 +74,7 @@ pub(super) async fn leave(plane: &Plane, desired: &DesiredEngine, address: Socke
 }
 
 pub(super) use local::withdraw;
-pub(super) use nvmf::disconnect_hosts;
+pub(super) use nvmf::{disconnect_hosts, set_outdated_hosts};
 
 /// Describes the parts of the access policy that this data plane cannot enforce.
 pub(super) fn problems(plane: &Plane, desired: &DesiredEngine) -> Vec<String> {

@@ -6,7 +6,8 @@
 //! commands that would otherwise fail with an error or a removed namespace. An engine takes over the subsystem of a
 //! standby path, with its controller IDs (see `standby`).
 //!
-//! *Invariants.* A host is on the allow-list only together with its keys.
+//! *Invariants.* A host is on the allow-list only together with its keys, and only after the target knows whether its
+//! device is outdated.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,6 +17,7 @@ use std::time::Duration;
 use addax_api::access::{Reservations, Transport};
 use addax_api::nqn::volume_nqn;
 use engine_rpc::Capability;
+use engine_rpc::nvme::{OutdatedDevice, SetOutdatedHosts};
 use tokio::time::Instant;
 
 use super::standby;
@@ -103,6 +105,7 @@ pub(super) async fn export(
         let kept = read_reservations(plane, desired, identity, context, log).await?;
         client.add_namespace(&nqn, 1, &mirror_name(&desired.volume), desired.uuid, kept).await?;
     }
+    set_outdated_hosts(plane, desired).await?;
     set_hosts(plane.host_target(), &found, desired.admitted_hosts()).await?;
     if found.listens(&listener) {
         // A standby path is inaccessible, and so is one whose close has failed.
@@ -157,11 +160,27 @@ pub(in crate::engine) async fn disconnect_hosts(plane: &Plane, volume: &str) -> 
 
 /// Reconciles the volume's allow-list. Sessions of removed hosts are closed and drained.
 pub(super) async fn admit(plane: &Plane, desired: &DesiredEngine) -> Result<(), AgentError> {
-    let plane = plane.host_target();
-    let found = plane.client.find_subsystem(&volume_nqn(&desired.volume)).await?;
+    let found = plane.host_target().client.find_subsystem(&volume_nqn(&desired.volume)).await?;
     let found =
         found.ok_or_else(|| AgentError::Unavailable(format!("volume '{}' is not exported now", desired.volume)))?;
-    set_hosts(plane, &found, desired.admitted_hosts()).await
+    set_outdated_hosts(plane, desired).await?;
+    set_hosts(plane.host_target(), &found, desired.admitted_hosts()).await
+}
+
+/// Tells the target which hosts may not reconnect an old device, and returns what it has seen of each (ADR 92).
+pub(in crate::engine) async fn set_outdated_hosts(
+    plane: &Plane,
+    desired: &DesiredEngine,
+) -> Result<BTreeMap<String, OutdatedDevice>, AgentError> {
+    let hosts = desired.facts.undeclared_devices.outdated.clone();
+    let params = SetOutdatedHosts { nqn: volume_nqn(&desired.volume), hosts };
+    if plane.spdk.is_none()
+        && let Some(states) = plane.client.addax_nvmf_set_outdated_hosts(&params).await?
+    {
+        return Ok(states);
+    }
+    // This target would not notice a new device, which a later engine must not refuse.
+    Ok(params.hosts.into_iter().map(|host| (host, OutdatedDevice::Replaced)).collect())
 }
 
 pub(super) async fn set_hosts(

@@ -160,9 +160,11 @@ impl Owner {
             desired.forget_detached(&self.desired.allowed_hosts);
         }
         let before = &self.desired.allowed_hosts;
-        let removes_device = before
-            .iter()
-            .any(|host| desired.facts.caches.devices.contains_key(host) && !desired.allowed_hosts.contains(host));
+        let has_device = |host: &String| {
+            desired.facts.caches.devices.contains_key(host)
+                || (desired.facts.undeclared_devices.current.contains(host) && !desired.allowed_hosts.is_empty())
+        };
+        let removes_device = before.iter().any(|host| has_device(host) && !desired.allowed_hosts.contains(host));
         let adds_none = desired.allowed_hosts.iter().all(|host| before.contains(host));
         self.keep(desired).await?;
         if removes_device

@@ -13,11 +13,13 @@ use addax_api::access::Frontend;
 use addax_api::facts::{Refusal, VolumeFacts};
 use addax_owner::hosts::{self, OwnedSocket};
 use addax_owner::recorder::{Action, Input, Outcome, Response, Urgency};
+use engine_rpc::nvme::OutdatedDevice;
 use futures::future::join_all;
 use nix::time::ClockId;
 
 use super::{Owner, Phase, REMOVE_DEADLINE};
 use crate::engine::device::Device;
+use crate::engine::frontend::set_outdated_hosts;
 use crate::error::AgentError;
 use crate::rpc::LegState;
 use crate::state::DesiredEngine;
@@ -49,6 +51,36 @@ impl Owner {
         let now_ms = milliseconds_since_boot()?;
         let socket = has_owned_socket.then_some(OwnedSocket { boot: &boot, frontend, now_ms });
         self.record_facts(|facts| hosts::allow(facts, &allowed, &declared, socket)).await
+    }
+
+    /// Records which outdated hosts the target has refused, and which have created a new device (ADR 92).
+    pub(super) async fn settle_outdated_devices(&mut self) -> Result<(), AgentError> {
+        let Phase::Open(open) = &self.phase else { return Ok(()) };
+        let facts = &self.desired.facts;
+        let mut hosts = facts.undeclared_devices.outdated.clone();
+        hosts.retain(|host| self.desired.allowed_hosts.contains(host) && facts.admits(host));
+        if hosts.is_empty() || open.closing || open.unexported.is_some() || self.desired.frontend.is_local() {
+            return Ok(());
+        }
+        let plane = open.plane.clone();
+        let mut devices = facts.undeclared_devices.clone();
+        let states = set_outdated_hosts(&plane, &self.desired).await?;
+        for host in &hosts {
+            match states.get(host) {
+                Some(OutdatedDevice::Refused) => devices.record_refusal(host),
+                Some(OutdatedDevice::Replaced) => devices.record_new_device(host),
+                Some(OutdatedDevice::Absent) | None => {}
+            }
+        }
+        if devices == self.desired.facts.undeclared_devices {
+            return Ok(());
+        }
+        self.record_facts(|facts| {
+            facts.undeclared_devices = devices;
+            Ok(())
+        })
+        .await?;
+        set_outdated_hosts(&plane, &self.desired).await.map(drop)
     }
 
     /// Changes the facts, and returns once they are durable on the replicas. A change that is refused must leave the

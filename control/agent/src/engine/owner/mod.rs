@@ -277,7 +277,14 @@ impl Owner {
                     return false;
                 }
                 Wake::Plane(true) => self.plane_changed(),
-                Wake::Changes => self.refresh(false).await,
+                Wake::Changes => {
+                    self.refresh(false).await;
+                    if let Err(error) = self.settle_outdated_devices().await {
+                        tracing::warn!(volume = %self.desired.volume, %error, "cannot record the hosts' devices yet");
+                        // The task that watches the connections wakes the owner again after a pause.
+                        self.signals.connections.notify_one();
+                    }
+                }
                 Wake::Opened(result) => self.opened(*result).await,
                 Wake::Found(replica) => self.reconnect(*replica).await,
                 Wake::Progress | Wake::Timer => {}

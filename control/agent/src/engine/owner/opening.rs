@@ -440,6 +440,9 @@ impl Owner {
         if let Some(reason) = &open.unexported {
             tracing::warn!(volume = %self.desired.volume, %reason, "cannot export the volume yet");
             self.schedule_repair();
+        } else {
+            // A host may have replaced an outdated device while the export was incomplete.
+            self.signals.changes.notify_one();
         }
     }
 }

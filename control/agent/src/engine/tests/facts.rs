@@ -141,6 +141,33 @@ async fn rule_30_a_host_waits_until_a_replica_without_an_agent_has_been_removed(
     assert_eq!(cluster.nodes[0].admitted(), [HOST]);
 }
 
+#[tokio::test]
+async fn rule_30_a_replaced_host_is_outdated_until_the_target_reports_a_new_device_or_cannot_tell() {
+    use serde_json::{Value, json};
+
+    let cluster = cluster(1).await;
+    let engines = cluster.open_without_hosts(0).await;
+    let node = &cluster.nodes[0];
+    let report = |devices: Value| {
+        let mut state = node.plane.state.lock().unwrap();
+        state.outdated_devices = devices;
+        state.event(json!({"type": "connections", "name": "nqn.2026-11.io.addax:volume:v"}));
+    };
+    let devices = |engine: &pb::Engine| VolumeFacts::parse(&engine.facts).unwrap_or_default().undeclared_devices;
+    for last in [json!({HOST: "replaced"}), Value::Null] {
+        report(json!({}));
+        for host in [HOST, "nqn.2014-08.org.example:host-2", HOST] {
+            engines.set_hosts(allow(vec![host.to_owned()])).await.unwrap();
+        }
+        assert_eq!(node.admitted(), [HOST]);
+        report(json!({HOST: "refused"}));
+        node.wait_engine("refused", |engine| devices(engine).refused == [HOST]).await;
+        report(last);
+        node.wait_engine("current", |engine| devices(engine).current == [HOST]).await;
+        assert_eq!(cluster.facts(0).undeclared_devices.current, [HOST]);
+    }
+}
+
 /// Begins a load of one unit, and stops the agent of the second replica.
 async fn loading_without_an_agent() -> Cluster {
     let cluster = cluster(2).await;

@@ -1,12 +1,13 @@
 //! Allow-lists of hosts, and their keys.
 
-use engine_rpc::nvme::SetHostPsk;
+use engine_rpc::nvme::{SetHostPsk, SetOutdatedHosts};
 use nvme_wire::Nqn;
 use serde::Deserialize;
 use serde_json::json;
 
 use super::{named_subsystem, named_target, subsystem_or_enodev};
 use crate::keyring::{self, KeyNames, dhchap_params};
+use crate::nvmf::outdated;
 use crate::nvmf::subsystem::SubsystemError;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::rpc::params::{decode, decode_relaxed, invalid_parameters};
@@ -91,6 +92,13 @@ pub fn register(methods: &mut Methods) {
         keys.set_psk(keyring::psk(&app, (&host, &nqn), psk.as_deref())?);
         target.discovery_changed(|concerned| concerned == host);
         Ok(json!(true))
+    });
+    methods.add("addax_nvmf_set_outdated_hosts", When::Runtime, |app, params| async move {
+        let SetOutdatedHosts { nqn, hosts } = decode(params, invalid_parameters)?;
+        let target = named_target(&app, None)?;
+        let subsystem = subsystem_or_enodev(&target, &nqn)?;
+        let states = outdated::set_hosts(app.core(), &subsystem, hosts).await;
+        Ok(json!(states))
     });
     methods.add("nvmf_subsystem_set_keys", When::Runtime, |app, params| async move {
         let SetKeys { nqn, host, tgt_name, dhchap_key, dhchap_ctrlr_key } = decode(params, invalid_parameters)?;

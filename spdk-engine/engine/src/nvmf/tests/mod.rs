@@ -12,6 +12,7 @@ mod io;
 mod limits;
 mod loading;
 mod masking;
+mod outdated;
 mod pending;
 mod probes;
 mod reservations;
