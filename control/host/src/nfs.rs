@@ -33,7 +33,7 @@ impl Steps {
     }
 
     pub fn unmount_share(&self, volume: &str, path: &Path, abort: bool) -> Result<()> {
-        if !self.should_unstage(volume, self.load(volume)?.as_ref(), path)? {
+        if !self.should_unstage(volume, self.readable_record(volume).as_ref(), path)? {
             return Ok(());
         }
         if self.host.mounted(path)?.is_some_and(|found| found.nfs) {

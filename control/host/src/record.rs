@@ -45,13 +45,15 @@ pub fn file(state: &Path, volume: &str) -> PathBuf {
     state.join(format!("{volume}.json"))
 }
 
+/// Reads a record. A damaged one counts as lost, so that staging replaces it.
 pub fn load(state: &Path, volume: &str) -> io::Result<Option<Record>> {
     let file = file(state, volume);
-    let found = std::fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
-    match found {
+    match std::fs::read(&file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(io::Error::other(format!("{}: {error}", file.display()))),
-        found => found,
+        Ok(bytes) => Ok(serde_json::from_slice::<Record>(&bytes)
+            .inspect_err(|error| tracing::warn!(volume, %error, "ignoring the damaged record of the volume"))
+            .ok()),
     }
 }
 

@@ -461,7 +461,7 @@ impl Steps {
     }
 
     pub fn unstage(&self, volume: &str, path: &Path) -> Result<()> {
-        let record = self.load(volume)?;
+        let record = self.readable_record(volume);
         if !self.should_unstage(volume, record.as_ref(), path)? {
             return Ok(());
         }
@@ -473,7 +473,10 @@ impl Steps {
             self.host.namespace(&volume_nqn(volume))?.map(|(device, _)| device),
             self.host.nbd(volume)?,
         ];
-        let is_recorded = record.as_ref().is_some_and(|record| record.path == path);
+        // An unusable record still shows that the volume was staged, so the caller's path is trusted.
+        let file = record::file(&self.state, volume);
+        let has_file = file.try_exists().unwrap_or(true);
+        let is_recorded = record.as_ref().map_or(has_file, |record| record.path == path);
         let is_ours =
             |found: &Mounted| is_recorded || devices.iter().flatten().any(|one| found.device == Some(one.number));
         let block = record::block_point(path);
@@ -481,7 +484,7 @@ impl Steps {
             self.thaw_unused(path, true)?;
             self.change(Change::Unmount { path })?;
         }
-        if record.as_ref().is_some_and(|record| record.point() == path)
+        if record.as_ref().map_or(has_file, |record| record.point() == path)
             && let Some(top) = devices.iter().flatten().next()
             && self.host.is_held(&top.path)?
         {
@@ -491,14 +494,15 @@ impl Steps {
         if is_bound {
             self.change(Change::Unmount { path: &block })?;
         }
-        if is_bound || record.as_ref().is_some_and(|record| record.point() == block) {
+        let may_be_left = has_file && self.host.mounted(path)?.is_none();
+        if is_bound || record.as_ref().map_or(may_be_left, |record| record.point() == block) {
             self.change_if_writable(FileChange::Remove(&block))?;
         }
         if mapping.is_some() {
             self.change(Change::Close { name })?;
         }
         self.detach(volume)?;
-        record.map_or(Ok(()), |_| self.change_if_writable(FileChange::Remove(&record::file(&self.state, volume))))
+        if has_file { self.change_if_writable(FileChange::Remove(&file)) } else { Ok(()) }
     }
 
     pub fn publish(&self, volume: &str, staging: &Path, target: &Path, how: &VolumeAccess) -> Result<()> {
@@ -554,7 +558,7 @@ impl Steps {
     pub fn unpublish(&self, volume: &str, target: &Path) -> Result<()> {
         if self.host.mounted(target)?.is_some() {
             // A writer that waits for the thaw keeps the mount busy. The freeze stays while another pod may need it.
-            if let Ok(Some(record)) = self.load(volume)
+            if let Some(record) = self.readable_record(volume)
                 && matches!(self.published(&record)?[..], [(only, _)] if only == target)
             {
                 // An outage can block the request, which must then not hold the target path open.
@@ -563,7 +567,7 @@ impl Steps {
             self.change(Change::Unmount { path: target })?;
         }
         self.change_if_writable(FileChange::Remove(target))?;
-        let Some(mut record) = self.load(volume)? else { return Ok(()) };
+        let Some(mut record) = self.readable_record(volume) else { return Ok(()) };
         record.targets.remove(target).map_or(Ok(()), |_| self.save_if_writable(volume, &record))
     }
 

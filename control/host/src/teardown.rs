@@ -1,7 +1,7 @@
 //! Steps that release a file system in any state, and that replace a failed one. The caller must hold the volume's lock.
 //!
 //! *Invariants.*
-//! - Teardown needs neither the cluster nor a writable system disk (rule 37).
+//! - Teardown needs neither the cluster nor a working system disk (rule 37).
 //! - A file system is thawed before its last mount is removed, because the kernel would otherwise keep it forever.
 //! - A failed file system is never published to a new pod, and is never unmounted while it is published.
 
@@ -14,9 +14,16 @@ use crate::steps::{Steps, done, mapping_name};
 use crate::{Error, Result};
 
 impl Steps {
-    /// Applies a change that teardown skips if the system disk is full or read-only.
+    /// Returns the volume's record, unless it is missing or cannot be read.
+    pub fn readable_record(&self, volume: &str) -> Option<Record> {
+        self.load(volume).inspect_err(|error| tracing::warn!(volume, %error, "cannot read the record")).ok().flatten()
+    }
+
+    /// Applies a change that teardown skips if the system disk is full, read-only or failing.
     pub(crate) fn change_if_writable(&self, change: FileChange<'_>) -> Result<()> {
-        let unwritable = [ErrorKind::StorageFull, ErrorKind::QuotaExceeded, ErrorKind::ReadOnlyFilesystem];
+        // The kind of EIO and EUCLEAN has no stable name.
+        let failing = io::Error::from_raw_os_error(nix::libc::EIO).kind();
+        let unwritable = [failing, ErrorKind::StorageFull, ErrorKind::QuotaExceeded, ErrorKind::ReadOnlyFilesystem];
         let change = Change::File(change);
         match self.host.apply(change) {
             Ok(()) => done(&change),

@@ -47,7 +47,7 @@ impl Plugin {
     pub(super) async fn uses_nfs(&self, volume: &str, path: &Path) -> Result<bool> {
         let name = volume.to_owned();
         let path = path.to_owned();
-        match self.blocking(move |steps| Ok((steps.load(&name)?, steps.host.mounted(&path)?))).await? {
+        match self.blocking(move |steps| Ok((steps.readable_record(&name), steps.host.mounted(&path)?))).await? {
             (Some(record), _) => Ok(record.how.nfs),
             (None, Some(mounted)) => Ok(mounted.nfs),
             (None, None) => match tokio::time::timeout(USAGE_TIMEOUT, shares::find_active(&self.objects, volume)).await

@@ -213,7 +213,11 @@ impl Linux {
     fn detach_nbd(&self, device: &Path) -> io::Result<()> {
         let claims = self.claims.lock().unwrap_or_else(PoisonError::into_inner);
         self.program("nbd-client").arg("-d").arg(device).run()?;
-        device.file_name().map_or(Ok(()), |name| FileChange::Remove(&claims.join(name)).apply())
+        // The claim of a disconnected device has no effect.
+        if let Some(Err(error)) = device.file_name().map(|name| FileChange::Remove(&claims.join(name)).apply()) {
+            tracing::warn!(%error, "cannot remove the claim of an NBD device");
+        }
+        Ok(())
     }
 
     fn format(&self, device: &Path, file_system: FileSystem, uuid: &str, options: &[String]) -> io::Result<()> {
@@ -340,7 +344,7 @@ impl Host for Linux {
     fn nbd(&self, volume: &str) -> io::Result<Option<Device>> {
         let claims = self.claims.lock().unwrap_or_else(PoisonError::into_inner);
         let is_ours = |name: &&String| is_connected(name) && attribute(claims.join(name)) == Some(claim(volume));
-        Ok(entries(&*claims, "nbd")?.iter().find(is_ours).and_then(|name| named(name)))
+        Ok(entries("/sys/block", "nbd")?.iter().find(is_ours).and_then(|name| named(name)))
     }
 
     fn device(&self, path: &Path) -> io::Result<Option<Device>> {

@@ -30,7 +30,8 @@ fn rule_37_a_frozen_file_system_is_thawed_when_its_last_user_leaves() {
 
 #[test]
 fn rule_37_teardown_needs_no_writable_system_disk() {
-    for error in [io::ErrorKind::StorageFull, io::ErrorKind::ReadOnlyFilesystem] {
+    let failing = io::Error::from_raw_os_error(nix::libc::EIO).kind();
+    for error in [failing, io::ErrorKind::StorageFull, io::ErrorKind::ReadOnlyFilesystem] {
         for block in [false, true] {
             let scene = published(block, true);
             scene.machine.state().disk_error = Some(error);
@@ -102,4 +103,48 @@ fn a_freeze_is_refused_if_no_flush_is_fast_enough() {
     scene.steps.sync("v", Duration::MAX).unwrap();
     assert!(scene.machine.changes().ends_with(&["Sync".into()]));
     assert_eq!(scene.steps.sync("v", Duration::ZERO).unwrap_err().kind(), ErrorKind::Aborted);
+}
+
+#[test]
+fn rule_37_teardown_needs_no_usable_record() {
+    for (block, encrypted) in [(false, false), (false, true), (true, false), (true, true)] {
+        for (is_readable, has_device) in [(true, true), (true, false), (false, true), (false, false)] {
+            let scene = published(block, encrypted);
+            let file = scene.steps.state.join("v.json");
+            std::fs::remove_file(&file).unwrap();
+            let damaged = if is_readable { std::fs::write(&file, "{") } else { std::fs::create_dir(&file) };
+            damaged.unwrap();
+            if !has_device {
+                scene.machine.state().connections[0].serves = false;
+                scene.cluster.1.lock().unwrap().is_deleted = true;
+                scene.steps.reconnect("v").unwrap();
+                assert!(scene.machine.state().connections.is_empty());
+            }
+            scene.calls(&[Call::Unpublish, Call::Unstage, Call::Unstage]);
+            scene.check(Call::Unstage);
+        }
+    }
+}
+
+#[test]
+fn rule_37_a_pod_restarts_after_a_power_loss_whatever_remains_of_its_record() {
+    for (block, encrypted) in [(false, false), (false, true), (true, false)] {
+        for length in [0, 9, usize::MAX] {
+            // The kubelet may first clean up the directories that it finds.
+            for cleanup in [&[][..], &[Call::Unpublish], &[Call::Unpublish, Call::Unstage]] {
+                let scene = published(block, encrypted);
+                let file = scene.steps.state.join("v.json");
+                let mut bytes = std::fs::read(&file).unwrap();
+                bytes.truncate(length);
+                std::fs::write(&file, bytes).unwrap();
+                scene.machine.state().reboot();
+                scene.cluster.1.lock().unwrap().is_denied = true;
+                scene.steps.thaw("v").unwrap();
+                scene.steps.tidy("v").unwrap();
+                scene.calls(cleanup);
+                scene.calls(&[Call::Stage, Call::Publish]);
+                scene.check(Call::Publish);
+            }
+        }
+    }
 }
