@@ -697,7 +697,10 @@ impl Steps {
     /// Cleans up a volume that was unpublished from the node without being unstaged, for example after a reboot.
     pub fn tidy(&self, volume: &str) -> Result<()> {
         let Some(record) = self.load(volume)? else { return Ok(()) };
-        if self.cluster.access(volume)?.is_some_and(|access| access.is_published) {
+        if let Some(access) = self.cluster.access(volume)?.filter(|access| access.is_published) {
+            if access.is_denied || access.is_deleted {
+                self.thaw_lost(volume);
+            }
             return Ok(());
         }
         record.targets.keys().try_for_each(|target| self.unpublish(volume, target))?;

@@ -50,6 +50,17 @@ impl Steps {
         Ok(())
     }
 
+    /// Ends another program's freeze of a volume that this host has lost, because its writers could otherwise never exit.
+    /// This needs no lock, and must precede the removal of the device, after which XFS cannot be thawed.
+    pub fn thaw_lost(&self, volume: &str) {
+        // The freeze for a snapshot has its own time limit.
+        if let Some(record) = self.readable_record(volume).filter(|record| !record.frozen)
+            && let Err(error) = self.thaw_unused(&record.path, false)
+        {
+            tracing::warn!(volume, %error, "cannot thaw a file system");
+        }
+    }
+
     /// Removes the copies of a former mount from other mount namespaces, which Linux does when the mount point is deleted.
     pub(crate) fn remove_leaked_mounts(&self, path: &Path) -> Result<()> {
         if let Err(error) = self.change(Change::File(FileChange::Remove(path))) {

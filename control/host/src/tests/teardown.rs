@@ -148,3 +148,20 @@ fn rule_37_a_pod_restarts_after_a_power_loss_whatever_remains_of_its_record() {
         }
     }
 }
+
+#[test]
+fn rule_37_the_freeze_of_another_program_ends_only_if_the_volume_is_lost() {
+    for cause in ["outage", "denied", "deleted", "detached"] {
+        let scene = published(false, false);
+        scene.steps.change(Change::Freeze { path: &scene.target }).unwrap();
+        scene.machine.state().connections[0].serves = false;
+        scene.cluster.1.lock().unwrap().is_denied = cause == "denied";
+        scene.cluster.1.lock().unwrap().is_deleted = cause == "deleted";
+        scene.cluster.1.lock().unwrap().is_published = cause != "detached";
+        let before = scene.machine.changes().len();
+        scene.steps.reconnect("v").unwrap();
+        let mut changes = scene.machine.changes().split_off(before);
+        changes.retain(|change| change != "File");
+        assert_eq!(changes.join(" "), if cause == "outage" { "" } else { "Thaw Disconnect" }, "{cause}");
+    }
+}
