@@ -4,10 +4,16 @@
 //! *Invariants.* Any user who can create a pod chooses the attributes, so only a few are allowed, and the administrator
 //! limits the size. An inline volume is recognized only by its ID, which the kubelet generates and which is longer than
 //! any volume name.
+//!
+//! *Failures.* Unpublishing does not need the cluster. A file in the state directory records each pending deletion.
+
+use std::path::PathBuf;
+use std::time::Duration;
 
 use addax_api::name::MAX_VOLUME_NAME;
 use addax_api::{MIB, quantity};
 use addax_host::capability::VolumeAccess;
+use addax_host::host::FileChange;
 use addax_host::steps::Stage;
 use tonic::Status;
 
@@ -15,6 +21,11 @@ use super::Plugin;
 use crate::controller::Controller;
 use crate::parameters::{self, KUBERNETES, REPLICAS};
 use crate::{Map, Result, names, pb};
+
+/// Suffix of the file that records a pending deletion.
+const PENDING: &str = ".delete";
+/// Time limit of one attempt to delete a volume. It is shorter than the wait for the volume's lock.
+const DELETE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the volume name for an ID, if it is the ID of an inline volume.
 pub fn name(id: &str) -> Option<String> {
@@ -51,6 +62,7 @@ impl Plugin {
             )));
         }
         let _turn = self.locks.take(&[&name]).await?;
+        self.set_pending(&name, false).await?;
         let controller = Controller::new(self.objects.clone());
         let create = pb::CreateVolumeRequest {
             name: name.clone(),
@@ -92,9 +104,56 @@ impl Plugin {
             steps.unstage(&volume, target.as_ref()).and_then(|()| steps.unpublish(&volume, target.as_ref()))
         })
         .await?;
+        if let Err(status) = self.delete_inline(name).await {
+            let next = match self.set_pending(name, true).await {
+                Ok(()) => "the plugin will retry".to_owned(),
+                Err(_) => format!("run `addax volume detach {name} --force` and `addax volume rm {name}`"),
+            };
+            tracing::warn!("cannot delete the inline volume {name}: {}; {next}", status.message());
+        }
+        Ok(())
+    }
+
+    async fn delete_inline(&self, name: &str) -> Result<()> {
         let controller = Controller::new(self.objects.clone());
-        controller.unpublish(name, &self.options.node).await?;
-        controller.delete(name).await.map(drop)
+        let deleted = async {
+            controller.unpublish(name, &self.options.node).await?;
+            controller.delete(name).await.map(drop)
+        };
+        let expired = |_| Status::deadline_exceeded("the cluster did not complete the deletion in time");
+        tokio::time::timeout(DELETE_TIMEOUT, deleted).await.map_err(expired)?
+    }
+
+    fn pending_file(&self, name: &str) -> PathBuf {
+        self.options.state.join(format!("{name}{PENDING}"))
+    }
+
+    async fn set_pending(&self, name: &str, is_pending: bool) -> Result<()> {
+        let file = self.pending_file(name);
+        self.blocking(move |_| {
+            let change = if is_pending { FileChange::Empty(&file) } else { FileChange::Remove(&file) };
+            Ok(change.apply()?)
+        })
+        .await
+    }
+
+    /// Returns the inline volumes whose deletion is pending.
+    pub(super) async fn pending_deletions(&self) -> Result<Vec<String>> {
+        self.blocking(|steps| {
+            let files = std::fs::read_dir(&steps.state)?.flatten().map(|entry| entry.file_name());
+            Ok(files.filter_map(|file| Some(file.to_str()?.strip_suffix(PENDING)?.to_owned())).collect())
+        })
+        .await
+    }
+
+    /// Retries a pending deletion, unless the volume has been published again.
+    pub(super) async fn finish_deletion(&self, name: &str) -> Result<()> {
+        let _turn = self.locks.take(&[name]).await?;
+        let file = self.pending_file(name);
+        if self.blocking(move |_| Ok(file.exists())).await? {
+            self.delete_inline(name).await?;
+        }
+        self.set_pending(name, false).await
     }
 }
 

@@ -26,7 +26,7 @@ use crate::objects::Backoff;
 /// Interval at which the kernel is polled for connections that are not live.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
-/// Delay before a failed registration is retried.
+/// Delay before a failed registration or deletion is retried.
 const RETRY: Duration = Duration::from_secs(5);
 
 fn logged<T>(what: &str, outcome: Result<T>) -> Option<T> {
@@ -35,7 +35,14 @@ fn logged<T>(what: &str, outcome: Result<T>) -> Option<T> {
 
 impl Plugin {
     pub(super) async fn upkeep(&self) -> Infallible {
-        tokio::join!(self.follow_engines(), self.follow_secret(), self.follow_freezes(), self.tidy()).0
+        tokio::join!(
+            self.follow_engines(),
+            self.follow_secret(),
+            self.follow_freezes(),
+            self.delete_inline_volumes(),
+            self.tidy()
+        )
+        .0
     }
 
     async fn recorded(&self) -> Vec<String> {
@@ -46,6 +53,15 @@ impl Plugin {
     pub(super) async fn thaw_all(&self) {
         for volume in self.recorded().await {
             logged("thawing", self.blocking(move |steps| steps.thaw(&volume)).await);
+        }
+    }
+
+    async fn delete_inline_volumes(&self) -> Infallible {
+        loop {
+            for name in logged("listing inline volumes", self.pending_deletions().await).unwrap_or_default() {
+                logged(&format!("deleting volume {name}"), self.finish_deletion(&name).await);
+            }
+            tokio::time::sleep(RETRY).await;
         }
     }
 

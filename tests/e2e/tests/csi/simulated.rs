@@ -185,7 +185,13 @@ fn nodes_share_only_what_may_be_shared_and_freeze_for_groups() {
     one.publish(&inline(32)).unwrap();
     one.publish(&inline(32)).unwrap();
     assert_eq!(one.total(&inline(32)), 32 * MIB);
+    // A foreign ticket makes the deletion fail. The pod stops anyway, and the plugin deletes the volume later.
+    let volumes = of.answer(of.controller().list_volumes(pb::ListVolumesRequest::default())).unwrap().entries;
+    let name = volumes.into_iter().map(|entry| entry.volume.unwrap().volume_id).find(|id| id.starts_with("inline-"));
+    let attachment = format!("volumeattachments/{}", name.unwrap());
+    of.objects.edit(&attachment, json!({"tickets": {"other": {"type": "api", "nodeID": "node-1"}}}));
     one.unpublish(&inline(32)).unwrap();
+    of.objects.edit(&attachment, json!({"tickets": {"other": null}}));
     ["a", "b", "shared"].into_iter().for_each(|id| of.delete(id).unwrap());
     of.delete_group("both");
     of.nothing_is_left();
