@@ -190,6 +190,8 @@ pub enum Change<'a> {
     MountNfs { source: &'a str, path: &'a Path, options: &'a str },
     /// Unmounts an NFS export, and fails the pending requests of all its mounts on this node.
     AbortNfs { path: &'a Path },
+    /// Fails the pending requests of an NFS export, which stays mounted.
+    InterruptNfs { path: &'a Path },
     /// Expands a mounted file system to the size of its device.
     Grow { device: &'a Path, path: &'a Path, file_system: FileSystem },
     /// Gives a group read and write access to all files, unless the root directory shows that it already has it.

@@ -32,6 +32,14 @@ impl Steps {
         self.change(Change::MountNfs { source: &share.source(), path, options: &mount_options(share, &desired.how) })
     }
 
+    /// Fails the pending requests of the share that is mounted at `path`. This needs no lock.
+    pub fn interrupt_share(&self, path: &Path) -> Result<()> {
+        if self.host.mounted(path)?.is_some_and(|found| found.nfs) {
+            self.change(Change::InterruptNfs { path })?;
+        }
+        Ok(())
+    }
+
     pub fn unmount_share(&self, volume: &str, path: &Path, abort: bool) -> Result<()> {
         if !self.should_unstage(volume, self.readable_record(volume).as_ref(), path)? {
             return Ok(());

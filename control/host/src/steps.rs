@@ -627,9 +627,12 @@ impl Steps {
             Some(Mounted { device: None, .. }) => {
                 Some((Inaccessible, "DeviceLost", "the volume's device has disappeared; restart its pods"))
             }
-            Some(_) if !connections.is_empty() && !connections.iter().any(|one| one.serves) => {
-                Some((Inaccessible, "NoPath", "the volume's engine is unreachable; I/O is blocked until it reconnects"))
-            }
+            Some(_) if !connections.is_empty() && !connections.iter().any(|one| one.serves) => Some((
+                Inaccessible,
+                "NoPath",
+                "the volume's engine is unreachable; I/O is blocked until it reconnects, or until you run \
+                 `addax volume detach VOLUME --force`",
+            )),
             Some(Mounted { read_only: true, .. }) if !record.how.block && !record.how.read_only => {
                 Some((Degraded, "ReadOnly", "the volume's file system has become read-only; restart its pods"))
             }

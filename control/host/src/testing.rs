@@ -332,7 +332,7 @@ impl Host for Machine {
                 state.failed.retain(|failed| failed != path);
                 state.mounts.remove(path).map(|_| ()).ok_or_else(missing)?
             }
-            Change::Sync { .. } => {}
+            Change::Sync { .. } | Change::InterruptNfs { .. } => {}
             Change::Freeze { path } => {
                 let device = state.mounts.get(path).ok_or_else(missing)?.device;
                 if state.frozen.contains(&device) {

@@ -6,6 +6,7 @@
 mod backing_images;
 mod backups;
 mod capacity;
+pub mod force_detach;
 mod health;
 mod metadata;
 pub(crate) mod publish;

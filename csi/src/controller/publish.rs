@@ -19,7 +19,7 @@ use tonic::{Code, Status};
 
 use super::tickets::{self, PublishMode};
 use super::volumes::pending_reason;
-use super::{Controller, shares};
+use super::{Controller, force_detach, shares};
 use crate::error::to_status;
 use crate::objects::Backoff;
 use crate::{Abilities, Map, Result, pb, registration, required};
@@ -75,6 +75,7 @@ impl Controller {
         let how = crate::capability::parse(request.volume_capability.as_ref())?;
         let _turn = self.locks.take(&[id]).await?;
         let volume = self.volume(id).await?;
+        force_detach::require_released(&volume, node)?;
         let found = self.objects.get::<Node>(node).await?;
         let can = registration::abilities(&self.objects, node).await?;
         let read_only = how.read_only || request.readonly;
@@ -185,6 +186,7 @@ impl Controller {
     /// Unpublishes a volume from `node`, or from all nodes if `node` is empty.
     pub(crate) async fn unpublish(&self, id: &str, node: &str) -> Result<pb::ControllerUnpublishVolumeResponse> {
         let _turn = self.locks.take(&[required("volume_id", id)?]).await?;
+        force_detach::release(&self.objects, id, node).await?;
         if let Some(share) = shares::find_active(&self.objects, id).await? {
             self.remove_client(&share, node).await?;
             return Ok(pb::ControllerUnpublishVolumeResponse {});
@@ -226,7 +228,11 @@ impl Controller {
     }
 
     /// Applies the patch that `decide` returns to an attachment, and retries after a conflict.
-    async fn change(&self, id: &str, decide: impl Fn(&VolumeAttachment) -> Result<Option<Value>>) -> Result<()> {
+    pub(super) async fn change(
+        &self,
+        id: &str,
+        decide: impl Fn(&VolumeAttachment) -> Result<Option<Value>>,
+    ) -> Result<()> {
         let timeout = Backoff::new();
         loop {
             let Some(found) = self.objects.find(id).await? else { return Ok(()) };

@@ -26,9 +26,10 @@ use tonic::service::Routes;
 
 use self::keys::NodeKeys;
 use self::share::Shares;
+use crate::controller::force_detach;
 use crate::error::to_status;
 use crate::identity::Identity;
-use crate::locks::Locks;
+use crate::locks::{LockGuard, Locks};
 use crate::objects::Objects;
 use crate::parameters::Context;
 use crate::pb::node_server::NodeServer;
@@ -124,6 +125,13 @@ impl Plugin {
     ) -> Result<T> {
         let _turn = self.locks.take(&[&volume]).await?;
         self.blocking(move |steps| work(steps, &volume)).await
+    }
+
+    /// Locks a volume. The error names the way out, because the lock's holder may wait for I/O without a time limit.
+    async fn lock_for_teardown(&self, volume: &str) -> Result<LockGuard> {
+        let advised =
+            |status: Status| Status::aborted(format!("{}; {}", status.message(), force_detach::advice(volume)));
+        self.locks.take(&[volume]).await.map_err(advised)
     }
 
     async fn register(&self) -> Result<()> {

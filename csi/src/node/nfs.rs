@@ -6,7 +6,7 @@
 //! - A system call on the mount blocks for as long as the server is unavailable. Such calls run on separate threads, at
 //!   most two per volume, which do not hold the volume's lock and do not delay the plugin's exit.
 //! - Unpublishing and unstaging do not require the server. Pending requests are aborted only when the last mount is
-//!   removed and the server does not respond.
+//!   removed and the server does not respond, or after a forced detach.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -20,7 +20,7 @@ use addax_host::steps::{Stage, Steps};
 use tonic::{Code, Status};
 
 use super::Plugin;
-use crate::controller::shares;
+use crate::controller::{force_detach, shares};
 use crate::error::to_status;
 use crate::objects::Backoff;
 use crate::pb::volume_health::VolumeHealthEntry;
@@ -82,14 +82,15 @@ impl Plugin {
         };
         tokio::time::timeout(timeout, finished).await.unwrap_or_else(|_| {
             Err(Status::unavailable(format!(
-                "the NFS server did not complete {subject} within {} s; check the status of its ShareManager",
-                timeout.as_secs()
+                "the NFS server did not complete {subject} within {} s; check the status of its ShareManager; {}",
+                timeout.as_secs(),
+                force_detach::advice(volume)
             )))
         })
     }
 
     /// Returns the volume's share if this node is one of its clients.
-    async fn published_share(&self, volume: &str) -> Result<Option<ShareManager>> {
+    pub(super) async fn published_share(&self, volume: &str) -> Result<Option<ShareManager>> {
         let share = self.objects.find::<ShareManager>(volume).await?;
         Ok(share.filter(|share| share.spec.clients.contains_key(&self.options.node)))
     }

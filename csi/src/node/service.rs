@@ -109,7 +109,7 @@ impl pb::node_server::Node for Plugin {
         run_to_completion("NodeUnstageVolume", request.volume_id.clone(), async move {
             let volume = volume(&request.volume_id)?;
             let path = absolute("staging_target_path", &request.staging_target_path)?;
-            let _turn = this.locks.take(&[&volume]).await?;
+            let _turn = this.lock_for_teardown(&volume).await?;
             if this.uses_nfs(&volume, &path).await? {
                 this.unstage_nfs(volume, path).await?;
             } else {
@@ -155,11 +155,11 @@ impl pb::node_server::Node for Plugin {
         run_to_completion("NodeUnpublishVolume", request.volume_id.clone(), async move {
             let volume = volume(&request.volume_id)?;
             let target = absolute("target_path", &request.target_path)?;
+            let _turn = this.lock_for_teardown(&volume).await?;
             if inline::name(&request.volume_id).is_some() {
-                let _turn = this.locks.take(&[&volume]).await?;
                 this.remove_inline(&volume, request.target_path).await?;
             } else {
-                this.with_lock(volume, move |steps, volume| steps.unpublish(volume, &target)).await?;
+                this.blocking(move |steps| steps.unpublish(&volume, &target)).await?;
             }
             Ok(pb::NodeUnpublishVolumeResponse {})
         })

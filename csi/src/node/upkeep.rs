@@ -1,7 +1,7 @@
 //! Background tasks of the node plugin. They keep its registration and connection keys up to date, reconnect to engines
 //! that move, clean up after unpublished volumes, and freeze file systems for the controller plugin.
 //!
-//! *Invariants.* In steady state, the plugin keeps only two watches open, and checks its volumes once every [`CLEANUP_INTERVAL`].
+//! *Invariants.* In steady state, the plugin keeps only its watches open, and checks its volumes once every [`CLEANUP_INTERVAL`].
 //!
 //! *Failures.* Errors are logged, and the operation is retried in the next round.
 
@@ -19,6 +19,7 @@ use tonic::Status;
 
 use super::Plugin;
 use crate::Result;
+use crate::controller::force_detach;
 use crate::error::to_status;
 use crate::freeze::{self, Step};
 use crate::objects::Backoff;
@@ -39,6 +40,7 @@ impl Plugin {
             self.follow_engines(),
             self.follow_secret(),
             self.follow_freezes(),
+            self.follow_forced_detaches(),
             self.delete_inline_volumes(),
             self.tidy()
         )
@@ -77,10 +79,75 @@ impl Plugin {
 
     async fn tidy_volume(&self, volume: String) -> Result<()> {
         let _turn = self.locks.take(&[&volume]).await?;
-        match self.nfs_record(&volume).await? {
-            Some(record) => self.tidy_nfs(volume, record).await,
-            None => self.blocking(move |steps| steps.tidy(&volume)).await,
+        let is_detached = self.is_force_detached(&volume).await?;
+        let name = volume.clone();
+        // The pods may still exist. Without its mount, a restarted container would write to the system disk.
+        if is_detached && self.blocking(move |steps| is_in_use(steps, &name)).await? {
+            return Ok(());
         }
+        let name = volume.clone();
+        match self.nfs_record(&volume).await? {
+            Some(record) => self.tidy_nfs(name, record).await?,
+            None => self.blocking(move |steps| steps.tidy(&name)).await?,
+        }
+        if is_detached { force_detach::release(&self.objects, &volume, &self.options.node).await } else { Ok(()) }
+    }
+
+    async fn is_force_detached(&self, volume: &str) -> Result<bool> {
+        let found = self.objects.find::<Volume>(volume).await?;
+        Ok(found.is_some_and(|found| force_detach::nodes(&found).contains(&self.options.node)))
+    }
+
+    async fn follow_forced_detaches(&self) {
+        let labelled = watcher::Config::default().labels(&format!("{}=true", force_detach::KEY));
+        let mut events = watcher(self.objects.api::<Volume>(), labelled).default_backoff().boxed();
+        let mut tasks: BTreeMap<String, JoinHandle<()>> = BTreeMap::new();
+        while let Some(event) = events.next().await {
+            tasks.retain(|_, task| !task.is_finished());
+            match event {
+                Ok(watcher::Event::Apply(volume) | watcher::Event::InitApply(volume))
+                    if force_detach::nodes(&volume).contains(&self.options.node) =>
+                {
+                    let start = |name: &String| tokio::spawn(self.clone().abandon(name.clone()));
+                    tasks.entry(volume.name_any()).or_insert_with_key(start);
+                }
+                Ok(_) => {}
+                Err(error) => tracing::warn!(%error, "cannot watch for forced detaches"),
+            }
+        }
+    }
+
+    /// Fails the I/O of a forcibly detached volume until the kubelet has unstaged it.
+    async fn abandon(self, volume: String) {
+        let name = volume.clone();
+        let thawed = self.blocking(move |steps| {
+            steps.thaw_lost(&name);
+            Ok(())
+        });
+        logged("thawing", thawed.await);
+        let what = format!("releasing volume {volume}");
+        loop {
+            // The Volume may be deleted before the pods of its share have stopped.
+            let is_interrupted = logged(&what, self.fail_io(&volume).await) == Some(true);
+            match logged(&what, self.is_force_detached(&volume).await) {
+                Some(false) if !is_interrupted => return,
+                Some(true) => logged(&what, self.tidy_volume(volume.clone()).await).unwrap_or_default(),
+                _ => {}
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Fails the pending I/O of an unpublished volume. Returns true for a share, whose later requests block again. The
+    /// devices of ublk and NBD need no step here, because they fail when the agent closes the engine.
+    async fn fail_io(&self, volume: &str) -> Result<bool> {
+        let name = volume.to_owned();
+        let record = self.blocking(move |steps| steps.reconnect(&name).map(|()| steps.readable_record(&name))).await?;
+        let Some(record) = record.filter(|record| record.how.nfs) else { return Ok(false) };
+        if self.published_share(volume).await?.is_some() {
+            return Ok(false);
+        }
+        self.blocking(move |steps| steps.interrupt_share(&record.path)).await.map(|()| true)
     }
 
     /// Reconnects each volume in its own task, because connecting to a node that is down takes a long time to fail.
@@ -215,6 +282,13 @@ impl Plugin {
         let volume = volume.to_owned();
         self.blocking(move |steps| step(share.as_deref().unwrap_or(steps), &volume)).await
     }
+}
+
+/// Whether the volume is staged or connected.
+fn is_in_use(steps: &Steps, volume: &str) -> addax_host::Result<bool> {
+    let staged = steps.load(volume)?.map(|record| steps.host.mounted(&record.point())).transpose()?.flatten();
+    let nqn = addax_api::nqn::volume_nqn(volume);
+    Ok(staged.is_some() || steps.host.connections()?.iter().any(|one| one.to.nqn == nqn))
 }
 
 /// Prepares a freeze, so that half of its time remains for the snapshot.

@@ -291,6 +291,10 @@ pub enum VolumeCommand {
     Detach {
         /// Name of the volume.
         name: String,
+        /// Also detach the volume from pods and NFS clients. The I/O of the pods fails, so that they can stop, and writes
+        /// that they have not synced are lost.
+        #[arg(long)]
+        force: bool,
         /// Skip the confirmation prompt. The I/O of connected hosts fails.
         #[arg(long)]
         yes: bool,
@@ -628,8 +632,15 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
             bar.finish_and_clear();
             instructions::print(cx, &name, endpoint, hosts).await
         }
-        VolumeCommand::Detach { name, yes, timeout } => {
-            if !yes && let Some(found) = api::<Volume>(client).get_opt(&name).await.map_err(api_error)? {
+        VolumeCommand::Detach { name, force, yes, timeout } => {
+            if force {
+                if !yes {
+                    super::hosts::confirm_loss(client, &name, |_| true, "").await?;
+                }
+                if let Err(status) = addax_csi::controller::force_detach::run(client, &name).await {
+                    bail!("cannot detach volume {name} from its pods: {}; run this command again", status.message());
+                }
+            } else if !yes && let Some(found) = api::<Volume>(client).get_opt(&name).await.map_err(api_error)? {
                 super::hosts::confirm_removal(client, &found, None).await?;
             }
             let bar = cx.progress(format!("{name}: detaching"));

@@ -292,6 +292,13 @@ impl Host for Linux {
             }
             Change::MountNfs { source, path, options } => self.mount_nfs(source, path, options),
             Change::AbortNfs { path } => self.unmount_nfs(path, true),
+            Change::InterruptNfs { path } => {
+                // A forced unmount fails the requests before it finds the mount busy. O_PATH does not contact the server.
+                let _busy =
+                    File::options().read(true).custom_flags(nix::libc::O_PATH).open(path).map_err(about(path))?;
+                let umount = self.program("umount").timeout(NFS_TIMEOUT);
+                umount.args(["-n", "-i", "--no-canonicalize", "--force"]).arg(path).ends(|_, _| true).map(drop)
+            }
             Change::Grow { device, path, file_system } => match file_system {
                 FileSystem::Ext4 => self.program("resize2fs").arg(device).run(),
                 FileSystem::Xfs => self.program("xfs_growfs").arg(path).run(),

@@ -10,7 +10,7 @@ use addax_csi::node;
 use addax_host::Abilities;
 use addax_host::testing::Machine;
 use addax_proto::csi_v1 as pb;
-use e2e::objects::Objects;
+use e2e::objects::{Objects, wait};
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use pb::volume_capability::access_mode::Mode;
 use serde_json::json;
@@ -245,7 +245,16 @@ fn nfs_clients_are_published_without_tickets_and_unmount_without_the_server() {
     };
     let error = of.answer(two.client.clone().node_get_volume_stats(request)).unwrap_err();
     assert_eq!(error.code(), Code::Unavailable);
-    two.stop(&claim);
+    assert!(error.message().contains("addax volume detach rwx --force"), "{error:?}");
+    assert_eq!(count(&second, "InterruptNfs"), 0);
+    of.cluster.cli(&["volume", "detach", "rwx", "--force", "--yes"]).unwrap();
+    wait(|| count(&second, "InterruptNfs"), |count| *count > 1);
+    // Kubernetes tries to publish the volume again while the pod exists.
+    assert_eq!(of.attach(&claim, "node-2").unwrap_err().code(), Code::FailedPrecondition);
+    two.unpublish(&claim).unwrap();
+    two.unstage(&claim).unwrap();
+    wait(|| of.attach(&claim, "node-2").is_ok(), |is_published| *is_published);
+    of.detach(&claim, "node-2");
     assert_eq!(["Unmount", "AbortNfs"].map(|change| count(&second, change)), [1, 1]);
     drop(stall);
 
