@@ -48,8 +48,10 @@ pub enum Content {
     Blank,
     /// A partition table or a boot sector, which the driver never writes.
     Partitioned,
-    /// A recognized format and its UUID.
+    /// A recognized format and its UUID. `mkfs.ext4` and `mkfs.btrfs` write the signature last, after a flush.
     Known(Format, String),
+    /// A format whose creation did not finish, and its UUID.
+    Incomplete(Format, String),
     /// A file system whose superblock shows that it is not the remains of an interrupted format operation.
     Finished(Format),
     /// Unrecognized data.
@@ -73,6 +75,7 @@ impl Content {
             Format::Luks => String::from_utf8_lossy(head.get(at..at + 36)?).into_owned(),
             Format::FileSystem(_) => Uuid::from_slice(head.get(at..at + 16)?).ok()?.to_string(),
         };
-        Some(Self::Known(format, uuid))
+        let is_xfs = format == Format::FileSystem(FileSystem::Xfs);
+        Some(if is_xfs { Self::Incomplete(format, uuid) } else { Self::Known(format, uuid) })
     }
 }

@@ -1,11 +1,14 @@
 //! Decides whether a device may be formatted, and formats it (format only unused volumes, rule 38; ADR 90).
 //!
 //! *Invariant.* Zeroes at both ends of a device prove nothing about the rest. A device is formatted only under a
-//! [`FormatMarker`] that agrees with its contents, or after all of it was read as zeroes.
+//! [`FormatMarker`] that accounts for every write to it, on request, or after all of it was read as zeroes.
+//!
+//! *Failures.* The writes of a format operation that was killed cannot be told from those of another program. Its result is
+//! kept if it is complete, and is otherwise rejected.
 
-use crate::content::{BLANK_HEAD, BLANK_TAIL, Content, Format};
-use crate::format_marker::FormatMarker;
-use crate::host::{Device, FileSystem};
+use crate::content::{Content, Format};
+use crate::format_marker::{FormatMarker, Watch};
+use crate::host::Device;
 use crate::steps::{Staging, Steps};
 use crate::{Error, Result};
 
@@ -13,55 +16,61 @@ use crate::{Error, Result};
 const SCAN_BYTES_MAX: u64 = 16 << 30;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Decision {
+enum Decision {
     Keep(Format),
     Format,
     FormatIfAllZero,
     Reject,
 }
 
-/// Decides what happens to a device with the contents `found`.
-pub(crate) fn decide(found: &Content, marker: Option<&FormatMarker>) -> Decision {
-    let begun = marker.and_then(|marker| marker.begun.as_ref());
-    let is_requested = marker.is_some_and(|marker| marker.requested);
+/// Decides what happens to a device with the contents `found`. `is_untouched` tells whether the marker accounts for all writes.
+fn decide(found: &Content, marker: Option<&FormatMarker>, is_untouched: bool) -> Decision {
+    let begun = marker.filter(|_| is_untouched).and_then(|marker| marker.begun.as_ref());
     match found {
-        Content::Known(_, uuid) if begun == Some(uuid) => Decision::Format,
-        // Only XFS shows that it is incomplete. A complete one is `Finished`.
-        Content::Known(Format::FileSystem(FileSystem::Xfs), _) | Content::Partitioned => {
-            if is_requested {
-                Decision::Format
-            } else {
-                Decision::Reject
-            }
-        }
+        Content::Known(_, uuid) | Content::Incomplete(_, uuid) if begun == Some(uuid) => Decision::Format,
         Content::Known(format, _) | Content::Finished(format) => Decision::Keep(*format),
-        Content::Blank if marker.is_some() => Decision::Format,
+        _ if is_requested(marker, is_untouched) => Decision::Format,
+        Content::Blank if is_untouched => Decision::Format,
         Content::Blank => Decision::FormatIfAllZero,
-        Content::Unknown if is_requested || begun.is_some() => Decision::Format,
-        Content::Unknown => Decision::Reject,
+        Content::Unknown if begun.is_some() => Decision::Format,
+        Content::Unknown | Content::Partitioned | Content::Incomplete(..) => Decision::Reject,
     }
 }
 
+/// Whether an operator's request applies. It does not cover what another program wrote after an attempt had begun.
+fn is_requested(marker: Option<&FormatMarker>, is_untouched: bool) -> bool {
+    marker.is_some_and(|marker| marker.requested && (is_untouched || marker.watch == Watch::Waived))
+}
+
 impl Steps {
-    fn is_all_zero(&self, raw: &Device, offset: u64) -> Result<bool> {
-        let zeroes = vec![0u8; BLANK_HEAD as usize];
-        for at in (offset..raw.size).step_by(zeroes.len()) {
-            let length = BLANK_HEAD.min(raw.size - at) as usize;
-            if self.host.read(&raw.path, at, length)? != zeroes[..length] {
-                return Ok(false);
-            }
-        }
-        Ok(true)
+    fn count(&self, raw: &Device) -> Result<Watch> {
+        Ok(Watch::counted(&self.host.boot_id()?, &self.host.writes(&raw.path)?))
     }
 
-    /// Returns a fingerprint of both ends of the data that begins at `offset`. An expansion does not change it if the end is zero.
-    fn fingerprint(&self, raw: &Device, offset: u64) -> Result<String> {
-        let size = raw.size.saturating_sub(offset);
-        let tail = BLANK_TAIL.min(size);
-        let mut hasher = blake3::Hasher::new();
-        hasher.update(&self.host.read(&raw.path, offset, BLANK_HEAD.min(size) as usize)?);
-        hasher.update(&self.host.read(&raw.path, raw.size - tail, tail as usize)?);
-        Ok(hasher.finalize().to_hex().as_str()[..32].to_owned())
+    /// Returns the contents of the raw device or its mapping, and whether the marker accounts for all writes.
+    fn examine(&self, staging: &Staging<'_>, device: &Device) -> Result<(Content, bool)> {
+        let raw = &staging.raw;
+        let found = self.content(device, raw, raw.size.saturating_sub(device.size))?;
+        let Some(marker) = &staging.formatting else { return Ok((found, false)) };
+        let is_untouched = marker.watch.explains(&self.host.boot_id()?, &self.host.writes(&raw.path)?);
+        // cryptsetup writes the signature before the key slot, and fails on a header without one.
+        if let Content::Known(Format::Luks, uuid) = &found
+            && marker.begun.as_ref() == Some(uuid)
+            && let Some(keys) = &staging.desired.passphrases
+            && !keys.all().any(|key| self.host.opens(&raw.path, key).unwrap_or(false))
+        {
+            return Ok((Content::Incomplete(Format::Luks, uuid.clone()), is_untouched));
+        }
+        Ok((found, is_untouched))
+    }
+
+    /// Returns the format that [`Self::format`] would leave unchanged.
+    pub(crate) fn kept_format(&self, staging: &Staging<'_>, device: &Device) -> Result<Option<Format>> {
+        let (found, is_untouched) = self.examine(staging, device)?;
+        Ok(match decide(&found, staging.formatting.as_ref(), is_untouched) {
+            Decision::Keep(format) => Some(format),
+            _ => None,
+        })
     }
 
     /// Formats the raw device or its mapping, unless that could lose data. Returns the format that `device` has afterwards.
@@ -76,18 +85,20 @@ impl Steps {
         let volume = staging.volume;
         let raw = &staging.raw.clone();
         let offset = raw.size.saturating_sub(device.size);
-        let found = self.content(device, raw, offset)?;
-        let name = wanted.name();
-        if decide(&found, staging.formatting.as_ref()) == Decision::Format
-            && let Some(remains) = staging.formatting.as_ref().and_then(|marker| marker.remains.clone())
-            && remains != self.fingerprint(raw, offset)?
-        {
-            // Another program has written to the device since the failed attempt.
-            self.mark(staging, None)?;
+        let early = staging.formatting.as_ref().map(|_| self.count(raw)).transpose()?;
+        let (found, is_untouched) = self.examine(staging, device)?;
+        let decision = decide(&found, staging.formatting.as_ref(), is_untouched);
+        if let Decision::Keep(format) = decision {
+            return Ok(format);
         }
-        let obstacle = match decide(&found, staging.formatting.as_ref()) {
-            Decision::Keep(format) => return Ok(format),
-            Decision::Reject if matches!(found, Content::Known(..)) => {
+        // The count must precede the evidence, which is the scan if there is no marker.
+        let before = early.map_or_else(|| self.count(raw), Ok)?;
+        let name = wanted.name();
+        let obstacle = match decision {
+            Decision::Reject if matches!(found, Content::Incomplete(Format::Luks, _)) => {
+                Some("holds a LUKS header that is incomplete or has another passphrase".to_owned())
+            }
+            Decision::Reject if matches!(found, Content::Incomplete(..)) => {
                 Some("holds an incomplete file system".to_owned())
             }
             Decision::Reject => Some(format!("holds data in an unknown format, not {name}")),
@@ -99,31 +110,45 @@ impl Steps {
             Decision::FormatIfAllZero if raw.size > SCAN_BYTES_MAX => {
                 Some(format!("has no {name} signature, but may hold data from its source or an earlier attachment"))
             }
-            Decision::FormatIfAllZero if !self.is_all_zero(raw, offset)? => {
+            Decision::FormatIfAllZero if !self.host.is_zero(&raw.path, offset..raw.size)? => {
                 Some(format!("has no {name} signature, but holds data"))
             }
-            Decision::Format | Decision::FormatIfAllZero => None,
+            Decision::Format | Decision::FormatIfAllZero | Decision::Keep(_) => None,
         };
         if let Some(why) = obstacle {
+            let cause = if staging.formatting.is_some() && !is_untouched {
+                " Its first mount did not finish, and another program may have written to it since."
+            } else {
+                ""
+            };
             return Err(Error::failed_precondition(format!(
-                "volume {volume} {why}; it was left unchanged. Repair or restore it, or run `addax volume allow-format \
-                 {volume}` to let the next mount erase it"
+                "volume {volume} {why}; it was left unchanged.{cause} Repair or restore it, or run `addax volume \
+                 allow-format {volume}` to let the next mount erase it"
             )));
         }
-        let FormatMarker { requested, begun, .. } = staging.formatting.clone().unwrap_or_default();
+        let requested = is_requested(staging.formatting.as_ref(), is_untouched);
         // Reuse the UUID of an earlier attempt, so that its remains can still be recognized after another crash.
+        let begun = staging.formatting.as_ref().and_then(|marker| marker.begun.clone());
+        let begun = begun.filter(|_| is_untouched || matches!(found, Content::Incomplete(Format::Luks, _)));
         let uuid = begun.unwrap_or_else(|| uuid::Uuid::new_v4().to_string());
-        let marker = FormatMarker { requested, begun: Some(uuid.clone()), remains: None };
+        let marker = FormatMarker { requested, begun: Some(uuid.clone()), watch: before };
         self.mark(staging, Some(marker.clone()))?;
+        if self.count(raw)? != marker.watch {
+            return Err(Error::aborted(format!(
+                "volume {volume} was not formatted, because another program is writing to {}; stop that program",
+                raw.path.display()
+            )));
+        }
         if let Err(error) = make(&uuid) {
-            let remains = self.fingerprint(raw, offset).ok();
-            if let Err(error) = self.mark(staging, Some(FormatMarker { remains, ..marker })) {
+            let recorded = self.count(raw).and_then(|watch| self.mark(staging, Some(FormatMarker { watch, ..marker })));
+            if let Err(error) = recorded {
                 tracing::warn!(volume, "cannot record the failed format: {}", error.message());
             }
             return Err(error);
         }
         // The permission also covers the file system inside a new LUKS header.
-        self.mark(staging, (wanted == Format::Luks).then_some(FormatMarker { begun: None, ..marker }))?;
+        let watch = (wanted == Format::Luks).then(|| self.count(raw)).transpose()?;
+        self.mark(staging, watch.map(|watch| FormatMarker { requested, begun: None, watch }))?;
         Ok(wanted)
     }
 }

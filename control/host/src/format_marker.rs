@@ -3,9 +3,11 @@
 //! *Invariants.* A marker is created only before the first host is admitted, after all of the volume was read as zeroes, or
 //! on request. It is removed before a workload gets the volume. A mount that attaches the volume also removes it if an engine
 //! has served hosts since the last mount held the volume. An engine records its epoch before it serves, so this does not depend on
-//! a status that lags.
+//! a status that lags. While a mount holds the volume, the [`Watch`] detects the writes of other programs.
 //!
 //! *Failures.* Every change is a compare-and-swap. A missing or unreadable marker, such as one of version 0.1, permits nothing.
+
+use std::path::Path;
 
 use addax_api::volume::ANNOTATION_FORMATTING;
 use addax_api::{ResourceExt, Volume};
@@ -14,6 +16,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::cluster::ask;
+use crate::host::Writes;
+use crate::linux::{Linux, writes};
 use crate::{Error, ErrorKind, Result};
 
 /// Maximum number of attempts to update a Volume that changes concurrently.
@@ -26,8 +30,54 @@ pub struct FormatMarker {
     pub requested: bool,
     /// UUID of the file system or LUKS header that is being created.
     pub begun: Option<String>,
-    /// Fingerprint of both ends of the device after a failed attempt.
-    pub remains: Option<String>,
+    /// The evidence that no other program has written to the volume.
+    pub watch: Watch,
+}
+
+/// What is known about the devices through which a program could have written to the volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Watch {
+    /// No device exists, and only mounts have written to the earlier ones.
+    #[default]
+    Disconnected,
+    /// A mount is connecting a device, and has not written to it. The value is a digest of its machine's boot ID.
+    Connecting(String),
+    /// A digest of the boot ID and the device's [`Writes`] at a time when all writes were those of mounts.
+    Counted(String),
+    /// A device was removed before its writes were checked.
+    Lost,
+    /// An operator has given up whatever is written before the next attempt begins.
+    Waived,
+}
+
+/// Returns a short digest, because a client may write a marker of at most 256 bytes.
+fn digest(text: &str) -> String {
+    blake3::hash(text.as_bytes()).to_hex().as_str()[..24].to_owned()
+}
+
+impl Watch {
+    pub(crate) fn connecting(boot: &str) -> Self {
+        Self::Connecting(digest(boot))
+    }
+
+    pub(crate) fn counted(boot: &str, writes: &Writes) -> Self {
+        Self::Counted(digest(&format!("{boot} {} {}", writes.counter, writes.sectors)))
+    }
+
+    pub(crate) fn is_connected(&self) -> bool {
+        matches!(self, Self::Connecting(_) | Self::Counted(_))
+    }
+
+    /// Whether only mounts have written to a volume whose device shows `writes`.
+    pub(crate) fn explains(&self, boot: &str, writes: &Writes) -> bool {
+        match self {
+            Self::Disconnected => writes.sectors == 0,
+            Self::Connecting(_) => writes.sectors == 0 && *self == Self::connecting(boot),
+            Self::Counted(_) => *self == Self::counted(boot, writes),
+            Self::Lost | Self::Waived => false,
+        }
+    }
 }
 
 /// The value of the annotation.
@@ -44,6 +94,10 @@ struct Stored {
 pub enum Event<'a> {
     /// A mount is about to attach the volume.
     Attach,
+    /// A mount that holds the volume is about to connect it to this machine.
+    Connect,
+    /// A mount has removed its device, for which [`vouched`] had returned this marker.
+    Removed(&'a FormatMarker),
     /// A mount has held the volume since [`Self::Attach`].
     Held,
     /// A mount is about to use an attachment that it did not create.
@@ -107,11 +161,29 @@ pub(crate) fn after(volume: &Volume, event: Event<'_>) -> Result<Option<String>>
     let epoch = last_host_epoch(volume);
     let untouched = stored(volume).filter(|stored| stored.epoch == epoch).map(|stored| stored.marker);
     let marker = match event {
-        Event::Attach => untouched.or_else(|| is_new(volume).then(FormatMarker::default)),
+        Event::Attach if is_new(volume) && untouched.is_none() => Some(FormatMarker::default()),
+        Event::Attach => untouched.map(|marker| {
+            if marker.watch.is_connected() { FormatMarker { watch: Watch::Lost, ..marker } } else { marker }
+        }),
+        Event::Connect => {
+            let watch = Watch::connecting(&writes::boot_id()?);
+            of(volume).map(
+                |marker| if marker.watch == Watch::Disconnected { FormatMarker { watch, ..marker } } else { marker },
+            )
+        }
+        // Another mount may already hold the volume, and its marker must remain.
+        Event::Removed(from) if untouched.as_ref() != Some(from) => {
+            return Ok(volume.annotations().get(ANNOTATION_FORMATTING).cloned());
+        }
+        Event::Removed(from) => Some(FormatMarker { watch: Watch::Disconnected, ..from.clone() }),
         Event::Held => of(volume),
         Event::Inherit => untouched.filter(|marker| marker.requested),
         Event::RawAccess => None,
-        Event::Request => Some(FormatMarker { requested: true, ..FormatMarker::default() }),
+        Event::Request => Some(FormatMarker {
+            requested: true,
+            begun: of(volume).and_then(|marker| marker.begun),
+            watch: Watch::Waived,
+        }),
         Event::Replace { from, to: Some(_) } if of(volume).as_ref() != from => {
             let name = volume.name_any();
             return Err(Error::aborted(format!("the formatting marker of volume {name} has just changed; try again")));
@@ -142,6 +214,17 @@ pub async fn record(client: &kube::Client, name: &str, event: Event<'_>) -> Resu
         }
     }
     Err(Error::aborted(format!("cannot update the formatting marker, because volume {name} keeps changing; try again")))
+}
+
+/// Returns the marker if this machine has connected the volume for its first mount, and no other program has written to it.
+/// This flushes the device, so the caller must set a deadline.
+pub async fn vouched(client: &kube::Client, name: &str) -> Option<FormatMarker> {
+    let volumes = Api::<Volume>::namespaced(client.clone(), addax_api::NAMESPACE);
+    let marker = of(&ask(volumes.get(name)).await.ok()?)?;
+    let host = Linux::new("", Path::new(""), Vec::new());
+    let name = name.to_owned();
+    let check = move || crate::first_mount::can_vouch(&host, &name, &marker).unwrap_or(false).then_some(marker);
+    tokio::task::spawn_blocking(check).await.ok()?
 }
 
 /// Keeps the marker valid for the next mount. A failure only invalidates the marker, and must not prevent the detachment.

@@ -5,6 +5,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use addax_api::access::Transport;
@@ -78,6 +79,15 @@ pub struct Device {
     pub number: u64,
     /// Size in bytes.
     pub size: u64,
+}
+
+/// The kernel's count of the writes to a device.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Writes {
+    /// Identifies the counter within one boot. A reconnected device has another one.
+    pub counter: String,
+    /// Number of sectors that any program has written since the device was connected.
+    pub sectors: u64,
 }
 
 /// A mount of a file system, or a bind mount of a device file.
@@ -240,6 +250,12 @@ pub trait Host: Send + Sync {
     fn is_held(&self, device: &Path) -> io::Result<bool>;
     /// Reads whole blocks from a device, bypassing the page cache.
     fn read(&self, device: &Path, offset: u64, length: usize) -> io::Result<Vec<u8>>;
+    /// Whether a range of whole blocks reads as zeroes.
+    fn is_zero(&self, device: &Path, range: Range<u64>) -> io::Result<bool>;
+    /// Flushes a device and its mapping, and returns the count of the writes to it.
+    fn writes(&self, device: &Path) -> io::Result<Writes>;
+    /// Returns an ID that is unique to this machine and boot.
+    fn boot_id(&self) -> io::Result<String>;
     /// Whether a passphrase opens a LUKS device.
     fn opens(&self, device: &Path, key: &Key) -> io::Result<bool>;
     /// Returns the byte and inode usage of a mounted file system.

@@ -15,6 +15,7 @@ pub mod capability;
 pub mod cluster;
 mod content;
 mod error;
+mod first_mount;
 mod format;
 pub mod format_marker;
 pub mod host;

@@ -21,7 +21,6 @@ use self::Severity::{Degraded, Inaccessible};
 use crate::capability::VolumeAccess;
 use crate::cluster::Cluster;
 use crate::content::{BLANK_HEAD, BLANK_TAIL, Content, Format, SIGNATURES};
-use crate::format::{Decision, decide};
 use crate::format_marker::FormatMarker;
 use crate::host::{Change, Device, FileChange, FileSystem, Host, Key, Mounted, Unit, VolumeUsage};
 use crate::record::{self, Record};
@@ -40,6 +39,10 @@ pub struct Passphrases {
 }
 
 impl Passphrases {
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Key> {
+        std::iter::once(&self.current).chain(&self.previous)
+    }
+
     pub fn of(secrets: &Map) -> Result<Self> {
         let entry = |name: &str| secrets.get(name).filter(|text| !text.is_empty()).map(|text| Key::new(text));
         let current = entry(PASSPHRASE).ok_or_else(|| {
@@ -200,7 +203,11 @@ impl Steps {
     pub fn stage(&self, volume: &str, desired: &Stage) -> Result<()> {
         self.discard_dead_nbd(volume, &desired.path)?;
         self.unmount_failed(volume)?;
-        let (old, mut record) = self.records(volume, desired)?;
+        let (old, record) = self.records(volume, desired)?;
+        self.watched(volume, desired, &record, || self.connect_and_mount(volume, desired, &old, record.clone()))
+    }
+
+    fn connect_and_mount(&self, volume: &str, desired: &Stage, old: &Record, mut record: Record) -> Result<()> {
         let (access, raw) = self.attach(volume)?;
         record.contents.take_if(|device| access.contents.replaces(device));
         record.contents.get_or_insert_with(|| access.contents.clone());
@@ -280,10 +287,9 @@ impl Steps {
         raw: Device,
         formatting: Option<FormatMarker>,
     ) -> Result<()> {
-        let found = self.content(&raw, &raw, 0)?;
         let refused = |why: String| Err(Error::failed_precondition(format!("volume {volume} {why}")));
         let mut staging = Staging { volume, desired, raw: raw.clone(), formatting };
-        if let Decision::Keep(format) = decide(&found, staging.formatting.as_ref()) {
+        if let Some(format) = self.kept_format(&staging, &raw)? {
             self.mark(&mut staging, None)?;
             let Format::FileSystem(file_system) = format else {
                 return refused(
@@ -316,7 +322,7 @@ impl Steps {
         let head = BLANK_HEAD.min(size);
         let tail = BLANK_TAIL.min(size);
         for (at, length) in [(offset, head), (raw.size - tail, tail)] {
-            if self.host.read(&raw.path, at, length as usize)? != vec![0; length as usize] {
+            if !self.host.is_zero(&raw.path, at..at + length)? {
                 return Ok(Content::Unknown);
             }
         }

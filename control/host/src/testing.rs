@@ -6,14 +6,15 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use addax_api::nqn::volume_nqn;
 
 use crate::LUKS_HEADER;
-use crate::content::{Format, KNOWN, XFS_IN_PROGRESS};
-use crate::host::{Change, Connection, Device, FileChange, Host, Key, Mounted, Unit, VolumeUsage};
+use crate::content::{Format, KNOWN, SIGNATURES, XFS_IN_PROGRESS};
+use crate::host::{Change, Connection, Device, FileChange, FileSystem, Host, Key, Mounted, Unit, VolumeUsage, Writes};
 
 /// Contents of a volume, or of the mapping of an encrypted volume.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -71,6 +72,11 @@ pub(crate) struct State {
     pub stays_dead: bool,
     /// The numbers of the NBD devices, and whether each still has its connection.
     pub nbd: BTreeMap<u64, bool>,
+    /// Number of the fault point at which another program writes to the middle of every device.
+    pub intrusion: Option<usize>,
+    /// Written sectors by the number of a raw device.
+    written: BTreeMap<u64, u64>,
+    boot: Option<uuid::Uuid>,
     devices: BTreeMap<u64, Node>,
     last: u64,
 }
@@ -86,7 +92,29 @@ pub struct Machine {
 impl State {
     pub(crate) fn point(&mut self, what: &str) -> io::Result<()> {
         self.points.push(what.to_owned());
+        if self.intrusion == Some(self.points.len()) {
+            self.write_directly(None);
+        }
         if self.fatal == Some(self.points.len()) { Err(io::Error::other("killed")) } else { Ok(()) }
+    }
+
+    /// Writes to the middle of every raw device as another program, and optionally to its start. Returns whether there is one.
+    pub(crate) fn write_directly(&mut self, start: Option<&Layer>) -> bool {
+        for (number, node) in self.devices.iter().filter(|(_, node)| node.mapping.is_none()) {
+            *self.written.entry(*number).or_default() += 1;
+            let disk = self.disks.entry(node.nqn.clone()).or_default();
+            disk.used = true;
+            disk.has_hidden_data = true;
+            if let Some(layer) = start {
+                disk.outer = layer.clone();
+            }
+        }
+        self.devices.values().any(|node| node.mapping.is_none())
+    }
+
+    fn check_alive(&self) -> io::Result<()> {
+        let is_dead = self.stays_dead && self.fatal.is_some_and(|fatal| fatal <= self.points.len());
+        if is_dead { Err(io::Error::other("killed")) } else { Ok(()) }
     }
 
     fn add(&mut self, node: Node) {
@@ -138,7 +166,14 @@ impl State {
 
     fn make(&mut self, device: &Path, format: Format, uuid: &str) -> io::Result<()> {
         assert!(!self.disk(device)?.used, "data is formatted");
-        for (layer, point) in [(Layer::Noise, "Begun"), (Layer::Made(format, uuid.to_owned(), false), "HalfMade")] {
+        let number = self.number(device)?;
+        let raw = self.devices[&number].mapping.as_ref().map_or(number, |mapping| mapping.1);
+        let half = match format {
+            Format::Luks | Format::FileSystem(FileSystem::Xfs) => Layer::Made(format, uuid.to_owned(), false),
+            Format::FileSystem(_) => Layer::Noise,
+        };
+        for (layer, point) in [(Layer::Noise, "Begun"), (half, "HalfMade")] {
+            *self.written.entry(raw).or_default() += 1;
             *self.layer(device)? = layer;
             self.point(point)?;
         }
@@ -415,12 +450,8 @@ impl Host for Machine {
         if state.nbd.get(&state.number(device)?) == Some(&false) {
             return Err(io::ErrorKind::NotConnected.into());
         }
-        if state.stays_dead && state.fatal.is_some_and(|fatal| fatal <= state.points.len()) {
-            return Err(io::Error::other("killed"));
-        }
+        state.check_alive()?;
         let mut bytes = vec![0; length];
-        let middle = state.devices[&state.number(device)?].size / 2;
-        bytes[0] = u8::from(state.disk(device)?.has_hidden_data && (offset..offset + length as u64).contains(&middle));
         let is_mapping = state.devices[&state.number(device)?].mapping.is_some();
         let is_behind_header = offset == LUKS_HEADER.unsigned_abs() && state.disk(device)?.inner != Layer::Zeroes;
         match state.layer(device)?.clone() {
@@ -439,8 +470,31 @@ impl Host for Machine {
         Ok(bytes)
     }
 
+    fn is_zero(&self, device: &Path, range: Range<u64>) -> io::Result<bool> {
+        let starts_with_zeroes = self.read(device, range.start, SIGNATURES)? == vec![0u8; SIGNATURES];
+        let mut state = self.state();
+        let middle = state.devices[&state.number(device)?].size / 2;
+        Ok(starts_with_zeroes && !(state.disk(device)?.has_hidden_data && range.contains(&middle)))
+    }
+
+    fn writes(&self, device: &Path) -> io::Result<Writes> {
+        let state = self.state();
+        let number = state.number(device)?;
+        Ok(Writes { counter: number.to_string(), sectors: state.written.get(&number).copied().unwrap_or(0) })
+    }
+
+    fn boot_id(&self) -> io::Result<String> {
+        let mut state = self.state();
+        state.check_alive()?;
+        Ok(state.boot.get_or_insert_with(uuid::Uuid::new_v4).to_string())
+    }
+
     fn opens(&self, device: &Path, key: &Key) -> io::Result<bool> {
-        self.state().opens(device, key)
+        let mut state = self.state();
+        if matches!(state.layer(device)?, Layer::Made(Format::Luks, _, false)) {
+            return Err(io::Error::other("the header has no key slot"));
+        }
+        state.opens(device, key)
     }
 
     fn usage(&self, path: &Path) -> io::Result<Vec<VolumeUsage>> {

@@ -89,7 +89,8 @@ impl Scene {
     }
 
     fn sized(block: bool, encrypted: bool, size: u64) -> Self {
-        let directory = tempfile::tempdir().unwrap();
+        // Thousands of records are synced, which takes long on a disk.
+        let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
         let machine = Arc::new(Machine::new(move |_| ("uuid".to_owned(), size)));
         let endpoint = Some(Endpoint {
             nqn: volume_nqn("v"),
@@ -395,7 +396,7 @@ fn a_forged_endpoint_is_refused_before_any_change() {
         |at| at.traddr = "127.0.0.1,transport=loop".into(),
     ];
     for forge in forgeries {
-        let scene = Scene::new(false, false);
+        let scene = Scene::sized(false, false, SIZE);
         forge(scene.cluster.1.lock().unwrap().endpoint.as_mut().unwrap());
         assert_eq!(scene.call(Call::Stage).unwrap_err().kind(), ErrorKind::FailedPrecondition);
         assert!(scene.machine.changes().is_empty());
@@ -404,7 +405,7 @@ fn a_forged_endpoint_is_refused_before_any_change() {
 
 #[test]
 fn a_mapping_with_a_null_cipher_is_closed_unused() {
-    let scene = Scene::new(false, true);
+    let scene = Scene::sized(false, true, SIZE);
     scene.machine.state().null_cipher = true;
     assert_eq!(scene.call(Call::Stage).unwrap_err().kind(), ErrorKind::FailedPrecondition);
     assert!(scene.machine.changes().ends_with(&["Open".into(), "Close".into()]));

@@ -1,12 +1,32 @@
 //! `addax volume allow-format`, and the other commands' updates of a volume's formatting marker (ADR 90).
 
+use std::time::Duration;
+
 pub(super) use addax_host::format_marker::{Event, before_detach};
 use anyhow::{Result, anyhow};
 use kube::Client;
 
+/// Maximum time for checking the writes to a device before it is removed.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Applies an event to the formatting marker of a volume.
 pub(super) async fn record(client: &Client, name: &str, event: Event<'_>) -> Result<()> {
     addax_host::format_marker::record(client, name, event).await.map_err(|status| anyhow!("{}", status.message()))
+}
+
+/// Runs `removal`, which removes the device of a failed mount. The next mount may still format the volume if no other
+/// program has written to that device.
+pub(super) async fn around_removal(
+    client: &Client,
+    name: &str,
+    removal: impl Future<Output = Result<()>>,
+) -> Result<()> {
+    let marker = tokio::time::timeout(CHECK_TIMEOUT, addax_host::format_marker::vouched(client, name)).await;
+    removal.await?;
+    match marker {
+        Ok(Some(marker)) => record(client, name, Event::Removed(&marker)).await,
+        _ => Ok(()),
+    }
 }
 
 /// Permits the next mount to format a volume, after a confirmation, or withdraws the permission.

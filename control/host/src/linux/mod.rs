@@ -14,12 +14,14 @@ mod mounts;
 pub mod plain_host;
 pub mod plain_mount;
 pub mod programs;
+pub(crate) mod writes;
 
 pub use fabrics::check as check_fabrics;
 pub use programs::is_long_command_running;
 
 use std::fs::{self, File};
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
@@ -33,6 +35,7 @@ use tokio::runtime::Handle;
 use self::programs::Program;
 use super::host::{
     Change, Connection, Device, FileChange, FileSystem, Host, HostKeys, Key, Mounted, TransportId, Unit, VolumeUsage,
+    Writes,
 };
 use crate::Abilities;
 
@@ -40,6 +43,8 @@ use crate::Abilities;
 pub const WITHOUT_KEYS: &str =
     "connect without authentication by passing --no-host-keys to the CSI node plugin (chart value csi.hostKeys=false)";
 const BLOCK: usize = 4096;
+/// Size of each read in a check for zeroes.
+const SCAN_STEP: usize = 8 << 20;
 /// The second recommended option of RFC 9106. By default, cryptsetup uses up to 1 GiB of memory for each volume that it
 /// opens.
 const KEY_DERIVATION: [&str; 3] = ["--pbkdf=argon2id", "--pbkdf-memory=65536", "--pbkdf-force-iterations=4"];
@@ -110,7 +115,7 @@ fn is_connected(nbd: &str) -> bool {
 
 /// Returns the contents of a claim file for an NBD device. It includes the boot ID, so that claims expire at a reboot.
 fn claim(volume: &str) -> String {
-    format!("{} {volume}", attribute("/proc/sys/kernel/random/boot_id").unwrap_or_default())
+    format!("{} {volume}", writes::boot_id().unwrap_or_default())
 }
 
 impl Linux {
@@ -204,6 +209,9 @@ impl Linux {
         let free =
             free.ok_or_else(|| io::Error::other("all NBD devices are in use: load nbd with a larger nbds_max"))?;
         FileChange::Directory(&claims).apply()?;
+        if let Err(error) = writes::record_baseline(&claims, &free) {
+            tracing::warn!(volume, "cannot count the writes to {free}: {error}");
+        }
         FileChange::Write(&claims.join(&free), &claim(volume)).apply()?;
         self.program("nbd-client")
             .args(["-unix", socket, &format!("/dev/{free}"), "-block-size", &sector_size.to_string()])
@@ -420,6 +428,26 @@ impl Host for Linux {
         let aligned = &mut room[start..start + length];
         file.read_exact_at(aligned, offset).map_err(about(device))?;
         Ok(aligned.to_vec())
+    }
+
+    fn is_zero(&self, device: &Path, range: Range<u64>) -> io::Result<bool> {
+        let zeroes = vec![0u8; SCAN_STEP];
+        for at in range.clone().step_by(SCAN_STEP) {
+            let length = (range.end - at).min(SCAN_STEP as u64) as usize;
+            if self.read(device, at, length)? != zeroes[..length] {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    fn writes(&self, device: &Path) -> io::Result<Writes> {
+        let claims = self.claims.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        writes::count(&claims, device)
+    }
+
+    fn boot_id(&self) -> io::Result<String> {
+        writes::boot_id()
     }
 
     fn opens(&self, device: &Path, key: &Key) -> io::Result<bool> {

@@ -5,7 +5,7 @@ use addax_api::{ResourceExt, Volume, VolumeSpec};
 use serde_json::json;
 
 use super::*;
-use crate::format_marker::{self, Event};
+use crate::format_marker::{self, Event, Watch};
 
 const LARGE: u64 = 10 << 40;
 
@@ -57,8 +57,8 @@ impl World {
         result
     }
 
-    /// Runs a pod until a fault at the point with this number. Returns whether the fault occurred.
-    fn run(&mut self, point: usize, is_killed: bool) -> bool {
+    /// Runs a pod until a fault at the point with this number. Returns the name of the point, if it was reached.
+    fn run(&mut self, point: usize, is_killed: bool) -> Option<String> {
         let fatal = self.scene.machine.changes().len() + point;
         self.scene.machine.state().fatal = Some(fatal);
         self.scene.machine.state().stays_dead = is_killed;
@@ -66,7 +66,7 @@ impl World {
             .into_iter()
             .try_for_each(|call| self.call(call));
         self.scene.machine.state().fatal = None;
-        self.scene.machine.changes().len() >= fatal
+        self.scene.machine.changes().get(fatal - 1).cloned()
     }
 
     fn tear_down(&mut self) {
@@ -88,10 +88,11 @@ impl World {
     }
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 enum Between {
     Nothing,
     Reboot,
+    Unstage,
     Reattach,
     /// A client that does not know the marker attaches the volume, and leaves both ends zero.
     HiddenWrite,
@@ -99,51 +100,114 @@ enum Between {
     RawWrite,
 }
 
+/// What another program writes to the node's device after the fault.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Direct {
+    Nothing,
+    Middle,
+    Start,
+    FileSystem,
+}
+
+/// Whether a kill at this point leaves writes that nobody has counted, and that a scan cannot rule out either.
+fn leaves_doubt(point: &str, size: u64) -> bool {
+    matches!(point, "Begun" | "HalfMade") || (point == "Encrypt" && size == LARGE)
+}
+
+/// Checks one history. Returns false if no later point needs to be checked.
+fn check_history(
+    mut world: World,
+    point: usize,
+    is_killed: bool,
+    direct: Direct,
+    between: Between,
+    run: usize,
+) -> bool {
+    let size = world.scene.cluster.1.lock().unwrap().size;
+    world.attach();
+    let Some(name) = world.run(point, is_killed) else { return false };
+    let has_marker = format_marker::of(&world.volume).is_some();
+    let own = Format::FileSystem(world.scene.desired.how.file_system.unwrap());
+    let start = match direct {
+        Direct::Nothing | Direct::Middle => None,
+        Direct::Start => Some(Layer::Noise),
+        Direct::FileSystem => Some(Layer::Made(own, OTHER.to_owned(), true)),
+    };
+    let is_written = direct != Direct::Nothing;
+    if is_written && !world.scene.machine.state().write_directly(start.as_ref()) {
+        return has_marker;
+    }
+    let loses_count = has_marker && size == LARGE && between != Between::Nothing;
+    let mut may_reject = is_written || (is_killed && (loses_count || leaves_doubt(&name, size)));
+    match between {
+        Between::Nothing => {}
+        Between::Reboot => {
+            world.scene.machine.state().reboot();
+            open(&mut world.volume);
+        }
+        Between::Unstage => world.tear_down(),
+        Between::Reattach => {
+            world.tear_down();
+            world.attach();
+        }
+        Between::HiddenWrite => {
+            world.tear_down();
+            open(&mut world.volume);
+            world.write(Layer::Zeroes);
+            world.attach();
+            world.check_rejected();
+        }
+        Between::RawWrite => {
+            world.scene.machine.state().reboot();
+            apply(&mut world.volume, Event::RawAccess);
+            world.write(Layer::Noise);
+            world.check_rejected();
+        }
+    }
+    // The recovery is interrupted too.
+    let is_killed_again = run % 4 < 2;
+    if let Some(name) = world.run(1 + run % 17, is_killed_again).filter(|_| is_killed_again) {
+        let has_old_data = matches!(between, Between::HiddenWrite | Between::RawWrite);
+        may_reject |= leaves_doubt(&name, size) || (has_old_data && name == "Encrypt");
+    }
+    if direct == Direct::FileSystem && world.scene.desired.passphrases.is_some() {
+        assert!(world.call(Call::Stage).unwrap_err().message().contains("without encryption"));
+    } else {
+        if let Err(error) = world.call(Call::Stage) {
+            assert!(may_reject, "{error:?}");
+            world.check_rejected();
+            world.call(Call::Stage).unwrap();
+        }
+        assert_eq!(format_marker::of(&world.volume), None);
+    }
+    world.tear_down();
+    // Without a marker, the later points do not differ in how they treat a write or a size.
+    has_marker || (!is_written && size == LARGE)
+}
+
 #[test]
 fn rule_38_data_is_never_formatted_and_teardown_ends_whichever_steps_fail() {
     use Between::*;
+    let mut histories = vec![(Direct::Nothing, HiddenWrite), (Direct::Nothing, RawWrite)];
+    for direct in [Direct::Nothing, Direct::Middle, Direct::Start, Direct::FileSystem] {
+        histories.extend([Nothing, Reboot, Unstage, Reattach].map(|between| (direct, between)));
+    }
     let mut run = 0;
-    for (encrypted, is_killed) in [(false, false), (false, true), (true, false), (true, true)] {
-        for between in [Nothing, Reboot, Reattach, HiddenWrite, RawWrite] {
-            for point in 1..100 {
-                run += 1;
-                println!("encrypted: {encrypted}, killed: {is_killed}, point {point}, then {between:?}");
-                let mut world =
-                    World::new(LARGE, encrypted, [FileSystem::Ext4, FileSystem::Xfs, FileSystem::Btrfs][run % 3]);
-                world.attach();
-                if !world.run(point, is_killed) {
-                    assert!(point > 10);
-                    break;
-                }
-                match between {
-                    Nothing => {}
-                    Reboot => {
-                        world.scene.machine.state().reboot();
-                        open(&mut world.volume);
-                    }
-                    Reattach => {
-                        world.tear_down();
-                        world.attach();
-                    }
-                    HiddenWrite => {
-                        world.tear_down();
-                        open(&mut world.volume);
-                        world.write(Layer::Zeroes);
-                        world.attach();
-                        world.check_rejected();
-                    }
-                    RawWrite => {
-                        world.scene.machine.state().reboot();
-                        apply(&mut world.volume, Event::RawAccess);
-                        world.write(Layer::Noise);
-                        world.check_rejected();
+    for (direct, between) in histories {
+        for (size, encrypted) in [(LARGE, false), (LARGE, true), (SIZE, false), (SIZE, true)] {
+            for is_killed in [false, true] {
+                for point in 1..100 {
+                    run += 1;
+                    println!(
+                        "{size} bytes, encrypted: {encrypted}, killed: {is_killed} at {point}, {direct:?}, {between:?}"
+                    );
+                    let world =
+                        World::new(size, encrypted, [FileSystem::Ext4, FileSystem::Xfs, FileSystem::Btrfs][run % 3]);
+                    if !check_history(world, point, is_killed, direct, between, run) {
+                        assert!(point > 8);
+                        break;
                     }
                 }
-                // The recovery is interrupted too.
-                world.run(1 + run % 17, run % 4 < 2);
-                world.call(Call::Stage).unwrap();
-                assert_eq!(format_marker::of(&world.volume), None);
-                world.tear_down();
             }
         }
     }
@@ -162,16 +226,38 @@ fn rule_38_a_small_volume_without_a_marker_is_formatted_only_if_all_of_it_is_zer
 }
 
 #[test]
-fn rule_38_a_write_to_the_connected_device_after_a_failed_format_is_kept() {
-    let mut world = World::new(LARGE, false, FileSystem::Ext4);
-    world.attach();
-    world.call(Call::Stage).unwrap();
-    let point = world.scene.machine.changes().iter().position(|name| name == "HalfMade").unwrap() + 1;
-    let mut world = World::new(LARGE, false, FileSystem::Ext4);
-    world.attach();
-    assert!(world.run(point, false));
-    world.write(Layer::Noise);
-    world.check_rejected();
+fn rule_38_a_write_between_two_steps_of_a_running_mount_is_kept() {
+    for (size, encrypted) in [(LARGE, false), (LARGE, true), (SIZE, false), (SIZE, true)] {
+        let stage = |intrusion| {
+            let mut world = World::new(size, encrypted, FileSystem::Ext4);
+            world.attach();
+            world.scene.machine.state().intrusion = intrusion;
+            assert_eq!(world.call(Call::Stage).is_ok(), intrusion.is_none(), "{intrusion:?}");
+            world
+        };
+        let points = stage(None).scene.machine.changes();
+        let exposed = (1usize..).zip(&points).skip_while(|(_, name)| *name != "Connect");
+        for (point, name) in exposed.take_while(|(_, name)| *name != "Format") {
+            // These points lie within a format operation.
+            if !matches!(name.as_str(), "Begun" | "HalfMade" | "Encrypt") {
+                stage(Some(point)).check_rejected();
+            }
+        }
+    }
+}
+
+#[test]
+fn rule_38_a_marker_outlives_a_plain_mount_only_if_its_device_was_checked() {
+    for (is_checked, expected) in [(true, Watch::Disconnected), (false, Watch::Lost)] {
+        let mut volume = new_volume();
+        apply(&mut volume, Event::Attach);
+        open(&mut volume);
+        let marker = apply(&mut volume, Event::Connect).unwrap();
+        if is_checked {
+            apply(&mut volume, Event::Removed(&marker));
+        }
+        assert_eq!(apply(&mut volume, Event::Attach).unwrap().watch, expected);
+    }
 }
 
 #[test]

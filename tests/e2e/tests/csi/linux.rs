@@ -311,6 +311,16 @@ fn a_plugin_that_is_killed_at_every_fault_point_converges() {
         }
         println!("{kind}: {} deaths, after {}", points.join(" ").split(' ').count(), points.join("; "));
     }
+    // Another program writes to the middle of the device that a killed first mount has left.
+    let claim = of.create("written", 16, "ext4", &[]);
+    of.attach(&claim, "node-1").unwrap();
+    linux.run(": >/csi/deaths");
+    while !linux.run("cat /csi/deaths").contains("Protect") {
+        node.stage(&claim).unwrap_err();
+        node = plugin();
+    }
+    linux.run("rm /csi/deaths; echo data | dd of=$(ls /dev/nvme*n1) bs=1M seek=12");
+    assert!(node.stage(&claim).unwrap_err().message().contains("addax volume allow-format"));
 }
 
 #[test]

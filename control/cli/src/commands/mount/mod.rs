@@ -411,6 +411,7 @@ impl Mount {
         }
         let mounted = async {
             self.claim(&client, access).await?;
+            format::record(&client, name, Event::Connect).await?;
             connect::establish(&client, state, &record.kubeconfig, name, access.security.tls).await?;
             let deadline = Instant::now() + self.limit();
             let (volume, device) = loop {
@@ -435,7 +436,7 @@ impl Mount {
         let result = mounted.await;
         if result.is_err()
             && is_new
-            && let Err(error) = self.release(&unused).await
+            && let Err(error) = format::around_removal(&client, name, self.release(&unused)).await
         {
             tracing::warn!(volume = name, "{error:#}");
         }

@@ -1,0 +1,71 @@
+//! Reads the kernel's counts of the sectors written to a block device (ADR 90).
+//!
+//! *Invariant.* A count includes the writes that were in the page cache when it was requested.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::{attribute, entries};
+use crate::host::{FileChange, Writes};
+
+const DISKS: &str = "/sys/block";
+/// Index of the number of written sectors in a disk's `stat` attribute.
+const WRITTEN_SECTORS: usize = 6;
+
+/// Returns the ID of the running kernel instance.
+pub(crate) fn boot_id() -> io::Result<String> {
+    Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim_end().to_owned())
+}
+
+fn of_disk(disk: &str, name: &str) -> Option<String> {
+    attribute(format!("{DISKS}/{disk}/{name}"))
+}
+
+fn is_counting(disk: &str) -> bool {
+    of_disk(disk, "queue/iostats").as_deref() == Some("1")
+}
+
+fn sectors(disk: &str) -> io::Result<u64> {
+    // A udev rule may have disabled the statistics.
+    if !is_counting(disk) {
+        let file = format!("{DISKS}/{disk}/queue/iostats");
+        fs::write(&file, "1").map_err(super::about(Path::new(&file)))?;
+    }
+    let count = of_disk(disk, "stat").and_then(|line| line.split_whitespace().nth(WRITTEN_SECTORS)?.parse().ok());
+    count.ok_or_else(|| io::Error::other(format!("cannot read {DISKS}/{disk}/stat")))
+}
+
+fn baseline_file(claims: &Path, disk: &str) -> PathBuf {
+    claims.join(format!("written-{disk}"))
+}
+
+/// Records the count of an NBD device before it is connected, because the kernel keeps that of its earlier connections.
+pub(super) fn record_baseline(claims: &Path, disk: &str) -> io::Result<()> {
+    FileChange::Write(&baseline_file(claims, disk), &sectors(disk)?.to_string()).apply()
+}
+
+/// Returns the writes to a device. `claims` is the directory of the NBD claims.
+pub(super) fn count(claims: &Path, device: &Path) -> io::Result<Writes> {
+    let name = device.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    for cached in entries(format!("{DISKS}/{name}/holders"), "")?.iter().chain([&name]) {
+        // The kernel also counts the writes that fail.
+        let _ = File::open(Path::new("/dev").join(cached)).and_then(|file| file.sync_all());
+    }
+    let mut disks = vec![name.clone()];
+    // Older kernels count only on the paths of a multipath device.
+    if !is_counting(&name)
+        && let Some(nqn) = of_disk(&name, "device/subsysnqn")
+    {
+        let mut paths = entries(DISKS, "nvme")?;
+        paths.retain(|path| *path != name && of_disk(path, "device/subsysnqn").as_ref() == Some(&nqn));
+        paths.sort();
+        if !paths.is_empty() {
+            disks = paths;
+        }
+    }
+    let total = disks.iter().map(|disk| sectors(disk)).sum::<io::Result<u64>>()?;
+    let baseline: u64 = attribute(baseline_file(claims, &name)).and_then(|text| text.parse().ok()).unwrap_or(0);
+    let sequence: Vec<_> = disks.iter().filter_map(|disk| of_disk(disk, "diskseq")).collect();
+    Ok(Writes { counter: format!("{name} {} {baseline}", sequence.join(" ")), sectors: total.abs_diff(baseline) })
+}
