@@ -3,7 +3,7 @@
 use addax_host::{Error, ErrorKind};
 use tonic::{Code, Status};
 
-const CODES: [(ErrorKind, Code); 10] = [
+const CODES: [(ErrorKind, Code); 11] = [
     (ErrorKind::InvalidArgument, Code::InvalidArgument),
     (ErrorKind::NotFound, Code::NotFound),
     (ErrorKind::AlreadyExists, Code::AlreadyExists),
@@ -14,6 +14,7 @@ const CODES: [(ErrorKind, Code); 10] = [
     (ErrorKind::Unavailable, Code::Unavailable),
     (ErrorKind::DeadlineExceeded, Code::DeadlineExceeded),
     (ErrorKind::Unsupported, Code::FailedPrecondition),
+    (ErrorKind::NoAuthentication, Code::FailedPrecondition),
 ];
 
 pub fn to_status(error: Error) -> Status {

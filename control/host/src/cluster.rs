@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use addax_api::contents::ContentsVersion;
-use addax_api::volume::Endpoint;
+use addax_api::volume::{CONDITION_ACCESSIBLE, Endpoint, REASON_HOST_DENIED};
+use addax_api::{Volume, VolumeAttachmentSpec, condition, readmission};
 
 use crate::format_marker::FormatMarker;
 use crate::host::HostKeys;
@@ -27,8 +28,14 @@ pub struct Access {
     pub sector_size: u32,
     /// Version of the volume's contents.
     pub contents: ContentsVersion,
-    /// Whether engines do not admit this node until it has called [`Cluster::declare_device`].
-    pub has_stale_device: bool,
+    /// The version that this host has declared with [`Cluster::declare_device`].
+    pub declared: Option<ContentsVersion>,
+    /// The handover that has outdated this host's device, or 0.
+    pub outdated_by: u64,
+    /// Whether a device that this host has connected without declaring a handover is outdated (ADR 92).
+    pub has_outdated_undeclared: bool,
+    /// Whether the replicas have yet to record this host's device. Until then, they would not keep it out after a takeover.
+    pub is_untracked: bool,
     /// Whether the engine denies this node, whose device can then never work again (rule 1).
     pub is_denied: bool,
     /// Whether this node has begun its readmission, and must call [`Cluster::readmit`] again.
@@ -39,11 +46,49 @@ pub struct Access {
     pub is_encrypted: Option<bool>,
 }
 
+impl Access {
+    /// Returns the state of a deleted volume whose object may no longer exist.
+    pub(crate) fn deleted() -> Self {
+        Self { is_published: true, is_deleted: true, ..Self::default() }
+    }
+
+    /// Returns the state of a volume for the host with the NQN `host`, to which it counts as published.
+    pub fn of(volume: &Volume, attachment: &VolumeAttachmentSpec, host: &str) -> Self {
+        let status = volume.status.as_ref();
+        let outdated_by = volume.facts().and_then(|facts| facts.caches.devices.get(host).copied());
+        Self {
+            is_published: true,
+            is_deleted: volume.is_deletion_confirmed(),
+            endpoint: status.and_then(|status| status.endpoint.clone()),
+            size: status.and_then(|status| status.config.as_ref()).map_or(0, |config| config.size.unsigned_abs()),
+            sector_size: volume.spec.sector_size,
+            contents: ContentsVersion::with_handover(volume),
+            declared: attachment.devices.get(host).cloned(),
+            outdated_by: outdated_by.unwrap_or(0),
+            has_outdated_undeclared: volume
+                .facts()
+                .is_some_and(|facts| facts.undeclared_devices.outdated.iter().any(|nqn| nqn == host)),
+            is_untracked: outdated_by.is_none(),
+            is_denied: is_denied(volume, host),
+            is_withdrawn: attachment.tickets.values().any(|ticket| readmission::is_withdrawn(&ticket.parameters, host)),
+            formatting: crate::format_marker::of(volume),
+            is_encrypted: volume.is_encrypted(),
+        }
+    }
+}
+
+/// Whether the running engine denies a host. The facts name the host but may be outdated, so the condition must confirm them.
+fn is_denied(volume: &Volume, host: &str) -> bool {
+    let accessible = volume.status.as_ref().and_then(|status| condition::get(&status.conditions, CONDITION_ACCESSIBLE));
+    accessible.is_some_and(|condition| condition.reason == REASON_HOST_DENIED)
+        && volume.facts().is_some_and(|facts| facts.denied_hosts.iter().any(|denied| denied == host))
+}
+
 pub trait Cluster: Send + Sync {
     /// Returns the state of a volume, or `None` if it does not exist.
     fn access(&self, volume: &str) -> Result<Option<Access>>;
-    /// Returns the host keys of this node.
-    fn keys(&self) -> Result<HostKeys>;
+    /// Returns the keys with which this node connects to a volume.
+    fn keys(&self, volume: &str) -> Result<HostKeys>;
     /// Replaces the formatting marker of a volume, or clears it. The marker is stored on the
     /// Volume rather than on the node, because another node may finish formatting, and this node must not overwrite the
     /// data written after that.

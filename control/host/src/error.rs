@@ -2,6 +2,8 @@
 
 use std::io;
 
+use crate::linux::kernel::NoAuthentication;
+
 /// The result of an operation on the host.
 pub type Result<T> = std::result::Result<T, Error>;
 
@@ -41,6 +43,7 @@ kinds! {
     Unavailable, unavailable, "The cluster or the engine is not available yet.";
     DeadlineExceeded, deadline_exceeded, "A command has timed out.";
     Unsupported, unsupported, "The host lacks a kernel feature or a program.";
+    NoAuthentication, no_authentication, "The kernel lacks NVMe authentication.";
     Internal, internal, "A system call or a command has failed.";
 }
 
@@ -64,6 +67,7 @@ impl Error {
 impl From<io::Error> for Error {
     fn from(error: io::Error) -> Self {
         let kind = match error.kind() {
+            _ if error.get_ref().is_some_and(|cause| cause.is::<NoAuthentication>()) => ErrorKind::NoAuthentication,
             io::ErrorKind::ConnectionRefused => ErrorKind::Unavailable,
             io::ErrorKind::PermissionDenied => ErrorKind::PermissionDenied,
             io::ErrorKind::TimedOut => ErrorKind::DeadlineExceeded,

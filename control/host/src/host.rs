@@ -1,4 +1,4 @@
-//! The interface through which the node plugin inspects and changes its machine.
+//! The interface through which the library inspects and changes its machine.
 //!
 //! *Invariants.* Each [`Change`] is one system call or one command, so the points between changes cover every state
 //! that a crash of the plugin can leave behind. All calls block.
@@ -6,6 +6,7 @@
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::ops::Range;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use addax_api::access::Transport;
@@ -35,13 +36,15 @@ impl std::fmt::Debug for Key {
     }
 }
 
-/// DH-HMAC-CHAP keys.
+/// The keys with which a host connects to a volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostKeys {
     /// Key that authenticates the node.
     pub own: Option<Key>,
     /// Key that authenticates the volume's controller.
     pub controller: Option<Key>,
+    /// Pre-shared key. If it is set, connections use TLS.
+    pub psk: Option<Key>,
 }
 
 /// The listener and subsystem to which a controller connects.
@@ -66,8 +69,17 @@ pub struct Connection {
     pub to: TransportId,
     /// Whether the controller is live and the kernel has found the namespace through it.
     pub serves: bool,
-    /// Keys for the next reconnect.
+    /// Keys for the next reconnect. The kernel does not show the pre-shared key.
     pub keys: HostKeys,
+    /// Whether the controller is live and uses TLS.
+    pub is_encrypted: bool,
+}
+
+impl Connection {
+    /// Whether the connection has these DH-HMAC-CHAP keys.
+    pub fn has_keys(&self, keys: &HostKeys) -> bool {
+        self.keys.own == keys.own && self.keys.controller == keys.controller
+    }
 }
 
 /// A block device.
@@ -126,7 +138,7 @@ pub enum FileChange<'a> {
     Directory(&'a Path),
     /// Creates an empty file.
     Empty(&'a Path),
-    /// Replaces a file atomically.
+    /// Replaces a file atomically. Only its owner can read it.
     Write(&'a Path, &'a str),
     /// Removes a file or an empty directory.
     Remove(&'a Path),
@@ -144,7 +156,7 @@ impl FileChange<'_> {
             Self::Empty(_) => File::options().create(true).append(true).open(path).map(drop),
             Self::Write(_, text) => {
                 let new = path.with_extension("new");
-                let mut file = File::create(&new)?;
+                let mut file = File::options().create(true).truncate(true).write(true).mode(0o600).open(&new)?;
                 file.write_all(text.as_bytes())?;
                 file.sync_all()?;
                 fs::rename(new, path)
@@ -172,6 +184,10 @@ pub enum Change<'a> {
     Rescan { connection: &'a str },
     /// Deletes a connection.
     Disconnect { connection: &'a str },
+    /// Starts to delete a connection. That can take a minute if its node is lost, which must not delay the next failover.
+    Retire { connection: &'a str },
+    /// Adds or replaces the TLS key for a subsystem.
+    InstallPsk { nqn: &'a str, psk: &'a Key },
     /// Connects an NBD device to a volume's socket.
     AttachNbd { volume: &'a str, socket: &'a str, sector_size: u32 },
     /// Disconnects an NBD device.

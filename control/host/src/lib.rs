@@ -13,6 +13,7 @@
 
 pub mod capability;
 pub mod cluster;
+pub mod connection;
 mod content;
 mod error;
 mod first_mount;
@@ -23,6 +24,7 @@ pub mod linux;
 pub mod mkfs;
 mod nfs;
 mod paths;
+pub mod plain_host;
 pub mod record;
 pub mod steps;
 mod teardown;

@@ -209,8 +209,7 @@ impl Steps {
 
     fn connect_and_mount(&self, volume: &str, desired: &Stage, old: &Record, mut record: Record) -> Result<()> {
         let (access, raw) = self.attach(volume)?;
-        record.contents.take_if(|device| access.contents.replaces(device));
-        record.contents.get_or_insert_with(|| access.contents.clone());
+        record.contents = Some(access.contents.clone());
         let name = mapping_name(volume);
         let point = record.point();
         let mapping = self.host.mapping(&name)?;

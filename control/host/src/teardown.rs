@@ -122,8 +122,7 @@ impl Steps {
                     "volume {volume} is no longer staged; stop its pods on this node"
                 )));
             }
-            record.contents.take_if(|device| access.contents.replaces(device));
-            record.contents.get_or_insert(access.contents);
+            record.contents = Some(access.contents);
             self.save(volume, &record)?;
             let device = self.host.mapping(&mapping_name(volume))?.map_or(raw, |(mapping, _)| mapping);
             self.change(Change::File(FileChange::Directory(&record.path)))?;

@@ -53,6 +53,8 @@ pub(crate) struct State {
     /// Disks by NQN.
     pub disks: BTreeMap<String, Disk>,
     pub connections: Vec<Connection>,
+    /// The TLS keys in the keyring, by NQN.
+    pub psks: BTreeMap<String, Key>,
     pub mounts: BTreeMap<PathBuf, Mounted>,
     /// The devices whose file systems are frozen.
     pub frozen: Vec<Option<u64>>,
@@ -250,7 +252,15 @@ impl Host for Machine {
             }
             Change::Connect { to, keys } => {
                 let name = format!("nvme{}-{}", state.last, state.points.len());
-                state.connections.push(Connection { name, to: to.clone(), serves: true, keys: keys.clone() });
+                let is_encrypted = keys.psk.is_some();
+                assert!(!is_encrypted || state.psks.get(&to.nqn) == keys.psk.as_ref(), "the keyring lacks the TLS key");
+                state.connections.push(Connection {
+                    name,
+                    to: to.clone(),
+                    serves: true,
+                    keys: keys.clone(),
+                    is_encrypted,
+                });
                 if state.raw(&to.nqn).is_none() {
                     state.add(Node { nqn: to.nqn.clone(), size: (self.volumes)(&to.nqn).1, mapping: None });
                 }
@@ -263,7 +273,8 @@ impl Host for Machine {
                 let raw = state.devices.values_mut().filter(|node| node.mapping.is_none());
                 raw.for_each(|node| node.size = (self.volumes)(&node.nqn).1);
             }
-            Change::Disconnect { connection } => state.disconnect(connection),
+            Change::Disconnect { connection } | Change::Retire { connection } => state.disconnect(connection),
+            Change::InstallPsk { nqn, psk } => drop(state.psks.insert(nqn.to_owned(), psk.clone())),
             Change::AttachNbd { volume, .. } => {
                 let nqn = volume_nqn(volume);
                 let (_, size) = (self.volumes)(&nqn);
@@ -392,7 +403,8 @@ impl Host for Machine {
 
     fn namespace(&self, nqn: &str) -> io::Result<Option<(Device, String)>> {
         let state = self.state();
-        Ok(state.raw(nqn).and_then(|number| state.device(number)).map(|device| (device, (self.volumes)(nqn).0)))
+        let number = state.raw(nqn).filter(|number| !state.nbd.contains_key(number));
+        Ok(number.and_then(|number| state.device(number)).map(|device| (device, (self.volumes)(nqn).0)))
     }
 
     fn nbd(&self, volume: &str) -> io::Result<Option<Device>> {

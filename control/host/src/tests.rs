@@ -1,5 +1,6 @@
 //! Tests of the steps on a simulated machine, which panics on a double mount or if data is formatted.
 
+mod connection;
 mod formatting;
 
 use std::collections::BTreeSet;
@@ -25,7 +26,11 @@ mod teardown;
 const SIZE: u64 = 64 << 20;
 const OTHER: &str = "00000000-0000-0000-0000-000000000001";
 
-struct OneVolume(Arc<Machine>, Mutex<Access>);
+struct OneVolume(Arc<Machine>, Mutex<Access>, Mutex<HostKeys>);
+
+fn host_keys(own: &str) -> HostKeys {
+    HostKeys { own: Some(Key::new(own)), ..HostKeys::default() }
+}
 
 impl Cluster for OneVolume {
     fn access(&self, _: &str) -> Result<Option<Access>> {
@@ -41,8 +46,8 @@ impl Cluster for OneVolume {
         Ok(())
     }
 
-    fn keys(&self) -> Result<HostKeys> {
-        Ok(HostKeys { own: Some(Key::new("first")), controller: None })
+    fn keys(&self, _: &str) -> Result<HostKeys> {
+        Ok(self.2.lock().unwrap().clone())
     }
 
     fn mark(&self, _: &str, _: Option<&FormatMarker>, to: Option<&FormatMarker>) -> Result<()> {
@@ -51,9 +56,11 @@ impl Cluster for OneVolume {
     }
 
     fn declare_device(&self, _: &str, contents: &ContentsVersion) -> Result<()> {
-        assert!(self.0.state().connections.is_empty(), "the kernel would reconnect the old device");
         let mut access = self.1.lock().unwrap();
-        access.has_stale_device = access.contents.replaces(contents);
+        let old = access.declared.replace(contents.clone()).unwrap_or_else(|| contents.clone());
+        let was_refused = access.contents.replaces(&old) || access.outdated_by > old.handover.unwrap_or(0);
+        assert!(!was_refused || self.0.state().connections.is_empty(), "the kernel would reconnect the old device");
+        access.is_untracked = false;
         Ok(())
     }
 }
@@ -100,7 +107,7 @@ impl Scene {
             ..Endpoint::default()
         });
         let access = Access { is_published: true, endpoint, size, sector_size: 4096, ..Access::default() };
-        let cluster = Arc::new(OneVolume(machine.clone(), Mutex::new(access)));
+        let cluster = Arc::new(OneVolume(machine.clone(), Mutex::new(access), Mutex::new(host_keys("first"))));
         let can = Abilities { multipath: true, keys: true, ..Abilities::default() };
         let steps = Steps { host: machine.clone(), cluster: cluster.clone(), can, state: directory.path().into() };
         let how = VolumeAccess { block, group: (!block).then_some(7), ..VolumeAccess::default() };
@@ -303,15 +310,15 @@ fn the_device_follows_its_engine_and_ends_when_the_volume_is_taken_away() {
     scene.cluster.1.lock().unwrap().endpoint.as_mut().unwrap().trsvcid = 2;
     reconnect();
     reconnect();
-    assert!(scene.machine.changes().ends_with(&["Connect".into(), "Disconnect".into()]));
+    assert!(scene.machine.changes().ends_with(&["Connect".into(), "Retire".into()]));
     assert_eq!((health().as_str(), scene.machine.state().connections[0].to.trsvcid), ("", 2));
-    let keys = HostKeys { own: Some(Key::new("second")), controller: None };
-    assert_eq!([(); 3].map(|()| scene.steps.rekey(&keys).unwrap()), [false, false, true]);
-    assert_eq!(scene.machine.state().connections[0].keys, keys);
+    *scene.cluster.2.lock().unwrap() = host_keys("second");
+    assert!(scene.steps.rekey().unwrap());
+    assert_eq!(scene.machine.state().connections[0].keys, host_keys("second"));
     assert!(!scene.machine.changes().contains(&"Rekey".into()), "a connection that serves I/O must be replaced");
     lose();
-    let keys = HostKeys { own: Some(Key::new("third")), controller: None };
-    assert_eq!([(); 2].map(|()| scene.steps.rekey(&keys).unwrap()), [false, true]);
+    *scene.cluster.2.lock().unwrap() = host_keys("third");
+    assert!(scene.steps.rekey().unwrap());
     assert!(scene.machine.changes().ends_with(&["Rekey".into()]));
     scene.cluster.1.lock().unwrap().is_published = false;
     reconnect();
@@ -330,8 +337,7 @@ fn the_connection_follows_the_transport_of_the_endpoint() {
     assert_eq!(transports(), [Transport::Rdma]);
     serve(Transport::Tcp);
     scene.steps.reconnect("v").unwrap();
-    assert_eq!(transports(), [Transport::Rdma, Transport::Tcp]);
-    scene.steps.reconnect("v").unwrap();
+    assert!(scene.machine.changes().ends_with(&["Connect".into(), "Retire".into()]));
     assert_eq!(transports(), [Transport::Tcp]);
 }
 
@@ -379,10 +385,9 @@ fn a_node_asks_for_admission_to_replaced_contents_only_after_it_removed_its_old_
         // The plugin was down while the volume was detached, reverted and published again.
         scene.machine.state().connections[0].serves = false;
         scene.cluster.1.lock().unwrap().contents.generation += 1;
-        scene.cluster.1.lock().unwrap().has_stale_device = true;
         scene.calls(&[Call::Stage]);
         scene.check(Call::Stage);
-        assert!(!scene.cluster.1.lock().unwrap().has_stale_device);
+        assert_eq!(scene.cluster.1.lock().unwrap().declared.as_ref().unwrap().generation, 1);
     }
 }
 

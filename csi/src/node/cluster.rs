@@ -2,8 +2,7 @@
 
 use addax_api::contents::ContentsVersion;
 use addax_api::nqn::csi_host_nqn;
-use addax_api::volume::{CONDITION_ACCESSIBLE, REASON_HOST_DENIED};
-use addax_api::{Volume, VolumeAttachment, condition};
+use addax_api::{Volume, VolumeAttachment};
 use addax_host::Result;
 use addax_host::cluster::{Access, Cluster};
 use addax_host::format_marker::{self, Event, FormatMarker};
@@ -32,32 +31,10 @@ impl Cluster for Api {
                 tokio::try_join!(self.objects.find::<Volume>(volume), self.objects.find::<VolumeAttachment>(volume))
             })
             .map_err(from_status)?;
-        Ok(found.map(|found| {
-            let formatting = format_marker::of(&found);
-            let is_encrypted = found.is_encrypted();
-            let contents = ContentsVersion::of(&found);
-            let host =
-                attachment.as_ref().map_or_else(|| csi_host_nqn(&self.node), |found| tickets::host(found, &self.node));
-            let is_withdrawn = attachment.as_ref().is_some_and(|found| tickets::is_withdrawn(found, &self.node));
-            let has_stale_device =
-                attachment.as_ref().is_some_and(|found| found.spec.has_stale_device(&host, &contents));
-            let is_denied = is_denied(&found, &host);
-            let is_deleted = found.is_deletion_confirmed();
-            let status = found.status.unwrap_or_default();
-            Access {
-                is_published: attachment.is_some_and(|found| tickets::nodes(&found).contains_key(&self.node)),
-                is_deleted,
-                endpoint: status.endpoint,
-                size: status.config.map_or(0, |config| config.size.unsigned_abs()),
-                sector_size: found.spec.sector_size,
-                contents,
-                has_stale_device,
-                is_denied,
-                is_withdrawn,
-                formatting,
-                is_encrypted,
-            }
-        }))
+        let attachment = attachment.unwrap_or_else(|| VolumeAttachment::new(volume, Default::default()));
+        let is_published = tickets::nodes(&attachment).contains_key(&self.node);
+        let host = tickets::host(&attachment, &self.node);
+        Ok(found.map(|found| Access { is_published, ..Access::of(&found, &attachment.spec, &host) }))
     }
 
     fn readmit(&self, volume: &str, is_denied: bool) -> Result<()> {
@@ -70,7 +47,7 @@ impl Cluster for Api {
         }
     }
 
-    fn keys(&self) -> Result<HostKeys> {
+    fn keys(&self, _: &str) -> Result<HostKeys> {
         self.runtime.block_on(self.keys.current()).map_err(from_status)
     }
 
@@ -82,11 +59,4 @@ impl Cluster for Api {
         let patch = json!({"spec": {"devices": {csi_host_nqn(&self.node): contents.to_patch()}}});
         self.runtime.block_on(self.objects.patch::<VolumeAttachment>(volume, patch)).map(drop).map_err(from_status)
     }
-}
-
-/// Whether the running engine denies a host. The facts name the host but may be outdated, so the condition must confirm them.
-fn is_denied(volume: &Volume, host: &str) -> bool {
-    let accessible = volume.status.as_ref().and_then(|status| condition::get(&status.conditions, CONDITION_ACCESSIBLE));
-    accessible.is_some_and(|condition| condition.reason == REASON_HOST_DENIED)
-        && volume.facts().is_some_and(|facts| facts.denied_hosts.iter().any(|denied| denied == host))
 }

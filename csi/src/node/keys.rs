@@ -71,6 +71,6 @@ impl NodeKeys {
                 csi_object_name(&self.node)
             ))),
         };
-        Ok(HostKeys { own: key(ENTRY_DHCHAP, own)?, controller: key(ENTRY_DHCHAP_CTRLR, controller)? })
+        Ok(HostKeys { own: key(ENTRY_DHCHAP, own)?, controller: key(ENTRY_DHCHAP_CTRLR, controller)?, psk: None })
     }
 }

@@ -88,7 +88,7 @@ impl Plugin {
         let name = volume.clone();
         match self.nfs_record(&volume).await? {
             Some(record) => self.tidy_nfs(name, record).await?,
-            None => self.blocking(move |steps| steps.tidy(&name)).await?,
+            None => self.blocking(move |steps| steps.tidy(&name).and_then(|()| steps.declare_staged(&name))).await?,
         }
         if is_detached { force_detach::release(&self.objects, &volume, &self.options.node).await } else { Ok(()) }
     }
@@ -181,8 +181,8 @@ impl Plugin {
         let mut known = None;
         loop {
             match logged("fetching host keys", self.keys.fetch(known.as_deref()).await) {
-                Some((version, keys)) if known.as_ref() != Some(&version) => {
-                    let applied = self.blocking(move |steps| steps.rekey(&keys)).await;
+                Some((version, _)) if known.as_ref() != Some(&version) => {
+                    let applied = self.blocking(Steps::rekey).await;
                     // The Secret is recreated after its Node was deleted, which deletes the registration too.
                     self.register_with_retries().await;
                     match logged("applying new host keys", applied) {

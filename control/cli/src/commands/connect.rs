@@ -10,16 +10,11 @@
 //!
 //! `addax connect --follow` keeps one connection to the current endpoint of every recorded volume.
 //!
-//! *Invariants.* A record follows only the volume with its UUID, never a later volume of the same name. Only
-//! `addax connect VOLUME` attaches a volume, so a volume that an operator has detached stays detached. A host that an
-//! engine has denied after a power loss (rule 1) asks for access again only when its old device is gone. A device
-//! is removed when the volume's contents were replaced, or another host has had the volume. The VolumeAttachment lists the
-//! contents of each device, so that no engine admits the host before that, because the kernel reconnects by itself.
+//! This module reads and changes the API objects. [`PlainHost`] decides what happens to the device (ADR 91).
 //!
-//! A Secret with a pre-shared key is never used without TLS.
+//! *Invariant.* Only `addax connect VOLUME` attaches a volume, so a volume that an operator has detached stays detached.
 //!
-//! *Failures.* Without the API server, or when it denies a request, the last endpoint and keys are used, and no device is
-//! removed. I/O waits while no engine is reachable.
+//! *Failures.* I/O waits while no engine is reachable. A missing Volume is not taken for a deleted one, because it may be restored.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -27,18 +22,19 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use addax_api::access::{ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR, ENTRY_PSK, Frontend, Transport};
+use addax_api::access::{ENTRY_PSK, Frontend, Transport};
 use addax_api::contents::ContentsVersion;
-use addax_api::name::{engine_name, validate_volume_name, volume_of_replica};
+use addax_api::name::{validate_volume_name, volume_of_replica};
 use addax_api::node::CONDITION_READY;
-use addax_api::volume::{Endpoint, VolumeState};
+use addax_api::volume::VolumeState;
 use addax_api::volume_attachment::TicketType;
-use addax_api::{Engine, Node, Volume, VolumeAttachment, condition, readmission};
+use addax_api::{Node, Volume, VolumeAttachment, condition, readmission};
 use addax_credentials::Identity;
-use addax_host::host::{HostKeys, Key};
-use addax_host::linux::check_fabrics;
-use addax_host::linux::kernel::{self, NoAuthentication};
-use addax_host::linux::plain_host::{PlainHost, load_driver};
+use addax_host::cluster::Access;
+use addax_host::connection::Request;
+use addax_host::linux::{check_fabrics, hide_keys, kernel, load_driver};
+use addax_host::plain_host::{PlainHost, Record, Update};
+use addax_host::{Error, ErrorKind};
 use addax_standalone::access::client::{host_nqn, name_in};
 use addax_standalone::client_from_file as client;
 use addax_standalone::layout::{Layout, write_durable};
@@ -49,8 +45,8 @@ use kube::api::{ListParams, Patch, PatchParams, PostParams};
 use kube::runtime::WatchStreamExt;
 use kube::runtime::watcher::watch_object;
 use kube::{Client, ResourceExt};
-use serde::{Deserialize, Serialize};
 use serde_json::json;
+use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::tickets::{self, HostArgs};
@@ -108,19 +104,6 @@ pub struct State {
     pub(super) timeout: u64,
 }
 
-/// A connected volume.
-#[derive(Clone, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Record {
-    kubeconfig: PathBuf,
-    endpoint: Endpoint,
-    /// The entries of the host's Secret.
-    keys: BTreeMap<String, String>,
-    /// Version of the contents to which the device was connected.
-    #[serde(default)]
-    contents: Option<ContentsVersion>,
-}
-
 /// The path of a client's kubeconfig in its state directory.
 pub(super) fn kubeconfig_in(state_dir: &Path) -> PathBuf {
     state_dir.join("kubeconfig")
@@ -146,16 +129,7 @@ impl State {
     }
 
     fn load(&self, volume: &str) -> Result<Option<Record>> {
-        let path = self.record_file(volume);
-        let record = match fs::read(&path) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            text => serde_json::from_slice(&text?),
-        };
-        record.with_context(|| format!("{} is damaged; run `addax connect {volume}` again", path.display()))
-    }
-
-    fn save(&self, volume: &str, record: &Record) -> Result<()> {
-        write_durable(&self.record_file(volume), &serde_json::to_vec(record)?, 0o600)
+        Ok(Record::load(&self.state_dir, volume)?)
     }
 
     /// Returns the NQN of this host, which is chosen at the first call.
@@ -225,33 +199,27 @@ impl State {
         Ok(())
     }
 
-    /// Stores a `newer` record of the same volume, and takes one step towards its connection. Returns the device once it
-    /// serves I/O.
-    async fn converge(&self, volume: &str, newer: Option<Record>) -> Result<Option<PathBuf>> {
-        self.locked(volume, |state, volume, host| {
-            let Some(mut record) = state.load(volume)? else { return Ok(None) };
-            // Only the removal of the device changes its contents.
-            let newer = newer.map(|newer| Record { contents: record.contents.clone().or(newer.contents), ..newer });
-            if let Some(newer) = newer.filter(|newer| newer.endpoint.uuid == record.endpoint.uuid && *newer != record) {
-                record = newer;
-                // A full file system must not prevent a failover.
-                if let Err(error) = state.save(volume, &record) {
-                    tracing::warn!(volume, "{error:#}");
-                }
-            }
-            let key = |entry| record.keys.get(entry).map(|text| Key::new(text.trim()));
-            let keys = HostKeys { own: key(ENTRY_DHCHAP), controller: key(ENTRY_DHCHAP_CTRLR) };
+    /// Runs the connection sequence once, and returns the device if it serves I/O.
+    async fn converge(&self, client: Option<Client>, volume: &str, update: Update) -> Result<PathBuf> {
+        self.locked(volume, move |state, volume, host| {
             let nqn = state.nqn()?;
-            let device = host.converge(volume, &record.endpoint, &keys, key(ENTRY_PSK).as_ref());
-            Ok(device.map_err(|error| with_alternative(error, &nqn, true))?)
+            let device = host.converge(volume, update, |request| {
+                let sent = async {
+                    send(client.as_ref().context("the API server is unavailable")?, volume, &nqn, request).await
+                };
+                let sent = Handle::current().block_on(within(API_TIMEOUT, sent));
+                sent.map_err(|error| Error::unavailable(format!("{error:#}")))
+            });
+            hide_keys(nqn.clone(), &state.state_dir)?;
+            Ok(device.map_err(|error| with_alternative(error, &nqn, true))?.path)
         })
         .await
     }
 }
 
 /// If the kernel lacks authentication, adds to the error how the host `nqn` can connect without it.
-fn with_alternative(error: std::io::Error, nqn: &str, is_attached: bool) -> std::io::Error {
-    if !error.get_ref().is_some_and(|cause| cause.is::<NoAuthentication>()) {
+fn with_alternative(error: Error, nqn: &str, is_attached: bool) -> Error {
+    if error.kind() != ErrorKind::NoAuthentication {
         return error;
     }
     let alternative = match is_attached {
@@ -259,7 +227,7 @@ fn with_alternative(error: std::io::Error, nqn: &str, is_attached: bool) -> std:
         true => "or detach the volume, and pass --no-auth to connect without authentication",
         false => "or pass --no-auth to `addax mount`, `addax connect` or `addax volume-plugin` to connect without it",
     };
-    std::io::Error::new(error.kind(), format!("{error}, {alternative}"))
+    Error::new(error.kind(), format!("{error}, {alternative}"))
 }
 
 fn random_nqn() -> String {
@@ -277,24 +245,21 @@ async fn assigned_nqn(client: &Client, kubeconfig: &Path) -> Result<Option<Strin
     }
 }
 
-/// Returns the record of an attached volume, or `None` while it has no endpoint.
-async fn fetch(client: &Client, kubeconfig: &Path, volume: &Volume, nqn: &str) -> Result<Option<Record>> {
-    let Some(endpoint) = volume.status.as_ref().and_then(|status| status.endpoint.clone()) else { return Ok(None) };
-    let name = volume.name_any();
-    let mut hosts = tickets::allowed(&volume.spec, &tickets::get(client, &name).await?, &volume.spec.node_id);
-    let Some(secret) = hosts.remove(nqn) else { return Ok(None) };
+/// Returns the state of a volume for this host. It includes a record if the volume has an endpoint and allows the host.
+async fn fetch(client: &Client, kubeconfig: &Path, volume: &Volume, nqn: &str) -> Result<Update> {
+    let attachment = tickets::get(client, &volume.name_any()).await?;
+    let access = Access::of(volume, &attachment.spec, nqn);
+    let allowed =
+        access.endpoint.clone().zip(tickets::allowed(&volume.spec, &attachment, &volume.spec.node_id).remove(nqn));
+    let update = Update { access: Some(access), ..Update::default() };
+    let Some((endpoint, secret)) = allowed else { return Ok(update) };
     let mut keys = BTreeMap::new();
     if let Some(secret) = secret {
         for (entry, key) in host_secret::find(client, &secret).await?.data.unwrap_or_default() {
             keys.insert(entry, String::from_utf8(key.0)?);
         }
     }
-    Ok(Some(Record {
-        kubeconfig: kubeconfig.to_owned(),
-        endpoint,
-        keys,
-        contents: Some(ContentsVersion::with_handover(volume)),
-    }))
+    Ok(Update { newer: Some(Record { kubeconfig: kubeconfig.to_owned(), endpoint, keys, contents: None }), ..update })
 }
 
 /// Returns a ready node, preferably one that other nodes reach and that has a replica of the volume.
@@ -326,57 +291,28 @@ fn is_single_path() -> bool {
     kernel::local().multipath() == Some(false)
 }
 
-/// Returns this host's entry in the VolumeAttachment for a recorded device.
-fn declaration(device: ContentsVersion) -> ContentsVersion {
-    // The record of an earlier version has no handover.
-    ContentsVersion { handover: device.handover.or(Some(0)), single_path: is_single_path(), ..device }
-}
-
-/// Records in the VolumeAttachment to which contents this host's device is connected, or that it has no device.
-async fn declare_device(client: &Client, name: &str, nqn: &str, contents: Option<&ContentsVersion>) -> Result<()> {
-    let device = contents.map(|contents| declaration(contents.clone()).to_patch());
-    let patch = Patch::Merge(json!({"spec": {"devices": {nqn: device}}}));
-    ignore_not_found(api::<VolumeAttachment>(client).patch(name, &PatchParams::default(), &patch).await).map(drop)
-}
-
-/// Removes the device if the volume's contents were replaced or another host has had the volume since it was connected, and
-/// then lets engines admit this host again. The record of a volume that was deleted and recreated is deleted as well.
-async fn remove_stale_device(client: &Client, state: &State, volume: &Volume) -> Result<()> {
-    let name = volume.name_any();
-    let nqn = state.nqn()?;
-    let current = ContentsVersion::with_handover(volume);
-    let outdated_by = volume.facts().map_or(0, |facts| facts.caches.outdated_by(&nqn));
-    let declared = within(API_TIMEOUT, tickets::get(client, &name)).await?.spec.devices.remove(&nqn);
-    let is_declared_stale = declared.as_ref().is_some_and(|device| current.replaces(device));
-    let contents = current.clone();
-    let remove = state.locked(&name, move |state, volume, host| {
-        // `addax connect` replaces a damaged record.
-        let record = state.load(volume).ok().flatten();
-        let is_stale = match record.as_ref().and_then(|record| record.contents.as_ref()) {
-            Some(device) => contents.replaces(device) || outdated_by > device.handover.unwrap_or(0),
-            None => is_declared_stale || outdated_by > 0,
-        };
-        let is_recreated = record.as_ref().is_some_and(|record| record.endpoint.uuid != contents.uuid);
-        if !is_stale && !is_recreated {
-            return Ok(record.and_then(|record| record.contents));
+/// Applies a request of the connection sequence to the VolumeAttachment.
+async fn send(client: &Client, name: &str, nqn: &str, request: &Request) -> Result<()> {
+    let attachments = api::<VolumeAttachment>(client);
+    match request {
+        Request::Declare(device) => {
+            let patch = Patch::Merge(json!({"spec": {"devices": {nqn: device.to_patch()}}}));
+            ignore_not_found(attachments.patch(name, &PatchParams::default(), &patch).await).map(drop)
         }
-        State::remove_device(
-            volume,
-            &host,
-            "the volume was reverted, restored, forced open, recreated or given to another host",
-        )?;
-        match record {
-            Some(_) if is_recreated => fs::remove_file(state.record_file(volume))?,
-            Some(record) => state.save(volume, &Record { contents: Some(contents), ..record })?,
-            None => {}
+        Request::Readmit { is_denied } => {
+            let mut attachment = tickets::get(client, name).await?;
+            if attachment
+                .spec
+                .tickets
+                .values_mut()
+                .any(|ticket| readmission::step(&mut ticket.parameters, nqn, *is_denied))
+            {
+                // The resource version protects concurrent changes, such as a detach.
+                attachments.replace(name, &PostParams::default(), &attachment).await.map_err(api_error)?;
+            }
+            Ok(())
         }
-        Ok(state.load(volume).ok().flatten().and_then(|record| record.contents))
-    });
-    let device = remove.await?.map(declaration);
-    if device != declared && (device.is_some() || is_declared_stale) {
-        within(API_TIMEOUT, declare_device(client, &name, &nqn, device.as_ref())).await?;
     }
-    Ok(())
 }
 
 /// Requests an attachment for the host `nqn`, unless that host is already allowed.
@@ -425,7 +361,7 @@ pub(super) async fn request(
     if let Err(error) = check_fabrics(!no_auth)
         && error.kind() == std::io::ErrorKind::Unsupported
     {
-        bail!("volume {name} was not attached: {}", with_alternative(error, nqn, false));
+        bail!("volume {name} was not attached: {}", with_alternative(error.into(), nqn, false));
     }
     // The kernel would reconnect an old device as soon as this host is allowed. The status of a detached volume may be
     // outdated, and does not show whether another host has written to it.
@@ -443,38 +379,6 @@ pub(super) async fn request(
     let hosts = HostArgs { host_nqn: vec![nqn.to_owned()], host_secret, no_auth, failover, ..HostArgs::default() };
     let hosts = HostArgs { yes: !replaces.is_empty(), replaces: Some(replaces), ..hosts };
     volume::request_attachment(client, name, &node, &hosts).await
-}
-
-fn is_denied(engine: Option<&Engine>, nqn: &str) -> bool {
-    let status = engine.and_then(|engine| engine.status.as_ref());
-    status.is_some_and(|status| status.denied_hosts.iter().any(|host| host == nqn))
-}
-
-/// Takes one step towards the readmission of this host after all replicas lost power. Returns whether it is still denied.
-///
-/// The old device can never work again, because its users may have seen writes that were lost.
-async fn readmit(client: &Client, state: &State, name: &str) -> Result<bool> {
-    let nqn = state.nqn()?;
-    let engines = api::<Engine>(client);
-    let engine = within(API_TIMEOUT, async { engines.get_opt(&engine_name(name)).await.map_err(api_error) }).await?;
-    let is_denied = is_denied(engine.as_ref(), &nqn);
-    if is_denied {
-        tracing::warn!(volume = name, "all replicas lost power, and unflushed writes may be lost");
-        state.locked(name, |_, volume, host| State::remove_device(volume, &host, "this host is denied")).await?;
-    }
-    let replace = async {
-        let mut attachment = tickets::get(client, name).await?;
-        let mut all = attachment.spec.tickets.values_mut().map(|ticket| &mut ticket.parameters);
-        if !all.any(|parameters| readmission::step(parameters, &nqn, is_denied)) {
-            return Ok(is_denied);
-        }
-        // The resource version protects concurrent changes, such as a detach.
-        match api::<VolumeAttachment>(client).replace(name, &PostParams::default(), &attachment).await {
-            Err(kube::Error::Api(status)) if status.code == 409 => Ok(true),
-            result => result.map(|_| is_denied).map_err(api_error),
-        }
-    };
-    within(API_TIMEOUT, replace).await
 }
 
 /// Runs `addax connect`.
@@ -532,47 +436,35 @@ pub(super) async fn establish(
     let limit = Duration::from_secs(state.timeout);
     let volumes = api::<Volume>(client);
     let is_served = |found: &&Volume| found.status.as_ref().is_some_and(|at| at.endpoint.is_some() && !at.maintenance);
-    let attached = wait_until(&volumes, name, limit, "attached", |found| found.filter(is_served).cloned()).await?;
-    remove_stale_device(client, state, &attached).await?;
+    let mut volume = wait_until(&volumes, name, limit, "attached", |found| found.filter(is_served).cloned()).await?;
     let deadline = Instant::now() + limit;
-    while readmit(client, state, name).await? {
-        ensure!(Instant::now() < deadline, "volume {name} still denies this host; see `addax volume show {name}`");
-        sleep(POLL_INTERVAL).await;
-    }
-    let record = within(limit, fetch(client, kubeconfig, &attached, &nqn)).await?;
-    let record = record.with_context(|| format!("volume {name} is moving or was detached; run this command again"))?;
-    ensure!(
-        !tls || record.keys.contains_key(ENTRY_PSK),
-        "volume {name} is attached for this host without a key for TLS; detach it first, and for a client, revoke the grant \
-         and repeat it with --tls"
-    );
-    within(limit, declare_device(client, name, &nqn, record.contents.as_ref())).await?;
-    state.locked(name, move |state, volume, _| state.save(volume, &record)).await?;
-
-    let deadline = Instant::now() + limit;
-    let is_unsupported = |error: &std::io::Error| error.kind() == std::io::ErrorKind::Unsupported;
+    let is_final = |error: &Error| {
+        matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::NoAuthentication | ErrorKind::FailedPrecondition)
+    };
+    let mut was_allowed = false;
     loop {
-        // The status may only now show that another host has had the volume.
-        let volume = within(limit, existing::<Volume>(client, name)).await?;
-        if volume.has_outdated_device(&nqn, None) {
-            remove_stale_device(client, state, &volume).await?;
-        }
-        let is_tracked = volume.facts().is_some_and(|facts| facts.caches.devices.contains_key(&nqn));
-        match state.converge(name, None).await {
-            // Until the replicas know of the device, they would not keep it out after a takeover.
-            Ok(Some(device)) if is_tracked => return Ok(device),
-            Err(error) if error.downcast_ref().is_some_and(is_unsupported) => {
-                return Err(error.context(format!("volume {name} has no device")));
-            }
-            _ if Instant::now() < deadline => sleep(POLL_INTERVAL / 4).await,
-            Ok(Some(_)) => {
+        let update = Update { is_requested: true, ..within(limit, fetch(client, kubeconfig, &volume, &nqn)).await? };
+        was_allowed |= update.newer.is_some() || update.access.as_ref().is_some_and(|access| access.is_withdrawn);
+        ensure!(was_allowed, "volume {name} is moving or was detached; run this command again");
+        ensure!(
+            !tls || update.newer.as_ref().is_none_or(|record| record.keys.contains_key(ENTRY_PSK)),
+            "volume {name} is attached for this host without a key for TLS; detach it first, and for a client, revoke the grant \
+             and repeat it with --tls"
+        );
+        let is_tracked = update.newer.is_some() && update.access.as_ref().is_some_and(|access| !access.is_untracked);
+        let result = state.converge(Some(client.clone()), name, update).await;
+        let is_late = Instant::now() >= deadline;
+        match result {
+            Ok(device) if is_tracked => return Ok(device),
+            Ok(_) if is_late => {
                 bail!("the replicas of volume {name} have not recorded this host's device; see `addax status`")
             }
-            result => bail!(
-                "volume {name} has no device: {:#}",
-                result.err().unwrap_or(anyhow::anyhow!("see the kernel log"))
-            ),
+            Err(error) if is_late || error.downcast_ref().is_some_and(is_final) => {
+                return Err(error.context(format!("volume {name} has no device")));
+            }
+            _ => sleep(POLL_INTERVAL / 4).await,
         }
+        volume = within(limit, existing::<Volume>(client, name)).await?;
     }
 }
 
@@ -605,14 +497,21 @@ async fn follow(state: State, is_temporary: bool) -> Result<()> {
     }
 }
 
-/// Yields an item whenever the volume gets another endpoint, and never ends. Errors are ignored, because the caller also
-/// polls.
-fn endpoint_changes(client: &Client, name: &str) -> BoxStream<'static, ()> {
+/// Returns the UUID of a volume whose deletion is confirmed or needs no confirmation.
+fn deleted_uuid(volume: &Volume) -> Option<String> {
+    (volume.is_deletion_confirmed() || volume.is_being_erased()).then(|| volume.uuid().to_owned())
+}
+
+/// Yields [`deleted_uuid`] whenever the volume gets another endpoint or is being deleted, and never ends. Polling alone could
+/// miss a deletion. Errors are ignored, because the caller also polls.
+fn volume_changes(client: &Client, name: &str) -> BoxStream<'static, Option<String>> {
     let mut last = None;
     let changes = watch_object(api::<Volume>(client), name).default_backoff().filter_map(move |found| {
-        let endpoint = found.ok().flatten().and_then(|volume| volume.status?.endpoint);
+        let volume = found.ok().flatten();
+        let deleted = volume.as_ref().and_then(deleted_uuid);
+        let endpoint = volume.and_then(|volume| volume.status?.endpoint);
         let is_new = endpoint.is_some_and(|endpoint| last.replace(endpoint.clone()) != Some(endpoint));
-        std::future::ready(is_new.then_some(()))
+        std::future::ready((is_new || deleted.is_some()).then_some(deleted))
     });
     changes.chain(stream::pending()).boxed()
 }
@@ -627,7 +526,8 @@ async fn rotated(
     nqn: &str,
     seen: &mut Option<Record>,
 ) -> Option<Record> {
-    let newer = fetch(client, &record.kubeconfig, volume, nqn).await.ok()?.filter(|newer| newer.keys != record.keys)?;
+    let newer =
+        fetch(client, &record.kubeconfig, volume, nqn).await.ok()?.newer.filter(|newer| newer.keys != record.keys)?;
     let was_seen = seen.replace(newer.clone()).as_ref() == Some(&newer);
     let node = api::<Node>(client).get(&volume.status.as_ref()?.current_node_id).await.ok()?;
     (was_seen && condition::is_true(&node.status?.conditions, CONDITION_READY)).then_some(newer)
@@ -640,7 +540,8 @@ async fn follow_volume(state: State, name: String) {
         let _ = tokio::task::spawn_blocking(move || load_driver(record.endpoint.transport)).await;
     }
     let mut cached = None::<Client>;
-    let mut changes = stream::pending::<()>().boxed();
+    let mut changes = stream::pending::<Option<String>>().boxed();
+    let mut deleted = None::<String>;
     let mut reported = String::new();
     let mut seen = None;
     let mut is_serving = false;
@@ -651,48 +552,41 @@ async fn follow_volume(state: State, name: String) {
             // A failed request drops the client, so that the next one reads a replaced kubeconfig.
             let client = if let Some(client) = cached.take() { client } else { client(&record.kubeconfig).await? };
             let volume = api::<Volume>(&client).get(&name).await.map_err(api_error)?;
-            let is_current =
-                volume.status.as_ref().and_then(|status| status.endpoint.as_ref()) == Some(&record.endpoint);
-            let newer = match is_serving && is_current {
-                true => rotated(&client, &volume, &record, &state.nqn()?, &mut seen).await,
-                false => fetch(&client, &record.kubeconfig, &volume, &state.nqn()?).await?,
+            deleted = deleted_uuid(&volume);
+            let is_current = volume.status.as_ref().and_then(|status| status.endpoint.as_ref())
+                == Some(&record.endpoint)
+                && record.contents.as_ref().is_some_and(|device| !ContentsVersion::of(&volume).replaces(device));
+            let nqn = state.nqn()?;
+            let update = match is_serving && is_current {
+                true => {
+                    Update { newer: rotated(&client, &volume, &record, &nqn, &mut seen).await, ..Update::default() }
+                }
+                false => fetch(&client, &record.kubeconfig, &volume, &nqn).await?,
             };
-            anyhow::Ok((client, newer, volume, record))
+            anyhow::Ok((client, update))
         };
-        let refreshed = async {
-            let (client, newer, volume, record) = within(API_TIMEOUT, refresh).await?;
-            let is_stale = record.contents.is_some_and(|device| ContentsVersion::of(&volume).replaces(&device));
-            if is_stale || !is_serving {
-                remove_stale_device(&client, &state, &volume).await?;
-            }
-            let endpoint = volume.status.and_then(|status| status.endpoint);
-            if !is_serving && endpoint.is_some_and(|endpoint| endpoint.uuid == record.endpoint.uuid) {
-                readmit(&client, &state, &name).await?;
-            }
-            anyhow::Ok((client, newer))
-        };
-        let (newer, problem) = match refreshed.await {
-            Ok((client, newer)) => {
+        let refreshed = within(API_TIMEOUT, refresh).await;
+        let (update, problem) = match refreshed {
+            Ok((client, update)) => {
                 if is_new_client {
-                    changes = endpoint_changes(&client, &name);
+                    changes = volume_changes(&client, &name);
                 }
                 cached = Some(client);
-                (newer, String::new())
+                (update, String::new())
             }
-            Err(error) => (None, format!("; cannot check the volume's endpoint: {error:#}")),
+            Err(error) => (Update::default(), format!("; cannot check the volume's endpoint: {error:#}")),
         };
-        let result = state.converge(&name, newer).await;
-        is_serving = matches!(result, Ok(Some(_)));
+        let result = state.converge(cached.clone(), &name, Update { deleted: deleted.clone(), ..update }).await;
+        is_serving = result.is_ok();
         let report = match result {
-            Ok(Some(device)) => format!("connected as {}{problem}", device.display()),
-            Ok(None) => format!("waiting for the engine{problem}"),
+            Ok(device) => format!("connected as {}{problem}", device.display()),
             Err(error) => format!("not connected: {error:#}{problem}"),
         };
         if report != reported {
             tracing::info!(volume = name, "{report}");
             reported = report;
         }
-        let _ = timeout(POLL_INTERVAL, changes.next()).await;
+        deleted = timeout(POLL_INTERVAL, changes.next()).await.ok().flatten().flatten().or(deleted);
     }
 }
 
@@ -757,12 +651,17 @@ mod tests {
     #[test]
     fn only_a_host_that_may_skip_authentication_is_told_to() {
         let kind = std::io::ErrorKind::Unsupported;
-        let explain = |nqn: &str| with_alternative(std::io::Error::new(kind, NoAuthentication), nqn, false);
+        let explain =
+            |nqn: &str| with_alternative(std::io::Error::new(kind, kernel::NoAuthentication).into(), nqn, false);
         let error = explain(&random_nqn());
-        assert_eq!(error.kind(), kind);
+        assert_eq!(error.kind(), ErrorKind::NoAuthentication);
         assert!(error.to_string().contains("--no-auth"));
         assert!(!explain("nqn.2026-11.io.addax:client:a:1").to_string().contains("--no-auth"));
-        assert!(!with_alternative(kind.into(), &random_nqn(), false).to_string().contains("--no-auth"));
+        assert!(
+            !with_alternative(std::io::Error::from(kind).into(), &random_nqn(), false)
+                .to_string()
+                .contains("--no-auth")
+        );
     }
 
     #[test]

@@ -5,12 +5,15 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
+use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use addax_api::access::Transport;
+use nvme_auth::psk::Psk;
 use uuid::Uuid;
 use zeroize::Zeroizing;
 
@@ -24,8 +27,10 @@ const CONTROLLERS: &str = "/sys/class/nvme";
 /// obsolete. Each queue runs its own authentication before keep-alives start, so the queue count is low and the
 /// keep-alive timeout is one minute.
 const CONNECT_OPTIONS: &str = "ctrl_loss_tmo=-1,reconnect_delay=1,keep_alive_tmo=60,nr_io_queues=8";
-/// Maximum time to wait for the start of a controller reset.
-const RESET_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum time to wait for the start of a reset or a deletion.
+const TRIGGER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Deadline of the check that precedes a connection. The kernel itself would wait for minutes for a lost node.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const OWN_KEY: &str = "dhchap_secret";
 const CONTROLLER_KEY: &str = "dhchap_ctrl_secret";
 
@@ -71,9 +76,30 @@ pub fn write_attribute(controller: &str, file: &str, text: &str) -> io::Result<(
     }
 }
 
-/// Whether a live controller uses TLS.
-pub(super) fn is_encrypted(controller: &str) -> bool {
-    attribute(Path::new(CONTROLLERS).join(controller).join("tls_key")).is_some_and(|key| !key.is_empty())
+/// Loads the kernel's driver for a transport.
+///
+/// # Errors
+/// The kernel has no such driver. The kind is [`io::ErrorKind::Unsupported`].
+pub fn load_driver(transport: Transport) -> io::Result<()> {
+    let module = format!("nvme_{}", transport.as_str());
+    let is_present = Path::new("/sys/module").join(&module).exists()
+        || Command::new("modprobe").arg(&module).output().is_ok_and(|output| output.status.success());
+    let why = format!(
+        "the kernel module {module} cannot be loaded; install the modules of this kernel, and run `modprobe {module}`"
+    );
+    is_present.then_some(()).ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, why))
+}
+
+/// Writes 1 to an attribute on another thread, and waits briefly while the controller's state `is_unchanged`.
+fn trigger(controller: &str, file: &'static str, is_unchanged: fn(&str) -> bool) -> io::Result<()> {
+    let name = controller.to_owned();
+    std::thread::Builder::new().spawn(move || write_attribute(&name, file, "1"))?;
+    let state = Path::new(CONTROLLERS).join(controller).join("state");
+    let began = Instant::now();
+    while attribute(&state).is_some_and(|state| is_unchanged(&state)) && began.elapsed() < TRIGGER_TIMEOUT {
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    Ok(())
 }
 
 pub fn rekey(controller: &str, keys: &HostKeys) -> io::Result<()> {
@@ -100,14 +126,43 @@ impl Fabrics {
         Ok(id)
     }
 
-    /// The NQN of this host.
-    pub(super) fn host(&self) -> &str {
-        &self.host
+    /// Adds the TLS key for a subsystem to the kernel's keyring. Its identity has version 0, which does not depend on the
+    /// key, so it replaces the key from before a rotation.
+    pub fn install_psk(&self, subsystem: &str, psk: &Key) -> io::Result<()> {
+        let unsupported = |why: &str| io::Error::new(io::ErrorKind::Unsupported, format!("TLS is required, but {why}"));
+        load_driver(Transport::Tcp)?;
+        if !has_option("tls") {
+            return Err(unsupported("the kernel does not support it; use Linux 6.7 or later with CONFIG_NVME_TCP_TLS"));
+        }
+        let psk = Psk::parse(psk.text().as_bytes()).map_err(io::Error::other)?;
+        let key = psk.offer(&self.host, subsystem).ok_or_else(|| unsupported("the NQN of this host is too long"))?;
+        // nvme-cli would take the key as an argument, which every user can read.
+        let mut keyctl = Command::new("keyctl");
+        keyctl.args(["padd", "psk", &key.identity, "%:.nvme"]);
+        let child = keyctl.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
+        let mut child = child
+            .map_err(|error| unsupported(&format!("keyctl cannot be run: {error}; install the package keyutils")))?;
+        let written = child.stdin.take().map(|mut input| input.write_all(&key.bytes)).transpose();
+        let output = child.wait_with_output()?;
+        if !output.status.success() {
+            let why = String::from_utf8_lossy(&output.stderr);
+            return Err(io::Error::other(format!("cannot add the TLS key to the keyring .nvme: {}", why.trim())));
+        }
+        written.map(drop)
     }
 
-    /// Creates a controller. With `tls`, the kernel looks up the pre-shared key in its keyring at every connection.
-    pub fn connect(&self, to: &TransportId, keys: &HostKeys, tls: bool) -> io::Result<()> {
+    /// Creates a controller. With a pre-shared key, the kernel looks that key up in its keyring at every connection.
+    pub fn connect(&self, to: &TransportId, keys: &HostKeys) -> io::Result<()> {
         let TransportId { transport, traddr, trsvcid, nqn } = to;
+        load_driver(*transport)?;
+        check(keys.own.is_some())?;
+        if *transport == Transport::Tcp {
+            let address = SocketAddr::new(traddr.parse().map_err(io::Error::other)?, *trsvcid);
+            TcpStream::connect_timeout(&address, PROBE_TIMEOUT).map_err(|error| {
+                io::Error::new(io::ErrorKind::ConnectionRefused, format!("cannot reach {address}: {error}"))
+            })?;
+        }
+        let tls = keys.psk.is_some();
         let transport = transport.as_str();
         let host = &self.host;
         let id = self.host_id()?;
@@ -116,7 +171,7 @@ impl Fabrics {
             "transport={transport},traddr={traddr},trsvcid={trsvcid},nqn={nqn},hostnqn={host},hostid={id},{CONNECT_OPTIONS}"
         ));
         options.extend(tls.then_some(",tls"));
-        let is_renewal = self.connections()?.iter().any(|one| one.to == *to && one.keys != *keys);
+        let is_renewal = self.connections()?.iter().any(|one| one.to == *to && !one.has_keys(keys));
         options.extend(is_renewal.then_some(",duplicate_connect"));
         named(keys).for_each(|(name, key)| options.extend([",", name, "=", key.text()]));
         match File::options().write(true).open(DEVICE).and_then(|mut file| file.write_all(options.as_bytes())) {
@@ -132,22 +187,16 @@ impl Fabrics {
         }
     }
 
-    /// Deletes a controller, which takes about a minute if its node is lost.
-    pub fn disconnect(&self, controller: &str) -> io::Result<()> {
+    /// Starts to delete a controller whose I/O another one has taken over.
+    pub fn retire(&self, controller: &str) -> io::Result<()> {
         let serving: Vec<_> = self.connections()?.into_iter().filter(|one| one.serves).collect();
         let own = serving.iter().find(|one| one.name == controller);
         if own.is_some_and(|own| serving.iter().any(|other| other.to != own.to && other.to.nqn == own.to.nqn)) {
             // A deletion waits until outstanding commands time out. A reset moves them to the other path at once, but
             // then blocks on its own commands. It fails when the deletion interrupts it.
-            let name = controller.to_owned();
-            std::thread::Builder::new().spawn(move || write_attribute(&name, "reset_controller", "1"))?;
-            let state = Path::new(CONTROLLERS).join(controller).join("state");
-            let began = Instant::now();
-            while attribute(&state).is_some_and(|state| state == "live") && began.elapsed() < RESET_TIMEOUT {
-                std::thread::sleep(Duration::from_millis(20));
-            }
+            trigger(controller, "reset_controller", |state| state == "live")?;
         }
-        write_attribute(controller, "delete_controller", "1")
+        trigger(controller, "delete_controller", |state| !state.starts_with("delet"))
     }
 
     /// Makes the keys of this host's controllers private. Linux shows them in sysfs to all users and containers.
@@ -183,7 +232,8 @@ impl Fabrics {
                     nqn: read("subsysnqn")?,
                 },
                 serves: state == "live" && !entries(&directory, "nvme").ok()?.is_empty(),
-                keys: HostKeys { own: key(OWN_KEY), controller: key(CONTROLLER_KEY) },
+                keys: HostKeys { own: key(OWN_KEY), controller: key(CONTROLLER_KEY), psk: None },
+                is_encrypted: read("tls_key").is_some_and(|key| !key.is_empty()),
                 name,
             })
         };

@@ -11,12 +11,11 @@ pub mod kernel;
 mod local;
 mod luks;
 mod mounts;
-pub mod plain_host;
 pub mod plain_mount;
 pub mod programs;
 pub(crate) mod writes;
 
-pub use fabrics::check as check_fabrics;
+pub use fabrics::{check as check_fabrics, load_driver};
 pub use programs::is_long_command_running;
 
 use std::fs::{self, File};
@@ -27,16 +26,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use addax_api::access::{Frontend, Transport};
+use addax_api::access::Frontend;
 use nix::libc::{EBUSY, O_DIRECT, O_EXCL};
 use nix::sys::stat::{major, minor};
 use tokio::runtime::Handle;
 
 use self::programs::Program;
-use super::host::{
-    Change, Connection, Device, FileChange, FileSystem, Host, HostKeys, Key, Mounted, TransportId, Unit, VolumeUsage,
-    Writes,
-};
+use super::host::{Change, Connection, Device, FileChange, FileSystem, Host, Key, Mounted, Unit, VolumeUsage, Writes};
 use crate::Abilities;
 
 /// The alternative to a kernel with NVMe authentication.
@@ -118,12 +114,21 @@ fn claim(volume: &str) -> String {
     format!("{} {volume}", writes::boot_id().unwrap_or_default())
 }
 
+/// Makes the keys of a host's connections private. A process that was killed while it connected may have left them readable.
+pub fn hide_keys(nqn: String, state: &Path) -> io::Result<()> {
+    fabrics::Fabrics::new(nqn, state).hide_keys()
+}
+
 impl Linux {
     /// Creates the host for a node plugin with its state directory. Must be called inside a runtime.
     pub fn new(node: &str, state: &Path, run_dirs: Vec<PathBuf>) -> Self {
+        Self::with_nqn(addax_api::nqn::csi_host_nqn(node), state, run_dirs)
+    }
+
+    pub(crate) fn with_nqn(nqn: String, state: &Path, run_dirs: Vec<PathBuf>) -> Self {
         Self {
             run_dirs,
-            fabrics: fabrics::Fabrics::new(addax_api::nqn::csi_host_nqn(node), state),
+            fabrics: fabrics::Fabrics::new(nqn, state),
             claims: Mutex::new(state.join("nbd")),
             runtime: Handle::current(),
         }
@@ -164,15 +169,6 @@ impl Linux {
         let loaded = self.program("modprobe").arg(module).run();
         let why = loaded.err().map_or_else(|| format!("{sign} does not exist"), |error| error.to_string());
         Path::new(sign).exists().then_some(()).ok_or(why)
-    }
-
-    /// Connects to an engine. The RDMA stack is loaded only on nodes that use it.
-    fn connect(&self, to: &TransportId, keys: &HostKeys) -> io::Result<()> {
-        if to.transport == Transport::Rdma {
-            self.load_module("nvme-rdma", "/sys/module/nvme_rdma")
-                .map_err(|why| io::Error::other(format!("cannot load the kernel module nvme-rdma: {why}")))?;
-        }
-        self.fabrics.connect(to, keys, false)
     }
 
     fn program(&self, name: &str) -> Program<'_> {
@@ -251,10 +247,12 @@ impl Host for Linux {
     fn apply(&self, change: Change<'_>) -> io::Result<()> {
         match change {
             Change::File(change) => change.apply(),
-            Change::Connect { to, keys } => self.connect(to, keys),
+            Change::Connect { to, keys } => self.fabrics.connect(to, keys),
             Change::Rekey { connection, keys } => fabrics::rekey(connection, keys),
             Change::Rescan { connection } => fabrics::write_attribute(connection, "rescan_controller", "1"),
-            Change::Disconnect { connection } => self.fabrics.disconnect(connection),
+            Change::Disconnect { connection } => fabrics::write_attribute(connection, "delete_controller", "1"),
+            Change::Retire { connection } => self.fabrics.retire(connection),
+            Change::InstallPsk { nqn, psk } => self.fabrics.install_psk(nqn, psk),
             Change::AttachNbd { volume, socket, sector_size } => self.attach_nbd(volume, socket, sector_size),
             Change::DetachNbd { device } => self.detach_nbd(device),
             Change::Protect { device, read_only } => {

@@ -16,7 +16,6 @@ use nix::sys::stat::{major, minor};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
-use super::plain_host::PlainHost;
 use super::programs::Program;
 use super::{Linux, device, find_namespace, mounts};
 use crate::capability::VolumeAccess;
@@ -70,7 +69,7 @@ impl Cluster for Marker {
         Err(Error::unsupported("a plain host readmits itself"))
     }
 
-    fn keys(&self) -> Result<HostKeys> {
+    fn keys(&self, _: &str) -> Result<HostKeys> {
         Err(Error::unsupported("a plain host has no node keys"))
     }
 
@@ -88,17 +87,6 @@ fn machine() -> Linux {
 pub fn find_mount(volume: &str) -> Option<(String, PathBuf)> {
     let (device, uuid) = find_namespace(&volume_nqn(volume)).ok()??;
     Some((uuid, mounts::point_of(&device.path)?))
-}
-
-impl PlainHost {
-    /// Returns the device of the volume with this UUID, if it serves I/O.
-    ///
-    /// # Errors
-    /// sysfs cannot be read.
-    pub fn serving_device(&self, volume: &str, uuid: &str) -> io::Result<Option<Device>> {
-        let serves = self.connections(volume)?.iter().any(|one| one.serves);
-        Ok(find_namespace(&volume_nqn(volume))?.filter(|(_, found)| serves && found == uuid).map(|(device, _)| device))
-    }
 }
 
 impl MountSpec {

@@ -11,8 +11,8 @@ use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::time::Duration;
 
-use addax_host::linux::plain_host::PlainHost;
 use addax_host::linux::plain_mount::{MountSpec, MountState};
+use addax_host::plain_host::PlainHost;
 use anyhow::{Context, Result, ensure};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};

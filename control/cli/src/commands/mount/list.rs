@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use addax_api::VolumeAttachmentSpec;
-use addax_host::linux::plain_host::PlainHost;
 use addax_host::linux::plain_mount::{MountState, find_mount};
+use addax_host::plain_host::PlainHost;
 use anyhow::Result;
 use serde::Serialize;
 
@@ -52,11 +52,12 @@ pub(in crate::commands) fn local(volume: &str, uuid: &str) -> Option<String> {
     Some(format!("volume {volume} is mounted at {}; run `addax unmount {volume}` first", directory.display()))
 }
 
-/// Describes the hosts that use a volume through `addax mount` or `addax connect`, which alone declare a handover.
+/// Describes the hosts that use a volume through `addax mount` or `addax connect`.
 pub(in crate::commands) fn remote(attachment: &VolumeAttachmentSpec) -> Option<String> {
     let volume = &attachment.volume;
     let mut hosts = tickets::hosts(attachment);
     hosts.retain(|host| attachment.devices.get(host).is_some_and(|device| device.handover.is_some()));
+    hosts.retain(|host| !host.starts_with(&addax_api::nqn::csi_host_nqn("")));
     (!hosts.is_empty()).then(|| {
         format!(
             "volume {volume} is mounted or connected on host {}; run `addax unmount {volume}` or `addax disconnect {volume}` \
