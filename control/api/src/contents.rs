@@ -28,13 +28,12 @@ pub struct ContentsVersion {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0, max = 9007199254740991_i64))]
     pub recovery_epoch: u64,
-    /// The volume's latest handover between hosts when the device was connected. Only `addax connect` and `addax mount` set it.
+    /// The volume's latest handover between hosts when the device was connected. The CSI driver of version 0.1 omits it.
     /// After another host has had the volume, this host is not admitted until it has removed the device and raised this number.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 9007199254740991_i64))]
     pub handover: Option<u64>,
-    /// Whether the host's kernel lacks NVMe multipath, so that a move of the volume removes the device. Only `addax connect` and
-    /// `addax mount` set it.
+    /// Whether the host's kernel lacks NVMe multipath, so that a move of the volume removes the device.
     #[serde(default, skip_serializing_if = "is_default")]
     pub single_path: bool,
 }

@@ -29,7 +29,7 @@ pub struct HostCaches {
     #[serde(default, skip_serializing_if = "is_default")]
     pub handover: u64,
 
-    /// Maps the NQN of each host that has used `addax connect` or `addax mount` to the handover that outdated its device,
+    /// Maps the NQN of each host that has declared a handover with its device to the handover that outdated its device,
     /// or to 0 if its device is current.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub devices: BTreeMap<String, u64>,
