@@ -178,6 +178,15 @@ fn nodes_share_only_what_may_be_shared_and_freeze_for_groups() {
         "engines/shared-e",
         json!({"spec": {"nodeID": "node-2"}, "status": {"allowedHosts": [csi_host_nqn("node-2")]}}),
     );
+    // The node that has left returns with a new handover, and the device of the other one stays current.
+    let handovers = || {
+        let volume = of.objects.get("volumes/shared");
+        ["node-1", "node-2"].map(|node| volume["status"]["facts"]["caches"]["devices"][csi_host_nqn(node)].as_u64())
+    };
+    wait(handovers, |found| matches!(found, [Some(1..), Some(0)]));
+    one.start(&shared);
+    wait(handovers, |found| *found == [Some(0); 2]);
+    one.stop(&shared);
     two.stop(&shared);
     one.stop(&a);
 
