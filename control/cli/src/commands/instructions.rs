@@ -51,6 +51,9 @@ pub struct Host {
     /// Whether the host has declared a device, as `addax connect` does, and therefore needs no commands.
     #[serde(skip)]
     follows: bool,
+    /// Whether the host has declared that its kernel lacks NVMe multipath.
+    #[serde(skip)]
+    is_single_path: bool,
     /// The saved file of each entry. It is empty if the keys are not saved on this machine.
     pub key_files: BTreeMap<&'static str, PathBuf>,
 }
@@ -92,6 +95,7 @@ impl KeyStore {
                 secret: secret.map(Secret::name_any),
                 entries: secret.map(host_secret::entries).unwrap_or_default(),
                 follows: attachment.spec.devices.contains_key(nqn),
+                is_single_path: attachment.spec.devices.get(nqn).is_some_and(|device| device.single_path),
                 key_files: files.remove(nqn).unwrap_or_default(),
             }
         };
@@ -177,6 +181,12 @@ fn commands(frontend: Frontend, endpoint: &Endpoint, hosts: &[Host]) -> Result<S
 
 fn nvme_commands(Endpoint { nqn, transport, traddr, trsvcid, .. }: &Endpoint, host: &Host) -> Result<String> {
     let name = quote(&host.nqn);
+    if host.is_single_path {
+        return Ok(format!(
+            "host {name} has no NVMe multipath, so a move replaces its device, and I/O to the old device fails; after a move, \
+             restart the programs that use the volume there\n"
+        ));
+    }
     if host.follows {
         return Ok(format!("host {name} follows the volume by itself while it runs `addax connect --follow`\n"));
     }
@@ -254,6 +264,15 @@ mod tests {
             "--dhchap-secret-file /etc/nvme/s.dhchapKey",
         ] {
             assert!(text.contains(expected), "{expected} is missing in\n{text}");
+        }
+    }
+
+    #[test]
+    fn only_a_host_with_multipath_is_said_to_follow_the_volume() {
+        for is_single_path in [false, true] {
+            let host = Host { follows: true, is_single_path, ..Host::default() };
+            let text = nvme_commands(&Endpoint::default(), &host).unwrap();
+            assert_eq!(text.contains("follows the volume"), !is_single_path, "{text}");
         }
     }
 
