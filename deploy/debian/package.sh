@@ -62,7 +62,7 @@ Maintainer: The Addax authors
 Installed-Size: $(du -sk root | cut -f 1)
 $libraries
 Recommends: e2fsprogs, nvme-cli, qemu-utils
-Suggests: etcd-server, keyutils, ktls-utils, xfsprogs, btrfs-progs
+Suggests: cryptsetup-bin, etcd-server, keyutils, ktls-utils, xfsprogs, btrfs-progs
 Section: admin
 Priority: optional
 Description: replicated block storage over NVMe/TCP

@@ -9,7 +9,8 @@
 use crate::content::{Content, Format};
 use crate::format_marker::{FormatMarker, Watch};
 use crate::host::Device;
-use crate::steps::{Staging, Steps};
+use crate::mounter::Mounter;
+use crate::steps::Staging;
 use crate::{Error, Result};
 
 /// Maximum size of a volume that is read completely to show that it is empty.
@@ -42,7 +43,7 @@ fn is_requested(marker: Option<&FormatMarker>, is_untouched: bool) -> bool {
     marker.is_some_and(|marker| marker.requested && (is_untouched || marker.watch == Watch::Waived))
 }
 
-impl Steps {
+impl Mounter<'_> {
     fn count(&self, raw: &Device) -> Result<Watch> {
         Ok(Watch::counted(&self.host.boot_id()?, &self.host.writes(&raw.path)?))
     }

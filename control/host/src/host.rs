@@ -8,6 +8,7 @@ use std::io::{self, Write};
 use std::ops::Range;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use addax_api::access::Transport;
 use zeroize::Zeroizing;
@@ -131,6 +132,17 @@ pub struct VolumeUsage {
     pub available: i64,
 }
 
+/// The device behind a mount, according to the mount table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MountSource {
+    /// A supported file system on the block device with this number.
+    Device(u64),
+    /// An NVMe device that was removed.
+    Removed,
+    /// Any other source.
+    Other,
+}
+
 /// An idempotent change to a file or directory.
 #[derive(Clone, Copy, Debug)]
 pub enum FileChange<'a> {
@@ -206,6 +218,8 @@ pub enum Change<'a> {
     Resize { name: &'a str },
     /// Removes a mapping.
     Close { name: &'a str },
+    /// Removes a mapping within a time limit. If it `is_deferred`, a mapping that is in use disappears with its last user.
+    CloseWithin { name: &'a str, is_deferred: bool, limit: Duration },
     /// Creates a file system, overwriting any existing data.
     Format { device: &'a Path, file_system: FileSystem, uuid: &'a str, options: &'a [String] },
     /// Checks an ext4 file system, and makes the repairs that are safe without confirmation.
@@ -228,6 +242,8 @@ pub enum Change<'a> {
     Restrict { path: &'a Path },
     /// Removes the topmost mount at a path. For an NFS mount, this does not require the server.
     Unmount { path: &'a Path },
+    /// Thaws and removes the topmost mount at a path within a time limit, and updates the table that systemd reads.
+    UnmountWithin { path: &'a Path, limit: Duration },
     /// Flushes a file system without blocking its writers.
     Sync { path: &'a Path },
     /// Flushes a file system and blocks its writers. Fails with `ResourceBusy` if it is already frozen.
@@ -260,6 +276,8 @@ pub trait Host: Send + Sync {
     fn mapping(&self, name: &str) -> io::Result<Option<(Device, Option<Device>)>>;
     /// Returns the topmost mount at a path.
     fn mounted(&self, path: &Path) -> io::Result<Option<Mounted>>;
+    /// Returns the source of the topmost mount at a path, without accessing the path.
+    fn mount_source(&self, path: &Path) -> io::Result<Option<MountSource>>;
     /// Whether the file system at a path has shut down or has made itself read-only. A freeze does not block this call.
     fn has_failed(&self, path: &Path) -> io::Result<bool>;
     /// Whether a file system or a mapping holds the device, including one in another mount namespace.

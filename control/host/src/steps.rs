@@ -20,22 +20,23 @@ use addax_api::volume::LABEL_ENCRYPTED;
 use self::Severity::{Degraded, Inaccessible};
 use crate::capability::VolumeAccess;
 use crate::cluster::Cluster;
-use crate::content::{BLANK_HEAD, BLANK_TAIL, Content, Format, SIGNATURES};
+use crate::content::{Content, Format, SIGNATURES};
 use crate::format_marker::FormatMarker;
-use crate::host::{Change, Device, FileChange, FileSystem, Host, Key, Mounted, Unit, VolumeUsage};
+use crate::host::{Change, Device, FileChange, Host, Key, Mounted, Unit, VolumeUsage};
+use crate::mounter::{Markers, Mounter, apply, resized_mapping};
 use crate::record::{self, Record};
-use crate::{Abilities, Error, ErrorKind, LUKS_HEADER, Map, Result};
+use crate::{Abilities, Error, Map, Result};
 
 /// Secret entry with the passphrase of an encrypted volume.
-const PASSPHRASE: &str = "passphrase";
+pub(crate) const PASSPHRASE: &str = "passphrase";
 /// Secret entry with the previous passphrase, during a rotation.
-const PREVIOUS: &str = "previousPassphrase";
+pub(crate) const PREVIOUS: &str = "previousPassphrase";
 
 /// The passphrase of an encrypted volume, and the one that it replaces.
 #[derive(Clone, Debug)]
 pub struct Passphrases {
-    current: Key,
-    previous: Option<Key>,
+    pub(crate) current: Key,
+    pub(crate) previous: Option<Key>,
 }
 
 impl Passphrases {
@@ -99,12 +100,6 @@ pub(crate) fn mapping_name(volume: &str) -> String {
     format!("addax-{volume}")
 }
 
-fn mount_options(how: &VolumeAccess, file_system: FileSystem) -> Vec<String> {
-    // Clones have the same file system UUID as their source.
-    let own = [(file_system == FileSystem::Xfs).then_some("nouuid"), how.read_only.then_some("ro")];
-    how.flags.iter().cloned().chain(own.into_iter().flatten().map(str::to_owned)).collect()
-}
-
 /// A fault-injection point. With `ADDAX_CSI_DEATHS=FILE`, a debug build kills itself after each step that the file does
 /// not list yet, and adds the step to the file. Release builds only log the step.
 pub(crate) fn done(step: &dyn std::fmt::Debug) {
@@ -120,20 +115,19 @@ pub(crate) fn done(step: &dyn std::fmt::Debug) {
     }
 }
 
+impl Markers for Steps {
+    fn replace(&self, volume: &str, from: Option<&FormatMarker>, to: Option<&FormatMarker>) -> Result<()> {
+        self.cluster.mark(volume, from, to)
+    }
+}
+
 impl Steps {
     pub(crate) fn change(&self, change: Change<'_>) -> Result<()> {
-        self.host.apply(change)?;
-        done(&change);
-        Ok(())
+        apply(&*self.host, change)
     }
 
-    pub(crate) fn mark(&self, staging: &mut Staging<'_>, marker: Option<FormatMarker>) -> Result<()> {
-        if staging.formatting != marker {
-            self.cluster.mark(staging.volume, staging.formatting.as_ref(), marker.as_ref())?;
-            done(&format_args!("Mark {{ from: {:?}, to: {marker:?} }}", staging.formatting));
-            staging.formatting = marker;
-        }
-        Ok(())
+    pub(crate) fn mounter(&self) -> Mounter<'_> {
+        Mounter { host: &*self.host, markers: self }
     }
 
     pub fn load(&self, volume: &str) -> Result<Option<Record>> {
@@ -231,7 +225,7 @@ impl Steps {
         }
         let mut staging = Staging { volume, desired, raw, formatting: access.formatting };
         let device = match &desired.passphrases {
-            Some(passphrases) => self.decrypt(&mut staging, passphrases)?,
+            Some(passphrases) => self.mounter().decrypt(&mut staging, passphrases)?,
             None => staging.raw.clone(),
         };
         if !is_mounted {
@@ -240,14 +234,14 @@ impl Steps {
                 if desired.passphrases.is_none() && access.is_encrypted != Some(false) {
                     self.refuse_ciphertext(volume, &device)?;
                 }
-                self.mark(&mut staging, None)?;
+                self.mounter().mark(&mut staging, None)?;
                 self.change(Change::File(FileChange::Empty(&point)))?;
                 self.change(Change::Bind { from: &device.path, to: &point })?;
             } else {
-                self.mount(&mut staging, &device)?;
+                self.mounter().mount(&mut staging, &device)?;
             }
         }
-        self.mark(&mut staging, None)?;
+        self.mounter().mark(&mut staging, None)?;
         // The volume may be larger than its source, or may have been expanded while it was not staged.
         self.grow(&record, &device)?;
         self.give_to_group(&desired.path, &desired.how)
@@ -275,168 +269,6 @@ impl Steps {
         }
         self.stage(volume, desired)?;
         if read_only { self.change(Change::Restrict { path: &desired.path }) } else { Ok(()) }
-    }
-
-    /// Formats a connected device if it is blank, and checks and mounts it, for a host without Kubernetes. `formatting` is the
-    /// marker of the Volume.
-    pub(crate) fn mount_plain(
-        &self,
-        volume: &str,
-        desired: &Stage,
-        raw: Device,
-        formatting: Option<FormatMarker>,
-    ) -> Result<()> {
-        let refused = |why: String| Err(Error::failed_precondition(format!("volume {volume} {why}")));
-        let mut staging = Staging { volume, desired, raw: raw.clone(), formatting };
-        if let Some(format) = self.kept_format(&staging, &raw)? {
-            self.mark(&mut staging, None)?;
-            let Format::FileSystem(file_system) = format else {
-                return refused(
-                    "is encrypted, which only the CSI driver supports; use `addax connect` and cryptsetup".into(),
-                );
-            };
-            if let Some(wanted) = desired.how.file_system.filter(|wanted| *wanted != file_system) {
-                return refused(format!("holds {}, not {}; it was left unchanged", file_system.name(), wanted.name()));
-            }
-            // A file system that a container still has mounted cannot be checked, and need not be.
-            if self.host.is_held(&raw.path)? {
-                let options = &mount_options(&desired.how, file_system);
-                return self.change(Change::Mount { device: &raw.path, path: &desired.path, file_system, options });
-            }
-        }
-        self.mount(&mut staging, &raw)
-    }
-
-    /// Detects the contents of a device. The check for zeroes reads the raw device from `offset`, because decrypted
-    /// zeroes look like random data.
-    pub(crate) fn content(&self, device: &Device, raw: &Device, offset: u64) -> Result<Content> {
-        let start = self.host.read(&device.path, 0, SIGNATURES)?;
-        if let Some(known) = Content::signed(&start) {
-            return Ok(known);
-        }
-        if offset == 0 && start[510..512] == [0x55, 0xaa] {
-            return Ok(Content::Partitioned);
-        }
-        let size = raw.size.saturating_sub(offset);
-        let head = BLANK_HEAD.min(size);
-        let tail = BLANK_TAIL.min(size);
-        for (at, length) in [(offset, head), (raw.size - tail, tail)] {
-            if !self.host.is_zero(&raw.path, at..at + length)? {
-                return Ok(Content::Unknown);
-            }
-        }
-        Ok(Content::Blank)
-    }
-
-    /// Opens an encrypted volume and returns its mapping. Creates the LUKS header or rotates the passphrase if
-    /// necessary.
-    fn decrypt(&self, staging: &mut Staging<'_>, Passphrases { current, previous }: &Passphrases) -> Result<Device> {
-        let volume = staging.volume;
-        let raw = staging.raw.clone();
-        let how = &staging.desired.how;
-        let device = raw.path.as_path();
-        let name = &mapping_name(volume);
-        let encrypt = |uuid: &str| self.change(Change::Encrypt { device, uuid, key: current });
-        let holds = self.format(staging, &raw, Format::Luks, encrypt)?;
-        if holds != Format::Luks {
-            let holds = holds.name();
-            return Err(Error::failed_precondition(format!(
-                "volume {volume} holds {holds} without encryption; it was left unchanged"
-            )));
-        }
-        let refused = |why: String| {
-            Error::failed_precondition(format!(
-                "the encryption of volume {volume} is unsafe: {why}; its LUKS header may have been tampered with, so restore \
-                 the volume from a trusted copy"
-            ))
-        };
-        // This precedes a change of the passphrase, which would move a forged volume key into a sound key slot.
-        self.host.header_weakness(device)?.map_or(Ok(()), |why| Err(refused(why)))?;
-        let mut key = current;
-        if let Some(previous) = previous
-            && self.host.opens(device, previous)?
-        {
-            if how.read_only {
-                key = previous;
-            } else {
-                // Add the new passphrase before removing the old one, so that a crash never leaves the volume without a
-                // known key.
-                if !self.host.opens(device, current)? {
-                    self.change(Change::AddKey { device, key: previous, new: current })?;
-                }
-                self.change(Change::RemoveKey { device, key: previous })?;
-            }
-        }
-        if self.host.mapping(name)?.is_none() {
-            let read_only = how.read_only && (how.block || how.shared);
-            self.change(Change::Open { device, name, key, read_only }).map_err(|error| match error.kind() {
-                ErrorKind::PermissionDenied => Error::permission_denied(format!(
-                    "the {PASSPHRASE} does not open volume {volume}; if it was changed, set {PREVIOUS} to \
-                     the old one"
-                )),
-                _ => error,
-            })?;
-        }
-        if let Some(why) = self.host.mapping_weakness(name)? {
-            if let Err(error) = self.change(Change::Close { name }) {
-                tracing::warn!(volume, "cannot close the unsafe mapping: {}", error.message());
-            }
-            return Err(refused(why));
-        }
-        self.resized_mapping(volume, &raw)?
-            .ok_or_else(|| Error::internal(format!("the dm-crypt mapping {name} has disappeared")))
-    }
-
-    /// Returns the volume's mapping, after expanding it to the size of its device.
-    fn resized_mapping(&self, volume: &str, raw: &Device) -> Result<Option<Device>> {
-        let name = &mapping_name(volume);
-        if self.host.mapping(name)?.is_some_and(|(mapping, _)| mapping.size + LUKS_HEADER.unsigned_abs() < raw.size) {
-            self.change(Change::Resize { name })?;
-        }
-        Ok(self.host.mapping(name)?.map(|(mapping, _)| mapping))
-    }
-
-    fn mount(&self, staging: &mut Staging<'_>, top: &Device) -> Result<()> {
-        let volume = staging.volume;
-        let Stage { path, how, mkfs_options: options, .. } = staging.desired;
-        let device = top.path.as_path();
-        let new = how.file_system.unwrap_or_default();
-        let make = |uuid: &str| self.change(Change::Format { device, file_system: new, uuid, options });
-        let file_system = match self.format(staging, top, Format::FileSystem(new), make)? {
-            Format::FileSystem(has) if how.file_system.is_none_or(|wanted| wanted == has) => has,
-            has => {
-                let hint = if has == Format::Luks { "encrypted: \"true\"" } else { "that fsType" };
-                let has = has.name();
-                let wanted = new.name();
-                return Err(Error::failed_precondition(format!(
-                    "volume {volume} holds {has}, not {wanted}: it needs {hint}"
-                )));
-            }
-        };
-        self.mark(staging, None)?;
-        self.check_and_mount(device, path, file_system, how)
-    }
-
-    pub(crate) fn check_and_mount(
-        &self,
-        device: &Path,
-        path: &Path,
-        file_system: FileSystem,
-        how: &VolumeAccess,
-    ) -> Result<()> {
-        // The other file systems check themselves when they are mounted. One that is still mounted elsewhere cannot be checked.
-        if file_system == FileSystem::Ext4 && !how.read_only && !self.host.is_held(device)? {
-            self.change(Change::Check { device })?;
-        }
-        match self.change(Change::Mount { device, path, file_system, options: &mount_options(how, file_system) }) {
-            // The device of multiple readers is write-protected, so the kernel rejects a journal that needs recovery.
-            Err(error) if how.read_only && how.shared => Err(Error::failed_precondition(format!(
-                "cannot mount the volume as ReadOnlyMany: {}; if it was not unmounted cleanly, as in a snapshot of a \
-                 mounted volume, mount it once as ReadWriteOnce to recover its journal",
-                error.message()
-            ))),
-            result => result,
-        }
     }
 
     fn grow(&self, record: &Record, device: &Device) -> Result<()> {
@@ -599,7 +431,7 @@ impl Steps {
                 "the device has {has} of the {size} bytes of {volume}: {why}"
             )));
         }
-        let device = self.resized_mapping(volume, &raw)?.unwrap_or(raw);
+        let device = resized_mapping(&*self.host, volume, &raw)?.unwrap_or(raw);
         if device.size < least {
             return Err(Error::out_of_range(format!(
                 "volume {volume} has {} bytes, less than the required {least}",

@@ -126,7 +126,7 @@ impl Steps {
             self.save(volume, &record)?;
             let device = self.host.mapping(&mapping_name(volume))?.map_or(raw, |(mapping, _)| mapping);
             self.change(Change::File(FileChange::Directory(&record.path)))?;
-            self.check_and_mount(&device.path, &record.path, file_system, &record.how)?;
+            self.mounter().check_and_mount(&device.path, &record.path, file_system, &record.how)?;
         }
         record.remount = None;
         self.save(volume, &record)?;

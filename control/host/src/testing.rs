@@ -14,7 +14,9 @@ use addax_api::nqn::volume_nqn;
 
 use crate::LUKS_HEADER;
 use crate::content::{Format, KNOWN, SIGNATURES, XFS_IN_PROGRESS};
-use crate::host::{Change, Connection, Device, FileChange, FileSystem, Host, Key, Mounted, Unit, VolumeUsage, Writes};
+use crate::host::{
+    Change, Connection, Device, FileChange, FileSystem, Host, Key, MountSource, Mounted, Unit, VolumeUsage, Writes,
+};
 
 /// Contents of a volume, or of the mapping of an encrypted volume.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -320,7 +322,9 @@ impl Host for Machine {
                 let node = state.mapped(name).and_then(|number| state.devices.get_mut(&number)).ok_or_else(missing)?;
                 node.size = (self.volumes)(&node.nqn).1 - LUKS_HEADER.unsigned_abs();
             }
-            Change::Close { name } => {
+            Change::CloseWithin { name, is_deferred: true, .. }
+                if state.mapped(name).is_some_and(|number| state.is_held(number) || state.is_leaked(number)) => {}
+            Change::Close { name } | Change::CloseWithin { name, .. } => {
                 let number = state.mapped(name).filter(|number| !state.is_held(*number));
                 state.devices.remove(&number.ok_or(io::ErrorKind::ResourceBusy)?);
             }
@@ -374,7 +378,7 @@ impl Host for Machine {
                 state.mount(from, to, state.mounts.get(from).cloned().unwrap_or(file))?;
             }
             Change::Restrict { path } => state.mounts.get_mut(path).ok_or_else(missing)?.read_only = true,
-            Change::Unmount { path } | Change::AbortNfs { path } => {
+            Change::Unmount { path } | Change::UnmountWithin { path, .. } | Change::AbortNfs { path } => {
                 state.failed.retain(|failed| failed != path);
                 state.mounts.remove(path).map(|_| ()).ok_or_else(missing)?
             }
@@ -445,6 +449,10 @@ impl Host for Machine {
     fn mounted(&self, path: &Path) -> io::Result<Option<Mounted>> {
         let state = self.state();
         Ok(state.mounts.get(path).map(|found| Mounted { device: state.number(path).ok(), ..found.clone() }))
+    }
+
+    fn mount_source(&self, path: &Path) -> io::Result<Option<MountSource>> {
+        Ok(self.mounted(path)?.map(|found| found.device.map_or(MountSource::Removed, MountSource::Device)))
     }
 
     fn has_failed(&self, path: &Path) -> io::Result<bool> {

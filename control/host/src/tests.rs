@@ -2,6 +2,7 @@
 
 mod connection;
 mod formatting;
+mod plain_mount;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

@@ -263,7 +263,7 @@ async fn fetch(client: &Client, kubeconfig: &Path, volume: &Volume, nqn: &str) -
 }
 
 /// Returns a ready node, preferably one that other nodes reach and that has a replica of the volume.
-async fn choose_node(client: &Client, volume: &str) -> Result<String> {
+pub(super) async fn choose_node(client: &Client, volume: &str) -> Result<String> {
     let nodes = api::<Node>(client).list(&ListParams::default()).await.map_err(api_error)?;
     let candidates =
         nodes.iter().filter(|node| !node.is_witness() && !node.has_data_plane_fault()).filter_map(|node| {
@@ -492,6 +492,7 @@ async fn follow(state: State, is_temporary: bool) -> Result<()> {
         if signalled.run_until_cancelled(sleep(POLL_INTERVAL)).await.is_none()
             || (is_temporary && !mount::launch::is_needed(&state))
         {
+            mount::close_mappings(&state).await;
             return Ok(());
         }
     }

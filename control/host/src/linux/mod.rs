@@ -32,7 +32,9 @@ use nix::sys::stat::{major, minor};
 use tokio::runtime::Handle;
 
 use self::programs::Program;
-use super::host::{Change, Connection, Device, FileChange, FileSystem, Host, Key, Mounted, Unit, VolumeUsage, Writes};
+use super::host::{
+    Change, Connection, Device, FileChange, FileSystem, Host, Key, MountSource, Mounted, Unit, VolumeUsage, Writes,
+};
 use crate::Abilities;
 
 /// The alternative to a kernel with NVMe authentication.
@@ -286,12 +288,13 @@ impl Host for Linux {
             }
             Change::Resize { name } => self.cryptsetup("resize").arg(name).run(),
             Change::Close { name } => self.cryptsetup("close").arg(name).run(),
+            Change::CloseWithin { name, is_deferred, limit } => self.close_within(name, is_deferred, limit),
             Change::Format { device, file_system, uuid, options } => self.format(device, file_system, uuid, options),
             // An exit code below 4 means that all errors were corrected.
             Change::Check { device } => self.program("e2fsck").arg("-p").arg(device).ends(|code, _| code < 4).map(drop),
             Change::Mount { device, path, file_system, options } => {
                 // systemd reads this option from the table that -n would leave unchanged.
-                let is_listed = options.iter().any(|option| option == plain_mount::NETWORK_DEVICE);
+                let is_listed = options.iter().any(|option| option == crate::plain_mount::NETWORK_DEVICE);
                 let options = options.iter().flat_map(|option| ["-o", option]);
                 let mount = self.program("mount").args((!is_listed).then_some("-n"));
                 mount.args(["-t", file_system.name()]).args(options).arg(device).arg(path).run()
@@ -327,6 +330,7 @@ impl Host for Linux {
                 self.unmount_nfs(path, false)
             }
             Change::Unmount { path } => self.program("umount").arg("-n").arg(path).run(),
+            Change::UnmountWithin { path, limit } => self.unmount_within(path, limit),
             Change::Sync { path } => File::open(path)
                 .and_then(|root| nix::unistd::syncfs(root).map_err(io::Error::from))
                 .map_err(about(path)),
@@ -407,6 +411,10 @@ impl Host for Linux {
             let of = device(path).or_else(|| file_system.and_then(|_| device(&found.source)));
             Mounted { device: of.map(|device| device.number), file_system, read_only: found.read_only, nfs: false }
         }))
+    }
+
+    fn mount_source(&self, path: &Path) -> io::Result<Option<MountSource>> {
+        plain_mount::mount_source(path)
     }
 
     fn has_failed(&self, path: &Path) -> io::Result<bool> {

@@ -70,11 +70,14 @@ fn find(table: &str, path: &Path) -> Option<Mount> {
     })
 }
 
-/// Returns the first mount point of a device.
-pub fn point_of(device: &Path) -> Option<PathBuf> {
-    let table = std::fs::read("/proc/self/mounts").ok()?;
-    let source = format!("{} ", device.display());
-    String::from_utf8_lossy(&table).lines().find_map(|line| line.strip_prefix(&source)?.split(' ').next().map(unescape))
+/// Returns the mount points of some devices in the namespace of a process, which is given as its directory in `/proc`.
+pub fn points_of(process: &Path, devices: &[PathBuf]) -> Vec<PathBuf> {
+    let table = std::fs::read(process.join("mounts")).unwrap_or_default();
+    let point = |line: &str| {
+        let (source, rest) = line.split_once(' ')?;
+        rest.split(' ').next().filter(|_| devices.iter().any(|device| device.as_os_str() == source)).map(unescape)
+    };
+    String::from_utf8_lossy(&table).lines().filter_map(point).collect()
 }
 
 /// Decodes a path from the mount table, which escapes white space and backslashes as three octal digits.

@@ -10,7 +10,8 @@ use serde_json::json;
 
 use crate::guest_connect::{Client, FOLLOW, pack};
 
-const PACKAGES: &[&str] = &["podman", "crun", "mount", "util-linux"];
+const PACKAGES: &[&str] = &["podman", "crun", "cryptsetup-bin", "mount", "util-linux"];
+const LOAD_CIPHERS: &str = "modprobe -a dm-crypt xts aesni-intel";
 /// The configuration that the Debian package of Addax installs for Podman.
 const PLUGIN_CONF: &str = include_str!("../../../../deploy/debian/containers.conf");
 /// Configures Podman for a machine without systemd, and imports an image that has only a shell. Podman never unmounts the
@@ -47,20 +48,26 @@ fn a_mount_survives_an_expansion_and_a_reboot() {
     let config = install(&pack(directory.path(), None), "host");
     run(&format!("up --address {IPV4}1 --disk-size 1GiB"));
     run("volume create data --size 32MiB --replicas 1");
+    run("volume create secret --size 48MiB --replicas 1");
 
     let client = Client::start(&hosts, config.clone());
-    client.run(&format!("addax enroll {}", run("client add web --volume data")));
+    client.run(&format!("addax enroll {}", run("client add web --volume data --volume secret")));
     assert_eq!(client.run("addax mount data /srv/data"), "/srv/data");
     let write = |name: &str| client.run(&format!("dd if=/dev/urandom of=/srv/data/{name} bs=64k count=4 conv=fsync"));
     client.run("grep '^/dev/nvme.* /srv/data ext4 rw' /proc/mounts; addax mounts | grep '/srv/data  *mounted'");
     assert!(client.run("! addax mount data /srv/data --fs-type xfs 2>&1").contains("already mounted"));
     hosts.fails(1, "volume rm data --yes", "addax unmount data");
     write("before");
+    client.run(&format!("{LOAD_CIPHERS}; umask 077; echo hunter2 >/passphrase"));
+    client.run("addax mount secret /srv/secret --passphrase-file /passphrase; cp /srv/data/before /srv/secret; sync");
+    client.run("addax mounts | grep '/srv/secret  *mounted  *yes'; ! grep -r hunter2 /var/lib/addax-connect");
+    run("volume expand secret 112MiB");
 
     let is_expanded = "[ $(($(stat -f -c '%b * %S' /srv/data) >> 20)) -gt 64 ]";
     client.run(&format!("! {is_expanded}"));
     run("volume expand data 96MiB");
     client.run(&format!("until {is_expanded}; do sleep 0.5; done"));
+    client.run(&format!("until {}; do sleep 0.5; done", is_expanded.replace("data", "secret")));
     write("after");
     let digests = "sha256sum /srv/data/before /srv/data/after";
     let expected = client.run(digests);
@@ -69,8 +76,13 @@ fn a_mount_survives_an_expansion_and_a_reboot() {
     power_off(client);
     let client = Client::start(&hosts, config);
     assert!(client.run("! touch /srv/data/early 2>&1").contains("not permitted"));
+    client.run(LOAD_CIPHERS);
     assert_eq!(client.run(&format!("{FOLLOW} addax mount --wait data --timeout 280")), "/srv/data");
     assert_eq!(client.run(&format!("{is_expanded}; {digests}")), expected);
+
+    client.run("addax mount --wait secret --timeout 280; cmp /srv/data/before /srv/secret/before");
+    client.run("addax unmount secret --force; [ ! -e /sys/block/dm-0 ]");
+    assert!(client.run("! addax mount secret /srv/secret 2>&1").contains("--passphrase-file"));
 
     client.run("fsfreeze --freeze /srv/data; addax unmount /srv/data");
     assert_eq!(client.run("ls -A /srv/data; ls /sys/class/nvme"), "");

@@ -1,5 +1,6 @@
 //! The part of `addax connect --follow` that maintains mounts. It mounts the volumes of `addax mount` after a reboot and after
-//! their device was replaced, expands all file systems, and releases the volumes that have no users.
+//! their device was replaced or their file system has failed, expands all file systems, and releases the volumes that have no
+//! users.
 //!
 //! *Invariants.* The follower never attaches a volume. It leaves a file system alone that a user or a shutdown has unmounted.
 //!
@@ -8,12 +9,13 @@
 use std::collections::BTreeMap;
 
 use addax_host::host::Device;
-use addax_host::linux::plain_mount::MountState;
+use addax_host::plain_mount::{MountState, PlainMount};
 use anyhow::{Result, ensure};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
+use super::callers::Silence;
 use super::rules::{self, Repair};
-use super::{Mount, Users, is_recorded, observe, others_are_fenced, recorded};
+use super::{Mount, Users, is_recorded, observe, others_are_fenced, record_file, recorded};
 use crate::commands::connect::{POLL_INTERVAL, State};
 
 /// Maintains every recorded mount, each in its own task, and never returns.
@@ -28,12 +30,29 @@ pub(in crate::commands) async fn follow(state: State) {
     }
 }
 
+/// Closes the mappings of unmounted volumes before the follower exits. At a shutdown, systemd would otherwise flush them after it
+/// has stopped the network.
+pub(in crate::commands) async fn close_mappings(state: &State) {
+    let brief = State { timeout: 5, ..state.clone() };
+    for name in recorded(state) {
+        let Ok(Some(record)) = super::load(state, &name) else { continue };
+        let close = async { Mount::lock(&brief, &name).await?.close_mapping(&record).await };
+        if record.spec.passphrase_file.is_some()
+            && record.spec.state(&name) == Ok(MountState::Absent)
+            && let Err(error) = close.await
+        {
+            tracing::warn!(volume = name, "cannot close the mapping: {error:#}");
+        }
+    }
+}
+
 /// Maintains one mount until its record is deleted, and logs each change of its state.
 async fn follow_mount(state: State, name: String) {
     let mut reported = String::new();
     let mut mounted = None;
+    let mut silence = Silence::default();
     while is_recorded(&state, &name) {
-        let result = async { step(&Mount::lock(&state, &name).await?, &mut mounted).await }.await;
+        let result = async { step(&Mount::lock(&state, &name).await?, &mut mounted, &mut silence).await }.await;
         let pause = if result.is_ok() { POLL_INTERVAL } else { POLL_INTERVAL * 3 };
         let report = result.unwrap_or_else(|error| format!("cannot maintain the mount: {error:#}"));
         if report != reported {
@@ -46,26 +65,33 @@ async fn follow_mount(state: State, name: String) {
 
 /// Takes one step towards the recorded mount, and describes its state. `mounted` is the device that was last seen mounted,
 /// with the size to which its file system was expanded.
-async fn step(mount: &Mount, mounted: &mut Option<Device>) -> Result<String> {
+async fn step(mount: &Mount, mounted: &mut Option<Device>, silence: &mut Silence) -> Result<String> {
     let name = &mount.name;
     let Some(record) = mount.load()? else { return Ok("unmounted".to_owned()) };
-    if record.users == Users::None {
+    let changed = record_file(&mount.state, name).metadata()?.modified()?;
+    let is_abandoned = silence.is_check_due(&record.users, changed, Instant::now())
+        && !mount.blocking(&record, PlainMount::is_bound).await?;
+    if record.users == Users::None || is_abandoned {
         mount.release(&record).await?;
         return Ok("unmounted and detached".to_owned());
     }
     let path = record.spec.directory.display();
-    let state = record.spec.state(name)?;
     let device = mount.device(&record)?;
+    let has_failed = device.is_some() && mount.blocking(&record, PlainMount::has_failed).await?;
+    let state = if has_failed { MountState::Dead } else { record.spec.state(name)? };
     match (state, &device) {
         (MountState::Live, Some(device)) => {
             if mounted.as_ref() != Some(device) {
                 let current = device.clone();
-                mount.blocking(&record, move |spec| spec.grow(&current)).await?;
+                mount.blocking(&record, move |local| local.grow(&current)).await?;
                 *mounted = Some(device.clone());
             }
             return Ok(format!("mounted at {path}"));
         }
         (MountState::Absent, Some(device)) if mounted.as_ref().is_some_and(|old| old.number == device.number) => {
+            if record.spec.passphrase_file.is_some() {
+                mount.close_mapping(&record).await?;
+            }
             return Ok(format!("another program has unmounted {path}; run `addax mount` or `addax unmount`"));
         }
         (MountState::Dead, _) => *mounted = None,
@@ -87,10 +113,12 @@ async fn step(mount: &Mount, mounted: &mut Option<Device>) -> Result<String> {
         }
         (Repair::Mount, Some(device)) => {
             mount.mount_device(&client, volume, &record, device).await?;
-            Ok(format!("mounted at {path}"))
+            let reason = if has_failed { " again, because its file system had failed" } else { "" };
+            Ok(format!("mounted at {path}{reason}"))
         }
         (_, None) => Ok(format!("{path} is waiting for the volume's device")),
         _ if state == MountState::Foreign => Ok(format!("another file system is mounted at {path}")),
+        _ if has_failed => Err(record.spec.local(name).failure().into()),
         _ if is_permanent => Ok(format!("{path} is not mounted until the volume admits only this host")),
         _ => Ok(format!("{path} is unavailable; restart the containers that use the volume")),
     }

@@ -7,12 +7,11 @@
 //! command deletes that record.
 
 use std::fs;
-use std::io::{self, ErrorKind};
-use std::path::Path;
 use std::time::Duration;
 
-use addax_host::linux::plain_mount::{MountSpec, MountState};
+use addax_host::ErrorKind;
 use addax_host::plain_host::PlainHost;
+use addax_host::plain_mount::{MountState, PlainMount};
 use anyhow::{Context, Result, ensure};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
@@ -37,10 +36,10 @@ pub(super) async fn unmount(state: &State, name: &str) -> Result<()> {
         }
         remove_device(state, name).await?;
     }
-    for step in [MountSpec::unmount, MountSpec::unmount_lazily] {
+    for step in [PlainMount::unmount, PlainMount::unmount_lazily] {
         if record.spec.state(name)? == MountState::Dead {
             // The next step or the check below handles a failure.
-            let _ = run(&brief, &record, step).await;
+            let _ = run(&brief, name, &record, step).await;
         }
     }
     let is_mounted = matches!(record.spec.state(name)?, MountState::Live | MountState::Dead);
@@ -65,10 +64,15 @@ pub(super) async fn unmount(state: &State, name: &str) -> Result<()> {
     Ok(())
 }
 
-async fn run(state: &State, record: &Record, step: fn(&MountSpec, Duration) -> io::Result<()>) -> io::Result<()> {
-    let spec = record.spec.clone();
+async fn run(
+    state: &State,
+    name: &str,
+    record: &Record,
+    step: fn(&PlainMount, Duration) -> addax_host::Result<()>,
+) -> addax_host::Result<()> {
+    let local = record.spec.local(name);
     let limit = Duration::from_secs(state.timeout);
-    spawn_blocking(move || step(&spec, limit)).await?
+    spawn_blocking(move || step(&local, limit)).await.map_err(std::io::Error::from)?
 }
 
 /// Tries to unmount the volume without losing writes. Returns `false` if its device must be abandoned.
@@ -83,8 +87,8 @@ async fn unmount_cleanly(state: &State, name: &str, record: &Record, failover_de
         }
     };
     if record.spec.state(name)? == MountState::Live {
-        match run(state, record, MountSpec::unmount).await {
-            Err(error) if error.kind() == ErrorKind::TimedOut => return Ok(false),
+        match run(state, name, record, PlainMount::unmount).await {
+            Err(error) if error.kind() == ErrorKind::DeadlineExceeded => return Ok(false),
             result => {
                 result.with_context(|| format!("cannot unmount volume {name}; stop the processes that use it"))?
             }
@@ -92,10 +96,12 @@ async fn unmount_cleanly(state: &State, name: &str, record: &Record, failover_de
     }
     // An earlier unmount may still be writing.
     let deadline = Instant::now() + Duration::from_secs(state.timeout);
-    while state.locked(name, |_, volume, host| Ok(host.disconnect(volume)?)).await.is_err() {
+    while run(state, name, record, PlainMount::close).await.is_err()
+        || state.locked(name, |_, volume, host| Ok(host.disconnect(volume)?)).await.is_err()
+    {
         let path = device.path.display();
         ensure!(
-            !is_mounted_anywhere(&device.path),
+            record.spec.local(name).mount_points()?.is_empty(),
             "{path} of volume {name} is still mounted elsewhere, such as in a container; unmount it there"
         );
         if Instant::now() >= deadline {
@@ -104,14 +110,6 @@ async fn unmount_cleanly(state: &State, name: &str, record: &Record, failover_de
         sleep(POLL_INTERVAL * 4).await;
     }
     Ok(true)
-}
-
-/// Whether the mount namespace of any process has a mount of the device.
-fn is_mounted_anywhere(device: &Path) -> bool {
-    let source = format!("{} ", device.display());
-    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let mut tables = processes.filter_map(|process| fs::read(process.path().join("mounts")).ok());
-    tables.any(|table| String::from_utf8_lossy(&table).lines().any(|line| line.starts_with(&source)))
 }
 
 /// Removes the device even if it is in use, and keeps the follower from connecting it again.

@@ -1,10 +1,11 @@
-//! `addax mounts`, and the descriptions of the mounts that prevent a deletion. Nothing here accesses a mounted file system.
+//! `addax mounts`, and the descriptions of the mounts that prevent a deletion. Nothing here accesses an unreachable volume.
 
 use std::path::PathBuf;
 
 use addax_api::VolumeAttachmentSpec;
-use addax_host::linux::plain_mount::{MountState, find_mount};
+use addax_host::linux::plain_mount::find_mount;
 use addax_host::plain_host::PlainHost;
+use addax_host::plain_mount::MountState;
 use anyhow::Result;
 use serde::Serialize;
 
@@ -19,6 +20,7 @@ struct Row {
     volume: String,
     directory: PathBuf,
     state: &'static str,
+    encrypted: bool,
     options: Vec<String>,
 }
 
@@ -33,16 +35,25 @@ pub fn run(global: &GlobalOptions, state: &State) -> Result<()> {
         let Ok(Some(record)) = loaded else { continue };
         let device = PlainHost::new(state.nqn()?, &state.state_dir).serving_device(&volume, &record.uuid)?;
         let state = match record.spec.state(&volume)? {
+            MountState::Live if device.is_some() && record.spec.local(&volume).has_failed()? => "failed",
             MountState::Live if device.is_some() => "mounted",
             MountState::Live => "unreachable",
             MountState::Dead => "failed",
             _ if record.users == Users::None => "pending",
             _ => "unmounted",
         };
-        rows.push(Row { volume, directory: record.spec.directory, state, options: record.spec.options });
+        let encrypted = record.spec.passphrase_file.is_some();
+        rows.push(Row { volume, directory: record.spec.directory, state, encrypted, options: record.spec.options });
     }
-    output::print(global.output, &["volume", "directory", "state", "options"], &rows, |row| {
-        vec![row.volume.clone(), row.directory.display().to_string(), row.state.to_owned(), row.options.join(",")]
+    output::print(global.output, &["volume", "directory", "state", "encrypted", "options"], &rows, |row| {
+        let encrypted = if row.encrypted { "yes" } else { "no" };
+        vec![
+            row.volume.clone(),
+            row.directory.display().to_string(),
+            row.state.to_owned(),
+            encrypted.to_owned(),
+            row.options.join(","),
+        ]
     })
 }
 

@@ -5,7 +5,7 @@
 //! <state>/mounts/VOLUME.lock    held by the command, request or follower that changes the mount
 //! ```
 //!
-//! The device comes from `addax connect`, and the file system from the steps of the CSI node plugin. `rules` decides which host
+//! The device comes from `addax connect`, and the file system from the library `addax_host`. `rules` decides which host
 //! may mount, and `follower` maintains the mounts.
 //!
 //! *Invariants.* A record applies only to the volume with its UUID. A file system is mounted only after the API server has
@@ -15,6 +15,7 @@
 //! *Failures.* A record without users is written before the volume is attached, and deleted after it is detached. The follower
 //! releases such a volume, so an interrupted command leaves nothing attached.
 
+mod callers;
 mod follower;
 mod force;
 pub(super) mod launch;
@@ -30,18 +31,20 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use addax_api::name::{engine_name, validate_volume_name};
+use addax_api::volume::LABEL_ENCRYPTED;
 use addax_api::{Engine, EngineStatus, InstanceState, Volume};
 use addax_host::host::{Device, FileSystem};
-use addax_host::linux::plain_mount::{MountSpec, MountState};
 use addax_host::plain_host::PlainHost;
+use addax_host::plain_mount::{MountSpec, MountState, PlainMount};
 use addax_standalone::access::client::name_in;
 use addax_standalone::layout::write_durable;
 use anyhow::{Context, Result, bail, ensure};
 use kube::Client;
+use kube::api::{Patch, PatchParams};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
-pub(super) use self::follower::follow;
+pub(super) use self::follower::{close_mappings, follow};
 use self::rules::{Claim, GRACE, Holder, Presence, Step};
 use super::connect::{self, API_TIMEOUT, State, within};
 use super::format::{self, Event};
@@ -66,6 +69,10 @@ pub struct MountArgs {
     /// Comma-separated mount options, such as noatime,discard.
     #[arg(long, value_name = "OPTIONS", value_delimiter = ',')]
     options: Vec<String>,
+    /// File with the passphrase of an encrypted volume, which only root may access. An unused volume is encrypted with LUKS. The
+    /// file is read again after a reboot, and a final newline is part of the passphrase.
+    #[arg(long, value_name = "FILE", conflicts_with = "wait")]
+    passphrase_file: Option<PathBuf>,
     #[command(flatten)]
     access: Access,
     /// Change nothing, and wait until an earlier mount of the volume is back, for example in ExecStartPre of a service.
@@ -224,6 +231,14 @@ async fn others_are_fenced(client: &Client, name: &str, nqn: &str) -> Result<boo
     Ok(status.is_some_and(|at| at.allowed_hosts.iter().all(|host| host == nqn || at.denied_hosts.contains(host))))
 }
 
+/// Records that a volume is encrypted, from which the CSI driver derives its usable size.
+async fn label_encrypted(client: &Client, name: &str) -> Result<()> {
+    let volumes = api::<Volume>(client);
+    let patch = Patch::Merge(serde_json::json!({"metadata": {"labels": {LABEL_ENCRYPTED: "true"}}}));
+    let params = PatchParams::default();
+    within(API_TIMEOUT, async { volumes.patch(name, &params, &patch).await.map(drop).map_err(api_error) }).await
+}
+
 /// The exclusive right to change the mount of one volume, among all processes of this machine.
 struct Mount {
     state: State,
@@ -286,10 +301,10 @@ impl Mount {
     async fn blocking<T: Send + 'static>(
         &self,
         record: &Record,
-        work: impl FnOnce(&MountSpec) -> io::Result<T> + Send + 'static,
+        work: impl FnOnce(&PlainMount) -> addax_host::Result<T> + Send + 'static,
     ) -> Result<T> {
-        let spec = record.spec.clone();
-        let mut task = tokio::task::spawn_blocking(move || work(&spec));
+        let local = record.spec.local(&self.name);
+        let mut task = tokio::task::spawn_blocking(move || work(&local));
         let late = || format!("the device of volume {} does not respond; see the kernel log", self.name);
         loop {
             match timeout(STEP_TIMEOUT, &mut task).await {
@@ -302,6 +317,16 @@ impl Mount {
     /// Returns the volume's device, if it serves I/O.
     fn device(&self, record: &Record) -> Result<Option<Device>> {
         Ok(PlainHost::new(self.state.nqn()?, &self.state.state_dir).serving_device(&self.name, &record.uuid)?)
+    }
+
+    /// Closes the volume's dm-crypt mapping, unless it is in use or belongs to another state directory or the CSI driver.
+    async fn close_mapping(&self, record: &Record) -> Result<()> {
+        let Self { state, name, .. } = self;
+        let limit = self.limit();
+        if state.record_file(name).exists() || !PlainHost::new(state.nqn()?, &state.state_dir).has_device(name)? {
+            self.blocking(record, move |local| local.close(limit)).await?;
+        }
+        Ok(())
     }
 
     /// Removes the device of a volume that this host has lost.
@@ -354,27 +379,25 @@ impl Mount {
         }
     }
 
-    /// Mounts the device in place of a dead mount, if there is one. `volume` must show this host as its only one.
+    /// Mounts the device in place of a dead or failed mount. `volume` must show this host as its only one.
     async fn mount_device(&self, client: &Client, volume: Volume, record: &Record, device: Device) -> Result<()> {
-        let name = &self.name;
         let path = record.spec.directory.display();
         let limit = self.limit();
-        match record.spec.state(name)? {
-            MountState::Live => return Ok(()),
-            MountState::Foreign => bail!("another file system is mounted at {path}"),
-            MountState::Dead => self.blocking(record, move |spec| spec.unmount(limit)).await.with_context(|| {
-                format!("{path} is a mount of a removed device of volume {name}; stop the processes that use it")
-            })?,
-            MountState::Absent => {}
+        let prepare = move |local: &PlainMount| {
+            // The mount of a container does not keep this one busy.
+            if local.has_failed()? && local.is_bound()? { Err(local.failure()) } else { local.prepare(limit) }
+        };
+        if !self.blocking(record, prepare).await? {
+            return Ok(());
         }
         create_directory(&record.spec.directory).with_context(|| format!("cannot create {path}"))?;
         let is_permanent = record.users == Users::Machine;
         let client = client.clone();
-        let mount = move |spec: &MountSpec| {
-            if is_permanent && let Err(error) = spec.set_immutable(true) {
+        let mount = move |local: &PlainMount| {
+            if is_permanent && let Err(error) = local.set_immutable(true) {
                 tracing::warn!("programs can write to the mount point while the volume is not mounted: {error}");
             }
-            spec.mount(client, &volume, device)
+            local.mount(&client, addax_host::format_marker::of(&volume), volume.is_encrypted(), device, limit)
         };
         self.blocking(record, mount).await
     }
@@ -389,6 +412,9 @@ impl Mount {
             "volume {name} has frontend {}, but a mount needs nvmf or rdma",
             output::word(&volume.spec.frontend)
         );
+        // A host without the passphrase must not take the volume from another one.
+        let needs_label =
+            record.spec.passphrase(name, volume.is_encrypted())?.is_some() && volume.is_encrypted().is_none();
         if holder == Holder::ThisHost && access.node.as_ref().is_some_and(|node| *node != volume.spec.node_id) {
             eprintln!("warning: --node is ignored, because volume {name} is already attached; use `addax volume move`");
         }
@@ -427,8 +453,15 @@ impl Mount {
             };
             self.mount_device(&client, volume, &record, device.clone()).await?;
             self.save(&record)?;
+            // A client may not change labels. The LUKS header then protects the volume alone.
+            if needs_label
+                && name_in(&nqn).is_none()
+                && let Err(error) = label_encrypted(&client, name).await
+            {
+                tracing::warn!(volume = name, "cannot set the label {LABEL_ENCRYPTED}=true: {error:#}");
+            }
             // The volume may be larger than its source, or may have been expanded while it was not mounted.
-            if let Err(error) = self.blocking(&record, move |spec| spec.grow(&device)).await {
+            if let Err(error) = self.blocking(&record, move |local| local.grow(&device)).await {
                 tracing::warn!(volume = name, "cannot expand the file system: {error:#}");
             }
             anyhow::Ok(())
@@ -442,7 +475,7 @@ impl Mount {
         }
         if result.is_err() && !is_new && !is_recorded(state, name) && record.spec.state(name)? == MountState::Absent {
             // The volume stays connected as it was before, and its mount point needs no protection.
-            let _ = self.blocking(&record, |spec| spec.set_immutable(false)).await;
+            let _ = self.blocking(&record, |local| local.set_immutable(false)).await;
         }
         result
     }
@@ -460,7 +493,7 @@ impl Mount {
             self.remove_device().await?;
         }
         if matches!(record.spec.state(name)?, MountState::Live | MountState::Dead) {
-            let unmounted = self.blocking(record, move |spec| spec.unmount(limit)).await;
+            let unmounted = self.blocking(record, move |local| local.unmount(limit)).await;
             unmounted.with_context(|| {
                 format!("cannot unmount volume {name}; stop the processes that use it, or pass --force if it is lost")
             })?;
@@ -471,12 +504,13 @@ impl Mount {
         }
         if record.spec.state(name)? == MountState::Absent {
             // These steps fail if the directory never had the attribute or does not exist, which is harmless.
-            let _ = self.blocking(record, |spec| spec.set_immutable(false)).await;
+            let _ = self.blocking(record, |local| local.set_immutable(false)).await;
             if record.spec.directory.starts_with(plugin::MOUNT_POINTS) {
                 let _ = fs::remove_dir(&record.spec.directory);
             }
         }
         let disconnected = async {
+            self.close_mapping(record).await?;
             let disconnect = state.locked(name, |state, volume, host| {
                 // Without a record, a device of this volume belongs to another state directory.
                 let file = state.record_file(volume);
@@ -518,7 +552,7 @@ async fn wait_mounted(state: &State, name: &str) -> Result<PathBuf> {
         let record = load(state, name)?.filter(|record| record.users == Users::Machine);
         let record =
             record.with_context(|| format!("volume {name} has no mount here; run `addax mount {name} DIR`"))?;
-        if record.spec.state(name)? == MountState::Live {
+        if record.spec.state(name)? == MountState::Live && !record.spec.local(name).has_failed()? {
             return Ok(record.spec.directory);
         }
         ensure!(Instant::now() < deadline, "volume {name} is not mounted yet; see `journalctl -u addax-connect`");
@@ -529,7 +563,7 @@ async fn wait_mounted(state: &State, name: &str) -> Result<PathBuf> {
 /// Runs `addax mount`.
 pub async fn mount(global: &GlobalOptions, args: MountArgs) -> Result<()> {
     launch::become_root(global)?;
-    let MountArgs { volume: name, directory, fs_type, options, access, state, .. } = args;
+    let MountArgs { volume: name, directory, fs_type, options, passphrase_file, access, state, .. } = args;
     validate_volume_name(&name)?;
     let print = |directory: &Path| output::print_value(global.output, "directory", &directory.to_string_lossy());
     let Some(directory) = directory else { return print(&wait_mounted(&state, &name).await?) };
@@ -538,7 +572,8 @@ pub async fn mount(global: &GlobalOptions, args: MountArgs) -> Result<()> {
     let kubeconfig = state.kubeconfig(global.layout().ok().as_ref(), global.kubeconfig.clone())?;
     let bar = progress(global.quiet, format!("{name}: mounting"));
     let mount = Mount::lock(&state, &name).await?;
-    let mut spec = MountSpec { directory: directory.clone(), file_system: fs_type, options };
+    let passphrase_file = passphrase_file.map(std::path::absolute).transpose()?;
+    let mut spec = MountSpec { directory: directory.clone(), file_system: fs_type, options, passphrase_file };
     let found = spec.state(&name)?;
     ensure!(found != MountState::Foreign, "another file system is mounted at {path}; choose another directory");
     if let Some(other) = volume_at(&state, &directory).filter(|other| *other != name) {
@@ -551,15 +586,20 @@ pub async fn mount(global: &GlobalOptions, args: MountArgs) -> Result<()> {
             if spec.options.is_empty() {
                 spec.options.clone_from(&old.spec.options);
             }
-            let is_same =
-                spec.options == old.spec.options && (fs_type.is_none() || fs_type == old.spec.mounted_file_system());
+            if spec.passphrase_file.is_none() {
+                spec.passphrase_file.clone_from(&old.spec.passphrase_file);
+            }
+            let is_same = spec.passphrase_file == old.spec.passphrase_file
+                && spec.options == old.spec.options
+                && (fs_type.is_none() || fs_type == old.spec.mounted_file_system());
             ensure!(
                 old.spec.directory == directory && (is_same || found != MountState::Live),
-                "volume {name} is already mounted at {} (file system: {}; options: {}); to mount it differently, run \
-                 `addax unmount {name}` first",
+                "volume {name} is already mounted at {} (file system: {}; options: {}; passphrase file: {}); to mount it \
+                 differently, run `addax unmount {name}` first",
                 old.spec.directory.display(),
                 old.spec.mounted_file_system().map_or("unknown", |found| found.name()),
-                output::list(&old.spec.options)
+                output::list(&old.spec.options),
+                old.spec.passphrase_file.as_deref().unwrap_or(Path::new("none")).display()
             );
             if found == MountState::Live {
                 spec = old.spec;

@@ -3,12 +3,14 @@
 //! Every request is a POST with an optional JSON body. Errors have the status 500, because Podman ignores `Err` otherwise.
 //!
 //! *Invariants.* A request runs to completion even if its caller times out, and can be repeated. A volume is mounted while its
-//! record has callers. They form a set, because Podman always sends the same ID. `docker cp` reuses the ID of a running
-//! container and removes it early; the volume then stays connected until the kernel no longer holds its device. `Remove`
-//! erases only a detached volume that the plugin has created, and never confirms a pending deletion (rule 32).
+//! record has callers. `Remove` erases only a detached volume that the plugin has created, and never confirms a pending
+//! deletion (rule 32). A volume that has a passphrase file is never mounted without encryption.
 //!
 //! *Failures.* The plugin keeps no state in memory, so it can restart while containers run. A release that fails is left to the
 //! follower, and the caller sees success, because Podman would otherwise count the mount forever.
+//!
+//! Docker takes every error of `Get` as a deletion, and then gives new containers an empty local volume. While the API server is
+//! unavailable, the plugin therefore reports the volumes in `<state>/known/`, each of whose files holds the container engine's name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -18,10 +20,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use addax_api::name::{MAX_VOLUME_NAME, validate_volume_name};
+use addax_api::volume::LABEL_ENCRYPTED;
 use addax_api::{Volume, VolumeSpec};
 use addax_host::host::FileSystem;
-use addax_host::linux::plain_mount::{MountSpec, MountState};
-use addax_standalone::layout::Layout;
+use addax_host::plain_mount::{MountSpec, MountState, PlainMount, read_passphrase};
+use addax_standalone::layout::{Layout, write_durable};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use axum::Router;
 use axum::body::Bytes;
@@ -32,6 +35,7 @@ use kube::{Client, ResourceExt};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::net::{UnixListener, UnixStream};
+use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use super::{Access, Mount, Record, Users, boot_id, load, parse_file_system};
@@ -47,6 +51,8 @@ const ANNOTATION_NAME: &str = "addax.io/container-volume";
 const ANNOTATION_FILE_SYSTEM: &str = "addax.io/container-fs";
 const CONTENT_TYPE: &str = "application/vnd.docker.plugins.v1+json";
 const SIZE_DEFAULT: i64 = 1 << 30;
+/// Maximum time for which `Mount` waits for the cluster. Docker abandons the request after two minutes.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(90);
 /// Number of hexadecimal digits of the hash in a derived volume name.
 const HASH_DIGITS: usize = 16;
 
@@ -55,9 +61,11 @@ pub struct PluginArgs {
     /// Unix socket on which to listen. Docker derives the driver's name from the file name.
     #[arg(long, value_name = "PATH", default_value = "/run/docker/plugins/addax.sock")]
     socket: PathBuf,
-    /// Attach volumes without authentication, as with `addax mount --no-auth`.
-    #[arg(long)]
-    no_auth: bool,
+    /// Directory with a passphrase file for each encrypted volume. A file has the name of its volume, and only root may access it.
+    #[arg(long, value_name = "DIR", default_value = "/etc/addax/passphrases")]
+    passphrase_dir: PathBuf,
+    #[command(flatten)]
+    security: connect::Security,
     #[command(flatten)]
     state: State,
 }
@@ -78,11 +86,12 @@ struct CreateOptions {
     size: i64,
     replicas: Option<u32>,
     file_system: Option<FileSystem>,
+    is_encrypted: bool,
 }
 
 impl CreateOptions {
     fn parse(given: &BTreeMap<String, String>) -> Result<Self> {
-        let mut options = Self { size: SIZE_DEFAULT, replicas: None, file_system: None };
+        let mut options = Self { size: SIZE_DEFAULT, replicas: None, file_system: None, is_encrypted: false };
         for (key, value) in given {
             let invalid = |why: &str| anyhow!("option {key}={value}: {why}");
             match key.as_str() {
@@ -92,7 +101,14 @@ impl CreateOptions {
                     options.replicas = Some(count.ok_or_else(|| invalid("must be a number from 1 to 20"))?);
                 }
                 "fs" => options.file_system = Some(parse_file_system(value).map_err(invalid)?),
-                _ => return Err(invalid("the options are size, replicas and fs")),
+                "encrypted" => {
+                    options.is_encrypted = value.parse::<bool>().context("option encrypted: must be true or false")?
+                }
+                // The value must not reach the log.
+                _ if ["pass", "key", "secret"].iter().any(|word| key.to_lowercase().contains(word)) => {
+                    bail!("option {key}: put the passphrase in the plugin's --passphrase-dir, and pass encrypted=true");
+                }
+                _ => return Err(invalid("the options are size, replicas, fs and encrypted")),
             }
         }
         let least = options.file_system.unwrap_or_default().min_size();
@@ -115,6 +131,7 @@ fn volume_name(name: &str) -> String {
 
 struct Plugin {
     access: Access,
+    passphrase_dir: PathBuf,
     state: State,
     layout: Option<Layout>,
     kubeconfig: Option<PathBuf>,
@@ -141,6 +158,76 @@ impl Plugin {
         .await
     }
 
+    fn known_directory(&self) -> PathBuf {
+        self.state.state_dir.join("known")
+    }
+
+    /// Records whether a volume exists. A full file system must not fail the request.
+    fn remember(&self, alias: &str, name: &str, exists: bool) {
+        let file = self.known_directory().join(name);
+        let update = || -> Result<()> {
+            fs::create_dir_all(self.known_directory())?;
+            if exists { write_durable(&file, alias.as_bytes(), 0o600) } else { Ok(fs::remove_file(&file)?) }
+        };
+        if file.exists() != exists
+            && let Err(error) = update()
+        {
+            tracing::warn!(volume = name, "cannot update {}: {error:#}", file.display());
+        }
+    }
+
+    async fn exists(&self, alias: &str, name: &str) -> Result<bool> {
+        let exists = self.mount_point(name).is_some()
+            || match self.find(name).await {
+                Err(_) if self.known_directory().join(name).exists() => true,
+                found => found?.is_some(),
+            };
+        self.remember(alias, name, exists);
+        Ok(exists)
+    }
+
+    /// Returns the container engine's names of all volumes.
+    async fn aliases(&self) -> Result<Vec<String>> {
+        let alias_of = |volume: &Volume| {
+            let name = volume.name_any();
+            // The annotation of a restored or renamed volume may belong to another one.
+            volume
+                .annotations()
+                .get(ANNOTATION_NAME)
+                .filter(|alias| volume_name(alias) == name)
+                .cloned()
+                .unwrap_or(name)
+        };
+        match within(API_TIMEOUT, async { list::<Volume>(&self.client().await?).await }).await {
+            Ok(all) => Ok(all.iter().map(alias_of).collect()),
+            Err(error) => {
+                let files = fs::read_dir(self.known_directory()).into_iter().flatten().flatten();
+                let known: Vec<_> = files.filter_map(|file| fs::read_to_string(file.path()).ok()).collect();
+                if known.is_empty() { Err(error) } else { Ok(known) }
+            }
+        }
+    }
+
+    /// Returns the volume's passphrase file. A broken link counts, so that the volume is not formatted without encryption.
+    fn passphrase_file(&self, alias: &str, name: &str) -> Option<PathBuf> {
+        let names = [name, alias].into_iter().filter(|text| !text.contains('/'));
+        let is_absent =
+            |file: &Path| file.symlink_metadata().is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound);
+        names.map(|text| self.passphrase_dir.join(text)).find(|file| !is_absent(file))
+    }
+
+    /// Waits for an API server and a ready node, because Docker tries only once to start a container after a reboot. The
+    /// following requests report a cluster that stays unavailable.
+    async fn wait_for_cluster(&self, name: &str) {
+        let deadline = Instant::now() + CLUSTER_TIMEOUT.min(Duration::from_secs(self.state.timeout));
+        while let Ok(client) = self.client().await
+            && within(API_TIMEOUT, connect::choose_node(&client, name)).await.is_err()
+            && Instant::now() < deadline
+        {
+            sleep(connect::POLL_INTERVAL).await;
+        }
+    }
+
     /// Returns the mount point of a volume that is mounted for containers.
     fn mount_point(&self, name: &str) -> Option<PathBuf> {
         let record = load(&self.state, name).ok()??;
@@ -152,6 +239,12 @@ impl Plugin {
     }
 
     async fn create(&self, alias: &str, name: &str, options: CreateOptions) -> Result<()> {
+        let file = self.passphrase_file(alias, name);
+        let is_encrypted = options.is_encrypted || file.is_some();
+        if is_encrypted {
+            read_passphrase(&file.unwrap_or_else(|| self.passphrase_dir.join(name)))?;
+        }
+        let size = options.size.saturating_add(if is_encrypted { addax_host::LUKS_HEADER } else { 0 });
         let client = self.client().await?;
         let limit = Duration::from_secs(self.state.timeout);
         if self.find(name).await?.is_none() {
@@ -164,9 +257,11 @@ impl Plugin {
                     Some(replicas) => replicas,
                     None => setting::in_force(&client).await?.default_replica_count,
                 };
-                let mut volume =
-                    Volume::new(name, VolumeSpec { number_of_replicas, ..VolumeSpec::with_size(options.size) });
+                let mut volume = Volume::new(name, VolumeSpec { number_of_replicas, ..VolumeSpec::with_size(size) });
                 capacity::require(&client, name, &volume.spec).await?;
+                if is_encrypted {
+                    volume.labels_mut().insert(LABEL_ENCRYPTED.to_owned(), "true".to_owned());
+                }
                 let annotations = volume.annotations_mut();
                 annotations.insert(ANNOTATION_NAME.to_owned(), alias.to_owned());
                 if let Some(file_system) = options.file_system {
@@ -179,6 +274,7 @@ impl Plugin {
             };
             within(limit, create).await?;
         }
+        self.remember(alias, name, true);
         within(limit + API_TIMEOUT, volume::wait_created(&client, name, limit.into())).await
     }
 
@@ -196,7 +292,11 @@ impl Plugin {
     async fn remove(&self, alias: &str, name: &str) -> Result<()> {
         let mount = Mount::lock(&self.state, name).await?;
         if let Some(record) = mount.load()? {
-            ensure!(record.users == Users::None, "volume {name} is in use on this machine, so it was not removed");
+            ensure!(
+                record.users == Users::None,
+                "volume {name} is in use on this machine, so it was not removed; if no container uses it, run \
+                 `addax unmount {name} --force`"
+            );
             mount.release(&record).await?;
         }
         let Some(volume) = self.find(name).await? else { return Ok(()) };
@@ -221,13 +321,16 @@ impl Plugin {
             ignore_not_found(volumes.delete(name, &params).await)?;
             deletion::wait_gone(&client, &volume, limit.into()).await
         };
-        within(limit + API_TIMEOUT, delete).await
+        within(limit + API_TIMEOUT, delete).await?;
+        self.remember(alias, name, false);
+        Ok(())
     }
 
-    async fn mount(&self, name: &str, caller: String) -> Result<PathBuf> {
+    async fn mount(&self, alias: &str, name: &str, caller: String) -> Result<PathBuf> {
         let mount = Mount::lock(&self.state, name).await?;
         let directory = Path::new(MOUNT_POINTS).join(name);
-        let mut spec = MountSpec { directory: directory.clone(), file_system: None, options: Vec::new() };
+        let passphrase_file = self.passphrase_file(alias, name);
+        let mut spec = MountSpec { directory: directory.clone(), passphrase_file, ..MountSpec::default() };
         let old = mount.current(&spec).await?;
         let mut callers = BTreeSet::from([caller]);
         if let Some(old) = &old {
@@ -241,27 +344,34 @@ impl Plugin {
         if let Some(old) = old
             && old.spec.state(name)? == MountState::Live
             && mount.device(&old)?.is_some()
+            && (spec.passphrase_file.is_none() || old.spec.passphrase_file.is_some())
+            && !mount.blocking(&old, PlainMount::has_failed).await?
         {
             mount.save(&Record { users, ..old })?;
             return Ok(directory);
         }
+        self.wait_for_cluster(name).await;
         let volume = self.find(name).await?.with_context(|| missing(name))?;
+        self.remember(alias, name, true);
         spec.file_system = volume.annotations().get(ANNOTATION_FILE_SYSTEM).and_then(|text| FileSystem::named(text));
         let record = Record { kubeconfig: self.kubeconfig()?, uuid: String::new(), spec, users };
         mount.establish(record.clone(), &self.access).await?;
         // Container engines and databases initialize only an empty volume. The directory stays if it contains files.
-        let _ = mount.blocking(&record, |spec| fs::remove_dir(spec.directory.join("lost+found"))).await;
+        let _ = mount.blocking(&record, |local| Ok(fs::remove_dir(local.spec.directory.join("lost+found"))?)).await;
         Ok(directory)
     }
 
     async fn unmount(&self, name: &str, caller: &str) -> Result<()> {
         let mount = Mount::lock(&self.state, name).await?;
         let Some(mut record) = mount.load()? else { return Ok(()) };
+        let is_bound = mount.blocking(&record, PlainMount::is_bound).await?;
         let Users::Containers { callers, .. } = &mut record.users else { return Ok(()) };
-        callers.remove(caller);
-        let is_unused = callers.is_empty();
-        mount.save(&record)?;
-        if is_unused && let Err(error) = mount.release(&record).await {
+        super::callers::remove(callers, caller, is_bound);
+        if !callers.is_empty() {
+            return mount.save(&record);
+        }
+        mount.save_unused(&record)?;
+        if let Err(error) = mount.release(&record).await {
             tracing::warn!(volume = name, "{error:#}");
         }
         Ok(())
@@ -286,23 +396,17 @@ impl Plugin {
                 json!({})
             }
             "/VolumeDriver.Remove" => self.remove(&alias, &name()?).await.map(|()| json!({}))?,
-            "/VolumeDriver.Mount" => json!({"Mountpoint": self.mount(&name()?, id).await?}),
+            "/VolumeDriver.Mount" => json!({"Mountpoint": self.mount(&alias, &name()?, id).await?}),
             "/VolumeDriver.Unmount" => self.unmount(&name()?, &id).await.map(|()| json!({}))?,
             "/VolumeDriver.Path" => json!({"Mountpoint": self.mount_point(&name()?).unwrap_or_default()}),
             "/VolumeDriver.Get" => {
                 let name = name()?;
-                // A mounted volume stays visible while the API server is down.
-                ensure!(self.mount_point(&name).is_some() || self.find(&name).await?.is_some(), missing(&name));
+                ensure!(self.exists(&alias, &name).await?, missing(&name));
                 json!({"Volume": self.describe(&alias, &name)})
             }
             "/VolumeDriver.List" => {
-                let all = within(API_TIMEOUT, async { list::<Volume>(&self.client().await?).await }).await?;
-                let describe = |volume: &Volume| {
-                    let name = volume.name_any();
-                    // The annotation of a restored or renamed volume may belong to another one.
-                    let alias = volume.annotations().get(ANNOTATION_NAME).filter(|alias| volume_name(alias) == name);
-                    self.describe(alias.unwrap_or(&name), &name)
-                };
+                let all = self.aliases().await?;
+                let describe = |alias: &String| self.describe(alias, &volume_name(alias));
                 json!({"Volumes": all.iter().map(describe).collect::<Vec<_>>()})
             }
             _ => return Ok(None),
@@ -334,8 +438,9 @@ async fn respond(plugin: Arc<Plugin>, uri: Uri, body: Bytes) -> Response {
 /// Runs `addax volume-plugin` until it is interrupted. Volumes stay mounted when it exits.
 pub async fn run(global: &GlobalOptions, args: PluginArgs) -> Result<()> {
     connect::require_root()?;
-    let PluginArgs { socket, no_auth, state } = args;
-    let access = Access { security: connect::Security { tls: false, no_auth }, ..Access::default() };
+    let PluginArgs { socket, passphrase_dir, security, state } = args;
+    let passphrase_dir = std::path::absolute(passphrase_dir)?;
+    let access = Access { security, ..Access::default() };
     let path = socket.display();
     let signalled = crate::serve::on_signals()?;
     ensure!(UnixStream::connect(&socket).await.is_err(), "another process is already listening on {path}");
@@ -349,8 +454,13 @@ pub async fn run(global: &GlobalOptions, args: PluginArgs) -> Result<()> {
         std::os::unix::net::UnixDatagram::unbound()?.send_to(b"READY=1", manager)?;
     }
     tracing::info!(socket = %path, "serving; `addax connect --follow` must also run, or volumes do not fail over");
-    let plugin =
-        Arc::new(Plugin { access, state, layout: global.layout().ok(), kubeconfig: global.kubeconfig.clone() });
+    let plugin = Arc::new(Plugin {
+        access,
+        passphrase_dir,
+        state,
+        layout: global.layout().ok(),
+        kubeconfig: global.kubeconfig.clone(),
+    });
     let router = Router::new().fallback(move |uri: Uri, body: Bytes| respond(plugin.clone(), uri, body));
     signalled.run_until_cancelled(addax_listener::http::serve_anonymous(listener, router, || Ok(None))).await;
     Ok(fs::remove_file(&socket)?)
@@ -359,6 +469,43 @@ pub async fn run(global: &GlobalOptions, args: PluginArgs) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Returns a plugin that reaches no API server.
+    fn plugin(directory: &Path) -> Plugin {
+        let state = State { state_dir: directory.to_owned(), timeout: 1 };
+        Plugin {
+            access: Access::default(),
+            passphrase_dir: directory.to_owned(),
+            state,
+            layout: None,
+            kubeconfig: None,
+        }
+    }
+
+    #[tokio::test]
+    async fn only_known_volumes_are_reported_without_the_api_server() {
+        let directory = tempfile::tempdir().unwrap();
+        let plugin = plugin(directory.path());
+        for exists in [false, true, false] {
+            plugin.remember("a_b", &volume_name("a_b"), exists);
+            assert_eq!(plugin.answer("/VolumeDriver.Get", br#"{"Name": "a_b"}"#).await.is_ok(), exists);
+            assert_eq!(plugin.aliases().await.ok(), exists.then(|| vec!["a_b".to_owned()]));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_passphrase_comes_only_from_its_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let plugin = plugin(directory.path());
+        for options in [json!({"encrypted": "true"}), json!({"passphrase": "hunter2"})] {
+            let body = json!({"Name": "v", "Opts": options}).to_string();
+            let error = plugin.answer("/VolumeDriver.Create", body.as_bytes()).await.unwrap_err().to_string();
+            assert!(error.contains("passphrase") && !error.contains("hunter2"), "{error}");
+        }
+        std::os::unix::fs::symlink("absent", directory.path().join("a_b")).unwrap();
+        assert!(plugin.passphrase_file("a_b", "v").is_some());
+        assert_eq!(plugin.passphrase_file("/etc/passwd", "v"), None);
+    }
 
     #[test]
     fn every_name_maps_to_its_own_valid_volume_name() {
@@ -383,14 +530,11 @@ mod tests {
     async fn callers_are_counted_across_restarts_and_without_the_api_server() {
         let directory = tempfile::tempdir().unwrap();
         let state = State { state_dir: directory.path().to_owned(), timeout: 1 };
-        let spec = MountSpec { directory: directory.path().join("v"), file_system: None, options: Vec::new() };
+        let spec = MountSpec { directory: directory.path().join("v"), ..MountSpec::default() };
         let users = Users::Containers { boot: boot_id().unwrap(), callers: ["a", "b"].map(str::to_owned).into() };
         let record = Record { kubeconfig: directory.path().join("absent"), uuid: "u".to_owned(), spec, users };
         Mount::lock(&state, "v").await.unwrap().save(&record).unwrap();
-        let ask = async |method: &str, body: &str| {
-            let plugin = Plugin { access: Access::default(), state: state.clone(), layout: None, kubeconfig: None };
-            plugin.answer(method, body.as_bytes()).await
-        };
+        let ask = async |method: &str, body: &str| plugin(directory.path()).answer(method, body.as_bytes()).await;
         for body in ["", "null\n", "{}"] {
             assert_eq!(ask("/Plugin.Activate", body).await.unwrap().unwrap()["Implements"][0], "VolumeDriver");
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use addax_api::volume_attachment::TICKET_CLI;
 use addax_api::{VolumeAttachment, VolumeSpec};
-use addax_host::linux::plain_mount::MountState;
+use addax_host::plain_mount::MountState;
 
 use crate::commands::tickets;
 
