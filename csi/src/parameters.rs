@@ -8,6 +8,7 @@ use addax_api::name::{MAX_LABEL, validate_label};
 use addax_api::placement::{AutoBalance, DataLocality, Isolation};
 use addax_api::recurring_job::{LABEL_ENABLED, LABEL_GROUP_PREFIX, LABEL_JOB_PREFIX};
 use addax_api::volume::SECTOR_SIZES;
+use addax_host::capability::VolumeAccess;
 use serde_json::{Value, json};
 use tonic::Status;
 
@@ -19,6 +20,7 @@ pub(crate) const REPLICAS: &str = "numberOfReplicas";
 pub(crate) const SECTOR_SIZE: &str = "sectorSize";
 const ENCRYPTED: &str = "encrypted";
 pub(crate) const MKFS_OPTIONS: &str = "mkfsOptions";
+pub(crate) const TLS: &str = "tls";
 const CLONE_MODE: &str = "cloneMode";
 const INSTANT_RESTORE: &str = "instantRestore";
 
@@ -122,6 +124,7 @@ pub const PARAMETERS: &[Parameter] = {
         row(CLONE_MODE, Words(&["full", "linked"]), Driver, "full", "whether a clone copies its source or is backed by it"),
         row(INSTANT_RESTORE, Switch, Driver, "false", "bind a claim that is restored from a backup [while its data is copied](instant-restore.md)"),
         row(ENCRYPTED, Switch, Driver, "false", "encrypt with LUKS2 on the node of the pod"),
+        row(TLS, Switch, Driver, "false", "require [TLS](#tls) between the node of the pod and the engine"),
         row(MKFS_OPTIONS, Text, Driver, "none", "[allowed options](#mkfs-options) for mkfs, separated by spaces"),
     ]
 };
@@ -242,12 +245,31 @@ impl Context {
 
     /// The volume context for these parameters.
     pub fn part(parameters: &Map) -> Map {
-        parameters.clone().into_iter().filter(|(name, _)| [ENCRYPTED, MKFS_OPTIONS].contains(&name.as_str())).collect()
+        parameters
+            .clone()
+            .into_iter()
+            .filter(|(name, _)| [ENCRYPTED, TLS, MKFS_OPTIONS].contains(&name.as_str()))
+            .collect()
     }
 }
 
 pub(crate) fn is_encrypted(parameters: &Map) -> bool {
     parameters.get(ENCRYPTED).is_some_and(|text| text == "true")
+}
+
+/// Whether parameters or a volume context require TLS. Fails if they do, and this kind of access has no TLS.
+pub(crate) fn requires_tls(given: &Map, how: &VolumeAccess) -> Result<bool> {
+    let Some(text) = given.get(TLS) else { return Ok(false) };
+    let other = if Values::Switch.parse(TLS, text)? == false {
+        return Ok(false);
+    } else if how.nfs {
+        "a ReadWriteMany file system uses NFS"
+    } else if given.get("frontend").is_some_and(|frontend| frontend == "rdma") {
+        "parameter frontend selects NVMe/RDMA"
+    } else {
+        return Ok(true);
+    };
+    Err(Status::invalid_argument(format!("parameter tls needs NVMe/TCP, but {other}; use a StorageClass without tls")))
 }
 
 /// The parameters of a VolumeSnapshotClass.

@@ -65,6 +65,27 @@ fn choose_frontend(volume: &Volume, node: &Node, of_plugin: Frontend) -> Result<
     }
 }
 
+/// Returns why a node cannot use a volume with TLS. Its data plane counts even if the engine runs elsewhere for now.
+fn tls_obstacle(volume: &Volume, node: &Node, can: Abilities) -> Option<&'static str> {
+    let reported = node.status.as_ref().filter(|status| !status.data_plane.is_empty());
+    Some(if can.frontend == Frontend::Rdma {
+        "frontend rdma has no TLS; set the volume's frontend to nvmf"
+    } else if can.frontend != Frontend::Nvmf {
+        "the node's CSI plugin does not use NVMe/TCP; see its log and its option --frontend"
+    } else if reported.is_some_and(|status| !status.capabilities.iter().any(|name| name == "hostTls")) {
+        "the node's data plane lacks the capability hostTls; use a node that runs addax-engine"
+    } else if !can.keys {
+        "the node's CSI plugin has no host keys; start it without --no-host-keys (in the chart, csi.hostKeys=true)"
+    } else if !can.tls {
+        "the node's CSI plugin has not registered support for TLS; use Linux 6.7 or later with CONFIG_NVME_TCP_TLS, \
+         finish any upgrade of Addax, and see the plugin's log"
+    } else if volume.spec.host_secrets.contains_key(&csi_host_nqn(&node.name_any())) {
+        "spec.hostSecrets of the Volume overrides the node's keys; remove that entry"
+    } else {
+        return None;
+    })
+}
+
 impl Controller {
     pub(crate) async fn publish(
         &self,
@@ -73,6 +94,7 @@ impl Controller {
         let id = required("volume_id", &request.volume_id)?;
         let node = required("node_id", &request.node_id)?;
         let how = crate::capability::parse(request.volume_capability.as_ref())?;
+        let tls = crate::parameters::requires_tls(&request.volume_context, &how)?;
         let _turn = self.locks.take(&[id]).await?;
         let volume = self.volume(id).await?;
         force_detach::require_released(&volume, node)?;
@@ -87,7 +109,12 @@ impl Controller {
         }
         shares::require_inactive(&self.objects, id).await?;
         let can = Abilities { frontend: choose_frontend(&volume, &found, can.frontend)?, ..can };
-        let terms = PublishMode { block: how.block, read_only, shared: how.shared, follows: can.multipath };
+        if tls && let Some(why) = tls_obstacle(&volume, &found, can) {
+            return Err(Status::failed_precondition(format!(
+                "cannot publish volume {id} to node {node} with TLS: {why}"
+            )));
+        }
+        let terms = PublishMode { block: how.block, read_only, shared: how.shared, follows: can.multipath, tls };
         self.add_ticket(&volume, node, terms, can).await?;
         let timeout = Backoff::new();
         while let Some(why) = self.publish_obstacle(id, node, can.frontend).await? {
@@ -251,6 +278,31 @@ mod tests {
     use addax_api::node::{NodeSpec, NodeStatus};
 
     use super::*;
+
+    #[test]
+    fn tls_is_rejected_wherever_it_cannot_be_enforced() {
+        let registration = json!({"frontend": "nvmf", "multipath": true, "keys": true, "maxVolumes": 0});
+        let older: Abilities = serde_json::from_value(registration).unwrap();
+        let able = Abilities { tls: true, ..older };
+        let node = |capability: &str| {
+            let capabilities = vec![capability.to_owned()];
+            let status = NodeStatus { data_plane: "any".into(), capabilities, ..NodeStatus::default() };
+            Node { status: Some(status), ..Node::new("n", NodeSpec::default()) }
+        };
+        let mut volume = Volume::new("v", VolumeSpec::with_size(1));
+        assert_eq!(tls_obstacle(&volume, &node("hostTls"), able), None);
+        for (capability, can, cause) in [
+            ("rdma", able, "data plane"),
+            ("hostTls", older, "has not registered"),
+            ("hostTls", Abilities { keys: false, ..able }, "--no-host-keys"),
+            ("hostTls", Abilities { frontend: Frontend::Ublk, ..able }, "--frontend"),
+            ("hostTls", Abilities { frontend: Frontend::Rdma, ..able }, "rdma"),
+        ] {
+            assert!(tls_obstacle(&volume, &node(capability), can).unwrap().contains(cause), "{cause}");
+        }
+        volume.spec.host_secrets.insert(csi_host_nqn("n"), "other".to_owned());
+        assert!(tls_obstacle(&volume, &node("hostTls"), able).is_some());
+    }
 
     #[test]
     fn an_rdma_volume_never_falls_back_to_another_frontend() {

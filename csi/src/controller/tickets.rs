@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 use addax_api::access::Frontend;
 use addax_api::contents::ContentsVersion;
-use addax_api::kubernetes::csi_object_name;
+use addax_api::kubernetes::csi_secret_name;
 use addax_api::nqn::{LOCAL_HOST, csi_host_nqn};
 use addax_api::volume_attachment::{Ticket, TicketParameters, TicketType};
 use addax_api::{ResourceExt, VolumeAttachment, readmission};
@@ -34,6 +34,9 @@ pub struct PublishMode {
     pub shared: bool,
     /// Whether the node keeps its device when the engine moves, which requires multipath.
     pub follows: bool,
+    /// Whether the engine requires TLS. It is read from the ticket, because an older plugin drops it from the annotation.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub tls: bool,
 }
 
 pub fn ticket_name(node: &str) -> String {
@@ -45,7 +48,16 @@ pub fn nodes(attachment: &VolumeAttachment) -> BTreeMap<String, PublishMode> {
     let told = attachment.annotations().get(names::TERMS).and_then(|text| serde_json::from_str(text).ok());
     let told: BTreeMap<String, PublishMode> = told.unwrap_or_default();
     let nodes = attachment.spec.tickets.keys().filter_map(|name| name.strip_prefix(PREFIX));
-    nodes.map(|node| (node.to_owned(), told.get(node).copied().unwrap_or_default())).collect()
+    let mode =
+        |node: &str| PublishMode { tls: requires_tls(attachment, node), ..told.get(node).copied().unwrap_or_default() };
+    nodes.map(|node| (node.to_owned(), mode(node))).collect()
+}
+
+/// Whether a node's ticket names the Secret with its pre-shared key. This also holds during a readmission.
+pub fn requires_tls(attachment: &VolumeAttachment, node: &str) -> bool {
+    let secret = csi_secret_name(node, true);
+    let ticket = attachment.spec.tickets.get(&ticket_name(node));
+    ticket.is_some_and(|ticket| ticket.parameters.secrets().any(|(_, name)| *name == secret))
 }
 
 /// Returns a node to which any client has attached the volume for hosts.
@@ -104,7 +116,11 @@ pub fn publish(
     let parameters = match can.frontend {
         Frontend::Nvmf | Frontend::Rdma => TicketParameters {
             allowed_hosts: vec![csi_host_nqn(node)],
-            host_secrets: can.keys.then(|| (csi_host_nqn(node), csi_object_name(node))).into_iter().collect(),
+            host_secrets: can
+                .keys
+                .then(|| (csi_host_nqn(node), csi_secret_name(node, terms.tls)))
+                .into_iter()
+                .collect(),
             failover: false,
         },
         _ => TicketParameters::default(),
@@ -175,8 +191,9 @@ mod tests {
 
     use super::*;
 
-    const NVMF: Abilities = Abilities { frontend: Frontend::Nvmf, multipath: true, keys: true, max_volumes: 0 };
-    const SHARED: PublishMode = PublishMode { block: true, read_only: false, shared: true, follows: true };
+    const NVMF: Abilities =
+        Abilities { frontend: Frontend::Nvmf, multipath: true, keys: true, tls: true, max_volumes: 0 };
+    const SHARED: PublishMode = PublishMode { block: true, read_only: false, shared: true, follows: true, tls: false };
 
     fn merge(into: &mut Value, patch: &Value) {
         let Some(fields) = patch.as_object() else { return *into = patch.clone() };
@@ -213,6 +230,20 @@ mod tests {
         assert_eq!(publish(&one, "uuid", "a", reading, NVMF).unwrap_err().code(), Code::AlreadyExists);
         let by_hand = after(&with(&[]), Some(json!({"spec": {"tickets": {"cli": {"type": "api", "nodeID": "a"}}}})));
         assert!(publish(&by_hand, "uuid", "a", SHARED, NVMF).unwrap_err().message().contains("ticket cli"));
+    }
+
+    #[test]
+    fn tls_applies_to_all_nodes_of_a_volume_and_survives_a_readmission() {
+        let tls = PublishMode { tls: true, ..SHARED };
+        for (first, second) in [(tls, SHARED), (SHARED, tls)] {
+            let one = with(&[("a", first)]);
+            assert_eq!(requires_tls(&one, "a"), first.tls);
+            assert_eq!(publish(&one, "uuid", "a", second, NVMF).unwrap_err().code(), Code::AlreadyExists);
+            assert_eq!(publish(&one, "uuid", "b", second, NVMF).unwrap_err().code(), Code::FailedPrecondition);
+        }
+        let both = with(&[("a", tls), ("b", tls)]);
+        let withdrawn = after(&both, readmit(&both, "b", true));
+        assert!(is_withdrawn(&withdrawn, "b") && requires_tls(&withdrawn, "b"));
     }
 
     #[test]

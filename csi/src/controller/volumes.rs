@@ -115,6 +115,7 @@ impl Controller {
         let class = Class::parse(&request.parameters, &request.mutable_parameters)?;
         let mkfs_options = Context::parse(&Context::part(&request.parameters))?.mkfs_options;
         uses.iter().try_for_each(|how| addax_host::mkfs::check_request(how, &mkfs_options)).map_err(to_status)?;
+        uses.iter().try_for_each(|how| parameters::requires_tls(&request.parameters, how).map(drop))?;
         let source = match request.volume_content_source.map(|source| source.r#type) {
             None => None,
             Some(Some(Type::Snapshot(from))) => Some(Source::Snapshot(from.snapshot_id)),
@@ -333,6 +334,8 @@ impl Controller {
             possible.clone()?;
         }
         let made_with = Origin::of(&self.volume(&volume_id).await?).unwrap_or_default().parameters;
+        let possible = possible
+            .and_then(|uses| uses.iter().try_for_each(|how| parameters::requires_tls(&volume_context, how).map(drop)));
         let checked = possible.and(Class::parse(&parameters, &mutable_parameters)).and(Context::parse(&volume_context));
         let other = parameters::own(&parameters).into_iter().find(|(name, text)| made_with.get(name) != Some(text));
         let other = other.map(|(name, text)| format!("the volume was not created with {name}: {text:?}"));

@@ -3,10 +3,10 @@
 use addax_api::contents::ContentsVersion;
 use addax_api::nqn::csi_host_nqn;
 use addax_api::{Volume, VolumeAttachment};
-use addax_host::Result;
 use addax_host::cluster::{Access, Cluster};
 use addax_host::format_marker::{self, Event, FormatMarker};
 use addax_host::host::HostKeys;
+use addax_host::{Error, Result};
 use serde_json::json;
 use tokio::runtime::Handle;
 
@@ -47,8 +47,13 @@ impl Cluster for Api {
         }
     }
 
-    fn keys(&self, _: &str) -> Result<HostKeys> {
-        self.runtime.block_on(self.keys.current()).map_err(from_status)
+    fn keys(&self, volume: &str) -> Result<HostKeys> {
+        let attachment = self.runtime.block_on(self.objects.get::<VolumeAttachment>(volume)).map_err(from_status)?;
+        // Without a ticket, it is unknown whether the volume requires TLS.
+        let Some(mode) = tickets::nodes(&attachment).remove(&self.node) else {
+            return Err(Error::failed_precondition(format!("volume {volume} is not published to this node")));
+        };
+        self.runtime.block_on(self.keys.current(mode.tls)).map_err(from_status)
     }
 
     fn mark(&self, volume: &str, from: Option<&FormatMarker>, to: Option<&FormatMarker>) -> Result<()> {

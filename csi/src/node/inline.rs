@@ -19,7 +19,7 @@ use tonic::Status;
 
 use super::Plugin;
 use crate::controller::Controller;
-use crate::parameters::{self, KUBERNETES, REPLICAS};
+use crate::parameters::{self, KUBERNETES, REPLICAS, TLS};
 use crate::{Map, Result, names, pb};
 
 /// Suffix of the file that records a pending deletion.
@@ -56,9 +56,9 @@ impl Plugin {
                 most / MIB
             ))
         })?;
-        if let Some(other) = parameters.keys().find(|name| *name != REPLICAS) {
+        if let Some(other) = parameters.keys().find(|name| ![REPLICAS, TLS].contains(&name.as_str())) {
             return Err(Status::invalid_argument(format!(
-                "there is no attribute {other:?}; valid attributes are size and {REPLICAS}"
+                "there is no attribute {other:?}; valid attributes are size, {REPLICAS} and {TLS}"
             )));
         }
         let _turn = self.locks.take(&[&name]).await?;
@@ -68,13 +68,14 @@ impl Plugin {
             name: name.clone(),
             capacity_range: Some(pb::CapacityRange { required_bytes, limit_bytes: most }),
             volume_capabilities: request.volume_capability.iter().cloned().collect(),
-            parameters,
+            parameters: parameters.clone(),
             ..Default::default()
         };
         let publish = pb::ControllerPublishVolumeRequest {
             volume_id: name.clone(),
             node_id: self.options.node.clone(),
             volume_capability: request.volume_capability,
+            volume_context: parameters,
             ..Default::default()
         };
         let read_only = how.read_only;

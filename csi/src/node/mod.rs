@@ -26,7 +26,7 @@ use tonic::service::Routes;
 
 use self::keys::NodeKeys;
 use self::share::Shares;
-use crate::controller::force_detach;
+use crate::controller::{force_detach, tickets};
 use crate::error::to_status;
 use crate::identity::Identity;
 use crate::locks::{LockGuard, Locks};
@@ -137,7 +137,23 @@ impl Plugin {
     async fn register(&self) -> Result<()> {
         let _turn = self.locks.take(&["the registration"]).await?;
         // The controller plugin publishes volumes as soon as the registration exists, and their engines need the keys.
-        self.keys.current().await?;
-        registration::register(&self.objects, &self.options.node, self.options.can).await
+        let has_tls = async { self.options.can.tls && self.keys.current(true).await.is_ok() };
+        let (keys, tls) = tokio::join!(self.keys.current(false), has_tls);
+        // An older cluster controller delivers no keys for TLS, which must not affect the other volumes.
+        keys?;
+        registration::register(&self.objects, &self.options.node, Abilities { tls, ..self.options.can }).await
+    }
+
+    /// Fails if the volume would be connected without TLS. An older controller plugin ignores the request for it.
+    async fn check_tls(&self, volume: &str) -> Result<()> {
+        let attachment: addax_api::VolumeAttachment = self.objects.get(volume).await?;
+        let why = if !self.options.can.tls {
+            "this node lacks NVMe/TCP, host keys or a kernel with CONFIG_NVME_TCP_TLS; see the log of its CSI plugin"
+        } else if !tickets::requires_tls(&attachment, &self.options.node) {
+            "it is not published to this node with TLS; finish any upgrade, and stop its pods until it is detached"
+        } else {
+            return Ok(());
+        };
+        Err(Status::failed_precondition(format!("volume {volume} requires TLS, but {why}")))
     }
 }

@@ -90,6 +90,9 @@ impl pb::node_server::Node for Plugin {
             let path = absolute("staging_target_path", &request.staging_target_path)?;
             let how = how(request.volume_capability.as_ref(), &request.publish_context, false)?;
             let desired = super::parse_stage(path, how, &request.volume_context, &request.secrets)?;
+            if crate::parameters::requires_tls(&request.volume_context, &desired.how)? {
+                this.check_tls(&volume).await?;
+            }
             if desired.how.nfs {
                 this.stage_nfs(volume, desired, &request.secrets).await?;
             } else {

@@ -38,7 +38,8 @@ impl Plugin {
     pub(super) async fn upkeep(&self) -> Infallible {
         tokio::join!(
             self.follow_engines(),
-            self.follow_secret(),
+            self.follow_secret(false),
+            self.follow_secret(true),
             self.follow_freezes(),
             self.follow_forced_detaches(),
             self.delete_inline_volumes(),
@@ -177,12 +178,15 @@ impl Plugin {
         }
     }
 
-    async fn follow_secret(&self) {
+    async fn follow_secret(&self, tls: bool) {
+        if tls && !self.options.can.tls {
+            return;
+        }
         let mut known = None;
         loop {
-            match logged("fetching host keys", self.keys.fetch(known.as_deref()).await) {
+            match logged("fetching host keys", self.keys.fetch(tls, known.as_deref()).await) {
                 Some((version, _)) if known.as_ref() != Some(&version) => {
-                    let applied = self.blocking(Steps::rekey).await;
+                    let applied = self.rekey().await;
                     // The Secret is recreated after its Node was deleted, which deletes the registration too.
                     self.register_with_retries().await;
                     match logged("applying new host keys", applied) {
@@ -194,6 +198,12 @@ impl Plugin {
                 None => tokio::time::sleep(RETRY).await,
             }
         }
+    }
+
+    async fn rekey(&self) -> Result<bool> {
+        // If both Secrets change, concurrent calls would each create a replacement for the same connection.
+        let _turn = self.locks.take(&["the host keys"]).await?;
+        self.blocking(Steps::rekey).await
     }
 
     async fn follow_freezes(&self) {

@@ -161,8 +161,9 @@ impl Linux {
         let frontend = allowed.iter().copied().find(works).unwrap_or(Frontend::None);
         let is_nvmf = frontend == Frontend::Nvmf;
         let multipath = is_nvmf && kernel::local().multipath() == Some(true);
-        tracing::info!(?frontend, multipath, "selected the frontend for volumes");
-        Abilities { frontend, multipath, keys: keys && is_nvmf, max_volumes: 0 }
+        let tls = keys && is_nvmf && fabrics::has_option("tls");
+        tracing::info!(?frontend, multipath, tls, "selected the frontend for volumes");
+        Abilities { frontend, multipath, keys: keys && is_nvmf, tls, max_volumes: 0 }
     }
 
     /// Loads a kernel module, and checks that the path `sign` exists afterwards.

@@ -46,7 +46,7 @@ use crate::objects::Backoff;
 use crate::{Map, Result};
 
 /// No other ticket has this mode, because nodes cannot share a writable file system directly.
-const MODE: PublishMode = PublishMode { block: false, read_only: false, shared: true, follows: false };
+const MODE: PublishMode = PublishMode { block: false, read_only: false, shared: true, follows: false, tls: false };
 /// Time limit of a start and of an expansion. A running file system check extends that of a start.
 const START_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Time limit of a health check. It outlasts a freeze for a snapshot and a restart of the data plane.

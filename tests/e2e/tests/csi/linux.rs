@@ -2,7 +2,7 @@
 //! outside the guest, which reaches it at the same loopback addresses through relays.
 
 use std::net::{SocketAddr, TcpListener};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use tonic::{Code, Status};
 use crate::calls::{Claim, Kubelet, MIB, Orchestrator, capability, inline, map, of_snapshot, of_volume, writer};
 use crate::sanity;
 
-const TOOLS: &str = "mount umount blockdev fsfreeze resize2fs dumpe2fs mkfs.xfs xfs_growfs mkfs.btrfs btrfs cryptsetup nbd-client socat";
+const TOOLS: &str = "mount umount blockdev fsfreeze resize2fs dumpe2fs mkfs.xfs xfs_growfs mkfs.btrfs btrfs cryptsetup keyctl nbd-client socat";
 const TIMEOUT: Duration = Duration::from_secs(1800);
 const ENCRYPTED: &[(&str, &str)] = &[("encrypted", "true")];
 /// Guest port of the first node plugin. Each further plugin uses the next port.
@@ -45,6 +45,11 @@ impl Drop for Linux<'_> {
 
 impl<'a> Linux<'a> {
     fn boot(of: &'a Orchestrator) -> Self {
+        Self::boot_with(of, None)
+    }
+
+    /// Boots a guest that has `drive` as `/dev/vdb`.
+    fn boot_with(of: &'a Orchestrator, drive: Option<PathBuf>) -> Self {
         let directory = of.directory.path();
         let addax = e2e::programs::program("addax").unwrap();
         let pack = format!(
@@ -69,7 +74,8 @@ impl<'a> Linux<'a> {
             qemu_options: ["-netdev", &network, "-device", "virtio-net-pci,netdev=csi"].map(str::to_owned).into(),
             ..GuestConfig::default()
         };
-        let guest = Guest::boot(config.drive(directory.join("root.tar"))).unwrap();
+        let drives = [directory.join("root.tar")].into_iter().chain(drive);
+        let guest = Guest::boot(drives.fold(config, GuestConfig::drive)).unwrap();
         let layout: Value =
             serde_json::from_slice(&std::fs::read(of.cluster.dir().join("cluster.json")).unwrap()).unwrap();
         let places = (1..=3).map(|node| format!("127.0.0.{node}:{}", layout["dataPort"]));
@@ -258,11 +264,45 @@ fn encryption_hides_data_from_all_disks_refuses_a_wrong_key_and_takes_a_new_one(
     assert_eq!(opened(&[("passphrase", first)]), Err(Code::PermissionDenied));
     assert_eq!(opened(&[("passphrase", second)]), Ok(sum));
     linux.run("grep -q AddKey /csi/node.log; ! grep -r -e -passphrase /csi/node.log /csi/state-1");
-    // The node's host keys are stored in one private file, so that it can reconnect while the cluster controller is down.
+    // The node's host keys are stored in private files, so that it can reconnect while the cluster controller is down.
     assert_eq!(
-        linux.run("stat -c '%a %n' $(grep -rl DHHC /csi/node.log /csi/state-1)").trim(),
-        "600 /csi/state-1/host.keys"
+        linux.run("stat -c '%a %n' $(grep -rl DHHC /csi/node.log /csi/state-1 | sort)").trim(),
+        "600 /csi/state-1/host.keys\n600 /csi/state-1/tls.keys"
     );
+    assert_eq!(linux.left(), "");
+}
+
+#[test]
+#[ignore = "needs QEMU for the CSI node plugin"]
+fn a_volume_with_tls_needs_tlshd_and_follows_a_rotation() {
+    let of = Orchestrator::start();
+    let linux = Linux::boot_with(&of, Some(e2e::guest::newer::archive().unwrap()));
+    // A container runtime also gives each container its own session keyring.
+    let node = linux.plugin(1, "keyctl session -", "");
+    let claim = of.create("secure", 32, "", &[("tls", "true")]);
+    of.attach(&claim, "node-1").unwrap();
+    let error = node.stage(&claim).unwrap_err();
+    assert!(error.code() == Code::FailedPrecondition && error.message().contains("tlshd"), "{error}");
+    assert_eq!(linux.left(), "");
+
+    linux.run(
+        "tar -C / -xf /dev/vdb; modprobe tls; printf '[debug]\\nloglevel=0\\n[authenticate]\\n' >/etc/tlshd.conf
+        setsid /newer/bin/tlshd -s >/csi/tlshd.log 2>&1 &",
+    );
+    wait(|| node.stage(&claim), Result::is_ok).unwrap();
+    let file = format!("{}/file", node.start(&claim));
+    let sum = linux.write(&file);
+    let keys = || linux.run("cat /sys/class/nvme/*/tls_key || true");
+    let first = keys();
+    assert_eq!(first.lines().count(), 1, "{first}");
+
+    of.cluster.cli(&["host-secret", "rotate", "addax-psk-node-1"]).unwrap();
+    wait(keys, |now| now.lines().count() == 1 && *now != first);
+    wait(|| linux.run("ls /sys/class/nvme"), |controllers| controllers.lines().count() == 1);
+    linux.run("echo 1 >$(ls /sys/class/nvme/*/reset_controller); sync; echo 3 >/proc/sys/vm/drop_caches");
+    assert_eq!(linux.sum(&file), sum);
+    linux.run("! grep NVMeTLSkey /csi/node.log");
+    node.stop(&claim);
     assert_eq!(linux.left(), "");
 }
 

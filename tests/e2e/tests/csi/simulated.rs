@@ -8,6 +8,7 @@ use addax_api::access::Frontend;
 use addax_api::nqn::{csi_host_nqn, volume_nqn};
 use addax_csi::node;
 use addax_host::Abilities;
+use addax_host::host::Host;
 use addax_host::testing::Machine;
 use addax_proto::csi_v1 as pb;
 use e2e::objects::{Objects, wait};
@@ -17,7 +18,7 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
-use crate::calls::{Kubelet, MIB, Orchestrator, capability, inline, map, of_snapshot, of_volume, writer};
+use crate::calls::{Claim, Kubelet, MIB, Orchestrator, capability, inline, map, of_snapshot, of_volume, writer};
 use crate::sanity;
 
 /// Starts a node's plugin, at the socket of this name.
@@ -30,7 +31,13 @@ pub fn plugin<'a>(of: &'a Orchestrator, node: &str, socket: &str) -> (Kubelet<'a
         let volume = objects.get(&format!("volumes/{}", &nqn[volume_nqn("").len()..]));
         (volume["metadata"]["uid"].as_str().unwrap().to_owned(), volume["status"]["config"]["size"].as_u64().unwrap())
     }));
-    let can = Abilities { frontend: Frontend::Nvmf, multipath: true, keys: true, max_volumes: sanity::MAX_VOLUMES };
+    let can = Abilities {
+        frontend: Frontend::Nvmf,
+        multipath: true,
+        keys: true,
+        tls: true,
+        max_volumes: sanity::MAX_VOLUMES,
+    };
     let state = of.directory.path().join(format!("{node}-state"));
     let options =
         node::Options { node: node.to_owned(), state: state.clone(), can, ephemeral_max_size: Some(64 * MIB) };
@@ -135,6 +142,54 @@ fn snapshots_outlive_their_volume_and_what_cannot_be_leaves_nothing() {
     of.delete("linked").unwrap();
     of.delete("restored").unwrap();
     of.nothing_is_left();
+}
+
+#[test]
+fn tls_is_chosen_per_volume_follows_a_rotation_and_is_never_dropped() {
+    let of = Orchestrator::start();
+    let (one, first) = plugin(&of, "node-1", "one");
+    let (two, second) = plugin(&of, "node-2", "two");
+    let encrypted =
+        |machine: &Machine| Vec::from_iter(machine.connections().unwrap().iter().map(|one| one.is_encrypted));
+    let tls = ("tls", "true");
+    let create = |kind: &str, frontend: &str| {
+        let capability = capability(kind, Mode::MultiNodeMultiWriter);
+        of.create_from("shared", 16, &capability, &[tls, ("frontend", frontend)], None)
+    };
+    for (kind, frontend) in [("ext4", "nvmf"), ("block", "rdma")] {
+        assert_eq!(create(kind, frontend).err().unwrap().code(), Code::InvalidArgument);
+    }
+
+    // An older controller plugin publishes a volume without TLS, regardless of its context.
+    let plain = of.create("plain", 16, "", &[]);
+    of.attach(&plain, "node-1").unwrap();
+    assert_eq!(
+        one.stage(&Claim { context: map(&[tls]), ..plain.clone() }).unwrap_err().code(),
+        Code::FailedPrecondition
+    );
+    one.start(&plain);
+    let shared = create("block", "nvmf").unwrap();
+    one.start(&shared);
+    two.start(&shared);
+    assert_eq!((encrypted(&first), encrypted(&second)), (vec![false, true], vec![true]));
+    let secrets = json!({csi_host_nqn("node-1"): "addax-psk-node-1", csi_host_nqn("node-2"): "addax-psk-node-2"});
+    assert_eq!(of.objects.get("engines/shared-e")["spec"]["accessPolicy"]["hostSecrets"], secrets);
+
+    let before = first.connections().unwrap();
+    of.cluster.cli(&["host-secret", "rotate", "addax-psk-node-1"]).unwrap();
+    let after = wait(|| first.connections().unwrap(), |now| now.len() == 2 && now[1].keys.psk != before[1].keys.psk);
+    assert!(after[0] == before[0] && after[1].is_encrypted, "{after:?}");
+
+    let mut scratch = inline(16);
+    scratch.context.extend(map(&[tls]));
+    two.publish(&scratch).unwrap();
+    assert_eq!(encrypted(&second), [true, true]);
+
+    two.unpublish(&shared).unwrap();
+    two.unstage(&shared).unwrap();
+    of.objects.patch("secrets/addax-psk-node-2", json!({"data": {"psk": null}}));
+    assert!(two.stage(&shared).unwrap_err().message().contains("entry psk"));
+    assert_eq!(encrypted(&second), [true]);
 }
 
 #[test]
