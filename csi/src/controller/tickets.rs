@@ -141,7 +141,11 @@ pub fn unpublish(attachment: &VolumeAttachment, node: &str) -> Option<Value> {
     nodes.remove(node)?;
     let mut tickets = json!({ticket_name(node): null});
     let is_left_behind = user(attachment).is_some_and(|place| !nodes.contains_key(place));
-    if let Some(next) = nodes.keys().next().filter(|_| is_left_behind && nodes.values().all(|terms| terms.follows)) {
+    // A node may have rebooted without multipath since the volume was published to it.
+    let all_follow = nodes.iter().all(|(other, terms)| {
+        terms.follows && attachment.spec.devices.get(&csi_host_nqn(other)).is_none_or(|device| !device.single_path)
+    });
+    if let Some(next) = nodes.keys().next().filter(|_| is_left_behind && all_follow) {
         nodes.keys().for_each(|other| tickets[ticket_name(other)] = json!({"nodeID": next}));
     }
     Some(patch(attachment, &nodes, json!({"tickets": tickets, "devices": {csi_host_nqn(node): null}})))
@@ -274,5 +278,8 @@ mod tests {
             assert_eq!(left.spec.tickets.values().map(|ticket| &ticket.node_id).collect::<Vec<_>>(), [place; 2]);
             assert_eq!(unpublish(&left, leaving), None);
         }
+        let mut rebooted = with(&[("a", SHARED), ("b", SHARED)]);
+        rebooted.spec.devices.get_mut(&csi_host_nqn("b")).unwrap().single_path = true;
+        assert_eq!(user(&after(&rebooted, unpublish(&rebooted, "a"))), Some("a"));
     }
 }
