@@ -35,4 +35,5 @@
 - cloneMode
 - instantRestore
 - encrypted
+- tls
 - mkfsOptions

@@ -579,6 +579,20 @@ spec:
                   type: object
                 description: Other nodes that this node has recently lost on the storage network, by name.
                 type: object
+              kernel:
+                description: |-
+                  Optional features of the NVMe host in the node's kernel. A feature is unset if it is unknown, for example because
+                  the NVMe driver is not loaded.
+                properties:
+                  authentication:
+                    description: Whether the kernel supports NVMe authentication (DH-HMAC-CHAP).
+                    nullable: true
+                    type: boolean
+                  multipath:
+                    description: Whether native NVMe multipath is active.
+                    nullable: true
+                    type: boolean
+                type: object
               kubernetes:
                 description: >-
                   State of the Kubernetes Node with the same name. Unset if there has never been

@@ -46,7 +46,7 @@ spec:
                       type: integer
                     handover:
                       description: |-
-                        The volume's latest handover between hosts when the device was connected. Only `addax connect` and `addax mount` set it.
+                        The volume's latest handover between hosts when the device was connected. The CSI driver of version 0.1 omits it.
                         After another host has had the volume, this host is not admitted until it has removed the device and raised this number.
                       format: int64
                       maximum: 9007199254740991.0
@@ -62,9 +62,9 @@ spec:
                       minimum: 0.0
                       type: integer
                     singlePath:
-                      description: |-
-                        Whether the host's kernel lacks NVMe multipath, so that a move of the volume removes the device. Only `addax connect` and
-                        `addax mount` set it.
+                      description: >-
+                        Whether the host's kernel lacks NVMe multipath, so that a move of the volume
+                        removes the device.
                       type: boolean
                     uuid:
                       description: UUID of the volume.
@@ -103,7 +103,8 @@ spec:
                         failover:
                           description: |-
                             Whether the managers change `nodeID` to a node with an in-sync replica when the requested node is lost. The hosts
-                            must then connect to the new address, as `addax connect` does.
+                            must then connect to the new address, as `addax connect` does. It has no effect while the device of an allowed host
+                            has `singlePath`.
                           type: boolean
                         hostSecrets:
                           additionalProperties:

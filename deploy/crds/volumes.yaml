@@ -1054,7 +1054,7 @@ spec:
                           minimum: 0.0
                           type: integer
                         description: |-
-                          Maps the NQN of each host that has used `addax connect` or `addax mount` to the handover that outdated its device,
+                          Maps the NQN of each host that has declared a handover with its device to the handover that outdated its device,
                           or to 0 if its device is current.
                         type: object
                       handover:
@@ -1228,6 +1228,39 @@ spec:
                     format: int64
                     minimum: 0.0
                     type: integer
+                  undeclaredDevices:
+                    description: >-
+                      The hosts without Addax software that may have a device, and whether its cache
+                      is outdated.
+                    properties:
+                      current:
+                        description: NQNs of the hosts that were admitted last, and may reconnect their devices.
+                        items:
+                          type: string
+                        type: array
+                      generation:
+                        description: Generation of the contents to which the hosts in `current` were admitted.
+                        format: int64
+                        minimum: 0.0
+                        type: integer
+                      hostEpoch:
+                        description: >-
+                          The volume's `hostEpoch` when the lists were updated. They are void if an
+                          earlier release has admitted hosts since.
+                        format: int64
+                        minimum: 0.0
+                        type: integer
+                      outdated:
+                        description: NQNs of the hosts that must create a new device, oldest first.
+                        items:
+                          type: string
+                        type: array
+                      refused:
+                        description: NQNs of the hosts in `outdated` whose reconnection was refused.
+                        items:
+                          type: string
+                        type: array
+                    type: object
                 type: object
               idleAfterEpoch:
                 description: >-
