@@ -155,6 +155,9 @@ enum Command {
     Disconnect {
         /// Name of the volume.
         volume: String,
+        /// Remove a device that is in use if it is unreachable for 15 seconds. Its I/O then fails, and unsynced writes are lost.
+        #[arg(long)]
+        force: bool,
         #[command(flatten)]
         state: commands::connect::State,
     },
@@ -523,7 +526,9 @@ async fn run(cli: Cli) -> Result<()> {
         Command::Connect(args) => {
             commands::connect::connect(args, layout, options.kubeconfig.clone(), options.output, options.quiet).await
         }
-        Command::Disconnect { volume, state } => commands::connect::disconnect(&volume, state, options.quiet).await,
+        Command::Disconnect { volume, force, state } => {
+            commands::connect::disconnect(&volume, state, force, options.quiet).await
+        }
         Command::Mount(args) => commands::mount::mount(options, args).await,
         Command::Mounts { state } => commands::mount::list::run(options, &state),
         Command::Unmount(args) => commands::mount::unmount(options, args).await,

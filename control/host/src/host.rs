@@ -276,6 +276,8 @@ pub trait Host: Send + Sync {
     fn mapping(&self, name: &str) -> io::Result<Option<(Device, Option<Device>)>>;
     /// Returns the topmost mount at a path.
     fn mounted(&self, path: &Path) -> io::Result<Option<Mounted>>;
+    /// Returns a path at which the topmost mount is the NVMe device of a volume, or its mapping.
+    fn mount_point(&self, volume: &str) -> io::Result<Option<PathBuf>>;
     /// Returns the source of the topmost mount at a path, without accessing the path.
     fn mount_source(&self, path: &Path) -> io::Result<Option<MountSource>>;
     /// Whether the file system at a path has shut down or has made itself read-only. A freeze does not block this call.

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::Access;
 use crate::connection::plan::{AdmissionStep, Obstacle};
 use crate::connection::{Connector, Request};
-use crate::host::{Device, FileChange, Host, HostKeys, Key};
+use crate::host::{Change, Device, FileChange, Host, HostKeys, Key};
 use crate::linux::{Linux, kernel};
 use crate::record::file;
 use crate::{Error, Result};
@@ -63,7 +63,7 @@ pub struct Update {
     pub access: Option<Access>,
     /// The current endpoint and keys.
     pub newer: Option<Record>,
-    /// UUID of a volume whose deletion was seen to proceed. Its object may no longer exist.
+    /// UUID of a volume whose deletion was seen to proceed, or whose grant has ended. Its object may no longer exist.
     pub deleted: Option<String>,
     /// Whether a command has requested the connection, which creates the record or replaces a damaged one.
     pub is_requested: bool,
@@ -89,6 +89,16 @@ impl PlainHost {
         Connector { host: &*self.host, volume, multipath: None }
     }
 
+    /// Thaws the volume's file system before its device is removed. XFS cannot be thawed later, so its writers could never exit.
+    fn thaw(&self, volume: &str) {
+        if self.connector(volume).connections().is_ok_and(|own| !own.is_empty())
+            && let Ok(Some(path)) = self.host.mount_point(volume)
+            && let Err(error) = self.host.apply(Change::Thaw { path: &path, may_wait: false })
+        {
+            tracing::warn!(volume, %error, "cannot thaw the file system");
+        }
+    }
+
     /// Applies an update to the volume's record, and returns the result.
     fn update_record(&self, volume: &str, update: &Update) -> Result<Option<Record>> {
         let mut stored = match Record::load(&self.state, volume) {
@@ -98,6 +108,7 @@ impl PlainHost {
         let uuid = update.access.as_ref().map(|access| &access.contents.uuid);
         if stored.take_if(|record| uuid.is_some_and(|uuid| *uuid != record.endpoint.uuid)).is_some() {
             let connector = self.connector(volume);
+            self.thaw(volume);
             connector.remove_device(&connector.connections()?, Obstacle::Outdated)?;
             if self.has_device(volume)? {
                 return Err(Obstacle::Outdated.into());
@@ -128,6 +139,7 @@ impl PlainHost {
         if record.as_ref().is_some_and(|record| update.deleted.as_ref() == Some(&record.endpoint.uuid)) {
             let state = connector.observe(Access::deleted(), None)?;
             if let AdmissionStep::RemoveDevice(obstacle) = state.next_step() {
+                self.thaw(volume);
                 connector.remove_device(&state.connections, obstacle)?;
             }
             if connector.connections()?.is_empty() {
@@ -143,6 +155,9 @@ impl PlainHost {
             let recorded = record.as_ref().and_then(|record| record.contents.clone());
             let state = connector.observe(access, recorded)?;
             let is_unusable = state.is_unusable();
+            if matches!(state.next_step(), AdmissionStep::RemoveDevice(_)) {
+                self.thaw(volume);
+            }
             match connector.admit(state, save, send) {
                 Err(error) if is_unusable => return Err(error),
                 Ok(Err(obstacle)) => return Err(obstacle.into()),
@@ -163,10 +178,15 @@ impl PlainHost {
         Ok(self.connector(volume).namespace()?.is_some())
     }
 
+    /// Whether a connection of the volume serves I/O.
+    pub fn serves(&self, volume: &str) -> Result<bool> {
+        Ok(self.connector(volume).connections()?.iter().any(|one| one.serves))
+    }
+
     /// Returns the device of the volume with this UUID, if it serves I/O.
     pub fn serving_device(&self, volume: &str, uuid: &str) -> Result<Option<Device>> {
         let connector = self.connector(volume);
-        let serves = connector.connections()?.iter().any(|one| one.serves);
+        let serves = self.serves(volume)?;
         Ok(connector.namespace()?.filter(|(_, found)| serves && found == uuid).map(|(device, _)| device))
     }
 
@@ -183,6 +203,7 @@ impl PlainHost {
     /// Deletes the connections of a volume even if its device is in use. All I/O to that device then fails.
     pub fn remove_device(&self, volume: &str) -> Result<()> {
         let connector = self.connector(volume);
+        self.thaw(volume);
         connector.disconnect(&connector.connections()?)
     }
 }

@@ -451,6 +451,13 @@ impl Host for Machine {
         Ok(state.mounts.get(path).map(|found| Mounted { device: state.number(path).ok(), ..found.clone() }))
     }
 
+    fn mount_point(&self, volume: &str) -> io::Result<Option<PathBuf>> {
+        let state = self.state();
+        let nqn = volume_nqn(volume);
+        let is_own = |number: u64| state.devices.get(&number).is_some_and(|node| node.nqn == nqn);
+        Ok(state.mounts.iter().find(|(_, found)| found.device.is_some_and(is_own)).map(|(path, _)| path.clone()))
+    }
+
     fn mount_source(&self, path: &Path) -> io::Result<Option<MountSource>> {
         Ok(self.mounted(path)?.map(|found| found.device.map_or(MountSource::Removed, MountSource::Device)))
     }

@@ -15,6 +15,7 @@
 //! *Invariant.* Only `addax connect VOLUME` attaches a volume, so a volume that an operator has detached stays detached.
 //!
 //! *Failures.* I/O waits while no engine is reachable. A missing Volume is not taken for a deleted one, because it may be restored.
+//! A read-only state directory prevents neither a failover nor a teardown.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -55,6 +56,8 @@ use crate::output::{self, Format};
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(2);
 pub(super) const API_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for which a device must be unreachable before a forced command or a revocation removes it. A failover takes less.
+pub(super) const PATIENCE: Duration = Duration::from_secs(15);
 pub(super) const STATE_DEFAULT: &str = "/var/lib/addax-connect";
 const ENROLL: &str =
     "run `addax client add NAME --volume VOLUME` on a control node, and `addax enroll TOKEN` on this machine";
@@ -107,6 +110,21 @@ pub struct State {
 /// The path of a client's kubeconfig in its state directory.
 pub(super) fn kubeconfig_in(state_dir: &Path) -> PathBuf {
     state_dir.join("kubeconfig")
+}
+
+/// Opens a lock file, even if its file system has become read-only.
+pub(super) fn open_lock(path: &Path) -> Result<File> {
+    let opened = File::create(path).or_else(|error| File::open(path).map_err(|_| error));
+    opened.with_context(|| format!("cannot open {}", path.display()))
+}
+
+/// Deletes a record. A failure does not stop the teardown, because the record of a detached volume never attaches it.
+pub(super) fn remove_record(path: &Path) {
+    if let Err(error) = fs::remove_file(path)
+        && path.exists()
+    {
+        eprintln!("warning: cannot delete {}: {error}; repeat the command when it is writable", path.display());
+    }
 }
 
 impl State {
@@ -181,7 +199,7 @@ impl State {
         let volume = volume.to_owned();
         let task = tokio::task::spawn_blocking(move || {
             let host = PlainHost::new(state.nqn()?, &state.state_dir);
-            let lock = File::create(state.state_dir.join(format!("{volume}.lock")))?;
+            let lock = open_lock(&state.state_dir.join(format!("{volume}.lock")))?;
             lock.lock()?;
             work(&state, &volume, host)
         });
@@ -534,6 +552,24 @@ async fn rotated(
     (was_seen && condition::is_true(&node.status?.conditions, CONDITION_READY)).then_some(newer)
 }
 
+/// Whether the API server has rejected a client's key or grant. An expired certificate fails earlier, in the TLS handshake. The
+/// rejection of another kubeconfig does not affect the host's attachment.
+fn is_client_rejected(nqn: &str, error: &kube::Error) -> bool {
+    name_in(nqn).is_some() && matches!(error, kube::Error::Api(status) if matches!(status.code, 401 | 403))
+}
+
+/// The time since which the API server has rejected this client while its device has not served I/O.
+#[derive(Default)]
+struct Revocation(Option<Instant>);
+
+impl Revocation {
+    /// Records an observation, and returns whether the client has lost the volume.
+    fn observe(&mut self, is_rejected: bool, is_serving: bool, now: Instant) -> bool {
+        self.0 = (is_rejected && !is_serving).then_some(self.0.unwrap_or(now));
+        self.0.is_some_and(|since| now.duration_since(since) >= PATIENCE)
+    }
+}
+
 /// Follows one volume until its record is deleted, and logs each change of its state.
 async fn follow_volume(state: State, name: String) {
     // After a reboot, the driver must be loaded before it can be probed. The connection reports a failure to load it.
@@ -546,18 +582,26 @@ async fn follow_volume(state: State, name: String) {
     let mut reported = String::new();
     let mut seen = None;
     let mut is_serving = false;
+    let mut revocation = Revocation::default();
+    // The endpoint and keys that could not be stored. An outage of the API server must not bring the old ones back.
+    let mut unsaved = None::<Record>;
     while state.record_file(&name).exists() {
         let is_new_client = cached.is_none();
+        let mut rejected = None::<String>;
         let refresh = async {
             let record = state.load(&name)?.context("it was disconnected")?;
             // A failed request drops the client, so that the next one reads a replaced kubeconfig.
             let client = if let Some(client) = cached.take() { client } else { client(&record.kubeconfig).await? };
-            let volume = api::<Volume>(&client).get(&name).await.map_err(api_error)?;
+            let nqn = state.nqn()?;
+            let found = api::<Volume>(&client).get(&name).await;
+            if found.as_ref().is_err_and(|error| is_client_rejected(&nqn, error)) {
+                rejected = Some(record.endpoint.uuid.clone());
+            }
+            let volume = found.map_err(api_error)?;
             deleted = deleted_uuid(&volume);
             let is_current = volume.status.as_ref().and_then(|status| status.endpoint.as_ref())
                 == Some(&record.endpoint)
                 && record.contents.as_ref().is_some_and(|device| !ContentsVersion::of(&volume).replaces(device));
-            let nqn = state.nqn()?;
             let update = match is_serving && is_current {
                 true => {
                     Update { newer: rotated(&client, &volume, &record, &nqn, &mut seen).await, ..Update::default() }
@@ -575,9 +619,18 @@ async fn follow_volume(state: State, name: String) {
                 cached = Some(client);
                 (update, String::new())
             }
-            Err(error) => (Update::default(), format!("; cannot check the volume's endpoint: {error:#}")),
+            Err(error) => (
+                Update { newer: unsaved.take(), ..Update::default() },
+                format!("; cannot check the volume's endpoint: {error:#}"),
+            ),
         };
-        let result = state.converge(cached.clone(), &name, Update { deleted: deleted.clone(), ..update }).await;
+        let is_revoked = revocation.observe(rejected.is_some(), is_serving, Instant::now());
+        let lost = rejected.filter(|_| is_revoked).or_else(|| deleted.clone());
+        let newer = update.newer.clone();
+        let result = state.converge(cached.clone(), &name, Update { deleted: lost, ..update }).await;
+        unsaved = newer.filter(|newer| {
+matches!(state.load(&name), Ok(Some(old)) if old.endpoint != newer.endpoint || old.keys != newer.keys)
+});
         is_serving = result.is_ok();
         let report = match result {
             Ok(device) => format!("connected as {}{problem}", device.display()),
@@ -592,16 +645,30 @@ async fn follow_volume(state: State, name: String) {
 }
 
 /// Runs `addax disconnect`: removes the device, and detaches the volume unless other hosts may use it.
-pub async fn disconnect(name: &str, state: State, quiet: bool) -> Result<()> {
+pub async fn disconnect(name: &str, state: State, force: bool, quiet: bool) -> Result<()> {
     validate_volume_name(name)?;
     ensure!(!mount::is_recorded(&state, name), "volume {name} is mounted on this machine; run `addax unmount {name}`");
     let _bar = progress(quiet, format!("{name}: disconnecting"));
-    let removed = state.locked(name, |state, volume, host| {
+    if force {
+        let host = PlainHost::new(state.nqn()?, &state.state_dir);
+        let deadline = Instant::now() + PATIENCE.min(Duration::from_secs(state.timeout));
+        while host.has_device(name)? && !host.serves(name)? && Instant::now() < deadline {
+            sleep(POLL_INTERVAL / 4).await;
+        }
+    }
+    let removed = state.locked(name, move |state, volume, host| {
         let record = state.load(volume).transpose();
         let record = record.with_context(|| format!("volume {volume} is not connected on this machine"))?;
         // A damaged record must not prevent the removal of the device.
-        host.disconnect(volume)?;
-        fs::remove_file(state.record_file(volume))?;
+        if host.serves(volume)? {
+            host.disconnect(volume)?;
+        } else if force {
+            State::remove_device(volume, &host, "the disconnection is forced")?;
+        } else {
+            host.disconnect(volume)
+                .with_context(|| format!("volume {volume} is unreachable; pass --force if it is lost"))?;
+        }
+        remove_record(&state.record_file(volume));
         Ok(record)
     });
     let record = removed.await?;
@@ -619,7 +686,7 @@ pub(super) async fn detach(state: &State, kubeconfig: &Path, name: &str) -> Resu
     let volumes = api::<Volume>(&client);
     let found = within(API_TIMEOUT, async { Ok(volumes.get_opt(name).await) }).await?;
     // The API servers remove the ticket of a client that has lost its grant.
-    if name_in(&nqn).is_some() && matches!(found, Err(kube::Error::Api(status)) if matches!(status.code, 401 | 403)) {
+    if found.is_err_and(|error| is_client_rejected(&nqn, &error)) {
         eprintln!("warning: this client no longer has access to volume {name}, so only the device was removed");
         return Ok(());
     }
@@ -640,6 +707,10 @@ pub(super) async fn detach(state: &State, kubeconfig: &Path, name: &str) -> Resu
                 sleep(POLL_INTERVAL / 20).await;
             }
         }
+        if state.record_file(name).exists() && !hosts_of(&client, name).await?.contains(&nqn) {
+            // The record could not be deleted, so the follower may have connected again.
+            state.locked(name, |_, volume, host| Ok(host.disconnect(volume)?)).await?;
+        }
         anyhow::Ok(())
     };
     timeout(limit, detached).await.with_context(|| format!("volume {name} was not detached within {limit:?}"))?
@@ -648,6 +719,26 @@ pub(super) async fn detach(state: &State, kubeconfig: &Path, name: &str) -> Resu
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_client_loses_its_device_only_if_it_stays_both_rejected_and_disconnected() {
+        let began = Instant::now();
+        for (is_rejected, is_serving, is_lost) in [(true, false, true), (true, true, false), (false, false, false)] {
+            let mut revocation = Revocation::default();
+            assert!(!revocation.observe(true, false, began));
+            assert_eq!(revocation.observe(is_rejected, is_serving, began + PATIENCE), is_lost);
+            assert_eq!(revocation.observe(true, false, began + PATIENCE * 2), is_lost);
+        }
+    }
+
+    #[test]
+    fn a_lock_needs_no_write_access() {
+        // Not even root can open a directory for writing.
+        let directory = tempfile::tempdir().unwrap();
+        let held = open_lock(directory.path()).unwrap();
+        held.lock().unwrap();
+        assert!(open_lock(directory.path()).unwrap().try_lock().is_err());
+    }
 
     #[test]
     fn only_a_host_that_may_skip_authentication_is_told_to() {

@@ -414,6 +414,10 @@ impl Host for Linux {
         }))
     }
 
+    fn mount_point(&self, volume: &str) -> io::Result<Option<PathBuf>> {
+        plain_mount::mount_point(self, volume)
+    }
+
     fn mount_source(&self, path: &Path) -> io::Result<Option<MountSource>> {
         plain_mount::mount_source(path)
     }

@@ -12,6 +12,11 @@ use nix::sys::stat::makedev;
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct Mount {
+    pub point: PathBuf,
+    /// The directory of the file system that is mounted.
+    pub root: PathBuf,
+    /// Whether mounts and unmounts propagate to this mount from another one.
+    pub is_propagated: bool,
     pub kind: String,
     pub source: PathBuf,
     /// Device number of the file system.
@@ -54,30 +59,52 @@ pub fn has_failed(path: &Path) -> io::Result<bool> {
 }
 
 fn find(table: &str, path: &Path) -> Option<Mount> {
-    table.lines().rev().find_map(|line| {
-        let (mount, file_system) = line.split_once(" - ")?;
-        let mut mount = mount.split(' ').skip(2);
-        let mut file_system = file_system.split(' ');
-        let (major, minor) = mount.next()?.split_once(':')?;
-        mount.nth(1).filter(|point| unescape(point) == path)?;
-        let number = makedev(major.parse().ok()?, minor.parse().ok()?);
-        let flags = mount.next()?;
-        let kind = file_system.next()?;
-        let source = file_system.next()?;
-        let options = file_system.next()?;
-        let read_only = flags.split(',').chain(options.split(',')).any(|flag| ["ro", "emergency_ro"].contains(&flag));
-        Some(Mount { kind: kind.to_owned(), source: unescape(source), number, flags: flags.to_owned(), read_only })
-    })
+    table.lines().rev().filter_map(parse).find(|mount| mount.point == path)
 }
 
-/// Returns the mount points of some devices in the namespace of a process, which is given as its directory in `/proc`.
-pub fn points_of(process: &Path, devices: &[PathBuf]) -> Vec<PathBuf> {
-    let table = std::fs::read(process.join("mounts")).unwrap_or_default();
-    let point = |line: &str| {
-        let (source, rest) = line.split_once(' ')?;
-        rest.split(' ').next().filter(|_| devices.iter().any(|device| device.as_os_str() == source)).map(unescape)
-    };
-    String::from_utf8_lossy(&table).lines().filter_map(point).collect()
+fn parse(line: &str) -> Option<Mount> {
+    let (mount, file_system) = line.split_once(" - ")?;
+    let mut mount = mount.split(' ').skip(2);
+    let mut file_system = file_system.split(' ');
+    let (major, minor) = mount.next()?.split_once(':')?;
+    let number = makedev(major.parse().ok()?, minor.parse().ok()?);
+    let root = unescape(mount.next()?);
+    let point = unescape(mount.next()?);
+    let flags = mount.next()?.to_owned();
+    let is_propagated = mount.any(|tag| tag.starts_with("shared:") || tag.starts_with("master:"));
+    let kind = file_system.next()?.to_owned();
+    let source = unescape(file_system.next()?);
+    let options = file_system.next()?;
+    let read_only = flags.split(',').chain(options.split(',')).any(|flag| ["ro", "emergency_ro"].contains(&flag));
+    Some(Mount { point, root, is_propagated, kind, source, number, flags, read_only })
+}
+
+/// Returns the mounts in the namespace of a process, which is given as its directory in `/proc`.
+pub fn table_of(process: &Path) -> Vec<Mount> {
+    let table = std::fs::read(process.join("mountinfo")).unwrap_or_default();
+    String::from_utf8_lossy(&table).lines().filter_map(parse).collect()
+}
+
+fn at<'a>(table: &'a [Mount], path: &Path) -> Option<&'a Mount> {
+    table.iter().rfind(|mount| mount.point == path)
+}
+
+/// Returns the mount that contains a mount point, and the path of that directory in its file system.
+fn locate<'a>(table: &'a [Mount], point: &Path) -> Option<(&'a Mount, PathBuf)> {
+    let parent = point.ancestors().skip(1).find_map(|path| at(table, path))?;
+    Some((parent, parent.root.join(point.strip_prefix(&parent.point).ok()?)))
+}
+
+/// Whether the mount at `point` in `table` is an incidental copy of the one at `directory` in the table `host`. Such a copy is
+/// part of the host's whole tree, or of a subtree to which the host's unmount propagates.
+pub fn is_copy(table: &[Mount], point: &Path, host: &[Mount], directory: &Path) -> bool {
+    let relative = directory.strip_prefix("/").unwrap_or(directory);
+    let identity = |mount: &Mount| (mount.number, mount.root.clone());
+    let root = at(host, Path::new("/")).map(identity);
+    point.ancestors().any(|prefix| prefix.join(relative) == point && at(table, prefix).map(identity) == root)
+        || locate(table, point).zip(locate(host, directory)).is_some_and(|((parent, path), (own, own_path))| {
+            parent.is_propagated && parent.number == own.number && path == own_path
+        })
 }
 
 /// Decodes a path from the mount table, which escapes white space and backslashes as three octal digits.
@@ -96,11 +123,33 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_bind_mount_of_a_container_is_not_a_copy_even_at_the_same_path() {
+        let mount = |fields: &str| parse(&format!("2 1 {fields} - ext4 /dev/sda1 rw")).unwrap();
+        let host = [mount("8:1 / / rw")];
+        for (other, point, expected) in [
+            ("8:1 / / rw", "/srv/data", true),
+            ("8:1 / /host ro", "/host/srv/data", true),
+            ("8:1 /srv /export rw master:1", "/export/data", true),
+            ("8:1 /srv /srv rw", "/srv/data", false),
+            ("8:1 /image / rw", "/srv/data", false),
+            ("8:1 / /host ro", "/srv/data", false),
+            ("8:1 / /host ro", "/app/srv/data", false),
+            ("8:1 / / rw", "/data", false),
+        ] {
+            let table = ["0:50 / / rw master:9", other].map(mount);
+            assert_eq!(is_copy(&table, Path::new(point), &host, Path::new("/srv/data")), expected, "{other} {point}");
+        }
+    }
+
+    #[test]
     fn the_topmost_mount_is_found_with_escaped_paths() {
         let table = "30 1 8:1 / /a\\040b rw,nosuid shared:1 - xfs /dev/sda1 rw\n\
                      31 30 259:1 / /a\\040b rw,nodev shared:2 master:3 - ext4 /dev/nvme0n1 ro,errors=remount-ro\n\
                      32 1 8:1 / /a rw - xfs /dev/sda1 rw,errors=remount-ro\n";
         let top = Mount {
+            point: "/a b".into(),
+            root: "/".into(),
+            is_propagated: true,
             kind: "ext4".into(),
             source: "/dev/nvme0n1".into(),
             number: makedev(259, 1),

@@ -1,6 +1,7 @@
 //! The operations of [`crate::plain_mount`] that are specific to Linux. They must be called inside a runtime, and those that run
 //! a command on one of its blocking threads.
 
+use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,11 +12,22 @@ use nix::sys::stat::{major, minor};
 use tokio::runtime::Handle;
 
 use super::programs::Program;
-use super::{Linux, device, find_namespace, mounts};
-use crate::Result;
+use super::{Linux, device, entries, find_namespace, mounts};
 use crate::host::{FileSystem, Host, MountSource};
 use crate::plain_mount::{MountSpec, MountState, PlainMount};
 use crate::steps::mapping_name;
+use crate::{Error, Result};
+
+/// The directory of the volume plugin's mount points.
+pub const PLUGIN_MOUNT_POINTS: &str = "/run/addax-volumes";
+
+/// A mount of a volume in the namespace of a process.
+struct Seen {
+    process: String,
+    point: PathBuf,
+    /// Whether this is the host's own mount or an incidental copy of it.
+    is_copy: bool,
+}
 
 /// Returns the machine. It makes no connections, so it needs neither a name nor a state directory.
 fn machine() -> Linux {
@@ -33,8 +45,15 @@ fn sources(host: &dyn Host, volume: &str) -> io::Result<Vec<PathBuf>> {
 /// Returns the UUID and a mount point of the volume with this name, if it is mounted. This does not need root.
 pub fn find_mount(volume: &str) -> Option<(String, PathBuf)> {
     let (_, uuid) = find_namespace(&volume_nqn(volume)).ok()??;
-    let points = mounts::points_of(Path::new("/proc/self"), &sources(&machine(), volume).ok()?);
-    Some((uuid, points.into_iter().next()?))
+    Some((uuid, mount_point(&machine(), volume).ok()??))
+}
+
+pub(super) fn mount_point(host: &dyn Host, volume: &str) -> io::Result<Option<PathBuf>> {
+    let sources = sources(host, volume)?;
+    let table = mounts::table_of(Path::new("/proc/self"));
+    let mut own = table.iter().filter(|mount| sources.contains(&mount.source));
+    let topmost = own.find(|mount| table.iter().rfind(|other| other.point == mount.point) == Some(*mount));
+    Ok(topmost.map(|mount| mount.point.clone()))
 }
 
 pub(super) fn mount_source(path: &Path) -> io::Result<Option<MountSource>> {
@@ -89,17 +108,70 @@ impl MountSpec {
 }
 
 impl PlainMount {
-    /// Returns the mount points of the volume's device or mapping in the mount namespace of every process.
-    pub fn mount_points(&self) -> Result<Vec<PathBuf>> {
+    /// Returns the mounts of the volume's device, its mapping and its dead file system in the namespace of every process.
+    fn mounts(&self) -> Result<Vec<Seen>> {
+        let directory = &self.spec.directory;
         let sources = sources(&*self.host, &self.volume)?;
-        Ok(fs::read_dir("/proc")?.flatten().flat_map(|process| mounts::points_of(&process.path(), &sources)).collect())
+        let is_dead = self.state()? == MountState::Dead;
+        let dead = mounts::top(directory)?.filter(|_| is_dead).map(|mount| mount.number);
+        let own = mounts::table_of(Path::new("/proc/self"));
+        // A container that binds /run receives the plugin's mounts without using them.
+        let suffix = directory.strip_prefix("/run").ok().filter(|_| directory.starts_with(PLUGIN_MOUNT_POINTS));
+        let mut seen = Vec::new();
+        for process in entries("/proc", "")?.into_iter().filter(|name| name.parse::<u32>().is_ok()) {
+            let table = mounts::table_of(&Path::new("/proc").join(&process));
+            for mount in table.iter().filter(|mount| sources.contains(&mount.source) || Some(mount.number) == dead) {
+                let is_copy = suffix.is_some_and(|suffix| mount.point.ends_with(suffix))
+                    || mounts::is_copy(&table, &mount.point, &own, directory);
+                seen.push(Seen { process: process.clone(), point: mount.point.clone(), is_copy });
+            }
+        }
+        Ok(seen)
     }
 
-    /// Whether the volume has a mount at another directory, as in a container. The copies that a new namespace or a recursive
-    /// bind mount of the root directory receives do not count.
+    /// Returns the mount points of the volume in the mount namespace of every process.
+    pub fn mount_points(&self) -> Result<Vec<PathBuf>> {
+        Ok(self.mounts()?.into_iter().map(|mount| mount.point).collect())
+    }
+
+    /// Whether the volume has another mount, as in a container. The copies that a new namespace or a recursive bind mount of
+    /// the root directory receives do not count.
     pub fn is_bound(&self) -> Result<bool> {
-        let own = self.spec.directory.strip_prefix("/").unwrap_or(&self.spec.directory);
-        Ok(self.mount_points()?.iter().any(|point| !point.ends_with(own)))
+        Ok(self.mounts()?.iter().any(|mount| !mount.is_copy))
+    }
+
+    /// As [`Self::unmount`], but also fails if the volume [is bound](Self::is_bound). The kernel would allow that unmount, and the
+    /// container would write to the system disk after its next start.
+    pub fn unmount_unless_bound(&self, limit: Duration) -> Result<()> {
+        match self.mounts()?.into_iter().find(|mount| !mount.is_copy) {
+            None => self.unmount(limit),
+            Some(Seen { process, point, .. }) => Err(Error::failed_precondition(format!(
+                "it is still mounted elsewhere, such as in a container: process {process} has it at {}",
+                point.display()
+            ))),
+        }
+    }
+
+    /// Removes the copies of the former mount from other namespaces, which Linux does when the mount point is deleted. The
+    /// new directory is immutable. A failure is only logged, because the next step reports a device that is still in use.
+    pub fn remove_copies(&self) -> Result<()> {
+        let seen = self.mounts()?;
+        if seen.is_empty() || seen.iter().any(|mount| !mount.is_copy) || self.state()? != MountState::Absent {
+            return Ok(());
+        }
+        let directory = &self.spec.directory;
+        let _ = self.set_immutable(false);
+        let recreated = fs::metadata(directory).and_then(|old| {
+            fs::remove_dir(directory)?;
+            fs::create_dir(directory)?;
+            chown(directory, Some(old.uid()), Some(old.gid()))?;
+            fs::set_permissions(directory, old.permissions())
+        });
+        let _ = self.set_immutable(true);
+        if let Err(error) = recreated {
+            tracing::warn!("cannot remove the leaked mounts of {}: {error}", directory.display());
+        }
+        Ok(())
     }
 
     /// Removes the topmost mount at the directory even if it is in use. This is for the mount of a removed device.

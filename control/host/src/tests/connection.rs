@@ -294,3 +294,30 @@ fn rule_37_a_plain_host_fails_io_only_after_the_deletion_is_confirmed() {
         }
     }
 }
+
+#[test]
+fn rule_37_a_plain_host_thaws_a_file_system_only_before_it_removes_the_device() {
+    let events: [fn(&Caller); 6] = [
+        |caller| caller.edit(|access| access.is_denied = true),
+        |caller| caller.edit(|access| access.is_deleted = true),
+        |caller| caller.edit(|access| access.outdated_by = 7),
+        |caller| caller.edit(|access| access.contents.uuid = "other".into()),
+        |caller| assert!(caller.converge(Update { deleted: Some("uuid".into()), ..Update::default() }).is_err()),
+        |caller| caller.host().remove_device("v").unwrap(),
+    ];
+    for (number, event) in events.into_iter().enumerate() {
+        let caller = Caller::new(true);
+        let machine = &caller.scene.machine;
+        caller.connect().unwrap();
+        let device = caller.device();
+        let mounted = crate::host::Mounted { device, file_system: None, read_only: false, nfs: false };
+        machine.state().mounts.insert("/mnt".into(), mounted);
+        machine.state().frozen.push(device);
+        caller.interrupt();
+        caller.follow().unwrap_err();
+        assert_eq!(machine.state().frozen, [device]);
+        event(&caller);
+        let _ = caller.follow();
+        assert!(machine.state().frozen.is_empty(), "{number}");
+    }
+}

@@ -65,6 +65,8 @@ fn a_mount_survives_an_expansion_and_a_reboot() {
 
     let is_expanded = "[ $(($(stat -f -c '%b * %S' /srv/data) >> 20)) -gt 64 ]";
     client.run(&format!("! {is_expanded}"));
+    // The follower also works with a read-only state directory.
+    client.run("state=/var/lib/addax-connect; mount --bind $state $state; mount -o remount,bind,ro $state");
     run("volume expand data 96MiB");
     client.run(&format!("until {is_expanded}; do sleep 0.5; done"));
     client.run(&format!("until {}; do sleep 0.5; done", is_expanded.replace("data", "secret")));
@@ -84,6 +86,13 @@ fn a_mount_survives_an_expansion_and_a_reboot() {
     client.run("addax unmount secret --force; [ ! -e /sys/block/dm-0 ]");
     assert!(client.run("! addax mount secret /srv/secret 2>&1").contains("--passphrase-file"));
 
+    assert!(client.run("! addax mount secret /srv/data/inner 2>&1").contains("inside the mount of volume data"));
+    client.run("mkdir /bound; mount --bind /srv/data /bound");
+    for option in ["", "--force"] {
+        assert!(client.run(&format!("! addax unmount data {option} 2>&1")).contains("has it at /bound"));
+    }
+    // A leaked copy of the mount does not prevent the unmount.
+    client.run("umount /bound; ls /srv/data/before; unshare -m sh -c 'setsid sleep 600 >/dev/null 2>&1 &'");
     client.run("fsfreeze --freeze /srv/data; addax unmount /srv/data");
     assert_eq!(client.run("ls -A /srv/data; ls /sys/class/nvme"), "");
     assert_eq!(hosts.status()["state"], "detached");

@@ -6,7 +6,6 @@
 //! *Failures.* If the volume cannot be detached, its record stays so that the follower detaches it later. Repeating the
 //! command deletes that record.
 
-use std::fs;
 use std::time::Duration;
 
 use addax_host::ErrorKind;
@@ -17,14 +16,11 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Mount, POLL_INTERVAL, Record, Users, load, record_file};
-use crate::commands::connect::State;
-
-/// Maximum time to wait for a failover, for another process and for the cluster, in seconds.
-const PATIENCE: u64 = 15;
+use crate::commands::connect::{PATIENCE, State, remove_record};
 
 /// Unmounts and disconnects a volume, and detaches it if the cluster responds.
 pub(super) async fn unmount(state: &State, name: &str) -> Result<()> {
-    let brief = State { timeout: state.timeout.min(PATIENCE), ..state.clone() };
+    let brief = State { timeout: state.timeout.min(PATIENCE.as_secs()), ..state.clone() };
     let failover_deadline = Instant::now() + Duration::from_secs(brief.timeout);
     // The holder of the lock may itself be waiting for the device.
     let locked = Mount::lock(&brief, name).await;
@@ -54,7 +50,7 @@ pub(super) async fn unmount(state: &State, name: &str) -> Result<()> {
     };
     if let Err(error) = mount.release(&record).await {
         let remedy = if (record.users == Users::None && !is_connected) || !record.kubeconfig.exists() {
-            fs::remove_file(record_file(state, name))?;
+            remove_record(&record_file(state, name));
             format!("if its cluster still exists, run `addax volume detach {name}`")
         } else {
             "the service addax-connect keeps trying until you repeat this command".to_owned()
@@ -87,13 +83,17 @@ async fn unmount_cleanly(state: &State, name: &str, record: &Record, failover_de
         }
     };
     if record.spec.state(name)? == MountState::Live {
-        match run(state, name, record, PlainMount::unmount).await {
+        match run(state, name, record, PlainMount::unmount_unless_bound).await {
             Err(error) if error.kind() == ErrorKind::DeadlineExceeded => return Ok(false),
             result => {
                 result.with_context(|| format!("cannot unmount volume {name}; stop the processes that use it"))?
             }
         }
     }
+    // The removal of the last leaked mount writes the remaining data.
+    let removed = run(state, name, record, |local, _| local.remove_copies());
+    let Ok(removed) = timeout(Duration::from_secs(state.timeout), removed).await else { return Ok(false) };
+    removed?;
     // An earlier unmount may still be writing.
     let deadline = Instant::now() + Duration::from_secs(state.timeout);
     while run(state, name, record, PlainMount::close).await.is_err()
@@ -120,10 +120,7 @@ async fn remove_device(state: &State, name: &str) -> Result<()> {
     let _ = timeout(Duration::from_secs(state.timeout), spawn_blocking(move || host.remove_device(&volume))).await;
     let removed = state.locked(name, |state, volume, host| {
         State::remove_device(volume, &host, "the unmount is forced")?;
-        let file = state.record_file(volume);
-        if file.exists() {
-            fs::remove_file(file)?;
-        }
+        remove_record(&state.record_file(volume));
         Ok(())
     });
     removed.await
@@ -131,6 +128,8 @@ async fn remove_device(state: &State, name: &str) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use serde_json::json;
 
     use super::*;

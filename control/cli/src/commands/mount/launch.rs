@@ -50,7 +50,7 @@ fn is_running(state: &State, kind: &str) -> bool {
 /// Shows this process as a follower until the file is closed. Fails for a second temporary follower.
 pub(in crate::commands) fn register(state: &State, is_temporary: bool) -> Result<File> {
     fs::create_dir_all(&state.state_dir)?;
-    let file = File::create(state.state_dir.join(if is_temporary { TEMPORARY } else { PERMANENT }))?;
+    let file = connect::open_lock(&state.state_dir.join(if is_temporary { TEMPORARY } else { PERMANENT }))?;
     if is_temporary {
         file.try_lock()?;
     } else {

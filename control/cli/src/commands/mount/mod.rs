@@ -250,7 +250,7 @@ impl Mount {
     async fn lock(state: &State, name: &str) -> Result<Self> {
         let directory = state.state_dir.join("mounts");
         fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
-        let file = File::create(directory.join(format!("{name}.lock")))?;
+        let file = connect::open_lock(&directory.join(format!("{name}.lock")))?;
         let deadline = Instant::now() + Duration::from_secs(state.timeout);
         loop {
             match file.try_lock() {
@@ -390,6 +390,7 @@ impl Mount {
         if !self.blocking(record, prepare).await? {
             return Ok(());
         }
+        self.blocking(record, PlainMount::remove_copies).await?;
         create_directory(&record.spec.directory).with_context(|| format!("cannot create {path}"))?;
         let is_permanent = record.users == Users::Machine;
         let client = client.clone();
@@ -493,7 +494,7 @@ impl Mount {
             self.remove_device().await?;
         }
         if matches!(record.spec.state(name)?, MountState::Live | MountState::Dead) {
-            let unmounted = self.blocking(record, move |local| local.unmount(limit)).await;
+            let unmounted = self.blocking(record, move |local| local.unmount_unless_bound(limit)).await;
             unmounted.with_context(|| {
                 format!("cannot unmount volume {name}; stop the processes that use it, or pass --force if it is lost")
             })?;
@@ -503,6 +504,7 @@ impl Mount {
             tracing::warn!(volume = name, "{error:#}");
         }
         if record.spec.state(name)? == MountState::Absent {
+            self.blocking(record, PlainMount::remove_copies).await?;
             // These steps fail if the directory never had the attribute or does not exist, which is harmless.
             let _ = self.blocking(record, |local| local.set_immutable(false)).await;
             if record.spec.directory.starts_with(plugin::MOUNT_POINTS) {
@@ -516,7 +518,7 @@ impl Mount {
                 let file = state.record_file(volume);
                 if file.exists() {
                     host.disconnect(volume)?;
-                    fs::remove_file(file)?;
+                    connect::remove_record(&file);
                 }
                 Ok(())
             });
@@ -529,7 +531,8 @@ impl Mount {
                  `addax unmount {name} --force` stops waiting"
             )
         })?;
-        Ok(fs::remove_file(record_file(state, name))?)
+        connect::remove_record(&record_file(state, name));
+        Ok(())
     }
 
     /// Returns the record if the volume has users, and otherwise finishes an interrupted release that `spec` does not resume.
@@ -578,6 +581,12 @@ pub async fn mount(global: &GlobalOptions, args: MountArgs) -> Result<()> {
     ensure!(found != MountState::Foreign, "another file system is mounted at {path}; choose another directory");
     if let Some(other) = volume_at(&state, &directory).filter(|other| *other != name) {
         bail!("{path} is the mount point of volume {other}; choose another directory, or run `addax unmount {other}`");
+    }
+    // The inner mount would keep a dead outer one busy, and could precede it after a reboot. Existing mounts remain valid.
+    if volume_at(&state, &directory).is_none()
+        && let Some(outer) = directory.ancestors().find_map(|parent| volume_at(&state, parent))
+    {
+        bail!("{path} is inside the mount of volume {outer}; choose a directory outside it, and add a symbolic link");
     }
     match mount.current(&spec).await? {
         Some(old) => {

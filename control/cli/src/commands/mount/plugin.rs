@@ -44,7 +44,7 @@ use crate::commands::{api, api_error, capacity, deletion, ignore_not_found, list
 use crate::context::GlobalOptions;
 
 /// The directory that contains the plugin's mount points.
-pub(super) const MOUNT_POINTS: &str = "/run/addax-volumes";
+pub(super) const MOUNT_POINTS: &str = addax_host::linux::plain_mount::PLUGIN_MOUNT_POINTS;
 /// Annotation of a Volume that the plugin has created: the name by which containers know it.
 const ANNOTATION_NAME: &str = "addax.io/container-volume";
 /// Annotation of a Volume: the file system with which the plugin formats it.
@@ -370,7 +370,8 @@ impl Plugin {
         if !callers.is_empty() {
             return mount.save(&record);
         }
-        mount.save_unused(&record)?;
+        // The release repeats this step, and reports its failure.
+        let _ = mount.save_unused(&record);
         if let Err(error) = mount.release(&record).await {
             tracing::warn!(volume = name, "{error:#}");
         }
