@@ -204,6 +204,8 @@ pub enum Change<'a> {
     AttachNbd { volume: &'a str, socket: &'a str, sector_size: u32 },
     /// Disconnects an NBD device.
     DetachNbd { device: &'a Path },
+    /// Disconnects the NBD device of a volume even if it is in use, which fails its pending requests.
+    AbortNbd { volume: &'a str },
     /// Sets or clears the read-only flag of a device.
     Protect { device: &'a Path, read_only: bool },
     /// Writes a new LUKS2 header.

@@ -536,6 +536,7 @@ impl Steps {
 
     /// Cleans up a volume that was unpublished from the node without being unstaged, for example after a reboot.
     pub fn tidy(&self, volume: &str) -> Result<()> {
+        self.abort_lost_nbd(volume)?;
         let Some(record) = self.load(volume)? else { return Ok(()) };
         if let Some(access) = self.cluster.access(volume)?.filter(|access| access.is_published) {
             if access.is_denied || access.is_deleted {

@@ -61,6 +61,17 @@ impl Steps {
         }
     }
 
+    /// Fails the I/O of an NBD device whose volume is unpublished or denies this host. Linux waits forever for the requests
+    /// that were in flight when the socket closed. This needs no lock.
+    pub fn abort_lost_nbd(&self, volume: &str) -> Result<()> {
+        if self.host.nbd(volume)?.is_some()
+            && self.cluster.access(volume)?.is_none_or(|access| !access.is_published || access.is_denied)
+        {
+            self.change(Change::AbortNbd { volume })?;
+        }
+        Ok(())
+    }
+
     /// Removes the copies of a former mount from other mount namespaces, which Linux does when the mount point is deleted.
     pub(crate) fn remove_leaked_mounts(&self, path: &Path) -> Result<()> {
         if let Err(error) = self.change(Change::File(FileChange::Remove(path))) {

@@ -290,6 +290,10 @@ impl Host for Machine {
                 state.devices.remove(&number);
                 state.nbd.remove(&number);
             }
+            Change::AbortNbd { volume } => {
+                let number = state.raw(&volume_nqn(volume)).ok_or_else(missing)?;
+                state.nbd.insert(number, false);
+            }
             Change::Protect { device, read_only } => state.disk(device)?.read_only = read_only,
             Change::Encrypt { device, uuid, key } => {
                 state.disk(device)?.passphrases = vec![key.clone()];

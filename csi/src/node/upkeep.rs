@@ -140,10 +140,15 @@ impl Plugin {
     }
 
     /// Fails the pending I/O of an unpublished volume. Returns true for a share, whose later requests block again. The
-    /// devices of ublk and NBD need no step here, because they fail when the agent closes the engine.
+    /// device of ublk needs no step here, because it fails when the agent closes the engine.
     async fn fail_io(&self, volume: &str) -> Result<bool> {
         let name = volume.to_owned();
-        let record = self.blocking(move |steps| steps.reconnect(&name).map(|()| steps.readable_record(&name))).await?;
+        let failed = self.blocking(move |steps| {
+            steps.abort_lost_nbd(&name)?;
+            steps.reconnect(&name)?;
+            Ok(steps.readable_record(&name))
+        });
+        let record = failed.await?;
         let Some(record) = record.filter(|record| record.how.nfs) else { return Ok(false) };
         if self.published_share(volume).await?.is_some() {
             return Ok(false);

@@ -121,6 +121,11 @@ pub fn hide_keys(nqn: String, state: &Path) -> io::Result<()> {
     fabrics::Fabrics::new(nqn, state).hide_keys()
 }
 
+fn claimed_nbd(claims: &Path, volume: &str) -> io::Result<Option<Device>> {
+    let is_ours = |name: &&String| is_connected(name) && attribute(claims.join(name)) == Some(claim(volume));
+    Ok(entries("/sys/block", "nbd")?.iter().find(is_ours).and_then(|name| named(name)))
+}
+
 impl Linux {
     /// Creates the host for a node plugin with its state directory. Must be called inside a runtime.
     pub fn new(node: &str, state: &Path, run_dirs: Vec<PathBuf>) -> Self {
@@ -217,8 +222,18 @@ impl Linux {
             .run()
     }
 
+    fn abort_nbd(&self, volume: &str) -> io::Result<()> {
+        // The lock keeps another volume from getting the device after the lookup.
+        let claims = self.claims.lock().unwrap_or_else(PoisonError::into_inner);
+        claimed_nbd(&claims, volume)?.map_or(Ok(()), |device| self.disconnect_nbd(&claims, &device.path))
+    }
+
     fn detach_nbd(&self, device: &Path) -> io::Result<()> {
         let claims = self.claims.lock().unwrap_or_else(PoisonError::into_inner);
+        self.disconnect_nbd(&claims, device)
+    }
+
+    fn disconnect_nbd(&self, claims: &Path, device: &Path) -> io::Result<()> {
         self.program("nbd-client").arg("-d").arg(device).run()?;
         // The claim of a disconnected device has no effect.
         if let Some(Err(error)) = device.file_name().map(|name| FileChange::Remove(&claims.join(name)).apply()) {
@@ -258,6 +273,7 @@ impl Host for Linux {
             Change::InstallPsk { nqn, psk } => self.fabrics.install_psk(nqn, psk),
             Change::AttachNbd { volume, socket, sector_size } => self.attach_nbd(volume, socket, sector_size),
             Change::DetachNbd { device } => self.detach_nbd(device),
+            Change::AbortNbd { volume } => self.abort_nbd(volume),
             Change::Protect { device, read_only } => {
                 self.program("blockdev").arg(if read_only { "--setro" } else { "--setrw" }).arg(device).run()
             }
@@ -361,8 +377,7 @@ impl Host for Linux {
 
     fn nbd(&self, volume: &str) -> io::Result<Option<Device>> {
         let claims = self.claims.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_ours = |name: &&String| is_connected(name) && attribute(claims.join(name)) == Some(claim(volume));
-        Ok(entries("/sys/block", "nbd")?.iter().find(is_ours).and_then(|name| named(name)))
+        claimed_nbd(&claims, volume)
     }
 
     fn device(&self, path: &Path) -> io::Result<Option<Device>> {
