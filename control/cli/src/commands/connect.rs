@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! <state>/hostnqn, hostid    the identity of this host
+//! <state>/machine            the firmware UUID of the machine that has this identity
 //! <state>/kubeconfig         the credentials of a client, from `addax enroll`
 //! <state>/VOLUME.json        a connected volume: its kubeconfig, last endpoint and keys
 //! <state>/VOLUME.lock        held while the volume's connections change
@@ -50,6 +51,7 @@ use serde_json::json;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::host_identity::{self, CONNECTION_EXPIRY};
 use super::tickets::{self, HostArgs};
 use super::{api, api_error, existing, host_secret, ignore_not_found, members, mount, progress, volume, wait_until};
 use crate::output::{self, Format};
@@ -439,6 +441,8 @@ pub(super) async fn prepare(state: &State, kubeconfig: &Path, name: &str) -> Res
         let transport = if volume.spec.frontend == Frontend::Rdma { Transport::Rdma } else { Transport::Tcp };
         load_driver(transport).with_context(|| format!("volume {name} was not attached"))?;
     }
+    let limit = if state.record_file(name).exists() { CONNECTION_EXPIRY } else { PATIENCE };
+    host_identity::verify(state, Some(&client), name, limit.min(Duration::from_secs(state.timeout))).await?;
     Ok((client, nqn))
 }
 
@@ -574,7 +578,15 @@ impl Revocation {
 async fn follow_volume(state: State, name: String) {
     // After a reboot, the driver must be loaded before it can be probed. The connection reports a failure to load it.
     if let Ok(Some(record)) = state.load(&name) {
+        let cluster = within(API_TIMEOUT, client(&record.kubeconfig)).await.ok();
         let _ = tokio::task::spawn_blocking(move || load_driver(record.endpoint.transport)).await;
+        if let Err(error) = host_identity::verify(&state, cluster.as_ref(), &name, CONNECTION_EXPIRY * 2).await {
+            tracing::warn!(volume = name, "{error:#}; then run `addax mount` or `addax connect`");
+            // A repeated check would pass during the other machine's next failover.
+            while state.record_file(&name).exists() && !host_identity::has_device(&state, &name) {
+                sleep(POLL_INTERVAL).await;
+            }
+        }
     }
     let mut cached = None::<Client>;
     let mut changes = stream::pending::<Option<String>>().boxed();
@@ -688,6 +700,13 @@ pub(super) async fn detach(state: &State, kubeconfig: &Path, name: &str) -> Resu
     // The API servers remove the ticket of a client that has lost its grant.
     if found.is_err_and(|error| is_client_rejected(&nqn, &error)) {
         eprintln!("warning: this client no longer has access to volume {name}, so only the device was removed");
+        return Ok(());
+    }
+    if !host_identity::may_detach(state, &client, name).await {
+        eprintln!(
+            "warning: volume {name} stays attached, because another machine appears to have this host's identity; if none \
+             does, run `addax volume detach {name}`"
+        );
         return Ok(());
     }
     let detached = async {

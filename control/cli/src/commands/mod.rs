@@ -18,6 +18,7 @@ mod export;
 mod flatten;
 mod format;
 pub mod handover;
+mod host_identity;
 pub mod host_secret;
 mod hosts;
 pub mod hugepages;

@@ -209,7 +209,7 @@ async fn observe(client: &Client, name: &str, nqn: &str) -> Result<(Volume, Hold
 }
 
 /// Returns the status of the volume's engine, if it is running.
-async fn running_engine(client: &Client, name: &str) -> Result<Option<EngineStatus>> {
+pub(super) async fn running_engine(client: &Client, name: &str) -> Result<Option<EngineStatus>> {
     let engines = api::<Engine>(client);
     let engine = within(API_TIMEOUT, async { engines.get_opt(&engine_name(name)).await.map_err(api_error) }).await?;
     Ok(engine.and_then(|engine| engine.status).filter(|status| status.current_state == InstanceState::Running))
