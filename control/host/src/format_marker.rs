@@ -202,18 +202,26 @@ pub async fn record(client: &kube::Client, name: &str, event: Event<'_>) -> Resu
     let volumes = Api::<Volume>::namespaced(client.clone(), addax_api::NAMESPACE);
     for _ in 0..ATTEMPTS {
         let volume = ask(volumes.get(name)).await?;
-        let value = after(&volume, event)?;
-        if volume.annotations().get(ANNOTATION_FORMATTING) == value.as_ref() {
+        if try_record(client, &volume, event).await? {
             return Ok(());
-        }
-        let metadata =
-            json!({"resourceVersion": volume.resource_version(), "annotations": {ANNOTATION_FORMATTING: value}});
-        match ask(volumes.patch(name, &PatchParams::default(), &Patch::Merge(json!({"metadata": metadata})))).await {
-            Err(error) if error.kind() == ErrorKind::Aborted => {}
-            result => return result.map(drop),
         }
     }
     Err(Error::aborted(format!("cannot update the formatting marker, because volume {name} keeps changing; try again")))
+}
+
+/// Applies an event to the marker that `volume` shows. Returns `false` if the update conflicts with a later change.
+pub async fn try_record(client: &kube::Client, volume: &Volume, event: Event<'_>) -> Result<bool> {
+    let value = after(volume, event)?;
+    if volume.annotations().get(ANNOTATION_FORMATTING) == value.as_ref() {
+        return Ok(true);
+    }
+    let volumes = Api::<Volume>::namespaced(client.clone(), addax_api::NAMESPACE);
+    let metadata = json!({"resourceVersion": volume.resource_version(), "annotations": {ANNOTATION_FORMATTING: value}});
+    let patch = Patch::Merge(json!({"metadata": metadata}));
+    match ask(volumes.patch(&volume.name_any(), &PatchParams::default(), &patch)).await {
+        Err(error) if error.kind() == ErrorKind::Aborted => Ok(false),
+        result => result.map(|_| true),
+    }
 }
 
 /// Returns the marker if this machine has connected the volume for its first mount, and no other program has written to it.

@@ -180,13 +180,7 @@ impl PlainMount {
         let volume = self.volume.as_str();
         let passphrases =
             self.spec.passphrase(volume, is_encrypted)?.map(|current| Passphrases { current, previous: None });
-        self.close(limit)?;
-        if self.mapping()?.is_some_and(|(_, under)| under.is_none_or(|under| under.number != raw.number)) {
-            return Err(Error::failed_precondition(format!(
-                "the mapping of a removed device of volume {volume} is still in use; stop the processes and containers that \
-                 use it"
-            )));
-        }
+        self.close_outdated(Some(&raw), limit)?;
         let how = VolumeAccess {
             file_system: self.spec.file_system,
             flags: self.spec.options.iter().cloned().chain([NETWORK_DEVICE.to_owned()]).collect(),
@@ -204,6 +198,22 @@ impl PlainMount {
         result?;
         // A mount that remains elsewhere keeps the failed instance of the file system alive.
         if self.has_failed()? { Err(self.failure()) } else { Ok(()) }
+    }
+
+    /// As [`Self::close`], but fails if a mapping remains that does not belong to the `current` device.
+    pub fn close_outdated(&self, current: Option<&Device>, limit: Duration) -> Result<()> {
+        let volume = &self.volume;
+        self.close(limit)?;
+        if self
+            .mapping()?
+            .is_some_and(|(_, under)| under.zip(current).is_none_or(|(under, raw)| under.number != raw.number))
+        {
+            return Err(Error::failed_precondition(format!(
+                "the mapping of a removed device of volume {volume} is still in use; stop the processes and containers that \
+                 use it"
+            )));
+        }
+        Ok(())
     }
 
     /// Runs the common sequence, and replaces the errors whose remedies apply only to Kubernetes.

@@ -56,6 +56,15 @@ pub(super) fn mount_point(host: &dyn Host, volume: &str) -> io::Result<Option<Pa
     Ok(topmost.map(|mount| mount.point.clone()))
 }
 
+/// Returns the ID of a process that has this file open. Unlike an exclusive open, this also finds programs such as QEMU.
+pub fn find_opener(path: &Path) -> Option<u32> {
+    let has_it = |process: &u32| {
+        let mut files = fs::read_dir(format!("/proc/{process}/fd")).into_iter().flatten().flatten();
+        files.any(|file| fs::read_link(file.path()).is_ok_and(|target| target == path))
+    };
+    entries("/proc", "").ok()?.into_iter().filter_map(|name| name.parse::<u32>().ok()).find(has_it)
+}
+
 pub(super) fn mount_source(path: &Path) -> io::Result<Option<MountSource>> {
     let Some(found) = mounts::top(path)? else { return Ok(None) };
     let exists = |number: &u64| Path::new(&format!("/sys/dev/block/{}:{}", major(*number), minor(*number))).exists();

@@ -96,6 +96,8 @@ fn a_mount_survives_an_expansion_and_a_reboot() {
     client.run("fsfreeze --freeze /srv/data; addax unmount /srv/data");
     assert_eq!(client.run("ls -A /srv/data; ls /sys/class/nvme"), "");
     assert_eq!(hosts.status()["state"], "detached");
+    let refusal = client.run("device=$(addax connect data); ! addax mount data /srv/data 2>&1 9<$device");
+    assert!(refusal.contains("has its device open"), "{refusal}");
     scenario::no_io_errors(&client.0).unwrap();
 }
 
@@ -183,6 +185,10 @@ fn a_podman_volume_survives_a_failover_and_moves_between_hosts() {
     wait(|| hosts.status(), |status| status["state"] == "detached");
     assert_eq!(first.run("ls /sys/class/nvme"), "");
     scenario::no_io_errors(&first.0).unwrap();
+
+    first.run("addax connect data");
+    assert!(first.run(&format!("! {} 2>&1", container("true"))).contains("in use as a block device"));
+    first.run("addax disconnect data");
 
     start_container(&second, "sha256sum </data/blocks; mv /data/blocks /data/moved; sync; echo written; sleep 3600");
     assert_eq!(second.run("grep ' -$' /container.log"), digest);

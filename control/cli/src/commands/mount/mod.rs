@@ -34,6 +34,7 @@ use addax_api::name::{engine_name, validate_volume_name};
 use addax_api::volume::LABEL_ENCRYPTED;
 use addax_api::{Engine, EngineStatus, InstanceState, Volume};
 use addax_host::host::{Device, FileSystem};
+use addax_host::linux::plain_mount::find_opener;
 use addax_host::plain_host::PlainHost;
 use addax_host::plain_mount::{MountSpec, MountState, PlainMount};
 use addax_standalone::access::client::name_in;
@@ -53,6 +54,8 @@ use crate::context::GlobalOptions;
 use crate::output::{self, Format};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Time for which udev may have a device open after a change.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum duration of a step on this machine. It restarts while a large file system is being checked.
 const STEP_TIMEOUT: Duration = Duration::from_secs(7200);
 
@@ -335,8 +338,40 @@ impl Mount {
         self.state.locked(&self.name, |_, volume, host| State::remove_device(volume, &host, reason)).await
     }
 
+    /// Removes the remains of a lost mount. A host that cannot mount the volume must not take it from another one.
+    async fn clear_mount_point(&self, record: &Record) -> Result<()> {
+        let limit = self.limit();
+        self.remove_device().await?;
+        let clear = move |local: &PlainMount| {
+            local.prepare(limit)?;
+            local.remove_copies()?;
+            local.close_outdated(None, limit)
+        };
+        self.blocking(record, clear).await?;
+        let directory = &record.spec.directory;
+        create_directory(directory).with_context(|| format!("cannot create {}", directory.display()))
+    }
+
+    /// Fails unless the mount may take over the device of `addax connect`, which it will check and later disconnect.
+    async fn check_inheritance(&self, record: &Record) -> Result<()> {
+        let name = &self.name;
+        ensure!(
+            record.users == Users::Machine,
+            "volume {name} is in use as a block device of this machine; run `addax disconnect {name}` first"
+        );
+        let deadline = Instant::now() + PROBE_TIMEOUT;
+        while let Some(process) = self.device(record)?.and_then(|device| find_opener(&device.path)) {
+            ensure!(
+                Instant::now() < deadline,
+                "volume {name} is in use: process {process} has its device open; stop it"
+            );
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
     /// Makes this host the only one that the volume allows.
-    async fn claim(&self, client: &Client, access: &Access) -> Result<()> {
+    async fn claim(&self, client: &Client, record: &Record, access: &Access) -> Result<()> {
         let Self { state, name, .. } = self;
         let nqn = state.nqn()?;
         let force = format!("`addax mount {name} DIR --force`");
@@ -350,10 +385,15 @@ impl Mount {
                 Step::Request { replaces } => {
                     let mut node = access.node.clone();
                     if let Some(host) = replaces.first() {
+                        self.clear_mount_point(record).await?;
                         tracing::warn!(volume = name, "taking the volume over from host {host}");
-                        node = Some(volume.spec.node_id).filter(|node| !node.is_empty()).or(node);
+                        node = Some(volume.spec.node_id.clone()).filter(|node| !node.is_empty()).or(node);
                     }
-                    format::record(client, name, Event::Attach).await?;
+                    // A newer marker may belong to a host that has attached the volume since the observation.
+                    if !addax_host::format_marker::try_record(client, &volume, Event::Attach).await? {
+                        ensure!(began.elapsed() < self.limit(), "volume {name} keeps changing; try again");
+                        continue;
+                    }
                     let request = connect::request(client, state, name, node, &nqn, access.security, replaces);
                     return within(self.limit(), request).await;
                 }
@@ -429,6 +469,9 @@ impl Mount {
             "volume {name} is attached for host {nqn}, but another machine or state directory has its device; unmount it \
              there, or run `addax volume detach {name}`"
         );
+        if !is_new && !is_recorded(state, name) {
+            self.check_inheritance(&record).await?;
+        }
         if holder == Holder::ThisHost && !is_recorded(state, name) {
             format::record(&client, name, Event::Inherit).await?;
         }
@@ -437,7 +480,7 @@ impl Mount {
             self.save(&unused)?;
         }
         let mounted = async {
-            self.claim(&client, access).await?;
+            self.claim(&client, &record, access).await?;
             format::record(&client, name, Event::Connect).await?;
             connect::establish(&client, state, &record.kubeconfig, name, access.security.tls).await?;
             let deadline = Instant::now() + self.limit();
