@@ -200,4 +200,7 @@ fn a_podman_volume_survives_a_failover_and_moves_between_hosts() {
     assert_eq!(first.run(&container("sha256sum </data/moved")), digest);
     wait(|| hosts.status(), |status| status["state"] == "detached");
     scenario::no_io_errors(&first.0).unwrap();
+
+    run(1, "client revoke first data");
+    first.run("podman volume inspect data; [ -e /var/lib/addax-connect/known/data ]");
 }

@@ -5,7 +5,7 @@
 //!
 //! *Invariant.* A volume keeps its mount while a container has bound it, and while Podman counts it as mounted.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use tokio::time::Instant;
@@ -25,6 +25,29 @@ pub(super) fn remove(callers: &mut BTreeSet<String>, caller: &str, is_bound: boo
     callers.remove(UNKNOWN);
     if callers.is_empty() && is_bound {
         callers.insert(UNKNOWN.to_owned());
+    }
+}
+
+/// The recent `Mount` requests. Without them, a leaked ID would last for as long as other containers prevent a [`Silence`].
+pub(super) struct Starts {
+    /// The start of the plugin, before which any caller may have sent a request.
+    began: Instant,
+    recent: BTreeMap<String, Instant>,
+}
+
+impl Starts {
+    pub(super) fn new(began: Instant) -> Self {
+        Self { began, recent: BTreeMap::new() }
+    }
+
+    pub(super) fn record(&mut self, caller: String, now: Instant) {
+        self.recent.retain(|_, at| now.duration_since(*at) < START_TIMEOUT);
+        self.recent.insert(caller, now);
+    }
+
+    /// Whether the caller may still need a volume that no container has bound.
+    pub(super) fn is_pending(&self, caller: &str, now: Instant) -> bool {
+        caller == PODMAN || now.duration_since(*self.recent.get(caller).unwrap_or(&self.began)) < START_TIMEOUT
     }
 }
 
@@ -54,6 +77,17 @@ mod tests {
             remove(&mut callers, caller, is_bound);
             assert_eq!(callers.is_empty(), !is_bound);
         }
+    }
+
+    #[test]
+    fn a_leaked_id_expires_despite_the_requests_of_other_containers() {
+        let began = Instant::now();
+        let mut starts = Starts::new(began);
+        assert!(starts.is_pending("earlier", began));
+        starts.record("leaked".to_owned(), began);
+        starts.record("job".to_owned(), began + START_TIMEOUT / 2);
+        let pending = ["earlier", "leaked", "job", PODMAN].map(|id| starts.is_pending(id, began + START_TIMEOUT));
+        assert_eq!(pending, [false, false, true, true]);
     }
 
     #[test]

@@ -6,17 +6,18 @@
 //! record has callers. `Remove` erases only a detached volume that the plugin has created, and never confirms a pending
 //! deletion (rule 32). A volume that has a passphrase file is never mounted without encryption.
 //!
-//! *Failures.* The plugin keeps no state in memory, so it can restart while containers run. A release that fails is left to the
+//! *Failures.* The plugin stores its callers on disk, so it can restart while containers run. A release that fails is left to the
 //! follower, and the caller sees success, because Podman would otherwise count the mount forever.
 //!
 //! Docker takes every error of `Get` as a deletion, and then gives new containers an empty local volume. While the API server is
-//! unavailable, the plugin therefore reports the volumes in `<state>/known/`, each of whose files holds the container engine's name.
+//! unavailable or denies access, the plugin therefore reports the volumes in `<state>/known/`, each of whose files holds the
+//! container engine's name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use addax_api::name::{MAX_VOLUME_NAME, validate_volume_name};
@@ -38,6 +39,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
+use super::callers::Starts;
 use super::{Access, Mount, Record, Users, boot_id, load, parse_file_system};
 use crate::commands::connect::{self, API_TIMEOUT, State, within};
 use crate::commands::{api, api_error, capacity, deletion, ignore_not_found, list, setting, volume, wait_until};
@@ -135,9 +137,14 @@ struct Plugin {
     state: State,
     layout: Option<Layout>,
     kubeconfig: Option<PathBuf>,
+    starts: Mutex<Starts>,
 }
 
 impl Plugin {
+    fn starts(&self) -> MutexGuard<'_, Starts> {
+        self.starts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// The kubeconfig is read for each request, so the plugin can start before the machine is enrolled.
     fn kubeconfig(&self) -> Result<PathBuf> {
         self.state.kubeconfig(self.layout.as_ref(), self.kubeconfig.clone())
@@ -177,10 +184,12 @@ impl Plugin {
     }
 
     async fn exists(&self, alias: &str, name: &str) -> Result<bool> {
+        let get = async { api::<Volume>(&self.client().await?).get_opt(name).await.map_err(api_error) };
         let exists = self.mount_point(name).is_some()
-            || match self.find(name).await {
-                Err(_) if self.known_directory().join(name).exists() => true,
-                found => found?.is_some(),
+            || match self.known_directory().join(name).exists() {
+                // A denial does not prove a deletion, because the grant may return.
+                true => !matches!(within(API_TIMEOUT, get).await, Ok(None)),
+                false => self.find(name).await?.is_some(),
             };
         self.remember(alias, name, exists);
         Ok(exists)
@@ -299,7 +308,10 @@ impl Plugin {
             );
             mount.release(&record).await?;
         }
-        let Some(volume) = self.find(name).await? else { return Ok(()) };
+        let Some(volume) = self.find(name).await? else {
+            self.remember(alias, name, false);
+            return Ok(());
+        };
         let remedy = format!("to erase it, run `addax volume rm {name}` as an administrator");
         ensure!(
             volume.annotations().get(ANNOTATION_NAME).is_some_and(|created| created == alias),
@@ -332,7 +344,7 @@ impl Plugin {
         let passphrase_file = self.passphrase_file(alias, name);
         let mut spec = MountSpec { directory: directory.clone(), passphrase_file, ..MountSpec::default() };
         let old = mount.current(&spec).await?;
-        let mut callers = BTreeSet::from([caller]);
+        let mut callers = BTreeSet::from([caller.clone()]);
         if let Some(old) = &old {
             let Users::Containers { callers: others, .. } = &old.users else {
                 let path = old.spec.directory.display();
@@ -348,6 +360,7 @@ impl Plugin {
             && !mount.blocking(&old, PlainMount::has_failed).await?
         {
             mount.save(&Record { users, ..old })?;
+            self.starts().record(caller, Instant::now());
             return Ok(directory);
         }
         self.wait_for_cluster(name).await;
@@ -358,6 +371,7 @@ impl Plugin {
         mount.establish(record.clone(), &self.access).await?;
         // Container engines and databases initialize only an empty volume. The directory stays if it contains files.
         let _ = mount.blocking(&record, |local| Ok(fs::remove_dir(local.spec.directory.join("lost+found"))?)).await;
+        self.starts().record(caller, Instant::now());
         Ok(directory)
     }
 
@@ -367,6 +381,7 @@ impl Plugin {
         let is_bound = mount.blocking(&record, PlainMount::is_bound).await?;
         let Users::Containers { callers, .. } = &mut record.users else { return Ok(()) };
         super::callers::remove(callers, caller, is_bound);
+        callers.retain(|other| is_bound || self.starts().is_pending(other, Instant::now()));
         if !callers.is_empty() {
             return mount.save(&record);
         }
@@ -461,6 +476,7 @@ pub async fn run(global: &GlobalOptions, args: PluginArgs) -> Result<()> {
         state,
         layout: global.layout().ok(),
         kubeconfig: global.kubeconfig.clone(),
+        starts: Mutex::new(Starts::new(Instant::now())),
     });
     let router = Router::new().fallback(move |uri: Uri, body: Bytes| respond(plugin.clone(), uri, body));
     signalled.run_until_cancelled(addax_listener::http::serve_anonymous(listener, router, || Ok(None))).await;
@@ -480,6 +496,7 @@ mod tests {
             state,
             layout: None,
             kubeconfig: None,
+            starts: Mutex::new(Starts::new(Instant::now())),
         }
     }
 
