@@ -183,7 +183,11 @@ impl Mounter<'_> {
     ) -> Result<()> {
         // The other file systems check themselves when they are mounted. One that is still mounted elsewhere cannot be checked.
         if file_system == FileSystem::Ext4 && !how.read_only && !self.host.is_held(device)? {
-            self.change(Change::Check { device })?;
+            self.change(Change::Check { device }).map_err(|error| {
+                let remedy = "if the file system needs a repair, stop the volume's workloads, take a snapshot, and run e2fsck on \
+                              the device that `addax connect VOLUME` prints, or on its mapping if it is encrypted";
+                Error::new(error.kind(), format!("{error}; {remedy}"))
+            })?;
         }
         match self.change(Change::Mount { device, path, file_system, options: &mount_options(how, file_system) }) {
             // The device of multiple readers is write-protected, so the kernel rejects a journal that needs recovery.
@@ -192,6 +196,11 @@ impl Mounter<'_> {
                  mounted volume, mount it once as ReadWriteOnce to recover its journal",
                 error.message()
             ))),
+            Err(error) if file_system == FileSystem::Btrfs => {
+                let hint = "before Linux 6.7, Btrfs cannot be mounted on a host that still has a mount of its source, a clone or \
+                            its removed device";
+                Err(Error::new(error.kind(), format!("{error}; note that {hint}")))
+            }
             result => result,
         }
     }

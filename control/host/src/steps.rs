@@ -243,7 +243,11 @@ impl Steps {
         }
         self.mounter().mark(&mut staging, None)?;
         // The volume may be larger than its source, or may have been expanded while it was not staged.
-        self.grow(&record, &device)?;
+        if let Err(error) = self.grow(&record, &device) {
+            // The expansion of a full file system can fail, and only a workload can free space. NodeExpandVolume reports it.
+            self.refuse_failed(volume, &record)?;
+            tracing::warn!(volume, "cannot expand the file system: {error}");
+        }
         self.give_to_group(&desired.path, &desired.how)
     }
 

@@ -209,13 +209,24 @@ fn a_retry_recovers_from_a_crash_at_any_fault_point_even_after_an_undo_or_a_rebo
                 scene.check(call);
             }
         }
-        assert!(deaths >= 3 * points.len());
+        // Staging continues after a failed expansion.
+        assert!(deaths >= 3 * points.iter().filter(|point| *point != "Grow").count());
         names.extend(points);
     }
     println!("{deaths} deaths at {names:?}");
     let all = "AddKey Begun Bind Check Close Connect Disconnect Encrypt File Format GiveToGroup Grow HalfMade Mark Mount Open \
                Protect RemoveKey Restrict Unmount";
     assert_eq!(Vec::from_iter(names).join(" "), all);
+}
+
+#[test]
+fn a_failed_expansion_does_not_prevent_staging() {
+    let unharmed = Scene::new(false, false);
+    unharmed.calls(&[Call::Stage]);
+    let point = unharmed.machine.changes().iter().position(|point| point == "Grow").unwrap();
+    let scene = Scene::new(false, false);
+    scene.machine.state().fatal = Some(point + 1);
+    scene.calls(&[Call::Stage, Call::Publish]);
 }
 
 #[test]
