@@ -54,7 +54,7 @@ fn commands_file_systems_and_changes_on_eight_queues_with_digests() {
     host.run(
         "nvme discover $at | grep volume:guest
         connect --hdr-digest --data-digest; found; grep -x 9 /sys/class/nvme/$ctrl/queue_count
-        nvme list | grep ADDAX-TEST; nvme id-ctrl $dev | grep 'oncs.*0x1ad'; nvme id-ns $dev | grep 'nsze.*0x14000'
+        nvme list | grep ADDAX-TEST; nvme id-ctrl $dev | grep 'oncs.*0x1af'; nvme id-ns $dev | grep 'nsze.*0x14000'
         nvme ns-rescan /dev/$ctrl
         nvme set-feature /dev/$ctrl -f 1 -v 3; nvme get-feature /dev/$ctrl -f 1 | grep 0x00000003
         head -c 4096 /dev/urandom >block; head -c 4096 /dev/zero >zeroes
