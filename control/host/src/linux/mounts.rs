@@ -96,14 +96,16 @@ fn locate<'a>(table: &'a [Mount], point: &Path) -> Option<(&'a Mount, PathBuf)> 
 }
 
 /// Whether the mount at `point` in `table` is an incidental copy of the one at `directory` in the table `host`. Such a copy is
-/// part of the host's whole tree, or of a subtree to which the host's unmount propagates.
+/// part of the host's whole tree, or of a read-only subtree to which the host's unmount propagates.
 pub fn is_copy(table: &[Mount], point: &Path, host: &[Mount], directory: &Path) -> bool {
     let relative = directory.strip_prefix("/").unwrap_or(directory);
     let identity = |mount: &Mount| (mount.number, mount.root.clone());
     let root = at(host, Path::new("/")).map(identity);
     point.ancestors().any(|prefix| prefix.join(relative) == point && at(table, prefix).map(identity) == root)
         || locate(table, point).zip(locate(host, directory)).is_some_and(|((parent, path), (own, own_path))| {
-            parent.is_propagated && parent.number == own.number && path == own_path
+            // The host itself may show the parent directory at a second path, which no user could stop.
+            let is_alias = point != directory && at(host, point).is_some();
+            parent.is_propagated && (parent.read_only || is_alias) && parent.number == own.number && path == own_path
         })
 }
 
@@ -129,7 +131,8 @@ mod tests {
         for (other, point, expected) in [
             ("8:1 / / rw", "/srv/data", true),
             ("8:1 / /host ro", "/host/srv/data", true),
-            ("8:1 /srv /export rw master:1", "/export/data", true),
+            ("8:1 /srv /export ro master:1", "/export/data", true),
+            ("8:1 /srv /export rw master:1", "/export/data", false),
             ("8:1 /srv /srv rw", "/srv/data", false),
             ("8:1 /image / rw", "/srv/data", false),
             ("8:1 / /host ro", "/srv/data", false),
