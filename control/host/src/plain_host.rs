@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use addax_api::access::{ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR, ENTRY_PSK};
 use addax_api::contents::ContentsVersion;
@@ -23,6 +23,19 @@ use crate::host::{Change, Device, FileChange, Host, HostKeys, Key};
 use crate::linux::{Linux, kernel};
 use crate::record::file;
 use crate::{Error, Result};
+
+/// Reads a state file. If it has become unreadable, as on a failed system disk, this returns what the process has last read.
+pub fn read_state(path: &Path) -> io::Result<Vec<u8>> {
+    static LAST: Mutex<BTreeMap<PathBuf, Vec<u8>>> = Mutex::new(BTreeMap::new());
+    let result = fs::read(path);
+    let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
+    match &result {
+        Ok(bytes) => drop(last.insert(path.to_owned(), bytes.clone())),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => drop(last.remove(path)),
+        Err(_) => {}
+    }
+    result.or_else(|error| last.get(path).cloned().ok_or(error))
+}
 
 /// A connected volume.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
@@ -41,7 +54,7 @@ impl Record {
     /// Reads the record of a volume from the directory `state`.
     pub fn load(state: &Path, volume: &str) -> Result<Option<Self>> {
         let path = file(state, volume);
-        let record = match fs::read(&path) {
+        let record = match read_state(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             text => serde_json::from_slice(&text?),
         };

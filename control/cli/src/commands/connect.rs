@@ -35,7 +35,7 @@ use addax_credentials::Identity;
 use addax_host::cluster::Access;
 use addax_host::connection::Request;
 use addax_host::linux::{check_fabrics, hide_keys, kernel, load_driver};
-use addax_host::plain_host::{PlainHost, Record, Update};
+use addax_host::plain_host::{PlainHost, Record, Update, read_state};
 use addax_host::{Error, ErrorKind};
 use addax_standalone::access::client::{host_nqn, name_in};
 use addax_standalone::client_from_file as client;
@@ -116,7 +116,7 @@ pub(super) fn kubeconfig_in(state_dir: &Path) -> PathBuf {
 
 /// Opens a lock file, even if its file system has become read-only.
 pub(super) fn open_lock(path: &Path) -> Result<File> {
-    let opened = File::create(path).or_else(|error| File::open(path).map_err(|_| error));
+    let opened = File::create(path).or_else(|error| if path.exists() { File::open(path) } else { Err(error) });
     opened.with_context(|| format!("cannot open {}", path.display()))
 }
 
@@ -154,6 +154,9 @@ impl State {
 
     /// Returns the NQN of this host, which is chosen at the first call.
     pub(super) fn nqn(&self) -> Result<String> {
+        if let Ok(stored) = read_state(&self.state_dir.join("hostnqn")) {
+            return Ok(String::from_utf8(stored)?.trim().to_owned());
+        }
         self.update_nqn(|stored| Ok(stored.map_or_else(random_nqn, str::to_owned)))
     }
 
@@ -201,8 +204,13 @@ impl State {
         let volume = volume.to_owned();
         let task = tokio::task::spawn_blocking(move || {
             let host = PlainHost::new(state.nqn()?, &state.state_dir);
-            let lock = open_lock(&state.state_dir.join(format!("{volume}.lock")))?;
-            lock.lock()?;
+            let is_failed = |error: &std::io::Error| error.raw_os_error() == Some(nix::libc::EIO);
+            let lock = match open_lock(&state.state_dir.join(format!("{volume}.lock"))) {
+                // No new command can read the state of a failed file system, so none competes with the follower.
+                Err(error) if error.downcast_ref().is_some_and(is_failed) => None,
+                lock => Some(lock?),
+            };
+            lock.iter().try_for_each(File::lock)?;
             work(&state, &volume, host)
         });
         let late = "the kernel or another `addax connect` does not respond; see the kernel log";
@@ -597,13 +605,18 @@ async fn follow_volume(state: State, name: String) {
     let mut revocation = Revocation::default();
     // The endpoint and keys that could not be stored. An outage of the API server must not bring the old ones back.
     let mut unsaved = None::<Record>;
-    while state.record_file(&name).exists() {
+    let mut last_client = None::<Client>;
+    while state.record_file(&name).try_exists().unwrap_or(true) {
         let is_new_client = cached.is_none();
         let mut rejected = None::<String>;
         let refresh = async {
             let record = state.load(&name)?.context("it was disconnected")?;
             // A failed request drops the client, so that the next one reads a replaced kubeconfig.
-            let client = if let Some(client) = cached.take() { client } else { client(&record.kubeconfig).await? };
+            let client = match cached.take() {
+                Some(client) => client,
+                None => client(&record.kubeconfig).await.or_else(|error| last_client.clone().ok_or(error))?,
+            };
+            last_client = Some(client.clone());
             let nqn = state.nqn()?;
             let found = api::<Volume>(&client).get(&name).await;
             if found.as_ref().is_err_and(|error| is_client_rejected(&nqn, error)) {
@@ -640,9 +653,8 @@ async fn follow_volume(state: State, name: String) {
         let lost = rejected.filter(|_| is_revoked).or_else(|| deleted.clone());
         let newer = update.newer.clone();
         let result = state.converge(cached.clone(), &name, Update { deleted: lost, ..update }).await;
-        unsaved = newer.filter(|newer| {
-matches!(state.load(&name), Ok(Some(old)) if old.endpoint != newer.endpoint || old.keys != newer.keys)
-});
+        let stored = state.load(&name).ok().flatten();
+        unsaved = newer.filter(|new| stored.is_some_and(|old| old.endpoint != new.endpoint || old.keys != new.keys));
         is_serving = result.is_ok();
         let report = match result {
             Ok(device) => format!("connected as {}{problem}", device.display()),

@@ -120,8 +120,12 @@ impl Fabrics {
             self.connections()?.iter().find_map(|found| read(&Path::new(CONTROLLERS).join(&found.name).join("hostid")));
         let stored = read(&file);
         let id = in_use.or(stored).unwrap_or_else(Uuid::new_v4);
-        if stored != Some(id) {
-            FileChange::Write(&file, &id.to_string()).apply()?;
+        // A failed system disk must not prevent a failover.
+        if stored != Some(id)
+            && let Err(error) = FileChange::Write(&file, &id.to_string()).apply()
+            && in_use.is_none()
+        {
+            return Err(error);
         }
         Ok(id)
     }

@@ -1,7 +1,6 @@
 //! The operations of [`crate::plain_mount`] that are specific to Linux. They must be called inside a runtime, and those that run
 //! a command on one of its blocking threads.
 
-use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,6 +26,17 @@ struct Seen {
     point: PathBuf,
     /// Whether this is the host's own mount or an incidental copy of it.
     is_copy: bool,
+}
+
+impl Seen {
+    /// Whether the process is in another namespace, and has a file or its working directory in this mount.
+    fn is_open_elsewhere(&self) -> bool {
+        let process = Path::new("/proc").join(&self.process);
+        let files = fs::read_dir(process.join("fd")).into_iter().flatten().flatten().map(|entry| entry.path());
+        let mut targets = files.chain([process.join("cwd")]).filter_map(|link| fs::read_link(link).ok());
+        fs::read_link(process.join("ns/mnt")).ok() != fs::read_link("/proc/self/ns/mnt").ok()
+            && targets.any(|target| target.starts_with(&self.point))
+    }
 }
 
 /// Returns the machine. It makes no connections, so it needs neither a name nor a state directory.
@@ -152,7 +162,7 @@ impl PlainMount {
     /// As [`Self::unmount`], but also fails if the volume [is bound](Self::is_bound). The kernel would allow that unmount, and the
     /// container would write to the system disk after its next start.
     pub fn unmount_unless_bound(&self, limit: Duration) -> Result<()> {
-        match self.mounts()?.into_iter().find(|mount| !mount.is_copy) {
+        match self.mounts()?.into_iter().find(|mount| !mount.is_copy || mount.is_open_elsewhere()) {
             None => self.unmount(limit),
             Some(Seen { process, point, .. }) => Err(Error::failed_precondition(format!(
                 "it is still mounted elsewhere, such as in a container: process {process} has it at {}",
@@ -162,7 +172,8 @@ impl PlainMount {
     }
 
     /// Removes the copies of the former mount from other namespaces, which Linux does when the mount point is deleted. The
-    /// new directory is immutable. A failure is only logged, because the next step reports a device that is still in use.
+    /// directory stays deleted, so that their processes cannot write to the system disk instead.
+    /// A failure is only logged, because the next step reports a device that is still in use.
     pub fn remove_copies(&self) -> Result<()> {
         let seen = self.mounts()?;
         if seen.is_empty() || seen.iter().any(|mount| !mount.is_copy) || self.state()? != MountState::Absent {
@@ -170,14 +181,8 @@ impl PlainMount {
         }
         let directory = &self.spec.directory;
         let _ = self.set_immutable(false);
-        let recreated = fs::metadata(directory).and_then(|old| {
-            fs::remove_dir(directory)?;
-            fs::create_dir(directory)?;
-            chown(directory, Some(old.uid()), Some(old.gid()))?;
-            fs::set_permissions(directory, old.permissions())
-        });
-        let _ = self.set_immutable(true);
-        if let Err(error) = recreated {
+        if let Err(error) = fs::remove_dir(directory) {
+            let _ = self.set_immutable(true);
             tracing::warn!("cannot remove the leaked mounts of {}: {error}", directory.display());
         }
         Ok(())

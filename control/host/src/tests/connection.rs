@@ -317,7 +317,22 @@ fn rule_37_a_plain_host_thaws_a_file_system_only_before_it_removes_the_device() 
         caller.follow().unwrap_err();
         assert_eq!(machine.state().frozen, [device]);
         event(&caller);
-        let _ = caller.follow();
+        let _ = caller.host().converge("v", caller.update(), |_| Ok(()));
         assert!(machine.state().frozen.is_empty(), "{number}");
     }
+}
+
+#[test]
+fn a_plain_host_follows_a_move_after_its_record_has_become_unreadable() {
+    let caller = Caller::new(true);
+    caller.connect().unwrap();
+    caller.follow().unwrap();
+    let device = caller.device();
+    let file = caller.scene.steps.state.join("v.json");
+    std::fs::remove_file(&file).unwrap();
+    std::fs::create_dir(&file).unwrap();
+    caller.interrupt();
+    caller.edit(|access| access.endpoint.as_mut().unwrap().trsvcid = 2);
+    caller.follow().unwrap();
+    assert_eq!(caller.device(), device);
 }

@@ -94,7 +94,7 @@ fn a_mount_survives_an_expansion_and_a_reboot() {
     // A leaked copy of the mount does not prevent the unmount.
     client.run("umount /bound; ls /srv/data/before; unshare -m sh -c 'setsid sleep 600 >/dev/null 2>&1 &'");
     client.run("fsfreeze --freeze /srv/data; addax unmount /srv/data");
-    assert_eq!(client.run("ls -A /srv/data; ls /sys/class/nvme"), "");
+    assert_eq!(client.run("[ ! -e /srv/data ]; ls -A /srv/secret; ls /sys/class/nvme"), "");
     assert_eq!(hosts.status()["state"], "detached");
     let refusal = client.run("device=$(addax connect data); ! addax mount data /srv/data 2>&1 9<$device");
     assert!(refusal.contains("has its device open"), "{refusal}");

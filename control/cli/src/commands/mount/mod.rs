@@ -349,7 +349,12 @@ impl Mount {
         };
         self.blocking(record, clear).await?;
         let directory = &record.spec.directory;
-        create_directory(directory).with_context(|| format!("cannot create {}", directory.display()))
+        create_directory(directory).with_context(|| format!("cannot create {}", directory.display()))?;
+        if record.users == Users::Machine && record.spec.state(&self.name)? == MountState::Absent {
+            // The directory may be new, and the takeover may still fail.
+            let _ = self.blocking(record, |local| local.set_immutable(true)).await;
+        }
+        Ok(())
     }
 
     /// Fails unless the mount may take over the device of `addax connect`, which it will check and later disconnect.
