@@ -106,6 +106,14 @@ pub fn rekey(controller: &str, keys: &HostKeys) -> io::Result<()> {
     named(keys).try_for_each(|(name, key)| write_attribute(controller, name, key.text()))
 }
 
+/// Returns the host NQN with which this machine has connected a volume.
+pub fn connected_host(volume: &str) -> Option<String> {
+    let subsystem = addax_api::nqn::volume_nqn(volume);
+    let mut controllers = entries(CONTROLLERS, "nvme").ok()?.into_iter().map(|name| Path::new(CONTROLLERS).join(name));
+    let found = controllers.find(|controller| attribute(controller.join("subsysnqn")).as_ref() == Some(&subsystem))?;
+    attribute(found.join("hostnqn"))
+}
+
 impl Fabrics {
     pub fn new(host: String, state: &Path) -> Self {
         Self { host, id_file: Mutex::new(state.join("hostid")) }

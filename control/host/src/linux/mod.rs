@@ -15,7 +15,7 @@ pub mod plain_mount;
 pub mod programs;
 pub(crate) mod writes;
 
-pub use fabrics::{check as check_fabrics, load_driver};
+pub use fabrics::{check as check_fabrics, connected_host, load_driver};
 pub use programs::is_long_command_running;
 
 use std::fs::{self, File};

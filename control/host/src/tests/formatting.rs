@@ -109,7 +109,7 @@ enum Direct {
     FileSystem,
 }
 
-/// Whether a kill at this point leaves writes that nobody has counted, and that a scan cannot rule out either.
+/// Whether a kill at this point leaves writes that were never counted, and that a scan cannot rule out either.
 fn leaves_doubt(point: &str, size: u64) -> bool {
     matches!(point, "Begun" | "HalfMade") || (point == "Encrypt" && size == LARGE)
 }

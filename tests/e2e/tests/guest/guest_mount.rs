@@ -83,6 +83,7 @@ fn a_mount_survives_an_expansion_and_a_reboot() {
     assert_eq!(client.run(&format!("{is_expanded}; {digests}")), expected);
 
     client.run("addax mount --wait secret --timeout 280; cmp /srv/data/before /srv/secret/before");
+    client.run("echo damaged >/var/lib/addax-connect/mounts/secret.json");
     client.run("addax unmount secret --force; [ ! -e /sys/block/dm-0 ]");
     assert!(client.run("! addax mount secret /srv/secret 2>&1").contains("--passphrase-file"));
 

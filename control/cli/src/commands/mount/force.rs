@@ -6,17 +6,48 @@
 //! *Failures.* If the volume cannot be detached, its record stays so that the follower detaches it later. Repeating the
 //! command deletes that record.
 
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use addax_host::ErrorKind;
+use addax_host::linux::connected_host;
+use addax_host::linux::plain_mount::find_mount;
 use addax_host::plain_host::PlainHost;
-use addax_host::plain_mount::{MountState, PlainMount};
+use addax_host::plain_mount::{MountSpec, MountState, PlainMount};
 use anyhow::{Context, Result, ensure};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Mount, POLL_INTERVAL, Record, Users, load, record_file};
 use crate::commands::connect::{PATIENCE, State, remove_record};
+
+/// Parent of the state directories that temporarily replace an unreadable one.
+const SUBSTITUTES: &str = "/run/addax-unmount";
+
+/// As [`unmount`], for a volume whose record is unreadable or damaged. The kernel's view of the mount replaces the record.
+pub(super) async fn unmount_without_record(state: &State, name: &str, kubeconfig: PathBuf) -> Result<()> {
+    let ((uuid, directory), nqn) = find_mount(name).zip(connected_host(name)).with_context(|| {
+        format!(
+            "cannot read {}, and volume {name} has no mounted device; remove a remaining mount with `umount`, delete that \
+             file, and run `addax volume detach {name}` if it is still attached for this host",
+            record_file(state, name).display()
+        )
+    })?;
+    let substitute = State { state_dir: Path::new(SUBSTITUTES).join(name), ..state.clone() };
+    let spec = MountSpec { directory, ..MountSpec::default() };
+    Mount::lock(&substitute, name).await?.save(&Record { kubeconfig, uuid, spec, users: Users::Machine })?;
+    fs::write(substitute.state_dir.join("hostnqn"), nqn)?;
+    unmount(&substitute, name).await?;
+    remove_record(&state.record_file(name));
+    remove_record(&record_file(state, name));
+    // The follower uses the original directory, so it may have connected again before the detach.
+    remove_device(&substitute, name).await?;
+    if record_file(&substitute, name).exists() {
+        eprintln!("warning: the service has no usable record of volume {name}; run `addax volume detach {name}`");
+    }
+    Ok(fs::remove_dir_all(&substitute.state_dir)?)
+}
 
 /// Unmounts and disconnects a volume, and detaches it if the cluster responds.
 pub(super) async fn unmount(state: &State, name: &str) -> Result<()> {
@@ -128,8 +159,6 @@ async fn remove_device(state: &State, name: &str) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
-
     use serde_json::json;
 
     use super::*;

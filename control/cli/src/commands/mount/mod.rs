@@ -687,7 +687,11 @@ pub async fn unmount(global: &GlobalOptions, args: UnmountArgs) -> Result<()> {
         || format!("{target} is neither a volume nor a directory that `addax mount` has mounted on this machine");
     let name = name.with_context(missing)?;
     let bar = progress(global.quiet, format!("{name}: unmounting"));
-    if force {
+    if force && load(&state, &name).is_err() {
+        // Without a kubeconfig, only the detach fails.
+        let kubeconfig = state.kubeconfig(global.layout().ok().as_ref(), global.kubeconfig.clone());
+        force::unmount_without_record(&state, &name, kubeconfig.unwrap_or_default()).await?;
+    } else if force {
         force::unmount(&state, &name).await?;
     } else {
         let mount = Mount::lock(&state, &name).await?;
