@@ -66,7 +66,7 @@ fn a_mount_survives_an_expansion_and_a_reboot() {
     let is_expanded = "[ $(($(stat -f -c '%b * %S' /srv/data) >> 20)) -gt 64 ]";
     client.run(&format!("! {is_expanded}"));
     // The follower also works with a read-only state directory.
-    client.run("state=/var/lib/addax-connect; mount --bind $state $state; mount -o remount,bind,ro $state");
+    client.run("state=/var/lib/addax-connect; mount --bind $state $state; /bin/mount -o remount,bind,ro $state");
     run("volume expand data 96MiB");
     client.run(&format!("until {is_expanded}; do sleep 0.5; done"));
     client.run(&format!("until {}; do sleep 0.5; done", is_expanded.replace("data", "secret")));
