@@ -178,7 +178,7 @@ fn a_podman_volume_survives_a_failover_and_moves_between_hosts() {
     second.run(&format!("mkdir -m 700 /clone; echo '{image}' | base64 -d | tar -C /clone -xz"));
     let refusal = second.run("! addax connect data --state-dir /clone --timeout 8 2>&1");
     assert!(refusal.contains("if this machine is a clone"), "{refusal}");
-    assert!(second.run("addax disconnect data --state-dir /clone --timeout 8 2>&1").contains("stays attached"));
+    assert!(second.run("addax unmount data --state-dir /clone --timeout 8 2>&1").contains("stays attached"));
     wait_for_new_writes();
     let code = first.run("touch /tmp/stop; until [ -s /container.exit ]; do sleep 0.5; done; cat /container.exit");
     assert_eq!(code, "0");
