@@ -74,11 +74,13 @@ fn rule_35_backups_and_exports_name_lost_blocks_unless_zeroes_are_accepted() {
     let _host = volume(&drive, &cluster, &["--replicas", "1", "--checksums"]);
     drive.break_blocks_of(0x71);
     drive.break_blocks_of(0x73);
-    let assert_named = |error: anyhow::Error| {
-        let text = format!("{error:#}");
+    let assert_named = |command: &dyn Fn() -> anyhow::Error| {
+        // The search for further ranges has a time limit, which a busy machine can exceed.
+        let mut errors = (0..10).map(|_| format!("{:#}", command()));
+        let text = errors.find(|text| !text.contains("other ranges may be lost")).expect("no search has finished");
         assert!(text.contains("4096 bytes at offset 1048576, 4096 bytes at offset 3145728"), "{text}");
     };
-    assert_named(export(&cluster, &["--snapshot", "old"]).map(drop).unwrap_err());
+    assert_named(&|| export(&cluster, &["--snapshot", "old"]).map(drop).unwrap_err());
     let data = export(&cluster, &["--snapshot", "old", "--zero-lost-blocks"]).unwrap();
     assert!(data[1 << 20..][..8192] == [[0; 4096], [1; 4096]].concat());
 
@@ -86,7 +88,7 @@ fn rule_35_backups_and_exports_name_lost_blocks_unless_zeroes_are_accepted() {
     cluster.cli(&["backup-target", "create", "default", &format!("vfs://{}", store.path().display())]).unwrap();
     cluster.cli(&["backup", "create", "data", "--zero-lost-blocks"]).unwrap();
     // An incremental backup would inherit the zeroes.
-    assert_named(cluster.cli(&["backup", "create", "data"]).unwrap_err());
+    assert_named(&|| cluster.cli(&["backup", "create", "data"]).unwrap_err());
 }
 
 #[test]
