@@ -66,7 +66,7 @@ fn a_mount_survives_an_expansion_and_a_reboot() {
     let is_expanded = "[ $(($(stat -f -c '%b * %S' /srv/data) >> 20)) -gt 64 ]";
     client.run(&format!("! {is_expanded}"));
     // The follower also works with a read-only state directory.
-    client.run("state=/var/lib/addax-connect; mount --bind $state $state; /bin/mount -o remount,bind,ro $state");
+    client.run("state=/var/lib/addax-connect; mkdir /ro; /bin/mount -o bind,ro $state /ro; mount --bind /ro $state");
     run("volume expand data 96MiB");
     client.run(&format!("until {is_expanded}; do sleep 0.5; done"));
     client.run(&format!("until {}; do sleep 0.5; done", is_expanded.replace("data", "secret")));
@@ -176,6 +176,7 @@ fn a_podman_volume_survives_a_failover_and_moves_between_hosts() {
     // A clone has the first host's identity and records.
     let image = first.run("tar -C /var/lib/addax-connect -cz . | base64");
     second.run(&format!("mkdir -m 700 /clone; echo '{image}' | base64 -d | tar -C /clone -xz"));
+    second.run("sed -i s,/var/lib/addax-connect/kubeconfig,/clone/kubeconfig, /clone/*.json /clone/mounts/*.json");
     let refusal = second.run("! addax connect data --state-dir /clone --timeout 8 2>&1");
     assert!(refusal.contains("if this machine is a clone"), "{refusal}");
     assert!(second.run("addax unmount data --state-dir /clone --timeout 8 2>&1").contains("stays attached"));
