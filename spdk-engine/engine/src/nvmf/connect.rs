@@ -347,6 +347,7 @@ impl PendingConn {
         if authentication.is_some_and(|earlier| !earlier.controller.ptr_eq(&Rc::downgrade(&controller))) {
             return Err(invalid(ConnectError::CNTLID));
         }
+        outdated::check_recorded(&controller)?;
         let permit = target.permit(subsystem, &request.host, self.listen).ok_or(Status::CONNECT_CONTROLLER_BUSY)?;
         trigger.complete(ConnectResponse { cntlid: controller.cntlid(), ..Default::default() });
         let peer = conn.peer;

@@ -4,10 +4,11 @@
 //! connects them, and only then configures asynchronous events. For a new controller, it also reads the effects log or the
 //! health log before it sets the number of queues.
 //!
-//! *Invariants.* A reconnection of a listed host has no I/O queue until that host has created a new controller. No other
-//! sequence of commands is refused or delayed, and neither is a host that is not listed.
+//! *Invariants.* Linux has no I/O queue while its host is listed. The agent removes a host from the list once it has recorded
+//! the host's new device, so no later engine refuses a device that has performed I/O. No other sequence of commands is refused,
+//! and neither is a host that is not listed. A standby path lists no host.
 //!
-//! *Failures.* If the agent does not record a new device within [`RECORD_NS`], the device is served nevertheless.
+//! *Failures.* If the agent does not record a new device within [`RECORD_NS`], the Connect fails, and the host can repeat it.
 
 use std::collections::BTreeMap;
 
@@ -87,12 +88,18 @@ pub fn update(subsystem: &Subsystem, host: &str, next: OutdatedDevice) -> bool {
     subsystem.outdated.borrow_mut().get_mut(host).is_some_and(|state| std::mem::replace(state, next) != next)
 }
 
+/// Whether the controller belongs to Linux on a listed host.
+fn is_unrecorded(controller: &Controller) -> bool {
+    matches!(controller.origin.get(), Origin::New | Origin::Reconnection)
+        && controller.subsystem.outdated.borrow().contains_key(controller.host())
+}
+
 fn is_refused(controller: &Controller) -> bool {
     let state = controller.subsystem.outdated.borrow().get(controller.host()).copied();
     controller.origin.get() == Origin::Reconnection && state.is_some_and(|state| state != OutdatedDevice::Replaced)
 }
 
-/// Checks that the controller may have an I/O queue.
+/// Checks that the controller does not reconnect an outdated device.
 pub fn check(controller: &Controller) -> Result<(), Status> {
     if !is_refused(controller) {
         return Ok(());
@@ -110,8 +117,14 @@ pub fn check(controller: &Controller) -> Result<(), Status> {
 pub async fn wait_until_recorded(core: &Core, subsystem: &Subsystem, host: &str) {
     let is_recorded = || subsystem.outdated.borrow().get(host) != Some(&OutdatedDevice::Replaced);
     if !is_recorded() && core.timeout(RECORD_NS, subsystem.changed.until(is_recorded)).await.is_none() {
-        tracing::warn!(nqn = %subsystem.nqn(), host, "serving a new device that the agent has not recorded yet");
+        tracing::warn!(nqn = %subsystem.nqn(), host,
+            "cannot serve a new device that the agent has not recorded; check this node's agent and connect the host again");
     }
+}
+
+/// Checks that the next engine would let the controller reconnect. Unlike [`check`], it must follow [`wait_until_recorded`].
+pub fn check_recorded(controller: &Controller) -> Result<(), Status> {
+    if is_unrecorded(controller) { Err(Status::CONNECT_CONTROLLER_BUSY) } else { Ok(()) }
 }
 
 /// Replaces the list, and returns the state of each host. It also applies to the controllers that a standby path has accepted.
@@ -128,10 +141,10 @@ pub async fn set_hosts(core: &Core, subsystem: &Subsystem, hosts: Vec<String>) -
     }
     subsystem.outdated.replace(states.clone());
     subsystem.changed.wake();
-    // A controller without an I/O queue may still turn out not to be Linux.
-    controllers.retain(|controller| is_refused(controller) && !controller.queues().is_empty());
+    // A controller without an I/O queue may still turn out not to be Linux. A new device reconnects once it is recorded.
+    controllers.retain(|controller| is_unrecorded(controller) && !controller.queues().is_empty());
     for controller in &controllers {
-        controller.end(core, "the host's device has an outdated cache");
+        controller.end(core, "the host's device is outdated or not recorded yet");
     }
     // Messages arrive in order, so the queues are closed before the caller can make the path accessible.
     let queues = controllers.iter().flat_map(|controller| controller.queues());

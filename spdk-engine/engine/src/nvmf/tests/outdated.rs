@@ -43,7 +43,7 @@ fn reconnect(engine: &Engine) -> Status {
 }
 
 #[test]
-fn only_reconnections_of_linux_are_refused_until_the_host_has_a_new_controller() {
+fn only_linux_is_refused_until_its_new_controller_is_recorded() {
     for log in [lid::EFFECTS, lid::HEALTH] {
         let engine = Engine::with_namespace();
         assert_eq!(list(&engine, &[HOST]), "absent");
@@ -57,7 +57,7 @@ fn only_reconnections_of_linux_are_refused_until_the_host_has_a_new_controller()
 
         linux(&engine, Some(log));
         assert_eq!(list(&engine, &[HOST]), "replaced");
-        assert_eq!(reconnect(&engine), Status::SUCCESS);
+        assert_eq!(reconnect(&engine), Status::CONNECT_CONTROLLER_BUSY);
         // The test host has the NQN of an engine, so each of its controllers ends the previous one.
         let new = linux(&engine, Some(log));
         list(&engine, &[]);
@@ -70,6 +70,31 @@ fn only_reconnections_of_linux_are_refused_until_the_host_has_a_new_controller()
         }
         assert_eq!(reconnect(&engine), Status::CONNECT_INVALID_HOST);
     }
+}
+
+#[test]
+fn a_new_device_has_no_io_queue_until_it_is_recorded() {
+    let engine = Engine::with_namespace();
+    list(&engine, &[HOST]);
+    let controller = linux(&engine, Some(lid::EFFECTS));
+    let refusal = Queue::open(engine.addr, false).connect_as(HOST, SUBSYSTEM, 1, controller.cntlid, 0);
+    assert_eq!(refusal.status(), Status::CONNECT_CONTROLLER_BUSY);
+    assert_eq!(list(&engine, &[HOST]), "replaced");
+    list(&engine, &[]);
+    controller.io_queue(1);
+}
+
+#[test]
+fn a_new_device_of_a_standby_path_reconnects_once_it_is_recorded() {
+    let engine = Engine::with_namespace();
+    let controller = linux(&engine, Some(lid::EFFECTS));
+    let mut queue = controller.io_queue(1);
+    assert_eq!(list(&engine, &[HOST]), "replaced");
+    queue.wait_closed();
+    assert_eq!(reconnect(&engine), Status::CONNECT_CONTROLLER_BUSY);
+    assert_eq!(list(&engine, &[HOST]), "replaced");
+    list(&engine, &[]);
+    assert_eq!(reconnect(&engine), Status::SUCCESS);
 }
 
 #[test]
