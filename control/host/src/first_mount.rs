@@ -3,25 +3,52 @@
 //! *Invariant.* A marker shows [`Watch::Disconnected`] only while no mount has connected a device. The kernel's count of
 //! writes ends with the device, so a failed attempt removes its device while it can still vouch for it.
 //!
-//! *Failures.* If a device disappears in any other way, the marker no longer permits formatting.
+//! *Failures.* If a device disappears in any other way, the marker permits formatting only while the engine's count covers it.
 
 use addax_api::nqn::volume_nqn;
 
 use crate::Result;
 use crate::format_marker::{FormatMarker, Watch};
-use crate::host::Host;
+use crate::host::{Change, Device, Host};
+use crate::mounter::apply;
 use crate::record::Record;
-use crate::steps::{Stage, Steps, done};
+use crate::steps::{Stage, Steps, done, mapping_name};
+
+fn device_of(host: &dyn Host, volume: &str) -> Result<Option<Device>> {
+    let namespace = host.namespace(&volume_nqn(volume))?.map(|(device, _)| device);
+    Ok(namespace.or(host.nbd(volume)?))
+}
+
+/// Sets or clears the read-only flag of the volume's device, if it has one.
+pub(crate) fn protect(host: &dyn Host, volume: &str, read_only: bool) -> Result<()> {
+    device_of(host, volume)?.map_or(Ok(()), |device| apply(host, Change::Protect { device: &device.path, read_only }))
+}
+
+/// Like [`can_vouch`], but write-protects the device if the result is true, so that it stays true until the device is removed.
+pub(crate) fn seal(host: &dyn Host, volume: &str, marker: &FormatMarker) -> Result<bool> {
+    if !can_vouch(host, volume, marker)? {
+        return Ok(false);
+    }
+    // The flag does not stop the writes through a mapping.
+    let name = &mapping_name(volume);
+    if host.mapping(name)?.is_some() {
+        apply(host, Change::Close { name })?;
+    }
+    let sealed = protect(host, volume, true).and_then(|()| can_vouch(host, volume, marker));
+    if !matches!(sealed, Ok(true)) {
+        protect(host, volume, false)?;
+    }
+    sealed
+}
 
 /// Whether this host has connected the volume under `marker`, and no other program has written to it since.
-pub(crate) fn can_vouch(host: &dyn Host, volume: &str, marker: &FormatMarker) -> Result<bool> {
+fn can_vouch(host: &dyn Host, volume: &str, marker: &FormatMarker) -> Result<bool> {
     if !marker.watch.is_connected() {
         return Ok(false);
     }
     let boot = host.boot_id()?;
-    let namespace = host.namespace(&volume_nqn(volume))?.map(|(device, _)| device);
-    Ok(match namespace.or(host.nbd(volume)?) {
-        Some(device) => marker.watch.explains(&boot, &host.writes(&device.path)?),
+    Ok(match device_of(host, volume)? {
+        Some(device) => marker.explains(&boot, &host.writes(&device.path)?),
         None => marker.watch == Watch::connecting(&boot),
     })
 }
@@ -62,12 +89,21 @@ impl Steps {
                 self.save(volume, record)?;
             }
             self.set_watch(volume, marker, connecting)
-        } else if marker.watch == connecting && self.load(volume)?.is_none() {
-            // The volume was unstaged, so the next device is not the announced one.
+        } else if marker.watch == connecting && self.has_lost_count(volume)? {
             self.set_watch(volume, marker, Watch::Lost)
         } else {
             Ok(())
         }
+    }
+
+    /// Whether the device that an earlier attempt announced may have disappeared with the only count of its writes.
+    fn has_lost_count(&self, volume: &str) -> Result<bool> {
+        let access = self.access(volume)?;
+        let path = access.endpoint.map(|endpoint| endpoint.path).unwrap_or_default();
+        // An engine reports its own count only over NVMe-oF. The stored marker tracks ublk devices by their epoch.
+        let needs_device = if path.is_empty() { access.is_reopened } else { !path.starts_with("/dev/") };
+        let is_unstaged = self.load(volume)?.is_none();
+        Ok(is_unstaged || (needs_device && device_of(self.host.as_ref(), volume)?.is_none()))
     }
 
     fn withdraw_device(&self, volume: &str, desired: &Stage) -> Result<()> {
@@ -77,7 +113,7 @@ impl Steps {
         let is_ublk = access.endpoint.is_some_and(|endpoint| endpoint.path.starts_with("/dev/"));
         let is_unreachable = self.host.namespace(&volume_nqn(volume))?.is_some()
             && !self.connections(volume)?.iter().any(|one| one.serves);
-        if is_ublk || is_unreachable || !can_vouch(self.host.as_ref(), volume, &marker)? {
+        if is_ublk || is_unreachable || !seal(self.host.as_ref(), volume, &marker)? {
             return Ok(());
         }
         self.unstage(volume, &desired.path)?;

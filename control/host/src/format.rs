@@ -44,8 +44,11 @@ fn is_requested(marker: Option<&FormatMarker>, is_untouched: bool) -> bool {
 }
 
 impl Mounter<'_> {
-    fn count(&self, raw: &Device) -> Result<Watch> {
-        Ok(Watch::counted(&self.host.boot_id()?, &self.host.writes(&raw.path)?))
+    /// Returns a marker that accounts for all writes so far.
+    fn count(&self, raw: &Device) -> Result<FormatMarker> {
+        let boot = self.host.boot_id()?;
+        let writes = self.host.writes(&raw.path)?;
+        Ok(FormatMarker { watch: Watch::counted(&boot, &writes), served: writes.served, ..FormatMarker::default() })
     }
 
     /// Returns the contents of the raw device or its mapping, and whether the marker accounts for all writes.
@@ -53,7 +56,7 @@ impl Mounter<'_> {
         let raw = &staging.raw;
         let found = self.content(device, raw, raw.size.saturating_sub(device.size))?;
         let Some(marker) = &staging.formatting else { return Ok((found, false)) };
-        let is_untouched = marker.watch.explains(&self.host.boot_id()?, &self.host.writes(&raw.path)?);
+        let is_untouched = marker.explains(&self.host.boot_id()?, &self.host.writes(&raw.path)?);
         // cryptsetup writes the signature before the key slot, and fails on a header without one.
         if let Content::Known(Format::Luks, uuid) = &found
             && marker.begun.as_ref() == Some(uuid)
@@ -132,24 +135,26 @@ impl Mounter<'_> {
         let begun = staging.formatting.as_ref().and_then(|marker| marker.begun.clone());
         let begun = begun.filter(|_| is_untouched || matches!(found, Content::Incomplete(Format::Luks, _)));
         let uuid = begun.unwrap_or_else(|| uuid::Uuid::new_v4().to_string());
-        let marker = FormatMarker { requested, begun: Some(uuid.clone()), watch: before };
+        let marker = FormatMarker { requested, begun: Some(uuid.clone()), ..before };
         self.mark(staging, Some(marker.clone()))?;
-        if self.count(raw)? != marker.watch {
+        if !marker.explains(&self.host.boot_id()?, &self.host.writes(&raw.path)?) {
             return Err(Error::aborted(format!(
                 "volume {volume} was not formatted, because another program is writing to {}; stop that program",
                 raw.path.display()
             )));
         }
         if let Err(error) = make(&uuid) {
-            let recorded = self.count(raw).and_then(|watch| self.mark(staging, Some(FormatMarker { watch, ..marker })));
+            let recorded = self
+                .count(raw)
+                .and_then(|after| self.mark(staging, Some(FormatMarker { requested, begun: Some(uuid), ..after })));
             if let Err(error) = recorded {
                 tracing::warn!(volume, "cannot record the failed format: {}", error.message());
             }
             return Err(error);
         }
         // The permission also covers the file system inside a new LUKS header.
-        let watch = (wanted == Format::Luks).then(|| self.count(raw)).transpose()?;
-        self.mark(staging, watch.map(|watch| FormatMarker { requested, begun: None, watch }))?;
+        let after = (wanted == Format::Luks).then(|| self.count(raw)).transpose()?;
+        self.mark(staging, after.map(|after| FormatMarker { requested, ..after }))?;
         Ok(wanted)
     }
 }

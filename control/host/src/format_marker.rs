@@ -9,6 +9,7 @@
 
 use std::path::Path;
 
+use addax_api::access::Frontend;
 use addax_api::volume::ANNOTATION_FORMATTING;
 use addax_api::{ResourceExt, Volume};
 use kube::api::{Api, Patch, PatchParams};
@@ -32,6 +33,16 @@ pub struct FormatMarker {
     pub begun: Option<String>,
     /// The evidence that no other program has written to the volume.
     pub watch: Watch,
+    /// The value of [`Writes::served`] at a time when all writes were those of mounts.
+    #[serde(default)]
+    pub served: u64,
+}
+
+impl FormatMarker {
+    /// Whether only mounts have written, according to both the kernel and the engine. A new engine counts from zero.
+    pub(crate) fn explains(&self, boot: &str, writes: &Writes) -> bool {
+        self.watch.explains(boot, writes) && (writes.served == 0 || writes.served == self.served)
+    }
 }
 
 /// What is known about the devices through which a program could have written to the volume.
@@ -70,7 +81,7 @@ impl Watch {
     }
 
     /// Whether only mounts have written to a volume whose device shows `writes`.
-    pub(crate) fn explains(&self, boot: &str, writes: &Writes) -> bool {
+    fn explains(&self, boot: &str, writes: &Writes) -> bool {
         match self {
             Self::Disconnected => writes.sectors == 0,
             Self::Connecting(_) => writes.sectors == 0 && *self == Self::connecting(boot),
@@ -87,6 +98,8 @@ struct Stored {
     history: String,
     /// The last epoch up to which only mounts have had the volume.
     epoch: u64,
+    /// The epoch of the first ublk device. An engine creates and removes such a device without any mount.
+    ublk: Option<u64>,
 }
 
 /// An event that affects the marker.
@@ -145,7 +158,11 @@ fn is_new(volume: &Volume) -> bool {
 }
 
 fn stored(volume: &Volume) -> Option<Stored> {
-    let stored: Stored = serde_json::from_str(volume.annotations().get(ANNOTATION_FORMATTING)?).ok()?;
+    let mut stored: Stored = serde_json::from_str(volume.annotations().get(ANNOTATION_FORMATTING)?).ok()?;
+    let is_unexamined = matches!(stored.marker.watch, Watch::Disconnected | Watch::Connecting(_));
+    if is_unexamined && stored.ublk.is_some_and(|first| last_host_epoch(volume) > first) {
+        stored.marker.watch = Watch::Lost;
+    }
     // The UUID becomes an argument of mkfs and cryptsetup.
     let is_valid = stored.marker.begun.as_ref().is_none_or(|text| uuid::Uuid::try_parse(text).is_ok());
     (is_valid && stored.history == history_of(volume)).then_some(stored)
@@ -154,6 +171,18 @@ fn stored(volume: &Volume) -> Option<Stored> {
 /// Returns the marker of a volume that a mount holds.
 pub fn of(volume: &Volume) -> Option<FormatMarker> {
     stored(volume).map(|stored| stored.marker)
+}
+
+/// Whether another engine has opened the volume since its marker was written.
+pub(crate) fn is_reopened(volume: &Volume) -> bool {
+    stored(volume).is_some_and(|stored| stored.epoch != last_host_epoch(volume))
+}
+
+/// Returns the epoch of the volume's first ublk device, which the next open creates if there has been none.
+fn first_ublk_epoch(volume: &Volume) -> Option<u64> {
+    let current = volume.status.as_ref().and_then(|status| status.config.as_ref()).map_or(0, |config| config.epoch);
+    let next = matches!(volume.spec.frontend, Frontend::Ublk).then_some(current + 1);
+    stored(volume).and_then(|stored| stored.ublk).filter(|_| !is_new(volume)).or(next)
 }
 
 /// Returns the value of the annotation after an event.
@@ -183,6 +212,7 @@ pub(crate) fn after(volume: &Volume, event: Event<'_>) -> Result<Option<String>>
             requested: true,
             begun: of(volume).and_then(|marker| marker.begun),
             watch: Watch::Waived,
+            served: 0,
         }),
         Event::Replace { from, to: Some(_) } if of(volume).as_ref() != from => {
             let name = volume.name_any();
@@ -190,7 +220,8 @@ pub(crate) fn after(volume: &Volume, event: Event<'_>) -> Result<Option<String>>
         }
         Event::Replace { to, .. } => to.cloned(),
     };
-    let stored = marker.map(|marker| Stored { marker, history: history_of(volume), epoch });
+    let stored =
+        marker.map(|marker| Stored { marker, history: history_of(volume), epoch, ublk: first_ublk_epoch(volume) });
     Ok(stored.map(|stored| json!(stored).to_string()))
 }
 
@@ -225,14 +256,25 @@ pub async fn try_record(client: &kube::Client, volume: &Volume, event: Event<'_>
 }
 
 /// Returns the marker if this machine has connected the volume for its first mount, and no other program has written to it.
-/// This flushes the device, so the caller must set a deadline.
+/// The device is then write-protected until its removal or [`unseal`]. This flushes it, so the caller must set a deadline.
 pub async fn vouched(client: &kube::Client, name: &str) -> Option<FormatMarker> {
     let volumes = Api::<Volume>::namespaced(client.clone(), addax_api::NAMESPACE);
     let marker = of(&ask(volumes.get(name)).await.ok()?)?;
     let host = Linux::new("", Path::new(""), Vec::new());
     let name = name.to_owned();
-    let check = move || crate::first_mount::can_vouch(&host, &name, &marker).unwrap_or(false).then_some(marker);
+    let check = move || crate::first_mount::seal(&host, &name, &marker).unwrap_or(false).then_some(marker);
     tokio::task::spawn_blocking(check).await.ok()?
+}
+
+/// Makes the device writable again if it could not be removed after [`vouched`].
+pub async fn unseal(name: &str) {
+    let host = Linux::new("", Path::new(""), Vec::new());
+    let volume = name.to_owned();
+    if let Ok(Err(error)) =
+        tokio::task::spawn_blocking(move || crate::first_mount::protect(&host, &volume, false)).await
+    {
+        tracing::warn!(volume = name, "cannot make the device writable again: {error}");
+    }
 }
 
 /// Keeps the marker valid for the next mount. A failure only invalidates the marker, and must not prevent the detachment.

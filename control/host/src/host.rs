@@ -94,13 +94,16 @@ pub struct Device {
     pub size: u64,
 }
 
-/// The kernel's count of the writes to a device.
+/// The counts of the writes to a device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Writes {
     /// Identifies the counter within one boot. A reconnected device has another one.
     pub counter: String,
     /// Number of sectors that any program has written since the device was connected.
     pub sectors: u64,
+    /// A value that changes with every write that the running engine serves through any device, including passthrough commands.
+    /// It is zero before the first one, and for a frontend that does not report it.
+    pub served: u64,
 }
 
 /// A mount of a file system, or a bind mount of a device file.

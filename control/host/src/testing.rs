@@ -80,6 +80,10 @@ pub(crate) struct State {
     pub intrusion: Option<usize>,
     /// Written sectors by the number of a raw device.
     written: BTreeMap<u64, u64>,
+    /// The running engines' counts of writes, by NQN.
+    pub served: BTreeMap<String, u64>,
+    /// Whether other programs write with passthrough commands, which the kernel neither counts nor rejects.
+    pub uses_passthrough: bool,
     boot: Option<uuid::Uuid>,
     devices: BTreeMap<u64, Node>,
     last: u64,
@@ -102,18 +106,24 @@ impl State {
         if self.fatal == Some(self.points.len()) { Err(io::Error::other("killed")) } else { Ok(()) }
     }
 
-    /// Writes to the middle of every raw device as another program, and optionally to its start. Returns whether there is one.
+    /// Writes to the middle of every raw device as another program, and optionally to its start. Returns whether any write succeeded.
     pub(crate) fn write_directly(&mut self, start: Option<&Layer>) -> bool {
+        let mut is_written = false;
         for (number, node) in self.devices.iter().filter(|(_, node)| node.mapping.is_none()) {
-            *self.written.entry(*number).or_default() += 1;
             let disk = self.disks.entry(node.nqn.clone()).or_default();
+            if disk.read_only && !self.uses_passthrough {
+                continue;
+            }
+            *self.written.entry(*number).or_default() += u64::from(!self.uses_passthrough);
+            *self.served.entry(node.nqn.clone()).or_default() += 1;
+            is_written = true;
             disk.used = true;
             disk.has_hidden_data = true;
             if let Some(layer) = start {
                 disk.outer = layer.clone();
             }
         }
-        self.devices.values().any(|node| node.mapping.is_none())
+        is_written
     }
 
     fn check_alive(&self) -> io::Result<()> {
@@ -178,6 +188,7 @@ impl State {
         };
         for (layer, point) in [(Layer::Noise, "Begun"), (half, "HalfMade")] {
             *self.written.entry(raw).or_default() += 1;
+            *self.served.entry(self.devices[&raw].nqn.clone()).or_default() += 1;
             *self.layer(device)? = layer;
             self.point(point)?;
         }
@@ -205,6 +216,14 @@ impl State {
             assert!(!gone.serves || !self.is_held(number), "a device ends under its user");
             self.devices.remove(&number);
         }
+    }
+
+    /// Removes all connections and devices, as another program can.
+    #[cfg(test)]
+    pub(crate) fn remove_devices(&mut self) {
+        self.connections.clear();
+        self.devices.clear();
+        self.nbd.clear();
     }
 
     /// Discards all kernel state.
@@ -511,7 +530,12 @@ impl Host for Machine {
     fn writes(&self, device: &Path) -> io::Result<Writes> {
         let state = self.state();
         let number = state.number(device)?;
-        Ok(Writes { counter: number.to_string(), sectors: state.written.get(&number).copied().unwrap_or(0) })
+        let served = state.served.get(&state.devices[&number].nqn).filter(|_| !state.nbd.contains_key(&number));
+        Ok(Writes {
+            served: served.copied().unwrap_or(0),
+            counter: number.to_string(),
+            sectors: state.written.get(&number).copied().unwrap_or(0),
+        })
     }
 
     fn boot_id(&self) -> io::Result<String> {

@@ -22,7 +22,12 @@ pub(super) async fn around_removal(
     removal: impl Future<Output = Result<()>>,
 ) -> Result<()> {
     let marker = tokio::time::timeout(CHECK_TIMEOUT, addax_host::format_marker::vouched(client, name)).await;
-    removal.await?;
+    if let Err(error) = removal.await {
+        if !matches!(marker, Ok(None)) {
+            let _ = tokio::time::timeout(CHECK_TIMEOUT, addax_host::format_marker::unseal(name)).await;
+        }
+        return Err(error);
+    }
     match marker {
         Ok(Some(marker)) => record(client, name, Event::Removed(&marker)).await,
         _ => Ok(()),

@@ -230,7 +230,12 @@ impl Linux {
 
     fn detach_nbd(&self, device: &Path) -> io::Result<()> {
         let claims = self.claims.lock().unwrap_or_else(PoisonError::into_inner);
-        self.disconnect_nbd(&claims, device)
+        self.disconnect_nbd(&claims, device)?;
+        // The read-only flag would otherwise apply to the next user of the device.
+        if let Err(error) = self.program("blockdev").arg("--setrw").arg(device).run() {
+            tracing::warn!(%error, "cannot clear the read-only flag of an NBD device");
+        }
+        Ok(())
     }
 
     fn disconnect_nbd(&self, claims: &Path, device: &Path) -> io::Result<()> {

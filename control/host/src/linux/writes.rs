@@ -1,9 +1,10 @@
-//! Reads the kernel's counts of the sectors written to a block device (ADR 90).
+//! Reads the kernel's and the engine's counts of the writes to a block device (ADR 90).
 //!
 //! *Invariant.* A count includes the writes that were in the page cache when it was requested.
 
 use std::fs::{self, File};
 use std::io;
+use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
 use super::{attribute, entries};
@@ -34,6 +35,38 @@ fn sectors(disk: &str) -> io::Result<u64> {
     }
     let count = of_disk(disk, "stat").and_then(|line| line.split_whitespace().nth(WRITTEN_SECTORS)?.parse().ok());
     count.ok_or_else(|| io::Error::other(format!("cannot read {DISKS}/{disk}/stat")))
+}
+
+/// Reads [`Writes::served`] from the SMART log of an NVMe device.
+#[expect(unsafe_code, reason = "the kernel offers NVMe log pages only through passthrough commands")]
+fn served(device: &Path) -> io::Result<u64> {
+    const NVME_IOCTL_ADMIN_CMD: u32 = 0xC048_4E41;
+    const GET_LOG_PAGE: u8 = 0x02;
+    const SMART_LOG: u32 = 0x02 | (127 << 16);
+    const STATUS_MASK: i32 = 0x7FF;
+    const INVALID_FIELD: i32 = 0x002;
+    const INVALID_LOG_PAGE: i32 = 0x109;
+    const DATA_UNITS_WRITTEN: usize = 6;
+    const WRITE_COMMANDS: usize = 10;
+    let file = File::open(device)?;
+    let mut log = [0_u64; 64];
+    // struct nvme_passthru_cmd: opcode, namespace (all), buffer address, buffer length and CDW10. The admin timeout applies.
+    let mut command = [0_u8; 72];
+    command[0] = GET_LOG_PAGE;
+    command[4..8].copy_from_slice(&u32::MAX.to_ne_bytes());
+    command[24..32].copy_from_slice(&(log.as_mut_ptr() as u64).to_ne_bytes());
+    command[36..40].copy_from_slice(&512_u32.to_ne_bytes());
+    command[40..44].copy_from_slice(&SMART_LOG.to_ne_bytes());
+    // SAFETY: both buffers have the declared sizes, outlive the synchronous call, and are valid with any bytes.
+    let status = unsafe { nix::libc::ioctl(file.as_raw_fd(), NVME_IOCTL_ADMIN_CMD as _, command.as_mut_ptr()) };
+    if status < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    match status & STATUS_MASK {
+        0 => Ok(u64::from_le(log[DATA_UNITS_WRITTEN]).rotate_left(32) ^ u64::from_le(log[WRITE_COMMANDS])),
+        INVALID_FIELD | INVALID_LOG_PAGE => Ok(0),
+        _ => Err(io::Error::other(format!("cannot read the SMART log: NVMe status {status:#x}"))),
+    }
 }
 
 fn baseline_file(claims: &Path, disk: &str) -> PathBuf {
@@ -67,5 +100,10 @@ pub(super) fn count(claims: &Path, device: &Path) -> io::Result<Writes> {
     let total = disks.iter().map(|disk| sectors(disk)).sum::<io::Result<u64>>()?;
     let baseline: u64 = attribute(baseline_file(claims, &name)).and_then(|text| text.parse().ok()).unwrap_or(0);
     let sequence: Vec<_> = disks.iter().filter_map(|disk| of_disk(disk, "diskseq")).collect();
-    Ok(Writes { counter: format!("{name} {} {baseline}", sequence.join(" ")), sectors: total.abs_diff(baseline) })
+    let served = if name.starts_with("nvme") { served(device).map_err(super::about(device))? } else { 0 };
+    Ok(Writes {
+        counter: format!("{name} {} {baseline}", sequence.join(" ")),
+        sectors: total.abs_diff(baseline),
+        served,
+    })
 }

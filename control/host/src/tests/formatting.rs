@@ -43,12 +43,18 @@ impl World {
 
     fn attach(&mut self) {
         apply(&mut self.volume, Event::Attach);
+        self.restart_engine();
+    }
+
+    fn restart_engine(&mut self) {
         open(&mut self.volume);
+        self.scene.machine.state().served.clear();
     }
 
     fn call(&mut self, call: Call) -> Result<()> {
         let from = format_marker::of(&self.volume);
         self.scene.cluster.1.lock().unwrap().formatting.clone_from(&from);
+        self.scene.cluster.1.lock().unwrap().is_reopened = format_marker::is_reopened(&self.volume);
         let result = self.scene.call(call);
         let to = self.scene.cluster.1.lock().unwrap().formatting.clone();
         if from != to {
@@ -94,6 +100,10 @@ enum Between {
     Reboot,
     Unstage,
     Reattach,
+    /// Another program removes the device.
+    Removal,
+    /// The engine restarts as well.
+    RemovalAndRestart,
     /// A client that does not know the marker attaches the volume, and leaves both ends zero.
     HiddenWrite,
     /// `addax connect` exposes the device within the same epoch.
@@ -105,6 +115,7 @@ enum Between {
 enum Direct {
     Nothing,
     Middle,
+    Passthrough,
     Start,
     FileSystem,
 }
@@ -129,10 +140,11 @@ fn check_history(
     let has_marker = format_marker::of(&world.volume).is_some();
     let own = Format::FileSystem(world.scene.desired.how.file_system.unwrap());
     let start = match direct {
-        Direct::Nothing | Direct::Middle => None,
+        Direct::Nothing | Direct::Middle | Direct::Passthrough => None,
         Direct::Start => Some(Layer::Noise),
         Direct::FileSystem => Some(Layer::Made(own, OTHER.to_owned(), true)),
     };
+    world.scene.machine.state().uses_passthrough = direct == Direct::Passthrough;
     let is_written = direct != Direct::Nothing;
     if is_written && !world.scene.machine.state().write_directly(start.as_ref()) {
         return has_marker;
@@ -144,6 +156,12 @@ fn check_history(
         Between::Reboot => {
             world.scene.machine.state().reboot();
             open(&mut world.volume);
+        }
+        Between::Removal | Between::RemovalAndRestart if !has_marker => return false,
+        Between::Removal => world.scene.machine.state().remove_devices(),
+        Between::RemovalAndRestart => {
+            world.scene.machine.state().remove_devices();
+            world.restart_engine();
         }
         Between::Unstage => world.tear_down(),
         Between::Reattach => {
@@ -192,6 +210,8 @@ fn rule_38_data_is_never_formatted_and_teardown_ends_whichever_steps_fail() {
     for direct in [Direct::Nothing, Direct::Middle, Direct::Start, Direct::FileSystem] {
         histories.extend([Nothing, Reboot, Unstage, Reattach].map(|between| (direct, between)));
     }
+    histories.extend([Nothing, Reboot, Unstage, Reattach, Removal].map(|between| (Direct::Passthrough, between)));
+    histories.extend([(Direct::Nothing, Removal), (Direct::Middle, Removal), (Direct::Middle, RemovalAndRestart)]);
     let mut run = 0;
     for (direct, between) in histories {
         for (size, encrypted) in [(LARGE, false), (LARGE, true), (SIZE, false), (SIZE, true)] {
@@ -243,6 +263,45 @@ fn rule_38_a_write_between_two_steps_of_a_running_mount_is_kept() {
                 stage(Some(point)).check_rejected();
             }
         }
+    }
+}
+
+#[test]
+fn rule_38_a_write_during_the_removal_of_a_failed_mount_is_kept_or_fails() {
+    for encrypted in [false, true] {
+        let fail = |point: usize, intrusion: Option<usize>| {
+            let mut world = World::new(LARGE, encrypted, FileSystem::Ext4);
+            world.attach();
+            world.scene.machine.state().intrusion = intrusion;
+            world.run(point, false);
+            world.scene.machine.state().intrusion = None;
+            world
+        };
+        let point = 1 + fail(1000, None).scene.machine.changes().iter().rposition(|name| name == "Begun").unwrap();
+        for intrusion in point + 1..=fail(point, None).scene.machine.changes().len() {
+            let mut world = fail(point, Some(intrusion));
+            let is_written = world.scene.disk(|disk| disk.used);
+            world.tear_down();
+            world.attach();
+            assert_eq!(world.call(Call::Stage).is_err(), is_written, "{intrusion}");
+        }
+    }
+}
+
+#[test]
+fn rule_38_a_marker_covers_only_the_first_ublk_device() {
+    for is_reattached in [false, true] {
+        let mut volume = new_volume();
+        volume.spec.frontend = addax_api::access::Frontend::Ublk;
+        apply(&mut volume, Event::Attach);
+        open(&mut volume);
+        assert_eq!(format_marker::of(&volume), Some(FormatMarker::default()));
+        if is_reattached {
+            apply(&mut volume, Event::Held);
+            apply(&mut volume, Event::Attach);
+        }
+        open(&mut volume);
+        assert_eq!(format_marker::of(&volume).unwrap().watch, Watch::Lost);
     }
 }
 
