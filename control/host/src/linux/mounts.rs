@@ -109,6 +109,19 @@ pub fn is_copy(table: &[Mount], point: &Path, host: &[Mount], directory: &Path) 
         })
 }
 
+/// Whether `table` has its own bind mount of the host's root directory, through which the bare mount point `directory` is
+/// writable. A service that only has its own namespace does not count, because it is a program of the host like any other.
+pub fn exposes(table: &[Mount], host: &[Mount], directory: &Path) -> bool {
+    let Some((root, (own, own_path))) = at(host, Path::new("/")).zip(locate(host, directory)) else { return false };
+    let relative = directory.strip_prefix("/").unwrap_or(directory);
+    let is_root = |mount: &Mount| mount.number == root.number && mount.root == root.root;
+    table
+        .iter()
+        .filter(|mount| is_root(mount) && !at(host, &mount.point).is_some_and(is_root))
+        .filter_map(|mount| locate(table, &mount.point.join(relative)))
+        .any(|(parent, path)| !parent.read_only && parent.number == own.number && path == own_path)
+}
+
 /// Decodes a path from the mount table, which escapes white space and backslashes as three octal digits.
 fn unescape(text: &str) -> PathBuf {
     let mut parts = text.split('\\');
@@ -141,6 +154,22 @@ mod tests {
         ] {
             let table = ["0:50 / / rw master:9", other].map(mount);
             assert_eq!(is_copy(&table, Path::new(point), &host, Path::new("/srv/data")), expected, "{other} {point}");
+        }
+    }
+
+    #[test]
+    fn only_a_writable_bind_mount_of_the_root_exposes_a_mount_point() {
+        let mount = |fields: &str| parse(&format!("2 1 {fields} - ext4 /dev/sda1 rw")).unwrap();
+        let host = ["8:1 / / rw", "8:2 / /var rw"].map(mount);
+        for (table, expected) in [
+            (["8:1 / / rw master:1", "8:2 / /var rw"], [false, false]),
+            (["8:1 / /host rw master:1", "8:2 / /host/var rw"], [true, true]),
+            (["8:1 / /host ro master:1", "8:2 / /host/var rw"], [false, true]),
+            (["8:1 / /host ro master:1", "8:2 / /host/var ro"], [false, false]),
+            (["0:50 / / rw", "8:1 / /var rw"], [true, false]),
+        ] {
+            let found = ["/srv/data", "/var/data"].map(|path| exposes(&table.map(mount), &host, Path::new(path)));
+            assert_eq!(found, expected, "{table:?}");
         }
     }
 

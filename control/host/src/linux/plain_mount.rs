@@ -188,6 +188,30 @@ impl PlainMount {
         Ok(())
     }
 
+    /// Makes the former mount point writable, unless a container has bound the host's root directory and would then write to
+    /// the system disk. Such a container does not prevent the unmount, because most of them never use the volume.
+    pub fn release_mount_point(&self) -> Result<()> {
+        let directory = &self.spec.directory;
+        let own = mounts::table_of(Path::new("/proc/self"));
+        let can_write = |process: &String| {
+            process.parse::<u32>().is_ok()
+                && mounts::exposes(&mounts::table_of(&Path::new("/proc").join(process)), &own, directory)
+        };
+        let is_empty = fs::read_dir(directory)?.next().is_none();
+        let Some(process) = entries("/proc", "")?.into_iter().find(can_write).filter(|_| is_empty) else {
+            return self.set_immutable(false);
+        };
+        if self.set_immutable(true).is_err() {
+            return Ok(fs::remove_dir(directory)?);
+        }
+        let path = directory.display();
+        tracing::warn!(
+            "{path} stays immutable, because the container of process {process} could write to the system disk there; to \
+             remove the directory or write to it, run `chattr -i {path}`"
+        );
+        Ok(())
+    }
+
     /// Removes the topmost mount at the directory even if it is in use. This is for the mount of a removed device.
     pub fn unmount_lazily(&self, limit: Duration) -> Result<()> {
         Ok(Program::new(&Handle::current(), "umount").timeout(limit).arg("-l").arg(&self.spec.directory).run()?)

@@ -99,6 +99,10 @@ fn a_mount_survives_an_expansion_and_a_reboot() {
     assert_eq!(hosts.status()["state"], "detached");
     let refusal = client.run("device=$(addax connect data); ! addax mount data /srv/data 2>&1 9<$device");
     assert!(refusal.contains("has its device open"), "{refusal}");
+    // A container that has bound the root directory neither prevents the unmount nor writes to the system disk afterwards.
+    client.run("unshare -m sh -ec 'mount --bind / /bound; setsid sleep 600 >/dev/null 2>&1 &'");
+    client.run("addax mount data /srv/data; addax unmount data");
+    assert!(client.run("! touch /srv/data/late 2>&1").contains("not permitted"));
     scenario::no_io_errors(&client.0).unwrap();
 }
 

@@ -554,9 +554,11 @@ impl Mount {
         if record.spec.state(name)? == MountState::Absent {
             self.blocking(record, PlainMount::remove_copies).await?;
             // These steps fail if the directory never had the attribute or does not exist, which is harmless.
-            let _ = self.blocking(record, |local| local.set_immutable(false)).await;
             if record.spec.directory.starts_with(plugin::MOUNT_POINTS) {
+                let _ = self.blocking(record, |local| local.set_immutable(false)).await;
                 let _ = fs::remove_dir(&record.spec.directory);
+            } else {
+                let _ = self.blocking(record, PlainMount::release_mount_point).await;
             }
         }
         let disconnected = async {
