@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! <state>/hostnqn, hostid    the identity of this host
-//! <state>/machine            the firmware UUID of the machine that has this identity
+//! <state>/machine            the firmware UUID and MAC addresses of the machine that has this identity
 //! <state>/kubeconfig         the credentials of a client, from `addax enroll`
 //! <state>/VOLUME.json        a connected volume: its kubeconfig, last endpoint and keys
 //! <state>/VOLUME.lock        held while the volume's connections change
@@ -354,8 +354,8 @@ async fn attach(
 ) -> Result<()> {
     let hosts = hosts_of(client, name).await?;
     if hosts.iter().any(|host| host == nqn) {
-        // A client keeps its NQN when it enrolls on another machine, and when its kubeconfig is copied.
-        let is_elsewhere = name_in(nqn).is_some()
+        // A clone has the same NQN, and so has a client that enrolls on another machine or whose kubeconfig is copied.
+        let is_elsewhere = !host_identity::owns_unrecorded_device(nqn, name)
             && !state.record_file(name).exists()
             && tickets::get(client, name).await?.spec.devices.contains_key(nqn);
         ensure!(
@@ -471,6 +471,7 @@ pub(super) async fn establish(
     let is_final = |error: &Error| {
         matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::NoAuthentication | ErrorKind::FailedPrecondition)
     };
+    host_identity::set_own(name, true);
     let mut was_allowed = false;
     loop {
         let update = Update { is_requested: true, ..within(limit, fetch(client, kubeconfig, &volume, &nqn)).await? };
@@ -582,13 +583,32 @@ impl Revocation {
     }
 }
 
+/// Waits until this machine may connect a recorded volume, or the record is deleted. Fails if this machine is a clone.
+async fn wait_for_identity(state: &State, name: &str) -> Result<()> {
+    let mut is_reported = false;
+    while let Ok(Some(record)) = state.load(name) {
+        let cluster = within(API_TIMEOUT, client(&record.kubeconfig)).await.ok();
+        if host_identity::verify(state, cluster.as_ref(), name, CONNECTION_EXPIRY * 2).await? {
+            host_identity::set_own(name, true);
+            break;
+        }
+        if host_identity::may_connect_offline(state, name) {
+            break;
+        }
+        if !std::mem::replace(&mut is_reported, true) {
+            tracing::info!(volume = name, "not connected: waiting for an API server to accept this host");
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
 /// Follows one volume until its record is deleted, and logs each change of its state.
 async fn follow_volume(state: State, name: String) {
     // After a reboot, the driver must be loaded before it can be probed. The connection reports a failure to load it.
     if let Ok(Some(record)) = state.load(&name) {
-        let cluster = within(API_TIMEOUT, client(&record.kubeconfig)).await.ok();
         let _ = tokio::task::spawn_blocking(move || load_driver(record.endpoint.transport)).await;
-        if let Err(error) = host_identity::verify(&state, cluster.as_ref(), &name, CONNECTION_EXPIRY * 2).await {
+        if let Err(error) = wait_for_identity(&state, &name).await {
             tracing::warn!(volume = name, "{error:#}; then run `addax mount` or `addax connect`");
             // A repeated check would pass during the other machine's next failover.
             while state.record_file(&name).exists() && !host_identity::has_device(&state, &name) {
@@ -742,6 +762,7 @@ pub(super) async fn detach(state: &State, kubeconfig: &Path, name: &str) -> Resu
             // The record could not be deleted, so the follower may have connected again.
             state.locked(name, |_, volume, host| Ok(host.disconnect(volume)?)).await?;
         }
+        host_identity::set_own(name, false);
         anyhow::Ok(())
     };
     timeout(limit, detached).await.with_context(|| format!("volume {name} was not detached within {limit:?}"))?

@@ -1,39 +1,106 @@
 //! Detects a state directory that was copied from another machine, as in a cloned image. An engine cannot tell two machines
 //! with one NQN apart, so both would mount a volume.
 //!
-//! `<state>/machine` holds the firmware UUID of the machine that owns the directory. A clone may predate that file, or have no
-//! UUID of its own. It then differs from a rebooted machine only in that the earlier connection does not time out.
+//! `<state>/machine` describes the [`Hardware`] that owns the directory. A clone may predate that file, or have identical
+//! hardware. It then still lacks the records of the volumes that the original has connected since. For the other volumes, it
+//! differs from a rebooted machine only in that the earlier connection does not time out.
 //!
 //! *Invariant.* These checks never affect a device that exists.
 //!
-//! *Failures.* Such a clone is detected only while the API server shows the original as connected.
+//! *Failures.* That last difference is visible only while the API server shows the original as connected.
 
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
 use addax_host::plain_host::PlainHost;
+use addax_standalone::access::client::name_in;
 use addax_standalone::layout::write_durable;
 use anyhow::{Result, bail, ensure};
 use kube::Client;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::connect::{POLL_INTERVAL, State};
-use super::mount::running_engine;
+use super::mount::{is_recorded, running_engine};
 
 /// Time within which an engine drops the connection of a host that has lost power.
 pub(super) const CONNECTION_EXPIRY: Duration = Duration::from_secs(90);
 const OWNER_FILE: &str = "machine";
-/// Has a file for each volume that has passed [`verify`] during this boot. A connection that lingers is then this machine's own.
+/// Has a file for each volume that this machine has connected during this boot, and has not detached. A connection or a
+/// declared device that lingers is then this machine's own.
 const VERIFIED: &str = "/run/addax-verified";
 
-fn firmware_uuid() -> Option<String> {
-    Some(fs::read_to_string("/sys/class/dmi/id/product_uuid").ok()?.trim().to_lowercase())
+/// The identifiers that a copy of a disk does not include. The owner file has one on each line.
+struct Hardware {
+    /// The firmware UUID, or an empty string.
+    uuid: String,
+    /// The permanent MAC addresses.
+    addresses: Vec<String>,
 }
 
-/// Whether the machine with this UUID owns the state directory, if that is known.
-fn is_owner(state: &State, uuid: Option<&str>) -> Option<bool> {
-    Some(fs::read_to_string(state.state_dir.join(OWNER_FILE)).ok()?.trim() == uuid?)
+impl Hardware {
+    fn local() -> Self {
+        Self::read(Path::new("/sys/class"))
+    }
+
+    fn read(classes: &Path) -> Self {
+        let text =
+            |base: &Path, file: &str| fs::read_to_string(base.join(file)).ok().map(|all| all.trim().to_lowercase());
+        let interfaces = fs::read_dir(classes.join("net")).into_iter().flatten().flatten().map(|entry| entry.path());
+        // Software interfaces and SR-IOV virtual functions can get another address at every boot.
+        let physical = interfaces.filter(|path| path.join("device").exists() && !path.join("device/physfn").exists());
+        let addresses = physical.filter_map(|path| match text(&path, "addr_assign_type").as_deref() {
+            Some("0") => text(&path, "address"),
+            _ => text(&path, "bonding_slave/perm_hwaddr"),
+        });
+        Self {
+            uuid: text(classes, "dmi/id/product_uuid").unwrap_or_default(),
+            addresses: addresses.filter(|address| !address.is_empty()).collect(),
+        }
+    }
+
+    /// Whether this hardware owns the state directory, if that is known. Equal UUIDs do not suffice, because hypervisors copy
+    /// them and some vendors use a constant. One common address does, so that network cards can be added and removed.
+    fn owns(&self, directory: &Path) -> Option<bool> {
+        let stored = fs::read_to_string(directory.join(OWNER_FILE)).ok()?;
+        let mut lines = stored.lines();
+        let uuid = lines.next()?;
+        let addresses: Vec<String> = lines.map(str::to_owned).collect();
+        let by_uuid = (!uuid.is_empty() && !self.uuid.is_empty()).then_some(uuid == self.uuid);
+        let has_common = addresses.iter().any(|address| self.addresses.contains(address));
+        let by_address = (!addresses.is_empty() && !self.addresses.is_empty()).then_some(has_common);
+        by_uuid.into_iter().chain(by_address).min()
+    }
+
+    /// Records this hardware as the owner of a state directory that has none.
+    fn adopt(&self, directory: &Path) {
+        let file = directory.join(OWNER_FILE);
+        let text = format!("{}\n{}", self.uuid, self.addresses.join("\n"));
+        if !file.exists()
+            && !text.trim().is_empty()
+            && let Err(error) = write_durable(&file, text.as_bytes(), 0o600)
+        {
+            tracing::warn!("cannot record the owner of {}: {error:#}", directory.display());
+        }
+    }
+}
+
+/// Records this machine as the owner of a state directory that has none.
+pub(super) fn adopt(directory: &Path) {
+    Hardware::local().adopt(directory);
+}
+
+/// Records until the next boot whether the volume's attachment is this machine's. Without the file, the checks are stricter.
+pub(super) fn set_own(name: &str, is_own: bool) {
+    let file = Path::new(VERIFIED).join(name);
+    let _ =
+        if is_own { fs::create_dir_all(VERIFIED).and_then(|()| fs::write(file, "")) } else { fs::remove_file(file) };
+}
+
+/// Whether a device that is declared for `nqn` is this machine's own although it has no record, as after a failed detach. That
+/// is never assumed for a client, which keeps its NQN when it enrolls on another machine.
+pub(super) fn owns_unrecorded_device(nqn: &str, name: &str) -> bool {
+    name_in(nqn).is_none() && Path::new(VERIFIED).join(name).exists()
 }
 
 /// Whether this machine has a device for the volume.
@@ -42,70 +109,105 @@ pub(super) fn has_device(state: &State, name: &str) -> bool {
 }
 
 /// Whether the engine keeps a connection with this host's NQN for longer than `limit`, although this machine has no device.
-async fn is_connected_elsewhere(state: &State, client: &Client, name: &str, limit: Duration) -> bool {
-    let Ok(nqn) = state.nqn() else { return false };
+/// Returns `None` if the API server does not answer.
+async fn is_connected_elsewhere(state: &State, client: Option<&Client>, name: &str, limit: Duration) -> Option<bool> {
+    let nqn = state.nqn().ok();
     let deadline = Instant::now() + limit;
-    let mut is_connected = false;
+    let mut is_connected = None;
     while !has_device(state, name) {
-        if let Ok(Ok(engine)) = timeout(POLL_INTERVAL * 2, running_engine(client, name)).await {
-            is_connected = engine.is_some_and(|status| status.connected_hosts.contains(&nqn));
+        if let Ok(engine) = running_engine(client?, name).await {
+            let nqn = nqn.as_ref()?;
+            is_connected = Some(engine.is_some_and(|status| status.connected_hosts.contains(nqn)));
         }
-        if !is_connected || Instant::now() >= deadline {
+        if is_connected != Some(true) || Instant::now() >= deadline {
             return is_connected;
         }
         sleep(POLL_INTERVAL / 2).await;
     }
-    false
+    Some(false)
 }
 
 /// Whether the attachment for this host's NQN belongs to this machine, which has removed its device.
 pub(super) async fn may_detach(state: &State, client: &Client, name: &str) -> bool {
     let limit = CONNECTION_EXPIRY.min(Duration::from_secs(state.timeout));
-    is_owner(state, firmware_uuid().as_deref()) != Some(false)
-        && (Path::new(VERIFIED).join(name).exists() || !is_connected_elsewhere(state, client, name, limit).await)
+    Hardware::local().owns(&state.state_dir) != Some(false)
+        && (Path::new(VERIFIED).join(name).exists()
+            || is_connected_elsewhere(state, Some(client), name, limit).await != Some(true))
+}
+
+/// Whether the volume may be connected although [`verify`] is incomplete. A mount needs the API server in any case.
+pub(super) fn may_connect_offline(state: &State, name: &str) -> bool {
+    !is_recorded(state, name) && Hardware::local().owns(&state.state_dir) == Some(true)
 }
 
 /// Fails if another machine has this host's identity. Waits up to `limit` for an earlier connection to the volume to end.
-pub(super) async fn verify(state: &State, client: Option<&Client>, name: &str, limit: Duration) -> Result<()> {
+/// Returns whether the check is complete, which needs either the API server or an existing device.
+pub(super) async fn verify(state: &State, client: Option<&Client>, name: &str, limit: Duration) -> Result<bool> {
     let directory = state.state_dir.display();
-    let uuid = firmware_uuid();
-    let ownership = is_owner(state, uuid.as_deref());
     ensure!(
-        ownership != Some(false) || has_device(state, name),
+        Hardware::local().owns(&state.state_dir) != Some(false) || has_device(state, name),
         "volume {name} was not connected, because {directory} has the identity of another machine; if this machine is a \
-         clone, delete that directory. If it replaces the other machine, delete only {directory}/{OWNER_FILE}"
+         clone, delete that directory. If it replaces the other machine or has new network cards, delete only \
+         {directory}/{OWNER_FILE}"
     );
-    let verified = Path::new(VERIFIED).join(name);
-    if let Some(client) = client
-        && is_connected_elsewhere(state, client, name, limit).await
-    {
-        let _ = fs::remove_file(&verified);
+    let Some(is_elsewhere) = is_connected_elsewhere(state, client, name, limit).await else { return Ok(false) };
+    if is_elsewhere {
+        set_own(name, false);
         bail!(
             "volume {name} is attached for host {}, but another machine with that identity has its device; if this machine is \
              a clone, delete {directory}. After a crash or a network outage, try again in a minute",
             state.nqn()?
         );
     }
-    // Without this file, a detach only takes longer.
-    let _ = fs::create_dir_all(VERIFIED).and_then(|()| fs::write(&verified, ""));
-    if let Some(uuid) = uuid.filter(|_| ownership.is_none())
-        && let Err(error) = write_durable(&state.state_dir.join(OWNER_FILE), uuid.as_bytes(), 0o600)
-    {
-        tracing::warn!("cannot record the owner of {directory}: {error:#}");
-    }
-    Ok(())
+    adopt(&state.state_dir);
+    Ok(true)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn hardware(uuid: &str, addresses: &str) -> Hardware {
+        Hardware { uuid: uuid.to_owned(), addresses: addresses.split_whitespace().map(str::to_owned).collect() }
+    }
+
     #[test]
-    fn only_two_different_uuids_prove_a_clone() {
+    fn another_uuid_or_disjoint_addresses_prove_a_clone() {
+        for (owner, other, expected) in [
+            (hardware("a", ""), hardware("a", "1"), Some(true)),
+            (hardware("a", "1"), hardware("b", "1"), Some(false)),
+            (hardware("a", "1"), hardware("a", "2"), Some(false)),
+            (hardware("", "1"), hardware("", "2"), Some(false)),
+            (hardware("", "1 2"), hardware("", "2 3"), Some(true)),
+            (hardware("a", "1"), hardware("", ""), None),
+        ] {
+            let directory = tempfile::tempdir().unwrap();
+            assert_eq!(other.owns(directory.path()), None);
+            owner.adopt(directory.path());
+            other.adopt(directory.path());
+            assert_eq!(other.owns(directory.path()), expected);
+        }
+    }
+
+    #[test]
+    fn only_permanent_addresses_identify_a_machine() {
+        let classes = tempfile::tempdir().unwrap();
+        for (name, child, kind) in
+            [("card", "device", "0"), ("random", "device", "1"), ("lo", "queues", "0"), ("vf", "device/physfn", "0")]
+        {
+            let path = classes.path().join("net").join(name);
+            fs::create_dir_all(path.join(child)).unwrap();
+            fs::write(path.join("addr_assign_type"), kind).unwrap();
+            fs::write(path.join("address"), name).unwrap();
+        }
+        assert_eq!(Hardware::read(classes.path()).addresses, ["card"]);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_directory_without_an_owner_waits_for_the_api_server() {
         let directory = tempfile::tempdir().unwrap();
         let state = State { state_dir: directory.path().to_owned(), timeout: 1 };
-        assert_eq!(is_owner(&state, Some("a")), None);
-        fs::write(directory.path().join(OWNER_FILE), "a").unwrap();
-        assert_eq!([Some("a"), Some("b"), None].map(|uuid| is_owner(&state, uuid)), [Some(true), Some(false), None]);
+        assert!(!verify(&state, None, "v", Duration::ZERO).await.unwrap());
+        assert!(!may_connect_offline(&state, "v"));
     }
 }

@@ -169,6 +169,9 @@ pub async fn enroll(options: &GlobalOptions, args: EnrollArgs) -> Result<()> {
         (None, Role::Admin | Role::Viewer) => bail!("the token is for user {}, so --file is required", token.name),
     };
     token.enroll(&path).await?;
+    if path == connect::kubeconfig_in(&args.state_dir) {
+        super::host_identity::adopt(&args.state_dir);
+    }
     match options.output {
         Format::Table if options.quiet => {}
         Format::Table => {

@@ -466,9 +466,9 @@ impl Mount {
         }
         volume.uuid().clone_into(&mut record.uuid);
         let is_new = !is_recorded(state, name) && !state.record_file(name).exists();
-        // A client keeps its NQN when it enrolls on another machine, so the engine could not tell the two apart.
+        // A clone, or a client that enrolls on another machine, has the same NQN, so the engine could not tell the two apart.
         ensure!(
-            !is_new || holder != Holder::ThisHost || name_in(&nqn).is_none() || {
+            !is_new || holder != Holder::ThisHost || super::host_identity::owns_unrecorded_device(&nqn, name) || {
                 !within(API_TIMEOUT, tickets::get(&client, name)).await?.spec.devices.contains_key(&nqn)
             },
             "volume {name} is attached for host {nqn}, but another machine or state directory has its device; unmount it \
