@@ -75,12 +75,24 @@ impl Owner {
         if devices == self.desired.facts.undeclared_devices {
             return Ok(());
         }
-        self.record_facts(|facts| {
-            facts.undeclared_devices = devices;
-            Ok(())
-        })
-        .await?;
-        set_outdated_hosts(&plane, &self.desired).await.map(drop)
+        let mut result = self
+            .record_facts(|facts| {
+                facts.undeclared_devices.clone_from(&devices);
+                Ok(())
+            })
+            .await;
+        if result.is_ok() {
+            result = set_outdated_hosts(&plane, &self.desired).await.map(drop);
+        }
+        if let Err(error) = &result
+            && devices == self.desired.facts.undeclared_devices
+            && let Phase::Open(open) = &mut self.phase
+        {
+            // The next call would find no change. An export confirms the facts, and only then updates the target.
+            open.unexported.get_or_insert_with(|| error.to_string());
+            self.schedule_repair();
+        }
+        result
     }
 
     /// Changes the facts, and returns once they are durable on the replicas. A change that is refused must leave the
