@@ -17,7 +17,8 @@
 //! | [`disk`] | opens, creates and imports lvstores |
 //! | [`replica`] | exports and fences replicas (session rules 13 and 14) |
 //! | [`engine`] | opens, rebuilds and closes volumes, and updates membership (rules 6, 7, 15 and 23) |
-//! | [`backup`] | runs backups, restores and other jobs on backup targets |
+//! | [`job_export`], [`extents`] | access to the data of replicas and volumes, also for the crate `addax-jobs` |
+//! | [`declarations`] | checks requests against the objects in the API |
 //! | [`membership_store`] | the membership record in the Kubernetes API |
 //! | `reach` | probes other nodes on the storage network (rule 34) |
 //! | [`keys`] | passes host and replica keys to data planes |
@@ -35,12 +36,14 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-pub mod backup;
+pub mod declarations;
 pub mod diagnose;
 pub mod disk;
 pub mod engine;
 pub mod error;
+pub mod extents;
 pub mod hub;
+pub mod job_export;
 pub mod keys;
 pub mod logs;
 pub mod machine;
@@ -49,13 +52,13 @@ pub mod replica;
 pub mod rpc;
 pub mod server;
 pub mod state;
+pub mod steps;
 pub mod supervise;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 
 mod reach;
 mod run;
-mod steps;
 
 pub use machine::Machine;
 pub use run::{Agent, AgentConfig, CallerKeys, Callers, DataPlaneConfig, RunError};

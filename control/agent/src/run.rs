@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
-use crate::backup::Backups;
+use crate::declarations::Declarations;
 use crate::diagnose::DataPlaneLocation;
 use crate::disk::{DiskContext, Disks, clean_stop};
 use crate::engine::{EngineContext, Engines, Evidence, Peers};
@@ -28,8 +28,8 @@ use crate::hub::{Hub, Key};
 use crate::machine::Machine;
 use crate::membership_store::{KubeStore, MembershipStore};
 use crate::replica::{ReplicaContext, Replicas};
+use crate::server::Services;
 use crate::server::authorize::authorize;
-use crate::server::{Declarations, Services};
 use crate::state::system_disk::Health;
 use crate::state::{BootFiles, DiskStore, EngineStore, EvidenceStore, memory, reserve};
 use crate::supervise::images::Images;
@@ -164,6 +164,8 @@ pub struct Agent {
     config: AgentConfig,
     listener: TcpListener,
     services: Services,
+    /// The gRPC services of crates above the agent.
+    routes: Routes,
     plane: watch::Receiver<PlaneStatus>,
     callers: Option<Callers>,
     /// Stops the agent's background tasks, including the supervisor. The gRPC server has its own token.
@@ -172,7 +174,8 @@ pub struct Agent {
 
 impl Agent {
     /// Runs an agent against a Kubernetes API until `shutdown`. Without `callers`, it accepts every certificate of
-    /// its CA, with the identity that the certificate names.
+    /// its CA, with the identity that the certificate names. `routes` creates additional gRPC services, which share the
+    /// agent's listener and authorization.
     ///
     /// # Errors
     /// See [`RunError`].
@@ -180,6 +183,7 @@ impl Agent {
         config: AgentConfig,
         client: kube::Client,
         callers: Option<Callers>,
+        routes: fn(Services) -> Routes,
         shutdown: CancellationToken,
     ) -> LocalBoxFuture<'static, Result<(), RunError>> {
         // A boxed future is compiled in this crate, and not in every crate that awaits it.
@@ -188,6 +192,7 @@ impl Agent {
             let declarations = Declarations { client, node: agent.config.node.clone() };
             agent.services.replicas.enable_verification(declarations.clone(), agent.config.tls.clone());
             agent.services.declarations = Some(declarations);
+            agent.routes = routes(agent.services.clone());
             agent.callers = callers;
             agent.serve(shutdown).await
         })
@@ -313,7 +318,7 @@ impl Agent {
             declarations: None,
             shutdown: shutdown.clone(),
         };
-        Ok(Self { config, listener, services, plane, callers: None, shutdown })
+        Ok(Self { config, listener, services, routes: Routes::default(), plane, callers: None, shutdown })
     }
 
     /// Returns the address of the gRPC server.
@@ -334,7 +339,7 @@ impl Agent {
     /// # Errors
     /// See [`RunError`].
     pub async fn serve(self, shutdown: CancellationToken) -> Result<(), RunError> {
-        let Self { config, listener, services, plane, callers, shutdown: tasks } = self;
+        let Self { config, listener, services, routes, plane, callers, shutdown: tasks } = self;
         let (health, health_service) = tonic_health::server::health_reporter();
         health.set_serving::<pb::events_server::EventsServer<Services>>().await;
         tokio::spawn(publish_health(health, plane, tasks.clone()));
@@ -347,12 +352,12 @@ impl Agent {
                 tasks.clone().run_until_cancelled_owned(apply_revocations(callers, services.replicas.clone())),
             );
         }
-        let router = Routes::new(health_service)
+        let router = routes
+            .add_service(health_service)
             .add_service(pb::disks_server::DisksServer::new(services.clone()))
             .add_service(pb::replicas_server::ReplicasServer::new(services.clone()))
             .add_service(pb::engines_server::EnginesServer::new(services.clone()))
             .add_service(pb::data_planes_server::DataPlanesServer::new(services.clone()))
-            .add_service(Backups::server(services.clone()))
             .add_service(pb::events_server::EventsServer::new(services))
             .into_axum_router()
             .layer(from_fn_with_state((config.node.clone(), callers.clone()), authorize));

@@ -15,7 +15,7 @@ const DEADLINE: Duration = Duration::from_secs(5);
 static SOCKET: LazyLock<Option<OsString>> = LazyLock::new(|| std::env::var_os("ADDAX_STEPS"));
 
 /// Blocks the thread until the test allows the step.
-pub(crate) fn before(step: &str) {
+pub fn before(step: &str) {
     if cfg!(debug_assertions)
         && let Some(socket) = &*SOCKET
         && let Err(error) = report_step(socket, step)

@@ -260,7 +260,11 @@ pub async fn agent(
     let callers =
         shared.map(|cluster| addax_standalone::access::agents::follow(layout, &cluster, &client)).transpose()?;
     renewal
-        .run(async |shutdown| addax_agent::Agent::run(config, client, callers, shutdown).await.context("agent"))
+        .run(async |shutdown| {
+            addax_agent::Agent::run(config, client, callers, addax_jobs::Backups::routes, shutdown)
+                .await
+                .context("agent")
+        })
         .await
 }
 

@@ -71,7 +71,7 @@ pub(super) fn placeholder_name(volume: &str) -> String {
 }
 
 /// The volume of a mirror.
-pub(crate) fn volume_of(mirror: &str) -> Option<&str> {
+pub fn volume_of(mirror: &str) -> Option<&str> {
     mirror.strip_prefix("v.")
 }
 

@@ -16,8 +16,8 @@ use tokio_util::sync::CancellationToken;
 use super::device::Device;
 use super::owner::Command;
 use super::{Engines, not_found};
-use crate::backup::JobExport;
 use crate::error::AgentError;
+use crate::job_export::JobExport;
 
 /// Duration of one long poll for demands.
 const LONG_POLL: Duration = Duration::from_secs(5);
@@ -29,7 +29,7 @@ static LONG_POLLS: Semaphore = Semaphore::const_new(crate::rpc::CALLS_MAX / 4);
 
 /// A change to the facts of a load.
 #[derive(Debug)]
-pub(crate) enum LoadChange {
+pub enum LoadChange {
     /// No change, which reads the facts.
     None,
     /// Begins a load, unless it has begun before. See [`Loading`] for the fields.
@@ -43,7 +43,7 @@ pub(crate) enum LoadChange {
 
 /// A loader's access to an open mirror.
 #[derive(Debug)]
-pub(crate) struct Fill {
+pub struct Fill {
     /// The recorded state of the load. The gate has released its loaded units.
     pub loading: Loading,
     /// The only fill export of the mirror. The writes of earlier ones have completed.
@@ -53,7 +53,7 @@ pub(crate) struct Fill {
 
 /// The gate of one mirror.
 #[derive(Debug)]
-pub(crate) struct Gate {
+pub struct Gate {
     pub(super) device: Device,
     /// Cancelled when the mirror has ended, after which the gate must be dropped.
     pub ended: CancellationToken,
@@ -62,7 +62,7 @@ pub(crate) struct Gate {
 
 impl Gate {
     /// Returns the held I/O that follows `after`, after a bounded wait for it.
-    pub(crate) async fn demands(&self, after: u64) -> Result<Demands, AgentError> {
+    pub async fn demands(&self, after: u64) -> Result<Demands, AgentError> {
         let permit = LONG_POLLS.try_acquire();
         let timeout = if permit.is_ok() { LONG_POLL } else { Duration::ZERO };
         let found = self.device.client.addax_mirror_gate_wait_demands(&self.device.name, after, timeout).await?;
@@ -74,7 +74,7 @@ impl Gate {
     }
 
     /// Marks ranges as readable, writable and failed.
-    pub(crate) async fn update(
+    pub async fn update(
         &self,
         readable: &[Range<u64>],
         writable: &[Range<u64>],
@@ -87,13 +87,13 @@ impl Gate {
 impl Engines {
     /// Changes the facts of a load, and returns them once they are durable on the replicas. The progress that
     /// [`LoadChange::None`] returns may not be durable yet.
-    pub(crate) async fn change_load(&self, volume: &str, change: LoadChange) -> Result<VolumeFacts, AgentError> {
+    pub async fn change_load(&self, volume: &str, change: LoadChange) -> Result<VolumeFacts, AgentError> {
         let handle = self.handle(volume).ok_or_else(|| not_found(volume))?;
         self.ask(&handle, |reply| Command::ChangeLoad { change, reply }).await
     }
 
     /// Gives the loader of this source access to the mirror. Returns `None` if the volume is not loading.
-    pub(crate) async fn fill(&self, volume: &str, source_id: &str) -> Result<Option<Fill>, AgentError> {
+    pub async fn fill(&self, volume: &str, source_id: &str) -> Result<Option<Fill>, AgentError> {
         let handle = self.handle(volume).ok_or_else(|| not_found(volume))?;
         self.ask(&handle, |reply| Command::Fill { source_id: source_id.to_owned(), reply }).await
     }

@@ -33,9 +33,9 @@ mod reverted;
 mod stats;
 mod trim;
 
-pub(crate) use build::volume_of;
+pub use build::volume_of;
 pub use evidence::Evidence;
-pub(crate) use loads::{Fill, Gate, LoadChange};
+pub use loads::{Fill, Gate, LoadChange};
 pub use paths::Paths;
 pub use peers::Peers;
 
@@ -54,9 +54,9 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use crate::backup::JobExport;
 use crate::error::{AgentError, blocking};
 use crate::hub::Hub;
+use crate::job_export::JobExport;
 use crate::keys::Keys;
 use crate::machine::Machine;
 use crate::membership_store::MembershipStore;
@@ -115,7 +115,7 @@ pub struct RevertRequest {
 
 /// A restore that may write to a volume.
 #[derive(Debug)]
-pub(crate) struct BegunRestore {
+pub struct BegunRestore {
     /// The facts before the restore, which tell what the volume holds.
     pub before: VolumeFacts,
     /// Whether the restore replaces the contents of an existing volume.
@@ -126,7 +126,7 @@ pub(crate) struct BegunRestore {
 
 /// The replicas whose data equals the volume's, while no resynchronization is pending.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct SettledReplicas {
+pub struct SettledReplicas {
     /// The epoch and the configuration number, one of which changes whenever a replica leaves or returns.
     pub version: (u64, u64),
     pub replicas: Vec<String>,
@@ -481,7 +481,7 @@ impl Engines {
     }
 
     /// Records on the replicas that a restore begins, and exports the volume for it as [`Self::export_for_restore`] does.
-    pub(crate) async fn begin_restore(
+    pub async fn begin_restore(
         &self,
         volume: &str,
         binding: Binding,
@@ -492,20 +492,20 @@ impl Engines {
     }
 
     /// Records on the replicas that the restore of this generation is durable.
-    pub(crate) async fn finish_restore(&self, volume: &str, generation: u64) -> Result<(), AgentError> {
+    pub async fn finish_restore(&self, volume: &str, generation: u64) -> Result<(), AgentError> {
         let handle = self.handle(volume).ok_or_else(|| not_found(volume))?;
         self.ask(&handle, |reply| Command::FinishRestore { generation, reply }).await
     }
 
     /// Exports a volume that no host has ever used for writing, and ends any earlier restore. The connection is closed
     /// before a host is admitted, and when the mirror stops.
-    pub(crate) async fn export_for_restore(&self, volume: &str) -> Result<JobExport, AgentError> {
+    pub async fn export_for_restore(&self, volume: &str) -> Result<JobExport, AgentError> {
         let handle = self.handle(volume).ok_or_else(|| not_found(volume))?;
         self.ask(&handle, |reply| Command::ExportForRestore { reply }).await
     }
 
     /// Reads from the mirror which replicas have exactly the volume's data.
-    pub(crate) async fn settled_replicas(&self, volume: &str) -> Result<SettledReplicas, AgentError> {
+    pub async fn settled_replicas(&self, volume: &str) -> Result<SettledReplicas, AgentError> {
         let handle = self.handle(volume).ok_or_else(|| not_found(volume))?;
         self.ask(&handle, |reply| Command::SettledReplicas { reply }).await
     }

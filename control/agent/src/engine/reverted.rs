@@ -14,8 +14,8 @@ use mirror_core::OpenParams;
 use mirror_core::format::{Geometry, RegionBits};
 
 use super::Peers;
-use crate::backup::collect_extents;
 use crate::error::AgentError;
+use crate::extents::collect_extents;
 use crate::state::{DesiredEngine, DesiredMember};
 
 /// Longest time for which the comparison delays the open.

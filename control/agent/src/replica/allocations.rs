@@ -23,9 +23,9 @@ use uuid::Uuid;
 
 use super::repair::{BLOCK_BYTES, unreadable};
 use super::{Holder, Replicas, checksums, invalid, locked, not_found};
-use crate::backup::{CHUNK_BYTES, append_clusters, chunks, collect_extents};
 use crate::engine::Peers;
 use crate::error::AgentError;
+use crate::extents::{CHUNK_BYTES, append_clusters, chunks, collect_extents};
 
 /// Time for which the parts of a snapshot copy share one comparison.
 const REUSE_TIME: Duration = Duration::from_secs(60);
@@ -138,7 +138,7 @@ impl Replicas {
     }
 
     /// Checks that the first `size` bytes of a snapshot differ from `base`, or from zeroes, only in the ascending `extents`.
-    pub(crate) async fn check_allocations(
+    pub async fn check_allocations(
         &self,
         name: &str,
         (snapshot, base): (Uuid, Option<Uuid>),

@@ -48,15 +48,16 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use crate::backup::{JobExport, append_clusters};
+use crate::declarations::Declarations;
 use crate::disk::{Disks, MIB, ReadyDisk};
 use crate::engine::Peers;
 use crate::error::{AgentError, blocking};
+use crate::extents::append_clusters;
 use crate::hub::{Hub, Key};
+use crate::job_export::JobExport;
 use crate::keys::Keys;
 use crate::machine::Machine;
 use crate::membership_store::MembershipStore;
-use crate::server::Declarations;
 use crate::state::{self, ReplicaSource};
 use crate::supervise::PlaneStatus;
 use chains::Located;
@@ -64,6 +65,7 @@ pub use copies::{Copier, CopyRequest, Holder, PartRequest};
 pub(crate) use export::{serial, wait_drained};
 use owner::{Command, Owner};
 pub use permit::Permit;
+pub use repair::Repairer;
 
 /// Maximum number of queued calls per replica.
 const QUEUE_MAX: usize = 16;
@@ -536,13 +538,13 @@ impl Replicas {
     }
 
     /// Returns the bdev name of a replica's head.
-    pub(crate) async fn head_bdev(&self, name: &str) -> Result<String, AgentError> {
+    pub async fn head_bdev(&self, name: &str) -> Result<String, AgentError> {
         Ok(call_owner(&self.owner(name)?, |reply| Command::LocateHead { reply }).await?.lvol)
     }
 
     /// Exports a snapshot of a replica, or its head, read-only for a backup job. The export does not delay the deletion
     /// of its lvol, which closes the connection.
-    pub(crate) async fn export_for_job(&self, name: &str, snapshot: Option<Uuid>) -> Result<JobExport, AgentError> {
+    pub async fn export_for_job(&self, name: &str, snapshot: Option<Uuid>) -> Result<JobExport, AgentError> {
         let handle = self.owner(name)?;
         let Located { disk, lvol, .. } = match snapshot {
             Some(snapshot) => call_owner(&handle, |reply| Command::Locate { snapshot, base: None, reply }).await?,

@@ -44,7 +44,7 @@ pub struct MirrorOptions {
 
 impl Client {
     /// Returns the cumulative latency histograms of all bdevs.
-    pub(crate) async fn addax_get_latencies(&self) -> Result<Latencies, RpcError> {
+    pub async fn addax_get_latencies(&self) -> Result<Latencies, RpcError> {
         self.call_as("addax_get_latencies", Value::Null, STATISTICS_DEADLINE).await
     }
 

@@ -9,7 +9,6 @@
 //! *Failures.* A watcher that falls too far behind gets `OUT_OF_RANGE` and must restart its watch.
 
 pub(crate) mod authorize;
-mod declarations;
 mod status;
 
 use std::net::{IpAddr, SocketAddr};
@@ -25,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
+use crate::declarations::Declarations;
 use crate::diagnose::{self, DataPlaneLocation};
 use crate::disk::Disks;
 use crate::engine::{Engines, RevertRequest, SettingsChange};
@@ -35,7 +35,6 @@ use crate::replica::{
     CopyRequest, DesiredHead, HeadRequest, Holder, PartRequest, Permit, Promotion, Replicas, SnapshotRequest,
 };
 use crate::supervise::images::Images;
-pub use declarations::Declarations;
 use status::to_status;
 
 /// Maximum number of queued messages per watcher.

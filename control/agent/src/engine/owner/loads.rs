@@ -11,9 +11,9 @@ use addax_api::facts::{LoadState, Refusal, VolumeFacts};
 use addax_owner::recorder::Urgency;
 
 use super::{Open, Owner, Phase};
-use crate::backup::JobExport;
 use crate::engine::{Fill, Gate, LoadChange, invalid};
 use crate::error::AgentError;
+use crate::job_export::JobExport;
 use crate::state::BLOCK_SIZE;
 
 impl Owner {

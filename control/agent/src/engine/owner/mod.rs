@@ -68,8 +68,8 @@ use super::{
     BegunRestore, DesiredStore, EngineContext, FailedDeletions, Fill, LoadChange, RevertRequest, SettingsChange,
     SettledReplicas, Signals,
 };
-use crate::backup::JobExport;
 use crate::error::AgentError;
+use crate::job_export::JobExport;
 use crate::replica::DesiredHead;
 use crate::rpc::{Departure, LegStatus, MirrorConfig, MirrorIntegrity};
 use crate::state::{AccessPolicy, DesiredEngine, DesiredMember};

@@ -12,10 +12,10 @@ use std::sync::Arc;
 use addax_api::facts::{Binding, PartialRestore};
 
 use super::{Owner, Phase};
-use crate::backup::JobExport;
 use crate::engine::build::mirror_name;
 use crate::engine::{BegunRestore, SettledReplicas};
 use crate::error::AgentError;
+use crate::job_export::JobExport;
 use crate::rpc::LegState;
 use crate::supervise::Plane;
 

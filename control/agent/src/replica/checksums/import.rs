@@ -14,9 +14,9 @@ use mirror_core::format::{
     decode_bit, decode_page, decode_stamps, newest_superblock, page_series, page_tag,
 };
 
-use crate::backup::collect_extents;
 use crate::disk::ReadyDisk;
 use crate::error::AgentError;
+use crate::extents::collect_extents;
 use crate::replica::chains::Located;
 use crate::replica::merge::delete_now;
 use crate::rpc::Lvol;

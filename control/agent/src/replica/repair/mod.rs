@@ -27,9 +27,9 @@ use uuid::Uuid;
 use super::chains::Located;
 use super::owner::Command;
 use super::{PartRequest, Replicas, call_owner, copies, invalid, locked, not_found};
-use crate::backup::{CHUNK_BYTES, chunks};
 use crate::engine::Peers;
 use crate::error::AgentError;
+use crate::extents::{CHUNK_BYTES, chunks};
 use crate::state::snapshot_of_lvol;
 
 pub(super) const BLOCK_BYTES: usize = crate::state::BLOCK_SIZE as usize;
@@ -82,14 +82,14 @@ impl Located {
 
 /// A snapshot of a replica on this node, which is repaired where it cannot be read.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Repairer<'a> {
+pub struct Repairer<'a> {
     replicas: &'a Replicas,
     replica: &'a str,
     snapshot: Uuid,
 }
 
 impl Replicas {
-    pub(crate) fn repairer<'a>(&'a self, replica: &'a str, snapshot: Uuid) -> Repairer<'a> {
+    pub fn repairer<'a>(&'a self, replica: &'a str, snapshot: Uuid) -> Repairer<'a> {
         Repairer { replicas: self, replica, snapshot }
     }
 }
@@ -236,7 +236,7 @@ impl Repairer<'_> {
 
     /// Reads and verifies whole blocks through an export of the snapshot. Returns the data, and the lost ranges, for which
     /// the data has zeroes.
-    pub(crate) async fn read(
+    pub async fn read(
         self,
         connection: &nbd::Client,
         offset: u64,
@@ -268,7 +268,7 @@ impl Repairer<'_> {
     }
 
     /// Returns the error for a backup or an export that has met lost ranges. It also names others that are quickly found.
-    pub(crate) async fn loss_error(self, mut lost: Vec<Range<u64>>, size: u64) -> AgentError {
+    pub async fn loss_error(self, mut lost: Vec<Range<u64>>, size: u64) -> AgentError {
         let Self { replicas, replica, snapshot } = self;
         let search = async {
             let extents = replicas.export_for_job(replica, Some(snapshot)).await?.allocated_extents().await?;

@@ -21,9 +21,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{HOLDER_TIMEOUT, Repairer};
-use crate::backup::CHUNK_BYTES;
 use crate::disk::Usage;
 use crate::error::AgentError;
+use crate::extents::CHUNK_BYTES;
 use crate::replica::owner::Command;
 use crate::replica::restore::belongs_to;
 use crate::replica::{Replicas, call_owner};

@@ -2,7 +2,7 @@
 //!
 //! A job is a task that lives as long as its gRPC stream. `source` backs up snapshots and repairs blocks from them,
 //! `restore` writes volumes, and `catalog` lists the store and keeps system backups. Data reaches the data plane through
-//! the exports in `export`, and the target through the clients in `targets`. `import` reads the files of backing images,
+//! the agent's job exports, and the target through the clients in `targets`. `import` reads the files of backing images,
 //! `read` sends snapshots to the command line, and `load` fills volumes that serve hosts.
 //!
 //! *Invariants.*
@@ -14,8 +14,9 @@
 //!
 //! *Failures.* The proto file lists the codes. Only a response of the store or a corrupt snapshot yields a permanent one.
 
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
 mod catalog;
-mod export;
 mod image_backup;
 mod import;
 mod limits;
@@ -31,6 +32,9 @@ use std::collections::HashMap;
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use addax_agent::error::AgentError;
+use addax_agent::server::Services;
+use addax_agent::steps;
 use addax_backup_store::{Error, Progress, Store, Transfer};
 use addax_proto::backup_v1 as pb;
 use pb::backups_server::BackupsServer;
@@ -39,13 +43,9 @@ use tokio::runtime::Runtime;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use crate::error::AgentError;
-use crate::server::Services;
-use crate::steps;
-pub(crate) use export::JobExport;
-pub(crate) use read::{CHUNK_BYTES, append_clusters, chunks, collect_extents};
 use targets::{Client, Clients};
 
 /// Interval between the updates of a job.
@@ -106,8 +106,8 @@ struct Job<'a> {
 }
 
 impl Backups {
-    /// Returns the server for the replicas and engines of `services`.
-    pub fn server(services: Services) -> BackupsServer<Self> {
+    /// Returns the service for the replicas and engines of `services`, as [`addax_agent::Agent::run`] expects it.
+    pub fn routes(services: Services) -> Routes {
         let shared = Shared {
             services,
             clients: Clients::default(),
@@ -124,7 +124,7 @@ impl Backups {
         let shared = Arc::new(shared);
         let sweeper = shared.clone();
         tokio::spawn(async move { sweeper.services.shutdown.run_until_cancelled(sweeper.sweep_imports()).await });
-        BackupsServer::new(Self(shared)).max_decoding_message_size(MESSAGE_BYTES_MAX)
+        Routes::new(BackupsServer::new(Self(shared)).max_decoding_message_size(MESSAGE_BYTES_MAX))
     }
 }
 

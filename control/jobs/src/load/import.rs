@@ -32,7 +32,7 @@ use tonic::Status;
 
 use super::BLOCK_BYTES;
 use super::source::{Origin, ReadError, Reader};
-use crate::backup::import::is_local;
+use crate::import::is_local;
 
 /// The directory, within the agent's state directory, that lists the sources which the node permits.
 const PERMITS: &str = "import-sources";

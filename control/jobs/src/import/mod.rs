@@ -15,6 +15,9 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use addax_agent::error::AgentError;
+use addax_agent::extents::{CHUNK_BYTES, chunks};
+use addax_agent::steps;
 use addax_api::BackingImage;
 use addax_api::volume::valid_sector_size;
 use addax_backup_store::{FileSink, FileSource, Source, Store, Transfer};
@@ -30,10 +33,8 @@ use tonic::{Status, Streaming};
 use self::contents::Ends;
 pub(super) use self::download::is_local;
 use self::scratch::{SOURCE, Scratch, io_error};
-use super::read::{CHUNK_BYTES, chunks, is_zero};
+use super::read::is_zero;
 use super::{Shared, local_error, store_error};
-use crate::error::AgentError;
-use crate::steps;
 
 /// Maximum number of concurrent imports. They have their own limit, so that a slow server cannot delay backups.
 const IMPORTS_MAX: usize = 2;

@@ -33,7 +33,7 @@ const METADATA_SERVICES: [IpAddr; 3] = [
 ];
 
 /// Whether the address reaches services that are meant only for the node itself.
-pub(in crate::backup) fn is_local(address: IpAddr) -> bool {
+pub(crate) fn is_local(address: IpAddr) -> bool {
     METADATA_SERVICES.contains(&address)
         || match address {
             IpAddr::V4(v4) => v4.is_loopback() || v4.is_link_local() || v4.octets()[0] == 0,

@@ -16,7 +16,7 @@ use crate::supervise::Plane;
 
 /// A temporary NBD export of a data plane.
 #[derive(Debug)]
-pub(crate) struct JobExport {
+pub struct JobExport {
     plane: Arc<Plane>,
     socket: String,
     name: String,
@@ -31,7 +31,7 @@ impl JobExport {
     }
 
     /// Returns the data plane of the export.
-    pub(super) fn plane(&self) -> Arc<Plane> {
+    pub fn plane(&self) -> Arc<Plane> {
         self.plane.clone()
     }
 
@@ -46,17 +46,17 @@ impl JobExport {
     }
 
     /// Removes the export if it exists, and waits for its I/O to complete.
-    pub(crate) async fn remove(&self) -> Result<(), AgentError> {
+    pub async fn remove(&self) -> Result<(), AgentError> {
         Ok(self.plane.client.remove_named_nbd_export(&self.socket, &self.name).await?)
     }
 
     /// Connects to the export.
-    pub(crate) async fn connect(self) -> Result<nbd::Client, AgentError> {
+    pub async fn connect(self) -> Result<nbd::Client, AgentError> {
         nbd::Client::connect(Path::new(&self.socket), &self.name).await.map_err(|error| self.failed(&error))
     }
 
     /// Returns the byte ranges of the export that may differ from zeroes.
-    pub(crate) async fn allocated_extents(self) -> Result<Vec<Range<u64>>, AgentError> {
+    pub async fn allocated_extents(self) -> Result<Vec<Range<u64>>, AgentError> {
         nbd::allocated_extents(Path::new(&self.socket), &self.name).await.map_err(|error| self.failed(&error))
     }
 

@@ -49,7 +49,7 @@ impl std::fmt::Debug for Declarations {
 
 impl Declarations {
     /// Reads an object, or returns `None` if it does not exist.
-    pub(crate) async fn get<K>(&self, name: &str) -> Result<Option<K>, AgentError>
+    pub async fn get<K>(&self, name: &str) -> Result<Option<K>, AgentError>
     where
         K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + DeserializeOwned + std::fmt::Debug,
     {
@@ -73,7 +73,7 @@ impl Declarations {
 
     /// Fails unless the Node's spec lists the disk at the requested path and permits each requested option that cannot be
     /// undone.
-    pub(super) async fn require_disk(&self, request: &pb::PutDiskRequest) -> Result<(), AgentError> {
+    pub(crate) async fn require_disk(&self, request: &pb::PutDiskRequest) -> Result<(), AgentError> {
         let pb::PutDiskRequest { name, path, create, erase, .. } = request;
         self.require(&self.node, &format!("disk {name:?} as requested"), |node: &Node| {
             let disk = node.spec.disks.get(name).filter(|disk| disk.path == *path);
@@ -87,7 +87,7 @@ impl Declarations {
 
     /// Fails unless the EngineImage has the requested digest. The path is not checked, because the digest identifies
     /// the binary.
-    pub(super) async fn require_image(&self, request: &pb::PutImageRequest) -> Result<(), AgentError> {
+    pub(crate) async fn require_image(&self, request: &pb::PutImageRequest) -> Result<(), AgentError> {
         self.require(&request.name, "that digest", |image: &EngineImage| image.spec.sha256 == request.sha256)
             .await
             .map(drop)
@@ -96,12 +96,7 @@ impl Declarations {
     /// Fails unless the BackupTarget has the requested URL and is not suspended. Returns whether the target is read-only.
     ///
     /// It also fails if the spec has a field of a later release, because that field may protect the backups.
-    pub(crate) async fn require_backup_target(
-        &self,
-        name: &str,
-        url: &str,
-        is_encrypted: bool,
-    ) -> Result<bool, AgentError> {
+    pub async fn require_backup_target(&self, name: &str, url: &str, is_encrypted: bool) -> Result<bool, AgentError> {
         let declares = |Target { spec, .. }: &Target| {
             let spec = &spec.known;
             spec.url == url && spec.is_encrypted() == is_encrypted && !spec.suspend
@@ -119,7 +114,7 @@ impl Declarations {
     }
 
     /// Fails unless the Volume's status announces an incomplete restore of that backup. Returns that status.
-    pub(crate) async fn require_restore(&self, volume: &str, backup: &str) -> Result<RestoreStatus, AgentError> {
+    pub async fn require_restore(&self, volume: &str, backup: &str) -> Result<RestoreStatus, AgentError> {
         let declares = |volume: &Volume| {
             let restore = volume.status.as_ref().and_then(|status| status.restore.as_ref());
             restore.is_some_and(|restore| restore.incomplete && restore.backup == backup)
@@ -129,7 +124,7 @@ impl Declarations {
     }
 
     /// Fails unless the Volume asks for an instant restore, and its status names that backup.
-    pub(crate) async fn require_instant_restore(&self, volume: &str, backup: &str) -> Result<(), AgentError> {
+    pub async fn require_instant_restore(&self, volume: &str, backup: &str) -> Result<(), AgentError> {
         let declares = |volume: &Volume| {
             let restore = volume.status.as_ref().and_then(|status| status.restore.as_ref());
             volume.spec.instant_restore && restore.is_some_and(|restore| restore.backup == backup)
@@ -138,7 +133,7 @@ impl Declarations {
     }
 
     /// Fails unless the Volume is imported from this URL, on any node or on this one.
-    pub(crate) async fn require_import_source(&self, volume: &str, url: &str) -> Result<(), AgentError> {
+    pub async fn require_import_source(&self, volume: &str, url: &str) -> Result<(), AgentError> {
         let declares = |volume: &Volume| {
             let source = volume.spec.import_from.as_ref().filter(|source| source.url == url);
             source.is_some_and(|source| source.node_id.is_empty() || source.node_id == self.node)
@@ -148,12 +143,12 @@ impl Declarations {
     }
 
     /// Fails unless an operator has given up the Volume's source.
-    pub(crate) async fn require_abandoned_source(&self, volume: &str) -> Result<(), AgentError> {
+    pub async fn require_abandoned_source(&self, volume: &str) -> Result<(), AgentError> {
         self.require(volume, "that its source is abandoned", Volume::abandons_source).await.map(drop)
     }
 
     /// Returns the BackingImage, and fails unless this node is to import its source file.
-    pub(crate) async fn require_import(&self, name: &str, uid: &str) -> Result<addax_api::BackingImage, AgentError> {
+    pub async fn require_import(&self, name: &str, uid: &str) -> Result<addax_api::BackingImage, AgentError> {
         let declares = |image: &addax_api::BackingImage| {
             (image.metadata.name.as_deref(), image.metadata.uid.as_deref()) == (Some(name), Some(uid))
                 && image.is_importing()
@@ -163,7 +158,7 @@ impl Declarations {
     }
 
     /// Fails unless the Volume exists and has this UUID.
-    pub(crate) async fn require_volume_uuid(&self, volume: &str, uuid: &str) -> Result<(), AgentError> {
+    pub async fn require_volume_uuid(&self, volume: &str, uuid: &str) -> Result<(), AgentError> {
         self.require(volume, &format!("a volume with UUID {uuid}"), |found: &Volume| found.uuid() == uuid)
             .await
             .map(drop)
@@ -171,12 +166,12 @@ impl Declarations {
 
     /// Returns whether a Snapshot of the volume has this UUID and lists the replica as a holder. An lvol with the
     /// snapshot's name on any other replica may have been taken too late, and may hold other data (rule 19).
-    pub(crate) async fn holds_snapshot(&self, volume: &str, replica: &str, uuid: &str) -> Result<bool, AgentError> {
+    pub async fn holds_snapshot(&self, volume: &str, replica: &str, uuid: &str) -> Result<bool, AgentError> {
         Ok(self.holders(volume, uuid).await?.iter().any(|holder| holder == replica))
     }
 
     /// Returns the replicas from which `replica` may repair a snapshot or a backing image, or `None` if it is not a holder.
-    pub(crate) async fn repair_sources(
+    pub async fn repair_sources(
         &self,
         volume: &str,
         replica: &str,

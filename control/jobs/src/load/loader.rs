@@ -9,6 +9,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use addax_agent::engine::{Engines, Fill, Gate, LoadChange};
+use addax_agent::error::AgentError;
+use addax_agent::steps;
 use addax_api::facts::{Loading, Refusal, VolumeFacts};
 use addax_api::restore::FAILED_RANGES_MAX;
 use addax_backup_store::{nbd, ranges};
@@ -25,10 +28,7 @@ use tokio_util::sync::CancellationToken;
 use super::BLOCK_BYTES;
 use super::schedule::{Action, BlockFill, Class, Outcome, Schedule};
 use super::source::{Location, Origin, ReadError};
-use crate::backup::read::is_zero;
-use crate::engine::{Engines, Fill, Gate, LoadChange};
-use crate::error::AgentError;
-use crate::steps;
+use crate::read::is_zero;
 
 /// Interval of the schedule's timers, of reports, and of the attempts to open the source or the mirror.
 const TICK: Duration = Duration::from_secs(1);

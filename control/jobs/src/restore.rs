@@ -9,6 +9,9 @@
 use std::io;
 use std::ops::Range;
 
+use addax_agent::engine::BegunRestore;
+use addax_agent::error::AgentError;
+use addax_agent::steps;
 use addax_api::facts::PartialRestore;
 use addax_api::restore::RestoreStatus;
 use addax_backup_store::{Error, Image, Mode, Sink, Source, nbd};
@@ -20,9 +23,6 @@ use tonic::Status;
 use super::image_backup::is_based_on;
 use super::source::ReplicaSource;
 use super::{Job, local_error, store_error};
-use crate::engine::BegunRestore;
-use crate::error::AgentError;
-use crate::steps;
 
 /// The mirror of a volume.
 struct VolumeSink {

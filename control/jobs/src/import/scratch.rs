@@ -7,12 +7,11 @@ use std::io::{self, SeekFrom};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use addax_agent::steps;
 use addax_api::quantity::format_rounded;
 use tokio::fs::{self, File};
 use tokio::io::{AsyncSeekExt, AsyncWriteExt};
 use tonic::Status;
-
-use crate::steps;
 
 /// Name of the complete source file.
 pub(super) const SOURCE: &str = "source";

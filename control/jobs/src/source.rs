@@ -11,6 +11,11 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
+use addax_agent::error::AgentError;
+use addax_agent::extents::collect_extents;
+use addax_agent::server::Services;
+use addax_agent::steps;
+use addax_agent::supervise::Plane;
 use addax_backup_store::{Ancestor, BackingImageReference, BackupInfo, BackupRequest, BackupState, Error, Source, nbd};
 use addax_proto::backup_v1 as pb;
 use tonic::Status;
@@ -19,11 +24,7 @@ use uuid::Uuid;
 use super::catalog::{describe, parse_time};
 use super::object_lock::{describe_lock, parse_known};
 use super::throttle::Throttle;
-use super::{Job, collect_extents, local_error, store_error};
-use crate::error::AgentError;
-use crate::server::Services;
-use crate::steps;
-use crate::supervise::Plane;
+use super::{Job, local_error, store_error};
 
 /// Maximum number of snapshots from which one verification tries to repair blocks.
 const REPAIR_SNAPSHOTS_MAX: usize = 8;

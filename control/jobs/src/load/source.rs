@@ -11,10 +11,10 @@ use tonic::Status;
 
 use super::import::Import;
 use super::ranges::Ranges;
-use crate::backup::image_backup::is_based_on;
-use crate::backup::object_lock;
-use crate::backup::targets::Client;
-use crate::backup::{limits, store_error};
+use crate::image_backup::is_based_on;
+use crate::object_lock;
+use crate::targets::Client;
+use crate::{limits, store_error};
 
 /// What is needed to open a source.
 pub(super) enum Location {

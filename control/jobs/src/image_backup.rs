@@ -3,6 +3,7 @@
 //! *Invariants.* A volume's own image stands in for the image of a backup only if their checksums prove that they are
 //! equal. Otherwise the restore also downloads the image's data.
 
+use addax_agent::steps;
 use addax_backup_store::{BackingImageInfo, BackupInfo, Error, Source, Store, VerifyReport};
 use addax_proto::backup_v1 as pb;
 use jiff::Timestamp;
@@ -12,7 +13,6 @@ use super::catalog::or_known;
 use super::limits::{Limits, check_size, shorten};
 use super::source::ReplicaSource;
 use super::{Job, local_error, locked, store_error};
-use crate::steps;
 
 impl Job<'_> {
     pub(super) async fn backup_image(&self, task: pb::BackupImageTask) -> Result<pb::JobUpdate, Status> {

@@ -22,6 +22,8 @@ mod tests;
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock, Mutex};
 
+use addax_agent::engine::LoadChange;
+use addax_agent::error::AgentError;
 use addax_api::facts::{LoadState, Refusal, UNIT_BYTES_MIN, VolumeFacts};
 use addax_backup_store::Progress;
 use addax_proto::backup_v1 as pb;
@@ -35,8 +37,6 @@ use self::import::Import;
 use self::loader::Loader;
 use self::source::{Location, Origin};
 use super::{Shared, local_error, locked, store_error};
-use crate::engine::LoadChange;
-use crate::error::AgentError;
 
 /// The size of the blocks in which a source is fetched.
 const BLOCK_BYTES: u64 = UNIT_BYTES_MIN;

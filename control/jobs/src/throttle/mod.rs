@@ -17,6 +17,9 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use addax_agent::engine::volume_of;
+use addax_agent::server::Services;
+use addax_agent::supervise::Plane;
 use addax_proto::engine_v1::event::Object;
 use engine_rpc::bdev::Latencies;
 use futures::future::join_all;
@@ -26,9 +29,6 @@ use tokio_util::task::AbortOnDropHandle;
 
 use self::pace::{Pace, SAMPLE_INTERVAL};
 use super::locked;
-use crate::engine::volume_of;
-use crate::server::Services;
-use crate::supervise::Plane;
 
 /// Number of samples after which the heads of new and reverted replicas are looked up.
 const SAMPLES_PER_LOOKUP: u64 = 25;

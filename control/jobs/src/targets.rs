@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
+use addax_agent::steps;
 use addax_api::backup_target::ENCRYPTION_KEY;
 use addax_backup_store::target::{self, Listing, Object, ObjectLock, Scope, Versions};
 use addax_backup_store::{Credentials, EncryptionKey, Options, Store, Target, TargetError};
@@ -15,7 +16,6 @@ use jiff::Timestamp;
 
 use super::catalog::Cache;
 use super::locked;
-use crate::steps;
 
 const CLIENTS_MAX: usize = 8;
 /// Memory for the block buffers of one job.
