@@ -37,7 +37,7 @@ settings: {}
 
 # Logging and tracing.
 log:
-  # Log filter, such as `info,addax_agent=debug`.
+  # Log filter, such as `info,addax_agent=debug,addax_jobs=debug`.
   filter: info
   # Log format.
   format: text

@@ -16,7 +16,6 @@ use serde::de::DeserializeOwned;
 
 use crate::error::AgentError;
 use crate::membership_store::READ_DEADLINE;
-use crate::replica::Holder;
 
 /// A [`BackupTarget`] that keeps the fields of its spec which this release does not know.
 #[derive(Clone, Debug, Deserialize, Resource)]
@@ -32,6 +31,15 @@ struct TargetSpec {
     known: BackupTargetSpec,
     #[serde(flatten)]
     unknown: serde_json::Map<String, serde_json::Value>,
+}
+
+/// A replica that has a snapshot.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Holder {
+    /// Its name.
+    pub replica: String,
+    /// `host:port` of its agent.
+    pub agent: String,
 }
 
 /// What the API declares for one node.

@@ -1,12 +1,11 @@
 //! Errors returned by the agent.
 //!
-//! All services share one enum. Each variant corresponds to one way in which a caller can react. Only [`crate::server`]
+//! All services share one enum. Each variant corresponds to one way in which a caller can react. Only `server`
 //! maps variants to gRPC codes.
 //!
 //! *Invariants.* Messages name the field or object, the value, and the allowed values.
 
 use crate::rpc::RpcError;
-use crate::state::slots::SlotsError;
 
 /// Why a call failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -64,12 +63,6 @@ impl From<RpcError> for AgentError {
             }
             _ => Self::Internal(error.to_string()),
         }
-    }
-}
-
-impl From<SlotsError> for AgentError {
-    fn from(error: SlotsError) -> Self {
-        Self::Internal(error.to_string())
     }
 }
 

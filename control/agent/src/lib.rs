@@ -21,13 +21,14 @@
 //! | [`declarations`] | checks requests against the objects in the API |
 //! | [`membership_store`] | the membership record in the Kubernetes API |
 //! | `reach` | probes other nodes on the storage network (rule 34) |
-//! | [`keys`] | passes host and replica keys to data planes |
+//! | [`keys`] | generates and validates host and replica keys |
 //! | [`diagnose`] | state and logs of the data planes |
 //! | [`hub`], [`server`] | current objects and their changes; the gRPC services |
 //!
 //! *Invariants.*
 //! - The data plane outlives the agent. Stopping or restarting the agent does not disturb I/O.
 //! - Every requested change is durable before the response, and is restored after a restart of either process.
+//! - The top-level modules import in one direction. `tests/agent/layers.rs` lists their order.
 //! - Each replica and each engine has one owner task. No lock is held across an await, and every wait has a deadline.
 //!
 //! *Failures.* A crashed data plane is restarted, and its replicas are exported again with empty allow-lists. Its
@@ -61,5 +62,6 @@ mod reach;
 mod run;
 
 pub use machine::Machine;
-pub use run::{Agent, AgentConfig, CallerKeys, Callers, DataPlaneConfig, RunError};
-pub use supervise::stop_data_plane;
+pub use run::{Agent, AgentConfig, RunError};
+pub use server::authorize::{CallerKeys, Callers};
+pub use supervise::{DataPlaneConfig, stop_data_plane};

@@ -1,6 +1,5 @@
 //! Configuration and startup of the agent.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -22,88 +21,28 @@ use tonic::service::Routes;
 use crate::declarations::Declarations;
 use crate::diagnose::DataPlaneLocation;
 use crate::disk::{DiskContext, Disks, clean_stop};
-use crate::engine::{EngineContext, Engines, Evidence, Peers};
+use crate::engine::{EngineContext, Engines, Evidence};
 use crate::error::{AgentError, blocking};
 use crate::hub::{Hub, Key};
 use crate::machine::Machine;
 use crate::membership_store::{KubeStore, MembershipStore};
-use crate::replica::{ReplicaContext, Replicas};
+use crate::replica::{Peers, ReplicaContext, Replicas};
 use crate::server::Services;
-use crate::server::authorize::authorize;
+use crate::server::authorize::{CallerKey, Callers, authorize};
 use crate::state::system_disk::Health;
 use crate::state::{BootFiles, DiskStore, EngineStore, EvidenceStore, memory, reserve};
 use crate::supervise::images::Images;
 use crate::supervise::isolated::Isolator;
-use crate::supervise::{self, PlaneStatus, Supervision};
+use crate::supervise::{self, DataPlaneConfig, PlaneStatus, Supervision, limit_rebuilds};
 
 /// Maximum number of authenticated connections: one from each other agent, and a few from managers.
 const CONNECTIONS_MAX: usize = 2048;
-
-/// Option that makes the data plane wait for [`crate::rpc::Client::framework_start_init`].
-const WAIT_FOR_RPC: &str = "--wait-for-rpc";
 
 /// Time for which a connection waits for its key to be listed, because this node may learn of a new one a moment late.
 const CALLER_DELAY: Duration = Duration::from_secs(2);
 
 /// Interval between two checks of the system disk.
 const SYSTEM_DISK_INTERVAL: Duration = Duration::from_secs(5);
-
-/// The keys of an agent's callers, each as the SubjectPublicKeyInfo of its certificate.
-#[derive(Clone, Debug, Default)]
-pub struct CallerKeys {
-    /// The identity of each accepted caller. The removal of a key closes its connections.
-    pub accepted: BTreeMap<Vec<u8>, Identity>,
-    /// The keys that were accepted once, and no longer are. Their engines lose access to this node's replicas. A key that is
-    /// merely unknown keeps that access, because `accepted` may be incomplete.
-    pub revoked: Vec<Vec<u8>>,
-    /// The names of the control nodes.
-    pub control_nodes: Vec<String>,
-}
-
-/// The current [`CallerKeys`].
-pub type Callers = watch::Receiver<CallerKeys>;
-
-/// The request extension with the caller's key in Base64, if the agent has [`Callers`].
-#[derive(Clone, Debug)]
-pub(crate) struct CallerKey(pub(crate) Option<String>);
-
-/// Configuration of the data-plane process.
-#[derive(Clone, Debug)]
-pub struct DataPlaneConfig {
-    /// The executable: `addax-engine` or `addax-spdk`. If `None`, an externally managed process serves
-    /// [`Self::rpc_socket`].
-    pub program: Option<PathBuf>,
-    /// NVMe/TCP listen address: an IP address of this node and a port.
-    pub address: SocketAddr,
-    /// Path of the JSON-RPC socket.
-    pub rpc_socket: PathBuf,
-    /// Core mask (`-m`), `0x1` for example.
-    pub cores: String,
-    /// Memory in MiB (`-s`).
-    pub memory_mib: u32,
-    /// Whether hugepages are used; otherwise `--no-huge`.
-    pub hugepages: bool,
-    /// Additional command-line arguments.
-    pub extra_args: Vec<String>,
-}
-
-impl DataPlaneConfig {
-    /// Returns the command-line arguments of the process.
-    pub fn args(&self) -> Vec<String> {
-        let socket = self.rpc_socket.display().to_string();
-        let mut args: Vec<String> =
-            ["-r", &socket, "-m", &self.cores, "-s", &self.memory_mib.to_string()].map(str::to_owned).to_vec();
-        if !self.hugepages {
-            args.push("--no-huge".to_owned());
-        }
-        // The initiator accepts its options only before the framework is initialized.
-        if !self.extra_args.iter().any(|arg| arg == WAIT_FOR_RPC) {
-            args.push(WAIT_FOR_RPC.to_owned());
-        }
-        args.extend(self.extra_args.iter().cloned());
-        args
-    }
-}
 
 /// Configuration of the agent.
 #[derive(Clone, Debug)]
@@ -461,25 +400,6 @@ async fn publish_info(
     }
 }
 
-/// Applies the rebuild rate limit whenever the limit changes or the data plane restarts.
-pub(crate) async fn limit_rebuilds(mut plane: watch::Receiver<PlaneStatus>, mut limit: watch::Receiver<u64>) {
-    loop {
-        let target = plane.borrow_and_update().plane.clone().filter(|plane| !plane.client.is_closed());
-        let bytes_per_second = *limit.borrow_and_update();
-        if let Some(target) = target
-            && let Err(error) = target.client.addax_set_rebuild_limit(bytes_per_second).await
-        {
-            tracing::warn!(%error, "cannot set the rebuild rate limit on the data plane");
-            tokio::time::sleep(Duration::from_secs(1)).await;
-            continue;
-        }
-        tokio::select! {
-            changed = plane.changed() => if changed.is_err() { return },
-            changed = limit.changed() => if changed.is_err() { return },
-        }
-    }
-}
-
 fn describe(node: &str, status: &PlaneStatus, rebuild_limit: u64, images: &[pb::Image]) -> pb::Info {
     let plane = status.plane.as_ref();
     pb::Info {
@@ -513,24 +433,5 @@ async fn publish_health(
             () = shutdown.cancelled() => return,
             changed = plane.changed() => if changed.is_err() { return },
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_data_plane_gets_the_usual_options() {
-        let config = DataPlaneConfig {
-            program: Some("addax-engine".into()),
-            address: "127.0.0.1:4420".parse().unwrap(),
-            rpc_socket: "/run/addax/rpc.sock".into(),
-            cores: "0x3".to_owned(),
-            memory_mib: 512,
-            hugepages: false,
-            extra_args: vec!["-L".to_owned(), "nvmf".to_owned()],
-        };
-        assert_eq!(config.args().join(" "), "-r /run/addax/rpc.sock -m 0x3 -s 512 --no-huge --wait-for-rpc -L nvmf");
     }
 }

@@ -37,14 +37,13 @@ use super::health::{self, Health, Monitor, Report};
 use super::pci::{self, smart};
 use super::space::FileSystem;
 use super::{
-    DiskContext, DiskState, ErrorLog, NotReady, ReadyDisk, Records, Table, Unmanaged, Usage, damage, is_same_place,
-    probe, status,
+    DiskContext, DiskState, NotReady, ReadyDisk, Records, Table, Unmanaged, Usage, damage, is_same_place, probe, status,
 };
 use crate::error::{AgentError, blocking};
 use crate::hub::Key;
 use crate::rpc::{Lvol, Lvstore, RpcError};
 use crate::state::{
-    BLOCK_SIZE, DesiredDisk, DiskIdentity, DiskRecord, PendingFormat, Place, is_part_lvol, lvol_prefixes,
+    BLOCK_SIZE, DesiredDisk, DiskIdentity, DiskRecord, ErrorLog, PendingFormat, Place, is_part_lvol, lvol_prefixes,
     meta_lvol_name,
 };
 use crate::supervise::Plane;

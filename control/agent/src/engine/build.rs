@@ -14,10 +14,9 @@ use std::time::Duration;
 use addax_api::nqn::{engine_host_nqn, volume_nqn};
 use uuid::Uuid;
 
-use super::Peers;
 use crate::error::AgentError;
 use crate::keys::Keys;
-use crate::replica::Promotion;
+use crate::replica::{Peers, Promotion};
 use crate::rpc::{AttachParams, Client, RpcError};
 use crate::state::DesiredMember;
 use crate::supervise::Plane;

@@ -13,9 +13,9 @@ use std::time::Duration;
 use mirror_core::OpenParams;
 use mirror_core::format::{Geometry, RegionBits};
 
-use super::Peers;
 use crate::error::AgentError;
 use crate::extents::collect_extents;
+use crate::replica::Peers;
 use crate::state::{DesiredEngine, DesiredMember};
 
 /// Longest time for which the comparison delays the open.

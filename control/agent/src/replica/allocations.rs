@@ -22,8 +22,7 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::repair::{BLOCK_BYTES, unreadable};
-use super::{Holder, Replicas, checksums, invalid, locked, not_found};
-use crate::engine::Peers;
+use super::{Holder, Peers, Replicas, checksums, invalid, locked, not_found};
 use crate::error::AgentError;
 use crate::extents::{CHUNK_BYTES, append_clusters, chunks, collect_extents};
 

@@ -32,8 +32,8 @@ use uuid::Uuid;
 
 use super::chains::Located;
 use super::export::serial;
+use super::{Holder, Peers};
 use crate::disk::{Claim, Ledger, ReadyDisk};
-use crate::engine::Peers;
 use crate::error::AgentError;
 use crate::keys::Keys;
 use crate::rpc::{AttachParams, Listener, NewSubsystem};
@@ -50,15 +50,6 @@ const PART_TIME: Duration = Duration::from_millis(100);
 /// Percentage of a disk's clusters that copies leave free.
 const FREE_PERCENT: u64 = 10;
 const ATTACH_DEADLINE: Duration = Duration::from_secs(5);
-
-/// A replica that has the snapshot.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Holder {
-    /// Its name.
-    pub replica: String,
-    /// `host:port` of its agent.
-    pub agent: String,
-}
 
 /// A request to copy a snapshot to a replica.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,13 +4,33 @@
 //! node therefore cannot become root on another one. Methods that are not listed here are denied to every other caller.
 //! The agent serves no manager or engine of another control plane (rule 39).
 
+use std::collections::BTreeMap;
+
 use addax_credentials::{ControlPlaneId, Identity};
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
+use tokio::sync::watch;
 use tonic::Status;
 
-use crate::run::Callers;
+/// The keys of an agent's callers, each as the SubjectPublicKeyInfo of its certificate.
+#[derive(Clone, Debug, Default)]
+pub struct CallerKeys {
+    /// The identity of each accepted caller. The removal of a key closes its connections.
+    pub accepted: BTreeMap<Vec<u8>, Identity>,
+    /// The keys that were accepted once, and no longer are. Their engines lose access to this node's replicas. A key that is
+    /// merely unknown keeps that access, because `accepted` may be incomplete.
+    pub revoked: Vec<Vec<u8>>,
+    /// The names of the control nodes.
+    pub control_nodes: Vec<String>,
+}
+
+/// The current [`CallerKeys`].
+pub type Callers = watch::Receiver<CallerKeys>;
+
+/// The request extension with the caller's key in Base64, if the agent has [`Callers`].
+#[derive(Clone, Debug)]
+pub(crate) struct CallerKey(pub(crate) Option<String>);
 
 /// Whether `caller` may call the method at `path` (`/PACKAGE.SERVICE/METHOD`) on the agent of `node`.
 fn is_allowed(caller: &Identity, node: &str, path: &str) -> bool {

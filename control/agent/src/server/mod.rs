@@ -181,7 +181,7 @@ impl pb::replicas_server::Replicas for Services {
     }
 
     async fn activate_replica(&self, request: Request<pb::ActivateReplicaRequest>) -> Answer<pb::Replica> {
-        let caller = request.extensions().get::<crate::run::CallerKey>().and_then(|key| key.0.clone());
+        let caller = request.extensions().get::<authorize::CallerKey>().and_then(|key| key.0.clone());
         let request = request.into_inner();
         let keys = match Keys::parse(request.keys.unwrap_or_default()) {
             Ok(keys) => keys,

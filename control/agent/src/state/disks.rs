@@ -15,8 +15,8 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::ErrorLog;
 use super::table::{Row, Table};
-use crate::disk::ErrorLog;
 
 /// Location of a disk's storage.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -13,6 +13,7 @@
 
 mod access_policy;
 mod boot_files;
+mod disk_errors;
 mod disks;
 mod engines;
 mod evidence;
@@ -25,6 +26,7 @@ mod table;
 pub use access_policy::AccessPolicy;
 pub(crate) use boot_files::BootFile;
 pub use boot_files::BootFiles;
+pub use disk_errors::ErrorLog;
 pub use disks::{DesiredDisk, DiskIdentity, DiskRecord, DiskStore, PendingFormat, Place};
 pub use engines::{DesiredEngine, DesiredMember, EngineStore, Served};
 pub use evidence::{EvidenceStore, StoredEvidence};

@@ -20,6 +20,7 @@ use std::path::{Path, PathBuf};
 use sha2::{Digest, Sha256};
 
 use super::{reserve, system_disk};
+use crate::error::AgentError;
 
 const MAGIC: &str = "addax-slot-1";
 const SUFFIXES: [&str; 2] = ["a", "b"];
@@ -36,6 +37,12 @@ pub enum SlotsError {
         /// The underlying error.
         source: io::Error,
     },
+}
+
+impl From<SlotsError> for AgentError {
+    fn from(error: SlotsError) -> Self {
+        Self::Internal(error.to_string())
+    }
 }
 
 fn io_error(path: &Path) -> impl FnOnce(io::Error) -> SlotsError + '_ {

@@ -15,9 +15,8 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::images::Images;
-use super::{PlaneStatus, Supervision};
+use super::{DataPlaneConfig, PlaneStatus, Supervision, limit_rebuilds};
 use crate::error::{AgentError, blocking};
-use crate::run::{DataPlaneConfig, limit_rebuilds};
 use crate::state::reserve::with_space;
 
 /// Maximum number of dedicated processes per node.

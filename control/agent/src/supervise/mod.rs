@@ -29,8 +29,10 @@
 //! that fails to start or stay up is rolled back (see `choice`).
 
 mod choice;
+mod config;
 pub mod images;
 pub mod isolated;
+mod keyring;
 mod ping;
 pub mod process;
 pub mod socket;
@@ -51,9 +53,11 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::error::{AgentError, blocking};
-use crate::keys::KeysInUse;
 use crate::rpc::{Client, RpcError};
 use choice::ImageChoice;
+pub use config::DataPlaneConfig;
+pub(crate) use config::limit_rebuilds;
+use keyring::KeysInUse;
 use process::ProcessId;
 
 const POLL: Duration = Duration::from_millis(20);

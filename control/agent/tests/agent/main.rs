@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod grpc;
+mod layers;
 mod programs;
 mod replica_node;
 mod volume;

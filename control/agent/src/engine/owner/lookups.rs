@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use addax_proto::engine_v1 as pb;
 use tokio::task::JoinSet;
 
-use crate::engine::Peers;
+use crate::replica::Peers;
 use crate::state::DesiredMember;
 
 #[derive(Default)]

@@ -26,8 +26,7 @@ use uuid::Uuid;
 
 use super::chains::Located;
 use super::owner::Command;
-use super::{PartRequest, Replicas, call_owner, copies, invalid, locked, not_found};
-use crate::engine::Peers;
+use super::{PartRequest, Peers, Replicas, call_owner, copies, invalid, locked, not_found};
 use crate::error::AgentError;
 use crate::extents::{CHUNK_BYTES, chunks};
 use crate::state::snapshot_of_lvol;

@@ -35,7 +35,7 @@ pub struct ErrorLog {
 
 impl ErrorLog {
     /// Adds what is new in a report of the data plane.
-    pub(super) fn observe(&mut self, incarnation: &str, faults: &DiskFaults) {
+    pub(crate) fn observe(&mut self, incarnation: &str, faults: &DiskFaults) {
         if *faults == DiskFaults::default() {
             return;
         }
@@ -52,7 +52,7 @@ impl ErrorLog {
     }
 
     /// Counts a read of a health check, unless its place is known. The checks repeat the same reads forever.
-    pub(super) fn add_unreadable(&mut self, offset: u64, len: u64) {
+    pub(crate) fn add_unreadable(&mut self, offset: u64, len: u64) {
         self.reads += u64::from(self.add_place(offset, len));
     }
 
@@ -70,14 +70,14 @@ impl ErrorLog {
     }
 
     /// Resets the counts, once for each request ID.
-    pub(super) fn clear(&mut self, request: &str) {
+    pub(crate) fn clear(&mut self, request: &str) {
         if !request.is_empty() && request != self.cleared {
             let Self { counted, incarnation, .. } = std::mem::take(self);
             *self = Self { cleared: request.to_owned(), counted, incarnation, ..Self::default() };
         }
     }
 
-    pub(super) fn to_message(&self) -> pb::DiskErrors {
+    pub(crate) fn to_message(&self) -> pb::DiskErrors {
         pb::DiskErrors {
             reads: self.reads,
             writes: self.writes,

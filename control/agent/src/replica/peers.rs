@@ -1,4 +1,4 @@
-//! Client through which an engine's agent reaches the agents of a volume's replicas.
+//! Client through which an engine or a replica reaches the agents of a volume's replicas.
 //!
 //! It fences replicas and queries their state, directly on this node and through gRPC on other nodes.
 //!
@@ -21,8 +21,8 @@ use pb::replicas_client::ReplicasClient;
 use tonic::Code;
 use uuid::Uuid;
 
+use super::{HeadRequest, Holder, PartRequest, Promotion, Replicas, SnapshotRequest};
 use crate::error::AgentError;
-use crate::replica::{HeadRequest, Holder, PartRequest, Promotion, Replicas, SnapshotRequest};
 use crate::state::DesiredMember;
 
 /// Deadline of connecting to another agent.
