@@ -61,7 +61,7 @@ use crate::state::{DesiredDisk, DiskRecord, DiskStore, ErrorLog, Place};
 use crate::supervise::{Plane, PlaneStatus};
 pub use checksums::ChecksumTable;
 pub use ledger::{Claim, Grant, Ledger};
-use owner::{Command, Owner};
+use owner::{Command, DiskOwner};
 pub use space::{FileSystem, Unmanaged, Usage};
 
 /// Maximum number of queued calls per disk.
@@ -508,7 +508,7 @@ impl Disks {
             .send_replace(DiskState::NotReady(NotReady::transient(DiskReason::Starting, "the disk is being opened")));
         let progress = progress::publish(self.context.clone(), self.table.clone(), record.desired.name.clone());
         let owner =
-            Owner::new(record, self.context.clone(), self.records.clone(), self.table.clone(), entry.look.clone());
+            DiskOwner::new(record, self.context.clone(), self.records.clone(), self.table.clone(), entry.look.clone());
         tokio::spawn(async move {
             tokio::select! {
                 () = owner.run(queue) => {}

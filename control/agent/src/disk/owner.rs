@@ -103,7 +103,7 @@ pub(super) enum Command {
     Remove { release: bool, reply: oneshot::Sender<Result<(), AgentError>> },
 }
 
-pub(super) struct Owner {
+pub(super) struct DiskOwner {
     record: DiskRecord,
     context: DiskContext,
     records: Records,
@@ -162,7 +162,7 @@ enum LvstoreCheck {
     Gone(NotReady),
 }
 
-impl Owner {
+impl DiskOwner {
     pub(super) fn new(
         record: DiskRecord,
         context: DiskContext,

@@ -64,7 +64,7 @@ use crate::state::slots::SlotsError;
 use crate::state::{AccessPolicy, BootFiles, DesiredEngine, DesiredMember, EngineStore};
 use crate::supervise::PlaneStatus;
 use crate::supervise::isolated::Isolator;
-use owner::{Command, Owner};
+use owner::{Command, EngineOwner};
 
 /// Maximum number of queued calls per engine.
 const QUEUE_MAX: usize = 16;
@@ -528,7 +528,7 @@ impl Engines {
             Handle { commands, uuid: desired.uuid, own: own.is_some().then(|| plane.clone()), signals: Arc::default() };
         owners.insert(desired.volume.clone(), handle.clone());
         let claim = desired.own_port.is_none().then(|| context.paths.claim(&desired.volume));
-        let owner = Owner::new(desired, asked, context, self.requests.clone(), handle.signals.clone(), image);
+        let owner = EngineOwner::new(desired, asked, context, self.requests.clone(), handle.signals.clone(), image);
         let engines = self.clone();
         tokio::spawn(async move {
             if let Some(claim) = &claim {

@@ -25,7 +25,7 @@ use addax_proto::engine_v1 as pb;
 use uuid::Uuid;
 
 use super::copies::{Copier, Copy, CopyRequest, PAUSE};
-use super::owner::Owner;
+use super::owner::ReplicaOwner;
 use crate::disk::{MIB, ReadyDisk};
 use crate::error::AgentError;
 use crate::state::{Part, ReplicaRecord, part_lvol_name, part_of_lvol, snapshot_lvol_name, snapshot_of_lvol};
@@ -58,7 +58,7 @@ impl Located {
     }
 }
 
-impl Owner {
+impl ReplicaOwner {
     /// Starts or resumes a copy.
     pub(super) async fn copy(&mut self, request: CopyRequest, copier: Copier) -> Result<(), AgentError> {
         self.reinstate(&request.snapshot).await?;

@@ -17,7 +17,7 @@ use addax_proto::engine_v1 as pb;
 use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
 
-use super::owner::Owner;
+use super::owner::ReplicaOwner;
 use super::{check_name, invalid};
 use crate::disk::ReadyDisk;
 use crate::error::AgentError;
@@ -53,7 +53,7 @@ fn alias(disk: &ReadyDisk, replica: &str, snapshot: &Uuid) -> String {
     disk.lvol_alias(&snapshot_lvol_name(replica, snapshot))
 }
 
-impl Owner {
+impl ReplicaOwner {
     /// Fails if the source snapshot does not exist.
     pub(super) async fn check_source(&self, disk: &ReadyDisk, source: &ReplicaSource) -> Result<(), AgentError> {
         let ReplicaSource { replica: Some(replica), snapshot } = source else {

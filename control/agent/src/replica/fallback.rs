@@ -32,7 +32,7 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use super::heads::promoted_to;
-use super::owner::Owner;
+use super::owner::ReplicaOwner;
 use super::permit::read_superblock;
 use super::{DesiredHead, HeadRequest, Promotion, export};
 use crate::disk::{Claim, ReadyDisk};
@@ -103,7 +103,7 @@ fn allocated_bytes(disk: &ReadyDisk, lvols: &[Lvol], name: &str) -> u64 {
     lvol.map_or(0, |lvol| lvol.num_allocated_clusters.saturating_mul(disk.cluster_bytes))
 }
 
-impl Owner {
+impl ReplicaOwner {
     pub(super) fn fallback(&self) -> Option<&Fallback> {
         self.record.as_ref().filter(|record| !record.deleted)?.fallback.as_deref()
     }

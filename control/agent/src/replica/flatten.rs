@@ -20,7 +20,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use uuid::Uuid;
 
 use super::copies::{PAUSE, require_free_space};
-use super::owner::Owner;
+use super::owner::ReplicaOwner;
 use super::restore::belongs_to;
 use crate::disk::{Claim, MIB, ReadyDisk};
 use crate::error::AgentError;
@@ -65,7 +65,7 @@ fn progress(root: Option<&Root>, message: String) -> pb::FlattenProgress {
     pb::FlattenProgress { complete: root.is_none(), remaining_bytes, message }
 }
 
-impl Owner {
+impl ReplicaOwner {
     /// Starts or cancels flattening.
     pub(super) async fn flatten(&mut self, cancel: bool, copy_permit: Arc<Semaphore>) -> Result<(), AgentError> {
         if cancel {

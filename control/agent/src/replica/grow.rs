@@ -11,12 +11,12 @@
 //! *Failures.* [`AgentError`]. The replica keeps serving at its old size, and lvols that were already resized stay so.
 //! While the disk is unavailable, nothing is done; the caller sees the current size and retries.
 
-use super::owner::Owner;
+use super::owner::ReplicaOwner;
 use crate::disk::Claim;
 use crate::error::AgentError;
 use crate::state::{MetaArea, ReplicaRecord};
 
-impl Owner {
+impl ReplicaOwner {
     pub(super) async fn grow(&mut self, size: u64) -> Result<(), AgentError> {
         let record = self.known_record()?.clone();
         if size <= record.size || self.opening().is_none() {

@@ -21,7 +21,7 @@ use mirror_core::{ConfigError, Epoch, HeadId};
 use uuid::Uuid;
 
 use super::chains::Located;
-use super::owner::Owner;
+use super::owner::ReplicaOwner;
 use super::permit::read_superblock;
 use super::{DesiredHead, HeadRequest};
 use crate::disk::{MIB, ReadyDisk};
@@ -91,7 +91,7 @@ async fn stored_head(disk: &ReadyDisk, record: &ReplicaRecord) -> Result<Option<
     Ok(superblock.map(|s| s.record.tree.head.map(|head| head.id.to_string())))
 }
 
-impl Owner {
+impl ReplicaOwner {
     /// Locates the served head, and as its base the former head that the superblock names. The region generations
     /// describe that head.
     pub(super) async fn locate_heads(&mut self, epoch: u64) -> Result<Located, AgentError> {

@@ -21,7 +21,7 @@ use std::time::Duration;
 use addax_owner::stores::record_admits;
 use mirror_core::RecordError;
 
-use super::owner::Owner;
+use super::owner::ReplicaOwner;
 use super::{Promotion, host_nqn, restore};
 use crate::disk::ReadyDisk;
 use crate::error::{AgentError, blocking};
@@ -42,7 +42,7 @@ fn facts_in(label: &str) -> Option<Box<serde_json::Value>> {
     Some(Box::new(label.get_mut("facts")?.take()))
 }
 
-impl Owner {
+impl ReplicaOwner {
     /// Reads the cached record.
     pub(super) async fn load(&mut self) {
         let directory = self.context.directory.clone();

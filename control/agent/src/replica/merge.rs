@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use uuid::Uuid;
 
-use super::owner::{Owner, Reply};
+use super::owner::{ReplicaOwner, Reply};
 use crate::disk::ReadyDisk;
 use crate::error::AgentError;
 use crate::rpc::RpcError;
@@ -69,7 +69,7 @@ pub(super) async fn delete_now(disk: &ReadyDisk, lvol: &str) -> Result<(), Agent
     Ok(())
 }
 
-impl Owner {
+impl ReplicaOwner {
     /// Starts deleting a snapshot, and replies when the deletion ends.
     pub(super) async fn start_deletion(&mut self, snapshot: Uuid, reply: Option<Reply<()>>) {
         match self.merges.iter_mut().find(|merge| merge.snapshot == snapshot) {

@@ -64,7 +64,7 @@ use crate::supervise::PlaneStatus;
 use chains::Located;
 pub use copies::{Copier, CopyRequest, PartRequest};
 pub(crate) use export::{serial, wait_drained};
-use owner::{Command, Owner};
+use owner::{Command, ReplicaOwner};
 pub use peers::Peers;
 pub use permit::Permit;
 pub use repair::Repairer;
@@ -595,7 +595,7 @@ impl Replicas {
         self.disks.register(disk, name)?;
         owners.retain(|_, handle| !handle.commands.is_closed());
         let (commands, queue) = mpsc::channel(QUEUE_MAX);
-        let owner = Owner::new(name, disk, self.clone());
+        let owner = ReplicaOwner::new(name, disk, self.clone());
         tokio::spawn(owner.run(queue));
         let handle = Handle { disk: disk.to_owned(), commands };
         owners.insert(name.to_owned(), handle.clone());

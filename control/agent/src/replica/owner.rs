@@ -117,7 +117,7 @@ enum Export {
     Damaged(String),
 }
 
-pub(super) struct Owner {
+pub(super) struct ReplicaOwner {
     pub(super) name: String,
     pub(super) disk: String,
     disks: Disks,
@@ -177,7 +177,7 @@ impl Timer {
     }
 }
 
-impl Owner {
+impl ReplicaOwner {
     pub(super) fn new(name: &str, disk: &str, replicas: Replicas) -> Self {
         let disks = replicas.disks.clone();
         let disk_state = disks.state(disk);

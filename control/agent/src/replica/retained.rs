@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::owner::Owner;
+use super::owner::ReplicaOwner;
 use crate::disk::ReadyDisk;
 use crate::error::AgentError;
 use crate::state::snapshot_lvol_name;
@@ -22,7 +22,7 @@ use crate::state::snapshot_lvol_name;
 /// Interval between checks of the retained snapshots. They are also checked after a snapshot or a head is deleted.
 pub(super) const RETAINED_CHECK_INTERVAL: Duration = Duration::from_secs(20);
 
-impl Owner {
+impl ReplicaOwner {
     pub(super) fn has_retained(&self) -> bool {
         self.known_record().is_ok_and(|record| !record.retained.is_empty())
     }

@@ -17,7 +17,7 @@ use addax_api::volume::Rollback;
 use mirror_core::{Checkpoint, RecordError, ReplicaId};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::owner::Owner;
+use super::owner::ReplicaOwner;
 use super::permit::read_superblock;
 use crate::membership_store::checkpoint_to_api;
 
@@ -27,7 +27,7 @@ const RETRY: Duration = Duration::from_secs(2);
 /// A comparison in progress. Its result is `None` if the record has no checkpoint for the replica.
 pub(super) type Check = AbortOnDropHandle<Option<Rollback>>;
 
-impl Owner {
+impl ReplicaOwner {
     /// Starts the comparison for a disk that has just been opened.
     pub(super) fn start_check(&self) -> Option<Check> {
         let record = self.record.clone()?;

@@ -22,7 +22,7 @@ use uuid::Uuid;
 
 use super::SnapshotRequest;
 use super::merge::{delete_now, delete_step};
-use super::owner::Owner;
+use super::owner::ReplicaOwner;
 use crate::disk::{Claim, ReadyDisk};
 use crate::error::AgentError;
 use crate::rpc::Lvol;
@@ -41,7 +41,7 @@ pub(super) struct Listing {
     pub(super) retained_bytes: u64,
 }
 
-impl Owner {
+impl ReplicaOwner {
     /// Returns whether the reported list may be outdated.
     pub(super) fn must_list(&self) -> bool {
         self.opening().is_some_and(|opening| self.listing.of != Some(opening))

@@ -16,14 +16,14 @@ use addax_proto::engine_v1 as pb;
 use tokio::time::Instant;
 
 use super::status::is_named;
-use super::{CLOSE_DEADLINE, Command, Owner, Phase, REMOVE_DEADLINE};
+use super::{CLOSE_DEADLINE, Command, EngineOwner, Phase, REMOVE_DEADLINE};
 use crate::engine::device::Device;
 use crate::engine::{build, checkpoints, frontend};
 use crate::error::AgentError;
 use crate::rpc::{LegState, MirrorState, MirrorStatus};
 use crate::state::{AccessPolicy, DesiredEngine, DesiredMember};
 
-impl Owner {
+impl EngineOwner {
     pub(super) async fn apply(&mut self, command: Command) {
         match command {
             Command::Start { desired, reply } => {

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
-use super::{Owner, Phase};
+use super::{EngineOwner, Phase};
 use crate::engine::frontend;
 
 /// Delay between the start of a wait for a verdict and the first check, and between checks.
@@ -32,7 +32,7 @@ pub(super) struct Cutoff {
     pub(super) has_removed_hosts: bool,
 }
 
-impl Owner {
+impl EngineOwner {
     /// Disconnects the hosts if the engine is cut off, and admits them again when that has ended.
     pub(super) async fn settle_cutoff(&mut self) {
         let Phase::Open(open) = &mut self.phase else { return };

@@ -15,7 +15,7 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use super::snapshots::none;
-use super::{Open, Owner, Phase};
+use super::{EngineOwner, Open, Phase};
 use crate::engine::build::{leg_bdev, meta_bdev};
 use crate::engine::device::Device;
 use crate::error::AgentError;
@@ -31,7 +31,7 @@ const NOTICE_POLL: Duration = Duration::from_millis(20);
 /// Deadline for updating the record and the superblocks. It allows several attempts to settle an unknown outcome.
 const COMMIT_DEADLINE: Duration = Duration::from_secs(30);
 
-impl Owner {
+impl EngineOwner {
     /// Expands the volume and returns its new size.
     pub(super) async fn expand(&mut self, size: u64) -> Result<u64, AgentError> {
         if let Some(has) = self.recorded_size().await?.filter(|has| *has >= size) {

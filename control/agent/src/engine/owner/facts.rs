@@ -17,7 +17,7 @@ use engine_rpc::nvme::OutdatedDevice;
 use futures::future::join_all;
 use nix::time::ClockId;
 
-use super::{Owner, Phase, REMOVE_DEADLINE};
+use super::{EngineOwner, Phase, REMOVE_DEADLINE};
 use crate::engine::device::Device;
 use crate::engine::frontend::set_outdated_hosts;
 use crate::error::AgentError;
@@ -31,7 +31,7 @@ fn milliseconds_since_boot() -> Result<u64, AgentError> {
     Ok(u64::try_from(Duration::from(now).as_millis()).unwrap_or(u64::MAX))
 }
 
-impl Owner {
+impl EngineOwner {
     /// Records the facts that must be durable before the allow-list is applied.
     pub(super) async fn settle_facts(&mut self) -> Result<(), AgentError> {
         if matches!(&self.phase, Phase::Open(open) if open.hosts_must_detach) {

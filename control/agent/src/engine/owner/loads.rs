@@ -10,13 +10,13 @@
 use addax_api::facts::{LoadState, Refusal, VolumeFacts};
 use addax_owner::recorder::Urgency;
 
-use super::{Open, Owner, Phase};
+use super::{EngineOwner, Open, Phase};
 use crate::engine::{Fill, Gate, LoadChange, invalid};
 use crate::error::AgentError;
 use crate::job_export::JobExport;
 use crate::state::BLOCK_SIZE;
 
-impl Owner {
+impl EngineOwner {
     pub(super) async fn change_load(&mut self, change: LoadChange) -> Result<VolumeFacts, AgentError> {
         self.serving()?;
         match change {

@@ -176,7 +176,7 @@ impl Open {
     }
 }
 
-pub(super) struct Owner {
+pub(super) struct EngineOwner {
     desired: DesiredEngine,
     /// The desired state, as seen by an open in progress.
     published: watch::Sender<DesiredEngine>,
@@ -216,7 +216,7 @@ enum Wake {
     Shutdown,
 }
 
-impl Owner {
+impl EngineOwner {
     pub(super) fn new(
         desired: DesiredEngine,
         asked: bool,

@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
-use super::{Open, Opening, Owner, Phase, REPAIR_BACKOFF_MIN};
+use super::{EngineOwner, Open, Opening, Phase, REPAIR_BACKOFF_MIN};
 use crate::engine::build::{self, Identity};
 use crate::engine::device::Device;
 use crate::engine::log::Logged;
@@ -47,7 +47,7 @@ struct Subject {
     opened: Option<Opened>,
 }
 
-impl Owner {
+impl EngineOwner {
     pub(super) fn now(&self) -> Nanos {
         u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }

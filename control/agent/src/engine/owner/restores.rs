@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use addax_api::facts::{Binding, PartialRestore};
 
-use super::{Owner, Phase};
+use super::{EngineOwner, Phase};
 use crate::engine::build::mirror_name;
 use crate::engine::{BegunRestore, SettledReplicas};
 use crate::error::AgentError;
@@ -19,7 +19,7 @@ use crate::job_export::JobExport;
 use crate::rpc::LegState;
 use crate::supervise::Plane;
 
-impl Owner {
+impl EngineOwner {
     pub(super) async fn export_for_restore(&mut self) -> Result<JobExport, AgentError> {
         let plane = self.plane_without_hosts()?;
         self.desired.facts.check(&Binding::default(), &self.desired.facts.lineage)?;

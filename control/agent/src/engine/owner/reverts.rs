@@ -25,7 +25,7 @@ use mirror_core::Config;
 use uuid::Uuid;
 
 use super::snapshots::{Answer, check_responses, none};
-use super::{Owner, Phase};
+use super::{EngineOwner, Phase};
 use crate::engine::RevertRequest;
 use crate::engine::device::Device;
 use crate::error::AgentError;
@@ -39,7 +39,7 @@ const PREPARE_DEADLINE: Duration = Duration::from_secs(8);
 /// Deadline for updating the record. It allows several attempts to settle an unknown outcome.
 const COMMIT_DEADLINE: Duration = Duration::from_secs(40);
 
-impl Owner {
+impl EngineOwner {
     pub(super) async fn revert(&mut self, request: &RevertRequest) -> Result<pb::RevertedVolume, AgentError> {
         let volume = self.desired.volume.clone();
         let record = self.context.membership_store.read(&volume).await;

@@ -19,7 +19,7 @@ use addax_proto::engine_v1 as pb;
 use mirror_core::PromoteError;
 use tokio::time::Instant;
 
-use super::{Owner, Phase, REPAIR_BACKOFF_MAX, REPAIR_BACKOFF_MIN};
+use super::{EngineOwner, Phase, REPAIR_BACKOFF_MAX, REPAIR_BACKOFF_MIN};
 use crate::engine::build;
 use crate::engine::open::boot_id_of;
 use crate::error::AgentError;
@@ -29,7 +29,7 @@ use crate::replica::Promotion;
 use crate::rpc::{FailureCause, LegParams, LegState, MirrorConfig, MirrorState, MirrorStatus};
 use crate::state::DesiredMember;
 
-impl Owner {
+impl EngineOwner {
     /// Applies pending events, and reads the mirror if anything other than progress changed or `force` is set.
     pub(super) async fn refresh(&mut self, force: bool) {
         let (stale, progress) = self.signals.take();

@@ -22,7 +22,7 @@ use futures::future::join_all;
 use mirror_core::Config;
 use uuid::Uuid;
 
-use super::{Owner, Phase};
+use super::{EngineOwner, Phase};
 use crate::engine::device::Device;
 use crate::error::AgentError;
 use crate::replica::SnapshotRequest;
@@ -39,7 +39,7 @@ const COMMIT_DEADLINE: Duration = Duration::from_secs(40);
 /// A replica's name and its response.
 pub(super) type Answer = (String, Result<(), AgentError>);
 
-impl Owner {
+impl EngineOwner {
     pub(super) async fn snapshot(&mut self, snapshot: Uuid) -> Result<pb::Snapshot, AgentError> {
         let Phase::Open(open) = &self.phase else {
             return Err(AgentError::Unavailable(format!("volume '{}' is not open now", self.desired.volume)));

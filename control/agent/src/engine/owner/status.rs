@@ -14,7 +14,7 @@ use addax_proto::engine_v1 as pb;
 use mirror_core::{ReplicaId, Shortfall};
 use pb::event::Object;
 
-use super::{Open, Owner, Phase};
+use super::{EngineOwner, Open, Phase};
 use crate::engine::frontend;
 use crate::hub::Key;
 use crate::membership_store::describe_rollback;
@@ -27,7 +27,7 @@ const FROZEN: &str = "writes wait: the in-sync set may not shrink further";
 const LEASE_WAIT: &str = "a replica cannot be reached: waiting for the read lease of an older engine to expire";
 const RESYNCING: &str = "the in-sync replicas are being resynchronized; writes wait until that is complete";
 
-impl Owner {
+impl EngineOwner {
     pub(super) fn epoch(&self) -> u64 {
         match &self.phase {
             Phase::Open(open) => open.identity.epoch,

@@ -10,7 +10,7 @@ use engine_rpc::VerdictWait;
 use engine_rpc::request::Verdict;
 use uuid::Uuid;
 
-use super::{Owner, Phase};
+use super::{EngineOwner, Phase};
 use crate::error::AgentError;
 
 /// What the owner last read from one mirror.
@@ -49,7 +49,7 @@ impl Verdicts {
     }
 }
 
-impl Owner {
+impl EngineOwner {
     pub(super) async fn set_verdict(&mut self, round: u64, verdict: Verdict) -> Result<(), AgentError> {
         let Phase::Open(open) = &self.phase else { return Ok(()) };
         let round = round.wrapping_sub(open.verdicts.round_offset);

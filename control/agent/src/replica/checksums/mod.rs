@@ -23,7 +23,7 @@ use uuid::Uuid;
 
 pub(super) use self::scan::Permits;
 use self::scan::Scan;
-use super::owner::Owner;
+use super::owner::ReplicaOwner;
 use crate::disk::ChecksumTable;
 use crate::error::AgentError;
 use crate::state::{ReplicaRecord, ReplicaSource};
@@ -95,7 +95,7 @@ impl Checksums {
     }
 }
 
-impl Owner {
+impl ReplicaOwner {
     /// Returns whether all data of a new replica with this source has checksums.
     pub(super) fn starts_with_checksums(&self, source: Option<&ReplicaSource>) -> bool {
         let inherits = |source: &ReplicaSource| {

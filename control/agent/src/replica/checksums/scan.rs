@@ -21,7 +21,7 @@ use uuid::Uuid;
 use super::import;
 use crate::disk::ReadyDisk;
 use crate::error::AgentError;
-use crate::replica::owner::{Command, Owner};
+use crate::replica::owner::{Command, ReplicaOwner};
 use crate::replica::restore::belongs_to;
 use crate::replica::{Replicas, call_owner, locked};
 use crate::rpc::Lvol;
@@ -54,7 +54,7 @@ pub(super) struct Scan {
 }
 
 impl Scan {
-    pub(super) fn new(owner: &Owner, bytes_per_second: u64) -> Self {
+    pub(super) fn new(owner: &ReplicaOwner, bytes_per_second: u64) -> Self {
         let mut permits = locked(&owner.replicas.scan_permits);
         Self {
             replicas: owner.replicas.clone(),

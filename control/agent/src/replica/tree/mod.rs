@@ -20,7 +20,7 @@ use uuid::Uuid;
 
 use self::plan::{Parents, Task, Tree};
 use super::copies::PAUSE;
-use super::owner::Owner;
+use super::owner::ReplicaOwner;
 use super::permit::read_superblock;
 use crate::disk::{Claim, Grant, ReadyDisk};
 use crate::error::AgentError;
@@ -75,7 +75,7 @@ fn is_rejection(error: &RpcError) -> bool {
     error.code().is_some() && !error.is_busy() && !error.is_out_of_space() && !error.is_not_found()
 }
 
-impl Owner {
+impl ReplicaOwner {
     /// Performs one step and schedules the next.
     pub(super) async fn reshape_step(&mut self) {
         let began = Instant::now();
