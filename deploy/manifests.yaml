@@ -314,6 +314,8 @@ rules:
   - { apiGroups: [addax.io], resources: [engines/status, instancemanagers/status, nodes/status, orphans/status, replicas/status, settings/status, snapshots/status, volumeattachments/status, volumes/status, backingimages/status, engineimages/status, recurringjobs/status, supportbundles/status], verbs: [patch] }
   # Required to set owner references if the API server enforces owner reference permissions.
   - { apiGroups: [addax.io], resources: [backingimages/finalizers, nodes/finalizers, volumes/finalizers], verbs: [update] }
+  # Required for the metric of object locks.
+  - { apiGroups: [addax.io], resources: [backuptargets], verbs: [list] }
   - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, list, watch, create, patch] }
   - { apiGroups: [events.k8s.io], resources: [events], verbs: [create, patch] }
   - { apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [list, watch, create, patch, delete] }

@@ -74,3 +74,30 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, volume: old }
             exp_annotations: { summary: The newest backup of volume old is more than 26 hours old }
+  - interval: 1m
+    input_series:
+      - { series: 'addax_volume_backup_overdue{volume="a"}', values: 1x10 }
+      - { series: 'addax_volume_standby_behind{volume="a"}', values: 1x10 }
+      - { series: 'addax_backup_target_lock_failing{target="a"}', values: 1x10 }
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: AddaxBackupOverdue
+        exp_alerts:
+          - exp_labels: { severity: warning, volume: a }
+            exp_annotations:
+              summary: A scheduled backup of volume a is overdue or was never made
+              description: Run `addax status` to see the cause.
+      - eval_time: 6m
+        alertname: AddaxStandbyBehind
+        exp_alerts:
+          - exp_labels: { severity: warning, volume: a }
+            exp_annotations:
+              summary: Standby volume a is behind its source
+              description: Run `addax status` to see the cause.
+      - eval_time: 6m
+        alertname: AddaxObjectLockFailing
+        exp_alerts:
+          - exp_labels: { severity: warning, target: a }
+            exp_annotations:
+              summary: An object lock in backup target a is not being extended
+              description: Run `addax status` to see the cause.

@@ -72,6 +72,27 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Recurring job {{ $labels.job }} has failed on volume {{ $labels.volume }}"
+      - alert: AddaxBackupOverdue
+        expr: addax_volume_backup_overdue == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A scheduled backup of volume {{ $labels.volume }} is overdue or was never made"
+          description: "Run `addax status` to see the cause."
+      - alert: AddaxStandbyBehind
+        expr: addax_volume_standby_behind == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Standby volume {{ $labels.volume }} is behind its source"
+          description: "Run `addax status` to see the cause."
+      - alert: AddaxObjectLockFailing
+        expr: addax_backup_target_lock_failing == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "An object lock in backup target {{ $labels.target }} is not being extended"
+          description: "Run `addax status` to see the cause."
       # The two thresholds of 26 hours suit daily backups. Adjust them to your schedule.
       - alert: AddaxBackupStale
         expr: time() - addax_volume_last_backup_timestamp_seconds > 26 * 3600

@@ -316,6 +316,9 @@ pub struct LastBackup {
     /// Time of the data in that backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<Time>,
+    /// Time of the data in the newest completed backup in each BackupTarget.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub targets: BTreeMap<String, Time>,
     /// Error of a later backup that failed or is being retried. The next completed backup clears it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub error: String,

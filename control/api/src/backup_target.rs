@@ -251,6 +251,14 @@ pub struct BackupTargetStatus {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub last_sync: String,
 
+    /// Earliest expiry time of the object locks that this cluster has to extend.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub locked_until: Option<Time>,
+
+    /// Error of an object lock that cannot be set or extended.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub lock_error: String,
+
     /// Conditions of the target.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]

@@ -198,6 +198,11 @@ pub struct RestoreStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored_at: Option<Time>,
 
+    /// Age of that data at which a standby volume counts as behind, in seconds. It is derived from the intervals
+    /// between the source's backups.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_age_seconds: Option<i64>,
+
     /// Identity of the last backup that was applied completely. The volume's own backups record it as their ancestor.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored: Option<BackupIdentity>,

@@ -18,6 +18,7 @@ use addax_api::{
     condition, snapshot,
 };
 use addax_plan::model::action::Severity;
+use addax_plan::model::predicates::capture_obstacle;
 use addax_proto::backup_v1::job::Task;
 use addax_proto::backup_v1::{Ancestor, BackupInfo, BackupTask};
 use serde_json::json;
@@ -356,6 +357,17 @@ pub fn snapshot_obstacle(snapshot: &Snapshot) -> Option<(bool, &str)> {
     Some(([LimitReached, NoSpace, Lost].iter().any(|reason| ready.reason == *reason), &ready.message))
 }
 
+/// Why the state of the volume keeps its unfinished backup from progressing.
+pub fn volume_obstacle<'a>(observed: &'a Observed, volume: &Volume, backup: &Backup) -> Option<&'a str> {
+    if backup.state() == BackupState::InProgress && crate::recurring::problem(backup).is_empty() {
+        return None;
+    }
+    match observed.snapshots.get(&snapshot_name(backup)).and_then(snapshot_obstacle) {
+        Some((true, why)) => Some(why),
+        _ => capture_obstacle(volume),
+    }
+}
+
 /// The newest snapshot that the controller took for the target and whose backup was completed.
 fn base_snapshot<'a>(observed: &'a Observed, volume: &str, target: &str) -> Option<&'a Snapshot> {
     let is_stored = |backup: &&Backup| {
@@ -416,7 +428,13 @@ fn summarize(plan: &mut Plan, old: &Volume) {
         (is_later || ready.reason == RETRYING)
             .then(|| (created(backup.creation_timestamp()), format!("backup {}: {}", name(backup), ready.message)))
     });
+    let time_in = |target: &BackupTarget| {
+        let stored = plan.observed.backups.of(name(old)).filter(|backup| backup.spec.backup_target == name(target));
+        let newest = history::of_objects(stored, "").newest_of(old.uuid())?.backup;
+        Some((target.name_any(), newest.status.as_ref()?.snapshot_created_at.clone()?))
+    };
     let mut last = LastBackup {
+        targets: plan.observed.targets.iter().filter_map(time_in).collect(),
         name: newest.map_or("", |(backup, _)| name(backup)).to_owned(),
         at: newest.and_then(|(_, status)| status.snapshot_created_at.clone()),
         error: errors.max().map(|(_, error)| error).unwrap_or_default(),

@@ -8,13 +8,13 @@
 //! only of backups that this cluster has made, and trust no other block map.
 //!
 //! *Failures.* A lock that cannot be set shows in the condition `Locked` and in an event. The job is retried, and delays
-//! neither new backups nor other locks.
+//! neither new backups nor other locks. The status of the target summarizes its locks.
 
 use std::cmp::Reverse;
 
 use addax_api::backup::BackupState;
 use addax_api::object_lock::{CONDITION_LOCKED, LockMode, ObjectLockSpec, ObjectLockStatus};
-use addax_api::{Backup, BackupBackingImage, Condition, ResourceExt, SystemBackup, condition};
+use addax_api::{Backup, BackupBackingImage, BackupTarget, Condition, ResourceExt, SystemBackup, condition};
 use addax_plan::model::action::Severity;
 use addax_proto::backup_v1 as pb;
 use pb::job::Task;
@@ -198,6 +198,37 @@ where
         plan.event(old, Severity::Warning, "BackupLockFailed", message);
     }
     has_changed
+}
+
+/// Records in the target when the first of the cluster's locks expires, and the error of a lock that is failing.
+pub fn summarize(plan: &mut Plan, old: &BackupTarget) {
+    let observed = plan.observed;
+    let target = crate::observed::name(old);
+    let mut locks: Vec<(&str, &addax_api::ObjectMeta, &Option<ObjectLockStatus>, &Vec<Condition>)> = Vec::new();
+    if old.spec.object_lock.is_some() {
+        for backup in observed.backups.iter().filter(|backup| backup.spec.backup_target == target && is_own(backup)) {
+            let status = backup.status.as_ref();
+            locks.extend(status.map(|own| ("backup", &backup.metadata, &own.object_lock, &own.conditions)));
+        }
+        for image in observed.image_backups.of(target).filter(|image| !image.spec.imported) {
+            let status = image.status.as_ref().filter(|status| is_stored(status.state));
+            locks.extend(status.map(|own| ("image backup", &image.metadata, &own.object_lock, &own.conditions)));
+        }
+        for system in observed.system_backups.of(target).filter(|system| system.spec.stored_name.is_empty()) {
+            let status = system.status.as_ref().filter(|status| is_stored(status.state));
+            locks.extend(status.map(|own| ("system backup", &system.metadata, &own.object_lock, &own.conditions)));
+        }
+    }
+    locks.retain(|(_, metadata, _, _)| metadata.deletion_timestamp.is_none());
+    let until = locks.iter().filter_map(|(_, _, lock, _)| lock.as_ref().map(|lock| lock.retain_until.0)).min();
+    let error = locks.iter().find_map(|(kind, metadata, _, conditions)| {
+        Some(format!("{kind} {}: {}", metadata.name.as_ref()?, condition::get(conditions, CONDITION_LOCKED)?.message))
+    });
+    let mut new = old.clone();
+    let status = new.status.get_or_insert_default();
+    status.locked_until = until.map(addax_api::Time);
+    status.lock_error = error.unwrap_or_default();
+    plan.update(old, &new);
 }
 
 /// Extends the locks of a volume's backups. They take turns, so that each saves the next one the blocks that they share.

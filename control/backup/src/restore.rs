@@ -27,6 +27,7 @@ use addax_api::revert::{RevertPhase, RevertRequest};
 use addax_api::volume::{CONDITION_EXPANDED, DEFAULT_SECTOR_SIZE, VolumeConfig, VolumeState, valid_sector_size};
 use addax_api::volume_attachment::{Ticket, TicketParameters, TicketType};
 use addax_api::{BackingImage, MIB, ResourceExt, Snapshot, Volume, VolumeAttachment, backup_target, condition};
+use addax_plan::backup_health::standby_max_age;
 use addax_plan::model::action::Severity;
 use addax_plan::model::predicates::{attachment_obstacle, held};
 use addax_proto::backup_v1::job::Task;
@@ -448,6 +449,11 @@ impl<'a> Pass<'_, 'a> {
         }
         let job = self.job(source);
         let (info, began) = self.standby_listing(source, mode, has_data)?;
+        if let Some((info, target)) = info.zip(self.plan.observed.target(&source.backup_target)) {
+            let complete = info.backups.iter().filter(|backup| backup.complete);
+            let times = complete.map(|backup| backup.snapshot_created_unix_ms / 1000).collect();
+            self.status.max_age_seconds = Some(standby_max_age(times, target.spec.poll_interval_seconds));
+        }
         // A newer backup does not interrupt the one that is being applied, or a slow restore would never end.
         let is_healthy = job.is_some_and(|job| !matches!(job.state, State::Failed(_)));
         let current = self.current(source).filter(|_| is_healthy).and_then(|current| select(info, &current).ok());

@@ -84,6 +84,11 @@ fn of_volume(volume: &str) -> Vec<Key> {
     [Key::Backups, Key::Restore, Key::RecurringRuns].map(|key| key(volume.to_owned())).into()
 }
 
+/// The target, if its status summarizes object locks.
+fn of_locks(observed: &Observed, target: &str) -> Option<Key> {
+    observed.target(target)?.spec.object_lock.map(|_| Key::Target(target.to_owned()))
+}
+
 /// The import whose staging volume has this name.
 fn of_staging(observed: &Observed, volume: &str) -> Option<Key> {
     observed.volumes.get(volume).and_then(import::image_of).cloned().map(Key::Import)
@@ -105,7 +110,12 @@ impl Wakes for BackupTarget {
         }
         let request = |target: &Self| (target.spec.clone(), target.metadata.uid.clone(), is_deleted(target));
         if old.map(request) == new.map(request) {
-            vec![Key::Target(name(target).to_owned())]
+            // A standby volume reports that its target is unavailable.
+            let conditions = |target: &Self| target.status.as_ref().map(|status| status.conditions.clone());
+            let has_changed = old.and_then(conditions) != new.and_then(conditions);
+            let standby = observed.volumes.iter().filter(|volume| has_changed && volume.is_standby());
+            let keys = standby.map(|volume| Key::Restore(name(volume).to_owned()));
+            keys.chain([Key::Target(name(target).to_owned())]).collect()
         } else {
             everything(observed)
         }
@@ -128,6 +138,9 @@ impl Wakes for Backup {
 
     fn wakes(observed: &mut Observed, backup: &Self, old: Option<&Self>, new: Option<&Self>) -> Vec<Key> {
         let mut keys = vec![Key::Catalog(backup.spec.volume.clone()), Key::Backups(backup.spec.volume.clone())];
+        if !recurring::is_unfinished(backup.state()) {
+            keys.extend(of_locks(observed, &backup.spec.backup_target));
+        }
         if old.map(Backup::state) != new.map(Backup::state) || old.map(is_deleted) != new.map(is_deleted) {
             keys.extend(recurring::woken_by_backup(observed, backup));
             keys.extend(system::woken_by_backup(observed, backup));
@@ -169,6 +182,7 @@ impl Wakes for BackupBackingImage {
     fn wakes(observed: &mut Observed, backup: &Self, _: Option<&Self>, _: Option<&Self>) -> Vec<Key> {
         let mut keys = system::unfinished(observed);
         keys.push(Key::ImageBackups(backup.spec.backup_target.clone()));
+        keys.extend(of_locks(observed, &backup.spec.backup_target));
         keys
     }
 }

@@ -20,6 +20,7 @@ use crate::store::everything;
 pub fn plan(plan: &mut Plan, target: &str) {
     hold_for_loading(plan, target);
     let Some(old) = plan.observed.target(target) else { return };
+    crate::object_lock::summarize(plan, old);
     if old.spec.suspend {
         return report_suspended(plan, old);
     }

@@ -214,6 +214,7 @@ impl Manager {
             self.tasks.spawn(end.clone().run_until_cancelled_owned(metrics::serve(
                 self.store.clone(),
                 self.agents.clone(),
+                kube::Api::namespaced(client.clone(), namespace),
                 config,
             )));
         }

@@ -18,6 +18,7 @@
 pub mod admission;
 pub mod adoption;
 pub mod attachment;
+pub mod backup_health;
 pub mod capacity;
 mod chain;
 pub mod description;

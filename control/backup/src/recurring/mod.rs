@@ -1,5 +1,8 @@
 //! Recurring jobs with the tasks `backup` and `system-backup`. Managers number the runs, and this module executes them
-//! with the selection and concurrency rules of [`addax_plan::recurring`].
+//! with the selection rules of [`addax_plan::recurring`].
+//!
+//! *Turns.* Runs overlap, and share the job's concurrency. The volume whose latest run is the oldest starts next, so no
+//! volume starves. A volume whose state allows no backup takes no turn from the others.
 //!
 //! *Exactly once.* A run is recorded in the Volume's status before its Backup is created, and the Backup's name is
 //! derived from the run.
@@ -11,16 +14,18 @@ pub mod retention;
 pub mod tests;
 
 use addax_api::backup::{BackupState, CONDITION_READY};
-use addax_api::backup_target::{DEFAULT, LABEL_TARGET};
+use addax_api::backup_target::LABEL_TARGET;
 use addax_api::recurring_job::{JobPhase, JobRun, LABEL_TAKEN_BY, Task};
 use addax_api::{
     Backup, BackupSpec, LABEL_VOLUME, RecurringJob, ResourceExt, SystemBackup, SystemBackupSpec, Time, Volume,
     condition,
 };
 use addax_plan::model::action::Severity;
-use addax_plan::recurring::{in_turn, run_of, start_deadline};
+pub use addax_plan::recurring::target_of;
+use addax_plan::recurring::{is_open, needs_turn, run_of, start_deadline};
 use jiff::Timestamp;
 
+use crate::backups::volume_obstacle;
 use crate::observed::{Observed, is_deleted, name, uid};
 use crate::plan::{Key, Plan, after, hashed_name};
 use crate::system::{self, LABEL_SYSTEM_BACKUP};
@@ -33,11 +38,6 @@ const PROGRESS_CHECK: &str = "addax.io/progress-check";
 const LAST_SYSTEM_BACKUP: &str = "addax.io/last-system-backup";
 /// Annotation of a SystemBackup: the UID of the job that made it and the number of the run, as `UID/NUMBER`.
 const RUN: &str = "addax.io/run";
-
-/// Name of the job's target.
-pub fn target_of(job: &RecurringJob) -> &str {
-    if job.spec.backup_target.is_empty() { DEFAULT } else { &job.spec.backup_target }
-}
 
 /// Returns why no backup can be written to the target.
 pub fn unwritable(observed: &Observed, target: &str) -> Option<String> {
@@ -80,6 +80,29 @@ fn run_number(job: &RecurringJob, backup: &SystemBackup) -> Option<u32> {
     backup.annotations().get(RUN)?.strip_prefix(uid(job))?.strip_prefix('/')?.parse().ok()
 }
 
+/// Whether a later run of the job that made the system backup is due.
+pub fn is_superseded(observed: &Observed, backup: &SystemBackup) -> bool {
+    observed.recurring_jobs.iter().any(|job| run_number(job, backup).is_some_and(|run| run < latest_run(job)))
+}
+
+/// The volumes whose turn it is. The time does not matter, because the task `backup` has no deadline.
+fn in_turn<'a>(observed: &'a Observed, job: &RecurringJob) -> Vec<&'a Volume> {
+    let mut queue: Vec<&Volume> =
+        observed.volumes.iter().filter(|volume| needs_turn(job, volume, Timestamp::UNIX_EPOCH)).collect();
+    queue.sort_by_cached_key(|volume| {
+        run_of(job, volume).map_or((true, 0), |run| (run.phase != JobPhase::Running, run.run))
+    });
+    queue.truncate(job.spec.concurrency as usize);
+    queue
+}
+
+/// The run that the volume starts next. A volume skips the runs that it has missed, except for the latest full backup.
+fn next_run(job: &RecurringJob, volume: &Volume) -> u32 {
+    let latest = latest_run(job);
+    let full = latest - latest.checked_rem(job.spec.full_backup_interval).unwrap_or(0);
+    if run_of(job, volume).is_some_and(|run| run.run < full) { full } else { latest }
+}
+
 /// Plans the runs of all backup jobs on a volume.
 pub fn plan_runs(plan: &mut Plan, volume: &str) {
     let observed = plan.observed;
@@ -87,21 +110,27 @@ pub fn plan_runs(plan: &mut Plan, volume: &str) {
     let Some(old) = observed.volumes.get(volume) else { return };
     for job in observed.recurring_jobs.iter().filter(|job| job.spec.task.is_backup()) {
         let run = match run_of(job, old).filter(|run| run.phase == JobPhase::Running) {
-            Some(run) => follow(plan, job, old, run).map(|(phase, message)| JobRun {
-                phase,
-                message,
-                since: Some(Time(plan.now)),
-                ..run.clone()
-            }),
-            None => in_turn(observed.volumes.iter(), job, plan.now).any(|next| name(next) == volume).then(|| JobRun {
-                job: uid(job).to_owned(),
-                run: latest_run(job),
-                since: Some(Time(plan.now)),
-                backup: hashed_name(name(job), &[uid(job), uid(old), &latest_run(job).to_string()]),
-                ..JobRun::default()
-            }),
+            Some(run) => match follow(plan, job, old, run) {
+                Some((phase, message)) => {
+                    JobRun { phase, message, obstacle: String::new(), since: Some(Time(plan.now)), ..run.clone() }
+                }
+                None => {
+                    let backup = observed.backups.get(&run.backup);
+                    let obstacle = backup.and_then(|backup| volume_obstacle(observed, old, backup));
+                    JobRun { obstacle: obstacle.unwrap_or_default().to_owned(), ..run.clone() }
+                }
+            },
+            None if is_open(job, old) && in_turn(observed, job).into_iter().any(|next| name(next) == volume) => {
+                JobRun {
+                    job: uid(job).to_owned(),
+                    run: next_run(job, old),
+                    since: Some(Time(plan.now)),
+                    backup: hashed_name(name(job), &[uid(job), uid(old), &next_run(job, old).to_string()]),
+                    ..JobRun::default()
+                }
+            }
+            None => continue,
         };
-        let Some(run) = run else { continue };
         let failure = (run.phase == JobPhase::Failed)
             .then(|| format!("run {} of recurring job {}: {}", run.run, name(job), run.message));
         let mut new = old.clone();
@@ -221,10 +250,9 @@ pub fn plan_job(plan: &mut Plan, job: &str) {
     }
 }
 
-/// The volumes whose turn it is. The time does not matter, because the task `backup` has no deadline.
+/// The keys of the volumes whose turn it is.
 fn next_volumes(observed: &Observed, job: &RecurringJob) -> Vec<Key> {
-    let next = in_turn(observed.volumes.iter(), job, Timestamp::UNIX_EPOCH);
-    next.map(|volume| Key::RecurringRuns(volume.name_any())).collect()
+    in_turn(observed, job).into_iter().map(|volume| Key::RecurringRuns(volume.name_any())).collect()
 }
 
 /// The keys to plan after a change to a job.
@@ -240,10 +268,12 @@ pub fn woken_by_backup(_: &Observed, backup: &Backup) -> Vec<Key> {
 
 /// The keys to plan after a change to a volume, which may have finished or left a run.
 pub fn woken_by_volume(observed: &Observed, old: Option<&Volume>, new: Option<&Volume>) -> Vec<Key> {
-    let was_open = |job: &&RecurringJob| {
-        let is_open =
-            |volume: Option<&Volume>| volume.is_some_and(|volume| addax_plan::recurring::is_open(job, volume));
-        is_open(old) && !is_open(new)
+    let frees_turn = |job: &&RecurringJob| {
+        let turn = |volume: Option<&Volume>| {
+            let volume = volume.filter(|volume| needs_turn(job, volume, Timestamp::UNIX_EPOCH))?;
+            Some(run_of(job, volume).map(|run| run.phase))
+        };
+        turn(old).is_some() && turn(old) != turn(new)
     };
-    backup_jobs(observed).filter(was_open).flat_map(|job| next_volumes(observed, job)).collect()
+    backup_jobs(observed).filter(frees_turn).flat_map(|job| next_volumes(observed, job)).collect()
 }

@@ -13,14 +13,16 @@ use addax_api::{Backup, RecurringJob, ResourceExt, SystemBackup, Volume};
 use addax_plan::recurring::exceeds;
 use jiff::Timestamp;
 
-use super::{run_number, target_of};
+use super::{is_unfinished, run_number, target_of};
 use crate::history;
-use crate::observed::{Observed, is_deleted, name};
+use crate::observed::{Observed, is_deleted, name, uid};
 use crate::plan::Plan;
 use crate::system::{self, created_at, newest_backup, taken_at, volume_backup};
 
 /// Number of failed backups per job and volume that may wait for an unreachable target to delete their partial data.
 const WAITING_MAX: usize = 3;
+/// Annotation of a Backup that was unfinished or still needed when its system backup expired: the UID of the job.
+const EXPIRED_BY: &str = "addax.io/expired-by";
 
 fn is_by(job: &RecurringJob, object: &impl ResourceExt) -> bool {
     object.labels().get(LABEL_TAKEN_BY).is_some_and(|creator| creator == name(job))
@@ -102,15 +104,40 @@ pub fn prune_system_backups(plan: &mut Plan, job: &RecurringJob) {
     }
     let is_kept = |backup: &&SystemBackup| expired.iter().all(|other| name(*other) != name(*backup));
     let kept: Vec<&SystemBackup> = observed.system_backups.of(target).filter(is_kept).collect();
+    let is_needed = |backup: &Backup| {
+        let volume = backup.spec.volume.as_str();
+        let uuid = backup.volume_uid();
+        is_unfinished(backup.state())
+            || newest_backup(observed, target, volume, uuid, Timestamp::MAX).map(name) == Some(name(backup))
+            || referenced(observed, &kept, volume, uuid).contains(&name(backup))
+    };
+    if expired.is_empty() {
+        return;
+    }
+    let is_left_over = |backup: &&Backup| {
+        let is_own = backup.annotations().get(EXPIRED_BY).is_some_and(|owner| owner == uid(job));
+        is_own && backup.spec.backup_target == target && !is_deleted(*backup)
+    };
+    for backup in observed.backups.iter().filter(is_left_over).filter(|backup| !is_needed(backup)) {
+        // A corrupt, unavailable or failed backup never counts as the newest, but may be all that is left of a volume.
+        match backup.state() {
+            BackupState::Completed if !backup.is_corrupt() => set_policy(plan, backup, DeletionPolicy::Delete),
+            BackupState::Failed => set_policy(plan, backup, DeletionPolicy::Retain),
+            _ => {}
+        }
+    }
     for old in expired.iter().copied() {
         for volume in observed.backups.groups() {
-            let Some(backup) = volume_backup(observed, old, volume).filter(|backup| !is_deleted(*backup)) else {
+            let Some(backup) =
+                volume_backup(observed, old, volume).filter(|backup| !is_deleted(*backup) && !is_left_over(backup))
+            else {
                 continue;
             };
-            let uuid = backup.volume_uid();
-            let is_newest =
-                newest_backup(observed, target, volume, uuid, Timestamp::MAX).map(name) == Some(name(backup));
-            if !is_newest && !referenced(observed, &kept, volume, uuid).contains(&name(backup)) {
+            if is_needed(backup) {
+                let mut new = backup.clone();
+                new.annotations_mut().insert(EXPIRED_BY.to_owned(), uid(job).to_owned());
+                plan.update(backup, &new);
+            } else {
                 set_policy(plan, backup, DeletionPolicy::Delete);
             }
         }

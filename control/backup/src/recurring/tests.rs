@@ -1,5 +1,6 @@
 //! Runs and retention, checked by the actions that the plans request.
 
+use addax_api::backup_target::DEFAULT;
 use addax_api::history::BackupIdentity;
 use addax_api::recurring_job::RecurringJobStatus;
 use addax_api::{BackupTarget, BackupTargetSpec, RecurringJobSpec, VolumeSpec};
@@ -213,4 +214,17 @@ fn an_expired_system_backup_takes_its_volume_backups_along_unless_they_are_still
     assert_eq!(writes(&observed, &key, 100).2, [made_by("s1", 9).name_any().as_str(), "s1"]);
     observed.system_backups.insert(system_backup("s4", 40, BackupState::Failed));
     assert_eq!(writes(&observed, &key, 100).2, [""; 0]);
+}
+
+#[test]
+fn overlapping_runs_starve_no_volume_and_skip_no_full_backup() {
+    let mut observed = cluster(&["a", "b"]);
+    let mut job = job(Task::Backup, 7);
+    job.spec.concurrency = 1;
+    job.spec.full_backup_interval = 3;
+    for (phase, next) in [(JobPhase::Running, "a"), (JobPhase::Done, "b")] {
+        record(&mut observed, 1, phase);
+        assert_eq!(next_volumes(&observed, &job), [runs(next)]);
+    }
+    assert_eq!(["a", "b"].map(|volume| next_run(&job, observed.volumes.get(volume).unwrap())), [6, 7]);
 }

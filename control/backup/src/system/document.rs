@@ -14,6 +14,7 @@ use addax_api::{
     BackingImage, BackingImageSpec, BackupTarget, BackupTargetSpec, ObjectMeta, RecurringJob, RecurringJobSpec,
     SystemBackup, Volume, VolumeSpec,
 };
+use addax_plan::backup_health::is_in_system_backups;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
@@ -26,8 +27,6 @@ use crate::observed::{Observed, is_deleted, name};
 
 /// Version of the format. A release rejects a document with a higher version.
 const FORMAT: u32 = 1;
-/// Label of a volume that was deleted through CSI, and that is kept only for its snapshots.
-const LABEL_RETIRED: &str = "addax.io/csi-retired";
 /// Domains of the annotations that record the state of controllers.
 const STATE_DOMAINS: [&str; 2] = ["addax.io", "kubernetes.io"];
 /// Annotations of these domains that are still needed: to recognize a repeated CSI request, and to delete a volume.
@@ -69,11 +68,7 @@ pub struct Document {
 
 /// The volumes that belong in a system backup.
 pub fn volumes(observed: &Observed) -> impl Iterator<Item = &Volume> {
-    let is_retired =
-        |volume: &Volume| volume.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(LABEL_RETIRED));
-    observed.volumes.iter().filter(move |volume| {
-        !volume.is_being_erased() && !is_retired(volume) && crate::import::image_of(volume).is_none()
-    })
+    observed.volumes.iter().filter(|volume| is_in_system_backups(volume))
 }
 
 /// The backing images that belong in a system backup.

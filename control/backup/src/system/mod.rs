@@ -5,6 +5,8 @@
 //!
 //! *Failures.* A volume whose backup fails does not fail the system backup, which then refers to the volume's newest
 //! earlier backup and reports the volume. Both operations can be repeated from the start after a crash.
+//! The same applies to a volume whose state allows no backup, and to one that would delay the next run of the job. The
+//! backup of such a volume continues, and later system backups use it.
 
 mod document;
 mod restore;
@@ -33,14 +35,15 @@ pub use self::restore::plan_restore;
 #[cfg(test)]
 pub use self::transfer::choose_backup;
 pub use self::transfer::run;
+use crate::backups::volume_obstacle;
 use crate::history;
 use crate::image_backups::{self, backup_of};
 use crate::injected::Bug;
 use crate::job::State;
 use crate::object_lock::{self, Locking};
 use crate::observed::{Observed, is_deleted, name, uid};
-use crate::plan::{Key, Plan, hashed_name, is_legal_name, time_of};
-use crate::recurring::{is_unfinished, new_backup, unwritable};
+use crate::plan::{Key, Plan, after, hashed_name, is_legal_name, time_of};
+use crate::recurring::{is_superseded, is_unfinished, new_backup, unwritable};
 
 /// Label of a Backup that a system backup made, or of a Volume that was restored from one. The value is its name.
 pub const LABEL_SYSTEM_BACKUP: &str = "addax.io/system-backup";
@@ -50,6 +53,12 @@ const PINNED_BY: &str = "addax.io/pinned-by";
 const STORED_VOLUMES: &str = "addax.io/volumes";
 /// Number of volumes that one system backup backs up concurrently.
 const CONCURRENCY: usize = 5;
+/// Age of a volume's backup, in seconds, up to which a system backup always waits for it. Most obstacles are brief.
+const WAIT_SECONDS_MIN: u64 = 20;
+/// Interval at which a system backup checks whether it still has to wait for its volumes, in seconds.
+const CHECK_SECONDS: i64 = 5;
+/// Condition of a SystemBackup: its document was written before the volumes in the message were backed up.
+const CONDITION_VOLUMES_SKIPPED: &str = "VolumesSkipped";
 /// Number of failed uploads after which a system backup fails. With the backoff of jobs, this takes about an hour.
 const FAILURES_MAX: u32 = 64;
 /// Maximum number of names in a message.
@@ -308,6 +317,12 @@ fn advance(
         return (BackupState::Failed, "UploadFailed", job.error.clone());
     }
     if plan.is_due(id) {
+        // This is stored before the upload, because a backup that completes during the upload is not in the document.
+        if let Some(message) = skipped(plan, system)
+            && condition::set(&mut status.conditions, CONDITION_VOLUMES_SKIPPED, true, "Unfinished", &message, plan.now)
+        {
+            return (BackupState::InProgress, "Uploading", String::new());
+        }
         let document = Document::of(observed, system);
         pin_backups(plan, system, &document);
         let info = pb::SystemBackupInfo {
@@ -427,25 +442,65 @@ fn refresh_images<'a>(plan: &mut Plan<'a>, system: &SystemBackup) -> (Vec<&'a st
     (waiting, incomplete)
 }
 
-/// Starts the next volume backups. Returns the volumes that are not done.
+fn is_running(backup: &Backup) -> bool {
+    crate::backups::is_unfinished(backup) && !is_deleted(backup)
+}
+
+/// The volumes that the system backup has yet to back up, each with its running backup. That can be the backup of an
+/// earlier system backup, so that the requests for a volume do not accumulate.
+fn remaining<'a>(plan: &Plan<'a>, system: &SystemBackup) -> Vec<(&'a Volume, Option<&'a Backup>)> {
+    let observed = plan.observed;
+    let is_earlier = |backup: &&Backup| {
+        backup.spec.backup_target == system.spec.backup_target
+            && backup.labels().contains_key(LABEL_SYSTEM_BACKUP)
+            && is_running(backup)
+    };
+    let mut remaining = Vec::new();
+    for volume in document::volumes(observed) {
+        match volume_backup(observed, system, name(volume)) {
+            Some(own) if is_running(own) => remaining.push((volume, Some(own))),
+            None if needs_backup(plan, system, volume) => {
+                remaining.push((volume, observed.backups.of(name(volume)).find(is_earlier)));
+            }
+            _ => {}
+        }
+    }
+    remaining
+}
+
+/// Starts the next volume backups. Returns the volumes for which the system backup has to wait.
 fn back_up_volumes<'a>(plan: &mut Plan<'a>, system: &SystemBackup) -> Vec<&'a str> {
     let observed = plan.observed;
+    let is_done = |volume: &Volume| volume_backup(observed, system, name(volume)).is_some_and(|own| !is_running(own));
+    let delays_others = is_superseded(observed, system) && document::volumes(observed).any(is_done);
+    let mut turns = 0;
     let mut waiting = Vec::new();
-    for volume in document::volumes(observed) {
-        let backup = volume_backup(observed, system, name(volume));
-        if backup.map_or_else(
-            || needs_backup(plan, system, volume),
-            |backup| is_unfinished(backup.state()) && !is_deleted(backup),
-        ) {
-            if backup.is_none() && waiting.len() < CONCURRENCY {
-                let backup = volume_backup_name(system, name(volume));
-                let creator = (LABEL_SYSTEM_BACKUP, name(system));
-                plan.create(new_backup(&backup, name(volume), &system.spec.backup_target, creator));
-            }
+    for (volume, backup) in remaining(plan, system) {
+        if backup.is_none() && turns < CONCURRENCY {
+            let backup = volume_backup_name(system, name(volume));
+            let creator = (LABEL_SYSTEM_BACKUP, name(system));
+            plan.create(new_backup(&backup, name(volume), &system.spec.backup_target, creator));
+        }
+        let is_blocked = backup.is_some_and(|backup| volume_obstacle(observed, volume, backup).is_some());
+        turns += usize::from(!is_blocked);
+        let created = backup.and_then(ResourceExt::creation_timestamp);
+        let is_new = created.is_none_or(|time| time.0.as_second().abs_diff(plan.now.as_second()) < WAIT_SECONDS_MIN);
+        if is_new || !(is_blocked || delays_others) {
             waiting.push(name(volume));
+            plan.wake_at(after(plan.now, CHECK_SECONDS));
         }
     }
     waiting
+}
+
+/// Describes the volumes whose requested backup a document that is written now would lack.
+fn skipped(plan: &Plan, system: &SystemBackup) -> Option<String> {
+    let remaining = remaining(plan, system);
+    let (first, backup) = *remaining.first()?;
+    let why = backup.and_then(|backup| volume_obstacle(plan.observed, first, backup));
+    let why = why.map(|why| format!(" ({}: {why})", name(first))).unwrap_or_default();
+    let names: Vec<&str> = remaining.iter().map(|(volume, _)| name(*volume)).collect();
+    Some(format!("the backups of these volumes had not finished, and are not included: {}{why}", some_of(&names)))
 }
 
 /// Why the backup of the volume is being retried, as a suffix of a message.
@@ -462,7 +517,9 @@ fn gaps<'a>(observed: &'a Observed, system: &SystemBackup, incomplete_images: Ve
     for volume in document::volumes(observed) {
         if document::source(observed, system, volume).is_none() {
             missing.push(name(volume));
-        } else if volume_backup(observed, system, name(volume)).is_some_and(|backup| !is_restorable(backup)) {
+        } else if volume_backup(observed, system, name(volume))
+            .is_some_and(|backup| !is_restorable(backup) && !is_running(backup))
+        {
             older.push(name(volume));
         }
     }
@@ -476,7 +533,10 @@ fn gaps<'a>(observed: &'a Observed, system: &SystemBackup, incomplete_images: Ve
         ("the backups of these volumes failed, so their earlier backups are used", older),
     ];
     let groups = groups.iter().filter(|(_, volumes)| !volumes.is_empty());
-    groups.map(|(what, volumes)| format!("{what}: {}", some_of(volumes))).collect::<Vec<_>>().join("; ")
+    let skipped =
+        system.status.as_ref().and_then(|status| condition::get(&status.conditions, CONDITION_VOLUMES_SKIPPED));
+    let groups = groups.map(|(what, volumes)| format!("{what}: {}", some_of(volumes)));
+    groups.chain(skipped.map(|found| found.message.clone())).collect::<Vec<_>>().join("; ")
 }
 
 fn delete(plan: &mut Plan, old: &SystemBackup) {

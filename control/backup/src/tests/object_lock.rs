@@ -1,6 +1,7 @@
 //! Tests of the plans that record and extend object locks.
 
 use addax_api::object_lock::CONDITION_LOCKED;
+use addax_plan::backup_health::lock_problem;
 use addax_proto::backup_v1 as pb;
 
 use super::*;
@@ -55,6 +56,8 @@ fn locks_are_extended_in_turn_even_for_hidden_backups_and_a_failure_is_reported(
         condition::get(&world.backup("b2").status.as_ref().unwrap().conditions, CONDITION_LOCKED).is_some()
     };
     assert!(is_failing(&world));
+    let problem = |world: &World| lock_problem(world.observed.target("default").unwrap(), world.now());
+    assert!(problem(&world).unwrap().starts_with("backup b2: cannot extend the lock"));
     assert_eq!(extend(&mut world).backup.unwrap().name, "b1");
     assert_eq!([retain_until(&world, "b1"), retain_until(&world, "b2")], [Some(18000), Some(10800)]);
     world.assert_idle();
@@ -62,8 +65,11 @@ fn locks_are_extended_in_turn_even_for_hidden_backups_and_a_failure_is_reported(
     world.second += 900;
     assert_eq!(extend(&mut world).others[0].name, "b1");
     assert!(!is_failing(&world));
+    assert_eq!(problem(&world), None);
     assert_eq!([retain_until(&world, "b2"), retain_until(&world, "foreign")], [Some(18000), None]);
     world.assert_idle();
+    world.second = 17000;
+    assert!(problem(&world).is_some(), "a controller that has stopped is noticed");
 }
 
 #[test]

@@ -291,7 +291,9 @@ async fn run_now(client: &Client, job: &str, limit: Option<Duration>) -> Result<
     let begun = begun.await?;
     loop {
         let volumes = list::<Volume>(client).await?;
-        let mut busy = volumes.iter().filter(|volume| is_busy(&begun, volume, Timestamp::now()));
+        let number = begun.status.as_ref().map_or(0, |status| status.run);
+        let remaining = volumes.iter().filter(|volume| run_of(&begun, volume).is_none_or(|run| run.run <= number));
+        let mut busy = remaining.filter(|volume| is_busy(&begun, volume, Timestamp::now()));
         let Some(first) = busy.next() else { return Ok(begun) };
         if tokio::time::Instant::now() > until {
             bail!(
@@ -398,7 +400,7 @@ fn show(job: &RecurringJob, runs: &[VolumeRun], format: Format) -> Result<()> {
             phase.to_owned(),
             since,
             if is_backup { run.backup } else { run.snapshot },
-            run.message,
+            if run.message.is_empty() { run.obstacle } else { run.message },
         ]
     })
 }

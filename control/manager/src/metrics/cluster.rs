@@ -8,9 +8,11 @@ use addax_api::node::CONDITION_READY;
 use addax_api::reach::CONDITION_STORAGE_REACHABLE;
 use addax_api::recurring_job::JobPhase;
 use addax_api::volume::{CONDITION_RECOVERY_HOLD, VolumeState};
-use addax_api::{Condition, Node, ResourceExt, Volume, condition};
+use addax_api::{BackupTarget, Condition, Node, ResourceExt, Volume, condition};
+use addax_plan::backup_health::{DueRun, lock_problem, standby_problem};
 use addax_plan::model::action::Kind;
 use addax_plan::model::observed::{MemberMode, Observed, Tabled};
+use jiff::Timestamp;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::MetricType;
@@ -20,11 +22,16 @@ use crate::datastore::Datastore;
 
 /// The objects as a source of metrics.
 #[derive(Debug)]
-pub(super) struct Cluster(pub(super) Arc<Datastore>);
+pub(super) struct Cluster(pub(super) Arc<Datastore>, pub(super) Vec<BackupTarget>);
 
 impl Collector for Cluster {
     fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
-        let mut samples = self.0.read(samples);
+        let now = Timestamp::now();
+        let mut samples = self.0.read(|observed| samples(observed, now));
+        for target in &self.1 {
+            let is_failing = lock_problem(target, now).is_some();
+            samples.add("backup_target_lock_failing", &[("target", &target.name_any())], flag(is_failing));
+        }
         for kind in Kind::ALL {
             let (ready, delayed) = self.0.queue(kind).depth();
             samples.add("queue_ready", &[("kind", kind.as_str())], ready as f64);
@@ -52,11 +59,18 @@ impl Samples {
 }
 
 /// The samples of the objects that this node owns.
-pub(super) fn samples(observed: &Observed) -> Samples {
+pub(super) fn samples(observed: &Observed, now: Timestamp) -> Samples {
     let mut samples = Samples::default();
     let me = observed.this_node.name.as_str();
+    let due: Vec<DueRun<'_>> = observed.recurring_jobs.iter().filter_map(|job| DueRun::of(job, now)).collect();
     for volume in observed.volumes.iter().filter(|volume| volume.owner() == me) {
         volume_samples(observed, volume, &mut samples);
+        let name = volume.name_any();
+        let own = [("volume", name.as_str())];
+        samples.add("volume_backup_overdue", &own, flag(due.iter().any(|run| run.is_overdue(volume))));
+        if volume.is_standby() {
+            samples.add("volume_standby_behind", &own, flag(standby_problem(volume, now).is_some()));
+        }
     }
     for node in observed.nodes.iter().filter(|node| node.owner() == me) {
         node_samples(node, &mut samples);

@@ -98,6 +98,24 @@ pub const METRICS: &[MetricInfo] = &[
         "time of the data in a standby volume, in seconds since the Unix epoch",
     ),
     metric(
+        "volume_backup_overdue",
+        "gauge",
+        "volume, pvc, pvc_namespace",
+        "1 while a scheduled backup is overdue, including the first one",
+    ),
+    metric(
+        "volume_standby_behind",
+        "gauge",
+        "volume, pvc, pvc_namespace",
+        "1 while a standby volume is behind its source or cannot follow it",
+    ),
+    metric(
+        "backup_target_lock_failing",
+        "gauge",
+        "target",
+        "1 while an object lock in the backup target is not set or extended",
+    ),
+    metric(
         "volume_io_seconds",
         "histogram",
         "volume, op, pvc, pvc_namespace",

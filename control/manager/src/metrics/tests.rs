@@ -65,7 +65,8 @@ fn told() -> String {
     let mut text = String::new();
     let read = serde_json::json!({"bytes": 4096, "latency_ns": 7_000_000, "buckets": [1, 2]});
     let io = serde_json::json!({"bounds_ns": [1_000_000], "stats": [{"volume": "data", "replica": "a", "read": read, "errors": 0}]});
-    encode(&mut text, &serve::registry(&store(), serde_json::from_value(io).unwrap())).unwrap();
+    let targets = vec![addax_api::BackupTarget::new("default", addax_api::BackupTargetSpec::new("vfs:///store"))];
+    encode(&mut text, &serve::registry(&store(), serde_json::from_value(io).unwrap(), targets)).unwrap();
     text
 }
 
@@ -81,6 +82,7 @@ fn every_metric_of_the_table_is_served_and_no_other() {
         r#"addax_replica_io_seconds_bucket{le="+Inf",volume="data",replica="a",op="read"} 3"#,
         r#"addax_replica_io_seconds_sum{volume="data",replica="a",op="read"} 0.007"#,
         "addax_volume_robustness{volume=\"data\",robustness=\"degraded\"} 1.0",
+        "addax_volume_standby_behind{volume=\"data\"} 1.0",
         "addax_disk_capacity_bytes{node=\"n1\",disk=\"disk-1\"} 5.0",
         "addax_reconciles_total{kind=\"Volume\",outcome=\"conflict\"} 1",
         "addax_objects{kind=\"Volume\"} 2.0",
@@ -102,7 +104,7 @@ fn every_metric_of_a_volume_names_its_claim() {
     });
     let io = serde_json::from_value(serde_json::json!({"bounds_ns": [], "stats": stats})).unwrap();
     let mut text = String::new();
-    encode(&mut text, &serve::registry(&store, io)).unwrap();
+    encode(&mut text, &serve::registry(&store, io, Vec::new())).unwrap();
     assert!(text.contains("addax_volume_io_bytes_total{") && text.contains("addax_volume_size_bytes{"), "{text}");
     for line in text.lines() {
         assert_eq!(line.contains(r#"pvc="orders",pvc_namespace="shop""#), line.contains(r#"volume="data""#), "{line}");

@@ -5,7 +5,8 @@ use addax_api::restore::{RestorePhase, Standby};
 use addax_api::setting::Settings;
 use addax_api::volume::{
     CONDITION_ACCESSIBLE, CONDITION_ENGINE_CURRENT, CONDITION_ENGINE_READY, CONDITION_INITIALIZED, CONDITION_LOCAL,
-    CONDITION_RECOVERY_HOLD, CONDITION_REMOVAL_PENDING, CONDITION_REPLICAS_READY, CONDITION_SCHEDULED, VolumeState,
+    CONDITION_RECOVERY_HOLD, CONDITION_REMOVAL_PENDING, CONDITION_REPLICAS_READY, CONDITION_SCHEDULED, Robustness,
+    VolumeState,
 };
 use addax_api::volume_attachment::{Ticket, TicketType};
 use addax_api::{ConditionStatus, InstanceState, Replica, ResourceExt, Volume, VolumeStatus, condition};
@@ -70,6 +71,19 @@ pub fn loading_obstacle(volume: &Volume) -> Option<String> {
             volume.name_any()
         )
     })
+}
+
+/// Why the state of the volume allows no snapshot or backup, possibly for a long time.
+pub fn capture_obstacle(volume: &Volume) -> Option<&'static str> {
+    let status = volume.status.as_ref()?;
+    match status.robustness {
+        _ if volume.is_loading() => Some("the volume is still copying data from its source"),
+        _ if held(volume).is_some() => Some("the volume is on recovery hold"),
+        _ if status.state == VolumeState::Creating => Some("the volume is still being created"),
+        Robustness::Faulted => Some("the volume is faulted"),
+        Robustness::Unknown if status.config.is_some() => Some("the state of the volume is unknown"),
+        _ => None,
+    }
 }
 
 /// Why a restore prevents the use of the volume, and what to do; `None` if it does not.

@@ -5,7 +5,7 @@ use addax_api::{Time, condition};
 use jiff::{SignedDuration, Timestamp};
 
 use super::schedule::{Due, Schedule, clamp_to_clock, due};
-use super::{is_busy, is_open, run_of, start_deadline};
+use super::{is_blocked, is_open, needs_turn, run_of, start_deadline};
 use crate::model::action::{Action, Severity};
 use crate::model::observed::{Observed, Tabled};
 use crate::model::patch;
@@ -21,12 +21,15 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     pass.requested(status);
     pass.follow(status);
     let mut actions = Vec::new();
-    if status.run != old.status.as_ref().map_or(0, |status| status.run) {
+    if !old.spec.task.is_backup() && status.run != old.status.as_ref().map_or(0, |status| status.run) {
         // The cache may be stale: a volume that appears to have missed the previous run may have started that run just
         // before the deadline. Volumes start in name order, so only the first `concurrency` volumes that appear
         // unfinished can have started. Confirm that those volumes are unchanged.
-        let left_out =
-            observed.volumes.iter().filter(|volume| is_open(old, volume)).take(old.spec.concurrency as usize);
+        let left_out = observed
+            .volumes
+            .iter()
+            .filter(|volume| is_open(old, volume) && !is_blocked(old, volume))
+            .take(old.spec.concurrency as usize);
         actions.extend(left_out.map(|volume| Action::Confirm { object: volume.reference() }));
     }
     actions.extend(patch::patches(old, &new));
@@ -105,9 +108,12 @@ impl Pass<'_> {
         self.more.extend(next.map(Action::RequeueAt));
     }
 
-    /// Whether any volume has not finished the latest run.
+    /// Whether the next run has to wait for a volume.
     fn is_busy(&mut self) -> bool {
-        let busy = self.observed.volumes.iter().find(|volume| is_busy(self.job, volume, self.now));
+        if self.job.spec.task.is_backup() {
+            return false;
+        }
+        let busy = self.observed.volumes.iter().find(|volume| needs_turn(self.job, volume, self.now));
         let Some(volume) = busy else { return false };
         // A volume that has not started is skipped at the deadline. No watch event signals that, so set a timer.
         if run_of(self.job, volume).is_none_or(|run| Some(run.run) != self.job.status.as_ref().map(|status| status.run))

@@ -13,12 +13,14 @@
 //! *Concurrency.* The volumes of a run are ordered by name. A volume starts when fewer than `concurrency` earlier
 //! volumes are unfinished. A finished volume stays finished within a run, so a stale cache can delay a volume but
 //! cannot cause the limit to be exceeded. The next run starts when all volumes have finished.
+//! A volume whose run has recorded an obstacle counts as finished, so it can exceed the limit when it continues.
 //!
 //! *Failures.* A run fails on a volume if it does not start within the job's deadline or does not finish within
 //! [`RUN_SECONDS`]. The next volume then proceeds.
 //!
-//! *Backups.* The backup controller executes the tasks `backup` and `system-backup` with the same selection and
-//! concurrency rules. A backup can take hours, so a volume waits for its turn without a deadline.
+//! *Backups.* The backup controller executes the tasks `backup` and `system-backup` with the same selection
+//! rules. A backup can take hours, so a volume waits for its turn without a deadline, and the next run waits for no
+//! volume.
 
 mod job;
 pub(crate) mod retention;
@@ -41,6 +43,11 @@ pub use retention::exceeds;
 const JOBS_MAX: usize = 64;
 /// How long a run may take on one volume, in seconds.
 pub(crate) const RUN_SECONDS: i64 = 300;
+
+/// Name of the job's backup target.
+pub fn target_of(job: &RecurringJob) -> &str {
+    if job.spec.backup_target.is_empty() { addax_api::backup_target::DEFAULT } else { &job.spec.backup_target }
+}
 
 /// Whether the job selects the volume.
 pub fn is_for(job: &RecurringJob, volume: &Volume) -> bool {
@@ -103,19 +110,21 @@ pub fn is_busy(job: &RecurringJob, volume: &Volume, now: Timestamp) -> bool {
     running || (is_open(job, volume) && start_deadline(job).is_none_or(|until| now <= until))
 }
 
-/// The unfinished volumes whose turn it is. `volumes` must be ordered by name.
-pub fn in_turn<'a>(
-    volumes: impl Iterator<Item = &'a Volume>,
-    job: &RecurringJob,
-    now: Timestamp,
-) -> impl Iterator<Item = &'a Volume> {
-    volumes.filter(move |volume| is_busy(job, volume, now)).take(job.spec.concurrency as usize)
+/// Whether the volume's state keeps its run from progressing.
+fn is_blocked(job: &RecurringJob, volume: &Volume) -> bool {
+    run_of(job, volume).is_some_and(|run| run.phase == JobPhase::Running && !run.obstacle.is_empty())
+}
+
+/// Whether the volume counts toward the job's concurrency, or waits to do so.
+pub fn needs_turn(job: &RecurringJob, volume: &Volume, now: Timestamp) -> bool {
+    is_busy(job, volume, now) && !is_blocked(job, volume)
 }
 
 /// Whether it is the volume's turn.
 pub(crate) fn may_begin(observed: &Observed, job: &RecurringJob, volume: &str, now: Timestamp) -> bool {
+    let limit = job.spec.concurrency as usize;
     let before = observed.volumes.iter().take_while(|other| other.name_any() != volume);
-    in_turn(before, job, now).count() < job.spec.concurrency as usize
+    before.filter(|other| needs_turn(job, other, now)).take(limit).count() < limit
 }
 
 /// Whether the volume's status has room for a run of the job. A run that cannot be recorded would start again in every
@@ -131,7 +140,7 @@ pub(crate) fn waiting_for(observed: &Observed, volume: &str) -> Vec<Key> {
     let mut keys = Vec::new();
     for job in observed.recurring_jobs.iter().filter(|job| is_open(job, volume)) {
         keys.push(Key::new(Kind::RecurringJob, &job.name_any()));
-        let open = observed.volumes.iter().filter(|other| is_open(job, other));
+        let open = observed.volumes.iter().filter(|other| is_open(job, other) && !is_blocked(job, other));
         // Take `concurrency + 1` volumes, because in the state before the change, the changed volume still occupies one
         // of the slots.
         let first = open.take(job.spec.concurrency as usize + 1);

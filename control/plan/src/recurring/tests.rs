@@ -146,7 +146,8 @@ impl Managers {
     fn check(&self) {
         for job in self.truth.recurring_jobs.iter() {
             let running = self.phases(&job.name_any()).iter().filter(|(_, phase)| *phase == JobPhase::Running).count();
-            assert!(running <= job.spec.concurrency as usize, "{running} volumes at once");
+            let blocked = self.truth.volumes.iter().filter(|volume| is_blocked(job, volume)).count();
+            assert!(running - blocked <= job.spec.concurrency as usize, "{running} volumes at once");
         }
         assert!(self.made.values().all(|count| *count == 1), "made twice: {:?}", self.made);
     }
@@ -381,4 +382,41 @@ fn retention_keeps_backup_bases_and_the_restore_point_of_a_restoring_volume() {
     assert_eq!(expired(&seen, "all", 0, 9), ["point"]);
     let restoring = seen.with(volume("v").change(|spec| spec.from_backup = Some(Default::default())));
     assert_eq!(expired(&restoring, "all", 0, 9), [""; 0]);
+}
+
+#[test]
+fn a_faulted_volume_delays_neither_the_next_volume_nor_the_next_run() {
+    let job = recurring_job("job", Task::Snapshot, "* * * * *").change(|spec| spec.concurrency = 1);
+    let mut truth = cluster(2).with(job);
+    let mut faulted = truth.volumes.get("v0").unwrap().clone();
+    faulted.status.get_or_insert_default().robustness = addax_api::volume::Robustness::Faulted;
+    truth.volumes.put(Arc::new(faulted));
+    let mut managers = Managers::new(truth);
+    NODES.iter().for_each(|name| managers.alive(name, true));
+    for _ in 0..4 {
+        for name in NODES.repeat(6) {
+            (0..3).for_each(|kind| managers.tell(name, kind));
+            managers.pass(name, usize::MAX);
+            if managers.truth.snapshots.of_volume("v1").any(|snapshot| snapshot.status.is_none()) {
+                // The request of the faulted volume comes first.
+                managers.take(1);
+            }
+        }
+        managers.second += 60;
+    }
+    assert_eq!(managers.phases("job"), [(1, JobPhase::Running), (3, JobPhase::Done)]);
+}
+
+#[test]
+fn the_next_run_of_a_backup_job_waits_for_no_volume() {
+    let mut managers = Managers::new(cluster(1).with(recurring_job("job", Task::Backup, "* * * * *")));
+    NODES.iter().for_each(|name| managers.alive(name, true));
+    for _ in 0..4 {
+        for name in NODES.repeat(3) {
+            (0..3).for_each(|kind| managers.tell(name, kind));
+            managers.pass(name, usize::MAX);
+        }
+        managers.second += 60;
+    }
+    assert_eq!(managers.truth.recurring_jobs.get("job").unwrap().status.as_ref().unwrap().run, 3);
 }

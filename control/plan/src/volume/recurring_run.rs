@@ -11,6 +11,7 @@ use crate::model::action::{Action, Object, Severity};
 use crate::model::hash::suffix;
 use crate::model::observed::Tabled;
 use crate::model::patch;
+use crate::model::predicates::capture_obstacle;
 use crate::recurring::{RUN_SECONDS, can_record, is_open, may_begin, retention, run_of, start_deadline};
 use crate::volume::Pass;
 
@@ -40,6 +41,7 @@ pub(crate) fn step(pass: &mut Pass<'_>) {
             _ => continue,
         };
         if run.phase == JobPhase::Running {
+            run.obstacle = capture_obstacle(&pass.new).unwrap_or_default().to_owned();
             resume(pass, job, &mut run);
         }
         pass.status().recurring_jobs.insert(name, run);
@@ -141,6 +143,7 @@ fn resume(pass: &mut Pass<'_>, job: &RecurringJob, run: &mut JobRun) {
         // The volume has reached its snapshot limit or is out of space, so delete the job's oldest snapshot first,
         // unless it is the only one.
         room_for = 1;
+        run.obstacle = "the volume has no space for a snapshot, or has reached its snapshot limit".to_owned();
     }
     let expired = retention::expired(observed, pass.name, job, &run.snapshot, room_for, pass.now);
     if !expired.is_empty() {
@@ -195,6 +198,7 @@ fn end(pass: &mut Pass<'_>, job: &RecurringJob, run: &mut JobRun, phase: JobPhas
         pass.actions.push(patch::event(pass.old, Severity::Warning, "RecurringJobFailed", message));
     }
     run.phase = phase;
+    run.obstacle.clear();
     run.since = Some(Time(pass.now));
     run.message = message;
 }

@@ -45,7 +45,7 @@ fn verbs(group: &str, resource: &str, subresource: &str) -> &'static [&'static s
             &["get", "list", "watch", "create", "patch", "delete"]
         }
         (addax_api::GROUP, _, "") if is_managed => &["get", "list", "watch", "patch", "delete"],
-        (addax_api::GROUP, "backuptargets", "") => &["get"],
+        (addax_api::GROUP, "backuptargets", "") => &["get", "list"],
         ("coordination.k8s.io", "leases", "") | ("", "configmaps", "") => {
             &["get", "list", "watch", "create", "patch", "delete"]
         }

@@ -55,7 +55,7 @@ yes  yes  no    GET volumes/reused
 yes  yes  no    GET leases/node-3
 yes  yes  no    GET configmaps
 yes  yes  no    GET backuptargets/default
-yes  no   no    GET backuptargets
+yes  yes  no    GET backuptargets
 yes  no   no    GET backups
 yes  no   no    GET volumes/other/status
 # Other namespaces, all namespaces, and kinds without a namespace

@@ -12,7 +12,7 @@ use addax_api::facts::VolumeFacts;
 use addax_api::replica::{ReplicaSource, SnapshotCopy};
 use addax_api::revert::{RevertPhase, RevertRequest, RevertStatus};
 use addax_api::snapshot::{CONDITION_READY, Holder};
-use addax_api::volume::{Adoption, CONDITION_RECOVERY_HOLD, VolumeState};
+use addax_api::volume::{Adoption, CONDITION_RECOVERY_HOLD, Robustness, VolumeState};
 use addax_api::volume_attachment::TicketType;
 use addax_api::{
     BackingImage, FINALIZER, MIB, ObjectMeta, Replica, ReplicaSpec, ReplicaStatus, ResourceExt, Snapshot, SnapshotSpec,
@@ -38,6 +38,8 @@ pub struct Disk {
     pub facts: VolumeFacts,
     pub engine: Engine,
     pub expected: Expectation,
+    /// While this is set, the volume takes no snapshots, and reports this robustness.
+    pub stuck: Option<Robustness>,
     /// The membership record, once the replica exists.
     config: Option<VolumeConfig>,
     description: Option<VolumeSpec>,
@@ -67,6 +69,7 @@ impl Disk {
             facts: VolumeFacts::default(),
             engine: Engine::Closed,
             expected: Expectation::new(promise),
+            stuck: None,
             config: None,
             description: None,
             recovery: Recovery::Unneeded,
@@ -164,7 +167,7 @@ impl Disk {
                     snapshot.finalizers_mut().clear();
                     api.put(snapshot);
                 }
-                _ if is_deleted(&snapshot) => {}
+                _ if is_deleted(&snapshot) || self.stuck.is_some() => {}
                 None if self.facts.check_complete().is_ok() && self.facts.check_loaded().is_ok() => {
                     let snapshot = self.take_snapshot(api, snapshot, oracle);
                     api.put(snapshot);
@@ -321,6 +324,7 @@ impl Cluster {
             disk.manage_snapshots(api, volume, oracle);
             let is_open = engine != Engine::Closed;
             status.state = if is_open { VolumeState::Attached } else { VolumeState::Detached };
+            status.robustness = disk.stuck.unwrap_or(Robustness::Healthy);
             status.maintenance = engine == Engine::WithoutHosts;
             status.current_node_id = if is_open { NODE.to_owned() } else { String::new() };
             status.in_use = old.is_deletion_pending() || (has_host && !old.is_restoring());

@@ -10,6 +10,7 @@
 
 mod agent;
 mod api;
+mod delays;
 mod loading;
 mod manager;
 mod oracle;

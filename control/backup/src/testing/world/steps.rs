@@ -11,7 +11,7 @@ use addax_api::backup_volume::BackupVerifyRequest;
 use addax_api::history::History;
 use addax_api::restore::{BackupReference, ImportSource, RestoreRequest, Standby};
 use addax_api::system_backup::VolumeBackups;
-use addax_api::volume::DEFAULT_SECTOR_SIZE;
+use addax_api::volume::{DEFAULT_SECTOR_SIZE, Robustness};
 use addax_api::volume_attachment::TICKET_CLI;
 use addax_api::{
     BackingImage, Backup, BackupBackingImage, BackupBackingImageSpec, BackupSpec, BackupTarget, BackupVolume, MIB,
@@ -82,6 +82,8 @@ pub enum Operation {
     Follow(Name, Age),
     Activate(Name),
     ForceActivate(Name),
+    /// Until the faults stop, the volume takes no snapshots, and reports this robustness.
+    StallSnapshots(Name, Robustness),
     RunBackupJob,
     RunSystemJob,
     BackUpSystem(VolumeBackups),
@@ -286,6 +288,7 @@ impl World {
     pub(super) fn live_through(&mut self, history: &[Step]) {
         self.perform(history);
         self.trace(0, || "==== The faults stop.".to_owned());
+        self.clusters.iter_mut().flat_map(|cluster| cluster.disks.values_mut()).for_each(|disk| disk.stuck = None);
         self.clusters.iter_mut().for_each(|cluster| cluster.interruption = None);
         self.clusters.iter_mut().for_each(|cluster| cluster.is_source_stalled = false);
         for _ in 0..2 {
@@ -396,6 +399,7 @@ impl World {
             Operation::Follow(volume, age) => cluster.follow(volume, age, oracle)?,
             Operation::Activate(volume) => cluster.activate(volume, Standby::Activate, oracle)?,
             Operation::ForceActivate(volume) => cluster.activate(volume, Standby::ForceActivate, oracle)?,
+            Operation::StallSnapshots(volume, robustness) => cluster.disks.get_mut(volume)?.stuck = Some(robustness),
             Operation::RunBackupJob => cluster.run_job(BACKUP_JOB),
             Operation::RunSystemJob => cluster.run_job(SYSTEM_JOB),
             Operation::BackUpSystem(volume_backups) => {

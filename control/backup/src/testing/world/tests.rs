@@ -478,7 +478,7 @@ fn the_deletion_of_the_source_and_of_its_target_waits_for_the_load() {
 }
 
 #[test]
-fn a_backup_and_a_system_backup_wait_for_the_load_however_long_it_takes() {
+fn the_backups_of_a_loading_volume_wait_for_the_load_however_long_it_takes() {
     let mut world = while_loading(Import(COPY), &[BackUp(COPY, "daily"), BackUpSystem(Always), Skew(2), Wait(70)]);
     let states = |world: &World| Vec::from_iter(world.clusters[0].api.observed.backups.of(COPY).map(Backup::state));
     assert_eq!(states(&world), [BackupState::Pending; 2]);

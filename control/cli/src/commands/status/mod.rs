@@ -136,6 +136,7 @@ pub async fn observe_objects(client: &Client, volume: Option<&str>, observed: &m
 }
 
 async fn list_all(client: &Client, volume: Option<&str>, observed: &mut Observed) -> Result<()> {
+    observed.now = Timestamp::now();
     let all = &ListParams::default();
     let by_name = volume.map(|name| all.clone().fields(&format!("metadata.name={name}"))).unwrap_or_default();
     let by_label = volume.map(|name| all.clone().labels(&format!("{LABEL_VOLUME}={name}"))).unwrap_or_default();

@@ -18,9 +18,12 @@ use addax_api::{
     BackupTarget, Condition, ConditionStatus, Node, Orphan, RecurringJob, Replica, ResourceExt, Volume,
     VolumeAttachment, VolumeStatus, backup_target, condition,
 };
+use addax_plan::backup_health::{DueRun, lock_problem, standby_problem};
 use addax_plan::failover::is_isolated;
+use addax_plan::recurring::target_of;
 use addax_standalone::failover::Unusable;
 use addax_standalone::member::EtcdState;
+use jiff::Timestamp;
 use serde::Serialize;
 
 use super::tolerance::{self, SinglePoint};
@@ -69,6 +72,8 @@ pub struct Observed {
     pub write_error: Option<String>,
     /// Time since any manager renewed its lease.
     pub seconds_since_renewal: Option<i64>,
+    /// Time at which the objects were listed.
+    pub now: Timestamp,
     pub nodes: Vec<Node>,
     pub volumes: Vec<Volume>,
     pub replicas: Vec<Replica>,
@@ -122,6 +127,7 @@ pub enum Cause {
     Volumes,
     Orphans,
     BackupTargetUnavailable,
+    ObjectLockFailing,
     RecurringJobFailing,
     NotAVoter,
     ControlNodeCount,
@@ -147,6 +153,9 @@ pub enum Problem {
     RestoreFailed,
     BackupFailed,
     JobFailed,
+    NeverBackedUp,
+    BackupOverdue,
+    StandbyBehind,
     Loading,
 }
 
@@ -178,6 +187,9 @@ impl Problem {
             Self::RestoreFailed => "affected by a restore error",
             Self::BackupFailed => "affected by a failed backup",
             Self::JobFailed => "affected by a failed recurring job",
+            Self::NeverBackedUp => "overdue for a first backup",
+            Self::BackupOverdue => "overdue for a scheduled backup",
+            Self::StandbyBehind => "on standby and falling behind",
         }
     }
 
@@ -195,7 +207,9 @@ impl Problem {
             Self::ExpansionBlocked => volume::CONDITION_EXPANDED,
             Self::LoadingBlocked | Self::RestoreFailed => return Some(&status.restore.as_ref()?.error),
             Self::BackupFailed => return Some(&status.last_backup.as_ref()?.error),
-            Self::JobFailed | Self::Loading => return None,
+            Self::JobFailed | Self::Loading | Self::NeverBackedUp | Self::BackupOverdue | Self::StandbyBehind => {
+                return None;
+            }
         };
         Some(&condition::get(&status.conditions, type_)?.message)
     }
@@ -414,7 +428,9 @@ fn findings(observed: &Observed) -> Vec<Finding> {
         observed.nodes.iter().flat_map(of_node).map(|finding| (finding.object.clone(), finding)).collect();
     let mut findings = of_control_plane(observed, &mut places);
     let unexplained = of_volumes(observed, &mut places);
-    for mut finding in places.into_values().chain(of_backups_and_jobs(observed)) {
+    let mut backups = of_backups_and_jobs(observed);
+    let outdated = of_outdated_volumes(observed, &mut backups);
+    for mut finding in places.into_values().chain(backups) {
         let sentence = |(problem, volumes): (&Problem, &Affected)| {
             volumes.sentence(&format!("{} because of it", problem.as_str()))
         };
@@ -424,6 +440,8 @@ fn findings(observed: &Observed) -> Vec<Finding> {
     findings
         .into_iter()
         .chain(unexplained)
+        .chain(outdated)
+        .chain(observed.targets.iter().filter_map(|target| of_locks(target, observed.now)))
         .chain(of_media(observed))
         .chain(observed.nodes.iter().filter_map(of_system_disk))
         .chain(of_orphans(observed))
@@ -650,13 +668,14 @@ fn independent_problems(volume: &Volume, status: &VolumeStatus) -> impl Iterator
 }
 
 /// The failure of the volume's restore or latest backup, unless a backup target or a job may be reported for it.
+/// The error of a standby volume is reported as [`Problem::StandbyBehind`].
 fn transfer_problem(observed: &Observed, volume: &Volume, status: &VolumeStatus) -> Option<Problem> {
     let problem = if volume.is_restoring() { Problem::RestoreFailed } else { Problem::BackupFailed };
     problem.explanation(status).filter(|error| !error.is_empty())?;
     let mut targets = observed.targets.iter().filter_map(|target| target.status.as_ref());
     let lacks_target = targets.any(|target| unmet(&target.conditions, backup_target::CONDITION_AVAILABLE).is_some());
     let has_failed_job = status.recurring_jobs.values().any(|run| run.phase == JobPhase::Failed);
-    (!lacks_target && !has_failed_job).then_some(problem)
+    (!lacks_target && !has_failed_job && !volume.is_standby()).then_some(problem)
 }
 
 /// Adds each volume to the findings in `places` that explain its problem, and returns findings for the other problems.
@@ -694,6 +713,11 @@ fn of_volumes(observed: &Observed, places: &mut BTreeMap<String, Finding>) -> Ve
             groups.entry(problem).or_insert_with(first).affects(problem, volume);
         }
     }
+    with_messages(groups)
+}
+
+/// Completes the findings that each group the volumes with one problem.
+fn with_messages(groups: BTreeMap<Problem, Finding>) -> Vec<Finding> {
     let finish = |(problem, mut finding): (Problem, Finding)| {
         finding.message = finding.volumes.values().map(|volumes| volumes.sentence(problem.as_str())).collect();
         finding
@@ -738,7 +762,7 @@ fn of_backups_and_jobs(observed: &Observed) -> Vec<Finding> {
             .filter(|(_, run)| run.phase == JobPhase::Failed && job.metadata.uid.as_ref() == Some(&run.job))
             .collect();
         let Some((_, first)) = failed.first() else { continue };
-        let target = if job.spec.backup_target.is_empty() { backup_target::DEFAULT } else { &job.spec.backup_target };
+        let target = target_of(job);
         if let Some(target) = targets.iter_mut().find(|found| job.spec.task.is_backup() && found.object == target) {
             target.severity = Severity::Warning;
             target.details.push(format!("Recurring job {name} fails because of it."));
@@ -749,6 +773,47 @@ fn of_backups_and_jobs(observed: &Observed) -> Vec<Finding> {
         jobs.push(own);
     }
     targets.into_iter().chain(jobs).collect()
+}
+
+/// Returns the findings about overdue backups and standby volumes, unless an unavailable target in `known` explains them.
+fn of_outdated_volumes(observed: &Observed, known: &mut [Finding]) -> Vec<Finding> {
+    let due: Vec<DueRun<'_>> = observed.jobs.iter().filter_map(|job| DueRun::of(job, observed.now)).collect();
+    let mut groups: BTreeMap<Problem, Finding> = BTreeMap::new();
+    for (volume, _) in statuses(observed) {
+        let name = volume.name_any();
+        let (problem, target, why, next) = if let Some(why) = standby_problem(volume, observed.now) {
+            let target = volume.spec.from_backup.as_ref().map_or("", |from| from.backup_target.as_str());
+            (Problem::StandbyBehind, target, why, Problem::StandbyBehind.next(&name))
+        } else if let Some(run) = due.iter().find(|run| run.is_overdue(volume)) {
+            let job = run.job.name_any();
+            let target = target_of(run.job);
+            let (problem, last) = match run.last_backup(volume) {
+                Some(last) => (Problem::BackupOverdue, format!("was last backed up at {last:.0}")),
+                None => (Problem::NeverBackedUp, format!("was never backed up to target {target}")),
+            };
+            let why = format!("recurring job {job} was due at {:.0}, and the volume {last}", run.at);
+            (problem, target, why, format!("Run `addax recurring-job show {job}` and `addax volume show {name}`."))
+        } else {
+            continue;
+        };
+        let first = || Finding {
+            details: vec![format!("{name}: {}", quote(&why))],
+            ..Finding::new(problem.severity(), Cause::Volumes, "", String::new(), next)
+        };
+        match known.iter_mut().find(|found| found.cause == Cause::BackupTargetUnavailable && found.object == target) {
+            Some(unavailable) => unavailable.affects(problem, volume),
+            None => groups.entry(problem).or_insert_with(first).affects(problem, volume),
+        }
+    }
+    with_messages(groups)
+}
+
+fn of_locks(target: &BackupTarget, now: Timestamp) -> Option<Finding> {
+    let name = target.name_any();
+    let why = quote(&lock_problem(target, now)?);
+    let message = format!("An object lock in backup target {name} is not being extended: {why}");
+    let next = format!("Run `addax backup-target show {name}`, and check the permissions of the target's credentials.");
+    Some(Finding::new(Severity::Warning, Cause::ObjectLockFailing, &name, message, next))
 }
 
 fn of_orphans(observed: &Observed) -> Option<Finding> {

@@ -363,6 +363,31 @@ fn an_unavailable_backup_target_stands_for_the_jobs_that_use_it() {
 }
 
 #[test]
+fn backups_standby_volumes_and_locks_that_have_stopped_without_an_error_are_reported() {
+    let mut observed = cluster(4);
+    observed.now = Timestamp::from_second(1_800_000_000).unwrap();
+    let old = Some(Time(Timestamp::UNIX_EPOCH));
+    let mut job = RecurringJob::new("system", RecurringJobSpec::new(Task::SystemBackup, "@daily"));
+    set(&mut job.status.get_or_insert_default().conditions, "Scheduled", true, "ScheduleActive");
+    observed.jobs.push(job);
+    volume(&mut observed, 1).last_backup.get_or_insert_default().at = old.clone();
+    volume(&mut observed, 2).last_backup.get_or_insert_default().at = Some(Time(observed.now));
+    volume(&mut observed, 3).restore.get_or_insert_default().restored_at = old.clone();
+    observed.volumes[3].spec.standby = Some(addax_api::restore::Standby::Follow);
+    observed.volumes[3].spec.from_backup.get_or_insert_default().backup_target = "default".into();
+    let expected = [Problem::NeverBackedUp, Problem::BackupOverdue, Problem::StandbyBehind];
+    assert_eq!(problems(&observed), expected.map(|problem| vec![(problem, 1)]));
+
+    let mut target = BackupTarget::new("default", BackupTargetSpec::new("s3://bucket@region/"));
+    target.spec.suspend = true;
+    target.spec.object_lock = serde_json::from_str(r#"{"mode": "compliance", "periodSeconds": 3600}"#).unwrap();
+    target.status.get_or_insert_default().locked_until = old;
+    observed.targets.push(target);
+    let expected = [Cause::BackupTargetUnavailable, Cause::ObjectLockFailing];
+    assert_eq!(causes(&observed), expected.map(|cause| (Severity::Warning, cause)));
+}
+
+#[test]
 fn isolated_disk_errors_are_a_note_but_a_failing_or_damaged_disk_is_a_warning() {
     let mut observed = cluster(1);
     set(&mut disk(&mut observed, 0).conditions, "IOErrors", true, "IsolatedErrors");
