@@ -26,7 +26,7 @@ use crate::candidates::{Claim, Format};
 use crate::format::{DEFAULT_BLOCK_SIZE, Entry, Labels, decimal, format_time, nullable, parse_time, to_json};
 use crate::layout::{BACKING_IMAGE_VOLUME, check_name, file_name, is_name};
 use crate::lock::{Kind, Lock};
-use crate::restore::data_runs;
+use crate::restore::write_block;
 use crate::store::METADATA_LIMIT;
 use crate::transfer::{Meter, Pool, compute, concurrently, locked};
 use crate::{Error, Image, Result, Sink, Source, Store, Transfer, ranges};
@@ -327,10 +327,7 @@ impl Store {
         let copy = |offset: u64| async move {
             let (data, transferred) = file.block(offset).await?;
             meter.charge(transferred).await;
-            for run in data_runs(&data) {
-                let piece = data.slice(run.start as usize..run.end as usize);
-                sink.write(offset + run.start, piece).await.map_err(Error::Sink)?;
-            }
+            write_block(sink, offset, data.clone(), true).await.map_err(Error::Sink)?;
             Ok((offset, data))
         };
         let checksum = transfer.run(self.hash_blocks(file.info.size, transfer, copy)).await?;

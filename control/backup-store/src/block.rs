@@ -128,7 +128,8 @@ impl<'de> Deserialize<'de> for Checksum {
     }
 }
 
-pub(crate) fn is_zero(data: &[u8]) -> bool {
+/// Returns whether all bytes are zero.
+pub fn is_zero(data: &[u8]) -> bool {
     static ZEROES: [u8; 4096] = [0; 4096];
     data.chunks(ZEROES.len()).all(|chunk| chunk == &ZEROES[..chunk.len()])
 }

@@ -95,15 +95,6 @@ impl Image {
         self.read(offset, buffer, true).await.map(drop)
     }
 
-    /// Like [`read_at`](Self::read_at) for data that is not read again, so whole blocks are not cached. Returns the
-    /// number of compressed bytes that the call has downloaded.
-    ///
-    /// # Errors
-    /// As for [`read_at`](Self::read_at).
-    pub async fn read_once(&self, offset: u64, buffer: &mut [u8]) -> Result<u64> {
-        self.read(offset, buffer, false).await
-    }
-
     /// Makes deletions from the backup's volume fail until the future is dropped, if the credentials allow a lock file.
     pub async fn protect(&self) -> std::convert::Infallible {
         loop {
@@ -112,7 +103,8 @@ impl Image {
         }
     }
 
-    async fn read(&self, mut offset: u64, mut buffer: &mut [u8], caches_whole_blocks: bool) -> Result<u64> {
+    /// Returns the number of compressed bytes that the call has downloaded.
+    pub(crate) async fn read(&self, mut offset: u64, mut buffer: &mut [u8], caches_whole_blocks: bool) -> Result<u64> {
         let downloaded = AtomicU64::new(0);
         let Content { store, dir, info, cfg, readers, .. } = &*self.0;
         if offset.checked_add(buffer.len() as u64).is_none_or(|end| end > info.size) {

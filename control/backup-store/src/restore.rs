@@ -1,4 +1,4 @@
-//! Restoring an [`Image`] into a [`Sink`].
+//! Restoring an [`Image`] or copying a [`Source`] into a [`Sink`].
 //!
 //! Each distinct block is downloaded once, verified, and written to all its offsets. After a failure the sink holds a
 //! mixture of old and new blocks; repeating the restore in the same mode, or in [`Mode::Compare`], completes it.
@@ -16,10 +16,13 @@ use bytes::Bytes;
 use crate::block::{Checksum, is_zero};
 use crate::lock::{Kind, Lock};
 use crate::transfer::{Meter, Pool, compute, concurrently, locked};
-use crate::{Error, FileSink, Image, Result, Sink, Source, Store, Transfer, ranges};
+use crate::{Error, FileSink, Image, Result, SECTOR_SIZE, Sink, Source, Store, Transfer, ranges};
 
 /// The unit in bytes in which zeroes within a block are skipped, so that an empty sink stays sparse.
 const HOLE_SIZE: usize = 64 << 10;
+/// The size in bytes and the number of the blocks that [`copy`] has in flight.
+const COPY_SIZE: u64 = 1 << 20;
+const COPY_WIDTH: usize = 8;
 
 /// What a sink holds before a restore.
 #[derive(Clone, Copy, Debug)]
@@ -136,8 +139,45 @@ fn plan(image: &Image, mode: Mode<'_>) -> Vec<(Checksum, Vec<u64>)> {
     groups
 }
 
+/// Copies `source`, padded to a multiple of [`SECTOR_SIZE`], to a sink that reads as zeroes, and flushes the sink.
+///
+/// # Errors
+/// [`Error::Source`], [`Error::Sink`] or [`Error::Cancelled`].
+pub async fn copy(source: &dyn Source, sink: &dyn Sink, transfer: &Transfer) -> Result<()> {
+    let size = source.size().next_multiple_of(SECTOR_SIZE);
+    let extents = source.extents(None).await.map_err(Error::Source)?;
+    let offsets = ranges::blocks(extents.unwrap_or_else(|| std::iter::once(0..size).collect()), COPY_SIZE, size);
+    transfer.progress.start(offsets.len() as u64 * COPY_SIZE);
+    let block = |offset: u64| async move {
+        let (data, _) = source.fetch(offset..size.min(offset + COPY_SIZE)).await.map_err(Error::Source)?;
+        write_block(sink, offset, data.into(), true).await.map_err(Error::Sink)?;
+        transfer.progress.advance(COPY_SIZE);
+        Ok(())
+    };
+    transfer.run(concurrently(offsets, COPY_WIDTH, block)).await?;
+    sink.flush().await.map_err(Error::Sink)
+}
+
+/// Makes `sink` read as `data` at `offset`, and keeps it sparse. `is_blank` means that the range holds only zeroes or
+/// parts of the same data, so that zeroes need no write.
+///
+/// # Errors
+/// The sink fails.
+pub async fn write_block(sink: &dyn Sink, offset: u64, data: Bytes, is_blank: bool) -> std::io::Result<()> {
+    if is_blank {
+        for run in data_runs(&data) {
+            sink.write(offset + run.start, data.slice(run.start as usize..run.end as usize)).await?;
+        }
+        Ok(())
+    } else if is_zero(&data) {
+        sink.zero(offset..offset + data.len() as u64).await
+    } else {
+        sink.write(offset, data).await
+    }
+}
+
 /// Returns the ranges of a block that are not all zeroes.
-pub(crate) fn data_runs(data: &[u8]) -> Vec<Range<u64>> {
+fn data_runs(data: &[u8]) -> Vec<Range<u64>> {
     let pieces = data.chunks(HOLE_SIZE).zip((0..).step_by(HOLE_SIZE)).filter(|(piece, _)| !is_zero(piece));
     ranges::normalize(pieces.map(|(piece, start)| start..start + piece.len() as u64).collect())
 }
@@ -263,16 +303,8 @@ impl Restore<'_> {
     async fn write(&self, range: Range<u64>, data: Bytes, occupied: &[Range<u64>]) -> std::io::Result<()> {
         // Only an empty sink is known to be unwritten: an interrupted increment leaves data outside the old extents.
         let is_blank = !matches!(self.mode, Mode::Increment(_)) && !ranges::overlaps(occupied, &range);
-        if is_blank && self.backing_image.is_none_or(|source| range.start >= source.size()) {
-            for run in data_runs(&data) {
-                self.sink.write(range.start + run.start, data.slice(run.start as usize..run.end as usize)).await?;
-            }
-            Ok(())
-        } else if is_zero(&data) {
-            self.sink.zero(range).await
-        } else {
-            self.sink.write(range.start, data).await
-        }
+        let is_beyond_image = self.backing_image.is_none_or(|source| range.start >= source.size());
+        write_block(self.sink, range.start, data, is_blank && is_beyond_image).await
     }
 
     /// Returns whether the sink already had the block, which then needs no download.

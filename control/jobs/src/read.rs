@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use addax_agent::extents::chunks;
 use addax_agent::server::Services;
+use addax_backup_store::is_zero;
 use addax_proto::backup_v1 as pb;
 use tokio::sync::mpsc;
 use tonic::Status;
@@ -17,10 +18,6 @@ use super::local_error;
 const SEND_TIMEOUT: Duration = Duration::from_secs(120);
 /// Interval between empty messages while a read is slow, as it is on bad sectors. The read has its own deadlines.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
-
-pub(super) fn is_zero(data: &[u8]) -> bool {
-    data.chunks(4096).all(|block| block == &[0; 4096][..block.len()])
-}
 
 pub(super) async fn send_snapshot(
     services: &Services,

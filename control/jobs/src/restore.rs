@@ -14,7 +14,7 @@ use addax_agent::error::AgentError;
 use addax_agent::steps;
 use addax_api::facts::PartialRestore;
 use addax_api::restore::RestoreStatus;
-use addax_backup_store::{Error, Image, Mode, Sink, Source, nbd};
+use addax_backup_store::{Error, Image, Mode, Sink, Source, Store, nbd};
 use addax_proto::backup_v1 as pb;
 use bytes::Bytes;
 use pb::restore_task::Contents;
@@ -25,22 +25,30 @@ use super::source::ReplicaSource;
 use super::{Job, local_error, store_error};
 
 /// The mirror of a volume.
-struct VolumeSink {
-    connection: nbd::Client,
+pub(crate) struct VolumeSink<'a> {
+    connection: &'a nbd::Client,
+    /// The kind of job, which prefixes the names of its steps.
+    job: &'static str,
     /// The ranges that may differ from zeroes before the restore. They are needed only to compare the contents.
     allocated: Vec<Range<u64>>,
 }
 
+impl<'a> VolumeSink<'a> {
+    pub fn new(connection: &'a nbd::Client, job: &'static str) -> Self {
+        Self { connection, job, allocated: Vec::new() }
+    }
+}
+
 #[tonic::async_trait]
-impl Sink for VolumeSink {
+impl Sink for VolumeSink<'_> {
     async fn write(&self, offset: u64, data: Bytes) -> io::Result<()> {
-        steps::before("restore_write");
+        steps::before(&format!("{}_write", self.job));
         self.connection.write(offset, data).await
     }
 
     /// Write-zeroes deallocates clusters unless a snapshot would show through.
     async fn zero(&self, range: Range<u64>) -> io::Result<()> {
-        steps::before("restore_zero");
+        steps::before(&format!("{}_zero", self.job));
         self.connection.write_zeroes(range.start, range.end - range.start).await
     }
 
@@ -53,19 +61,25 @@ impl Sink for VolumeSink {
     }
 
     async fn flush(&self) -> io::Result<()> {
-        steps::before("restore_flush");
+        steps::before(&format!("{}_flush", self.job));
         self.connection.flush().await
     }
 }
 
+/// Opens the backup of a task, and returns whether the volume is based on the same backing image.
+pub(crate) async fn open_image(store: &Store, task: &pb::RestoreTask) -> Result<(Image, bool), Status> {
+    let pb::RestoreTask { stored_volume, backup, backup_id, .. } = task;
+    let image = store.identified_image(stored_volume, backup, backup_id).await.map_err(store_error)?;
+    let Some(local) = &task.backing_image else { return Ok((image, false)) };
+    let is_shared = is_based_on(store, image.info(), local).await?;
+    Ok((image, is_shared))
+}
+
 impl Job<'_> {
     pub(super) async fn restore(&self, task: &pb::RestoreTask) -> Result<pb::JobUpdate, Status> {
-        let pb::RestoreTask { volume, stored_volume, backup, contents, backing_image, .. } = task;
-        let image = self.store.identified_image(stored_volume, backup, &task.backup_id).await.map_err(store_error)?;
-        let shared_image = match backing_image {
-            Some(local) => is_based_on(&self.store, image.info(), local).await?.then_some(local),
-            None => None,
-        };
+        let pb::RestoreTask { volume, backup, contents, backing_image, .. } = task;
+        let (image, is_shared) = open_image(&self.store, task).await?;
+        let shared_image = backing_image.as_ref().filter(|_| is_shared);
         let (replica, stored);
         let local = match shared_image {
             Some(local) => {
@@ -86,7 +100,7 @@ impl Job<'_> {
             }
         };
         // Whether an unwritten block of the volume equals a block that the backup does not list.
-        let unwritten_matches = shared_image.is_some() || (backing_image.is_none() && below.is_none());
+        let unwritten_matches = is_shared || (backing_image.is_none() && below.is_none());
         let image_of =
             |image: &Image| (image.info().backing_image.clone(), image.info().backing_image_checksum.clone());
         let base = self.base_image(task).await?.filter(|base| image_of(base) == image_of(&image));
@@ -113,13 +127,13 @@ impl Job<'_> {
                 let allocated = self.allocated_extents(volume).await.map_err(local_error)?;
                 let mut allocated = allocated.unwrap_or_else(|| std::iter::once(0..volume_size).collect());
                 // A volume that is based on the backup's own image keeps sharing the image's blocks.
-                let other_image = backing_image.as_ref().filter(|_| shared_image.is_none());
+                let other_image = backing_image.as_ref().filter(|_| !is_shared);
                 allocated.extend(other_image.map(|local| 0..local.size_bytes.min(volume_size)));
                 // Corruption is a common reason for a restore in place, and may affect only some of the replicas.
                 (if begun.is_in_place { Mode::Overwrite } else { Mode::Compare }, allocated)
             }
         };
-        let sink = VolumeSink { connection, allocated };
+        let sink = VolumeSink { connection: &connection, job: "restore", allocated };
         self.store.restore_over(&image, below, &sink, mode, false, &self.transfer).await.map_err(store_error)?;
         steps::before("restore_flushed");
         self.services.engines.finish_restore(volume, begun.generation).await.map_err(local_error)?;

@@ -163,6 +163,17 @@ impl Client {
     }
 }
 
+#[async_trait::async_trait]
+impl crate::Source for Client {
+    fn size(&self) -> u64 {
+        self.size
+    }
+
+    async fn read(&self, offset: u64, buffer: Vec<u8>) -> io::Result<Vec<u8>> {
+        Client::read(self, offset, buffer).await
+    }
+}
+
 impl Drop for Client {
     fn drop(&mut self) {
         self.task.abort();

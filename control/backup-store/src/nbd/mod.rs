@@ -11,7 +11,7 @@ mod tests;
 
 pub use allocation::{allocated_blocks, allocated_extents};
 pub use client::Client;
-pub use server::{Export, serve};
+pub use server::serve;
 
 /// The maximum size of a read or write in bytes. The protocol lets clients assume this limit.
 pub const REQUEST_BYTES_MAX: u32 = 32 << 20;

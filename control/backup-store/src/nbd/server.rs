@@ -8,9 +8,9 @@
 //! The connection stays usable after these errors. A malformed frame closes it.
 
 use std::io::{self, ErrorKind};
+use std::ops::Range;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -23,6 +23,7 @@ use super::{
     REQUEST_BYTES_MAX, REQUEST_MAGIC, SERVER_MAGIC, SIMPLE_REPLY_MAGIC, STRUCTURED_REPLY_MAGIC, command, fields,
     option, reply, violation,
 };
+use crate::{Source, ranges};
 
 const DEADLINE: Duration = Duration::from_secs(60);
 const OPTION_BYTES_MAX: u32 = 16 << 10;
@@ -36,22 +37,6 @@ const ALLOCATION_ID: u32 = 1;
 const EPERM: u32 = 1;
 const EIO: u32 = 5;
 const EINVAL: u32 = 22;
-
-/// The data that [`serve`] exports. Offsets and lengths are in bytes and within the export, but need not be aligned.
-#[async_trait]
-pub trait Export: Send + Sync {
-    /// Returns the size in bytes.
-    fn size(&self) -> u64;
-
-    /// Reads exactly `length` bytes, within a deadline of its own.
-    async fn read(&self, offset: u64, length: u64) -> io::Result<Bytes>;
-
-    /// Returns the positive length of the extent that starts at `offset`, and whether it is a hole that reads as
-    /// zeroes.
-    fn extent(&self, offset: u64) -> (u64, bool) {
-        (self.size() - offset, false)
-    }
-}
 
 #[derive(Clone, Copy, Default)]
 struct Negotiated {
@@ -68,16 +53,18 @@ struct Request<'a> {
     _memory: SemaphorePermit<'a>,
 }
 
-/// Serves `export` to one client until the client disconnects.
+/// Serves `export` to one client until the client disconnects. Its reads need not be aligned.
 ///
 /// # Errors
 /// Fails if the connection breaks or stalls, or if the client violates the protocol.
-pub async fn serve<E: Export + ?Sized>(stream: impl AsyncRead + AsyncWrite, export: &E) -> io::Result<()> {
+pub async fn serve<E: Source + ?Sized>(stream: impl AsyncRead + AsyncWrite, export: &E) -> io::Result<()> {
     let (reader, mut writer) = tokio::io::split(stream);
     let mut reader = BufReader::new(reader);
     let Some(negotiated) = timeout(DEADLINE, handshake(&mut reader, &mut writer, export.size())).await?? else {
         return Ok(());
     };
+    let listed = if negotiated.allocation { export.extents(None).await? } else { None };
+    let allocated = ranges::normalize(listed.unwrap_or_else(|| std::iter::once(0..export.size()).collect()));
     let memory = Semaphore::new(REQUEST_BYTES_MAX as usize);
     let (requests, mut queue) = mpsc::channel(1);
     let receiving = async {
@@ -92,7 +79,7 @@ pub async fn serve<E: Export + ?Sized>(stream: impl AsyncRead + AsyncWrite, expo
         loop {
             tokio::select! {
                 Some(request) = queue.recv(), if running.len() < IN_FLIGHT_MAX => {
-                    running.push(execute(export, negotiated, request));
+                    running.push(execute(export, &allocated, negotiated, request));
                 }
                 Some((head, data, _request)) = running.next() => {
                     timeout(DEADLINE, send(&mut writer, &head, &data)).await??;
@@ -219,8 +206,9 @@ async fn receive<'a>(reader: &mut (impl AsyncRead + Unpin), memory: &'a Semaphor
 }
 
 /// Returns the header and the data of the reply, and the request, whose memory stays reserved until the reply is sent.
-async fn execute<'a, E: Export + ?Sized>(
+async fn execute<'a, E: Source + ?Sized>(
     export: &E,
+    allocated: &[Range<u64>],
     negotiated: Negotiated,
     request: Request<'a>,
 ) -> (Vec<u8>, Bytes, Request<'a>) {
@@ -229,14 +217,17 @@ async fn execute<'a, E: Export + ?Sized>(
     let Request { command, cookie, offset, length, .. } = request;
     let is_inside = length > 0 && offset.checked_add(length.into()).is_some_and(|end| end <= export.size());
     let outcome = match command {
-        command::READ if is_inside && length <= REQUEST_BYTES_MAX => match export.read(offset, length.into()).await {
-            Ok(data) if data.len() == length as usize => Ok(data),
+        command::READ if is_inside && length <= REQUEST_BYTES_MAX => match export
+            .read(offset, vec![0; length as usize])
+            .await
+        {
+            Ok(data) if data.len() == length as usize => Ok(Bytes::from(data)),
             failed => {
                 tracing::warn!(offset, length, error = failed.err().map(tracing::field::display), "NBD read failed");
                 Err(EIO)
             }
         },
-        command::BLOCK_STATUS if is_inside && negotiated.allocation => Ok(extents(export, &request).into()),
+        command::BLOCK_STATUS if is_inside && negotiated.allocation => Ok(extents(allocated, &request).into()),
         command::FLUSH => Ok(Bytes::new()),
         command::WRITE | command::TRIM | command::WRITE_ZEROES => Err(EPERM),
         _ => Err(EINVAL),
@@ -255,13 +246,17 @@ async fn execute<'a, E: Export + ?Sized>(
 }
 
 /// Encodes the payload of a block status reply.
-fn extents<E: Export + ?Sized>(export: &E, request: &Request<'_>) -> Vec<u8> {
+fn extents(allocated: &[Range<u64>], request: &Request<'_>) -> Vec<u8> {
     const ONE_EXTENT: u16 = 1 << 3;
     const HOLE_AND_ZERO: u32 = 3;
     let mut payload = fields!(ALLOCATION_ID);
-    let mut done = 0;
+    let mut done = 0u32;
     for _ in 0..if request.flags & ONE_EXTENT == 0 { EXTENTS_MAX } else { 1 } {
-        let (length, is_hole) = export.extent(request.offset + u64::from(done));
+        let offset = request.offset + u64::from(done);
+        let (length, is_hole) = match allocated.get(allocated.partition_point(|extent| extent.end <= offset)) {
+            Some(next) if next.start <= offset => (next.end - offset, false),
+            next => (next.map_or(u64::MAX, |next| next.start - offset), true),
+        };
         let length = length.clamp(1, (request.length - done).into()) as u32;
         payload.extend(fields!(length, if is_hole { HOLE_AND_ZERO } else { 0 }));
         done += length;

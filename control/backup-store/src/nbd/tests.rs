@@ -3,12 +3,13 @@
 #![allow(clippy::unwrap_used)]
 
 use std::io::{self, ErrorKind};
+use std::ops::Range;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::future::join_all;
 
-use super::{Client, Export, REQUEST_BYTES_MAX, serve};
+use super::{Client, REQUEST_BYTES_MAX, serve};
 
 const EXTENT: u64 = 1 << 20;
 const SIZE: u64 = 6000 * EXTENT;
@@ -22,21 +23,22 @@ fn pattern(offset: u64, length: u64) -> Bytes {
 }
 
 #[async_trait]
-impl Export for Pattern {
+impl crate::Source for Pattern {
     fn size(&self) -> u64 {
         SIZE
     }
 
-    async fn read(&self, offset: u64, length: u64) -> io::Result<Bytes> {
+    async fn read(&self, offset: u64, buffer: Vec<u8>) -> io::Result<Vec<u8>> {
         match offset {
             BAD => Err(io::Error::other("bad block")),
             STUCK => std::future::pending().await,
-            _ => Ok(pattern(offset, length)),
+            _ => Ok(pattern(offset, buffer.len() as u64).into()),
         }
     }
 
-    fn extent(&self, offset: u64) -> (u64, bool) {
-        (EXTENT - offset % EXTENT, (offset / EXTENT).is_multiple_of(3))
+    async fn extents(&self, _: Option<&str>) -> io::Result<Option<Vec<Range<u64>>>> {
+        let indices = (0..SIZE / EXTENT).filter(|index| !index.is_multiple_of(3));
+        Ok(Some(indices.map(|index| index * EXTENT..(index + 1) * EXTENT).collect()))
     }
 }
 

@@ -2,7 +2,8 @@
 
 use addax_backup_store::testing::{MemoryTarget, MemoryVolume};
 use addax_backup_store::{
-    BackingImageReference, BackupInfo, BackupRequest, DEFAULT_BLOCK_SIZE, Error, Mode, Result, Store, Target, Transfer,
+    BackingImageReference, BackupInfo, BackupRequest, DEFAULT_BLOCK_SIZE, Error, Mode, Overlay, Result, Source, Store,
+    Target, Transfer, copy,
 };
 
 use crate::support::{BLOCK, VOLUME, advance, assert_restores, content, names, request, store};
@@ -58,6 +59,40 @@ async fn backups_hold_only_the_changes_and_keep_zeroes_distinct_from_the_image()
         store.restore_over(backup, Some(&below), &sink, mode, false, &Transfer::default()).await?;
         assert!(sink.content() == content(after), "restoring over {before} does not give {after}");
     }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_overlay_reads_unlisted_blocks_from_the_image_or_fails() -> Result<()> {
+    let store = store(&MemoryTarget::new());
+    let volume = clone_of("ijkl");
+    let reference = put_image(&store, "os", "ijkl").await;
+    advance(&volume, "b1", "a.kl.b");
+    backup(&store, "b1", &reference, &volume).await?;
+    let image = store.image(VOLUME, "b1").await?;
+    let block = BLOCK as u64;
+
+    let overlay = Overlay::new(image.clone(), store.raw_backing_image_of(&image).await?, false);
+    assert_eq!(overlay.extents(None).await.expect("extents"), Some(vec![0..4 * block, 5 * block..6 * block]));
+    assert!(overlay.read(1, vec![9; 6 * BLOCK - 1]).await.expect("read") == content("a.kl.b")[1..]);
+    assert!(overlay.fetch(3 * block..7 * block).await.expect("fetch").0 == content("l.b."));
+    assert!(overlay.fetch(7 * block..8 * block).await.expect("fetch") == (content("."), 0));
+
+    let shared = Overlay::new(image.clone(), None, true);
+    assert_eq!(shared.extents(None).await.expect("extents"), Some(image.extents()));
+    assert!(shared.fetch(0..2 * block).await.is_ok());
+    assert!(shared.fetch(0..3 * block).await.is_err());
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_copy_skips_zeroes_and_pads_the_last_sector() -> Result<()> {
+    const HOLE: usize = (1 << 20) + (64 << 10);
+    let source = MemoryVolume::new([vec![0; HOLE], vec![1; 3]].concat());
+    // The previous content shows which bytes were written.
+    let sink = MemoryVolume::new(vec![9; HOLE + 4096]);
+    copy(&source, &sink, &Transfer::default()).await?;
+    assert!(sink.content() == [vec![9; HOLE], vec![1; 3], vec![0; 4093]].concat());
     Ok(())
 }
 

@@ -16,13 +16,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use addax_agent::error::AgentError;
-use addax_agent::extents::{CHUNK_BYTES, chunks};
 use addax_agent::steps;
 use addax_api::BackingImage;
 use addax_api::volume::valid_sector_size;
-use addax_backup_store::{FileSink, FileSource, Source, Store, Transfer};
+use addax_backup_store::{Error, FileSink, FileSource, Source, Store, Transfer, copy};
 use addax_proto::backup_v1 as pb;
-use futures::{StreamExt, TryStreamExt, stream};
 use ring::digest::{Context, SHA256, SHA512};
 use tokio::fs;
 use tokio::io::AsyncReadExt;
@@ -33,13 +31,11 @@ use tonic::{Status, Streaming};
 use self::contents::Ends;
 pub(super) use self::download::is_local;
 use self::scratch::{SOURCE, Scratch, io_error};
-use super::read::is_zero;
+use super::restore::VolumeSink;
 use super::{Shared, local_error, store_error};
 
 /// Maximum number of concurrent imports. They have their own limit, so that a slow server cannot delay backups.
 const IMPORTS_MAX: usize = 2;
-const WRITES_IN_FLIGHT: usize = 8;
-const BLOCK_BYTES: usize = 4096;
 /// Interval at which existing temporary files are checked against the API.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 const UPLOAD_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -162,27 +158,12 @@ impl Shared {
 
     async fn write_image(&self, raw: &FileSource, volume: &str, transfer: &Transfer) -> Result<(), Status> {
         let export = self.services.engines.export_for_restore(volume).await.map_err(local_error)?;
-        let connection = &export.connect().await.map_err(local_error)?;
-        let failed = |error: std::io::Error| Status::unavailable(format!("cannot write to volume {volume}: {error}"));
-        let extents = raw.extents(None).await.map_err(io_error)?.unwrap_or_default();
-        let mut done = 0;
-        let total = chunks(extents.clone(), raw.size()).count() as u64;
-        let write = |(offset, length): (u64, usize)| async move {
-            let mut data = raw.read(offset, vec![0; length]).await.map_err(io_error)?;
-            if is_zero(&data) {
-                return Ok(());
-            }
-            data.resize(length.next_multiple_of(BLOCK_BYTES), 0);
-            steps::before("import_write");
-            connection.write(offset, data.into()).await.map_err(failed)
-        };
-        let mut writes =
-            stream::iter(chunks(extents, raw.size())).map(write).buffer_unordered(WRITES_IN_FLIGHT).boxed();
-        while writes.try_next().await?.is_some() {
-            done += 1;
-            transfer.progress.set(done * CHUNK_BYTES, total * CHUNK_BYTES);
-        }
-        connection.flush().await.map_err(failed)?;
+        let connection = export.connect().await.map_err(local_error)?;
+        copy(raw, &VolumeSink::new(&connection, "import"), transfer).await.map_err(|error| match error {
+            Error::Source(error) => io_error(error),
+            Error::Sink(error) => Status::unavailable(format!("cannot write to volume {volume}: {error}")),
+            error => store_error(error),
+        })?;
         steps::before("import_flushed");
         Ok(())
     }

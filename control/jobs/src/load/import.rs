@@ -17,10 +17,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use addax_backup_store::nbd;
+use addax_backup_store::{Source, nbd};
 use futures::future::try_join_all;
 use nix::errno::Errno;
-use nix::libc::{EIO, O_PATH};
+use nix::libc::O_PATH;
 use nix::unistd::{Whence, lseek};
 use reqwest::Url;
 use ring::digest::{Context, SHA256};
@@ -31,7 +31,7 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use super::BLOCK_BYTES;
-use super::source::{Origin, ReadError, Reader};
+use super::source::Origin;
 use crate::import::is_local;
 
 /// The directory, within the agent's state directory, that lists the sources which the node permits.
@@ -104,10 +104,8 @@ impl Import {
             identity.update(&size.to_be_bytes());
             let last = size.saturating_sub(1) / SAMPLE_BYTES;
             let starts = (0..SAMPLES).map(|index| last * index / (SAMPLES - 1) * SAMPLE_BYTES);
-            let samples = try_join_all(starts.map(|start| reader.read(start..start + SAMPLE_BYTES))).await;
-            let unreadable =
-                |(ReadError::Unreachable(text) | ReadError::Lost(text) | ReadError::Bad(text))| self.failed(text);
-            samples.map_err(unreadable)?.iter().for_each(|(data, _)| identity.update(data));
+            let samples = try_join_all(starts.map(|start| reader.fetch(start..start + SAMPLE_BYTES))).await;
+            samples.map_err(|error| self.failed(error))?.iter().for_each(|(data, _)| identity.update(data));
             let id = identity.finish().as_ref()[..16].iter().map(|byte| format!("{byte:02x}")).collect();
             Ok(Origin { id, size, extents, blank_from: 0, reader })
         };
@@ -129,7 +127,7 @@ impl Import {
         nbd::allocated_blocks(self.stream().await.ok()?, &self.export, BLOCK_BYTES).await.ok()
     }
 
-    async fn connect(&self, identity: &mut Context) -> Result<(Box<dyn Reader>, u64), Status> {
+    async fn connect(&self, identity: &mut Context) -> Result<(Box<dyn Source>, u64), Status> {
         if let Address::File(path) = &self.address {
             let file = self.open_file(path).await?;
             identity.update(&file.modified.to_be_bytes());
@@ -250,39 +248,23 @@ impl RawFile {
 }
 
 #[tonic::async_trait]
-impl Reader for RawFile {
-    async fn read(&self, range: Range<u64>) -> Result<(Vec<u8>, u64), ReadError> {
+impl Source for RawFile {
+    fn size(&self) -> u64 {
+        self.size
+    }
+
+    async fn read(&self, offset: u64, mut buffer: Vec<u8>) -> io::Result<Vec<u8>> {
         let raw = self.clone();
-        let start = range.start;
         let read = spawn_blocking(move || {
-            let mut data = vec![0; (range.end - start) as usize];
-            let length = range.end.min(raw.size).saturating_sub(start);
-            raw.file.read_exact_at(&mut data[..length as usize], start)?;
+            raw.file.read_exact_at(&mut buffer, offset)?;
             if modified(&raw.file.metadata()?) != raw.modified {
                 return Err(io::Error::other("the file has been modified"));
             }
-            Ok((data, length))
+            Ok(buffer)
         });
-        let late = |_| ReadError::Unreachable(format!("the source did not respond within {DEADLINE:?}"));
-        let read = timeout(DEADLINE, read).await.map_err(late)?;
-        read.unwrap_or_else(|error| Err(error.into())).map_err(|error| classify(start, &error))
+        let late = |_| io::Error::new(io::ErrorKind::ResourceBusy, format!("no response within {DEADLINE:?}"));
+        timeout(DEADLINE, read).await.map_err(late)??
     }
-}
-
-#[tonic::async_trait]
-impl Reader for nbd::Client {
-    async fn read(&self, range: Range<u64>) -> Result<(Vec<u8>, u64), ReadError> {
-        let length = range.end.min(self.size()).saturating_sub(range.start);
-        let read = nbd::Client::read(self, range.start, vec![0; length as usize]).await;
-        let mut data = read.map_err(|error| classify(range.start, &error))?;
-        data.resize((range.end - range.start) as usize, 0);
-        Ok((data, length))
-    }
-}
-
-fn classify(offset: u64, error: &io::Error) -> ReadError {
-    let text = format!("cannot read the source at offset {offset}: {error}");
-    if error.raw_os_error() == Some(EIO) { ReadError::Bad(text) } else { ReadError::Lost(text) }
 }
 
 #[cfg(test)]
@@ -291,6 +273,7 @@ mod tests {
 
     use tonic::Code;
 
+    use super::super::source::ReadError;
     use super::*;
 
     #[test]
@@ -334,12 +317,12 @@ mod tests {
         let import = Import::new(&format!("file://{}", path.display()), root.path()).unwrap();
         let origin = import.open().await.unwrap();
         let last = 9 * BLOCK_BYTES..9 * BLOCK_BYTES + 4;
-        assert_eq!(origin.reader.read(last.clone()).await.unwrap(), (b"end\0".to_vec(), 3));
+        assert_eq!(origin.reader.fetch(last.clone()).await.unwrap(), (b"end\0".to_vec(), 3));
         assert_eq!(import.extents().await.unwrap().last().unwrap().end, 10 * BLOCK_BYTES);
         assert_eq!(import.open().await.unwrap().id, origin.id);
 
         file.set_modified(std::time::UNIX_EPOCH).unwrap();
-        assert!(matches!(origin.reader.read(last).await, Err(ReadError::Lost(_))));
+        assert!(matches!(ReadError::new(0, origin.reader.fetch(last).await.unwrap_err()), ReadError::Lost(_)));
         assert_ne!(import.open().await.unwrap().id, origin.id);
     }
 }

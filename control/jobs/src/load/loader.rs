@@ -14,9 +14,8 @@ use addax_agent::error::AgentError;
 use addax_agent::steps;
 use addax_api::facts::{Loading, Refusal, VolumeFacts};
 use addax_api::restore::FAILED_RANGES_MAX;
-use addax_backup_store::{nbd, ranges};
+use addax_backup_store::{nbd, write_block};
 use addax_proto::backup_v1 as pb;
-use bytes::Bytes;
 use engine_rpc::gate::Demands;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -28,12 +27,10 @@ use tokio_util::sync::CancellationToken;
 use super::BLOCK_BYTES;
 use super::schedule::{Action, BlockFill, Class, Outcome, Schedule};
 use super::source::{Location, Origin, ReadError};
-use crate::read::is_zero;
+use crate::restore::VolumeSink;
 
 /// Interval of the schedule's timers, of reports, and of the attempts to open the source or the mirror.
 const TICK: Duration = Duration::from_secs(1);
-/// The size of the pieces of a block that are skipped if they hold only zeroes, which keeps the volume thin.
-const HOLE_BYTES: usize = 64 << 10;
 
 /// Limits the background fills of all volumes on the node, and thereby their memory.
 static BACKGROUND: Semaphore = Semaphore::const_new(8);
@@ -144,7 +141,7 @@ impl Loader {
                 source.late_extents.get_or_init(|| extents);
                 self.source.send_modify(|_| {});
             }
-            source.origin.reader.protect().await;
+            std::future::pending::<()>().await;
         };
         source.lost.run_until_cancelled(work).await;
     }
@@ -296,10 +293,11 @@ impl Loader {
             return Ok(Event::Filled(fill, Outcome::Written, 0));
         }
         let Some(source) = source else { return Ok(Event::Filled(fill, Outcome::Unreachable, 0)) };
-        let (data, transferred) = match source.lost.run_until_cancelled(source.origin.reader.read(start..end)).await {
+        let (data, transferred) = match source.lost.run_until_cancelled(source.origin.reader.fetch(start..end)).await {
             Some(Ok(read)) => read,
             None => return Ok(Event::Filled(fill, Outcome::Unreachable, 0)),
             Some(Err(error)) => {
+                let error = ReadError::new(start, error);
                 let outcome = if matches!(error, ReadError::Bad(_)) { Outcome::Bad } else { Outcome::Unreachable };
                 if matches!(error, ReadError::Lost(_)) {
                     source.lost.cancel();
@@ -312,21 +310,9 @@ impl Loader {
         if self.report.borrow().failed_ranges.is_empty() {
             self.set_error(String::new());
         }
-        steps::before("load_write");
-        let data = Bytes::from(data);
-        if start >= source.origin.blank_from {
-            // An earlier attempt can have left only the same data or zeroes.
-            let pieces = data.chunks(HOLE_BYTES).zip((0..).step_by(HOLE_BYTES)).filter(|(piece, _)| !is_zero(piece));
-            let runs = ranges::normalize(pieces.map(|(piece, offset)| offset..offset + piece.len() as u64).collect());
-            for run in runs {
-                let piece = data.slice(run.start as usize..run.end as usize);
-                connection.write(start + run.start, piece).await.map_err(write_error)?;
-            }
-        } else if is_zero(&data) {
-            connection.write_zeroes(start, end - start).await.map_err(write_error)?;
-        } else {
-            connection.write(start, data).await.map_err(write_error)?;
-        }
+        // An earlier attempt can have left only the same data or zeroes.
+        let is_blank = start >= source.origin.blank_from;
+        write_block(&VolumeSink::new(connection, "load"), start, data.into(), is_blank).await.map_err(write_error)?;
         Ok(Event::Filled(fill, Outcome::Written, transferred))
     }
 

@@ -2,17 +2,17 @@
 //!
 //! *Invariants.* A read returns the source's data or an error, and never zeroes in place of data.
 
+use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use addax_backup_store::{BackingImageFile, Error, Image, Source, Store};
+use addax_backup_store::{Error, Overlay, Source, Store};
 use addax_proto::backup_v1 as pb;
 use tonic::Status;
 
 use super::import::Import;
-use super::ranges::Ranges;
-use crate::image_backup::is_based_on;
 use crate::object_lock;
+use crate::restore::open_image;
 use crate::targets::Client;
 use crate::{limits, store_error};
 
@@ -38,7 +38,7 @@ pub(super) struct Origin {
     pub extents: Option<Vec<Range<u64>>>,
     /// The offset from which the unwritten volume reads as zeroes, rather than as its backing image.
     pub blank_from: u64,
-    pub reader: Box<dyn Reader>,
+    pub reader: Box<dyn Source>,
 }
 
 /// Why a block cannot be read.
@@ -52,15 +52,17 @@ pub(super) enum ReadError {
     Bad(String),
 }
 
-/// Reads the blocks of a source.
-#[tonic::async_trait]
-pub(super) trait Reader: Send + Sync {
-    /// Returns the data of a range, padded with zeroes, and the number of bytes that were transferred for it.
-    async fn read(&self, range: Range<u64>) -> Result<(Vec<u8>, u64), ReadError>;
-
-    /// Keeps others from deleting the source while it runs. It never returns.
-    async fn protect(&self) {
-        std::future::pending().await
+impl ReadError {
+    /// Classifies the failure of a read. A source that is late but still usable fails with `ResourceBusy`.
+    pub fn new(offset: u64, error: io::Error) -> Self {
+        let text = format!("cannot read the source at offset {offset}: {error}");
+        match error.downcast::<Error>() {
+            Ok(error) if error.bad_offset().is_some() => Self::Bad(limits::shorten(&error)),
+            Ok(error) => Self::Unreachable(limits::shorten(&error)),
+            Err(error) if error.raw_os_error() == Some(nix::libc::EIO) => Self::Bad(text),
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy => Self::Unreachable(text),
+            Err(_) => Self::Lost(text),
+        }
     }
 }
 
@@ -99,77 +101,17 @@ impl Location {
     }
 }
 
-/// A backup, and its backing image unless the volume has the same one.
-struct BackupReader {
-    image: Image,
-    listed: Ranges,
-    below: Option<BackingImageFile>,
-    /// Whether the unwritten volume has the contents of the blocks that the backup does not list.
-    has_same_image: bool,
-}
-
 async fn open_backup(store: Store, task: &pb::RestoreTask) -> Result<Origin, Status> {
-    let image =
-        store.identified_image(&task.stored_volume, &task.backup, &task.backup_id).await.map_err(store_error)?;
+    let (image, is_shared) = open_image(&store, task).await?;
     let local_size = task.backing_image.as_ref().map_or(0, |local| local.size_bytes);
-    let has_same_image = match &task.backing_image {
-        Some(local) => is_based_on(&store, image.info(), local).await?,
-        None => false,
-    };
     // A load replaces whole blocks, so it needs the stored image also to complete smaller blocks of the backup.
-    let is_needed = !has_same_image || image.info().block_size < super::BLOCK_BYTES;
+    let is_needed = !is_shared || image.info().block_size < super::BLOCK_BYTES;
     let below = if is_needed { store.raw_backing_image_of(&image).await.map_err(store_error)? } else { None };
-    let mut extents = image.extents();
-    let listed = extents.iter().cloned().collect();
-    if !has_same_image {
+    let reader = Box::new(Overlay::new(image, below, is_shared));
+    let mut extents = reader.extents(None).await.map_err(|error| store_error(Error::Source(error)))?;
+    if !is_shared && let Some(extents) = &mut extents {
         extents.push(0..local_size);
-        if let Some(file) = &below {
-            let stored = file.extents(None).await.map_err(|error| store_error(Error::Source(error)))?;
-            extents.extend(stored.unwrap_or_else(|| std::iter::once(0..file.size()).collect()));
-        }
     }
-    Ok(Origin {
-        id: task.backup_id.clone(),
-        size: image.size().max(local_size),
-        extents: Some(extents),
-        blank_from: local_size,
-        reader: Box::new(BackupReader { image, listed, below, has_same_image }),
-    })
-}
-
-#[tonic::async_trait]
-impl Reader for BackupReader {
-    async fn read(&self, range: Range<u64>) -> Result<(Vec<u8>, u64), ReadError> {
-        let mut data = vec![0; (range.end - range.start) as usize];
-        let stored = range.start..range.end.min(self.image.size());
-        let part_of = |part: &Range<u64>| (part.start - range.start) as usize..(part.end - range.start) as usize;
-        let mut transferred = 0;
-        for part in self.listed.within(&stored) {
-            transferred += self.image.read_once(part.start, &mut data[part_of(&part)]).await.map_err(classify)?;
-        }
-        for part in self.listed.gaps(&stored) {
-            match &self.below {
-                Some(file) => {
-                    let failed =
-                        |error: std::io::Error| classify(error.downcast::<Error>().unwrap_or_else(Error::Source));
-                    let found = file.read(part.start, vec![0; part_of(&part).len()]).await.map_err(failed)?;
-                    data[part_of(&part)].copy_from_slice(&found);
-                    transferred += found.len() as u64;
-                }
-                // The volume has this block already, which the extents of this origin are about to show.
-                None if self.has_same_image => return Err(ReadError::Lost("the backing image has changed".to_owned())),
-                None => {}
-            }
-        }
-        Ok((data, transferred))
-    }
-
-    async fn protect(&self) {
-        match self.image.protect().await {}
-    }
-}
-
-fn classify(error: Error) -> ReadError {
-    let text = limits::shorten(&error);
-    if error.bad_offset().is_some() { ReadError::Bad(text) } else { ReadError::Unreachable(text) }
+    let size = reader.size().max(local_size);
+    Ok(Origin { id: task.backup_id.clone(), size, extents, blank_from: local_size, reader })
 }

@@ -5,15 +5,13 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use addax_backup_store::target::join_backup_url;
-use addax_backup_store::{BackingImageFile, BackupState, Error, Image, Options, Source, Store, Transfer, nbd};
+use addax_backup_store::{BackingImageFile, BackupState, Error, Image, Options, Overlay, Source, Store, Transfer, nbd};
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use bytes::Bytes;
 use clap::Args;
 use futures::{StreamExt, TryStreamExt, stream};
 use jiff::Timestamp;
@@ -311,61 +309,13 @@ pub async fn export(options: &GlobalOptions, args: ExportArgs) -> Result<()> {
     Ok(())
 }
 
-/// A backup as an NBD export.
-struct Served {
-    image: Image,
-    extents: Vec<Range<u64>>,
-    /// The backing image, which provides the data outside `extents`.
-    below: Option<BackingImageFile>,
-}
-
-impl Served {
-    /// Returns the length of the run of listed or unlisted blocks at `offset`, and whether they are unlisted.
-    fn run_at(&self, offset: u64) -> (u64, bool) {
-        match self.extents.get(self.extents.partition_point(|extent| extent.end <= offset)) {
-            Some(next) if next.start <= offset => (next.end - offset, false),
-            next => (next.map_or(self.image.size(), |next| next.start) - offset, true),
-        }
-    }
-}
-
-#[async_trait::async_trait]
-impl nbd::Export for Served {
-    fn size(&self) -> u64 {
-        self.image.size()
-    }
-
-    async fn read(&self, offset: u64, length: u64) -> io::Result<Bytes> {
-        let mut data = vec![0; length as usize];
-        let read = self.image.read_at(offset, &mut data).await;
-        read.inspect_err(|error| eprintln!("warning: {error}")).map_err(io::Error::other)?;
-        let Some(below) = &self.below else { return Ok(data.into()) };
-        let mut done = 0;
-        while done < length {
-            let (run, is_unlisted) = self.run_at(offset + done);
-            let piece = &mut data[done as usize..length.min(done + run) as usize];
-            if is_unlisted {
-                let read = below.read(offset + done, vec![0; piece.len()]).await;
-                piece.copy_from_slice(&read.inspect_err(|error| eprintln!("warning: {error}"))?);
-            }
-            done += run;
-        }
-        Ok(data.into())
-    }
-
-    fn extent(&self, offset: u64) -> (u64, bool) {
-        let (length, is_unlisted) = self.run_at(offset);
-        (length, is_unlisted && self.below.as_ref().is_none_or(|below| offset >= below.size()))
-    }
-}
-
 /// Serves a backup read-only over NBD until the process is interrupted.
 pub async fn serve(ServeArgs { stored, listen }: ServeArgs, format: Format) -> Result<()> {
     let (_, image, below) = stored.open().await?;
-    let served = Arc::new(Served { extents: image.extents(), image, below });
+    let served = Arc::new(Overlay::new(image, below, false));
     let announce = |uri: String| {
-        let told = serde_json::json!({ "uri": uri, "size": served.image.size() });
-        output::print(format, &["uri", "size"], &[told], |_| vec![uri.clone(), output::size(served.image.size())])
+        let told = serde_json::json!({ "uri": uri, "size": served.size() });
+        output::print(format, &["uri", "size"], &[told], |_| vec![uri.clone(), output::size(served.size())])
     };
     let stop = on_signals()?;
     let unusable = || format!("--listen {listen}: cannot listen");
@@ -395,7 +345,7 @@ pub async fn serve(ServeArgs { stored, listen }: ServeArgs, format: Format) -> R
 
 /// Serves the connections that `next` returns. Clients beyond [`CONNECTIONS_MAX`] are disconnected.
 async fn accept<S: AsyncRead + AsyncWrite + Send + 'static>(
-    served: &Arc<Served>,
+    served: &Arc<Overlay>,
     next: impl AsyncFn() -> io::Result<S>,
 ) {
     let mut connections = JoinSet::new();
