@@ -38,6 +38,17 @@ pub fn patch_to_delete_data(object: &impl ResourceExt) -> serde_json::Value {
 pub const LABEL_SNAPSHOT_FOR: &str = "addax.io/snapshot-for-backup";
 /// Condition: whether the backup can be restored. If it cannot, the message explains why.
 pub const CONDITION_READY: &str = "Ready";
+/// Condition: whether an unencrypted backup that was found in the store has the name and the URL of an encrypted one. It
+/// is absent otherwise.
+pub const CONDITION_AMBIGUOUS: &str = "Ambiguous";
+
+/// Returns the reason why an instant restore of a corrupt backup is rejected.
+pub fn instant_restore_rejection(backup: &str) -> String {
+    format!(
+        "backup {backup} has missing or corrupt blocks, so an instant restore could never finish; repair the backup with \
+         `addax backup verify`, restore another one, or recover the intact blocks with `addax backup export --keep-going`"
+    )
+}
 
 /// Source and destination of the backup.
 #[derive(CustomResource, Clone, Debug, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
@@ -135,6 +146,12 @@ impl Backup {
     pub fn is_corrupt(&self) -> bool {
         let ready = self.status.as_ref().and_then(|status| crate::condition::get(&status.conditions, CONDITION_READY));
         ready.is_some_and(|ready| ready.reason == REASON_CORRUPT)
+    }
+
+    /// Returns the message of the condition [`CONDITION_AMBIGUOUS`], if the backup has it.
+    pub fn ambiguity(&self) -> Option<&str> {
+        let found = crate::condition::get(&self.status.as_ref()?.conditions, CONDITION_AMBIGUOUS)?;
+        Some(found.message.as_str())
     }
 
     /// The default sector size of a volume that is restored from this backup, in bytes.

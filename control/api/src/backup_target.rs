@@ -22,6 +22,9 @@ pub const LABEL_TARGET: &str = "addax.io/backup-target";
 pub const CONDITION_AVAILABLE: &str = "Available";
 /// Condition: whether the latest listing omitted something because of a limit. It is absent otherwise.
 pub const CONDITION_LIMITED: &str = "Limited";
+/// Condition: whether the URL also holds backups that the target does not list, because they are encrypted and the target
+/// is not, or the reverse. It is absent otherwise.
+pub const CONDITION_HIDDEN_BACKUPS: &str = "HiddenBackups";
 /// Entry of `spec.encryptionSecret` that holds the key. Commands without a cluster read the variable of the same name.
 pub const ENCRYPTION_KEY: &str = "ADDAX_ENCRYPTION_KEY";
 /// Default of `spec.importLimit`.

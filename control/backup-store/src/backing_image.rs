@@ -179,10 +179,8 @@ impl BackingImageFile {
         let checksum = self.blocks[index].checksum;
         let dir = self.store.block_pool();
         let found = self.store.block(&dir, offset, checksum, length, &Pool::default()).await;
-        if found.as_ref().is_err_and(|error| error.bad_offset().is_some())
-            && let Err(error) = self.store.update_bad_blocks(&dir, |record| record.extend([checksum])).await
-        {
-            tracing::debug!(image = self.info.name, %error, "cannot record the bad block");
+        if found.as_ref().is_err_and(|error| error.bad_offset().is_some()) {
+            self.store.record_bad_blocks(&dir, &self.store.image_cfg_key(&self.info.name), vec![checksum]).await;
         }
         let (data, transferred) = found?;
         let data = Bytes::from(data);

@@ -3,7 +3,7 @@
 //! An [`Image`] holds the validated block map and no lock. If its backup is deleted, reads fail; they never return
 //! other data, because every block is verified. Unlisted blocks read as zeroes.
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::fmt;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,6 +20,8 @@ use crate::{BackupInfo, Error, Result, Store, ranges};
 
 /// The bytes of recently read blocks that an image keeps.
 const CACHE_SIZE: u64 = 32 << 20;
+/// The number of bad blocks that the reads of an image record. Each one rewrites the whole record.
+const RECORDED_MAX: usize = 1024;
 
 /// A complete backup that is open for reading. Clones share the block map and the cache.
 #[derive(Clone)]
@@ -33,6 +35,8 @@ pub(crate) struct Content {
     /// Blocks from the least to the most recently used. Concurrent readers of a block share one download.
     cache: Mutex<VecDeque<(Checksum, Arc<OnceCell<Vec<u8>>>)>>,
     readers: Semaphore,
+    /// The bad blocks that were recorded, and need not be recorded again when a read is retried.
+    recorded: Mutex<HashSet<Checksum>>,
 }
 
 impl Store {
@@ -61,7 +65,15 @@ impl Store {
             return Err(Error::BadBackupCfg { key: dir.backup(backup), reason });
         }
         let readers = Semaphore::new(self.width(block_size));
-        Ok(Image(Arc::new(Content { store: self.clone(), dir, info, cfg, cache: Mutex::default(), readers })))
+        Ok(Image(Arc::new(Content {
+            store: self.clone(),
+            dir,
+            info,
+            cfg,
+            cache: Mutex::default(),
+            readers,
+            recorded: Mutex::default(),
+        })))
     }
 }
 
@@ -119,7 +131,11 @@ impl Image {
                 let is_cached = caches_whole_blocks || (piece.len() as u64) < info.block_size;
                 let slot = if is_cached { self.cache_slot(checksum) } else { Arc::default() };
                 let download = || async {
-                    let block = store.block(dir, offset - within, checksum, info.block_size, &Pool::default()).await?;
+                    let block = store.block(dir, offset - within, checksum, info.block_size, &Pool::default()).await;
+                    if block.as_ref().is_err_and(|error| error.bad_offset().is_some()) {
+                        Box::pin(self.record_bad_block(checksum)).await;
+                    }
+                    let block = block?;
                     downloaded.fetch_add(block.1, Ordering::Relaxed);
                     Ok::<_, Error>(block.0)
                 };
@@ -131,6 +147,17 @@ impl Image {
             buffer = rest;
         }
         Ok(downloaded.into_inner())
+    }
+
+    async fn record_bad_block(&self, checksum: Checksum) {
+        let Content { store, dir, info, recorded, .. } = &*self.0;
+        let is_new = {
+            let recorded = locked(recorded);
+            recorded.len() < RECORDED_MAX && !recorded.contains(&checksum)
+        };
+        if is_new && store.record_bad_blocks(dir, &dir.backup(&info.name), vec![checksum]).await {
+            locked(recorded).insert(checksum);
+        }
     }
 
     fn cache_slot(&self, checksum: Checksum) -> Arc<OnceCell<Vec<u8>>> {

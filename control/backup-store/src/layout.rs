@@ -4,7 +4,7 @@ use crate::block::Checksum;
 use crate::{Error, Result, Store};
 
 /// The root of an unencrypted store, which Longhorn defines.
-const PLAIN_ROOT: &str = "backupstore";
+pub(crate) const PLAIN_ROOT: &str = "backupstore";
 /// The root of an encrypted store. Longhorn never looks there, so its garbage collection cannot remove anything.
 pub(crate) const ENCRYPTED_ROOT: &str = "addax-encrypted";
 /// The file with the wrapped data key of an encrypted store.

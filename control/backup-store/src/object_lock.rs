@@ -116,7 +116,7 @@ impl Store {
                 None => self.volume_cfg(&dir).await?.and_then(|volume| volume.backing_image()),
             };
             self.lock_image_below(image.as_ref(), &evidence, transfer).await?;
-            require_none(&dir, &lost)
+            self.require_none(&dir, &dir.backup(&backup.name), &lost).await
         };
         transfer.run(Box::pin(work)).await
     }
@@ -156,7 +156,16 @@ impl Store {
         let evidence = Evidence { blocks, images: Vec::new() };
         let length = |entry: &Entry| DEFAULT_BLOCK_SIZE.min(file.info().size - entry.offset);
         let dir = self.block_pool();
-        require_none(&dir, &self.lock_blocks(&dir, &file.blocks, length, &evidence, transfer).await?)
+        let lost = self.lock_blocks(&dir, &file.blocks, length, &evidence, transfer).await?;
+        self.require_none(&dir, &self.image_cfg_key(&image.name), &lost).await
+    }
+
+    /// Fails if blocks of the block map with the key `map` are lost, and records them.
+    async fn require_none(&self, dir: &VolumeDir, map: &str, lost: &[Entry]) -> Result<()> {
+        let Some(first) = lost.iter().min_by_key(|entry| entry.offset) else { return Ok(()) };
+        let blocks = lost.iter().map(|entry| entry.checksum).collect();
+        self.record_bad_blocks(dir, map, blocks).await;
+        Err(Error::MissingBlock { offset: first.offset, key: dir.block(first.checksum) })
     }
 
     /// Gives this store's lock to every version of a system backup, but not to the backups that it refers to.
@@ -452,12 +461,5 @@ impl Store {
             }
         }
         Err(Error::NotFound(format!("an intact version of backing image {}", image.name)))
-    }
-}
-
-fn require_none(dir: &VolumeDir, lost: &[Entry]) -> Result<()> {
-    match lost.iter().min_by_key(|entry| entry.offset) {
-        Some(entry) => Err(Error::MissingBlock { offset: entry.offset, key: dir.block(entry.checksum) }),
-        None => Ok(()),
     }
 }

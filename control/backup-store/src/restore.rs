@@ -218,10 +218,8 @@ impl Restore<'_> {
             if self.store.head(&dir.backup(&info.name)).await?.is_none() {
                 return Err(Error::NotFound(format!("backup {} of volume {}", info.name, info.volume)));
             }
-            let record = self.store.update_bad_blocks(dir, |record| record.extend(bad.iter().map(|block| block.0)));
-            if let Err(error) = record.await {
-                tracing::debug!(volume = info.volume, %error, "cannot record the bad blocks");
-            }
+            let blocks = bad.iter().map(|block| block.0).collect();
+            self.store.record_bad_blocks(dir, &dir.backup(&info.name), blocks).await;
         }
         result?;
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jiff::Timestamp;
+use tokio::sync::Semaphore;
 
 use crate::block::{self, Checksum};
 use crate::candidates::{Claim, Format};
@@ -89,6 +90,8 @@ pub struct Store {
     pub(crate) object_lock: Option<ObjectLock>,
     /// The time as of which `target` shows the bucket.
     pub(crate) as_of: Option<Timestamp>,
+    /// Admits one report of bad blocks at a time, because concurrent ones would overwrite each other.
+    pub(crate) reporters: Arc<Semaphore>,
 }
 
 impl Store {
@@ -102,7 +105,8 @@ impl Store {
 
     /// Creates a store on a target.
     pub fn new(target: Arc<dyn Target>, options: Options) -> Self {
-        Self { target, options: Arc::new(options), keys: None, object_lock: None, as_of: None }
+        let reporters = Arc::new(Semaphore::new(1));
+        Self { target, options: Arc::new(options), keys: None, object_lock: None, as_of: None, reporters }
     }
 
     /// Returns a store on the same target with other options.
@@ -358,6 +362,20 @@ impl Store {
         }
         let parse = |file: &[u8]| serde_json::from_slice(file).map_err(|error| error.to_string());
         self.fetch_parsed(&dir.bad_blocks(), METADATA_LIMIT, parse).await
+    }
+
+    /// Adds blocks to the record if the target allows it (rule 31, verified copies). `map` is the key of a block map that
+    /// lists them. If that is gone too, the backup was deleted or the directory is not mounted, and no block is bad.
+    /// Returns false if another attempt could succeed where this one failed.
+    pub(crate) async fn record_bad_blocks(&self, dir: &VolumeDir, map: &str, blocks: Vec<Checksum>) -> bool {
+        let _permit = self.reporters.acquire().await;
+        if !matches!(self.head(map).await, Ok(Some(_))) {
+            return false;
+        }
+        let result = Box::pin(self.update_bad_blocks(dir, |record| record.extend(blocks))).await;
+        let Err(error) = result else { return true };
+        tracing::debug!(volume = dir.name, %error, "cannot record the bad blocks");
+        matches!(error, Error::Target(TargetError::Denied(_)))
     }
 
     /// Changes the record of bad blocks. A damaged record is replaced, and an empty one is removed.

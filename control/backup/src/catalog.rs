@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use addax_api::backup::{BackupState, CONDITION_READY, DeletionPolicy, REASON_CORRUPT};
+use addax_api::backup::{BackupState, CONDITION_AMBIGUOUS, CONDITION_READY, DeletionPolicy, REASON_CORRUPT};
 use addax_api::backup_target::LABEL_TARGET;
 use addax_api::backup_volume::{BackupVerifyStatus, CONDITION_AVAILABLE, CONDITION_ORDERED};
 use addax_api::history::History;
@@ -105,6 +105,14 @@ pub fn describe(backup: &mut Backup, target: &BackupTarget, info: &BackupInfo, n
     status.incremental = info.incremental;
     status.backing_image = info.backing_image.clone();
     status.labels = info.labels.clone().into_iter().collect();
+    // The cluster knows the IDs of its own backups, so those are authentic.
+    if info.has_encrypted_namesake && !backup.spec.stored_name.is_empty() {
+        let message =
+            "the backup is unencrypted, but has the name and the URL of an encrypted one, so it may be forged";
+        condition::set(&mut status.conditions, CONDITION_AMBIGUOUS, true, "EncryptedNamesake", message, now);
+    } else {
+        condition::remove(&mut status.conditions, CONDITION_AMBIGUOUS);
+    }
     // Only a verification can tell that a corrupt backup has been repaired.
     if info.bad_blocks > 0 {
         set_corrupt(backup, now);
@@ -113,7 +121,8 @@ pub fn describe(backup: &mut Backup, target: &BackupTarget, info: &BackupInfo, n
     }
 }
 
-fn set_corrupt(backup: &mut Backup, now: Timestamp) {
+/// Records that a completed backup has missing or corrupt blocks.
+pub fn set_corrupt(backup: &mut Backup, now: Timestamp) {
     let message = "the backup or its backing image has missing or corrupt blocks; `addax backup verify` repairs them if \
                    the cluster has their data, and `addax backup export --keep-going` recovers the rest";
     let status = backup.status.get_or_insert_default();
@@ -294,7 +303,9 @@ impl Catalog<'_> {
         unknown.retain(|backup, _| !backup.is_empty() && backup.len() <= 253 && self.is_current(plan, backup));
         let free = if unknown.is_empty() { 0 } else { crate::scope::free_imports(plan.observed, self.target) };
         for info in unknown.values().take(IMPORTS_MAX.min(free)) {
-            let is_free = is_legal_name(&info.name) && plan.observed.backups.get(&info.name).is_none();
+            let is_free = !info.has_encrypted_namesake
+                && is_legal_name(&info.name)
+                && plan.observed.backups.get(&info.name).is_none();
             let stored_id = history::identity(info).id;
             let hashed = hashed_name(&info.name, &[name(self.target), self.volume, &info.name, &stored_id]);
             let spec = BackupSpec {

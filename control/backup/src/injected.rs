@@ -5,6 +5,10 @@
 pub enum Bug {
     /// A restore accepts any backup that has the requested name (rule 29).
     RestoreNamesake,
+    /// The newest readable backup counts as the newest, although the URL also has encrypted ones (rule 29).
+    IgnoreHiddenBackups,
+    /// An instant restore begins although its backup is known to be corrupt (rule 31).
+    LoadCorruptBackups,
     /// A system backup refers to the backups of an earlier volume of the same name (rule 29).
     CountNamesakes,
     /// Listings keep their times when the clock is set back, so an old listing seems to be the newest (rule 29).

@@ -181,6 +181,7 @@ impl Call {
             as_of_unix_ms: object.spec.as_of.as_ref().map_or(0, |time| time.0.as_millisecond().max(1)),
             encrypted_url: if object.spec.is_encrypted() { object.spec.url.clone() } else { String::new() },
             credentials: credentials.clone().into_iter().collect(),
+            records_bad_blocks: !object.spec.read_only,
             bytes_per_second: u64::from(object.spec.mib_per_second) * MIB.unsigned_abs(),
         };
         let rotated = async {

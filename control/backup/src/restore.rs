@@ -17,6 +17,7 @@ mod loading;
 mod select;
 
 use addax_api::backing_image::ImageState;
+use addax_api::backup::BackupState;
 use addax_api::contents::ContentsVersion;
 use addax_api::facts::Binding;
 use addax_api::history::sequence;
@@ -26,7 +27,7 @@ use addax_api::restore::{
 use addax_api::revert::{RevertPhase, RevertRequest};
 use addax_api::volume::{CONDITION_EXPANDED, DEFAULT_SECTOR_SIZE, VolumeConfig, VolumeState, valid_sector_size};
 use addax_api::volume_attachment::{Ticket, TicketParameters, TicketType};
-use addax_api::{BackingImage, MIB, ResourceExt, Snapshot, Volume, VolumeAttachment, backup_target, condition};
+use addax_api::{BackingImage, Backup, MIB, ResourceExt, Snapshot, Volume, VolumeAttachment, backup_target, condition};
 use addax_plan::backup_health::standby_max_age;
 use addax_plan::model::action::Severity;
 use addax_plan::model::predicates::{attachment_obstacle, held};
@@ -37,7 +38,7 @@ use jiff::Timestamp;
 use tonic::Code;
 
 pub use self::loading::loads_from;
-use self::select::{Followed, follow, select};
+use self::select::{Followed, follow, hidden_backups, select};
 use crate::backups::{new_snapshot, snapshot_obstacle, taken};
 use crate::history;
 use crate::image_backups::{local_image, restored_spec};
@@ -91,11 +92,23 @@ pub fn plan(plan: &mut Plan, volume: &str) {
     let before = old.status.as_ref().and_then(|status| status.restore.as_deref());
     let attachment = plan.observed.attachments.get(volume);
     let status = before.cloned().unwrap_or_default();
-    let mut pass =
-        Pass { plan, old, attachment, new: old.clone(), status, node: None, start: None, events: Vec::new() };
+    let mut pass = Pass {
+        plan,
+        old,
+        attachment,
+        new: old.clone(),
+        status,
+        node: None,
+        has_found_corruption: false,
+        start: None,
+        events: Vec::new(),
+    };
     // The volume's owner writes the first status.
     let is_active = old.status.is_some() && !old.is_being_erased() && pass.step();
-    let Pass { plan, mut new, status, node, start, events, .. } = pass;
+    let Pass { plan, mut new, status, node, has_found_corruption, start, events, .. } = pass;
+    if let Some(before) = before.filter(|before| has_found_corruption && **before != status) {
+        report_corruption(plan, old, before);
+    }
     // The status is written before the job starts, and a failed write ends the plan. Therefore no job writes to a
     // volume whose `incomplete` flag is not stored.
     if is_active {
@@ -120,6 +133,23 @@ pub fn plan(plan: &mut Plan, volume: &str) {
     if old.spec.standby.is_some() && !status.incomplete {
         superseded_points(plan.observed, volume, &status).into_iter().for_each(|point| plan.delete(point));
     }
+}
+
+/// The object of the completed backup with this ID.
+fn object_of<'a>(observed: &'a Observed, source: &BackupReference, id: &str) -> Option<&'a Backup> {
+    let mut in_target =
+        observed.backups.of(&source.volume).filter(|backup| backup.spec.backup_target == source.backup_target);
+    in_target.find(|backup| backup.id() == id && backup.state() == BackupState::Completed && !is_deleted(*backup))
+}
+
+/// Marks the backup that a restore reads as corrupt. The job cannot record that in a store that is read-only.
+fn report_corruption(plan: &mut Plan, volume: &Volume, status: &RestoreStatus) {
+    let in_place = volume.spec.restore.as_ref().filter(|request| request.id == status.id).map(|request| &request.from);
+    let Some(source) = in_place.or(volume.spec.from_backup.as_ref()) else { return };
+    let Some(old) = object_of(plan.observed, source, &status.backup_id) else { return };
+    let mut new = old.clone();
+    crate::catalog::set_corrupt(&mut new, plan.now);
+    plan.update(old, &new);
 }
 
 /// The restore points that a standby volume with complete contents no longer needs.
@@ -149,6 +179,8 @@ struct Pass<'p, 'a> {
     status: RestoreStatus,
     /// The node of the restore ticket, if one is needed.
     node: Option<String>,
+    /// Whether a job has newly found that `status.backup` is corrupt.
+    has_found_corruption: bool,
     start: Option<Start>,
     events: Vec<(Severity, &'static str, String)>,
 }
@@ -492,6 +524,11 @@ impl<'a> Pass<'_, 'a> {
             if mode == Standby::Follow {
                 self.events.push((Severity::Normal, "RestoreCompleted", format!("applied backup {}", backup.name)));
             }
+        } else if let Some(why) = hidden_backups(info, source) {
+            if mode != Standby::Follow {
+                self.list_again(source, mode.as_str(), began);
+            }
+            return Err(Obstacle::Waiting(why));
         } else if mode != Standby::Follow {
             self.finish();
         }
@@ -597,6 +634,8 @@ impl<'a> Pass<'_, 'a> {
             return None;
         }
         let job = self.plan.job(&self.job_id(source))?;
+        // Each failure is reported once, because a verification may have repaired the backup since.
+        self.has_found_corruption |= job.failed_with(&[Code::DataLoss]) && job.error != self.status.error;
         if job.state == State::Running {
             self.node = Some(job.node.clone()).filter(|node| self.plan.observed.can_transfer_data(node));
         }

@@ -18,6 +18,7 @@ use jiff::Timestamp;
 use kube::api::ApiResource;
 use tokio::sync::Notify;
 
+use crate::job::State;
 use crate::observed::{Observed, Watched, is_deleted, name};
 use crate::plan::{Key, access, is_held};
 use crate::{image_backups, import, recurring, restore, system};
@@ -140,6 +141,14 @@ impl Wakes for Backup {
         let mut keys = vec![Key::Catalog(backup.spec.volume.clone()), Key::Backups(backup.spec.volume.clone())];
         if !recurring::is_unfinished(backup.state()) {
             keys.extend(of_locks(observed, &backup.spec.backup_target));
+        }
+        // Only a new listing shows which other backups share the bad blocks.
+        if new.is_some_and(Backup::is_corrupt) && old.is_some_and(|old| old.status.is_some() && !old.is_corrupt()) {
+            let target = Key::Target(backup.spec.backup_target.clone());
+            if let Some(jobs) = observed.jobs.get_mut(&target) {
+                jobs.retain(|_, job| job.state != State::Finished);
+            }
+            keys.push(target);
         }
         if old.map(Backup::state) != new.map(Backup::state) || old.map(is_deleted) != new.map(is_deleted) {
             keys.extend(recurring::woken_by_backup(observed, backup));

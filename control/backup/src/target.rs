@@ -1,10 +1,10 @@
 //! BackupTarget: lists the store, and reports whether it is available.
 //!
-//! *Rules.* The store is listed when the controller starts, when the spec changes and at the poll interval. A failed
-//! listing is retried through another agent, and leaves the previous listing in place. A suspended target is not listed.
-//! A deleted target stays in use until no volume loads from it.
+//! *Rules.* The store is listed when the controller starts, when the spec changes, when a backup turns out to be corrupt
+//! and at the poll interval. A failed listing is retried through another agent, and leaves the previous listing in place.
+//! A suspended target is not listed. A deleted target stays in use until no volume loads from it.
 
-use addax_api::backup_target::{CONDITION_AVAILABLE, CONDITION_LIMITED, suspended_message};
+use addax_api::backup_target::{CONDITION_AVAILABLE, CONDITION_HIDDEN_BACKUPS, CONDITION_LIMITED, suspended_message};
 use addax_api::volume::CONDITION_DELETION_BLOCKED;
 use addax_api::{BackupTarget, ConditionStatus, Time, condition};
 use addax_plan::model::action::Severity;
@@ -94,6 +94,19 @@ fn report(plan: &mut Plan, old: &BackupTarget, outcome: Result<&Job, &str>) {
     if let Ok(job) = outcome {
         status.owner_id.clone_from(&job.node);
         status.last_synced_at = Some(Time(job.began));
+        if job.update.has_other_store {
+            let (reason, kind, remedy) = match old.spec.is_encrypted() {
+                true => ("Unencrypted", "unencrypted", "without a key"),
+                false => ("Encrypted", "encrypted", "with their key"),
+            };
+            let message = format!(
+                "{url} also holds {kind} backups, which backup target {} does not list; to read them, use a target {remedy}",
+                name(old)
+            );
+            condition::set(&mut status.conditions, CONDITION_HIDDEN_BACKUPS, true, reason, &message, plan.now);
+        } else {
+            condition::remove(&mut status.conditions, CONDITION_HIDDEN_BACKUPS);
+        }
         let is_full = crate::scope::free_imports(plan.observed, old) == 0;
         let mut omissions = job.update.omissions.clone();
         omissions.extend(is_full.then(|| "the number of imported backups has reached spec.importLimit".to_owned()));

@@ -36,15 +36,19 @@ impl Job<'_> {
     /// Lists one volume, or the whole store if `only` is empty.
     pub(super) async fn list(&self, only: &str, limits: &Limits) -> Result<pb::JobUpdate, Status> {
         let memory = &Semaphore::new(READING_KIB_MAX as usize);
+        let has_other_store = self.store.has_other_store().await.map_err(store_error)?;
         if !only.is_empty() {
-            return self.report_volume(only.to_owned(), limits, memory).await.map(|()| pb::JobUpdate::default());
+            return self
+                .report_volume(only.to_owned(), has_other_store, limits, memory)
+                .await
+                .map(|()| pb::JobUpdate::default());
         }
         let mut volumes = or_known(self.store.list_volumes().await, limits.scope.volumes.keys(), limits)?;
         volumes.sort_unstable();
         locked(&self.client.cache).retain(|volume, _| volumes.binary_search(volume).is_ok());
         // Known volumes have the first claim on the allowance.
         volumes.sort_by_key(|volume| !limits.scope.volumes.contains_key(volume));
-        let reports = stream::iter(volumes).map(|volume| self.report_volume(volume, limits, memory));
+        let reports = stream::iter(volumes).map(|volume| self.report_volume(volume, has_other_store, limits, memory));
         reports.buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
         let names = or_known(self.store.list_system_backups().await, &limits.scope.system_backups, limits)?;
         let mut system_backups = Vec::new();
@@ -52,7 +56,12 @@ impl Job<'_> {
         let mut seen: HashSet<String> = pending.iter().cloned().collect();
         while let Some(name) = pending.pop_front() {
             match self.store.system_backup_info(&name).await {
-                Ok(info) => system_backups.push(describe_system_backup(info)),
+                Ok(info) => {
+                    let has_encrypted_namesake = has_other_store
+                        && self.store.has_system_backup_needing_key(&name).await.map_err(store_error)?;
+                    system_backups
+                        .push(pb::SystemBackupInfo { has_encrypted_namesake, ..describe_system_backup(info) });
+                }
                 Err(Error::NotFound(_)) => {}
                 Err(error) if error.is_transient() => return Err(store_error(error)),
                 Err(error) => {
@@ -62,11 +71,23 @@ impl Job<'_> {
             }
         }
         let image_backups = self.list_image_backups(limits).await?;
-        Ok(pb::JobUpdate { system_backups, image_backups, omissions: limits.omissions(), ..Default::default() })
+        Ok(pb::JobUpdate {
+            system_backups,
+            image_backups,
+            omissions: limits.omissions(),
+            has_other_store,
+            ..Default::default()
+        })
     }
 
     /// Sends the updates for one volume, unless the volume does not exist or exceeds the limits.
-    async fn report_volume(&self, name: String, limits: &Limits, memory: &Semaphore) -> Result<(), Status> {
+    async fn report_volume(
+        &self,
+        name: String,
+        has_other_store: bool,
+        limits: &Limits,
+        memory: &Semaphore,
+    ) -> Result<(), Status> {
         if !limits.may_admit_volume(&name) {
             return Ok(());
         }
@@ -105,6 +126,12 @@ impl Job<'_> {
             }
             Ok(_) => {}
         }
+        if has_other_store && let Err(error) = self.compare_stores(&mut volume, &mut backups).await {
+            // No backup is listed, because any of them could be ambiguous.
+            backups.clear();
+            volume.is_limited = false;
+            volume.error = shorten(&error);
+        }
         let mut backups = backups.into_iter();
         loop {
             let part =
@@ -115,6 +142,18 @@ impl Job<'_> {
                 return Ok(());
             }
         }
+    }
+
+    /// Adds what the other store at the URL reveals about a volume and its backups.
+    async fn compare_stores(&self, volume: &mut pb::VolumeInfo, backups: &mut [pb::BackupInfo]) -> Result<(), Error> {
+        volume.has_hidden_backups = self.store.has_hidden_backups(&volume.name).await?;
+        if volume.has_hidden_backups {
+            let encrypted = self.store.backups_needing_key(&volume.name).await?;
+            for backup in backups {
+                backup.has_encrypted_namesake = encrypted.contains(&backup.name);
+            }
+        }
+        Ok(())
     }
 
     /// Lists the backups of a volume. If there are too many, returns only the known ones, and true.
@@ -244,6 +283,7 @@ pub(super) fn describe(info: BackupInfo) -> pb::BackupInfo {
         size_bytes: info.stored_size,
         uploaded_bytes: info.uploaded_size,
         bad_blocks: info.bad_blocks,
+        has_encrypted_namesake: false,
         incremental: info.incremental,
         id: info.id,
         volume_uid: info.volume_uid.unwrap_or_default(),

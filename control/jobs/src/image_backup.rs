@@ -54,7 +54,12 @@ impl Job<'_> {
             locked(&self.client.confirmed_images).insert(claim);
         }
         let repair = self.store.verify_backing_image(&info.name, Some(&source), quick || !was_stored, &self.transfer);
-        let report = Box::pin(repair).await.map_err(store_error)?;
+        let mut report = Box::pin(repair).await.map_err(store_error)?;
+        // A restore stops at the first bad block, so it has not recorded the others.
+        if quick && report.repaired_blocks > 0 {
+            let repair = self.store.verify_backing_image(&info.name, Some(&source), false, &self.transfer);
+            report = Box::pin(repair).await.map_err(store_error)?;
+        }
         Ok((info, report.bad_blocks))
     }
 

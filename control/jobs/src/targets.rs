@@ -30,6 +30,7 @@ pub(super) struct Client {
     url: String,
     credentials: Credentials,
     key: Option<EncryptionKey>,
+    records_bad_blocks: bool,
     target: Arc<dyn Target>,
     pub(super) cache: Mutex<Cache>,
     /// The UUIDs of this cluster's backing images, each with the checksum that its contents were found to have.
@@ -40,7 +41,7 @@ impl Clients {
     /// Returns the client for a job's target, without contacting the target.
     pub(super) fn get(
         &self,
-        pb::Target { url, encrypted_url, credentials, .. }: pb::Target,
+        pb::Target { url, encrypted_url, credentials, records_bad_blocks, .. }: pb::Target,
     ) -> Result<Arc<Client>, TargetError> {
         let credentials: Credentials = credentials.into_iter().collect();
         let key = credentials.get(ENCRYPTION_KEY).map(String::as_str).or((!encrypted_url.is_empty()).then_some(""));
@@ -48,7 +49,10 @@ impl Clients {
             TargetError::Invalid(format!("invalid entry {ENCRYPTION_KEY} in the target's encryptionSecret: {error}"))
         })?;
         let mut clients = locked(&self.0);
-        let client = match clients.iter().position(|client| client.url == url && client.credentials == credentials) {
+        let is_same = |client: &Arc<Client>| {
+            client.url == url && client.credentials == credentials && client.records_bad_blocks == records_bad_blocks
+        };
+        let client = match clients.iter().position(is_same) {
             Some(index) => clients.remove(index),
             None => {
                 let target = target::open(&url, &credentials)?;
@@ -56,6 +60,7 @@ impl Clients {
                     url,
                     credentials,
                     key,
+                    records_bad_blocks,
                     target,
                     cache: Mutex::default(),
                     confirmed_images: Mutex::default(),
@@ -71,10 +76,12 @@ impl Clients {
 }
 
 impl Client {
-    /// Returns the store for one job. Unless `is_writable` is set, the job can change only lock files.
+    /// Returns the store for one job. Unless `is_writable` is set, the job can change only lock files and, on a
+    /// target that is not read-only, the records of bad blocks.
     pub(super) fn store(&self, is_writable: bool) -> Store {
         let options = Options { memory: JOB_BUFFER_BYTES, ..Options::default() };
-        let store = Store::new(Arc::new(Guarded { target: self.target.clone(), is_writable }), options);
+        let guarded = Guarded { target: self.target.clone(), is_writable, records_bad_blocks: self.records_bad_blocks };
+        let store = Store::new(Arc::new(guarded), options);
         match &self.key {
             Some(key) => store.with_key(key.clone()),
             None => store,
@@ -86,6 +93,7 @@ impl Client {
 struct Guarded {
     target: Arc<dyn Target>,
     is_writable: bool,
+    records_bad_blocks: bool,
 }
 
 impl Guarded {
@@ -97,7 +105,8 @@ impl Guarded {
             Some((_, "cfg")) => "backup",
             _ => "other",
         };
-        if !self.is_writable && kind != "lock" {
+        let is_report = self.records_bad_blocks && key.ends_with("/addax-bad-blocks.json");
+        if !self.is_writable && kind != "lock" && !is_report {
             return Err(TargetError::Denied(format!("cannot {verb} {key}: the job is read-only")));
         }
         steps::before(&format!("store_{verb}_{kind}"));

@@ -99,6 +99,13 @@ impl Controller {
         if backup.state() != BackupState::Completed {
             return Err(Status::unavailable(format!("backup {name} cannot be restored: {}", problem(&backup))));
         }
+        if let Some(why) = backup.ambiguity() {
+            return Err(Status::failed_precondition(format!(
+                "backup {name} in target {backup_target} cannot be restored: {why}; name a target with the key in the \
+                 snapshot handle, or restore it with `addax volume create NAME --from-backup {}`",
+                backup.name_any()
+            )));
+        }
         Ok(backup)
     }
 

@@ -4,13 +4,14 @@
 //! except lock files, and names the blocks. The *key file* holds the data key, wrapped by each accepted user key.
 //!
 //! *Invariants.*
-//! - A store with a user key reads and writes nothing outside its root, and accepts no unsealed object.
+//! - A store with a user key restores and writes nothing outside its root, and accepts no unsealed object.
 //! - The key file is written only under the exclusive lock of the root. It is created only while the store has no
 //!   sealed object, and a rewrite keeps the data key.
 //! - A store without a key begins no backup on a target that has a key file.
 //! - A failure to obtain the data key is [`Error::Key`], and never counts as damage to an object.
 
 mod cipher;
+mod neighbor;
 
 use std::collections::HashSet;
 use std::sync::Arc;

@@ -288,3 +288,42 @@ async fn a_rotation_survives_a_crash_at_every_request_and_uploads_only_the_key_f
     }
     Ok(())
 }
+
+#[tokio::test(start_paused = true)]
+async fn each_store_at_a_url_notices_newer_backups_in_the_other() -> Result<()> {
+    for (plain_second, is_plain_newer) in [(100, false), (300, true)] {
+        let target = MemoryTarget::new();
+        let plain = store(&target);
+        let sealed = open(&target, 1);
+        for (writer, second) in [(&plain, plain_second), (&sealed, 200)] {
+            assert!(!plain.has_other_store().await? && !plain.has_hidden_backups(VOLUME).await?);
+            let snapshot_created_at = jiff::Timestamp::from_second(second).expect("a time");
+            let request = BackupRequest { snapshot_created_at, ..request("b1") };
+            writer.backup(&request, &MemoryVolume::new(content("a")), &Transfer::default()).await?;
+            writer.put_system_backup(&system_backup(), b"document").await?;
+        }
+        assert!(plain.has_other_store().await? && sealed.has_other_store().await?);
+        assert!(plain.has_hidden_backups(VOLUME).await? && !plain.has_hidden_backups("other").await?);
+        assert_eq!(sealed.has_hidden_backups(VOLUME).await?, is_plain_newer);
+        assert!(plain.backups_needing_key(VOLUME).await?.contains("b1"));
+        assert!(plain.has_system_backup_needing_key("system").await?);
+        assert!(!sealed.has_system_backup_needing_key("system").await?);
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_reads_record_every_bad_block_of_an_existing_backup() -> Result<()> {
+    for is_deleted in [false, true] {
+        let target = filled().await?;
+        let image = open(&target, 1).image(VOLUME, "b1").await?;
+        let maps = if is_deleted { target.keys("backup_b1.cfg") } else { Vec::new() };
+        for key in [target.keys(".blk"), maps].concat() {
+            target.delete(&key).await?;
+        }
+        let fails = async |offset: u64| image.read_at(offset, &mut [0; 1]).await.is_err();
+        assert_eq!(tokio::join!(fails(0), fails(BLOCK as u64)), (true, true));
+        assert_eq!(open(&target, 1).backup_info(VOLUME, "b2").await?.bad_blocks, if is_deleted { 0 } else { 2 });
+    }
+    Ok(())
+}

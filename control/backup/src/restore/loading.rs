@@ -12,6 +12,7 @@
 //! it completes or an operator abandons the source.
 
 use addax_api::Volume;
+use addax_api::backup::instant_restore_rejection;
 use addax_api::history::sequence;
 use addax_api::restore::{BackupReference, ByteRange, FAILED_RANGES_MAX, ImportSource, RestorePhase};
 use addax_api::volume::{MAX_SIZE_BYTES, VolumeState};
@@ -22,8 +23,9 @@ use addax_proto::backup_v1::{BackupInfo, ImportVolumeTask, JobUpdate, LocalImage
 use tonic::Code;
 
 use super::select::select;
-use super::{Obstacle, PERMANENT, Pass, Start, no_target};
+use super::{Obstacle, PERMANENT, Pass, Start, no_target, object_of};
 use crate::history;
+use crate::injected::Bug;
 use crate::job::{Job, State};
 use crate::observed::{name, uid};
 use crate::plan::{after, signed, time_of};
@@ -64,6 +66,12 @@ impl<'a> Pass<'_, 'a> {
                 let backup = backup?;
                 let backing_image = self.prepare(source, backup)?;
                 if !self.status.incomplete {
+                    // This check follows the attachment, which reveals a load that has already begun and must continue.
+                    let object = object_of(self.plan.observed, source, &backup.id);
+                    let is_corrupt = backup.bad_blocks > 0 || object.is_some_and(addax_api::Backup::is_corrupt);
+                    if is_corrupt && !Bug::LoadCorruptBackups.is_enabled() {
+                        return Err(Obstacle::Failed(instant_restore_rejection(&backup.name)));
+                    }
                     self.declare(source, backup);
                     self.status.restored = Some(history::identity(backup));
                     self.status.restored_at = time_of(backup.snapshot_created_unix_ms);
@@ -239,6 +247,7 @@ impl<'a> Pass<'_, 'a> {
         self.status.progress = job.percent();
         self.status.downloaded_bytes = signed(update.transferred_bytes);
         self.status.remaining_bytes = signed(update.total_bytes.saturating_sub(update.done_bytes));
+        self.has_found_corruption |= self.status.failed_ranges.is_empty() && !update.failed_ranges.is_empty();
         let failed = update.failed_ranges.iter().take(FAILED_RANGES_MAX);
         self.status.failed_ranges =
             failed.map(|range| ByteRange { offset: signed(range.offset), length: signed(range.length) }).collect();

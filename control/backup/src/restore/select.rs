@@ -4,6 +4,8 @@
 //! of the volume in its `spec.standbySource`, never an older one of that volume unless the operator asks, and none
 //! while another volume's backups
 //! are neither ancestors of those nor ignored.
+//! No backup counts as the newest while the other store at the URL may have a newer one, and only its ID selects an
+//! unencrypted backup that has the name of an encrypted one.
 
 use addax_api::history::{Entry, History, StandbySource, VOLUMES_MAX};
 use addax_api::restore::{BackupReference, RestoreStatus};
@@ -63,6 +65,17 @@ fn names(entries: &[&Entry<&BackupInfo>]) -> String {
     history::list(entries, |backup| backup.name.clone())
 }
 
+/// Explains why the newest listed backup may not be the newest one at the target's URL.
+pub(super) fn hidden_backups(info: Option<&VolumeInfo>, source: &BackupReference) -> Option<String> {
+    (info?.has_hidden_backups && !Bug::IgnoreHiddenBackups.is_enabled()).then(|| {
+        format!(
+            "volume {0} has both encrypted and unencrypted backups at the URL of backup target {1}, which cannot read the \
+             newer ones; `addax backup-target show {1}` describes the target that is needed",
+            source.volume, source.backup_target
+        )
+    })
+}
+
 /// Chooses the backup to restore: the named one, or else the newest.
 pub(super) fn select<'a>(info: Option<&'a VolumeInfo>, wanted: &BackupReference) -> Result<&'a BackupInfo, Obstacle> {
     let backup = if !wanted.backup.is_empty() {
@@ -76,6 +89,8 @@ pub(super) fn select<'a>(info: Option<&'a VolumeInfo>, wanted: &BackupReference)
             (Err(_), [only]) => *only,
             (found, _) => found?,
         }
+    } else if let Some(why) = hidden_backups(info, wanted) {
+        return Err(Obstacle::Failed(why));
     } else if !wanted.volume_uid.is_empty() {
         let newest = complete(info, wanted)?.newest_of(&wanted.volume_uid).map(|entry| entry.backup);
         newest.ok_or_else(|| none_complete(wanted, &wanted.volume_uid))?
@@ -92,6 +107,14 @@ pub(super) fn select<'a>(info: Option<&'a VolumeInfo>, wanted: &BackupReference)
         }
         tips.first().map(|entry| entry.backup).ok_or_else(|| none_complete(wanted, ""))?
     };
+    if backup.has_encrypted_namesake && wanted.id.is_empty() {
+        return Err(Obstacle::Failed(format!(
+            "backup {} of {} is unencrypted, but has the name and the URL of an encrypted one, so it may be forged; use a \
+             target with the key, or add the ID of the unencrypted backup to the request",
+            backup.name,
+            place(wanted)
+        )));
+    }
     let identity = history::identity(backup);
     let differs = |wanted: &str, found: &str| !wanted.is_empty() && wanted != found;
     let is_namesake = differs(&wanted.id, &identity.id) || differs(&wanted.volume_uid, &identity.volume_uid);

@@ -190,7 +190,10 @@ pub fn plan_catalog(plan: &mut Plan, target: &str) {
         let mut known = observed.system_backups.of(target).filter(|backup| state(backup) != BackupState::Failed);
         let stands_for = |backup: &SystemBackup| stored_name(backup) == stored.name && !is_namesake(backup, stored);
         if is_current(&stored.name) && !known.any(stands_for) {
-            let is_free = is_legal_name(&stored.name) && observed.system_backups.get(&stored.name).is_none();
+            // A SystemRestore that names an encrypted system backup must not get an unencrypted one.
+            let is_free = !stored.has_encrypted_namesake
+                && is_legal_name(&stored.name)
+                && observed.system_backups.get(&stored.name).is_none();
             let object = if is_free {
                 stored.name.clone()
             } else {
@@ -335,7 +338,7 @@ fn advance(
             ]
             .into(),
             document: document.to_bytes(),
-            error: String::new(),
+            ..Default::default()
         };
         if !plan.start_anywhere(id, target, Task::PutSystemBackup(info)) {
             return (BackupState::InProgress, "NoAgent", "no node is ready".to_owned());

@@ -51,6 +51,25 @@ fn the_job_follows_the_engine_without_a_backoff_and_the_ticket_yields_to_hosts()
 }
 
 #[test]
+fn a_bad_block_marks_the_backup_even_if_the_store_does_not_record_it() {
+    for is_instant in [false, true] {
+        let mut world =
+            World::new(json!({"fromBackup": {"volume": "v", "backup": "b1"}, "instantRestore": is_instant}));
+        let job = world.begin_restore(&[stored("b1", 50)]);
+        world.list(&[stored("b1", 50)]);
+        assert!(!world.backup("b1").is_corrupt());
+        if is_instant {
+            let failed_ranges = vec![ByteRange { offset: 0, length: 4096 }];
+            report(&mut world, &job, JobUpdate { failed_ranges, ..JobUpdate::default() });
+        } else {
+            world.fail(&job, &Status::data_loss("bad block"));
+        }
+        assert!(world.backup("b1").is_corrupt());
+        assert_eq!(world.volume().is_loading(), is_instant);
+    }
+}
+
+#[test]
 fn an_import_takes_the_size_of_its_source_and_runs_on_the_node_of_its_file() {
     let mut world = World::new(json!({"importFrom": {"url": "file:///disk", "nodeID": "n2"}}));
     let probe = world.started();

@@ -533,6 +533,9 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
             let (size, from_backup) = match from_backup {
                 Some(backup) => {
                     let backup = Source::find(cx, &backup, None).await?;
+                    if instant && backup.is_corrupt {
+                        bail!("{}", addax_api::backup::instant_restore_rejection(&backup.from.backup));
+                    }
                     let chosen = *sector_size.get_or_insert(backup.sector_size);
                     warn_of_sector_size(&name, chosen, "its backup has", backup.sector_size);
                     backing_image.get_or_insert_with(|| backup.backing_image.clone());

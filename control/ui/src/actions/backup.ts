@@ -60,6 +60,10 @@ export async function restorable(name: string) {
     !metadata.deletionTimestamp && status?.state === "completed",
     `Backup ${name} is incomplete or is being deleted. Choose another backup.`,
   );
+  ensure(
+    !status.conditions?.some(({ type }) => type === "Ambiguous"),
+    `Backup ${name} is unencrypted, but has the name of an encrypted one, so it may be forged. Choose another backup.`,
+  );
   await get("BackupTarget", backup.spec.backupTarget);
   return {
     fromBackup: referenceOf(backup),

@@ -20,7 +20,8 @@ const TARGET_COLUMNS: Column<BackupTarget>[] = [
   statusColumn(
     "State",
     targetState,
-    ({ status }) => obstacle(status, "Available") || condition(status, "Limited")?.message,
+    ({ status }) =>
+      obstacle(status, "Available") || (condition(status, "Limited") ?? condition(status, "HiddenBackups"))?.message,
   ),
   timeColumn("Last synchronized", ({ status }) => status?.lastSyncedAt),
 ];

@@ -53,6 +53,12 @@ fn increments_restores_and_repairs_follow_the_history_of_a_volume() {
     for block in files.iter().filter(|file| file.key.ends_with(".blk")) {
         fs::write(directory.path().join(&block.key), "damaged").unwrap();
     }
+    // Whatever finds a bad block records it for all readers of the store.
+    let create = ["volume", "create", "--from-backup", "second", "--replicas", "1", "--isolation", "volume"];
+    cluster.cli(&[&create[..], &["failed"][..]].concat()).unwrap_err();
+    assert!(objects.runtime.block_on(store.has_bad_blocks("data")).unwrap());
+    let rejection = cluster.cli(&[&create[..], &["instant", "--instant"][..]].concat()).unwrap_err().to_string();
+    assert!(rejection.contains("could never finish"), "{rejection}");
     cli("backup verify --volume data");
     assert_eq!(exported("second"), volume.digest());
     wait(|| cluster.rpc("node-1", "addax_nbd_get_exports", Value::Null).unwrap(), |exports| *exports == json!([]));
@@ -93,4 +99,10 @@ fn an_encrypted_target_needs_only_its_current_key() {
     assert_eq!(exported(Some("new")), Ok(volume.digest()));
     cli("volume create copy --from-backup first --replicas 1 --isolation volume --frontend nbd");
     assert_eq!(volume_digest(&cluster, "copy").unwrap(), volume.digest());
+
+    cli(&format!("backup-target create plain {url}"));
+    let objects = Objects::of(&cluster.dir().join("kubeconfig")).unwrap();
+    objects.says("backuptargets/plain", "HiddenBackups", "Encrypted", "with their key");
+    let rejection = attempt(&format!("volume create other --from-backup {url}?backup=first&volume=data")).unwrap_err();
+    assert!(rejection.contains("is ambiguous"), "{rejection}");
 }

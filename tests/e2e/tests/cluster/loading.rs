@@ -99,6 +99,8 @@ fn a_failing_source_never_reads_as_zeroes_until_it_is_abandoned(rig: &mut Rig<'_
     repair(rig, MISSING);
     rig.remove("damaged");
     rig.cli("backup-target sync default");
+    rig.objects.says("backups/source", "Ready", "Corrupt", "missing or corrupt");
+    rig.cli("backup verify source");
 }
 
 fn the_load_continues_without_the_control_plane(rig: &Rig<'_>) {

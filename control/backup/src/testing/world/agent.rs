@@ -105,6 +105,23 @@ impl SharedStore {
         key.map(|key| self.runtime.block_on(self.target.delete(key)).unwrap()).is_some()
     }
 
+    /// Overwrites the blocks of the backing images, which only a download notices.
+    pub fn corrupt_images(&self) {
+        for key in self.target.keys(".blk").iter().filter(|key| key.contains("/backing-images/")) {
+            self.runtime.block_on(self.target.put(key, "corrupt".into())).unwrap();
+        }
+    }
+
+    /// Stores a backup through a second target, which has the same URL and a key.
+    pub fn back_up_encrypted(&mut self, volume: &str, backup: &str, blocks: Blocks) {
+        let store = client(&self.target.client(), false).with_key("01".repeat(32).parse().unwrap());
+        let request = BackupRequest { block_size: BLOCK_BYTES as u64, ..BackupRequest::new(volume, backup, backup) };
+        let source = MemoryVolume::new(bytes_of(&blocks));
+        let runtime = self.runtime.clone();
+        runtime.block_on(Box::pin(store.backup(&request, &source, &Transfer::default()))).unwrap();
+        runtime.block_on(self.refresh(&[format!("/{volume}/")])).unwrap();
+    }
+
     /// Lists again whatever the writes to these keys may have changed.
     async fn refresh(&mut self, keys: &[String]) -> Result<(), Error> {
         let store = client(&self.target.client(), true);
@@ -132,10 +149,13 @@ impl SharedStore {
                 name: name.clone(),
                 size_bytes: info.size,
                 last_backup: info.last_backup.unwrap_or_default(),
+                has_hidden_backups: store.has_hidden_backups(&name).await?,
                 ..Default::default()
             };
+            let encrypted = store.backups_needing_key(&name).await?;
             for entry in store.list_backups(&name).await? {
-                volume.backups.push(describe(store.backup_info(&name, &entry.name).await?));
+                let info = describe(store.backup_info(&name, &entry.name).await?);
+                volume.backups.push(pb::BackupInfo { has_encrypted_namesake: encrypted.contains(&entry.name), ..info });
             }
             self.volumes.insert(name, volume);
         }

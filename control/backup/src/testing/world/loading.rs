@@ -98,7 +98,9 @@ impl World {
             Task::ImportVolume(task) => (&task.volume, "", "disk", Some(IMPORTED)),
             Task::Restore(task) => {
                 let is_stored = self.store.backups().any(|(_, info)| info.id == task.backup_id);
-                let source = is_stored.then(|| self.store.export(&task.stored_volume, &task.backup).unwrap());
+                let source = is_stored.then(|| {
+                    self.store.export(&task.stored_volume, &task.backup).expect("rule 31: a corrupt backup is loaded")
+                });
                 (&task.volume, task.backup.as_str(), task.backup_id.as_str(), source)
             }
             Task::AbandonSource(volume) => (volume, "", "", None),

@@ -73,6 +73,8 @@ situations! {
 pub enum Promise {
     /// The volume stages an image, or its system backup did not cover it.
     Nothing,
+    /// The request is ambiguous, so the volume never admits a host.
+    Rejection,
     /// The contents of a new volume.
     Blank(Blocks),
     /// What a host has seen or written.
@@ -183,6 +185,8 @@ pub struct Oracle {
     pub points: BTreeMap<String, Point>,
     /// The snapshots whose backups the operator has deleted.
     pub doomed: BTreeSet<String>,
+    /// The names of the encrypted backups, by volume. Neither cluster can read them.
+    pub encrypted: BTreeMap<String, BTreeSet<String>>,
     /// The number of blocks that the store has lost.
     pub losses: usize,
     pub reached: BTreeSet<Reached>,
@@ -219,6 +223,11 @@ impl Oracle {
         self.points.insert(uuid.to_owned(), point);
     }
 
+    /// Whether the source of a volume has encrypted backups.
+    pub fn has_hidden_source(&self, volume: &Volume) -> bool {
+        volume.spec.from_backup.as_ref().is_some_and(|from| self.encrypted.contains_key(&from.volume))
+    }
+
     /// The snapshots whose backups are in the store.
     pub fn present(&self) -> BTreeSet<String> {
         self.stored.values().filter(|stored| stored.is_present).map(|stored| stored.snapshot.clone()).collect()
@@ -246,6 +255,7 @@ impl Oracle {
     fn keeps(&self, promise: &Promise, blocks: Blocks) -> bool {
         match promise {
             Promise::Nothing => true,
+            Promise::Rejection => false,
             Promise::Blank(promised) | Promise::Used(promised) => *promised == blocks,
             Promise::Backup(snapshot) => self.points[snapshot].blocks == blocks,
             Promise::Newest(due) => {
@@ -599,7 +609,8 @@ impl Oracle {
                 }
                 _ if explains(&restore.error) => {}
                 Promise::Standby(following) if volume.spec.standby == Some(Standby::Follow) => {
-                    let is_current = self.is_newest(following.volumes.last().unwrap(), disk.blocks, &self.present());
+                    let is_current = self.is_newest(following.volumes.last().unwrap(), disk.blocks, &self.present())
+                        && !self.has_hidden_source(volume);
                     assert!(is_current, "rule 29: a standby volume is behind and reports nothing: {restore:?}");
                 }
                 _ => panic!("a restore waits silently: {} {restore:?}", name(volume)),

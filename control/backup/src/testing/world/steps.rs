@@ -63,9 +63,13 @@ pub enum Operation {
     DeleteSnapshots(Name),
     /// A backup with this name, or with a new name if it is empty.
     BackUp(Name, Name),
+    /// A backup with this name, through a second target that has the same URL and a key.
+    BackUpEncrypted(Name, Name),
     DeleteBackup(Age),
     BackUpImage,
     Restore(Name, Age),
+    /// A manifest names the backup, but not its identity.
+    RestoreByName(Name, Age),
     /// A manifest asks for the newest backup under the second name, without any identity and without a backing image.
     RestoreNewest(Name, Name),
     RestoreInstantly(Name, Age),
@@ -97,6 +101,7 @@ pub enum Operation {
     Skew(i64),
     LoseBlock(usize),
     LoseImageBlock(usize),
+    CorruptImages,
     /// The controller is killed after this many more actions.
     Restart(usize),
     /// The next job that transfers or changes data fails after this many requests to the store.
@@ -202,10 +207,11 @@ impl Cluster {
 
     fn activate(&mut self, volume: &str, mode: Standby, oracle: &Oracle) -> Option<()> {
         let found = self.volume(volume).filter(Volume::is_standby)?;
+        let must_wait = mode == Standby::Activate && oracle.has_hidden_source(&found);
         if mode == Standby::ForceActivate {
             found.status?.restore.filter(|restore| !restore.restored_backup.is_empty())?;
         }
-        if let Some(following) = self.following(volume) {
+        if let Some(following) = self.following(volume).filter(|_| !must_wait) {
             following.is_activated = true;
             following.due = (mode == Standby::Activate).then(|| oracle.present());
         }
@@ -349,6 +355,10 @@ impl World {
                 let backup = if backup.is_empty() { format!("backup-{stamp}") } else { backup.to_owned() };
                 cluster.api.create(Backup::new(&backup, BackupSpec::new(volume, TARGET)));
             }
+            Operation::BackUpEncrypted(volume, backup) => {
+                self.store.back_up_encrypted(volume, backup, cluster.disks.get(volume)?.blocks);
+                oracle.encrypted.entry(volume.to_owned()).or_default().insert(backup.to_owned());
+            }
             Operation::DeleteBackup(age) => {
                 let (backup, snapshot) = cluster.backup(age, oracle)?;
                 oracle.doomed.insert(snapshot);
@@ -361,6 +371,14 @@ impl World {
                 cluster.api.create(BackupBackingImage::new(&format!("image-{stamp}"), spec));
             }
             Operation::Restore(volume, age) => cluster.restore(volume, age, None, oracle)?,
+            Operation::RestoreByName(volume, age) => {
+                let (backup, snapshot) = cluster.backup(age, oracle)?;
+                let from = backup.location();
+                let is_ambiguous = oracle.encrypted.get(&from.volume).is_some_and(|names| names.contains(&from.backup));
+                let promise = if is_ambiguous { Promise::Rejection } else { Promise::Backup(snapshot) };
+                let spec = VolumeSpec { from_backup: Some(from), ..VolumeSpec::with_size(MIB) };
+                cluster.create_volume(volume, spec, promise);
+            }
             Operation::RestoreNewest(volume, stored) => {
                 let from = BackupReference {
                     backup_target: TARGET.to_owned(),
@@ -368,7 +386,9 @@ impl World {
                     ..Default::default()
                 };
                 let spec = VolumeSpec { from_backup: Some(from), ..VolumeSpec::with_size(MIB) };
-                cluster.create_volume(volume, spec, Promise::Newest(oracle.present()));
+                let is_hidden = oracle.encrypted.contains_key(stored);
+                let promise = if is_hidden { Promise::Rejection } else { Promise::Newest(oracle.present()) };
+                cluster.create_volume(volume, spec, promise);
             }
             Operation::RestoreInstantly(volume, age) => {
                 let (backup, snapshot) = cluster.backup(age, oracle)?;
@@ -423,6 +443,10 @@ impl World {
             Operation::LoseBlock(choice) => oracle.losses += usize::from(self.store.lose_block("/volumes/", choice)),
             Operation::LoseImageBlock(choice) => {
                 oracle.losses += usize::from(self.store.lose_block("/backing-images/", choice));
+            }
+            Operation::CorruptImages => {
+                self.store.corrupt_images();
+                oracle.losses += 1;
             }
             Operation::Restart(actions) => {
                 self.reconcile(site, actions);

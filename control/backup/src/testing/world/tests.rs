@@ -22,6 +22,8 @@ use super::steps::{Name, Operation, Pace, Step};
 use super::{TARGET, World};
 use crate::injected::{Bug, ENABLED};
 
+mod reading;
+
 /// Number of histories of the property test, unless `PROPTEST_CASES` is set.
 const CASES: u32 = 12;
 /// Number of histories within which a situation must be reached, or an injected bug must be found.

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use addax_api::backup_target::ENCRYPTION_KEY;
 use addax_backup_store::target::join_backup_url;
 use addax_backup_store::{BackingImageFile, BackupState, Error, Image, Options, Overlay, Source, Store, Transfer, nbd};
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -77,20 +78,26 @@ pub struct ServeArgs {
     listen: String,
 }
 
-fn open(url: &str, as_of: Option<Timestamp>, read_only: bool) -> Result<Store> {
+async fn open(url: &str, as_of: Option<Timestamp>, read_only: bool) -> Result<Store> {
     location::check(url)?;
     let store = Store::open(url, &location::credentials(url, |key| std::env::var(key).ok())?)?;
     let store = key::from_env()?.map_or_else(|| store.clone(), |key| store.with_key(key));
-    let store = store.with_options(Options { read_only, ..Options::default() });
-    let Some(time) = as_of else { return Ok(store) };
-    object_lock::require_s3("--as-of", url)?;
-    Ok(store.as_of(time))
+    let mut store = store.with_options(Options { read_only, ..Options::default() });
+    if let Some(time) = as_of {
+        object_lock::require_s3("--as-of", url)?;
+        store = store.as_of(time);
+    }
+    if store.has_other_store().await? {
+        let (kind, change) = if key::from_env()?.is_some() { ("unencrypted", "unset") } else { ("encrypted", "set") };
+        eprintln!("warning: the {kind} backups in the target are ignored; to read them, {change} {ENCRYPTION_KEY}");
+    }
+    Ok(store)
 }
 
 impl Stored {
     async fn open(&self) -> Result<(Store, Image, Option<BackingImageFile>)> {
         let Self { target, volume, backup, id, as_of } = self;
-        let store = open(target, *as_of, true)?;
+        let store = open(target, *as_of, true).await?;
         let image = match id {
             Some(id) => store.identified_image(volume, backup, id).await,
             None => store.image(volume, backup).await,
@@ -99,6 +106,12 @@ impl Stored {
             key::require_for(&store).await?;
         }
         let image = image?;
+        ensure!(
+            id.is_some() || !store.backups_needing_key(volume).await?.contains(backup),
+            "backup {backup} is ambiguous, because an unencrypted backup has the name of an encrypted one; set \
+             {ENCRYPTION_KEY}, or pass --id {} to read the unencrypted backup, which may be forged",
+            image.info().id
+        );
         let below = match store.raw_backing_image_of(&image).await {
             Err(error @ (Error::Target(_) | Error::Ambiguous { .. })) => return Err(error.into()),
             Err(error) => {
@@ -179,7 +192,7 @@ async fn list_volume(store: &Store, url: &str, volume: String) -> Result<Vec<Lis
 
 /// Lists the backups in the target at `url`. A backup that cannot be parsed is listed with its error.
 pub async fn list(url: &str, as_of: Option<Timestamp>, only: Option<String>, format: Format) -> Result<()> {
-    let store = open(url, as_of, true)?;
+    let store = open(url, as_of, true).await?;
     let lists = stream::iter(volumes(&store, only).await?).map(|volume| list_volume(&store, url, volume));
     let all: Vec<Listed> = lists.buffered(CONCURRENCY).try_concat().await?;
     if all.is_empty() {
@@ -206,7 +219,7 @@ pub async fn verify(
     only: Option<String>,
     name: Option<String>,
 ) -> Result<()> {
-    let store = open(url, as_of, false)?;
+    let store = open(url, as_of, false).await?;
     let mut reports = Vec::new();
     let transfer = Transfer { cancel: on_signals()?, ..Transfer::default() };
     let mut other_images =

@@ -52,6 +52,8 @@ pub struct Source {
     pub sector_size: u32,
     /// The name of the backing image for a new volume, or an empty string if the backup needs none.
     pub backing_image: String,
+    /// Whether the backup is known to have missing or corrupt blocks.
+    pub is_corrupt: bool,
     /// The smallest valid size of a volume that holds the backup, in bytes.
     size: i64,
 }
@@ -67,7 +69,18 @@ impl Source {
             true => find_by_url(cx, backup).await?,
             false => names::find::<Backup>(&cx.client, backup, within).await?.0,
         };
-        target::require(&cx.client, &found.spec.backup_target).await?;
+        target::warn_of_hidden_backups(&target::require(&cx.client, &found.spec.backup_target).await?);
+        let name = found.name_any();
+        if let Some(why) = found.ambiguity() {
+            ensure!(
+                backup.rsplit('/').next() == Some(name.as_str()),
+                "backup {backup} is ambiguous: {why}; use a target with the key, or name the unencrypted backup as {name}"
+            );
+            eprintln!("warning: backup {name}: {why}");
+        }
+        if found.is_corrupt() {
+            eprintln!("warning: backup {name} was found to be corrupt; `addax backup verify` checks it again");
+        }
         Self::of(&found)
     }
 
@@ -84,6 +97,7 @@ impl Source {
         Ok(Self {
             from,
             sector_size: backup.sector_size(),
+            is_corrupt: backup.is_corrupt(),
             backing_image: restored_name(&status.backing_image),
             size: status.volume_size.max(1).saturating_add(MIB - 1) / MIB * MIB,
         })
@@ -102,28 +116,55 @@ impl Source {
     }
 }
 
+/// Returns the names of the targets that a backup's URL can refer to. Fails if the URL has both an encrypted and an
+/// unencrypted store, whatever they hold now, because a forger can also delete the original.
+fn targets_of(url: &str, mut targets: Vec<BackupTarget>) -> Result<Vec<String>> {
+    let store = url.split('?').next().unwrap_or_default();
+    targets.retain(|target| location::is_same_store(&target.spec.url, url));
+    ensure!(
+        !targets.is_empty(),
+        "no backup target has the URL {store}; register it with `addax backup-target create NAME {store}`"
+    );
+    let is_encrypted = |found: &BackupTarget| found.spec.is_encrypted();
+    let has_encrypted_store =
+        targets.iter().any(|found| is_encrypted(found) || target::hidden_backups(found).is_some());
+    ensure!(
+        !has_encrypted_store || targets.iter().all(is_encrypted),
+        "the backup URL is ambiguous, because {store} is used for both encrypted and unencrypted backups; name the backup \
+         as `addax backup ls` shows it"
+    );
+    Ok(targets.iter().map(ResourceExt::name_any).collect())
+}
+
 async fn find_by_url(cx: &Context, url: &str) -> Result<Backup> {
-    let targets = list::<BackupTarget>(&cx.client).await?;
     let BackupUrl { volume, backup, .. } = split_backup_url(url)?;
-    let target = targets.iter().find(|target| location::is_same_store(&target.spec.url, url)).with_context(|| {
-        let store = url.split('?').next().unwrap_or_default();
-        format!("no backup target has the URL {store}; register it with `addax backup-target create NAME {store}`")
-    })?;
-    let wanted = BackupReference { backup_target: target.name_any(), volume, backup, ..BackupReference::default() };
     let find = async || {
-        let matching = list::<Backup>(&cx.client).await?.into_iter().filter(|found| found.location() == wanted);
+        let mut matching = list::<Backup>(&cx.client).await?;
+        let targets = targets_of(url, list::<BackupTarget>(&cx.client).await?)?;
+        matching.retain(|found| {
+            targets.contains(&found.spec.backup_target)
+                && found.spec.volume == volume
+                && found.name_in_store() == backup
+        });
         // The object of a replaced backup has the same location.
-        anyhow::Ok(matching.max_by_key(|found| found.state() == BackupState::Completed))
+        let is_completed = |found: &Backup| found.state() == BackupState::Completed;
+        matching.sort_by_key(|found| (!is_completed(found), found.spec.backup_target.clone()));
+        ensure!(
+            matching.iter().all(|found| !is_completed(found) || found.id() == matching[0].id()),
+            "the backup URL is ambiguous, because backup targets {} have different backups there; name the backup as \
+             `addax backup ls` shows it",
+            targets.join(", ")
+        );
+        anyhow::Ok((matching.into_iter().next(), targets))
     };
-    if let Some(found) = find().await? {
-        return Ok(found);
-    }
+    let targets = match find().await? {
+        (Some(found), _) => return Ok(found),
+        (None, targets) => targets,
+    };
     // The backup may be newer than the latest listing.
-    target::sync(cx, &wanted.backup_target, Duration::from_secs(STALL_SECONDS)).await?;
-    let BackupReference { backup_target, volume, backup, .. } = &wanted;
-    find()
-        .await?
-        .with_context(|| format!("backup target {backup_target} has no backup {backup:?} of volume {volume:?}"))
+    let first = &targets[0];
+    target::sync(cx, first, Duration::from_secs(STALL_SECONDS)).await?;
+    find().await?.0.with_context(|| format!("backup target {first} has no backup {backup:?} of volume {volume:?}"))
 }
 
 /// Fails with the reason if a restore prevents the `action`, such as `attach`.
@@ -276,6 +317,11 @@ pub async fn activate(cx: &Context, name: &str, force: bool, wait: &WaitArgs) ->
         !force || !before.restored_backup.is_empty(),
         "volume {name} cannot be activated with --force, because no backup has been applied completely"
     );
+    if let Some(from) = &found.spec.from_backup
+        && let Ok(source) = target::require(&cx.client, &from.backup_target).await
+    {
+        target::warn_of_hidden_backups(&source);
+    }
     let standby = if force { Standby::ForceActivate } else { Standby::Activate };
     merge_spec::<Volume>(&cx.client, name, json!({ "standby": standby })).await?;
     let Some(limit) = wait.limit() else { return print(cx, name).await };

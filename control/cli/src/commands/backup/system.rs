@@ -168,7 +168,9 @@ async fn wait_created(cx: &Context, name: &str, limit: Duration) -> Result<Syste
 }
 
 async fn restore(cx: &Context, backup: &str, instant_restore: bool, limit: Option<Duration>) -> Result<()> {
-    let stored = require(&cx.client, backup).await?.status.unwrap_or_default();
+    let found = require(&cx.client, backup).await?;
+    target::warn_of_hidden_backups(&target::require(&cx.client, &found.spec.backup_target).await?);
+    let stored = found.status.unwrap_or_default();
     ensure!(
         stored.state == BackupState::Completed,
         "system backup {backup} cannot be restored, because its state is {}: {}",

@@ -5,7 +5,9 @@
 
 use std::time::Duration;
 
-use addax_api::backup_target::{CONDITION_AVAILABLE, CONDITION_LIMITED, DEFAULT, LABEL_TARGET, suspended_message};
+use addax_api::backup_target::{
+    CONDITION_AVAILABLE, CONDITION_HIDDEN_BACKUPS, CONDITION_LIMITED, DEFAULT, LABEL_TARGET, suspended_message,
+};
 use addax_api::redact;
 use addax_api::{BackupTarget, BackupTargetSpec, BackupVolume, ObjectMeta, Resource, Volume, condition, name};
 use anyhow::{Context as _, Result, bail, ensure};
@@ -213,7 +215,21 @@ pub async fn run(cx: &Context, command: TargetCommand) -> Result<()> {
     {
         eprintln!("warning: {}", output::printable(&limited.message));
     }
+    warn_of_hidden_backups(&listed);
     require_available(&listed)
+}
+
+/// Describes the backups at the target's URL that the target does not list, if there are any.
+pub(super) fn hidden_backups(target: &BackupTarget) -> Option<String> {
+    let found = condition::get(&target.status.as_ref()?.conditions, CONDITION_HIDDEN_BACKUPS)?;
+    Some(output::printable(&found.message))
+}
+
+/// Prints [`hidden_backups`] as a warning.
+pub(super) fn warn_of_hidden_backups(target: &BackupTarget) {
+    if let Some(message) = hidden_backups(target) {
+        eprintln!("warning: {message}");
+    }
 }
 
 impl TargetOptions {

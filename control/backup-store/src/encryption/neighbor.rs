@@ -1,0 +1,78 @@
+//! The other store at a URL: the encrypted one for a reader without a key, and the unencrypted one for a reader with one.
+//!
+//! *Invariant.* Nothing that this module reads is authenticated, so it may stop a restore, but never selects a backup.
+//!
+//! *Failures.* A reader without a key fails if the target does, except that its credentials may be limited to its own
+//! root. A reader with a key ignores all errors, so that no unencrypted file can make its store unreadable.
+
+use std::collections::BTreeSet;
+
+use crate::layout::{ENCRYPTED_ROOT, PLAIN_ROOT, backup_name};
+use crate::{Error, Result, Store, TargetError};
+
+/// Converts a key of the unencrypted store to that of the encrypted one.
+fn encrypted(key: &str) -> String {
+    key.replacen(PLAIN_ROOT, ENCRYPTED_ROOT, 1)
+}
+
+impl Store {
+    /// Returns whether the target also holds an encrypted store, or an unencrypted one if this store has a key.
+    ///
+    /// # Errors
+    /// The target fails.
+    pub async fn has_other_store(&self) -> Result<bool> {
+        match self.list(if self.keys.is_some() { PLAIN_ROOT } else { ENCRYPTED_ROOT }).await {
+            Ok(listing) => Ok(!listing.directories.is_empty() || !listing.objects.is_empty()),
+            Err(Error::Target(TargetError::TooManyEntries(_))) => Ok(true),
+            Err(error @ Error::Target(TargetError::Unavailable(_))) if self.keys.is_none() => Err(error),
+            Err(_) => Ok(false),
+        }
+    }
+
+    /// Returns the names of the volume's encrypted backups, or no names if this store has a key.
+    ///
+    /// # Errors
+    /// The name is invalid, or the target fails.
+    pub async fn backups_needing_key(&self, volume: &str) -> Result<BTreeSet<String>> {
+        if self.keys.is_some() {
+            return Ok(BTreeSet::new());
+        }
+        let directory = encrypted(&self.volume_dir(volume)?.backups());
+        let objects = match self.list(&directory).await {
+            Err(Error::Target(TargetError::Denied(_))) => Vec::new(),
+            listing => listing?.objects,
+        };
+        Ok(objects.iter().filter_map(|object| backup_name(&object.key)).map(str::to_owned).collect())
+    }
+
+    /// Returns whether this store has no key, and an encrypted system backup has this name.
+    ///
+    /// # Errors
+    /// The name is invalid, or the target fails.
+    pub async fn has_system_backup_needing_key(&self, name: &str) -> Result<bool> {
+        if self.keys.is_some() {
+            return Ok(false);
+        }
+        let key = encrypted(&self.system_backup_key(name)?);
+        match self.head(&key).await {
+            Err(Error::Target(TargetError::Denied(_) | TargetError::Invalid(_))) => Ok(false),
+            found => Ok(found?.is_some()),
+        }
+    }
+
+    /// Returns whether the other store may have a newer backup of the volume than this one.
+    ///
+    /// # Errors
+    /// The name is invalid, or the target fails.
+    pub async fn has_hidden_backups(&self, volume: &str) -> Result<bool> {
+        // Addax begins no unencrypted backup after an encrypted one, whose time is unreadable anyway.
+        if self.keys.is_none() {
+            return Ok(!self.backups_needing_key(volume).await?.is_empty());
+        }
+        // Recorded times, unlike modification times, survive a copy of the store.
+        let plain = Self { keys: None, ..self.clone() };
+        let Ok(other) = Box::pin(plain.volume(volume)).await else { return Ok(false) };
+        let own = Box::pin(self.volume(volume)).await;
+        Ok(other.last_backup_at > own.ok().and_then(|own| own.last_backup_at))
+    }
+}
