@@ -74,6 +74,7 @@ pub mod revert;
 pub mod scoped_name;
 pub mod setting;
 pub mod share_manager;
+pub mod shell;
 pub mod snapshot;
 pub mod support_bundle;
 pub mod system_backup;

@@ -353,7 +353,7 @@ impl DiskSpec {
 
     /// Returns the `addax disk` option for the disk's location, such as `--block /dev/sdb`.
     pub fn place_option(&self) -> String {
-        format!("--{} {}", self.type_.as_str(), self.place())
+        format!("--{} {}", self.type_.as_str(), crate::shell::quote(self.place()))
     }
 
     /// Returns the disk's location: its path, or the address of its remote namespace.

@@ -481,7 +481,7 @@ async fn run(cli: Cli) -> Result<()> {
                     1 => println!("1 node is ready"),
                     count => println!("{count} nodes are ready"),
                 }
-                println!("  export KUBECONFIG={}", layout.kubeconfig().display());
+                println!("  export KUBECONFIG={}", addax_api::shell::quote(layout.kubeconfig()));
                 if let Ok(url) = ui::local_url(&layout) {
                     println!("The web UI is at {url}. To log in, run `addax ui link`.");
                 }

@@ -450,7 +450,7 @@ impl Layout {
 
     /// Loads the cluster configuration, and fails if there is none.
     pub fn require(&self) -> Result<Cluster> {
-        let dir = self.dir.display();
+        let dir = addax_api::shell::quote(&self.dir);
         self.load()?.with_context(|| match Path::new(SERVICE_DIR).join(CLUSTER_FILE).exists() {
             true => format!("there is no cluster in {dir}; to use that of the service, set ADDAX_DIR={SERVICE_DIR}"),
             false => format!("there is no cluster in {dir}; create one with `addax up --dir {dir}`"),

@@ -121,7 +121,7 @@ async fn start(layout: &Layout, options: &UpOptions, is_supervisor: bool) -> Res
     let stored = layout.load()?;
     let cluster = match stored.clone() {
         Some(mut cluster) => {
-            let dir = layout.dir().display();
+            let dir = addax_api::shell::quote(layout.dir());
             let nodes = cluster.nodes.len();
             if let Some(wanted) = options.nodes.filter(|wanted| *wanted as usize != nodes) {
                 bail!(
@@ -277,7 +277,7 @@ async fn launch(
 
 /// Plans a new cluster, unless the directory holds something that it would overwrite.
 fn plan(layout: &Layout, options: &UpOptions) -> Result<Cluster> {
-    let dir = layout.dir().display();
+    let dir = addax_api::shell::quote(layout.dir());
     ensure!(
         Daemon::api_server(layout).find().is_none(),
         "the cluster in {dir} is running, but its cluster.json is missing; run `addax down --dir {dir}` first"
@@ -325,7 +325,10 @@ fn check_store(layout: &Layout, cluster: &Cluster) {
         );
         let is_default = |path: &PathBuf| cluster.nodes.iter().any(|node| layout.disk_file(&node.name) == *path);
         for (_, path) in layout.disk_files().iter().filter(|(_, path)| !is_default(path)) {
-            eprintln!("note: first import this disk with `addax disk import NODE NAME --file {}`", path.display());
+            eprintln!(
+                "note: first import this disk with `addax disk import NODE NAME --file {}`",
+                addax_api::shell::quote(path)
+            );
         }
     }
 }
@@ -344,9 +347,9 @@ async fn check_not_copied(client: &Client, layout: &Layout, name: &str) -> Resul
             "{dir} is a copy of another cluster directory, and {name} would write to the original's disk {path}; to use \
              the copy, rename the original directory, run `addax up` again, and then run `addax disk set-path {name} {disk} \
              --file {own}` and the same for every other node; otherwise run `addax down --dir {dir}`",
-            dir = layout.dir().display(),
+            dir = addax_api::shell::quote(layout.dir()),
             path = path.display(),
-            own = own.display()
+            own = addax_api::shell::quote(&own)
         );
     }
     Ok(())
@@ -387,7 +390,7 @@ async fn lower_free_space_threshold(client: &Client) -> Result<()> {
 /// Restarts the daemons of this machine whose role `matches`, and returns them once they are running and the API server
 /// responds. The data planes keep serving volumes.
 pub async fn restart(layout: &Layout, quiet: bool, matches: impl Fn(&Role) -> bool) -> Result<Vec<Daemon>> {
-    let dir = layout.dir().display();
+    let dir = addax_api::shell::quote(layout.dir());
     let lock = directory::lock(layout.dir(), quiet).await?;
     let mut daemons = Daemon::all(layout, &layout.require()?);
     daemons.retain(|daemon| matches(daemon.role()));
@@ -537,7 +540,7 @@ fn delete(file: &Path) -> Result<()> {
 /// Fails with a hint if the cluster's only API server belongs on this machine and is not running.
 pub fn require_running(layout: &Layout) -> Result<()> {
     control_plane::superseded::check(layout)?;
-    let dir = layout.dir().display();
+    let dir = addax_api::shell::quote(layout.dir());
     match Daemon::api_server(layout).find() {
         Some(_) => Ok(()),
         None if layout.load()?.is_some_and(|cluster| cluster.needs_other_machines()) => Ok(()),

@@ -93,7 +93,8 @@ impl Controller {
         let backup = self.find_backup(wanted).await?.ok_or_else(|| {
             Status::not_found(format!(
                 "there is no backup {name} of volume {volume} in target {backup_target}; check the target with \
-                 `addax backup-target sync {backup_target}`"
+                 `addax backup-target sync {}`",
+                addax_api::shell::quote(backup_target)
             ))
         })?;
         if backup.state() != BackupState::Completed {

@@ -451,7 +451,7 @@ pub(super) fn refuse_condemned(path: &Path, lvstore: Uuid) -> Result<(), NotRead
     away.message += &format!(
         ". To salvage what is left, although it may be wrong, clear the mark with \
          `dd if=/dev/zero of={} bs={PAGE_SIZE} seek={page} count=1 conv=notrunc`",
-        path.display()
+        addax_api::shell::quote(path)
     );
     Err(away)
 }

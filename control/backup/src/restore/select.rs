@@ -171,7 +171,8 @@ pub(super) fn follow<'a>(
             Err(Obstacle::Waiting(format!(
                 "the newest backup in the store, {0}, is older than backup {1}, which was applied; if the source volume was \
                  rolled back, run `addax volume follow {volume} --backup {0}`",
-                newest.backup.name, status.restored_backup
+                addax_api::shell::quote(&newest.backup.name),
+                status.restored_backup
             )))
         }
         Some(newest) => Ok(newest.backup),

@@ -382,7 +382,7 @@ impl Creator<'_> {
         let old = require(&what, api.get(name)).await?;
         if old.as_ref().is_none_or(|old| old.spec.value.is_empty()) {
             if WITHHELD_SETTINGS.contains(&name) {
-                let command = format!("addax setting set {name} {value}");
+                let command = format!("addax setting set {name} {}", addax_api::shell::quote(value));
                 self.review.push(format!("setting {name} was not restored; to apply it, run `{command}`"));
                 return Ok(());
             }

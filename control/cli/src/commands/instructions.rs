@@ -239,9 +239,7 @@ fn nvme_commands(Endpoint { nqn, transport, traddr, trsvcid, .. }: &Endpoint, ho
 
 /// Quotes a word for a POSIX shell, if it needs that.
 fn quote(word: &str) -> String {
-    let word = output::printable(word);
-    let is_plain = !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "%+-./:@_".contains(c));
-    if is_plain { word } else { format!("'{}'", word.replace('\'', r"'\''")) }
+    addax_api::shell::quote(output::printable(word))
 }
 
 #[cfg(test)]

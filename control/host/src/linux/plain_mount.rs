@@ -204,7 +204,7 @@ impl PlainMount {
         if self.set_immutable(true).is_err() {
             return Ok(fs::remove_dir(directory)?);
         }
-        let path = directory.display();
+        let path = addax_api::shell::quote(directory);
         tracing::warn!(
             "{path} stays immutable, because the container of process {process} could write to the system disk there; to \
              remove the directory or write to it, run `chattr -i {path}`"

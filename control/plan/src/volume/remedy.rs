@@ -65,7 +65,7 @@ impl Remedy {
                 "run `addax volume adopt NEW-NAME --lvol {node}/{disk}/{}` to recover the head of replica {replica}, \
                  which cannot start without its metadata area (`addax disk show {node} {disk}` lists the lvols); check \
                  the new volume's data, which may be partly rebuilt, partly restored or superseded by a revert",
-                lvol.as_deref().unwrap_or("LVOL")
+                addax_api::shell::quote(lvol.as_deref().unwrap_or("LVOL"))
             ),
             Self::ExportSnapshots => {
                 format!("save any intact snapshots with `addax volume export {volume} --snapshot NAME --to FILE`")

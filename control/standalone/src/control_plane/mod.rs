@@ -177,7 +177,7 @@ pub(crate) fn check_no_unused_file(layout: &Layout, cluster: &Cluster) -> Result
         cluster.etcd.is_none() || !layout.api_file().exists() || is_converting(layout, cluster),
         "the data file {0} is not used, because the API objects are in etcd; to restore them from it, run `addax down` on all \
          control nodes and then `addax control-plane recover --from {0}`; otherwise move it away",
-        layout.api_file().display()
+        addax_api::shell::quote(layout.api_file())
     );
     Ok(())
 }

@@ -119,7 +119,7 @@ impl Source {
 /// Returns the names of the targets that a backup's URL can refer to. Fails if the URL has both an encrypted and an
 /// unencrypted store, whatever they hold now, because a forger can also delete the original.
 fn targets_of(url: &str, mut targets: Vec<BackupTarget>) -> Result<Vec<String>> {
-    let store = url.split('?').next().unwrap_or_default();
+    let store = addax_api::shell::quote(url.split('?').next().unwrap_or_default());
     targets.retain(|target| location::is_same_store(&target.spec.url, url));
     ensure!(
         !targets.is_empty(),
@@ -359,8 +359,8 @@ pub async fn choose_source(cx: &Context, name: &str, backup: &str, wait: &WaitAr
         chosen.backup_target == own.backup_target && chosen.volume == own.volume && !chosen.volume_uid.is_empty(),
         "--backup {backup}: must be a backup of volume {0} in target {1}; `addax backup ls --volume {0} --target {1}` \
          lists them",
-        own.volume,
-        own.backup_target
+        addax_api::shell::quote(&own.volume),
+        addax_api::shell::quote(&own.backup_target)
     );
     let mut backups = list::<Backup>(&cx.client).await?;
     backups.retain(|other| {

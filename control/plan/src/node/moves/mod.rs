@@ -180,6 +180,7 @@ pub(super) fn with_remedy(
                 }
             };
             let path = if matches!(spec.type_, DiskType::File | DiskType::Block) { &spec.path } else { "BLOCK-DEVICE" };
+            let path = addax_api::shell::quote(path);
             format!(
                 "to keep its intact replicas, run `addax disk release {node} {disk}`, then `addax-engine blob repair \
                  {path}` on the node, and then `addax disk import {node} {disk} {place}`; if the repair needs the \
