@@ -10,7 +10,7 @@ spec:
     resourceRules:
       - { apiGroups: [""], apiVersions: ["*"], operations: ["*"], resources: [configmaps, nodes, nodes/status, pods] }
       - { apiGroups: [addax.io], apiVersions: ["*"], operations: [CREATE, UPDATE], resources: [backingimages, engineimages, nodes, recurringjobs] }
-      - { apiGroups: [addax.io], apiVersions: ["*"], operations: [CREATE], resources: [volumes] }
+      - { apiGroups: [addax.io], apiVersions: ["*"], operations: [CREATE, UPDATE], resources: [volumes] }
       - { apiGroups: [coordination.k8s.io], apiVersions: ["*"], operations: ["*"], resources: [leases] }
       - { apiGroups: [policy], apiVersions: ["*"], operations: ["*"], resources: [poddisruptionbudgets] }
       - { apiGroups: [storage.k8s.io], apiVersions: ["*"], operations: ["*"], resources: [volumeattachments] }
@@ -41,10 +41,11 @@ spec:
             new.?device == old.?device && (!new.?create.orValue(false) || old.?create.orValue(false)) &&
             (new.?erase.orValue('') == '' || new.?erase == old.?erase))))
     # The agent of another node would copy any of its files into a volume that this node can read.
-    - message: a node may not import a file or a socket of another node
+    - message: a node may not import a file or a socket of another node, or change the source of an import
       expression: >-
         variables.resource != 'addax.io/volumes' || !has(object.spec.importFrom) ||
-        !has(object.spec.importFrom.nodeID) || object.spec.importFrom.nodeID == variables.node
+        (oldObject != null ? object.spec.?importFrom == oldObject.spec.?importFrom :
+          !has(object.spec.importFrom.nodeID) || object.spec.importFrom.nodeID == variables.node)
     # Every agent would run the binary as root.
     - message: a node may not change the spec of an EngineImage
       expression: variables.resource != 'addax.io/engineimages' || oldObject != null && object.spec == oldObject.spec
@@ -92,7 +93,7 @@ spec:
       - { apiGroups: [""], apiVersions: ["*"], operations: ["*"], resources: [pods, secrets] }
       - { apiGroups: [""], apiVersions: ["*"], operations: [CREATE], resources: [namespaces, persistentvolumeclaims, persistentvolumes] }
       - { apiGroups: [storage.k8s.io], apiVersions: ["*"], operations: [CREATE], resources: [storageclasses] }
-      - { apiGroups: [addax.io], apiVersions: ["*"], operations: [CREATE, DELETE], resources: [volumes] }
+      - { apiGroups: [addax.io], apiVersions: ["*"], operations: [CREATE, UPDATE, DELETE], resources: [volumes] }
       - apiGroups: [admissionregistration.k8s.io, apiextensions.k8s.io]
         apiVersions: ["*"]
         operations: [UPDATE]
@@ -141,8 +142,10 @@ spec:
         object.metadata.?annotations.orValue({}).all(name, !name.endsWith('/is-default-class'))
     - message: the cluster controller may delete only the temporary volumes of image imports
       expression: variables.resource != 'addax.io/volumes' || object != null || variables.name.startsWith('import-')
-    - message: the cluster controller may not create a volume that imports a disk
-      expression: variables.resource != 'addax.io/volumes' || object == null || !has(object.spec.importFrom)
+    - message: the cluster controller may not set or change the source of an import
+      expression: >-
+        variables.resource != 'addax.io/volumes' || object == null || !has(object.spec.importFrom) ||
+        oldObject != null && object.spec.?importFrom == oldObject.spec.?importFrom
     # A redirected webhook would see and change objects of the whole cluster.
     - message: the cluster controller may change only the caBundle of a webhook configuration
       expression: >-
@@ -167,7 +170,7 @@ spec:
   matchConstraints:
     resourceRules:
       - { apiGroups: [""], apiVersions: ["*"], operations: ["*"], resources: [persistentvolumeclaims, persistentvolumes, services] }
-      - { apiGroups: [addax.io], apiVersions: ["*"], operations: [CREATE], resources: [volumes] }
+      - { apiGroups: [addax.io], apiVersions: ["*"], operations: [CREATE, UPDATE], resources: [volumes] }
       - { apiGroups: [discovery.k8s.io], apiVersions: ["*"], operations: ["*"], resources: [endpointslices] }
       - apiGroups: [storage.k8s.io, snapshot.storage.k8s.io, groupsnapshot.storage.k8s.io]
         apiVersions: ["*"]
@@ -185,8 +188,10 @@ spec:
     - { name: specs, expression: "[object, oldObject].filter(version, version != null).map(version, version.spec)" }
   validations:
     {{- include "addax.persistentVolumeRules" . | nindent 4 }}
-    - message: the CSI controller may not create a volume that imports a disk
-      expression: variables.resource != 'addax.io/volumes' || !has(object.spec.importFrom)
+    - message: the CSI controller may not set or change the source of an import
+      expression: >-
+        variables.resource != 'addax.io/volumes' || object == null || !has(object.spec.importFrom) ||
+        oldObject != null && object.spec.?importFrom == oldObject.spec.?importFrom
     - message: the CSI controller may change only the annotations and finalizers of a claim or a VolumeSnapshot
       expression: >-
         !(variables.resource in ['/persistentvolumeclaims', 'snapshot.storage.k8s.io/volumesnapshots']) ||

@@ -4,7 +4,7 @@
 
 pub use addax_facts::{
     Binding, DataState, ExpectedLoad, LoadProgress, LoadState, Loaded, Loading, PartialRestore, Refusal,
-    UNIT_BYTES_MIN, VolumeFacts,
+    SourceEvidence, UNIT_BYTES_MIN, VolumeFacts,
 };
 
 use crate::{Volume, VolumeConfig};

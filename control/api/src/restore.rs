@@ -70,6 +70,12 @@ pub struct ImportSource {
     #[serde(default, rename = "nodeID", skip_serializing_if = "String::is_empty")]
     #[schemars(length(min = 1, max = 253))]
     pub node_id: String,
+
+    /// Fingerprint of a source from which the load continues although it differs from the original one.
+    /// `status.restore.error` shows the value. If the source is another disk, the volume receives a mixture of both.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(min = 1, max = 64))]
+    pub accepted_fingerprint: String,
 }
 
 /// Maximum length of `status.restore.failedRanges`.

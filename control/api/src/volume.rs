@@ -158,7 +158,7 @@ pub const CONDITION_RECOVERY_HOLD: &str = "RecoveryHold";
     validation = Rule::new("(has(self.instantRestore) && self.instantRestore) == (has(oldSelf.instantRestore) && oldSelf.instantRestore)").message("instantRestore cannot change after the volume is created"),
     validation = Rule::new("!has(self.instantRestore) || !self.instantRestore || has(self.fromBackup)").message("instantRestore requires fromBackup"),
     validation = Rule::new("!has(self.instantRestore) || !self.instantRestore || !has(self.standby)").message("instantRestore and standby cannot both be set; a standby volume admits no hosts"),
-    validation = Rule::new("has(self.importFrom) == has(oldSelf.importFrom) && (!has(self.importFrom) || self.importFrom == oldSelf.importFrom)").message("importFrom cannot be added, changed or removed"),
+    validation = Rule::new("has(self.importFrom) == has(oldSelf.importFrom)").message("importFrom cannot be added or removed"),
     validation = Rule::new("!has(self.importFrom) || !(has(self.fromBackup) || has(self.source) || has(self.backingImage))").message("importFrom cannot be combined with fromBackup, source or backingImage"),
     validation = Rule::new("!has(self.standby) || has(self.fromBackup)").message("standby requires fromBackup"),
     validation = Rule::new("has(self.standby) == has(oldSelf.standby)").message("standby cannot be added or removed; set it to activate to use the volume"),
@@ -202,7 +202,8 @@ pub struct VolumeSpec {
     pub instant_restore: bool,
 
     /// NBD export or raw file that is copied in while hosts use the volume. `size` is raised to the size of the source.
-    /// Nothing may write to the source until `status.restore.phase` is `restored`. Immutable.
+    /// Nothing may write to the source until `status.restore.phase` is `restored`. Change the field if the source has
+    /// moved. It cannot be added or removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub import_from: Option<Box<ImportSource>>,
 

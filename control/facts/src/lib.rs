@@ -239,6 +239,24 @@ pub struct LoadProgress {
     /// Number of bytes that were filled with zeroes because the source was given up.
     #[serde(default, skip_serializing_if = "is_default")]
     pub missing_bytes: u64,
+
+    /// The evidence of an import. Release 0.1 drops it, and `sourceId` alone then identifies the source.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub evidence: Option<Box<SourceEvidence>>,
+}
+
+/// Digests by which an import recognizes its source when it reconnects (ADR 94).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct SourceEvidence {
+    /// Offsets of the samples that were chosen from the allocated ranges, in bytes.
+    pub offsets: Vec<u64>,
+
+    /// Digest of those samples, and of the samples at fixed positions.
+    pub digest: String,
+
+    /// Start, end and digest of some of the blocks that were copied.
+    pub blocks: Vec<(u64, u64, String)>,
 }
 
 /// A source that was copied into a volume.
@@ -653,6 +671,20 @@ impl VolumeFacts {
     pub fn abandon_load(&mut self) {
         if let Some(loading) = &mut self.loading {
             loading.abandoned = true;
+        }
+    }
+
+    /// Replaces the evidence of the load if the facts differ from version `before`. Copies of one version must be equal.
+    pub fn update_evidence(&mut self, before: (u64, u64, u64), evidence: Option<Box<SourceEvidence>>) {
+        if self.version() != before {
+            self.set_evidence(evidence);
+        }
+    }
+
+    /// Sets the evidence of a load that has just begun.
+    pub fn set_evidence(&mut self, evidence: Option<Box<SourceEvidence>>) {
+        if let Some(loading) = &mut self.loading {
+            loading.progress.evidence = evidence;
         }
     }
 

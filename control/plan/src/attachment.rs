@@ -255,7 +255,11 @@ mod tests {
 
     #[test]
     fn only_the_node_of_an_imported_file_serves_hosts_until_the_source_is_loaded_or_abandoned() {
-        let source = addax_api::restore::ImportSource { url: "file:///disk".to_owned(), node_id: "n2".to_owned() };
+        let source = addax_api::restore::ImportSource {
+            url: "file:///disk".to_owned(),
+            node_id: "n2".to_owned(),
+            ..Default::default()
+        };
         let host = |node| attachment("v").ticket("a", TicketType::Api, node);
         let mut seen = seen().with(detached()).with(host("n1"));
         seen.edit::<Volume>("v", |volume| {

@@ -268,6 +268,7 @@ stored_structs! {
         #[serde(default, rename = "nodeID", skip_serializing_if = "String::is_empty")]
         node_id: String,
     }
+    omitted { accepted_fingerprint }
 
     struct history::StandbySource {
         #[serde(rename = "volumeUID")]

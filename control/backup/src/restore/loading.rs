@@ -15,7 +15,7 @@ use addax_api::Volume;
 use addax_api::backup::instant_restore_rejection;
 use addax_api::history::sequence;
 use addax_api::restore::{BackupReference, ByteRange, FAILED_RANGES_MAX, ImportSource, RestorePhase};
-use addax_api::volume::{MAX_SIZE_BYTES, VolumeState};
+use addax_api::volume::{MAX_SIZE_BYTES, SECTOR_SIZES, VolumeState};
 use addax_plan::model::action::Severity;
 use addax_plan::model::predicates::attachment_obstacle;
 use addax_proto::backup_v1::job::Task;
@@ -30,7 +30,7 @@ use crate::job::{Job, State};
 use crate::observed::{name, uid};
 use crate::plan::{after, signed, time_of};
 
-/// Default sector size of an imported disk in bytes. A source does not report one, and Ceph, Longhorn and LVM use this.
+/// Default sector size of an imported disk in bytes. Ceph, Longhorn and LVM use it.
 const IMPORT_SECTOR_SIZE: u32 = 512;
 /// Longest delay between two attempts, in seconds. It is short, because reads may be waiting.
 const RETRY_MAX_SECONDS: i64 = 4;
@@ -79,11 +79,15 @@ impl<'a> Pass<'_, 'a> {
                 self.run_load(&source.backup_target, self.restore_task(source, backing_image))
             }
             (None, Some(source)) => {
-                let bytes = self.probe(source)?;
-                let size = self.set_geometry(bytes, IMPORT_SECTOR_SIZE);
+                let (bytes, sector_size) = self.probe(source)?;
+                let size = self.set_geometry(bytes, sector_size.unwrap_or(IMPORT_SECTOR_SIZE));
                 self.attach_with_size(size)?;
                 if !std::mem::replace(&mut self.status.incomplete, true) {
                     self.events.push((Severity::Normal, "RestoreStarted", format!("importing {}", source.url)));
+                    if let Some(required) = sector_size.filter(|size| *size != spec.sector_size) {
+                        let message = format!("the partition table of the source needs sectorSize {required}");
+                        self.events.push((Severity::Warning, "SectorSizeMismatch", message));
+                    }
                 }
                 self.run_load("", self.import_task(source, false))
             }
@@ -140,20 +144,33 @@ impl<'a> Pass<'_, 'a> {
     }
 
     fn import_task(&self, source: &ImportSource, probe: bool) -> Task {
-        Task::ImportVolume(ImportVolumeTask { volume: name(self.old).to_owned(), url: source.url.clone(), probe })
+        Task::ImportVolume(ImportVolumeTask {
+            volume: name(self.old).to_owned(),
+            url: source.url.clone(),
+            probe,
+            accepted_fingerprint: source.accepted_fingerprint.clone(),
+        })
     }
 
-    /// Returns the size of the source in bytes.
-    fn probe(&mut self, source: &ImportSource) -> Result<u64, Obstacle> {
-        let id = format!("probe/{}", uid(self.old));
+    /// The part of a job's ID that changes with `spec.importFrom`, so that a change reaches the agent immediately.
+    fn source_key(&self) -> String {
+        let Some(source) = &self.old.spec.import_from else { return String::new() };
+        let parts = [source.url.as_str(), source.node_id.as_str(), source.accepted_fingerprint.as_str()];
+        format!("/{}", crate::plan::hashed_name("source", &parts))
+    }
+
+    /// Returns the size of the source in bytes, and the sector size that its partition table requires.
+    fn probe(&mut self, source: &ImportSource) -> Result<(u64, Option<u32>), Obstacle> {
+        let id = format!("probe/{}{}", uid(self.old), self.source_key());
         let job = self.plan.job(&id);
         match job {
             Some(job) if job.state == State::Finished => {
                 let bytes = job.update.total_bytes;
+                let sector_size = job.update.imported.as_ref().map(|imported| imported.sector_size);
                 let why = || format!("{} has {bytes} bytes, but a volume must have 1 to {MAX_SIZE_BYTES}", source.url);
                 return (1..=MAX_SIZE_BYTES)
                     .contains(&signed(bytes))
-                    .then_some(bytes)
+                    .then_some((bytes, sector_size.filter(|size| SECTOR_SIZES.contains(size))))
                     .ok_or_else(|| Obstacle::Failed(why()));
             }
             Some(job) if job.failed_with(&PERMANENT) => return Err(Obstacle::Failed(job.error.clone())),
@@ -187,7 +204,7 @@ impl<'a> Pass<'_, 'a> {
         let recorded = self.config().map_or(0, |config| config.epoch);
         let opened = old.facts().map_or(0, |facts| facts.epoch);
         let purpose = if old.is_loading() && old.abandons_source() { "abandon" } else { "load" };
-        format!("{purpose}/{}/{node}/{recorded}/{opened}", uid(old))
+        format!("{purpose}/{}/{node}/{recorded}/{opened}{}", uid(old), self.source_key())
     }
 
     /// Like [`crate::plan::Plan::is_due`], but with a shorter backoff.

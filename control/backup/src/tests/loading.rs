@@ -92,6 +92,14 @@ fn an_import_takes_the_size_of_its_source_and_runs_on_the_node_of_its_file() {
 }
 
 #[test]
+fn a_changed_source_is_probed_again() {
+    let mut world = World::new(json!({"importFrom": {"url": "file:///disk", "nodeID": "n2"}}));
+    assert_eq!(world.started().node, "n2");
+    world.set("Volume", "v", json!({"spec": {"importFrom": {"nodeID": "n1"}}}));
+    assert_eq!(world.started().node, "n1");
+}
+
+#[test]
 fn a_system_backup_carries_no_import_and_no_request_to_abandon_a_source() {
     let world = World::new(json!({"importFrom": {"url": "file:///disk", "nodeID": "n2"}, "abandonSource": "v"}));
     let document = crate::system::Document { volumes: vec![world.volume().clone()], ..Default::default() };

@@ -213,6 +213,8 @@ pub enum VolumeCommand {
         #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..=604800))]
         timeout: u64,
         #[command(flatten)]
+        source: loading::ImportArgs,
+        #[command(flatten)]
         choices: VolumeOptions,
     },
     /// Write the contents of an attached or detached volume to a raw or qcow2 file.
@@ -609,8 +611,9 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
             bar.finish_and_clear();
             print_one(cx, &name).await
         }
-        VolumeCommand::Set { name, replicas, min_in_sync, timeout, choices } => {
-            let changed = choices.set(client, &name, replicas, min_in_sync).await?;
+        VolumeCommand::Set { name, replicas, min_in_sync, timeout, source, choices } => {
+            let import_from = source.patch(client, &name).await?;
+            let changed = choices.set(client, &name, replicas, min_in_sync, import_from).await?;
             if min_in_sync.is_some() {
                 super::min_in_sync::wait(cx, &changed, Duration::from_secs(timeout)).await?;
             }

@@ -118,6 +118,7 @@ impl VolumeOptions {
         volume: &str,
         replicas: Option<u32>,
         min_in_sync: Option<u32>,
+        import_from: Option<serde_json::Value>,
     ) -> Result<Volume> {
         if let Some(image) = &self.engine_image {
             super::hosts::warn_of_nbd_clients(client, |engine| {
@@ -128,6 +129,7 @@ impl VolumeOptions {
         let mut fields = given(self)?;
         fields.extend(replicas.map(|count| ("numberOfReplicas".to_owned(), count.into())));
         fields.extend(min_in_sync.map(|count| ("minInSync".to_owned(), count.into())));
+        fields.extend(import_from.map(|source| ("importFrom".to_owned(), source)));
         patch_spec(client, volume, fields).await
     }
 }

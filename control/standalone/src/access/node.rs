@@ -116,9 +116,12 @@ pub(super) fn admit(node: &str, kind: &Kind, old: &Value, new: &Value) -> Result
             sets_only_sector_size(&old["spec"], &new["spec"]),
             "a node may not change the spec of a BackingImage, except to set its sector size",
         ),
+        "volumes" if !old.is_null() => {
+            (old["spec"]["importFrom"] == new["spec"]["importFrom"], "a node may not change the source of an import")
+        }
         // The agent of another node would copy any of its files into a volume that this node can read.
         "volumes" => (
-            !old.is_null() || new["spec"]["importFrom"]["nodeID"].as_str().is_none_or(|source| source == node),
+            new["spec"]["importFrom"]["nodeID"].as_str().is_none_or(|source| source == node),
             "a node may not import a file or a socket of another node",
         ),
         // These specs name a binary to run and the backups to delete.

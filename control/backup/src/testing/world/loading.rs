@@ -14,7 +14,7 @@ use tonic::Status;
 
 use super::manager::{Disk, Engine};
 use super::oracle::Promise;
-use super::{BLOCK_BYTES, BLOCKS, Blocks, World};
+use super::{BLOCK_BYTES, BLOCKS, Blocks, Cluster, World};
 
 /// The contents of the disk that volumes import.
 pub const IMPORTED: Blocks = [101, 102, 0, 104];
@@ -69,6 +69,18 @@ impl Disk {
     }
 }
 
+impl Cluster {
+    pub fn source_url(&self) -> &'static str {
+        if self.has_source_moved { "nbd://moved/disk" } else { "nbd://source/disk" }
+    }
+
+    /// Whether an agent finds the imported disk with this task, and may read it.
+    fn reaches_source(&self, task: &Task) -> bool {
+        let Task::ImportVolume(task) = task else { return true };
+        task.url == self.source_url() && (!self.is_source_in_doubt || task.accepted_fingerprint == "offered")
+    }
+}
+
 impl World {
     /// Lets a job take one step, and reports its progress as the executor does.
     pub(super) fn advance_load(&mut self, site: usize, index: usize) {
@@ -107,6 +119,7 @@ impl World {
             other => panic!("{other:?} is not a load"),
         };
         let cluster = &mut self.clusters[site];
+        let reaches_source = cluster.reaches_source(task);
         let object = cluster.api.observed.volumes.get(volume);
         let disk = cluster.disks.get_mut(volume).filter(|disk| disk.engine != Engine::Closed);
         let (object, disk) = object.zip(disk).ok_or_else(|| Status::unavailable("the volume is not open"))?;
@@ -132,6 +145,9 @@ impl World {
             Some(_) if !has_begun => {
                 disk.blocks = source;
                 disk.expected.is_torn = true;
+            }
+            Some(_) if !reaches_source => {
+                return Ok(pb::JobUpdate { source_error: "the source is not found".to_owned(), ..disk.update() });
             }
             Some(index) if !cluster.is_source_stalled => {
                 assert_eq!(disk.blocks[*index], source[*index], "rule 29: a load continues from another source");

@@ -82,6 +82,10 @@ struct Cluster {
     interruption: Option<usize>,
     /// Whether loads begin, but copy nothing.
     is_source_stalled: bool,
+    /// Whether the disk that volumes import has left its first address.
+    has_source_moved: bool,
+    /// Whether agents do not recognize that disk.
+    is_source_in_doubt: bool,
     /// The latest backup of the API objects.
     saved: Option<Saved>,
 }

@@ -74,6 +74,12 @@ pub enum Operation {
     RestoreNewest(Name, Name),
     RestoreInstantly(Name, Age),
     Import(Name),
+    /// The imported disk moves to another address.
+    MoveSource,
+    /// The imported disk no longer matches the evidence of the loads.
+    DoubtSource,
+    /// The operator sets the present address of the imported disk, and accepts this fingerprint.
+    SetSource(Name, &'static str),
     AbandonSource(Name),
     /// Loads stop or resume copying.
     StallSource(bool),
@@ -397,13 +403,20 @@ impl World {
                 cluster.create_volume(volume, spec, Promise::Backup(snapshot));
             }
             Operation::Import(volume) => {
-                let source = ImportSource { url: "nbd://source/disk".to_owned(), ..ImportSource::default() };
+                let source = ImportSource { url: cluster.source_url().to_owned(), ..ImportSource::default() };
                 let spec = VolumeSpec { import_from: Some(source.into()), ..VolumeSpec::with_size(MIB) };
                 cluster.create_volume(volume, spec, Promise::Blank(IMPORTED));
             }
             Operation::AbandonSource(volume) => {
                 let uuid = cluster.volume(volume).filter(Volume::is_loading)?.uuid().to_owned();
                 cluster.api.edit(volume, |volume: &mut Volume| volume.spec.abandon_source = uuid);
+            }
+            Operation::MoveSource => cluster.has_source_moved = true,
+            Operation::DoubtSource => cluster.is_source_in_doubt = true,
+            Operation::SetSource(volume, accepted) => {
+                let url = cluster.source_url().to_owned();
+                let source = ImportSource { url, accepted_fingerprint: accepted.to_owned(), ..ImportSource::default() };
+                cluster.api.edit(volume, |volume: &mut Volume| volume.spec.import_from = Some(source.into()));
             }
             Operation::StallSource(is_stalled) => cluster.is_source_stalled = is_stalled,
             Operation::FailOver(volume) => {

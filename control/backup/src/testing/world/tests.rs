@@ -467,6 +467,20 @@ fn rule_30_a_load_continues_after_a_failover_and_after_every_loss_of_objects() {
 }
 
 #[test]
+fn rule_29_an_import_waits_until_the_operator_locates_or_accepts_its_source() {
+    let moved = ([MoveSource, Wait(0)], SetSource(COPY, ""));
+    let doubted = ([DoubtSource, SetSource(COPY, "other")], SetSource(COPY, "offered"));
+    for ([first, second], response) in [moved, doubted] {
+        for fault in [Wait(0), FailOver(COPY), Restart(0), LoseStatus, LoseObjects] {
+            let mut world = while_loading(Import(COPY), &[first, second, StallSource(false), fault]);
+            assert_eq!(world.clusters[0].disks[COPY].missing_blocks(), [0, 2, 3], "{first:?} {fault:?}");
+            world.live_through(&[(0, response, Settle)]);
+            assert_eq!(world.clusters[0].disks[COPY].facts.loaded.as_ref().unwrap().missing_bytes, 0);
+        }
+    }
+}
+
+#[test]
 fn the_deletion_of_the_source_and_of_its_target_waits_for_the_load() {
     let mut world = while_loading(RestoreInstantly(COPY, 0), &[DeleteBackup(0)]);
     assert_eq!(world.oracle.present().len(), 1);

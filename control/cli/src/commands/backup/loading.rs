@@ -25,7 +25,52 @@ pub async fn import_source(client: &Client, url: String, node: Option<String>) -
     if let Some(node) = &node {
         existing::<Node>(client, node).await?;
     }
-    Ok(ImportSource { url, node_id: node.unwrap_or_default() })
+    Ok(ImportSource { url, node_id: node.unwrap_or_default(), ..ImportSource::default() })
+}
+
+/// The options of `addax volume set` that change the source of an import.
+#[derive(Clone, Debug, clap::Args)]
+pub struct ImportArgs {
+    /// New location of the disk that the volume is importing. The load continues if it recognizes the disk.
+    #[arg(long, value_name = "URL")]
+    import: Option<String>,
+    /// Node that has the file or the socket of --import. Defaults to the present one.
+    #[arg(long, value_name = "NODE", requires = "import")]
+    import_node: Option<String>,
+    /// Continue an import from a source that it does not recognize. `addax volume show` prints the fingerprint. If the
+    /// source is another disk, the volume receives a mixture of both.
+    #[arg(long, value_name = "FINGERPRINT")]
+    accept_source: Option<String>,
+}
+
+impl ImportArgs {
+    /// Returns the merge patch of `spec.importFrom`, if an option is given.
+    pub async fn patch(self, client: &Client, name: &str) -> Result<Option<serde_json::Value>> {
+        if self.import.is_none() && self.accept_source.is_none() {
+            return Ok(None);
+        }
+        let found = existing::<Volume>(client, name).await?;
+        let has_failed = status(&found).is_some_and(|status| status.phase == addax_api::restore::RestorePhase::Failed);
+        let is_importing = found.is_loading() || (found.has_unfinished_load() && !has_failed);
+        let Some(old) = found.spec.import_from.as_ref().filter(|_| is_importing) else {
+            bail!(
+                "volume {name} is not importing a disk; begin an import with `addax volume create NAME --import URL`"
+            );
+        };
+        let url = self.import.unwrap_or_else(|| old.url.clone());
+        let keeps_node = !url.starts_with("nbd://") && !old.node_id.is_empty();
+        let node = self.import_node.or_else(|| keeps_node.then(|| old.node_id.clone()));
+        let source = import_source(client, url, node.clone()).await?;
+        let has_host =
+            found.status.as_ref().is_some_and(|status| !status.maintenance) && !found.spec.node_id.is_empty();
+        ensure!(
+            !has_host || node.as_ref().is_none_or(|node| *node == found.spec.node_id),
+            "volume {name} is attached to node {}, which cannot read that source; export the source over TCP, or run \
+             `addax volume detach {name}` first",
+            found.spec.node_id
+        );
+        Ok(Some(json!({ "url": source.url, "nodeID": node, "acceptedFingerprint": self.accept_source })))
+    }
 }
 
 fn check_source(url: &str, has_node: bool) -> Result<()> {
