@@ -137,6 +137,26 @@ spelled! {
     }
 }
 
+/// Progress of the request in `spec.abandonSource`. The load first copies all data that it can still read.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Abandonment {
+    /// Time at which the backup controller received the request.
+    pub requested_at: Time,
+
+    /// Time at which the load last copied data after the request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copied_at: Option<Time>,
+
+    /// Time since which the load has been unable to read any of the remaining data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stalled_since: Option<Time>,
+
+    /// Whether the source is no longer read, and the remaining data is being replaced with zeroes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub confirmed: bool,
+}
+
 /// Status of the current or most recent restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
@@ -190,6 +210,10 @@ pub struct RestoreStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 16))]
     pub failed_ranges: Vec<ByteRange>,
+
+    /// Progress of the request in `spec.abandonSource`, while the volume is loading.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub abandonment: Option<Abandonment>,
 
     /// Upper bound of the bytes that read as zeroes, because `spec.abandonSource` gave up the source before they were
     /// copied.
@@ -287,12 +311,17 @@ impl Volume {
         !self.spec.abandon_source.is_empty() && self.spec.abandon_source == self.uuid()
     }
 
+    /// Whether a loading volume has copied all that it could read of a source that an operator has given up.
+    pub fn is_abandonment_confirmed(&self) -> bool {
+        let abandonment = self.status.as_ref().and_then(|status| status.restore.as_ref()?.abandonment.as_ref());
+        self.is_loading() && self.abandons_source() && abandonment.is_some_and(|abandonment| abandonment.confirmed)
+    }
+
     /// The node on which the engine must run, because the volume is still importing a file or a socket of that node.
     pub fn source_node(&self) -> Option<&str> {
         let source = self.spec.import_from.as_ref().filter(|source| !source.node_id.is_empty())?;
         let status = self.status.as_ref().and_then(|status| status.restore.as_ref());
-        let has_ended =
-            status.is_some_and(|status| status.initialized) || (self.is_loading() && self.abandons_source());
+        let has_ended = status.is_some_and(|status| status.initialized) || self.is_abandonment_confirmed();
         (!has_ended).then_some(source.node_id.as_str())
     }
 

@@ -208,8 +208,8 @@ pub struct VolumeSpec {
     pub import_from: Option<Box<ImportSource>>,
 
     /// Set this to the volume's UUID (`adoption.uuid`, `status.uuid` or else `metadata.uid`) to give up the source of a loading
-    /// volume. Data that has not been copied is lost and reads as zeroes. Any other value is ignored, so that a copied manifest
-    /// cannot affect another volume.
+    /// volume. The load first copies all data that it can still read. The rest is lost and reads as zeroes. Any other value is
+    /// ignored, so that a copied manifest cannot affect another volume.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 64))]
     pub abandon_source: String,

@@ -14,7 +14,6 @@ use tokio::sync::{OnceCell, Semaphore};
 use crate::block::Checksum;
 use crate::format::BackupCfg;
 use crate::layout::VolumeDir;
-use crate::lock::Lock;
 use crate::transfer::{Pool, locked};
 use crate::{BackupInfo, Error, Result, Store, ranges};
 
@@ -105,14 +104,6 @@ impl Image {
     /// fails.
     pub async fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<()> {
         self.read(offset, buffer, true).await.map(drop)
-    }
-
-    /// Makes deletions from the backup's volume fail until the future is dropped, if the credentials allow a lock file.
-    pub async fn protect(&self) -> std::convert::Infallible {
-        loop {
-            Lock::request_lasting(&self.0.store, &self.0.dir).ended().await;
-            tokio::time::sleep(self.0.store.options.lock_refresh).await;
-        }
     }
 
     /// Returns the number of compressed bytes that the call has downloaded.

@@ -61,6 +61,7 @@ pub use error::{Error, Result};
 pub use format::{Ancestor, DEFAULT_BLOCK_SIZE, Labels, SECTOR_SIZE};
 pub use image::Image;
 pub use layout::check_name;
+pub use lock::LoadLock;
 pub use object_lock::KnownBackup;
 pub use overlay::Overlay;
 pub use restore::{Mode, RestoreReport, copy, write_block};

@@ -16,6 +16,8 @@
 //! A file that the credentials cannot delete is marked as released. In a store with object lock, a deletion only hides
 //! versions, which readers still find. A shared lock there waits no longer than the expiry time, so that forged lock
 //! files cannot stop backups.
+//!
+//! A [`LoadLock`] takes none of these steps, because hosts wait for its reader.
 
 use std::time::Duration;
 
@@ -84,6 +86,58 @@ enum State {
     Lost,
 }
 
+/// The shared lock of a volume that loads a backup, which can last for hours. A deletion that meets it fails instead of
+/// waiting, because backups would queue behind that deletion.
+///
+/// The file remains until it is released or expires, so it outlives a restart or a move of its reader.
+pub struct LoadLock {
+    store: Store,
+    key: String,
+}
+
+impl Store {
+    /// Names a lock on the backups of `volume`, without accessing the target. `holder` identifies the loading volume among
+    /// all clusters, so that its successive readers share one file.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if the name of the volume is invalid.
+    pub fn load_lock(&self, volume: &str, holder: &str) -> Result<LoadLock> {
+        let holder: String = holder.chars().filter(char::is_ascii_alphanumeric).take(128).collect();
+        let key = format!("{}/{LASTING_PREFIX}{holder}.lck", self.volume_dir(volume)?.locks());
+        Ok(LoadLock { store: self.clone(), key })
+    }
+}
+
+impl LoadLock {
+    /// Writes the file, if the credentials allow that, and refreshes it until `stop` completes. `stop` interrupts no
+    /// write, which could otherwise create the file after its release.
+    pub async fn hold(&self, stop: impl Future<Output = ()>) {
+        let mut stop = std::pin::pin!(stop);
+        let options = &self.store.options;
+        loop {
+            if let Ok(Err(error)) = timeout(options.request_timeout, self.write()).await {
+                tracing::debug!(key = self.key, %error, "cannot write the lock");
+            }
+            if timeout(options.lock_refresh, stop.as_mut()).await.is_ok() {
+                return;
+            }
+        }
+    }
+
+    /// Removes the file, as far as the target allows.
+    pub async fn release(&self) {
+        if !matches!(timeout(RELEASE_TIMEOUT, self.store.delete(&self.key)).await, Ok(Ok(()))) {
+            tracing::debug!(key = self.key, "the lock file was not removed");
+        }
+    }
+
+    async fn write(&self) -> Result<()> {
+        let name = file_name(&self.key).trim_end_matches(".lck").to_owned();
+        let file = to_json(&LockFile { name, r#type: Kind::Shared as i64, acquired: true, released: false })?;
+        self.store.put(&self.key, file).await
+    }
+}
+
 /// A requested or acquired lock.
 pub(crate) struct Lock {
     pub key: String,
@@ -96,22 +150,7 @@ pub(crate) struct Lock {
 impl Lock {
     /// Starts to acquire a lock in the background.
     pub fn request(store: &Store, dir: &VolumeDir, kind: Kind) -> Self {
-        Self::start(store, dir, kind, "lock-")
-    }
-
-    /// Starts to acquire a shared lock that can last for hours. A deletion that meets it fails instead of waiting,
-    /// because backups would queue behind that deletion.
-    pub fn request_lasting(store: &Store, dir: &VolumeDir) -> Self {
-        Self::start(store, dir, Kind::Shared, LASTING_PREFIX)
-    }
-
-    /// Keeps the lock until it is lost or has failed.
-    pub async fn ended(mut self) {
-        let _ = (&mut self.task).await;
-    }
-
-    fn start(store: &Store, dir: &VolumeDir, kind: Kind, prefix: &str) -> Self {
-        let key = format!("{}/{prefix}{:016x}.lck", dir.locks(), fastrand::u64(..));
+        let key = format!("{}/lock-{:016x}.lck", dir.locks(), fastrand::u64(..));
         let (sender, state) = watch::channel(State::Starting);
         let stop = CancellationToken::new();
         let owner = Owner {

@@ -184,11 +184,19 @@ impl Call {
             records_bad_blocks: !object.spec.read_only,
             bytes_per_second: u64::from(object.spec.mib_per_second) * MIB.unsigned_abs(),
         };
+        let is_load = matches!(&task, pb::job::Task::Restore(restore) if restore.instant);
         let rotated = async {
             loop {
                 sleep(SECRET_INTERVAL).await;
-                if self.credentials(object).await.is_ok_and(|current| current != credentials) {
-                    return Status::aborted("the job was restarted because the Secret of the backup target changed");
+                match self.credentials(object).await {
+                    Ok(current) if current != credentials => {
+                        return Status::aborted(
+                            "the job was restarted because the Secret of the backup target changed",
+                        );
+                    }
+                    // A load could otherwise use withdrawn credentials for days.
+                    Err(missing) if is_load && missing.code() == Code::FailedPrecondition => return missing,
+                    _ => {}
                 }
             }
         };
@@ -220,7 +228,10 @@ impl Call {
             .await
             .map_err(|late| failed(late.to_string()))?
             .map_err(|error| failed(error.to_string()))?
-            .ok_or_else(|| failed(format!("it does not exist; create it, or change the target's {field}")))
+            .ok_or_else(|| {
+                let missing = failed(format!("it does not exist; create it, or change the target's {field}"));
+                Status::failed_precondition(missing.message())
+            })
     }
 
     async fn stream(&self, job: pb::Job, progress: impl Fn(pb::JobUpdate)) -> Result<Outcome, Status> {

@@ -12,6 +12,7 @@
 //! *Failures.* Transient failures are retried. If a restore in place fails permanently or is cancelled, the volume is
 //! reverted to its restore point. A standby volume never goes back to an older backup.
 
+mod abandonment;
 mod facts;
 mod loading;
 mod select;

@@ -199,9 +199,9 @@ fn object_of(target: &pb::Target, task: &Task) -> Option<String> {
         }
         Task::ImportImage(task) => Some(format!("import {}", task.uid)),
         Task::Restore(task) => Some(format!("restore {}", task.volume)),
-        Task::ImportVolume(pb::ImportVolumeTask { volume, probe: false, .. }) | Task::AbandonSource(volume) => {
-            Some(format!("restore {volume}"))
-        }
+        Task::ImportVolume(pb::ImportVolumeTask { volume, probe: false, .. })
+        | Task::AbandonSource(volume)
+        | Task::PauseLoad(volume) => Some(format!("restore {volume}")),
         _ => None,
     }
 }
@@ -266,7 +266,9 @@ impl Shared {
             Task::ImportImage(_) => (&self.transfers, false),
             Task::List(_) => (&self.listings, false),
             Task::Backup(_) | Task::BackupImage(_) => (&self.transfers, true),
-            Task::Restore(_) | Task::ImportVolume(_) | Task::AbandonSource(_) => (&self.transfers, false),
+            Task::Restore(_) | Task::ImportVolume(_) | Task::AbandonSource(_) | Task::PauseLoad(_) => {
+                (&self.transfers, false)
+            }
             Task::Verify(task) => (&self.transfers, !task.read_only),
             Task::Delete(_) | Task::DeleteImageBackup(_) => (&self.deletions, true),
             Task::Lock(_) => (&self.lockings, true),
@@ -299,7 +301,9 @@ impl Shared {
             Task::List(task) => job.list(&task.volume, &limits::Limits::new(scope)).await,
             Task::Backup(task) => job.backup(task).await,
             Task::Restore(task) => job.restore(&task).await,
-            Task::ImportVolume(_) | Task::AbandonSource(_) => Err(Status::internal("a load is not a job on a target")),
+            Task::ImportVolume(_) | Task::AbandonSource(_) | Task::PauseLoad(_) => {
+                Err(Status::internal("a load is not a job on a target"))
+            }
             Task::Verify(task) => job.verify(&task).await,
             Task::Delete(task) => job.delete(&task).await,
             Task::Lock(task) => Box::pin(job.lock(task)).await,

@@ -271,8 +271,18 @@ mod tests {
         assert_eq!(chosen(&seen), "");
         assert!(message(&seen, "a").contains("node n2"));
         assert_eq!(chosen(&seen.clone().with(host("n2"))), "n2");
-        for (given, node) in [("another", ""), ("uuid", "n1")] {
-            seen.edit::<Volume>("v", |volume| volume.spec.abandon_source = given.to_owned());
+        for (given, confirmed, node) in [("another", true, ""), ("uuid", false, ""), ("uuid", true, "n1")] {
+            seen.edit::<Volume>("v", |volume| {
+                let requested_at = addax_api::Time(jiff::Timestamp::UNIX_EPOCH);
+                volume.spec.abandon_source = given.to_owned();
+                volume.status.get_or_insert_default().restore.get_or_insert_default().abandonment =
+                    Some(addax_api::restore::Abandonment {
+                        requested_at,
+                        copied_at: None,
+                        stalled_since: None,
+                        confirmed,
+                    });
+            });
             assert_eq!(chosen(&seen), node);
         }
     }

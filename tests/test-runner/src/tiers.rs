@@ -135,6 +135,7 @@ pub const REPEATED_ON_SPDK: &[&str] = &[
     "cluster::clone::",
     "cluster::expand::",
     "cluster::image_copies::",
+    "cluster::instant_restore::a_host_reads_",
     "cluster::integrity::",
     "cluster::rollback::",
     "cluster::sectors::",

@@ -108,16 +108,22 @@ async fn overwriting_repairs_every_replica_and_blocks_that_cannot_be_read() {
 async fn a_protected_image_fails_deletions_at_once_so_that_no_backup_queues_behind_them() {
     let (target, volume) = chain(&["ab"]).await;
     let store = store(&target);
-    let image = store.image(VOLUME, "b1").await.expect("open");
-    let protection = tokio::spawn(async move { image.protect().await });
+    let lock = store.load_lock(VOLUME, "reader").expect("name");
+    let protection = tokio::spawn(async move { lock.hold(std::future::pending()).await });
     sleep(600 * SECOND).await;
     let refused = timeout(10 * SECOND, store.delete_backups(VOLUME, &names(&["b1"]))).await.expect("no wait");
     assert!(matches!(refused, Err(Error::Locked { .. })));
     advance(&volume, "b2", "ac");
     timeout(60 * SECOND, backup(&store, "b2", &volume)).await.expect("no wait").expect("backup");
 
+    // The lock outlives its reader, and the next reader of the same volume releases it.
     protection.abort();
-    sleep(SECOND).await;
+    sleep(100 * SECOND).await;
+    store.load_lock(VOLUME, "another").expect("name").release().await;
+    assert!(matches!(store.delete_backups(VOLUME, &names(&["b1"])).await, Err(Error::Locked { .. })));
+    let lock = store.load_lock(VOLUME, "reader").expect("name");
+    lock.hold(sleep(SECOND)).await;
+    lock.release().await;
     store.delete_backups(VOLUME, &names(&["b1"])).await.expect("delete");
 }
 

@@ -6,22 +6,25 @@
 //!
 //! *Invariants.* The restore ticket exists only while no host requests the volume, so it never delays an attachment, a
 //! move or a failover. A loading volume needs no listing, and reads no backup except the one that its status names by
-//! ID (rule 29, identity).
+//! ID (rule 29, identity). An agent continues a load without its job, so a target that is suspended or has no usable
+//! credentials causes a job that pauses the load.
 //!
 //! *Failures.* A load that has begun never fails, because the volume may hold the writes of hosts. It is retried until
 //! it completes or an operator abandons the source.
 
-use addax_api::Volume;
 use addax_api::backup::instant_restore_rejection;
+use addax_api::backup_target::suspended_message;
 use addax_api::history::sequence;
 use addax_api::restore::{BackupReference, ByteRange, FAILED_RANGES_MAX, ImportSource, RestorePhase};
 use addax_api::volume::{MAX_SIZE_BYTES, SECTOR_SIZES, VolumeState};
+use addax_api::{BackupTarget, Volume};
 use addax_plan::model::action::Severity;
 use addax_plan::model::predicates::attachment_obstacle;
 use addax_proto::backup_v1::job::Task;
-use addax_proto::backup_v1::{BackupInfo, ImportVolumeTask, JobUpdate, LocalImage, RestoreTask};
+use addax_proto::backup_v1::{BackupInfo, ImportVolumeTask, JobUpdate, LocalImage, RestoreTask, SourceState};
 use tonic::Code;
 
+use super::abandonment::source_state;
 use super::select::select;
 use super::{Obstacle, PERMANENT, Pass, Start, no_target, object_of};
 use crate::history;
@@ -105,9 +108,65 @@ impl<'a> Pass<'_, 'a> {
                 && (ticket.node_id == old.spec.node_id || observed.agent(&ticket.node_id).is_some())
         });
         self.node = self.place().filter(|_| !has_host);
-        if old.abandons_source() {
+        if old.is_abandonment_confirmed() {
             return self.run_load("", Task::AbandonSource(name(old).to_owned()));
         }
+        let remaining_bytes = self.status.remaining_bytes;
+        let (result, state) = self.continue_load();
+        if old.abandons_source() && self.status.phase == RestorePhase::Loading {
+            self.advance_abandonment(state, self.status.remaining_bytes < remaining_bytes);
+        } else {
+            self.status.abandonment = None;
+        }
+        result
+    }
+
+    /// Runs or pauses the job that reads the source. Also returns what is known about the source.
+    fn continue_load(&mut self) -> (Result<(), Obstacle>, Option<SourceState>) {
+        let observed = self.plan.observed;
+        if let Some(target) = self.source_target().filter(|target| target.spec.suspend) {
+            let effect = match self.pause_load().filter(|job| !job.error.is_empty()) {
+                Some(job) => format!("the load cannot be paused ({})", job.error),
+                None => "I/O to data that is not loaded waits".to_owned(),
+            };
+            let why = format!("{effect}: {}", suspended_message(name(target)));
+            return (Err(Obstacle::Waiting(why)), Some(SourceState::Readable));
+        }
+        let (target, task) = match self.load_task() {
+            Ok(found) => found,
+            Err(obstacle) => return (Err(obstacle), Some(SourceState::Unreachable)),
+        };
+        let result = self.run_load(target, task);
+        let job = self.plan.job(&self.load_id());
+        let is_rejected = job.is_some_and(|job| job.failed_with(&[Code::FailedPrecondition]));
+        if is_rejected && !target.is_empty() && self.start.is_none() {
+            self.pause_load();
+        }
+        if self.old.source_node().is_some_and(|node| !observed.can_transfer_data(node)) {
+            return (result, Some(SourceState::Unreachable));
+        }
+        (result, job.map_or(Some(SourceState::Readable), source_state))
+    }
+
+    fn source_target(&self) -> Option<&'a BackupTarget> {
+        self.plan.observed.target(&self.old.spec.from_backup.as_ref()?.backup_target)
+    }
+
+    /// Makes the agent stop using the credentials of an earlier job.
+    fn pause_load(&mut self) -> Option<&'a Job> {
+        let node = self.engine_node()?;
+        let id = format!("pause/{}", self.load_id());
+        let job = self.plan.job(&id);
+        if self.is_load_due(job) {
+            self.plan.start(&id, "", node, Task::PauseLoad(name(self.old).to_owned()));
+        }
+        job
+    }
+
+    /// Returns the target and the task that continue the load.
+    fn load_task(&mut self) -> Result<(&'a str, Task), Obstacle> {
+        let old = self.old;
+        let observed = self.plan.observed;
         match (&old.spec.from_backup, &old.spec.import_from) {
             (Some(source), _) if !self.status.backup.is_empty() => {
                 observed.target(&source.backup_target).ok_or_else(|| no_target(source))?;
@@ -115,13 +174,13 @@ impl<'a> Pass<'_, 'a> {
                     Err(Obstacle::Failed(why)) => Err(Obstacle::Waiting(why)),
                     other => other,
                 }?;
-                self.run_load(&source.backup_target, self.restore_task(source, backing_image))
+                Ok((source.backup_target.as_str(), self.restore_task(source, backing_image)))
             }
             (_, Some(source)) if self.status.backup.is_empty() => {
                 if let Some(node) = old.source_node().filter(|node| observed.agent(node).is_none()) {
                     return Err(no_source_node(node));
                 }
-                self.run_load("", self.import_task(source, false))
+                Ok(("", self.import_task(source, false)))
             }
             _ => Err(Obstacle::Waiting(
                 "the replicas are loading a source that the spec does not name; adopt the volume with its original \
@@ -203,8 +262,10 @@ impl<'a> Pass<'_, 'a> {
         // The record has a new epoch before the engine is open, and the facts have it afterwards.
         let recorded = self.config().map_or(0, |config| config.epoch);
         let opened = old.facts().map_or(0, |facts| facts.epoch);
-        let purpose = if old.is_loading() && old.abandons_source() { "abandon" } else { "load" };
-        format!("{purpose}/{}/{node}/{recorded}/{opened}{}", uid(old), self.source_key())
+        let purpose = if old.is_abandonment_confirmed() { "abandon" } else { "load" };
+        // A new job passes a changed limit to the running load.
+        let limit = self.source_target().map_or(0, |target| target.spec.mib_per_second);
+        format!("{purpose}/{}/{node}/{recorded}/{opened}/{limit}{}", uid(old), self.source_key())
     }
 
     /// Like [`crate::plan::Plan::is_due`], but with a shorter backoff.
@@ -244,7 +305,7 @@ impl<'a> Pass<'_, 'a> {
         }
         // A job also ends when its engine is closed, and the status shows that only a moment later.
         let may_be_closing = job.failures == 1 && self.old.is_loading();
-        Err(match problem(&job.update, name(self.old)) {
+        Err(match problem(&job.update, self.old) {
             _ if !job.error.is_empty() && may_be_closing => Obstacle::Busy,
             _ if !job.error.is_empty() => Obstacle::Waiting(job.error.clone()),
             Some(why) => Obstacle::Waiting(why),
@@ -295,6 +356,7 @@ impl<'a> Pass<'_, 'a> {
         status.progress = 100;
         status.remaining_bytes = 0;
         status.abandoned_bytes = signed(abandoned_bytes);
+        status.abandonment = None;
         status.failed_ranges.clear();
         status.error.clear();
         if abandoned_bytes > 0 {
@@ -309,17 +371,26 @@ impl<'a> Pass<'_, 'a> {
     }
 }
 
-/// What keeps a running job from reading its source.
-fn problem(update: &JobUpdate, volume: &str) -> Option<String> {
-    if !update.source_error.is_empty() {
-        return Some(format!("cannot read the source: {}", addax_api::redact::text(&update.source_error)));
+/// What keeps a running job from completing.
+fn problem(update: &JobUpdate, volume: &Volume) -> Option<String> {
+    let mut parts = Vec::new();
+    if !update.write_error.is_empty() {
+        let error = &update.write_error;
+        parts.push(format!("cannot store the loaded data: {error}; check the nodes and disks with `addax status`"));
     }
-    (!update.failed_ranges.is_empty()).then(|| {
-        format!(
-            "parts of the source are missing or corrupt, and reads of them fail; repair the source, or give those parts up \
-             with `addax volume abandon-source {volume}`"
-        )
-    })
+    if !update.source_error.is_empty() {
+        parts.push(format!("cannot read the source: {}", addax_api::redact::text(&update.source_error)));
+    }
+    if update.source_state() == SourceState::Exhausted && !volume.abandons_source() {
+        parts.push(format!(
+            "only missing or corrupt data remains, and reads of it fail; repair the source, or replace that data with \
+             zeroes with `addax volume abandon-source {}`",
+            name(volume)
+        ));
+    } else if !update.failed_ranges.is_empty() {
+        parts.push("parts of the source are missing or corrupt, and reads of them fail".to_owned());
+    }
+    (!parts.is_empty()).then(|| parts.join("; "))
 }
 
 fn no_source_node(node: &str) -> Obstacle {

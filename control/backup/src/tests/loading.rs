@@ -1,6 +1,6 @@
 //! Tests of the placement of a load's job and ticket in a cluster with two nodes.
 
-use addax_proto::backup_v1::{ByteRange, JobUpdate};
+use addax_proto::backup_v1::{ByteRange, JobUpdate, SourceState};
 
 use super::*;
 
@@ -88,7 +88,52 @@ fn an_import_takes_the_size_of_its_source_and_runs_on_the_node_of_its_file() {
     world.assert_idle();
     assert!(has_ticket(&world));
     world.set("Volume", "v", json!({"spec": {"abandonSource": "v"}}));
+    world.assert_idle();
+    assert_eq!(world.volume().source_node(), Some("n2"));
+    report(&mut world, &job, JobUpdate { source_error: "the disk is gone".to_owned(), ..JobUpdate::default() });
+    world.second += 15;
     assert_eq!(world.started().task, Task::AbandonSource("v".to_owned()));
+    assert_eq!(world.volume().source_node(), None);
+}
+
+/// Returns a volume that is loading a backup although its source is to be abandoned, and its job.
+fn abandoning() -> (World, Started) {
+    let mut world = World::new(json!({"fromBackup": {"volume": "v", "backup": "b1"}, "instantRestore": true}));
+    let job = world.begin_restore(&[stored("b1", 50)]);
+    report(&mut world, &job, JobUpdate::default());
+    world.set("Volume", "v", json!({"spec": {"abandonSource": "v"}}));
+    world.assert_idle();
+    (world, job)
+}
+
+#[test]
+fn a_source_that_was_readable_after_the_request_is_not_abandoned_during_a_short_outage() {
+    let (mut world, job) = abandoning();
+    world.second += 40;
+    for (state, seconds) in [(SourceState::Unreachable, 50), (SourceState::Readable, 1), (SourceState::Unreachable, 54)]
+    {
+        report(&mut world, &job, JobUpdate { done_bytes: 1, source_state: state.into(), ..JobUpdate::default() });
+        world.second += seconds;
+        world.assert_idle();
+    }
+    world.second += 1;
+    assert_eq!(world.started().task, Task::AbandonSource("v".to_owned()));
+}
+
+#[test]
+fn missing_credentials_pause_a_load_and_let_its_source_be_abandoned_but_a_failing_agent_does_not() {
+    let (mut world, job) = abandoning();
+    for _ in 0..5 {
+        world.fail(&job, &Status::unavailable("cannot connect to the agent"));
+        assert_eq!(world.started().task, job.task);
+    }
+    for _ in 0..3 {
+        assert!(!world.volume().is_abandonment_confirmed());
+        world.fail(&job, &Status::failed_precondition("the Secret does not exist"));
+        assert_eq!(world.jobs.pop().unwrap().task, Task::PauseLoad("v".to_owned()));
+        world.settle();
+    }
+    assert!(world.volume().is_abandonment_confirmed());
 }
 
 #[test]

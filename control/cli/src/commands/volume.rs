@@ -132,10 +132,11 @@ pub enum VolumeCommand {
     #[command(after_help = "Example: addax volume restore data --from-backup nightly-1 --yes\n         \
                             addax volume restore data --cancel")]
     Restore(RestoreArgs),
-    /// Give up the source of a volume that is still loading. The data that has not been copied is lost.
+    /// Give up the source of a volume that is still loading. The data that cannot be read is lost.
     ///
-    /// Use this only if the backup or the imported disk cannot be repaired. The missing ranges then read as zeroes, and
-    /// everything that hosts have written is kept. The command lists what is lost, and asks first.
+    /// Use this only if the backup or the imported disk cannot be repaired. The load first copies all readable data. The
+    /// rest then reads as zeroes, and everything that hosts have written is kept. The command lists what may be lost,
+    /// and asks first.
     #[command(after_help = "Example: addax volume abandon-source data")]
     AbandonSource {
         /// Name of the volume.

@@ -14,7 +14,7 @@ use addax_agent::error::AgentError;
 use addax_agent::steps;
 use addax_api::facts::{Loading, Refusal, VolumeFacts};
 use addax_api::restore::FAILED_RANGES_MAX;
-use addax_backup_store::{nbd, write_block};
+use addax_backup_store::{LoadLock, nbd, write_block};
 use addax_proto::backup_v1 as pb;
 use engine_rpc::gate::Demands;
 use futures::future::BoxFuture;
@@ -31,6 +31,10 @@ use crate::restore::VolumeSink;
 
 /// Interval of the schedule's timers, of reports, and of the attempts to open the source or the mirror.
 const TICK: Duration = Duration::from_secs(1);
+/// Number of failed writes after which the error is reported. Every close of an engine can cause fewer.
+const WRITE_FAILURES_MIN: u32 = 3;
+/// Time without a failed write after which the earlier ones are forgotten.
+const WRITE_FAILURES_EXPIRY: Duration = Duration::from_secs(120);
 
 /// Limits the background fills of all volumes on the node, and thereby their memory.
 static BACKGROUND: Semaphore = Semaphore::const_new(8);
@@ -40,12 +44,15 @@ pub(super) struct Loader {
     pub volume: String,
     pub source_id: String,
     pub engines: Engines,
-    /// Where the source is, with the latest credentials. It is absent if the loader has only abandoned it.
+    /// Where the source is, with the latest credentials. It is absent while the load is paused, or if the
+    /// loader has only abandoned the source.
     pub location: watch::Sender<Option<Arc<Location>>>,
     /// Cancelled once the facts record that the source is abandoned.
     pub abandoned: CancellationToken,
     pub report: watch::Sender<pb::JobUpdate>,
     source: watch::Sender<Option<Arc<OpenSource>>>,
+    /// The number of recent failures to write or to record data, and the time of the latest one.
+    write_failures: std::sync::Mutex<(u32, Instant)>,
 }
 
 /// An origin whose identity was checked.
@@ -73,7 +80,13 @@ type Pending<'a> = BoxFuture<'a, Result<Event, AgentError>>;
 impl Loader {
     pub fn new(volume: &str, loading: &Loading, engines: Engines) -> Self {
         let done_bytes = loading.loaded_ranges().iter().map(|range| range.end - range.start).sum();
-        let report = pb::JobUpdate { serving: true, total_bytes: loading.size_bytes, done_bytes, ..Default::default() };
+        let report = pb::JobUpdate {
+            serving: true,
+            total_bytes: loading.size_bytes,
+            done_bytes,
+            source_state: pb::SourceState::Readable.into(),
+            ..Default::default()
+        };
         Self {
             volume: volume.to_owned(),
             source_id: loading.source_id.clone(),
@@ -82,19 +95,40 @@ impl Loader {
             abandoned: CancellationToken::new(),
             report: watch::Sender::new(report),
             source: watch::Sender::new(None),
+            write_failures: std::sync::Mutex::new((0, Instant::now())),
         }
     }
 
     /// Runs until the facts no longer have this load, or the engine is gone. `origin` is the source if it is open already.
-    pub async fn run(&self, origin: Option<Origin>) {
+    /// Returns whether the load has completed.
+    pub async fn run(&self, origin: Option<Origin>) -> bool {
         let keep_open = async {
             self.abandoned.run_until_cancelled(self.keep_open(origin)).await;
             std::future::pending().await
         };
         tokio::select! {
             biased;
-            () = keep_open => {}
-            () = self.keep_filling() => {}
+            () = keep_open => false,
+            is_loaded = self.keep_filling() => is_loaded,
+        }
+    }
+
+    /// Returns the lock on the source, unless the source has none or the load is paused.
+    pub fn lock(&self) -> Option<LoadLock> {
+        self.location.borrow().as_ref().and_then(|location| location.lock())
+    }
+
+    /// Refreshes the lock with the latest credentials until `ended` is cancelled, even if the source cannot be opened.
+    pub async fn keep_locked(&self, ended: &CancellationToken) {
+        let mut locations = self.location.subscribe();
+        while !ended.is_cancelled() {
+            let changed = async {
+                let _ = ended.run_until_cancelled(locations.changed()).await;
+            };
+            match self.lock() {
+                Some(lock) => lock.hold(changed).await,
+                None => changed.await,
+            }
         }
     }
 
@@ -118,10 +152,10 @@ impl Loader {
                 }
                 sleep(TICK).await;
             };
-            let is_replaced = |new: &Option<Arc<Location>>| new.as_ref().is_some_and(|new| !new.equals(&location));
+            let is_replaced = |new: &Option<Arc<Location>>| new.as_ref().is_none_or(|new| !new.equals(&location));
             tokio::select! {
                 () = serve => {}
-                () = locations.wait_for(is_replaced).map(drop) => {}
+                () = locations.wait_for(is_replaced).map(drop) => self.set_error(String::new()),
             }
         }
     }
@@ -146,16 +180,17 @@ impl Loader {
         source.lost.run_until_cancelled(work).await;
     }
 
-    async fn keep_filling(&self) {
+    async fn keep_filling(&self) -> bool {
         loop {
             let outcome = match self.engines.fill(&self.volume, &self.source_id).await {
                 Ok(Some(fill)) => fill.gate.ended.clone().run_until_cancelled_owned(self.fill_mirror(fill)).await,
-                Ok(None) | Err(AgentError::NotFound { .. } | AgentError::Refused(_)) => return,
+                Ok(None) => return true,
+                Err(AgentError::NotFound { .. } | AgentError::Refused(_)) => return false,
                 Err(error) => Some(Err(error)),
             };
             match outcome {
-                Some(Ok(())) => return,
-                Some(Err(error)) => tracing::warn!(volume = self.volume, %error, "cannot load the volume at present"),
+                Some(Ok(())) => return true,
+                Some(Err(error)) => self.note_write_failure(&error),
                 None => {}
             }
             sleep(TICK).await;
@@ -179,6 +214,7 @@ impl Loader {
         let mut next_turn = Instant::now();
         let mut rate = self.rate();
         let mut source: Option<Arc<OpenSource>> = None;
+        let mut has_failed_read = false;
         loop {
             // The order applies the holes of a source before any block of it is read.
             tokio::select! {
@@ -204,7 +240,7 @@ impl Loader {
                 }
                 _ = ticks.tick() => {
                     schedule.tick();
-                    self.publish(&schedule);
+                    self.publish(&schedule, has_failed_read);
                     if std::mem::replace(&mut rate, self.rate()) != rate {
                         next_turn = Instant::now();
                     }
@@ -223,6 +259,9 @@ impl Loader {
                     }
                     Event::Filled(fill, outcome, transferred) => {
                         schedule.filled(&fill, outcome);
+                        if source.is_some() && !fill.is_zeroes && outcome != Outcome::Bad {
+                            has_failed_read = outcome == Outcome::Unreachable;
+                        }
                         self.report.send_modify(|report| report.transferred_bytes += transferred);
                         if rate > 0 && fill.class == Class::Background {
                             let delay = Duration::from_secs_f64(transferred as f64 / rate as f64);
@@ -266,9 +305,14 @@ impl Loader {
                 // The last commit releases the source, which a replica without it would need after a failover.
                 let is_awaited = is_awaited || is_last;
                 let change = LoadChange::Commit { ranges, missing_bytes, is_awaited, ended: gate.ended.clone() };
-                let facts = self.engines.change_load(&self.volume, change).await.inspect_err(|error| {
-                    tracing::warn!(volume = self.volume, %error, "cannot record the progress of the load yet");
-                });
+                let facts = self
+                    .engines
+                    .change_load(&self.volume, change)
+                    .await
+                    .inspect_err(|error| self.note_write_failure(error));
+                if facts.is_ok() {
+                    self.report.send_modify(|report| report.write_error.clear());
+                }
                 Ok(Event::Recorded(facts.ok().map(Box::new)))
             }
             Action::Announce { readable, writable, failed } => {
@@ -321,12 +365,36 @@ impl Loader {
         self.location.borrow().as_ref().map_or(0, |location| location.bytes_per_second())
     }
 
-    fn publish(&self, schedule: &Schedule) {
+    fn note_write_failure(&self, error: &AgentError) {
+        tracing::warn!(volume = self.volume, %error, "cannot load the volume at present");
+        let mut failures = crate::locked(&self.write_failures);
+        let earlier = if failures.1.elapsed() < WRITE_FAILURES_EXPIRY { failures.0 } else { 0 };
+        *failures = (earlier.saturating_add(1), Instant::now());
+        if failures.0 >= WRITE_FAILURES_MIN {
+            self.report.send_modify(|report| report.write_error = error.to_string());
+        }
+    }
+
+    /// `has_failed_read` is whether the open source has not responded to the latest read.
+    fn publish(&self, schedule: &Schedule, has_failed_read: bool) {
+        let cannot_open = self.source.borrow().is_none() && !self.report.borrow().source_error.is_empty();
+        let state = if schedule.is_exhausted() {
+            pb::SourceState::Exhausted
+        } else if cannot_open || has_failed_read {
+            pb::SourceState::Unreachable
+        } else {
+            pb::SourceState::Readable
+        };
+        let has_recovered = crate::locked(&self.write_failures).1.elapsed() >= WRITE_FAILURES_EXPIRY;
         let failed = schedule.failed().take(FAILED_RANGES_MAX);
         let failed = failed.map(|range| pb::ByteRange { offset: range.start, length: range.end - range.start });
         self.report.send_modify(|report| {
             report.done_bytes = report.total_bytes.saturating_sub(schedule.remaining_bytes());
             report.failed_ranges = failed.collect();
+            report.source_state = state.into();
+            if has_recovered {
+                report.write_error.clear();
+            }
         });
     }
 

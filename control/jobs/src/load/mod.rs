@@ -6,6 +6,7 @@
 //! - A volume has at most one loader. It outlives the job that started it, and a later job attaches to it.
 //! - A job reports `serving` only after the replicas have recorded the load. From then on, the facts decide which source
 //!   may be read, whatever the API objects say.
+//! - The lock on a backup is released only if the volume is loaded or deleted. Otherwise, the next loader takes it over.
 //! - These jobs have no concurrency limit and no reduced priority, because hosts wait for them.
 //!
 //! *Failures.* Before a load has begun, a job fails as a restore does. Afterwards, it reports errors of the source and
@@ -24,6 +25,7 @@ use std::sync::{Arc, LazyLock, Mutex};
 
 use addax_agent::engine::LoadChange;
 use addax_agent::error::AgentError;
+use addax_api::Volume;
 use addax_api::facts::{LoadState, Refusal, UNIT_BYTES_MIN, VolumeFacts};
 use addax_backup_store::Progress;
 use addax_proto::backup_v1 as pb;
@@ -57,7 +59,10 @@ pub(super) struct Loaders(Arc<Mutex<HashMap<String, (Arc<Loader>, CancellationTo
 pub(super) fn is_load(task: &Task) -> bool {
     matches!(
         task,
-        Task::ImportVolume(_) | Task::AbandonSource(_) | Task::Restore(pb::RestoreTask { instant: true, .. })
+        Task::ImportVolume(_)
+            | Task::AbandonSource(_)
+            | Task::PauseLoad(_)
+            | Task::Restore(pb::RestoreTask { instant: true, .. })
     )
 }
 
@@ -74,6 +79,12 @@ impl Shared {
             Task::Restore(task) => self.load_backup(target, task, report).await,
             Task::ImportVolume(task) => self.load_import(&task, progress, report).await,
             Task::AbandonSource(volume) => self.abandon_source(&volume, report).await,
+            Task::PauseLoad(volume) => {
+                if let Some((loader, _)) = locked(&self.loaders.0).get(&volume) {
+                    loader.location.send_replace(None);
+                }
+                Ok(pb::JobUpdate::default())
+            }
             _ => Err(Status::internal("the task does not load a volume")),
         }
     }
@@ -101,8 +112,13 @@ impl Shared {
         let bytes_per_second = target.bytes_per_second;
         let lock = target.object_lock;
         let as_of_unix_ms = target.as_of_unix_ms;
-        let client = self.clients.get(target).map_err(|error| store_error(error.into()))?;
-        let location = Location::Backup { client, lock, as_of_unix_ms, task: Box::new(task), bytes_per_second };
+        // This code makes the controller pause a loader that still has earlier credentials.
+        let client = self
+            .clients
+            .get(target)
+            .map_err(|error| Status::failed_precondition(store_error(error.into()).message()))?;
+        let holder = facts.lineage.clone();
+        let location = Location::Backup { client, lock, as_of_unix_ms, task: Box::new(task), bytes_per_second, holder };
         self.begin_load(&volume, backup, facts, location, report).await
     }
 
@@ -211,11 +227,27 @@ impl Shared {
         let ended = self.services.shutdown.child_token();
         let started = (loader.clone(), ended.clone());
         let loaders = self.loaders.clone();
+        let declarations = self.services.declarations.clone();
         tokio::spawn(async move {
-            ended.run_until_cancelled(loader.run(origin)).await;
-            locked(&loaders.0).retain(|_, (other, _)| !Arc::ptr_eq(other, &loader));
-            ended.cancel();
-            tracing::info!(volume = loader.volume, "the loader has ended");
+            let load = async {
+                let is_loaded = ended.run_until_cancelled(loader.run(origin)).await == Some(true);
+                locked(&loaders.0).retain(|_, (other, _)| !Arc::ptr_eq(other, &loader));
+                ended.cancel();
+                tracing::info!(volume = loader.volume, "the loader has ended");
+                is_loaded
+            };
+            let (mut is_over, ()) = tokio::join!(load, loader.keep_locked(&ended));
+            let Some(lock) = loader.lock() else { return };
+            // Only the API shows whether a closed volume will be opened again.
+            if !is_over
+                && let Some(declarations) = &declarations
+                && let Ok(volume) = declarations.get::<Volume>(&loader.volume).await
+            {
+                is_over = volume.is_none_or(|volume| volume.is_being_erased());
+            }
+            if is_over {
+                lock.release().await;
+            }
         });
         started
     }

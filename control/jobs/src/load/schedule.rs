@@ -128,6 +128,8 @@ pub(super) struct Schedule {
     discarded: Ranges,
     reads: Queue,
     writes: Queue,
+    /// The blocks that have failed since a failed block was last read. The others may have been repaired with that one.
+    unrepaired: Ranges,
     /// The blocks that get zeroes because the source is abandoned.
     missing: Ranges,
     is_abandoned: bool,
@@ -273,6 +275,9 @@ impl Schedule {
             Outcome::Written => {
                 if !fill.is_zeroes {
                     self.missing.remove(range);
+                    if self.unrepaired.overlaps(range) {
+                        self.unrepaired = Ranges::default();
+                    }
                 }
                 self.to_read.insert(range.clone());
                 self.mark_filled(range);
@@ -286,6 +291,7 @@ impl Schedule {
                 self.reads.members.remove(range);
                 self.writes.members.remove(range);
                 self.failed.insert(range.clone());
+                self.unrepaired.insert(range.clone());
                 self.to_fail.insert(range.clone());
                 self.fail_stuck_units(range);
             }
@@ -314,6 +320,11 @@ impl Schedule {
     /// Returns the number of bytes that are not filled.
     pub fn remaining_bytes(&self) -> u64 {
         self.unfilled.bytes()
+    }
+
+    /// Whether blocks remain, and all of them are missing or corrupt in the source.
+    pub fn is_exhausted(&self) -> bool {
+        !self.unfilled.is_empty() && self.unfilled.iter().all(|range| self.unrepaired.gaps(&range).is_empty())
     }
 
     /// Returns the ranges that are missing or corrupt in the source.

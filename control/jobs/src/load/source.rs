@@ -6,7 +6,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use addax_backup_store::{Error, Overlay, Source, Store};
+use addax_backup_store::{Error, LoadLock, Overlay, Source, Store};
 use addax_proto::backup_v1 as pb;
 use tonic::Status;
 
@@ -24,6 +24,8 @@ pub(super) enum Location {
         as_of_unix_ms: i64,
         task: Box<pb::RestoreTask>,
         bytes_per_second: u64,
+        /// Identifies the loading volume in the name of its lock file.
+        holder: String,
     },
     Import(Import),
 }
@@ -74,6 +76,13 @@ impl Location {
             }
             Self::Import(import) => import.open().await,
         }
+    }
+
+    /// Returns the lock that keeps other clusters from deleting the source.
+    pub fn lock(&self) -> Option<LoadLock> {
+        let Self::Backup { client, lock, as_of_unix_ms, task, holder, .. } = self else { return None };
+        let store = object_lock::configure(client.store(false), *lock, *as_of_unix_ms).ok()?;
+        store.load_lock(&task.stored_volume, holder).ok()
     }
 
     /// Returns the limit on the background copy in bytes per second, or 0.

@@ -405,6 +405,22 @@ fn an_abandoned_source_counts_only_the_data_that_was_not_copied() {
 }
 
 #[test]
+fn a_source_is_exhausted_only_while_no_remaining_block_may_be_readable() {
+    let mut schedule = World::new(1).schedule;
+    for first in [Outcome::Bad, Outcome::Written] {
+        let fill = schedule.next_background().unwrap();
+        schedule.filled(&fill, first);
+        while let Some(fill) = schedule.next_background() {
+            assert!(!schedule.is_exhausted());
+            schedule.filled(&fill, Outcome::Bad);
+        }
+        // The failed blocks become due again.
+        (0..10).for_each(|_| schedule.tick());
+        assert!(schedule.is_exhausted());
+    }
+}
+
+#[test]
 fn a_read_starts_while_the_background_copy_uses_all_its_slots() {
     let mut schedule = World::new(1).schedule;
     assert!(std::iter::from_fn(|| schedule.next_background()).count() > 1);

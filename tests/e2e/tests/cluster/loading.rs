@@ -170,6 +170,51 @@ fn snapshots_backups_and_the_deletion_of_the_source_wait(rig: &Rig<'_>) {
 }
 
 #[test]
+#[ignore = "needs minutes of faults"]
+fn a_load_obeys_a_suspension_keeps_its_lock_through_a_restart_and_abandons_only_unreadable_data() {
+    let cluster = LocalCluster::up(1).unwrap();
+    let rig = Rig::new(&cluster);
+    let target = rig.store.target();
+    let locks = || {
+        let files = rig.objects.runtime.block_on(target.list_all("backupstore")).unwrap();
+        files.iter().filter(|file| file.key.ends_with(".lck")).count()
+    };
+    rig.create_backup("source", SIZE, &DATA);
+    restore(&rig, "data", 1);
+    let mut host = rig.host("data", &DATA);
+    host.round(22).unwrap();
+
+    rig.cli("backup-target suspend default");
+    rig.wait_restore("data", "paused", |status| status["error"].to_string().contains("suspended"));
+    std::thread::sleep(OBSERVATION);
+    std::thread::scope(|scope| {
+        let read = scope.spawn(|| host.read(blocks(20..21)));
+        std::thread::sleep(OBSERVATION);
+        let was_delayed = !read.is_finished();
+        rig.cli("backup-target resume default");
+        read.join().unwrap().unwrap();
+        assert!(was_delayed, "the block was read from a suspended target");
+    });
+
+    host.flush().unwrap();
+    rig.cli("volume detach data --yes");
+    rig.cli("down");
+    assert_eq!(locks(), 1);
+    cluster.up_again().unwrap();
+
+    let files = rig.block_files("source");
+    rig.objects.runtime.block_on(target.delete(&files[&(18 * BLOCK)])).unwrap();
+    rig.cli("volume abandon-source data --yes --no-wait");
+    rig.wait_restore("data", "abandoning its source", |status| status["abandonment"].is_object());
+    rig.throttle.open();
+    assert_eq!(rig.wait_phase("data", "restored")["abandonedBytes"], BLOCK_BYTES);
+    wait(locks, |count| *count == 0);
+    host.reconnect(rig.connect("data", "--node node-1"));
+    host.expect_zeroes(blocks(18..19));
+    host.read_all().unwrap();
+}
+
+#[test]
 fn rule_30_a_load_whose_facts_are_lost_is_not_served_until_its_source_is_abandoned() {
     let cluster = LocalCluster::up(1).unwrap();
     let rig = Rig::new(&cluster);

@@ -25,7 +25,10 @@ const SOURCE_BYTES: u64 = BLOCKS as u64 * UNIT_BYTES_MIN;
 pub fn is_load(task: &Task) -> bool {
     matches!(
         task,
-        Task::ImportVolume(_) | Task::AbandonSource(_) | Task::Restore(pb::RestoreTask { instant: true, .. })
+        Task::ImportVolume(_)
+            | Task::AbandonSource(_)
+            | Task::PauseLoad(_)
+            | Task::Restore(pb::RestoreTask { instant: true, .. })
     )
 }
 
@@ -115,6 +118,10 @@ impl World {
                 });
                 (&task.volume, task.backup.as_str(), task.backup_id.as_str(), source)
             }
+            Task::PauseLoad(volume) => {
+                self.clusters[site].load_limits.remove(volume);
+                return Ok(pb::JobUpdate { finished: true, ..pb::JobUpdate::default() });
+            }
             Task::AbandonSource(volume) => (volume, "", "", None),
             other => panic!("{other:?} is not a load"),
         };
@@ -141,7 +148,9 @@ impl World {
         let source = source.ok_or_else(|| Status::not_found("the backup is not in the store"))?;
         let begun = disk.facts.begin_load(backup, id, SOURCE_BYTES);
         begun.map_err(|refusal| Status::failed_precondition(refusal.to_string()))?;
-        match disk.missing_blocks().first() {
+        let missing = disk.missing_blocks();
+        let readable = missing.iter().find(|index| Some(**index) != cluster.corrupt_block);
+        match readable {
             Some(_) if !has_begun => {
                 disk.blocks = source;
                 disk.expected.is_torn = true;
@@ -149,12 +158,26 @@ impl World {
             Some(_) if !reaches_source => {
                 return Ok(pb::JobUpdate { source_error: "the source is not found".to_owned(), ..disk.update() });
             }
-            Some(index) if !cluster.is_source_stalled => {
+            Some(index) if !cluster.is_source_stalled && !cluster.is_disk_full => {
                 assert_eq!(disk.blocks[*index], source[*index], "rule 29: a load continues from another source");
                 disk.commit_block(*index, 0);
             }
             _ => {}
         }
-        Ok(disk.update())
+        let state = match readable {
+            None => pb::SourceState::Exhausted,
+            Some(_) if cluster.is_source_stalled => pb::SourceState::Unreachable,
+            Some(_) => pb::SourceState::Readable,
+        };
+        let write_error = if cluster.is_disk_full { "no space" } else { "" }.to_owned();
+        Ok(pb::JobUpdate { source_state: state.into(), write_error, ..disk.update() })
+    }
+
+    /// Returns the stored volumes from which the other cluster loads. A cluster's own locks are left out, because its
+    /// controller must not depend on them.
+    pub(super) fn foreign_loads(&self, site: usize) -> Vec<String> {
+        let loads = self.clusters[1 - site].disks.values().filter_map(|disk| disk.facts.loading.as_ref());
+        let sources = loads.filter_map(|load| self.store.backups().find(|(_, info)| info.id == load.source_id));
+        sources.map(|(volume, _)| volume.to_owned()).collect()
     }
 }

@@ -86,6 +86,12 @@ struct Cluster {
     has_source_moved: bool,
     /// Whether agents do not recognize that disk.
     is_source_in_doubt: bool,
+    /// The block that loads find corrupt.
+    corrupt_block: Option<usize>,
+    /// Whether loads cannot write.
+    is_disk_full: bool,
+    /// The bandwidth limit that the agent has received for each load that is not paused. It outlives the job.
+    load_limits: BTreeMap<String, u32>,
     /// The latest backup of the API objects.
     saved: Option<Saved>,
 }
@@ -139,6 +145,9 @@ impl Cluster {
                 let target = observed.target(&target).cloned();
                 let job = observed.jobs.entry(key.clone()).or_default().entry(id.clone()).or_default();
                 job.begin(target.as_ref(), &node, &task, self.api.now);
+                if let (Task::Restore(restore), Some(target)) = (&*task, &target) {
+                    self.load_limits.insert(restore.volume.clone(), target.spec.mib_per_second);
+                }
                 self.attempts.push(Attempt { key: key.clone(), id, task: *task, outcome: None, is_waiting: false });
                 self.api.queue.insert(key.clone());
             }

@@ -83,6 +83,13 @@ pub enum Operation {
     AbandonSource(Name),
     /// Loads stop or resume copying.
     StallSource(bool),
+    /// Loads find this block of their source corrupt.
+    CorruptSource(usize),
+    /// Loads stop or resume writing.
+    FillDisk(bool),
+    SuspendTarget(bool),
+    /// The target gets this bandwidth limit.
+    LimitTarget(u32),
     /// The volume's engine is lost, and another one opens the volume.
     FailOver(Name),
     DeleteTarget,
@@ -303,6 +310,11 @@ impl World {
         self.clusters.iter_mut().flat_map(|cluster| cluster.disks.values_mut()).for_each(|disk| disk.stuck = None);
         self.clusters.iter_mut().for_each(|cluster| cluster.interruption = None);
         self.clusters.iter_mut().for_each(|cluster| cluster.is_source_stalled = false);
+        for cluster in &mut self.clusters {
+            cluster.corrupt_block = None;
+            cluster.is_disk_full = false;
+            cluster.api.edit(TARGET, |target: &mut BackupTarget| target.spec.suspend = false);
+        }
         for _ in 0..2 {
             self.clusters.iter_mut().for_each(Cluster::list_store);
             self.run_for(65);
@@ -419,6 +431,14 @@ impl World {
                 cluster.api.edit(volume, |volume: &mut Volume| volume.spec.import_from = Some(source.into()));
             }
             Operation::StallSource(is_stalled) => cluster.is_source_stalled = is_stalled,
+            Operation::CorruptSource(index) => cluster.corrupt_block = Some(index),
+            Operation::FillDisk(is_full) => cluster.is_disk_full = is_full,
+            Operation::SuspendTarget(suspend) => {
+                cluster.api.edit(TARGET, |target: &mut BackupTarget| target.spec.suspend = suspend);
+            }
+            Operation::LimitTarget(limit) => {
+                cluster.api.edit(TARGET, |target: &mut BackupTarget| target.spec.mib_per_second = limit);
+            }
             Operation::FailOver(volume) => {
                 cluster.disks.get_mut(volume)?.engine = Engine::Closed;
                 cluster.manage_volume(volume, oracle);

@@ -240,6 +240,10 @@ fn loading_history() -> impl Strategy<Value = Vec<Step>> {
             Detach(COPY),
             FailOver(COPY),
             StallSource(index > 0),
+            CorruptSource(index),
+            FillDisk(index > 1),
+            SuspendTarget(index > 1),
+            LimitTarget(index as u32),
             AbandonSource(COPY),
             Delete(COPY),
             BackUp(COPY, ""),
@@ -504,7 +508,7 @@ fn the_backups_of_a_loading_volume_wait_for_the_load_however_long_it_takes() {
 
 #[test]
 fn abandoning_the_source_keeps_the_writes_and_does_not_affect_a_namesake() {
-    let world = while_loading(Import(COPY), &[AbandonSource(COPY)]);
+    let world = while_loading(Import(COPY), &[AbandonSource(COPY), Wait(15)]);
     let volume = world.clusters[0].api.observed.volumes.get(COPY).unwrap().clone();
     assert!(matches!(world.clusters[0].disks[COPY].blocks, [0, 1..=255, 0, 0]));
     assert!(volume.status.unwrap().restore.unwrap().abandoned_bytes > 0);
@@ -514,6 +518,59 @@ fn abandoning_the_source_keeps_the_writes_and_does_not_affect_a_namesake() {
     world.clusters[0].api.edit(COPY, |volume: &mut addax_api::Volume| volume.spec.abandon_source = stale);
     world.live_through(&[(0, Wait(0), Settle)]);
     assert_eq!(world.clusters[0].disks[COPY].blocks, super::loading::IMPORTED);
+}
+
+fn load_error(world: &World) -> String {
+    world.clusters[0].api.observed.volumes.get(COPY).unwrap().status.clone().unwrap().restore.unwrap().error
+}
+
+#[test]
+fn abandoning_the_source_loses_only_the_corrupt_block_whatever_delays_the_load() {
+    let delays =
+        [(FillDisk(true), FillDisk(false), "no space"), (SuspendTarget(true), SuspendTarget(false), "suspended")];
+    for (delay, end, error) in delays {
+        let steps = [delay, StallSource(false), CorruptSource(0), AbandonSource(COPY), FailOver(COPY), Wait(70)];
+        let mut world = while_loading(RestoreInstantly(COPY, 0), &steps);
+        assert!(load_error(&world).contains(error), "{}", load_error(&world));
+        assert_eq!(world.clusters[0].disks[COPY].missing_blocks(), [0, 2, 3]);
+        world.perform(&[(0, end, Settle), (0, Wait(15), Settle)]);
+        assert!(matches!(world.clusters[0].disks[COPY].blocks, [0, 1..=255, 1..=255, 1..=255]));
+    }
+}
+
+#[test]
+fn the_status_advises_abandoning_the_source_only_after_the_rest_is_copied() {
+    let mut world = while_loading(Import(COPY), &[CorruptSource(0)]);
+    assert!(!load_error(&world).contains("abandon-source"));
+    world.perform(&[(0, StallSource(false), Settle)]);
+    assert!(load_error(&world).contains("abandon-source"));
+}
+
+#[test]
+fn a_limit_and_a_suspension_reach_a_running_load() {
+    let mut world = while_loading(RestoreInstantly(COPY, 0), &[]);
+    let steps = [
+        (LimitTarget(7), Some(7)),
+        (SuspendTarget(true), None),
+        (LimitTarget(0), None),
+        (SuspendTarget(false), Some(0)),
+    ];
+    for (operation, limit) in steps {
+        world.perform(&[(0, operation, Settle)]);
+        assert_eq!(world.clusters[0].load_limits.get(COPY).copied(), limit, "{operation:?}");
+    }
+}
+
+#[test]
+fn another_cluster_deletes_the_source_only_after_the_load() {
+    let mut history = settled(&[]);
+    history.extend([ListStore, StallSource(true), RestoreInstantly(COPY, 0)].map(|operation| (1, operation, Settle)));
+    history.extend([(0, DeleteBackup(0), Ticks(1)), (1, Restart(0), Ticks(0)), (1, FailOver(COPY), Settle)]);
+    let mut world = World::new(false);
+    world.perform(&history);
+    assert_eq!(world.oracle.present().len(), 1);
+    world.live_through(&[]);
+    assert!(world.oracle.present().is_empty() && world.clusters[1].disks[COPY].facts.loaded.is_some());
 }
 
 #[test]

@@ -92,7 +92,8 @@ pub async fn abandon(cx: &Context, name: &str, yes: bool, wait: &WaitArgs) -> Re
     let loading = status(&found).filter(|_| may_have_begun);
     let loading = loading.with_context(|| format!("volume {name} is not loading, so it has no source to abandon"))?;
     eprintln!(
-        "Volume {name} has not copied up to {} of its source. That data will be lost, and will read as zeroes.",
+        "Volume {name} has not copied up to {} of its source. The load first copies all of it that is readable. \
+         The rest will be lost, and will read as zeroes.",
         output::bytes(if found.is_loading() { loading.remaining_bytes } else { found.spec.size })
     );
     failed_ranges(&found).for_each(|line| eprintln!("  {line}"));

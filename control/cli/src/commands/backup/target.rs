@@ -193,6 +193,17 @@ pub async fn run(cx: &Context, command: TargetCommand) -> Result<()> {
         }
         TargetCommand::Suspend { name } => {
             require(client, &name).await?;
+            for volume in list::<Volume>(client).await? {
+                if volume.is_loading()
+                    && volume.spec.from_backup.as_ref().is_some_and(|from| from.backup_target == name)
+                {
+                    eprintln!(
+                        "warning: volume {} is loading from this target; until you resume the target, I/O to data that is \
+                         not loaded waits, and other clusters can delete the backup",
+                        volume.name_any()
+                    );
+                }
+            }
             let fields = Map::from_iter([("suspend".to_owned(), Value::Bool(true))]);
             return print(cx, &[patch_spec(client, &name, fields).await?]).await;
         }
