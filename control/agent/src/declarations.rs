@@ -140,10 +140,13 @@ impl Declarations {
         self.require(volume, &format!("an instant restore of backup {backup:?}"), declares).await.map(drop)
     }
 
-    /// Fails unless the Volume is imported from this URL, on any node or on this one.
-    pub async fn require_import_source(&self, volume: &str, url: &str) -> Result<(), AgentError> {
+    /// Fails unless the Volume is imported from this URL, on any node or on this one, and accepts this fingerprint.
+    pub async fn require_import_source(&self, volume: &str, url: &str, accepted: &str) -> Result<(), AgentError> {
         let declares = |volume: &Volume| {
-            let source = volume.spec.import_from.as_ref().filter(|source| source.url == url);
+            let source =
+                volume.spec.import_from.as_ref().filter(|source| {
+                    source.url == url && (accepted.is_empty() || source.accepted_fingerprint == accepted)
+                });
             source.is_some_and(|source| source.node_id.is_empty() || source.node_id == self.node)
         };
         let subject = format!("an import of {} on node {}", addax_api::redact::url(url), self.node);

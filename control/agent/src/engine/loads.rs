@@ -8,7 +8,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use addax_api::facts::{Loading, VolumeFacts};
+use addax_api::facts::{Loading, SourceEvidence, VolumeFacts};
 use engine_rpc::gate::Demands;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
@@ -33,12 +33,18 @@ pub enum LoadChange {
     /// No change, which reads the facts.
     None,
     /// Begins a load, unless it has begun before. See [`Loading`] for the fields.
-    Begin { backup: String, source_id: String, size_bytes: u64 },
+    Begin { backup: String, source_id: String, size_bytes: u64, evidence: Option<Box<SourceEvidence>> },
     /// Gives the source up.
     Abandon,
     /// Records flushed units. It is refused once the mirror, whose [`Gate::ended`] is given, has ended. Only a
     /// commit that ends the load or holds a host's write (`is_awaited`) removes a replica that does not store it.
-    Commit { ranges: Vec<Range<u64>>, missing_bytes: u64, is_awaited: bool, ended: CancellationToken },
+    Commit {
+        ranges: Vec<Range<u64>>,
+        missing_bytes: u64,
+        is_awaited: bool,
+        ended: CancellationToken,
+        evidence: Option<Box<SourceEvidence>>,
+    },
 }
 
 /// A loader's access to an open mirror.

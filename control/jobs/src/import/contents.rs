@@ -9,6 +9,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use addax_api::volume::SECTOR_SIZES;
+use addax_backup_store::Source;
 
 /// Number of bytes that are read from the start of a file. They include the second sector of either size.
 const HEAD_BYTES: u64 = 8192;
@@ -68,13 +69,13 @@ const FOOTERS: &[(&[u8], &str)] = &[(b"conectix", "VHD"), (b"koly\0\0\0\x04", "D
 const TAR: &str = "tar or OVA";
 
 /// The first bytes and the last record of a file.
-pub(super) struct Ends {
+pub(crate) struct Ends {
     head: Vec<u8>,
     tail: Vec<u8>,
 }
 
 impl Ends {
-    pub(super) fn read(path: &Path) -> io::Result<Self> {
+    pub(crate) fn read(path: &Path) -> io::Result<Self> {
         let file = File::open(path)?;
         let mut head = Vec::new();
         (&file).take(HEAD_BYTES).read_to_end(&mut head)?;
@@ -84,13 +85,27 @@ impl Ends {
         Ok(Self { head, tail })
     }
 
+    pub(crate) async fn fetch(source: &dyn Source) -> io::Result<Self> {
+        let size = source.size();
+        let (head, _) = source.fetch(0..HEAD_BYTES).await?;
+        let offset = size.saturating_sub(RECORD_BYTES as u64);
+        // An NBD server may accept only aligned reads.
+        let skipped = offset % HEAD_BYTES;
+        let (mut tail, _) = source.fetch(offset - skipped..size).await?;
+        Ok(Self { head, tail: tail.split_off(skipped as usize) })
+    }
+
+    pub(crate) fn is_qcow2(&self) -> bool {
+        self.has(0, b"QFI\xfb")
+    }
+
     fn has(&self, offset: usize, signature: &[u8]) -> bool {
         self.head.get(offset..).is_some_and(|rest| rest.starts_with(signature))
     }
 
     /// Returns the name of the file's format, unless the file is a qcow2 image or may be a raw disk.
-    pub(super) fn foreign_format(&self) -> Option<&'static str> {
-        if self.has(0, b"QFI\xfb") {
+    pub(crate) fn foreign_format(&self) -> Option<&'static str> {
+        if self.is_qcow2() {
             return None;
         }
         let header = SIGNATURES.iter().find(|(offset, signature, _)| self.has(*offset, signature));
@@ -103,7 +118,7 @@ impl Ends {
     }
 
     /// Returns the sector size of a raw disk if a GUID partition table, which begins in the second sector, determines it.
-    pub(super) fn sector_size(&self) -> Option<u32> {
+    pub(crate) fn sector_size(&self) -> Option<u32> {
         match SECTOR_SIZES.map(|size| self.has(size as usize, b"EFI PART").then_some(size)) {
             [Some(size), None] | [None, Some(size)] => Some(size),
             _ => None,

@@ -6,7 +6,7 @@
 //! - Every attempt writes the file whose checksum is in `status.import`, so attempts can be repeated and can overlap.
 //! - The temporary files outlive a job, so that the next one can continue. They are deleted when the import ends.
 
-mod contents;
+pub(crate) mod contents;
 mod download;
 mod format;
 mod scratch;

@@ -1,49 +1,46 @@
 //! Reads the source of a live import: an NBD export, a raw file or a block device.
 //!
 //! *Invariants.*
-//! - A file, device or socket is used only if the node's directory [`PERMITS`] contains it, or a symbolic link to it or
-//!   to a directory above it. The check applies to the opened inode, so a concurrent rename cannot defeat it. The same
-//!   directory permits the addresses that only the node itself can reach. No API object can widen either (ADR 73).
-//! - The identity of a source covers its size, samples of its data and, for a regular file, its modification time.
+//! - A file, device or socket is used only if the node permits it. So are the addresses that only the node itself can
+//!   reach. No API object can widen either (ADR 73).
+//! - A load begins only from a raw disk. It continues only from a source that matches its evidence, or that an operator
+//!   has accepted (ADR 94).
 //!
-//! *Failures.* A source that is not permitted yields `FAILED_PRECONDITION`, and one that cannot be read `UNAVAILABLE`.
+//! *Failures.* A source that is not permitted or not recognized yields `FAILED_PRECONDITION`, one that is not a raw disk
+//! `INVALID_ARGUMENT`, and one that cannot be read `UNAVAILABLE`.
 
-use std::fs::{self, File, Metadata};
-use std::io::{self, Seek, SeekFrom};
+use std::fs::File;
+use std::io;
 use std::ops::Range;
-use std::os::fd::AsRawFd;
-use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
+use addax_api::facts::{Loading, SourceEvidence};
+use addax_api::shell::quote;
 use addax_backup_store::{Source, nbd};
-use futures::future::try_join_all;
-use nix::errno::Errno;
-use nix::libc::O_PATH;
-use nix::unistd::{Whence, lseek};
+use addax_proto::backup_v1 as pb;
 use reqwest::Url;
-use ring::digest::{Context, SHA256};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tonic::Status;
 
-use super::BLOCK_BYTES;
+use super::local::{self, RawFile};
+use super::permit::{self, PERMITS, path_of};
 use super::source::Origin;
+use super::{BLOCK_BYTES, evidence};
+use crate::import::contents::Ends;
 use crate::import::is_local;
 
-/// The directory, within the agent's state directory, that lists the sources which the node permits.
-const PERMITS: &str = "import-sources";
 /// The file in [`PERMITS`] that permits loopback and link-local addresses.
 const LOCAL_ADDRESSES: &str = "allow-local-addresses";
 const NBD_PORT: u16 = 10809;
 /// Deadline of opening a source, and of reading from a file.
-const DEADLINE: Duration = Duration::from_secs(60);
+pub(super) const DEADLINE: Duration = Duration::from_secs(60);
 /// Time for which the first read may wait for the list of holes. A longer listing is repeated during the load.
 const LISTING_DEADLINE: Duration = Duration::from_secs(1);
-/// Number and size of the samples that identify a source. They are spread evenly from its start to its end.
+/// Number and size of the samples in the ID of a source. They are spread evenly from its start to its end.
 const SAMPLES: u64 = 16;
 const SAMPLE_BYTES: u64 = 32 << 10;
 
@@ -58,6 +55,8 @@ pub(super) struct Import {
     /// The name of the NBD export.
     export: String,
     permits: PathBuf,
+    /// The fingerprint that an operator has accepted, or an empty string.
+    pub accepted: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,19 +76,25 @@ impl Import {
             let address = match (url.scheme(), url.host_str().unwrap_or_default()) {
                 ("file", "") => Address::File(path.clone()),
                 ("nbd+unix", "") => {
-                    Address::Socket(url.query_pairs().find(|(name, _)| name == "socket")?.1.as_ref().into())
+                    let socket = url.query_pairs().find(|(name, path)| name == "socket" && path.starts_with('/'))?;
+                    Address::Socket(socket.1.as_ref().into())
                 }
                 ("nbd", host) if !host.is_empty() => Address::Tcp(format!("{host}:{}", url.port().unwrap_or(NBD_PORT))),
                 _ => return None,
             };
             // Only the first slash separates the name of an export.
             let export = &path.to_str()?[usize::from(!url.path().starts_with("//"))..];
-            Some(Self { address, export: export.to_owned(), permits: state_directory.join(PERMITS) })
+            Some(Self {
+                address,
+                export: export.to_owned(),
+                permits: state_directory.join(PERMITS),
+                accepted: String::new(),
+            })
         };
         parse().ok_or_else(|| {
             Status::invalid_argument(format!(
                 "importFrom.url is {:?}: nbd://HOST[:PORT][/EXPORT], nbd+unix:///[EXPORT]?socket=PATH and file:///PATH \
-                 are allowed",
+                 are allowed, with an absolute PATH",
                 addax_api::redact::url(url)
             ))
         })
@@ -99,45 +104,103 @@ impl Import {
         let open = async {
             // Many NBD servers accept only one connection at a time, so the listing comes first.
             let extents = timeout(LISTING_DEADLINE, self.extents()).await.ok().flatten();
-            let mut identity = Context::new(&SHA256);
-            let (reader, size) = self.connect(&mut identity).await?;
-            identity.update(&size.to_be_bytes());
+            let (reader, mut identity) = self.connect().await?;
+            let size = reader.size();
+            identity.extend(size.to_be_bytes());
             let last = size.saturating_sub(1) / SAMPLE_BYTES;
             let starts = (0..SAMPLES).map(|index| last * index / (SAMPLES - 1) * SAMPLE_BYTES);
-            let samples = try_join_all(starts.map(|start| reader.fetch(start..start + SAMPLE_BYTES))).await;
-            samples.map_err(|error| self.failed(error))?.iter().for_each(|(data, _)| identity.update(data));
-            let id = identity.finish().as_ref()[..16].iter().map(|byte| format!("{byte:02x}")).collect();
+            let ranges: Vec<_> = starts.map(|start| start..start + SAMPLE_BYTES).collect();
+            identity.extend(evidence::read(&*reader, &ranges).await.map_err(|error| self.failed(error))?.concat());
+            let id = evidence::digest(&identity);
             Ok(Origin { id, size, extents, blank_from: 0, reader })
         };
         timeout(DEADLINE, open).await.map_err(|_| self.failed(format!("no response within {DEADLINE:?}")))?
     }
 
-    /// Returns the size of the source in bytes.
-    pub async fn size(&self) -> Result<u64, Status> {
-        let found = timeout(DEADLINE, self.connect(&mut Context::new(&SHA256))).await;
-        Ok(found.map_err(|_| self.failed(format!("no response within {DEADLINE:?}")))??.1)
+    /// Checks the format of the source, and returns its geometry.
+    pub async fn probe(&self) -> Result<pb::ImportedImage, Status> {
+        let found = timeout(DEADLINE, self.connect()).await;
+        let (reader, _) = found.map_err(|_| self.failed(format!("no response within {DEADLINE:?}")))??;
+        let sector_size = self.require_raw(&*reader).await?.sector_size().unwrap_or_default();
+        Ok(pb::ImportedImage { size_bytes: reader.size(), sector_size, ..Default::default() })
+    }
+
+    async fn require_raw(&self, source: &dyn Source) -> Result<Ends, Status> {
+        let ends = Ends::fetch(source).await.map_err(|error| self.failed(error))?;
+        if let Some(name) = ends.foreign_format().or(ends.is_qcow2().then_some("qcow2")) {
+            return Err(Status::invalid_argument(format!(
+                "the source has the {name} format, and is not a raw disk; unpack it, convert it with `qemu-img convert \
+                 -O raw`, or export its contents with `qemu-nbd --read-only --format FORMAT`"
+            )));
+        }
+        if !source.size().is_multiple_of(512) {
+            return Err(Status::invalid_argument(format!(
+                "the source has {} bytes, which is not a multiple of 512; it is truncated or is not a raw disk",
+                source.size()
+            )));
+        }
+        Ok(ends)
+    }
+
+    /// Checks the source of a load that is about to begin, and returns its evidence.
+    pub async fn begin(&self, origin: &Origin) -> Result<Box<SourceEvidence>, Status> {
+        self.require_raw(&*origin.reader).await?;
+        self.observe(origin, None).await
+    }
+
+    /// Fails unless the load may continue from `origin`. Returns the evidence that applies from now on.
+    pub async fn resume(
+        &self,
+        volume: &str,
+        loading: &Loading,
+        origin: &Origin,
+    ) -> Result<Box<SourceEvidence>, Status> {
+        let remedy = format!(
+            "provide the original source, or name its new location with `addax volume set {volume} --import URL`"
+        );
+        // The recorded size is rounded up to 4 KiB.
+        if origin.size.saturating_add(4096) <= loading.size_bytes {
+            return Err(Status::failed_precondition(format!(
+                "it is smaller than the disk that the volume began to load; {remedy}"
+            )));
+        }
+        let known = loading.progress.evidence.as_deref();
+        let found = self.observe(origin, known).await?;
+        let fingerprint = evidence::fingerprint(&found);
+        if known.map_or(origin.id == loading.source_id, |known| *known == *found) || fingerprint == self.accepted {
+            return Ok(found);
+        }
+        Err(Status::failed_precondition(format!(
+            "it is not the disk that the volume began to load, or it has been modified or has become partly unreadable; \
+             {remedy}. If you are sure that it has the same data, run `addax volume set {volume} --accept-source \
+             {fingerprint}`"
+        )))
+    }
+
+    async fn observe(&self, origin: &Origin, known: Option<&SourceEvidence>) -> Result<Box<SourceEvidence>, Status> {
+        let known = known.cloned().unwrap_or_else(|| evidence::plan(origin.extents.as_deref().unwrap_or_default()));
+        evidence::observe(&*origin.reader, &origin.id, &known).await.map(Box::new).map_err(|error| self.failed(error))
     }
 
     /// Returns the blocks that may differ from zeroes, or `None` if the source cannot tell.
     pub async fn extents(&self) -> Option<Vec<Range<u64>>> {
         if let Address::File(path) = &self.address {
-            let file = self.open_file(path).await.ok()?;
-            return spawn_blocking(move || file.extents()).await.ok()?.ok();
+            let inode = self.permitted(path).await.ok()?;
+            return spawn_blocking(move || local::extents(&inode)).await.ok()?;
         }
         nbd::allocated_blocks(self.stream().await.ok()?, &self.export, BLOCK_BYTES).await.ok()
     }
 
-    async fn connect(&self, identity: &mut Context) -> Result<(Box<dyn Source>, u64), Status> {
+    /// Returns the source, and the metadata that is part of its ID.
+    async fn connect(&self) -> Result<(Box<dyn Source>, Vec<u8>), Status> {
         if let Address::File(path) = &self.address {
             let file = self.open_file(path).await?;
-            identity.update(&file.modified.to_be_bytes());
-            let size = file.size;
-            return Ok((Box::new(file), size));
+            let modified = file.modified.to_be_bytes().to_vec();
+            return Ok((Box::new(file), modified));
         }
         let client =
             nbd::Client::start(self.stream().await?, &self.export).await.map_err(|error| self.failed(error))?;
-        let size = client.size();
-        Ok((Box::new(client), size))
+        Ok((Box::new(client), Vec::new()))
     }
 
     async fn stream(&self) -> Result<Box<dyn Stream>, Status> {
@@ -173,19 +236,14 @@ impl Import {
     async fn permitted(&self, path: &Path) -> Result<File, Status> {
         let permits = self.permits.clone();
         let wanted = path.to_owned();
-        let find = move || {
-            let inode = File::options().read(true).custom_flags(O_PATH).open(wanted).ok()?;
-            let resolved = fs::read_link(path_of(&inode)).ok()?;
-            let mut roots = fs::read_dir(permits).ok()?.filter_map(|entry| entry.ok()?.path().canonicalize().ok());
-            roots.any(|root| resolved.starts_with(root)).then_some(inode)
-        };
-        // The two causes have one message, which therefore does not reveal which files the node has.
+        let find = move || permit::open(&permits, &wanted);
+        // All causes have one message, which therefore does not reveal which files the node has.
         spawn_blocking(find).await.map_err(|error| self.failed(error))?.ok_or_else(|| {
-            let path = path.display();
-            let permits = self.permits.display();
             Status::failed_precondition(format!(
-                "{path} does not exist or is not permitted as a source; to permit it, run \
-                 `mkdir -p {permits} && ln -s {path} {permits}/` on the node"
+                "{} does not exist, is not permitted as a source, or was replaced; to permit it, run `{}` on the node. A \
+                 permit follows no symbolic link that an unprivileged user can change",
+                quote(path),
+                permit::command(&self.permits, path)
             ))
         })
     }
@@ -193,88 +251,21 @@ impl Import {
     fn failed<E: std::fmt::Display>(&self, error: E) -> Status {
         let source = match &self.address {
             Address::Tcp(host) => host.clone(),
-            Address::Socket(path) | Address::File(path) => path.display().to_string(),
+            Address::Socket(path) | Address::File(path) => quote(path),
         };
         Status::unavailable(format!("cannot read the source {source}: {error}"))
     }
 }
 
-/// Returns a path that resolves to the inode of a descriptor.
-fn path_of(inode: &File) -> PathBuf {
-    format!("/proc/self/fd/{}", inode.as_raw_fd()).into()
-}
-
-/// A regular file or a block device.
-#[derive(Clone)]
-struct RawFile {
-    file: Arc<File>,
-    size: u64,
-    modified: i128,
-}
-
-/// Returns the modification time of a regular file in nanoseconds, or 0 for a device.
-fn modified(metadata: &Metadata) -> i128 {
-    if metadata.is_file() {
-        i128::from(metadata.mtime()) * 1_000_000_000 + i128::from(metadata.mtime_nsec())
-    } else {
-        0
-    }
-}
-
-impl RawFile {
-    fn open(inode: &File) -> io::Result<Self> {
-        let metadata = inode.metadata()?;
-        if !metadata.is_file() && !metadata.file_type().is_block_device() {
-            return Err(io::Error::other("it is neither a regular file nor a block device"));
-        }
-        let mut file = File::open(path_of(inode))?;
-        let size = file.seek(SeekFrom::End(0))?;
-        Ok(Self { file: Arc::new(file), size, modified: modified(&metadata) })
-    }
-
-    fn extents(&self) -> nix::Result<Vec<Range<u64>>> {
-        let mut extents = Vec::new();
-        let mut end = 0;
-        while end < self.size {
-            let start = match lseek(&*self.file, end.cast_signed(), Whence::SeekData) {
-                Err(Errno::ENXIO) => break,
-                start => start?,
-            };
-            end = lseek(&*self.file, start, Whence::SeekHole)?.cast_unsigned().next_multiple_of(BLOCK_BYTES);
-            extents.push(start.cast_unsigned()..end);
-        }
-        Ok(extents)
-    }
-}
-
-#[tonic::async_trait]
-impl Source for RawFile {
-    fn size(&self) -> u64 {
-        self.size
-    }
-
-    async fn read(&self, offset: u64, mut buffer: Vec<u8>) -> io::Result<Vec<u8>> {
-        let raw = self.clone();
-        let read = spawn_blocking(move || {
-            raw.file.read_exact_at(&mut buffer, offset)?;
-            if modified(&raw.file.metadata()?) != raw.modified {
-                return Err(io::Error::other("the file has been modified"));
-            }
-            Ok(buffer)
-        });
-        let late = |_| io::Error::new(io::ErrorKind::ResourceBusy, format!("no response within {DEADLINE:?}"));
-        timeout(DEADLINE, read).await.map_err(late)??
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::symlink;
+    use std::fs;
+    use std::os::unix::fs::{FileExt, symlink};
 
     use tonic::Code;
 
-    use super::super::source::ReadError;
     use super::*;
+    use crate::load::source::ReadError;
 
     #[test]
     fn urls_are_parsed() {
@@ -304,6 +295,53 @@ mod tests {
         let socket = format!("nbd+unix:///?socket={}", at("socket").display());
         for url in [file("disks-secret"), file("disks/link"), socket, "nbd://127.0.0.1:1".to_owned()] {
             assert_eq!(open(url).await, Some(Code::FailedPrecondition));
+        }
+    }
+
+    /// Returns the import of a new permitted file.
+    fn import_of(root: &Path, name: &str, data: &[u8]) -> Import {
+        let path = root.join(PERMITS).join(name);
+        fs::create_dir_all(root.join(PERMITS)).unwrap();
+        let file = File::create(&path).unwrap();
+        file.write_all_at(data, 0).unwrap();
+        file.set_modified(std::time::UNIX_EPOCH).unwrap();
+        Import::new(&format!("file://{}", path.display()), root).unwrap()
+    }
+
+    #[tokio::test]
+    async fn only_a_raw_disk_is_imported() {
+        let root = tempfile::tempdir().unwrap();
+        let disk = |size: usize, offset: usize, signature: &[u8]| {
+            let mut data = vec![0; size];
+            data[offset..offset + signature.len()].copy_from_slice(signature);
+            import_of(root.path(), &format!("{size}-{offset}"), &data)
+        };
+        for import in [disk(1024, 0, b"QFI\xfb"), disk(16896, 16384, b"conectix"), disk(1000, 0, b"")] {
+            assert_eq!(import.probe().await.unwrap_err().code(), Code::InvalidArgument);
+            assert!(import.begin(&import.open().await.unwrap()).await.is_err());
+        }
+        assert_eq!(disk(16384, 4096, b"EFI PART").probe().await.unwrap().sector_size, 4096);
+    }
+
+    #[tokio::test]
+    async fn rule_29_a_load_continues_only_from_the_same_data_or_from_an_accepted_source() {
+        let root = tempfile::tempdir().unwrap();
+        let [first, moved, other, third] =
+            [("a", 1), ("b", 1), ("c", 2), ("d", 3)].map(|(name, byte)| import_of(root.path(), name, &[byte; 8192]));
+        let origin = first.open().await.unwrap();
+        let mut loading = Loading { source_id: origin.id.clone(), size_bytes: origin.size, ..Loading::default() };
+        // A load of release 0.1 has no evidence.
+        for known in [None, Some(first.begin(&origin).await.unwrap())] {
+            loading.progress.evidence = known;
+            let resume = async |import: &Import, accepted: &str| {
+                let import = Import { accepted: accepted.to_owned(), ..import.clone() };
+                import.resume("v", &loading, &import.open().await.unwrap()).await
+            };
+            resume(&moved, "").await.unwrap();
+            let error = resume(&other, "").await.unwrap_err();
+            let fingerprint = error.message().rsplit(' ').next().unwrap().trim_end_matches('`');
+            resume(&other, fingerprint).await.unwrap();
+            resume(&third, fingerprint).await.unwrap_err();
         }
     }
 

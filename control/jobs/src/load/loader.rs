@@ -53,6 +53,8 @@ pub(super) struct Loader {
     source: watch::Sender<Option<Arc<OpenSource>>>,
     /// The number of recent failures to write or to record data, and the time of the latest one.
     write_failures: std::sync::Mutex<(u32, Instant)>,
+    /// The facts with which the loader began, and the latest evidence, which the next commit records.
+    identity: std::sync::Mutex<Loading>,
 }
 
 /// An origin whose identity was checked.
@@ -96,6 +98,7 @@ impl Loader {
             report: watch::Sender::new(report),
             source: watch::Sender::new(None),
             write_failures: std::sync::Mutex::new((0, Instant::now())),
+            identity: std::sync::Mutex::new(loading.clone()),
         }
     }
 
@@ -143,12 +146,17 @@ impl Loader {
             let serve = async {
                 let opened = match origin.take() {
                     Some(origin) => Ok(origin),
-                    None => location.open().await,
+                    None => self.reopen(&location).await,
                 };
                 match opened {
-                    Ok(origin) if origin.id == self.source_id => self.serve(&location, origin).await,
-                    Ok(_) => self.set_error(Refusal::OtherSource.to_string()),
-                    Err(status) => self.set_error(status.message().to_owned()),
+                    Ok(origin) => self.serve(&location, origin).await,
+                    Err(status) => {
+                        self.set_error(status.message().to_owned());
+                        // Each comparison with the wrong disk reads megabytes from it.
+                        if status.code() == tonic::Code::FailedPrecondition {
+                            sleep(4 * TICK).await;
+                        }
+                    }
                 }
                 sleep(TICK).await;
             };
@@ -158,6 +166,21 @@ impl Loader {
                 () = locations.wait_for(is_replaced).map(drop) => self.set_error(String::new()),
             }
         }
+    }
+
+    /// Opens the source, and fails unless it is the one with which the load began.
+    async fn reopen(&self, location: &Location) -> Result<Origin, tonic::Status> {
+        let origin = location.open().await?;
+        let known = crate::locked(&self.identity).clone();
+        match location {
+            Location::Import(import) if known.backup.is_empty() => {
+                let evidence = import.resume(&self.volume, &known, &origin).await?;
+                crate::locked(&self.identity).progress.evidence = Some(evidence);
+            }
+            _ if origin.id == self.source_id => {}
+            _ => return Err(tonic::Status::failed_precondition(Refusal::OtherSource.to_string())),
+        }
+        Ok(origin)
     }
 
     /// Provides an origin to the fills until it is lost.
@@ -304,7 +327,9 @@ impl Loader {
                 }
                 // The last commit releases the source, which a replica without it would need after a failover.
                 let is_awaited = is_awaited || is_last;
-                let change = LoadChange::Commit { ranges, missing_bytes, is_awaited, ended: gate.ended.clone() };
+                let evidence = crate::locked(&self.identity).progress.evidence.clone();
+                let change =
+                    LoadChange::Commit { ranges, missing_bytes, is_awaited, ended: gate.ended.clone(), evidence };
                 let facts = self
                     .engines
                     .change_load(&self.volume, change)
@@ -351,6 +376,9 @@ impl Loader {
                 return Ok(Event::Filled(fill, outcome, 0));
             }
         };
+        if let Some(evidence) = &mut crate::locked(&self.identity).progress.evidence {
+            super::evidence::add_block(evidence, start, &data);
+        }
         if self.report.borrow().failed_ranges.is_empty() {
             self.set_error(String::new());
         }

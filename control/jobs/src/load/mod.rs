@@ -12,8 +12,11 @@
 //! *Failures.* Before a load has begun, a job fails as a restore does. Afterwards, it reports errors of the source and
 //! keeps trying. It fails only if the engine leaves the node.
 
+mod evidence;
 mod import;
 mod loader;
+mod local;
+mod permit;
 mod ranges;
 mod schedule;
 mod source;
@@ -129,12 +132,17 @@ impl Shared {
         report: &Report,
     ) -> Result<pb::JobUpdate, Status> {
         if let Some(declarations) = &self.services.declarations {
-            declarations.require_import_source(&task.volume, &task.url).await.map_err(local_error)?;
+            declarations
+                .require_import_source(&task.volume, &task.url, &task.accepted_fingerprint)
+                .await
+                .map_err(local_error)?;
         }
-        let import = Import::new(&task.url, &self.services.data_plane_location.runtime_dir)?;
+        let mut import = Import::new(&task.url, &self.services.data_plane_location.runtime_dir)?;
+        import.accepted.clone_from(&task.accepted_fingerprint);
         if task.probe {
-            progress.set(0, import.size().await?);
-            return Ok(pb::JobUpdate::default());
+            let found = import.probe().await?;
+            progress.set(0, found.size_bytes);
+            return Ok(pb::JobUpdate { imported: Some(found), ..Default::default() });
         }
         let facts = self.change_load(&task.volume, LoadChange::None).await?;
         self.begin_load(&task.volume, String::new(), facts, Location::Import(import), report).await
@@ -163,8 +171,20 @@ impl Shared {
         let mut origin = None;
         if facts.is_unwritten() {
             let opened = origin.insert(location.open().await?);
-            let begin = LoadChange::Begin { backup, source_id: opened.id.clone(), size_bytes: opened.size };
+            let evidence = match &location {
+                Location::Import(import) => Some(import.begin(opened).await?),
+                _ => None,
+            };
+            let begin = LoadChange::Begin {
+                backup,
+                source_id: opened.id.clone(),
+                size_bytes: opened.size,
+                evidence: evidence.clone(),
+            };
             facts = self.change_load(volume, begin).await?;
+            // Another job may have begun the load first.
+            origin =
+                origin.filter(|_| facts.loading.as_ref().is_some_and(|loading| loading.progress.evidence == evidence));
         } else if facts.load_state() == LoadState::NotStarted {
             return Err(local_error(Refusal::Sealed.into()));
         }

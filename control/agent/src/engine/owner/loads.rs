@@ -23,12 +23,20 @@ impl EngineOwner {
             // A job must be able to attach while a commit of the background copy waits for a replica.
             LoadChange::None if self.desired.facts.loading.is_some() && !self.has_awaited_facts() => {}
             LoadChange::None => self.record_facts_with(Urgency::Background, |_| Ok(())).await?,
-            LoadChange::Begin { backup, source_id, size_bytes } => {
+            LoadChange::Begin { backup, source_id, size_bytes, evidence } => {
                 let size_bytes = size_bytes.next_multiple_of(BLOCK_SIZE.into());
                 if self.desired.facts.is_unwritten() {
                     self.close_gate(size_bytes).await?;
                 }
-                self.record_facts(|facts| facts.begin_load(&backup, &source_id, size_bytes)).await?;
+                self.record_facts(|facts| {
+                    let is_new = facts.is_unwritten();
+                    facts.begin_load(&backup, &source_id, size_bytes)?;
+                    if is_new {
+                        facts.set_evidence(evidence);
+                    }
+                    Ok(())
+                })
+                .await?;
             }
             LoadChange::Abandon => {
                 self.record_facts(|facts| {
@@ -38,10 +46,12 @@ impl EngineOwner {
                 .await?;
             }
             LoadChange::Commit { ended, .. } if ended.is_cancelled() => return Err(self.not_open()),
-            LoadChange::Commit { ranges, missing_bytes, is_awaited, .. } => {
+            LoadChange::Commit { ranges, missing_bytes, is_awaited, evidence, .. } => {
                 let urgency = if is_awaited { Urgency::Awaited } else { Urgency::Background };
                 self.record_facts_with(urgency, |facts| {
+                    let before = facts.version();
                     facts.commit_load(&ranges, missing_bytes);
+                    facts.update_evidence(before, evidence);
                     Ok(())
                 })
                 .await?;

@@ -62,13 +62,19 @@ async fn rule_30_a_loading_volume_is_gated_on_any_node_and_refuses_snapshots() {
     const UNIT: u64 = addax_api::facts::UNIT_BYTES_MIN;
     let cluster = cluster(2).await;
     let commit = |range| LoadChange::Commit {
+        evidence: None,
         ranges: vec![range],
         missing_bytes: 0,
         is_awaited: false,
         ended: CancellationToken::new(),
     };
     let engines = cluster.open_without_hosts(0).await;
-    let begin = |size_bytes| LoadChange::Begin { backup: "b".to_owned(), source_id: "id".to_owned(), size_bytes };
+    let begin = |size_bytes| LoadChange::Begin {
+        evidence: None,
+        backup: "b".to_owned(),
+        source_id: "id".to_owned(),
+        size_bytes,
+    };
     assert!(matches!(engines.change_load("v", begin(SIZE + 1)).await, Err(AgentError::Invalid { .. })));
     engines.change_load("v", begin(1)).await.unwrap();
     // This volume is smaller than a unit, so the test stores the facts of a larger one.
@@ -172,7 +178,8 @@ async fn rule_30_a_replaced_host_is_outdated_until_the_target_reports_a_new_devi
 async fn loading_without_an_agent() -> Cluster {
     let cluster = cluster(2).await;
     let engines = cluster.open_without_hosts(0).await;
-    let begin = LoadChange::Begin { backup: "b".to_owned(), source_id: "id".to_owned(), size_bytes: SIZE };
+    let begin =
+        LoadChange::Begin { evidence: None, backup: "b".to_owned(), source_id: "id".to_owned(), size_bytes: SIZE };
     engines.change_load("v", begin).await.unwrap();
     cluster.nodes[1].shutdown.cancel();
     cluster
@@ -180,7 +187,8 @@ async fn loading_without_an_agent() -> Cluster {
 
 async fn commit_all(node: &Node, is_awaited: bool) -> Result<VolumeFacts, AgentError> {
     let ranges = std::iter::once(0..SIZE).collect();
-    let commit = LoadChange::Commit { ranges, missing_bytes: 0, is_awaited, ended: CancellationToken::new() };
+    let commit =
+        LoadChange::Commit { evidence: None, ranges, missing_bytes: 0, is_awaited, ended: CancellationToken::new() };
     node.services.engines.change_load("v", commit).await
 }
 

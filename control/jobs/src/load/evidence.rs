@@ -1,0 +1,174 @@
+//! Recognizes the source of an import by its contents, because NBD gives an export no identity (rule 29; ADR 94).
+//!
+//! *Invariants.* The cost of a comparison does not depend on the size of the source. Stored digests depend on the fixed
+//! positions of the samples, so these never change.
+//!
+//! *Failures.* A sample with a media error has a digest of its own, so that a failing disk can still be imported.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::ops::Range;
+
+use addax_api::facts::SourceEvidence;
+use addax_backup_store::{Source, is_zero};
+use futures::future::try_join_all;
+use nix::libc::EIO;
+use ring::digest::SHA256;
+
+use super::BLOCK_BYTES;
+
+const MIB: u64 = 1 << 20;
+const SAMPLE_BYTES: u64 = 4096;
+/// Number of samples that are spread over the whole source.
+const EVEN_SAMPLES: u64 = 512;
+/// Number of samples that are spread over its allocated ranges.
+const ALLOCATED_SAMPLES: u64 = 128;
+/// Number of bytes at the start of a partition that include the superblock of ext4, XFS or Btrfs.
+const HEADER_BYTES: u64 = 68 << 10;
+const PARTITIONS_MAX: usize = 16;
+/// Maximum number of copied blocks that are read again.
+const BLOCKS_MAX: usize = 32;
+
+/// Returns the first half of the SHA-256 digest, in hexadecimal.
+pub(super) fn digest(data: &[u8]) -> String {
+    ring::digest::digest(&SHA256, data).as_ref()[..16].iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Reads ranges concurrently. A range with a media error yields no data.
+pub(super) async fn read(source: &dyn Source, ranges: &[Range<u64>]) -> io::Result<Vec<Vec<u8>>> {
+    let mut reads = Vec::new();
+    for range in ranges {
+        let fetched = source.fetch(range.clone());
+        reads.push(async move {
+            match fetched.await {
+                Err(error) if error.raw_os_error() == Some(EIO) => Ok(Vec::new()),
+                result => result.map(|(data, _)| data),
+            }
+        });
+    }
+    try_join_all(reads).await
+}
+
+/// Returns evidence that has only the positions of the samples in these allocated ranges.
+pub(super) fn plan(extents: &[Range<u64>]) -> SourceEvidence {
+    let total: u64 = extents.iter().map(|extent| extent.end - extent.start).sum();
+    // An odd step keeps the samples from all having the same position within their blocks.
+    let step = (total.div_ceil(ALLOCATED_SAMPLES * SAMPLE_BYTES) | 1) * SAMPLE_BYTES;
+    let mut offsets = Vec::new();
+    let mut next = 0;
+    for extent in extents {
+        while next < extent.end - extent.start {
+            offsets.push((extent.start + next) / SAMPLE_BYTES * SAMPLE_BYTES);
+            next += step;
+        }
+        next -= extent.end - extent.start;
+    }
+    SourceEvidence { offsets, ..SourceEvidence::default() }
+}
+
+/// Returns the evidence that the source with this ID has at the positions of `known`.
+pub(super) async fn observe(source: &dyn Source, id: &str, known: &SourceEvidence) -> io::Result<SourceEvidence> {
+    let first = 0..HEADER_BYTES;
+    let head = read(source, std::slice::from_ref(&first)).await?.concat();
+    let samples = samples(source.size(), &head, &known.offsets);
+    let mut digests = id.to_owned();
+    for batch in samples.chunks(32) {
+        for data in read(source, batch).await? {
+            digests.push_str(&digest(&data));
+        }
+    }
+    let mut blocks = known.blocks.clone();
+    for (start, end, found) in &mut blocks {
+        let range = *start..*end;
+        *found = digest(&read(source, std::slice::from_ref(&range)).await?.concat());
+    }
+    Ok(SourceEvidence { offsets: known.offsets.clone(), digest: digest(digests.as_bytes()), blocks })
+}
+
+fn samples(size: u64, head: &[u8], offsets: &[u64]) -> Vec<Range<u64>> {
+    let last = size.saturating_sub(1) / SAMPLE_BYTES;
+    let even = (0..EVEN_SAMPLES).map(|index| last * index / (EVEN_SAMPLES - 1) * SAMPLE_BYTES);
+    let mut samples: BTreeSet<_> = even.chain(offsets.iter().copied()).map(|start| (start, SAMPLE_BYTES)).collect();
+    for start in partitions(head).into_iter().chain([0]).filter(|start| *start < size) {
+        // The first logical volume of LVM begins after 1 MiB.
+        samples.extend([start, start + MIB].map(|start| (start / SAMPLE_BYTES * SAMPLE_BYTES, HEADER_BYTES)));
+    }
+    samples.into_iter().filter(|(start, _)| *start < size).map(|(start, length)| start..start + length).collect()
+}
+
+/// Returns the offsets in a GPT or MBR partition table. Other data yields arbitrary offsets, which do no harm.
+fn partitions(head: &[u8]) -> Vec<u64> {
+    let field = |at: usize, bytes: usize| head.get(at..at + bytes).unwrap_or_default();
+    let number = |at, bytes| field(at, bytes).iter().rfold(0_u64, |sum, byte| (sum << 8) | u64::from(*byte));
+    match [512, 4096].into_iter().find(|sector| field(*sector, 8) == b"EFI PART") {
+        Some(sector) => {
+            (0..PARTITIONS_MAX).map(|index| number(2 * sector + 128 * index + 32, 6) * sector as u64).collect()
+        }
+        None => (0..4).map(|index| number(454 + 16 * index, 4) * 512).collect(),
+    }
+}
+
+/// Adds a copied block to the evidence, which keeps a pseudorandom selection that includes the first block.
+pub(super) fn add_block(evidence: &mut SourceEvidence, start: u64, data: &[u8]) {
+    let rank = |start: u64| (start / BLOCK_BYTES).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    if let Err(index) = evidence.blocks.binary_search_by_key(&rank(start), |block| rank(block.0))
+        && index < BLOCKS_MAX
+        && !is_zero(data)
+    {
+        evidence.blocks.insert(index, (start, start + data.len() as u64, digest(data)));
+        evidence.blocks.truncate(BLOCKS_MAX);
+    }
+}
+
+/// Returns the value with which an operator accepts the source that has this evidence, and no other.
+pub(super) fn fingerprint(evidence: &SourceEvidence) -> String {
+    let blocks: String = evidence.blocks.iter().map(|block| block.2.as_str()).collect();
+    digest(format!("{}{blocks}", evidence.digest).as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PARTITION: u64 = 64 * MIB;
+
+    /// A disk of 10 TiB with one partition. It has ones in a range, and is otherwise empty.
+    struct Disk(Range<u64>);
+
+    #[tonic::async_trait]
+    impl Source for Disk {
+        fn size(&self) -> u64 {
+            10 << 40
+        }
+
+        async fn read(&self, offset: u64, mut buffer: Vec<u8>) -> io::Result<Vec<u8>> {
+            for at in self.0.start.max(offset)..self.0.end.min(offset + buffer.len() as u64) {
+                buffer[(at - offset) as usize] = 1;
+            }
+            if offset == 0 {
+                buffer[454..462].copy_from_slice(&(PARTITION / 512).to_le_bytes());
+            }
+            Ok(buffer)
+        }
+    }
+
+    #[tokio::test]
+    async fn rule_29_a_disk_from_the_same_template_is_not_recognized() {
+        let original = Disk(0..0);
+        let mut known = observe(&original, "id", &plan(&[0..2 * MIB, 900 * MIB..940 * MIB])).await.unwrap();
+        add_block(&mut known, 0, &original.fetch(0..BLOCK_BYTES).await.unwrap().0);
+        assert_eq!(observe(&original, "id", &known).await.unwrap(), known);
+        // The disks differ in a superblock, in a file that is not copied yet, and in one byte that is.
+        for difference in [PARTITION + 1070..PARTITION + 1071, 910 * MIB..911 * MIB, 200_000..200_001] {
+            let found = observe(&Disk(difference), "id", &known).await.unwrap();
+            assert_ne!(fingerprint(&found), fingerprint(&known));
+        }
+    }
+
+    #[test]
+    fn the_evidence_is_bounded() {
+        let mut evidence = plan(&[0..MIB, 4 * MIB..10 << 40]);
+        (0..1000).for_each(|index| add_block(&mut evidence, index * BLOCK_BYTES, b"data"));
+        assert!(evidence.offsets.len() as u64 <= ALLOCATED_SAMPLES && evidence.blocks.len() == BLOCKS_MAX);
+    }
+}
