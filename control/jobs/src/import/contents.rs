@@ -10,9 +10,11 @@ use std::path::Path;
 
 use addax_api::volume::SECTOR_SIZES;
 use addax_backup_store::Source;
+use nix::libc::{EBADMSG, EILSEQ, EINVAL, EIO, ENODATA, EUCLEAN};
 
 /// Number of bytes that are read from the start of a file. They include the second sector of either size.
 const HEAD_BYTES: u64 = 8192;
+const PAGE_BYTES: u64 = HEAD_BYTES / 2;
 /// Size of a tar header, and of the footers of disk formats.
 const RECORD_BYTES: usize = 512;
 
@@ -87,11 +89,12 @@ impl Ends {
 
     pub(crate) async fn fetch(source: &dyn Source) -> io::Result<Self> {
         let size = source.size();
-        let (head, _) = source.fetch(0..HEAD_BYTES).await?;
+        let mut head = page(source, 0).await?;
+        head.extend(page(source, PAGE_BYTES).await?);
         let offset = size.saturating_sub(RECORD_BYTES as u64);
         // An NBD server may accept only aligned reads.
-        let skipped = offset % HEAD_BYTES;
-        let (mut tail, _) = source.fetch(offset - skipped..size).await?;
+        let skipped = offset % PAGE_BYTES;
+        let mut tail = page(source, offset - skipped).await?;
         Ok(Self { head, tail: tail.split_off(skipped as usize) })
     }
 
@@ -123,6 +126,19 @@ impl Ends {
             [Some(size), None] | [None, Some(size)] => Some(size),
             _ => None,
         }
+    }
+}
+
+/// Whether a read may have failed because of a bad sector. NBD servers send `EINVAL` for codes that the protocol lacks.
+pub(crate) fn is_media_error(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(EIO | ENODATA | EILSEQ | EBADMSG | EUCLEAN | EINVAL))
+}
+
+/// Reads a page to look for signatures. A page with a media error has none.
+async fn page(source: &dyn Source, start: u64) -> io::Result<Vec<u8>> {
+    match source.fetch(start..start + PAGE_BYTES).await {
+        Err(error) if is_media_error(&error) => Ok(vec![0; PAGE_BYTES as usize]),
+        result => result.map(|(data, _)| data),
     }
 }
 

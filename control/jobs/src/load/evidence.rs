@@ -12,10 +12,10 @@ use std::ops::Range;
 use addax_api::facts::SourceEvidence;
 use addax_backup_store::{Source, is_zero};
 use futures::future::try_join_all;
-use nix::libc::EIO;
 use ring::digest::SHA256;
 
 use super::BLOCK_BYTES;
+use crate::import::contents::is_media_error;
 
 const MIB: u64 = 1 << 20;
 const SAMPLE_BYTES: u64 = 4096;
@@ -41,12 +41,40 @@ pub(super) async fn read(source: &dyn Source, ranges: &[Range<u64>]) -> io::Resu
         let fetched = source.fetch(range.clone());
         reads.push(async move {
             match fetched.await {
-                Err(error) if error.raw_os_error() == Some(EIO) => Ok(Vec::new()),
+                Err(error) if is_media_error(&error) => Ok(Vec::new()),
                 result => result.map(|(data, _)| data),
             }
         });
     }
     try_join_all(reads).await
+}
+
+/// Whether any sample can be read, which distinguishes bad sectors from a stale handle.
+pub(super) async fn responds(source: &dyn Source) -> bool {
+    let whole = 0..source.size();
+    for start in plan(std::slice::from_ref(&whole)).offsets {
+        match source.fetch(start..start + SAMPLE_BYTES).await {
+            Err(error) if is_media_error(&error) => {}
+            result => return result.is_ok(),
+        }
+    }
+    source.size() == 0
+}
+
+/// Whether the samples outside these sorted extents are zeroes. Otherwise, the extents may be those of another disk.
+pub(super) async fn confirms_holes(source: &dyn Source, extents: &[Range<u64>]) -> bool {
+    let size = source.size();
+    let starts = std::iter::once(0).chain(extents.iter().map(|extent| extent.end));
+    let ends = extents.iter().map(|extent| extent.start.min(size)).chain([size]);
+    let holes: Vec<_> = starts.zip(ends).map(|(start, end)| start..end).filter(|hole| !hole.is_empty()).collect();
+    let samples: Vec<_> = plan(&holes).offsets.into_iter().map(|start| start..start + SAMPLE_BYTES).collect();
+    for batch in samples.chunks(32) {
+        let Ok(found) = read(source, batch).await else { return false };
+        if found.iter().any(|data| data.is_empty() || !is_zero(data)) {
+            return false;
+        }
+    }
+    true
 }
 
 /// Returns evidence that has only the positions of the samples in these allocated ranges.
@@ -170,5 +198,37 @@ mod tests {
         let mut evidence = plan(&[0..MIB, 4 * MIB..10 << 40]);
         (0..1000).for_each(|index| add_block(&mut evidence, index * BLOCK_BYTES, b"data"));
         assert!(evidence.offsets.len() as u64 <= ALLOCATED_SAMPLES && evidence.blocks.len() == BLOCKS_MAX);
+    }
+
+    /// A disk that fails with an error code below an offset.
+    struct Failing(i32, u64);
+
+    #[tonic::async_trait]
+    impl Source for Failing {
+        fn size(&self) -> u64 {
+            MIB
+        }
+
+        async fn read(&self, offset: u64, buffer: Vec<u8>) -> io::Result<Vec<u8>> {
+            if offset < self.1 { Err(io::Error::from_raw_os_error(self.0)) } else { Ok(buffer) }
+        }
+    }
+
+    #[tokio::test]
+    async fn bad_sectors_are_tolerated_and_differ_from_a_stale_handle() {
+        for code in [nix::libc::EIO, nix::libc::ENODATA, nix::libc::EILSEQ, nix::libc::EINVAL] {
+            let disk = Failing(code, 512);
+            observe(&disk, "id", &plan(&[])).await.unwrap();
+            crate::import::contents::Ends::fetch(&disk).await.unwrap();
+            assert!(responds(&disk).await);
+            assert!(!responds(&Failing(code, MIB)).await);
+        }
+    }
+
+    #[tokio::test]
+    async fn the_holes_of_another_disk_are_rejected() {
+        let extents = [0..2 * MIB, 4 * MIB..8 * MIB];
+        assert!(confirms_holes(&Disk(4 * MIB..8 * MIB), &extents).await);
+        assert!(!confirms_holes(&Disk(4 * MIB..1 << 40), &extents).await);
     }
 }

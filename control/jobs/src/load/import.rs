@@ -26,7 +26,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tonic::Status;
 
-use super::local::{self, RawFile};
+use super::local::RawFile;
 use super::permit::{self, PERMITS, path_of};
 use super::source::Origin;
 use super::{BLOCK_BYTES, evidence};
@@ -101,10 +101,26 @@ impl Import {
     }
 
     pub async fn open(&self) -> Result<Origin, Status> {
+        self.open_and_notify(|| ()).await
+    }
+
+    /// Calls `on_data` as soon as the source has returned any data.
+    pub async fn open_and_notify(&self, on_data: impl FnOnce() + Send) -> Result<Origin, Status> {
         let open = async {
             // Many NBD servers accept only one connection at a time, so the listing comes first.
-            let extents = timeout(LISTING_DEADLINE, self.extents()).await.ok().flatten();
+            let listed = timeout(LISTING_DEADLINE, self.list_export()).await.ok().flatten();
             let (reader, mut identity) = self.connect().await?;
+            if !evidence::responds(&*reader).await {
+                return Err(self.failed("all reads fail"));
+            }
+            on_data();
+            let extents = match listed {
+                Some(listed) => evidence::confirms_holes(&*reader, &listed).await.then_some(listed),
+                None if matches!(self.address, Address::File(_)) => {
+                    timeout(LISTING_DEADLINE, self.extents(&*reader)).await.ok().flatten()
+                }
+                None => None,
+            };
             let size = reader.size();
             identity.extend(size.to_be_bytes());
             let last = size.saturating_sub(1) / SAMPLE_BYTES;
@@ -121,6 +137,9 @@ impl Import {
     pub async fn probe(&self) -> Result<pb::ImportedImage, Status> {
         let found = timeout(DEADLINE, self.connect()).await;
         let (reader, _) = found.map_err(|_| self.failed(format!("no response within {DEADLINE:?}")))??;
+        if !evidence::responds(&*reader).await {
+            return Err(self.failed("all reads fail"));
+        }
         let sector_size = self.require_raw(&*reader).await?.sector_size().unwrap_or_default();
         Ok(pb::ImportedImage { size_bytes: reader.size(), sector_size, ..Default::default() })
     }
@@ -167,7 +186,11 @@ impl Import {
         let known = loading.progress.evidence.as_deref();
         let found = self.observe(origin, known).await?;
         let fingerprint = evidence::fingerprint(&found);
-        if known.map_or(origin.id == loading.source_id, |known| *known == *found) || fingerprint == self.accepted {
+        if known.map_or(origin.id == loading.source_id, |known| *known == *found) {
+            return Ok(found);
+        }
+        self.require_raw(&*origin.reader).await?;
+        if fingerprint == self.accepted {
             return Ok(found);
         }
         Err(Status::failed_precondition(format!(
@@ -183,10 +206,34 @@ impl Import {
     }
 
     /// Returns the blocks that may differ from zeroes, or `None` if the source cannot tell.
-    pub async fn extents(&self) -> Option<Vec<Range<u64>>> {
-        if let Address::File(path) = &self.address {
+    pub async fn extents(&self, reader: &dyn Source) -> Option<Vec<Range<u64>>> {
+        if matches!(self.address, Address::File(_)) {
+            return reader.extents(None).await.ok()?;
+        }
+        let listed = self.list_export().await?;
+        evidence::confirms_holes(reader, &listed).await.then_some(listed)
+    }
+
+    /// Whether a source that failed to open with `status` is only in use or not permitted, rather than lost.
+    pub async fn is_withheld(&self, status: &Status) -> bool {
+        let is_forbidden = status.code() == tonic::Code::FailedPrecondition;
+        let (Address::File(path) | Address::Socket(path)) = &self.address else { return is_forbidden };
+        let check = async {
+            if is_forbidden {
+                let path = path.clone();
+                return spawn_blocking(move || path.exists()).await.ok();
+            }
             let inode = self.permitted(path).await.ok()?;
-            return spawn_blocking(move || local::extents(&inode)).await.ok()?;
+            let error = spawn_blocking(move || RawFile::open(&inode).err()).await.ok()??;
+            Some(error.kind() == io::ErrorKind::ResourceBusy)
+        };
+        matches!(timeout(DEADLINE, check).await, Ok(Some(true)))
+    }
+
+    /// Lists an NBD export over a connection of its own, which may lead to another disk.
+    async fn list_export(&self) -> Option<Vec<Range<u64>>> {
+        if matches!(self.address, Address::File(_)) {
+            return None;
         }
         nbd::allocated_blocks(self.stream().await.ok()?, &self.export, BLOCK_BYTES).await.ok()
     }
@@ -318,7 +365,12 @@ mod tests {
         };
         for import in [disk(1024, 0, b"QFI\xfb"), disk(16896, 16384, b"conectix"), disk(1000, 0, b"")] {
             assert_eq!(import.probe().await.unwrap_err().code(), Code::InvalidArgument);
-            assert!(import.begin(&import.open().await.unwrap()).await.is_err());
+            let origin = import.open().await.unwrap();
+            assert!(import.begin(&origin).await.is_err());
+            assert_eq!(
+                import.resume("v", &Loading::default(), &origin).await.unwrap_err().code(),
+                Code::InvalidArgument
+            );
         }
         assert_eq!(disk(16384, 4096, b"EFI PART").probe().await.unwrap().sector_size, 4096);
     }
@@ -356,11 +408,25 @@ mod tests {
         let origin = import.open().await.unwrap();
         let last = 9 * BLOCK_BYTES..9 * BLOCK_BYTES + 4;
         assert_eq!(origin.reader.fetch(last.clone()).await.unwrap(), (b"end\0".to_vec(), 3));
-        assert_eq!(import.extents().await.unwrap().last().unwrap().end, 10 * BLOCK_BYTES);
+        assert_eq!(import.extents(&*origin.reader).await.unwrap().last().unwrap().end, 10 * BLOCK_BYTES);
         assert_eq!(import.open().await.unwrap().id, origin.id);
 
         file.set_modified(std::time::UNIX_EPOCH).unwrap();
         assert!(matches!(ReadError::new(0, origin.reader.fetch(last).await.unwrap_err()), ReadError::Lost(_)));
         assert_ne!(import.open().await.unwrap().id, origin.id);
+    }
+
+    #[tokio::test]
+    async fn a_source_that_is_in_use_or_not_permitted_is_not_lost() {
+        let root = tempfile::tempdir().unwrap();
+        let import = import_of(root.path(), "raw", &[1; 512]);
+        let path = root.path().join(PERMITS).join("raw");
+        let is_withheld = async |import: &Import| import.is_withheld(&import.open().await.err().unwrap()).await;
+        assert!(is_withheld(&Import { permits: root.path().join("none"), ..import.clone() }).await);
+        let writer = File::open(&path).unwrap();
+        writer.lock().unwrap();
+        assert!(is_withheld(&import).await);
+        fs::remove_file(path).unwrap();
+        assert!(!is_withheld(&import).await);
     }
 }

@@ -7,6 +7,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use addax_agent::engine::{Engines, Fill, Gate, LoadChange};
@@ -35,6 +36,11 @@ const TICK: Duration = Duration::from_secs(1);
 const WRITE_FAILURES_MIN: u32 = 3;
 /// Time without a failed write after which the earlier ones are forgotten.
 const WRITE_FAILURES_EXPIRY: Duration = Duration::from_secs(120);
+/// Time after which a fill stops counting against [`BACKGROUND`], so that a hung source does not stop other loads.
+const TURN_MAX: Duration = Duration::from_secs(5);
+/// The way out for an import whose source responds but cannot be used.
+const HOW_TO_ABANDON: &str = "A source that is still present is not abandoned; to lose its remaining data, first stop \
+                              exporting it, or change the import URL to a file that does not exist";
 
 /// Limits the background fills of all volumes on the node, and thereby their memory.
 static BACKGROUND: Semaphore = Semaphore::const_new(8);
@@ -51,6 +57,8 @@ pub(super) struct Loader {
     pub abandoned: CancellationToken,
     pub report: watch::Sender<pb::JobUpdate>,
     source: watch::Sender<Option<Arc<OpenSource>>>,
+    /// Whether the latest attempt to open the source found nothing that may be readable.
+    is_absent: AtomicBool,
     /// The number of recent failures to write or to record data, and the time of the latest one.
     write_failures: std::sync::Mutex<(u32, Instant)>,
     /// The facts with which the loader began, and the latest evidence, which the next commit records.
@@ -62,6 +70,8 @@ struct OpenSource {
     origin: Origin,
     /// The result of a listing that took too long for `origin`.
     late_extents: std::sync::OnceLock<Vec<Range<u64>>>,
+    /// The time until which bad blocks cause no further check of the whole source, which can be expensive.
+    present_until: std::sync::Mutex<Instant>,
     /// Cancelled when the origin must be opened again, or is no longer used.
     lost: CancellationToken,
 }
@@ -97,6 +107,7 @@ impl Loader {
             abandoned: CancellationToken::new(),
             report: watch::Sender::new(report),
             source: watch::Sender::new(None),
+            is_absent: AtomicBool::new(false),
             write_failures: std::sync::Mutex::new((0, Instant::now())),
             identity: std::sync::Mutex::new(loading.clone()),
         }
@@ -151,9 +162,15 @@ impl Loader {
                 match opened {
                     Ok(origin) => self.serve(&location, origin).await,
                     Err(status) => {
-                        self.set_error(status.message().to_owned());
+                        let is_refused =
+                            matches!(status.code(), tonic::Code::FailedPrecondition | tonic::Code::InvalidArgument);
+                        let may_be_present = is_refused || !self.is_absent.load(Ordering::Relaxed);
+                        self.set_error(match &*location {
+                            Location::Import(_) if may_be_present => format!("{}. {HOW_TO_ABANDON}", status.message()),
+                            _ => status.message().to_owned(),
+                        });
                         // Each comparison with the wrong disk reads megabytes from it.
-                        if status.code() == tonic::Code::FailedPrecondition {
+                        if is_refused {
                             sleep(4 * TICK).await;
                         }
                     }
@@ -163,14 +180,26 @@ impl Loader {
             let is_replaced = |new: &Option<Arc<Location>>| new.as_ref().is_none_or(|new| !new.equals(&location));
             tokio::select! {
                 () = serve => {}
-                () = locations.wait_for(is_replaced).map(drop) => self.set_error(String::new()),
+                () = locations.wait_for(is_replaced).map(drop) => {
+                    self.is_absent.store(false, Ordering::Relaxed);
+                    self.set_error(String::new());
+                }
             }
         }
     }
 
     /// Opens the source, and fails unless it is the one with which the load began.
     async fn reopen(&self, location: &Location) -> Result<Origin, tonic::Status> {
-        let origin = location.open().await?;
+        let opened = match location {
+            Location::Import(import) => import.open_and_notify(|| self.is_absent.store(false, Ordering::Relaxed)).await,
+            _ => location.open().await,
+        };
+        let is_absent = match (location, opened.as_ref().err()) {
+            (Location::Import(import), Some(status)) => !import.is_withheld(status).await,
+            (_, error) => error.is_some(),
+        };
+        self.is_absent.store(is_absent, Ordering::Relaxed);
+        let origin = opened?;
         let known = crate::locked(&self.identity).clone();
         match location {
             Location::Import(import) if known.backup.is_empty() => {
@@ -185,7 +214,12 @@ impl Loader {
 
     /// Provides an origin to the fills until it is lost.
     async fn serve(&self, location: &Location, origin: Origin) {
-        let source = Arc::new(OpenSource { origin, late_extents: Default::default(), lost: CancellationToken::new() });
+        let source = Arc::new(OpenSource {
+            origin,
+            late_extents: Default::default(),
+            present_until: Instant::now().into(),
+            lost: CancellationToken::new(),
+        });
         // The connection must be closed before the next one, because a server may accept only one.
         let _withdraw = Withdrawal(&self.source);
         self.source.send_replace(Some(source.clone()));
@@ -193,7 +227,7 @@ impl Loader {
         let work = async {
             if let Location::Import(import) = location
                 && source.origin.extents.is_none()
-                && let Some(extents) = import.extents().await
+                && let Some(extents) = import.extents(&*source.origin.reader).await
             {
                 source.late_extents.get_or_init(|| extents);
                 self.source.send_modify(|_| {});
@@ -250,6 +284,7 @@ impl Loader {
                         }
                         schedule.retry();
                     }
+                    has_failed_read = false;
                     source = current;
                 }
                 () = self.abandoned.cancelled(), if !is_abandoned => {
@@ -277,7 +312,7 @@ impl Loader {
                         awaits_turn = false;
                         if Instant::now() >= next_turn && let Some(fill) = schedule.next_background() {
                             let filled = self.fill_block(&connection, source.clone(), fill);
-                            pending.push(filled.inspect(move |_| drop(permit)).boxed());
+                            pending.push(hold(permit, TURN_MAX, filled.boxed()).boxed());
                         }
                     }
                     Event::Filled(fill, outcome, transferred) => {
@@ -366,9 +401,17 @@ impl Loader {
             Some(Ok(read)) => read,
             None => return Ok(Event::Filled(fill, Outcome::Unreachable, 0)),
             Some(Err(error)) => {
-                let error = ReadError::new(start, error);
+                let mut error = ReadError::new(start, error);
+                if matches!(error, ReadError::Bad(_))
+                    && source.lost.run_until_cancelled(self.is_present(&source).boxed()).await != Some(true)
+                {
+                    error = ReadError::Lost("the whole source has become unreadable".to_owned());
+                }
                 let outcome = if matches!(error, ReadError::Bad(_)) { Outcome::Bad } else { Outcome::Unreachable };
-                if matches!(error, ReadError::Lost(_)) {
+                if let ReadError::Lost(text) = &mut error {
+                    if matches!(self.location.borrow().as_deref(), Some(Location::Import(_))) {
+                        *text = format!("{text}. {HOW_TO_ABANDON}");
+                    }
                     source.lost.cancel();
                 }
                 let (ReadError::Bad(text) | ReadError::Unreachable(text) | ReadError::Lost(text)) = error;
@@ -388,6 +431,20 @@ impl Loader {
         Ok(Event::Filled(fill, Outcome::Written, transferred))
     }
 
+    async fn is_present(&self, source: &OpenSource) -> bool {
+        let started = Instant::now();
+        if started < *crate::locked(&source.present_until) {
+            return true;
+        }
+        let location = self.location.borrow().clone();
+        let Some(location) = location else { return false };
+        let is_present = location.is_present(&source.origin).await;
+        if is_present {
+            *crate::locked(&source.present_until) = started + 10 * started.elapsed();
+        }
+        is_present
+    }
+
     /// Returns the current limit on the background copy in bytes per second, or 0.
     fn rate(&self) -> u64 {
         self.location.borrow().as_ref().map_or(0, |location| location.bytes_per_second())
@@ -405,7 +462,7 @@ impl Loader {
 
     /// `has_failed_read` is whether the open source has not responded to the latest read.
     fn publish(&self, schedule: &Schedule, has_failed_read: bool) {
-        let cannot_open = self.source.borrow().is_none() && !self.report.borrow().source_error.is_empty();
+        let cannot_open = self.is_absent.load(Ordering::Relaxed);
         let state = if schedule.is_exhausted() {
             pb::SourceState::Exhausted
         } else if cannot_open || has_failed_read {
@@ -453,6 +510,27 @@ async fn turn(at: Instant) -> Result<Event, AgentError> {
     Ok(Event::Turn(BACKGROUND.acquire().await.ok()))
 }
 
+/// Runs `work` to its end, and holds `permit` meanwhile, but for no longer than `limit`.
+async fn hold<T>(permit: Option<SemaphorePermit<'static>>, limit: Duration, mut work: BoxFuture<'_, T>) -> T {
+    if let Ok(done) = tokio::time::timeout(limit, &mut work).await {
+        return done;
+    }
+    drop(permit);
+    work.await
+}
+
 fn write_error(error: std::io::Error) -> AgentError {
     AgentError::Unavailable(format!("cannot write to the mirror: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_hung_fill_releases_its_turn_and_continues() {
+        static TURNS: Semaphore = Semaphore::const_new(1);
+        let permit = TURNS.acquire().await.ok();
+        assert!(hold(permit, Duration::ZERO, TURNS.acquire().boxed()).await.is_ok());
+    }
 }

@@ -53,7 +53,9 @@ impl RawFile {
         if !metadata.is_file() && !metadata.file_type().is_block_device() {
             return Err(io::Error::other("it is neither a regular file nor a block device"));
         }
-        let in_use = || io::Error::other("it is mounted or in use; unmount it, and stop whatever uses it");
+        let in_use = || {
+            io::Error::new(ErrorKind::ResourceBusy, "it is mounted or in use; unmount it, and stop whatever uses it")
+        };
         let flags = if metadata.is_file() { O_DIRECT } else { O_DIRECT | O_EXCL };
         let mut file = match File::options().read(true).custom_flags(flags).open(path_of(inode)) {
             // Some file systems, such as ramfs, have no direct I/O.
@@ -103,6 +105,15 @@ impl Source for RawFile {
         let late = |_| io::Error::new(ErrorKind::ResourceBusy, format!("no response within {DEADLINE:?}"));
         timeout(DEADLINE, read).await.map_err(late)?.map_err(io::Error::other)?
     }
+
+    async fn extents(&self, _base: Option<&str>) -> io::Result<Option<Vec<Range<u64>>>> {
+        let raw = self.clone();
+        let list = move || {
+            let found = extents(&raw.file)?;
+            (modified(&raw.file.metadata().ok()?) == raw.modified).then_some(found)
+        };
+        spawn_blocking(list).await.map_err(io::Error::other)
+    }
 }
 
 fn byte_lock(kind: i32, offset: i64) -> libc::flock {
@@ -128,7 +139,7 @@ fn backs_writable_loop_device(source: &Metadata) -> bool {
 }
 
 /// Returns the allocated ranges of a regular file, without claiming it.
-pub(super) fn extents(inode: &File) -> Option<Vec<Range<u64>>> {
+fn extents(inode: &File) -> Option<Vec<Range<u64>>> {
     inode.metadata().ok().filter(Metadata::is_file)?;
     let file = File::open(path_of(inode)).ok()?;
     let mut extents = Vec::new();

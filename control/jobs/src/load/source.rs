@@ -11,6 +11,7 @@ use addax_proto::backup_v1 as pb;
 use tonic::Status;
 
 use super::import::Import;
+use crate::import::contents::is_media_error;
 use crate::object_lock;
 use crate::restore::open_image;
 use crate::targets::Client;
@@ -61,7 +62,7 @@ impl ReadError {
         match error.downcast::<Error>() {
             Ok(error) if error.bad_offset().is_some() => Self::Bad(limits::shorten(&error)),
             Ok(error) => Self::Unreachable(limits::shorten(&error)),
-            Err(error) if error.raw_os_error() == Some(nix::libc::EIO) => Self::Bad(text),
+            Err(error) if is_media_error(&error) => Self::Bad(text),
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => Self::Unreachable(text),
             Err(_) => Self::Lost(text),
         }
@@ -76,6 +77,15 @@ impl Location {
             }
             Self::Import(import) => import.open().await,
         }
+    }
+
+    /// Whether the source as a whole is still there. A stale handle or an unmounted store makes every block look bad.
+    pub async fn is_present(&self, origin: &Origin) -> bool {
+        let Self::Backup { client, lock, as_of_unix_ms, task, .. } = self else {
+            return super::evidence::responds(&*origin.reader).await;
+        };
+        let Ok(store) = object_lock::configure(client.store(false), *lock, *as_of_unix_ms) else { return false };
+        store.identified_image(&task.stored_volume, &task.backup, &task.backup_id).await.is_ok()
     }
 
     /// Returns the lock that keeps other clusters from deleting the source.
