@@ -202,6 +202,7 @@ power_cut() {
 	touch "$WORK"/node-{1,2}.off
 	await condition=Ready=Unknown node/node-{1,2}
 
+	# Each manager first waits for the lease of its predecessor, which lasts ten minutes in this test.
 	step "the nodes return, and the pods start without an operator"
 	began=$SECONDS
 	rm "$WORK"/node-{1,2}.off
