@@ -272,6 +272,8 @@ impl Loader {
         let mut rate = self.rate();
         let mut source: Option<Arc<OpenSource>> = None;
         let mut has_failed_read = false;
+        // A backup has no handle that can become stale.
+        let is_import = loading.backup.is_empty();
         loop {
             // The order applies the holes of a source before any block of it is read.
             tokio::select! {
@@ -283,6 +285,9 @@ impl Loader {
                             schedule.limit_to(extents);
                         }
                         schedule.retry();
+                        if is_import && source.as_ref().is_none_or(|old| !Arc::ptr_eq(old, open)) {
+                            schedule.reconnected();
+                        }
                     }
                     has_failed_read = false;
                     source = current;
@@ -298,7 +303,11 @@ impl Loader {
                 }
                 _ = ticks.tick() => {
                     schedule.tick();
-                    self.publish(&schedule, has_failed_read);
+                    let may_be_stale = is_import && schedule.needs_reconnection();
+                    if may_be_stale && let Some(open) = &source {
+                        open.lost.cancel();
+                    }
+                    self.publish(&schedule, has_failed_read, may_be_stale);
                     if std::mem::replace(&mut rate, self.rate()) != rate {
                         next_turn = Instant::now();
                     }
@@ -461,9 +470,9 @@ impl Loader {
     }
 
     /// `has_failed_read` is whether the open source has not responded to the latest read.
-    fn publish(&self, schedule: &Schedule, has_failed_read: bool) {
+    fn publish(&self, schedule: &Schedule, has_failed_read: bool, may_be_stale: bool) {
         let cannot_open = self.is_absent.load(Ordering::Relaxed);
-        let state = if schedule.is_exhausted() {
+        let state = if schedule.is_exhausted() && !may_be_stale {
             pb::SourceState::Exhausted
         } else if cannot_open || has_failed_read {
             pb::SourceState::Unreachable

@@ -130,6 +130,8 @@ pub(super) struct Schedule {
     writes: Queue,
     /// The blocks that have failed since a failed block was last read. The others may have been repaired with that one.
     unrepaired: Ranges,
+    /// Whether the source was opened again when only failed blocks remained, and no block has been read since.
+    is_rechecking: bool,
     /// The blocks that get zeroes because the source is abandoned.
     missing: Ranges,
     is_abandoned: bool,
@@ -241,6 +243,22 @@ impl Schedule {
         }
     }
 
+    /// Takes note of a new connection to the source, which may read the blocks on which a stale one has failed.
+    pub fn reconnected(&mut self) {
+        self.retry();
+        if self.needs_reconnection() {
+            self.is_rechecking = true;
+            self.unrepaired = Ranges::default();
+            let waiting = self.failed.iter().flat_map(|range| self.busy.gaps(&range));
+            self.idle.extend(waiting);
+        }
+    }
+
+    /// Whether all remaining blocks have failed, but not yet on a new connection.
+    pub fn needs_reconnection(&self) -> bool {
+        !self.is_rechecking && self.is_exhausted()
+    }
+
     /// Returns the next action, except for the background copy.
     pub fn next_action(&mut self) -> Option<Action> {
         self.next_announcement().or_else(|| self.next_commit()).or_else(|| self.next_fill().map(Action::Fill))
@@ -275,6 +293,7 @@ impl Schedule {
             Outcome::Written => {
                 if !fill.is_zeroes {
                     self.missing.remove(range);
+                    self.is_rechecking = false;
                     if self.unrepaired.overlaps(range) {
                         self.unrepaired = Ranges::default();
                     }

@@ -480,3 +480,19 @@ fn ranges_match_a_set_of_bytes() {
         assert!(ranges.iter().zip(ranges.iter().skip(1)).all(|(first, second)| first.end < second.start));
     }
 }
+
+#[test]
+fn failed_blocks_are_retried_on_new_connections_until_one_reads_none_of_them() {
+    let mut schedule = World::new(1).schedule;
+    for (first, may_be_stale) in [(Outcome::Bad, true), (Outcome::Written, true), (Outcome::Bad, false)] {
+        schedule.reconnected();
+        assert!(!schedule.is_exhausted());
+        let fill = schedule.next_background().unwrap();
+        schedule.filled(&fill, first);
+        while let Some(fill) = schedule.next_background() {
+            schedule.filled(&fill, Outcome::Bad);
+        }
+        assert!(schedule.is_exhausted());
+        assert_eq!(schedule.needs_reconnection(), may_be_stale);
+    }
+}
