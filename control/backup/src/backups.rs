@@ -439,7 +439,11 @@ fn summarize(plan: &mut Plan, old: &Volume) {
         at: newest.and_then(|(_, status)| status.snapshot_created_at.clone()),
         error: errors.max().map(|(_, error)| error).unwrap_or_default(),
     };
-    if last.error.is_empty() && last.name == before.name {
+    // A failure outlives its Backup object, whereas corruption is reported only until it is repaired.
+    let corruption = format!("backup {} is corrupt; run `addax backup verify`, or create a new backup", last.name);
+    if last.error.is_empty() && newest.is_some_and(|(backup, _)| backup.is_corrupt()) {
+        last.error = corruption;
+    } else if last.error.is_empty() && last.name == before.name && before.error != corruption {
         last.error = before.error.clone();
     }
     if last != before {

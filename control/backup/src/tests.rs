@@ -369,6 +369,22 @@ fn backups_of_a_volume_take_turns_and_only_the_newest_snapshot_is_kept() {
 }
 
 #[test]
+fn a_volume_reports_its_corrupt_newest_backup_until_it_is_repaired() {
+    let mut world = World::new(json!({}));
+    let job = world.begin_backup("b1");
+    world.complete_backup(&job);
+    let intact = json!({"status": world.backup("b1").status});
+    let mut corrupt = intact.clone();
+    corrupt["status"]["conditions"] =
+        json!([{"type": "Ready", "status": "False", "reason": "Corrupt", "lastTransitionTime": world.now()}]);
+    for (patch, is_intact) in [(corrupt, false), (intact, true)] {
+        world.set("Backup", "b1", patch);
+        world.settle();
+        assert_eq!(world.volume().status.clone().unwrap().last_backup.unwrap().error.is_empty(), is_intact);
+    }
+}
+
+#[test]
 fn a_pending_deletion_does_not_stop_a_backup() {
     let mut world = World::new(json!({}));
     world.set("Volume", "v", json!({"metadata": {"finalizers": [addax_api::FINALIZER]}, "status": {"inUse": true}}));

@@ -132,6 +132,16 @@ impl<'a> Pass<'_, 'a> {
             let why = format!("{effect}: {}", suspended_message(name(target)));
             return (Err(Obstacle::Waiting(why)), Some(SourceState::Readable));
         }
+        // A node that is down says nothing about its disks, so the source is lost only once the node is removed.
+        let down = self.old.source_node().filter(|node| !observed.can_transfer_data(node));
+        if let Some(node) = down.filter(|node| self.old.abandons_source() && observed.nodes.get(node).is_some()) {
+            self.plan.job(&self.load_id());
+            let why = format!(
+                "the source is not abandoned while its node {node} is down; start the node, or, if it is permanently \
+                 lost, remove it with `addax node rm {node}`"
+            );
+            return (Err(Obstacle::Waiting(why)), Some(SourceState::Readable));
+        }
         let (target, task) = match self.load_task() {
             Ok(found) => found,
             Err(obstacle) => return (Err(obstacle), Some(SourceState::Unreachable)),
@@ -142,7 +152,7 @@ impl<'a> Pass<'_, 'a> {
         if is_rejected && !target.is_empty() && self.start.is_none() {
             self.pause_load();
         }
-        if self.old.source_node().is_some_and(|node| !observed.can_transfer_data(node)) {
+        if down.is_some() {
             return (result, Some(SourceState::Unreachable));
         }
         (result, job.map_or(Some(SourceState::Readable), source_state))

@@ -76,6 +76,15 @@ pub(super) fn hidden_backups(info: Option<&VolumeInfo>, source: &BackupReference
     })
 }
 
+/// Describes a backup that may be newer than `applied`. An activation cannot wait for it, because its writer may be lost.
+pub(super) fn skipped_backups(info: Option<&VolumeInfo>, applied: &BackupInfo) -> Option<String> {
+    // The time is 0 if it is unknown.
+    let older = 1..applied.snapshot_created_unix_ms;
+    let skipped = info?.backups.iter().find(|one| !one.complete && !older.contains(&one.snapshot_created_unix_ms))?;
+    let state = if skipped.error.is_empty() { "unfinished" } else { "unreadable" };
+    Some(format!("activated at backup {}; backup {} is {state}, and may have newer data", applied.name, skipped.name))
+}
+
 /// Chooses the backup to restore: the named one, or else the newest.
 pub(super) fn select<'a>(info: Option<&'a VolumeInfo>, wanted: &BackupReference) -> Result<&'a BackupInfo, Obstacle> {
     let backup = if !wanted.backup.is_empty() {
@@ -200,5 +209,20 @@ fn first_source(
         // Retention may have deleted the named backup, which does not matter if there is only one history.
         Err(_) if from.id.is_empty() => backups.newest().map(|newest| only(&newest.identity.volume_uid)),
         Err(_) => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_incomplete_backup_is_reported_unless_it_is_known_to_be_older() {
+        let applied = BackupInfo { complete: true, snapshot_created_unix_ms: 5, ..BackupInfo::default() };
+        for (time, is_reported) in [(0, true), (4, false), (6, true)] {
+            let other = BackupInfo { snapshot_created_unix_ms: time, ..BackupInfo::default() };
+            let info = VolumeInfo { backups: vec![applied.clone(), other], ..VolumeInfo::default() };
+            assert_eq!(skipped_backups(Some(&info), &applied).is_some(), is_reported);
+        }
     }
 }

@@ -151,3 +151,27 @@ fn a_system_backup_carries_no_import_and_no_request_to_abandon_a_source() {
     let spec = &document.sanitized().volumes[0].spec;
     assert!(spec.import_from.is_none() && spec.abandon_source.is_empty());
 }
+
+#[test]
+fn a_source_on_a_node_that_is_down_is_abandoned_only_after_the_node_is_removed() {
+    let mut world = World::new(json!({"importFrom": {"url": "file:///disk", "nodeID": "n2"}}));
+    let probe = world.started();
+    world.job(&probe).unwrap().update.total_bytes = MIB;
+    world.finish(&probe, &[]);
+    assert!(world.serve_ticket());
+    let job = world.started();
+    report(&mut world, &job, JobUpdate::default());
+    world.set("Volume", "v", json!({"spec": {"abandonSource": "v"}}));
+    let is_abandoned_later = |world: &mut World| {
+        world.settle();
+        world.second += 20;
+        world.settle();
+        world.volume().is_abandonment_confirmed()
+    };
+    world.set("InstanceManager", "n2", json!({"status": {"engineIncarnation": ""}}));
+    assert!(!is_abandoned_later(&mut world));
+    world.set("Node", "n2", json!({"status": {"conditions": []}}));
+    assert!(!is_abandoned_later(&mut world));
+    world.delete("Node", "n2");
+    assert!(is_abandoned_later(&mut world));
+}

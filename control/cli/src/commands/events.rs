@@ -31,6 +31,16 @@ pub async fn run(cx: &Context, volume: Option<&str>, args: &EventsArgs) -> Resul
     cx.print(&["last seen", "type", "reason", "object", "count", "message"], &found, row)
 }
 
+/// Prints the volume's events that have this reason as warnings, if events can be listed.
+pub(super) async fn warn_of(client: &Client, volume: &Volume, reason: &str) {
+    for event in list::<Event>(client).await.unwrap_or_default() {
+        let is_own = event.regarding.is_some_and(|object| object.uid == volume.metadata.uid);
+        if is_own && event.reason.as_deref() == Some(reason) {
+            eprintln!("warning: {}", crate::output::printable(&event.note.unwrap_or_default()));
+        }
+    }
+}
+
 /// Selects the events of the objects that belong to a volume.
 struct VolumeEventFilter {
     volume: String,

@@ -345,6 +345,7 @@ pub async fn activate(cx: &Context, name: &str, force: bool, wait: &WaitArgs) ->
     })
     .await?;
     wait_released(&cx.client, name).await;
+    crate::commands::events::warn_of(&cx.client, &found, "BackupSkipped").await;
     print(cx, name).await
 }
 
