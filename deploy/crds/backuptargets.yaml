@@ -210,6 +210,14 @@ spec:
                 format: date-time
                 nullable: true
                 type: string
+              lockError:
+                description: Error of an object lock that cannot be set or extended.
+                type: string
+              lockedUntil:
+                description: Earliest expiry time of the object locks that this cluster has to extend.
+                format: date-time
+                nullable: true
+                type: string
               observedGeneration:
                 description: >-
                   Value of `metadata.generation` at the start of the latest listing that has

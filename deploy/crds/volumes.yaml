@@ -57,8 +57,8 @@ spec:
               abandonSource:
                 description: |-
                   Set this to the volume's UUID (`adoption.uuid`, `status.uuid` or else `metadata.uid`) to give up the source of a loading
-                  volume. Data that has not been copied is lost and reads as zeroes. Any other value is ignored, so that a copied manifest
-                  cannot affect another volume.
+                  volume. The load first copies all data that it can still read. The rest is lost and reads as zeroes. Any other value is
+                  ignored, so that a copied manifest cannot affect another volume.
                 maxLength: 64
                 type: string
               adoption:
@@ -217,9 +217,17 @@ spec:
               importFrom:
                 description: |-
                   NBD export or raw file that is copied in while hosts use the volume. `size` is raised to the size of the source.
-                  Nothing may write to the source until `status.restore.phase` is `restored`. Immutable.
+                  Nothing may write to the source until `status.restore.phase` is `restored`. Change the field if the source has
+                  moved. It cannot be added or removed.
                 nullable: true
                 properties:
+                  acceptedFingerprint:
+                    description: |-
+                      Fingerprint of a source from which the load continues although it differs from the original one.
+                      `status.restore.error` shows the value. If the source is another disk, the volume receives a mixture of both.
+                    maxLength: 64
+                    minLength: 1
+                    type: string
                   nodeID:
                     description: >-
                       Node that has the file or the socket. The volume's engine runs on this node
@@ -708,10 +716,8 @@ spec:
               rule: "!has(self.instantRestore) || !self.instantRestore || has(self.fromBackup)"
             - message: instantRestore and standby cannot both be set; a standby volume admits no hosts
               rule: "!has(self.instantRestore) || !self.instantRestore || !has(self.standby)"
-            - message: importFrom cannot be added, changed or removed
-              rule: >-
-                has(self.importFrom) == has(oldSelf.importFrom) && (!has(self.importFrom) ||
-                self.importFrom == oldSelf.importFrom)
+            - message: importFrom cannot be added or removed
+              rule: has(self.importFrom) == has(oldSelf.importFrom)
             - message: importFrom cannot be combined with fromBackup, source or backingImage
               rule: "!has(self.importFrom) || !(has(self.fromBackup) || has(self.source) || has(self.backingImage))"
             - message: standby requires fromBackup
@@ -1488,6 +1494,16 @@ spec:
                   name:
                     description: Name of the newest completed Backup.
                     type: string
+                  targets:
+                    additionalProperties:
+                      description: >-
+                        Time is a wrapper around time.Time which supports correct marshaling to YAML
+                        and JSON.  Wrappers are provided for many of the factory methods that the time
+                        package offers.
+                      format: date-time
+                      type: string
+                    description: Time of the data in the newest completed backup in each BackupTarget.
+                    type: object
                 type: object
               maintenance:
                 description: |-
@@ -1870,6 +1886,11 @@ spec:
                     message:
                       description: Reason why the run was skipped or failed.
                       type: string
+                    obstacle:
+                      description: >-
+                        Reason why the volume's state keeps the run from progressing. Other volumes do
+                        not wait for such a run.
+                      type: string
                     phase:
                       description: Phase of the run.
                       enum:
@@ -1959,6 +1980,32 @@ spec:
                       copied.
                     format: int64
                     type: integer
+                  abandonment:
+                    description: Progress of the request in `spec.abandonSource`, while the volume is loading.
+                    nullable: true
+                    properties:
+                      confirmed:
+                        description: >-
+                          Whether the source is no longer read, and the remaining data is being replaced
+                          with zeroes.
+                        type: boolean
+                      copiedAt:
+                        description: Time at which the load last copied data after the request.
+                        format: date-time
+                        nullable: true
+                        type: string
+                      requestedAt:
+                        description: Time at which the backup controller received the request.
+                        format: date-time
+                        type: string
+                      stalledSince:
+                        description: Time since which the load has been unable to read any of the remaining data.
+                        format: date-time
+                        nullable: true
+                        type: string
+                    required:
+                    - requestedAt
+                    type: object
                   accepted:
                     description: |-
                       Point in the volume's history at which the request in `spec.restore` was accepted. The request is void once a
@@ -2026,6 +2073,13 @@ spec:
                       Whether the restore or import with which the volume was created has ended
                       successfully, or may no longer write.
                     type: boolean
+                  maxAgeSeconds:
+                    description: |-
+                      Age of that data at which a standby volume counts as behind, in seconds. It is derived from the intervals
+                      between the source's backups.
+                    format: int64
+                    nullable: true
+                    type: integer
                   phase:
                     default: restoring
                     description: Phase of the restore.
