@@ -39,7 +39,7 @@ use jiff::Timestamp;
 use tonic::Code;
 
 pub use self::loading::loads_from;
-use self::select::{Followed, follow, hidden_backups, select, skipped_backups};
+use self::select::{Followed, follow, hidden_backups, select, skipped_backups, unreadable_backups};
 use crate::backups::{new_snapshot, snapshot_obstacle, taken};
 use crate::history;
 use crate::image_backups::{local_image, restored_spec};
@@ -531,6 +531,10 @@ impl<'a> Pass<'_, 'a> {
             }
             return Err(Obstacle::Waiting(why));
         } else if mode != Standby::Follow {
+            if let Some(why) = unreadable_backups(info, backup, name(self.old)) {
+                self.list_again(source, mode.as_str(), began);
+                return Err(Obstacle::Waiting(why));
+            }
             if let Some(message) = skipped_backups(info, backup) {
                 self.events.push((Severity::Warning, "BackupSkipped", message));
             }

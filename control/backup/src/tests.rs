@@ -598,6 +598,19 @@ fn a_standby_volume_reports_a_newest_backup_that_is_unreadable_missing_or_older(
 }
 
 #[test]
+fn an_activation_waits_for_an_unreadable_backup_that_the_store_does_not_name_as_its_last() {
+    for (error, waits) in [("bad JSON", true), ("", false)] {
+        let other = BackupInfo { name: "b2".to_owned(), error: error.to_owned(), ..BackupInfo::default() };
+        let mut world = standby();
+        world.set("Volume", "v", json!({"spec": {"standby": "activate"}}));
+        let listing = world.started();
+        world.finish(&listing, &[other, stored("b1", 10)]);
+        assert_eq!(world.volume().is_restoring(), waits);
+        assert_eq!(world.restore().error.contains("--force"), waits);
+    }
+}
+
+#[test]
 fn a_standby_volume_has_one_restore_point_before_it_applies_a_backup() {
     let mut world = standby();
     world.set("Volume", "v", json!({"status": {"restore": {"snapshot": null}}}));

@@ -76,13 +76,29 @@ pub(super) fn hidden_backups(info: Option<&VolumeInfo>, source: &BackupReference
     })
 }
 
+/// Whether `backup` is unfinished or unreadable, and is not known to be older than `applied`.
+fn may_supersede(backup: &BackupInfo, applied: &BackupInfo) -> bool {
+    // The time is 0 if it is unknown.
+    !backup.complete && !(1..applied.snapshot_created_unix_ms).contains(&backup.snapshot_created_unix_ms)
+}
+
+/// Explains why the activation of `volume` waits, if an unreadable backup may be newer than `applied`.
+pub(super) fn unreadable_backups(info: Option<&VolumeInfo>, applied: &BackupInfo, volume: &str) -> Option<String> {
+    let found = info?.backups.iter().find(|one| !one.error.is_empty() && may_supersede(one, applied))?;
+    Some(format!(
+        "backup {} is unreadable, and may have newer data: {}; repair or delete it, or activate the volume at backup {} \
+         with `addax volume activate {volume} --force`",
+        found.name, found.error, applied.name
+    ))
+}
+
 /// Describes a backup that may be newer than `applied`. An activation cannot wait for it, because its writer may be lost.
 pub(super) fn skipped_backups(info: Option<&VolumeInfo>, applied: &BackupInfo) -> Option<String> {
-    // The time is 0 if it is unknown.
-    let older = 1..applied.snapshot_created_unix_ms;
-    let skipped = info?.backups.iter().find(|one| !one.complete && !older.contains(&one.snapshot_created_unix_ms))?;
-    let state = if skipped.error.is_empty() { "unfinished" } else { "unreadable" };
-    Some(format!("activated at backup {}; backup {} is {state}, and may have newer data", applied.name, skipped.name))
+    let skipped = info?.backups.iter().find(|one| may_supersede(one, applied))?;
+    Some(format!(
+        "activated at backup {}; backup {} is unfinished, and may have newer data",
+        applied.name, skipped.name
+    ))
 }
 
 /// Chooses the backup to restore: the named one, or else the newest.
