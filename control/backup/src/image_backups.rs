@@ -80,7 +80,10 @@ pub fn backup_of<'a>(
 /// The keys to plan after a change to an image or to one of its copies.
 pub fn woken_by_image(observed: &Observed, image: &str) -> Vec<Key> {
     let backups = observed.image_backups.iter().filter(|backup| backup.spec.backing_image == image);
-    let volumes = observed.volumes.iter().filter(|volume| volume.spec.backing_image == image && volume.is_restoring());
+    let volumes = observed
+        .volumes
+        .iter()
+        .filter(|volume| volume.spec.backing_image == image && (volume.is_restoring() || volume.is_loading()));
     let mut keys = crate::system::unfinished(observed);
     keys.extend(backups.map(|backup| Key::ImageBackups(backup.spec.backup_target.clone())));
     keys.extend(volumes.map(|volume| Key::Restore(name(volume).to_owned())));

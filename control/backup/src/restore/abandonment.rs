@@ -2,7 +2,8 @@
 //!
 //! *Invariants.* The ordinary load continues until it has been unable to read any remaining data for a grace period, so
 //! only unreadable data is lost. A failure of the replicas, of the engine or of the connection to the agent says nothing
-//! about the source, and neither does a suspended target, or a source's node that is down but not removed.
+//! about the source, and neither does a suspended or missing target, an unavailable backing image that is not being
+//! deleted, or a source's node that is down but not removed.
 
 use addax_api::Time;
 use addax_api::restore::Abandonment;

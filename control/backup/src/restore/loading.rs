@@ -142,9 +142,19 @@ impl<'a> Pass<'_, 'a> {
             );
             return (Err(Obstacle::Waiting(why)), Some(SourceState::Readable));
         }
+        let reported = self.status.error.clone();
         let (target, task) = match self.load_task() {
             Ok(found) => found,
-            Err(obstacle) => return (Err(obstacle), Some(SourceState::Unreachable)),
+            Err(obstacle) => {
+                return match self.abandonment_delay().filter(|_| self.old.abandons_source()) {
+                    Some(why) => {
+                        // An event is emitted whenever the reason differs from this error.
+                        self.status.error = reported;
+                        (Err(Obstacle::Waiting(why)), Some(SourceState::Readable))
+                    }
+                    None => (Err(obstacle), Some(SourceState::Unreachable)),
+                };
+            }
         };
         let result = self.run_load(target, task);
         let job = self.plan.job(&self.load_id());
@@ -156,6 +166,26 @@ impl<'a> Pass<'_, 'a> {
             return (result, Some(SourceState::Unreachable));
         }
         (result, job.map_or(Some(SourceState::Readable), source_state))
+    }
+
+    /// Explains a failure of [`Self::load_task`] that says nothing about the source, and names the way out.
+    fn abandonment_delay(&self) -> Option<String> {
+        let source = self.old.spec.from_backup.as_ref().filter(|_| !self.status.backup.is_empty())?;
+        let image = &self.old.spec.backing_image;
+        let why = match self.plan.observed.backing_images.get(image) {
+            _ if self.source_target().is_none() => format!(
+                "backup target {} does not exist; create it with `addax backup-target create`, even if its store is lost",
+                source.backup_target
+            ),
+            None => format!("backing image {image} does not exist; create it, even if its source is lost"),
+            Some(found) if found.metadata.deletion_timestamp.is_some() => return None,
+            Some(found) => format!(
+                "backing image {image} is unavailable; if it is permanently lost, give up all remaining data with \
+                 `kubectl -n {} delete backingimages.addax.io {image} --wait=false`",
+                found.metadata.namespace.as_deref().unwrap_or("addax-system")
+            ),
+        };
+        Some(format!("the source is not abandoned while {why}"))
     }
 
     fn source_target(&self) -> Option<&'a BackupTarget> {

@@ -175,3 +175,31 @@ fn a_source_on_a_node_that_is_down_is_abandoned_only_after_the_node_is_removed()
     world.delete("Node", "n2");
     assert!(is_abandoned_later(&mut world));
 }
+
+#[test]
+fn a_missing_target_or_backing_image_delays_an_abandonment() {
+    for spec in [json!({"backingImage": "absent"}), json!({"fromBackup": {"backupTarget": "absent"}})] {
+        let (mut world, _) = abandoning();
+        world.set("Volume", "v", json!({ "spec": spec }));
+        world.settle();
+        world.second += 20;
+        world.settle();
+        assert!(!world.volume().is_abandonment_confirmed());
+        assert!(world.restore().error.contains("absent does not exist; create it"));
+    }
+}
+
+#[test]
+fn an_unavailable_backing_image_delays_an_abandonment_until_its_deletion_is_requested() {
+    let (mut world, _) = abandoning();
+    let spec = crate::image_backups::restored_spec("default", "base", "");
+    world.set("BackingImage", "base", json!({"metadata": {"finalizers": ["example.com/held"]}, "spec": spec}));
+    world.set("Volume", "v", json!({"spec": {"backingImage": "base"}}));
+    for is_confirmed in [false, true] {
+        world.settle();
+        world.second += 20;
+        world.settle();
+        assert_eq!(world.volume().is_abandonment_confirmed(), is_confirmed);
+        world.delete("BackingImage", "base");
+    }
+}
