@@ -138,7 +138,9 @@ impl World {
                 return;
             }
         }
-        panic!("the plans do not converge");
+        let keys = everything(&self.observed);
+        let actions: Vec<_> = keys.iter().flat_map(|key| plan(&self.observed, key, self.now()).actions).collect();
+        panic!("the plans do not converge: {actions:?}");
     }
 
     fn perform(&mut self, key: &Key, action: Action) {
