@@ -22,6 +22,8 @@ pub const LABEL_TARGET: &str = "addax.io/backup-target";
 pub const CONDITION_AVAILABLE: &str = "Available";
 /// Condition: whether the latest listing omitted something because of a limit. It is absent otherwise.
 pub const CONDITION_LIMITED: &str = "Limited";
+/// Condition: this cluster's latest system backup to the target has failed, cannot be stored, or lacks a backing image.
+pub const CONDITION_SYSTEM_BACKUP_FAILING: &str = "SystemBackupFailing";
 /// Condition: whether the URL also holds backups that the target does not list, because they are encrypted and the target
 /// is not, or the reverse. It is absent otherwise.
 pub const CONDITION_HIDDEN_BACKUPS: &str = "HiddenBackups";

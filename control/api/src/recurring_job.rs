@@ -269,7 +269,7 @@ pub struct JobRun {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 63))]
     pub backup: String,
-    /// Reason why the volume's state keeps the run from progressing. Other volumes do not wait for such a run.
+    /// Reason why the run is not progressing. Other volumes do not wait for such a run.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub obstacle: String,
     /// Reason why the run was skipped or failed.
