@@ -9,6 +9,7 @@
 //! - A job uses only a URL that its BackupTarget declares, and changes no backup on a read-only target.
 //! - Jobs run on their own runtime, so a target that blocks threads cannot delay the agent's other work.
 //! - Each class of jobs has its own concurrency limit, which bounds memory. A waiting job sends updates, too.
+//! - A stalled transfer does not count toward its limit (see `turns`).
 //! - A backup slows down while it delays hosts (see `throttle`).
 //! - Replicas and engines never wait for a job. If they remove its device, the job fails.
 //!
@@ -27,6 +28,7 @@ mod restore;
 mod source;
 mod targets;
 mod throttle;
+mod turns;
 
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
@@ -37,6 +39,7 @@ use addax_agent::server::Services;
 use addax_agent::steps;
 use addax_backup_store::{Error, Progress, Store, Transfer};
 use addax_proto::backup_v1 as pb;
+use futures::future::BoxFuture;
 use pb::backups_server::BackupsServer;
 use pb::job::Task;
 use tokio::runtime::Runtime;
@@ -55,7 +58,6 @@ const MESSAGE_BYTES_MAX: usize = 65 << 20;
 /// Maximum number of jobs that run or wait.
 const JOBS_MAX: usize = 4096;
 /// Maximum numbers of running jobs, by class.
-const TRANSFERS_MAX: usize = 2;
 const DELETIONS_MAX: usize = 2;
 const LOCKINGS_MAX: usize = 2;
 const LISTINGS_MAX: usize = 4;
@@ -87,7 +89,7 @@ struct Shared {
     imports: import::Imports,
     loaders: load::Loaders,
     jobs: Arc<Semaphore>,
-    transfers: Semaphore,
+    transfers: turns::Turns,
     deletions: Semaphore,
     lockings: Semaphore,
     listings: Semaphore,
@@ -114,7 +116,7 @@ impl Backups {
             imports: import::Imports::default(),
             loaders: load::Loaders::default(),
             jobs: Arc::new(Semaphore::new(JOBS_MAX)),
-            transfers: Semaphore::new(TRANSFERS_MAX),
+            transfers: turns::Turns::default(),
             deletions: Semaphore::new(DELETIONS_MAX),
             lockings: Semaphore::new(LOCKINGS_MAX),
             listings: Semaphore::new(LISTINGS_MAX),
@@ -235,7 +237,7 @@ impl Shared {
             if load::is_load(&task) {
                 self.load(target, task, &progress, &current).await
             } else {
-                self.run(target, task, scope, transfer, updates).await
+                self.run(target, task, scope, transfer, updates, &current).await
             }
         };
         let outcome = tokio::select! {
@@ -260,22 +262,39 @@ impl Shared {
         scope: Option<pb::ListScope>,
         transfer: Transfer,
         updates: &Updates,
+        current: &watch::Sender<pb::JobUpdate>,
     ) -> Result<pb::JobUpdate, Status> {
+        // A job without a semaphore is a transfer.
         let (class, changes_store) = match &task {
             Task::ImportImage(task) if target.name.is_empty() => return self.import(task, None, &transfer).await,
-            Task::ImportImage(_) => (&self.transfers, false),
-            Task::List(_) => (&self.listings, false),
-            Task::Backup(_) | Task::BackupImage(_) => (&self.transfers, true),
-            Task::Restore(_) | Task::ImportVolume(_) | Task::AbandonSource(_) | Task::PauseLoad(_) => {
-                (&self.transfers, false)
-            }
-            Task::Verify(task) => (&self.transfers, !task.read_only),
-            Task::Delete(_) | Task::DeleteImageBackup(_) => (&self.deletions, true),
-            Task::Lock(_) => (&self.lockings, true),
-            Task::GetSystemBackup(_) => (&self.system_backups, false),
-            Task::PutSystemBackup(_) | Task::DeleteSystemBackup(_) => (&self.system_backups, true),
+            Task::ImportImage(_) => (None, false),
+            Task::List(_) => (Some(&self.listings), false),
+            Task::Backup(_) | Task::BackupImage(_) => (None, true),
+            Task::Restore(_) | Task::ImportVolume(_) | Task::AbandonSource(_) | Task::PauseLoad(_) => (None, false),
+            Task::Verify(task) => (None, !task.read_only),
+            Task::Delete(_) | Task::DeleteImageBackup(_) => (Some(&self.deletions), true),
+            Task::Lock(_) => (Some(&self.lockings), true),
+            Task::GetSystemBackup(_) => (Some(&self.system_backups), false),
+            Task::PutSystemBackup(_) | Task::DeleteSystemBackup(_) => (Some(&self.system_backups), true),
         };
+        let name = target.name.clone();
+        let progress = transfer.progress.clone();
+        let work: BoxFuture<'_, _> =
+            Box::pin(self.run_on_target(target, task, scope, transfer, updates, changes_store));
+        let Some(class) = class else { return self.transfers.run(&name, &progress, current, work).await };
         let _permit = class.acquire().await.map_err(|closed| Status::internal(closed.to_string()))?;
+        work.await
+    }
+
+    async fn run_on_target(
+        &self,
+        target: pb::Target,
+        task: Task,
+        scope: Option<pb::ListScope>,
+        transfer: Transfer,
+        updates: &Updates,
+        changes_store: bool,
+    ) -> Result<pb::JobUpdate, Status> {
         // The API is read after the wait, during which the target may have changed.
         if let Some(declarations) = &self.services.declarations
             && declarations
