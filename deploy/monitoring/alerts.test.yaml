@@ -79,7 +79,15 @@ tests:
       - { series: 'addax_volume_backup_overdue{volume="a"}', values: 1x10 }
       - { series: 'addax_volume_standby_behind{volume="a"}', values: 1x10 }
       - { series: 'addax_backup_target_lock_failing{target="a"}', values: 1x10 }
+      - { series: 'addax_system_backup_failing{target="a"}', values: 1x10 }
     alert_rule_test:
+      - eval_time: 6m
+        alertname: AddaxSystemBackupFailing
+        exp_alerts:
+          - exp_labels: { severity: warning, target: a }
+            exp_annotations:
+              summary: System backups to target a are failing
+              description: Run `addax status` to see the cause.
       - eval_time: 6m
         alertname: AddaxBackupOverdue
         exp_alerts:

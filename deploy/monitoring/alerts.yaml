@@ -93,6 +93,13 @@ groups:
         annotations:
           summary: "An object lock in backup target {{ $labels.target }} is not being extended"
           description: "Run `addax status` to see the cause."
+      - alert: AddaxSystemBackupFailing
+        expr: addax_system_backup_failing == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "System backups to target {{ $labels.target }} are failing"
+          description: "Run `addax status` to see the cause."
       # The two thresholds of 26 hours suit daily backups. Adjust them to your schedule.
       - alert: AddaxBackupStale
         expr: time() - addax_volume_last_backup_timestamp_seconds > 26 * 3600

@@ -27,7 +27,7 @@ use tonic::Code;
 use crate::catalog::{STORED_LABEL_JOB, describe};
 use crate::history;
 use crate::image_backups::image_below;
-use crate::job::State;
+use crate::job::{Job, State};
 use crate::object_lock;
 use crate::observed::{Observed, is_deleted, name, uid};
 use crate::plan::{Plan, after, hashed_name, is_held};
@@ -35,9 +35,11 @@ use crate::plan::{Plan, after, hashed_name, is_held};
 /// Seconds for which a new object may refer to one that the cache lacks, because the watches lag independently.
 const GRACE_SECONDS: i64 = 5;
 /// Seconds by which the API server's clock may be ahead. A later creation time is wrong, and is not waited for.
-const CLOCK_SKEW_SECONDS: i64 = 600;
+pub const CLOCK_SKEW_SECONDS: i64 = 600;
 /// Reason of the `Ready` condition while something is wrong that may still be corrected.
 pub const RETRYING: &str = "Retrying";
+/// Reason of the `Ready` condition while the job runs without an error.
+const IN_PROGRESS: &str = "InProgress";
 
 /// Why a backup makes no progress.
 enum Obstacle {
@@ -252,8 +254,9 @@ impl<'a> Source<'a> {
             status.uploaded_bytes = crate::plan::signed(job.update.transferred_bytes);
         }
         let error = job.map_or("", |job| &job.error);
-        let reason = if error.is_empty() { "InProgress" } else { RETRYING };
-        let is_news = condition::set(&mut status.conditions, CONDITION_READY, false, reason, error, plan.now);
+        let reason = if error.is_empty() { IN_PROGRESS } else { RETRYING };
+        let delay = job.map_or("", Job::delay);
+        let is_news = condition::set(&mut status.conditions, CONDITION_READY, false, reason, delay, plan.now);
         plan.update(old, &new);
         if old.state() == BackupState::Pending {
             let message = format!("backing up volume {} to target {}", old.spec.volume, old.spec.backup_target);
@@ -359,7 +362,8 @@ pub fn snapshot_obstacle(snapshot: &Snapshot) -> Option<(bool, &str)> {
 
 /// Why the state of the volume keeps its unfinished backup from progressing.
 pub fn volume_obstacle<'a>(observed: &'a Observed, volume: &Volume, backup: &Backup) -> Option<&'a str> {
-    if backup.state() == BackupState::InProgress && crate::recurring::problem(backup).is_empty() {
+    let ready = backup.status.as_ref().and_then(|status| condition::get(&status.conditions, CONDITION_READY));
+    if backup.state() == BackupState::InProgress && ready.is_none_or(|ready| ready.reason == IN_PROGRESS) {
         return None;
     }
     match observed.snapshots.get(&snapshot_name(backup)).and_then(snapshot_obstacle) {

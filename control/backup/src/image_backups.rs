@@ -197,7 +197,7 @@ fn upload(
         plan.start(id, target, &copy.spec.node_id, Task::BackupImage(task));
     }
     status.progress = job.map_or(0, |job| job.percent());
-    (BackupState::InProgress, "InProgress", job.map(|job| job.error.clone()).unwrap_or_default())
+    (BackupState::InProgress, "InProgress", job.map_or("", Job::delay).to_owned())
 }
 
 /// Returns a copy of the image that a job can read. Each failure of the job moves on to the next copy.

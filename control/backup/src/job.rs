@@ -92,6 +92,11 @@ impl Job {
         if self.state == State::Finished { 100 } else { percent.map_or(0, |percent| percent.min(99) as u32) }
     }
 
+    /// Why the job is not advancing, or an empty string. A job that waits for a turn on its node is not delayed.
+    pub fn delay(&self) -> &str {
+        if self.error.is_empty() && self.update.stalled { "no data has been transferred recently" } else { &self.error }
+    }
+
     /// Whether the latest attempt failed with one of the codes.
     pub fn failed_with(&self, codes: &[Code]) -> bool {
         matches!(&self.state, State::Failed(failure) if codes.contains(&failure.code))
@@ -250,6 +255,7 @@ impl Call {
         let mut volumes = BTreeMap::<String, pb::VolumeInfo>::new();
         let mut reported = Instant::now();
         let mut is_serving = false;
+        let mut is_stalled = false;
         loop {
             let update = timeout(SILENCE_MAX, updates.message()).await.map_err(silent)??;
             let mut update = update.ok_or_else(|| Status::unavailable("the agent ended the job before it finished"))?;
@@ -263,8 +269,10 @@ impl Call {
                 return Ok((update, volumes));
             }
             let admits_hosts = update.serving && !is_serving;
-            if admits_hosts || (update.total_bytes > 0 && reported.elapsed() >= PROGRESS_INTERVAL) {
+            let is_urgent = admits_hosts || update.stalled != is_stalled;
+            if is_urgent || (update.total_bytes > 0 && reported.elapsed() >= PROGRESS_INTERVAL) {
                 is_serving = update.serving;
+                is_stalled = update.stalled;
                 reported = Instant::now();
                 progress(update);
             }

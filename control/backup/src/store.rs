@@ -150,7 +150,8 @@ impl Wakes for Backup {
             }
             keys.push(target);
         }
-        if old.map(Backup::state) != new.map(Backup::state) || old.map(is_deleted) != new.map(is_deleted) {
+        let summary = |backup: &Self| (backup.state(), is_deleted(backup), recurring::is_delayed(backup));
+        if old.map(summary) != new.map(summary) {
             keys.extend(recurring::woken_by_backup(observed, backup));
             keys.extend(system::woken_by_backup(observed, backup));
         }

@@ -1,9 +1,10 @@
 //! Decides whether a scheduled backup is overdue, a standby volume is behind, or an object lock is not being extended.
 //!
-//! *Invariant.* `addax status`, the web UI and the metrics all use these functions. Each compares a recorded time with
+//! *Invariant.* `addax status`, the web UI and the metrics all use these functions. They compare a recorded time with
 //! the reader's clock, so a backup controller that has stopped is noticed although it reports no error.
 
 use addax_api::backing_image::LABEL_IMPORT;
+use addax_api::backup_target::CONDITION_SYSTEM_BACKUP_FAILING;
 use addax_api::recurring_job::{CONDITION_SCHEDULED, Task};
 use addax_api::{BackupTarget, RecurringJob, ResourceExt, Volume, condition};
 use jiff::Timestamp;
@@ -106,6 +107,11 @@ pub fn standby_problem(volume: &Volume, now: Timestamp) -> Option<String> {
             restored.0
         )
     })
+}
+
+/// Returns why the latest system backup to the target is failing.
+pub fn system_backup_problem(target: &BackupTarget) -> Option<&str> {
+    Some(&condition::get(&target.status.as_ref()?.conditions, CONDITION_SYSTEM_BACKUP_FAILING)?.message)
 }
 
 /// Returns why an object lock in the target is not set or extended.

@@ -2,7 +2,7 @@
 //! with the selection rules of [`addax_plan::recurring`].
 //!
 //! *Turns.* Runs overlap, and share the job's concurrency. The volume whose latest run is the oldest starts next, so no
-//! volume starves. A volume whose state allows no backup takes no turn from the others.
+//! volume starves. A volume whose state allows no backup, or whose backup is stalled, takes no turn from the others.
 //!
 //! *Exactly once.* A run is recorded in the Volume's status before its Backup is created, and the Backup's name is
 //! derived from the run.
@@ -14,11 +14,11 @@ pub mod retention;
 pub mod tests;
 
 use addax_api::backup::{BackupState, CONDITION_READY};
-use addax_api::backup_target::LABEL_TARGET;
+use addax_api::backup_target::{CONDITION_AVAILABLE, LABEL_TARGET};
 use addax_api::recurring_job::{JobPhase, JobRun, LABEL_TAKEN_BY, Task};
 use addax_api::{
-    Backup, BackupSpec, LABEL_VOLUME, RecurringJob, ResourceExt, SystemBackup, SystemBackupSpec, Time, Volume,
-    condition,
+    Backup, BackupSpec, ConditionStatus, LABEL_VOLUME, RecurringJob, ResourceExt, SystemBackup, SystemBackupSpec, Time,
+    Volume, condition,
 };
 use addax_plan::model::action::Severity;
 pub use addax_plan::recurring::target_of;
@@ -31,7 +31,9 @@ use crate::plan::{Key, Plan, after, hashed_name};
 use crate::system::{self, LABEL_SYSTEM_BACKUP};
 
 /// Time without progress after which the backup of a job or of a system backup fails, in seconds.
-const STALL_SECONDS: i64 = 3600;
+pub const STALL_SECONDS: i64 = 3600;
+/// Age of a backup, in seconds, up to which others wait for it although it is delayed. Most delays are brief.
+pub const WAIT_SECONDS_MIN: i64 = 20;
 /// Annotation of a Backup: the time of the latest check for progress, and the highest percentage and uploaded bytes.
 const PROGRESS_CHECK: &str = "addax.io/progress-check";
 /// Annotation of a RecurringJob: the name of the system backup of the latest run that was started or given up.
@@ -65,6 +67,30 @@ pub fn new_backup(backup: &str, volume: &str, target: &str, creator: (&str, &str
 pub fn problem(backup: &Backup) -> &str {
     let ready = backup.status.as_ref().and_then(|status| condition::get(&status.conditions, CONDITION_READY));
     ready.map_or("", |ready| &ready.message)
+}
+
+/// Whether the object was created at least this many seconds ago. A creation time that is far ahead counts too.
+pub fn has_age(object: &impl ResourceExt, seconds: i64, now: Timestamp) -> bool {
+    object.creation_timestamp().is_some_and(|created| (now.as_second() - created.0.as_second()).abs() >= seconds)
+}
+
+/// Whether an unfinished backup waits for something other than a turn on its node, or is being retried.
+pub fn is_delayed(backup: &Backup) -> bool {
+    is_unfinished(backup.state()) && !problem(backup).is_empty()
+}
+
+/// Why the backup does not count toward the concurrency of its job or system backup.
+pub fn turn_obstacle<'a>(plan: &mut Plan<'a>, volume: &Volume, backup: &Backup) -> Option<&'a str> {
+    let obstacle = volume_obstacle(plan.observed, volume, backup);
+    if obstacle.is_some() || !is_delayed(backup) {
+        return obstacle;
+    }
+    plan.wake_at(after(plan.now, WAIT_SECONDS_MIN / 4));
+    // Without the target, other backups could not use the turn, and would all continue at once when it returns.
+    let status = plan.observed.target(&backup.spec.backup_target)?.status.as_ref();
+    let available = status.and_then(|status| condition::get(&status.conditions, CONDITION_AVAILABLE));
+    let is_usable = available.is_none_or(|available| available.status != ConditionStatus::False);
+    (is_usable && has_age(backup, WAIT_SECONDS_MIN, plan.now)).then_some("the backup is not making progress")
 }
 
 fn backup_jobs(observed: &Observed) -> impl Iterator<Item = &RecurringJob> {
@@ -116,7 +142,7 @@ pub fn plan_runs(plan: &mut Plan, volume: &str) {
                 }
                 None => {
                     let backup = observed.backups.get(&run.backup);
-                    let obstacle = backup.and_then(|backup| volume_obstacle(observed, old, backup));
+                    let obstacle = backup.and_then(|backup| turn_obstacle(plan, old, backup));
                     JobRun { obstacle: obstacle.unwrap_or_default().to_owned(), ..run.clone() }
                 }
             },

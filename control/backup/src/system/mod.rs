@@ -6,7 +6,8 @@
 //! *Failures.* A volume whose backup fails does not fail the system backup, which then refers to the volume's newest
 //! earlier backup and reports the volume. Both operations can be repeated from the start after a crash.
 //! The same applies to a volume whose state allows no backup, and to one that would delay the next run of the job. The
-//! backup of such a volume continues, and later system backups use it.
+//! backup of such a volume continues, and later system backups use it. A backing image delays only its own volumes, and
+//! only while its backup advances. The target's status reports a system backup that fails.
 
 mod document;
 mod restore;
@@ -16,7 +17,7 @@ mod transfer;
 
 use addax_api::backing_image::ImageState;
 use addax_api::backup::{BackupState, DeletionPolicy};
-use addax_api::backup_target::LABEL_TARGET;
+use addax_api::backup_target::{CONDITION_SYSTEM_BACKUP_FAILING, LABEL_TARGET};
 use addax_api::restore::BackupReference;
 use addax_api::system_backup::{
     CONDITION_READY, REASON_VOLUMES_NOT_BACKED_UP, STORED_UID, SystemBackupStatus, VolumeBackups,
@@ -35,7 +36,7 @@ pub use self::restore::plan_restore;
 #[cfg(test)]
 pub use self::transfer::choose_backup;
 pub use self::transfer::run;
-use crate::backups::volume_obstacle;
+use crate::backups::{CLOCK_SKEW_SECONDS, volume_obstacle};
 use crate::history;
 use crate::image_backups::{self, backup_of};
 use crate::injected::Bug;
@@ -43,7 +44,9 @@ use crate::job::State;
 use crate::object_lock::{self, Locking};
 use crate::observed::{Observed, is_deleted, name, uid};
 use crate::plan::{Key, Plan, after, hashed_name, is_legal_name, time_of};
-use crate::recurring::{is_superseded, is_unfinished, new_backup, unwritable};
+use crate::recurring::{
+    STALL_SECONDS, WAIT_SECONDS_MIN, has_age, is_superseded, is_unfinished, new_backup, turn_obstacle, unwritable,
+};
 
 /// Label of a Backup that a system backup made, or of a Volume that was restored from one. The value is its name.
 pub const LABEL_SYSTEM_BACKUP: &str = "addax.io/system-backup";
@@ -53,12 +56,14 @@ const PINNED_BY: &str = "addax.io/pinned-by";
 const STORED_VOLUMES: &str = "addax.io/volumes";
 /// Number of volumes that one system backup backs up concurrently.
 const CONCURRENCY: usize = 5;
-/// Age of a volume's backup, in seconds, up to which a system backup always waits for it. Most obstacles are brief.
-const WAIT_SECONDS_MIN: u64 = 20;
 /// Interval at which a system backup checks whether it still has to wait for its volumes, in seconds.
 const CHECK_SECONDS: i64 = 5;
 /// Condition of a SystemBackup: its document was written before the volumes in the message were backed up.
 const CONDITION_VOLUMES_SKIPPED: &str = "VolumesSkipped";
+/// Condition of a SystemBackup: the backing images in the message are not known to be restorable.
+const CONDITION_IMAGES_SKIPPED: &str = "ImagesSkipped";
+/// Reason of the `Ready` condition until the document is written.
+const REASON_BACKING_UP: &str = "BackingUpVolumes";
 /// Number of failed uploads after which a system backup fails. With the backoff of jobs, this takes about an hour.
 const FAILURES_MAX: u32 = 64;
 /// Maximum number of names in a message.
@@ -166,6 +171,46 @@ fn forget(plan: &mut Plan, old: &SystemBackup) {
     plan.delete(old);
 }
 
+/// Why the system backup has failed, cannot store its document at present, or lacks a backing image.
+fn failure(system: &SystemBackup) -> Option<&str> {
+    let conditions = &system.status.as_ref()?.conditions;
+    let found = match state(system) {
+        BackupState::Completed | BackupState::Unavailable => condition::get(conditions, CONDITION_IMAGES_SKIPPED),
+        _ => condition::get(conditions, CONDITION_READY).filter(|ready| ready.reason != REASON_BACKING_UP),
+    };
+    found.map(|found| found.message.as_str()).filter(|message| !message.is_empty())
+}
+
+/// Reports in the target's status whether this cluster's latest system backup with an outcome has failed.
+fn report_failure(plan: &mut Plan, target: &str) {
+    let observed = plan.observed;
+    let Some(old) = observed.target(target) else { return };
+    let is_own = |system: &&SystemBackup| system.spec.stored_name.is_empty() && !is_deleted(*system);
+    let own: Vec<&SystemBackup> = observed.system_backups.of(target).filter(is_own).collect();
+    // A success that was dated by a wrong clock must not hide later failures.
+    let horizon = after(plan.now, CLOCK_SKEW_SECONDS);
+    let outcomes = own.iter().copied().filter_map(|system| {
+        let created = system.creation_timestamp()?.0;
+        let has_ended = !is_unfinished(state(system)) && created <= horizon;
+        (has_ended || failure(system).is_some()).then(|| (created, failure(system), name(system)))
+    });
+    let mut new = old.clone();
+    let latest = outcomes.max();
+    if let Some((_, Some(why), system)) = latest {
+        let conditions = &mut new.status.get_or_insert_default().conditions;
+        let message = format!("system backup {system}: {why}");
+        condition::set(conditions, CONDITION_SYSTEM_BACKUP_FAILING, true, "Failed", &message, plan.now);
+    } else if let Some(status) = &mut new.status {
+        // A job deletes its failed system backup as soon as the next one begins, which is not a recovery yet.
+        let reported = condition::get(&status.conditions, CONDITION_SYSTEM_BACKUP_FAILING);
+        let has_recovered = latest.map(|(created, ..)| created) >= reported.map(|found| found.last_transition_time.0);
+        if has_recovered || !own.iter().copied().map(state).any(is_unfinished) {
+            condition::remove(&mut status.conditions, CONDITION_SYSTEM_BACKUP_FAILING);
+        }
+    }
+    plan.update(old, &new);
+}
+
 /// Makes the objects of a target's system backups match its latest listing.
 pub fn plan_catalog(plan: &mut Plan, target: &str) {
     let observed = plan.observed;
@@ -176,6 +221,7 @@ pub fn plan_catalog(plan: &mut Plan, target: &str) {
     if observed.target(target).is_none() {
         return observed.system_backups.of(target).filter(is_stored).for_each(|backup| forget(plan, backup));
     }
+    report_failure(plan, target);
     let Some(listing) = observed.listings.get(target) else { return };
     let is_current = |backup: &str| {
         let location = BackupReference {
@@ -278,24 +324,27 @@ fn advance(
     if let Some(why) = unwritable(observed, target) {
         return (BackupState::Failed, "TargetUnusable", why);
     }
-    let (refreshing, incomplete) = refresh_images(plan, system);
+    let (mut images, incomplete) = refresh_images(plan, system);
+    images.extend(back_up_images(plan, system));
     if plan.job(id).is_none() {
-        // Images come first, so that the backups of their volumes do not all upload them.
-        let mut waiting = back_up_images(plan, system);
-        waiting.extend(refreshing);
-        if waiting.is_empty() {
-            waiting = back_up_volumes(plan, system);
-        }
+        let waiting = back_up_volumes(plan, system, &images);
         if !waiting.is_empty() {
             let cause = waiting.iter().find_map(|volume| delay_of(observed, system, volume)).unwrap_or_default();
             return (
                 BackupState::InProgress,
-                "BackingUpVolumes",
+                REASON_BACKING_UP,
                 format!("waiting for the backups of {}{cause}", some_of(&waiting)),
             );
         }
     }
     let job = plan.job(id);
+    // This is stored before the upload, and stays even if the backups of the images complete later.
+    if let Some(message) = skipped_images(observed, target, &images, &incomplete)
+        && condition::get(&status.conditions, CONDITION_IMAGES_SKIPPED).is_none()
+    {
+        condition::set(&mut status.conditions, CONDITION_IMAGES_SKIPPED, true, "Unfinished", &message, plan.now);
+        return (BackupState::InProgress, "Uploading", String::new());
+    }
     if let Some(job) = job.filter(|job| job.state == State::Finished) {
         if let Some(setting) = object_lock::setting(observed, target) {
             let request = object_lock::Request { uid: id, target, setting, current: None };
@@ -311,7 +360,7 @@ fn advance(
         }
         status.owner_id.clone_from(&job.node);
         job.update.system_backups.iter().for_each(|stored| describe(status, stored));
-        return match gaps(observed, system, incomplete) {
+        return match gaps(observed, system) {
             gaps if gaps.is_empty() => (BackupState::Completed, "Completed", gaps),
             gaps => (BackupState::Completed, REASON_VOLUMES_NOT_BACKED_UP, gaps),
         };
@@ -405,20 +454,34 @@ fn pin_backups(plan: &mut Plan, system: &SystemBackup, document: &Document) {
     }
 }
 
+/// A backing image that is being uploaded or checked.
+struct PendingImage<'a> {
+    name: &'a str,
+    /// Whether its job cannot start, is stalled or is being retried.
+    is_delayed: bool,
+}
+
 /// Backs up the ready backing images that the target lacks. Returns the images that are not done.
-fn back_up_images<'a>(plan: &mut Plan<'a>, system: &SystemBackup) -> Vec<&'a str> {
+fn back_up_images<'a>(plan: &mut Plan<'a>, system: &SystemBackup) -> Vec<PendingImage<'a>> {
     let observed = plan.observed;
     let target = &system.spec.backup_target;
     let mut waiting = Vec::new();
     for image in document::images(observed).filter(|image| backup_of(observed, target, image).is_none()) {
         let object = hashed_name(name(image), &[uid(system), uid(image)]);
-        let backup = observed.image_backups.get(&object);
+        // An earlier request is reused, so that the requests for an image do not accumulate.
+        let is_earlier = |other: &&BackupBackingImage| {
+            let is_upload = other.stored_name().is_none() && is_unfinished(other.state()) && !is_deleted(*other);
+            is_upload && other.spec.backing_image == name(image)
+        };
+        let backup = observed.image_backups.get(&object).or_else(|| observed.image_backups.of(target).find(is_earlier));
         let is_ready = image.status.as_ref().is_some_and(|status| status.state == ImageState::Ready);
         if is_ready && backup.is_none_or(|backup| is_unfinished(backup.state())) {
-            if backup.is_none() {
+            if backup.is_none() && plan.job(uid(system)).is_none() {
                 plan.create(BackupBackingImage::new(&object, BackupBackingImageSpec::new(name(image), target)));
             }
-            waiting.push(name(image));
+            let ready = backup.and_then(|backup| condition::get(&backup.status.as_ref()?.conditions, CONDITION_READY));
+            let is_delayed = ready.is_some_and(|ready| !ready.message.is_empty());
+            waiting.push(PendingImage { name: name(image), is_delayed });
         }
     }
     waiting
@@ -426,7 +489,7 @@ fn back_up_images<'a>(plan: &mut Plan<'a>, system: &SystemBackup) -> Vec<&'a str
 
 /// Checks the images that the target had before this system backup, because it may have lost their blocks since (rule
 /// 31). Returns the images that are still being checked, and those that cannot be restored.
-fn refresh_images<'a>(plan: &mut Plan<'a>, system: &SystemBackup) -> (Vec<&'a str>, Vec<&'a str>) {
+fn refresh_images<'a>(plan: &mut Plan<'a>, system: &SystemBackup) -> (Vec<PendingImage<'a>>, Vec<&'a str>) {
     let observed = plan.observed;
     let target = &system.spec.backup_target;
     let mut waiting = Vec::new();
@@ -436,8 +499,10 @@ fn refresh_images<'a>(plan: &mut Plan<'a>, system: &SystemBackup) -> (Vec<&'a st
         if own.is_some_and(|own| own.state() == BackupState::Completed) || Bug::TrustStoredImages.is_enabled() {
             continue;
         }
-        match image_backups::refresh(plan, &format!("{}/{}", uid(system), uid(image)), target, image) {
-            None => waiting.push(name(image)),
+        let id = format!("{}/{}", uid(system), uid(image));
+        let is_delayed = plan.job(&id).is_some_and(|job| !job.delay().is_empty());
+        match image_backups::refresh(plan, &id, target, image) {
+            None => waiting.push(PendingImage { name: name(image), is_delayed }),
             Some(false) => incomplete.push(name(image)),
             Some(true) => {}
         }
@@ -471,27 +536,42 @@ fn remaining<'a>(plan: &Plan<'a>, system: &SystemBackup) -> Vec<(&'a Volume, Opt
     remaining
 }
 
-/// Starts the next volume backups. Returns the volumes for which the system backup has to wait.
-fn back_up_volumes<'a>(plan: &mut Plan<'a>, system: &SystemBackup) -> Vec<&'a str> {
+/// Starts the next volume backups. Returns the images and volumes for which the system backup has to wait.
+fn back_up_volumes<'a>(plan: &mut Plan<'a>, system: &SystemBackup, images: &[PendingImage<'a>]) -> Vec<&'a str> {
     let observed = plan.observed;
+    let now = plan.now;
     let is_done = |volume: &Volume| volume_backup(observed, system, name(volume)).is_some_and(|own| !is_running(own));
     let delays_others = is_superseded(observed, system) && document::volumes(observed).any(is_done);
+    let is_awaited = |image: &PendingImage<'_>, patience: i64| {
+        let is_stalled = image.is_delayed && has_age(system, patience, now);
+        let is_late = delays_others && has_age(system, WAIT_SECONDS_MIN, now);
+        !is_stalled && !is_late
+    };
+    let mut waiting: Vec<&str> =
+        images.iter().filter(|image| is_awaited(image, STALL_SECONDS)).map(|image| image.name).collect();
+    let remaining = remaining(plan, system);
     let mut turns = 0;
-    let mut waiting = Vec::new();
-    for (volume, backup) in remaining(plan, system) {
-        if backup.is_none() && turns < CONCURRENCY {
+    for &(volume, backup) in &remaining {
+        turns += usize::from(backup.is_some_and(|backup| turn_obstacle(plan, volume, backup).is_none()));
+    }
+    for (volume, backup) in remaining {
+        // A volume's backup stores the volume's image if necessary. It waits so that the image is uploaded only once.
+        let awaits_image =
+            images.iter().any(|image| image.name == volume.spec.backing_image && is_awaited(image, WAIT_SECONDS_MIN));
+        if backup.is_none() && turns < CONCURRENCY && !awaits_image {
             let backup = volume_backup_name(system, name(volume));
             let creator = (LABEL_SYSTEM_BACKUP, name(system));
             plan.create(new_backup(&backup, name(volume), &system.spec.backup_target, creator));
+            turns += 1;
         }
         let is_blocked = backup.is_some_and(|backup| volume_obstacle(observed, volume, backup).is_some());
-        turns += usize::from(!is_blocked);
-        let created = backup.and_then(ResourceExt::creation_timestamp);
-        let is_new = created.is_none_or(|time| time.0.as_second().abs_diff(plan.now.as_second()) < WAIT_SECONDS_MIN);
+        let is_new = backup.is_none_or(|backup| !has_age(backup, WAIT_SECONDS_MIN, now));
         if is_new || !(is_blocked || delays_others) {
             waiting.push(name(volume));
-            plan.wake_at(after(plan.now, CHECK_SECONDS));
         }
+    }
+    if !waiting.is_empty() {
+        plan.wake_at(after(now, CHECK_SECONDS));
     }
     waiting
 }
@@ -506,6 +586,31 @@ fn skipped(plan: &Plan, system: &SystemBackup) -> Option<String> {
     Some(format!("the backups of these volumes had not finished, and are not included: {}{why}", some_of(&names)))
 }
 
+/// Describes the backing images that a document which is written now could not be relied on to restore.
+fn skipped_images(
+    observed: &Observed,
+    target: &str,
+    pending: &[PendingImage<'_>],
+    incomplete: &[&str],
+) -> Option<String> {
+    let mut missing = Vec::new();
+    let mut unchecked = Vec::new();
+    for image in document::images(observed) {
+        if backup_of(observed, target, image).is_none() {
+            missing.push(name(image));
+        } else if incomplete.contains(&name(image)) || pending.iter().any(|other| other.name == name(image)) {
+            unchecked.push(name(image));
+        }
+    }
+    let groups = [
+        ("these backing images have no backup", missing),
+        ("the stored backups of these backing images are incomplete or could not be checked", unchecked),
+    ];
+    let groups = groups.iter().filter(|(_, images)| !images.is_empty());
+    let messages: Vec<String> = groups.map(|(what, images)| format!("{what}: {}", some_of(images))).collect();
+    (!messages.is_empty()).then(|| messages.join("; "))
+}
+
 /// Why the backup of the volume is being retried, as a suffix of a message.
 fn delay_of(observed: &Observed, system: &SystemBackup, volume: &str) -> Option<String> {
     let status = volume_backup(observed, system, volume)?.status.as_ref()?;
@@ -514,7 +619,7 @@ fn delay_of(observed: &Observed, system: &SystemBackup, volume: &str) -> Option<
 }
 
 /// Describes the volumes for which the system backup has no backup, or an older one than requested.
-fn gaps<'a>(observed: &'a Observed, system: &SystemBackup, incomplete_images: Vec<&'a str>) -> String {
+fn gaps(observed: &Observed, system: &SystemBackup) -> String {
     let mut missing = Vec::new();
     let mut older = Vec::new();
     for volume in document::volumes(observed) {
@@ -526,18 +631,14 @@ fn gaps<'a>(observed: &'a Observed, system: &SystemBackup, incomplete_images: Ve
             older.push(name(volume));
         }
     }
-    let target = &system.spec.backup_target;
-    let images: Vec<&str> =
-        document::images(observed).filter(|image| backup_of(observed, target, image).is_none()).map(name).collect();
     let groups = [
-        ("these backing images have no backup", images),
-        ("the stored backups of these backing images are incomplete or could not be checked", incomplete_images),
         ("these volumes have no backup, and cannot be restored", missing),
         ("the backups of these volumes failed, so their earlier backups are used", older),
     ];
     let groups = groups.iter().filter(|(_, volumes)| !volumes.is_empty());
-    let skipped =
-        system.status.as_ref().and_then(|status| condition::get(&status.conditions, CONDITION_VOLUMES_SKIPPED));
+    let skipped = [CONDITION_IMAGES_SKIPPED, CONDITION_VOLUMES_SKIPPED]
+        .into_iter()
+        .filter_map(|type_| condition::get(&system.status.as_ref()?.conditions, type_));
     let groups = groups.map(|(what, volumes)| format!("{what}: {}", some_of(volumes)));
     groups.chain(skipped.map(|found| found.message.clone())).collect::<Vec<_>>().join("; ")
 }

@@ -38,7 +38,7 @@ fn the_backup_of_a_namesake_does_not_cover_a_volume() {
     let mut system = system_backup("s", 10, BackupState::Pending);
     system.spec.volume_backups = VolumeBackups::IfNotPresent;
     observed.backups.insert(namesake("other", 6));
-    assert!(gaps(&observed, &system, Vec::new()).ends_with("cannot be restored: a"));
+    assert!(gaps(&observed, &system).ends_with("cannot be restored: a"));
     observed.system_backups.insert(system);
     assert_eq!(writes(&observed, &Key::SystemBackup("s".to_owned()), 10).0[0]["spec"]["volume"], "a");
 }
@@ -87,7 +87,7 @@ fn a_failed_volume_backup_is_replaced_by_an_earlier_one_and_reported() {
     let sources: Vec<_> =
         Document::of(&observed, &system).volumes.into_iter().map(|volume| volume.spec.from_backup).collect();
     assert_eq!(sources, [Some(observed.backups.get("old").unwrap().reference()), None]);
-    let gaps = gaps(&observed, &system, Vec::new());
+    let gaps = gaps(&observed, &system);
     assert!(gaps.contains("cannot be restored: b;") && gaps.ends_with("are used: a"), "{gaps}");
 }
 
@@ -119,7 +119,7 @@ fn rule_31_a_corrupt_backup_does_not_count_as_present() {
     observed.backups.insert(old);
     let mut system = system_backup("s", 10, BackupState::Pending);
     system.spec.volume_backups = VolumeBackups::IfNotPresent;
-    assert!(gaps(&observed, &system, Vec::new()).ends_with("cannot be restored: a"));
+    assert!(gaps(&observed, &system).ends_with("cannot be restored: a"));
     observed.system_backups.insert(system);
     assert_eq!(writes(&observed, &Key::SystemBackup("s".to_owned()), 10).0[0]["spec"]["volume"], "a");
 }

@@ -9,7 +9,7 @@ use addax_api::reach::CONDITION_STORAGE_REACHABLE;
 use addax_api::recurring_job::JobPhase;
 use addax_api::volume::{CONDITION_RECOVERY_HOLD, VolumeState};
 use addax_api::{BackupTarget, Condition, Node, ResourceExt, Volume, condition};
-use addax_plan::backup_health::{DueRun, lock_problem, standby_problem};
+use addax_plan::backup_health::{DueRun, lock_problem, standby_problem, system_backup_problem};
 use addax_plan::model::action::Kind;
 use addax_plan::model::observed::{MemberMode, Observed, Tabled};
 use jiff::Timestamp;
@@ -31,6 +31,8 @@ impl Collector for Cluster {
         for target in &self.1 {
             let is_failing = lock_problem(target, now).is_some();
             samples.add("backup_target_lock_failing", &[("target", &target.name_any())], flag(is_failing));
+            let is_failing = system_backup_problem(target).is_some();
+            samples.add("system_backup_failing", &[("target", &target.name_any())], flag(is_failing));
         }
         for kind in Kind::ALL {
             let (ready, delayed) = self.0.queue(kind).depth();

@@ -115,6 +115,7 @@ pub const METRICS: &[MetricInfo] = &[
         "target",
         "1 while an object lock in the backup target is not set or extended",
     ),
+    metric("system_backup_failing", "gauge", "target", "1 while the latest system backup to the target is failing"),
     metric(
         "volume_io_seconds",
         "histogram",

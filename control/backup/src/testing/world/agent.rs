@@ -226,6 +226,9 @@ impl World {
     /// Runs the jobs that the controller of a cluster has started.
     pub(super) fn run_jobs(&mut self, site: usize) {
         for index in 0..self.clusters[site].attempts.len() {
+            if self.clusters[site].hinder(index) {
+                continue;
+            }
             let attempt = &self.clusters[site].attempts[index];
             if attempt.outcome.is_none() && super::loading::is_load(&attempt.task) {
                 self.advance_load(site, index);

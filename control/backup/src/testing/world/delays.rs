@@ -1,14 +1,16 @@
-//! Histories in which one volume cannot be backed up, or a standby volume cannot follow.
+//! Histories in which a volume, a backing image or a system backup cannot be stored, or a standby volume cannot follow.
 
 use addax_api::backup::BackupState;
 use addax_api::system_backup::{CONDITION_READY, REASON_VOLUMES_NOT_BACKED_UP};
 use addax_api::volume::Robustness;
 use addax_api::{BackupTarget, RecurringJob, condition};
-use addax_plan::backup_health::standby_problem;
+use addax_plan::backup_health::{standby_problem, system_backup_problem};
+use addax_proto::backup_v1::job::Task;
+use tonic::{Code, Status};
 
 use super::steps::Operation::*;
 use super::steps::{Name, Operation, Pace};
-use super::{BACKUP_JOB, TARGET, World};
+use super::{BACKUP_JOB, Cluster, TARGET, World};
 
 /// The name of the volume with the fault sorts first, so that it gets the first turn.
 const BAD: Name = "bad";
@@ -21,6 +23,42 @@ const FAULTS: [[Operation; 2]; 4] = [
     [Create(BAD), StallSnapshots(BAD, Robustness::Unknown)],
     [Create(BAD), StallSnapshots(BAD, Robustness::Healthy)],
 ];
+
+/// What a job does instead of finishing.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Hindrance {
+    /// It advances slowly, or waits for a turn on its node.
+    Slow,
+    Stalled,
+    Failing(Code),
+}
+
+const HINDRANCES: [Hindrance; 3] = [Hindrance::Slow, Hindrance::Stalled, Hindrance::Failing(Code::Unavailable)];
+
+impl Cluster {
+    /// Applies the hindrance to an attempt. Returns false if it does not select the attempt.
+    pub(super) fn hinder(&mut self, index: usize) -> bool {
+        let attempt = &mut self.attempts[index];
+        let Some((_, hindrance)) = self.hindrance.filter(|(selects, _)| selects(&attempt.task)) else { return false };
+        if let Hindrance::Failing(code) = hindrance {
+            attempt.outcome = Some(Err(Status::new(code, "the request was rejected")));
+        } else if !attempt.is_waiting {
+            attempt.is_waiting = true;
+            let job = self.api.observed.jobs.get_mut(&attempt.key).unwrap().get_mut(&attempt.id).unwrap();
+            job.update.stalled = hindrance == Hindrance::Stalled;
+            self.api.queue.insert(attempt.key.clone());
+        }
+        true
+    }
+}
+
+fn hinder(world: &mut World, hindrance: Hindrance, selects: fn(&Task) -> bool) {
+    world.clusters[0].hindrance = Some((selects, hindrance));
+}
+
+fn is_reported(world: &World) -> bool {
+    system_backup_problem(world.clusters[0].api.observed.target(TARGET).unwrap()).is_some()
+}
 
 fn perform(world: &mut World, operations: &[Operation]) {
     world.perform(&Vec::from_iter(operations.iter().map(|operation| (0, *operation, Pace::Settle))));
@@ -65,14 +103,70 @@ fn one_volume_does_not_delay_system_backups_and_its_late_backup_completes_and_ex
 
 #[test]
 fn one_volume_does_not_delay_a_backup_job() {
-    // Only the slow volume occupies a turn.
-    for (fault, concurrency) in FAULTS.into_iter().zip([1, 1, 1, 2]) {
+    for fault in FAULTS {
         let mut world = World::new(false);
-        world.clusters[0].api.edit(BACKUP_JOB, |job: &mut RecurringJob| job.spec.concurrency = concurrency);
+        world.clusters[0].api.edit(BACKUP_JOB, |job: &mut RecurringJob| job.spec.concurrency = 1);
         perform(&mut world, &[Create(GOOD), Write(GOOD, 0, 2), fault[0], fault[1]]);
         (0..3).for_each(|_| run(&mut world, RunBackupJob));
         world.live_through(&[]);
         assert!(backups_of_bad(&world).contains(&BackupState::Completed), "{fault:?}");
+    }
+}
+
+#[test]
+fn only_backups_that_advance_occupy_the_turns_of_a_job() {
+    for job in [RunBackupJob, RunSystemJob] {
+        for hindrance in HINDRANCES {
+            let mut world = World::new(false);
+            perform(&mut world, &[BAD, "bad-2", "bad-3", "bad-4", "bad-5", GOOD].map(Create));
+            hinder(&mut world, hindrance, |task| matches!(task, Task::Backup(backup) if backup.volume != GOOD));
+            if hindrance == Hindrance::Slow {
+                perform(&mut world, &[job, Wait(60)]);
+                assert_eq!(world.clusters[0].api.observed.backups.of(GOOD).count(), 0);
+            } else {
+                run(&mut world, job);
+            }
+            world.live_through(&[]);
+            assert_eq!(backups_of_bad(&world), [BackupState::Completed], "{job:?} {hindrance:?}");
+        }
+    }
+}
+
+#[test]
+fn a_backing_image_delays_only_its_own_volumes_and_only_while_its_backup_advances() {
+    for is_stored in [false, true] {
+        for hindrance in HINDRANCES {
+            let mut world = World::new(false);
+            perform(&mut world, &[Create(GOOD), CreateOnImage(BAD), if is_stored { BackUpImage } else { ListStore }]);
+            hinder(&mut world, hindrance, |task| matches!(task, Task::BackupImage(_)));
+            run(&mut world, RunSystemJob);
+            assert_eq!(backups_of_bad(&world).is_empty(), hindrance == Hindrance::Slow, "{hindrance:?}");
+            run(&mut world, RunSystemJob);
+            assert!(backups_of_bad(&world).contains(&BackupState::Completed), "{hindrance:?}");
+            assert!(is_reported(&world), "{hindrance:?}");
+            let requests = world.clusters[0].api.observed.image_backups.iter().filter(|found| !found.spec.imported);
+            assert_eq!(requests.count(), 1, "{hindrance:?}");
+            world.live_through(&[]);
+            run(&mut world, RunSystemJob);
+            assert!(!is_reported(&world), "{hindrance:?}");
+        }
+    }
+}
+
+#[test]
+fn a_system_backup_that_cannot_store_its_document_is_reported_until_one_succeeds() {
+    for code in [Code::Unavailable, Code::InvalidArgument] {
+        let mut world = World::new(false);
+        perform(&mut world, &[Create(GOOD), RunSystemJob]);
+        assert!(!is_reported(&world));
+        hinder(&mut world, Hindrance::Failing(code), |task| matches!(task, Task::PutSystemBackup(_)));
+        run(&mut world, RunSystemJob);
+        assert!(is_reported(&world), "{code:?}");
+        hinder(&mut world, Hindrance::Slow, |task| matches!(task, Task::PutSystemBackup(_)));
+        perform(&mut world, &[Restart(0), RunSystemJob]);
+        assert!(is_reported(&world), "{code:?}");
+        world.live_through(&[]);
+        assert!(!is_reported(&world), "{code:?}");
     }
 }
 

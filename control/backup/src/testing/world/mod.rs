@@ -64,7 +64,7 @@ struct Attempt {
     task: Task,
     /// The outcome, once the agent has run the job.
     outcome: Option<Result<Outcome, Status>>,
-    /// Whether the job is a load that waits for its source.
+    /// Whether the job is hindered, or is a load that waits for its source.
     is_waiting: bool,
 }
 
@@ -80,6 +80,8 @@ struct Cluster {
     timers: BTreeMap<Key, SignedDuration>,
     /// The number of requests to the store after which the next job that is not a listing fails.
     interruption: Option<usize>,
+    /// Selects the jobs that do not finish, and says what they do instead.
+    hindrance: Option<(fn(&Task) -> bool, delays::Hindrance)>,
     /// Whether loads begin, but copy nothing.
     is_source_stalled: bool,
     /// Whether the disk that volumes import has left its first address.

@@ -311,6 +311,7 @@ impl World {
         self.clusters.iter_mut().for_each(|cluster| cluster.interruption = None);
         self.clusters.iter_mut().for_each(|cluster| cluster.is_source_stalled = false);
         for cluster in &mut self.clusters {
+            cluster.hindrance = None;
             cluster.corrupt_block = None;
             cluster.is_disk_full = false;
             cluster.api.edit(TARGET, |target: &mut BackupTarget| target.spec.suspend = false);

@@ -18,7 +18,7 @@ use addax_api::{
     BackupTarget, Condition, ConditionStatus, Node, Orphan, RecurringJob, Replica, ResourceExt, Volume,
     VolumeAttachment, VolumeStatus, backup_target, condition,
 };
-use addax_plan::backup_health::{DueRun, lock_problem, standby_problem};
+use addax_plan::backup_health::{DueRun, lock_problem, standby_problem, system_backup_problem};
 use addax_plan::failover::is_isolated;
 use addax_plan::recurring::target_of;
 use addax_standalone::failover::Unusable;
@@ -128,6 +128,7 @@ pub enum Cause {
     Orphans,
     BackupTargetUnavailable,
     ObjectLockFailing,
+    SystemBackupFailing,
     RecurringJobFailing,
     NotAVoter,
     ControlNodeCount,
@@ -442,6 +443,7 @@ fn findings(observed: &Observed) -> Vec<Finding> {
         .chain(unexplained)
         .chain(outdated)
         .chain(observed.targets.iter().filter_map(|target| of_locks(target, observed.now)))
+        .chain(observed.targets.iter().filter_map(of_system_backups))
         .chain(of_media(observed))
         .chain(observed.nodes.iter().filter_map(of_system_disk))
         .chain(of_orphans(observed))
@@ -814,6 +816,13 @@ fn of_locks(target: &BackupTarget, now: Timestamp) -> Option<Finding> {
     let message = format!("An object lock in backup target {name} is not being extended: {why}");
     let next = format!("Run `addax backup-target show {name}`, and check the permissions of the target's credentials.");
     Some(Finding::new(Severity::Warning, Cause::ObjectLockFailing, &name, message, next))
+}
+
+fn of_system_backups(target: &BackupTarget) -> Option<Finding> {
+    let name = target.name_any();
+    let message = format!("System backups to target {name} are failing: {}", quote(system_backup_problem(target)?));
+    let next = "Run `addax system-backup ls`. Correct the cause, and then create another system backup.".to_owned();
+    Some(Finding::new(Severity::Warning, Cause::SystemBackupFailing, &name, message, next))
 }
 
 fn of_orphans(observed: &Observed) -> Option<Finding> {

@@ -388,6 +388,15 @@ fn backups_standby_volumes_and_locks_that_have_stopped_without_an_error_are_repo
 }
 
 #[test]
+fn a_failed_system_backup_is_reported_although_no_volume_is_overdue() {
+    let mut observed = cluster(1);
+    let mut target = BackupTarget::new("default", BackupTargetSpec::new("vfs:///backups"));
+    set(&mut target.status.get_or_insert_default().conditions, "SystemBackupFailing", true, "Failed");
+    observed.targets.push(target);
+    assert_eq!(causes(&observed), [(Severity::Warning, Cause::SystemBackupFailing)]);
+}
+
+#[test]
 fn isolated_disk_errors_are_a_note_but_a_failing_or_damaged_disk_is_a_warning() {
     let mut observed = cluster(1);
     set(&mut disk(&mut observed, 0).conditions, "IOErrors", true, "IsolatedErrors");
