@@ -543,7 +543,9 @@ impl FakeState {
             }
             "rpc_get_methods" if self.is_spdk => Ok(json!(["spdk_get_version"])),
             "rpc_get_methods" if !self.is_unreleased => {
-                Ok(json!(["spdk_get_version", "addax_get_info", "addax_mirror_gate_get"]))
+                let mut methods = vec!["spdk_get_version", "addax_get_info", "addax_mirror_gate_get"];
+                methods.extend((!self.outdated_devices.is_null()).then_some("addax_nvmf_set_outdated_hosts"));
+                Ok(json!(methods))
             }
             "rpc_get_methods" => Ok(json!(["spdk_get_version", "addax_get_info"])),
             "bdev_nvme_set_options" if self.starting => yes,

@@ -50,7 +50,28 @@ impl EngineOwner {
         let boot = self.context.machine.boot().to_owned();
         let now_ms = milliseconds_since_boot()?;
         let socket = has_owned_socket.then_some(OwnedSocket { boot: &boot, frontend, now_ms });
-        self.record_facts(|facts| hosts::allow(facts, &allowed, &declared, socket)).await
+        let mut next = self.desired.facts.clone();
+        let is_accepted = hosts::allow(&mut next, &allowed, &declared, socket).is_ok();
+        let mut unobserved = next.undeclared_devices.outdated.clone();
+        unobserved.retain(|host| is_accepted && allowed.contains(host) && next.admits(host));
+        if !unobserved.is_empty() && !self.serves_outdated_hosts().await? {
+            unobserved.clear();
+        }
+        self.record_facts(|facts| {
+            hosts::allow(facts, &allowed, &declared, socket)?;
+            unobserved.iter().for_each(|host| facts.undeclared_devices.record_new_device(host));
+            Ok(())
+        })
+        .await
+    }
+
+    /// Whether the target would serve the new device of an outdated host without waiting for it to be recorded (ADR 92).
+    async fn serves_outdated_hosts(&self) -> Result<bool, AgentError> {
+        let Phase::Open(open) = &self.phase else { return Ok(false) };
+        let plane = &open.plane;
+        Ok(!self.desired.frontend.is_local()
+            && (plane.spdk.is_some()
+                || !plane.client.rpc_get_methods().await?.contains("addax_nvmf_set_outdated_hosts")))
     }
 
     /// Records which outdated hosts the target has refused, and which have created a new device (ADR 92).

@@ -174,6 +174,23 @@ async fn rule_30_a_replaced_host_is_outdated_until_the_target_reports_a_new_devi
     }
 }
 
+#[tokio::test]
+async fn rule_30_a_host_is_recorded_as_current_before_a_target_of_version_0_1_admits_it() {
+    let cluster = cluster(1).await;
+    let engines = cluster.open_without_hosts(0).await;
+    let other = "nqn.2014-08.org.example:host-2";
+    for host in [HOST, other, HOST] {
+        engines.set_hosts(allow(vec![host.to_owned()])).await.unwrap();
+    }
+    assert_eq!(cluster.facts(0).undeclared_devices.current, [HOST]);
+    // The agent passes the recorded list to the target just before it admits a host.
+    let state = cluster.nodes[0].plane.state.lock().unwrap();
+    let admission = state.calls.iter().rposition(|(method, _)| method == "nvmf_subsystem_add_host").unwrap();
+    let (_, params) =
+        state.calls[..admission].iter().rfind(|(method, _)| method == "addax_nvmf_set_outdated_hosts").unwrap();
+    assert_eq!(params["hosts"], serde_json::json!([other]));
+}
+
 /// Begins a load of one unit, and stops the agent of the second replica.
 async fn loading_without_an_agent() -> Cluster {
     let cluster = cluster(2).await;
