@@ -104,6 +104,12 @@ pub struct TicketParameters {
     /// has `singlePath`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub failover: bool,
+
+    /// The machine that has claimed this ticket, so that its clones do not connect. `addax connect` and `addax mount` set it to
+    /// a digest of the hardware, the boot ID and the host NQN, separated by spaces. It has no effect on other hosts.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 320))]
+    pub machine: String,
 }
 
 impl TicketParameters {

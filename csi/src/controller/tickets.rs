@@ -121,7 +121,7 @@ pub fn publish(
                 .then(|| (csi_host_nqn(node), csi_secret_name(node, terms.tls)))
                 .into_iter()
                 .collect(),
-            failover: false,
+            ..TicketParameters::default()
         },
         _ => TicketParameters::default(),
     };

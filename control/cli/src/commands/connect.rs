@@ -51,7 +51,7 @@ use serde_json::json;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::host_identity::{self, CONNECTION_EXPIRY};
+use super::host_identity::{self, CONNECTION_EXPIRY, Machine};
 use super::tickets::{self, HostArgs};
 use super::{api, api_error, existing, host_secret, ignore_not_found, members, mount, progress, volume, wait_until};
 use crate::output::{self, Format};
@@ -405,7 +405,8 @@ pub(super) async fn request(
         eprintln!("warning: this kernel has no NVMe multipath, so volume {name} cannot fail over; see `addax doctor`");
     }
     let hosts = HostArgs { host_nqn: vec![nqn.to_owned()], host_secret, no_auth, failover, ..HostArgs::default() };
-    let hosts = HostArgs { yes: !replaces.is_empty(), replaces: Some(replaces), ..hosts };
+    let machine = Some(Machine::local(state)?.parameter());
+    let hosts = HostArgs { yes: !replaces.is_empty(), replaces: Some(replaces), machine, ..hosts };
     volume::request_attachment(client, name, &node, &hosts).await
 }
 
@@ -471,6 +472,11 @@ pub(super) async fn establish(
     let is_final = |error: &Error| {
         matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::NoAuthentication | ErrorKind::FailedPrecondition)
     };
+    if !host_identity::claim(state, client, name, state.record_file(name).exists()).await? {
+        return Err(host_identity::claimed_elsewhere(state, name));
+    }
+    // The marker must name the epoch of the engine that counts the writes to the new device.
+    super::format::record(client, name, super::format::Event::Connect).await?;
     host_identity::set_own(name, true);
     let mut was_allowed = false;
     loop {
@@ -626,6 +632,7 @@ async fn follow_volume(state: State, name: String) {
     // The endpoint and keys that could not be stored. An outage of the API server must not bring the old ones back.
     let mut unsaved = None::<Record>;
     let mut last_client = None::<Client>;
+    let mut is_own = None::<bool>;
     while state.record_file(&name).try_exists().unwrap_or(true) {
         let is_new_client = cached.is_none();
         let mut rejected = None::<String>;
@@ -672,7 +679,16 @@ async fn follow_volume(state: State, name: String) {
         let is_revoked = revocation.observe(rejected.is_some(), is_serving, Instant::now());
         let lost = rejected.filter(|_| is_revoked).or_else(|| deleted.clone());
         let newer = update.newer.clone();
-        let result = state.converge(cached.clone(), &name, Update { deleted: lost, ..update }).await;
+        let lacks_device = !is_serving && !host_identity::has_device(&state, &name);
+        // An existing device, such as one of version 0.1, is claimed only while it serves I/O, so that no failover waits.
+        if let Some(client) = cached.as_ref().filter(|_| lacks_device || (is_serving && is_own.is_none())) {
+            is_own = host_identity::claim(&state, client, &name, true).await.ok().or(is_own);
+        }
+        let result = if lacks_device && is_own == Some(false) {
+            Err(host_identity::claimed_elsewhere(&state, &name))
+        } else {
+            state.converge(cached.clone(), &name, Update { deleted: lost, ..update }).await
+        };
         let stored = state.load(&name).ok().flatten();
         unsaved = newer.filter(|new| stored.is_some_and(|old| old.endpoint != new.endpoint || old.keys != new.keys));
         is_serving = result.is_ok();
@@ -747,7 +763,8 @@ pub(super) async fn detach(state: &State, kubeconfig: &Path, name: &str) -> Resu
         {
             super::format::before_detach(&client, name).await;
         }
-        if tickets::leave(&client, name, &nqn).await? {
+        let machine = Machine::local(state)?;
+        if tickets::leave(&client, name, &machine).await? {
             // Another host may attach the volume before it is seen to be detached.
             let closed = [VolumeState::Detached, VolumeState::Creating, VolumeState::Deleting];
             let is_attached =

@@ -5,6 +5,8 @@
 //! hardware. It then still lacks the records of the volumes that the original has connected since. For the other volumes, it
 //! differs from a rebooted machine only in that the earlier connection does not time out.
 //!
+//! A [`Machine`] also claims the ticket of a volume by compare-and-swap before it connects, so only one of several clones gets it.
+//!
 //! *Invariant.* These checks never affect a device that exists.
 //!
 //! *Failures.* That last difference is visible only while the API server shows the original as connected.
@@ -13,15 +15,19 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use addax_api::volume_attachment::{TICKET_CLI, TicketType, VolumeAttachmentSpec};
 use addax_host::plain_host::PlainHost;
 use addax_standalone::access::client::name_in;
 use addax_standalone::layout::write_durable;
 use anyhow::{Result, bail, ensure};
 use kube::Client;
+use serde_json::json;
 use tokio::time::{Instant, sleep};
+use uuid::Uuid;
 
-use super::connect::{POLL_INTERVAL, State};
-use super::mount::{is_recorded, running_engine};
+use super::connect::{API_TIMEOUT, POLL_INTERVAL, State, within};
+use super::mount::{boot_id, is_recorded, running_engine};
+use super::tickets;
 
 /// Time within which an engine drops the connection of a host that has lost power.
 pub(super) const CONNECTION_EXPIRY: Duration = Duration::from_secs(90);
@@ -72,10 +78,24 @@ impl Hardware {
         by_uuid.into_iter().chain(by_address).min()
     }
 
+    /// Returns the contents of an owner file for this hardware.
+    fn text(&self) -> String {
+        let mut addresses = self.addresses.clone();
+        addresses.sort();
+        format!("{}\n{}", self.uuid, addresses.join("\n"))
+    }
+
+    /// Returns a digest that stays the same for as long as this hardware owns the state directory.
+    fn digest(&self, directory: &Path) -> String {
+        let stored = fs::read_to_string(directory.join(OWNER_FILE)).ok();
+        let text = stored.filter(|_| self.owns(directory) != Some(false)).unwrap_or_else(|| self.text());
+        Uuid::new_v5(&Uuid::NAMESPACE_OID, text.as_bytes()).to_string()
+    }
+
     /// Records this hardware as the owner of a state directory that has none.
     fn adopt(&self, directory: &Path) {
         let file = directory.join(OWNER_FILE);
-        let text = format!("{}\n{}", self.uuid, self.addresses.join("\n"));
+        let text = self.text();
         if !file.exists()
             && !text.trim().is_empty()
             && let Err(error) = write_durable(&file, text.as_bytes(), 0o600)
@@ -83,6 +103,84 @@ impl Hardware {
             tracing::warn!("cannot record the owner of {}: {error:#}", directory.display());
         }
     }
+}
+
+/// A running machine that uses a host NQN.
+pub(super) struct Machine {
+    hardware: String,
+    boot: String,
+    pub(super) nqn: String,
+}
+
+/// What a machine does about a ticket before it connects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Step {
+    Proceed,
+    Claim,
+    Refuse,
+}
+
+impl Machine {
+    pub(super) fn local(state: &State) -> Result<Self> {
+        Ok(Self { hardware: Hardware::local().digest(&state.state_dir), boot: boot_id()?, nqn: state.nqn()? })
+    }
+
+    /// Returns the value of the ticket parameter `machine`.
+    pub(super) fn parameter(&self) -> String {
+        format!("{} {} {}", self.hardware, self.boot, self.nqn)
+    }
+
+    /// Decides the step. A claim from another boot of equal hardware counts as this machine's only if it `has_record` of the volume.
+    fn step(&self, attachment: &VolumeAttachmentSpec, has_record: bool) -> Step {
+        let hosts = tickets::hosts(attachment);
+        let ticket = attachment.tickets.get(TICKET_CLI).filter(|_| hosts.contains(&self.nqn));
+        let Some(ticket) = ticket else { return Step::Proceed };
+        let words: Vec<&str> = ticket.parameters.machine.splitn(3, ' ').collect();
+        if let [hardware, boot, nqn] = words[..]
+            && nqn == self.nqn
+        {
+            if boot == self.boot {
+                return Step::Proceed;
+            }
+            if hardware != self.hardware || !has_record {
+                return Step::Refuse;
+            }
+        }
+        // A client may change no other ticket, and a volume with several hosts is never mounted.
+        let is_exclusive = hosts.len() == 1
+            && ticket.type_ == TicketType::Api
+            && attachment.tickets.values().filter(|other| other.type_.is_for_hosts()).count() == 1;
+        if is_exclusive { Step::Claim } else { Step::Proceed }
+    }
+
+    /// Whether a machine with other hardware has claimed the ticket for this NQN.
+    pub(super) fn is_excluded(&self, attachment: &VolumeAttachmentSpec) -> bool {
+        self.step(attachment, true) == Step::Refuse
+    }
+}
+
+/// Claims the volume's ticket, if it allows this host. Returns `false` if another machine with this host's identity has it.
+pub(super) async fn claim(state: &State, client: &Client, name: &str, has_record: bool) -> Result<bool> {
+    let machine = Machine::local(state)?;
+    let mut step = machine.step(&within(API_TIMEOUT, tickets::get(client, name)).await?.spec, has_record);
+    if step == Step::Claim {
+        let patch = json!({"spec": {"tickets": {TICKET_CLI: {"parameters": {"machine": machine.parameter()}}}}});
+        let decide = |current: &VolumeAttachmentSpec| {
+            step = machine.step(current, has_record);
+            anyhow::Ok(if step == Step::Claim { patch.clone() } else { json!({}) })
+        };
+        within(API_TIMEOUT, tickets::swap(client, name, decide)).await?;
+    }
+    Ok(step != Step::Refuse)
+}
+
+/// Returns the error for a volume that this machine could not [`claim`].
+pub(super) fn claimed_elsewhere(state: &State, name: &str) -> anyhow::Error {
+    anyhow::anyhow!(
+        "volume {name} is attached for another machine with this host's identity; if this machine is a clone, delete {}. If \
+         it has new hardware, or no such machine is running, run `addax volume detach {name}`",
+        state.state_dir.display()
+    )
 }
 
 /// Records this machine as the owner of a state directory that has none.
@@ -130,7 +228,10 @@ async fn is_connected_elsewhere(state: &State, client: Option<&Client>, name: &s
 /// Whether the attachment for this host's NQN belongs to this machine, which has removed its device.
 pub(super) async fn may_detach(state: &State, client: &Client, name: &str) -> bool {
     let limit = CONNECTION_EXPIRY.min(Duration::from_secs(state.timeout));
+    // The detachment repeats this check, and reports any error.
+    let attachment = within(API_TIMEOUT, tickets::get(client, name)).await;
     Hardware::local().owns(&state.state_dir) != Some(false)
+        && !attachment.is_ok_and(|found| Machine::local(state).is_ok_and(|own| own.is_excluded(&found.spec)))
         && (Path::new(VERIFIED).join(name).exists()
             || is_connected_elsewhere(state, Some(client), name, limit).await != Some(true))
 }
@@ -159,6 +260,13 @@ pub(super) async fn verify(state: &State, client: Option<&Client>, name: &str, l
             state.nqn()?
         );
     }
+    if let Some(client) = client.filter(|_| !has_device(state, name)) {
+        let has_record = is_recorded(state, name) || state.record_file(name).exists();
+        let Ok(is_own) = claim(state, client, name, has_record).await else { return Ok(false) };
+        if !is_own {
+            return Err(claimed_elsewhere(state, name));
+        }
+    }
     adopt(&state.state_dir);
     Ok(true)
 }
@@ -186,6 +294,41 @@ mod tests {
             owner.adopt(directory.path());
             other.adopt(directory.path());
             assert_eq!(other.owns(directory.path()), expected);
+        }
+    }
+
+    #[test]
+    fn the_digest_survives_a_new_network_card_and_differs_on_a_clone() {
+        let directory = tempfile::tempdir().unwrap();
+        let digest = |uuid: &str, addresses: &str| hardware(uuid, addresses).digest(directory.path());
+        let original = digest("a", "2 1");
+        assert_ne!(digest("b", "3"), original);
+        hardware("a", "1 2").adopt(directory.path());
+        assert_eq!(digest("a", "1 3"), original);
+        assert_ne!(digest("b", "3"), original);
+    }
+
+    #[test]
+    fn only_the_machine_that_has_claimed_a_ticket_may_use_it() {
+        let machine = Machine { hardware: "own".into(), boot: "now".into(), nqn: "host".into() };
+        let own = machine.parameter();
+        for (hosts, claimed, has_record, expected) in [
+            ("host", own.as_str(), false, Step::Proceed),
+            ("host", "", false, Step::Claim),
+            ("host", "own earlier host", true, Step::Claim),
+            ("host", "own concurrent host", false, Step::Refuse),
+            ("host", "clone earlier host", true, Step::Refuse),
+            ("host", "other earlier replaced", false, Step::Claim),
+            ("host peer", "clone earlier host", true, Step::Refuse),
+            ("host peer", "", true, Step::Proceed),
+            ("peer", "clone earlier host", true, Step::Proceed),
+        ] {
+            let allowed: Vec<&str> = hosts.split(' ').collect();
+            let parameters = json!({"allowedHosts": allowed, "machine": claimed});
+            let ticket = json!({"type": "api", "nodeID": "n", "parameters": parameters});
+            let spec: VolumeAttachmentSpec =
+                serde_json::from_value(json!({"volume": "v", "tickets": {"cli": ticket}})).unwrap();
+            assert_eq!(machine.step(&spec, has_record), expected, "{hosts}: {claimed}");
         }
     }
 

@@ -20,6 +20,7 @@ use kube::{Client, ResourceExt};
 use serde_json::{Map, Value, json};
 use uuid::Uuid;
 
+use super::host_identity::Machine;
 use super::{api, api_error, host_secret, ignore_not_found};
 
 /// Maximum number of hosts in a ticket.
@@ -53,6 +54,9 @@ pub struct HostArgs {
     /// If set, the request takes effect only while the tickets allow exactly these hosts.
     #[arg(skip)]
     pub replaces: Option<Vec<String>>,
+    /// The machine that claims the ticket.
+    #[arg(skip)]
+    pub machine: Option<String>,
 }
 
 fn parse_nqn(text: &str) -> Result<String, String> {
@@ -101,11 +105,16 @@ pub(super) async fn swap(
     bail!("the VolumeAttachment of volume {volume} keeps changing; run this command again")
 }
 
-/// Records that `host` has no device, and deletes this command's ticket if the tickets allow no other host. Returns whether
-/// it did the latter.
-pub(super) async fn leave(client: &Client, volume: &str, host: &str) -> Result<bool> {
+/// Records that `machine` has no device, and deletes this command's ticket if the tickets allow no other host. Returns
+/// whether it did the latter.
+pub(super) async fn leave(client: &Client, volume: &str, machine: &Machine) -> Result<bool> {
+    let host = machine.nqn.as_str();
     let mut is_alone = false;
     let decide = |current: &VolumeAttachmentSpec| {
+        ensure!(
+            !machine.is_excluded(current),
+            "another machine with this host's identity has attached volume {volume}"
+        );
         let mut patch = json!({"spec": {"devices": {host: null}}});
         is_alone = hosts(current) == [host];
         if is_alone {
@@ -238,7 +247,10 @@ pub async fn put(client: &Client, volume: &Volume, node: &str, args: &HostArgs) 
             result => drop(result.map_err(api_error)?),
         }
     }
-    let patch = request_patch(volume, &old, node, &secrets, args.failover);
+    let mut patch = request_patch(volume, &old, node, &secrets, args.failover);
+    if let Some(machine) = &args.machine {
+        patch["spec"]["tickets"][TICKET_CLI]["parameters"]["machine"] = json!(machine);
+    }
     if let Some(expected) = &args.replaces {
         let decide = |current: &VolumeAttachmentSpec| {
             let found = hosts(current);

@@ -378,6 +378,7 @@ mod tests {
             allowed_hosts: vec![host.to_owned()],
             host_secrets: [(host.to_owned(), "keys".to_owned())].into(),
             failover: true,
+            machine: "machine".to_owned(),
         };
         let mut parameters = allowing("host");
         assert!(!replace_host(&mut parameters, "other", "placeholder"));

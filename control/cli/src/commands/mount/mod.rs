@@ -148,7 +148,7 @@ struct Record {
     users: Users,
 }
 
-fn boot_id() -> Result<String> {
+pub(super) fn boot_id() -> Result<String> {
     let path = "/proc/sys/kernel/random/boot_id";
     Ok(fs::read_to_string(path).with_context(|| format!("cannot read {path}"))?.trim().to_owned())
 }
@@ -486,7 +486,6 @@ impl Mount {
         }
         let mounted = async {
             self.claim(&client, &record, access).await?;
-            format::record(&client, name, Event::Connect).await?;
             connect::establish(&client, state, &record.kubeconfig, name, access.security.tls).await?;
             let deadline = Instant::now() + self.limit();
             let (volume, device) = loop {
@@ -516,6 +515,15 @@ impl Mount {
             anyhow::Ok(())
         };
         let result = mounted.await;
+        if result.is_err()
+            && is_new
+            && !state.record_file(name).exists()
+            && matches!(super::host_identity::claim(state, &client, name, false).await, Ok(false))
+        {
+            // A clone has attached the volume first, and a release would detach it there.
+            connect::remove_record(&record_file(state, name));
+            return Err(super::host_identity::claimed_elsewhere(state, name));
+        }
         if result.is_err()
             && is_new
             && let Err(error) = format::around_removal(&client, name, self.release(&unused)).await
