@@ -42,8 +42,6 @@ pub struct Access {
     pub is_withdrawn: bool,
     /// See [`Cluster::mark`].
     pub formatting: Option<FormatMarker>,
-    /// Whether another engine has opened the volume since its formatting marker was written.
-    pub is_reopened: bool,
     /// See [`addax_api::Volume::is_encrypted`].
     pub is_encrypted: Option<bool>,
 }
@@ -74,7 +72,6 @@ impl Access {
             is_denied: is_denied(volume, host),
             is_withdrawn: attachment.tickets.values().any(|ticket| readmission::is_withdrawn(&ticket.parameters, host)),
             formatting: crate::format_marker::of(volume),
-            is_reopened: crate::format_marker::is_reopened(volume),
             is_encrypted: volume.is_encrypted(),
         }
     }

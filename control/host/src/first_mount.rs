@@ -7,12 +7,13 @@
 
 use addax_api::nqn::volume_nqn;
 
-use crate::Result;
+use crate::format::SCAN_BYTES_MAX;
 use crate::format_marker::{FormatMarker, Watch};
 use crate::host::{Change, Device, Host};
 use crate::mounter::apply;
 use crate::record::Record;
 use crate::steps::{Stage, Steps, done, mapping_name};
+use crate::{Error, Result};
 
 fn device_of(host: &dyn Host, volume: &str) -> Result<Option<Device>> {
     let namespace = host.namespace(&volume_nqn(volume))?.map(|(device, _)| device);
@@ -84,6 +85,13 @@ impl Steps {
     fn announce_device(&self, volume: &str, record: &Record, marker: &FormatMarker) -> Result<()> {
         let connecting = Watch::connecting(&self.host.boot_id()?);
         if marker.watch == Watch::Disconnected {
+            // The start of an engine would invalidate the marker, and no scan could replace it.
+            let access = self.access(volume)?;
+            if access.endpoint.is_none() && access.size > SCAN_BYTES_MAX {
+                return Err(Error::unavailable(format!(
+                    "volume {volume} has no running engine yet; see `addax volume show {volume}`"
+                )));
+            }
             // A record would claim another program's mount.
             if self.host.mounted(&record.point())?.is_none() {
                 self.save(volume, record)?;
@@ -100,8 +108,8 @@ impl Steps {
     fn has_lost_count(&self, volume: &str) -> Result<bool> {
         let access = self.access(volume)?;
         let path = access.endpoint.map(|endpoint| endpoint.path).unwrap_or_default();
-        // An engine reports its own count only over NVMe-oF. The stored marker tracks ublk devices by their epoch.
-        let needs_device = if path.is_empty() { access.is_reopened } else { !path.starts_with("/dev/") };
+        // An engine reports its own count only over NVMe-oF. The stored marker tracks engines and ublk devices by their epoch.
+        let needs_device = !path.is_empty() && !path.starts_with("/dev/");
         let is_unstaged = self.load(volume)?.is_none();
         Ok(is_unstaged || (needs_device && device_of(self.host.as_ref(), volume)?.is_none()))
     }

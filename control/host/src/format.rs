@@ -14,7 +14,7 @@ use crate::steps::Staging;
 use crate::{Error, Result};
 
 /// Maximum size of a volume that is read completely to show that it is empty.
-const SCAN_BYTES_MAX: u64 = 16 << 30;
+pub(crate) const SCAN_BYTES_MAX: u64 = 16 << 30;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Decision {
@@ -57,7 +57,7 @@ impl Mounter<'_> {
         let found = self.content(device, raw, raw.size.saturating_sub(device.size))?;
         let Some(marker) = &staging.formatting else { return Ok((found, false)) };
         let is_untouched = marker.explains(&self.host.boot_id()?, &self.host.writes(&raw.path)?);
-        // cryptsetup writes the signature before the key slot, and fails on a header without one.
+        // A power loss can keep the signature without the key slot, and cryptsetup fails on such a header.
         if let Content::Known(Format::Luks, uuid) = &found
             && marker.begun.as_ref() == Some(uuid)
             && let Some(keys) = &staging.desired.passphrases
@@ -137,24 +137,30 @@ impl Mounter<'_> {
         let uuid = begun.unwrap_or_else(|| uuid::Uuid::new_v4().to_string());
         let marker = FormatMarker { requested, begun: Some(uuid.clone()), ..before };
         self.mark(staging, Some(marker.clone()))?;
-        if !marker.explains(&self.host.boot_id()?, &self.host.writes(&raw.path)?) {
+        let start = self.host.writes(&raw.path)?;
+        if !marker.explains(&self.host.boot_id()?, &start) {
             return Err(Error::aborted(format!(
                 "volume {volume} was not formatted, because another program is writing to {}; stop that program",
                 raw.path.display()
             )));
         }
+        // Unlike those of mkfs, the writes of a LUKS header are known, and so can be told from those of another program.
+        let recount = |begun: Option<String>| -> Result<FormatMarker> {
+            let boot = self.host.boot_id()?;
+            let writes = self.host.writes(&raw.path)?;
+            let is_own = wanted != Format::Luks || writes == start || writes.adds_only_header(&start);
+            let watch = if is_own { Watch::counted(&boot, &writes) } else { Watch::Lost };
+            Ok(FormatMarker { requested, begun, watch, served: writes.served })
+        };
         if let Err(error) = make(&uuid) {
-            let recorded = self
-                .count(raw)
-                .and_then(|after| self.mark(staging, Some(FormatMarker { requested, begun: Some(uuid), ..after })));
-            if let Err(error) = recorded {
+            if let Err(error) = recount(Some(uuid)).and_then(|after| self.mark(staging, Some(after))) {
                 tracing::warn!(volume, "cannot record the failed format: {}", error.message());
             }
             return Err(error);
         }
         // The permission also covers the file system inside a new LUKS header.
-        let after = (wanted == Format::Luks).then(|| self.count(raw)).transpose()?;
-        self.mark(staging, after.map(|after| FormatMarker { requested, ..after }))?;
+        let after = (wanted == Format::Luks).then(|| recount(None)).transpose()?;
+        self.mark(staging, after)?;
         Ok(wanted)
     }
 }

@@ -39,9 +39,11 @@ pub struct FormatMarker {
 }
 
 impl FormatMarker {
-    /// Whether only mounts have written, according to both the kernel and the engine. A new engine counts from zero.
+    /// Whether only mounts have written, according to both the kernel and the engine.
     pub(crate) fn explains(&self, boot: &str, writes: &Writes) -> bool {
-        self.watch.explains(boot, writes) && (writes.served == 0 || writes.served == self.served)
+        // A new engine counts from zero, which shows nothing about a device that has outlived the previous engine.
+        let is_new_engine = writes.served == 0 && !matches!(self.watch, Watch::Counted(_));
+        self.watch.explains(boot, writes) && (is_new_engine || writes.served == self.served)
     }
 }
 
@@ -56,7 +58,7 @@ pub enum Watch {
     Connecting(String),
     /// A digest of the boot ID and the device's [`Writes`] at a time when all writes were those of mounts.
     Counted(String),
-    /// A device was removed before its writes were checked.
+    /// A device was removed, or an engine stopped, before its writes were checked.
     Lost,
     /// An operator has given up whatever is written before the next attempt begins.
     Waived,
@@ -107,7 +109,7 @@ struct Stored {
 pub enum Event<'a> {
     /// A mount is about to attach the volume.
     Attach,
-    /// A mount that holds the volume is about to connect it to this machine.
+    /// A mount that holds the volume is about to connect it to this machine. The engine must be running.
     Connect,
     /// A mount has removed its device, for which [`vouched`] had returned this marker.
     Removed(&'a FormatMarker),
@@ -160,7 +162,10 @@ fn is_new(volume: &Volume) -> bool {
 fn stored(volume: &Volume) -> Option<Stored> {
     let mut stored: Stored = serde_json::from_str(volume.annotations().get(ANNOTATION_FORMATTING)?).ok()?;
     let is_unexamined = matches!(stored.marker.watch, Watch::Disconnected | Watch::Connecting(_));
-    if is_unexamined && stored.ublk.is_some_and(|first| last_host_epoch(volume) > first) {
+    let epoch = last_host_epoch(volume);
+    // Only the engine counts passthrough commands and the writes through earlier NVMe devices, and it does not store its count.
+    let needs_engine = stored.marker.watch.is_connected() && volume.spec.frontend.transport().is_some();
+    if (needs_engine && stored.epoch != epoch) || (is_unexamined && stored.ublk.is_some_and(|first| epoch > first)) {
         stored.marker.watch = Watch::Lost;
     }
     // The UUID becomes an argument of mkfs and cryptsetup.
@@ -171,11 +176,6 @@ fn stored(volume: &Volume) -> Option<Stored> {
 /// Returns the marker of a volume that a mount holds.
 pub fn of(volume: &Volume) -> Option<FormatMarker> {
     stored(volume).map(|stored| stored.marker)
-}
-
-/// Whether another engine has opened the volume since its marker was written.
-pub(crate) fn is_reopened(volume: &Volume) -> bool {
-    stored(volume).is_some_and(|stored| stored.epoch != last_host_epoch(volume))
 }
 
 /// Returns the epoch of the volume's first ublk device, which the next open creates if there has been none.

@@ -102,8 +102,21 @@ pub struct Writes {
     /// Number of sectors that any program has written since the device was connected.
     pub sectors: u64,
     /// A value that changes with every write that the running engine serves through any device, including passthrough commands.
-    /// It is zero before the first one, and for a frontend that does not report it.
+    /// It is zero before the first one, and for a frontend that does not report it. The lower 32 bits count the commands.
     pub served: u64,
+}
+
+/// Number of blocks that [`Change::Encrypt`] writes, each with one command. They hold the metadata and the first key slot.
+pub(crate) const HEADER_BLOCKS: u64 = 128;
+/// Number of sectors in those blocks of 4 KiB.
+pub(crate) const HEADER_SECTORS: u64 = HEADER_BLOCKS * 8;
+
+impl Writes {
+    /// Whether a LUKS header accounts for all writes since `before`.
+    pub(crate) fn adds_only_header(&self, before: &Self) -> bool {
+        let commands = self.served.wrapping_sub(before.served) & u64::from(u32::MAX);
+        self.counter == before.counter && self.sectors == before.sectors + HEADER_SECTORS && commands <= HEADER_BLOCKS
+    }
 }
 
 /// A mount of a file system, or a bind mount of a device file.
@@ -211,7 +224,7 @@ pub enum Change<'a> {
     AbortNbd { volume: &'a str },
     /// Sets or clears the read-only flag of a device.
     Protect { device: &'a Path, read_only: bool },
-    /// Writes a new LUKS2 header.
+    /// Writes a new LUKS2 header. Fails without a write if another program writes while the header is being prepared.
     Encrypt { device: &'a Path, uuid: &'a str, key: &'a Key },
     /// Adds a passphrase to a LUKS device.
     AddKey { device: &'a Path, key: &'a Key, new: &'a Key },

@@ -15,7 +15,8 @@ use addax_api::nqn::volume_nqn;
 use crate::LUKS_HEADER;
 use crate::content::{Format, KNOWN, SIGNATURES, XFS_IN_PROGRESS};
 use crate::host::{
-    Change, Connection, Device, FileChange, FileSystem, Host, Key, MountSource, Mounted, Unit, VolumeUsage, Writes,
+    Change, Connection, Device, FileChange, FileSystem, HEADER_BLOCKS, HEADER_SECTORS, Host, Key, MountSource, Mounted,
+    Unit, VolumeUsage, Writes,
 };
 
 /// Contents of a volume, or of the mapping of an encrypted volume.
@@ -187,8 +188,18 @@ impl State {
             Format::FileSystem(_) => Layer::Noise,
         };
         for (layer, point) in [(Layer::Noise, "Begun"), (half, "HalfMade")] {
-            *self.written.entry(raw).or_default() += 1;
-            *self.served.entry(self.devices[&raw].nqn.clone()).or_default() += 1;
+            // A LUKS header is prepared in memory first.
+            if format == Format::Luks && point == "Begun" {
+                self.point(point)?;
+                if self.disk(device)?.used {
+                    return Err(io::Error::other("another program has written to the device"));
+                }
+                continue;
+            }
+            let is_header = format == Format::Luks;
+            *self.written.entry(raw).or_default() += if is_header { HEADER_SECTORS } else { 1 };
+            *self.served.entry(self.devices[&raw].nqn.clone()).or_default() +=
+                if is_header { HEADER_BLOCKS } else { 1 };
             *self.layer(device)? = layer;
             self.point(point)?;
         }

@@ -21,6 +21,7 @@ pub use programs::is_long_command_running;
 use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
@@ -28,12 +29,14 @@ use std::time::Duration;
 
 use addax_api::access::Frontend;
 use nix::libc::{EBUSY, O_DIRECT, O_EXCL};
+use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::stat::{major, minor};
 use tokio::runtime::Handle;
 
 use self::programs::Program;
 use super::host::{
-    Change, Connection, Device, FileChange, FileSystem, Host, Key, MountSource, Mounted, Unit, VolumeUsage, Writes,
+    Change, Connection, Device, FileChange, FileSystem, HEADER_BLOCKS, Host, Key, MountSource, Mounted, Unit,
+    VolumeUsage, Writes,
 };
 use crate::Abilities;
 
@@ -187,6 +190,34 @@ impl Linux {
         self.program("cryptsetup").args([verb, "--batch-mode"])
     }
 
+    /// Creates a LUKS header in memory and copies it to the device, because the number of cryptsetup's own writes is unknown.
+    fn encrypt(&self, path: &Path, uuid: &str, key: &Key) -> io::Result<()> {
+        let target = File::options().write(true).custom_flags(O_DIRECT | O_EXCL).open(path).map_err(about(path))?;
+        let before = self.writes(path)?;
+        let image = File::from(memfd_create("header", MFdFlags::MFD_CLOEXEC)?);
+        image.set_len(device(path).ok_or(io::ErrorKind::NotFound)?.size)?;
+        let image_path = format!("/proc/{}/fd/{}", std::process::id(), image.as_raw_fd());
+        let offset = format!("--offset={}", crate::LUKS_HEADER / 512);
+        let cipher = ["--type=luks2", "--cipher=aes-xts-plain64", "--key-size=512", "--sector-size=4096"];
+        let format = self.cryptsetup("luksFormat").args(cipher).args(KEY_DERIVATION).args([&offset, "--uuid", uuid]);
+        format.arg("--key-file").key(key)?.arg(image_path).run()?;
+        if self.writes(path)? != before {
+            let path = path.display();
+            return Err(io::Error::other(format!(
+                "{path} was not encrypted, because another program may be writing to it; stop that program"
+            )));
+        }
+        let mut room = [0_u8; 2 * BLOCK];
+        let start = room.as_ptr().addr().wrapping_neg() % BLOCK;
+        let block = &mut room[start..start + BLOCK];
+        // The first block has the signature, so it is written last.
+        for at in (0..HEADER_BLOCKS).rev().map(|index| index * BLOCK as u64) {
+            image.read_exact_at(block, at)?;
+            target.write_all_at(block, at).map_err(about(path))?;
+        }
+        target.sync_all().map_err(about(path))
+    }
+
     fn mount_nfs(&self, source: &str, path: &Path, options: &str) -> io::Result<()> {
         if let Err(why) = self.load_module("nfsv4", "/sys/module/nfsv4") {
             tracing::warn!("cannot load the kernel module nfsv4: {why}");
@@ -282,13 +313,7 @@ impl Host for Linux {
             Change::Protect { device, read_only } => {
                 self.program("blockdev").arg(if read_only { "--setro" } else { "--setrw" }).arg(device).run()
             }
-            Change::Encrypt { device, uuid, key } => {
-                let offset = format!("--offset={}", crate::LUKS_HEADER / 512);
-                let cipher = ["--type=luks2", "--cipher=aes-xts-plain64", "--key-size=512", "--sector-size=4096"];
-                let format =
-                    self.cryptsetup("luksFormat").args(cipher).args(KEY_DERIVATION).args([&offset, "--uuid", uuid]);
-                format.arg("--key-file").key(key)?.arg(device).run()
-            }
+            Change::Encrypt { device, uuid, key } => self.encrypt(device, uuid, key),
             Change::AddKey { device, key, new } => self
                 .cryptsetup("luksAddKey")
                 .args(KEY_DERIVATION)

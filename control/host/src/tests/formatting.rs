@@ -54,7 +54,6 @@ impl World {
     fn call(&mut self, call: Call) -> Result<()> {
         let from = format_marker::of(&self.volume);
         self.scene.cluster.1.lock().unwrap().formatting.clone_from(&from);
-        self.scene.cluster.1.lock().unwrap().is_reopened = format_marker::is_reopened(&self.volume);
         let result = self.scene.call(call);
         let to = self.scene.cluster.1.lock().unwrap().formatting.clone();
         if from != to {
@@ -104,6 +103,8 @@ enum Between {
     Removal,
     /// The engine restarts as well.
     RemovalAndRestart,
+    /// The engine restarts, and the device remains.
+    Restart,
     /// A client that does not know the marker attaches the volume, and leaves both ends zero.
     HiddenWrite,
     /// `addax connect` exposes the device within the same epoch.
@@ -163,6 +164,7 @@ fn check_history(
             world.scene.machine.state().remove_devices();
             world.restart_engine();
         }
+        Between::Restart => world.restart_engine(),
         Between::Unstage => world.tear_down(),
         Between::Reattach => {
             world.tear_down();
@@ -212,6 +214,7 @@ fn rule_38_data_is_never_formatted_and_teardown_ends_whichever_steps_fail() {
     }
     histories.extend([Nothing, Reboot, Unstage, Reattach, Removal].map(|between| (Direct::Passthrough, between)));
     histories.extend([(Direct::Nothing, Removal), (Direct::Middle, Removal), (Direct::Middle, RemovalAndRestart)]);
+    histories.extend([(Direct::Nothing, Restart), (Direct::Passthrough, Restart)]);
     let mut run = 0;
     for (direct, between) in histories {
         for (size, encrypted) in [(LARGE, false), (LARGE, true), (SIZE, false), (SIZE, true)] {
@@ -248,22 +251,39 @@ fn rule_38_a_small_volume_without_a_marker_is_formatted_only_if_all_of_it_is_zer
 #[test]
 fn rule_38_a_write_between_two_steps_of_a_running_mount_is_kept() {
     for (size, encrypted) in [(LARGE, false), (LARGE, true), (SIZE, false), (SIZE, true)] {
-        let stage = |intrusion| {
+        let stage = |intrusion: Option<usize>, uses_passthrough: bool| {
             let mut world = World::new(size, encrypted, FileSystem::Ext4);
             world.attach();
             world.scene.machine.state().intrusion = intrusion;
+            world.scene.machine.state().uses_passthrough = uses_passthrough;
             assert_eq!(world.call(Call::Stage).is_ok(), intrusion.is_none(), "{intrusion:?}");
             world
         };
-        let points = stage(None).scene.machine.changes();
-        let exposed = (1usize..).zip(&points).skip_while(|(_, name)| *name != "Connect");
-        for (point, name) in exposed.take_while(|(_, name)| *name != "Format") {
-            // These points lie within a format operation.
-            if !matches!(name.as_str(), "Begun" | "HalfMade" | "Encrypt") {
-                stage(Some(point)).check_rejected();
-            }
+        let points = stage(None, false).scene.machine.changes();
+        let connect = points.iter().position(|name| name == "Connect").unwrap();
+        let mkfs = points.iter().rposition(|name| name == "Begun").unwrap();
+        for index in connect..mkfs {
+            stage(Some(index + 1), false).check_rejected();
+            stage(Some(index + 1), true).check_rejected();
         }
     }
+}
+
+#[test]
+fn rule_38_the_count_of_a_restarted_engine_does_not_cover_an_earlier_device() {
+    let mut volume = new_volume();
+    apply(&mut volume, Event::Attach);
+    open(&mut volume);
+    assert!(apply(&mut volume, Event::Connect).unwrap().watch.is_connected());
+    open(&mut volume);
+    assert_eq!(apply(&mut volume, Event::Connect).unwrap().watch, Watch::Lost);
+
+    // An engine that restarts without the API server continues its epoch.
+    let mut writes = crate::host::Writes { counter: String::new(), sectors: 8, served: 1 };
+    let marker = FormatMarker { watch: Watch::counted("boot", &writes), served: 1, ..FormatMarker::default() };
+    assert!(marker.explains("boot", &writes));
+    writes.served = 0;
+    assert!(!marker.explains("boot", &writes));
 }
 
 #[test]
