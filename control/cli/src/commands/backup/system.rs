@@ -1,12 +1,15 @@
 //! `addax system-backup create|ls|rm|restore`: updates SystemBackup and SystemRestore objects and waits for the result.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use addax_api::backup::BackupState;
 use addax_api::backup_target::DEFAULT;
 use addax_api::system_backup::{CONDITION_READY, REASON_VOLUMES_NOT_BACKED_UP};
 use addax_api::system_restore::{self, SystemRestoreState};
-use addax_api::{Backup, SystemBackup, SystemBackupSpec, SystemRestore, SystemRestoreSpec, Volume, name};
+use addax_api::{
+    Backup, BackupBackingImage, Replica, SystemBackup, SystemBackupSpec, SystemRestore, SystemRestoreSpec, Volume, name,
+};
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Subcommand;
 use clap::builder::PossibleValuesParser;
@@ -127,30 +130,68 @@ async fn require(client: &Client, name: &str) -> Result<SystemBackup> {
     found.with_context(|| format!("system backup {name:?} does not exist; `addax system-backup ls` lists them"))
 }
 
-/// Repeats a wait that timed out, for as long as `transferred` grows. The status of a system backup or system restore
-/// does not change while one large volume is transferred.
+/// Counters of progress, by object and phase. Their sum can fall while the operation advances.
+type Counters = BTreeMap<String, i64>;
+
+/// Raises the counters in `best` to those in `latest`. Returns whether any has risen.
+fn raise(best: &mut Counters, mut latest: Counters) -> bool {
+    latest.retain(|key, count| *count > best.get(key).copied().unwrap_or(0));
+    let has_risen = !latest.is_empty();
+    best.extend(latest);
+    has_risen
+}
+
+async fn backup_counters(client: &Client) -> Result<Counters> {
+    let backups = list::<Backup>(client).await?.into_iter().filter_map(|backup| {
+        let status = backup.status.as_ref()?;
+        Some((format!("backup/{}", backup.name_any()), status.uploaded_bytes.saturating_add(status.progress.into())))
+    });
+    let mut counters: Counters = backups.collect();
+    for image in list::<BackupBackingImage>(client).await? {
+        let progress = image.status.as_ref().map_or(0, |status| status.progress);
+        counters.insert(format!("image/{}", image.name_any()), progress.into());
+    }
+    Ok(counters)
+}
+
+async fn restore_counters(client: &Client) -> Result<Counters> {
+    let mut counters: Counters = list::<Volume>(client).await?.iter().filter_map(restore_counter).collect();
+    for copy in list::<Replica>(client).await?.iter().filter(|replica| replica.spec.image_copy.is_some()) {
+        let copying = copy.status.as_ref().and_then(|status| status.copying.as_ref());
+        let percent = if copy.holds_image() { 100 } else { copying.map_or(0, |copying| copying.percent) };
+        counters.insert(format!("copy/{}", copy.name_any()), percent.into());
+    }
+    Ok(counters)
+}
+
+/// A volume reports the import of its backing image first, and starts again from zero when it names its backup.
+fn restore_counter(volume: &Volume) -> Option<(String, i64)> {
+    let status = volume.status.as_ref()?.restore.as_ref()?;
+    let has_begun = !status.backup.is_empty();
+    let count = status.downloaded_bytes.saturating_add(i64::from(status.progress) + i64::from(has_begun));
+    Some((format!("volume/{}/{has_begun}", volume.name_any()), count))
+}
+
+/// Repeats a wait that timed out, for as long as a counter rises. The status of a system backup or system restore
+/// does not change while one large volume or image is transferred.
 async fn while_transferring<T>(
-    transferred: impl AsyncFn() -> Result<i64>,
+    transferred: impl AsyncFn() -> Result<Counters>,
     wait: impl AsyncFn() -> Result<T>,
 ) -> Result<T> {
-    let mut before = transferred().await?;
+    let mut best = transferred().await?;
     loop {
         let error = match wait().await {
             Ok(result) => return Ok(result),
             Err(error) => error,
         };
-        match transferred().await {
-            Ok(after) if after > before => before = after,
-            _ => return Err(error),
+        if !transferred().await.is_ok_and(|latest| raise(&mut best, latest)) {
+            return Err(error);
         }
     }
 }
 
 async fn wait_created(cx: &Context, name: &str, limit: Duration) -> Result<SystemBackup> {
-    let transferred = async || {
-        let statuses = list::<Backup>(&cx.client).await?.into_iter().filter_map(|backup| backup.status);
-        Ok(statuses.fold(0, |sum: i64, s| sum.saturating_add(s.uploaded_bytes).saturating_add(s.progress.into())))
-    };
+    let transferred = async || backup_counters(&cx.client).await;
     let wait = async || {
         follow::<SystemBackup, _>(cx, name, &format!("{name}: backing up"), limit, |found| {
             let found = found.with_context(|| format!("system backup {name} was deleted before it was complete"))?;
@@ -182,10 +223,7 @@ async fn restore(cx: &Context, backup: &str, instant_restore: bool, limit: Optio
     let object = SystemRestore::new(&name, SystemRestoreSpec { system_backup: backup.to_owned(), instant_restore });
     let mut restore = restores.create(&PostParams::default(), &object).await.map_err(api_error)?;
     if let Some(limit) = limit {
-        let transferred = async || {
-            let statuses = list::<Volume>(&cx.client).await?.into_iter().filter_map(|volume| volume.status?.restore);
-            Ok(statuses.fold(0, |sum: i64, s| sum.saturating_add(s.downloaded_bytes).saturating_add(s.progress.into())))
-        };
+        let transferred = async || restore_counters(&cx.client).await;
         let wait = async || {
             follow::<SystemRestore, _>(cx, &name, &format!("{backup}: restoring"), limit, |found| {
                 let found = found.with_context(|| format!("system restore {name} was deleted"))?;
@@ -243,4 +281,22 @@ fn row(backup: &SystemBackup) -> Vec<String> {
         status.version,
         problem(&status.conditions, CONDITION_READY),
     ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restore_advances_from_its_image_to_its_backup_but_not_by_repeating_an_attempt() {
+        let mut volume = Volume::new("data", addax_api::VolumeSpec::with_size(1 << 20));
+        let mut best = Counters::new();
+        let risen = [("", 0), ("", 99), ("b", 0), ("b", 5), ("b", 0), ("b", 5)].map(|(backup, progress)| {
+            let status = volume.status.get_or_insert_default().restore.get_or_insert_default();
+            status.backup = backup.to_owned();
+            status.progress = progress;
+            raise(&mut best, restore_counter(&volume).into_iter().collect())
+        });
+        assert_eq!(risen, [false, true, true, true, false, false]);
+    }
 }
