@@ -36,6 +36,9 @@ pub fn patch_to_delete_data(object: &impl ResourceExt) -> serde_json::Value {
 }
 /// Label of a snapshot that the backup controller took for a backup. The value is the name of the target.
 pub const LABEL_SNAPSHOT_FOR: &str = "addax.io/snapshot-for-backup";
+/// Label of a backup in which missing or corrupt blocks were found. Unlike the reason of the `Ready` condition, it remains
+/// while the backup is unavailable. A successful verification removes it.
+pub const LABEL_CORRUPT: &str = "addax.io/corrupt";
 /// Condition: whether the backup can be restored. If it cannot, the message explains why.
 pub const CONDITION_READY: &str = "Ready";
 /// Condition: whether an unencrypted backup that was found in the store has the name and the URL of an encrypted one. It
@@ -146,6 +149,11 @@ impl Backup {
     pub fn is_corrupt(&self) -> bool {
         let ready = self.status.as_ref().and_then(|status| crate::condition::get(&status.conditions, CONDITION_READY));
         ready.is_some_and(|ready| ready.reason == REASON_CORRUPT)
+    }
+
+    /// Like [`is_corrupt`](Self::is_corrupt), but also holds while the backup is unavailable or has no status.
+    pub fn was_found_corrupt(&self) -> bool {
+        self.is_corrupt() || self.labels().contains_key(LABEL_CORRUPT)
     }
 
     /// Returns the message of the condition [`CONDITION_AMBIGUOUS`], if the backup has it.

@@ -25,7 +25,7 @@ pub const CONDITION_LIMITED: &str = "Limited";
 /// Condition: this cluster's latest system backup to the target has failed, cannot be stored, or lacks a backing image.
 pub const CONDITION_SYSTEM_BACKUP_FAILING: &str = "SystemBackupFailing";
 /// Condition: whether the URL also holds backups that the target does not list, because they are encrypted and the target
-/// is not, or the reverse. It is absent otherwise.
+/// is not, or the reverse. It is `Unknown` if the credentials do not reveal that, and absent if there are none.
 pub const CONDITION_HIDDEN_BACKUPS: &str = "HiddenBackups";
 /// Entry of `spec.encryptionSecret` that holds the key. Commands without a cluster read the variable of the same name.
 pub const ENCRYPTION_KEY: &str = "ADDAX_ENCRYPTION_KEY";

@@ -143,8 +143,8 @@ impl BackingImageFile {
     /// # Errors
     /// The target fails.
     pub async fn known_bad_blocks(&self) -> Result<u64> {
-        let bad = self.store.bad_blocks(&self.store.block_pool()).await?.or_default();
-        Ok(self.blocks.iter().filter(|entry| bad.contains(&entry.checksum)).count() as u64)
+        let dir = self.store.block_pool();
+        Box::pin(self.store.count_bad_blocks(&dir, &self.blocks, DEFAULT_BLOCK_SIZE, self.info.size)).await
     }
 
     /// Returns whether two configuration files describe the same contents in the same way.

@@ -230,9 +230,13 @@ impl Store {
     /// # Errors
     /// [`Error::NotFound`], [`Error::BadBackupCfg`] or [`Error::BadVolumeCfg`], or the target fails.
     pub async fn backup_info(&self, volume: &str, backup: &str) -> Result<BackupInfo> {
-        let (mut info, _) = self.describe(&self.volume_dir(volume)?, backup, None).await?;
+        let dir = self.volume_dir(volume)?;
+        let (mut info, cfg) = self.describe(&dir, backup, None).await?;
+        if self.as_of.is_some() {
+            info.bad_blocks = Box::pin(self.count_bad_blocks(&dir, &cfg.blocks, cfg.block_size(), u64::MAX)).await?;
+        }
         if let Some(name) = &info.backing_image
-            && !self.bad_blocks(&self.block_pool()).await?.or_default().is_empty()
+            && !self.suspect_blocks(&self.block_pool()).await?.is_empty()
         {
             match self.backing_image(name).await {
                 Ok(file) => info.bad_blocks += file.known_bad_blocks().await?,
@@ -245,8 +249,8 @@ impl Store {
 
     /// Returns whether any block of the volume, or of any backing image, is recorded as missing or corrupt.
     pub async fn has_bad_blocks(&self, volume: &str) -> Result<bool> {
-        Ok(!self.bad_blocks(&self.volume_dir(volume)?).await?.or_default().is_empty()
-            || !self.bad_blocks(&self.block_pool()).await?.or_default().is_empty())
+        Ok(!self.suspect_blocks(&self.volume_dir(volume)?).await?.is_empty()
+            || !self.suspect_blocks(&self.block_pool()).await?.is_empty())
     }
 
     /// Like [`image`](Self::image), but opens only the backup with this [ID](BackupInfo::id). A store that is read as

@@ -28,7 +28,10 @@ pub enum Error {
         backup: String,
     },
     /// A block file does not exist.
-    #[error("the block at offset {offset} is missing from the backup target ({key}); verify the backup to repair it")]
+    #[error(
+        "the block at offset {offset} is missing from the backup target ({key}); to repair it, run \
+         `addax backup verify` in the cluster that created the backup"
+    )]
     MissingBlock {
         /// The offset of the block in the volume, in bytes.
         offset: u64,
@@ -36,7 +39,10 @@ pub enum Error {
         key: String,
     },
     /// A block file cannot be decoded or does not match its checksum.
-    #[error("the block at offset {offset} is corrupt: {reason} ({key}); verify the backup to repair it")]
+    #[error(
+        "the block at offset {offset} is corrupt: {reason} ({key}); to repair it, run `addax backup verify` in the \
+         cluster that created the backup"
+    )]
     CorruptBlock {
         /// The offset of the block in the volume, in bytes.
         offset: u64,

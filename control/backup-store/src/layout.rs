@@ -9,6 +9,8 @@ pub(crate) const PLAIN_ROOT: &str = "backupstore";
 pub(crate) const ENCRYPTED_ROOT: &str = "addax-encrypted";
 /// The file with the wrapped data key of an encrypted store.
 pub(crate) const KEY_FILE: &str = "addax-encrypted/key.bin";
+/// The name of the file that records the missing and corrupt blocks of a volume, or of the backing images.
+pub(crate) const BAD_BLOCKS_FILE: &str = "addax-bad-blocks.json";
 /// The pseudo-volume that holds the locks of Longhorn's backing images.
 pub(crate) const BACKING_IMAGE_VOLUME: &str = "BACKINGIMAGE";
 
@@ -87,7 +89,7 @@ impl VolumeDir {
     }
 
     pub fn bad_blocks(&self) -> String {
-        format!("{}/addax-bad-blocks.json", self.root)
+        format!("{}/{BAD_BLOCKS_FILE}", self.root)
     }
 
     pub fn backups(&self) -> String {

@@ -56,7 +56,7 @@ pub use catalog::{BackupEntry, BackupInfo, BackupState, VolumeInfo};
 pub use cpu::yield_cpu_often;
 pub use delete::DeleteReport;
 pub use device::{FileSink, FileSource, Sink, Source};
-pub use encryption::{EncryptionKey, KeyError, KeyId};
+pub use encryption::{EncryptionKey, KeyError, KeyId, OtherStore};
 pub use error::{Error, Result};
 pub use format::{Ancestor, DEFAULT_BLOCK_SIZE, Labels, SECTOR_SIZE};
 pub use image::Image;

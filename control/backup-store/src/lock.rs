@@ -114,11 +114,21 @@ impl LoadLock {
     pub async fn hold(&self, stop: impl Future<Output = ()>) {
         let mut stop = std::pin::pin!(stop);
         let options = &self.store.options;
+        // A deletion hides nothing from a store that is read as of a time.
+        if self.store.as_of.is_some() {
+            return stop.await;
+        }
+        let mut is_reported = false;
         loop {
-            if let Ok(Err(error)) = timeout(options.request_timeout, self.write()).await {
-                tracing::debug!(key = self.key, %error, "cannot write the lock");
+            let result = timeout(options.request_timeout, self.write()).await;
+            // After a request that hung, the file is close to its expiry.
+            let pause = if result.is_ok() { options.lock_refresh } else { POLL_INTERVAL };
+            if let Ok(Err(error)) = result
+                && !std::mem::replace(&mut is_reported, true)
+            {
+                tracing::warn!(key = self.key, %error, "cannot lock a loading backup, so another cluster can delete it");
             }
-            if timeout(options.lock_refresh, stop.as_mut()).await.is_ok() {
+            if timeout(pause, stop.as_mut()).await.is_ok() {
                 return;
             }
         }

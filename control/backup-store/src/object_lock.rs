@@ -111,12 +111,13 @@ impl Store {
             }
             self.lock_shared_files(Some(&dir), &times).await?;
             let lost = self.lock_blocks(&dir, &cfg.blocks, |_| cfg.block_size(), &evidence, transfer).await?;
+            let outcome = self.require_none(&dir, &dir.backup(&backup.name), &lost).await;
             let image = match &cfg.addax {
                 Some(extras) => extras.backing_image.clone(),
                 None => self.volume_cfg(&dir).await?.and_then(|volume| volume.backing_image()),
             };
             self.lock_image_below(image.as_ref(), &evidence, transfer).await?;
-            self.require_none(&dir, &dir.backup(&backup.name), &lost).await
+            outcome
         };
         transfer.run(Box::pin(work)).await
     }

@@ -15,7 +15,7 @@ use crate::block::{self, Checksum};
 use crate::candidates::{Claim, Format};
 use crate::encryption::{self, Keys};
 use crate::format::{BackupCfg, Entry, VolumeCfg, to_json};
-use crate::layout::VolumeDir;
+use crate::layout::{BACKING_IMAGE_VOLUME, BAD_BLOCKS_FILE, VolumeDir};
 use crate::target::{self, Credentials, Listing, Object, ObjectLock, Scope, Target, TargetError, Version};
 use crate::transfer::compute;
 use crate::{EncryptionKey, Error, KeyError, Result};
@@ -26,6 +26,10 @@ const BACKUP_CFG_LIMIT: u64 = 1 << 30;
 const VOLUME_CFG_LIMIT: u64 = 2 << 20;
 /// The limit in bytes on other metadata files.
 pub(crate) const METADATA_LIMIT: u64 = 64 << 20;
+/// The limit in bytes on a record of bad blocks, and on the number of its blocks that are downloaded for each block map,
+/// in a store that is read as of a time. They bound the delay that a forged record causes.
+const SUSPECTS_LIMIT: u64 = 4 << 20;
+const SUSPECTS_CHECKED_MAX: usize = 4;
 /// A recursive listing consists of many requests, so its deadline is this multiple of the request deadline.
 const LISTING_DEADLINE_FACTOR: u32 = 30;
 
@@ -56,6 +60,8 @@ pub struct Options {
     pub audit_blocks: u64,
     /// Whether every write and deletion is refused, including those of lock files. The default is false.
     pub read_only: bool,
+    /// Whether the records of bad blocks are exempt from `read_only`. The default is false.
+    pub records_bad_blocks: bool,
     /// The clock for the times that are recorded in the store. The default is the system clock.
     pub clock: fn() -> Timestamp,
 }
@@ -74,6 +80,7 @@ impl Default for Options {
             memory: 96 << 20,
             audit_blocks: 16_384,
             read_only: false,
+            records_bad_blocks: false,
             clock: Timestamp::now,
         }
     }
@@ -150,7 +157,8 @@ impl Store {
     }
 
     pub(crate) fn check_writable(&self, key: &str) -> Result<()> {
-        match self.options.read_only {
+        let is_exempt = self.options.records_bad_blocks && key.ends_with(BAD_BLOCKS_FILE);
+        match self.options.read_only && !is_exempt {
             true => Err(TargetError::Denied(format!("cannot change {key}: the store was opened read-only")).into()),
             false => Ok(()),
         }
@@ -177,7 +185,9 @@ impl Store {
     /// Writes an object that has already passed through [`seal`](Self::seal).
     pub(crate) async fn put_encoded(&self, key: &str, data: Bytes) -> Result<()> {
         self.check_writable(key)?;
-        let put = || match self.object_lock.filter(|_| !key.ends_with(".lck")) {
+        // No restore needs these files. A long load also writes them after its lock's date, which S3 would reject.
+        let is_temporary = key.ends_with(".lck") || key.ends_with(BAD_BLOCKS_FILE);
+        let put = || match self.object_lock.filter(|_| !is_temporary) {
             Some(lock) => self.target.put_locked(key, data.clone(), lock),
             None => self.target.put(key, data.clone()),
         };
@@ -360,8 +370,46 @@ impl Store {
         if self.as_of.is_some() {
             return Ok(Fetched::Missing);
         }
-        let parse = |file: &[u8]| serde_json::from_slice(file).map_err(|error| error.to_string());
-        self.fetch_parsed(&dir.bad_blocks(), METADATA_LIMIT, parse).await
+        self.fetch_parsed(&dir.bad_blocks(), METADATA_LIMIT, parse_checksums).await
+    }
+
+    /// Returns the blocks in the present record, even if the store is read as of a time. An attacker may have written
+    /// the record since that time, so no error of it fails such a store.
+    pub(crate) async fn suspect_blocks(&self, dir: &VolumeDir) -> Result<BTreeSet<Checksum>> {
+        if self.as_of.is_none() {
+            return Ok(self.bad_blocks(dir).await?.or_default());
+        }
+        let key = dir.bad_blocks();
+        let versions = self.versions(&key, Scope::Object).await.unwrap_or_default();
+        let Some(newest) = versions.first().filter(|version| !version.is_marker) else { return Ok(BTreeSet::new()) };
+        let view = self.showing(newest);
+        let record = Box::pin(view.fetch_parsed(&key, SUSPECTS_LIMIT, parse_checksums)).await;
+        Ok(record.map(Fetched::or_default).unwrap_or_default())
+    }
+
+    /// Counts the entries whose blocks are recorded as bad. A block is cut off at the offset `end`. A store that is read
+    /// as of a time counts only what it confirms, because another version of a block may be intact.
+    pub(crate) async fn count_bad_blocks(
+        &self,
+        dir: &VolumeDir,
+        blocks: &[Entry],
+        block_size: u64,
+        end: u64,
+    ) -> Result<u64> {
+        let record = self.suspect_blocks(dir).await?;
+        let mut suspects: Vec<Entry> =
+            blocks.iter().filter(|entry| record.contains(&entry.checksum)).copied().collect();
+        if self.as_of.is_none() {
+            return Ok(suspects.len() as u64);
+        }
+        suspects.truncate(SUSPECTS_CHECKED_MAX);
+        let pool = crate::transfer::Pool::default();
+        let mut count = 0;
+        for Entry { offset, checksum } in suspects {
+            let found = Box::pin(self.block(dir, offset, checksum, block_size.min(end - offset), &pool)).await;
+            count += u64::from(found.is_err_and(|error| error.bad_offset().is_some()));
+        }
+        Ok(count)
     }
 
     /// Adds blocks to the record if the target allows it (rule 31, verified copies). `map` is the key of a block map that
@@ -369,12 +417,14 @@ impl Store {
     /// Returns false if another attempt could succeed where this one failed.
     pub(crate) async fn record_bad_blocks(&self, dir: &VolumeDir, map: &str, blocks: Vec<Checksum>) -> bool {
         let _permit = self.reporters.acquire().await;
-        if !matches!(self.head(map).await, Ok(Some(_))) {
-            return false;
-        }
-        let result = Box::pin(self.update_bad_blocks(dir, |record| record.extend(blocks))).await;
+        let result = match self.head(map).await {
+            // A view can show a block map under another name.
+            Ok(None) if self.as_of.is_none() => return false,
+            Ok(_) => Box::pin(self.update_bad_blocks(dir, |record| record.extend(blocks))).await,
+            Err(error) => Err(error),
+        };
         let Err(error) = result else { return true };
-        tracing::debug!(volume = dir.name, %error, "cannot record the bad blocks");
+        warn_of_unrecorded(dir, &error);
         matches!(error, Error::Target(TargetError::Denied(_)))
     }
 
@@ -400,6 +450,20 @@ impl Store {
             self.put(&dir.bad_blocks(), to_json(&new)?).await
         }
     }
+}
+
+fn parse_checksums(file: &[u8]) -> Result<BTreeSet<Checksum>, String> {
+    serde_json::from_slice(file).map_err(|error| error.to_string())
+}
+
+/// Tells the operator how to record the bad blocks that this reader cannot. Commands print the warning too.
+pub(crate) fn warn_of_unrecorded(dir: &VolumeDir, error: &Error) {
+    let option = if dir.name == BACKING_IMAGE_VOLUME { String::new() } else { format!(" --volume {}", dir.name) };
+    tracing::warn!(
+        %error,
+        "cannot record a bad block in the store, so the next backup may reuse it; run `addax backup verify{option}` in \
+         the cluster that creates the backups"
+    );
 }
 
 /// The state of a file that the target has answered for.

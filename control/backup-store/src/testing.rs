@@ -51,6 +51,8 @@ pub enum Fault {
     Full,
     /// A write or a deletion is denied.
     ReadOnly,
+    /// Any request is denied.
+    Denied,
 }
 
 type Faults = Box<dyn FnMut(usize, Method, &str) -> Option<Fault> + Send>;
@@ -114,6 +116,7 @@ impl MemoryTarget {
         let text = |cause: &str| format!("{method:?} {key}: {cause}");
         match (&fault, method) {
             (Some(Fault::Unavailable), _) => return Err(TargetError::Unavailable(text("service unavailable"))),
+            (Some(Fault::Denied), _) => return Err(TargetError::Denied(text("access denied"))),
             (Some(Fault::Hang), _) => std::future::pending().await,
             (Some(Fault::Delay(delay)), _) => tokio::time::sleep(*delay).await,
             (Some(Fault::Full), Method::Put) => return Err(TargetError::Full(text("no space left"))),

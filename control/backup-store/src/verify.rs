@@ -15,7 +15,7 @@ use crate::block::{Checksum, Compression};
 use crate::format::{DEFAULT_BLOCK_SIZE, Entry};
 use crate::layout::VolumeDir;
 use crate::lock::{Kind, Lock};
-use crate::store::Fetched;
+use crate::store::{Fetched, warn_of_unrecorded};
 use crate::transfer::{Meter, Pool, concurrently};
 use crate::{BackingImageFile, BackupInfo, Error, Result, Source, Store, TargetError, Transfer};
 
@@ -31,6 +31,8 @@ pub struct VerifyReport {
     pub repaired_blocks: u64,
     /// The number of distinct blocks that are still missing or corrupt.
     pub bad_blocks: u64,
+    /// The backups whose blocks were checked. A listing can omit others.
+    pub checked: BTreeSet<String>,
     /// The checked backups that list bad blocks, with the ascending byte offsets of those blocks.
     pub damaged: BTreeMap<String, Vec<u64>>,
     /// The backups whose configuration or backing image is missing or unreadable, with the reason.
@@ -159,7 +161,6 @@ impl Verification<'_> {
     async fn run(&self, names: BTreeSet<String>, all: bool) -> Result<VerifyReport> {
         let mut report = VerifyReport::default();
         let mut usages: HashMap<Checksum, Usage> = HashMap::new();
-        let mut checked = Vec::new();
         let mut dependents: BTreeMap<String, Vec<BackupInfo>> = BTreeMap::new();
         for name in names {
             let image = match self.store.image(&self.dir.name, &name).await {
@@ -182,15 +183,17 @@ impl Verification<'_> {
             if let Some(backing_image) = &info.backing_image {
                 dependents.entry(backing_image.clone()).or_default().push(info.clone());
             }
-            checked.push(name);
+            report.checked.insert(name);
         }
         let verdicts = self.check_all(usages, &mut report).await?;
 
         // The maps are read again, which also leaves out the blocks of backups that were deleted meanwhile.
         let mut bad = BTreeSet::new();
         if verdicts.values().any(|verdict| *verdict == Verdict::Bad) {
-            for name in checked {
-                for entry in self.store.backup_cfg(&self.dir, &name).await?.unwrap_or_default().blocks {
+            for name in std::mem::take(&mut report.checked) {
+                let Some(cfg) = self.store.backup_cfg(&self.dir, &name).await? else { continue };
+                report.checked.insert(name.clone());
+                for entry in cfg.blocks {
                     if verdicts.get(&entry.checksum) == Some(&Verdict::Bad) {
                         bad.insert(entry.checksum);
                         report.damaged.entry(name.clone()).or_default().push(entry.offset);
@@ -268,8 +271,9 @@ impl Verification<'_> {
         });
         match update.await {
             Ok(()) => report.recorded = true,
-            Err(error) if is_unwritable(&error) => {}
-            Err(error) => return Err(error),
+            Err(error) if !is_unwritable(&error) => return Err(error),
+            Err(error) if report.bad_blocks > 0 => warn_of_unrecorded(&self.dir, &error),
+            Err(_) => {}
         }
         Ok(())
     }

@@ -4,12 +4,15 @@
 //! *Invariants.* Stored data is deleted only because its Backup was deleted, never because of a listing. A listing says
 //! nothing about a backup that was completed or deleted after the listing began. A Backup has the finalizer only while
 //! its deletion would have to change the store. A Backup stands for the backup with its ID, never for a namesake.
+//! A backup stays corrupt until a verification has checked it, because a read-only store records nothing.
 //!
 //! *Failures.* Failed jobs are retried with backoff. Deleting the target releases all finalizers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use addax_api::backup::{BackupState, CONDITION_AMBIGUOUS, CONDITION_READY, DeletionPolicy, REASON_CORRUPT};
+use addax_api::backup::{
+    BackupState, CONDITION_AMBIGUOUS, CONDITION_READY, DeletionPolicy, LABEL_CORRUPT, REASON_CORRUPT,
+};
 use addax_api::backup_target::LABEL_TARGET;
 use addax_api::backup_volume::{BackupVerifyStatus, CONDITION_AVAILABLE, CONDITION_ORDERED};
 use addax_api::history::History;
@@ -27,8 +30,9 @@ use tonic::Code;
 use crate::backups::{self, is_unfinished};
 use crate::history;
 use crate::image_backups::image_below;
+use crate::injected::Bug;
 use crate::job::{Job, State};
-use crate::observed::{Listing, is_deleted, name, uid};
+use crate::observed::{Listing, Observed, is_deleted, name, uid};
 use crate::plan::{Key, Plan, after, hashed_name, is_held, is_label_value, is_legal_name, signed, time_of};
 use crate::restore;
 
@@ -42,6 +46,8 @@ const REPLACED: &str = "Replaced";
 const IMPORTS_MAX: usize = 64;
 /// Maximum number of names in `status.verify.corruptBackups`.
 const CORRUPT_BACKUPS_MAX: usize = 100;
+/// Seconds for which the object of a corrupt backup is kept after the backup has left the listings, in case it returns.
+const CORRUPT_KEPT_SECONDS: i64 = 7 * 86400;
 
 /// Plans the stored backups of the volume in all targets.
 pub fn plan(plan: &mut Plan, volume: &str) {
@@ -114,24 +120,83 @@ pub fn describe(backup: &mut Backup, target: &BackupTarget, info: &BackupInfo, n
         condition::remove(&mut status.conditions, CONDITION_AMBIGUOUS);
     }
     // Only a verification can tell that a corrupt backup has been repaired.
-    if info.bad_blocks > 0 {
+    if info.bad_blocks > 0 || backup.was_found_corrupt() {
         set_corrupt(backup, now);
-    } else if !backup.is_corrupt() {
+    } else {
         set_intact(backup, now);
     }
 }
 
-/// Records that a completed backup has missing or corrupt blocks.
-pub fn set_corrupt(backup: &mut Backup, now: Timestamp) {
-    let message = "the backup or its backing image has missing or corrupt blocks; `addax backup verify` repairs them if \
-                   the cluster has their data, and `addax backup export --keep-going` recovers the rest";
-    let status = backup.status.get_or_insert_default();
-    condition::set(&mut status.conditions, CONDITION_READY, false, REASON_CORRUPT, message, now);
+/// Records that a backup has missing or corrupt blocks.
+fn set_corrupt(backup: &mut Backup, now: Timestamp) {
+    if !Bug::ForgetCorruption.is_enabled() {
+        backup.labels_mut().insert(LABEL_CORRUPT.to_owned(), "true".to_owned());
+    }
+    let message = format!(
+        "the backup or its backing image has missing or corrupt blocks; to repair them and to keep new backups from \
+         reusing them, run `addax backup verify --volume {}` in the cluster that creates the backups, and then in this \
+         one if it is another; `addax backup export --keep-going` recovers the other blocks",
+        addax_api::shell::quote(&backup.spec.volume)
+    );
+    if let Some(status) = backup.status.as_mut().filter(|status| status.state == BackupState::Completed) {
+        condition::set(&mut status.conditions, CONDITION_READY, false, REASON_CORRUPT, &message, now);
+    }
 }
 
 fn set_intact(backup: &mut Backup, now: Timestamp) {
-    let status = backup.status.get_or_insert_default();
-    condition::set(&mut status.conditions, CONDITION_READY, true, "Completed", "", now);
+    if let Some(labels) = &mut backup.metadata.labels {
+        labels.remove(LABEL_CORRUPT);
+    }
+    if let Some(status) = backup.status.as_mut().filter(|status| status.state == BackupState::Completed) {
+        condition::set(&mut status.conditions, CONDITION_READY, true, "Completed", "", now);
+    }
+}
+
+/// The object of the stored backup with this name and ID. It has no ID if the backup was unfinished when it was listed.
+pub fn object_of<'a>(observed: &'a Observed, source: &BackupReference, stored: &str, id: &str) -> Option<&'a Backup> {
+    let in_target =
+        observed.backups.of(&source.volume).filter(|backup| backup.spec.backup_target == source.backup_target);
+    let is_candidate = |backup: &&Backup| match backup.id() {
+        "" => backup.name_in_store() == stored,
+        known => known == id,
+    };
+    in_target.filter(is_candidate).min_by_key(|backup| (backup.id().is_empty(), is_deleted(*backup)))
+}
+
+/// Records that a reader has found a stored backup corrupt, even if no listing has imported that backup yet.
+pub fn report_corrupt(plan: &mut Plan, source: &BackupReference, stored: &str, id: &str) {
+    match object_of(plan.observed, source, stored, id) {
+        Some(old) if is_deleted(old) => {}
+        Some(old) => {
+            let mut new = old.clone();
+            set_corrupt(&mut new, plan.now);
+            plan.update(old, &new);
+        }
+        None if stored.is_empty() || stored.len() > 253 => {}
+        None => {
+            let mut new = imported(&source.backup_target, &source.volume, stored, id);
+            set_corrupt(&mut new, plan.now);
+            plan.create(new);
+        }
+    }
+}
+
+/// Returns a new object for a stored backup, under a name that no other backup has.
+fn imported(target: &str, volume: &str, stored: &str, id: &str) -> Backup {
+    let spec =
+        BackupSpec { stored_name: stored.to_owned(), stored_id: id.to_owned(), ..BackupSpec::new(volume, target) };
+    let mut backup = Backup::new(&hashed_name(stored, &[target, volume, stored, id]), spec);
+    backup.labels_mut().extend(labels(target, volume));
+    backup
+}
+
+fn labels(target: &str, volume: &str) -> BTreeMap<String, String> {
+    let labels = [(LABEL_TARGET, target), (LABEL_VOLUME, volume)];
+    labels
+        .into_iter()
+        .filter(|(_, value)| is_label_value(value))
+        .map(|(key, value)| (key.into(), value.into()))
+        .collect()
 }
 
 /// Returns the status of the verification request with this ID, given its job.
@@ -228,15 +293,6 @@ struct Catalog<'a> {
 }
 
 impl Catalog<'_> {
-    fn labels(&self) -> BTreeMap<String, String> {
-        let labels = [(LABEL_TARGET, name(self.target)), (LABEL_VOLUME, self.volume)];
-        labels
-            .into_iter()
-            .filter(|(_, value)| is_label_value(value))
-            .map(|(key, value)| (key.into(), value.into()))
-            .collect()
-    }
-
     /// Whether the listing tells the current state of the stored backup.
     fn is_current(&self, plan: &Plan, backup: &str) -> bool {
         let backup_target = name(self.target).to_owned();
@@ -271,6 +327,10 @@ impl Catalog<'_> {
                 continue;
             }
             let mut new = (*old).clone();
+            // Version 0.1 sets no label.
+            if old.is_corrupt() {
+                set_corrupt(&mut new, plan.now);
+            }
             match info {
                 // Only a job can tell that the stored backup is locked, and that it is no forgery.
                 Some(_) if has_failed && self.target.spec.object_lock.is_some() => {}
@@ -279,8 +339,9 @@ impl Catalog<'_> {
                     let status = new.status.get_or_insert_default();
                     let ready =
                         condition::get(&status.conditions, CONDITION_READY).filter(|ready| ready.reason == MISSING);
+                    let kept = if old.was_found_corrupt() { CORRUPT_KEPT_SECONDS } else { 0 };
                     let is_confirmed =
-                        ready.is_some_and(|ready| listing.confirms_absence(ready.last_transition_time.0));
+                        ready.is_some_and(|ready| listing.confirms_absence(after(ready.last_transition_time.0, kept)));
                     // With the policy `Delete`, removing the object would delete the data if it came back.
                     if is_confirmed && !old.spec.stored_name.is_empty() && !owns_data(old) {
                         plan.delete(*old);
@@ -306,16 +367,11 @@ impl Catalog<'_> {
             let is_free = !info.has_encrypted_namesake
                 && is_legal_name(&info.name)
                 && plan.observed.backups.get(&info.name).is_none();
-            let stored_id = history::identity(info).id;
-            let hashed = hashed_name(&info.name, &[name(self.target), self.volume, &info.name, &stored_id]);
-            let spec = BackupSpec {
-                stored_name: info.name.clone(),
-                stored_id,
-                ..BackupSpec::new(self.volume, name(self.target))
-            };
-            let mut backup = Backup::new(&if is_free { info.name.clone() } else { hashed }, spec);
+            let mut backup = imported(name(self.target), self.volume, &info.name, &history::identity(info).id);
+            if is_free {
+                backup.metadata.name = Some(info.name.clone());
+            }
             let job = info.labels.get(STORED_LABEL_JOB).filter(|job| is_label_value(job));
-            backup.labels_mut().extend(self.labels());
             backup.labels_mut().extend(job.map(|job| (LABEL_TAKEN_BY.to_owned(), job.clone())));
             plan.create(backup);
         }
@@ -421,7 +477,7 @@ impl Catalog<'_> {
                     verify: None,
                 };
                 let mut new = BackupVolume::new(&hashed_name(self.volume, &[name(self.target), self.volume]), spec);
-                new.labels_mut().extend(self.labels());
+                new.labels_mut().extend(labels(name(self.target), self.volume));
                 plan.create(new);
             }
             return;
@@ -511,14 +567,18 @@ impl Catalog<'_> {
     /// Records the result of a verification in the backups that it covered. An empty `scope` covers all.
     fn mark_corrupt(&self, plan: &mut Plan, scope: &str, result: &Verification) {
         let corrupt: BTreeSet<&String> = result.corrupt_backups.iter().collect();
-        for old in
-            self.backups.iter().filter(|backup| backup.state() == BackupState::Completed && !is_deleted(**backup))
-        {
+        let checked: BTreeSet<&String> = result.checked_backups.iter().collect();
+        // An agent of version 0.1 does not name the backups that it has checked.
+        let covers_scope = checked.is_empty() && result.checked_blocks > 0;
+        for old in self.backups.iter().filter(|backup| !is_unfinished(backup) && !is_deleted(**backup)) {
             let mut new = (*old).clone();
             let stored = old.location().backup;
-            if corrupt.contains(&stored) {
+            let is_completed = old.state() == BackupState::Completed;
+            let is_in_scope = is_completed && (scope.is_empty() || scope == stored);
+            let is_checked = checked.contains(&stored) || (covers_scope && is_in_scope);
+            if corrupt.contains(&stored) && (is_completed || is_checked) {
                 set_corrupt(&mut new, plan.now);
-            } else if scope.is_empty() || scope == stored {
+            } else if is_checked {
                 set_intact(&mut new, plan.now);
             }
             plan.update(*old, &new);

@@ -283,11 +283,19 @@ fn mirror(plan: &mut Plan, old: &BackupBackingImage, stored: &str, listing: &Lis
     }
     let mut new = old.clone();
     let status = new.status.get_or_insert_default();
+    // A read-only target cannot record the result of a verification in the store.
+    let is_read_only = observed.target(target).is_some_and(|found| found.spec.read_only);
+    let is_corrupt = is_read_only && status.verify.as_ref().is_some_and(|result| result.bad_blocks > 0);
     match listing.image_backups.iter().find(|info| info.name == stored) {
         // The checksum identifies the image whose lock is extended.
         Some(info) if info.error.is_empty() && status.object_lock.is_some() && info.checksum != status.checksum => {
             let message = format!("another image was stored as {stored} in backup target {target}");
             set_state(status, BackupState::Unavailable, "Replaced", &message, plan.now);
+        }
+        Some(info) if is_corrupt && info.checksum == status.checksum => {
+            let message = "the image has missing or corrupt blocks; run `addax backup verify` in the cluster that creates \
+                           the backups, and then in this one";
+            set_state(status, BackupState::Unavailable, "Unreadable", message, plan.now);
         }
         Some(info) if info.error.is_empty() => {
             describe(status, info);

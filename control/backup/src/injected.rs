@@ -9,6 +9,8 @@ pub enum Bug {
     IgnoreHiddenBackups,
     /// An instant restore begins although its backup is known to be corrupt (rule 31).
     LoadCorruptBackups,
+    /// Only the condition `Ready` of an existing Backup records that the backup is corrupt (rule 31).
+    ForgetCorruption,
     /// A system backup refers to the backups of an earlier volume of the same name (rule 29).
     CountNamesakes,
     /// Listings keep their times when the clock is set back, so an old listing seems to be the newest (rule 29).

@@ -127,8 +127,12 @@ impl Request<'_> {
         format!("lock/{}/{until}/{}", self.uid, self.setting.period_seconds)
     }
 
-    /// Whether the object needs a new lock. If not, the key is planned again when it does.
-    fn is_due(&self, plan: &mut Plan) -> bool {
+    /// Whether the object needs a new lock. If not, the key is planned again when it does. A failed extension stays due
+    /// after the period was shortened, because only its success clears the condition.
+    fn is_due(&self, plan: &mut Plan, conditions: &[Condition]) -> bool {
+        if condition::get(conditions, CONDITION_LOCKED).is_some() {
+            return true;
+        }
         let later = self.current.map(|lock| self.setting.renewal_time(lock)).filter(|time| *time > plan.now);
         later.inspect(|time| plan.wake_at(*time)).is_none()
     }
@@ -221,8 +225,15 @@ pub fn summarize(plan: &mut Plan, old: &BackupTarget) {
     }
     locks.retain(|(_, metadata, _, _)| metadata.deletion_timestamp.is_none());
     let until = locks.iter().filter_map(|(_, _, lock, _)| lock.as_ref().map(|lock| lock.retain_until.0)).min();
-    let error = locks.iter().find_map(|(kind, metadata, _, conditions)| {
-        Some(format!("{kind} {}: {}", metadata.name.as_ref()?, condition::get(conditions, CONDITION_LOCKED)?.message))
+    let is_stopped = setting(observed, target).is_none();
+    let error = locks.iter().find_map(|(kind, metadata, lock, conditions)| {
+        let why = match condition::get(conditions, CONDITION_LOCKED) {
+            Some(failure) => failure.message.as_str(),
+            // A missing lock has no expiry time that would reveal it.
+            None if lock.is_none() && is_stopped => "cannot lock the backup: the target is suspended or read-only",
+            None => return None,
+        };
+        Some(format!("{kind} {}: {why}", metadata.name.as_ref()?))
     });
     let mut new = old.clone();
     let status = new.status.get_or_insert_default();
@@ -239,7 +250,7 @@ pub fn renew_backups(plan: &mut Plan, volume: &str) {
         let mut due = Vec::new();
         for backup in own_backups(observed, target, volume).into_iter().filter(|backup| !is_deleted(*backup)) {
             let request = Request { uid: uid(backup), target, setting, current: lock_of(backup) };
-            if request.is_due(plan) {
+            if backup.status.as_ref().is_some_and(|status| request.is_due(plan, &status.conditions)) {
                 due.push((backup, request));
             }
         }
@@ -262,7 +273,7 @@ pub fn renew_image(plan: &mut Plan, old: &BackupBackingImage) -> bool {
     let own = old.status.as_ref().filter(|status| is_stored(status.state) && !old.spec.imported && !is_deleted(old));
     let (Some(setting), Some(before)) = (setting(plan.observed, target), own) else { return false };
     let request = Request { uid: uid(old), target, setting, current: before.object_lock.as_ref() };
-    if !request.is_due(plan) {
+    if !request.is_due(plan, &before.conditions) {
         return false;
     }
     let locking =
@@ -280,7 +291,7 @@ pub fn renew_system_backup(plan: &mut Plan, old: &SystemBackup) {
     let own = old.status.as_ref().filter(|status| is_stored(status.state) && old.spec.stored_name.is_empty());
     let (Some(setting), Some(before)) = (setting(observed, target), own) else { return };
     let request = Request { uid: uid(old), target, setting, current: before.object_lock.as_ref() };
-    if request.is_due(plan) {
+    if request.is_due(plan, &before.conditions) {
         let locking = request.run(plan, || Some(system::lock_task(observed, old)));
         let mut new = old.clone();
         let status = new.status.get_or_insert_default();

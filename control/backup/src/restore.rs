@@ -18,7 +18,6 @@ mod loading;
 mod select;
 
 use addax_api::backing_image::ImageState;
-use addax_api::backup::BackupState;
 use addax_api::contents::ContentsVersion;
 use addax_api::facts::Binding;
 use addax_api::history::sequence;
@@ -28,7 +27,7 @@ use addax_api::restore::{
 use addax_api::revert::{RevertPhase, RevertRequest};
 use addax_api::volume::{CONDITION_EXPANDED, DEFAULT_SECTOR_SIZE, VolumeConfig, VolumeState, valid_sector_size};
 use addax_api::volume_attachment::{Ticket, TicketParameters, TicketType};
-use addax_api::{BackingImage, Backup, MIB, ResourceExt, Snapshot, Volume, VolumeAttachment, backup_target, condition};
+use addax_api::{BackingImage, MIB, ResourceExt, Snapshot, Volume, VolumeAttachment, backup_target, condition};
 use addax_plan::backup_health::standby_max_age;
 use addax_plan::model::action::Severity;
 use addax_plan::model::predicates::{attachment_obstacle, held};
@@ -136,21 +135,11 @@ pub fn plan(plan: &mut Plan, volume: &str) {
     }
 }
 
-/// The object of the completed backup with this ID.
-fn object_of<'a>(observed: &'a Observed, source: &BackupReference, id: &str) -> Option<&'a Backup> {
-    let mut in_target =
-        observed.backups.of(&source.volume).filter(|backup| backup.spec.backup_target == source.backup_target);
-    in_target.find(|backup| backup.id() == id && backup.state() == BackupState::Completed && !is_deleted(*backup))
-}
-
 /// Marks the backup that a restore reads as corrupt. The job cannot record that in a store that is read-only.
 fn report_corruption(plan: &mut Plan, volume: &Volume, status: &RestoreStatus) {
     let in_place = volume.spec.restore.as_ref().filter(|request| request.id == status.id).map(|request| &request.from);
     let Some(source) = in_place.or(volume.spec.from_backup.as_ref()) else { return };
-    let Some(old) = object_of(plan.observed, source, &status.backup_id) else { return };
-    let mut new = old.clone();
-    crate::catalog::set_corrupt(&mut new, plan.now);
-    plan.update(old, &new);
+    crate::catalog::report_corrupt(plan, source, &status.backup, &status.backup_id);
 }
 
 /// The restore points that a standby volume with complete contents no longer needs.
@@ -432,8 +421,23 @@ impl<'a> Pass<'_, 'a> {
         }
         self.apply(source, backup, (!is_in_place).then_some(Contents::Empty(true)))?;
         self.record(backup);
+        self.warn_of_unknown_store(info, source);
         self.finish();
         Ok(())
+    }
+
+    /// Warns if the request is for the newest backup, which may be in a directory that the credentials hide. The request
+    /// does not wait, because credentials that are limited to one directory must keep working.
+    fn warn_of_unknown_store(&mut self, info: Option<&VolumeInfo>, source: &BackupReference) {
+        let wants_newest = source.backup.is_empty() || self.old.is_standby();
+        if wants_newest && info.is_some_and(|info| info.is_other_store_unknown) {
+            let message = format!(
+                "volume {0} may have newer backups that the credentials of backup target {1} cannot list; \
+                 `addax backup-target show {1}` names the missing permission",
+                source.volume, source.backup_target
+            );
+            self.events.push((Severity::Warning, "BackupsUnchecked", message));
+        }
     }
 
     /// The backup that is being applied.
@@ -538,6 +542,7 @@ impl<'a> Pass<'_, 'a> {
             if let Some(message) = skipped_backups(info, backup) {
                 self.events.push((Severity::Warning, "BackupSkipped", message));
             }
+            self.warn_of_unknown_store(info, source);
             self.finish();
         }
         Ok(())

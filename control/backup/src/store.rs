@@ -132,7 +132,7 @@ impl Wakes for BackupVolume {
 impl Wakes for Backup {
     fn changes(&self, old: Option<&Self>, new: Option<&Self>) -> Option<BackupReference> {
         let is_completed = |backup: &Self| backup.state() == BackupState::Completed;
-        let is_repaired = |new: &Self| !new.is_corrupt() && old.is_some_and(Backup::is_corrupt);
+        let is_repaired = |new: &Self| !new.was_found_corrupt() && old.is_some_and(Backup::was_found_corrupt);
         new.is_none_or(|new| (is_completed(new) && !old.is_some_and(is_completed)) || is_repaired(new))
             .then(|| self.location())
     }
@@ -143,7 +143,8 @@ impl Wakes for Backup {
             keys.extend(of_locks(observed, &backup.spec.backup_target));
         }
         // Only a new listing shows which other backups share the bad blocks.
-        if new.is_some_and(Backup::is_corrupt) && old.is_some_and(|old| old.status.is_some() && !old.is_corrupt()) {
+        let is_news = old.is_none_or(|old| old.status.is_some() && !old.was_found_corrupt());
+        if is_news && new.is_some_and(Backup::was_found_corrupt) {
             let target = Key::Target(backup.spec.backup_target.clone());
             if let Some(jobs) = observed.jobs.get_mut(&target) {
                 jobs.retain(|_, job| job.state != State::Finished);

@@ -104,6 +104,25 @@ fn report(plan: &mut Plan, old: &BackupTarget, outcome: Result<&Job, &str>) {
                 name(old)
             );
             condition::set(&mut status.conditions, CONDITION_HIDDEN_BACKUPS, true, reason, &message, plan.now);
+        } else if job.update.is_other_store_unknown {
+            let (kind, directory) = match old.spec.is_encrypted() {
+                true => ("unencrypted", "backupstore"),
+                false => ("encrypted", "addax-encrypted"),
+            };
+            let message = format!(
+                "backup target {} cannot check whether {url} also holds {kind} backups, which may be newer; allow its \
+                 credentials to list the directory {directory}",
+                name(old)
+            );
+            let unknown = ConditionStatus::Unknown;
+            condition::set(
+                &mut status.conditions,
+                CONDITION_HIDDEN_BACKUPS,
+                unknown,
+                "AccessDenied",
+                &message,
+                plan.now,
+            );
         } else {
             condition::remove(&mut status.conditions, CONDITION_HIDDEN_BACKUPS);
         }

@@ -387,6 +387,27 @@ fn a_volume_reports_its_corrupt_newest_backup_until_it_is_repaired() {
 }
 
 #[test]
+fn a_backup_stays_corrupt_until_a_verification_has_checked_it() {
+    let mut world = World::new(json!({}));
+    world.list(&[BackupInfo { bad_blocks: 1, ..stored("b1", 10) }]);
+    let unreadable = BackupInfo { name: "b1".to_owned(), error: "bad JSON".to_owned(), ..BackupInfo::default() };
+    for outage in [vec![], vec![stored("b2", 20)], vec![unreadable]] {
+        (0..5).for_each(|_| world.list(&outage));
+        assert_eq!(world.backup("b1").state(), BackupState::Unavailable);
+        world.list(&[stored("b1", 10)]);
+        assert!(world.backup("b1").is_corrupt());
+    }
+    let volume = world.observed.backup_volumes.iter().next().unwrap().name_any();
+    for checked in ["b2", "b1"] {
+        world.set("BackupVolume", &volume, json!({"spec": {"verify": {"id": checked}}}));
+        let job = world.started();
+        world.job(&job).unwrap().update.verification.get_or_insert_default().checked_backups.push(checked.to_owned());
+        world.finish(&job, &[]);
+        assert_eq!(world.backup("b1").was_found_corrupt(), checked != "b1");
+    }
+}
+
+#[test]
 fn a_pending_deletion_does_not_stop_a_backup() {
     let mut world = World::new(json!({}));
     world.set("Volume", "v", json!({"metadata": {"finalizers": [addax_api::FINALIZER]}, "status": {"inUse": true}}));

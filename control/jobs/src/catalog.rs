@@ -7,7 +7,9 @@
 use std::collections::{HashMap, HashSet, VecDeque};
 
 use addax_api::system_backup::STORED_UID;
-use addax_backup_store::{BackupEntry, BackupInfo, BackupState, Error, SystemBackupInfo, TargetError, check_name};
+use addax_backup_store::{
+    BackupEntry, BackupInfo, BackupState, Error, OtherStore, SystemBackupInfo, TargetError, check_name,
+};
 use addax_proto::backup_v1 as pb;
 use futures::{StreamExt, TryStreamExt, stream};
 use jiff::Timestamp;
@@ -36,10 +38,11 @@ impl Job<'_> {
     /// Lists one volume, or the whole store if `only` is empty.
     pub(super) async fn list(&self, only: &str, limits: &Limits) -> Result<pb::JobUpdate, Status> {
         let memory = &Semaphore::new(READING_KIB_MAX as usize);
-        let has_other_store = self.store.has_other_store().await.map_err(store_error)?;
+        let other_store = self.store.other_store().await.map_err(store_error)?;
+        let has_other_store = other_store == OtherStore::Present;
         if !only.is_empty() {
             return self
-                .report_volume(only.to_owned(), has_other_store, limits, memory)
+                .report_volume(only.to_owned(), other_store, limits, memory)
                 .await
                 .map(|()| pb::JobUpdate::default());
         }
@@ -48,7 +51,7 @@ impl Job<'_> {
         locked(&self.client.cache).retain(|volume, _| volumes.binary_search(volume).is_ok());
         // Known volumes have the first claim on the allowance.
         volumes.sort_by_key(|volume| !limits.scope.volumes.contains_key(volume));
-        let reports = stream::iter(volumes).map(|volume| self.report_volume(volume, has_other_store, limits, memory));
+        let reports = stream::iter(volumes).map(|volume| self.report_volume(volume, other_store, limits, memory));
         reports.buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
         let names = or_known(self.store.list_system_backups().await, &limits.scope.system_backups, limits)?;
         let mut system_backups = Vec::new();
@@ -76,6 +79,7 @@ impl Job<'_> {
             image_backups,
             omissions: limits.omissions(),
             has_other_store,
+            is_other_store_unknown: other_store == OtherStore::Unknown,
             ..Default::default()
         })
     }
@@ -84,14 +88,15 @@ impl Job<'_> {
     async fn report_volume(
         &self,
         name: String,
-        has_other_store: bool,
+        other_store: OtherStore,
         limits: &Limits,
         memory: &Semaphore,
     ) -> Result<(), Status> {
         if !limits.may_admit_volume(&name) {
             return Ok(());
         }
-        let mut volume = pb::VolumeInfo { name, ..Default::default() };
+        let is_other_store_unknown = other_store == OtherStore::Unknown;
+        let mut volume = pb::VolumeInfo { name, is_other_store_unknown, ..Default::default() };
         let found = self.store.volume(&volume.name).await;
         let entries = self.list_entries(&volume.name, limits).await;
         let has_no_cfg = matches!(found, Err(Error::NotFound(_)));
@@ -126,7 +131,9 @@ impl Job<'_> {
             }
             Ok(_) => {}
         }
-        if has_other_store && let Err(error) = self.compare_stores(&mut volume, &mut backups).await {
+        if other_store == OtherStore::Present
+            && let Err(error) = self.compare_stores(&mut volume, &mut backups).await
+        {
             // No backup is listed, because any of them could be ambiguous.
             backups.clear();
             volume.is_limited = false;

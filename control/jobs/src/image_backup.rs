@@ -76,8 +76,7 @@ impl Job<'_> {
         let verification = self.store.verify_backing_image(&task.stored_image, source, false, &self.transfer);
         let VerifyReport { checked_blocks, repaired_blocks, bad_blocks, .. } =
             Box::pin(verification).await.map_err(store_error)?;
-        let verification =
-            pb::Verification { checked_blocks, repaired_blocks, bad_blocks, corrupt_backups: Vec::new() };
+        let verification = pb::Verification { checked_blocks, repaired_blocks, bad_blocks, ..Default::default() };
         Ok(pb::JobUpdate { verification: Some(verification), ..Default::default() })
     }
 

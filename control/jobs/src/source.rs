@@ -244,6 +244,7 @@ impl Job<'_> {
         let only = Some(std::slice::from_ref(backup)).filter(|_| !backup.is_empty());
         let mut report = self.store.verify(volume, only, None, &self.transfer).await.map_err(store_error)?;
         let checked_blocks = report.checked_blocks;
+        let mut checked = std::mem::take(&mut report.checked);
         let mut repaired_blocks = 0;
         let mut corrupt_backups: Vec<String> = std::mem::take(&mut report.unreadable).into_keys().collect();
         let can_repair = !replica.is_empty() && !read_only && !report.damaged.is_empty();
@@ -262,13 +263,19 @@ impl Job<'_> {
                     let repair = self.store.verify(volume, Some(&damaged), Some(&source), &self.transfer);
                     report = repair.await.map_err(store_error)?;
                     repaired_blocks += report.repaired_blocks;
+                    checked.retain(|name| report.checked.contains(name) || damaged.binary_search(name).is_err());
                 }
                 Err(error) => tracing::warn!(volume, replica, %error, "cannot read the replica to repair backups"),
             }
         }
         corrupt_backups.extend(report.damaged.into_keys().chain(report.unreadable.into_keys()));
-        let verification =
-            pb::Verification { checked_blocks, repaired_blocks, bad_blocks: report.bad_blocks, corrupt_backups };
+        let verification = pb::Verification {
+            checked_blocks,
+            repaired_blocks,
+            bad_blocks: report.bad_blocks,
+            corrupt_backups,
+            checked_backups: checked.into_iter().collect(),
+        };
         Ok(pb::JobUpdate { verification: Some(verification), ..Default::default() })
     }
 

@@ -22,6 +22,7 @@ use tokio::sync::OnceCell;
 pub(crate) use self::cipher::OVERHEAD;
 pub use self::cipher::{EncryptionKey, KeyId};
 use self::cipher::{SLOT_BYTES, sealed_with};
+pub use self::neighbor::OtherStore;
 use crate::block::Hasher;
 use crate::layout::{ENCRYPTED_ROOT, KEY_FILE, VolumeDir};
 use crate::store::{Fetched, METADATA_LIMIT};

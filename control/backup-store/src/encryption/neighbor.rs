@@ -3,12 +3,23 @@
 //! *Invariant.* Nothing that this module reads is authenticated, so it may stop a restore, but never selects a backup.
 //!
 //! *Failures.* A reader without a key fails if the target does, except that its credentials may be limited to its own
-//! root. A reader with a key ignores all errors, so that no unencrypted file can make its store unreadable.
+//! root, which it reports. A reader with a key never fails, so that no unencrypted file can make its store unreadable.
 
 use std::collections::BTreeSet;
 
 use crate::layout::{ENCRYPTED_ROOT, PLAIN_ROOT, backup_name};
 use crate::{Error, Result, Store, TargetError};
+
+/// What a reader can tell about the other store at its URL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OtherStore {
+    /// The store does not exist.
+    Absent,
+    /// The store exists, although the reader may have no access to it.
+    Present,
+    /// The credentials do not reveal whether the store exists.
+    Unknown,
+}
 
 /// Converts a key of the unencrypted store to that of the encrypted one.
 fn encrypted(key: &str) -> String {
@@ -20,16 +31,29 @@ impl Store {
     ///
     /// # Errors
     /// The target fails.
-    pub async fn has_other_store(&self) -> Result<bool> {
+    pub async fn other_store(&self) -> Result<OtherStore> {
         match self.list(if self.keys.is_some() { PLAIN_ROOT } else { ENCRYPTED_ROOT }).await {
-            Ok(listing) => Ok(!listing.directories.is_empty() || !listing.objects.is_empty()),
-            Err(Error::Target(TargetError::TooManyEntries(_))) => Ok(true),
+            Ok(listing) if listing.directories.is_empty() && listing.objects.is_empty() => Ok(OtherStore::Absent),
+            Ok(_) | Err(Error::Target(TargetError::TooManyEntries(_))) => Ok(OtherStore::Present),
+            Err(Error::Target(TargetError::Denied(_))) => {
+                let is_present = self.keys.is_none() && Box::pin(self.has_signs_of_encryption()).await;
+                Ok(if is_present { OtherStore::Present } else { OtherStore::Unknown })
+            }
             Err(error @ Error::Target(TargetError::Unavailable(_))) if self.keys.is_none() => Err(error),
-            Err(_) => Ok(false),
+            Err(_) => Ok(OtherStore::Absent),
         }
     }
 
-    /// Returns the names of the volume's encrypted backups, or no names if this store has a key.
+    /// Returns whether the key file or the parent directory reveals an encrypted store that cannot be listed.
+    async fn has_signs_of_encryption(&self) -> bool {
+        if self.lacks_key().await.unwrap_or(false) {
+            return true;
+        }
+        let root = self.list("").await.unwrap_or_default();
+        root.directories.iter().any(|directory| directory == ENCRYPTED_ROOT)
+    }
+
+    /// Returns the names of the volume's encrypted backups, or no names if this store has a key or may not list them.
     ///
     /// # Errors
     /// The name is invalid, or the target fails.
@@ -37,12 +61,17 @@ impl Store {
         if self.keys.is_some() {
             return Ok(BTreeSet::new());
         }
+        Ok(self.encrypted_backups(volume).await?.unwrap_or_default())
+    }
+
+    /// Returns `None` if access is denied.
+    async fn encrypted_backups(&self, volume: &str) -> Result<Option<BTreeSet<String>>> {
         let directory = encrypted(&self.volume_dir(volume)?.backups());
         let objects = match self.list(&directory).await {
-            Err(Error::Target(TargetError::Denied(_))) => Vec::new(),
+            Err(Error::Target(TargetError::Denied(_))) => return Ok(None),
             listing => listing?.objects,
         };
-        Ok(objects.iter().filter_map(|object| backup_name(&object.key)).map(str::to_owned).collect())
+        Ok(Some(objects.iter().filter_map(|object| backup_name(&object.key)).map(str::to_owned).collect()))
     }
 
     /// Returns whether this store has no key, and an encrypted system backup has this name.
@@ -67,7 +96,7 @@ impl Store {
     pub async fn has_hidden_backups(&self, volume: &str) -> Result<bool> {
         // Addax begins no unencrypted backup after an encrypted one, whose time is unreadable anyway.
         if self.keys.is_none() {
-            return Ok(!self.backups_needing_key(volume).await?.is_empty());
+            return Ok(self.encrypted_backups(volume).await?.is_none_or(|names| !names.is_empty()));
         }
         // Recorded times, unlike modification times, survive a copy of the store.
         let plain = Self { keys: None, ..self.clone() };

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use addax_backup_store::testing::{Fault, MemoryTarget, MemoryVolume, Method};
 use addax_backup_store::{
-    BackingImageReference, BackupRequest, Compression, EncryptionKey, Error, KeyError, Labels, Result, Store,
-    SystemBackupInfo, Target, Transfer,
+    BackingImageReference, BackupRequest, Compression, EncryptionKey, Error, KeyError, Labels, OtherStore, Result,
+    Store, SystemBackupInfo, Target, Transfer,
 };
 use bytes::Bytes;
 use ring::digest::{SHA256, SHA512, digest};
@@ -296,13 +296,13 @@ async fn each_store_at_a_url_notices_newer_backups_in_the_other() -> Result<()> 
         let plain = store(&target);
         let sealed = open(&target, 1);
         for (writer, second) in [(&plain, plain_second), (&sealed, 200)] {
-            assert!(!plain.has_other_store().await? && !plain.has_hidden_backups(VOLUME).await?);
+            assert!(plain.other_store().await? == OtherStore::Absent && !plain.has_hidden_backups(VOLUME).await?);
             let snapshot_created_at = jiff::Timestamp::from_second(second).expect("a time");
             let request = BackupRequest { snapshot_created_at, ..request("b1") };
             writer.backup(&request, &MemoryVolume::new(content("a")), &Transfer::default()).await?;
             writer.put_system_backup(&system_backup(), b"document").await?;
         }
-        assert!(plain.has_other_store().await? && sealed.has_other_store().await?);
+        assert_eq!([plain.other_store().await?, sealed.other_store().await?], [OtherStore::Present; 2]);
         assert!(plain.has_hidden_backups(VOLUME).await? && !plain.has_hidden_backups("other").await?);
         assert_eq!(sealed.has_hidden_backups(VOLUME).await?, is_plain_newer);
         assert!(plain.backups_needing_key(VOLUME).await?.contains("b1"));
@@ -324,6 +324,21 @@ async fn concurrent_reads_record_every_bad_block_of_an_existing_backup() -> Resu
         let fails = async |offset: u64| image.read_at(offset, &mut [0; 1]).await.is_err();
         assert_eq!(tokio::join!(fails(0), fails(BLOCK as u64)), (true, true));
         assert_eq!(open(&target, 1).backup_info(VOLUME, "b2").await?.bad_blocks, if is_deleted { 0 } else { 2 });
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_denied_encrypted_store_never_counts_as_absent() -> Result<()> {
+    let target = filled().await?;
+    for (denied, readable, expected) in [
+        ("addax-encrypted", "", OtherStore::Unknown),
+        ("addax-encrypted", KEY_FILE, OtherStore::Present),
+        ("addax-encrypted/volumes", "", OtherStore::Present),
+    ] {
+        target.inject(move |_, _, key| (key.starts_with(denied) && key != readable).then_some(Fault::Denied));
+        assert_eq!(store(&target).other_store().await?, expected);
+        assert!(store(&target).has_hidden_backups(VOLUME).await?);
     }
     Ok(())
 }

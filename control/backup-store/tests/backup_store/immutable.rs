@@ -484,3 +484,22 @@ async fn a_target_without_versions_is_refused() {
     assert!(matches!(store.check_object_lock().await, Err(Error::Target(TargetError::Invalid(_)))));
     assert!(matches!(store.as_of(Timestamp::now()).list_volumes().await, Err(Error::Target(TargetError::Invalid(_)))));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_view_reports_a_recorded_block_only_without_an_intact_version_and_the_record_is_not_locked() {
+    let world = World::new(false, "a");
+    backup(&world.client(), "b0", &world.volume).await.expect("backup");
+    let view = world.client().as_of(now());
+    sleep(Duration::from_secs(1)).await;
+    world.bucket.add(&world.bucket.keys(".blk")[0], Some(b"corrupt"), None, now());
+    assert!(restored(&world.client(), "b0").await.is_err());
+    assert!(view.has_bad_blocks(VOLUME).await.expect("record"));
+    assert_eq!(view.backup_info(VOLUME, "b0").await.expect("describe").bad_blocks, 0);
+
+    world.bucket.add(&world.bucket.keys("bad-blocks.json")[0], None, None, now());
+    world.bucket.expire();
+    assert!(restored(&world.agent(), "b0").await.is_err());
+    assert_eq!(view.backup_info(VOLUME, "b0").await.expect("describe").bad_blocks, 1);
+    world.bucket.purge();
+    assert!(world.bucket.keys("bad-blocks.json").is_empty());
+}

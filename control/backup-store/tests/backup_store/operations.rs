@@ -472,3 +472,28 @@ async fn operations_can_be_spawned() {
     };
     assert_eq!(tokio::spawn(task).await.expect("join").expect("run"), names(&[]));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_reader_that_changes_only_the_record_makes_the_next_backup_repair_a_block() {
+    let (target, volume) = chain(&["ab"]).await;
+    target.put(&block_key(&target, "a"), "corrupt".into()).await.expect("put");
+    for records_bad_blocks in [false, true] {
+        let client = target.client();
+        let reader = store(&client).with_options(Options { read_only: true, records_bad_blocks, ..Options::default() });
+        assert!(restored(&reader, "b1").await.is_err());
+        let changes =
+            client.requests().into_iter().filter(|(method, _)| matches!(method, Method::Put | Method::Delete));
+        assert_eq!(changes.count(), usize::from(records_bad_blocks));
+    }
+    advance(&volume, "b2", "ac");
+    backup(&store(&target), "b2", &volume).await.expect("backup");
+    assert_restores(&target, "b2", "ac").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_lock_of_a_load_is_written_again_right_after_a_request_that_hung() {
+    let (target, _) = chain(&["ab"]).await;
+    target.inject(|number, _, _| (number == 0).then_some(Fault::Hang));
+    store(&target).load_lock(VOLUME, "reader").expect("name").hold(sleep(65 * SECOND)).await;
+    assert_eq!(target.keys("reader.lck").len(), 1);
+}

@@ -26,7 +26,7 @@ use tonic::Code;
 
 use super::abandonment::source_state;
 use super::select::select;
-use super::{Obstacle, PERMANENT, Pass, Start, no_target, object_of};
+use super::{Obstacle, PERMANENT, Pass, Start, no_target};
 use crate::history;
 use crate::injected::Bug;
 use crate::job::{Job, State};
@@ -70,12 +70,13 @@ impl<'a> Pass<'_, 'a> {
                 let backing_image = self.prepare(source, backup)?;
                 if !self.status.incomplete {
                     // This check follows the attachment, which reveals a load that has already begun and must continue.
-                    let object = object_of(self.plan.observed, source, &backup.id);
-                    let is_corrupt = backup.bad_blocks > 0 || object.is_some_and(addax_api::Backup::is_corrupt);
+                    let object = crate::catalog::object_of(self.plan.observed, source, &backup.name, &backup.id);
+                    let is_corrupt = backup.bad_blocks > 0 || object.is_some_and(addax_api::Backup::was_found_corrupt);
                     if is_corrupt && !Bug::LoadCorruptBackups.is_enabled() {
                         return Err(Obstacle::Failed(instant_restore_rejection(&backup.name)));
                     }
                     self.declare(source, backup);
+                    self.warn_of_unknown_store(info, source);
                     self.status.restored = Some(history::identity(backup));
                     self.status.restored_at = time_of(backup.snapshot_created_unix_ms);
                 }

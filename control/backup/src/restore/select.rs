@@ -69,8 +69,8 @@ fn names(entries: &[&Entry<&BackupInfo>]) -> String {
 pub(super) fn hidden_backups(info: Option<&VolumeInfo>, source: &BackupReference) -> Option<String> {
     (info?.has_hidden_backups && !Bug::IgnoreHiddenBackups.is_enabled()).then(|| {
         format!(
-            "volume {0} has both encrypted and unencrypted backups at the URL of backup target {1}, which cannot read the \
-             newer ones; `addax backup-target show {1}` describes the target that is needed",
+            "the URL of backup target {1} has both encrypted and unencrypted backups, and volume {0} may have newer ones that \
+             the target cannot read; `addax backup-target show {1}` describes the target that is needed",
             source.volume, source.backup_target
         )
     })

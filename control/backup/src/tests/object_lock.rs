@@ -81,3 +81,26 @@ fn a_listing_does_not_complete_a_failed_backup() {
     world.list(&[BackupInfo { snapshot, ..stored("b1", 5) }]);
     assert_eq!(world.backup("b1").state(), BackupState::Failed);
 }
+
+#[test]
+fn a_backup_that_a_read_only_target_leaves_without_any_lock_is_reported() {
+    let mut world = World::new(json!({}));
+    let job = world.begin_backup("b1");
+    world.complete_backup(&job);
+    let lock = json!({"mode": "compliance", "periodSeconds": PERIOD});
+    world.set("BackupTarget", "default", json!({"spec": {"objectLock": lock, "readOnly": true}}));
+    world.settle();
+    assert!(lock_problem(world.observed.target("default").unwrap(), world.now()).unwrap().starts_with("backup b1"));
+}
+
+#[test]
+fn a_shorter_period_resolves_an_extension_that_the_server_refused_as_too_long() {
+    let mut world = world();
+    back_up(&mut world, "b1", 10800);
+    world.second = 10800 - PERIOD / 2;
+    let job = world.started();
+    world.fail(&job, &Status::invalid_argument("the period is too long"));
+    world.set("BackupTarget", "default", json!({"spec": {"objectLock": {"periodSeconds": PERIOD / 2}}}));
+    extend(&mut world);
+    assert_eq!(lock_problem(world.observed.target("default").unwrap(), world.now()), None);
+}

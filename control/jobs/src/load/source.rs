@@ -107,11 +107,18 @@ impl Location {
     pub fn equals(&self, other: &Self) -> bool {
         match (self, other) {
             (
-                Self::Backup { client, as_of_unix_ms: time, task, .. },
-                Self::Backup { client: other_client, as_of_unix_ms: other_time, task: other_task, .. },
+                Self::Backup { client, lock, as_of_unix_ms: time, task, .. },
+                Self::Backup {
+                    client: other_client,
+                    lock: other_lock,
+                    as_of_unix_ms: other_time,
+                    task: other_task,
+                    ..
+                },
             ) => {
                 Arc::ptr_eq(client, other_client)
                     && time == other_time
+                    && lock.is_some() == other_lock.is_some()
                     && task.backing_image == other_task.backing_image
             }
             (Self::Import(import), Self::Import(other)) => import == other,

@@ -19,7 +19,14 @@ fn longhorn_store(name: &str) -> (TempDir, String, Vec<Value>) {
     let file = format!("{name}.tar.zst");
     let directory = tempfile::tempdir().unwrap();
     let mut tar = Command::new("tar");
-    assert!(tar.args(["--zstd", "-xf"]).arg(fixtures.join(&file)).current_dir(&directory).status().unwrap().success());
+    assert!(
+        tar.args(["--zstd", "--no-same-owner", "-xf"])
+            .arg(fixtures.join(&file))
+            .current_dir(&directory)
+            .status()
+            .unwrap()
+            .success()
+    );
     let manifest: Value = serde_json::from_slice(&fs::read(fixtures.join("manifest.json")).unwrap()).unwrap();
     let store = manifest["stores"].as_array().unwrap().iter().find(|store| store["file"] == file).unwrap();
     let url = format!("vfs://{}", directory.path().display());
@@ -53,7 +60,8 @@ fn a_damaged_store_is_listed_verified_and_salvaged_without_a_cluster() {
     let output = tempfile::tempdir().unwrap();
     let (store, url, backups) = longhorn_store("damaged");
     let run = |line: &str| command(&unstarted, line).current_dir(&output).output().unwrap();
-    let files = || Command::new("find").arg(store.path()).args(["-printf", "%p %T@\n"]).output().unwrap().stdout;
+    let all_but_records = ["-type", "f", "!", "-name", "addax-bad-blocks.json", "-printf", "%p %T@\n"];
+    let files = || Command::new("find").arg(store.path()).args(all_but_records).output().unwrap().stdout;
     let before = files();
     let image = output.path().join("image");
     let listed: Vec<Value> = serde_json::from_slice(&run(&format!("backup ls --target {url} -o json")).stdout).unwrap();
@@ -80,7 +88,9 @@ fn a_damaged_store_is_listed_verified_and_salvaged_without_a_cluster() {
             fs::remove_file(&image).unwrap();
         }
     }
-    assert_eq!(files(), before, "a command wrote to the store");
+    assert_eq!(files(), before, "a command changed more than the records of bad blocks");
+    let after: Vec<Value> = serde_json::from_slice(&run(&format!("backup ls --target {url} -o json")).stdout).unwrap();
+    assert_eq!([listed, after].map(|all| all.iter().any(|backup| backup["state"] == "corrupt")), [false, true]);
     assert_refused(&run(&format!("backup verify --target {url}")), "corrupt");
 }
 

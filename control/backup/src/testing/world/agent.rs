@@ -164,8 +164,12 @@ impl SharedStore {
         Ok(())
     }
 
-    fn list(&self, only: &str) -> Outcome {
-        let mut update = pb::JobUpdate::default();
+    fn list(&self, only: &str, cluster: &Cluster) -> Outcome {
+        let mut update =
+            pb::JobUpdate { is_other_store_unknown: cluster.has_limited_credentials, ..Default::default() };
+        if cluster.is_store_unmounted {
+            return (update, BTreeMap::new());
+        }
         if only.is_empty() {
             let without_document =
                 |info: &pb::SystemBackupInfo| pb::SystemBackupInfo { document: Vec::new(), ..info.clone() };
@@ -174,6 +178,7 @@ impl SharedStore {
         }
         let mut volumes = self.volumes.clone();
         volumes.retain(|name, _| only.is_empty() || name == only);
+        volumes.values_mut().for_each(|volume| volume.is_other_store_unknown = cluster.has_limited_credentials);
         (update, volumes)
     }
 }
@@ -249,7 +254,7 @@ impl World {
 
     fn run_job(&mut self, site: usize, key: &Key, task: Task) -> Result<Outcome, Status> {
         if let Task::List(task) = &task {
-            return Ok(self.store.list(&task.volume));
+            return Ok(self.store.list(&task.volume, &self.clusters[site]));
         }
         let cluster = &mut self.clusters[site];
         CLOCK.set(cluster.api.now);
@@ -268,12 +273,13 @@ impl World {
             });
         }
         let runtime = self.store.runtime.clone();
+        let read_only = cluster.api.observed.target(TARGET).is_some_and(|found| found.spec.read_only);
         let mut job = Job {
             site,
             cluster,
             shared: &mut self.store,
             oracle: &mut self.oracle,
-            store: client(&target, false),
+            store: client(&target, read_only),
             transfer: Transfer::default(),
         };
         let outcome = runtime.block_on(Box::pin(job.run(key, task)));
@@ -459,6 +465,7 @@ impl Job<'_> {
 
     async fn verify(&mut self, task: &pb::VerifyTask) -> Result<pb::Verification, Error> {
         let mut report = self.store.verify(&task.volume, None, None, &self.transfer).await?;
+        let checked_backups = report.checked.iter().cloned().collect();
         let mut sources: Vec<Blocks> =
             task.backing_image.iter().map(|image| self.cluster.images[&image.uuid]).collect();
         if let Some(disk) = self.cluster.disks.get(&task.replica) {
@@ -475,7 +482,7 @@ impl Job<'_> {
             }
         }
         let corrupt_backups = report.damaged.into_keys().collect();
-        Ok(pb::Verification { bad_blocks: report.bad_blocks, corrupt_backups, ..Default::default() })
+        Ok(pb::Verification { bad_blocks: report.bad_blocks, corrupt_backups, checked_backups, ..Default::default() })
     }
 
     async fn import(&mut self, task: &pb::ImportImageTask) -> Result<pb::ImportedImage, Status> {

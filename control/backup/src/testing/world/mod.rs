@@ -94,6 +94,12 @@ struct Cluster {
     is_disk_full: bool,
     /// The bandwidth limit that the agent has received for each load that is not paused. It outlives the job.
     load_limits: BTreeMap<String, u32>,
+    /// Whether listings are empty.
+    is_store_unmounted: bool,
+    /// Whether the credentials hide the directory of the encrypted backups.
+    has_limited_credentials: bool,
+    /// Whether an event has warned that newer backups may exist.
+    has_warned_of_backups: bool,
     /// The latest backup of the API objects.
     saved: Option<Saved>,
 }
@@ -138,6 +144,7 @@ impl Cluster {
 
     /// Performs one action as the executor does. Returns false after a conflict.
     fn perform(&mut self, key: &Key, action: Action) -> bool {
+        self.has_warned_of_backups |= matches!(&action, Action::Event { reason: "BackupsUnchecked", .. });
         let observed = &mut self.api.observed;
         if let Action::StartJob { id, .. } | Action::CancelJob { id } = &action {
             self.attempts.retain(|attempt| attempt.key != *key || attempt.id != *id);

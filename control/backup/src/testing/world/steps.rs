@@ -115,6 +115,11 @@ pub enum Operation {
     LoseBlock(usize),
     LoseImageBlock(usize),
     CorruptImages,
+    MakeTargetReadOnly,
+    /// The cluster's listings become empty, or complete again.
+    UnmountStore(bool),
+    /// The cluster loses access to the directory of the encrypted backups.
+    LimitCredentials,
     /// The controller is killed after this many more actions.
     Restart(usize),
     /// The next job that transfers or changes data fails after this many requests to the store.
@@ -478,6 +483,11 @@ impl World {
             Operation::LoseImageBlock(choice) => {
                 oracle.losses += usize::from(self.store.lose_block("/backing-images/", choice));
             }
+            Operation::MakeTargetReadOnly => {
+                cluster.api.edit(TARGET, |target: &mut BackupTarget| target.spec.read_only = true);
+            }
+            Operation::UnmountStore(is_unmounted) => cluster.is_store_unmounted = is_unmounted,
+            Operation::LimitCredentials => cluster.has_limited_credentials = true,
             Operation::CorruptImages => {
                 self.store.corrupt_images();
                 oracle.losses += 1;

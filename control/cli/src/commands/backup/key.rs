@@ -96,7 +96,7 @@ pub(super) fn from_env() -> Result<Option<EncryptionKey>> {
 /// Fails if the target has an encrypted store that `store` cannot see. It explains why a command found nothing.
 pub(super) async fn require_for(store: &Store) -> Result<()> {
     ensure!(
-        !store.lacks_key().await?,
+        !store.lacks_key().await.unwrap_or(false),
         "found no such unencrypted backup, but the target holds encrypted ones; to read them, set the environment \
          variable {ENCRYPTION_KEY} to their key"
     );

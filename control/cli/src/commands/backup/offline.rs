@@ -1,17 +1,20 @@
 //! The commands that read a backup store directly: `export`, `serve`, and `ls` and `verify` with the URL of a target.
 //!
-//! *Invariants.* They need no cluster, and work with read-only credentials. Only `verify` writes to the store, where it
-//! records bad blocks. An export replaces its destination only when it has ended with a usable image.
+//! *Invariants.* They need no cluster, and work with read-only credentials. They record bad blocks in the store if they
+//! can, and change no backup. An export replaces its destination only when it has ended with a usable image.
 
 use std::io;
 use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use addax_api::backup_target::ENCRYPTION_KEY;
 use addax_backup_store::target::join_backup_url;
-use addax_backup_store::{BackingImageFile, BackupState, Error, Image, Options, Overlay, Source, Store, Transfer, nbd};
+use addax_backup_store::{
+    BackingImageFile, BackupState, Error, Image, Options, OtherStore, Overlay, Source, Store, Transfer, nbd,
+};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Args;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -78,18 +81,33 @@ pub struct ServeArgs {
     listen: String,
 }
 
+/// Whether the URL names a directory whose store belongs to another user, who could not read a file of this one.
+fn is_of_another_user(url: &str) -> bool {
+    let Some(directory) = url.strip_prefix("vfs://") else { return false };
+    let roots = ["backupstore", "addax-encrypted"].map(|root| Path::new(directory).join(root).metadata());
+    roots.into_iter().flatten().any(|found| found.uid() != nix::unistd::geteuid().as_raw())
+}
+
 async fn open(url: &str, as_of: Option<Timestamp>, read_only: bool) -> Result<Store> {
     location::check(url)?;
     let store = Store::open(url, &location::credentials(url, |key| std::env::var(key).ok())?)?;
     let store = key::from_env()?.map_or_else(|| store.clone(), |key| store.with_key(key));
-    let mut store = store.with_options(Options { read_only, ..Options::default() });
+    let records_bad_blocks = !is_of_another_user(url);
+    let read_only = read_only || !records_bad_blocks;
+    let mut store = store.with_options(Options { read_only, records_bad_blocks, ..Options::default() });
     if let Some(time) = as_of {
         object_lock::require_s3("--as-of", url)?;
         store = store.as_of(time);
     }
-    if store.has_other_store().await? {
-        let (kind, change) = if key::from_env()?.is_some() { ("unencrypted", "unset") } else { ("encrypted", "set") };
-        eprintln!("warning: the {kind} backups in the target are ignored; to read them, {change} {ENCRYPTION_KEY}");
+    let (kind, change) = if key::from_env()?.is_some() { ("unencrypted", "unset") } else { ("encrypted", "set") };
+    match store.other_store().await? {
+        OtherStore::Absent => {}
+        OtherStore::Present => {
+            eprintln!("warning: the {kind} backups in the target are ignored; to read them, {change} {ENCRYPTION_KEY}");
+        }
+        OtherStore::Unknown => {
+            eprintln!("warning: the target may also hold {kind} backups, which the credentials cannot list")
+        }
     }
     Ok(store)
 }

@@ -126,8 +126,7 @@ fn targets_of(url: &str, mut targets: Vec<BackupTarget>) -> Result<Vec<String>> 
         "no backup target has the URL {store}; register it with `addax backup-target create NAME {store}`"
     );
     let is_encrypted = |found: &BackupTarget| found.spec.is_encrypted();
-    let has_encrypted_store =
-        targets.iter().any(|found| is_encrypted(found) || target::hidden_backups(found).is_some());
+    let has_encrypted_store = targets.iter().any(|found| is_encrypted(found) || target::has_hidden_backups(found));
     ensure!(
         !has_encrypted_store || targets.iter().all(is_encrypted),
         "the backup URL is ambiguous, because {store} is used for both encrypted and unencrypted backups; name the backup \
@@ -346,6 +345,7 @@ pub async fn activate(cx: &Context, name: &str, force: bool, wait: &WaitArgs) ->
     .await?;
     wait_released(&cx.client, name).await;
     crate::commands::events::warn_of(&cx.client, &found, "BackupSkipped").await;
+    crate::commands::events::warn_of(&cx.client, &found, "BackupsUnchecked").await;
     print(cx, name).await
 }
 

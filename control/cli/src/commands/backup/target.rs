@@ -230,16 +230,17 @@ pub async fn run(cx: &Context, command: TargetCommand) -> Result<()> {
     require_available(&listed)
 }
 
-/// Describes the backups at the target's URL that the target does not list, if there are any.
-pub(super) fn hidden_backups(target: &BackupTarget) -> Option<String> {
-    let found = condition::get(&target.status.as_ref()?.conditions, CONDITION_HIDDEN_BACKUPS)?;
-    Some(output::printable(&found.message))
+/// Whether the target's URL is known to have backups that the target does not list.
+pub(super) fn has_hidden_backups(target: &BackupTarget) -> bool {
+    target.status.as_ref().is_some_and(|status| condition::is_true(&status.conditions, CONDITION_HIDDEN_BACKUPS))
 }
 
-/// Prints [`hidden_backups`] as a warning.
+/// Prints a warning if the target's URL has or may have such backups.
 pub(super) fn warn_of_hidden_backups(target: &BackupTarget) {
-    if let Some(message) = hidden_backups(target) {
-        eprintln!("warning: {message}");
+    if let Some(found) =
+        target.status.as_ref().and_then(|status| condition::get(&status.conditions, CONDITION_HIDDEN_BACKUPS))
+    {
+        eprintln!("warning: {}", output::printable(&found.message));
     }
 }
 

@@ -100,8 +100,9 @@ pub fn conclude(reports: &[Report], format: Format) -> Result<()> {
     let bad: Vec<String> = reports.iter().filter(|report| !report.is_intact()).map(Report::subject).collect();
     ensure!(
         bad.is_empty(),
-        "backups of these volumes or images are corrupt or could not be verified: {}; make a new backup with `addax \
-         backup create VOLUME --full` or `addax backup image create IMAGE`",
+        "backups of these volumes or images are corrupt or could not be verified: {}; in the cluster that creates them, \
+         repair them with `addax backup verify --volume VOLUME` unless you have just run it there, or make a new backup with \
+         `addax backup create VOLUME --full` or `addax backup image create IMAGE`",
         output::printable(&bad.join(", "))
     );
     Ok(())
@@ -136,7 +137,11 @@ async fn verify_other_images(cx: &Context, filter: &Filter, limit: Duration) -> 
     for image in list::<BackupBackingImage>(&cx.client).await? {
         let backup_target = image.spec.backup_target.clone();
         let Some(backing_image) = image.stored_name().map(str::to_owned) else { continue };
-        if filter.matches(&backup_target, "") && covered.insert((backup_target.clone(), backing_image.clone())) {
+        // Only a verification of the image itself replaces its earlier result.
+        let last = image.status.as_ref().and_then(|status| status.verify.as_ref());
+        let is_due = covered.insert((backup_target.clone(), backing_image.clone()))
+            || last.is_some_and(|last| last.bad_blocks > 0);
+        if filter.matches(&backup_target, "") && is_due {
             let result = verify_image(cx, &image.name_any(), &backing_image, limit).await;
             let result =
                 result.unwrap_or_else(|error| BackupVerifyStatus { error: format!("{error:#}"), ..Default::default() });

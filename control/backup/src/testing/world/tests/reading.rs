@@ -75,3 +75,27 @@ fn rule_31_a_system_backup_repairs_an_image_that_a_restore_has_found_corrupt() {
     let world = run(&[first, at(1, &[ListStore, Restore(COPY, 0)]), at(0, &[BackUpSystem(Always)])].concat());
     assert!(world.oracle.reached.contains(&Reached::SystemBackupCompleted));
 }
+
+#[test]
+fn rule_31_a_read_only_cluster_remembers_corruption_that_a_listing_omits() {
+    let outage = [UnmountStore(true), ListStore, Restart(0), UnmountStore(false), ListStore];
+    // The last restore finds the corruption before a listing has imported the backup.
+    for discovery in [&[Verify(DATA)][..], &[ListStore, Restore(DATA, 0)], &[RestoreNewest(DATA, DATA)]] {
+        let operations = [&[MakeTargetReadOnly][..], discovery, &outage, &[RestoreInstantly(COPY, 0)]].concat();
+        let history = [settled(&[LoseBlock(0)]), at(1, &operations)].concat();
+        assert_exposes(&history, Bug::ForgetCorruption, "rule 31: a corrupt backup is loaded");
+    }
+}
+
+#[test]
+fn rule_29_limited_credentials_work_but_a_request_for_the_newest_backup_warns() {
+    for (request, warns) in [(Activate(DATA), true), (RestoreNewest(COPY, DATA), true), (Restore(COPY, 0), false)] {
+        let world =
+            run(&[settled(&[]), at(1, &[LimitCredentials, ListStore, CreateStandby(DATA, 0), request])].concat());
+        let cluster = &world.clusters[1];
+        assert_eq!(cluster.has_warned_of_backups, warns);
+        assert!(cluster.api.observed.volumes.iter().any(|volume| !volume.is_restoring()));
+        let status = cluster.api.observed.target(TARGET).unwrap().status.as_ref().unwrap();
+        assert!(status.conditions.iter().any(|found| found.reason == "AccessDenied"));
+    }
+}
