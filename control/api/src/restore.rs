@@ -311,10 +311,11 @@ impl Volume {
         !self.spec.abandon_source.is_empty() && self.spec.abandon_source == self.uuid()
     }
 
-    /// Whether a loading volume has copied all that it could read of a source that an operator has given up.
+    /// Whether a loading volume no longer reads a source that an operator has given up.
     pub fn is_abandonment_confirmed(&self) -> bool {
         let abandonment = self.status.as_ref().and_then(|status| status.restore.as_ref()?.abandonment.as_ref());
-        self.is_loading() && self.abandons_source() && abandonment.is_some_and(|abandonment| abandonment.confirmed)
+        let is_due = self.spec.force_abandon || abandonment.is_some_and(|abandonment| abandonment.confirmed);
+        self.is_loading() && self.abandons_source() && is_due
     }
 
     /// The node on which the engine must run, because the volume is still importing a file or a socket of that node.

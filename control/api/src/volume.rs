@@ -214,6 +214,10 @@ pub struct VolumeSpec {
     #[schemars(length(max = 64))]
     pub abandon_source: String,
 
+    /// Whether `abandonSource` takes effect immediately. All data that is not copied yet is lost, even if it is readable.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub force_abandon: bool,
+
     /// If set, the volume is a standby volume, which applies each new backup of `fromBackup.volume` until it is
     /// activated. Changes have no effect after the activation has completed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -399,6 +403,7 @@ impl VolumeSpec {
             instant_restore: false,
             import_from: None,
             abandon_source: String::new(),
+            force_abandon: false,
             standby: None,
             standby_source: None,
             restore: None,

@@ -247,7 +247,7 @@ pub struct LoadProgress {
 
 /// Digests by which an import recognizes its source when it reconnects (ADR 94).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
+#[serde(default, rename_all = "camelCase")]
 pub struct SourceEvidence {
     /// Offsets of the samples that were chosen from the allocated ranges, in bytes.
     pub offsets: Vec<u64>,
@@ -257,6 +257,24 @@ pub struct SourceEvidence {
 
     /// Start, end and digest of some of the blocks that were copied.
     pub blocks: Vec<(u64, u64, String)>,
+
+    /// Start and end of all ranges that were copied or skipped as holes. Absent once they are too large to compare.
+    pub copied: Option<Vec<(u64, u64)>>,
+
+    /// Combined digest of the blocks in `copied` that differ from zeroes.
+    pub copied_digest: [u32; 4],
+
+    /// Number of copied blocks that differ from zeroes.
+    pub copied_blocks: u64,
+
+    /// Digest of the URL of the source.
+    pub location: String,
+
+    /// Digest of the identity of a file or a device. Empty for an NBD export, which has none.
+    pub object: String,
+
+    /// Whether the source has failed since it was last recognized.
+    pub interrupted: bool,
 }
 
 /// A source that was copied into a volume.
@@ -677,6 +695,14 @@ impl VolumeFacts {
     /// Replaces the evidence of the load if the facts differ from version `before`. Copies of one version must be equal.
     pub fn update_evidence(&mut self, before: (u64, u64, u64), evidence: Option<Box<SourceEvidence>>) {
         if self.version() != before {
+            self.set_evidence(evidence);
+        }
+    }
+
+    /// Replaces the evidence of a load that makes no progress, in a new version of the facts.
+    pub fn revise_evidence(&mut self, evidence: Option<Box<SourceEvidence>>) {
+        if self.loading.as_ref().is_some_and(|loading| loading.progress.evidence != evidence) {
+            self.sequence += 1;
             self.set_evidence(evidence);
         }
     }

@@ -251,6 +251,7 @@ fn portable_spec(spec: &VolumeSpec, size: i64) -> VolumeSpec {
         instant_restore: false,
         import_from: None,
         abandon_source: String::new(),
+        force_abandon: false,
         standby: None,
         restore: None,
         node_id: String::new(),

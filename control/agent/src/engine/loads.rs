@@ -36,6 +36,8 @@ pub enum LoadChange {
     Begin { backup: String, source_id: String, size_bytes: u64, evidence: Option<Box<SourceEvidence>> },
     /// Gives the source up.
     Abandon,
+    /// Replaces the evidence of the load that has this source.
+    Evidence { source_id: String, evidence: Option<Box<SourceEvidence>> },
     /// Records flushed units. It is refused once the mirror, whose [`Gate::ended`] is given, has ended. Only a
     /// commit that ends the load or holds a host's write (`is_awaited`) removes a replica that does not store it.
     Commit {

@@ -243,7 +243,7 @@ stored_structs! {
         #[serde(default, skip_serializing_if = "is_default")]
         snapshot_max_size: i64,
     }
-    omitted { adoption, abandon_source, node_id, allowed_hosts, host_secrets, recovery, revert, restore, verify, trim }
+    omitted { adoption, abandon_source, force_abandon, node_id, allowed_hosts, host_secrets, recovery, revert, restore, verify, trim }
 
     struct volume::VolumeSource {
         snapshot: String,

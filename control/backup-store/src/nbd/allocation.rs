@@ -3,19 +3,22 @@
 use std::io;
 use std::ops::Range;
 use std::path::Path;
+use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
-use super::client::{DEADLINE, greet, select_export};
-use super::{
-    ALLOCATION, CHUNK_BLOCK_STATUS, CHUNK_DONE, OPTION_MAGIC, OPTION_REPLY_MAGIC, REQUEST_MAGIC,
-    STRUCTURED_REPLY_MAGIC, command, fields, option, reply, violation,
-};
+use super::client::{Client, DEADLINE};
+use super::{ALLOCATION, OPTION_MAGIC, OPTION_REPLY_MAGIC, fields, option, reply, violation};
 
-/// The length of the range that one request covers, in bytes.
-const REQUEST_BYTES: u64 = 2 << 30;
+/// The limits of the range that one request covers, in bytes.
+const RANGE_BYTES_MIN: u64 = 64 << 20;
+const RANGE_BYTES_MAX: u64 = 2 << 30;
+/// The duration to which requests are adjusted, because a server may delay reads until it has replied.
+const REQUEST_DURATION: Duration = Duration::from_secs(1);
+/// The deadline of one request. It is shorter than [`DEADLINE`], which would close the connection.
+const REQUEST_DEADLINE: Duration = Duration::from_secs(80);
 /// The maximum number of extents, which bounds the memory that an untrusted server can consume.
 const EXTENTS_MAX: usize = 1 << 24;
 
@@ -25,38 +28,31 @@ const EXTENTS_MAX: usize = 1 << 24;
 /// # Errors
 /// Fails if the export does not exist or reports no allocation, or if the server does not reply in time.
 pub async fn allocated_extents(socket: &Path, name: &str) -> io::Result<Vec<Range<u64>>> {
-    list(timeout(DEADLINE, UnixStream::connect(socket)).await??, name).await
+    let stream = timeout(DEADLINE, UnixStream::connect(socket)).await??;
+    list(&Client::start_with_allocation(stream, name, 1).await?, 1).await
 }
 
-pub(super) async fn list(stream: impl AsyncRead + AsyncWrite + Unpin, name: &str) -> io::Result<Vec<Range<u64>>> {
-    allocated_blocks(stream, name, 1).await
-}
-
-/// Like [`allocated_extents`], but over an open stream. The ranges are widened to multiples of `block_bytes`, so the last
-/// one can end beyond the export.
-///
-/// # Errors
-/// As for [`allocated_extents`], or the export has too many ranges.
-pub async fn allocated_blocks(
-    stream: impl AsyncRead + AsyncWrite + Unpin,
-    name: &str,
-    block_bytes: u64,
-) -> io::Result<Vec<Range<u64>>> {
-    let mut stream = BufReader::new(stream);
-    let handshake = async {
-        greet(&mut stream).await?;
-        negotiate(&mut stream, option::STRUCTURED_REPLY, &[]).await?;
-        let query = [&fields!(name.len() as u32), name.as_bytes(), &fields!(1u32, ALLOCATION.len() as u32), ALLOCATION];
-        negotiate(&mut stream, option::SET_META_CONTEXT, &query.concat()).await?;
-        select_export(&mut stream, name).await
-    };
-    let size = timeout(DEADLINE, handshake).await??;
+/// Returns the allocated ranges, widened to multiples of `block_bytes`.
+pub(super) async fn list(client: &Client, block_bytes: u64) -> io::Result<Vec<Range<u64>>> {
+    let size = client.size();
     let mut extents = Vec::new();
     let mut offset = 0;
+    let mut length = RANGE_BYTES_MIN;
     while offset < size {
-        offset = timeout(DEADLINE, block_status(&mut stream, offset..size, block_bytes, &mut extents)).await??;
+        let started = Instant::now();
+        let status = timeout(REQUEST_DEADLINE, client.block_status(offset, length.min(size - offset))).await??;
+        offset = append(&status, offset..size, block_bytes, &mut extents)?;
+        let adjusted = if started.elapsed() < REQUEST_DURATION { length * 2 } else { length / 2 };
+        length = adjusted.clamp(RANGE_BYTES_MIN, RANGE_BYTES_MAX);
     }
     Ok(extents)
+}
+
+/// Selects structured replies and the allocation context of an export.
+pub(super) async fn select(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), name: &str) -> io::Result<()> {
+    negotiate(stream, option::STRUCTURED_REPLY, &[]).await?;
+    let query = [&fields!(name.len() as u32), name.as_bytes(), &fields!(1u32, ALLOCATION.len() as u32), ALLOCATION];
+    negotiate(stream, option::SET_META_CONTEXT, &query.concat()).await
 }
 
 /// Sends an option, and fails unless the server acknowledges it.
@@ -75,27 +71,16 @@ async fn negotiate(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), option: u
 }
 
 /// Appends the allocated extents at the start of `range`, and returns the offset at which the reply ends.
-async fn block_status(
-    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-    range: Range<u64>,
-    block_bytes: u64,
-    extents: &mut Vec<Range<u64>>,
-) -> io::Result<u64> {
-    const ZERO: u32 = 2;
+fn append(mut status: &[u8], range: Range<u64>, block_bytes: u64, extents: &mut Vec<Range<u64>>) -> io::Result<u64> {
+    const ZERO: u64 = 2;
     let mut offset = range.start;
-    let length = (range.end - range.start).min(REQUEST_BYTES) as u32;
-    stream.write_all(&fields!(REQUEST_MAGIC, 0u16, command::BLOCK_STATUS, 0u64, offset, length)).await?;
-    let head = (stream.read_u32().await?, stream.read_u16().await?, stream.read_u16().await?);
     let failed = || violation(format!("the NBD server reported no block status at offset {}", range.start));
-    if head != (STRUCTURED_REPLY_MAGIC, CHUNK_DONE, CHUNK_BLOCK_STATUS) {
-        return Err(failed());
-    }
-    let _cookie = stream.read_u64().await?;
-    let payload = stream.read_u32().await?;
-    let _context = stream.read_u32().await?;
-    for _ in 0..payload / 8 {
-        let end = range.end.min(offset + u64::from(stream.read_u32().await?));
-        if stream.read_u32().await? & ZERO == 0 {
+    while let Some((descriptor, rest)) = status.split_first_chunk::<8>() {
+        status = rest;
+        // A descriptor has a length and flags of 32 bits each.
+        let descriptor = u64::from_be_bytes(*descriptor);
+        let end = range.end.min(offset.saturating_add(descriptor >> 32));
+        if descriptor & ZERO == 0 {
             let blocks = offset - offset % block_bytes..end.div_ceil(block_bytes).saturating_mul(block_bytes);
             match extents.last_mut() {
                 Some(last) if last.end >= blocks.start => last.end = blocks.end,

@@ -21,8 +21,9 @@ use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
 use super::{
-    FIXED_NEWSTYLE, NO_ZEROES, OPTION_MAGIC, REQUEST_BYTES_MAX, REQUEST_MAGIC, SERVER_MAGIC, SIMPLE_REPLY_MAGIC,
-    command, fields, option, violation,
+    CHUNK_BLOCK_STATUS, CHUNK_DATA, CHUNK_DONE, CHUNK_ERROR, CHUNK_HOLE, CHUNK_NONE, FIXED_NEWSTYLE, NO_ZEROES,
+    OPTION_MAGIC, REQUEST_BYTES_MAX, REQUEST_MAGIC, SERVER_MAGIC, SIMPLE_REPLY_MAGIC, STRUCTURED_REPLY_MAGIC,
+    allocation, command, fields, option, violation,
 };
 
 /// The deadline of the handshake and of each request. It exceeds the time that a mirror needs to eject a replica.
@@ -39,6 +40,10 @@ struct Request {
     data: Bytes,
     /// The destination of a read, which the reply returns, and the part of it to fill.
     buffer: (Vec<u8>, Range<usize>),
+    /// The parts of the buffer that the reply has filled so far.
+    filled: Vec<Range<usize>>,
+    /// The error number that the reply has reported, or 0.
+    error: u32,
     reply: oneshot::Sender<io::Result<Vec<u8>>>,
     _permit: OwnedSemaphorePermit,
 }
@@ -47,6 +52,8 @@ struct Request {
 #[derive(Debug)]
 pub struct Client {
     size: u64,
+    /// The granularity of the list of allocated ranges, if the connection can provide one.
+    block_bytes: Option<u64>,
     requests: mpsc::Sender<Request>,
     permits: std::sync::Arc<Semaphore>,
     task: AbortHandle,
@@ -66,8 +73,32 @@ impl Client {
     /// # Errors
     /// Fails if the export does not exist, or if the handshake times out.
     pub async fn start(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, name: &str) -> io::Result<Self> {
+        Self::handshake(stream, name, None).await
+    }
+
+    /// Like [`Self::start`], but [`crate::Source::extents`] lists the allocated ranges over the same connection. They are
+    /// widened to multiples of `block_bytes`, so the last one can end beyond the export.
+    ///
+    /// # Errors
+    /// Also fails if the server does not report allocation.
+    pub async fn start_with_allocation(
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        name: &str,
+        block_bytes: u64,
+    ) -> io::Result<Self> {
+        Self::handshake(stream, name, Some(block_bytes)).await
+    }
+
+    async fn handshake(
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        name: &str,
+        block_bytes: Option<u64>,
+    ) -> io::Result<Self> {
         let mut stream = BufReader::new(stream);
         timeout(DEADLINE, greet(&mut stream)).await??;
+        if block_bytes.is_some() {
+            timeout(DEADLINE, allocation::select(&mut stream, name)).await??;
+        }
         let size = timeout(DEADLINE, select_export(&mut stream, name)).await??;
         let (reader, writer) = tokio::io::split(stream);
         let (requests, queue) = mpsc::channel(IN_FLIGHT_MAX);
@@ -79,7 +110,13 @@ impl Client {
             };
             tracing::debug!(?outcome, "NBD connection closed");
         });
-        Ok(Self { size, requests, permits: Semaphore::new(IN_FLIGHT_MAX).into(), task: task.abort_handle() })
+        Ok(Self {
+            size,
+            block_bytes,
+            requests,
+            permits: Semaphore::new(IN_FLIGHT_MAX).into(),
+            task: task.abort_handle(),
+        })
     }
 
     /// Returns the size of the export in bytes.
@@ -121,6 +158,11 @@ impl Client {
         self.request(command::FLUSH, 0, 0, Bytes::new(), Default::default()).await.map(drop)
     }
 
+    /// Returns the descriptors of the extents at the start of a range.
+    pub(super) async fn block_status(&self, offset: u64, length: u64) -> io::Result<Vec<u8>> {
+        self.request(command::BLOCK_STATUS, offset, length, Bytes::new(), Default::default()).await
+    }
+
     async fn clear(&self, command: u16, offset: u64, length: u64) -> io::Result<()> {
         for done in (0..length).step_by(REQUEST_BYTES_MAX as usize) {
             self.request(
@@ -144,14 +186,16 @@ impl Client {
         buffer: (Vec<u8>, Range<usize>),
     ) -> io::Result<Vec<u8>> {
         let too_long = || format!("NBD request of {length} bytes: at most {REQUEST_BYTES_MAX} bytes are allowed");
-        let length = u32::try_from(length).ok().filter(|length| *length <= REQUEST_BYTES_MAX);
+        let length = u32::try_from(length)
+            .ok()
+            .filter(|length| *length <= REQUEST_BYTES_MAX || command == command::BLOCK_STATUS);
         let length = length.ok_or_else(|| io::Error::new(ErrorKind::InvalidInput, too_long()))?;
         let closed = || io::Error::new(ErrorKind::ConnectionAborted, "the NBD connection was closed");
         let exchange = async {
             let (reply, answer) = oneshot::channel();
             let _permit = self.permits.clone().acquire_owned().await.map_err(|_| closed())?;
             self.requests
-                .send(Request { command, offset, length, data, buffer, reply, _permit })
+                .send(Request { command, offset, length, data, buffer, filled: Vec::new(), error: 0, reply, _permit })
                 .await
                 .map_err(|_| closed())?;
             answer.await.map_err(|_| closed())?
@@ -172,6 +216,11 @@ impl crate::Source for Client {
     async fn read(&self, offset: u64, buffer: Vec<u8>) -> io::Result<Vec<u8>> {
         Client::read(self, offset, buffer).await
     }
+
+    async fn extents(&self, base: Option<&str>) -> io::Result<Option<Vec<Range<u64>>>> {
+        let Some(block_bytes) = self.block_bytes.filter(|_| base.is_none()) else { return Ok(None) };
+        allocation::list(self, block_bytes).await.map(Some)
+    }
 }
 
 impl Drop for Client {
@@ -181,7 +230,7 @@ impl Drop for Client {
 }
 
 /// Exchanges the greetings, after which the client may send options.
-pub(super) async fn greet(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> io::Result<()> {
+async fn greet(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> io::Result<()> {
     let flags = FIXED_NEWSTYLE | NO_ZEROES;
     let greeting = (stream.read_u64().await?, stream.read_u64().await?, stream.read_u16().await? & flags);
     if greeting != (SERVER_MAGIC, OPTION_MAGIC, flags) {
@@ -191,7 +240,7 @@ pub(super) async fn greet(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) ->
 }
 
 /// Selects an export and returns its size.
-pub(super) async fn select_export(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), name: &str) -> io::Result<u64> {
+async fn select_export(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), name: &str) -> io::Result<u64> {
     let head = fields!(OPTION_MAGIC, option::EXPORT_NAME, name.len() as u32);
     stream.write_all(&[&head, name.as_bytes()].concat()).await?;
     // The server refuses an export by closing the connection.
@@ -223,18 +272,82 @@ async fn send(
 async fn receive(mut reader: impl AsyncRead + Unpin, pending: &Pending) -> io::Result<()> {
     loop {
         let magic = reader.read_u32().await?;
-        let error = reader.read_u32().await?;
+        // This field has the error of a simple reply, or the flags and the type of a chunk.
+        let head = reader.read_u32().await?;
         let cookie = reader.read_u64().await?;
         let request = pending.lock().unwrap_or_else(PoisonError::into_inner).remove(&cookie);
-        let request =
-            request.filter(|_| magic == SIMPLE_REPLY_MAGIC).ok_or_else(|| violation("unexpected NBD reply"))?;
-        let Request { buffer: (mut buffer, part), reply, .. } = request;
-        let outcome = match error {
-            0 => Ok(reader.read_exact(&mut buffer[part]).await.map(|_| buffer)?),
+        let mut request = request.ok_or_else(|| violation("unexpected NBD reply"))?;
+        match magic {
+            SIMPLE_REPLY_MAGIC if head != 0 => request.error = head,
+            SIMPLE_REPLY_MAGIC => {
+                let (buffer, part) = &mut request.buffer;
+                reader.read_exact(&mut buffer[part.clone()]).await?;
+            }
+            STRUCTURED_REPLY_MAGIC => {
+                request.receive_chunk(&mut reader, head as u16).await?;
+                if (head >> 16) & u32::from(CHUNK_DONE) == 0 {
+                    pending.lock().unwrap_or_else(PoisonError::into_inner).insert(cookie, request);
+                    continue;
+                }
+                if request.error == 0 && !request.is_filled() {
+                    return Err(violation("the chunks of an NBD reply do not cover the request"));
+                }
+            }
+            _ => return Err(violation("unexpected NBD reply")),
+        }
+        let outcome = match request.error {
+            0 => Ok(request.buffer.0),
             // The protocol uses the error numbers of Linux.
-            _ => Err(io::Error::from_raw_os_error(error.cast_signed())),
+            error => Err(io::Error::from_raw_os_error(error.cast_signed())),
         };
         // The caller may have cancelled the request.
-        let _ = reply.send(outcome);
+        let _ = request.reply.send(outcome);
+    }
+}
+
+impl Request {
+    /// Reads the length and the payload of one chunk of a structured reply.
+    async fn receive_chunk(&mut self, reader: &mut (impl AsyncRead + Unpin), kind: u16) -> io::Result<()> {
+        let invalid = || violation("invalid chunk in an NBD reply");
+        let length = reader.read_u32().await?;
+        let (buffer, part) = &mut self.buffer;
+        match (kind, length) {
+            (CHUNK_NONE, 0) => {}
+            (CHUNK_DATA, 8..) | (CHUNK_HOLE, 12) if self.filled.len() < part.end - part.start => {
+                let skipped = reader.read_u64().await?.checked_sub(self.offset).ok_or_else(invalid)?;
+                let count = if kind == CHUNK_HOLE { reader.read_u32().await? } else { length - 8 };
+                if skipped.saturating_add(u64::from(count)) > u64::from(self.length) {
+                    return Err(invalid());
+                }
+                let start = part.start + skipped as usize;
+                let end = start + count as usize;
+                if kind == CHUNK_HOLE {
+                    buffer[start..end].fill(0);
+                } else {
+                    reader.read_exact(&mut buffer[start..end]).await?;
+                }
+                self.filled.push(start..end);
+            }
+            (CHUNK_BLOCK_STATUS, 4..=REQUEST_BYTES_MAX) if self.command == command::BLOCK_STATUS => {
+                let _context = reader.read_u32().await?;
+                buffer.resize(length as usize - 4, 0);
+                reader.read_exact(buffer.as_mut_slice()).await?;
+            }
+            (CHUNK_ERROR.., 4..=0xffff) => {
+                self.error = reader.read_u32().await?.max(1);
+                let mut message = vec![0_u8; length as usize - 4];
+                reader.read_exact(&mut message).await?;
+            }
+            _ => return Err(invalid()),
+        }
+        Ok(())
+    }
+
+    /// Whether the chunks have filled each requested byte exactly once.
+    fn is_filled(&mut self) -> bool {
+        let part = &self.buffer.1;
+        self.filled.sort_unstable_by_key(|chunk| chunk.start);
+        self.filled.iter().try_fold(part.start, |end, chunk| (chunk.start == end).then_some(chunk.end))
+            == Some(part.end)
     }
 }

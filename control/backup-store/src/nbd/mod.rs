@@ -9,7 +9,7 @@ mod server;
 #[cfg(test)]
 mod tests;
 
-pub use allocation::{allocated_blocks, allocated_extents};
+pub use allocation::allocated_extents;
 pub use client::Client;
 pub use server::serve;
 
@@ -26,7 +26,12 @@ const FIXED_NEWSTYLE: u16 = 1;
 const NO_ZEROES: u16 = 2;
 const ALLOCATION: &[u8] = b"base:allocation";
 const CHUNK_DONE: u16 = 1;
+const CHUNK_NONE: u16 = 0;
+const CHUNK_DATA: u16 = 1;
+const CHUNK_HOLE: u16 = 2;
 const CHUNK_BLOCK_STATUS: u16 = 5;
+/// The first of the chunk types that report an error.
+const CHUNK_ERROR: u16 = 0x8001;
 
 mod option {
     pub const EXPORT_NAME: u32 = 1;

@@ -19,9 +19,9 @@ use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 use tokio::time::timeout;
 
 use super::{
-    ALLOCATION, CHUNK_BLOCK_STATUS, CHUNK_DONE, FIXED_NEWSTYLE, NO_ZEROES, OPTION_MAGIC, OPTION_REPLY_MAGIC,
-    REQUEST_BYTES_MAX, REQUEST_MAGIC, SERVER_MAGIC, SIMPLE_REPLY_MAGIC, STRUCTURED_REPLY_MAGIC, command, fields,
-    option, reply, violation,
+    ALLOCATION, CHUNK_BLOCK_STATUS, CHUNK_DATA, CHUNK_DONE, CHUNK_ERROR, FIXED_NEWSTYLE, NO_ZEROES, OPTION_MAGIC,
+    OPTION_REPLY_MAGIC, REQUEST_BYTES_MAX, REQUEST_MAGIC, SERVER_MAGIC, SIMPLE_REPLY_MAGIC, STRUCTURED_REPLY_MAGIC,
+    command, fields, option, reply, violation,
 };
 use crate::{Source, ranges};
 
@@ -212,8 +212,6 @@ async fn execute<'a, E: Source + ?Sized>(
     negotiated: Negotiated,
     request: Request<'a>,
 ) -> (Vec<u8>, Bytes, Request<'a>) {
-    const CHUNK_DATA: u16 = 1;
-    const CHUNK_ERROR: u16 = 0x8001;
     let Request { command, cookie, offset, length, .. } = request;
     let is_inside = length > 0 && offset.checked_add(length.into()).is_some_and(|end| end <= export.size());
     let outcome = match command {

@@ -8,8 +8,12 @@ use std::ops::Range;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::future::join_all;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::{Client, REQUEST_BYTES_MAX, serve};
+use super::{
+    CHUNK_DATA, CHUNK_DONE, CHUNK_HOLE, Client, OPTION_MAGIC, REQUEST_BYTES_MAX, SERVER_MAGIC, STRUCTURED_REPLY_MAGIC,
+    fields, serve,
+};
 
 const EXTENT: u64 = 1 << 20;
 const SIZE: u64 = 6000 * EXTENT;
@@ -83,5 +87,26 @@ async fn allocated_extents_are_merged_across_replies() {
     let (near, far) = tokio::io::duplex(1000);
     tokio::spawn(serve(far, &Pattern));
     let expected: Vec<_> = (0..2000).map(|index| (3 * index + 1) * EXTENT..(3 * index + 3) * EXTENT).collect();
-    assert_eq!(super::allocation::list(near, "any").await.unwrap(), expected);
+    let client = Client::start_with_allocation(near, "any", 1).await.unwrap();
+    assert_eq!(crate::Source::extents(&client, None).await.unwrap(), Some(expected));
+    assert_eq!(client.read(BAD, vec![0; 1]).await.unwrap_err().raw_os_error(), Some(5));
+    assert_eq!(client.read(7, vec![0; 200_000]).await.unwrap(), pattern(7, 200_000));
+}
+
+#[tokio::test]
+async fn the_chunks_of_a_reply_must_cover_the_read_exactly() {
+    for (hole, expected) in [(12_u64, Some(vec![7_u8, 7, 0, 0])), (11, None), (13, None), (8, None)] {
+        let (near, mut far) = tokio::io::duplex(1000);
+        far.write_all(&fields!(SERVER_MAGIC, OPTION_MAGIC, 3_u16, SIZE, 0_u16)).await.unwrap();
+        let client = Client::start(near, "").await.unwrap();
+        let reply = async {
+            let mut handshake_and_request = [0_u8; 20 + 28];
+            far.read_exact(&mut handshake_and_request).await.unwrap();
+            let first = fields!(STRUCTURED_REPLY_MAGIC, 0_u16, CHUNK_HOLE, 0_u64, 12_u32, hole, 2_u32);
+            let last = fields!(STRUCTURED_REPLY_MAGIC, CHUNK_DONE, CHUNK_DATA, 0_u64, 10_u32, 10_u64, 0x0707_u16);
+            far.write_all(&[first, last].concat()).await.unwrap();
+        };
+        let (read, ()) = tokio::join!(client.read(10, vec![1; 4]), reply);
+        assert_eq!(read.ok(), expected);
+    }
 }

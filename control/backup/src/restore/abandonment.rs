@@ -2,16 +2,15 @@
 //!
 //! *Invariants.* The ordinary load continues until it has been unable to read any remaining data for a grace period, so
 //! only unreadable data is lost. A failure of the replicas, of the engine or of the connection to the agent says nothing
-//! about the source, and neither does a suspended or missing target, an unavailable backing image that is not being
-//! deleted, or a source's node that is down but not removed.
+//! about the source. Neither does anything that keeps the job from running, such as missing credentials, except for the
+//! removal of the source's node. `spec.forceAbandon` ends every such wait (a way out, rule 37).
 
 use addax_api::Time;
 use addax_api::restore::Abandonment;
 use addax_proto::backup_v1::SourceState;
 use jiff::Timestamp;
-use tonic::Code;
 
-use super::{PERMANENT, Pass};
+use super::Pass;
 use crate::job::{Job, State};
 use crate::plan::after;
 
@@ -23,8 +22,7 @@ const EXTENSION_MAX_SECONDS: i64 = 3600;
 /// What the job of a load shows about its source, or `None` while an attempt has not reported yet.
 pub(super) fn source_state(job: &Job) -> Option<SourceState> {
     if job.state != State::Running {
-        let is_rejected = job.failed_with(&PERMANENT) || job.failed_with(&[Code::FailedPrecondition, Code::NotFound]);
-        return Some(if is_rejected { SourceState::Unreachable } else { SourceState::Readable });
+        return Some(SourceState::Readable);
     }
     let update = &job.update;
     let has_failed = !update.source_error.is_empty() || !update.failed_ranges.is_empty();

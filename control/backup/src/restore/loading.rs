@@ -26,7 +26,7 @@ use tonic::Code;
 
 use super::abandonment::source_state;
 use super::select::select;
-use super::{Obstacle, PERMANENT, Pass, Start, no_target};
+use super::{Obstacle, PERMANENT, Pass, Start};
 use crate::history;
 use crate::injected::Bug;
 use crate::job::{Job, State};
@@ -146,15 +146,17 @@ impl<'a> Pass<'_, 'a> {
         let reported = self.status.error.clone();
         let (target, task) = match self.load_task() {
             Ok(found) => found,
+            Err(obstacle) if down.is_some() || !self.old.abandons_source() => {
+                return (Err(obstacle), Some(SourceState::Unreachable));
+            }
             Err(obstacle) => {
-                return match self.abandonment_delay().filter(|_| self.old.abandons_source()) {
-                    Some(why) => {
-                        // An event is emitted whenever the reason differs from this error.
-                        self.status.error = reported;
-                        (Err(Obstacle::Waiting(why)), Some(SourceState::Readable))
-                    }
-                    None => (Err(obstacle), Some(SourceState::Unreachable)),
+                // An event is emitted whenever the reason differs from this error.
+                self.status.error = reported;
+                let why = match obstacle {
+                    Obstacle::Waiting(why) => why,
+                    _ => format!("backing image {} is unavailable", self.old.spec.backing_image),
                 };
+                return (Err(self.delay_abandonment(&why)), Some(SourceState::Readable));
             }
         };
         let result = self.run_load(target, task);
@@ -166,27 +168,23 @@ impl<'a> Pass<'_, 'a> {
         if down.is_some() {
             return (result, Some(SourceState::Unreachable));
         }
-        (result, job.map_or(Some(SourceState::Readable), source_state))
+        let state = job.map_or(Some(SourceState::Readable), source_state);
+        let is_withheld = self.old.abandons_source()
+            && matches!(state, None | Some(SourceState::Readable))
+            && job.is_some_and(|job| job.update.write_error.is_empty() && job.update.failed_ranges.is_empty());
+        match result {
+            Err(Obstacle::Waiting(why)) if is_withheld => (Err(self.delay_abandonment(&why)), state),
+            result => (result, state),
+        }
     }
 
-    /// Explains a failure of [`Self::load_task`] that says nothing about the source, and names the way out.
-    fn abandonment_delay(&self) -> Option<String> {
-        let source = self.old.spec.from_backup.as_ref().filter(|_| !self.status.backup.is_empty())?;
-        let image = &self.old.spec.backing_image;
-        let why = match self.plan.observed.backing_images.get(image) {
-            _ if self.source_target().is_none() => format!(
-                "backup target {} does not exist; create it with `addax backup-target create`, even if its store is lost",
-                source.backup_target
-            ),
-            None => format!("backing image {image} does not exist; create it, even if its source is lost"),
-            Some(found) if found.metadata.deletion_timestamp.is_some() => return None,
-            Some(found) => format!(
-                "backing image {image} is unavailable; if it is permanently lost, give up all remaining data with \
-                 `kubectl -n {} delete backingimages.addax.io {image} --wait=false`",
-                found.metadata.namespace.as_deref().unwrap_or("addax-system")
-            ),
-        };
-        Some(format!("the source is not abandoned while {why}"))
+    /// Explains that an obstacle says nothing about the remaining data, and names the way out.
+    fn delay_abandonment(&self, why: &str) -> Obstacle {
+        Obstacle::Waiting(format!(
+            "{why}. The source is not abandoned, because it may be readable; if this error is permanent, lose all \
+             remaining data with `addax volume abandon-source {} --force`",
+            name(self.old)
+        ))
     }
 
     fn source_target(&self) -> Option<&'a BackupTarget> {
@@ -210,7 +208,9 @@ impl<'a> Pass<'_, 'a> {
         let observed = self.plan.observed;
         match (&old.spec.from_backup, &old.spec.import_from) {
             (Some(source), _) if !self.status.backup.is_empty() => {
-                observed.target(&source.backup_target).ok_or_else(|| no_target(source))?;
+                let target = &source.backup_target;
+                let missing = || Obstacle::Waiting(format!("backup target {target} does not exist; create it"));
+                observed.target(target).ok_or_else(missing)?;
                 let backing_image = match self.backing_image(source, &BackupInfo::default()) {
                     Err(Obstacle::Failed(why)) => Err(Obstacle::Waiting(why)),
                     other => other,
@@ -225,7 +225,7 @@ impl<'a> Pass<'_, 'a> {
             }
             _ => Err(Obstacle::Waiting(
                 "the replicas are loading a source that the spec does not name; adopt the volume with its original \
-                 fromBackup or importFrom, or abandon the source"
+                 fromBackup or importFrom"
                     .to_owned(),
             )),
         }

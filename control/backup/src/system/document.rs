@@ -326,6 +326,7 @@ fn portable_spec(spec: &VolumeSpec) -> VolumeSpec {
         // An import would let a document read the files of a node, or connect to any address.
         import_from: None,
         abandon_source: String::new(),
+        force_abandon: false,
         adoption: None,
         restore: None,
         node_id: String::new(),

@@ -106,6 +106,24 @@ fn abandoning() -> (World, Started) {
     (world, job)
 }
 
+/// Checks that an abandonment waits, and that the recommended command ends the wait.
+fn assert_waits_until_forced(world: &mut World) {
+    world.settle();
+    world.second += 20;
+    world.settle();
+    assert!(!world.volume().is_abandonment_confirmed());
+    assert!(world.restore().error.contains("`addax volume abandon-source v --force`"));
+    world.set("Volume", "v", json!({"spec": {"forceAbandon": true}}));
+    assert_eq!(world.started().task, Task::AbandonSource("v".to_owned()));
+}
+
+#[test]
+fn a_source_that_the_spec_does_not_name_is_abandoned_only_by_force() {
+    let (mut world, _) = abandoning();
+    world.set("Volume", "v", json!({"spec": {"fromBackup": null, "instantRestore": false}}));
+    assert_waits_until_forced(&mut world);
+}
+
 #[test]
 fn a_source_that_was_readable_after_the_request_is_not_abandoned_during_a_short_outage() {
     let (mut world, job) = abandoning();
@@ -121,7 +139,7 @@ fn a_source_that_was_readable_after_the_request_is_not_abandoned_during_a_short_
 }
 
 #[test]
-fn missing_credentials_pause_a_load_and_let_its_source_be_abandoned_but_a_failing_agent_does_not() {
+fn missing_credentials_pause_a_load_and_delay_an_abandonment_as_a_failing_agent_does() {
     let (mut world, job) = abandoning();
     for _ in 0..5 {
         world.fail(&job, &Status::unavailable("cannot connect to the agent"));
@@ -133,7 +151,7 @@ fn missing_credentials_pause_a_load_and_let_its_source_be_abandoned_but_a_failin
         assert_eq!(world.jobs.pop().unwrap().task, Task::PauseLoad("v".to_owned()));
         world.settle();
     }
-    assert!(world.volume().is_abandonment_confirmed());
+    assert!(!world.volume().is_abandonment_confirmed());
 }
 
 #[test]
@@ -190,16 +208,11 @@ fn a_missing_target_or_backing_image_delays_an_abandonment() {
 }
 
 #[test]
-fn an_unavailable_backing_image_delays_an_abandonment_until_its_deletion_is_requested() {
+fn an_unavailable_backing_image_delays_an_abandonment_even_if_it_is_being_deleted() {
     let (mut world, _) = abandoning();
     let spec = crate::image_backups::restored_spec("default", "base", "");
     world.set("BackingImage", "base", json!({"metadata": {"finalizers": ["example.com/held"]}, "spec": spec}));
     world.set("Volume", "v", json!({"spec": {"backingImage": "base"}}));
-    for is_confirmed in [false, true] {
-        world.settle();
-        world.second += 20;
-        world.settle();
-        assert_eq!(world.volume().is_abandonment_confirmed(), is_confirmed);
-        world.delete("BackingImage", "base");
-    }
+    world.delete("BackingImage", "base");
+    assert_waits_until_forced(&mut world);
 }

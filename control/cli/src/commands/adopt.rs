@@ -282,6 +282,13 @@ async fn adopt_lvol(
          copy the data into a new volume with the system that wrote it",
         status.block_size
     );
+    if is_replica_head(lvol_name) {
+        eprintln!(
+            "warning: lvol {lvol_name} has the name of a replica, but no label that shows whether it is complete. If an \
+             import, a restore or a rebuild was in progress, the data that was not copied reads as zeroes; check the \
+             volume before you use it"
+        );
+    }
     // Mayastor names a replica by a UUID.
     if lvol_name.len() == 36 && lvol_name.matches('-').count() == 4 {
         eprintln!("note: if Mayastor wrote lvol {lvol_name}, the data of its volume begins at an offset of 5 MiB");
@@ -295,6 +302,11 @@ async fn adopt_lvol(
         cancel(client, name, limit).await?;
     }
     adopted
+}
+
+/// Whether an lvol is named like the head of a replica, before or after a revert.
+fn is_replica_head(lvol: &str) -> bool {
+    name::volume_of_replica(lvol).is_some() || lvol.contains("-head-")
 }
 
 /// Removes a volume unless its adoption has completed, because deleting it then would delete its data.
@@ -376,5 +388,13 @@ pub(super) async fn warn_of_orphans(client: &Client, volume: &str) {
              waits until they are deleted (see `addax orphan ls`). To get the earlier volume back, remove the new one and run \
              `addax volume adopt {volume}`."
         );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_head_of_a_replica_is_recognized_without_its_label() {
+        assert_eq!(["data-r-tgs10rz8", "0a1b-head-2c3d", "data"].map(super::is_replica_head), [true, true, false]);
     }
 }

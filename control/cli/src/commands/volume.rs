@@ -141,6 +141,9 @@ pub enum VolumeCommand {
     AbandonSource {
         /// Name of the volume.
         name: String,
+        /// Lose all remaining data immediately, even if it may be readable, for example if the credentials are lost.
+        #[arg(long)]
+        force: bool,
         /// Skip the confirmation prompt.
         #[arg(long)]
         yes: bool,
@@ -599,8 +602,8 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
             print_one(cx, &name).await
         }
         VolumeCommand::Restore(args) => restore::run(cx, args).await,
-        VolumeCommand::AbandonSource { name, yes, wait } => {
-            loading::abandon(cx, &name, yes, &wait).await?;
+        VolumeCommand::AbandonSource { name, force, yes, wait } => {
+            loading::abandon(cx, &name, force, yes, &wait).await?;
             print_one(cx, &name).await
         }
         VolumeCommand::Follow { name, backup, wait } => restore::choose_source(cx, &name, &backup, &wait).await,

@@ -1,6 +1,6 @@
 //! Recognizes the source of an import by its contents, because NBD gives an export no identity (rule 29; ADR 94).
 //!
-//! *Invariants.* The cost of a comparison does not depend on the size of the source. Stored digests depend on the fixed
+//! *Invariants.* The cost of a comparison is bounded, whatever the size of the source. Stored digests depend on the fixed
 //! positions of the samples, so these never change.
 //!
 //! *Failures.* A sample with a media error has a digest of its own, so that a failing disk can still be imported.
@@ -15,6 +15,7 @@ use futures::future::try_join_all;
 use ring::digest::SHA256;
 
 use super::BLOCK_BYTES;
+use super::ranges::Ranges;
 use crate::import::contents::is_media_error;
 
 const MIB: u64 = 1 << 20;
@@ -26,8 +27,11 @@ const ALLOCATED_SAMPLES: u64 = 128;
 /// Number of bytes at the start of a partition that include the superblock of ext4, XFS or Btrfs.
 const HEADER_BYTES: u64 = 68 << 10;
 const PARTITIONS_MAX: usize = 16;
-/// Maximum number of copied blocks that are read again.
+/// Maximum number of copied blocks that serve as samples.
 const BLOCKS_MAX: usize = 32;
+/// Maximum number of blocks, and of separate ranges, for which everything that was copied is compared.
+const COPIED_BLOCKS_MAX: u64 = 128;
+const COPIED_RANGES_MAX: usize = 256;
 
 /// Returns the first half of the SHA-256 digest, in hexadecimal.
 pub(super) fn digest(data: &[u8]) -> String {
@@ -59,22 +63,6 @@ pub(super) async fn responds(source: &dyn Source) -> bool {
         }
     }
     source.size() == 0
-}
-
-/// Whether the samples outside these sorted extents are zeroes. Otherwise, the extents may be those of another disk.
-pub(super) async fn confirms_holes(source: &dyn Source, extents: &[Range<u64>]) -> bool {
-    let size = source.size();
-    let starts = std::iter::once(0).chain(extents.iter().map(|extent| extent.end));
-    let ends = extents.iter().map(|extent| extent.start.min(size)).chain([size]);
-    let holes: Vec<_> = starts.zip(ends).map(|(start, end)| start..end).filter(|hole| !hole.is_empty()).collect();
-    let samples: Vec<_> = plan(&holes).offsets.into_iter().map(|start| start..start + SAMPLE_BYTES).collect();
-    for batch in samples.chunks(32) {
-        let Ok(found) = read(source, batch).await else { return false };
-        if found.iter().any(|data| data.is_empty() || !is_zero(data)) {
-            return false;
-        }
-    }
-    true
 }
 
 /// Returns evidence that has only the positions of the samples in these allocated ranges.
@@ -110,7 +98,87 @@ pub(super) async fn observe(source: &dyn Source, id: &str, known: &SourceEvidenc
         let range = *start..*end;
         *found = digest(&read(source, std::slice::from_ref(&range)).await?.concat());
     }
-    Ok(SourceEvidence { offsets: known.offsets.clone(), digest: digest(digests.as_bytes()), blocks })
+    Ok(SourceEvidence { digest: digest(digests.as_bytes()), blocks, ..known.clone() })
+}
+
+/// Returns the digest that a source with these extents has in the copied ranges, or `None` if they are too large to
+/// read. `found` is the result of [`observe`].
+pub(super) async fn observe_copied(
+    source: &dyn Source,
+    extents: Option<&[Range<u64>]>,
+    found: &SourceEvidence,
+) -> io::Result<Option<[u32; 4]>> {
+    let Some(mut remaining) = copied(found) else { return Ok(None) };
+    if let Some(extents) = extents {
+        holes(extents, u64::MAX).iter().for_each(|hole| remaining.remove(hole));
+    }
+    if remaining.bytes() > COPIED_BLOCKS_MAX * BLOCK_BYTES {
+        return Ok(None);
+    }
+    let mut combined = [0; 4];
+    for range in remaining.take() {
+        for start in range.clone().step_by(BLOCK_BYTES as usize) {
+            if let Some(sample) = found.blocks.iter().find(|sample| sample.0 == start) {
+                combine(&mut combined, start, &sample.2);
+                continue;
+            }
+            let block = start..range.end.min(start + BLOCK_BYTES);
+            let data = read(source, std::slice::from_ref(&block)).await?.concat();
+            if data.is_empty() || !is_zero(&data) {
+                combine(&mut combined, start, &digest(&data));
+            }
+        }
+    }
+    Ok(Some(combined))
+}
+
+/// Whether a load may continue from the source that has the evidence `found`. `is_compared` is whether that covers
+/// everything that was copied, so that the volume cannot become a mixture of two disks.
+pub(super) fn recognizes(known: &SourceEvidence, found: &SourceEvidence, is_compared: bool) -> bool {
+    let has_moved = known.location != found.location;
+    let is_identified = if known.object == found.object {
+        is_compared || !found.object.is_empty() || !(has_moved || known.interrupted)
+    } else {
+        // Another file or device is used only if an operator has named it.
+        is_compared && has_moved
+    };
+    is_identified
+        && known.digest == found.digest
+        && known.blocks == found.blocks
+        && known.copied_digest == found.copied_digest
+}
+
+fn copied(evidence: &SourceEvidence) -> Option<Ranges> {
+    Some(evidence.copied.as_ref()?.iter().map(|(start, end)| *start..*end).collect())
+}
+
+fn set_copied(evidence: &mut SourceEvidence, ranges: &Ranges) {
+    let fits = evidence.copied_blocks <= COPIED_BLOCKS_MAX && ranges.iter().nth(COPIED_RANGES_MAX).is_none();
+    evidence.copied = fits.then(|| ranges.iter().map(|range| (range.start, range.end)).collect());
+}
+
+/// Returns the blocks below `size` that no extent touches.
+fn holes(extents: &[Range<u64>], size: u64) -> Vec<Range<u64>> {
+    let widen = |extent: &Range<u64>| {
+        extent.start / BLOCK_BYTES * BLOCK_BYTES..extent.end.div_ceil(BLOCK_BYTES).saturating_mul(BLOCK_BYTES)
+    };
+    extents.iter().map(widen).collect::<Ranges>().gaps(&(0..size))
+}
+
+/// Adds the digest of a block to a digest that does not depend on the order of the blocks.
+fn combine(combined: &mut [u32; 4], start: u64, block: &str) {
+    let term = ring::digest::digest(&SHA256, format!("{start} {block}").as_bytes());
+    for (word, bytes) in combined.iter_mut().zip(term.as_ref().chunks(4)) {
+        *word ^= bytes.iter().fold(0_u32, |sum, byte| (sum << 8) | u32::from(*byte));
+    }
+}
+
+/// Adds the holes between these extents to the evidence, because the load skips them.
+pub(super) fn add_holes(evidence: &mut SourceEvidence, extents: &[Range<u64>], size: u64) {
+    if let Some(mut ranges) = copied(evidence) {
+        ranges.extend(holes(extents, size));
+        set_copied(evidence, &ranges);
+    }
 }
 
 fn samples(size: u64, head: &[u8], offsets: &[u64]) -> Vec<Range<u64>> {
@@ -136,22 +204,38 @@ fn partitions(head: &[u8]) -> Vec<u64> {
     }
 }
 
-/// Adds a copied block to the evidence, which keeps a pseudorandom selection that includes the first block.
+/// Adds a copied block to the evidence, whose samples are a pseudorandom selection that includes the first block.
 pub(super) fn add_block(evidence: &mut SourceEvidence, start: u64, data: &[u8]) {
+    let block = start..start + data.len() as u64;
+    let has_data = !is_zero(data);
+    match copied(evidence) {
+        Some(ranges) if ranges.overlaps(&block) => {}
+        Some(mut ranges) => {
+            if has_data {
+                evidence.copied_blocks += 1;
+                combine(&mut evidence.copied_digest, start, &digest(data));
+            }
+            ranges.insert(block);
+            set_copied(evidence, &ranges);
+        }
+        None => evidence.copied_blocks += u64::from(has_data),
+    }
     let rank = |start: u64| (start / BLOCK_BYTES).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     if let Err(index) = evidence.blocks.binary_search_by_key(&rank(start), |block| rank(block.0))
         && index < BLOCKS_MAX
-        && !is_zero(data)
+        && has_data
     {
         evidence.blocks.insert(index, (start, start + data.len() as u64, digest(data)));
         evidence.blocks.truncate(BLOCKS_MAX);
     }
 }
 
-/// Returns the value with which an operator accepts the source that has this evidence, and no other.
+/// Returns the value with which an operator accepts the source that has this evidence. It changes as the load
+/// progresses, so an acceptance does not extend to a similar disk that appears later.
 pub(super) fn fingerprint(evidence: &SourceEvidence) -> String {
     let blocks: String = evidence.blocks.iter().map(|block| block.2.as_str()).collect();
-    digest(format!("{}{blocks}", evidence.digest).as_bytes())
+    let SourceEvidence { copied_digest, copied_blocks, object, .. } = evidence;
+    digest(format!("{}{blocks}{copied_digest:?}{copied_blocks} {object}", evidence.digest).as_bytes())
 }
 
 #[cfg(test)]
@@ -196,8 +280,10 @@ mod tests {
     #[test]
     fn the_evidence_is_bounded() {
         let mut evidence = plan(&[0..MIB, 4 * MIB..10 << 40]);
+        evidence.copied = Some(Vec::new());
         (0..1000).for_each(|index| add_block(&mut evidence, index * BLOCK_BYTES, b"data"));
         assert!(evidence.offsets.len() as u64 <= ALLOCATED_SAMPLES && evidence.blocks.len() == BLOCKS_MAX);
+        assert_eq!(evidence.copied, None);
     }
 
     /// A disk that fails with an error code below an offset.
@@ -226,9 +312,47 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_holes_of_another_disk_are_rejected() {
-        let extents = [0..2 * MIB, 4 * MIB..8 * MIB];
-        assert!(confirms_holes(&Disk(4 * MIB..8 * MIB), &extents).await);
-        assert!(!confirms_holes(&Disk(4 * MIB..1 << 40), &extents).await);
+    async fn rule_29_one_different_byte_in_a_copied_block_or_in_a_hole_is_found() {
+        let original = Disk(0..0);
+        let mut known = SourceEvidence { copied: Some(Vec::new()), ..SourceEvidence::default() };
+        add_holes(&mut known, &[0..2 * MIB, 8 * MIB..10 * MIB], original.size());
+        for start in [8 * MIB, 0, 0] {
+            add_block(&mut known, start, &original.fetch(start..start + BLOCK_BYTES).await.unwrap().0);
+        }
+        known.blocks.clear();
+        let extents = [0..2 * MIB, 7 * MIB..10 * MIB];
+        for difference in [0..0, MIB..MIB + 1, 7 * MIB..7 * MIB + 1, 9 * MIB..9 * MIB + 1] {
+            let is_same = difference.is_empty();
+            let found = observe_copied(&Disk(difference), Some(extents.as_slice()), &known).await.unwrap();
+            assert_eq!(found.unwrap() == known.copied_digest, is_same);
+        }
+        assert_eq!(observe_copied(&original, None, &known).await.unwrap(), None);
+    }
+
+    #[test]
+    fn rule_29_samples_alone_do_not_identify_a_source_that_has_failed_or_moved() {
+        let at = |location: &str, object: &str, interrupted: bool| SourceEvidence {
+            location: location.to_owned(),
+            object: object.to_owned(),
+            interrupted,
+            ..SourceEvidence::default()
+        };
+        for (known, found, expected) in [
+            (at("a", "", false), at("a", "", false), [true, true]),
+            (at("a", "", true), at("a", "", false), [false, true]),
+            (at("a", "", false), at("b", "", false), [false, true]),
+            (at("a", "disk", true), at("b", "disk", false), [true, true]),
+            (at("a", "disk", false), at("a", "clone", false), [false, false]),
+            (at("a", "disk", false), at("b", "clone", false), [false, true]),
+        ] {
+            assert_eq!([false, true].map(|is_compared| recognizes(&known, &found, is_compared)), expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_bad_sector_loses_none_of_its_neighbors() {
+        let (_, readable) = crate::load::source::salvage(&Failing(nix::libc::EIO, 4608), 0..MIB).await.unwrap();
+        assert_eq!(readable.iter().next(), Some(4608..MIB));
+        assert!(crate::load::source::salvage(&Failing(nix::libc::EPIPE, 512), 0..MIB).await.is_err());
     }
 }

@@ -11,7 +11,6 @@
 
 use std::fs::File;
 use std::io;
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -51,6 +50,8 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 /// The location of a disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Import {
+    /// The digest of the URL.
+    location: String,
     address: Address,
     /// The name of the NBD export.
     export: String,
@@ -85,6 +86,7 @@ impl Import {
             // Only the first slash separates the name of an export.
             let export = &path.to_str()?[usize::from(!url.path().starts_with("//"))..];
             Some(Self {
+                location: evidence::digest(url.as_str().as_bytes()),
                 address,
                 export: export.to_owned(),
                 permits: state_directory.join(PERMITS),
@@ -107,20 +109,12 @@ impl Import {
     /// Calls `on_data` as soon as the source has returned any data.
     pub async fn open_and_notify(&self, on_data: impl FnOnce() + Send) -> Result<Origin, Status> {
         let open = async {
-            // Many NBD servers accept only one connection at a time, so the listing comes first.
-            let listed = timeout(LISTING_DEADLINE, self.list_export()).await.ok().flatten();
-            let (reader, mut identity) = self.connect().await?;
+            let (reader, mut identity, object) = self.connect().await?;
             if !evidence::responds(&*reader).await {
                 return Err(self.failed("all reads fail"));
             }
             on_data();
-            let extents = match listed {
-                Some(listed) => evidence::confirms_holes(&*reader, &listed).await.then_some(listed),
-                None if matches!(self.address, Address::File(_)) => {
-                    timeout(LISTING_DEADLINE, self.extents(&*reader)).await.ok().flatten()
-                }
-                None => None,
-            };
+            let extents = timeout(LISTING_DEADLINE, reader.extents(None)).await.ok().and_then(Result::ok).flatten();
             let size = reader.size();
             identity.extend(size.to_be_bytes());
             let last = size.saturating_sub(1) / SAMPLE_BYTES;
@@ -128,7 +122,7 @@ impl Import {
             let ranges: Vec<_> = starts.map(|start| start..start + SAMPLE_BYTES).collect();
             identity.extend(evidence::read(&*reader, &ranges).await.map_err(|error| self.failed(error))?.concat());
             let id = evidence::digest(&identity);
-            Ok(Origin { id, size, extents, blank_from: 0, reader })
+            Ok(Origin { id, object, size, extents, blank_from: 0, reader })
         };
         timeout(DEADLINE, open).await.map_err(|_| self.failed(format!("no response within {DEADLINE:?}")))?
     }
@@ -136,7 +130,7 @@ impl Import {
     /// Checks the format of the source, and returns its geometry.
     pub async fn probe(&self) -> Result<pb::ImportedImage, Status> {
         let found = timeout(DEADLINE, self.connect()).await;
-        let (reader, _) = found.map_err(|_| self.failed(format!("no response within {DEADLINE:?}")))??;
+        let (reader, ..) = found.map_err(|_| self.failed(format!("no response within {DEADLINE:?}")))??;
         if !evidence::responds(&*reader).await {
             return Err(self.failed("all reads fail"));
         }
@@ -164,7 +158,9 @@ impl Import {
     /// Checks the source of a load that is about to begin, and returns its evidence.
     pub async fn begin(&self, origin: &Origin) -> Result<Box<SourceEvidence>, Status> {
         self.require_raw(&*origin.reader).await?;
-        self.observe(origin, None).await
+        let mut found = self.observe(origin, None).await?;
+        found.copied = Some(Vec::new());
+        Ok(found)
     }
 
     /// Fails unless the load may continue from `origin`. Returns the evidence that applies from now on.
@@ -184,34 +180,35 @@ impl Import {
             )));
         }
         let known = loading.progress.evidence.as_deref();
-        let found = self.observe(origin, known).await?;
+        let mut found = self.observe(origin, known).await?;
+        let compared = evidence::observe_copied(&*origin.reader, origin.extents.as_deref(), &found).await;
+        let compared = compared.map_err(|error| self.failed(error))?;
+        found.copied_digest = compared.unwrap_or(found.copied_digest);
         let fingerprint = evidence::fingerprint(&found);
-        if known.map_or(origin.id == loading.source_id, |known| *known == *found) {
+        if known.map_or(origin.id == loading.source_id, |known| evidence::recognizes(known, &found, compared.is_some()))
+        {
             return Ok(found);
         }
         self.require_raw(&*origin.reader).await?;
         if fingerprint == self.accepted {
             return Ok(found);
         }
+        let why = if known.is_some_and(|known| evidence::recognizes(known, &found, true)) {
+            "it has failed or moved, and its samples match, but they cannot distinguish the original disk from a clone"
+        } else {
+            "it is not the disk that the volume began to load, or it has been modified or has become partly unreadable"
+        };
         Err(Status::failed_precondition(format!(
-            "it is not the disk that the volume began to load, or it has been modified or has become partly unreadable; \
-             {remedy}. If you are sure that it has the same data, run `addax volume set {volume} --accept-source \
-             {fingerprint}`"
+            "{why}. If you are sure that it has the same data, run `addax volume set {volume} --accept-source \
+             {fingerprint}`. Otherwise, {remedy}"
         )))
     }
 
     async fn observe(&self, origin: &Origin, known: Option<&SourceEvidence>) -> Result<Box<SourceEvidence>, Status> {
         let known = known.cloned().unwrap_or_else(|| evidence::plan(origin.extents.as_deref().unwrap_or_default()));
-        evidence::observe(&*origin.reader, &origin.id, &known).await.map(Box::new).map_err(|error| self.failed(error))
-    }
-
-    /// Returns the blocks that may differ from zeroes, or `None` if the source cannot tell.
-    pub async fn extents(&self, reader: &dyn Source) -> Option<Vec<Range<u64>>> {
-        if matches!(self.address, Address::File(_)) {
-            return reader.extents(None).await.ok()?;
-        }
-        let listed = self.list_export().await?;
-        evidence::confirms_holes(reader, &listed).await.then_some(listed)
+        let found = evidence::observe(&*origin.reader, &origin.id, &known).await.map_err(|error| self.failed(error))?;
+        let location = self.location.clone();
+        Ok(Box::new(SourceEvidence { location, object: origin.object.clone(), interrupted: false, ..found }))
     }
 
     /// Whether a source that failed to open with `status` is only in use or not permitted, rather than lost.
@@ -221,33 +218,31 @@ impl Import {
         let check = async {
             if is_forbidden {
                 let path = path.clone();
-                return spawn_blocking(move || path.exists()).await.ok();
+                let permits = self.permits.clone();
+                return spawn_blocking(move || !permit::is_missing(&permits, &path)).await.ok();
             }
             let inode = self.permitted(path).await.ok()?;
             let error = spawn_blocking(move || RawFile::open(&inode).err()).await.ok()??;
-            Some(error.kind() == io::ErrorKind::ResourceBusy)
+            Some(matches!(error.kind(), io::ErrorKind::ResourceBusy | io::ErrorKind::PermissionDenied))
         };
         matches!(timeout(DEADLINE, check).await, Ok(Some(true)))
     }
 
-    /// Lists an NBD export over a connection of its own, which may lead to another disk.
-    async fn list_export(&self) -> Option<Vec<Range<u64>>> {
-        if matches!(self.address, Address::File(_)) {
-            return None;
-        }
-        nbd::allocated_blocks(self.stream().await.ok()?, &self.export, BLOCK_BYTES).await.ok()
-    }
-
-    /// Returns the source, and the metadata that is part of its ID.
-    async fn connect(&self) -> Result<(Box<dyn Source>, Vec<u8>), Status> {
+    /// Returns the source, the metadata that is part of its ID, and the value of [`Origin::object`].
+    async fn connect(&self) -> Result<(Box<dyn Source>, Vec<u8>, String), Status> {
         if let Address::File(path) = &self.address {
             let file = self.open_file(path).await?;
             let modified = file.modified.to_be_bytes().to_vec();
-            return Ok((Box::new(file), modified));
+            let object = evidence::digest(file.identity.as_bytes());
+            return Ok((Box::new(file), modified, object));
         }
-        let client =
-            nbd::Client::start(self.stream().await?, &self.export).await.map_err(|error| self.failed(error))?;
-        Ok((Box::new(client), Vec::new()))
+        // Another connection may lead to another disk, so the one that reads the data also lists the holes.
+        let mut client = nbd::Client::start_with_allocation(self.stream().await?, &self.export, BLOCK_BYTES).await;
+        if client.is_err() {
+            client = nbd::Client::start(self.stream().await?, &self.export).await;
+        }
+        let client = client.map_err(|error| self.failed(error))?;
+        Ok((Box::new(client), Vec::new(), String::new()))
     }
 
     async fn stream(&self) -> Result<Box<dyn Stream>, Status> {
@@ -391,7 +386,7 @@ mod tests {
             };
             resume(&moved, "").await.unwrap();
             let error = resume(&other, "").await.unwrap_err();
-            let fingerprint = error.message().rsplit(' ').next().unwrap().trim_end_matches('`');
+            let fingerprint = &error.message().split_once("--accept-source ").unwrap().1[..32];
             resume(&other, fingerprint).await.unwrap();
             resume(&third, fingerprint).await.unwrap_err();
         }
@@ -408,7 +403,7 @@ mod tests {
         let origin = import.open().await.unwrap();
         let last = 9 * BLOCK_BYTES..9 * BLOCK_BYTES + 4;
         assert_eq!(origin.reader.fetch(last.clone()).await.unwrap(), (b"end\0".to_vec(), 3));
-        assert_eq!(import.extents(&*origin.reader).await.unwrap().last().unwrap().end, 10 * BLOCK_BYTES);
+        assert_eq!(origin.reader.extents(None).await.unwrap().unwrap().last().unwrap().end, 10 * BLOCK_BYTES);
         assert_eq!(import.open().await.unwrap().id, origin.id);
 
         file.set_modified(std::time::UNIX_EPOCH).unwrap();

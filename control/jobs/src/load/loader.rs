@@ -26,8 +26,9 @@ use tokio::time::{Instant, MissedTickBehavior, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::BLOCK_BYTES;
+use super::ranges::Ranges;
 use super::schedule::{Action, BlockFill, Class, Outcome, Schedule};
-use super::source::{Location, Origin, ReadError};
+use super::source::{Location, Origin, Presence, ReadError, salvage};
 use crate::restore::VolumeSink;
 
 /// Interval of the schedule's timers, of reports, and of the attempts to open the source or the mirror.
@@ -38,9 +39,8 @@ const WRITE_FAILURES_MIN: u32 = 3;
 const WRITE_FAILURES_EXPIRY: Duration = Duration::from_secs(120);
 /// Time after which a fill stops counting against [`BACKGROUND`], so that a hung source does not stop other loads.
 const TURN_MAX: Duration = Duration::from_secs(5);
-/// The way out for an import whose source responds but cannot be used.
-const HOW_TO_ABANDON: &str = "A source that is still present is not abandoned; to lose its remaining data, first stop \
-                              exporting it, or change the import URL to a file that does not exist";
+/// Longest time for which a check of the whole source is valid.
+const PRESENCE_MAX: Duration = Duration::from_secs(60);
 
 /// Limits the background fills of all volumes on the node, and thereby their memory.
 static BACKGROUND: Semaphore = Semaphore::const_new(8);
@@ -82,9 +82,20 @@ enum Event {
     /// The background copy may start a fill.
     Turn(Option<SemaphorePermit<'static>>),
     Filled(BlockFill, Outcome, u64),
+    /// A fill has failed, but has made these sectors durable.
+    Salvaged(BlockFill, Ranges),
     Flushed,
     Recorded(Option<Box<VolumeFacts>>),
     Announced,
+}
+
+/// The result of reading a block.
+enum Fetched {
+    /// The data, and the number of bytes that were transferred for it.
+    Whole(Vec<u8>, u64),
+    /// The data, and the sectors in which it is valid.
+    Partial(Vec<u8>, Ranges),
+    Failed(Outcome),
 }
 
 type Pending<'a> = BoxFuture<'a, Result<Event, AgentError>>;
@@ -164,11 +175,9 @@ impl Loader {
                     Err(status) => {
                         let is_refused =
                             matches!(status.code(), tonic::Code::FailedPrecondition | tonic::Code::InvalidArgument);
-                        let may_be_present = is_refused || !self.is_absent.load(Ordering::Relaxed);
-                        self.set_error(match &*location {
-                            Location::Import(_) if may_be_present => format!("{}. {HOW_TO_ABANDON}", status.message()),
-                            _ => status.message().to_owned(),
-                        });
+                        self.set_error(status.message().to_owned());
+                        self.note_interruption();
+                        self.record_evidence().await;
                         // Each comparison with the wrong disk reads megabytes from it.
                         if is_refused {
                             sleep(4 * TICK).await;
@@ -188,6 +197,23 @@ impl Loader {
         }
     }
 
+    /// Takes note that the address of an import may lead to another disk from now on.
+    fn note_interruption(&self) {
+        if let Some(evidence) = &mut crate::locked(&self.identity).progress.evidence {
+            evidence.interrupted = true;
+        }
+    }
+
+    /// Records the evidence without a commit, so that the next loader does not trust a source that this one doubts.
+    async fn record_evidence(&self) {
+        let evidence = crate::locked(&self.identity).progress.evidence.clone();
+        if evidence.is_some() {
+            let change = LoadChange::Evidence { source_id: self.source_id.clone(), evidence };
+            // The next attempt to open the source repeats the change.
+            let _ = self.engines.change_load(&self.volume, change).await;
+        }
+    }
+
     /// Opens the source, and fails unless it is the one with which the load began.
     async fn reopen(&self, location: &Location) -> Result<Origin, tonic::Status> {
         let opened = match location {
@@ -196,7 +222,11 @@ impl Loader {
         };
         let is_absent = match (location, opened.as_ref().err()) {
             (Location::Import(import), Some(status)) => !import.is_withheld(status).await,
-            (_, error) => error.is_some(),
+            (_, Some(status)) => {
+                self.set_error(status.message().to_owned());
+                location.presence(None).boxed().await == Presence::Absent
+            }
+            (_, None) => false,
         };
         self.is_absent.store(is_absent, Ordering::Relaxed);
         let origin = opened?;
@@ -225,9 +255,9 @@ impl Loader {
         self.source.send_replace(Some(source.clone()));
         self.set_error(String::new());
         let work = async {
-            if let Location::Import(import) = location
+            if matches!(location, Location::Import(_))
                 && source.origin.extents.is_none()
-                && let Some(extents) = import.extents(&*source.origin.reader).await
+                && let Ok(Some(extents)) = source.origin.reader.extents(None).await
             {
                 source.late_extents.get_or_init(|| extents);
                 self.source.send_modify(|_| {});
@@ -283,6 +313,9 @@ impl Loader {
                     if let Some(open) = &current {
                         if let Some(extents) = open.origin.extents.as_ref().or(open.late_extents.get()) {
                             schedule.limit_to(extents);
+                            if let Some(evidence) = &mut crate::locked(&self.identity).progress.evidence {
+                                super::evidence::add_holes(evidence, extents, loading.size_bytes);
+                            }
                         }
                         schedule.retry();
                         if is_import && source.as_ref().is_none_or(|old| !Arc::ptr_eq(old, open)) {
@@ -307,7 +340,8 @@ impl Loader {
                     if may_be_stale && let Some(open) = &source {
                         open.lost.cancel();
                     }
-                    self.publish(&schedule, has_failed_read, may_be_stale);
+                    let is_refused = source.is_some() && schedule.is_refused();
+                    self.publish(&schedule, has_failed_read || is_refused, may_be_stale);
                     if std::mem::replace(&mut rate, self.rate()) != rate {
                         next_turn = Instant::now();
                     }
@@ -320,7 +354,8 @@ impl Loader {
                     Event::Turn(permit) => {
                         awaits_turn = false;
                         if Instant::now() >= next_turn && let Some(fill) = schedule.next_background() {
-                            let filled = self.fill_block(&connection, source.clone(), fill);
+                            let salvages = schedule.needs_salvage(&fill);
+                            let filled = self.fill_block(&connection, source.clone(), fill, salvages);
                             pending.push(hold(permit, TURN_MAX, filled.boxed()).boxed());
                         }
                     }
@@ -335,6 +370,10 @@ impl Loader {
                             next_turn = next_turn.max(Instant::now()) + delay;
                         }
                     }
+                    Event::Salvaged(fill, sectors) => {
+                        schedule.salvaged(&sectors);
+                        schedule.filled(&fill, Outcome::Bad);
+                    }
                     Event::Flushed => schedule.flushed(),
                     Event::Recorded(Some(facts)) if facts.loading.is_none() => return Ok(()),
                     Event::Recorded(facts) => schedule.recorded(facts.is_some()),
@@ -342,7 +381,16 @@ impl Loader {
                 },
             }
             while let Some(action) = schedule.next_action() {
-                pending.push(self.perform(action, &connection, &gate, source.clone()).boxed());
+                let salvages = match &action {
+                    // An import has no backing image, so the block has zeroes wherever it has no salvaged data.
+                    Action::Fill(fill) if is_import && is_abandoned => {
+                        schedule.filled(fill, Outcome::Written);
+                        continue;
+                    }
+                    Action::Fill(fill) => schedule.needs_salvage(fill),
+                    _ => false,
+                };
+                pending.push(self.perform(action, &connection, &gate, source.clone(), salvages).boxed());
             }
             if !awaits_turn && schedule.has_background() {
                 awaits_turn = true;
@@ -357,9 +405,10 @@ impl Loader {
         connection: &nbd::Client,
         gate: &Gate,
         source: Option<Arc<OpenSource>>,
+        salvages: bool,
     ) -> Result<Event, AgentError> {
         match action {
-            Action::Fill(fill) => self.fill_block(connection, source, fill).await,
+            Action::Fill(fill) => self.fill_block(connection, source, fill, salvages).await,
             Action::Flush => {
                 steps::before("load_flush");
                 connection.flush().await.map(|()| Event::Flushed).map_err(write_error)
@@ -398,6 +447,7 @@ impl Loader {
         connection: &nbd::Client,
         source: Option<Arc<OpenSource>>,
         fill: BlockFill,
+        salvages: bool,
     ) -> Result<Event, AgentError> {
         let Range { start, end } = fill.range;
         if fill.is_zeroes {
@@ -406,27 +456,19 @@ impl Loader {
             return Ok(Event::Filled(fill, Outcome::Written, 0));
         }
         let Some(source) = source else { return Ok(Event::Filled(fill, Outcome::Unreachable, 0)) };
-        let (data, transferred) = match source.lost.run_until_cancelled(source.origin.reader.fetch(start..end)).await {
-            Some(Ok(read)) => read,
-            None => return Ok(Event::Filled(fill, Outcome::Unreachable, 0)),
-            Some(Err(error)) => {
-                let mut error = ReadError::new(start, error);
-                if matches!(error, ReadError::Bad(_))
-                    && source.lost.run_until_cancelled(self.is_present(&source).boxed()).await != Some(true)
-                {
-                    error = ReadError::Lost("the whole source has become unreadable".to_owned());
-                }
-                let outcome = if matches!(error, ReadError::Bad(_)) { Outcome::Bad } else { Outcome::Unreachable };
-                if let ReadError::Lost(text) = &mut error {
-                    if matches!(self.location.borrow().as_deref(), Some(Location::Import(_))) {
-                        *text = format!("{text}. {HOW_TO_ABANDON}");
-                    }
-                    source.lost.cancel();
-                }
-                let (ReadError::Bad(text) | ReadError::Unreachable(text) | ReadError::Lost(text)) = error;
-                self.set_error(text);
-                return Ok(Event::Filled(fill, outcome, 0));
+        let read = source.lost.run_until_cancelled(self.read_block(&source, start..end, salvages).boxed()).await;
+        let (data, transferred) = match read.filter(|_| !source.lost.is_cancelled()) {
+            Some(Fetched::Whole(data, transferred)) => (data, transferred),
+            Some(Fetched::Partial(data, sectors)) => {
+                // The block stays failed, so hosts see these sectors only after an abandonment.
+                write_block(&VolumeSink::new(connection, "load"), start, data.into(), true)
+                    .await
+                    .map_err(write_error)?;
+                connection.flush().await.map_err(write_error)?;
+                return Ok(Event::Salvaged(fill, sectors));
             }
+            Some(Fetched::Failed(outcome)) => return Ok(Event::Filled(fill, outcome, 0)),
+            None => return Ok(Event::Filled(fill, Outcome::Unreachable, 0)),
         };
         if let Some(evidence) = &mut crate::locked(&self.identity).progress.evidence {
             super::evidence::add_block(evidence, start, &data);
@@ -440,18 +482,56 @@ impl Loader {
         Ok(Event::Filled(fill, Outcome::Written, transferred))
     }
 
-    async fn is_present(&self, source: &OpenSource) -> bool {
+    /// Reads a block. After a failure, it finds out whether only the block or the whole source is affected.
+    async fn read_block(&self, source: &OpenSource, block: Range<u64>, salvages: bool) -> Fetched {
+        let mut error = match source.origin.reader.fetch(block.clone()).await {
+            Ok((data, transferred)) => return Fetched::Whole(data, transferred),
+            Err(error) => ReadError::new(block.start, error),
+        };
+        let mut bad = Fetched::Failed(Outcome::Bad);
+        if salvages && matches!(error, ReadError::Bad(_)) {
+            match salvage(&*source.origin.reader, block.clone()).await {
+                Ok((data, sectors)) if sectors.gaps(&block).is_empty() => return Fetched::Whole(data, sectors.bytes()),
+                Ok((data, sectors)) => bad = Fetched::Partial(data, sectors),
+                Err(other) => error = ReadError::new(block.start, other),
+            }
+        }
+        match error {
+            ReadError::Bad(text) => {
+                if self.presence(source).await == Presence::Present {
+                    self.set_error(text);
+                    return bad;
+                }
+                self.set_error("the whole source has become unreadable".to_owned());
+            }
+            ReadError::Unreachable(text) => {
+                self.set_error(text);
+                match self.presence(source).await {
+                    Presence::Present => return Fetched::Failed(Outcome::Refused),
+                    Presence::Absent => return Fetched::Failed(Outcome::Unreachable),
+                    Presence::Withheld => {}
+                }
+            }
+            ReadError::Lost(text) => self.set_error(text),
+        }
+        self.note_interruption();
+        source.lost.cancel();
+        Fetched::Failed(Outcome::Unreachable)
+    }
+
+    async fn presence(&self, source: &OpenSource) -> Presence {
         let started = Instant::now();
         if started < *crate::locked(&source.present_until) {
-            return true;
+            return Presence::Present;
         }
         let location = self.location.borrow().clone();
-        let Some(location) = location else { return false };
-        let is_present = location.is_present(&source.origin).await;
-        if is_present {
-            *crate::locked(&source.present_until) = started + 10 * started.elapsed();
+        let Some(location) = location else { return Presence::Withheld };
+        let presence = location.presence(Some(&source.origin)).boxed().await;
+        if presence == Presence::Present {
+            // A check that has waited for the end of an outage says little about the cost of the next one.
+            *crate::locked(&source.present_until) = started + PRESENCE_MAX.min(10 * started.elapsed());
         }
-        is_present
+        presence
     }
 
     /// Returns the current limit on the background copy in bytes per second, or 0.
@@ -469,7 +549,7 @@ impl Loader {
         }
     }
 
-    /// `has_failed_read` is whether the open source has not responded to the latest read.
+    /// `has_failed_read` is whether the open source has stopped responding, or refuses all remaining blocks.
     fn publish(&self, schedule: &Schedule, has_failed_read: bool, may_be_stale: bool) {
         let cannot_open = self.is_absent.load(Ordering::Relaxed);
         let state = if schedule.is_exhausted() && !may_be_stale {

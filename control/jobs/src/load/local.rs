@@ -19,9 +19,9 @@ use nix::unistd::{Whence, lseek};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::BLOCK_BYTES;
 use super::import::DEADLINE;
-use super::permit::path_of;
+use super::permit::{identity, path_of};
+use super::{BLOCK_BYTES, SECTOR_BYTES};
 
 /// Alignment of the offsets, lengths and buffers of direct I/O, in bytes.
 const ALIGNMENT: usize = 4096;
@@ -37,6 +37,8 @@ pub(super) struct RawFile {
     size: u64,
     /// The modification time of a regular file in nanoseconds, or 0 for a device.
     pub modified: i128,
+    /// The identity of the inode or the device.
+    pub identity: String,
 }
 
 fn modified(metadata: &Metadata) -> i128 {
@@ -68,13 +70,24 @@ impl RawFile {
         }
         let size = file.seek(SeekFrom::End(0))?;
         let modified = modified(&file.metadata()?);
-        Ok(Self { file: Arc::new(file), size, modified })
+        Ok(Self { file: Arc::new(file), size, modified, identity: identity(&metadata) })
     }
 
     fn read_direct(&self, offset: u64, data: &mut [u8]) -> io::Result<()> {
-        let skipped = offset as usize % ALIGNMENT;
+        // A single sector must not fail because of its neighbors, unless the device has larger sectors.
+        if data.len() == SECTOR_BYTES {
+            match self.read_aligned(offset, data, SECTOR_BYTES) {
+                Err(error) if error.kind() == ErrorKind::InvalidInput => {}
+                result => return result,
+            }
+        }
+        self.read_aligned(offset, data, ALIGNMENT)
+    }
+
+    fn read_aligned(&self, offset: u64, data: &mut [u8], unit_bytes: usize) -> io::Result<()> {
+        let skipped = offset as usize % unit_bytes;
         let needed = skipped + data.len();
-        let length = needed.next_multiple_of(ALIGNMENT);
+        let length = needed.next_multiple_of(unit_bytes);
         let mut memory = vec![0_u8; length + ALIGNMENT];
         let padding = memory.as_ptr().align_offset(ALIGNMENT);
         let aligned = &mut memory[padding..padding + length];

@@ -45,6 +45,8 @@ use super::{Shared, local_error, locked, store_error};
 
 /// The size of the blocks in which a source is fetched.
 const BLOCK_BYTES: u64 = UNIT_BYTES_MIN;
+/// The size of the smallest part of a disk that can be unreadable.
+const SECTOR_BYTES: usize = 512;
 
 /// The runtime of loads. It is never shut down, because a thread may be stuck on an unreachable file system.
 pub(super) static RUNTIME: LazyLock<std::io::Result<Runtime>> = LazyLock::new(|| {

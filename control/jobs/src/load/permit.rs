@@ -11,6 +11,7 @@
 //! *Failures.* A permit that cannot be resolved or pinned covers nothing.
 
 use std::fs::{self, File, Metadata};
+use std::io::ErrorKind;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt, symlink};
 use std::path::{Component, Path, PathBuf};
@@ -42,6 +43,20 @@ pub(super) fn open(permits: &Path, path: &Path) -> Option<File> {
         resolved.starts_with(root) && (object.is_dir() || (object.dev(), object.ino()) == (found.dev(), found.ino()))
     });
     is_covered.then_some(inode)
+}
+
+/// Whether nothing exists at a path that a permit names or covers. For any other path, the result is always false, so it
+/// does not reveal which files the node has.
+pub(super) fn is_missing(permits: &Path, path: &Path) -> bool {
+    let is_absent = |path: &Path| fs::symlink_metadata(path).is_err_and(|error| error.kind() == ErrorKind::NotFound);
+    let Some(existing) = path.ancestors().find(|ancestor| !is_absent(ancestor)) else { return false };
+    if existing == path || path.components().any(|component| component == Component::ParentDir) {
+        return false;
+    }
+    let Ok(entries) = fs::read_dir(permits) else { return false };
+    let mut targets = entries.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
+    let is_named = targets.any(|target| path.starts_with(&target) && !existing.starts_with(&target));
+    existing == permits || (is_named && resolve(existing.to_owned()).is_some()) || open(permits, existing).is_some()
 }
 
 /// Returns a path that resolves to the inode of a descriptor.
@@ -124,7 +139,7 @@ fn predates(path: &Path, object: &Metadata, permit: &Metadata) -> bool {
 }
 
 /// Returns an identity that survives a reboot and, for a socket, a restart of its server.
-fn identity(object: &Metadata) -> String {
+pub(super) fn identity(object: &Metadata) -> String {
     if object.file_type().is_socket() {
         return format!("socket {}", object.uid());
     }
@@ -169,6 +184,22 @@ mod tests {
             symlink(".", &link).unwrap();
             assert!(permit(&permits, &link.join("disk")));
             assert_eq!(open(&permits, &disk).is_some(), is_followed);
+        }
+    }
+
+    #[test]
+    fn only_a_permitted_path_is_reported_as_missing() {
+        let root = tempfile::tempdir().unwrap();
+        let at = |name: &str| root.path().join(name);
+        let permits = at(PERMITS);
+        assert!(permit(&permits, &at("gone/disk")));
+        fs::create_dir(at("disks")).unwrap();
+        fs::create_dir(at("secret")).unwrap();
+        symlink(at("secret"), at("disks/link")).unwrap();
+        symlink(at("disks"), permits.join("disks")).unwrap();
+        assert!(is_missing(&permits, &at("gone/disk")) && is_missing(&permits, &at("disks/none")));
+        for path in ["secret", "secret/none", "gone/other", "disks/link/none", "secret/../disks/none"] {
+            assert!(!is_missing(&permits, &at(path)), "{path}");
         }
     }
 }

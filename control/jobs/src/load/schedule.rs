@@ -57,6 +57,8 @@ pub(super) enum Outcome {
     Written,
     /// The source did not respond. I/O that needs the block keeps waiting.
     Unreachable,
+    /// Like `Unreachable`, but the source responds to other requests.
+    Refused,
     /// The block is missing or corrupt. I/O that needs it fails.
     Bad,
 }
@@ -132,6 +134,10 @@ pub(super) struct Schedule {
     unrepaired: Ranges,
     /// Whether the source was opened again when only failed blocks remained, and no block has been read since.
     is_rechecking: bool,
+    /// The blocks that the source has refused since it last served a refused block.
+    refused: Ranges,
+    /// The readable sectors of failed blocks, which the replicas have already.
+    salvaged: Ranges,
     /// The blocks that get zeroes because the source is abandoned.
     missing: Ranges,
     is_abandoned: bool,
@@ -211,6 +217,7 @@ impl Schedule {
     pub fn abandon(&mut self) {
         if !std::mem::replace(&mut self.is_abandoned, true) {
             self.missing = self.unfilled.iter().flat_map(|range| self.discarded.gaps(&range)).collect();
+            self.salvaged.iter().for_each(|range| self.missing.remove(&range));
             self.discard(&(0..self.size));
         }
     }
@@ -259,6 +266,16 @@ impl Schedule {
         !self.is_rechecking && self.is_exhausted()
     }
 
+    /// Whether a fill is the last attempt before its block counts as exhausted. If it fails, it saves the readable sectors.
+    pub fn needs_salvage(&self, fill: &BlockFill) -> bool {
+        self.is_rechecking && !self.unrepaired.overlaps(&fill.range)
+    }
+
+    /// Takes note of the sectors that such a fill has made durable.
+    pub fn salvaged(&mut self, sectors: &Ranges) {
+        self.salvaged.extend(sectors.iter());
+    }
+
     /// Returns the next action, except for the background copy.
     pub fn next_action(&mut self) -> Option<Action> {
         self.next_announcement().or_else(|| self.next_commit()).or_else(|| self.next_fill().map(Action::Fill))
@@ -294,6 +311,9 @@ impl Schedule {
                 if !fill.is_zeroes {
                     self.missing.remove(range);
                     self.is_rechecking = false;
+                    if self.refused.overlaps(range) {
+                        self.refused = Ranges::default();
+                    }
                     if self.unrepaired.overlaps(range) {
                         self.unrepaired = Ranges::default();
                     }
@@ -302,7 +322,10 @@ impl Schedule {
                 self.mark_filled(range);
             }
             _ if self.discarded.overlaps(range) => self.idle.insert(range.clone()),
-            Outcome::Unreachable => {
+            Outcome::Unreachable | Outcome::Refused => {
+                if outcome == Outcome::Refused {
+                    self.refused.insert(range.clone());
+                }
                 self.deferred.insert(range.clone());
                 self.is_paused = true;
             }
@@ -344,6 +367,12 @@ impl Schedule {
     /// Whether blocks remain, and all of them are missing or corrupt in the source.
     pub fn is_exhausted(&self) -> bool {
         !self.unfilled.is_empty() && self.unfilled.iter().all(|range| self.unrepaired.gaps(&range).is_empty())
+    }
+
+    /// Whether the source has refused some of the remaining blocks, and the others are missing or corrupt.
+    pub fn is_refused(&self) -> bool {
+        let mut others = self.unfilled.iter().flat_map(|range| self.unrepaired.gaps(&range)).peekable();
+        others.peek().is_some() && others.all(|range| self.refused.gaps(&range).is_empty())
     }
 
     /// Returns the ranges that are missing or corrupt in the source.

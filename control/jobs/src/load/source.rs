@@ -6,11 +6,13 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use addax_backup_store::{Error, LoadLock, Overlay, Source, Store};
+use addax_backup_store::{Error, LoadLock, Overlay, Source, Store, TargetError};
 use addax_proto::backup_v1 as pb;
 use tonic::Status;
 
+use super::SECTOR_BYTES;
 use super::import::Import;
+use super::ranges::Ranges;
 use crate::import::contents::is_media_error;
 use crate::object_lock;
 use crate::restore::open_image;
@@ -35,6 +37,8 @@ pub(super) enum Location {
 pub(super) struct Origin {
     /// The identity that the facts record.
     pub id: String,
+    /// The digest of the identity of a file or a device, or an empty string.
+    pub object: String,
     /// The number of bytes at the start of the volume that the source defines.
     pub size: u64,
     /// The ranges that must be copied, if they are known.
@@ -42,6 +46,15 @@ pub(super) struct Origin {
     /// The offset from which the unwritten volume reads as zeroes, rather than as its backing image.
     pub blank_from: u64,
     pub reader: Box<dyn Source>,
+}
+
+/// The state of a source as a whole.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Presence {
+    Present,
+    /// The store rejects the credentials or the key, which says nothing about the data.
+    Withheld,
+    Absent,
 }
 
 /// Why a block cannot be read.
@@ -79,13 +92,20 @@ impl Location {
         }
     }
 
-    /// Whether the source as a whole is still there. A stale handle or an unmounted store makes every block look bad.
-    pub async fn is_present(&self, origin: &Origin) -> bool {
+    /// Checks the source as a whole. A stale handle or an unmounted store makes every block look bad.
+    pub async fn presence(&self, origin: Option<&Origin>) -> Presence {
         let Self::Backup { client, lock, as_of_unix_ms, task, .. } = self else {
-            return super::evidence::responds(&*origin.reader).await;
+            let Some(origin) = origin else { return Presence::Absent };
+            return if super::evidence::responds(&*origin.reader).await { Presence::Present } else { Presence::Absent };
         };
-        let Ok(store) = object_lock::configure(client.store(false), *lock, *as_of_unix_ms) else { return false };
-        store.identified_image(&task.stored_volume, &task.backup, &task.backup_id).await.is_ok()
+        let Ok(store) = object_lock::configure(client.store(false), *lock, *as_of_unix_ms) else {
+            return Presence::Withheld;
+        };
+        match store.identified_image(&task.stored_volume, &task.backup, &task.backup_id).await {
+            Ok(_) => Presence::Present,
+            Err(error) if is_withheld(&error) => Presence::Withheld,
+            Err(_) => Presence::Absent,
+        }
     }
 
     /// Returns the lock that keeps other clusters from deleting the source.
@@ -127,6 +147,37 @@ impl Location {
     }
 }
 
+fn is_withheld(error: &Error) -> bool {
+    matches!(error, Error::Key(_) | Error::Target(TargetError::Denied(_) | TargetError::Invalid(_)))
+}
+
+/// Reads a block that has bad sectors in ever smaller parts. Returns its data, which is valid only in the returned ranges
+/// and has zeroes elsewhere.
+pub(super) async fn salvage(source: &dyn Source, block: Range<u64>) -> io::Result<(Vec<u8>, Ranges)> {
+    let mut data = vec![0; (block.end - block.start) as usize];
+    let mut readable = Ranges::default();
+    for step in [64 << 10, 4096, SECTOR_BYTES] {
+        // A failed read can take seconds, so a block without one readable page is not read by sector.
+        if step == SECTOR_BYTES && readable.is_empty() {
+            break;
+        }
+        for gap in readable.gaps(&block) {
+            for start in gap.clone().step_by(step) {
+                let part = start..gap.end.min(start + step as u64);
+                match source.fetch(part.clone()).await {
+                    Ok((found, _)) => {
+                        data[(start - block.start) as usize..][..found.len()].copy_from_slice(&found);
+                        readable.insert(part);
+                    }
+                    Err(error) if is_media_error(&error) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+    }
+    Ok((data, readable))
+}
+
 async fn open_backup(store: Store, task: &pb::RestoreTask) -> Result<Origin, Status> {
     let (image, is_shared) = open_image(&store, task).await?;
     let local_size = task.backing_image.as_ref().map_or(0, |local| local.size_bytes);
@@ -139,5 +190,5 @@ async fn open_backup(store: Store, task: &pb::RestoreTask) -> Result<Origin, Sta
         extents.push(0..local_size);
     }
     let size = reader.size().max(local_size);
-    Ok(Origin { id: task.backup_id.clone(), size, extents, blank_from: local_size, reader })
+    Ok(Origin { id: task.backup_id.clone(), object: String::new(), size, extents, blank_from: local_size, reader })
 }

@@ -496,3 +496,32 @@ fn failed_blocks_are_retried_on_new_connections_until_one_reads_none_of_them() {
         assert_eq!(schedule.needs_reconnection(), may_be_stale);
     }
 }
+
+#[test]
+fn the_blocks_after_a_run_of_refused_ones_are_copied_first() {
+    let mut schedule = World::new(1).schedule;
+    for _ in 0..SIZE.div_ceil(BLOCK) {
+        assert!(!schedule.is_refused());
+        schedule.tick();
+        let fill = schedule.next_background().unwrap();
+        schedule.filled(&fill, if fill.range.start < 15 * BLOCK { Outcome::Refused } else { Outcome::Written });
+    }
+    assert!(schedule.is_refused() && schedule.remaining_bytes() == 15 * BLOCK);
+}
+
+#[test]
+fn each_failed_block_is_salvaged_once_and_only_its_bad_sectors_count_as_lost() {
+    let mut world = World::new(1);
+    for is_salvaged in [false, true, false] {
+        world.schedule.reconnected();
+        (0..10).for_each(|_| world.schedule.tick());
+        while let Some(fill) = world.schedule.next_background() {
+            assert_eq!(world.schedule.needs_salvage(&fill), is_salvaged);
+            world.schedule.filled(&fill, Outcome::Bad);
+        }
+    }
+    world.schedule.salvaged(&Ranges::from_iter([0..512, 1024..SIZE]));
+    world.schedule.abandon();
+    world.run_until(true, |world| !world.is_loading()).unwrap();
+    assert_eq!(world.replicas[1].loaded.as_ref().unwrap().missing_bytes, 512);
+}

@@ -346,6 +346,31 @@ fn a_volume_is_imported_from_qemu_nbd(rig: &Rig<'_>) {
     host.read_all().unwrap();
 }
 
+#[test]
+#[ignore = "needs minutes of faults"]
+fn an_abandoned_import_loses_only_its_bad_sector() {
+    let cluster = LocalCluster::up(1).unwrap();
+    let rig = Rig::new(&cluster);
+    let directory = tempfile::tempdir().unwrap();
+    write_source_file(&directory.path().join("disk.raw"), &[blocks(0..2), blocks(3..4)]);
+    let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let options = format!(
+        "--read-only --persistent --bind 127.0.0.1 --port {} --image-opts driver=raw,file.driver=blkdebug,\
+         file.image.filename=disk.raw,file.inject-error.0.event=read_aio,file.inject-error.0.sector=5001",
+        address.port()
+    );
+    let mut command = Command::new("qemu-nbd");
+    let server = Server(command.args(options.split(' ')).current_dir(&directory).spawn().unwrap());
+    wait(|| TcpStream::connect(address), Result::is_ok).unwrap();
+    std::fs::write(rig.import_sources().join("allow-local-addresses"), "").unwrap();
+    rig.cli(&format!("volume create worn --import nbd://{address} --replicas 1 --frontend nbd"));
+    rig.cli("volume abandon-source worn --yes --timeout 90");
+    assert_eq!(rig.wait_phase("worn", "restored")["abandonedBytes"], 512);
+    drop(server);
+    shell(directory.path(), "dd if=/dev/zero of=disk.raw seek=5001 count=1 conv=notrunc");
+    shell(directory.path(), &format!("qemu-img compare -f raw -F raw disk.raw nbd:unix:{}", rig.nbd_socket("worn")));
+}
+
 /// QEMU decrypts the volume, as `cryptsetup` does on the node of a pod.
 fn a_luks_volume_is_restored_from_an_encrypted_target(rig: &Rig<'_>) {
     const LUKS: &str = "--object secret,id=key,file=passphrase --image-opts driver=luks,key-secret=key";

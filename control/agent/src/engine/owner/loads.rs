@@ -45,6 +45,15 @@ impl EngineOwner {
                 })
                 .await?;
             }
+            LoadChange::Evidence { source_id, evidence } => {
+                self.record_facts_with(Urgency::Background, |facts| {
+                    if facts.loading.as_ref().is_some_and(|loading| loading.source_id == source_id) {
+                        facts.revise_evidence(evidence);
+                    }
+                    Ok(())
+                })
+                .await?;
+            }
             LoadChange::Commit { ended, .. } if ended.is_cancelled() => return Err(self.not_open()),
             LoadChange::Commit { ranges, missing_bytes, is_awaited, evidence, .. } => {
                 let urgency = if is_awaited { Urgency::Awaited } else { Urgency::Background };

@@ -111,6 +111,9 @@ impl World {
                 return Ok(pb::JobUpdate { finished: true, total_bytes, ..pb::JobUpdate::default() });
             }
             Task::ImportVolume(task) => (&task.volume, "", "disk", Some(IMPORTED)),
+            Task::Restore(_) if self.clusters[site].lacks_credentials => {
+                return Err(Status::failed_precondition("the Secret does not exist"));
+            }
             Task::Restore(task) => {
                 let is_stored = self.store.backups().any(|(_, info)| info.id == task.backup_id);
                 let source = is_stored.then(|| {

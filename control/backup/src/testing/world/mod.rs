@@ -84,6 +84,8 @@ struct Cluster {
     hindrance: Option<(fn(&Task) -> bool, delays::Hindrance)>,
     /// Whether loads begin, but copy nothing.
     is_source_stalled: bool,
+    /// Whether the jobs of instant restores find no credentials.
+    lacks_credentials: bool,
     /// Whether the disk that volumes import has left its first address.
     has_source_moved: bool,
     /// Whether agents do not recognize that disk.

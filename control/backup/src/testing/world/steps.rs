@@ -81,6 +81,10 @@ pub enum Operation {
     /// The operator sets the present address of the imported disk, and accepts this fingerprint.
     SetSource(Name, &'static str),
     AbandonSource(Name),
+    /// The operator sets `spec.forceAbandon`.
+    ForceAbandon(Name),
+    /// Loads lose or regain the credentials of the target.
+    LoseCredentials(bool),
     /// Loads stop or resume copying.
     StallSource(bool),
     /// Loads find this block of their source corrupt.
@@ -318,6 +322,7 @@ impl World {
         for cluster in &mut self.clusters {
             cluster.hindrance = None;
             cluster.corrupt_block = None;
+            cluster.lacks_credentials = false;
             cluster.is_disk_full = false;
             cluster.api.edit(TARGET, |target: &mut BackupTarget| target.spec.suspend = false);
         }
@@ -429,6 +434,11 @@ impl World {
                 let uuid = cluster.volume(volume).filter(Volume::is_loading)?.uuid().to_owned();
                 cluster.api.edit(volume, |volume: &mut Volume| volume.spec.abandon_source = uuid);
             }
+            Operation::ForceAbandon(volume) => {
+                cluster.volume(volume).filter(Volume::is_loading)?;
+                cluster.api.edit(volume, |volume: &mut Volume| volume.spec.force_abandon = true);
+            }
+            Operation::LoseCredentials(are_lost) => cluster.lacks_credentials = are_lost,
             Operation::MoveSource => cluster.has_source_moved = true,
             Operation::DoubtSource => cluster.is_source_in_doubt = true,
             Operation::SetSource(volume, accepted) => {

@@ -245,6 +245,7 @@ fn loading_history() -> impl Strategy<Value = Vec<Step>> {
             SuspendTarget(index > 1),
             LimitTarget(index as u32),
             AbandonSource(COPY),
+            ForceAbandon(COPY),
             Delete(COPY),
             BackUp(COPY, ""),
             DeleteBackup(index),
@@ -526,16 +527,27 @@ fn load_error(world: &World) -> String {
 
 #[test]
 fn abandoning_the_source_loses_only_the_corrupt_block_whatever_delays_the_load() {
-    let delays =
-        [(FillDisk(true), FillDisk(false), "no space"), (SuspendTarget(true), SuspendTarget(false), "suspended")];
+    let delays = [
+        (FillDisk(true), FillDisk(false), "no space"),
+        (SuspendTarget(true), SuspendTarget(false), "suspended"),
+        (LoseCredentials(true), LoseCredentials(false), "Secret"),
+    ];
     for (delay, end, error) in delays {
         let steps = [delay, StallSource(false), CorruptSource(0), AbandonSource(COPY), FailOver(COPY), Wait(70)];
         let mut world = while_loading(RestoreInstantly(COPY, 0), &steps);
         assert!(load_error(&world).contains(error), "{}", load_error(&world));
         assert_eq!(world.clusters[0].disks[COPY].missing_blocks(), [0, 2, 3]);
-        world.perform(&[(0, end, Settle), (0, Wait(15), Settle)]);
+        world.perform(&[(0, end, Settle), (0, Wait(5), Settle), (0, Wait(15), Settle)]);
         assert!(matches!(world.clusters[0].disks[COPY].blocks, [0, 1..=255, 1..=255, 1..=255]));
     }
+}
+
+#[test]
+fn rule_37_a_forced_abandonment_needs_a_request_but_no_credentials() {
+    let mut world = while_loading(RestoreInstantly(COPY, 0), &[LoseCredentials(true), ForceAbandon(COPY)]);
+    assert_eq!(world.clusters[0].disks[COPY].missing_blocks(), [0, 2, 3]);
+    world.perform(&[(0, AbandonSource(COPY), Settle)]);
+    assert!(matches!(world.clusters[0].disks[COPY].blocks, [0, 1..=255, 0, 0]));
 }
 
 #[test]

@@ -86,14 +86,18 @@ fn check_source(url: &str, has_node: bool) -> Result<()> {
 }
 
 /// Gives up the source of a loading volume, after listing what is lost.
-pub async fn abandon(cx: &Context, name: &str, yes: bool, wait: &WaitArgs) -> Result<()> {
+pub async fn abandon(cx: &Context, name: &str, force: bool, yes: bool, wait: &WaitArgs) -> Result<()> {
     let found = existing::<Volume>(&cx.client, name).await?;
     let may_have_begun = found.is_loading() || found.expected_load().is_some_and(|load| load.may_have_begun);
     let loading = status(&found).filter(|_| may_have_begun);
     let loading = loading.with_context(|| format!("volume {name} is not loading, so it has no source to abandon"))?;
+    let loss = if force {
+        "All of it, including readable data,"
+    } else {
+        "Without --force, the load first copies all of it that may be readable. The rest"
+    };
     eprintln!(
-        "Volume {name} has not copied up to {} of its source. The load first copies all of it that is readable. \
-         The rest will be lost, and will read as zeroes.",
+        "Volume {name} has not copied up to {} of its source. {loss} will be lost, and will read as zeroes.",
         output::bytes(if found.is_loading() { loading.remaining_bytes } else { found.spec.size })
     );
     failed_ranges(&found).for_each(|line| eprintln!("  {line}"));
@@ -102,7 +106,8 @@ pub async fn abandon(cx: &Context, name: &str, yes: bool, wait: &WaitArgs) -> Re
         error => eprintln!("The load is delayed: {}", output::printable(error)),
     }
     ensure!(yes || prompt("Type the name of the volume to continue: ")? == name, "{name}: the source is kept");
-    merge_spec::<Volume>(&cx.client, name, json!({ "abandonSource": found.uuid() })).await?;
+    let request = json!({ "abandonSource": found.uuid(), "forceAbandon": force.then_some(true) });
+    merge_spec::<Volume>(&cx.client, name, request).await?;
     let Some(limit) = wait.limit() else { return Ok(()) };
     let lost = follow::<Volume, _>(cx, name, &format!("{name}: abandoning the source"), limit, |found| {
         let found = found.with_context(|| format!("volume {name} was removed"))?;
@@ -147,7 +152,7 @@ pub fn describe(volume: &Volume) -> Vec<String> {
     }
     if status.abandoned_bytes > 0 {
         let lost = output::bytes(status.abandoned_bytes);
-        lines.push(format!("warning: the source was abandoned, and {lost} were replaced with zeroes"));
+        lines.push(format!("warning: the source was abandoned, and up to {lost} were replaced with zeroes"));
     }
     lines
 }
