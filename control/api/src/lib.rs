@@ -79,6 +79,7 @@ pub mod snapshot;
 pub mod support_bundle;
 pub mod system_backup;
 pub mod system_restore;
+pub mod trash;
 pub mod types;
 pub mod volume;
 pub mod volume_attachment;

@@ -570,6 +570,18 @@ pub struct DiskStatus {
     #[serde(default, skip_serializing_if = "is_default")]
     pub storage_orphaned: i64,
 
+    /// Part of `storageOrphaned` and `storageSnapshots` that belongs to the trash, and is reclaimed when it is needed.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub storage_trash: i64,
+
+    /// Part of `storageUsed` that belongs to the trash, and is reclaimed when it is needed.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub storage_trash_used: i64,
+
+    /// Deletion time of the oldest replica in the trash whose space can be reclaimed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub oldest_trash: Option<crate::trash::MicroTime>,
+
     /// Size of each replica scheduled on this disk, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub scheduled_replicas: BTreeMap<String, i64>,

@@ -1,8 +1,8 @@
 //! Orphan: replica data on a node that has no Replica object. The Orphan has the name of the replica.
 //!
 //! *Invariants.* Deleting the object never deletes data, so neither does deleting the namespace or uninstalling. Only
-//! `spec.deleteData` and the setting `orphan-auto-deletion` do. The object exists as long as the data does, or until
-//! the adoption of its volume is complete.
+//! `spec.deleteData`, `spec.trash` and the setting `orphan-auto-deletion` do. The object exists as long as the data
+//! does, or until the adoption of its volume is complete.
 
 use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
@@ -49,13 +49,16 @@ pub struct OrphanSpec {
     #[x_kube(validation = Rule::new("self == oldSelf").message("diskID cannot change"))]
     pub disk_id: String,
     /// Set this to permanently delete the data. It is reset, and nothing is deleted, if a volume's membership record
-    /// lists the replica or the node is down.
+    /// lists the replica or the node is down. For a replica in the trash, it stays set.
     #[serde(default)]
     pub delete_data: bool,
     /// Set this to recreate the replica's volume from all of its orphans. It is reset when the Volume object has been created,
     /// or when that is not possible.
     #[serde(default, skip_serializing_if = "crate::types::is_default")]
     pub adopt: bool,
+    /// Set if the replica belongs to a volume in the trash. Its data is erased when it expires or its space is needed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trash: Option<Box<crate::trash::Trash>>,
 }
 
 /// Observed state of the orphan.

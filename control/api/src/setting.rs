@@ -165,6 +165,8 @@ pub const NODE_DRAIN_TIMEOUT_SECONDS: &str = "node-drain-timeout-seconds";
 pub const ORPHAN_AUTO_DELETION: &str = "orphan-auto-deletion";
 /// Grace period before an orphan is deleted automatically.
 pub const ORPHAN_AUTO_DELETION_GRACE_SECONDS: &str = "orphan-auto-deletion-grace-seconds";
+/// Time for which a deleted volume stays in the trash.
+pub const TRASH_RETENTION_SECONDS: &str = "trash-retention-seconds";
 /// Maximum time for which an engine upgrade waits for volumes.
 pub const ENGINE_UPGRADE_WAIT_SECONDS: &str = "engine-upgrade-wait-seconds";
 
@@ -386,6 +388,13 @@ pub const SETTINGS: &[SettingInfo] = &[
          affected.",
     },
     SettingInfo {
+        name: TRASH_RETENTION_SECONDS,
+        type_: SettingType::Integer { min: 0, max: 31_536_000 },
+        default: "86400",
+        doc: "Time in seconds for which a deleted volume can be restored from the trash, unless its space is needed. 0 \
+         erases volumes at once. A change applies to later deletions.",
+    },
+    SettingInfo {
         name: VERIFY_INTERVAL_DAYS,
         type_: SettingType::Integer { min: 0, max: 3650 },
         default: "30",
@@ -557,6 +566,8 @@ pub struct Settings {
     pub orphan_auto_deletion: bool,
     /// See [`ORPHAN_AUTO_DELETION_GRACE_SECONDS`].
     pub orphan_auto_deletion_grace_seconds: i64,
+    /// See [`TRASH_RETENTION_SECONDS`].
+    pub trash_retention_seconds: i64,
     /// See [`REBUILD_BANDWIDTH_CLUSTER_LIMIT`].
     pub rebuild_bandwidth_cluster_limit: u32,
     /// See [`REBUILD_BANDWIDTH_PER_NODE_LIMIT`].
@@ -632,6 +643,7 @@ impl Settings {
             offline_replica_rebuilding: text(OFFLINE_REPLICA_REBUILDING) == "true",
             orphan_auto_deletion: text(ORPHAN_AUTO_DELETION) == "true",
             orphan_auto_deletion_grace_seconds: number(ORPHAN_AUTO_DELETION_GRACE_SECONDS),
+            trash_retention_seconds: number(TRASH_RETENTION_SECONDS),
             rebuild_bandwidth_cluster_limit: count(REBUILD_BANDWIDTH_CLUSTER_LIMIT),
             rebuild_bandwidth_per_node_limit: count(REBUILD_BANDWIDTH_PER_NODE_LIMIT),
             recovery_generation: count(RECOVERY_GENERATION),

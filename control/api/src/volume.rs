@@ -361,6 +361,12 @@ pub struct VolumeSpec {
     #[schemars(schema_with = "quantity::schema")]
     pub snapshot_max_size: i64,
 
+    /// Time in seconds for which the volume stays in the trash after its deletion. If 0, a deletion erases it at once.
+    /// Defaults to the setting `trash-retention-seconds`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 0, max = 31536000))]
+    pub trash_retention_seconds: Option<u32>,
+
     /// One-time request for a recovery operation on the membership record. The result appears in `status.recoveries`
     /// with the same ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -429,6 +435,7 @@ impl VolumeSpec {
             disk_selector: Vec::new(),
             snapshot_max_count: 0,
             snapshot_max_size: 0,
+            trash_retention_seconds: None,
             recovery: None,
             revert: None,
             verify: None,
@@ -582,6 +589,10 @@ pub struct VolumeStatus {
     /// and no data is erased until the deletion is confirmed.
     #[serde(default, skip_serializing_if = "is_default")]
     pub in_use: bool,
+
+    /// Set in the state `deleting` if the replicas move to the trash instead of being erased.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trash: Option<Box<crate::trash::TrashPeriod>>,
 
     /// Health of the volume's replicas.
     #[serde(default)]

@@ -159,6 +159,7 @@ impl<'a> Import<'_, 'a> {
     fn staging_volume(&self) -> Volume {
         let spec = VolumeSpec {
             number_of_replicas: 1,
+            trash_retention_seconds: Some(0),
             node_selector: self.image.spec.node_selector.clone(),
             disk_selector: self.image.spec.disk_selector.clone(),
             ..VolumeSpec::with_size(self.status.virtual_size.saturating_add(MIB - 1) / MIB * MIB)

@@ -36,8 +36,8 @@ pub(crate) fn update(observed: &Observed, replica: &Replica, agent: &AgentView, 
     let seen = agent.replicas.get(&name).filter(|seen| seen.state == InstanceState::Running)?;
     let stored = &seen.label.as_ref()?.description;
     let lvols = seen.snapshots.as_ref()?;
-    let volume =
-        observed.volumes.get(&replica.spec.volume_name).filter(|v| !v.is_being_erased() && held(v).is_none())?;
+    let is_kept = |volume: &Volume| !volume.is_being_erased() || crate::trash::period_of(volume).is_some();
+    let volume = observed.volumes.get(&replica.spec.volume_name).filter(|v| is_kept(v) && held(v).is_none())?;
     let status = volume.status.as_ref()?;
     let config = status.config.as_ref().filter(|config| config.names(&name))?;
 
@@ -56,6 +56,7 @@ pub(crate) fn update(observed: &Observed, replica: &Replica, agent: &AgentView, 
         }
     }
     failed.drain(..failed.len().saturating_sub(FAILED_REQUESTS_MAX));
+    description.trashed = crate::trash::period_of(volume).is_some();
     description.uuid = volume.uuid().to_owned();
     description.spec = Some(spec_for_adoption(volume, config.size));
     description.labels = labels(volume);
@@ -266,7 +267,8 @@ fn portable_spec(spec: &VolumeSpec, size: i64) -> VolumeSpec {
     }
 }
 
-fn labels(object: &impl ResourceExt) -> BTreeMap<String, String> {
+/// The labels that an adopted object has again.
+pub(crate) fn labels(object: &impl ResourceExt) -> BTreeMap<String, String> {
     let mut labels = object.labels().clone();
     labels.retain(|key, _| !key.starts_with(CSI_LABEL_PREFIX) && key != LABEL_VOLUME);
     labels

@@ -13,6 +13,8 @@ pub(crate) enum Bug {
     DeleteFullReplica,
     /// A pending deletion proceeds once the volume is detached (rule 32).
     DetachConfirmsDeletion,
+    /// A replica expires although an engine has used it since it entered the trash (rule 32).
+    TrashIgnoresEpoch,
     /// An engine ejects half of its replicas although other nodes can use them (rule 34).
     EjectsWithoutAsking,
     /// A node that reaches only its own replica attracts the volume (rule 34).

@@ -48,6 +48,7 @@ pub mod source;
 mod support_bundle;
 #[cfg(test)]
 mod testing;
+pub mod trash;
 pub mod upgrade;
 pub mod volume;
 

@@ -4,7 +4,8 @@
 //! backs a clone, or it holds the last copy of a snapshot (rule 26). Data is deleted automatically only if its volume
 //! has all its replicas and the volume's membership record authorizes the deletion. That record is read again just
 //! before the deletion, and the agent compares it with the replica's superblock. The record of a volume never
-//! authorizes deleting the data of an earlier volume with the same name.
+//! authorizes deleting the data of an earlier volume with the same name. Orphans in the trash follow the rules of
+//! [`crate::trash`] instead.
 
 use addax_api::backing_image::image_of_copy;
 use addax_api::description::VolumeDescription;
@@ -104,6 +105,9 @@ pub(crate) fn find(observed: &Observed, node: &str, agent: &AgentView) -> Vec<Ac
 /// Plans the actions for an Orphan.
 pub(crate) fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     let Some(old) = observed.orphans.get(name).filter(|orphan| !orphan.is_deleting()) else { return Vec::new() };
+    if let Some(trash) = old.trash() {
+        return crate::trash::plan(observed, old, trash, now);
+    }
     let node = old.spec.node_id.as_str();
     let agent = observed.agent(node);
     let seen = agent.and_then(|agent| agent.replicas.get(name));
@@ -169,7 +173,7 @@ pub(crate) fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Actio
 
 /// The label of a replica, without the snapshots that the replica is known to lack. An agent lists only the snapshots
 /// of running replicas, but those of a failed one may still be readable (rule 37).
-fn read_label(seen: &AgentReplica) -> Option<ReplicaLabel> {
+pub(crate) fn read_label(seen: &AgentReplica) -> Option<ReplicaLabel> {
     let label = seen.label.as_ref()?;
     let mut description = VolumeDescription::parse(&label.description);
     match (seen.state, &seen.snapshots) {

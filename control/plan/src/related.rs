@@ -172,6 +172,8 @@ pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {
         Kind::Orphan => {
             let volume = observed.orphans.get(name).map(|orphan| Key::new(Kind::Volume, &orphan.spec.volume_name));
             keys.extend(volume.into_iter().chain([own_agent()]));
+            keys.extend(observed.replicas.get(name).map(|_| Key::new(Kind::Replica, name)));
+            keys.extend(reclaiming(observed));
         }
         Kind::BackingImage => {}
         Kind::SupportBundle => keys.extend([own_agent()]),
@@ -188,6 +190,7 @@ pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {
             }
             keys.extend(waiting_for_snapshot(observed, name));
             keys.extend(full_clones_of(observed, name));
+            keys.extend(reclaiming(observed));
         }
         Kind::RecurringJob => {
             let volumes = recurring::volumes_of(observed, name);
@@ -250,6 +253,12 @@ fn releasing<'a>(observed: &'a Observed, volume: &str) -> impl Iterator<Item = K
         node.and_then(|node| node.spec.disks.get(&replica.spec.disk_id)).is_some_and(|disk| disk.released)
     };
     observed.replicas.of_volume(volume).filter(is_released).map(|replica| Key::new(Kind::Node, &replica.spec.node_id))
+}
+
+/// This manager's Node, if it has trash whose space it may have to reclaim.
+fn reclaiming(observed: &Observed) -> Option<Key> {
+    let me = observed.this_node.name.as_str();
+    observed.orphans.on_node(me).any(|orphan| orphan.trash().is_some()).then(|| Key::new(Kind::Node, me))
 }
 
 fn orphans_of(observed: &Observed, volume: &str) -> impl Iterator<Item = Key> {

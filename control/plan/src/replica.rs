@@ -28,15 +28,15 @@ use addax_api::replica::{
     ReplicaSource, SnapshotCopy, SnapshotProgress,
 };
 use addax_api::volume::{Rollback, VolumeState};
-use addax_api::{DesiredState, InstanceState, Replica, Volume};
+use addax_api::{DesiredState, InstanceState, Orphan, Replica, Volume};
 use jiff::Timestamp;
 
-use crate::model::action::{Action, AgentCall, CallTarget, DeleteBy, Severity};
+use crate::model::action::{Action, AgentCall, CallTarget, DeleteBy, Object, Severity};
 use crate::model::observed::{AgentReplica, AgentView, Observed, Tabled};
 use crate::model::patch;
 use crate::model::predicates::record_names;
 use crate::model::predicates::{held, is_orphaning, is_purging, owns, removal_obstacle};
-use crate::{chain, description, health, image, loss, snapshot, source};
+use crate::{chain, description, health, image, loss, snapshot, source, trash};
 
 /// Delay in seconds before a failed replica is restarted.
 const RESTART_AFTER_SECONDS: i64 = 5;
@@ -193,7 +193,14 @@ impl Pass<'_> {
             actions.extend(chain::next(self.observed, self.replica, agent, self.now));
         }
         actions.extend(description::restore_snapshots(self.observed, self.replica, agent, self.now));
-        actions.extend(description::update(self.observed, self.replica, agent, self.now));
+        let is_adopted =
+            self.volume().is_some_and(|volume| volume.spec.adoption.is_some() && !volume.is_being_erased());
+        match description::update(self.observed, self.replica, agent, self.now) {
+            None if is_adopted => {
+                actions.extend(trash::mark(agent, &self.replica.spec.node_id, self.name, false, self.now))
+            }
+            update => actions.extend(update),
+        }
         actions
     }
 
@@ -298,6 +305,10 @@ impl Pass<'_> {
                 None => {
                     let replica = self.name.to_owned();
                     let uuid = uuid.clone();
+                    // The cache may still hold the object that was deleted together with the volume before its adoption.
+                    let object = description::find_snapshot(self.observed, &self.replica.spec.volume_name, &uuid);
+                    let object = object.filter(|_| self.volume().is_some_and(|volume| volume.spec.adoption.is_some()));
+                    asked.extend(object.map(|object| Action::Confirm { object: object.reference() }));
                     asked.push(self.call(AgentCall::DeleteReplicaSnapshot { replica, uuid }));
                 }
             }
@@ -331,6 +342,11 @@ impl Pass<'_> {
 
     fn start(&self) -> Action {
         let spec = &self.replica.spec;
+        // The agent would reject the replica until the trash has been reclaimed, and the volume would give it up.
+        let disk = trash::space::Disk::new(self.observed, &spec.node_id, &spec.disk_id);
+        if disk.is_some_and(|disk| disk.growth(self.replica) > 0 && disk.missing_reservation(self.now) > 0) {
+            return Action::RequeueAt(patch::after(self.now, 1));
+        }
         let reported = self.replica.status.as_ref().and_then(|status| status.fresh).is_some();
         // Without the Volume object it is unknown whether a membership record names this replica.
         let unnamed =
@@ -363,6 +379,9 @@ impl Pass<'_> {
         let conditions = &mut new.status.get_or_insert_default().conditions;
         match self.verdict() {
             Removal::Keep => Some(let_go(new)),
+            Removal::Trash(orphan, confirmations) => {
+                Some([confirmations, self.move_to_trash(*orphan, let_go(new))].concat())
+            }
             Removal::NotBefore(due) => Some(vec![Action::RequeueAt(due)]),
             Removal::Blocked(reason, message) => {
                 condition::set(conditions, CONDITION_DELETION_BLOCKED, true, reason, &message, self.now);
@@ -393,6 +412,24 @@ impl Pass<'_> {
                 Some(actions)
             }
         }
+    }
+
+    /// Stores the last description and creates the Orphan, followed by the actions that `release` the Replica.
+    fn move_to_trash(&self, orphan: Orphan, release: Vec<Action>) -> Vec<Action> {
+        let mut actions = Vec::from_iter(self.volume().map(|volume| Action::Confirm { object: volume.reference() }));
+        match self.observed.orphans.get(self.name) {
+            Some(old) if old.trash().is_some() => actions.push(Action::Confirm { object: old.reference() }),
+            // The object is left over from the volume's adoption.
+            Some(old) => return vec![Action::Delete { object: old.reference() }],
+            None => {
+                let target = CallTarget::Description(self.name.to_owned());
+                let agent = self.agent().filter(|agent| !agent.failures.contains_key(&target));
+                actions
+                    .extend(agent.and_then(|agent| description::update(self.observed, self.replica, agent, self.now)));
+                actions.push(Action::Create(Box::new(Object::Orphan(orphan))));
+            }
+        }
+        [actions, release].concat()
     }
 
     fn verdict(&self) -> Removal<'_> {
@@ -448,6 +485,11 @@ impl Pass<'_> {
         if self.observed.nodes.get(node).is_none() {
             return Removal::Keep;
         }
+        let has_data =
+            record_names(volume, self.name) || self.agent().is_none_or(|agent| agent.replicas.contains_key(self.name));
+        if let Some(period) = trash::period_of(volume).filter(|_| has_data) {
+            return Removal::Trash(Box::new(trash::orphan_for(volume, self.replica, period.clone())), Vec::new());
+        }
         if self.agent().is_none() {
             return node_down();
         }
@@ -469,10 +511,16 @@ impl Pass<'_> {
             );
             return Removal::Blocked("NoMembershipRecord", message);
         }
-        match seen.and_then(|seen| self.unknown_snapshots_until(seen)).filter(|_| !is_confirmed) {
-            Some(due) => Removal::NotBefore(due),
-            None => Removal::Remove(Some(volume), copies.confirmations().collect()),
+        if let Some(due) = seen.and_then(|seen| self.unknown_snapshots_until(seen)).filter(|_| !is_confirmed) {
+            return Removal::NotBefore(due);
         }
+        // Clones in the trash need the data, but must not delay a deletion or an eviction.
+        if trash::Clones::on_node(self.observed, node).get(self.name).is_some_and(trash::Clones::keep_source) {
+            let mut orphan = Box::new(trash::orphan_for(volume, self.replica, trash::period(self.now, 0)));
+            orphan.spec.delete_data = true;
+            return Removal::Trash(orphan, copies.confirmations().collect());
+        }
+        Removal::Remove(Some(volume), copies.confirmations().collect())
     }
 
     /// Returns the time until which the deletion must wait if the replica has a snapshot whose object is not in the
@@ -491,6 +539,8 @@ impl Pass<'_> {
 enum Removal<'a> {
     /// Keep the data and release the object, as when the Volume or the Node no longer exists.
     Keep,
+    /// Keep the data in the trash as this Orphan and release the object, provided that these confirmations succeed.
+    Trash(Box<Orphan>, Vec<Action>),
     /// The deletion is blocked, with a reason and a message.
     Blocked(&'static str, String),
     /// Wait until this time, unless the cache changes.

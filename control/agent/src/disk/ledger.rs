@@ -5,6 +5,7 @@
 //! the sum of these reservations and charges is admitted only if the sum stays within the disk's limit. A replica of a
 //! standby volume reserves twice its size, and its other lvols are not charged. The fallback snapshot of a rebuild
 //! target is charged only what the head can have overwritten, because its owner deletes it when space runs low.
+//! A replica in the trash reserves only its metadata area and what its head has allocated.
 //!
 //! On a journaled disk, snapshots must also leave enough metadata pages for every replica to be written in full.
 //!
@@ -69,6 +70,7 @@ struct Reservation {
     /// Size of the replica in bytes.
     size: i64,
     standby: bool,
+    trashed: bool,
 }
 
 /// The space that an operation requests.
@@ -135,7 +137,9 @@ impl Ledger {
     pub fn record(&self, record: &ReplicaRecord) {
         let head = record.data_name().to_owned();
         let fallback = record.fallback_snapshot().map(|snapshot| snapshot_lvol_name(&record.replica, &snapshot));
-        let reservation = Reservation { head, fallback, size: signed(record.size), standby: record.is_standby() };
+        let trashed = record.volume_description().trashed;
+        let standby = !trashed && record.is_standby();
+        let reservation = Reservation { head, fallback, size: signed(record.size), standby, trashed };
         self.lock().replicas.insert(record.replica.clone(), reservation);
     }
 
@@ -190,7 +194,12 @@ impl State {
         let charge = |lvol: &Lvol| allocated(lvol).min(limits.get(&lvol.name).copied().unwrap_or(i64::MAX));
         let snapshots = charged.map(charge).fold(concurrent, i64::saturating_add);
         let reserved = |size, standby| reserved_bytes(scheduled_size(size, standby), cluster);
-        let replicas = self.replicas.values().map(|has| reserved(has.size, has.standby)).fold(0, i64::saturating_add);
+        let waived = |has: &Reservation| if has.trashed { has.size - head_bytes(has) } else { 0 };
+        let replicas = self
+            .replicas
+            .values()
+            .map(|has| reserved(has.size, has.standby) - waived(has))
+            .fold(0, i64::saturating_add);
         let limit = self.limit.unwrap_or(i64::MAX);
         let free = limit.saturating_sub(replicas).saturating_sub(snapshots).max(0);
         let (what, need) = match claim {
@@ -218,7 +227,8 @@ impl State {
             )));
         }
         if let Claim::Size(replica, size) = claim {
-            let created = || Reservation { head: replica.to_owned(), fallback: None, size: 0, standby: false };
+            let created =
+                || Reservation { head: replica.to_owned(), fallback: None, size: 0, standby: false, trashed: false };
             let has = self.replicas.entry(replica.to_owned()).or_insert_with(created);
             has.size = signed(size).max(has.size);
             return Ok(0);
@@ -247,6 +257,15 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_replica_in_the_trash_reserves_no_space_for_writes() {
+        let mut state = State { limit: Some(4 << 30), size: 4 << 30, ..State::default() };
+        assert!(state.admit(&[], 1 << 20, 0, Claim::Size("old", 3 << 30)).is_ok());
+        assert!(state.admit(&[], 1 << 20, 0, Claim::Size("new", 3 << 30)).is_err());
+        state.replicas.values_mut().for_each(|has| has.trashed = true);
+        assert!(state.admit(&[], 1 << 20, 0, Claim::Size("new", 3 << 30)).is_ok());
+    }
 
     #[test]
     fn rule_27_snapshots_leave_the_metadata_pages_that_heads_need() {

@@ -537,6 +537,10 @@ impl ReplicaOwner {
         let description = non_empty(&description);
         if record.description != description {
             self.save(ReplicaRecord { description, ..record }).await?;
+            // The manager needs the final allocation to decide how much of the trash to reclaim.
+            if self.known_record()?.volume_description().trashed {
+                self.measure_disk();
+            }
             self.tell();
         }
         Ok(self.describe())

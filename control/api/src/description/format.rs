@@ -180,6 +180,8 @@ stored_structs! {
         deleted_snapshots: BTreeMap<String, DeletedSnapshot>,
         #[serde(skip_serializing_if = "Option::is_none")]
         image: Option<ImageDescription>,
+        #[serde(skip_serializing_if = "is_default")]
+        trashed: bool,
     }
 
     struct volume::VolumeSpec {
@@ -242,6 +244,8 @@ stored_structs! {
         snapshot_max_count: u32,
         #[serde(default, skip_serializing_if = "is_default")]
         snapshot_max_size: i64,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        trash_retention_seconds: Option<u32>,
     }
     omitted { adoption, abandon_source, force_abandon, node_id, allowed_hosts, host_secrets, recovery, revert, restore, verify, trim }
 

@@ -45,6 +45,8 @@ pub struct VolumeDescription {
     pub deleted_snapshots: BTreeMap<String, DeletedSnapshot>,
     /// Set if the replica is a complete copy of a backing image.
     pub image: Option<ImageDescription>,
+    /// Whether the replica is in the trash, and therefore reserves no space for writes. This never permits an erasure.
+    pub trashed: bool,
 }
 
 /// The description of a backing image, as each of its copies stores it.

@@ -49,7 +49,7 @@ const MESSAGE_MAX: usize = 512;
 /// Maximum size of a restored object in bytes.
 const OBJECT_BYTES_MAX: usize = 64 << 10;
 /// The settings that a restore leaves to the administrator, because they can delete data, evict pods or stop repairs.
-const WITHHELD_SETTINGS: [&str; 12] = [
+const WITHHELD_SETTINGS: [&str; 13] = [
     setting::CONCURRENT_REPLICA_REBUILD_PER_NODE_LIMIT,
     setting::FAST_POD_FAILOVER,
     setting::NODE_DOWN_OUT_OF_SERVICE_TAINT,
@@ -61,6 +61,7 @@ const WITHHELD_SETTINGS: [&str; 12] = [
     setting::NODE_LEASE_RENEW_SECONDS,
     setting::ORPHAN_AUTO_DELETION,
     setting::ORPHAN_AUTO_DELETION_GRACE_SECONDS,
+    setting::TRASH_RETENTION_SECONDS,
     setting::VERIFY_INTERVAL_DAYS,
 ];
 

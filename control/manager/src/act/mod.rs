@@ -11,7 +11,7 @@ mod kubernetes;
 use std::sync::Arc;
 
 use addax_api::kubernetes::FIELD_MANAGER;
-use addax_plan::model::action::{Action, AgentCall, Key, Kind, ObjectRef};
+use addax_plan::model::action::{Action, AgentCall, Key, Kind, Object, ObjectRef};
 use addax_reconcile::events::EventWriter;
 use addax_reconcile::{Cache, Error, Request, Untyped, Writer, Writes};
 use jiff::Timestamp;
@@ -92,6 +92,11 @@ impl Actor {
         for action in actions {
             match action {
                 Action::Create(object) => {
+                    // Data in the trash is erased later, when the deletion of the CRDs can no longer be detected.
+                    if matches!(&*object, Object::Orphan(orphan) if orphan.trash().is_some()) {
+                        self.require_installed(Kind::Volume).await?;
+                        self.require_installed(Kind::Replica).await?;
+                    }
                     let Key { kind, name } = object.key();
                     writes.create(kind.as_str(), &name, &json!(object)).await?;
                 }

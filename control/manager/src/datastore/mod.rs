@@ -100,6 +100,10 @@ impl State {
             }
         }
         self.observed.reach.times_mut().for_each(shift);
+        self.observed.clock_advanced_at.iter_mut().for_each(shift);
+        if step >= SignedDuration::from_mins(1) {
+            self.observed.clock_advanced_at = Some(wall);
+        }
         for agent in self.observed.agents.values_mut() {
             agent.failures.values_mut().for_each(|failure| shift(&mut failure.retry_at));
             agent.replicas.values_mut().for_each(|replica| shift(&mut replica.changed_at));

@@ -5,7 +5,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use addax_api::Volume;
-use addax_api::volume::ANNOTATION_CSI_ORIGIN;
+use addax_api::trash::KEPT_ANNOTATIONS;
 use addax_api::volume::{ANNOTATION_CONFIRM_DELETION, VolumeState};
 use addax_plan::model::action::{CallTarget, Key, Kind};
 use addax_plan::model::observed::{Observed, Tabled};
@@ -56,7 +56,7 @@ impl<K: Tabled + Clone + DeserializeOwned + 'static> Table for Objects<K> {
 fn slim<K: Tabled + Clone>(mut object: K) -> Arc<K> {
     let meta = object.meta_mut();
     meta.annotations.take_if(|all| {
-        all.retain(|key, _| [ANNOTATION_CONFIRM_DELETION, ANNOTATION_CSI_ORIGIN].contains(&key.as_str()));
+        all.retain(|key, _| key == ANNOTATION_CONFIRM_DELETION || KEPT_ANNOTATIONS.contains(&key.as_str()));
         all.is_empty()
     });
     if matches!(K::KIND, Kind::Replica | Kind::Engine | Kind::VolumeAttachment) {
@@ -213,7 +213,8 @@ mod tests {
     fn a_cached_volume_keeps_its_encryption() {
         let mut volume = Volume::new("v", addax_api::VolumeSpec::with_size(addax_api::MIB));
         let origin = r#"{"parameters": {"encrypted": "true"}}"#;
-        volume.metadata.annotations = Some([(ANNOTATION_CSI_ORIGIN.to_owned(), origin.to_owned())].into());
+        volume.metadata.annotations =
+            Some([(addax_api::volume::ANNOTATION_CSI_ORIGIN.to_owned(), origin.to_owned())].into());
         assert_eq!(slim(volume).is_encrypted(), Some(true));
     }
 }

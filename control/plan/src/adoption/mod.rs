@@ -68,14 +68,15 @@ impl Role {
 }
 
 impl<'a> FoundVolume<'a> {
-    /// All volumes that these orphans belong to, by name and UUID.
+    /// All volumes that these orphans belong to, by name and UUID. Volumes in the trash are omitted.
     pub fn all(orphans: &'a [Orphan]) -> Vec<Self> {
+        let kept = || orphans.iter().filter(|orphan| orphan.trash().is_none());
         let identity = |o: &'a Orphan| Some((o.spec.volume_name.as_str(), label(o)?.volume_uuid.as_str()));
         let all: BTreeSet<(&str, &str)> =
-            orphans.iter().filter_map(identity).filter(|(name, _)| !name.starts_with(COPY_PREFIX)).collect();
+            kept().filter_map(identity).filter(|(name, _)| !name.starts_with(COPY_PREFIX)).collect();
         let has_uuid = |name: &str| all.iter().any(|(other, uuid)| *other == name && !uuid.is_empty());
         let distinct = all.iter().filter(|(name, uuid)| !uuid.is_empty() || !has_uuid(name));
-        distinct.map(|(name, uuid)| Self::of(orphans, name, uuid)).collect()
+        distinct.map(|(name, uuid)| Self::of(kept(), name, uuid)).collect()
     }
 
     /// The orphans of the volume `name` whose labels do not contradict `uuid`. An empty `uuid` matches all.

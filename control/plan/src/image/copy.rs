@@ -44,6 +44,13 @@ pub(crate) fn dependents(observed: &Observed) -> BTreeMap<String, BTreeSet<Strin
         }
     }
     for (name, orphan) in observed.orphans.entries() {
+        if let Some(trash) = orphan.trash() {
+            let user = format!("deleted volume {0} (`addax trash rm {0}`)", orphan.spec.volume_name);
+            for copy in trash.sources.iter().filter(|source| image_of_copy(source).is_some()) {
+                all.entry(copy.clone()).or_default().insert(user.clone());
+            }
+            continue;
+        }
         for base in description_of(orphan).into_iter().flat_map(|description| description.sources).filter(is_copy) {
             all.entry(base.replica).or_default().insert(format!("orphan {name}"));
         }

@@ -306,6 +306,11 @@ impl Pass<'_> {
                 && !dependents.contains_key(&copy.name_any())
                 && (is_surplus || (must_leave && is_replaced))
         };
+        let mut leaving = current.iter().filter(|copy| is_leaving(observed, copy));
+        let users = leaving.find_map(|copy| patch::some(dependents.get(&copy.name_any())?.iter().cloned()));
+        if let Some(users) = users.filter(|_| self.status.message.is_empty()) {
+            self.status.message = format!("the image cannot leave a disk while it backs {users}");
+        }
         if let Some(copy) = current.iter().copied().find(is_unneeded) {
             self.delete(copy);
         }

@@ -78,6 +78,8 @@ pub struct Observed {
     pub agents: BTreeMap<String, AgentView>,
     /// The nodes' reports of whom they reach on the storage network.
     pub reach: Reach,
+    /// When this manager's clock last stepped forward by a minute or more.
+    pub clock_advanced_at: Option<Timestamp>,
 }
 
 /// The local configuration of a manager's own node.

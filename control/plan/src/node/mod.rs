@@ -43,6 +43,7 @@ use crate::model::action::{Action, AgentCall, CallTarget, Object};
 use crate::model::observed::{AgentDisk, AgentView, DesiredDisk, Observed};
 use crate::model::patch;
 use crate::scheduler::scheduled_replicas;
+use crate::trash::space;
 
 /// The `LowSpace` condition of a disk stays true until its free space exceeds the threshold by this percentage of its
 /// capacity.
@@ -119,6 +120,9 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     let mut actions = patch::patches(old, &new);
     actions.extend(reach::request(observed, name, now));
     actions.extend(events::of(old, &new));
+    for disk in old.spec.disks.keys().filter_map(|disk| space::Disk::new(observed, name, disk)) {
+        actions.extend(disk.reclaim(old, now));
+    }
     if let Some(agent) = observed.agent(name) {
         actions.extend(ask(observed, agent, (old, &new), ready, now));
     }
@@ -329,6 +333,10 @@ fn disk_plan(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, statu
         media::report(observed, (node, disk), spec, seen, status, now);
         if refused.is_none() {
             measure(status, seen, now);
+            let trash = space::Disk::new(observed, node, disk);
+            status.storage_trash = trash.as_ref().map_or(0, space::Disk::reserved);
+            status.oldest_trash = trash.as_ref().and_then(space::Disk::oldest);
+            status.storage_trash_used = trash.as_ref().map_or(0, space::Disk::used);
             low_space(observed, (node, disk), seen, status, now);
             let replicas = agent.into_iter().flat_map(|agent| &agent.replicas);
             // The restore points of standby volumes are part of the scheduled space.
@@ -339,8 +347,11 @@ fn disk_plan(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, statu
             status.storage_snapshots = (seen.snapshot_bytes - points).max(0);
             let orphans =
                 replicas.filter(|(name, replica)| replica.disk == disk && observed.replicas.get(name).is_none());
-            status.storage_orphaned =
-                orphans.map(|(_, orphan)| reserved_bytes(orphan.size_bytes, seen.cluster_bytes)).sum();
+            let reservations = orphans.map(|(name, orphan)| match &trash {
+                Some(trash) => trash.reservation(name, orphan),
+                None => reserved_bytes(orphan.size_bytes, seen.cluster_bytes),
+            });
+            status.storage_orphaned = reservations.sum();
         }
     }
     status.scheduled_replicas = scheduled_replicas(observed, node, disk, status.cluster_size).collect();
@@ -397,7 +408,7 @@ fn low_space(
     let was_low = condition::is_true(&status.conditions, CONDITION_LOW_SPACE);
     let minimal = observed.settings_in_force().storage_minimal_available_percentage.max(1);
     let percent = minimal + if was_low { LOW_SPACE_HYSTERESIS_PERCENT } else { 0 };
-    if seen.available_bytes >= seen.size_bytes / 100 * percent {
+    if seen.available_bytes + status.storage_trash_used >= seen.size_bytes / 100 * percent {
         condition::set(&mut status.conditions, CONDITION_LOW_SPACE, false, "EnoughSpace", "", now);
         return;
     }

@@ -81,7 +81,10 @@ pub(super) fn disk<'a>(
     if let Some((_, until)) = request.backoffs.iter().find(|(place, _)| place.node == node && place.disk == name) {
         return Err(Refusal::RebuildFailed(*until));
     }
-    Ok(candidate)
+    let scheduled = candidate.scheduled.saturating_add(status.storage_trash);
+    let with_trash = Candidate { available: status.storage_available, scheduled, ..candidate };
+    let fits = capacity(scheduler, need.saturating_add(image), &with_trash).is_ok();
+    Ok(Candidate { reclaims: status.oldest_trash.as_ref().filter(|_| !fits).map(|time| time.0), ..candidate })
 }
 
 fn candidate<'a>(
@@ -95,14 +98,15 @@ fn candidate<'a>(
         node,
         disk,
         maximum: status.storage_maximum,
-        available: status.storage_available,
+        available: status.storage_available.saturating_add(status.storage_trash_used),
+        reclaims: None,
         reserved: spec.storage_reserved.saturating_add(status.storage_unmanaged),
         scheduled: scheduler.scheduled(node, disk, status),
     }
 }
 
 /// The disk of an existing replica, and the size of its clusters in bytes. The disk need not be schedulable.
-fn home<'a>(scheduler: &Scheduler<'_>, replica: &'a Replica) -> Result<(Candidate<'a>, i64), Refusal> {
+pub(super) fn home<'a>(scheduler: &Scheduler<'_>, replica: &'a Replica) -> Result<(Candidate<'a>, i64), Refusal> {
     let node = replica.spec.node_id.as_str();
     let disk = replica.spec.disk_id.as_str();
     let spec = scheduler.observed.nodes.get(node).and_then(|node| node.spec.disks.get(disk));
@@ -142,7 +146,7 @@ fn capacity(scheduler: &Scheduler<'_>, need: i64, disk: &Candidate<'_>) -> Resul
 }
 
 /// Checks that `need + scheduled ≤ (maximum − reserved) × over-provisioning %`.
-fn within_limit(scheduler: &Scheduler<'_>, need: i64, disk: &Candidate<'_>) -> Result<(), Refusal> {
+pub(super) fn within_limit(scheduler: &Scheduler<'_>, need: i64, disk: &Candidate<'_>) -> Result<(), Refusal> {
     let percent = scheduler.settings.storage_over_provisioning_percentage;
     let limit = reservation_limit(disk.maximum, disk.reserved, percent);
     if need.saturating_add(disk.scheduled) > limit {

@@ -70,7 +70,7 @@ impl<'a> ExistingReplicas<'a> {
         let limit =
             self.request.pressure.and_then(|most| Some((most, object?.status.as_ref()?.disk_status.get(disk)?)));
         flaws.pressed += usize::from(limit.is_some_and(|(most, disk)| {
-            let used = disk.storage_maximum.saturating_sub(disk.storage_available);
+            let used = disk.storage_maximum.saturating_sub(disk.storage_available + disk.storage_trash_used);
             used.saturating_add(self.coming) > percent(disk.storage_maximum, most)
         }));
         flaws

@@ -2,7 +2,8 @@
 //!
 //! *Flow.* Every disk of every node is a candidate. `filter` rejects candidates, each with a reason. `rank` chooses
 //! among the rest: a node that others reach, then the fewest [`Violations`] together with the volume's other replicas,
-//! then a node that is not held back, then the emptier node, then the emptier disk.
+//! then a node that is not held back, then a disk that can keep its trash or has the oldest,
+//! then the emptier node, then the emptier disk.
 //! A hash of the volume's name breaks ties, which spreads volumes.
 //!
 //! *Invariants.* A replica is placed or expanded only where the disk then keeps its minimum free space, and where the
@@ -146,6 +147,8 @@ pub(crate) struct Candidate<'a> {
     pub(crate) reserved: i64,
     /// The reservations of its replicas plus the space of its snapshots.
     pub(crate) scheduled: i64,
+    /// Deletion time of the oldest trash, if the new replica fits only when trash is erased.
+    pub(crate) reclaims: Option<Timestamp>,
 }
 
 /// Schedules replicas during one reconcile, taking its own earlier placements into account.
@@ -255,6 +258,11 @@ impl<'a> Scheduler<'a> {
         filter::snapshot(self, replica)
     }
 
+    /// Whether the replica's disk exceeds its limit even without the trash.
+    pub(crate) fn is_over_limit(&self, replica: &Replica) -> bool {
+        filter::home(self, replica).is_ok_and(|(disk, _)| filter::within_limit(self, 0, &disk).is_err())
+    }
+
     /// Bytes that count against the disk's limit, including the placements of this reconcile.
     fn scheduled(&self, node: &str, disk: &str, status: &DiskStatus) -> i64 {
         let present = self.observed.replicas.promised(node, disk);
@@ -264,7 +272,7 @@ impl<'a> Scheduler<'a> {
         let images = crate::image::incoming_bytes(self.observed, node, disk);
         present
             .chain(placed)
-            .chain([status.storage_snapshots, status.storage_orphaned, images])
+            .chain([status.storage_snapshots, status.storage_orphaned - status.storage_trash, images])
             .fold(0, i64::saturating_add)
     }
 }

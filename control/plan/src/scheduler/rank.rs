@@ -20,6 +20,7 @@ pub(super) fn best(scheduler: &Scheduler<'_>, request: &Request<'_>, fit: &[(&No
             failover::is_isolated(node),
             flaws,
             held_back.contains(disk.node),
+            disk.reclaims,
             utilisation(request.size, others.chain(own)),
             utilisation(request.size, own),
             hash(&[request.volume, disk.node, disk.disk]),

@@ -61,6 +61,9 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     let mut new = old.clone();
     let more = if old.is_deleting() {
         pass.delete(&mut new)
+    } else if observed.volumes.get(&old.spec.volume).and_then(crate::trash::period_of).is_some() {
+        // The snapshot is not lost when its replicas move to the trash.
+        Vec::new()
     } else if status(old).is_some_and(SnapshotStatus::is_taken) {
         pass.follow(&mut new)
     } else if !old.spec.adopted_uuid.is_empty() {

@@ -22,6 +22,8 @@ const ABANDONED_MAX: usize = 16;
 const BACKOFF_MAX_SECONDS: i64 = 60;
 /// Interval in seconds at which capacity is checked again after a disk has rejected a snapshot.
 const SPACE_CHECK_SECONDS: i64 = 10;
+/// Number of attempts within which the trash is expected to be reclaimed.
+const RECLAIM_ATTEMPTS: u32 = 6;
 
 /// Whether the snapshot would be taken if the volume's engine were running.
 pub(crate) fn needs_engine(snapshot: &Snapshot) -> bool {
@@ -155,6 +157,8 @@ impl<'a> Pass<'a> {
         let target = CallTarget::Snapshot(self.name.to_owned(), attempt.uuid.clone());
         let failure = self.agent(volume).and_then(|agent| agent.failures.get(&target));
         match failure {
+            // Clients give up on the reason `NoSpace`, so it is withheld while the nodes reclaim their trash.
+            Some(failure) if failure.no_space && self.may_fit_soon() => self.abandon(new, attempt, &failure.message),
             Some(failure) if failure.no_space => {
                 let actions = self.abandon(new, attempt, &failure.message);
                 let message = format!(
@@ -178,6 +182,12 @@ impl<'a> Pass<'a> {
                 }
             },
         }
+    }
+
+    /// Whether reclaiming the trash makes room for the snapshot.
+    fn may_fit_soon(&self) -> bool {
+        self.snapshot.status.as_ref().is_some_and(|status| status.attempts <= RECLAIM_ATTEMPTS)
+            && crate::trash::space::can_make_room_for_snapshot(self.observed, self.volume_name(), self.now)
     }
 
     fn ask(&self, node: &str, uuid: String) -> Action {

@@ -27,7 +27,7 @@ fn is_flattened(replica: &Replica) -> bool {
 }
 
 /// Returns the entries of `spec.sources` from which flattening has not separated the replica.
-pub(super) fn backing(replica: &Replica) -> &[ReplicaSource] {
+pub(crate) fn backing(replica: &Replica) -> &[ReplicaSource] {
     if is_flattened(replica) {
         return &[];
     }

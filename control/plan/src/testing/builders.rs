@@ -380,6 +380,8 @@ object_builder!(RecurringJobBuilder, RecurringJob, recurring_jobs);
 pub(crate) fn volume(name: &str) -> VolumeBuilder {
     let mut volume = Volume::new(name, VolumeSpec::with_size(1 << 20));
     volume.metadata = meta(name);
+    // The tests of the trash enable it.
+    volume.spec.trash_retention_seconds = Some(0);
     patch::hold(&mut volume.metadata);
     VolumeBuilder(volume)
 }

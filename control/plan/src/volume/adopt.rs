@@ -7,6 +7,8 @@
 //! 3. has the agent recover the record from the superblocks, or force the volume open. The record is written here only
 //!    if no engine has ever used the replicas, because descriptions lag behind what engines do.
 //!
+//! A volume in the trash gets its last record back instead of step 3, so it does not need all its replicas.
+//!
 //! *Invariants.* Adoption deletes nothing. It ignores a missing replica only if an operator names that replica as lost.
 //! Deleting the volume before it has a record leaves all data on the disks.
 //!
@@ -18,11 +20,13 @@ use std::collections::BTreeSet;
 use addax_api::description::SnapshotDescription;
 use addax_api::recovery::{QuarantinedReplica, RecordSummary, RecoveryAction, RecoveryOutcome, RecoveryRequest};
 use addax_api::replica::CONDITION_INSTANCE_READY;
+use addax_api::setting::STORAGE_OVER_PROVISIONING_PERCENTAGE;
 use addax_api::volume::{
     CONDITION_INITIALIZED, CONDITION_RECOVERY_HOLD, LvolReference, SnapshotTree, VolumeConfig, VolumeState,
 };
 use addax_api::{
-    DesiredState, InstanceState, LABEL_NODE, Replica, ReplicaSpec, ResourceExt, Snapshot, Time, condition, name,
+    DesiredState, InstanceState, LABEL_NODE, Orphan, Replica, ReplicaSpec, ResourceExt, Snapshot, Time, VolumeStatus,
+    condition, name,
 };
 
 use super::{Pass, recovery};
@@ -30,10 +34,11 @@ use crate::adoption::{FoundReplica, FoundVolume, Role};
 use crate::description;
 use crate::model::action::{Action, Object, Recovery};
 use crate::model::observed::Tabled;
-use crate::model::predicates::is_purging;
 use crate::model::predicates::record_names;
 use crate::model::predicates::state_of;
+use crate::model::predicates::{is_purging, owns};
 use crate::model::{hash, patch};
+use crate::scheduler::Scheduler;
 
 /// The margin by which a new record's epoch exceeds the highest epoch on the replicas that were found. An engine
 /// that used the lost record may have raised the epoch without writing it to these replicas.
@@ -145,6 +150,10 @@ fn check(pass: &Pass<'_>, request: &RecoveryRequest) -> Result<(), String> {
 }
 
 fn advance(pass: &mut Pass<'_>, request: Option<&RecoveryRequest>) -> Result<(), Stop> {
+    let taken = take_from_trash(pass)?;
+    if let Some(saved) = saved_status(pass, &taken).filter(|_| request.is_none()) {
+        return restore(pass, &taken, saved);
+    }
     let forced = request.filter(|request| request.action == RecoveryAction::ForceOpen).map(|request| &request.replica);
     let lost = request.map_or(&[][..], |request| &request.lost);
     let found = find(pass)?;
@@ -220,6 +229,101 @@ fn advance(pass: &mut Pass<'_>, request: Option<&RecoveryRequest>) -> Result<(),
     Ok(())
 }
 
+/// Takes the volume's replicas out of the trash, and returns them once none of them can expire any more.
+fn take_from_trash<'a>(pass: &mut Pass<'a>) -> Result<Vec<&'a Orphan>, Stop> {
+    let observed = pass.observed;
+    let uid = pass.old.uid().unwrap_or_default();
+    let before = pass.actions.len();
+    let mut taken = Vec::new();
+    for orphan in observed.orphans.of_volume(pass.name).filter(|orphan| !orphan.spec.delete_data) {
+        let Some(trash) = orphan.spec.trash.as_ref().filter(|trash| trash.uuid == pass.old.uuid()) else { continue };
+        if trash.restored_by.is_empty() {
+            let patch = serde_json::json!({"spec": {"trash": {"restoredBy": uid}}});
+            pass.actions.push(Action::PatchSpec { object: orphan.reference(), patch });
+        } else if trash.restored_by == uid {
+            taken.push(orphan);
+        }
+    }
+    if pass.actions.len() > before {
+        return Err(Stop::Waiting("taking the replicas out of the trash".to_owned()));
+    }
+    Ok(taken)
+}
+
+/// Returns the status with which the volume entered the trash, unless a replica shows that it was opened since.
+fn saved_status(pass: &Pass<'_>, taken: &[&Orphan]) -> Option<VolumeStatus> {
+    let status = crate::trash::newest(taken)?.1.status?;
+    let epoch = status.config.as_ref()?.epoch;
+    let found = FoundVolume::of(pass.observed.orphans.of_volume(pass.name), pass.name, pass.old.uuid());
+    found.replicas.iter().all(|one| one.label.epoch <= epoch || one.label.volume_uuid.is_empty()).then_some(status)
+}
+
+/// Restores a volume from the trash, as if it had been detached since its deletion. Its next open checks the replicas
+/// against the record as usual (rules 15 and 24).
+fn restore(pass: &mut Pass<'_>, taken: &[&Orphan], mut saved: VolumeStatus) -> Result<(), Stop> {
+    let names: Vec<String> = taken.iter().map(|orphan| orphan.name_any()).collect();
+    let config = saved.config.get_or_insert_default();
+    let (kept, erased): (Vec<String>, Vec<String>) =
+        config.in_sync.iter().cloned().partition(|one| names.contains(one));
+    // After an unclean close, the erased replicas may have ejected the others without recording it (rule 33).
+    let may_be_stale = kept.is_empty() || (!erased.is_empty() && !config.clean);
+    if config.in_sync.iter().chain(&config.rebuilding).any(|name| !names.contains(name)) {
+        config.config_number += 1;
+        config.in_sync.clone_from(&kept);
+        config.rebuilding.retain(|name| names.contains(name));
+        config.checkpoints.retain(|name, _| names.contains(name));
+    }
+    saved.quarantined.retain(|entry| names.contains(&entry.replica));
+    let mut is_read = true;
+    for (name, orphan) in names.iter().zip(taken) {
+        let has_label = orphan.status.as_ref().is_some_and(|status| status.label.is_some());
+        if let Some(replica) = pass.replicas.get(name) {
+            let awaits_label = !has_label && state_of(replica) == InstanceState::Running;
+            is_read &= owns(pass.old, replica) && !awaits_label && !is_unreported(pass, replica);
+            continue;
+        }
+        let text = orphan.spec.trash.as_ref().map_or("", |trash| trash.replica.as_str());
+        let invalid = |error: serde_json::Error| {
+            Stop::Rejected(format!("orphan {name} is invalid ({error}); run `addax volume adopt {}`", pass.name))
+        };
+        let spec: ReplicaSpec = serde_json::from_str(text).map_err(invalid)?;
+        create(pass, name, spec);
+        is_read = false;
+    }
+    if !is_read {
+        return Err(Stop::Waiting("reading the replicas".to_owned()));
+    }
+    if !kept.is_empty() && kept.iter().all(|name| require_running(pass, name).is_err()) {
+        return kept.iter().try_for_each(|name| require_running(pass, name));
+    }
+    let found = FoundVolume::of(taken.iter().copied(), pass.name, "");
+    restore_snapshots(pass, &found)?;
+    if may_be_stale {
+        let replica = kept.first().or(names.first()).map_or("", String::as_str);
+        return Err(Stop::Rejected(format!(
+            "replica {} is no longer in the trash, and may have held newer writes than the others; to continue without \
+             those writes, run `addax volume force-open {} --replica {replica}`",
+            erased.join(", "),
+            pass.name
+        )));
+    }
+    // Other volumes may have taken the space that the replicas had reserved for writes (rule 27).
+    let scheduler = Scheduler::new(pass.observed, &pass.settings, pass.now);
+    let mut running = pass.replicas.values().filter(|replica| state_of(replica) == InstanceState::Running);
+    if let Some(replica) = running.find(|replica| scheduler.is_over_limit(replica)) {
+        return Err(Stop::Waiting(format!(
+            "waiting for unreserved space on disk {}/{}; remove a volume from it, or accept over-provisioning with \
+             `addax setting set {STORAGE_OVER_PROVISIONING_PERCENTAGE} PERCENT`",
+            replica.spec.node_id, replica.spec.disk_id
+        )));
+    }
+    super::sectors::adopt(pass, &found);
+    let status = pass.status();
+    *status = VolumeStatus { owner_id: status.owner_id.clone(), in_use: status.in_use, ..saved };
+    pass.set_condition(CONDITION_INITIALIZED, true, "Recorded", "");
+    Ok(())
+}
+
 fn is_unreported(pass: &Pass<'_>, replica: &Replica) -> bool {
     pass.is_node_up(&replica.spec.node_id) && replica.status.as_ref().is_none_or(|status| status.conditions.is_empty())
 }
@@ -243,7 +347,7 @@ fn lost_hint(pass: &Pass<'_>, replica: &str) -> String {
 /// The replicas that the volume adopts. For a foreign lvol, that is the replica which has taken it over.
 fn find<'a>(pass: &mut Pass<'a>) -> Result<FoundVolume<'a>, Stop> {
     let adoption = pass.old.spec.adoption.as_ref();
-    let orphans = || pass.observed.orphans.of_volume(pass.name);
+    let orphans = || pass.observed.orphans.of_volume(pass.name).filter(|orphan| orphan.trash().is_none());
     let found = match adoption.and_then(|adoption| adoption.lvol.as_ref()) {
         None if orphans().any(|orphan| orphan.status.as_ref().is_none_or(|status| status.conditions.is_empty())) => {
             return Err(Stop::Waiting("reading the replica labels".to_owned()));

@@ -78,7 +78,8 @@ fn unread_replica(pass: &Pass<'_>) -> Option<String> {
     let observed = pass.observed;
     let is_unread = |replica: &&String| {
         let label = observed.orphans.get(replica).and_then(|orphan| orphan.status.as_ref()?.label.as_ref());
-        name::volume_of_replica(replica) == Some(pass.name) && label.is_none()
+        let is_trash = observed.orphans.get(replica).is_some_and(|orphan| orphan.trash().is_some());
+        name::volume_of_replica(replica) == Some(pass.name) && label.is_none() && !is_trash
     };
     let prefix = format!("{}-", pass.name);
     observed.instance_managers.iter().find_map(|manager| {

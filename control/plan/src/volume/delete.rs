@@ -1,6 +1,6 @@
 //! Volume deletion (rule 32, ADR 57). A volume that is deleted while it is in use keeps operating until the deletion is confirmed
 //! and its hosts have detached. The volume then enters the final state `deleting`, its replicas, their data and its snapshots are
-//! deleted, and finally the finalizer is removed.
+//! deleted, and finally the finalizer is removed. The data usually moves to the [trash](crate::trash) instead.
 //!
 //! *Invariants.*
 //! - `status.inUse` is set before an engine for hosts is created. Every write of it is conditional on the Volume's
@@ -9,6 +9,7 @@
 //! - Data is deleted only after the state `deleting` has been persisted. That write is conditional on the versions at which the
 //!   Volume was observed to be detached and its VolumeAttachment to have no request of a host.
 
+use addax_api::trash::TrashPeriod;
 use addax_api::volume::{CONDITION_DELETION_BLOCKED, REASON_DELETION_PENDING, VolumeState};
 use addax_api::volume_attachment::Ticket;
 use addax_api::{Replica, ResourceExt, condition, replica};
@@ -46,12 +47,52 @@ pub(super) fn step(pass: &mut Pass<'_>) -> bool {
     }
     let attachment = pass.observed.attachments.get(pass.name);
     pass.preconditions.extend(attachment.map(|attachment| Action::Confirm { object: attachment.reference() }));
+    cancel_restore(pass);
+    let trash = trash_period(pass).map(Box::new);
     let status = pass.status();
+    status.trash = trash;
     status.state = VolumeState::Deleting;
     status.current_node_id = String::new();
     status.endpoint = None;
     condition::remove(&mut status.conditions, CONDITION_DELETION_BLOCKED);
     true
+}
+
+/// Returns the replicas of an unfinished restore to the trash, for as long as they were first given.
+fn cancel_restore(pass: &mut Pass<'_>) {
+    let volume = pass.old;
+    if !volume.is_adopting() || is_orphaning(volume) || pass.replicas.values().any(|replica| !owns(volume, replica)) {
+        return;
+    }
+    for old in pass.observed.orphans.of_volume(pass.name) {
+        let mut new = old.clone();
+        if let Some(trash) =
+            new.spec.trash.as_mut().filter(|trash| volume.metadata.uid.as_ref() == Some(&trash.restored_by))
+        {
+            trash.restored_by.clear();
+            let seconds = trash.period.expires_at.0.as_second() - trash.period.deleted_at.0.as_second();
+            trash.period = crate::trash::period(pass.now, seconds);
+        }
+        pass.preconditions.extend(patch::patches(old, &new));
+    }
+}
+
+/// The time that the volume spends in the trash; `None` if it is erased at once, or its data is left for adoption.
+fn trash_period(pass: &Pass<'_>) -> Option<TrashPeriod> {
+    let volume = pass.old;
+    // Used replicas without a record are kept too. They leave the trash at once, as orphans that never expire.
+    if pass.config().is_none() && pass.replicas.values().all(|one| super::create::is_fresh(one) != Some(false)) {
+        return None;
+    }
+    let seconds = volume.spec.trash_retention_seconds.map_or(pass.settings.trash_retention_seconds, i64::from);
+    let was_usable = !volume.has_restore_source()
+        || !volume.is_restoring()
+        || volume.is_standby()
+        || volume.spec.restore.is_some()
+        || volume.facts().is_some_and(|facts| facts.host_epoch > 0);
+    // The API server's timestamp keeps a clock that is behind from shortening the period.
+    let start = pass.now.max(volume.metadata.deletion_timestamp.as_ref()?.0);
+    (seconds > 0 && was_usable && !erases_nothing(pass)).then(|| crate::trash::period(start, seconds))
 }
 
 /// The value of `status.inUse`.
@@ -131,11 +172,12 @@ fn erase(pass: &mut Pass<'_>) {
         pass.actions.push(Action::Delete { object: attachment.reference() });
     }
     // Snapshots hold no data once the replicas are deleted, and a leftover object would refer to the next volume of
-    // this name.
+    // this name. A replica that moves to the trash first stores the descriptions of these objects.
+    let are_needed = !left.is_empty() && crate::trash::period_of(pass.old).is_some();
     let mut snapshots = 0;
     for snapshot in pass.observed.snapshots.of_volume(pass.name) {
         snapshots += 1;
-        if !snapshot.is_deleting() {
+        if !snapshot.is_deleting() && !are_needed {
             pass.actions.push(Action::Delete { object: snapshot.reference() });
         }
     }

@@ -313,8 +313,8 @@ fn hold(pass: &mut Pass<'_>) -> Option<Hold> {
 }
 
 /// Describes an orphan that may hold the data of a volume which no engine has opened. A Volume that was restored without
-/// its status cannot be told from a new one, so the orphans of any volume of this name count. A deleted volume leaves
-/// orphans only on the nodes and disks that were removed from the cluster.
+/// its status cannot be told from a new one, so the orphans of any volume of this name count. Outside the trash, a
+/// deleted volume leaves orphans only on the nodes and disks that were removed from the cluster.
 fn orphaned_data(pass: &Pass<'_>) -> Option<String> {
     let is_recorded = pass.config().is_some();
     let is_unused = pass.config().is_none_or(|config| config.epoch == 0)
@@ -334,7 +334,8 @@ fn orphaned_data(pass: &Pass<'_>) -> Option<String> {
         }
     };
     let name = pass.name;
-    let orphans = pass.observed.orphans.of_volume(name).filter(|orphan| may_hold_data(orphan));
+    let orphans =
+        pass.observed.orphans.of_volume(name).filter(|orphan| orphan.trash().is_none() && may_hold_data(orphan));
     let orphan = orphans.map(|orphan| orphan.reference().name).find(|orphan| !pass.replicas.contains_key(orphan))?;
     Some(format!(
         "orphan {orphan} may hold its data; run `kubectl -n {NAMESPACE} delete volumes.addax.io {name} \

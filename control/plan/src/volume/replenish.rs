@@ -115,7 +115,7 @@ pub(crate) fn missing_space(pass: &Pass<'_>, config: &VolumeConfig, replica: &Re
     let peers = pass.in_sync(config).filter_map(|peer| peer.status.as_ref()).map(|peer| peer.used_bytes()).max();
     let behind = (peers.unwrap_or(0) - own.used_bytes()).min(config.size - own.allocated_bytes).max(0);
     // Require a margin of 1% of the disk. Without it, the replica would run out of space again at the next write.
-    (behind + disk.storage_maximum / 100 - disk.storage_available).max(0)
+    (behind + disk.storage_maximum / 100 - disk.storage_available - disk.storage_trash_used).max(0)
 }
 
 /// Returns the time until which the volume waits for a failed or unavailable replica before replacing it, or `None` if

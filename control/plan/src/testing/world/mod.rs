@@ -9,7 +9,8 @@
 //! every in-sync replica has its data. The final check is that plans converge once all nodes are up. `mishaps` adds
 //! failed disks and the invariants of rule 26. `space` adds writes, full disks and the invariants of rule 27.
 //! `deletion` adds pending deletions and the invariant of rule 32. `network` adds failed links and the invariants of
-//! rule 34. `operator` adds permanent losses and an operator who follows the remedies of rule 37.
+//! rule 34. `operator` adds permanent losses and an operator who follows the remedies of rule 37. `trash` adds
+//! replica labels and the invariants of the trash.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -48,6 +49,7 @@ mod slow;
 mod snapshots;
 mod space;
 mod stale;
+mod trash;
 mod upkeep;
 
 const GIB: i64 = 1 << 30;
@@ -83,6 +85,8 @@ struct World {
     contents: operator::Contents,
     /// Volumes that were deleted while they were in use, and whose deletion has not been confirmed.
     unconfirmed: BTreeSet<String>,
+    /// Replica labels and deleted volumes.
+    trash: trash::Model,
 }
 
 impl World {
@@ -107,6 +111,7 @@ impl World {
             space: space::Space::default(),
             contents: operator::Contents::default(),
             unconfirmed: BTreeSet::new(),
+            trash: trash::Model::default(),
         };
         world.tick();
         world
@@ -136,6 +141,7 @@ impl World {
             self.truth.leases.insert(node.clone(), lease);
         }
         let mut busy = self.move_mirrors();
+        self.report_labels();
         self.report_contents();
         self.report_space();
         self.report_links();
@@ -163,6 +169,7 @@ impl World {
 
     /// Returns whether the action succeeded; a reconcile ends at its first failure.
     fn execute(&mut self, action: &Action) -> bool {
+        self.check_trash(action);
         if let Action::Agent { node, call } = action {
             return self.call(node, call);
         }
@@ -242,7 +249,10 @@ impl World {
                 Ok(())
             }
             AgentCall::RemoveDisk { disk } | AgentCall::ReleaseDisk { disk } => self.remove_disk(node, disk),
-            AgentCall::SetReplicaDescription { .. } => Err("the modeled agent stores no descriptions"),
+            AgentCall::SetReplicaDescription { name, description } => {
+                self.store_description(name, description);
+                Ok(())
+            }
             AgentCall::VerifyReplica { .. } => Err("the modeled agent does not verify snapshots"),
             AgentCall::FlattenReplica { .. } => Err("the modeled agent does not flatten replicas"),
             AgentCall::StartReplica { name, .. } if self.contents.damaged.contains_key(name) => Err(operator::DAMAGED),

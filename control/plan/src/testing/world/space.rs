@@ -95,8 +95,8 @@ impl World {
         let desired = self.truth.agents[node].disks.get("d").map(|disk| &disk.desired);
         let limit = desired
             .and_then(|desired| Some(reservation_limit(CAPACITY, desired.reserved, desired.over_provisioning?.into())));
-        let reserved =
-            self.data[node].keys().map(|replica| self.sizes[replica]).sum::<i64>() + self.snapshot_bytes(node);
+        let charge = |one: &String| if self.is_marked(node, one) { self.space.head(one) } else { self.sizes[one] };
+        let reserved = self.data[node].keys().map(charge).sum::<i64>() + self.snapshot_bytes(node);
         if need > 0 && limit.is_some_and(|limit| reserved + need > limit) { Err(NO_SPACE) } else { Ok(()) }
     }
 
@@ -139,7 +139,7 @@ impl World {
     }
 
     /// A host rewrites the volume. Replicas without space leave the in-sync set if half of the requested count succeeded.
-    fn write(&mut self, volume: &str) {
+    pub(super) fn write(&mut self, volume: &str) {
         let status = self.status(volume);
         let node = status.current_node_id;
         if status.maintenance || !self.up.contains(&node) || !self.is_current(&node, volume) {
