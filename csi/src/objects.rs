@@ -68,6 +68,14 @@ impl Objects {
         ask(self.api::<K>().patch(name, &PatchParams::default(), &Patch::Merge(patch))).await
     }
 
+    /// Applies a merge patch, if the object exists.
+    pub async fn patch_if_present<K: Kind>(&self, name: &str, patch: Value) -> Result<()> {
+        match self.patch::<K>(name, patch).await {
+            Err(status) if status.code() != Code::NotFound => Err(status),
+            _ => Ok(()),
+        }
+    }
+
     /// Applies a merge patch to the status subresource.
     pub async fn patch_status<K: Kind>(&self, name: &str, patch: Value) -> Result<K> {
         ask(self.api::<K>().patch_status(name, &PatchParams::default(), &Patch::Merge(patch))).await
@@ -111,6 +119,17 @@ pub fn absent<K: Kind>(name: &str) -> Status {
 
 pub fn is_deleting(object: &impl Resource) -> bool {
     object.meta().deletion_timestamp.is_some()
+}
+
+/// Finds an object of a kind that the API server may not serve, or that the plugin may not be permitted to read.
+pub async fn find_optional<K: Clone + Debug + DeserializeOwned>(api: Api<K>, name: &str) -> Result<Option<K>> {
+    ask(async {
+        match api.get(name).await {
+            Err(kube::Error::Api(status)) if [403, 404].contains(&status.code) => Ok(None),
+            found => found.map(Some),
+        }
+    })
+    .await
 }
 
 async fn ask<T>(request: impl Future<Output = kube::Result<T>>) -> Result<T> {

@@ -18,6 +18,7 @@ use crate::{Map, Result};
 pub(crate) const KUBERNETES: &str = "csi.storage.k8s.io/";
 pub(crate) const REPLICAS: &str = "numberOfReplicas";
 pub(crate) const SECTOR_SIZE: &str = "sectorSize";
+pub(crate) const TRASH_RETENTION: &str = "trashRetentionSeconds";
 const ENCRYPTED: &str = "encrypted";
 pub(crate) const MKFS_OPTIONS: &str = "mkfsOptions";
 pub(crate) const TLS: &str = "tls";
@@ -105,6 +106,7 @@ pub const PARAMETERS: &[Parameter] = {
         row("nodeSelector", Names, Spec, "none", "tags that a node must have to hold a replica"),
         row("diskSelector", Names, Spec, "none", "tags that a disk must have to hold a replica"),
         row("snapshotMaxCount", Count(0, 500), Spec, "cluster setting", "maximum number of snapshots"),
+        row(TRASH_RETENTION, Count(0, addax_api::trash::RETENTION_SECONDS_MAX), Spec, "cluster setting", "seconds for which a deleted volume stays in the [trash](trash.md); 0 erases it immediately"),
         row("iops", IOPS, Qos, "0", "maximum combined read and write operations per second; 0 means unlimited"),
         row("readIops", IOPS, Qos, "0", "maximum read operations per second"),
         row("writeIops", IOPS, Qos, "0", "maximum write operations per second"),

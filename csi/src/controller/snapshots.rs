@@ -21,7 +21,7 @@ use super::tickets::{self, PublishMode};
 use super::{Controller, backups, page, volumes};
 use crate::freeze::{self, Step};
 use crate::objects::{Backoff, absent, is_deleting};
-use crate::{Map, Result, names, parameters, pb, required};
+use crate::{Map, Result, names, parameters, pb, required, trash};
 
 /// Maximum number of volumes in a group. All of them stay frozen until the last snapshot is taken.
 const GROUP_MAX: usize = 32;
@@ -84,6 +84,10 @@ pub fn is_confirmed(snapshot: &Snapshot) -> bool {
     snapshot.annotations().contains_key(names::CONFIRMED)
 }
 
+pub fn is_deleted(snapshot: &Snapshot) -> bool {
+    is_deleting(snapshot) || trash::is_retired(snapshot)
+}
+
 /// Whether the snapshot is visible through CSI. This includes snapshots taken outside the driver, so that volumes can
 /// be created from them.
 fn is_live(snapshot: &Snapshot) -> bool {
@@ -91,14 +95,14 @@ fn is_live(snapshot: &Snapshot) -> bool {
         true => is_confirmed(snapshot) && clone_of(snapshot).is_none() && !is_for_backup(snapshot),
         false => snapshot.status.as_ref().is_some_and(|status| status.is_taken()),
     };
-    is_taken && !is_deleting(snapshot) && !snapshot.labels().contains_key(LABEL_SNAPSHOT_FOR)
+    is_taken && !is_deleted(snapshot) && !snapshot.labels().contains_key(LABEL_SNAPSHOT_FOR)
 }
 
 /// Whether the driver may have taken the snapshot. An object that was recreated from a replica lacks the driver's labels.
 pub fn may_be_ours(snapshot: &Snapshot) -> bool {
     let has = |label: &str| snapshot.labels().contains_key(label);
     let is_automatic = has(LABEL_SNAPSHOT_FOR) || has(addax_api::recurring_job::LABEL_TAKEN_BY);
-    has(names::PURPOSE) || !(snapshot.spec.adopted_uuid.is_empty() || is_automatic)
+    has(names::PURPOSE) || !(snapshot.spec.adopted_uuid.is_empty() || is_automatic || has(names::RELEASED))
 }
 
 /// Size of the volume when the snapshot was taken, in bytes.
@@ -177,7 +181,7 @@ impl Controller {
         }
         // Confirmation starts only after all snapshots have succeeded, so one confirmed snapshot vouches for the
         // others.
-        if found.len() < requests.len() || found.iter().any(is_deleting) || !found.iter().any(is_confirmed) {
+        if found.len() < requests.len() || found.iter().any(is_deleted) || !found.iter().any(is_confirmed) {
             try_join_all(requests.iter().map(|desired| self.volume(&desired.volume))).await?;
             try_join_all(found.iter().map(|left| self.remove(left.name_any()))).await?;
             let taken = self.attempt(requests, purpose, freezes).await;
@@ -286,6 +290,21 @@ impl Controller {
         self.reap(&snapshot.spec.volume).await
     }
 
+    /// Deletes a snapshot for its user. The deletion of a namespace deletes claims and VolumeSnapshots together, so a snapshot
+    /// whose claim was deleted is only retired. The sweep deletes it unless it enters the trash with its volume first.
+    async fn delete_or_retire(&self, snapshot: &Snapshot) -> Result<()> {
+        let name = snapshot.name_any();
+        if let Some(volume) = self.objects.find::<Volume>(&snapshot.spec.volume).await?
+            && volume.spec.trash_retention_seconds != Some(0)
+            && trash::is_abandoned(&self.objects, &volume).await?
+        {
+            let retired = json!({"metadata": {"labels": {names::RETIRED: "true"}}});
+            self.objects.patch_if_present::<Snapshot>(&name, retired).await?;
+            return self.reap(&snapshot.spec.volume).await;
+        }
+        self.forget(&name).await
+    }
+
     pub(super) async fn delete_single(&self, id: &str) -> Result<pb::DeleteSnapshotResponse> {
         if let Some(location) = backups::location(id) {
             self.delete_backup(&location).await?;
@@ -296,7 +315,7 @@ impl Controller {
                 )));
             }
             let _turn = self.locks.take(&[&snapshot.spec.volume]).await?;
-            self.forget(id).await?;
+            self.delete_or_retire(&snapshot).await?;
         }
         Ok(pb::DeleteSnapshotResponse {})
     }
@@ -401,7 +420,7 @@ impl Controller {
     ) -> Result<pb::DeleteVolumeGroupSnapshotResponse> {
         for member in self.named_members(id, named).await? {
             let _turn = self.locks.take(&[&member.spec.volume]).await?;
-            self.forget(&member.name_any()).await?;
+            self.delete_or_retire(&member).await?;
         }
         Ok(pb::DeleteVolumeGroupSnapshotResponse {})
     }

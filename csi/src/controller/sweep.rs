@@ -1,4 +1,4 @@
-//! Garbage collection for calls that were interrupted and never retried. It removes unconfirmed snapshots, snapshots of
+//! Garbage collection for calls that were interrupted and never retried. It removes unconfirmed and retired snapshots, snapshots of
 //! completed clones and backups, incomplete volumes whose source snapshot was deleted, freeze requests, and retired volumes without
 //! snapshots.
 //!
@@ -57,6 +57,12 @@ async fn round(controller: &Controller, before: &BTreeSet<String>) -> Result<BTr
     }
     for volume in objects.list::<Volume>(names::RETIRED).await? {
         controller.reap(&volume.name_any()).await?;
+    }
+    for snapshot in objects.list::<Snapshot>(names::RETIRED).await? {
+        let stays = objects.find::<Volume>(&snapshot.spec.volume).await?.is_none_or(|volume| !volume.is_being_erased());
+        if stays && is_left(snapshot.uid().unwrap_or_default()) {
+            objects.delete_if_unchanged(&snapshot).await?;
+        }
     }
     Ok(seen)
 }
@@ -126,6 +132,18 @@ mod tests {
             assert_eq!(listed::<Snapshot>(objects, "").await, snapshots);
             assert_eq!(listed::<Volume>(objects, freeze::NODE).await, frozen);
         }
+
+        // The snapshots of a deleted volume are hidden, and only those that go together with the volume are kept.
+        controller.delete_single("good").await.unwrap();
+        assert_eq!(controller.snapshot("good").await.unwrap_err().code(), tonic::Code::NotFound);
+        for retired in ["good", ""] {
+            seen = round(&controller, &seen).await.unwrap();
+            assert_eq!(listed::<Snapshot>(objects, names::RETIRED).await, retired);
+        }
+        controller.delete_single("adopted").await.unwrap();
+        controller.delete_single("by-hand").await.unwrap();
+        assert_eq!(listed::<Volume>(objects, names::RETIRED).await, "needed");
+        assert_eq!(listed::<Snapshot>(objects, "").await, "adopted in-use");
         server.shutdown().await;
     }
 }

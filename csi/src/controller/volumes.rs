@@ -25,6 +25,7 @@ use crate::error::to_status;
 use crate::objects::{Backoff, absent, is_deleting};
 use crate::parameters::{self, Class, Context};
 use crate::pb::volume_content_source::{SnapshotSource, Type, VolumeSource as CloneSource};
+use crate::trash::{self, Binding, is_retired};
 use crate::{Map, Result, names, pb, required};
 
 /// Immutable part of the request with which a volume was created.
@@ -58,7 +59,7 @@ pub fn overhead_of(volume: &Volume) -> i64 {
 
 /// Whether the volume is visible through CSI.
 pub fn is_live(volume: &Volume) -> bool {
-    !volume.is_being_erased() && !volume.labels().contains_key(names::RETIRED)
+    !volume.is_being_erased() && !is_retired(volume)
 }
 
 /// Returns the size that hosts see, in bytes, or `None` until the volume is initialized.
@@ -112,7 +113,10 @@ impl Controller {
         let name = names::object(required("name", &request.name)?);
         let uses = uses(&request.volume_capabilities)?;
         let least = uses.iter().map(VolumeAccess::min_size).fold(0, i64::max);
-        let class = Class::parse(&request.parameters, &request.mutable_parameters)?;
+        let mut class = Class::parse(&request.parameters, &request.mutable_parameters)?;
+        if trash::is_ephemeral(&self.objects, &request.parameters).await? {
+            class.spec.insert(parameters::TRASH_RETENTION.to_owned(), 0.into());
+        }
         let mkfs_options = Context::parse(&Context::part(&request.parameters))?.mkfs_options;
         uses.iter().try_for_each(|how| addax_host::mkfs::check_request(how, &mkfs_options)).map_err(to_status)?;
         uses.iter().try_for_each(|how| parameters::requires_tls(&request.parameters, how).map(drop))?;
@@ -244,7 +248,12 @@ impl Controller {
             if Origin::of(&volume).is_some_and(|origin| matches!(origin.source, Some(Source::Volume(_)))) {
                 self.forget(&clone_snapshot(id)).await?;
             }
-            self.objects.patch::<Volume>(id, json!({"metadata": {"labels": {names::RETIRED: "true"}}})).await?;
+            if !is_retired(&volume) {
+                let binding = Binding::read(&self.objects, &volume).await?;
+                let annotations = trash::record(binding, &trash::released(&volume));
+                let metadata = json!({"labels": {names::RETIRED: "true"}, "annotations": annotations});
+                self.objects.patch::<Volume>(id, json!({"metadata": metadata})).await?;
+            }
             self.reap(id).await?;
         }
         Ok(pb::DeleteVolumeResponse {})
@@ -253,14 +262,22 @@ impl Controller {
     /// Deletes a volume if it is retired, unpublished, and holds no snapshots of the driver.
     pub(super) async fn reap(&self, name: &str) -> Result<()> {
         let found = self.objects.find::<Volume>(name).await?;
-        let Some(volume) = found.filter(|found| found.labels().contains_key(names::RETIRED)) else {
+        let Some(volume) = found.filter(is_retired) else {
             return Ok(());
         };
         let mut ours: Vec<Snapshot> = self.objects.list(&format!("{LABEL_VOLUME}={name}")).await?;
-        ours.retain(snapshots::may_be_ours);
+        let uuids = ours.iter().filter_map(|one| Some(one.status.as_ref()?.uuid.clone()));
+        let uuids: Vec<String> = uuids.filter(|uuid| !uuid.is_empty()).collect();
+        let released = trash::released(&volume);
+        ours.retain(|one| snapshots::may_be_ours(one) && !released.contains(&one.spec.adopted_uuid));
         // An operator may have attached the volume since it was retired.
         let is_unused = self.objects.find(name).await?.as_ref().and_then(tickets::user).is_none();
-        if is_unused && ours.iter().all(is_deleting) {
+        if is_unused && ours.iter().all(snapshots::is_deleted) {
+            // After a restore, these snapshots would look like the driver's, and prevent the next deletion.
+            if uuids != released && !volume.is_being_erased() {
+                let metadata = json!({"uid": volume.uid(), "annotations": trash::record(Binding::of(&volume), &uuids)});
+                self.objects.patch_if_present::<Volume>(name, json!({"metadata": metadata})).await?;
+            }
             self.objects.erase(&volume).await?;
         }
         Ok(())

@@ -119,6 +119,8 @@ impl Plugin {
         let controller = Controller::new(self.objects.clone());
         let deleted = async {
             controller.unpublish(name, &self.options.node).await?;
+            let no_trash = serde_json::json!({"spec": {parameters::TRASH_RETENTION: 0}});
+            self.objects.patch_if_present::<addax_api::Volume>(name, no_trash).await?;
             controller.delete(name).await.map(drop)
         };
         let expired = |_| Status::deadline_exceeded("the cluster did not complete the deletion in time");
