@@ -62,6 +62,7 @@ enum Kind {
     Setting,
     Snapshot,
     SystemBackup,
+    Trash,
     Volume,
 }
 
@@ -94,6 +95,7 @@ fn kind_of(group: &str, verb: &str, arg: &Arg) -> Option<Kind> {
             "setting" => Kind::Setting,
             "snapshot" => Kind::Snapshot,
             "system-backup" => Kind::SystemBackup,
+            "trash" => Kind::Trash,
             "volume" => Kind::Volume,
             _ => return None,
         },
@@ -159,6 +161,10 @@ async fn names(kind: Kind, is_qualified: bool) -> Result<BTreeSet<String>> {
         Kind::Orphan => object_names::<Orphan>(&client.await?).await,
         Kind::RecurringJob => object_names::<RecurringJob>(&client.await?).await,
         Kind::SystemBackup => object_names::<SystemBackup>(&client.await?).await,
+        Kind::Trash => {
+            let orphans = list::<Orphan>(&client.await?).await?;
+            Ok(orphans.into_iter().filter(|one| one.trash().is_some()).map(|one| one.spec.volume_name).collect())
+        }
         Kind::Volume => object_names::<Volume>(&client.await?).await,
     }
 }

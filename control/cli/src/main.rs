@@ -249,6 +249,11 @@ enum Command {
         #[command(subcommand)]
         command: commands::engine_image::EngineImageCommand,
     },
+    /// List, restore and erase deleted volumes.
+    Trash {
+        #[command(subcommand)]
+        command: commands::trash::TrashCommand,
+    },
     /// Manage orphans: data on disks that belongs to no replica.
     Orphan {
         #[command(subcommand)]
@@ -548,6 +553,7 @@ async fn run(cli: Cli) -> Result<()> {
         Command::Disk { command } => commands::disk::run(&cx.await?, command).await,
         Command::Node { command } => commands::node::run(&cx.await?, command).await,
         Command::EngineImage { command } => commands::engine_image::run(&cx.await?, command).await,
+        Command::Trash { command } => commands::trash::run(&cx.await?, command).await,
         Command::Orphan { command } => commands::orphan::run(&cx.await?, command).await,
         Command::Top(args) => commands::top::run(&cx.await?, &args).await,
         Command::Upgrade(args) => commands::rolling_upgrade::run(options, &args).await,

@@ -154,13 +154,14 @@ pub async fn run(cx: &Context, args: AdoptArgs) -> Result<()> {
     match &args.name {
         None if !args.all => return cx.print(&HEADER, &listed, Listed::row),
         Some(name) if found.is_empty() && existing(name).is_some_and(|volume| !volume.is_adopting()) => {
-            let has_orphans = orphans.iter().any(|orphan| orphan.spec.volume_name == *name);
+            let has_orphans = orphans.iter().any(|orphan| orphan.spec.volume_name == *name && orphan.trash().is_none());
             let hint = if has_orphans { "; `addax orphan ls` shows how to use or delete its orphans" } else { "" };
             bail!("volume {name} exists already, and no other volume of that name was found{hint}")
         }
         Some(name) if found.is_empty() => {
             bail!(
-                "no replica of volume {name} was found; import its disks with `addax disk import`, and see `addax orphan ls`"
+                "no replica of volume {name} was found; import its disks with `addax disk import`, and see `addax orphan ls` \
+                 and `addax trash ls`"
             )
         }
         _ if cx.quiet || !args.lost_node.is_empty() => {}
@@ -347,11 +348,14 @@ async fn search(client: &Client) -> Result<Vec<Orphan>> {
             instances.filter(|(_, one)| one.kind == InstanceKind::Replica).map(|(name, _)| name).collect();
         let orphans: Vec<Orphan> = list(client).await?;
         let replicas: Vec<Replica> = list(client).await?;
-        let read = orphans.iter().filter(|orphan| orphan.status.as_ref().is_some_and(|status| status.label.is_some()));
+        let read = orphans.iter().filter(|orphan| {
+            orphan.trash().is_some() || orphan.status.as_ref().is_some_and(|status| status.label.is_some())
+        });
         let known: BTreeSet<String> =
             read.map(ResourceExt::name_any).chain(replicas.iter().map(ResourceExt::name_any)).collect();
         let is_complete = !is_opening && reported.is_subset(&known) && before.as_ref() == Some(&known);
-        if (is_complete && (!orphans.is_empty() || began.elapsed() >= SEARCH_MIN)) || began.elapsed() >= SEARCH_TIMEOUT
+        if (is_complete && (orphans.iter().any(|orphan| orphan.trash().is_none()) || began.elapsed() >= SEARCH_MIN))
+            || began.elapsed() >= SEARCH_TIMEOUT
         {
             return Ok(orphans);
         }
@@ -381,8 +385,8 @@ async fn adopt_images(client: &Client, orphans: &[Orphan], volumes: &[FoundVolum
 
 /// Points out that the disks hold an earlier volume with the name of one that was just created.
 pub(super) async fn warn_of_orphans(client: &Client, volume: &str) {
-    if list::<Orphan>(client).await.is_ok_and(|orphans| orphans.iter().any(|orphan| orphan.spec.volume_name == volume))
-    {
+    let is_earlier = |orphan: &Orphan| orphan.spec.volume_name == volume && orphan.trash().is_none();
+    if list::<Orphan>(client).await.is_ok_and(|orphans| orphans.iter().any(is_earlier)) {
         eprintln!(
             "note: the disks hold replicas of an earlier volume named {volume}. If that volume was ever attached, the new one \
              waits until they are deleted (see `addax orphan ls`). To get the earlier volume back, remove the new one and run \

@@ -19,7 +19,7 @@ use serde_json::json;
 
 use super::adopt::{self, AdoptArgs};
 use super::limit::Limit;
-use super::{api, api_error, existing, ignore_not_found, list, mount, prompt, tickets, wait_until, with_reason};
+use super::{api, api_error, existing, ignore_not_found, list, mount, prompt, tickets, trash, wait_until, with_reason};
 use crate::context::Context;
 use crate::output;
 
@@ -41,15 +41,25 @@ pub(super) async fn require_detached(client: &Client, name: &str, holds: impl Fn
     }
 }
 
-/// Deletes the volume and confirms the deletion.
-pub(super) async fn erase(client: &Client, volume: &Volume) -> Result<()> {
+/// Deletes the volume without retention, and confirms the deletion. Returns whether replicas may enter the trash nevertheless.
+pub(super) async fn erase(client: &Client, volume: &Volume) -> Result<bool> {
     let volumes = api::<Volume>(client);
     let name = volume.name_any();
-    let deleted = ignore_not_found(volumes.delete(&name, &DeleteParams::default().preconditions(only(volume))).await)?;
-    if let Some(patch) = deleted.and_then(|deleted| deleted.left()?.confirm_deletion_patch()) {
+    let retention = |seconds: Option<u32>| {
+        Patch::Merge(json!({"metadata": {"uid": volume.uid()}, "spec": {"trashRetentionSeconds": seconds}}))
+    };
+    // A volume must be deletable even if the API server rejects changes to it.
+    let patched = volumes.patch(&name, &PatchParams::default(), &retention(Some(0))).await;
+    let bypasses_trash = patched.is_ok_and(|patched| !patched.is_being_erased());
+    let deleted = ignore_not_found(volumes.delete(&name, &DeleteParams::default().preconditions(only(volume))).await);
+    if deleted.is_err() {
+        // The volume stays, so the trash must still protect it.
+        let _ = volumes.patch(&name, &PatchParams::default(), &retention(volume.spec.trash_retention_seconds)).await;
+    }
+    if let Some(patch) = deleted?.and_then(|deleted| deleted.left()?.confirm_deletion_patch()) {
         ignore_not_found(volumes.patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await)?;
     }
-    Ok(())
+    Ok(!bypasses_trash && !volume.is_adopting())
 }
 
 /// Waits until the Volume no longer exists.
@@ -91,8 +101,11 @@ pub(super) async fn remove(cx: &Context, name: &str, yes: bool, limit: Limit<'_>
         });
     }
     let bar = cx.progress(format!("{name}: removing the volume and its data"));
-    erase(client, &volume).await?;
+    let may_enter_trash = erase(client, &volume).await?;
     wait_gone(client, &volume, limit).await?;
+    if may_enter_trash {
+        trash::wait_erased(client, &trash::erase(client, |uuid| uuid == volume.uuid()).await?).await?;
+    }
     bar.finish_and_clear();
     Ok(())
 }

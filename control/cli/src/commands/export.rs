@@ -113,7 +113,8 @@ async fn read(cx: &Context, args: &ExportArgs, name: &str, file: &File) -> Resul
     let uuid = found.status.unwrap_or_default().uuid;
     // An ordinary export must not depend on the permission to list orphans.
     let mut orphans = list::<Orphan>(&cx.client).await.unwrap_or_default();
-    orphans.retain(|orphan| orphan.spec.volume_name == owner && holds_snapshot(orphan, &uuid));
+    orphans
+        .retain(|orphan| orphan.trash().is_none() && orphan.spec.volume_name == owner && holds_snapshot(orphan, &uuid));
     if orphans.is_empty() {
         snapshot::wait_taken(&cx.client, name, limit).await?;
     }

@@ -43,6 +43,7 @@ pub mod snapshot;
 pub mod status;
 pub mod tickets;
 pub mod top;
+pub mod trash;
 mod trim;
 pub mod uninstall;
 pub mod upgrade;

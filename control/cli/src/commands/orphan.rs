@@ -14,7 +14,7 @@ use crate::output;
 
 #[derive(Debug, Subcommand)]
 pub enum OrphanCommand {
-    /// List orphans and the reason why each is kept.
+    /// List orphans and the reason why each is kept. `addax trash ls` lists the data of deleted volumes.
     #[command(after_help = "Example: addax orphan ls")]
     Ls,
     /// Permanently delete an orphan's data.
@@ -53,7 +53,8 @@ pub async fn run(cx: &Context, command: OrphanCommand) -> Result<()> {
             bail!("orphan {name} was not deleted: {why}");
         }
     }
-    let all = orphans.list(&ListParams::default()).await.map_err(api_error)?.items;
+    let mut all = orphans.list(&ListParams::default()).await.map_err(api_error)?.items;
+    all.retain(|orphan| orphan.trash().is_none() || orphan.spec.delete_data);
     cx.print(&["name", "node", "disk", "size", "kept"], &all, |orphan| {
         let size = output::bytes(orphan.status.as_ref().map_or(0, |status| status.size));
         vec![orphan.name_any(), orphan.spec.node_id.clone(), orphan.spec.disk_id.clone(), size, kept(orphan).1]

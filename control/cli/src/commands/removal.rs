@@ -198,6 +198,7 @@ pub(super) async fn node(cx: &Context, name: &str, given: Confirmation, limit: D
         }
     }
     removal.print(cx.format)?;
+    super::trash::warn_of_removal(client, name, None).await;
     removal.confirm("node", name, given)?;
     let is_revoked = has_members && cause != Cause::Leaving;
     if is_revoked {

@@ -30,7 +30,7 @@ const PAUSE: Duration = Duration::from_millis(250);
 
 #[derive(Debug, clap::Args)]
 pub struct UninstallArgs {
-    /// Confirm that all volumes and snapshots will be lost. Backups are kept. Without this flag, nothing is deleted.
+    /// Confirm that all volumes and snapshots will be lost, including those in the trash. Backups are kept. Without this flag, nothing is deleted.
     #[arg(long)]
     delete_all_data: bool,
     /// Uninstall even if volumes are attached. Their hosts lose access.
@@ -69,7 +69,7 @@ pub async fn run(cx: &Context, args: &UninstallArgs) -> Result<()> {
     let volumes = objects(client, &["volumes"]).await?;
     ensure!(
         args.delete_all_data,
-        "this deletes {} volumes with all their data ({}); pass --delete-all-data to confirm",
+        "this deletes {} volumes with all their data ({}), and empties the trash; pass --delete-all-data to confirm",
         volumes.len(),
         output::list(&volumes.iter().map(|(_, volume)| volume.name_any()).collect::<Vec<_>>())
     );
@@ -113,10 +113,13 @@ pub async fn run(cx: &Context, args: &UninstallArgs) -> Result<()> {
         )?;
     }
     let until = Instant::now() + Duration::from_secs(args.timeout.into());
-    while let left @ 1.. = objects(client, &["backingimages", "volumes"]).await?.len()
+    while let left @ 1.. =
+        objects(client, &["backingimages", "volumes"]).await?.len() + super::trash::erase(client, |_| true).await?.len()
         && Instant::now() < until
     {
-        bar.set_message(format!("waiting for the nodes to delete the data of {left} volumes and images"));
+        bar.set_message(format!(
+            "waiting for the nodes to delete the data of {left} volumes, images and replicas in the trash"
+        ));
         tokio::time::sleep(PAUSE).await;
     }
     let left: Vec<DynamicObject> =

@@ -467,7 +467,8 @@ pub enum VolumeCommand {
         #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..=86400))]
         timeout: u64,
     },
-    /// Remove a detached volume, its data and the keys that `attach` generated for it. This also confirms a pending deletion.
+    /// Remove a detached volume, its data and the keys that `attach` generated for it. This bypasses the trash, and also
+    /// confirms a pending deletion.
     #[command(after_help = "Example: addax volume rm data --yes")]
     Rm {
         /// Name of the volume.

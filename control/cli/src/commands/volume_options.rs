@@ -56,6 +56,10 @@ pub struct VolumeOptions {
     /// Rebuild missing replicas while the volume is detached.
     #[arg(long = "offline-rebuild", value_name = "BOOL", help_heading = "Data protection")]
     offline_replica_rebuilding: Option<bool>,
+    /// Time for which the volume stays in the trash after a deletion, such as 7d. 0s erases it immediately. Defaults to the
+    /// setting trash-retention-seconds.
+    #[arg(long = "trash", value_parser = super::trash::parse_retention, value_name = "DURATION", help_heading = "Data protection")]
+    trash_retention_seconds: Option<u32>,
     /// Whether the engine runs in the node's shared data-plane process or in a dedicated one. Takes effect at the next
     /// attachment.
     #[arg(long, value_parser = PossibleValuesParser::new(Isolation::WORDS), value_name = "SCOPE", help_heading = "Engine")]

@@ -363,12 +363,21 @@ export function deleteVolume(volume: Volume): Action {
     label: "Delete",
     title: `Delete volume ${name}`,
     confirm: name,
-    description: "The data, the snapshots and the generated host keys are deleted permanently. Backups are kept.",
+    description:
+      "The data, the snapshots and the generated host keys are deleted permanently, bypassing the trash. Backups are kept.",
     command: () => addax("volume rm", name),
     async run() {
       const holder = (await ticketsOf(name)).find(([, { type }]) => type !== "maintenance" && type !== "restore");
       ensure(!holder, `Volume ${name} is attached to ${holder?.[1].nodeID}. Detach it first.`);
-      const { uid, deletionTimestamp } = (await remove("Volume", volume)).metadata ?? {};
+      const retain = (trashRetentionSeconds: number | null) =>
+        patch("Volume", name, { metadata: { uid: volume.metadata.uid }, spec: { trashRetentionSeconds } });
+      await retain(0);
+      const deleted = await remove("Volume", volume).catch(async (error) => {
+        // The volume stays, so the trash must still protect it.
+        await retain(volume.spec.trashRetentionSeconds ?? null);
+        throw error;
+      });
+      const { uid, deletionTimestamp } = deleted.metadata ?? {};
       if (!deletionTimestamp) return;
       // Without the confirmation, the deletion of a volume that was in use stays pending.
       const annotations = { "addax.io/confirm-deletion": `${uid}/${deletionTimestamp}` };

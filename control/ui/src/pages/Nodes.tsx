@@ -3,6 +3,7 @@ import { diskActions, nodeActions, orphanActions } from "../actions/node";
 import { type Listing, useObjects } from "../api/store";
 import type { Node, Orphan } from "../api/types";
 import { type Column, DataTable, statusColumn } from "../components/DataTable";
+import { trashOf } from "../components/Trash";
 import { Meter, Note, Page, PageLink, Prose, Section } from "../components/widgets";
 import { bytes } from "../model/format";
 import {
@@ -120,12 +121,12 @@ export function Nodes() {
       <Section title="Orphans">
         <DataTable
           label="orphans"
-          listing={orphans}
+          listing={{ ...orphans, items: orphans.items.filter((orphan) => !trashOf(orphan)) }}
           columns={ORPHAN_COLUMNS}
           rowKey={nameOf}
           actions={orphanActions}
           pageSize={10}
-          empty="No disk holds replica data without a Replica object."
+          empty="No disk holds replica data without a Replica object, apart from the trash."
         />
       </Section>
     </Page>

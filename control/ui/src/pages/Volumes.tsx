@@ -9,6 +9,7 @@ import { useObjects } from "../api/store";
 import type { Volume } from "../api/types";
 import { ActionButton } from "../components/actions";
 import { type Column, DataTable, statusColumn, timeColumn } from "../components/DataTable";
+import { Trash } from "../components/Trash";
 import { Page, PageLink } from "../components/widgets";
 import { bytes } from "../model/format";
 import { nameOf } from "../model/objects";
@@ -120,6 +121,7 @@ export function Volumes() {
           }
         />
       </Paper>
+      <Trash />
     </Page>
   );
 }

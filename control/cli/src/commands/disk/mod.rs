@@ -361,6 +361,13 @@ pub async fn run(cx: &Context, command: DiskCommand) -> Result<()> {
             let limit = Work::Eviction(&disk.node, Some(&disk.name)).limit(timeout, 60);
             if force {
                 delete_replicas(cx, &disk, confirmation, limit).await?;
+            } else {
+                ensure!(
+                    !super::trash::warn_of_removal(client, &disk.node, Some(&disk.name)).await,
+                    "disk {}/{} was not removed; first run `addax trash restore` or `addax trash rm` for these volumes, or add --force",
+                    disk.node,
+                    disk.name
+                );
             }
             remove(client, &disk, disk.work().limit(timeout, 60)).await?;
             if cx.format == Format::Table && !cx.quiet {
@@ -715,7 +722,8 @@ async fn why_not_moved(client: &Client, replica: &str) -> String {
 /// Deletes the replicas of a disk after the user has confirmed what that loses.
 async fn delete_replicas(cx: &Context, disk: &DiskName, given: Confirmation, limit: Limit<'_>) -> Result<()> {
     let client = &cx.client;
-    if find(client, disk).await?.status.scheduled_replicas.is_empty() {
+    let loses_trash = super::trash::warn_of_removal(client, &disk.node, Some(&disk.name)).await;
+    if find(client, disk).await?.status.scheduled_replicas.is_empty() && !loses_trash {
         return Ok(());
     }
     let removal = Removal::of(client, &disk.node, Some(&disk.name)).await?;

@@ -3,7 +3,7 @@
 //! Every request is a POST with an optional JSON body. Errors have the status 500, because Podman ignores `Err` otherwise.
 //!
 //! *Invariants.* A request runs to completion even if its caller times out, and can be repeated. A volume is mounted while its
-//! record has callers. `Remove` erases only a detached volume that the plugin has created, and never confirms a pending
+//! record has callers. `Remove` deletes only a detached volume that the plugin has created, and never confirms a pending
 //! deletion (rule 32). A volume that has a passphrase file is never mounted without encryption.
 //!
 //! *Failures.* The plugin stores its callers on disk, so it can restart while containers run. A release that fails is left to the
@@ -42,7 +42,7 @@ use uuid::Uuid;
 use super::callers::Starts;
 use super::{Access, Mount, Record, Users, boot_id, load, parse_file_system};
 use crate::commands::connect::{self, API_TIMEOUT, State, within};
-use crate::commands::{api, api_error, capacity, deletion, ignore_not_found, list, setting, volume, wait_until};
+use crate::commands::{api, api_error, capacity, deletion, ignore_not_found, list, setting, trash, volume, wait_until};
 use crate::context::GlobalOptions;
 
 /// The directory that contains the plugin's mount points.
@@ -89,11 +89,13 @@ struct CreateOptions {
     replicas: Option<u32>,
     file_system: Option<FileSystem>,
     is_encrypted: bool,
+    trash_seconds: Option<u32>,
 }
 
 impl CreateOptions {
     fn parse(given: &BTreeMap<String, String>) -> Result<Self> {
-        let mut options = Self { size: SIZE_DEFAULT, replicas: None, file_system: None, is_encrypted: false };
+        let mut options =
+            Self { size: SIZE_DEFAULT, replicas: None, file_system: None, is_encrypted: false, trash_seconds: None };
         for (key, value) in given {
             let invalid = |why: &str| anyhow!("option {key}={value}: {why}");
             match key.as_str() {
@@ -103,6 +105,10 @@ impl CreateOptions {
                     options.replicas = Some(count.ok_or_else(|| invalid("must be a number from 1 to 20"))?);
                 }
                 "fs" => options.file_system = Some(parse_file_system(value).map_err(invalid)?),
+                "trash" => {
+                    options.trash_seconds =
+                        Some(trash::parse_retention(value).map_err(|why| invalid(&why.to_string()))?);
+                }
                 "encrypted" => {
                     options.is_encrypted = value.parse::<bool>().context("option encrypted: must be true or false")?
                 }
@@ -110,7 +116,7 @@ impl CreateOptions {
                 _ if ["pass", "key", "secret"].iter().any(|word| key.to_lowercase().contains(word)) => {
                     bail!("option {key}: put the passphrase in the plugin's --passphrase-dir, and pass encrypted=true");
                 }
-                _ => return Err(invalid("the options are size, replicas, fs and encrypted")),
+                _ => return Err(invalid("the options are size, replicas, fs, trash and encrypted")),
             }
         }
         let least = options.file_system.unwrap_or_default().min_size();
@@ -121,7 +127,7 @@ impl CreateOptions {
 }
 
 /// Returns the name of the Volume for a container engine's name. A valid name is used unchanged.
-fn volume_name(name: &str) -> String {
+pub fn volume_name(name: &str) -> String {
     if validate_volume_name(name).is_ok() {
         return name.to_owned();
     }
@@ -267,6 +273,7 @@ impl Plugin {
                     None => setting::in_force(&client).await?.default_replica_count,
                 };
                 let mut volume = Volume::new(name, VolumeSpec { number_of_replicas, ..VolumeSpec::with_size(size) });
+                volume.spec.trash_retention_seconds = options.trash_seconds;
                 capacity::require(&client, name, &volume.spec).await?;
                 if is_encrypted {
                     volume.labels_mut().insert(LABEL_ENCRYPTED.to_owned(), "true".to_owned());
@@ -538,6 +545,8 @@ mod tests {
     fn an_invalid_option_is_named() {
         let parse = |key: &str, value: &str| CreateOptions::parse(&[(key.to_owned(), value.to_owned())].into());
         assert_eq!(parse("size", "2G").unwrap().size, 2 << 30);
+        assert_eq!(parse("trash", "2h").unwrap().trash_seconds, Some(7200));
+        assert!(parse("trash", "366d").is_err());
         assert_eq!(parse("fs", "xfs").unwrap().file_system, Some(FileSystem::Xfs));
         for (key, value) in [("size", "1k"), ("size", "8 MiB"), ("replicas", "0"), ("fs", "vfat"), ("sise", "1G")] {
             assert!(parse(key, value).unwrap_err().to_string().contains(&format!("{key}={value}")));
