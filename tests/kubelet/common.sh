@@ -83,7 +83,9 @@ none() { [ -z "$("$@" -o name)" ]; }
 all_is_gone() {
 	eventually none kubectl get pvc,pv,volumeattachments.storage.k8s.io,volumesnapshots,volumesnapshotcontents
 	eventually none ours
-	eventually none kubectl -n addax-system get replicas.addax.io,engines.addax.io,orphans.addax.io
+	eventually none kubectl -n addax-system get replicas.addax.io,engines.addax.io
+	eventually addax trash rm --all --yes
+	eventually none kubectl -n addax-system get orphans.addax.io
 	# shellcheck disable=SC2016  # for the node's shell
 	for number in $(seq "$nodes"); do
 		on_node '! grep -e /dev/nvme -e /dev/mapper /proc/mounts && [ -z "$(ls /sys/class/nvme)" ]' "node-$number"

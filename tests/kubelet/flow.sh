@@ -371,6 +371,25 @@ deaths() {
 }
 one_is_left() { [ "$(kubectl get pv -o name | wc -l)" = 1 ]; }
 
+trash() {
+	step "a claim is deleted, and its volume is restored from the trash"
+	claim mistake addax
+	pod mistake
+	await condition=Ready pod/mistake
+	inside mistake 'echo hello >/data/greeting && sync'
+	local volume
+	volume=$(kubectl get pvc mistake -o 'jsonpath={.spec.volumeName}')
+	kubectl delete pod,pvc mistake
+	eventually none kubectl get pv
+	eventually none ours
+	addax trash restore "$volume" --timeout 900 | kubectl apply -f -
+	pod mistake
+	await condition=Ready pod/mistake
+	inside mistake 'grep hello /data/greeting'
+	kubectl delete pod,pvc mistake
+	all_is_gone
+}
+
 benchmark() {
 	step "fio in a Job"
 	IMAGE=localhost/fio:test SIZE_MIB=16 RUNTIME=1 RAMP=0 TIMEOUT=900 OUT=$WORK/benchmark perf/fio/kubernetes.sh latency ||
@@ -387,6 +406,6 @@ removal() {
 	for number in $(seq "$nodes"); do eventually on_node '! pidof addax addax-engine' "node-$number"; done
 }
 
-[ $# != 0 ] || set -- install guides care migration classes capacity shared shared_encrypted benchmark metadata web_ui deaths
+[ $# != 0 ] || set -- install guides care migration classes capacity shared shared_encrypted benchmark metadata web_ui deaths trash
 for part; do $part; done
 step passed

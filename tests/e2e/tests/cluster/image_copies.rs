@@ -16,6 +16,13 @@ pub fn connect(cluster: &LocalCluster) -> Objects {
     Objects::of(&cluster.dir().join("kubeconfig")).unwrap()
 }
 
+/// Deletes a volume through the API, bypassing the trash.
+fn erase(api: &Objects, volume: &str) {
+    let path = format!("volumes/{volume}");
+    api.edit(&path, json!({"trashRetentionSeconds": 0}));
+    api.delete(&path);
+}
+
 /// Creates the volume `origin` and fills it.
 fn create_origin(cluster: &LocalCluster, random: &mut Random) -> KnownVolume {
     let mut origin = KnownVolume::create(cluster, "origin", IMAGE_MIB, &["--replicas", "1"]).unwrap();
@@ -55,7 +62,7 @@ fn ten_volumes_share_one_copy_and_are_adopted_with_it() {
     api.create("backingimages/os", json!({"spec": {"source": {"volume": "origin"}}}));
     let image = api.status("backingimages/os", json!({"state": "ready", "allocatedBytes": IMAGE_MIB * MIB}));
     api.count("snapshots", json!({}), 0);
-    api.delete("volumes/origin");
+    erase(&api, "origin");
     api.count("volumes", json!({}), 10);
     api.count("volumes", json!({"status": {"state": "detached"}}), 10);
     volumes[0].change(&cluster, &mut random, &[1, 9], &[]).unwrap();
@@ -73,7 +80,7 @@ fn ten_volumes_share_one_copy_and_are_adopted_with_it() {
     api.delete("backingimages/os");
     wait(|| api.get("backingimages/os")["status"]["message"].to_string(), |message| message.contains("volume vm0"));
     assert_eq!(volume_digest(&cluster, "vm0").unwrap(), volumes[0].digest());
-    volumes.iter().for_each(|volume| api.delete(&format!("volumes/{}", volume.name)));
+    volumes.iter().for_each(|volume| erase(&api, &volume.name));
     api.count("backingimages", json!({}), 0);
     assert_eq!(cluster.rpc("node-1", "bdev_lvol_get_lvols", Value::Null).unwrap(), json!([]));
 }
@@ -111,10 +118,10 @@ fn rule_5_a_rebuild_copies_only_own_data_and_trimmed_blocks_stay_zero() {
     let spec = json!({"size": early.data.len(), "source": {"snapshot": "early"}, "numberOfReplicas": 2});
     api.create("volumes/linked", json!({"spec": spec}));
     api.status("volumes/linked", json!({"state": "detached"}));
-    api.delete("volumes/vm");
+    erase(&api, "vm");
     wait(|| api.get("volumes/vm"), Value::is_null);
     assert_replicas_match(&cluster, &KnownVolume { name: "linked".to_owned(), ..early }, 2);
-    api.delete("volumes/linked");
+    erase(&api, "linked");
     api.count("replicas", json!({"spec": {"volumeName": "addax-image-os"}}), 1);
 }
 

@@ -12,6 +12,7 @@ metadata:
 spec:
   size: 67108864
   numberOfReplicas: 2
+  trashRetentionSeconds: 0
 ";
 
 /// The words of the table's line that begins with `name`.
@@ -89,7 +90,7 @@ fn declare(kubectl: &Kubectl) {
     assert!(message.contains("size cannot shrink"), "{message}");
 }
 
-/// `delete` returns after the volume, its replicas and their data have been removed.
+/// Without a retention in the trash, `delete` returns after the volume, its replicas and their data have been removed.
 fn remove(kubectl: &Kubectl, cluster: &LocalCluster) {
     let deleted = kubectl.run(&["delete", "volume", "declared", "--timeout=60s"], "").unwrap();
     assert!(deleted.contains("\"declared\" deleted"), "{deleted}");

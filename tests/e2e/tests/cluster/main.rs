@@ -41,5 +41,6 @@ mod snapshots;
 mod space;
 mod standby_paths;
 mod system_backups;
+mod trash;
 mod untrusted_store;
 mod upgrade;

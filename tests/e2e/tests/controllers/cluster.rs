@@ -228,7 +228,9 @@ impl Cluster {
         self.rest();
     }
 
+    /// Creates a volume. Its deletion bypasses the trash unless `spec` has a retention.
     pub fn declare(&self, volume: &str, mut spec: Value) {
+        spec.as_object_mut().unwrap().entry("trashRetentionSeconds").or_insert(0.into());
         spec.as_object_mut().unwrap().entry("size").or_insert(GIB.into());
         self.create(&format!("volumes/{volume}"), json!({ "spec": spec }));
     }

@@ -209,6 +209,31 @@ fn a_deletion_in_the_foreground_ends_too(c: &mut Cluster) {
     c.data("");
 }
 
+fn a_foreground_deletion_enters_the_trash_with_its_snapshots(c: &mut Cluster) {
+    c.make("v", "12", json!({"trashRetentionSeconds": 3600}));
+    c.attach("v", "n1");
+    c.snapshot("s");
+    c.detach();
+    c.send("DELETE", V, json!({"propagationPolicy": "Foreground"})).unwrap();
+    c.until(V, GONE);
+    c.until("snapshots/s", GONE);
+    c.count("orphans", json!({"spec": {"trash": {}}}), 2);
+    c.rest();
+    c.snapshots_on("12");
+}
+
+fn a_volume_enters_the_trash_while_a_node_is_down(c: &mut Cluster) {
+    c.make("v", "12", json!({"trashRetentionSeconds": 3600}));
+    c.lose("n2");
+    c.delete(V);
+    c.until(V, GONE);
+    c.bring("n2");
+    c.says("nodes/n2", "Schedulable", "Schedulable", "");
+    c.rest();
+    c.count("orphans", json!({"spec": {"trash": {}}}), 2);
+    c.data("12");
+}
+
 fn a_volume_of_an_old_name_is_another_one(c: &mut Cluster) {
     c.make("v", "1", json!({}));
     let old = c.get(V)["status"]["config"].take();
@@ -373,6 +398,8 @@ scenarios![
     it_is_deleting_until_the_data_is_gone,
     a_volume_that_is_still_being_made_can_be_deleted,
     a_deletion_in_the_foreground_ends_too,
+    a_foreground_deletion_enters_the_trash_with_its_snapshots,
+    a_volume_enters_the_trash_while_a_node_is_down,
     a_volume_of_an_old_name_is_another_one,
     a_deleted_attachment_is_made_again_without_its_tickets,
     copies_grow_before_the_record_does,

@@ -193,10 +193,15 @@ impl Orchestrator {
         self.answer(self.groups().delete_volume_group_snapshot(request)).unwrap();
     }
 
+    /// Checks that only the trash holds data, that no inline volume is in it, and that it can be emptied.
     pub fn nothing_is_left(&self) {
         for kind in ["volumes", "snapshots", "volumeattachments", "engines", "replicas"] {
             self.objects.count(kind, json!({}), 0);
         }
+        let trash = self.cluster.cli(&["trash", "ls"]).unwrap();
+        assert!(!trash.contains("inline-"), "{trash}");
+        self.cluster.cli(&["trash", "rm", "--all", "--yes"]).unwrap();
+        self.objects.count("orphans", json!({}), 0);
     }
 
     /// The plugin of a node at an endpoint, once it has registered. It stages and publishes in `directory`.

@@ -4,6 +4,7 @@
 mod permissions;
 mod rollout;
 mod system_restore;
+mod trash;
 
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt;
@@ -26,6 +27,9 @@ use serde_json::{Value, json};
 const EVERYTHING: &str = "-f tests/e2e/tests/kubernetes/k8s_chart/everything.yaml";
 /// Node names and addresses that no other test uses.
 const NODES: [(&str, &str); 2] = [("a", "127.0.9.1"), ("b", "127.0.9.2")];
+/// Values for a test machine that may have a nearly full disk and busy CPUs.
+const TOLERANT: &str =
+    "firstDiskSize=1GiB,settings.storage-minimal-available-percentage=0,settings.node-lease-duration-seconds=60";
 const SECRET: &str = "secrets/addax-node";
 const HOST: &str = "nqn.2026-11.io.addax:host:test";
 
@@ -165,6 +169,7 @@ impl Site {
         let args = pod["containers"][0]["args"].as_array().unwrap().iter().map(|arg| {
             let arg = arg.as_str().unwrap().replace("-dir=/", &format!("-dir={}/", root.display()));
             let arg = arg.replace("/etc/addax/token/token", token.to_str().unwrap());
+            let arg = arg.replace("unix:///csi/", &format!("unix://{}/", root.display()));
             arg.replace("$(NODE_NAME)", node).replace("$(HOST_IP)", address).replace("$(POD_IP)", address)
         });
         let mut command = Command::new(e2e::programs::program("addax").unwrap());
@@ -218,9 +223,8 @@ impl Drop for Site {
             self.stop();
         }
         if std::thread::panicking() {
-            for (node, role) in
-                NODES.iter().flat_map(|(node, _)| ["cluster-controller", "agent", "manager"].map(|role| (node, role)))
-            {
+            let roles = ["cluster-controller", "csi-controller", "csi-provisioner", "agent", "manager"];
+            for (node, role) in NODES.iter().flat_map(|(node, _)| roles.map(|role| (node, role))) {
                 eprintln!(
                     "--- {role} of {node}\n{}",
                     fs::read_to_string(self.root(node).join(role)).unwrap_or_default()
@@ -410,10 +414,7 @@ fn drain(site: &Site) {
 fn it_is_installed_serves_with_its_own_rights_and_leaves_nothing() {
     let mut site = Site::begin();
     dry_runs(&site);
-    // The test machine may have a nearly full disk and busy CPUs.
-    let values =
-        "firstDiskSize=1GiB,settings.storage-minimal-available-percentage=0,settings.node-lease-duration-seconds=60";
-    site.helm(&format!("install addax ./deploy --set {values},monitoring.tlsSecret=metrics"));
+    site.helm(&format!("install addax ./deploy --set {TOLERANT},monitoring.tlsSecret=metrics"));
     site.api
         .start_these_controllers(
             "garbagecollector,namespace,disruption,persistentvolume-binder,pv-protection,pvc-protection",

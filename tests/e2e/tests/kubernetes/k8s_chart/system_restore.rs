@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::Site;
 
-fn kubectl(site: &Site, line: &str, input: &str) -> String {
+pub fn kubectl(site: &Site, line: &str, input: &str) -> String {
     site.kubectl.run(&line.split(' ').collect::<Vec<_>>(), input).unwrap()
 }
 
