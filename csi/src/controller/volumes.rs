@@ -69,7 +69,11 @@ pub fn present_size(volume: &Volume) -> Option<i64> {
 
 /// Returns the source snapshot of a volume that the driver has not finished creating.
 pub fn waits_for(volume: &Volume) -> Option<&str> {
-    let is_begun = is_live(volume) && Origin::of(volume).is_some() && present_size(volume).is_none();
+    // A volume that is being restored from the trash has no size either, but no longer needs its source.
+    let is_begun = is_live(volume)
+        && volume.spec.adoption.is_none()
+        && Origin::of(volume).is_some()
+        && present_size(volume).is_none();
     volume.spec.source.as_ref().filter(|_| is_begun).map(|source| source.snapshot.as_str())
 }
 
