@@ -162,7 +162,7 @@ fn node_samples(node: &Node, samples: &mut Samples) {
         samples.add("disk_ready", &own, ready(&status.conditions));
         samples.add("disk_snapshots_bytes", &own, status.storage_snapshots as f64);
         samples.add("disk_capacity_bytes", &own, status.storage_maximum as f64);
-        samples.add("disk_available_bytes", &own, status.storage_available as f64);
+        samples.add("disk_available_bytes", &own, (status.storage_available + status.storage_trash_used) as f64);
         samples.add("disk_scheduled_bytes", &own, status.storage_scheduled as f64);
         let errors = status.errors.clone().unwrap_or_default();
         for (kind, count) in errors.by_kind() {

@@ -166,7 +166,7 @@ pub const METRICS: &[MetricInfo] = &[
     metric("disk_ready", "gauge", "node, disk", "1 while the disk can be used"),
     metric("disk_snapshots_bytes", "gauge", "node, disk", "space that snapshots occupy"),
     metric("disk_capacity_bytes", "gauge", "node, disk", "size of the disk"),
-    metric("disk_available_bytes", "gauge", "node, disk", "free space of the disk"),
+    metric("disk_available_bytes", "gauge", "node, disk", "free space of the disk, including its trash"),
     metric("disk_scheduled_bytes", "gauge", "node, disk", "space scheduled for replicas"),
     metric(
         "disk_errors",
