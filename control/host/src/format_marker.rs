@@ -23,6 +23,8 @@ use crate::{Error, ErrorKind, Result};
 
 /// Maximum number of attempts to update a Volume that changes concurrently.
 const ATTEMPTS: usize = 20;
+/// Distance between the first checkpoints of two mirrors in one epoch, as `mirror-core` defines it.
+const CHECKPOINTS_PER_MIRROR: u64 = 1_000_000_000_000;
 
 /// The permission to format a volume. The default value means that nothing was written, except a complete LUKS header.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -102,6 +104,9 @@ struct Stored {
     epoch: u64,
     /// The epoch of the first ublk device. An engine creates and removes such a device without any mount.
     ublk: Option<u64>,
+    /// The value of [`reopens`] for `epoch`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    reopens: Option<u64>,
 }
 
 /// An event that affects the marker.
@@ -145,6 +150,14 @@ fn last_host_epoch(volume: &Volume) -> u64 {
     status.idle_after_epoch.unwrap_or(current).max(volume.facts().map_or(0, |facts| facts.host_epoch))
 }
 
+/// Returns how often the engine has restarted within `epoch` (rule 33), or `None` if it has not. Its checkpoints show this.
+fn reopens(volume: &Volume, epoch: u64) -> Option<u64> {
+    let checkpoints = volume.status.as_ref()?.config.as_ref()?.checkpoints.values();
+    let latest =
+        checkpoints.filter(|checkpoint| checkpoint.epoch == epoch).map(|checkpoint| checkpoint.sequence).max()?;
+    (latest >= CHECKPOINTS_PER_MIRROR).then_some(latest / CHECKPOINTS_PER_MIRROR)
+}
+
 /// Whether the volume was created empty, and nothing can have written to it.
 fn is_new(volume: &Volume) -> bool {
     let spec = &volume.spec;
@@ -165,7 +178,8 @@ fn stored(volume: &Volume) -> Option<Stored> {
     let epoch = last_host_epoch(volume);
     // Only the engine counts passthrough commands and the writes through earlier NVMe devices, and it does not store its count.
     let needs_engine = stored.marker.watch.is_connected() && volume.spec.frontend.transport().is_some();
-    if (needs_engine && stored.epoch != epoch) || (is_unexamined && stored.ublk.is_some_and(|first| epoch > first)) {
+    let has_restarted = stored.epoch != epoch || stored.reopens != reopens(volume, epoch);
+    if (needs_engine && has_restarted) || (is_unexamined && stored.ublk.is_some_and(|first| epoch > first)) {
         stored.marker.watch = Watch::Lost;
     }
     // The UUID becomes an argument of mkfs and cryptsetup.
@@ -220,8 +234,13 @@ pub(crate) fn after(volume: &Volume, event: Event<'_>) -> Result<Option<String>>
         }
         Event::Replace { to, .. } => to.cloned(),
     };
-    let stored =
-        marker.map(|marker| Stored { marker, history: history_of(volume), epoch, ublk: first_ublk_epoch(volume) });
+    let stored = marker.map(|marker| Stored {
+        marker,
+        history: history_of(volume),
+        epoch,
+        ublk: first_ublk_epoch(volume),
+        reopens: reopens(volume, epoch),
+    });
     Ok(stored.map(|stored| json!(stored).to_string()))
 }
 

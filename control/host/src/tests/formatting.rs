@@ -309,6 +309,27 @@ fn rule_38_a_write_during_the_removal_of_a_failed_mount_is_kept_or_fails() {
 }
 
 #[test]
+fn rule_38_a_restart_within_the_epoch_loses_the_count_of_a_connected_volume() {
+    const RANGE: u64 = 1_000_000_000_000;
+    let record = |volume: &mut Volume, sequence: u64| {
+        let checkpoints = json!({"r": {"epoch": 1, "sequence": sequence}, "old": {"epoch": 0, "sequence": 9 * RANGE}});
+        volume.status.as_mut().unwrap().config.as_mut().unwrap().checkpoints =
+            serde_json::from_value(checkpoints).unwrap();
+    };
+    for first in [0, RANGE] {
+        let mut volume = new_volume();
+        apply(&mut volume, Event::Attach);
+        open(&mut volume);
+        record(&mut volume, first);
+        assert!(apply(&mut volume, Event::Connect).unwrap().watch.is_connected());
+        record(&mut volume, first + 2);
+        assert!(format_marker::of(&volume).unwrap().watch.is_connected());
+        record(&mut volume, first + RANGE);
+        assert_eq!(apply(&mut volume, Event::Held).unwrap().watch, Watch::Lost);
+    }
+}
+
+#[test]
 fn rule_38_a_marker_covers_only_the_first_ublk_device() {
     for is_reattached in [false, true] {
         let mut volume = new_volume();
