@@ -92,6 +92,11 @@ impl VolumeDir {
         format!("{}/{BAD_BLOCKS_FILE}", self.root)
     }
 
+    /// Returns the pseudo-volume whose lock protects the record of bad blocks.
+    pub fn bad_blocks_lock(&self) -> Self {
+        Self { name: self.name.clone(), root: format!("{}/addax-bad-blocks", self.root) }
+    }
+
     pub fn backups(&self) -> String {
         format!("{}/backups", self.root)
     }

@@ -16,6 +16,7 @@ use crate::candidates::{Claim, Format};
 use crate::encryption::{self, Keys};
 use crate::format::{BackupCfg, Entry, VolumeCfg, to_json};
 use crate::layout::{BACKING_IMAGE_VOLUME, BAD_BLOCKS_FILE, VolumeDir};
+use crate::lock::{Kind, Lock};
 use crate::target::{self, Credentials, Listing, Object, ObjectLock, Scope, Target, TargetError, Version};
 use crate::transfer::compute;
 use crate::{EncryptionKey, Error, KeyError, Result};
@@ -32,6 +33,8 @@ const SUSPECTS_LIMIT: u64 = 4 << 20;
 const SUSPECTS_CHECKED_MAX: usize = 4;
 /// A recursive listing consists of many requests, so its deadline is this multiple of the request deadline.
 const LISTING_DEADLINE_FACTOR: u32 = 30;
+/// The age at which the lock on a record of bad blocks is abandoned. It is short, because failing reads wait for that lock.
+const RECORD_LOCK_EXPIRY: Duration = Duration::from_secs(20);
 
 /// The timeouts and limits of a [`Store`].
 #[derive(Clone, Debug)]
@@ -60,7 +63,7 @@ pub struct Options {
     pub audit_blocks: u64,
     /// Whether every write and deletion is refused, including those of lock files. The default is false.
     pub read_only: bool,
-    /// Whether the records of bad blocks are exempt from `read_only`. The default is false.
+    /// Whether the records of bad blocks and their locks are exempt from `read_only`. The default is false.
     pub records_bad_blocks: bool,
     /// The clock for the times that are recorded in the store. The default is the system clock.
     pub clock: fn() -> Timestamp,
@@ -97,7 +100,7 @@ pub struct Store {
     pub(crate) object_lock: Option<ObjectLock>,
     /// The time as of which `target` shows the bucket.
     pub(crate) as_of: Option<Timestamp>,
-    /// Admits one report of bad blocks at a time, because concurrent ones would overwrite each other.
+    /// Admits one report of bad blocks at a time, so that they do not poll for the lock on the record.
     pub(crate) reporters: Arc<Semaphore>,
 }
 
@@ -420,7 +423,7 @@ impl Store {
         let result = match self.head(map).await {
             // A view can show a block map under another name.
             Ok(None) if self.as_of.is_none() => return false,
-            Ok(_) => Box::pin(self.update_bad_blocks(dir, |record| record.extend(blocks))).await,
+            Ok(_) => Box::pin(self.update_bad_blocks(dir, |record| record.extend(&blocks))).await,
             Err(error) => Err(error),
         };
         let Err(error) = result else { return true };
@@ -428,20 +431,44 @@ impl Store {
         matches!(error, Error::Target(TargetError::Denied(_)))
     }
 
-    /// Changes the record of bad blocks. A damaged record is replaced, and an empty one is removed.
+    /// Changes the record of bad blocks under a lock of its own, because jobs that share the volume's lock all write it.
     pub(crate) async fn update_bad_blocks(
         &self,
         dir: &VolumeDir,
-        change: impl FnOnce(&mut BTreeSet<Checksum>),
+        change: impl Fn(&mut BTreeSet<Checksum>),
     ) -> Result<()> {
-        let old = self.bad_blocks(dir).await?;
-        let damaged = matches!(old, Fetched::Damaged(_));
-        let old = old.or_default();
-        let mut new = old.clone();
-        change(&mut new);
-        if new == old && !damaged {
-            Ok(())
-        } else if new.is_empty() {
+        let Some(new) = changed(self.bad_blocks(dir).await?, &change) else { return Ok(()) };
+        // A store that is read as of a time would never list its lock file.
+        if self.as_of.is_some() {
+            return self.write_bad_blocks(dir, new).await;
+        }
+        self.check_writable(&dir.bad_blocks())?;
+        let locker = self.with_options(Options {
+            read_only: false,
+            // Only Longhorn's clients depend on the settle time, and they never take this lock.
+            lock_settle: Duration::ZERO,
+            lock_refresh: RECORD_LOCK_EXPIRY / 4,
+            lock_expiry: RECORD_LOCK_EXPIRY,
+            ..Options::clone(&self.options)
+        });
+        let lock = Lock::request(&locker, &dir.bad_blocks_lock(), Kind::Deletion);
+        // A full target or a forged lock file must not prevent the change.
+        if !matches!(tokio::time::timeout(2 * RECORD_LOCK_EXPIRY, lock.acquired()).await, Ok(Ok(()))) {
+            tracing::debug!(key = lock.key, "changing the record of bad blocks without its lock");
+        }
+        let current = self.bad_blocks(dir).await;
+        let result = match current.map(|record| changed(record, &change)) {
+            Ok(Some(new)) => self.write_bad_blocks(dir, new).await,
+            Ok(None) => Ok(()),
+            Err(error) => Err(error),
+        };
+        lock.release().await;
+        result
+    }
+
+    /// Replaces the record of bad blocks. An empty record is removed.
+    async fn write_bad_blocks(&self, dir: &VolumeDir, new: BTreeSet<Checksum>) -> Result<()> {
+        if new.is_empty() {
             match self.delete(&dir.bad_blocks()).await {
                 Err(Error::Target(TargetError::Denied(_))) => self.put(&dir.bad_blocks(), to_json(&new)?).await,
                 result => result,
@@ -450,6 +477,18 @@ impl Store {
             self.put(&dir.bad_blocks(), to_json(&new)?).await
         }
     }
+}
+
+/// Applies a change to a record of bad blocks. Returns `None` if nothing must be written. A damaged record is replaced.
+fn changed(
+    record: Fetched<BTreeSet<Checksum>>,
+    change: &impl Fn(&mut BTreeSet<Checksum>),
+) -> Option<BTreeSet<Checksum>> {
+    let is_damaged = matches!(record, Fetched::Damaged(_));
+    let old = record.or_default();
+    let mut new = old.clone();
+    change(&mut new);
+    (is_damaged || new != old).then_some(new)
 }
 
 fn parse_checksums(file: &[u8]) -> Result<BTreeSet<Checksum>, String> {

@@ -267,7 +267,7 @@ impl Verification<'_> {
         report.bad_blocks = bad.len() as u64;
         let update = self.store.update_bad_blocks(&self.dir, |record| {
             record.retain(|checksum| !verdicts.contains_key(checksum));
-            record.extend(bad);
+            record.extend(&bad);
         });
         match update.await {
             Ok(()) => report.recorded = true,

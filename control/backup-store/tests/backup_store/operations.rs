@@ -483,6 +483,7 @@ async fn a_reader_that_changes_only_the_record_makes_the_next_backup_repair_a_bl
         assert!(restored(&reader, "b1").await.is_err());
         let changes =
             client.requests().into_iter().filter(|(method, _)| matches!(method, Method::Put | Method::Delete));
+        let changes = changes.filter(|(_, key)| !(records_bad_blocks && key.contains("/addax-bad-blocks/locks/")));
         assert_eq!(changes.count(), usize::from(records_bad_blocks));
     }
     advance(&volume, "b2", "ac");
@@ -496,4 +497,20 @@ async fn the_lock_of_a_load_is_written_again_right_after_a_request_that_hung() {
     target.inject(|number, _, _| (number == 0).then_some(Fault::Hang));
     store(&target).load_lock(VOLUME, "reader").expect("name").hold(sleep(65 * SECOND)).await;
     assert_eq!(target.keys("reader.lck").len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_jobs_keep_each_others_bad_blocks() {
+    let (target, _) = chain(&["ab"]).await;
+    for key in target.keys(".blk") {
+        target.delete(&key).await.expect("delete");
+    }
+    let fails = async |offset: u64| {
+        let client = slow(&target, Method::Put, "bad-blocks.json", 10 * SECOND);
+        let image = store(&client).image(VOLUME, "b1").await.expect("image");
+        image.read_at(offset, &mut [0; 1]).await.is_err()
+    };
+    assert_eq!(tokio::join!(fails(0), fails(BLOCK as u64)), (true, true));
+    assert_eq!(store(&target).backup_info(VOLUME, "b1").await.expect("info").bad_blocks, 2);
+    assert!(target.keys(".lck").is_empty());
 }
