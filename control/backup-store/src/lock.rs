@@ -110,8 +110,9 @@ impl Store {
 
 impl LoadLock {
     /// Writes the file, if the credentials allow that, and refreshes it until `stop` completes. `stop` interrupts no
-    /// write, which could otherwise create the file after its release.
-    pub async fn hold(&self, stop: impl Future<Output = ()>) {
+    /// write, which could otherwise create the file after its release. `report` receives the first error of consecutive
+    /// failed writes, and `None` after a successful one.
+    pub async fn hold(&self, stop: impl Future<Output = ()>, mut report: impl FnMut(Option<Error>)) {
         let mut stop = std::pin::pin!(stop);
         let options = &self.store.options;
         // A deletion hides nothing from a store that is read as of a time.
@@ -123,10 +124,18 @@ impl LoadLock {
             let result = timeout(options.request_timeout, self.write()).await;
             // After a request that hung, the file is close to its expiry.
             let pause = if result.is_ok() { options.lock_refresh } else { POLL_INTERVAL };
-            if let Ok(Err(error)) = result
-                && !std::mem::replace(&mut is_reported, true)
-            {
-                tracing::warn!(key = self.key, %error, "cannot lock a loading backup, so another cluster can delete it");
+            let late = |_| Err(TargetError::Unavailable(format!("the write of {} timed out", self.key)).into());
+            match result.unwrap_or_else(late) {
+                Ok(()) => {
+                    is_reported = false;
+                    report(None);
+                }
+                Err(_) if is_reported => {}
+                Err(error) => {
+                    is_reported = true;
+                    tracing::warn!(key = self.key, %error, "cannot lock a loading backup, so another cluster can delete it");
+                    report(Some(error));
+                }
             }
             if timeout(pause, stop.as_mut()).await.is_ok() {
                 return;

@@ -109,7 +109,7 @@ async fn a_protected_image_fails_deletions_at_once_so_that_no_backup_queues_behi
     let (target, volume) = chain(&["ab"]).await;
     let store = store(&target);
     let lock = store.load_lock(VOLUME, "reader").expect("name");
-    let protection = tokio::spawn(async move { lock.hold(std::future::pending()).await });
+    let protection = tokio::spawn(async move { lock.hold(std::future::pending(), drop).await });
     sleep(600 * SECOND).await;
     let refused = timeout(10 * SECOND, store.delete_backups(VOLUME, &names(&["b1"]))).await.expect("no wait");
     assert!(matches!(refused, Err(Error::Locked { .. })));
@@ -122,7 +122,7 @@ async fn a_protected_image_fails_deletions_at_once_so_that_no_backup_queues_behi
     store.load_lock(VOLUME, "another").expect("name").release().await;
     assert!(matches!(store.delete_backups(VOLUME, &names(&["b1"])).await, Err(Error::Locked { .. })));
     let lock = store.load_lock(VOLUME, "reader").expect("name");
-    lock.hold(sleep(SECOND)).await;
+    lock.hold(sleep(SECOND), drop).await;
     lock.release().await;
     store.delete_backups(VOLUME, &names(&["b1"])).await.expect("delete");
 }
@@ -495,7 +495,7 @@ async fn a_reader_that_changes_only_the_record_makes_the_next_backup_repair_a_bl
 async fn the_lock_of_a_load_is_written_again_right_after_a_request_that_hung() {
     let (target, _) = chain(&["ab"]).await;
     target.inject(|number, _, _| (number == 0).then_some(Fault::Hang));
-    store(&target).load_lock(VOLUME, "reader").expect("name").hold(sleep(65 * SECOND)).await;
+    store(&target).load_lock(VOLUME, "reader").expect("name").hold(sleep(65 * SECOND), drop).await;
     assert_eq!(target.keys("reader.lck").len(), 1);
 }
 
@@ -513,4 +513,16 @@ async fn concurrent_jobs_keep_each_others_bad_blocks() {
     assert_eq!(tokio::join!(fails(0), fails(BLOCK as u64)), (true, true));
     assert_eq!(store(&target).backup_info(VOLUME, "b1").await.expect("info").bad_blocks, 2);
     assert!(target.keys(".lck").is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_lock_of_a_load_reports_its_failure_once_and_then_its_recovery() {
+    for (fault, seconds) in [(Fault::ReadOnly, 65), (Fault::Hang, 125)] {
+        let target = MemoryTarget::new();
+        target.inject(move |number, _, _| (number < 2).then(|| fault.clone()));
+        let lock = store(&target).load_lock(VOLUME, "reader").expect("name");
+        let mut failures = Vec::new();
+        lock.hold(sleep(Duration::from_secs(seconds)), |error| failures.push(error.is_some())).await;
+        assert_eq!(failures, [true, false]);
+    }
 }

@@ -365,7 +365,18 @@ impl<'a> Pass<'_, 'a> {
         let update = &job.update;
         self.status.progress = job.percent();
         self.status.downloaded_bytes = signed(update.transferred_bytes);
-        self.status.remaining_bytes = signed(update.total_bytes.saturating_sub(update.done_bytes));
+        let remaining_bytes = signed(update.total_bytes.saturating_sub(update.done_bytes));
+        // A load omits only its lock. That delays nothing, so it is no error. The event repeats, because events expire.
+        if let Some(error) = update.omissions.first().filter(|_| remaining_bytes != self.status.remaining_bytes) {
+            let message = format!(
+                "cannot lock backup {}, so another cluster can delete it during the load; let the target's credentials \
+                 write lock files, or suspend that cluster's recurring jobs: {}",
+                self.status.backup,
+                addax_api::redact::text(error)
+            );
+            self.events.push((Severity::Warning, "BackupNotLocked", message));
+        }
+        self.status.remaining_bytes = remaining_bytes;
         self.has_found_corruption |= self.status.failed_ranges.is_empty() && !update.failed_ranges.is_empty();
         let failed = update.failed_ranges.iter().take(FAILED_RANGES_MAX);
         self.status.failed_ranges =

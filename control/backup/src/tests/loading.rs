@@ -51,6 +51,23 @@ fn the_job_follows_the_engine_without_a_backoff_and_the_ticket_yields_to_hosts()
 }
 
 #[test]
+fn a_load_without_its_lock_warns_but_is_not_delayed() {
+    let mut world = World::new(json!({"fromBackup": {"volume": "v", "backup": "b1"}, "instantRestore": true}));
+    let job = world.begin_restore(&[stored("b1", 50)]);
+    report(&mut world, &job, JobUpdate::default());
+    let update = &mut world.job(&job).unwrap().update;
+    update.omissions = vec!["access denied".to_owned()];
+    update.done_bytes = MIB / 2;
+    let keys = everything(&world.observed);
+    let has_warned = keys
+        .iter()
+        .flat_map(|key| plan(&world.observed, key, world.now()).actions)
+        .any(|action| matches!(action, Action::Event { reason: "BackupNotLocked", .. }));
+    world.settle();
+    assert!(has_warned && world.restore().error.is_empty());
+}
+
+#[test]
 fn a_bad_block_marks_the_backup_even_if_the_store_does_not_record_it() {
     for is_instant in [false, true] {
         let mut world =

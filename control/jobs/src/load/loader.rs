@@ -151,10 +151,16 @@ impl Loader {
                 let _ = ended.run_until_cancelled(locations.changed()).await;
             };
             match self.lock() {
-                Some(lock) => lock.hold(changed).await,
+                Some(lock) => lock.hold(changed, |error| self.set_lock_error(error)).await,
                 None => changed.await,
             }
         }
+    }
+
+    /// Reports a missing lock as an omission. It is no error of the source, because the load continues without it.
+    fn set_lock_error(&self, error: Option<addax_backup_store::Error>) {
+        let text = error.map(|error| crate::store_error(error).message().to_owned());
+        self.report.send_modify(|report| report.omissions = text.into_iter().collect());
     }
 
     async fn keep_open(&self, mut origin: Option<Origin>) {

@@ -243,7 +243,7 @@ impl World {
                 let store = client(&self.store.target, false);
                 let locked = self.foreign_loads(site);
                 let locks = Vec::from_iter(locked.iter().map(|volume| store.load_lock(volume, "other").unwrap()));
-                locks.iter().for_each(|lock| self.store.runtime.block_on(lock.hold(async {})));
+                locks.iter().for_each(|lock| self.store.runtime.block_on(lock.hold(async {}, drop)));
                 let outcome = self.run_job(site, &key, task);
                 locks.iter().for_each(|lock| self.store.runtime.block_on(lock.release()));
                 self.trace(site, || format!("{key:?}: the job ends with {:?}", outcome.as_ref().map(drop)));
