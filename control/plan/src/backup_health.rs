@@ -31,6 +31,12 @@ pub fn is_in_system_backups(volume: &Volume) -> bool {
     !volume.is_being_erased() && !volume.labels().contains_key(LABEL_RETIRED) && !is_staging
 }
 
+/// Whether a restore is replacing the volume's own data. A standby volume or a new volume has none to back up.
+pub fn is_restoring_in_place(volume: &Volume) -> bool {
+    let restore = volume.status.as_ref().and_then(|status| status.restore.as_deref());
+    volume.is_restoring() && (!volume.has_restore_source() || restore.is_some_and(|restore| restore.initialized))
+}
+
 /// The latest scheduled run of a backup job or a system backup job that should have ended.
 #[derive(Debug)]
 pub struct DueRun<'a> {
@@ -50,13 +56,19 @@ impl<'a> DueRun<'a> {
         }
         let conditions = &job.status.as_ref()?.conditions;
         let since = condition::get(conditions, CONDITION_SCHEDULED)?.last_transition_time.0;
-        let schedule = Schedule::parse(&job.spec.schedule, &job.spec.time_zone).ok()?;
+        let parsed = Schedule::parse(&job.spec.schedule, &job.spec.time_zone);
+        let schedule = match (parsed, condition::is_true(conditions, CONDITION_SCHEDULED)) {
+            (Ok(schedule), true) => schedule,
+            // A job with an invalid schedule never runs, which must raise the alert too.
+            (Err(_), false) => Schedule::parse("0 * * * *", "UTC").ok()?,
+            _ => return None,
+        };
         let last = schedule.last_until(now)?;
         let interval = last.as_second() - schedule.last_until(after(last, -1))?.as_second();
         let grace = interval.clamp(GRACE_SECONDS_MIN, GRACE_SECONDS_MAX);
         let at = schedule.last_until(after(now, -grace))?;
         let oldest = after(at, -CLOCK_SKEW_SECONDS.min(interval / 2));
-        (condition::is_true(conditions, CONDITION_SCHEDULED) && since < at).then_some(Self { job, at, oldest })
+        (since < at).then_some(Self { job, at, oldest })
     }
 
     /// Whether the run applies to the volume, and the job's target has no backup of the volume that is recent enough.
@@ -67,7 +79,7 @@ impl<'a> DueRun<'a> {
         };
         let existed = volume.creation_timestamp().is_none_or(|created| created.0 < self.at);
         let is_old = self.last_backup(volume).is_none_or(|last| last < self.oldest);
-        is_selected && existed && is_old && !volume.is_restoring()
+        is_selected && existed && is_old && (!volume.is_restoring() || is_restoring_in_place(volume))
     }
 
     /// Time of the data in the volume's newest backup in the job's target.
@@ -171,6 +183,18 @@ mod tests {
             job.spec.suspend = true;
             assert!(DueRun::of(&job, hour(55)).is_none());
         }
+    }
+
+    #[test]
+    fn neither_an_invalid_schedule_nor_a_restore_in_place_hides_an_overdue_backup() {
+        let mut job = RecurringJob::new("j", RecurringJobSpec::new(Task::SystemBackup, "invalid"));
+        condition::set(&mut job.status.get_or_insert_default().conditions, CONDITION_SCHEDULED, false, "", "", hour(1));
+        let run = DueRun::of(&job, hour(4)).unwrap();
+        let mut volume = volume();
+        volume.status.get_or_insert_default().restore.get_or_insert_default().incomplete = true;
+        assert!(run.is_overdue(&volume));
+        volume.spec.from_backup = Some(Default::default());
+        assert!(!run.is_overdue(&volume));
     }
 
     #[test]

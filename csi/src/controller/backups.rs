@@ -63,7 +63,7 @@ pub fn describe(backup: &Backup) -> pb::Snapshot {
         snapshot_id: format!("backup://{backup_target}/{volume}/{name}"),
         source_volume_id: volume,
         creation_time: taken.or(backup.creation_timestamp()).map(snapshots::timestamp),
-        ready_to_use: backup.state() == BackupState::Completed,
+        ready_to_use: backup.state() == BackupState::Completed && !backup.is_corrupt(),
         ..pb::Snapshot::default()
     }
 }

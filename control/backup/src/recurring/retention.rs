@@ -3,7 +3,8 @@
 //! *Invariants.* A job deletes only what it created in this cluster, in its current target. It never deletes a backup
 //! that a listing found, because another cluster with a job of the same name may own it, or a backup of an earlier
 //! volume of the same name. Complete backups are deleted only after a newer one has completed. The newest complete
-//! backup, and every backup that a remaining system backup refers to, is kept.
+//! backup, and every backup that a remaining system backup refers to, is kept. A corrupt or unavailable backup may be
+//! all that is left of its data, so it is kept until the volume has a newer backup that can be restored.
 
 use std::cmp::Reverse;
 
@@ -54,7 +55,7 @@ pub fn prune_backups(plan: &mut Plan, job: &RecurringJob, volume: &Volume, lates
     let failed = earlier.iter().filter(|backup| backup.state() == BackupState::Failed);
     let (waiting, failed): (Vec<&Backup>, Vec<&Backup>) = failed.partition(|backup| is_deleted(**backup));
     waiting.iter().skip(WAITING_MAX).for_each(|backup| set_policy(plan, backup, DeletionPolicy::Retain));
-    let has_newer = latest.state() == BackupState::Completed && latest.volume_uid() == volume.uuid();
+    let has_newer = system::is_restorable(latest) && latest.volume_uid() == volume.uuid();
     // The upload of a failed backup may have completed unnoticed. `Retain` removes only an unfinished upload.
     let policy = if has_newer { DeletionPolicy::Delete } else { DeletionPolicy::Retain };
     failed.iter().for_each(|backup| set_policy(plan, backup, policy));
@@ -80,6 +81,26 @@ fn referenced<'a>(observed: &'a Observed, systems: &[&SystemBackup], volume: &st
         pinned.chain(system::backup_for(observed, system, volume, uuid, created_at(system).unwrap_or(Timestamp::MAX)))
     });
     backups.map(name).collect()
+}
+
+/// Whether the target has a newer backup of the same volume that can be restored.
+fn has_successor(observed: &Observed, backup: &Backup) -> bool {
+    let order = |backup: &Backup| {
+        let identity = backup.status.as_ref().and_then(|status| status.identity.as_ref());
+        (identity.map_or(0, |identity| identity.sequence), backup.creation_timestamp())
+    };
+    let spec = &backup.spec;
+    let newest = newest_backup(observed, &spec.backup_target, &spec.volume, backup.volume_uid(), Timestamp::MAX);
+    // The history has already ordered the backups that can be restored.
+    newest.is_some_and(|newest| {
+        name(newest) != name(backup) && (system::is_restorable(backup) || order(newest) > order(backup))
+    })
+}
+
+/// Deletes a backup that an expired system backup made. The upload of a failed backup may have completed unnoticed.
+fn expire(plan: &mut Plan, backup: &Backup) {
+    let policy = if backup.state() == BackupState::Failed { DeletionPolicy::Retain } else { DeletionPolicy::Delete };
+    set_policy(plan, backup, policy);
 }
 
 /// The system backups that the job has created in its current target.
@@ -108,7 +129,7 @@ pub fn prune_system_backups(plan: &mut Plan, job: &RecurringJob) {
         let volume = backup.spec.volume.as_str();
         let uuid = backup.volume_uid();
         is_unfinished(backup.state())
-            || newest_backup(observed, target, volume, uuid, Timestamp::MAX).map(name) == Some(name(backup))
+            || (backup.state() != BackupState::Failed && !has_successor(observed, backup))
             || referenced(observed, &kept, volume, uuid).contains(&name(backup))
     };
     if expired.is_empty() {
@@ -119,12 +140,7 @@ pub fn prune_system_backups(plan: &mut Plan, job: &RecurringJob) {
         is_own && backup.spec.backup_target == target && !is_deleted(*backup)
     };
     for backup in observed.backups.iter().filter(is_left_over).filter(|backup| !is_needed(backup)) {
-        // A corrupt, unavailable or failed backup never counts as the newest, but may be all that is left of a volume.
-        match backup.state() {
-            BackupState::Completed if !backup.is_corrupt() => set_policy(plan, backup, DeletionPolicy::Delete),
-            BackupState::Failed => set_policy(plan, backup, DeletionPolicy::Retain),
-            _ => {}
-        }
+        expire(plan, backup);
     }
     for old in expired.iter().copied() {
         for volume in observed.backups.groups() {
@@ -138,7 +154,7 @@ pub fn prune_system_backups(plan: &mut Plan, job: &RecurringJob) {
                 new.annotations_mut().insert(EXPIRED_BY.to_owned(), uid(job).to_owned());
                 plan.update(backup, &new);
             } else {
-                set_policy(plan, backup, DeletionPolicy::Delete);
+                expire(plan, backup);
             }
         }
         let mut new = old.clone();

@@ -228,3 +228,28 @@ fn overlapping_runs_starve_no_volume_and_skip_no_full_backup() {
     }
     assert_eq!(["a", "b"].map(|volume| next_run(&job, observed.volumes.get(volume).unwrap())), [6, 7]);
 }
+
+#[test]
+fn a_corrupt_or_unavailable_backup_expires_only_after_a_newer_one_can_be_restored() {
+    use addax_api::backup::{CONDITION_READY, REASON_CORRUPT};
+
+    for (state, reason) in [(BackupState::Completed, REASON_CORRUPT), (BackupState::Unavailable, "Unreadable")] {
+        let mut observed = cluster(&[]);
+        let key = Key::RecurringJob("j".to_owned());
+        observed.recurring_jobs.insert(job(Task::SystemBackup, 3));
+        for (name, second) in [("s1", 10), ("s2", 20), ("s3", 30)] {
+            observed.system_backups.insert(system_backup(name, second, BackupState::Completed));
+        }
+        let name = hashed_name("s1", &["s1", "a"]);
+        let mut damaged = backup(&name, 9, state);
+        let conditions = &mut damaged.status.get_or_insert_default().conditions;
+        addax_api::condition::set(conditions, CONDITION_READY, false, reason, "", at(11));
+        observed.backups.insert(damaged);
+        assert_eq!(writes(&observed, &key, 100).2, ["s1"]);
+        observed.backups.insert(backup("older", 6, BackupState::Completed));
+        observed.backups.insert(namesake("namesake", 15));
+        assert_eq!(writes(&observed, &key, 100).2, ["s1"]);
+        observed.backups.insert(backup("newer", 19, BackupState::Completed));
+        assert_eq!(writes(&observed, &key, 100).2, [name.as_str(), "s1"]);
+    }
+}

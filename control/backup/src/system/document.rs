@@ -203,7 +203,14 @@ impl Document {
     pub fn for_cluster(mut self, target: &str, system_backup: &str) -> Self {
         let original = std::mem::replace(&mut self.backup_target, target.to_owned());
         self.backup_targets.retain(|other| name(other) != original);
+        // Another target of the document may have had the name that this cluster uses for the document's store.
+        let renamed = |old: &str| match old {
+            _ if old == original => target.to_owned(),
+            _ if old == target => crate::plan::hashed_name(old, &[old, original.as_str()]),
+            _ => old.to_owned(),
+        };
         for other in &mut self.backup_targets {
+            other.metadata.name = other.metadata.name.as_deref().map(renamed);
             other.spec.read_only = true;
             other.spec.suspend = true;
             other.spec.import_limit = other.spec.import_limit.min(DEFAULT_IMPORT_LIMIT);
@@ -213,15 +220,15 @@ impl Document {
         }
         for job in &mut self.recurring_jobs {
             job.spec.suspend = true;
-            if job.spec.task.is_backup() && crate::recurring::target_of(job) == original {
-                target.clone_into(&mut job.spec.backup_target);
+            if job.spec.task.is_backup() {
+                job.spec.backup_target = renamed(crate::recurring::target_of(job));
             }
         }
         for volume in &mut self.volumes {
             let labels = volume.metadata.labels.get_or_insert_default();
             labels.insert(LABEL_SYSTEM_BACKUP.to_owned(), system_backup.to_owned());
-            if let Some(from) = volume.spec.from_backup.as_mut().filter(|from| from.backup_target == original) {
-                target.clone_into(&mut from.backup_target);
+            if let Some(from) = volume.spec.from_backup.as_mut() {
+                from.backup_target = renamed(&from.backup_target);
             }
         }
         self

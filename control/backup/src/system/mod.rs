@@ -25,6 +25,7 @@ use addax_api::system_backup::{
 use addax_api::{
     Backup, BackupBackingImage, BackupBackingImageSpec, ResourceExt, SystemBackup, SystemBackupSpec, Volume, condition,
 };
+use addax_plan::backup_health::is_restoring_in_place;
 use addax_plan::model::action::Severity;
 use addax_proto::backup_v1 as pb;
 use jiff::Timestamp;
@@ -88,7 +89,8 @@ fn stored_name(backup: &SystemBackup) -> &str {
     if backup.spec.stored_name.is_empty() { name(backup) } else { &backup.spec.stored_name }
 }
 
-fn is_restorable(backup: &Backup) -> bool {
+/// Whether the backup is complete, not known to be corrupt, and not being deleted.
+pub fn is_restorable(backup: &Backup) -> bool {
     backup.state() == BackupState::Completed
         && (!backup.is_corrupt() || Bug::CountCorruptBackups.is_enabled())
         && !is_deleted(backup)
@@ -578,6 +580,22 @@ fn back_up_volumes<'a>(plan: &mut Plan<'a>, system: &SystemBackup, images: &[Pen
 
 /// Describes the volumes whose requested backup a document that is written now would lack.
 fn skipped(plan: &Plan, system: &SystemBackup) -> Option<String> {
+    let messages: Vec<String> =
+        skipped_backups(plan, system).into_iter().chain(skipped_restores(plan.observed, system)).collect();
+    (!messages.is_empty()).then(|| messages.join("; "))
+}
+
+/// Describes the volumes that get no new backup because of a restore in place, which may still be rolled back.
+fn skipped_restores(observed: &Observed, system: &SystemBackup) -> Option<String> {
+    let is_skipped =
+        |volume: &&Volume| is_restoring_in_place(volume) && volume_backup(observed, system, name(*volume)).is_none();
+    let names: Vec<&str> = document::volumes(observed).filter(is_skipped).map(name).collect();
+    (system.spec.volume_backups == VolumeBackups::Always && !names.is_empty())
+        .then(|| format!("these volumes were being restored in place, and have no new backup: {}", some_of(&names)))
+}
+
+/// Describes the volumes whose backups have not finished.
+fn skipped_backups(plan: &Plan, system: &SystemBackup) -> Option<String> {
     let remaining = remaining(plan, system);
     let (first, backup) = *remaining.first()?;
     let why = backup.and_then(|backup| volume_obstacle(plan.observed, first, backup));

@@ -279,3 +279,34 @@ fn a_suspended_target_is_not_listed_and_a_restore_reports_that_it_waits_for_it()
     let patches = writes(&observed, &Key::SystemRestore("r".to_owned()), 0).1;
     assert_eq!(patches[0]["status"]["conditions"][0]["reason"], "TargetSuspended");
 }
+
+#[test]
+fn a_volume_that_is_being_restored_in_place_is_reported() {
+    let mut observed = cluster(&["a"]);
+    let mut volume = observed.volumes.remove("a").unwrap();
+    volume.status.get_or_insert_default().restore.get_or_insert_default().incomplete = true;
+    observed.volumes.insert(volume);
+    observed.backups.insert(backup("old", 6, BackupState::Completed));
+    let mut system = system_backup("s", 10, BackupState::Pending);
+    system.spec.volume_backups = VolumeBackups::Always;
+    observed.system_backups.insert(system);
+    let patches = writes(&observed, &Key::SystemBackup("s".to_owned()), 10).1;
+    assert!(json!(patches).to_string().contains("have no new backup: a"), "{patches:?}");
+}
+
+#[test]
+fn a_target_whose_name_now_denotes_the_store_of_the_document_is_renamed() {
+    let from = json!({"backupTarget": "new", "volume": "v", "backup": "b"});
+    let job = json!({"task": "backup", "schedule": "@daily", "backupTarget": "new"});
+    let document = parse(&json!({
+        "format": 1,
+        "backupTarget": "old",
+        "backupTargets": [{"metadata": {"name": "new"}, "spec": {"url": "vfs:///a"}}],
+        "recurringJobs": [{"metadata": {"name": "j"}, "spec": job}],
+        "volumes": [{"metadata": {"name": "v"}, "spec": {"size": 1048576, "fromBackup": from}}],
+    }));
+    let renamed = document["backupTargets"][0]["metadata"]["name"].as_str().unwrap();
+    assert!(renamed.starts_with("new-"));
+    assert_eq!(document["recurringJobs"][0]["spec"]["backupTarget"], renamed);
+    assert_eq!(document["volumes"][0]["spec"]["fromBackup"]["backupTarget"], renamed);
+}
