@@ -21,7 +21,7 @@ rules:
   - { apiGroups: [addax.io], resources: {{ append $backups "snapshots" | toJson }}, verbs: [list, watch, create, patch, delete] }
   - { apiGroups: [addax.io], resources: [{{ append $backups "volumes" | join "/status, " }}/status], verbs: [patch] }
   - { apiGroups: [addax.io], resources: [recurringjobs, settings, volumeattachments, volumes], verbs: [list, watch, create, patch] }
-  - { apiGroups: [addax.io], resources: [engines, instancemanagers, nodes, replicas], verbs: [list, watch] }
+  - { apiGroups: [addax.io], resources: [engines, instancemanagers, nodes, orphans, replicas], verbs: [list, watch] }
   # It imports backing images through temporary volumes.
   - { apiGroups: [addax.io], resources: [backingimages], verbs: [list, watch, create, patch] }
   - { apiGroups: [addax.io], resources: [backingimages/status], verbs: [patch] }

@@ -434,6 +434,9 @@ impl Catalog<'_> {
         if let Some(volume) = plan.observed.volumes.iter().find(|volume| restore::reads(volume, &backup.location())) {
             return Err(format!("volume {} is being restored from the backup", name(volume)));
         }
+        if let Some(why) = crate::trash::deletion_obstacle(plan, &backup.location()) {
+            return Err(why);
+        }
         if owns_data(backup) && !backup.id().is_empty() {
             return Ok(Some(backup.id().to_owned()));
         }

@@ -37,5 +37,6 @@ mod target;
 mod testing;
 #[cfg(test)]
 mod tests;
+mod trash;
 
 pub use executor::{Config, run, run_without_cluster_controller};

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use addax_api::restore::BackupReference;
 use addax_api::{
-    BackingImage, Backup, BackupBackingImage, BackupTarget, BackupVolume, InstanceManager, InstanceState, Node,
+    BackingImage, Backup, BackupBackingImage, BackupTarget, BackupVolume, InstanceManager, InstanceState, Node, Orphan,
     RecurringJob, Replica, Resource, ResourceExt, Snapshot, SystemBackup, SystemRestore, Volume, VolumeAttachment,
     condition, node,
 };
@@ -18,6 +18,7 @@ use serde::de::DeserializeOwned;
 use crate::injected::Bug;
 use crate::job::{Job, State};
 use crate::plan::Key;
+use crate::trash::Handover;
 
 /// Number of non-empty listings from which an imported backup must be absent before its object is removed.
 pub const ABSENT_LISTINGS: usize = 3;
@@ -44,6 +45,8 @@ macro_rules! observed {
             pub listings: BTreeMap<String, Listing>,
             /// When a backup's object was last seen to complete or disappear. The volume is empty for a system backup.
             pub changed: BTreeMap<BackupReference, Timestamp>,
+            /// The volumes that are entering or leaving the trash, by UUID.
+            pub handovers: BTreeMap<String, Handover>,
             /// The latest reading of the clock (see [`Observed::set_time`]).
             pub time: Timestamp,
         }
@@ -73,6 +76,7 @@ observed! {
     attachments: VolumeAttachment,
     snapshots: Snapshot by volume,
     replicas: Replica by volume_name,
+    orphans: Orphan by volume_name,
     nodes: Node,
     instance_managers: InstanceManager by node_id,
 }
@@ -187,6 +191,7 @@ impl Observed {
             move_back(&mut listing.began);
             listing.non_empty.iter_mut().for_each(move_back);
         }
+        self.handovers.values_mut().for_each(|handover| move_back(&mut handover.until));
         self.changed.values_mut().for_each(move_back);
         now
     }

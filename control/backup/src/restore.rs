@@ -76,7 +76,7 @@ pub fn reads(volume: &Volume, backup: &BackupReference) -> bool {
         Some(status) if !status.id.is_empty() => volume.spec.restore.as_ref().map(|request| &request.from),
         _ => volume.spec.from_backup.as_ref(),
     };
-    source.filter(|_| !volume.is_being_erased()).is_some_and(|source| {
+    source.filter(|_| !crate::trash::is_discarded(volume)).is_some_and(|source| {
         let current = status.map(|status| &status.backup).filter(|current| !current.is_empty());
         (&source.backup_target, &source.volume, current.unwrap_or(&source.backup))
             == (&backup.backup_target, &backup.volume, &backup.backup)

@@ -9,8 +9,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use addax_api::backup::BackupState;
 use addax_api::restore::BackupReference;
 use addax_api::{
-    BackingImage, Backup, BackupBackingImage, BackupTarget, BackupVolume, InstanceManager, Node, RecurringJob, Replica,
-    Snapshot, SystemBackup, SystemRestore, Volume, VolumeAttachment, condition, node,
+    BackingImage, Backup, BackupBackingImage, BackupTarget, BackupVolume, InstanceManager, Node, Orphan, RecurringJob,
+    Replica, Snapshot, SystemBackup, SystemRestore, Volume, VolumeAttachment, condition, node,
 };
 use addax_reconcile::queue::Queue;
 use addax_reconcile::{Cache, RawObject, Revision, Table};
@@ -21,7 +21,7 @@ use tokio::sync::Notify;
 use crate::job::State;
 use crate::observed::{Observed, Watched, is_deleted, name};
 use crate::plan::{Key, access, is_held};
-use crate::{image_backups, import, recurring, restore, system};
+use crate::{image_backups, import, recurring, restore, system, trash};
 
 /// The state that the watches, the jobs and the executor share.
 #[derive(Default)]
@@ -212,6 +212,7 @@ impl Wakes for RecurringJob {
 
 impl Wakes for Volume {
     fn wakes(observed: &mut Observed, volume: &Self, old: Option<&Self>, new: Option<&Self>) -> Vec<Key> {
+        trash::observe_volume(observed, volume, new.is_none());
         let mut keys = of_volume(name(volume));
         keys.extend(import::image_of(volume).cloned().map(Key::Import));
         // A deletion waits for the restores that read the backup.
@@ -284,7 +285,7 @@ pub fn backup_caches(store: &Arc<Store>) -> Vec<Arc<Cache>> {
 
 /// The caches of the kinds that are watched only once [`is_needed`] holds.
 pub fn volume_caches(store: &Arc<Store>) -> Vec<Arc<Cache>> {
-    caches!(store: Volume VolumeAttachment Snapshot Replica Node InstanceManager)
+    caches!(store: Volume VolumeAttachment Snapshot Replica Orphan Node InstanceManager)
 }
 
 /// A cache that stores only the volumes which make [`is_needed`] hold, because an import needs no object of another kind.

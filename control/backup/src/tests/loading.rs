@@ -233,3 +233,35 @@ fn an_unavailable_backing_image_delays_an_abandonment_even_if_it_is_being_delete
     world.delete("BackingImage", "base");
     assert_waits_until_forced(&mut world);
 }
+
+#[test]
+fn a_loading_volume_keeps_its_backup_until_it_is_erased_from_the_trash() {
+    let mut world = World::new(json!({"fromBackup": {"volume": "v", "backup": "b1"}, "instantRestore": true}));
+    let job = world.begin_restore(&[stored("b1", 50)]);
+    world.list(&[stored("b1", 50)]);
+    report(&mut world, &job, JobUpdate::default());
+    world.set("Backup", "b1", json!({"spec": {"deletionPolicy": "Delete"}}));
+    world.settle();
+    world.delete("Backup", "b1");
+    world.set("Volume", "v", json!({"metadata": {"finalizers": ["example.com/held"]}}));
+    world.delete("Volume", "v");
+    world.assert_idle();
+
+    let period = json!({"deletedAt": "1970-01-01T00:01:40.000000Z", "expiresAt": "1970-01-02T00:00:00Z"});
+    world.set("Volume", "v", json!({"status": {"state": "deleting", "trash": period}}));
+    world.assert_idle();
+    let trash = json!({"uuid": "v", "period": period, "volume": json!(world.volume()).to_string()});
+    let spec = json!({"volumeName": "v", "nodeID": "n1", "diskID": "d", "trash": trash});
+    let mut orphan = addax_api::Orphan::new("n1", serde_json::from_value(spec).unwrap());
+    let now = world.now();
+    world.observed.set_time(now);
+    // The watch of the orphans lags behind.
+    crate::store::record::<Volume>(&mut world.observed, "v", None, now);
+    world.assert_idle();
+    crate::store::record(&mut world.observed, "n1", Some(orphan.clone()), now);
+    world.assert_idle();
+
+    orphan.spec.delete_data = true;
+    assert_eq!(crate::store::record(&mut world.observed, "n1", Some(orphan), now)[0], Key::Catalog("v".to_owned()));
+    assert!(matches!(world.started().task, Task::Delete(_)));
+}
