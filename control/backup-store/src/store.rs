@@ -138,12 +138,14 @@ impl Store {
         self.options.concurrency.min((self.options.memory / (2 * block_size)) as usize).max(1)
     }
 
-    /// Repeats `attempt` while it fails with [`TargetError::Unavailable`].
+    /// Repeats `attempt` while it fails with [`TargetError::Unavailable`] or [`TargetError::Rejected`].
     pub(crate) async fn retry<T, F: Future<Output = Result<T>>>(&self, mut attempt: impl FnMut() -> F) -> Result<T> {
         let mut delay = self.options.retry_delay;
         for _ in 1..self.options.attempts {
             match attempt().await {
-                Err(Error::Target(TargetError::Unavailable(error))) => tracing::debug!(%error, "retrying a request"),
+                Err(Error::Target(TargetError::Unavailable(error) | TargetError::Rejected(error))) => {
+                    tracing::debug!(%error, "retrying a request")
+                }
                 result => return result,
             }
             tokio::time::sleep(delay).await;

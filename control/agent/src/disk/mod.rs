@@ -53,7 +53,6 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-pub use self::probe::device_identity;
 use crate::error::{AgentError, blocking};
 use crate::hub::Hub;
 use crate::machine::Machine;

@@ -434,16 +434,6 @@ fn block_identity(sys: &Path, device: u64) -> String {
     partition().or_else(whole).unwrap_or_default()
 }
 
-/// Returns the most stable identity of a block device: its UUID or serial number, its backing file, or else its number.
-pub fn device_identity(device: u64) -> String {
-    let sys = Path::new(SYS_BLOCK);
-    let identity = block_identity(sys, device);
-    if !identity.is_empty() {
-        return identity;
-    }
-    fs::read_to_string(sysfs_directory(sys, device).join("loop/backing_file")).unwrap_or_else(|_| device.to_string())
-}
-
 /// Returns whether a block device has a volatile write cache. Assumes that it does unless the system reports otherwise.
 pub fn has_cache(path: &Path) -> bool {
     fs::metadata(path).map_or(true, |meta| has_block_cache(Path::new(SYS_BLOCK), meta.rdev()))

@@ -39,7 +39,11 @@ impl Store {
                 let is_present = self.keys.is_none() && Box::pin(self.has_signs_of_encryption()).await;
                 Ok(if is_present { OtherStore::Present } else { OtherStore::Unknown })
             }
-            Err(error @ Error::Target(TargetError::Unavailable(_))) if self.keys.is_none() => Err(error),
+            Err(error @ Error::Target(TargetError::Unavailable(_) | TargetError::Rejected(_)))
+                if self.keys.is_none() =>
+            {
+                Err(error)
+            }
             Err(_) => Ok(OtherStore::Absent),
         }
     }

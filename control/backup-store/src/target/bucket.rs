@@ -5,19 +5,19 @@
 //! neither the rest of its response nor any secret.
 
 use std::error::Error;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::TryStreamExt;
 use jiff::Timestamp;
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, AwsCredential, AwsCredentialProvider, Checksum};
 use object_store::azure::MicrosoftAzureBuilder;
-use object_store::client::HttpClient;
+use object_store::client::{HttpClient, HttpError};
 use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::path::Path;
-use object_store::{GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig, RetryError};
+use object_store::{CredentialProvider, GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig, RetryError};
 use url::Url;
 
 use super::http::Client;
@@ -43,6 +43,27 @@ pub(super) struct BucketTarget {
     /// The values that are removed from errors.
     secrets: Vec<String>,
     bucket_seen: Mutex<Option<Instant>>,
+}
+
+/// Marks the errors of a credential provider, which otherwise look like those of the bucket's server.
+#[derive(Debug)]
+struct Provider(AwsCredentialProvider);
+
+#[derive(Debug, thiserror::Error)]
+#[error("cannot obtain the credentials of the role")]
+struct NoCredentials(#[source] object_store::Error);
+
+#[async_trait]
+impl CredentialProvider for Provider {
+    type Credential = AwsCredential;
+
+    async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
+        self.0.get_credential().await.map_err(|error| client_error(NoCredentials(error)))
+    }
+}
+
+pub(super) fn client_error(error: impl Error + Send + Sync + 'static) -> object_store::Error {
+    object_store::Error::Generic { store: "S3", source: Box::new(error) }
 }
 
 /// Creates the client of an S3 bucket. The error describes a problem with the credentials.
@@ -105,6 +126,8 @@ pub(super) fn s3(bucket: Bucket, credentials: &Credentials) -> Result<BucketTarg
     }
     let client = Client::new(credentials, "AWS_CERT", uses_tls)?;
     let builder = builder.with_http_connector(client.clone());
+    let provider = builder.clone().build().map_err(|error| error.to_string())?.credentials().clone();
+    let builder = builder.with_credentials(Arc::new(Provider(provider)));
     let store = builder.clone().build().map_err(|error| error.to_string())?;
     let server = url.as_str().trim_end_matches('/');
     let s3 = S3 {
@@ -212,6 +235,14 @@ fn chain(error: &object_store::Error) -> impl Iterator<Item = &(dyn Error + 'sta
     std::iter::successors(Some::<&(dyn Error + 'static)>(error), |&error| error.source())
 }
 
+fn is_tls_error(error: &(dyn Error + 'static)) -> bool {
+    // The `source` of an I/O error skips the error that it wraps.
+    match error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref) {
+        Some(inner) => is_tls_error(inner),
+        None => error.is::<rustls::Error>(),
+    }
+}
+
 /// The status and the body of the response that caused the error.
 fn response(error: &object_store::Error) -> Option<(u16, &str)> {
     let failure = chain(error).find_map(|error| error.downcast_ref::<RetryError>())?;
@@ -224,6 +255,7 @@ fn classify(status: u16, code: &str) -> fn(String) -> TargetError {
     match status {
         _ if status == 507 || is_full => TargetError::Full,
         401 | 403 => TargetError::Denied,
+        300..=499 if !matches!(status, 404 | 408 | 410) => TargetError::Rejected,
         _ => TargetError::Unavailable,
     }
 }
@@ -259,6 +291,7 @@ impl BucketTarget {
     }
 
     pub(super) fn failed(&self, verb: &str, key: &str, error: &object_store::Error) -> TargetError {
+        let lacks_credentials = chain(error).any(|cause| cause.is::<NoCredentials>());
         let Some((status, body)) = response(error) else {
             let mut cause = error.to_string();
             for source in chain(error).map(ToString::to_string) {
@@ -266,8 +299,17 @@ impl BucketTarget {
                     cause = format!("{cause}: {source}");
                 }
             }
-            return TargetError::Unavailable(self.describe(verb, key, &cause));
+            // The library reports no status for the redirect that a wrong region causes.
+            let is_redirect = chain(error).any(|cause| cause.is::<RetryError>())
+                && !chain(error).any(|cause| cause.is::<HttpError>());
+            let is_rejected = lacks_credentials || is_redirect || chain(error).any(is_tls_error);
+            let text = self.describe(verb, key, &cause);
+            return if is_rejected { TargetError::Rejected(text) } else { TargetError::Unavailable(text) };
         };
+        if lacks_credentials {
+            let cause = format!("the provider of the role's credentials answered with status {status}; check the role");
+            return TargetError::Rejected(self.describe(verb, key, &cause));
+        }
         self.refused(verb, key, status, body)
     }
 
@@ -430,6 +472,7 @@ impl Target for BucketTarget {
 
 #[cfg(test)]
 mod tests {
+    use super::{TargetError, classify, is_tls_error};
     use crate::target::open;
 
     #[test]
@@ -459,5 +502,15 @@ mod tests {
             let error = open(url, &credentials).err().expect(value).to_string();
             assert!(error.contains(key) && !error.contains("hunter2"), "{error}");
         }
+    }
+
+    #[test]
+    fn a_rejection_differs_from_an_outage() {
+        for (status, is_rejected) in [(307, true), (400, true), (407, true), (404, false), (503, false)] {
+            assert_eq!(matches!(classify(status, "")(String::new()), TargetError::Rejected(_)), is_rejected);
+        }
+        let untrusted = rustls::Error::InvalidCertificate(rustls::CertificateError::Expired);
+        assert!(is_tls_error(&std::io::Error::other(std::io::Error::other(untrusted))));
+        assert!(!is_tls_error(&std::io::Error::other("connection reset")));
     }
 }

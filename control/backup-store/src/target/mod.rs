@@ -71,6 +71,11 @@ pub enum TargetError {
     /// A listing has more entries than the client holds in memory.
     #[error("{0}")]
     TooManyEntries(String),
+    /// The client and the server do not accept each other, for example because of an expired token, a role without
+    /// credentials, a wrong region or an untrusted certificate. It is retried like `Unavailable`, but does not suggest
+    /// that the store is lost.
+    #[error("{0}")]
+    Rejected(String),
     /// Any other failure. A retry may succeed, and a failed write or deletion may have taken effect.
     #[error("{0}")]
     Unavailable(String),

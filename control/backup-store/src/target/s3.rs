@@ -17,7 +17,7 @@ use reqwest::Method;
 use reqwest::header::{HeaderMap, HeaderValue};
 use serde::Deserialize;
 
-use super::bucket::{BucketTarget, element};
+use super::bucket::{BucketTarget, client_error, element};
 use super::location::check_key;
 use super::{LockMode, Object, ObjectLock, Scope, TargetError, Version, Versions, check_count, no_versions};
 
@@ -121,7 +121,8 @@ impl BucketTarget {
         let credential = s3.credentials.get_credential().await.map_err(|error| self.failed(verb, key, &error))?;
         let signer = AwsAuthorizer::new(&credential, "s3", &s3.region);
         signer.try_authorize(&mut request, None).map_err(|error| self.failed(verb, key, &error))?;
-        let response = s3.client.execute(request).await.map_err(|error| self.unavailable(verb, key, error))?;
+        let response =
+            s3.client.execute(request).await.map_err(|error| self.failed(verb, key, &client_error(error)))?;
         let status = response.status().as_u16();
         let body = response.into_body().bytes().await.map_err(|error| self.unavailable(verb, key, error))?;
         Ok((status, String::from_utf8_lossy(&body).into_owned()))

@@ -291,10 +291,10 @@ async fn s3_meets_the_contract_over_tls() -> Outcome {
     assert_all_fail(&*target("s3://missing@us-east-1/", &credentials), "Unavailable", "NoSuchBucket").await;
     // Without system certificates, the client cannot even be created.
     if let Ok(untrusting) = open(&url, &with(credentials.clone(), "AWS_CERT", "")) {
-        assert_fails(untrusting.list("a").await, "Unavailable", "certificate");
+        assert_fails(untrusting.list("a").await, "Rejected", "certificate");
     }
     let other_name = with(credentials, "AWS_ENDPOINTS", &format!("https://localhost:{}", minio.server.port()));
-    assert_fails(target(&url, &other_name).list("a").await, "Unavailable", "not valid for name");
+    assert_fails(target(&url, &other_name).list("a").await, "Rejected", "not valid for name");
     Ok(())
 }
 
@@ -343,7 +343,7 @@ async fn s3_failures_are_never_reported_as_absence() -> Outcome {
         let methods: Vec<_> = requests.iter().map(|line| line[..3].to_owned()).collect();
         assert_eq!(methods, ["GET", "HEA", "PUT", "DEL", "GET", "GET"], "each call makes one plain request");
     }
-    assert_all_fail(&*proxy.inject(Fault::Answer(301, ""), &minio), "Unavailable", "region").await;
+    assert_all_fail(&*proxy.inject(Fault::Answer(301, ""), &minio), "Rejected", "region").await;
     assert_all_fail(&*proxy.inject(Fault::Answer(404, "no route"), &minio), "Unavailable", "404").await;
     assert_all_fail(&*proxy.inject(Fault::Answer(507, ""), &minio), "Full", "507").await;
     let quota = Fault::Answer(403, "<Error><Code>QuotaExceeded</Code></Error>");

@@ -182,7 +182,21 @@ impl Import {
         let known = loading.progress.evidence.as_deref();
         let mut found = self.observe(origin, known).await?;
         let compared = evidence::observe_copied(&*origin.reader, origin.extents.as_deref(), &found).await;
-        let compared = compared.map_err(|error| self.failed(error))?;
+        let mut compared = compared.map_err(|error| self.failed(error))?;
+        // A slow list of holes is worth the wait only if the load would otherwise wait for an operator.
+        let needs_comparison = known.is_some_and(|known| {
+            evidence::recognizes(known, &found, true) && !evidence::recognizes(known, &found, false)
+        });
+        if needs_comparison
+            && compared.is_none()
+            && origin.extents.is_none()
+            && found.copied.is_some()
+            && evidence::fingerprint(&found) != self.accepted
+            && let Ok(Ok(Some(extents))) = timeout(DEADLINE, origin.reader.extents(None)).await
+        {
+            let repeated = evidence::observe_copied(&*origin.reader, Some(extents.as_slice()), &found).await;
+            compared = repeated.map_err(|error| self.failed(error))?;
+        }
         found.copied_digest = compared.unwrap_or(found.copied_digest);
         let fingerprint = evidence::fingerprint(&found);
         if known.map_or(origin.id == loading.source_id, |known| evidence::recognizes(known, &found, compared.is_some()))

@@ -504,9 +504,16 @@ impl Loader {
         }
         match error {
             ReadError::Bad(text) => {
-                if self.presence(source).await == Presence::Present {
+                let presence = self.presence(source).await;
+                if presence == Presence::Present {
                     self.set_error(text);
                     return bad;
+                }
+                let backup = crate::locked(&self.identity).backup.clone();
+                // The image stays open, because it may have the last copy of the block map.
+                if presence == Presence::Absent && !backup.is_empty() {
+                    self.set_error(addax_backup_store::Error::NotFound(format!("backup {backup}")).to_string());
+                    return Fetched::Failed(Outcome::Unreachable);
                 }
                 self.set_error("the whole source has become unreadable".to_owned());
             }

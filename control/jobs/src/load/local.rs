@@ -1,27 +1,30 @@
 //! Reads a regular file or a block device of the node as the source of an import.
 //!
 //! *Invariants.*
-//! - An open device cannot be mounted, and QEMU cannot open the source for writing.
+//! - An open device cannot be mounted, and QEMU cannot open the source for writing. The same applies to the
+//!   backing file of each loop device below the source.
 //! - Reads bypass the page cache, which does not show what another machine has written to shared storage.
 //! - No data is returned from a file that has been modified since it was opened.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, Metadata, TryLockError};
 use std::io::{self, ErrorKind, Seek, SeekFrom};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
+use std::path::Path;
 use std::sync::Arc;
 
 use addax_backup_store::Source;
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
-use nix::libc::{self, F_RDLCK, F_UNLCK, F_WRLCK, O_DIRECT, O_EXCL};
+use nix::libc::{self, F_RDLCK, F_UNLCK, F_WRLCK, O_DIRECT, O_EXCL, O_NOFOLLOW, O_PATH};
 use nix::unistd::{Whence, lseek};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::import::DEADLINE;
 use super::permit::{identity, path_of};
-use super::{BLOCK_BYTES, SECTOR_BYTES};
+use super::{BLOCK_BYTES, SECTOR_BYTES, device};
 
 /// Alignment of the offsets, lengths and buffers of direct I/O, in bytes.
 const ALIGNMENT: usize = 4096;
@@ -34,6 +37,8 @@ const QEMU_DENIES_WRITES: i64 = 201;
 #[derive(Clone)]
 pub(super) struct RawFile {
     file: Arc<File>,
+    /// The claims on the backing files of the loop devices below this device.
+    _backing: Arc<[RawFile]>,
     size: u64,
     /// The modification time of a regular file in nanoseconds, or 0 for a device.
     pub modified: i128,
@@ -51,6 +56,11 @@ fn modified(metadata: &Metadata) -> i128 {
 
 impl RawFile {
     pub fn open(inode: &File) -> io::Result<Self> {
+        Self::claim(inode, None)
+    }
+
+    /// `reader` is the loop device through which the import reads the inode, if there is one.
+    fn claim(inode: &File, reader: Option<&Path>) -> io::Result<Self> {
         let metadata = inode.metadata()?;
         if !metadata.is_file() && !metadata.file_type().is_block_device() {
             return Err(io::Error::other("it is neither a regular file nor a block device"));
@@ -65,12 +75,13 @@ impl RawFile {
             Err(error) if error.kind() == ErrorKind::ResourceBusy => return Err(in_use()),
             opened => opened?,
         };
-        if !lock(&file) || backs_writable_loop_device(&metadata) {
+        if !lock(&file) || backs_writable_loop_device(&metadata, reader) {
             return Err(in_use());
         }
+        let backing = if metadata.is_file() { Vec::new() } else { claim_backing(&device::directory(metadata.rdev()))? };
         let size = file.seek(SeekFrom::End(0))?;
         let modified = modified(&file.metadata()?);
-        Ok(Self { file: Arc::new(file), size, modified, identity: identity(&metadata) })
+        Ok(Self { file: Arc::new(file), _backing: backing.into(), size, modified, identity: identity(&metadata) })
     }
 
     fn read_direct(&self, offset: u64, data: &mut [u8]) -> io::Result<()> {
@@ -141,13 +152,34 @@ fn lock(file: &File) -> bool {
     denied != Err(Errno::EAGAIN) && !has_writer && !matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock))
 }
 
-/// Whether a loop device can write to the source. A loop device neither claims nor locks its backing file.
-fn backs_writable_loop_device(source: &Metadata) -> bool {
+/// Claims the backing files below a device, except for those that the agent cannot open.
+fn claim_backing(directory: &Path) -> io::Result<Vec<RawFile>> {
+    let mut claims = Vec::new();
+    for reader in BTreeSet::from_iter(device::loop_devices(directory)) {
+        let inode = File::options()
+            .read(true)
+            .custom_flags(O_PATH | O_NOFOLLOW)
+            .open(device::attribute(&reader, "loop/backing_file"));
+        match inode.and_then(|inode| RawFile::claim(&inode, Some(reader.as_path()))) {
+            Ok(claim) => claims.push(claim),
+            Err(error) if error.kind() == ErrorKind::ResourceBusy => {
+                return Err(io::Error::new(error.kind(), format!("cannot claim its backing file: {error}")));
+            }
+            Err(_) => {}
+        }
+    }
+    Ok(claims)
+}
+
+/// Whether a loop device other than `reader` can write to the source. It neither claims nor locks its backing file.
+fn backs_writable_loop_device(source: &Metadata, reader: Option<&Path>) -> bool {
     let Ok(devices) = fs::read_dir("/sys/block") else { return false };
-    devices.flatten().any(|device| {
-        let read = |name: &str| fs::read_to_string(device.path().join(name)).unwrap_or_default();
-        let backing = fs::metadata(read("loop/backing_file").trim_end_matches('\n'));
-        backing.is_ok_and(|file| (file.dev(), file.ino()) == (source.dev(), source.ino())) && read("ro").trim() == "0"
+    devices.flatten().any(|entry| {
+        let disk = device::whole_disk(&entry.path());
+        let backing = fs::metadata(device::attribute(&disk, "loop/backing_file"));
+        backing.is_ok_and(|file| (file.dev(), file.ino()) == (source.dev(), source.ino()))
+            && device::attribute(&disk, "ro") == "0"
+            && reader != Some(disk.as_path())
     })
 }
 
@@ -201,5 +233,19 @@ mod tests {
         assert!(Command::new("losetup").args(["--detach", path.trim()]).status().unwrap().success());
         read.unwrap();
         assert!(is_claimed && data == *b"new");
+    }
+
+    #[test]
+    fn a_loop_device_does_not_hide_the_writer_of_its_file() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let mapped = tempfile::tempdir().unwrap();
+        let settings = mapped.path().join("slaves/loop0/loop");
+        fs::create_dir_all(&settings).unwrap();
+        fs::write(settings.join("backing_file"), file.path().to_str().unwrap()).unwrap();
+        file.as_file().lock().unwrap();
+        assert!(claim_backing(mapped.path()).is_err());
+        file.as_file().unlock().unwrap();
+        let _claims = claim_backing(mapped.path()).unwrap();
+        assert!(file.as_file().try_lock().is_err());
     }
 }

@@ -12,6 +12,7 @@
 //! *Failures.* Before a load has begun, a job fails as a restore does. Afterwards, it reports errors of the source and
 //! keeps trying. It fails only if the engine leaves the node.
 
+mod device;
 mod evidence;
 mod import;
 mod loader;

@@ -21,6 +21,7 @@ use addax_api::shell::quote;
 use nix::libc::O_PATH;
 use nix::unistd::geteuid;
 
+use super::device;
 use super::evidence::digest;
 
 /// The directory, within the agent's state directory, that lists the sources which the node permits.
@@ -42,7 +43,14 @@ pub(super) fn open(permits: &Path, path: &Path) -> Option<File> {
     let is_covered = objects.iter().any(|(root, object)| {
         resolved.starts_with(root) && (object.is_dir() || (object.dev(), object.ino()) == (found.dev(), found.ino()))
     });
-    is_covered.then_some(inode)
+    // A directory such as /dev/vg0 has only links to its devices.
+    let is_linked = found.file_type().is_block_device()
+        && resolve(path.to_owned()).is_some_and(|(target, is_protected)| is_protected && target == resolved)
+        && path
+            .parent()
+            .and_then(|parent| resolve(parent.to_owned()))
+            .is_some_and(|(parent, _)| objects.iter().any(|(root, _)| *root == parent));
+    (is_covered || is_linked).then_some(inode)
 }
 
 /// Whether nothing exists at a path that a permit names or covers. For any other path, the result is always false, so it
@@ -138,13 +146,13 @@ fn predates(path: &Path, object: &Metadata, permit: &Metadata) -> bool {
     is_users_own && (is_older || object.file_type().is_socket())
 }
 
-/// Returns an identity that survives a reboot and, for a socket, a restart of its server.
+/// Returns an identity that survives a restart of a socket's server and, except for some devices, a reboot.
 pub(super) fn identity(object: &Metadata) -> String {
     if object.file_type().is_socket() {
         return format!("socket {}", object.uid());
     }
     if object.file_type().is_block_device() {
-        return format!("device {}", addax_agent::disk::device_identity(object.rdev()));
+        return format!("device {}", device::identity(&device::directory(object.rdev())));
     }
     let created = object.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
     format!("{} {} {}", if object.is_dir() { "directory" } else { "file" }, object.ino(), created.as_nanos())

@@ -375,9 +375,10 @@ impl Schedule {
         others.peek().is_some() && others.all(|range| self.refused.gaps(&range).is_empty())
     }
 
-    /// Returns the ranges that are missing or corrupt in the source.
+    /// Returns the units that have a missing or corrupt block. Writes fail in the whole unit.
     pub fn failed(&self) -> impl Iterator<Item = Range<u64>> {
-        self.failed.iter()
+        let units: Ranges = self.failed.iter().map(|range| self.widen(&range, self.unit_bytes)).collect();
+        units.iter().collect::<Vec<_>>().into_iter()
     }
 
     fn next_announcement(&mut self) -> Option<Action> {

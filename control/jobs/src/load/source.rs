@@ -10,9 +10,9 @@ use addax_backup_store::{Error, LoadLock, Overlay, Source, Store, TargetError};
 use addax_proto::backup_v1 as pb;
 use tonic::Status;
 
-use super::SECTOR_BYTES;
 use super::import::Import;
 use super::ranges::Ranges;
+use super::{BLOCK_BYTES, SECTOR_BYTES};
 use crate::import::contents::is_media_error;
 use crate::object_lock;
 use crate::restore::open_image;
@@ -52,7 +52,7 @@ pub(super) struct Origin {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Presence {
     Present,
-    /// The store rejects the credentials or the key, which says nothing about the data.
+    /// The store rejects the credentials or the key, or it has the backup only in hidden versions.
     Withheld,
     Absent,
 }
@@ -102,10 +102,22 @@ impl Location {
             return Presence::Withheld;
         };
         match store.identified_image(&task.stored_volume, &task.backup, &task.backup_id).await {
-            Ok(_) => Presence::Present,
-            Err(error) if is_withheld(&error) => Presence::Withheld,
-            Err(_) => Presence::Absent,
+            Ok(_) => return Presence::Present,
+            Err(error) if is_withheld(&error) => return Presence::Withheld,
+            Err(Error::Target(_)) => return Presence::Absent,
+            Err(_) => {}
         }
+        // An open image has the block map, so it does not need the backup's configuration file.
+        if let Some(origin) = origin {
+            return if has_blocks(origin).await { Presence::Present } else { Presence::Absent };
+        }
+        if lock.is_some() {
+            let versions = store.as_of(jiff::Timestamp::now());
+            if Box::pin(versions.identified_image(&task.stored_volume, &task.backup, &task.backup_id)).await.is_ok() {
+                return Presence::Withheld;
+            }
+        }
+        Presence::Absent
     }
 
     /// Returns the lock that keeps other clusters from deleting the source.
@@ -148,7 +160,23 @@ impl Location {
 }
 
 fn is_withheld(error: &Error) -> bool {
-    matches!(error, Error::Key(_) | Error::Target(TargetError::Denied(_) | TargetError::Invalid(_)))
+    matches!(error, Error::Key(_) | Error::Target(_))
+        && !matches!(error, Error::Target(TargetError::NotFound(_) | TargetError::Unavailable(_)))
+}
+
+/// Whether the store still has any block from a sample of an open backup.
+async fn has_blocks(origin: &Origin) -> bool {
+    let mut offsets = super::evidence::plan(origin.extents.as_deref().unwrap_or_default()).offsets;
+    offsets.dedup_by_key(|offset| *offset / BLOCK_BYTES);
+    for offset in offsets {
+        let start = offset - offset % BLOCK_BYTES;
+        let fetched = origin.reader.fetch(start..origin.size.min(start + BLOCK_BYTES)).await;
+        match fetched.map_err(|error| ReadError::new(start, error)) {
+            Ok((_, 0)) | Err(ReadError::Bad(_)) => {}
+            result => return result.is_ok(),
+        }
+    }
+    false
 }
 
 /// Reads a block that has bad sectors in ever smaller parts. Returns its data, which is valid only in the returned ranges
@@ -182,7 +210,7 @@ async fn open_backup(store: Store, task: &pb::RestoreTask) -> Result<Origin, Sta
     let (image, is_shared) = open_image(&store, task).await?;
     let local_size = task.backing_image.as_ref().map_or(0, |local| local.size_bytes);
     // A load replaces whole blocks, so it needs the stored image also to complete smaller blocks of the backup.
-    let is_needed = !is_shared || image.info().block_size < super::BLOCK_BYTES;
+    let is_needed = !is_shared || image.info().block_size < BLOCK_BYTES;
     let below = if is_needed { store.raw_backing_image_of(&image).await.map_err(store_error)? } else { None };
     let reader = Box::new(Overlay::new(image, below, is_shared));
     let mut extents = reader.extents(None).await.map_err(|error| store_error(Error::Source(error)))?;
@@ -191,4 +219,47 @@ async fn open_backup(store: Store, task: &pb::RestoreTask) -> Result<Origin, Sta
     }
     let size = reader.size().max(local_size);
     Ok(Origin { id: task.backup_id.clone(), object: String::new(), size, extents, blank_from: local_size, reader })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SIZE: u64 = 1000 * BLOCK_BYTES;
+
+    /// A backup that has lost its blocks below an offset.
+    struct Expired(u64);
+
+    #[tonic::async_trait]
+    impl Source for Expired {
+        fn size(&self) -> u64 {
+            SIZE
+        }
+
+        async fn read(&self, offset: u64, buffer: Vec<u8>) -> io::Result<Vec<u8>> {
+            if offset < self.0 {
+                Err(io::Error::other(Error::MissingBlock { offset, key: String::new() }))
+            } else {
+                Ok(buffer)
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn an_open_backup_is_present_while_it_has_blocks() {
+        for lost in [BLOCK_BYTES, SIZE / 2, SIZE] {
+            let extents = Some(std::iter::once(0..SIZE).collect());
+            let reader = Box::new(Expired(lost));
+            let origin =
+                Origin { id: String::new(), object: String::new(), size: SIZE, extents, blank_from: 0, reader };
+            assert_eq!(has_blocks(&origin).await, lost < SIZE);
+        }
+    }
+
+    #[test]
+    fn a_store_that_rejects_requests_is_not_lost() {
+        assert!(is_withheld(&Error::Target(TargetError::Rejected(String::new()))));
+        assert!(is_withheld(&Error::Target(TargetError::Full(String::new()))));
+        assert!(!is_withheld(&Error::Target(TargetError::Unavailable(String::new()))));
+    }
 }
