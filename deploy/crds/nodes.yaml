@@ -410,6 +410,11 @@ spec:
                     lvstore:
                       description: Name of the disk's lvstore.
                       type: string
+                    oldestTrash:
+                      description: Deletion time of the oldest replica in the trash whose space can be reclaimed.
+                      format: date-time
+                      nullable: true
+                      type: string
                     progress:
                       description: The long operation that is running on the disk, if any.
                       nullable: true
@@ -513,6 +518,18 @@ spec:
                       description: >-
                         Space that snapshots occupy, except the restore points of standby volumes. It
                         counts against the same limit as the scheduled replicas.
+                      format: int64
+                      type: integer
+                    storageTrash:
+                      description: >-
+                        Part of `storageOrphaned` and `storageSnapshots` that belongs to the trash, and
+                        is reclaimed when it is needed.
+                      format: int64
+                      type: integer
+                    storageTrashUsed:
+                      description: >-
+                        Part of `storageUsed` that belongs to the trash, and is reclaimed when it is
+                        needed.
                       format: int64
                       type: integer
                     storageUnmanaged:

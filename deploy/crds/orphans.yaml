@@ -50,7 +50,7 @@ spec:
                 default: false
                 description: |-
                   Set this to permanently delete the data. It is reset, and nothing is deleted, if a volume's membership record
-                  lists the replica or the node is down.
+                  lists the replica or the node is down. For a replica in the trash, it stays set.
                 type: boolean
               diskID:
                 description: Disk that holds the data. Immutable.
@@ -66,6 +66,57 @@ spec:
                 x-kubernetes-validations:
                 - message: nodeID cannot change
                   rule: self == oldSelf
+              trash:
+                description: >-
+                  Set if the replica belongs to a volume in the trash. Its data is erased when it
+                  expires or its space is needed.
+                nullable: true
+                properties:
+                  period:
+                    description: Time that the volume spends in the trash.
+                    properties:
+                      deletedAt:
+                        description: Time at which the volume entered the trash.
+                        format: date-time
+                        type: string
+                      expiresAt:
+                        description: Time at which the volume is erased, unless its space is needed earlier.
+                        format: date-time
+                        type: string
+                    required:
+                    - deletedAt
+                    - expiresAt
+                    type: object
+                  replica:
+                    default: ""
+                    description: Spec of the deleted Replica, as JSON.
+                    type: string
+                  restoredBy:
+                    description: >-
+                      UID of the Volume that has taken the replica out of the trash. The replica no
+                      longer expires once this is set.
+                    type: string
+                  sources:
+                    description: Replicas on the same disk with which this one shares data, nearest first.
+                    items:
+                      type: string
+                    type: array
+                  standby:
+                    description: Whether the replica reserves space for the restore point of a standby volume.
+                    type: boolean
+                  uuid:
+                    description: >-
+                      UUID of the volume. A Volume with the same name and this `spec.adoption.uuid`
+                      restores it.
+                    type: string
+                  volume:
+                    description: The deleted Volume with its last membership record, as JSON.
+                    type: string
+                required:
+                - period
+                - uuid
+                - volume
+                type: object
               volumeName:
                 description: Name of the volume to which the replica belonged. Immutable.
                 maxLength: 63

@@ -274,6 +274,13 @@ spec:
             !has(self.spec.value) || self.spec.value == '' ||
             (self.spec.value.matches('^[0-9]{1,9}$') && int(self.spec.value) >= 0 && int(self.spec.value) <= 100)
         - message: >-
+            trash-retention-seconds must be a whole number from 0 to 31536000, or empty for
+            the default
+          rule: >-
+            self.metadata.name != 'trash-retention-seconds' || !has(self.spec.value) ||
+            self.spec.value == '' || (self.spec.value.matches('^[0-9]{1,9}$') &&
+            int(self.spec.value) >= 0 && int(self.spec.value) <= 31536000)
+        - message: >-
             verify-interval-days must be a whole number from 0 to 3650, or empty for the
             default
           rule: >-

@@ -116,6 +116,12 @@ spec:
                             the volume's `hostSecrets` takes precedence.
                           maxProperties: 64
                           type: object
+                        machine:
+                          description: |-
+                            The machine that has claimed this ticket, so that its clones do not connect. `addax connect` and `addax mount` set it to
+                            a digest of the hardware, the boot ID and the host NQN, separated by spaces. It has no effect on other hosts.
+                          maxLength: 320
+                          type: string
                       type: object
                     type:
                       description: Type of the requester, which determines the ticket's priority.

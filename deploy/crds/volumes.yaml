@@ -154,6 +154,11 @@ spec:
                   Whether a linked clone copies the data that it shares with its source snapshot, which can then be deleted. The
                   volume can stay in use, and the `Flattened` condition shows the progress. Clearing the field stops the copying.
                 type: boolean
+              forceAbandon:
+                description: >-
+                  Whether `abandonSource` takes effect immediately. All data that is not copied
+                  yet is lost, even if it is readable.
+                type: boolean
               fromBackup:
                 description: |-
                   Backup from which the volume is restored. Unless `instantRestore` is set, hosts cannot connect until the restore
@@ -632,6 +637,15 @@ spec:
                 required:
                 - volumeUID
                 type: object
+              trashRetentionSeconds:
+                description: |-
+                  Time in seconds for which the volume stays in the trash after its deletion. If 0, a deletion erases it at once.
+                  Defaults to the setting `trash-retention-seconds`.
+                format: int32
+                maximum: 31536000.0
+                minimum: 0.0
+                nullable: true
+                type: integer
               trim:
                 description: |-
                   Set this to a new value to trim the volume's mounted file systems once. The result appears in `status.trim` with
@@ -1887,9 +1901,7 @@ spec:
                       description: Reason why the run was skipped or failed.
                       type: string
                     obstacle:
-                      description: >-
-                        Reason why the volume's state keeps the run from progressing. Other volumes do
-                        not wait for such a run.
+                      description: Reason why the run is not progressing. Other volumes do not wait for such a run.
                       type: string
                     phase:
                       description: Phase of the run.
@@ -2307,6 +2319,24 @@ spec:
                 - detaching
                 - deleting
                 type: string
+              trash:
+                description: >-
+                  Set in the state `deleting` if the replicas move to the trash instead of being
+                  erased.
+                nullable: true
+                properties:
+                  deletedAt:
+                    description: Time at which the volume entered the trash.
+                    format: date-time
+                    type: string
+                  expiresAt:
+                    description: Time at which the volume is erased, unless its space is needed earlier.
+                    format: date-time
+                    type: string
+                required:
+                - deletedAt
+                - expiresAt
+                type: object
               trim:
                 description: Result of the most recent completed trim.
                 nullable: true
