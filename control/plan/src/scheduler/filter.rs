@@ -8,6 +8,7 @@ use addax_api::{Node, Replica};
 use super::flaws::zone;
 use super::{Candidate, Refusal, Request, Scheduler};
 use crate::model::observed::Tabled;
+use crate::trash::{shared, space};
 
 /// Checks the node-level requirements.
 pub(super) fn node(scheduler: &Scheduler<'_>, request: &Request<'_>, name: &str, node: &Node) -> Result<(), Refusal> {
@@ -77,14 +78,26 @@ pub(super) fn disk<'a>(
     let candidate = candidate(scheduler, node, name, spec, status);
     let need = request.reserved_bytes(status.cluster_size).saturating_add(request.snapshot_bytes);
     let image = crate::image::missing_bytes(scheduler.observed, request.image, node, name);
-    capacity(scheduler, need.saturating_add(image), &candidate)?;
+    capacity(scheduler, need.saturating_add(image), &candidate)
+        .map_err(|why| mention_trash(scheduler, &candidate, why))?;
     if let Some((_, until)) = request.backoffs.iter().find(|(place, _)| place.node == node && place.disk == name) {
         return Err(Refusal::RebuildFailed(*until));
     }
-    let scheduled = candidate.scheduled.saturating_add(status.storage_trash);
-    let with_trash = Candidate { available: status.storage_available, scheduled, ..candidate };
-    let fits = capacity(scheduler, need.saturating_add(image), &with_trash).is_ok();
-    Ok(Candidate { reclaims: status.oldest_trash.as_ref().filter(|_| !fits).map(|time| time.0), ..candidate })
+    let reclaims = space::newest_to_erase(scheduler.observed, node, name, status, |reserved, used| {
+        let scheduled = candidate.scheduled.saturating_add(status.storage_trash).saturating_sub(reserved);
+        let after = Candidate { available: status.storage_available.saturating_add(used), scheduled, ..candidate };
+        capacity(scheduler, need.saturating_add(image), &after).is_ok()
+    });
+    Ok(Candidate { reclaims, ..candidate })
+}
+
+/// Adds to a refusal for lack of space that erasing the trash may help, if that is so.
+fn mention_trash(scheduler: &Scheduler<'_>, disk: &Candidate<'_>, why: Refusal) -> Refusal {
+    if shared::may_free_more(scheduler.observed, disk.node, disk.disk) {
+        Refusal::SharedTrash(Box::new(why))
+    } else {
+        why
+    }
 }
 
 fn candidate<'a>(
@@ -121,7 +134,7 @@ pub(super) fn growth(scheduler: &Scheduler<'_>, copy: &Replica, size: i64) -> Re
     let reserved = |size| reserved_bytes(scheduled_size(size, copy.spec.standby), cluster);
     let need = reserved(size) - reserved(copy.spec.size);
     if need > 0 {
-        capacity(scheduler, need, &disk)?;
+        capacity(scheduler, need, &disk).map_err(|why| mention_trash(scheduler, &disk, why))?;
     }
     Ok(need.max(0))
 }
@@ -132,7 +145,10 @@ pub(super) fn snapshot(scheduler: &Scheduler<'_>, replica: &Replica) -> Result<(
     match replica.status.as_ref().map_or(0, |status| status.allocated_bytes) {
         0 => Ok(()),
         _ if replica.spec.standby => Ok(()),
-        need => within_limit(scheduler, need, &home(scheduler, replica)?.0),
+        need => {
+            let disk = home(scheduler, replica)?.0;
+            within_limit(scheduler, need, &disk).map_err(|why| mention_trash(scheduler, &disk, why))
+        }
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! *Flow.* Every disk of every node is a candidate. `filter` rejects candidates, each with a reason. `rank` chooses
 //! among the rest: a node that others reach, then the fewest [`Violations`] together with the volume's other replicas,
-//! then a node that is not held back, then a disk that can keep its trash or has the oldest,
+//! then a node that is not held back, then a disk that can keep its trash or erases only the oldest,
 //! then the emptier node, then the emptier disk.
 //! A hash of the volume's name breaks ties, which spreads volumes.
 //!
@@ -147,7 +147,7 @@ pub(crate) struct Candidate<'a> {
     pub(crate) reserved: i64,
     /// The reservations of its replicas plus the space of its snapshots.
     pub(crate) scheduled: i64,
-    /// Deletion time of the oldest trash, if the new replica fits only when trash is erased.
+    /// Deletion time of the newest trash that has to be erased for the new replica.
     pub(crate) reclaims: Option<Timestamp>,
 }
 

@@ -51,6 +51,8 @@ pub enum Refusal {
         /// Maximum schedulable space.
         limit: i64,
     },
+    /// The disk lacks space for this reason, but erasing its trash may free an unknown amount.
+    SharedTrash(Box<Refusal>),
 }
 
 impl fmt::Display for Refusal {
@@ -67,6 +69,9 @@ impl fmt::Display for Refusal {
             }
             Refusal::ZoneHoldsReplica(zone) => write!(f, "in zone {zone}, which holds a replica"),
             Refusal::NodeNotLocal => write!(f, "not serving the volume"),
+            Refusal::SharedTrash(why) => {
+                write!(f, "{why} (deleted volumes share snapshots with live ones, so `addax trash rm` may free more)")
+            }
             Refusal::NoDisk => write!(f, "without a disk"),
             Refusal::DiskSchedulingDisabled => write!(f, "scheduling is disabled"),
             Refusal::DiskNotReady(why) => write!(f, "unusable ({why})"),
@@ -126,7 +131,10 @@ pub struct InsufficientSpace {
 impl InsufficientSpace {
     /// Whether the disk is too small, rather than temporarily unavailable.
     pub fn is_lasting(&self) -> bool {
-        matches!(self.refused.reason, Refusal::DiskFull { .. } | Refusal::DiskOverCommitted { .. })
+        matches!(
+            self.refused.reason,
+            Refusal::DiskFull { .. } | Refusal::DiskOverCommitted { .. } | Refusal::SharedTrash(_)
+        )
     }
 }
 

@@ -12,7 +12,10 @@
 //!
 //! *Failures.* The Orphan is created before the Replica is released, and every step can be repeated.
 
+pub(crate) mod shared;
 pub(crate) mod space;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 
@@ -117,7 +120,7 @@ pub(crate) fn orphan_for(volume: &Volume, replica: &Replica, period: TrashPeriod
     let trash = Trash {
         uuid: volume.uuid().to_owned(),
         period,
-        volume: serde_json::json!(saved(volume)).to_string(),
+        volume: serde_json::json!(saved(volume, replica)).to_string(),
         replica: serde_json::json!(own).to_string(),
         sources: source::flatten::backing(replica).iter().map(|source| source.replica.clone()).collect(),
         standby: own.standby,
@@ -136,7 +139,8 @@ pub(crate) fn orphan_for(volume: &Volume, replica: &Replica, period: TrashPeriod
 }
 
 /// Returns the part of a Volume that a restore brings back. It has no hosts, keys or one-time requests.
-fn saved(volume: &Volume) -> Volume {
+/// Its used space is that of `replica`, for the schedulers of other nodes.
+fn saved(volume: &Volume, replica: &Replica) -> Volume {
     let status = volume.status.clone().unwrap_or_default();
     let size = status.config.as_ref().map_or(volume.spec.size, |config| config.size);
     let adoption = Some(Adoption { uuid: volume.uuid().to_owned(), lvol: None });
@@ -148,6 +152,7 @@ fn saved(volume: &Volume) -> Volume {
     saved.annotations_mut().retain(|key, _| KEPT_ANNOTATIONS.contains(&key.as_str()));
     saved.status = Some(VolumeStatus {
         state: VolumeState::Detached,
+        used_bytes: replica.status.as_ref().map_or(0, addax_api::replica::ReplicaStatus::used_bytes),
         config: status.config,
         facts: status.facts,
         deleted_snapshots: status.deleted_snapshots,
@@ -252,7 +257,10 @@ pub(crate) fn plan(observed: &Observed, old: &Orphan, trash: &Trash, now: Timest
     };
     condition::set(&mut status.conditions, CONDITION_RETAINED, !is_gone, reason, &message, now);
     if let Some(gone) = condition::get(&status.conditions, CONDITION_RETAINED).filter(|_| is_gone) {
-        let wait = if old.spec.delete_data { ERASED_SECONDS } else { UNLISTED_SECONDS };
+        // The Orphan accounts for the deleted snapshots that it kept, until the agent has freed them.
+        let is_merging = shared::is_merging(observed, trash);
+        more.extend(is_merging.then(|| Action::RequeueAt(patch::after(now, ERASED_SECONDS))));
+        let wait = if old.spec.delete_data && !is_merging { ERASED_SECONDS } else { UNLISTED_SECONDS };
         let due = patch::after(gone.last_transition_time.0, wait);
         if due <= now || now < gone.last_transition_time.0 {
             return vec![Action::Delete { object: old.reference() }];

@@ -6,13 +6,14 @@
 //!
 //! *Invariant.* Nothing is erased for a reservation that would not fit on the disk without any trash.
 
-use addax_api::node::reservation_limit;
+use addax_api::node::{DiskStatus, reservation_limit};
+use addax_api::orphan::CONDITION_RETAINED;
 use addax_api::replica::{reserved_bytes, scheduled_size};
 use addax_api::trash::MicroTime;
-use addax_api::{MIB, Node, Orphan, Replica, ResourceExt};
+use addax_api::{MIB, Node, Orphan, Replica, ResourceExt, condition};
 use jiff::Timestamp;
 
-use super::{Clones, is_wanted};
+use super::{Clones, ERASED_SECONDS, is_wanted, shared};
 use crate::model::action::{Action, CallTarget, Severity};
 use crate::model::observed::{AgentDisk, AgentReplica, AgentView, Observed, Tabled};
 use crate::model::patch;
@@ -72,11 +73,25 @@ impl<'a> Disk<'a> {
                 continue;
             }
             let (reserved, used) = agent.replicas.get(&replica).map_or((0, 0), |seen| {
-                // A clone takes over the data of the snapshots.
-                let snapshots = if clones.heirs == 0 { snapshot_bytes(seen) } else { 0 };
+                let snapshots = match clones.heirs {
+                    0 => snapshot_bytes(seen),
+                    _ => shared::uninherited_bytes(observed, node, &replica, seen).unwrap_or(0),
+                };
                 (disk.reservation(&replica, seen) + snapshots, seen.allocated_bytes + snapshots)
             });
             disk.items.push(Item { orphan, reserved, used, is_blocked: clones.keep_source() });
+        }
+        for pinned in disk.live().into_iter().filter_map(|source| shared::pinned(observed, source)) {
+            let mut clones: Vec<_> =
+                disk.items.iter_mut().filter(|item| pinned.clones.contains(&item.orphan)).collect();
+            // The space is freed with the last clone.
+            clones.sort_by_key(|item| !item.orphan.spec.delete_data);
+            if clones.len() == pinned.clones.len()
+                && let Some(last) = clones.pop()
+            {
+                last.reserved += pinned.reserved;
+                last.used += pinned.used;
+            }
         }
         Some(disk)
     }
@@ -215,11 +230,13 @@ impl<'a> Disk<'a> {
     /// Marks the oldest replicas for erasure, until they free the space that is missing.
     pub(crate) fn reclaim(&self, node: &Node, now: Timestamp) -> Vec<Action> {
         let mut actions = Vec::new();
-        let erasable = || self.items.iter().filter(|item| !item.is_blocked);
+        let erasable = || self.items.iter().filter(|item| !item.is_blocked && !is_erased(item.orphan, now));
         if erasable().any(|item| item.orphan.spec.delete_data) {
             return actions;
         }
-        let mut reservation = self.missing_reservation(now);
+        // Reservations can wait for the merges that follow an erasure, but host writes cannot.
+        let is_merging = self.items.iter().any(|item| is_erased(item.orphan, now));
+        let mut reservation = if is_merging { 0 } else { self.missing_reservation(now) };
         let mut space = self.missing_space();
         let surplus = (self.agent.replicas.len() + self.agent.engines.len()).saturating_sub(INSTANCES_MAX);
         let surplus = if surplus <= self.items.len() { surplus } else { 0 };
@@ -245,6 +262,54 @@ impl<'a> Disk<'a> {
         }
         actions
     }
+}
+
+/// Whether the replica has been erased, and its disk has had the time to report that.
+fn is_erased(orphan: &Orphan, now: Timestamp) -> bool {
+    let conditions = orphan.status.as_ref().map_or(&[][..], |status| &status.conditions);
+    orphan.spec.delete_data
+        && !condition::is_true(conditions, CONDITION_RETAINED)
+        && condition::get(conditions, CONDITION_RETAINED)
+            .is_some_and(|gone| patch::after(gone.last_transition_time.0, ERASED_SECONDS) < now)
+}
+
+/// Returns the deletion time of the newest replica that a disk has to erase until `suffices` accepts the reserved and
+/// the allocated bytes that are freed.
+pub(crate) fn newest_to_erase(
+    observed: &Observed,
+    node: &str,
+    disk: &str,
+    status: &DiskStatus,
+    suffices: impl Fn(i64, i64) -> bool,
+) -> Option<Timestamp> {
+    let oldest = status.oldest_trash.as_ref().filter(|_| !suffices(0, 0))?.0;
+    // Only the node's own manager sees its agent. The others use the sizes that were saved at the deletion.
+    let mut items =
+        Disk::new(observed, node, disk).map_or_else(|| saved_items(observed, node, disk, status), |own| own.items);
+    let deleted_at = |item: &Item<'_>| item.orphan.trash().map(|trash| trash.period.deleted_at.0);
+    items.sort_by_key(deleted_at);
+    let mut reserved = 0_i64;
+    let mut used = 0_i64;
+    let last = items.iter().find(|item| {
+        reserved = reserved.saturating_add(item.reserved);
+        used = used.saturating_add(item.used);
+        suffices(reserved, used)
+    });
+    last.or(items.last()).and_then(deleted_at).or(Some(oldest))
+}
+
+/// Estimates the trash of a disk from its Orphans. Replicas with live clones are assumed to free nothing.
+fn saved_items<'a>(observed: &'a Observed, node: &str, disk: &str, status: &DiskStatus) -> Vec<Item<'a>> {
+    let clones = Clones::on_node(observed, node);
+    let mut items = Vec::new();
+    for orphan in observed.orphans.on_node(node).filter(|one| one.spec.disk_id == disk && one.trash().is_some()) {
+        let Some((_, volume)) = super::newest(&[orphan]) else { continue };
+        let clones = clones.get(orphan.name_any().as_str()).copied().unwrap_or_default();
+        let used = volume.status.as_ref().filter(|_| clones.heirs == 0).map_or(0, |saved| saved.used_bytes);
+        let reserved = used.saturating_add(reserved_bytes(volume.spec.size, status.cluster_size) - volume.spec.size);
+        items.push(Item { orphan, reserved, used, is_blocked: clones.keep_source() });
+    }
+    items
 }
 
 /// Whether a disk of the volume holds trash, and a snapshot fits on all its disks without the trash.
