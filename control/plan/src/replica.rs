@@ -193,8 +193,10 @@ impl Pass<'_> {
             actions.extend(chain::next(self.observed, self.replica, agent, self.now));
         }
         actions.extend(description::restore_snapshots(self.observed, self.replica, agent, self.now));
-        let is_adopted =
-            self.volume().is_some_and(|volume| volume.spec.adoption.is_some() && !volume.is_being_erased());
+        // The mark stays until the adoption has checked that the disk can reserve the replica again.
+        let is_adopted = self
+            .volume()
+            .is_some_and(|volume| volume.spec.adoption.is_some() && !volume.is_adopting() && !volume.is_being_erased());
         match description::update(self.observed, self.replica, agent, self.now) {
             None if is_adopted => {
                 actions.extend(trash::mark(agent, &self.replica.spec.node_id, self.name, false, self.now))

@@ -258,9 +258,9 @@ impl<'a> Scheduler<'a> {
         filter::snapshot(self, replica)
     }
 
-    /// Whether the replica's disk exceeds its limit even without the trash.
-    pub(crate) fn is_over_limit(&self, replica: &Replica) -> bool {
-        filter::home(self, replica).is_ok_and(|(disk, _)| filter::within_limit(self, 0, &disk).is_err())
+    /// Whether the replica's disk exceeds its limit even without the trash, if `more` bytes are added.
+    pub(crate) fn is_over_limit(&self, replica: &Replica, more: i64) -> bool {
+        filter::home(self, replica).is_ok_and(|(disk, _)| filter::within_limit(self, more, &disk).is_err())
     }
 
     /// Bytes that count against the disk's limit, including the placements of this reconcile.

@@ -7,7 +7,8 @@
 //! 3. has the agent recover the record from the superblocks, or force the volume open. The record is written here only
 //!    if no engine has ever used the replicas, because descriptions lag behind what engines do.
 //!
-//! A volume in the trash gets its last record back instead of step 3, so it does not need all its replicas.
+//! A volume in the trash gets its last record back instead of step 3, so it does not need all its replicas. Such a
+//! restore erases the replicas that have lost their space to other volumes, if the remaining replicas suffice.
 //!
 //! *Invariants.* Adoption deletes nothing. It ignores a missing replica only if an operator names that replica as lost.
 //! Deleting the volume before it has a record leaves all data on the disks.
@@ -20,7 +21,6 @@ use std::collections::BTreeSet;
 use addax_api::description::SnapshotDescription;
 use addax_api::recovery::{QuarantinedReplica, RecordSummary, RecoveryAction, RecoveryOutcome, RecoveryRequest};
 use addax_api::replica::CONDITION_INSTANCE_READY;
-use addax_api::setting::STORAGE_OVER_PROVISIONING_PERCENTAGE;
 use addax_api::volume::{
     CONDITION_INITIALIZED, CONDITION_RECOVERY_HOLD, LvolReference, SnapshotTree, VolumeConfig, VolumeState,
 };
@@ -29,6 +29,7 @@ use addax_api::{
     condition, name,
 };
 
+use super::reserve::{self, Space};
 use super::{Pass, recovery};
 use crate::adoption::{FoundReplica, FoundVolume, Role};
 use crate::description;
@@ -38,11 +39,12 @@ use crate::model::predicates::record_names;
 use crate::model::predicates::state_of;
 use crate::model::predicates::{is_purging, owns};
 use crate::model::{hash, patch};
-use crate::scheduler::Scheduler;
 
 /// The margin by which a new record's epoch exceeds the highest epoch on the replicas that were found. An engine
 /// that used the lost record may have raised the epoch without writing it to these replicas.
 const EPOCH_MARGIN: u64 = 1 << 16;
+/// Interval in seconds at which an adoption checks again for unreserved space.
+const SPACE_POLL_SECONDS: i64 = 2;
 
 /// Recreates the Replica objects that the status of a volume names, and adjusts the spec of an adopted or recovered
 /// volume to match its membership record.
@@ -183,6 +185,19 @@ fn advance(pass: &mut Pass<'_>, request: Option<&RecoveryRequest>) -> Result<(),
     if let Some(why) = failed {
         return Err(Stop::Rejected(why));
     }
+    let is_used = |name: &&String| match forced {
+        Some(forced) => *name == forced,
+        None => !lost.contains(*name) && found.replica(name).is_none_or(|one| found.role(one) != Role::Superseded),
+    };
+    let used: Vec<String> = pass.replicas.keys().filter(is_used).cloned().collect();
+    let lacking = lacking_space(pass, &used)?;
+    if !lacking.is_empty() {
+        let mut why = await_space(pass, &lacking[0]);
+        if needed.iter().any(|one| found.role(one) == Role::InSync && !lacking.iter().any(|name| name == one.name)) {
+            why = format!("{why}; {}", without_hint(pass, &[lost, lacking.as_slice()].concat()));
+        }
+        return Err(if request.is_some() { Stop::Rejected(why) } else { Stop::Waiting(why) });
+    }
     super::sectors::adopt(pass, &found);
     if let Some(request) = request.filter(|_| forced.is_some()) {
         if needed.iter().all(|replica| replica.label.epoch == 0) {
@@ -299,29 +314,97 @@ fn restore(pass: &mut Pass<'_>, taken: &[&Orphan], mut saved: VolumeStatus) -> R
     let found = FoundVolume::of(taken.iter().copied(), pass.name, "");
     restore_snapshots(pass, &found)?;
     if may_be_stale {
-        let replica = kept.first().or(names.first()).map_or("", String::as_str);
         return Err(Stop::Rejected(format!(
             "replica {} is no longer in the trash, and may have held newer writes than the others; to continue without \
-             those writes, run `addax volume force-open {} --replica {replica}`",
+             those writes, run `{}`",
             erased.join(", "),
-            pass.name
+            stale_command(pass, &found, &erased)
         )));
     }
-    // Other volumes may have taken the space that the replicas had reserved for writes (rule 27).
-    let scheduler = Scheduler::new(pass.observed, &pass.settings, pass.now);
-    let mut running = pass.replicas.values().filter(|replica| state_of(replica) == InstanceState::Running);
-    if let Some(replica) = running.find(|replica| scheduler.is_over_limit(replica)) {
-        return Err(Stop::Waiting(format!(
-            "waiting for unreserved space on disk {}/{}; remove a volume from it, or accept over-provisioning with \
-             `addax setting set {STORAGE_OVER_PROVISIONING_PERCENTAGE} PERCENT`",
-            replica.spec.node_id, replica.spec.disk_id
-        )));
+    let lacking = lacking_space(pass, &names)?;
+    if !lacking.is_empty() {
+        let epoch = found.replicas.iter().map(|one| one.label.epoch).max();
+        let is_usable = |name: &&String| {
+            !lacking.contains(*name)
+                && found.replica(name).map(|one| one.label.epoch) == epoch
+                && require_running(pass, name).is_ok()
+                && pass.replicas.get(*name).is_some_and(|replica| pass.fault(replica).is_none())
+        };
+        let usable = kept.iter().filter(is_usable).count();
+        let loses_member = kept.iter().any(|name| lacking.contains(name));
+        if usable == 0 || (loses_member && (!config.clean || usable < config.min_in_sync as usize)) {
+            let why = await_space(pass, lacking.iter().find(|name| kept.contains(*name)).unwrap_or(&lacking[0]));
+            return Err(Stop::Waiting(if usable == 0 {
+                why
+            } else {
+                format!("{why}; {}", without_hint(pass, &lacking))
+            }));
+        }
+        config.config_number += 1;
+        config.in_sync.retain(|name| !lacking.contains(name));
+        config.rebuilding.retain(|name| !lacking.contains(name));
+        config.checkpoints.retain(|name, _| !lacking.contains(name));
+        for replica in lacking {
+            // A replica that was already quarantined may hold other data, so only an operator purges it.
+            if !saved.is_discarded(&replica) {
+                saved.quarantined.push(QuarantinedReplica {
+                    replica,
+                    at: Time(pass.now),
+                    by: "restore".to_owned(),
+                    purging: true,
+                });
+            }
+        }
     }
     super::sectors::adopt(pass, &found);
     let status = pass.status();
     *status = VolumeStatus { owner_id: status.owner_id.clone(), in_use: status.in_use, ..saved };
     pass.set_condition(CONDITION_INITIALIZED, true, "Recorded", "");
     Ok(())
+}
+
+/// Returns those of the replicas whose space other volumes have reserved while they were in the trash (rule 27).
+fn lacking_space(pass: &mut Pass<'_>, names: &[String]) -> Result<Vec<String>, Stop> {
+    let mut lacking = Vec::new();
+    for name in names {
+        let replica = pass.replicas.get(name).filter(|_| reserve::was_trashed(pass, name));
+        match replica.map_or(Space::Enough, |replica| reserve::space(pass, replica)) {
+            Space::Enough => {}
+            Space::Unknown => return Err(Stop::Waiting(await_space(pass, name))),
+            Space::Lacking => lacking.push(name.clone()),
+        }
+    }
+    Ok(lacking)
+}
+
+/// Schedules the next check of a replica's disk, and describes the wait.
+fn await_space(pass: &mut Pass<'_>, name: &str) -> String {
+    pass.actions.push(Action::RequeueAt(patch::after(pass.now, SPACE_POLL_SECONDS)));
+    pass.replicas.get(name).map(reserve::shortage).unwrap_or_default()
+}
+
+fn without_hint(pass: &Pass<'_>, lost: &[String]) -> String {
+    format!("to use only the other replicas, run `addax volume recover {} --lost {}`", pass.name, lost.join(" --lost "))
+}
+
+/// Returns the command that continues without the `erased` replicas. A stale replica does not know of its ejection, and
+/// the agent rejects a forced open if the replicas' own record permits a recovery.
+fn stale_command(pass: &Pass<'_>, found: &FoundVolume<'_>, erased: &[String]) -> String {
+    let mut lost = found.missing();
+    let members: Vec<&str> =
+        found.replicas.iter().filter(|one| found.role(one) == Role::InSync).map(|one| one.name).collect();
+    let recorded = found.record().map_or(0, |record| record.in_sync.len());
+    if members.is_empty()
+        || members.len() + 1 < recorded
+        || members.len() < recorded.min(pass.old.spec.min_in_sync as usize)
+    {
+        let replica = members.first().copied().or(pass.replicas.keys().next().map(String::as_str));
+        return format!("addax volume force-open {} --replica {}", pass.name, replica.unwrap_or("REPLICA"));
+    }
+    lost.extend(erased.iter().map(String::as_str));
+    lost.sort_unstable();
+    lost.dedup();
+    format!("addax volume recover {} --lost {}", pass.name, lost.join(" --lost "))
 }
 
 fn is_unreported(pass: &Pass<'_>, replica: &Replica) -> bool {

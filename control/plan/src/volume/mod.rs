@@ -58,6 +58,7 @@ pub(crate) mod recurring_run;
 pub(crate) mod remedy;
 pub(crate) mod replenish;
 mod report;
+mod reserve;
 mod revert;
 mod sectors;
 mod slow;

@@ -29,6 +29,7 @@ use addax_api::volume::{
 use addax_api::{NAMESPACE, Node, Orphan, Replica, ReplicaAddress, Time, condition};
 
 use super::create::is_fresh;
+use super::reserve::{self, Space};
 use super::{Pass, attach};
 use crate::health;
 use crate::model::action::{Action, AgentCall, CallTarget, Recovery, Severity};
@@ -119,6 +120,15 @@ fn decide(pass: &Pass<'_>, request: &RecoveryRequest) -> Verdict {
     }
     if let Some(failure) = failure(pass, &request.id) {
         return Verdict::Refuse(failure.message.clone());
+    }
+    // A replica that an adoption left out may have lost its reservation in the trash.
+    let was_left_out = pass.old.spec.adoption.is_some() && pass.is_discarded(&request.replica);
+    if let Some(replica) = pass.replicas.get(&request.replica).filter(|_| was_left_out) {
+        match reserve::space(pass, replica) {
+            Space::Enough => {}
+            Space::Unknown => return Verdict::Wait,
+            Space::Lacking => return Verdict::Refuse(reserve::shortage(replica)),
+        }
     }
     match pass.observed.agent(&pass.observed.this_node.name) {
         Some(_) => Verdict::Ask(recovery(pass, request)),

@@ -7,6 +7,7 @@
 use addax_api::Orphan;
 use addax_api::description::VolumeDescription;
 use addax_api::orphan::ReplicaLabel;
+use addax_api::recovery::RecoveryAction;
 
 use super::mishaps::assert_found;
 use super::placement::plain;
@@ -282,6 +283,80 @@ fn a_node_that_is_down_does_not_delay_a_deletion_and_its_stale_replica_is_not_re
     world.restore_volume(0);
     world.settle();
     assert!(world.says(Kind::Volume, "v", "RecoveryHold").starts_with("AdoptionBlocked"));
+}
+
+#[test]
+fn a_stale_replica_that_lacks_one_peer_is_recovered_instead_of_forced_open() {
+    let mut world = with_trash();
+    world.restore_volume(0);
+    world.settle();
+    world.choose("replica-replenishment-wait-interval", "86400");
+    world.attach("v", "n1");
+    for node in ["n3", "n2"] {
+        world.power_off(node);
+        world.settle();
+    }
+    world.trash_volume();
+    world.settle();
+    NODES.iter().for_each(|node| world.power_on(node));
+    let erased = world.truth.orphans.on_node("n1").next().unwrap().name_any();
+    world.truth.edit::<Orphan>(&erased, |orphan| orphan.spec.delete_data = true);
+    world.restore_volume(0);
+    world.settle();
+    let hold = world.says(Kind::Volume, "v", "RecoveryHold");
+    assert!(hold.contains(&format!("`addax volume recover v --lost {erased}`")), "{hold}");
+}
+
+/// A cluster in which the volume `w` has reserved the unwritten space of the trash on these nodes.
+fn with_space_taken(nodes: &[&str]) -> World {
+    let mut world = with_trash();
+    for node in NODES {
+        world.agent(node).disks.get_mut("d").unwrap().errors = Some(Default::default());
+    }
+    world.declare_on("w", nodes, |spec| spec.size = 70 * GIB);
+    world
+}
+
+#[test]
+fn rule_27_a_restore_gives_up_a_replica_without_space_even_if_its_node_is_down() {
+    for is_down in [false, true] {
+        let mut world = with_space_taken(&["n3"]);
+        if is_down {
+            world.power_off("n3");
+        }
+        world.restore_volume(0);
+        world.settle();
+        assert_eq!(world.config("v").unwrap().in_sync.len(), 2);
+        world.power_on("n3");
+        world.settle();
+        assert_eq!(world.holders("v"), ["n1", "n2"]);
+        assert!(snapshots::ready(&world, "s1"));
+    }
+}
+
+#[test]
+fn rule_27_no_recovery_takes_reserved_space_even_if_the_trash_has_become_ordinary_orphans() {
+    for is_ordinary in [false, true] {
+        let mut world = with_space_taken(&NODES[..3]);
+        let volume = entries(world.truth.orphans.iter())[0].volume.clone();
+        let names = world.trash.deleted["uid-1"].in_sync.clone();
+        if is_ordinary {
+            world.truth.orphans = Default::default();
+            world.settle();
+        }
+        world.put_volume(volume);
+        world.settle();
+        for (action, replica, lost) in [
+            (RecoveryAction::Recover, "", &names[..0]),
+            (RecoveryAction::Recover, "", &names[..1]),
+            (RecoveryAction::ForceOpen, names[0].as_str(), &names[..0]),
+        ] {
+            world.ask(action, replica, lost);
+            world.settle();
+            assert!(world.config("v").is_none());
+            assert!(world.status("v").recoveries.last().unwrap().message.contains("unreserved space"));
+        }
+    }
 }
 
 #[test]
