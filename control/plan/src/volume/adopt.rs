@@ -8,7 +8,7 @@
 //!    if no engine has ever used the replicas, because descriptions lag behind what engines do.
 //!
 //! A volume in the trash gets its last record back instead of step 3, so it does not need all its replicas. Such a
-//! restore erases the replicas that have lost their space to other volumes, if the remaining replicas suffice.
+//! restore quarantines the replicas that have lost their space to other volumes, if the remaining replicas suffice.
 //!
 //! *Invariants.* Adoption deletes nothing. It ignores a missing replica only if an operator names that replica as lost.
 //! Deleting the volume before it has a record leaves all data on the disks.
@@ -345,13 +345,13 @@ fn restore(pass: &mut Pass<'_>, taken: &[&Orphan], mut saved: VolumeStatus) -> R
         config.rebuilding.retain(|name| !lacking.contains(name));
         config.checkpoints.retain(|name, _| !lacking.contains(name));
         for replica in lacking {
-            // A replica that was already quarantined may hold other data, so only an operator purges it.
+            // The replica may hold the only intact copy of a snapshot or a block, so only an operator purges it.
             if !saved.is_discarded(&replica) {
                 saved.quarantined.push(QuarantinedReplica {
                     replica,
                     at: Time(pass.now),
                     by: "restore".to_owned(),
-                    purging: true,
+                    purging: false,
                 });
             }
         }

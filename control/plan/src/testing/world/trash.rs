@@ -318,7 +318,7 @@ fn with_space_taken(nodes: &[&str]) -> World {
 }
 
 #[test]
-fn rule_27_a_restore_gives_up_a_replica_without_space_even_if_its_node_is_down() {
+fn rule_27_a_restore_quarantines_a_replica_without_space_even_if_its_node_is_down() {
     for is_down in [false, true] {
         let mut world = with_space_taken(&["n3"]);
         if is_down {
@@ -329,7 +329,8 @@ fn rule_27_a_restore_gives_up_a_replica_without_space_even_if_its_node_is_down()
         assert_eq!(world.config("v").unwrap().in_sync.len(), 2);
         world.power_on("n3");
         world.settle();
-        assert_eq!(world.holders("v"), ["n1", "n2"]);
+        assert_eq!(world.config("v").unwrap().in_sync.len(), 2);
+        assert_eq!(world.status("v").quarantined.len(), 1);
         assert!(snapshots::ready(&world, "s1"));
     }
 }
