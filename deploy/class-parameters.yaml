@@ -16,6 +16,7 @@
 - nodeSelector
 - diskSelector
 - snapshotMaxCount
+- trashRetentionSeconds
 - iops
 - readIops
 - writeIops

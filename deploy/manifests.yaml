@@ -160,6 +160,8 @@ rules:
   - { apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get, list, watch, update] }
   - { apiGroups: [""], resources: [persistentvolumeclaims/status], verbs: [patch] }
   - { apiGroups: [""], resources: [nodes], verbs: [get, list, watch] }
+  # The snapshots of a namespace that is being deleted enter the trash with their volumes.
+  - { apiGroups: [""], resources: [namespaces], verbs: [get] }
   - { apiGroups: ["", events.k8s.io], resources: [events], verbs: [create, update, patch] }
   - { apiGroups: [storage.k8s.io], resources: [csinodes, storageclasses, volumeattributesclasses], verbs: [get, list, watch] }
   - { apiGroups: [storage.k8s.io], resources: [volumeattachments], verbs: [get, list, watch, patch] }

@@ -31,4 +31,5 @@ snapshot-max-count: { allowed: "a whole number from 0 to 500", pattern: '^[0-9]{
 storage-minimal-available-percentage: { allowed: "a whole number from 0 to 100", pattern: '^[0-9]{1,9}$', min: 0, max: 100 }
 storage-over-provisioning-percentage: { allowed: "a whole number from 0 to 10000", pattern: '^[0-9]{1,9}$', min: 0, max: 10000 }
 storage-reserved-percentage-for-default-disk: { allowed: "a whole number from 0 to 100", pattern: '^[0-9]{1,9}$', min: 0, max: 100 }
+trash-retention-seconds: { allowed: "a whole number from 0 to 31536000", pattern: '^[0-9]{1,9}$', min: 0, max: 31536000 }
 verify-interval-days: { allowed: "a whole number from 0 to 3650", pattern: '^[0-9]{1,9}$', min: 0, max: 3650 }
