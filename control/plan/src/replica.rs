@@ -291,7 +291,12 @@ impl Pass<'_> {
     /// Deletes unwanted snapshots. A snapshot whose deletion is in backoff does not block the others.
     fn delete_snapshots(&self, agent: &AgentView) -> Vec<Action> {
         let lvols = agent.replicas.get(self.name).and_then(|seen| seen.snapshots.as_ref());
-        let Some(lvols) = lvols.filter(|lvols| !lvols.is_empty() && !self.is_spared()) else {
+        // Snapshots that are deleted together with their volume enter the trash with it.
+        let may_enter_trash = self.volume().is_some_and(|volume| {
+            let is_undecided = volume.is_being_erased() && !is_permanently_deleting(volume);
+            trash::period_of(volume).is_some() || (is_undecided && volume.spec.trash_retention_seconds != Some(0))
+        });
+        let Some(lvols) = lvols.filter(|lvols| !lvols.is_empty() && !self.is_spared() && !may_enter_trash) else {
             return Vec::new();
         };
         let unwanted = snapshot::unwanted(self.observed, &self.replica.spec.volume_name);

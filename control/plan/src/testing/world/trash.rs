@@ -286,6 +286,25 @@ fn a_node_that_is_down_does_not_delay_a_deletion_and_its_stale_replica_is_not_re
 }
 
 #[test]
+fn a_snapshot_that_is_deleted_right_after_its_volume_enters_the_trash() {
+    let mut world = with_trash();
+    world.restore_volume(0);
+    world.settle();
+    world.trash_volume();
+    world.delete(Kind::Snapshot, "s1");
+    // The replicas are reconciled before the volume has recorded its deletion.
+    for (name, replica) in world.truth.replicas.entries() {
+        for action in crate::replica::plan(&world.seen_by(&replica.spec.node_id), name, world.now()) {
+            assert!(!matches!(action, Action::Agent { call: AgentCall::DeleteReplicaSnapshot { .. }, .. }));
+        }
+    }
+    world.settle();
+    world.restore_volume(0);
+    world.settle();
+    assert!(snapshots::ready(&world, "s1"));
+}
+
+#[test]
 fn a_stale_replica_that_lacks_one_peer_is_recovered_instead_of_forced_open() {
     let mut world = with_trash();
     world.restore_volume(0);
