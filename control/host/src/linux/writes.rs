@@ -5,7 +5,10 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
+
+use nix::sys::stat::{major, minor};
 
 use super::{attribute, entries};
 use crate::host::{FileChange, Writes};
@@ -19,8 +22,19 @@ pub(crate) fn boot_id() -> io::Result<String> {
     Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim_end().to_owned())
 }
 
+/// Returns the directory in sysfs of the device that programs open by this name. The paths of a multipath device have no
+/// device files.
+fn directory(disk: &str) -> PathBuf {
+    match fs::metadata(Path::new("/dev").join(disk)) {
+        Ok(file) if file.file_type().is_block_device() => {
+            format!("/sys/dev/block/{}:{}", major(file.rdev()), minor(file.rdev())).into()
+        }
+        _ => Path::new(DISKS).join(disk),
+    }
+}
+
 fn of_disk(disk: &str, name: &str) -> Option<String> {
-    attribute(format!("{DISKS}/{disk}/{name}"))
+    attribute(directory(disk).join(name))
 }
 
 fn is_counting(disk: &str) -> bool {
@@ -30,8 +44,8 @@ fn is_counting(disk: &str) -> bool {
 fn sectors(disk: &str) -> io::Result<u64> {
     // A udev rule may have disabled the statistics.
     if !is_counting(disk) {
-        let file = format!("{DISKS}/{disk}/queue/iostats");
-        fs::write(&file, "1").map_err(super::about(Path::new(&file)))?;
+        let file = directory(disk).join("queue/iostats");
+        fs::write(&file, "1").map_err(super::about(&file))?;
     }
     let count = of_disk(disk, "stat").and_then(|line| line.split_whitespace().nth(WRITTEN_SECTORS)?.parse().ok());
     count.ok_or_else(|| io::Error::other(format!("cannot read {DISKS}/{disk}/stat")))
@@ -81,7 +95,7 @@ pub(super) fn record_baseline(claims: &Path, disk: &str) -> io::Result<()> {
 /// Returns the writes to a device. `claims` is the directory of the NBD claims.
 pub(super) fn count(claims: &Path, device: &Path) -> io::Result<Writes> {
     let name = device.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    for cached in entries(format!("{DISKS}/{name}/holders"), "")?.iter().chain([&name]) {
+    for cached in entries(directory(&name).join("holders"), "")?.iter().chain([&name]) {
         // The kernel also counts the writes that fail.
         let _ = File::open(Path::new("/dev").join(cached)).and_then(|file| file.sync_all());
     }
