@@ -62,6 +62,10 @@ impl Binding {
         if handle.starts_with("inline-") && volume.spec.trash_retention_seconds == Some(0) {
             return Ok(None);
         }
+        // The node plugin deletes inline volumes, and may not read PersistentVolumes.
+        if handle.starts_with("inline-") && volume.spec.trash_retention_seconds == Some(0) {
+            return Ok(None);
+        }
         let workload = volume.status.as_ref().and_then(|status| status.kubernetes.as_ref());
         let name = workload.map(|workload| &workload.persistent_volume).filter(|name| !name.is_empty());
         let found = find_optional(Api::<PersistentVolume>::all(objects.0.clone()), name.unwrap_or(&handle)).await?;
