@@ -55,7 +55,7 @@ impl<'a> Linux<'a> {
         let pack = format!(
             "mkdir -p root/sbin root/csi && strip -o root/sbin/addax {0} && strip -o root/sbin/addax-engine {0}-engine &&
             cp {1} root/sbin/csi-sanity && cp {2}/kubeconfig root/csi &&
-            cp --parents $(ldd {0} {0}-engine | grep -o '/[^ ]*\\.so[^ ]*' | sort -u) root && tar -C root -cf root.tar .",
+            ldd {0} {0}-engine | grep -o '/[^ ]*\\.so[^ ]*' | sort -u | xargs -r cp --parents -t root && tar -C root -cf root.tar .",
             addax.display(),
             sanity::program().display(),
             of.cluster.dir().display()
