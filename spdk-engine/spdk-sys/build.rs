@@ -78,28 +78,37 @@ mod link {
     /// Generates the offsets of fields in opaque structures. A separate run keeps private types out of the bindings.
     fn generate_offsets(dir: &str) -> Result<()> {
         let mut lines = vec![
-            "#include <spdk/config.h>\n#include <nvmf_internal.h>".to_owned(),
+            // The structures of the TCP transport are defined in its source file.
+            "#include <spdk/config.h>\n#include <tcp.c>\n#include <spdk_internal/sock_module.h>".to_owned(),
             // The linker cannot wrap a call that the optimizer has resolved (ADR 96).
             "#ifdef SPDK_CONFIG_LTO\n#error SPDK must be built without --enable-lto\n#endif".to_owned(),
         ];
         for state in ["CONNECTING", "AUTHENTICATING", "ENABLED"] {
             lines.push(format!("const uint8_t NVMF_QPAIR_{state} = SPDK_NVMF_QPAIR_{state};"));
         }
+        for state in ["CH", "PSH"] {
+            lines.push(format!("const uint32_t NVMF_TCP_AWAIT_{state} = NVME_TCP_PDU_RECV_STATE_AWAIT_PDU_{state};"));
+        }
         let structures = [
-            ("request", "cmd iov iovcnt length qpair rsp xfer"),
-            ("ctrlr", "hostid listener subsys"),
-            ("transport_opts", "fuses oncs zcopy"),
+            ("spdk_nvmf_request", "cmd iov iovcnt length qpair rsp xfer"),
+            ("spdk_nvmf_ctrlr", "hostid listener subsys"),
+            ("spdk_nvmf_transport_opts", "fuses oncs zcopy"),
+            ("spdk_nvmf_tcp_qpair", "pdu_in_progress recv_state sock"),
+            ("nvme_tcp_pdu", "hdr"),
+            ("spdk_sock", "cb_arg cb_fn"),
         ];
         for (structure, fields) in structures {
             for field in fields.split(' ') {
-                let name = format!("NVMF_{structure}_{field}").to_uppercase();
-                lines.push(format!("const size_t {name} = __builtin_offsetof(struct spdk_nvmf_{structure}, {field});"));
+                let name = format!("{}_{field}", structure.trim_start_matches("spdk_")).to_uppercase();
+                lines.push(format!("const size_t {name} = __builtin_offsetof(struct {structure}, {field});"));
             }
         }
         bindgen::Builder::default()
             .header_contents("offsets.h", &lines.join("\n"))
-            .clang_args([format!("-I{dir}/build/include"), format!("-I{dir}/lib/nvmf")])
-            .allowlist_var("NVMF_(REQUEST|CTRLR|TRANSPORT_OPTS|QPAIR)_[A-Z]+")
+            .clang_args(["build/include", "include", "lib/nvmf"].map(|path| format!("-I{dir}/{path}")))
+            .clang_arg("-D_GNU_SOURCE")
+            .allowlist_var("NVMF_(REQUEST|CTRLR|TRANSPORT_OPTS|QPAIR|TCP_AWAIT)_[A-Z]+")
+            .allowlist_var("NVMF_TCP_QPAIR_(PDU_IN_PROGRESS|RECV_STATE|SOCK)|NVME_TCP_PDU_HDR|SOCK_CB_(ARG|FN)")
             .generate()?
             .write_to_file(Path::new(&env::var("OUT_DIR")?).join("offsets.rs"))?;
         Ok(())
@@ -115,6 +124,7 @@ mod link {
             .allowlist_function("spdk_(app|bdev|thread|poller|interrupt|io_device|dma|mem|rpc_server)_.*")
             .allowlist_function("spdk_(get|put|set)_(io_channel|thread)|spdk_cpuset_set_cpu")
             .allowlist_function("spdk_nvmf_(get_first_tgt|qpair_disconnect|request_get_bdev|ns_get_bdev)")
+            .allowlist_function("spdk_nvmf_qpair_get_peer_trid|spdk_env_get_core_count")
             .allowlist_function("spdk_nvmf_subsystem_get_(first|next)(_ns)?")
             .allowlist_function(
                 "spdk_nvmf_(set_custom_admin_cmd_hdlr|ctrlr_identify_(ctrlr|ns)|subsystem_is_discovery)",

@@ -79,6 +79,16 @@ impl<T> Entries<T> {
     }
 }
 
+/// Applies the eviction policy to connections that are not in a [`Pool`], given their sources in order of arrival.
+/// Returns the position of the connection that must close before another one is admitted.
+pub fn choose_eviction(sources: impl Iterator<Item = Source>, capacity: usize) -> Option<usize> {
+    let mut entries = Entries::new();
+    for (position, source) in sources.enumerate() {
+        entries.insert(source, position);
+    }
+    entries.evict(capacity).map(|(_, position)| position)
+}
+
 /// Pending connections of one kind, on one core.
 pub struct Pool {
     /// The kind of connection, for the log.

@@ -88,7 +88,13 @@ fn startup_config(reactors: usize) -> Value {
         call("nvmf_set_config", json!({"dhchap_dhgroups": ["null", "ffdhe2048"]})),
         call("nvmf_set_max_subsystems", json!({"max_subsystems": 4096})),
     ];
-    json!({"subsystems": [{"subsystem": "bdev", "config": bdev}, {"subsystem": "nvmf", "config": nvmf}]})
+    // SPDK reuses the buffers of a closed connection while the kernel may still send from them.
+    let sock = [call("sock_impl_set_options", json!({"impl_name": "posix", "enable_zerocopy_send_server": false}))];
+    json!({"subsystems": [
+        {"subsystem": "sock", "config": sock},
+        {"subsystem": "bdev", "config": bdev},
+        {"subsystem": "nvmf", "config": nvmf},
+    ]})
 }
 
 /// Checks that DPDK can get `mib` MiB of hugepages. A trial mapping also respects the limit of a container.

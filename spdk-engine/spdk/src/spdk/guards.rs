@@ -65,7 +65,7 @@ unsafe extern "C" {
 ///
 /// # Safety
 /// The structure has an initialized `T` at `offset`.
-unsafe fn field<T>(structure: *mut c_void, offset: usize) -> T {
+pub(super) unsafe fn field<T>(structure: *mut c_void, offset: usize) -> T {
     // SAFETY: the caller guarantees it.
     unsafe { structure.byte_add(offset).cast::<T>().read_unaligned() }
 }

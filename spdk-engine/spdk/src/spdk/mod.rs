@@ -17,8 +17,10 @@ pub mod bdev;
 pub mod dma;
 mod guards;
 pub mod module;
+mod pending;
 pub mod rpc;
 mod target;
+mod tcp;
 pub mod thread;
 
 use std::ffi::{CString, c_int};

@@ -9,7 +9,7 @@ use spdk_sys as sys;
 use super::AppThread;
 
 /// Iterates over one of SPDK's linked lists.
-fn list<T>(first: *mut T, next: impl Fn(*mut T) -> *mut T) -> impl Iterator<Item = *mut T> {
+pub(super) fn list<T>(first: *mut T, next: impl Fn(*mut T) -> *mut T) -> impl Iterator<Item = *mut T> {
     successors(NonNull::new(first), move |item| NonNull::new(next(item.as_ptr()))).map(NonNull::as_ptr)
 }
 

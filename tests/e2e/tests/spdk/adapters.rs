@@ -1,7 +1,8 @@
 //! The two adapters of `addax-spdk`, without an agent.
 
 use std::fs::File;
-use std::net::SocketAddr;
+use std::io::{ErrorKind, Read, Write};
+use std::net::{Shutdown, SocketAddr};
 use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, Instant};
 
@@ -11,11 +12,12 @@ use e2e::nvme_tcp::{Namespace, Refused};
 use e2e::spdk::free_port;
 use nvme_test_host::{Host, Names, Queue, WireError, configure};
 use nvme_wire::admin::{AdminCommand, GetLogPage};
-use nvme_wire::command::opcode;
+use nvme_wire::command::{Fuse, opcode};
 use nvme_wire::fabrics::{CNTLID_DYNAMIC, Connect};
 use nvme_wire::log::lid;
+use nvme_wire::pdu::H2cData;
 use nvme_wire::property::Configuration;
-use nvme_wire::{DISCOVERY_NQN, Sgl, Sqe};
+use nvme_wire::{DISCOVERY_NQN, Pdu, Sgl, Sqe};
 use serde_json::{Value, json};
 
 const NQN: &str = "nqn.2026-11.io.addax:volume:v";
@@ -311,6 +313,79 @@ fn a_connect_needs_its_data_and_an_otherwise_idle_queue() {
     peer.pdu().unwrap();
     assert!(!peer.execute(sqe, &data).unwrap().0.status().is_success());
     Host::connect(address, names, 0).unwrap();
+}
+
+#[test]
+#[ignore = "needs SPDK_DIR"]
+fn idle_connections_do_not_exhaust_the_heap() {
+    let (_engine, address) = serve();
+    let host = Host::connect(address, Names::new(NQN, HOST), 0).unwrap();
+    // Together, these connections would need more than twice the heap.
+    let mut peers: Vec<_> = (0..600).map(|_| Queue::open(address).unwrap()).collect();
+    host.io_queue(1, 32).unwrap().read(0, 1, 4096).unwrap();
+    peers[0].pdu().unwrap_err();
+}
+
+#[test]
+#[ignore = "needs SPDK_DIR"]
+fn peers_that_withhold_data_do_not_exhaust_the_buffers() {
+    const BYTES: u32 = 128 << 10;
+    let (_engine, address) = serve();
+    let host = Host::connect(address, Names::new(NQN, HOST), 0).unwrap();
+    let mut queue = host.io_queue(1, 32).unwrap();
+    let write = Sqe::new(opcode::io::WRITE, 0, 1, Sgl::transport(BYTES));
+    let mut peers = Vec::new();
+    // A peer either asks for as many buffers as SPDK's queue allows, or stays within the limit.
+    for commands in [[127; 16], [8; 16], [8; 16], [8; 16], [8; 16]].concat() {
+        let mut peer = Queue::open(address).unwrap();
+        for _ in 0..commands {
+            // The target may already have closed the connection.
+            peer.send(write, &[]).ok();
+        }
+        peer.pdu().ok();
+        peers.push(peer);
+        queue.write(0, BYTES / 4096, &vec![7; BYTES as usize]).unwrap();
+    }
+}
+
+#[test]
+#[ignore = "needs SPDK_DIR"]
+fn a_header_that_the_transport_would_mishandle_ends_its_connection() {
+    let (engine, address) = serve();
+    let write = Sqe::new(opcode::io::WRITE, 0, 1, Sgl::transport(128 << 10));
+    // The transfer tag 0, no data, and a length that wraps around when it is added to the offset.
+    for (has_tag, datal) in [(false, 4096), (true, 0), (true, u32::MAX - 4095)] {
+        let mut peer = Queue::open(address).unwrap();
+        peer.send(write, &[]).unwrap();
+        let (Pdu::R2t(r2t), _) = peer.pdu().unwrap() else { panic!("the target did not request the data") };
+        let mut header = [6, 0, 24, 24].to_vec();
+        let tag = u32::from(r2t.ttag) * u32::from(has_tag);
+        header.extend([24, u32::from(r2t.cid) | (tag << 16), 4096, datal, 0].into_iter().flat_map(u32::to_le_bytes));
+        let first = H2cData { cid: r2t.cid, ttag: r2t.ttag, datao: 0, datal: 4096, last: false };
+        peer.send_pdu(&Pdu::H2cData(first), &[0; 4096]).unwrap();
+        (&peer.stream).write_all(&header).unwrap();
+        assert_closed(&peer);
+    }
+    let mut peer = Queue::open(address).unwrap();
+    peer.send(write.with_fuse(Fuse::First), &[]).unwrap();
+    assert_closed(&peer);
+
+    let peer = Queue::open(address).unwrap();
+    (&peer.stream).write_all(&[4, 0, 72, 0, 72, 0, 0, 0, 1]).unwrap();
+    peer.stream.shutdown(Shutdown::Write).unwrap();
+    assert_closed(&peer);
+
+    // On a loopback address, SPDK copies the data in any case.
+    let options = engine.spdk("sock_impl_get_options", json!({"impl_name": "posix"})).unwrap();
+    assert_eq!(options["enable_zerocopy_send_server"], false);
+    Host::connect(address, Names::new(NQN, HOST), 0).unwrap();
+}
+
+fn assert_closed(peer: &Queue) {
+    match (&peer.stream).read(&mut [0]) {
+        Ok(count) => assert_eq!(count, 0, "the target has responded"),
+        Err(error) => assert_eq!(error.kind(), ErrorKind::ConnectionReset),
+    }
 }
 
 #[test]
