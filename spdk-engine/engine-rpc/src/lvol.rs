@@ -77,6 +77,8 @@ pub struct DiskFaults {
     pub flush_errors: u64,
     /// Metadata pages that a load has rewritten from their second copy.
     pub repaired_pages: u64,
+    /// Metadata pages that a scrub could not repair. Every scrub counts them again.
+    pub damaged_pages: u64,
     /// The distinct offsets and lengths in bytes of the latest failed reads and writes, oldest first.
     pub failed_ranges: Vec<(u64, u64)>,
 }

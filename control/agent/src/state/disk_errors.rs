@@ -3,7 +3,8 @@
 //! The data plane counts from the start of its process. An [`ErrorLog`] adds the increases, and is part of the disk's record.
 //!
 //! *Invariants.* Only independent errors make a disk failing. Requests that overlap count as one place, so a single bad
-//! sector never does, however often and in whatever sizes it is read.
+//! sector never does, however often and in whatever sizes it is read. The exception is a metadata page that cannot be
+//! repaired, because the next load of the disk can lose the replicas that depend on it.
 //!
 //! *Failures.* The errors since the last check are lost if the data plane crashes.
 
@@ -24,6 +25,8 @@ pub struct ErrorLog {
     writes: u64,
     flushes: u64,
     repaired_pages: u64,
+    /// Whether a scrub has found a metadata page that it could not repair.
+    has_damaged_metadata: bool,
     /// Start and end of disjoint byte ranges in which a request has failed.
     places: Vec<(u64, u64)>,
     /// ID of the last request to clear the errors.
@@ -46,6 +49,9 @@ impl ErrorLog {
         self.writes += faults.write_errors.saturating_sub(counted.write_errors);
         self.flushes += faults.flush_errors.saturating_sub(counted.flush_errors);
         self.repaired_pages += faults.repaired_pages.saturating_sub(counted.repaired_pages);
+        let damaged = faults.damaged_pages.saturating_sub(counted.damaged_pages);
+        self.reads += damaged;
+        self.has_damaged_metadata |= damaged > 0;
         for (offset, len) in faults.failed_ranges.iter().filter(|range| !counted.failed_ranges.contains(range)) {
             self.add_place(*offset, *len);
         }
@@ -83,7 +89,9 @@ impl ErrorLog {
             writes: self.writes,
             flushes: self.flushes,
             repaired_pages: self.repaired_pages,
-            failing: self.places.len() >= FAILING_PLACES || self.flushes >= FAILING_FLUSHES,
+            failing: self.places.len() >= FAILING_PLACES
+                || self.flushes >= FAILING_FLUSHES
+                || self.has_damaged_metadata,
             cleared: self.cleared.clone(),
         }
     }
@@ -92,6 +100,19 @@ impl ErrorLog {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn rule_35_metadata_that_cannot_be_repaired_makes_a_disk_failing() {
+        let mut log = ErrorLog::default();
+        for damaged_pages in [1, 2] {
+            let faults = DiskFaults { damaged_pages, ..DiskFaults::default() };
+            log.observe("first", &faults);
+            assert_eq!((log.reads, log.to_message().failing), (1, true));
+            log.clear(&format!("request {damaged_pages}"));
+            log.observe("first", &faults);
+            assert!(!log.to_message().failing);
+        }
+    }
 
     #[test]
     fn rule_35_only_independent_errors_make_a_disk_failing() {

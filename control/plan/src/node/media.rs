@@ -94,7 +94,7 @@ fn errors(status: &DiskStatus, arguments: &str) -> Option<(&'static str, String)
         true => (
             FAILING,
             format!(
-                "the disk has had repeated I/O errors ({kinds}) and gets no new replicas; run `addax disk evict \
+                "the disk has had repeated or unrecoverable I/O errors ({kinds}) and gets no new replicas; run `addax disk evict \
                  {arguments}` and replace the drive, or fix the cause and run {clear}"
             ),
         ),

@@ -25,6 +25,7 @@ use addax_hugepages::Buf;
 use engine_rpc::lvol::{CacheId, DiskFaults};
 use futures::channel::oneshot;
 use lvol_core::injected::{self, Bug};
+use lvol_core::store::Scrubbed;
 use nvme_wire::Status;
 use nvme_wire::status::StatusCodeType;
 
@@ -133,9 +134,11 @@ impl Disk {
         self.cache_lost.load(Ordering::Acquire)
     }
 
-    /// See [`History::add_repaired`].
-    pub fn add_repaired(&self, pages: u64) {
-        lock(&self.history).add_repaired(pages);
+    /// Counts the pages that a scrub has repaired, and those that it could not repair.
+    pub fn add_scrubbed(&self, report: Scrubbed) {
+        let mut history = lock(&self.history);
+        history.add_repaired(report.repaired_pages);
+        history.faults.damaged_pages += report.damaged_pages;
     }
 
     /// Whether an agent watches the disk.

@@ -432,7 +432,7 @@ async fn scrub(core: Core, id: StoreId) {
     let store = owned.shared.uuid;
     match owned.store.scrub_metadata().await {
         Ok(report) => {
-            owned.shared.disk.add_repaired(report.repaired_pages);
+            owned.shared.disk.add_scrubbed(report);
             if report.damaged_pages > 0 {
                 tracing::error!(%store, pages = report.damaged_pages, "cannot repair damaged metadata pages; evict the disk before its next restart");
             }
