@@ -149,6 +149,12 @@ impl ReportedFacts {
         Ok(Self { newest, are_any_lost: parsed.iter().any(VolumeFacts::are_lost) })
     }
 
+    /// Whether the engine in `config` directly succeeds the one with this `lineage` and `epoch`. An engine records its
+    /// facts before it admits a host or a restore, so no other engine has then changed the data.
+    pub fn continues(&self, config: &Config, lineage: &str, epoch: u64) -> bool {
+        lineage == config.lineage.as_str() && self.newest.epoch <= epoch && !self.newest.are_lost()
+    }
+
     /// Whether [`Self::resolve`] needs the Volume's status.
     pub fn needs_status(&self, config: &Config) -> bool {
         (self.newest.lineage != config.lineage.as_str() || self.newest.is_unwritten()) && config.epoch.0 > 1

@@ -6,7 +6,7 @@ use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, SocketAddrV4, TcpListener};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
@@ -100,17 +100,31 @@ impl Engine {
         let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
         setrlimit(Resource::RLIMIT_NOFILE, hard, hard).unwrap();
         let directory = tempfile::tempdir().unwrap();
-        let script =
-            r#"umask 0; ulimit -Sn 256; exec "$0" -r "$1/rpc" -S "$1" -s 8 --no-huge --interrupt-mode 2>"$1/log""#;
-        let mut command = Command::new("sh");
-        command.args(["-c", script, env!("CARGO_BIN_EXE_addax-engine")]).arg(directory.path());
-        let process = command.spawn().unwrap();
+        let process = Self::spawn(directory.path());
         let ports = [(); 2].map(|()| TcpListener::bind((CLIENT, 0)).unwrap());
         let [nvme_port, nbd_port] = ports.map(|listener| listener.local_addr().unwrap().port());
         let engine = Self { process, directory, nvme_port, nbd_port };
-        until("the engine listens", || std::os::unix::net::UnixStream::connect(engine.path("rpc")).is_ok());
         engine.configure();
         engine
+    }
+
+    fn spawn(directory: &Path) -> Child {
+        let script =
+            r#"umask 0; ulimit -Sn 256; exec "$0" -r "$1/rpc" -S "$1" -s 8 --no-huge --interrupt-mode 2>"$1/log""#;
+        let mut command = Command::new("sh");
+        command.args(["-c", script, env!("CARGO_BIN_EXE_addax-engine")]).arg(directory);
+        let process = command.spawn().unwrap();
+        until("the engine listens", || std::os::unix::net::UnixStream::connect(directory.join("rpc")).is_ok());
+        process
+    }
+
+    /// Kills the engine, and starts one that has only the vhost-user controller.
+    fn restart_vhost(&mut self) {
+        self.process.kill().unwrap();
+        self.process.wait().unwrap();
+        self.process = Self::spawn(self.directory.path());
+        self.rpc("bdev_malloc_create", json!({ "name": "vhost", "num_blocks": 64, "block_size": 512 }));
+        self.rpc("vhost_create_blk_controller", json!({ "ctrlr": "vhost", "dev_name": "vhost" }));
     }
 
     fn configure(&self) {
@@ -313,6 +327,38 @@ fn a_second_vhost_user_client_is_refused_until_the_first_has_left() {
         // A child that another test is starting may hold a copy of the descriptor.
         socket::shutdown(first.as_raw_fd(), socket::Shutdown::Both).unwrap();
     }
+}
+
+#[test]
+fn a_vhost_user_disk_stays_reserved_for_its_client_across_a_restart() {
+    let mut engine = Engine::start();
+    let mut first = engine.connect(Vhost, CLIENT);
+    converse(Vhost, &mut first);
+    engine.restart_vhost();
+    let mut first = engine.connect(Vhost, CLIENT);
+    converse(Vhost, &mut first);
+
+    // All connections of this test come from one process, so another one takes its place in the record.
+    let file = engine.path("vhost.client");
+    let mut record: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+    assert_eq!(record["pid"], std::process::id());
+    let mut holder = Command::new("cat").stdin(std::process::Stdio::piped()).spawn().unwrap();
+    let stat = fs::read_to_string(format!("/proc/{}/stat", holder.id())).unwrap();
+    record["pid"] = holder.id().into();
+    record["start_ticks"] = stat.split(' ').nth(21).unwrap().parse::<u64>().unwrap().into();
+    fs::write(&file, record.to_string()).unwrap();
+    for _ in 0..2 {
+        engine.restart_vhost();
+        wait_closed(&engine.connect(Vhost, CLIENT));
+        until("the refusal is logged", || engine.log().contains("was using the disk"));
+    }
+    let awaited = || engine.rpc("vhost_get_controllers", json!({}))[0]["addax_awaited_pid"].clone();
+    assert_eq!(awaited(), holder.id());
+    holder.kill().unwrap();
+    holder.wait().unwrap();
+    assert!(awaited().is_null());
+    converse(Vhost, &mut engine.connect(Vhost, CLIENT));
+    until("the reservation ends with the connection", || !file.exists());
 }
 
 #[test]

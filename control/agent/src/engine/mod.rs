@@ -184,6 +184,8 @@ struct SignalState {
     trim: Option<pb::Trim>,
     /// The hosts that are connected to the open volume.
     connected: BTreeSet<String>,
+    /// The ID of a process that has not resumed its vhost-user session after a restart of the data plane.
+    lost_client: Option<u64>,
 }
 
 impl Signals {

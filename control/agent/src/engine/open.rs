@@ -11,6 +11,7 @@
 //! - A reopen from the engine's log (rule 33) continues its epoch, and never calls the membership store. The log counts
 //!   the reopen and names the new process before the mirror exists.
 //! - The evidence of a rollback is stored before the attempt takes its next step (rule 24; see [`super::evidence`]).
+//! - An outdated ublk device is removed before the mirror exists, and so before the agent stores the new epoch's facts.
 //! - The caller persists the engine's incarnation ID before that ID is written to the membership store.
 //! - If the membership record lists a replica as in sync but the replica has never admitted an engine, its disk was
 //!   wiped or replaced and it holds no data. Such a replica is not used, except in the first epoch or if no mirror has
@@ -26,6 +27,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use addax_api::access::Frontend;
 use addax_api::facts::VolumeFacts;
 use addax_api::volume::Rollback;
 use addax_owner::attempt::{FailedAttempts, Plan};
@@ -71,6 +73,8 @@ pub(super) struct Attempt {
     pub(super) unserved: Arc<Mutex<FailedAttempts>>,
     pub(super) evidence: Evidence,
     pub(super) log: EngineLog,
+    /// The record of a mirror that was serving the volume's ublk device, and that this agent did not start.
+    pub(super) ublk_server: Option<Config>,
 }
 
 /// A running mirror.
@@ -472,6 +476,27 @@ async fn with_fallbacks(attempt: &Attempt, params: &OpenParams) -> Result<OpenPa
     Ok(prepared)
 }
 
+/// Removes the volume's ublk device unless it is known to have been served by the previous engine (rules 17 and 30). The
+/// kernel keeps the cache and the queued writes of a device, even if the agent has lost its state or has missed a detach.
+async fn remove_outdated_ublk_device(
+    attempt: &Attempt,
+    desired: &DesiredEngine,
+    config: &Config,
+    known: &Known,
+) -> Result<(), AgentError> {
+    if desired.frontend != Frontend::Ublk {
+        return Ok(());
+    }
+    let reported = stores::ReportedFacts::read(&known.facts)?;
+    let server = attempt.ublk_server.as_ref();
+    let is_current = reported.continues(config, &desired.facts.lineage, desired.facts.epoch)
+        || server.is_some_and(|server| reported.continues(config, server.lineage.as_str(), server.epoch.0));
+    if is_current {
+        return Ok(());
+    }
+    super::frontend::withdraw(Some(&*attempt.plane), desired).await
+}
+
 /// Creates the mirror that the opener decided on. Sets `may_have_mirror` unless it is certain that none was created.
 async fn create(
     attempt: &Attempt,
@@ -491,7 +516,10 @@ async fn create(
     };
     let facts = match stores::kept_facts(&desired.facts, config).map_err(AgentError::from)? {
         Some(facts) => facts,
-        None => super::facts::merge(&*attempt.membership_store, &desired.volume, config, &known.facts).await?,
+        None => {
+            remove_outdated_ublk_device(attempt, &desired, config, known).await?;
+            super::facts::merge(&*attempt.membership_store, &desired.volume, config, &known.facts).await?
+        }
     };
     let leg = |leg: &mirror_core::LegInit| LegParams {
         replica: leg.replica.as_str().to_owned(),

@@ -84,6 +84,13 @@ impl Client {
         Ok(connected.any(|controller| sockets.iter().any(|socket| controller["ctrlr"] == *socket)))
     }
 
+    /// Returns the ID of a process that used one of these sockets before the data plane restarted, and has not resumed.
+    pub(crate) async fn awaited_vhost_client(&self, sockets: &[String]) -> Result<Option<u64>, RpcError> {
+        let controllers: Vec<Value> = self.call_as("vhost_get_controllers", json!({}), CALL_DEADLINE).await?;
+        let own = controllers.iter().find(|controller| sockets.iter().any(|socket| controller["ctrlr"] == *socket));
+        Ok(own.and_then(|controller| controller["addax_awaited_pid"].as_u64()))
+    }
+
     /// Returns the path of the ublk device that exposes a device.
     pub(crate) async fn ublk_device(&self, device: &str) -> Result<Option<String>, RpcError> {
         let disks: Vec<UblkDisk> = self.call_as("ublk_get_disks", json!({}), CALL_DEADLINE).await?;

@@ -573,6 +573,13 @@ impl FakeState {
             "addax_mirror_set_replica_count" | "addax_mirror_set_movable" => yes,
             "addax_mirror_configure" | "addax_set_rebuild_limit" => yes,
             "addax_ublk_attach_disk" => Ok(json!({"ublk_device": "/dev/ublkb0"})),
+            "ublk_get_disks" => {
+                let last = self.calls.iter().rfind(|(method, _)| method.starts_with("addax_ublk"));
+                let attached = last.filter(|(method, _)| method == "addax_ublk_attach_disk");
+                let disk = attached
+                    .map(|(_, call)| json!({"ublk_device": "/dev/ublkb0", "id": 0, "bdev_name": call["bdev_name"]}));
+                Ok(disk.into_iter().collect())
+            }
             "addax_ublk_detach_disk" | "addax_lvol_watch_disk" => yes,
             "addax_lvol_flush_disk" => Ok(json!({})),
             "addax_nbd_remove_export" | "addax_spdk_unexport_bdev" => Err((-19, "No such device".to_owned())),

@@ -35,14 +35,20 @@ pub fn is_refused(core: &Core, socket: &str, peer: Source, min_start_ms: Option<
 
 fn started_since(peer: Source, min_start_ms: u64) -> bool {
     let Source::Process(pid) = peer else { return false };
-    let ticks = std::fs::read(format!("/proc/{pid}/stat")).ok().and_then(|stat| start_ticks(&stat));
-    ticks.is_some_and(|ticks| ticks >= min_start_ms / TICK_MS)
+    started_at(pid).is_some_and(|ticks| ticks >= min_start_ms / TICK_MS)
 }
 
-/// Returns field 22 of a process's `stat` file. The second field is its name, which may contain any bytes.
+/// Returns the start time of a process in ticks since the boot, or `None` if the process is invisible or has exited.
+pub fn started_at(pid: i32) -> Option<u64> {
+    start_ticks(&std::fs::read(format!("/proc/{pid}/stat")).ok()?)
+}
+
+/// Returns field 22 of a process's `stat` file, unless it is a zombie. The second field is its name, which may contain any bytes.
 fn start_ticks(stat: &[u8]) -> Option<u64> {
     let after_name = stat.rsplit(|byte| *byte == b')').next()?;
-    std::str::from_utf8(after_name).ok()?.split_whitespace().nth(19)?.parse().ok()
+    let mut fields = std::str::from_utf8(after_name).ok()?.split_whitespace();
+    fields.next().filter(|state| *state != "Z")?;
+    fields.nth(18)?.parse().ok()
 }
 
 #[cfg(test)]
@@ -54,6 +60,7 @@ mod tests {
         let stat = b"7 (a) 9 \xff) S 1 7 7 0 -1 4194560 10 0 0 0 1 2 0 0 20 0 1 0 4242 100 5\n";
         assert_eq!(start_ticks(stat), Some(4242));
         assert_eq!(start_ticks(b"7 (a) S 1"), None);
+        assert_eq!(start_ticks(b"7 (a) Z 1 7 7 0 -1 4194560 10 0 0 0 1 2 0 0 20 0 1 0 4242 100 5\n"), None);
     }
 
     #[test]

@@ -2,9 +2,9 @@
 //! volume has a [`SocketOwner`].
 //!
 //! *Invariants.* A ublk device and a vhost-user socket outlive the mirror and its process, and their clients wait until
-//! the volume is reopened. They are therefore removed only when the volume is closed permanently, never before a
-//! reopen. An NBD export is removed with its mirror, and its clients reconnect. Every socket but a private NBD one refuses the
-//! processes whose caches may be outdated ([`addax_api::caches`]).
+//! the volume is reopened. They are therefore removed only when the volume is closed permanently, or before a
+//! reopen that follows another engine. An NBD export is removed with its mirror, and its clients reconnect. Every socket
+//! but a private NBD one refuses the processes whose caches may be outdated ([`addax_api::caches`]).
 
 use std::path::PathBuf;
 

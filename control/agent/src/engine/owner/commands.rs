@@ -118,6 +118,10 @@ impl EngineOwner {
             // stale cache.
             let plane = self.context.plane.borrow().plane.clone();
             frontend::withdraw(plane.as_deref(), &self.desired).await?;
+            if desired.frontend != self.desired.frontend {
+                // The kept facts say nothing about a device that an earlier attachment has left for the new frontend.
+                frontend::withdraw(plane.as_deref(), &desired).await?;
+            }
         } else {
             // A running or adoptable mirror reconnects with its existing keys and keeps its frontend.
             desired.leg_keys = self.desired.leg_keys.clone();

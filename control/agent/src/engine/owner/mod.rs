@@ -188,6 +188,9 @@ pub(super) struct EngineOwner {
     /// The latest rollback that an open attempt or a mirror has found on each replica (rule 24).
     rollbacks: BTreeMap<String, Rollback>,
     log: EngineLog,
+    /// The record of a mirror that was serving the volume's ublk device after the agent had lost its state. It is kept
+    /// here, because even a failed attempt to open the volume removes that mirror.
+    ublk_server: Option<mirror_core::Config>,
     repair_at: Option<Instant>,
     repair_backoff: Duration,
     stopping: bool,
@@ -238,6 +241,7 @@ impl EngineOwner {
             phase,
             unserved: Arc::default(),
             rollbacks: BTreeMap::new(),
+            ublk_server: None,
             repair_at: None,
             repair_backoff: REPAIR_BACKOFF_MIN,
             stopping: false,

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use addax_api::access::Frontend;
 use addax_owner::attempt::Plan;
 use addax_owner::hosts;
 use addax_owner::lifecycle::{self, Failure, Inspection, Running};
@@ -219,6 +220,13 @@ impl EngineOwner {
         }
         let found = found.filter(|mirror| matches!(mirror.state, MirrorState::Open | MirrorState::Closing));
         let running = found.as_ref().and_then(|mirror| mirror_to_config(&mirror.config).ok());
+        if let Some(config) = &running
+            && self.desired.frontend == Frontend::Ublk
+            && config.epoch.0 > self.desired.facts.epoch
+            && plane.client.ublk_device(&build::mirror_name(&self.desired.volume)).await?.is_some()
+        {
+            self.ublk_server = Some(config.clone());
+        }
         subject.found = found.zip(running.clone());
         let obstacle = if self.gates.receiver_count() > 0 {
             Some("the loader has not released the previous mirror yet".to_owned())
@@ -257,6 +265,7 @@ impl EngineOwner {
             peers: self.context.peers.clone(),
             desired: self.published.subscribe(),
             unserved: self.unserved.clone(),
+            ublk_server: self.ublk_server.clone(),
         };
         let (sender, progress) = watch::channel(progress);
         let task = tokio::spawn(async move { open(&attempt, &sender).await });

@@ -29,6 +29,47 @@ async fn a_ublk_device_outlives_its_data_plane_and_not_its_attachment() {
     assert_eq!(called(node).last().unwrap(), "addax_ublk_detach_disk");
 }
 
+fn ublk_request(cluster: &Cluster) -> pb::StartEngineRequest {
+    let frontend = pb::Frontend::Ublk.into();
+    pb::StartEngineRequest { frontend, allowed_hosts: vec![LOCAL_HOST.to_owned()], ..cluster.request() }
+}
+
+/// Waits until the node serves a ublk device in an epoch after `epoch`. Returns whether it has removed a device first.
+async fn has_replaced_ublk_device(node: &Node, epoch: u64) -> bool {
+    node.wait_engine("served", |engine| engine.epoch > epoch && !engine.path.is_empty()).await;
+    !node.plane.state.lock().unwrap().called("addax_ublk_detach_disk").is_empty()
+}
+
+#[tokio::test]
+async fn rule_30_a_ublk_device_is_removed_at_the_first_open_and_kept_after_a_crash() {
+    let mut cluster = cluster(1).await;
+    cluster.nodes[0].services.engines.start(ublk_request(&cluster)).await.unwrap();
+    assert!(has_replaced_ublk_device(&cluster.nodes[0], 0).await, "the kernel may have a device of unknown age");
+    cluster.nodes[0].restart_plane().await;
+    assert!(!has_replaced_ublk_device(&cluster.nodes[0], 1).await);
+}
+
+#[tokio::test]
+async fn rule_30_an_agent_without_its_state_keeps_a_ublk_device_unless_another_engine_has_served() {
+    for has_moved in [false, true] {
+        let mut cluster = cluster(2).await;
+        let request = ublk_request(&cluster);
+        cluster.nodes[0].services.engines.start(request.clone()).await.unwrap();
+        assert!(has_replaced_ublk_device(&cluster.nodes[0], 0).await);
+        cluster.nodes[0].services.engines.requests.remove("v").await.unwrap();
+        cluster.nodes[0].restart_agent(&cluster.membership_store).await;
+        if has_moved {
+            cluster.open(1).await;
+            cluster.nodes[1].services.engines.stop("v").await.unwrap();
+        }
+        let node = &cluster.nodes[0];
+        node.plane.state.lock().unwrap().calls.retain(|(method, _)| method != "addax_ublk_detach_disk");
+        let epoch = cluster.membership_store.get("v").unwrap().epoch.0;
+        node.services.engines.start(request).await.unwrap();
+        assert_eq!(has_replaced_ublk_device(node, epoch).await, has_moved);
+    }
+}
+
 #[tokio::test]
 async fn reservations_apply_once_persisted_and_an_old_engine_cannot_persist_them() {
     let cluster = cluster(1).await;

@@ -4,12 +4,13 @@
 //! *Flow.* A controller listens → `session` handles the peer's `message`s on the control core → each `ring` runs on the
 //! core of the disk's port, parses requests with `blk`, and logs them in `inflight` for the next process.
 //!
-//! *Invariants.* A controller serves one peer at a time, and refuses the others. A connection becomes the peer only
-//! when it has sent a complete message, so an idle connection cannot block others. A controller outlives its device
-//! ([`crate::frontend`]). The guest is not trusted. Any process that can reach the socket is trusted: it may use the
-//! disk, and could crash the engine by truncating memory that it has shared.
+//! *Invariants.* A controller serves one peer at a time, and refuses the others, also across a restart (`holder`).
+//! A connection becomes the peer only when it has sent a complete message, so an idle connection cannot block others. A
+//! controller outlives its device ([`crate::frontend`]). The guest is not trusted. Any process that can reach the socket is
+//! trusted: it may use the disk, and could crash the engine by truncating memory that it has shared.
 
 mod blk;
+mod holder;
 mod inflight;
 mod message;
 mod ring;
@@ -46,6 +47,7 @@ use crate::reactor::wait::Waiters;
 use crate::rpc::params::decode;
 use crate::rpc::{Methods, RpcError, RpcResult, When};
 use blk::SERIAL_BYTES;
+use holder::Holder;
 use session::Session;
 
 const TRANSPORT: &str = "vhost_user_blk";
@@ -70,6 +72,8 @@ struct Controller {
     socket: PathBuf,
     device_handle: Rc<DeviceHandle>,
     session: RefCell<Option<Rc<Session>>>,
+    /// Set once the reservation has been read.
+    holder: RefCell<Option<Rc<Holder>>>,
     is_ending: Cell<bool>,
     has_ended: Cell<bool>,
     changed: Waiters,
@@ -179,10 +183,12 @@ async fn create(app: &App, config: VhostAttach) -> Result<Rc<Controller>, RpcErr
         Err(error) => return device_handle.close().await.and(Err(error)),
     };
     let session = Default::default();
+    let holder = Default::default();
     let is_ending = Default::default();
     let has_ended = Default::default();
     let changed = Default::default();
-    let controller = Rc::new(Controller { config, socket, device_handle, session, is_ending, has_ended, changed });
+    let controller =
+        Rc::new(Controller { config, socket, device_handle, session, holder, is_ending, has_ended, changed });
     let told = Rc::downgrade(&controller);
     controller.device_handle.on_resize(move || {
         told.upgrade().and_then(|told| told.session.borrow().clone()).inspect(|session| session.announce_size());
@@ -198,6 +204,7 @@ async fn next_peer(
     watched: &Watched,
     listener: &UnixListener,
     config: &VhostAttach,
+    holder: &Holder,
     early: Option<UnixStream>,
 ) -> UnixStream {
     let pending = core.local(|| Pending(Pool::new(KIND, PENDING_MAX)));
@@ -211,7 +218,7 @@ async fn next_peer(
             },
             next = accepted.next().fuse() => if let Some(socket) = next {
                 let source = socket.source();
-                if peer_start::is_refused(core, &config.ctrlr, source, config.min_peer_start_ms) {
+                if peer_start::is_refused(core, &config.ctrlr, source, config.min_peer_start_ms) || holder.refuses(source) {
                     drop(socket);
                 } else {
                     handshakes.push(pending.0.guard(core, source, session::first_message(core, socket)));
@@ -251,17 +258,23 @@ impl Controller {
         let end = || self.changed.until(|| self.is_ending.get());
         let text = self.config.serial.clone().unwrap_or_else(|| self.device_handle.shape.uuid.simple().to_string());
         let serial = std::array::from_fn(|at| text.as_bytes().get(at).copied().unwrap_or(0));
+        let holder = Rc::new(Holder::load(&core, &self.socket).await);
+        self.holder.replace(Some(Rc::clone(&holder)));
+        if holder.awaited_pid().is_some() {
+            crate::events::connections_changed(&core, &self.config.dev_name);
+        }
         let mut early = None;
         loop {
             let peer = match select(
                 pin!(end()),
-                pin!(next_peer(&core, &watched, &listener, &self.config, early.take())),
+                pin!(next_peer(&core, &watched, &listener, &self.config, &holder, early.take())),
             )
             .await
             {
                 Either::Left(_) => break,
                 Either::Right((peer, _)) => peer,
             };
+            holder.hold(peer.source()).await;
             let session = Rc::new(Session::new(core.clone(), Rc::clone(&self.device_handle), serial));
             self.session.replace(Some(Rc::clone(&session)));
             crate::events::connections_changed(&core, &self.config.dev_name);
@@ -283,8 +296,10 @@ impl Controller {
             self.session.take();
             crate::events::connections_changed(&core, &self.config.dev_name);
             drop(session);
+            holder.release().await;
             core.sleep(PAUSE_NS).await;
         }
+        holder.release().await;
         let _ = std::fs::remove_file(&self.socket);
         self.has_ended.set(true);
         self.changed.wake();
@@ -316,11 +331,13 @@ async fn get(app: &App, Get { name }: Get) -> RpcResult {
                 "max_queues": session.queues(), "inflight_task_cnt": requests })
         });
         let block = json!({ "readonly": device_handle.shape.read_only, "bdev": device_handle.bdev_name(), "transport": TRANSPORT });
-        told.push(
-            json!({ "ctrlr": config.ctrlr, "cpumask": frontend::cpumask(app, &[device_handle.core]), "delay_base_us": 0,
-            "iops_threshold": 60_000, "socket": controller.socket, "sessions": session.as_slice(),
-            "backend_specific": { "block": block } }),
-        );
+        let mut entry = json!({ "ctrlr": config.ctrlr, "cpumask": frontend::cpumask(app, &[device_handle.core]),
+            "delay_base_us": 0, "iops_threshold": 60_000, "socket": controller.socket, "sessions": session.as_slice(),
+            "backend_specific": { "block": block } });
+        if let Some(pid) = controller.holder.borrow().as_ref().and_then(|holder| holder.awaited_pid()) {
+            entry["addax_awaited_pid"] = json!(pid);
+        }
+        told.push(entry);
     }
     Ok(Value::Array(told))
 }
