@@ -251,7 +251,7 @@ pub const SETTINGS: &[SettingInfo] = &[
         name: NODE_DRAIN_TIMEOUT_SECONDS,
         type_: SettingType::Integer { min: 1, max: 604_800 },
         default: "3600",
-        doc: "Time, in seconds, after which a blocked drain is allowed to proceed regardless of the drain policy.",
+        doc: "Time, in seconds, after which a blocked drain is allowed to proceed, unless the node has the last in-sync replica of a volume.",
     },
     SettingInfo {
         name: NODE_LEASE_DURATION_SECONDS,

@@ -1,6 +1,8 @@
 //! Writes to built-in Kubernetes objects. Their results are not put into the cache, so a write may be repeated until
 //! its watch reports it.
 
+use std::collections::BTreeSet;
+
 use addax_api::kubernetes::{CSI_DRIVER, LABEL_AGENT_OF, TAINT_UNREACHABLE, budget_name};
 use addax_api::support_bundle::{PART_KEY, part_name};
 use addax_api::{GROUP, LABEL_NODE, VERSION};
@@ -11,7 +13,7 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::storage::v1::VolumeAttachment;
-use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
+use kube::api::{DeleteParams, ListParams, Patch, PatchParams, Preconditions};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
@@ -29,8 +31,14 @@ impl Actor {
         self.check_alive()?;
         let request = |operation, name| Request { operation, kind: Kind::Node.as_str(), name };
         match write {
-            Write::Budget { node, uid, holds } => {
+            Write::Budget { node, uid, holds, if_cordoned } => {
                 let request = request("write the disruption budget of", node);
+                if let Some(expected) = if_cordoned
+                    && self.cordoned_nodes(request).await? != *expected
+                {
+                    // The planner polls a cordoned node, and so decides again when its cache has caught up.
+                    return Ok(());
+                }
                 let name = budget_name(node);
                 let budgets = Untyped::of::<PodDisruptionBudget>(&self.client, Some(&self.namespace));
                 let budget = json!({
@@ -70,6 +78,14 @@ impl Actor {
         }
         tracing::info!(?write, "done");
         Ok(())
+    }
+
+    /// Returns the names of the cordoned Addax Nodes, without using a cache.
+    async fn cordoned_nodes(&self, request: Request<'_>) -> Result<BTreeSet<String>, ActError> {
+        let nodes = Untyped::of::<addax_api::Node>(&self.client, Some(&self.namespace)).api;
+        let all = request.send(nodes.list(&ListParams::default())).await?;
+        let cordoned = all.into_iter().filter(|node| node.data["status"]["kubernetes"]["cordoned"] == true);
+        Ok(cordoned.filter_map(|node| node.metadata.name).collect())
     }
 
     /// Deletes the Kubernetes VolumeAttachments of volumes on a node. Kubernetes would otherwise wait six minutes for

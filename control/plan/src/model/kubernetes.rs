@@ -4,7 +4,7 @@
 //! has taken over. The owner copies what all managers need (cordon and zone) into the Node's status. Without
 //! Kubernetes, all of this state is empty.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use addax_api::kubernetes::{DrainPolicy, Workload};
 use addax_api::{Node, Replica, ResourceExt, Volume};
@@ -89,6 +89,8 @@ pub enum Write {
         uid: String,
         /// Whether the PodDisruptionBudget should exist.
         holds: bool,
+        /// If present, a deletion takes place only if a consistent read shows exactly these Nodes as cordoned.
+        if_cordoned: Option<BTreeSet<String>>,
     },
     /// Add the out-of-service taint to a node, or remove the one that a manager added.
     Taint {

@@ -1,9 +1,12 @@
 //! Node drains: a PodDisruptionBudget prevents the eviction of a node's agent until the node is cordoned and no volume
 //! needs it.
 //!
-//! *Invariant.* The PodDisruptionBudget is always removed eventually: when the node is down, because it then protects
-//! nothing, and at the latest when the drain timeout expires. The timeout starts when the last pod with a volume has
-//! left, because no drain could finish earlier. A drain interrupts a node's service but never deletes its data.
+//! *Invariants.* The PodDisruptionBudget is removed when the node is down, because it then protects nothing, and when the
+//! drain timeout expires. The timeout starts when the last pod with a volume has left, because no drain could finish
+//! earlier. It does not apply to a node with the last in-sync replica of a volume, because a drained node may be deleted.
+//!
+//! Nodes can be cordoned together, and each manager's cache may lack the other cordons. A deletion that relies on other
+//! nodes is therefore conditional: each manager publishes its cordon and then reads all of them, so at most one misses another's.
 
 use addax_api::kubernetes::DrainPolicy;
 use addax_api::node::{CONDITION_DRAINABLE, CONDITION_READY};
@@ -33,6 +36,7 @@ pub(super) fn step(observed: &Observed, view: &NodeView, node: &mut Node, now: T
     let protects = settings.node_drain_policy != DrainPolicy::AlwaysAllow && is_up;
     let mut holds = protects;
     let mut warning = None;
+    let mut if_cordoned = None;
     if is_cordoned {
         let evicted = view.pods.iter().flat_map(|pods| pods.values()).filter(|pod| pod.controller != "DaemonSet");
         let pods = some(
@@ -46,10 +50,16 @@ pub(super) fn step(observed: &Observed, view: &NodeView, node: &mut Node, now: T
         let since = before
             .filter(|before| before.status == ConditionStatus::False)
             .map_or(now, |before| before.last_transition_time.0);
-        let is_late = pods.is_none() && (was_late || patch::after(since, settings.node_drain_timeout_seconds) <= now);
+        let has_last = observed.replicas.on_node(&name).any(|replica| remaining(observed, replica, now) == Some(0));
+        let is_due = was_late || patch::after(since, settings.node_drain_timeout_seconds) <= now;
+        let is_late = pods.is_none() && is_due && !has_last;
         let pods = pods.map(|pods| (PODS_RUNNING, format!("these pods use volumes on the node: {pods}")));
         let obstacle = pods.or_else(|| obstacle(observed, &name, settings.node_drain_policy, now)).filter(|_| protects);
         holds = obstacle.is_some() && !is_late;
+        if protects && obstacle.is_none() {
+            let others = observed.nodes.iter().filter(|other| other.is_cordoned()).map(ResourceExt::name_any);
+            if_cordoned = Some(others.chain([name.clone()]).collect());
+        }
         let (reason, message) = match obstacle {
             None => ("Drainable", String::new()),
             Some((_, message)) if is_late => (TIMED_OUT, message),
@@ -61,7 +71,7 @@ pub(super) fn step(observed: &Observed, view: &NodeView, node: &mut Node, now: T
     } else {
         condition::remove(conditions, CONDITION_DRAINABLE);
     }
-    let budget = Write::Budget { node: name, uid: node.uid().unwrap_or_default(), holds };
+    let budget = Write::Budget { node: name, uid: node.uid().unwrap_or_default(), holds, if_cordoned };
     let actions = [
         warning.map(|message| patch::event(node, Severity::Warning, "DrainTimedOut", message)),
         (view.has_budget == Some(!holds)).then_some(Action::Kubernetes(budget)),
@@ -82,25 +92,28 @@ fn obstacle(observed: &Observed, node: &str, policy: DrainPolicy, now: Timestamp
         let why = all.find_map(removal_obstacle).map(|why| format!("; {why}")).unwrap_or_default();
         return Some(("Evicting", format!("the node has replicas of {volumes}{why}")));
     }
-    let volumes = some(copies.filter(|copy| is_needed(observed, copy, now)).map(volume))?;
+    let is_needed = |copy: &&Replica| {
+        let needed = observed.config_of(&copy.spec.volume_name).map_or(0, |config| config.min_in_sync as usize);
+        remaining(observed, copy, now).is_some_and(|remaining| remaining < needed)
+    };
+    let volumes = some(copies.filter(is_needed).map(volume))?;
     Some((
         "LastReplica",
-        format!("these volumes still need the node: {volumes}; run `addax node evict {node}` to move their replicas"),
+        format!(
+            "these volumes still need the node: {volumes}; run `addax node evict {node}` to move their replicas, or \
+             uncordon another node that has them"
+        ),
     ))
 }
 
-/// Whether too few in-sync replicas would remain without this one. Replicas on cordoned nodes do not count, because
-/// those nodes may be drained concurrently.
-fn is_needed(observed: &Observed, copy: &Replica, now: Timestamp) -> bool {
-    let config =
-        observed.volumes.get(&copy.spec.volume_name).and_then(|volume| volume.status.as_ref()?.config.as_ref());
+/// Counts the in-sync replicas that would remain without this one, if it is in sync. Replicas on cordoned nodes do not
+/// count, because those nodes may be drained concurrently.
+fn remaining(observed: &Observed, copy: &Replica, now: Timestamp) -> Option<usize> {
+    let config = observed.config_of(&copy.spec.volume_name).filter(|config| config.is_in_sync(&copy.name_any()))?;
     let stays = |other: &&Replica| {
         let node = other.spec.node_id.as_str();
         let is_open = node != copy.spec.node_id && observed.nodes.get(node).is_some_and(|node| !node.is_cordoned());
         is_open && health::fault(observed, other, now).is_none() && !other.is_deleting()
     };
-    config.filter(|config| config.is_in_sync(&copy.name_any())).is_some_and(|config| {
-        config.in_sync.iter().filter_map(|name| observed.replicas.get(name)).filter(stays).count()
-            < config.min_in_sync as usize
-    })
+    Some(config.in_sync.iter().filter_map(|name| observed.replicas.get(name)).filter(stays).count())
 }

@@ -178,7 +178,7 @@ fn drains_that_are_always_allowed_have_no_budget(c: &mut Cluster) {
 
 fn a_drain_that_would_wait_for_ever_is_let_go(c: &mut Cluster) {
     c.set("node-drain-timeout-seconds", "1");
-    c.serve("1");
+    c.serve("12");
     cordon(c, "n1");
     c.says(N, "Drainable", "TimedOut", "attached");
     c.stays(BUDGET, GONE);

@@ -14,7 +14,13 @@ impl World {
 
     pub(super) fn write_kubernetes(&mut self, write: &Write) {
         match write {
-            Write::Budget { node, holds, .. } => self.view(node).has_budget = Some(*holds),
+            Write::Budget { node, holds, if_cordoned, .. } => {
+                let cordoned = self.truth.nodes.iter().filter(|node| node.is_cordoned()).map(ResourceExt::name_any);
+                let cordoned: BTreeSet<String> = cordoned.collect();
+                if if_cordoned.as_ref().is_none_or(|expected| *expected == cordoned) {
+                    self.view(node).has_budget = Some(*holds);
+                }
+            }
             Write::Taint { node, holds } => self.kube_node(node).out_of_service = holds.then_some(true),
             Write::TaintUnreachable { node, holds } => self.kube_node(node).tainted_unreachable = *holds,
             Write::ReleaseVolumes { .. } => {}
@@ -51,7 +57,7 @@ fn with_pods(mut world: World, copies: &[&str]) -> World {
 }
 
 #[test]
-fn under_every_policy_a_drain_goes_on_in_the_end() {
+fn a_drain_times_out_unless_the_node_has_a_last_replica() {
     for (policy, copies, node, waits, keeps_data) in [
         ("block-if-last-replica", &["n2"][..], "n2", true, true),
         ("block-if-last-replica", &["n2", "n3"], "n2", false, true),
@@ -79,9 +85,28 @@ fn under_every_policy_a_drain_goes_on_in_the_end() {
         );
         world.second += 3600;
         world.settle();
+        let has_last = keeps_data && copies == [node] && policy != "always-allow";
+        assert_eq!(world.view(node).has_budget, Some(has_last));
+        assert_eq!(world.says(Kind::Node, node, "Drainable").starts_with("TimedOut"), waits && !has_last);
+        world.choose("node-drain-policy", "always-allow");
+        world.settle();
         assert_eq!(world.view(node).has_budget, Some(false));
-        assert_eq!(world.says(Kind::Node, node, "Drainable").starts_with("TimedOut"), waits);
     }
+}
+
+#[test]
+fn nodes_that_are_cordoned_together_do_not_release_all_replicas() {
+    let nodes = ["n2", "n3"];
+    let mut world = in_kubernetes(&nodes);
+    for node in nodes {
+        world.kube_node(node).cordoned = true;
+    }
+    // Both managers plan before either has published its cordon.
+    let plans = nodes.map(|node| crate::node::plan(&world.seen_by(node), node, world.now()));
+    for action in plans.iter().flatten() {
+        assert!(world.execute(action));
+    }
+    assert_eq!(nodes.map(|node| world.view(node).has_budget), [Some(false), Some(true)]);
 }
 
 #[test]
