@@ -13,7 +13,6 @@ use jiff::{SignedDuration, Timestamp};
 
 use crate::model::observed::{Observed, Tabled};
 use crate::model::predicates::is_reverting_to;
-use crate::scheduler::Scheduler;
 use crate::source;
 
 /// Returns the volume's snapshots to delete now, oldest first. `own` is the snapshot of the current run, and `room_for`
@@ -72,39 +71,27 @@ fn beyond<'a>(
     gone
 }
 
-/// Returns the snapshots that the job may give up for a new one, oldest first. The newest is not among them.
-pub(crate) fn spare<'a>(observed: &'a Observed, volume: &str, job: &str) -> Vec<&'a Snapshot> {
-    let own = observed.snapshots.of_volume(volume).filter(|snapshot| taken_by(snapshot) == Some(job));
-    let mut found: Vec<&Snapshot> = own.filter(|snapshot| !snapshot.is_deleting() && is_usable(snapshot)).collect();
-    found.retain(|snapshot| !is_needed(observed, volume, snapshot));
-    found.sort_by_key(|snapshot| version(snapshot));
-    found.pop();
-    found
-}
-
-/// Whether the limits of the volume and of its disks would allow a new snapshot after `deleted` are gone. The estimate is
-/// optimistic, because a deleted snapshot passes on the data that its child still needs.
-pub(crate) fn fits_without(observed: &Observed, volume: &Volume, deleted: &[&Snapshot], now: Timestamp) -> bool {
+/// Returns the job's oldest snapshot, unless it is also the newest, if the volume has exactly as many snapshots as it may.
+///
+/// The deletion is certain to free a slot, and the slot stays free if the run fails, so later runs delete nothing more.
+/// That does not hold for space: a deleted snapshot passes on the data that its child still needs.
+pub(crate) fn displaceable<'a>(observed: &'a Observed, volume: &Volume, job: &str) -> Option<&'a Snapshot> {
     let name = volume.name_any();
-    let settings = observed.settings_in_force();
-    let size = |snapshot: &&Snapshot| snapshot.status.as_ref().map_or(0, |status| status.allocated_bytes);
-    let taken: Vec<&Snapshot> = observed.snapshots.of_volume(&name).filter(|snapshot| is_taken(snapshot)).collect();
-    let freed = deleted.iter().map(size).fold(0, i64::saturating_add);
-    let retained = volume.status.as_ref().map_or(0, |status| status.retained_bytes);
-    let remaining = taken.iter().map(size).fold(retained, i64::saturating_add) - freed;
     let count_max = match volume.spec.snapshot_max_count {
-        0 => settings.snapshot_max_count,
+        0 => observed.settings_in_force().snapshot_max_count,
         own => own,
     };
-    let scheduler = Scheduler::new(observed, &settings, now);
-    let in_sync = observed.config_of(&name).into_iter().flat_map(|config| &config.in_sync);
-    let has_space = in_sync.filter_map(|member| observed.replicas.get(member)).all(|replica| {
-        let head = replica.status.as_ref().map_or(0, |status| status.allocated_bytes);
-        head == 0 || !scheduler.is_over_limit(replica, head - freed)
+    let mut kept: Vec<&Snapshot> =
+        observed.snapshots.of_volume(&name).filter(|snapshot| is_taken(snapshot) && !snapshot.is_deleting()).collect();
+    if kept.len() != count_max as usize {
+        return None;
+    }
+    kept.retain(|snapshot| {
+        taken_by(snapshot) == Some(job) && is_usable(snapshot) && !is_needed(observed, &name, snapshot)
     });
-    has_space
-        && taken.len() < count_max as usize + deleted.len()
-        && (volume.spec.snapshot_max_size == 0 || remaining < volume.spec.snapshot_max_size)
+    kept.sort_by_key(|snapshot| version(snapshot));
+    kept.pop();
+    kept.first().copied()
 }
 
 /// Whether the job's retention policy deletes a snapshot or backup that has `newer` usable successors.

@@ -15,7 +15,7 @@ use crate::model::action::{Action, Object, ObjectRef};
 use crate::model::observed::NodeLease;
 use crate::model::observed::Tabled;
 use crate::ownership::{Verdict, claim, verdict};
-use crate::testing::builders::{apply, at, node, observed, recurring_job, replica, snapshot, volume};
+use crate::testing::builders::{apply, at, node, observed, recurring_job, snapshot, volume};
 use crate::volume::Pass;
 use crate::volume::recurring_run::step;
 
@@ -421,44 +421,67 @@ fn the_next_run_of_a_backup_job_waits_for_no_volume() {
     assert_eq!(managers.truth.recurring_jobs.get("job").unwrap().status.as_ref().unwrap().run, 3);
 }
 
+/// Volume v with the job's snapshots s1 to s4, and a request that waits for the given reason.
+fn waiting(reason: SnapshotReason, retain: u32, count_max: u32) -> Observed {
+    let job = recurring_job("job", Task::Snapshot, "@yearly").change(|spec| {
+        spec.retain = retain;
+        spec.retain_seconds = 1;
+    });
+    let request = snapshot("new", "v").status(|status| {
+        condition::set(&mut status.conditions, CONDITION_READY, false, reason.as_str(), "", at(0));
+    });
+    let limited = volume("v").attached_to("n1").change(|spec| spec.snapshot_max_count = count_max);
+    let seen = observed().with(limited).with(job).with(request);
+    (1..=4).fold(seen, |seen, version| seen.with(by(&format!("s{version}"), version, Some("job"))))
+}
+
+/// Records a new run that began at second 0, and reconciles the volume a few times at the given second.
+fn after_run(mut seen: Observed, second: i64) -> Observed {
+    let run = JobRun {
+        job: seen.recurring_jobs.get("job").unwrap().uid().unwrap(),
+        phase: JobPhase::Running,
+        since: Some(Time(at(0))),
+        snapshot: "new".to_owned(),
+        ..JobRun::default()
+    };
+    seen.edit::<Volume>("v", |volume| {
+        volume.status.get_or_insert_default().recurring_jobs.insert("job".to_owned(), run);
+    });
+    for _ in 0..3 {
+        let mut pass = Pass::new(&seen, "v", seen.volumes.get("v").unwrap(), at(second));
+        step(&mut pass);
+        let actions = pass.finish();
+        seen = seen.apply(&actions);
+    }
+    seen
+}
+
 #[test]
-fn a_run_without_space_deletes_one_snapshot_and_only_if_that_can_help() {
-    const GIB: i64 = 1 << 30;
-    for (head, expected) in [(15 * GIB, vec!["s1"]), (40 * GIB, vec![])] {
-        let job = recurring_job("job", Task::Snapshot, "@yearly").change(|spec| {
-            spec.retain = 7;
-            spec.retain_seconds = 1;
-        });
-        let rejected = snapshot("new", "v").status(|status| {
-            condition::set(&mut status.conditions, CONDITION_READY, false, SnapshotReason::NoSpace.as_str(), "", at(0));
-        });
-        let mut seen = observed()
-            .with(node("n1").disk("d", 100 * GIB).disk_status("d", |disk| disk.storage_snapshots = 30 * GIB))
-            .with(volume("v").in_sync(&["r"]).attached_to("n1"))
-            .with(replica("r", "v").on("n1", "d").size(60 * GIB).running())
-            .with(job)
-            .with(rejected);
-        seen.edit::<addax_api::Replica>("r", |replica| replica.status.get_or_insert_default().allocated_bytes = head);
-        for (name, version) in [("s1", 1), ("s2", 2), ("s3", 3)] {
-            seen = seen.with(by(name, version, Some("job")));
-            seen.edit::<addax_api::Snapshot>(name, |one| one.status.get_or_insert_default().allocated_bytes = 10 * GIB);
-        }
-        let run = addax_api::recurring_job::JobRun {
-            job: seen.recurring_jobs.get("job").unwrap().uid().unwrap(),
-            phase: JobPhase::Running,
-            snapshot: "new".to_owned(),
-            ..Default::default()
-        };
-        seen.edit::<Volume>("v", |volume| {
-            volume.status.get_or_insert_default().recurring_jobs.insert("job".to_owned(), run);
-        });
-        for _ in 0..3 {
-            let mut pass = Pass::new(&seen, "v", seen.volumes.get("v").unwrap(), at(100));
-            step(&mut pass);
-            let actions = pass.finish();
-            seen = seen.apply(&actions);
-        }
+fn runs_that_take_no_snapshot_do_not_erode_the_history() {
+    let cases = [
+        (SnapshotReason::NoSpace, 7, 100, vec![]),
+        (SnapshotReason::NoSpace, 4, 100, vec!["s1"]),
+        (SnapshotReason::NoSpace, 3, 100, vec!["s1", "s2"]),
+        // The size limit is reached.
+        (SnapshotReason::LimitReached, 7, 100, vec![]),
+        (SnapshotReason::LimitReached, 7, 4, vec!["s1"]),
+        (SnapshotReason::LimitReached, 4, 4, vec!["s1"]),
+        // One deletion would not free a slot.
+        (SnapshotReason::LimitReached, 7, 3, vec![]),
+    ];
+    for (reason, retain, count_max, expected) in cases {
+        let seen = (0..4).fold(waiting(reason, retain, count_max), |seen, _| after_run(seen, 100));
         let is_deleted = |name: &&str| seen.snapshots.get(name).is_none_or(Tabled::is_deleting);
-        assert_eq!(["s1", "s2", "s3"].into_iter().filter(is_deleted).collect::<Vec<_>>(), expected);
+        let deleted: Vec<&str> = ["s1", "s2", "s3", "s4"].into_iter().filter(is_deleted).collect();
+        assert_eq!(deleted, expected, "retain {retain}, at most {count_max} snapshots");
+    }
+}
+
+#[test]
+fn a_volume_that_cannot_be_attached_gives_up_its_turn() {
+    for (second, expected) in [(19, true), (20, false)] {
+        let seen = after_run(waiting(SnapshotReason::NotAttached, 7, 100), second);
+        let job = seen.recurring_jobs.get("job").unwrap();
+        assert_eq!(needs_turn(job, seen.volumes.get("v").unwrap(), at(second)), expected);
     }
 }

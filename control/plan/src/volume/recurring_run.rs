@@ -17,8 +17,8 @@ use crate::volume::Pass;
 
 /// Maximum number of snapshots deleted in one reconcile.
 const DELETIONS_PER_RECONCILE: usize = 16;
-/// Interval in seconds at which a run checks again whether deleting a snapshot would make space for its own.
-const SPACE_CHECK_SECONDS: i64 = 10;
+/// Time in seconds after which a run that still waits for the volume's engine gives up its turn.
+const ATTACH_SECONDS: i64 = 20;
 
 /// One step of every recurring job on the volume.
 pub(crate) fn step(pass: &mut Pass<'_>) {
@@ -109,7 +109,8 @@ fn nothing_to_take(pass: &Pass<'_>, job: &RecurringJob) -> Option<String> {
 
 /// Continues a run in progress.
 fn resume(pass: &mut Pass<'_>, job: &RecurringJob, run: &mut JobRun) {
-    let until = patch::after(run.since.as_ref().map_or(pass.now, |since| since.0), RUN_SECONDS);
+    let since = run.since.as_ref().map_or(pass.now, |since| since.0);
+    let until = patch::after(since, RUN_SECONDS);
     if job.spec.task == Task::FilesystemTrim {
         return follow_trim(pass, job, run, until);
     }
@@ -137,13 +138,22 @@ fn resume(pass: &mut Pass<'_>, job: &RecurringJob, run: &mut JobRun) {
         if desired.is_none() {
             pass.actions.push(Action::Create(Box::new(Object::Snapshot(wanted(pass, job, run)))));
         }
+        if run.obstacle.is_empty() && why.is_some_and(|ready| ready.reason == SnapshotReason::NotAttached) {
+            // A detached volume is attached for its snapshot, so a short wait counts toward the job's concurrency.
+            let due = patch::after(since, ATTACH_SECONDS);
+            if pass.now < due {
+                pass.actions.push(Action::RequeueAt(due));
+            } else {
+                run.obstacle.push_str("the volume's engine is not running");
+            }
+        }
         if why
             .is_none_or(|ready| ready.reason != SnapshotReason::LimitReached && ready.reason != SnapshotReason::NoSpace)
         {
             return;
         }
-        // The volume has reached its snapshot limit or is out of space, so delete the job's oldest snapshot first,
-        // unless it is the only one.
+        // The volume has reached its snapshot limit or is out of space, so first delete what the new snapshot would
+        // push beyond `retain`. Repeated failures delete nothing more, because the job stays one below that count.
         room_for = 1;
         run.obstacle = "the volume has no space for a snapshot, or has reached its snapshot limit".to_owned();
     }
@@ -165,18 +175,12 @@ fn resume(pass: &mut Pass<'_>, job: &RecurringJob, run: &mut JobRun) {
     }
 }
 
-/// Returns the job's oldest snapshot if the job's own snapshots are what prevents a new one. The run records its choice
-/// before the deletion, because disks report freed space late, and it would meanwhile delete one snapshot after another.
-fn displace<'a>(pass: &mut Pass<'a>, job: &RecurringJob, run: &mut JobRun) -> Option<&'a Snapshot> {
-    let spare = retention::spare(pass.observed, pass.name, &job.name_any());
-    let oldest = *spare.first()?;
+/// Returns the snapshot to delete because the volume's count limit is reached. The run records its choice, so that it
+/// deletes only one snapshot even if another request takes the free slot.
+fn displace<'a>(pass: &Pass<'a>, job: &RecurringJob, run: &mut JobRun) -> Option<&'a Snapshot> {
+    let oldest = retention::displaceable(pass.observed, pass.old, &job.name_any())?;
     if run.displaced_snapshot.is_empty() {
-        let fits_without = |deleted: &[&Snapshot]| retention::fits_without(pass.observed, pass.old, deleted, pass.now);
-        if !fits_without(&[]) && fits_without(&spare) {
-            run.displaced_snapshot = oldest.name_any();
-        } else {
-            pass.actions.push(Action::RequeueAt(patch::after(pass.now, SPACE_CHECK_SECONDS)));
-        }
+        run.displaced_snapshot = oldest.name_any();
     }
     (run.displaced_snapshot == oldest.name_any()).then_some(oldest)
 }

@@ -44,7 +44,7 @@ use crate::model::{hash, patch};
 use crate::scheduler::{Place, Request, Scheduler, Violations};
 use crate::source::InitialReplica;
 use crate::volume::evict::{self, is_evicting};
-use crate::{loss, rebuilds, source};
+use crate::{image, loss, rebuilds, source};
 
 /// Maximum number of failed rebuilds of a replica before it is replaced.
 pub(crate) const RETRIES_MAX: u32 = 5;
@@ -184,11 +184,9 @@ pub(crate) fn request<'a>(pass: &Pass<'a>, beside: Vec<Place>) -> Request<'a> {
     let size = pass.config().map_or(others.unwrap_or(spec.size), |config| config.size);
     let local = balance::local_node(pass);
     let only_local = spec.data_locality == DataLocality::StrictLocal;
-    let snapshots = pass.observed.snapshots.of_volume(pass.name).filter_map(|snapshot| snapshot.status.as_ref());
     // The reservation of a standby volume includes its snapshots.
     let standby = pass.old.is_standby();
-    let snapshot_bytes =
-        snapshots.filter(|_| !standby).map(|status| status.allocated_bytes).fold(0, i64::saturating_add);
+    let snapshot_bytes = if standby { 0 } else { copied_bytes(pass, size) };
     let mut backoffs = rebuild_failures::backoffs(pass);
     backoffs.extend(pass.replicas.values().filter(|replica| !is_exhausted(replica)).filter_map(|replica| {
         Some((Place::of(replica), hold_back::replica_until(replica, &pass.settings, pass.now)?))
@@ -205,6 +203,26 @@ pub(crate) fn request<'a>(pass: &Pass<'a>, beside: Vec<Place>) -> Request<'a> {
         backoffs,
         ..Request::new(pass.name, spec, &pass.settings)
     }
+}
+
+/// Estimates the space that the volume's snapshots occupy on a new replica of `size` bytes, which also has to store the
+/// data that they inherit from deleted snapshots and from the source of a linked clone.
+fn copied_bytes(pass: &Pass<'_>, size: i64) -> i64 {
+    let observed = pass.observed;
+    let snapshots = observed.snapshots.of_volume(pass.name).filter_map(|snapshot| snapshot.status.as_ref());
+    let taken = snapshots.filter(|status| status.is_taken());
+    let Some(own) = taken.map(|status| status.allocated_bytes).reduce(i64::saturating_add) else { return 0 };
+    let retained = pass.old.status.as_ref().map_or(0, |status| status.retained_bytes);
+    let in_snapshots =
+        |replica: &Replica| replica.status.as_ref().map_or(0, |status| status.used_bytes() - status.allocated_bytes);
+    let linked = pass.replicas.values().map(|replica| {
+        // The scheduler accounts for a backing image separately.
+        let sources = source::flatten::backing(replica).iter().filter(|base| !image::copy::is_copy(base));
+        let holders = sources.filter_map(|base| observed.replicas.get(&base.replica));
+        let shared = holders.map(in_snapshots).fold(0, i64::saturating_add);
+        if shared == 0 { 0 } else { shared.min(size).saturating_add(in_snapshots(replica)) }
+    });
+    linked.fold(own.saturating_add(retained), i64::max)
 }
 
 /// Creates `count` replicas, or none if they cannot all be scheduled.
@@ -224,7 +242,7 @@ pub(crate) fn make(pass: &mut Pass<'_>, places: Vec<InitialReplica>) {
     let object = pass.old.reference();
     let mut index = 0u32;
     for InitialReplica { place, mut sources, full_clone_of } in places {
-        sources.extend(crate::image::source_for(pass.observed, pass.old, &place));
+        sources.extend(image::source_for(pass.observed, pass.old, &place));
         // Names derive from the Volume's version, so repeating a reconcile on the same cached state creates no
         // duplicates, and a later version never reuses a name. If an interrupted reconcile already created some
         // replicas, their names are skipped.
@@ -458,17 +476,27 @@ pub(crate) fn unneeded<'p>(pass: &'p Pass<'_>, config: &VolumeConfig) -> Vec<&'p
     let is_changing = members.iter().any(|replica| replica.is_deleting()) || !config.rebuilding.is_empty();
     if !is_changing && members.len() > wanted {
         // Remove an unhealthy replica first, then an evicted one, and then the one whose removal leaves the best
-        // placement. In a tie, prefer to keep a replica that shares data with clones, then one whose snapshots have
-        // too few copies, and then the replica on the engine's node.
+        // placement. In a tie, prefer to keep a replica that shares data with clones, then one with the last copy of
+        // a snapshot, then one whose snapshots have too few copies, and then the replica on the engine's node.
         let engine_node = pass.engine.map_or("", |engine| &engine.spec.node_id);
         let surplus = members.iter().copied().filter(|replica| is_surplus(&replica.name_any()));
         found.extend(surplus.min_by_key(|replica| {
             let rest = Violations::of(pass.observed, &balance::without(pass, &members, replica));
             let is_linked = source::is_linked(pass.observed, replica);
             let is_local = replica.spec.node_id == engine_node;
+            let has_last = !loss::of_replica(pass.observed, replica, pass.now).last.is_empty();
             let is_awaited = loss::awaited_snapshot(pass.observed, replica, pass.now).is_some();
             let is_healthy = pass.fault(replica).is_none();
-            (is_healthy, is_sound(replica), rest, is_linked, is_awaited, is_local, Reverse(replica.name_any()))
+            (
+                is_healthy,
+                is_sound(replica),
+                rest,
+                is_linked,
+                has_last,
+                is_awaited,
+                is_local,
+                Reverse(replica.name_any()),
+            )
         }));
     }
     found

@@ -737,3 +737,30 @@ fn an_evicted_replica_stays_until_its_replacement_has_the_snapshots() {
     assert!(message(&after, addax_api::volume::CONDITION_REMOVAL_PENDING).contains("`addax snapshot delete s`"));
     assert_eq!(deleted(&step(after.with(snapshot("s", "v").taken(1, &["a", "b", "c"])), 1).0), ["c"]);
 }
+
+#[test]
+fn a_new_replica_needs_space_for_the_data_that_its_snapshots_inherit() {
+    const KIB: i64 = 1 << 10;
+    let needed = |seen: &Observed| {
+        let pass = Pass::new(seen, "v", seen.volumes.get("v").unwrap(), at(0));
+        replenish::request(&pass, Vec::new()).snapshot_bytes
+    };
+    let holding = |bytes: i64| {
+        move |replica: &mut Replica| {
+            let copy = addax_api::replica::SnapshotCopy { allocated_bytes: bytes, ..Default::default() };
+            replica.status.get_or_insert_default().snapshots = Some([("uuid".to_owned(), copy)].into());
+        }
+    };
+    let mut seen = nodes()
+        .with(volume("v").in_sync(&["a"]))
+        .with(replica("base", "w").on("n1", "d").running())
+        .with(replica("a", "v").on("n1", "d").running().sources(&[("base", "uuid")]));
+    seen.edit::<Replica>("base", holding(100 * KIB));
+    assert_eq!(needed(&seen), 0, "without snapshots, the data fits into the reservation");
+    seen = seen.with(snapshot("s", "v").taken(1, &["a"]).status(|status| status.allocated_bytes = 2 * KIB));
+    seen.edit::<Replica>("a", holding(2 * KIB));
+    assert_eq!(needed(&seen), 102 * KIB);
+    seen.edit::<Replica>("a", |replica| replica.spec.sources.clear());
+    seen.edit::<Volume>("v", |volume| volume.status.get_or_insert_default().retained_bytes = 30 * KIB);
+    assert_eq!(needed(&seen), 32 * KIB);
+}

@@ -417,10 +417,20 @@ fn with_last_copy_on_n1() -> World {
 }
 
 #[test]
+fn a_lower_replica_count_removes_the_replica_that_lacks_a_snapshot() {
+    let mut world = with_last_copy_on_n1();
+    world.resize_set("v", 1);
+    world.settle_despite_failures();
+    world.mishaps.obstructed.clear();
+    world.settle();
+    assert_eq!(world.holders("v"), ["n1"]);
+    assert!(ready(&world, "s1"));
+}
+
+#[test]
 fn the_last_copy_of_a_snapshot_stays_on_every_path_until_it_has_been_copied() {
-    let paths: [fn(&mut World); 4] = [
+    let paths: [fn(&mut World); 3] = [
         |world| world.delete(Kind::Replica, &world.replica_on("n1")),
-        |_| {},
         |world| world.evict("n1", true),
         |world| world.set_disk("n1", DiskReason::DeviceUnlinked.as_str()),
     ];
