@@ -83,7 +83,9 @@ mount_clients() {
 	echo "$2" >options
 	mount_nfs a "$1" /mnt/a
 	mount_nfs b "$1" /mnt/b
-	if mount_nfs c "$1" /mnt/c; then fail "a removed client mounted the share"; fi
+	case $1 in *:*) server="TCP6:[$1]" ;; *) server="TCP4:$1" ;; esac
+	on a socat -u /dev/null "$server:2049,lowport,connect-timeout=60"
+	if on c socat -u /dev/null "$server:2049,lowport,connect-timeout=5"; then fail "a removed client reached the server"; fi
 	[ ! -e /mnt/a/.addax-nfs ] || fail "the recovery state is in the export"
 }
 

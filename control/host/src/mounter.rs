@@ -41,8 +41,11 @@ pub(crate) fn apply(host: &dyn Host, change: Change<'_>) -> Result<()> {
 }
 
 fn mount_options(how: &VolumeAccess, file_system: FileSystem) -> Vec<String> {
+    let is_xfs = file_system == FileSystem::Xfs;
+    // A share needs wsync for attribute changes, but cannot request it, because other file systems reject the option.
+    let is_synchronous = is_xfs && how.flags.iter().any(|flag| flag == "dirsync");
     // Clones have the same file system UUID as their source.
-    let own = [(file_system == FileSystem::Xfs).then_some("nouuid"), how.read_only.then_some("ro")];
+    let own = [is_xfs.then_some("nouuid"), is_synchronous.then_some("wsync"), how.read_only.then_some("ro")];
     how.flags.iter().cloned().chain(own.into_iter().flatten().map(str::to_owned)).collect()
 }
 
@@ -203,5 +206,17 @@ impl Mounter<'_> {
             }
             result => result,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dirsync_implies_wsync_on_a_detected_xfs() {
+        let how = VolumeAccess { flags: vec!["dirsync".to_owned()], ..VolumeAccess::default() };
+        assert_eq!(mount_options(&how, FileSystem::Xfs), ["dirsync", "nouuid", "wsync"]);
+        assert_eq!(mount_options(&how, FileSystem::Ext4), ["dirsync"]);
     }
 }

@@ -84,7 +84,7 @@ pub async fn run(client: &kube::Client, name: &str) -> Result<()> {
     }
     let controller = Controller::new(objects);
     for node in &users {
-        controller.change(name, |now| Ok(tickets::unpublish(now, node))).await?;
+        controller.change(name, |now| Ok(tickets::unpublish(now, node, &BTreeSet::new()))).await?;
     }
     Ok(())
 }

@@ -4,12 +4,15 @@
 //! device. Unpublishing completes when the engine denies the node, so a node that is still running can no longer write.
 //! An engine on an unresponsive node is not waited for, because the next engine fences it.
 
+use std::collections::BTreeSet;
+
 use addax_api::access::Frontend;
 use addax_api::contents::ContentsVersion;
 use addax_api::name::engine_name;
+use addax_api::node::CONDITION_READY;
 use addax_api::nqn::{LOCAL_HOST, csi_host_nqn};
 use addax_api::volume::{CONDITION_ACCESSIBLE, CONDITION_REPLICAS_READY};
-use addax_api::{Engine, Node, ResourceExt, Volume, VolumeAttachment};
+use addax_api::{Engine, Node, ResourceExt, Volume, VolumeAttachment, condition};
 use addax_host::capability::VolumeAccess;
 use addax_host::format_marker::{self, Event};
 use addax_host::linux::WITHOUT_KEYS;
@@ -153,7 +156,8 @@ impl Controller {
             }
         };
         let attachment = self.attachment(&id).await?;
-        if tickets::publish(&attachment, volume.uuid(), node, terms, can)?.is_some() {
+        let ready = self.ready_nodes(&attachment, node).await?;
+        if tickets::publish(&attachment, volume.uuid(), node, terms, can, &ready)?.is_some() {
             self.set_frontend(volume, can.frontend).await?;
             if tickets::nodes(&attachment).is_empty() {
                 // A node plugin of version 0.1 would leave the marker on a raw block volume.
@@ -163,7 +167,27 @@ impl Controller {
                     .map_err(to_status)?;
             }
         }
-        self.change(&id, |now| tickets::publish(now, volume.uuid(), node, terms, can)).await
+        self.change(&id, |now| tickets::publish(now, volume.uuid(), node, terms, can, &ready)).await
+    }
+
+    async fn remove_ticket(&self, attachment: &VolumeAttachment, node: &str) -> Result<()> {
+        let ready = self.ready_nodes(attachment, node).await?;
+        self.change(&attachment.name_any(), |now| Ok(tickets::unpublish(now, node, &ready))).await
+    }
+
+    /// Returns the nodes that can run the engine, among `node`, the engine's node and those that have a ticket.
+    async fn ready_nodes(&self, attachment: &VolumeAttachment, node: &str) -> Result<BTreeSet<String>> {
+        let mut names: BTreeSet<String> = tickets::nodes(attachment).into_keys().collect();
+        names.extend(tickets::user(attachment).into_iter().chain([node]).map(str::to_owned));
+        let mut ready = BTreeSet::new();
+        for name in names {
+            let found = self.objects.find::<Node>(&name).await?.filter(|found| !found.has_data_plane_fault());
+            let status = found.and_then(|found| found.status);
+            if status.is_some_and(|status| condition::is_true(&status.conditions, CONDITION_READY)) {
+                ready.insert(name);
+            }
+        }
+        Ok(ready)
     }
 
     /// Sets the frontend of the volume's next engine.
@@ -182,13 +206,13 @@ impl Controller {
         match (told, engine) {
             (_, Some(Engine { spec, status: Some(status), .. })) if status.unsupported && spec.node_id == node => {
                 // Without the ticket the engine stops, so that a retry uses the volume's options at that time.
-                self.change(id, |now| Ok(tickets::unpublish(now, node))).await?;
+                self.remove_ticket(&attachment, node).await?;
                 Err(Status::failed_precondition(format!("node {node} cannot serve volume {id}: {}", status.message)))
             }
             (Some(told), Some(engine)) if told.satisfied && engine.spec.frontend != frontend => {
                 // The engine was started earlier with another frontend. Remove the ticket, so that it stops and a retry
                 // starts a new one.
-                self.change(id, |now| Ok(tickets::unpublish(now, node))).await?;
+                self.remove_ticket(&attachment, node).await?;
                 Err(Status::unavailable(format!(
                     "volume {id} is served by another frontend and must be detached first"
                 )))
@@ -227,7 +251,7 @@ impl Controller {
             format_marker::before_detach(&self.objects.0, id).await;
         }
         for node in &nodes {
-            self.change(id, |now| Ok(tickets::unpublish(now, node))).await?;
+            self.remove_ticket(&attachment, node).await?;
         }
         let timeout = Backoff::new();
         while let Some(engine) = self.objects.find::<Engine>(&engine_name(id)).await? {

@@ -5,10 +5,11 @@
 //!
 //! *Invariants.* A second node gets a ticket only if all nodes requested shared access in the same mode. No node gets a
 //! ticket while another client has attached the volume for hosts. The engine moves only if every remaining node can
-//! follow it. A ticket for NVMe-oF is written together with the node's entry in `spec.devices`, and both are removed
+//! follow it, and never from a ready node to one that is not ready.
+//! A ticket for NVMe-oF is written together with the node's entry in `spec.devices`, and both are removed
 //! together (ADR 55).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use addax_api::access::Frontend;
 use addax_api::contents::ContentsVersion;
@@ -79,12 +80,14 @@ pub fn is_held_by_driver(attachment: &VolumeAttachment) -> bool {
 }
 
 /// Returns the patch that publishes the volume with this `uuid` to a node, or `None` if it is already published there.
+/// The engine may move to one of the `ready` nodes.
 pub fn publish(
     attachment: &VolumeAttachment,
     uuid: &str,
     node: &str,
     terms: PublishMode,
     can: Abilities,
+    ready: &BTreeSet<String>,
 ) -> Result<Option<Value>> {
     let volume = &attachment.spec.volume;
     let mut nodes = nodes(attachment);
@@ -102,16 +105,13 @@ pub fn publish(
     if let Some(ticket) = foreign(attachment) {
         return refused(format!("is attached for ticket {ticket}; run `addax volume detach {volume}` first"));
     }
-    let mut place = node;
     for (other, has) in &nodes {
         if !terms.shared || !is_like(has) {
             return refused(format!("is published to node {other} and must be unpublished there first"));
         }
-        let Some(ticket) = attachment.spec.tickets.get(&ticket_name(other)) else { continue };
         if can.frontend.transport().is_none() || host(attachment, other) == LOCAL_HOST {
             return refused(format!("can be shared by nodes {other} and {node} only if both have NVMe/TCP"));
         }
-        place = &ticket.node_id;
     }
     let parameters = match can.frontend {
         Frontend::Nvmf | Frontend::Rdma => TicketParameters {
@@ -125,30 +125,51 @@ pub fn publish(
         },
         _ => TicketParameters::default(),
     };
-    let ticket = Ticket { type_: TicketType::CsiAttacher, node_id: place.to_owned(), parameters };
     nodes.insert(node.to_owned(), terms);
+    let mut tickets = moves(attachment, &nodes, ready);
+    let node_id = engine_node(attachment, &nodes, ready).unwrap_or(node).to_owned();
+    tickets[ticket_name(node)] = json!(Ticket { type_: TicketType::CsiAttacher, node_id, parameters });
     // After a forced detach, the node may still have a device of any age. The oldest version keeps engines from admitting
     // the node to replaced contents until its plugin has checked that.
     let oldest = ContentsVersion { uuid: uuid.to_owned(), ..ContentsVersion::default() };
     let device = can.frontend.transport().map(|_| oldest.to_patch());
-    let spec = json!({"tickets": {ticket_name(node): ticket}, "devices": {csi_host_nqn(node): device}});
+    let spec = json!({"tickets": tickets, "devices": {csi_host_nqn(node): device}});
     Ok(Some(patch(attachment, &nodes, spec)))
 }
 
-/// Returns the patch that unpublishes the volume from a node, or `None` if it is not published there.
-pub fn unpublish(attachment: &VolumeAttachment, node: &str) -> Option<Value> {
+/// Returns the patch that unpublishes the volume from a node, or `None` if it is not published there. The engine
+/// may move to one of the `ready` nodes.
+pub fn unpublish(attachment: &VolumeAttachment, node: &str, ready: &BTreeSet<String>) -> Option<Value> {
     let mut nodes = nodes(attachment);
     nodes.remove(node)?;
-    let mut tickets = json!({ticket_name(node): null});
-    let is_left_behind = user(attachment).is_some_and(|place| !nodes.contains_key(place));
+    let mut tickets = moves(attachment, &nodes, ready);
+    tickets[ticket_name(node)] = Value::Null;
+    Some(patch(attachment, &nodes, json!({"tickets": tickets, "devices": {csi_host_nqn(node): null}})))
+}
+
+/// Returns the node on which the engine should run for `nodes`, or `None` if the volume is not attached yet.
+fn engine_node<'a>(
+    attachment: &'a VolumeAttachment,
+    nodes: &'a BTreeMap<String, PublishMode>,
+    ready: &BTreeSet<String>,
+) -> Option<&'a str> {
+    let current = user(attachment)?;
     // A node may have rebooted without multipath since the volume was published to it.
     let all_follow = nodes.iter().all(|(other, terms)| {
         terms.follows && attachment.spec.devices.get(&csi_host_nqn(other)).is_none_or(|device| !device.single_path)
     });
-    if let Some(next) = nodes.keys().next().filter(|_| is_left_behind && all_follow) {
+    let candidates = std::iter::once(current).chain(nodes.keys().map(String::as_str).filter(|_| all_follow));
+    // Among nodes that are not ready, one with a ticket is better, because the engine moves again when it is unpublished.
+    candidates.min_by_key(|node| (!ready.contains(*node), !nodes.contains_key(*node)))
+}
+
+/// Returns the changes to the tickets of `nodes` that move the engine to its [`engine_node`].
+fn moves(attachment: &VolumeAttachment, nodes: &BTreeMap<String, PublishMode>, ready: &BTreeSet<String>) -> Value {
+    let mut tickets = json!({});
+    if let Some(next) = engine_node(attachment, nodes, ready).filter(|next| Some(*next) != user(attachment)) {
         nodes.keys().for_each(|other| tickets[ticket_name(other)] = json!({"nodeID": next}));
     }
-    Some(patch(attachment, &nodes, json!({"tickets": tickets, "devices": {csi_host_nqn(node): null}})))
+    tickets
 }
 
 /// Whether a node has withdrawn from its ticket in order to end its denial.
@@ -198,6 +219,26 @@ mod tests {
     const NVMF: Abilities =
         Abilities { frontend: Frontend::Nvmf, multipath: true, keys: true, tls: true, max_volumes: 0 };
     const SHARED: PublishMode = PublishMode { block: true, read_only: false, shared: true, follows: true, tls: false };
+
+    fn names(nodes: &[&str]) -> BTreeSet<String> {
+        nodes.iter().copied().map(str::to_owned).collect()
+    }
+
+    /// Publishes a volume while all nodes are ready.
+    fn publish(
+        now: &VolumeAttachment,
+        uuid: &str,
+        node: &str,
+        terms: PublishMode,
+        can: Abilities,
+    ) -> Result<Option<Value>> {
+        super::publish(now, uuid, node, terms, can, &names(&["a", "b", "c"]))
+    }
+
+    /// Unpublishes a volume while all nodes are ready.
+    fn unpublish(now: &VolumeAttachment, node: &str) -> Option<Value> {
+        super::unpublish(now, node, &names(&["a", "b", "c"]))
+    }
 
     fn merge(into: &mut Value, patch: &Value) {
         let Some(fields) = patch.as_object() else { return *into = patch.clone() };
@@ -268,6 +309,20 @@ mod tests {
         let delayed = after(&unpublished, Some(declaration));
         let again = after(&delayed, publish(&delayed, "uuid", "a", SHARED, NVMF).unwrap());
         assert_eq!(again.spec.devices[&host], original);
+    }
+
+    #[test]
+    fn the_engine_prefers_ready_nodes_at_every_change() {
+        let places = |now: &VolumeAttachment| -> BTreeSet<String> {
+            now.spec.tickets.values().map(|ticket| ticket.node_id.clone()).collect()
+        };
+        let all = with(&[("b", SHARED), ("a", SHARED), ("c", SHARED)]);
+        for (ready, place) in [(names(&["b", "c"]), "c"), (names(&["b"]), "b"), (names(&[]), "a")] {
+            let left = after(&all, super::unpublish(&all, "b", &ready));
+            assert_eq!(places(&left), names(&[place]));
+            let joined = super::publish(&left, "uuid", "d", SHARED, NVMF, &names(&["d"])).unwrap();
+            assert_eq!(places(&after(&left, joined)), names(&["d"]));
+        }
     }
 
     #[test]

@@ -147,6 +147,20 @@ async fn replace_clients(
     patch_spec::<ShareManager>(client, name, given(&json!({"clients": clients}))?).await.map(drop)
 }
 
+/// Fails if the volume has NFS clients. They keep it mounted even while no node serves it, and it then appears detached.
+pub async fn require_no_clients(client: &Client, name: &str) -> Result<()> {
+    let found = match api::<ShareManager>(client).get_opt(name).await {
+        // A restricted identity cannot read ShareManagers.
+        Err(kube::Error::Api(status)) if [403, 404].contains(&status.code) => None,
+        found => found.map_err(api_error)?,
+    };
+    ensure!(
+        found.is_none_or(|share| share.spec.clients.is_empty()),
+        "volume {name} is shared over NFS; stop its pods, or unmount it on all clients and run `addax volume unshare {name}`"
+    );
+    Ok(())
+}
+
 pub async fn unshare(client: &Client, name: &str, limit: Duration) -> Result<()> {
     let shares = api::<ShareManager>(client);
     let found =

@@ -207,6 +207,7 @@ pub async fn put(client: &Client, volume: &Volume, node: &str, args: &HostArgs) 
     if let Some(secret) = &args.host_secret {
         host_secret::find(client, secret).await?;
     }
+    super::share::require_no_clients(client, &name).await?;
     let old = get(client, &name).await?;
     let before = allowed(&volume.spec, &old, node);
     let mut secrets = Secrets::new();

@@ -1,6 +1,6 @@
 //! The floating address of a share, for clusters without Services.
 //!
-//! *Invariants.* The address expires unless it is renewed, so a node whose server is stuck or was killed stops responding
+//! *Invariants.* The address expires unless it is renewed, so a node whose server has failed or was killed stops responding
 //! to it. An address that the node already had is never changed or removed.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddrV6};
@@ -67,18 +67,28 @@ impl FloatingAddress<'_> {
         Err(unusable(address, "duplicate address detection did not finish; check the node's network link"))
     }
 
-    /// Adds or renews the address, and announces it to the subnet.
-    pub fn hold(&self, address: IpAddr) -> io::Result<()> {
+    /// Adds or renews the address without changing the neighbors' caches.
+    pub fn renew(&self, address: IpAddr) -> io::Result<()> {
         let chosen = self.chosen(address)?;
-        let interface = chosen.rsplit(' ').next().unwrap_or_default();
         let replace = self.ip("replace").args(chosen.split(' ')).args(["valid_lft", LIFETIME_SECONDS, "preferred_lft"]);
-        if let IpAddr::V6(address) = address {
+        if address.is_ipv6() {
             // A deprecated address is not the source of connections to other machines. Duplicate address detection would
             // fail while a stuck server still has the address.
             replace.args(["0", "nodad", "noprefixroute"]).run()?;
+        } else {
+            replace.arg(LIFETIME_SECONDS).run()?;
+        }
+        Ok(())
+    }
+
+    /// Adds or renews the address, and announces it to the subnet.
+    pub fn hold(&self, address: IpAddr) -> io::Result<()> {
+        self.renew(address)?;
+        let chosen = self.chosen(address)?;
+        let interface = chosen.rsplit(' ').next().unwrap_or_default();
+        if let IpAddr::V6(address) = address {
             return advertise(address, interface);
         }
-        replace.arg(LIFETIME_SECONDS).run()?;
         let announce = Program::new(self.runtime, "arping").args(["-q", "-U", "-c", "1", "-I", interface]);
         // An announcement has no response, which some implementations report with exit code 1.
         announce.arg(address.to_string()).ends(|code, _| code == 1).map(drop)

@@ -1,4 +1,4 @@
-//! Ends the connections to an NFS server that may have been replaced.
+//! Restricts the connections to an NFS server, and ends those to a server that may have been replaced.
 //!
 //! A Service redirects only new connections, and a client keeps a connection for as long as it is open. A fenced server
 //! blocks in the kernel, where even SIGKILL does not close its sockets, so its clients would miss the grace period of the
@@ -13,7 +13,9 @@ use std::{fs, io};
 use addax_api::ShareManager;
 use addax_api::share_manager::ShareState;
 use nix::errno::Errno;
-use nix::libc::{SYS_pidfd_getfd, SYS_pidfd_open, c_long, syscall};
+use nix::libc::{self, SYS_pidfd_getfd, SYS_pidfd_open, c_long, sock_filter, sock_fprog, syscall};
+
+use super::filter::Filter;
 
 /// Pauses before the resets of a client. They span the grace period, because the Service follows after an unknown delay.
 const RESET_PAUSES: [Duration; 3] = [Duration::from_secs(3), Duration::from_secs(7), Duration::from_secs(10)];
@@ -24,6 +26,49 @@ const RESET_TIMEOUT: Duration = Duration::from_secs(5);
 /// After a reset instead of a shutdown, connection tracking would keep the old destination for a client that reconnects
 /// from the same port.
 pub fn shut_down(process: u32, port: u16, is_selected: impl Fn(&TcpStream) -> bool) -> io::Result<()> {
+    for_each_socket(process, port, |socket| {
+        if is_selected(socket) {
+            // This fails only if the connection has already ended.
+            let _ = socket.shutdown(Shutdown::Both);
+        }
+        Ok(())
+    })
+}
+
+/// Attaches a filter to the listener of a process, and ends the connections that the filter rejects. If the kernel
+/// refuses the filter, the listener is left without one, so that an outdated filter never locks a client out.
+pub fn restrict(process: u32, port: u16, filter: &Filter) -> io::Result<()> {
+    let program = filter.program();
+    let attached = for_each_socket(process, port, |socket| {
+        // A connection keeps the filter that admitted it.
+        if socket.peer_addr().is_ok() {
+            return Ok(());
+        }
+        let attach = || set_filter(socket, libc::SO_ATTACH_FILTER, &program);
+        // During a replacement, both filters count against net.core.optmem_max.
+        if attach().is_err() {
+            let _ = set_filter(socket, libc::SO_DETACH_FILTER, &[]);
+            attach()?;
+        }
+        Ok(())
+    });
+    shut_down(process, port, |socket| socket.peer_addr().is_ok_and(|peer| !filter.admits(peer))).and(attached)
+}
+
+#[expect(unsafe_code, reason = "the standard library cannot attach a socket filter")]
+fn set_filter(socket: &TcpStream, option: libc::c_int, program: &[sock_filter]) -> Result<(), Errno> {
+    let len = u16::try_from(program.len()).map_err(|_| Errno::E2BIG)?;
+    let value = sock_fprog { len, filter: program.as_ptr().cast_mut() };
+    let size = size_of::<sock_fprog>() as libc::socklen_t;
+    // SAFETY: The kernel only reads `value` and the `len` instructions to which it points, and both outlive the call.
+    let result =
+        unsafe { libc::setsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, option, (&raw const value).cast(), size) };
+    Errno::result(result).map(drop)
+}
+
+/// Calls `visit` for each socket of a process that has the local `port`, even after a call has failed.
+fn for_each_socket(process: u32, port: u16, visit: impl Fn(&TcpStream) -> io::Result<()>) -> io::Result<()> {
+    let mut result = Ok(());
     for entry in fs::read_dir(format!("/proc/{process}/fd"))?.flatten() {
         // Closing a file of the volume could block.
         let is_socket = fs::read_link(entry.path()).is_ok_and(|target| target.to_string_lossy().starts_with("socket:"));
@@ -33,12 +78,11 @@ pub fn shut_down(process: u32, port: u16, is_selected: impl Fn(&TcpStream) -> bo
             Err(Errno::EBADF | Errno::ESRCH) => continue,
             descriptor => TcpStream::from(descriptor?),
         };
-        if socket.local_addr().is_ok_and(|local| local.port() == port) && is_selected(&socket) {
-            // This fails only if the connection has already ended.
-            let _ = socket.shutdown(Shutdown::Both);
+        if socket.local_addr().is_ok_and(|local| local.port() == port) {
+            result = result.and(visit(&socket));
         }
     }
-    Ok(())
+    result
 }
 
 #[expect(unsafe_code, reason = "the standard library cannot duplicate a descriptor of another process")]
@@ -110,6 +154,24 @@ mod tests {
         assert_eq!(selected.read(&mut [0]).unwrap(), 0);
         served.write_all(&[1]).unwrap();
         other.read_exact(&mut [0]).unwrap();
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_peer_that_is_no_longer_admitted_is_disconnected_and_cannot_return() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let admit_only = |probe: &str| {
+            let filter = Filter { probe: probe.parse().unwrap(), clients: Vec::new() };
+            restrict(std::process::id(), address.port(), &filter).unwrap();
+        };
+        admit_only("127.0.0.1");
+        let mut client = TcpStream::connect_timeout(&address, Duration::from_secs(60)).unwrap();
+        let _held = listener.accept().unwrap();
+        admit_only("127.0.0.2");
+        client.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+        assert_eq!(client.read(&mut [0]).unwrap(), 0);
+        assert!(TcpStream::connect_timeout(&address, Duration::from_millis(500)).is_err());
     }
 
     #[test]

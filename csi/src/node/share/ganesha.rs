@@ -1,6 +1,6 @@
 //! One NFS-Ganesha process, which exports one directory.
 //!
-//! *Invariants.* The server's identity and file handles depend only on the volume, so clients see a failover as a restart.
+//! *Invariants.* The server's identity and file handles depend only on the volume's contents, so clients see a failover as a restart.
 //! The process is always ended with SIGKILL, because a graceful shutdown removes the export while clients are connected.
 //! It does not outlive the thread that started it.
 
@@ -8,19 +8,20 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use addax_api::share_manager::{ShareClient, is_client_address};
+use addax_api::share_manager::ShareClient;
 use addax_host::host::FileChange;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use super::connections;
+use super::filter::{FIRST_UNPRIVILEGED_PORT, Filter, Network};
 
 /// Time limit of a start, a reload and a request.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -29,6 +30,8 @@ const MAX_MEMORY_KIB: u64 = 1 << 20;
 
 pub struct Export<'a> {
     pub volume: &'a str,
+    /// Export ID, which is part of every file handle.
+    pub id: u16,
     pub root: PathBuf,
     pub recovery: PathBuf,
     pub listen: SocketAddr,
@@ -38,23 +41,38 @@ pub struct Export<'a> {
 }
 
 impl Export<'_> {
-    fn configuration(&self) -> String {
+    /// Returns the networks of the clients, each with its access type.
+    fn networks(&self) -> Vec<(Network, &'static str)> {
         let mut clients = Vec::from_iter(&self.clients);
         // The first matching entry applies, so an address in overlapping entries is read-only.
         clients.sort_by_key(|(_, client)| !client.read_only);
-        let mut entries = String::new();
+        let mut networks = Vec::new();
         for (name, client) in clients {
             let access = if client.read_only { "RO" } else { "RW" };
             let own = self.own.1.iter().filter(|_| name == self.own.0);
-            for address in client.addresses.iter().chain(own).filter(|address| is_client_address(address)) {
-                // NFS-Ganesha cannot parse a prefix length of three digits.
-                let address = address.trim_end_matches("/128");
-                entries += &format!("    CLIENT {{ Clients = {address}; Protocols = 4; Access_Type = {access}; }}\n");
-            }
+            let valid = client.addresses.iter().chain(own).filter_map(|address| Network::parse(address));
+            networks.extend(valid.map(|network| (network, access)));
+        }
+        networks
+    }
+
+    fn filter(&self) -> io::Result<Filter> {
+        // Connecting a UDP socket sends no packet, but selects the source address that the health check also gets.
+        let socket = UdpSocket::bind(if self.listen.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
+        socket.connect(self.listen)?;
+        let clients = self.networks().into_iter().map(|(network, _)| network).collect();
+        Ok(Filter { probe: socket.local_addr()?.ip(), clients })
+    }
+
+    fn configuration(&self) -> String {
+        let mut entries = String::new();
+        for (network, access) in self.networks() {
+            entries += &format!("    CLIENT {{ Clients = {network}; Protocols = 4; Access_Type = {access}; }}\n");
         }
         format!(
             include_str!("ganesha.conf"),
             volume = self.volume,
+            id = self.id,
             root = self.root.display(),
             recovery = self.recovery.display(),
             address = self.listen.ip(),
@@ -111,11 +129,25 @@ impl Ganesha {
             .map_err(|why| io::Error::other(format!("NFS-Ganesha did not load its configuration: {why}")))
     }
 
+    /// Restricts the port to the clients, and disconnects all other peers.
+    pub fn restrict(&self, export: &Export<'_>) -> io::Result<()> {
+        if let Err(error) = connections::restrict(self.child.id(), self.port, &export.filter()?) {
+            tracing::warn!(
+                volume = export.volume,
+                %error,
+                "cannot restrict the port of the NFS server to its clients; list fewer addresses, raise \
+                 net.core.optmem_max, or use a firewall"
+            );
+        }
+        Ok(())
+    }
+
     /// Applies a new list of clients without interrupting the others.
     pub fn reload(&self, export: &Export<'_>) -> io::Result<()> {
         FileChange::Write(&self.file, &export.configuration()).apply()?;
         self.signal(Signal::SIGHUP)?;
-        self.wait_until_ready()
+        self.wait_until_ready()?;
+        self.restrict(export)
     }
 
     /// Checks that the process is within its memory limit and responds to a request.
@@ -133,7 +165,7 @@ impl Ganesha {
 
     /// Ends the connections of the clients, which use privileged ports. That of the [`Probe`] stays open.
     pub fn disconnect_clients(&self) {
-        self.shut_down(|socket| socket.peer_addr().is_ok_and(|peer| peer.port() < 1024));
+        self.shut_down(|socket| socket.peer_addr().is_ok_and(|peer| peer.port() < FIRST_UNPRIVILEGED_PORT));
     }
 
     fn shut_down(&self, is_selected: impl Fn(&TcpStream) -> bool) {
@@ -160,7 +192,7 @@ impl Drop for Ganesha {
     }
 }
 
-/// The connection of the health checks. It stays open, because any host can use up the server's remaining connections.
+/// The connection of the health checks. It stays open, because a client can use up the server's remaining connections.
 pub struct Probe {
     address: SocketAddr,
     stream: Option<TcpStream>,
@@ -208,10 +240,11 @@ mod tests {
         let clients = [("a".to_owned(), ShareClient { addresses: addresses.into(), read_only: true })].into();
         let listen = "0.0.0.0:2049".parse().unwrap();
         let own = ("b", vec!["198.51.100.1".to_owned()]);
-        let mut export = Export { volume: "v", root: "/a".into(), recovery: "/b".into(), listen, clients, own };
+        let mut export = Export { volume: "v", id: 1, root: "/a".into(), recovery: "/b".into(), listen, clients, own };
         let text = export.configuration();
         let entries: Vec<_> = text.lines().filter(|line| line.contains("CLIENT")).map(str::trim).collect();
         assert_eq!(entries, ["CLIENT { Clients = 192.0.2.0/24; Protocols = 4; Access_Type = RO; }"]);
+        assert!(text.contains("Minor_Versions = 1;"), "a read-only client can erase files with NFSv4.2");
         export.own.0 = "a";
         assert!(export.configuration().contains("Clients = 198.51.100.1; Protocols = 4; Access_Type = RO;"));
     }
@@ -222,7 +255,7 @@ mod tests {
         let clients = [("a".to_owned(), ShareClient { addresses, read_only: false })].into();
         let listen = "[::]:2049".parse().unwrap();
         let own = ("b", Vec::new());
-        let export = Export { volume: "v", root: "/a".into(), recovery: "/b".into(), listen, clients, own };
+        let export = Export { volume: "v", id: 1, root: "/a".into(), recovery: "/b".into(), listen, clients, own };
         let text = export.configuration();
         let written: Vec<_> = text.split_whitespace().filter(|word| word.starts_with("fd00")).collect();
         assert_eq!(written, ["fd00::5/99;", "fd00::5;"]);

@@ -5,8 +5,10 @@
 //!
 //! *Failures.* A server continues while the API server is unavailable, and that time does not count against its heartbeat.
 
+mod acl;
 mod address;
 mod connections;
+mod filter;
 mod ganesha;
 mod passphrase;
 mod plan;

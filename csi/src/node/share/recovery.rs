@@ -21,8 +21,11 @@ use flate2::read::ZlibDecoder;
 use flate2::write::ZlibEncoder;
 use nix::errno::Errno;
 use nix::libc;
+use serde::{Deserialize, Serialize};
 
 const ATTRIBUTE: &CStr = c"trusted.addax.nfs-clients";
+/// The attribute that holds [`Served`].
+const SERVED: &CStr = c"trusted.addax.nfs-served";
 /// The largest extended attribute that Linux supports, in bytes. On ext4, the limit is about one block.
 const ATTRIBUTE_MAX: usize = 64 << 10;
 const RECORDS_MAX: usize = 2048;
@@ -49,7 +52,7 @@ impl Records {
     /// Copies the records of the volume that is mounted at `root` to `directory`. No NFS server may be running.
     pub fn load(root: &Path, directory: PathBuf) -> io::Result<Self> {
         let file = File::open(root)?;
-        let saved = get_attribute(&file)?.map(|value| decode(&value)).unwrap_or_default();
+        let saved = get_attribute(&file, ATTRIBUTE)?.map(|value| decode(&value)).unwrap_or_default();
         fs::create_dir_all(&directory)?;
         saved.iter().try_for_each(|record| fs::create_dir_all(directory.join(CURRENT).join(record)))?;
         let mut records = Self { root: file, directory, saved, seen: None };
@@ -61,7 +64,7 @@ impl Records {
     pub fn save(&mut self) -> io::Result<()> {
         let found = scan(&self.directory)?;
         if self.seen.as_ref() != Some(&found) {
-            self.saved = store(&self.saved, &found, |value| set_attribute(&self.root, value))?;
+            self.saved = store(&self.saved, &found, |value| set_attribute(&self.root, ATTRIBUTE, value))?;
             self.root.sync_all()?;
             if self.saved.len() < found.len() {
                 let count = found.len() - self.saved.len();
@@ -71,6 +74,39 @@ impl Records {
         }
         Ok(())
     }
+}
+
+/// The contents that a share has served, and the export ID in the file handles of their clients.
+#[derive(Serialize, Deserialize)]
+struct Served {
+    uuid: String,
+    generation: u64,
+    export_id: u16,
+}
+
+/// Returns the export ID for these contents of the volume, and discards the records of other contents.
+///
+/// After a revert or a restore, clients that still have the share mounted get another ID, and so `ESTALE`. They would
+/// otherwise reclaim their locks, and write from an outdated cache.
+pub fn export_id(root: &Path, uuid: &str, generation: u64) -> io::Result<u16> {
+    let file = File::open(root)?;
+    let served = get_attribute(&file, SERVED)?.and_then(|value| serde_json::from_slice::<Served>(&value).ok());
+    // ID 0 belongs to the pseudo file system.
+    let new_id = (generation % u64::from(u16::MAX)) as u16 + 1;
+    let export_id = match served {
+        // A Volume that was restored from a backup of the API objects can report an older generation.
+        Some(served) if served.uuid == uuid && served.generation >= generation => return Ok(served.export_id),
+        Some(_) => store(&[], &BTreeSet::new(), |value| set_attribute(&file, ATTRIBUTE, value)).map(|_| new_id)?,
+        // The clients of version 0.1 continue across the upgrade.
+        None if get_attribute(&file, ATTRIBUTE)?.is_some() => 1,
+        None => new_id,
+    };
+    let value = serde_json::to_vec(&Served { uuid: uuid.to_owned(), generation, export_id })?;
+    // A full file system must not stop the server, because clients need it to free space.
+    if let Err(error) = set_attribute(&file, SERVED, &value) {
+        tracing::warn!(?root, %error, "cannot record the contents generation of the share");
+    }
+    Ok(export_id)
 }
 
 /// Writes as many of the records in `found` as fit, beginning with those in `saved`. Returns the written records.
@@ -159,11 +195,10 @@ fn scan_below(top: &Path, record: &Path, records: &mut BTreeSet<PathBuf>) -> io:
 }
 
 #[allow(unsafe_code)]
-fn get_attribute(file: &File) -> io::Result<Option<Vec<u8>>> {
+pub fn get_attribute(file: &File, name: &CStr) -> io::Result<Option<Vec<u8>>> {
     let mut value = vec![0_u8; ATTRIBUTE_MAX];
     // SAFETY: the name is NUL-terminated, and the kernel writes at most `value.len()` bytes to `value`.
-    let length =
-        unsafe { libc::fgetxattr(file.as_raw_fd(), ATTRIBUTE.as_ptr(), value.as_mut_ptr().cast(), value.len()) };
+    let length = unsafe { libc::fgetxattr(file.as_raw_fd(), name.as_ptr(), value.as_mut_ptr().cast(), value.len()) };
     match Errno::result(length) {
         Ok(length) => {
             value.truncate(length.unsigned_abs());
@@ -175,16 +210,30 @@ fn get_attribute(file: &File) -> io::Result<Option<Vec<u8>>> {
 }
 
 #[allow(unsafe_code)]
-fn set_attribute(file: &File, value: &[u8]) -> nix::Result<()> {
+pub fn set_attribute(file: &File, name: &CStr, value: &[u8]) -> nix::Result<()> {
     // SAFETY: the name is NUL-terminated, and the kernel reads `value.len()` bytes from `value`.
-    let result =
-        unsafe { libc::fsetxattr(file.as_raw_fd(), ATTRIBUTE.as_ptr(), value.as_ptr().cast(), value.len(), 0) };
+    let result = unsafe { libc::fsetxattr(file.as_raw_fd(), name.as_ptr(), value.as_ptr().cast(), value.len(), 0) };
     Errno::result(result).map(drop)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn records_and_file_handles_do_not_survive_a_revert() {
+        let volume = tempfile::tempdir().unwrap();
+        let root = File::open(volume.path()).unwrap();
+        // The steps are an upgrade, a failover, an outdated status, a revert, a failover and a clone.
+        for (uuid, generation, expected) in
+            [("a", 2, (1, 1)), ("a", 2, (1, 1)), ("a", 0, (1, 1)), ("a", 3, (4, 0)), ("a", 3, (4, 1)), ("b", 0, (1, 0))]
+        {
+            set_attribute(&root, ATTRIBUTE, &encode(&[PathBuf::from("client")]).unwrap()).unwrap();
+            let id = export_id(volume.path(), uuid, generation).unwrap();
+            assert_eq!((id, decode(&get_attribute(&root, ATTRIBUTE).unwrap().unwrap()).len()), expected);
+        }
+    }
 
     #[test]
     fn a_forged_record_cannot_name_a_path_outside_the_directory() {
@@ -213,7 +262,7 @@ mod tests {
     fn records_follow_the_volume_without_being_files_in_it() {
         let top = tempfile::tempdir().unwrap();
         let at = |name: &str| top.path().join(name);
-        if set_attribute(&File::open(top.path()).unwrap(), b"").is_err() {
+        if set_attribute(&File::open(top.path()).unwrap(), ATTRIBUTE, b"").is_err() {
             return eprintln!("skipped: trusted attributes need CAP_SYS_ADMIN");
         }
         fs::create_dir(at("volume")).unwrap();

@@ -11,7 +11,7 @@
 //! *Failures.* A failed NFS server is restarted in place. Any other failure ends the thread, and another node takes over.
 //! I/O can block indefinitely, so each phase has a deadline that [`Server::phase`] enforces from outside the thread.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
@@ -23,8 +23,9 @@ use std::thread::{JoinHandle, ScopedJoinHandle};
 use std::time::{Duration, Instant};
 
 use addax_api::access::Frontend;
+use addax_api::contents::ContentsVersion;
 use addax_api::share_manager::{SERVICE_PORTS, ShareClient};
-use addax_api::{ShareManager, ShareManagerSpec, Volume, VolumeAttachment};
+use addax_api::{ResourceExt, ShareManager, ShareManagerSpec, Volume, VolumeAttachment};
 use addax_host::capability::{FileSystem, VolumeAccess};
 use addax_host::format_marker::{self, Event};
 use addax_host::record;
@@ -35,11 +36,11 @@ use tokio::runtime::Handle;
 use tonic::{Code, Status};
 use zeroize::Zeroizing;
 
-use super::Context;
 use super::address::FloatingAddress;
 use super::ganesha::{Export, Ganesha, Probe};
 use super::plan::{self, Phase, Report};
-use super::recovery::Records;
+use super::recovery::{self, Records};
+use super::{Context, acl};
 use crate::controller::tickets::{self, PublishMode};
 use crate::error::to_status;
 use crate::objects::Backoff;
@@ -51,8 +52,9 @@ const MODE: PublishMode = PublishMode { block: false, read_only: false, shared: 
 const START_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Time limit of a health check. It outlasts a freeze for a snapshot and a restart of the data plane.
 const STALL_TIMEOUT: Duration = Duration::from_secs(90);
-/// Interval at which a stalled server behind a Service disconnects its clients. It is well below the grace period.
-const DISCONNECT_INTERVAL: Duration = Duration::from_secs(10);
+/// Interval at which a stalled server renews its floating address, or else disconnects its clients. It is well below the
+/// lifetime of the address and the grace period.
+const STALL_INTERVAL: Duration = Duration::from_secs(10);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval at which changed recovery records are copied to the volume.
@@ -72,6 +74,11 @@ struct State {
 impl State {
     fn is_active(&self) -> bool {
         matches!(self.phase, Phase::Starting | Phase::Running(_))
+    }
+
+    /// Whether a stalled server keeps its floating address. Without the address, the server would expire its clients.
+    fn tolerates_stall(&self, now: Instant) -> bool {
+        self.is_active() && now <= self.deadline
     }
 
     fn stop(&mut self) {
@@ -193,9 +200,14 @@ impl Worker {
         let stage = self.stage_request(spec)?;
         self.clean_up()?;
         self.runtime.block_on(self.attach())?;
+        let volume = self.runtime.block_on(self.context.objects.get::<Volume>(&self.volume))?;
+        let generation = ContentsVersion::of(&volume).generation;
         // Staging tolerates a failed expansion, so only `expand` may report a size.
         let mut size = 0;
         self.context.steps.stage(&self.volume, &stage).map_err(to_status)?;
+        let scan_id = format!("{}/{generation}", share.uid().unwrap_or_default());
+        acl::require_none(&self.root(), &scan_id, || self.advance(Phase::Starting, START_TIMEOUT))?;
+        let id = recovery::export_id(&self.root(), volume.uuid(), generation).map_err(recovery_error)?;
         let mut records = Records::load(&self.root(), self.recovery()).map_err(recovery_error)?;
         // This follows the attachment, which fences a predecessor that took the address but never reported it.
         if spec.floating && !plan::owns_address(share) {
@@ -208,7 +220,7 @@ impl Worker {
                 true => self.address().hold(address).map(|()| SocketAddr::new(address, spec.port))?,
                 false => free_port(address, spec.port)?,
             };
-            let error = self.export(listen, spec.floating, &mut size, &mut records)?;
+            let error = self.export(id, listen, spec.floating, &mut size, &mut records)?;
             self.advance(Phase::Starting, STALL_TIMEOUT)?;
             if failed_at.replace(Instant::now()).is_some_and(|at| at.elapsed() < RESTART_WINDOW) {
                 return Err(error.into());
@@ -220,6 +232,7 @@ impl Worker {
     /// Runs one NFS server process until it fails, and returns that failure. An `Err` is one that a restart cannot fix.
     fn export(
         &self,
+        id: u16,
         listen: SocketAddr,
         is_floating: bool,
         size: &mut i64,
@@ -228,10 +241,15 @@ impl Worker {
         let clients = lock(&self.state).clients.clone();
         let own = (self.context.node.as_str(), masquerade_addresses()?);
         let mut export =
-            Export { volume: &self.volume, root: self.root(), recovery: self.recovery(), listen, clients, own };
+            Export { volume: &self.volume, id, root: self.root(), recovery: self.recovery(), listen, clients, own };
         let process = Arc::new(Ganesha::spawn(&self.directory, &export)?);
         lock(&self.state).process = Arc::downgrade(&process);
         process.wait_until_ready()?;
+        if is_floating {
+            // A slow start can outlast the address.
+            self.address().renew(listen.ip())?;
+        }
+        process.restrict(&export)?;
         tracing::info!(volume = self.volume, %listen, "serving the share");
         // The checks can wait for seconds, so the records have their own thread.
         std::thread::scope(|scope| {
@@ -245,12 +263,14 @@ impl Worker {
             let saver = std::thread::Builder::new().name("share-records".into()).spawn_scoped(scope, save)?;
             let (progress, progressed) = sync_channel::<()>(1);
             let watched = &*process;
-            // A node without the API server cannot tell whether it is fenced. A floating address expires by itself.
+            // A node without the API server cannot tell whether it is fenced, so it must not attract or keep the clients
+            // of a successor.
             let watch = move || loop {
-                match progressed.recv_timeout(DISCONNECT_INTERVAL) {
+                match progressed.recv_timeout(STALL_INTERVAL) {
                     Err(RecvTimeoutError::Disconnected) => break,
                     Err(RecvTimeoutError::Timeout) if !is_floating => watched.disconnect_clients(),
-                    _ => {}
+                    Err(RecvTimeoutError::Timeout) => self.renew_during_stall(listen.ip()),
+                    Ok(()) => {}
                 }
             };
             std::thread::Builder::new().name("share-stall".into()).spawn_scoped(scope, watch)?;
@@ -260,6 +280,13 @@ impl Worker {
             let saved = saver.join().unwrap_or_else(|_| Err(io::Error::other("the thread panicked")));
             failure.and_then(|failure| saved.map(|()| failure).map_err(recovery_error))
         })
+    }
+
+    fn renew_during_stall(&self, address: IpAddr) {
+        let is_tolerated = lock(&self.state).tolerates_stall(Instant::now());
+        if is_tolerated && let Err(error) = self.address().renew(address) {
+            tracing::warn!(volume = self.volume, %error, "cannot renew the floating address");
+        }
     }
 
     /// Checks the volume and the process until one of them fails. The result is that of [`Self::export`].
@@ -279,6 +306,14 @@ impl Worker {
         loop {
             check_volume(&self.root())?;
             let _ = progress.try_send(());
+            let is_upkeep_due = upkeep_at.elapsed() >= UPKEEP_INTERVAL;
+            if is_upkeep_due {
+                upkeep_at = Instant::now();
+                // This precedes the check of the process, which connects to the address.
+                if is_floating {
+                    self.address().hold(listen.ip())?;
+                }
+            }
             if saver.is_finished() {
                 return Ok(io::Error::other("the recovery records are no longer saved"));
             }
@@ -292,12 +327,8 @@ impl Worker {
             }
             let clients = export.clients.keys().cloned().collect();
             let phase = Phase::Running(Report { port: listen.port(), clients, size: *size, message: message.clone() });
-            if upkeep_at.elapsed() >= UPKEEP_INTERVAL {
-                upkeep_at = Instant::now();
+            if is_upkeep_due {
                 self.advance(phase.clone(), START_TIMEOUT)?;
-                if is_floating {
-                    self.address().hold(listen.ip())?;
-                }
                 let failure = self.expand(size).err();
                 message = failure
                     .map(|error| format!("cannot expand the file system: {}", error.message()))
@@ -321,10 +352,9 @@ impl Worker {
     }
 
     fn stage_request(&self, spec: &ShareManagerSpec) -> Result<Stage> {
-        // NFS-Ganesha does not sync the directory and attribute changes that it acknowledges. Only XFS has an option for
-        // the latter.
-        let attributes = (spec.fs_type == "xfs").then_some("wsync");
-        let flags = ["dirsync", "nodev", "nosuid"].into_iter().chain(attributes).map(str::to_owned).collect();
+        // NFS-Ganesha does not sync the directory and attribute changes that it acknowledges. On XFS, staging extends
+        // dirsync to the latter.
+        let flags = ["dirsync", "nodev", "nosuid"].map(str::to_owned).to_vec();
         let how = VolumeAccess { file_system: FileSystem::named(&spec.fs_type), flags, ..VolumeAccess::default() };
         let options = Some(spec.mkfs_options.join(" ")).filter(|options| !options.is_empty());
         let context =
@@ -400,9 +430,9 @@ impl Worker {
                 .into_iter()
                 .find(|(holder, mode)| *mode == MODE && if holder == node { wanted.is_none() } else { is_elected });
             let patch = match (obsolete, wanted) {
-                (Some((holder, _)), _) => tickets::unpublish(&attachment, &holder),
+                (Some((holder, _)), _) => tickets::unpublish(&attachment, &holder, &BTreeSet::new()),
                 (None, Some(volume)) if is_elected => {
-                    tickets::publish(&attachment, volume.uuid(), node, MODE, self.context.steps.can)?
+                    tickets::publish(&attachment, volume.uuid(), node, MODE, self.context.steps.can, &BTreeSet::new())?
                 }
                 (None, Some(_)) => return Err(Status::cancelled("another node has taken over the share")),
                 (None, None) => None,
@@ -480,4 +510,21 @@ fn free_port(service: IpAddr, preferred: u16) -> Result<SocketAddr> {
     let ports = [preferred].into_iter().chain(preferred..SERVICE_PORTS.end).chain(SERVICE_PORTS);
     let free = ports.map(|port| SocketAddr::new(any, port)).find(|address| TcpListener::bind(address).is_ok());
     free.ok_or_else(|| Status::resource_exhausted(format!("no TCP port in the range {SERVICE_PORTS:?} is free")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stalled_server_keeps_its_address_until_its_deadline_or_a_stop() {
+        let start = Instant::now();
+        let phase = Phase::Running(Report::default());
+        let mut state =
+            State { phase, deadline: start + STALL_TIMEOUT, clients: BTreeMap::new(), process: Weak::new() };
+        assert!(state.tolerates_stall(start + Duration::from_secs(45)));
+        assert!(!state.tolerates_stall(start + STALL_TIMEOUT + STALL_INTERVAL));
+        state.stop();
+        assert!(!state.tolerates_stall(start));
+    }
 }

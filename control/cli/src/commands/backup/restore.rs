@@ -242,6 +242,7 @@ pub async fn run(cx: &Context, args: RestoreArgs) -> Result<()> {
         output::bytes(found.spec.size),
         size / MIB
     );
+    crate::commands::share::require_no_clients(&cx.client, &name).await?;
     ensure!(
         !volume::is_held(&cx.client, &name, TicketType::is_for_hosts).await?,
         "volume {name} is attached to {}: detach it first with `addax volume detach {name}`",
