@@ -83,7 +83,9 @@ spec:
                   to that node.
                 type: boolean
               fsType:
-                description: "File system of the volume: ext4 or xfs. If it is empty, a blank volume is formatted with ext4."
+                description: |-
+                  File system of the volume: ext4 or xfs. If it is empty, a blank volume is formatted with XFS, or with ext4 if it is
+                  smaller than 300 MiB or has `mkfsOptions`.
                 maxLength: 8
                 pattern: ^(ext4|xfs)?$
                 type: string

@@ -133,8 +133,8 @@ spec:
         {{- end }}
         {{- $capacity := list "--enable-capacity" "--capacity-ownerref-level=2" "--capacity-for-immediate-binding" }}
         {{- $sidecars := list
-          (concat (list "provisioner" "--extra-create-metadata" "--default-fstype=ext4") (ternary $capacity list .Values.csi.storageCapacity) $leads)
-          (concat (list "attacher" "--default-fstype=ext4") $leads)
+          (concat (list "provisioner" "--extra-create-metadata") (ternary $capacity list .Values.csi.storageCapacity) $leads)
+          (prepend $leads "attacher")
           (concat (list "resizer" "--handle-volume-inuse-error=false") $leads)
           (list "livenessprobe" "--http-endpoint=:9809" "--probe-timeout=10s") }}
         {{- if $snapshots }}

@@ -54,7 +54,8 @@ pub struct ShareManagerSpec {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 1024))]
     pub clients: BTreeMap<String, ShareClient>,
-    /// File system of the volume: ext4 or xfs. If it is empty, a blank volume is formatted with ext4.
+    /// File system of the volume: ext4 or xfs. If it is empty, a blank volume is formatted with XFS, or with ext4 if it is
+    /// smaller than 300 MiB or has `mkfsOptions`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 8), extend("pattern" = "^(ext4|xfs)?$"))]
     pub fs_type: String,

@@ -49,6 +49,14 @@ fn mount_options(how: &VolumeAccess, file_system: FileSystem) -> Vec<String> {
     how.flags.iter().cloned().chain(own.into_iter().flatten().map(str::to_owned)).collect()
 }
 
+/// Returns the file system for a blank device of `size` bytes.
+fn new_file_system(how: &VolumeAccess, mkfs_options: &[String], size: u64) -> FileSystem {
+    // Only XFS makes the attribute changes of a share durable at once. Options without a file system are those of ext4.
+    let prefers_xfs = how.shared && !how.read_only && mkfs_options.is_empty();
+    let is_xfs = prefers_xfs && size >= FileSystem::Xfs.min_size().unsigned_abs();
+    how.file_system.unwrap_or(if is_xfs { FileSystem::Xfs } else { FileSystem::Ext4 })
+}
+
 /// Returns the volume's mapping, after expanding it to the size of its device.
 pub(crate) fn resized_mapping(host: &dyn Host, volume: &str, raw: &Device) -> Result<Option<Device>> {
     let name = &mapping_name(volume);
@@ -160,7 +168,7 @@ impl Mounter<'_> {
         let volume = staging.volume;
         let Stage { path, how, mkfs_options: options, .. } = staging.desired;
         let device = top.path.as_path();
-        let new = how.file_system.unwrap_or_default();
+        let new = new_file_system(how, options, top.size);
         let make = |uuid: &str| self.change(Change::Format { device, file_system: new, uuid, options });
         let file_system = match self.format(staging, top, Format::FileSystem(new), make)? {
             Format::FileSystem(has) if how.file_system.is_none_or(|wanted| wanted == has) => has,
@@ -212,6 +220,17 @@ impl Mounter<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_blank_share_gets_xfs_unless_its_request_or_size_prevents_that() {
+        let share = VolumeAccess { shared: true, ..VolumeAccess::default() };
+        let named = VolumeAccess { file_system: Some(FileSystem::Ext4), ..share.clone() };
+        assert_eq!(new_file_system(&share, &[], 300 << 20), FileSystem::Xfs);
+        assert_eq!(new_file_system(&share, &[], 299 << 20), FileSystem::Ext4);
+        assert_eq!(new_file_system(&share, &["-m".to_owned(), "0".to_owned()], 1 << 30), FileSystem::Ext4);
+        assert_eq!(new_file_system(&named, &[], 1 << 30), FileSystem::Ext4);
+        assert_eq!(new_file_system(&VolumeAccess::default(), &[], 1 << 30), FileSystem::Ext4);
+    }
 
     #[test]
     fn dirsync_implies_wsync_on_a_detected_xfs() {

@@ -7,12 +7,15 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use addax_api::share_manager::{NFS_PORT, ShareClient, is_client_address};
+use addax_api::volume_attachment::TicketType;
 use addax_api::{Node, Resource, ResourceExt, ShareManager, ShareManagerSpec, Volume};
 use anyhow::{Context as _, Result, ensure};
 use kube::Client;
 use kube::api::{DeleteParams, PostParams};
 use serde_json::json;
 
+use super::deletion::require_detached;
+use super::volume::is_held;
 use super::{api, api_error, given, ignore_not_found, patch_spec, wait_until, with_reason};
 use crate::context::Context;
 use crate::output;
@@ -33,7 +36,7 @@ pub struct ShareArgs {
     /// Address or CIDR network that may only read, even where --client overlaps it. Can be repeated.
     #[arg(long, value_name = "ADDRESS", value_parser = parse_client)]
     read_only_client: Vec<String>,
-    /// File system of the volume. Defaults to the existing one, or to ext4 for a blank volume.
+    /// File system of the volume. Defaults to the existing one, or for a blank volume to xfs, or to ext4 below 300 MiB.
     #[arg(long, value_name = "TYPE", value_parser = ["ext4", "xfs"])]
     fs_type: Option<String>,
     /// Use LUKS encryption. The serving nodes need the passphrase in the file NAME.secret of their --share-dir.
@@ -109,6 +112,7 @@ async fn create(client: &Client, args: &ShareArgs) -> Result<()> {
     let address = args.address.filter(|_| !clients.is_empty());
     let address =
         address.with_context(|| format!("volume {name} is not shared yet; pass --address and --client"))?.to_string();
+    require_detached(client, name, |ticket| ticket.type_.is_for_hosts()).await?;
     let shares = api::<ShareManager>(client);
     let others = shares.list(&Default::default()).await.map_err(api_error)?;
     ensure!(
@@ -172,6 +176,14 @@ pub async fn unshare(client: &Client, name: &str, limit: Duration) -> Result<()>
     let is_released = |found: Option<&ShareManager>| {
         found.and_then(|found| found.status.as_ref()).is_none_or(|status| status.node_id.is_empty()).then_some(())
     };
-    wait_until(&shares, name, limit, "released by its server", is_released).await?;
+    if let Err(error) = wait_until(&shares, name, limit, "released by its server", is_released).await
+        && is_held(client, name, TicketType::is_for_hosts).await?
+    {
+        let remedy = format!(
+            "start `addax csi node --share-dir` on a node, or run `addax volume detach {name} --force`, and then run this \
+             command again"
+        );
+        return Err(with_reason(error, Some(&remedy)));
+    }
     ignore_not_found(shares.delete(name, &DeleteParams::default()).await).map(drop)
 }

@@ -5,6 +5,8 @@
 //! new server. The plugins at both ends therefore end the connection, because either of them may be unable to. A needless
 //! disconnection is safe, because NFSv4.1 sessions and locks outlive their connections.
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::time::Duration;
@@ -33,6 +35,16 @@ pub fn shut_down(process: u32, port: u16, is_selected: impl Fn(&TcpStream) -> bo
         }
         Ok(())
     })
+}
+
+/// Returns the number of addresses that are connected to the `port` of a process.
+pub fn count_peers(process: u32, port: u16) -> io::Result<usize> {
+    let peers = RefCell::new(BTreeSet::new());
+    for_each_socket(process, port, |socket| {
+        peers.borrow_mut().extend(socket.peer_addr().ok().map(|peer| peer.ip()));
+        Ok(())
+    })?;
+    Ok(peers.into_inner().len())
 }
 
 /// Attaches a filter to the listener of a process, and ends the connections that the filter rejects. If the kernel

@@ -25,8 +25,10 @@ use super::filter::{FIRST_UNPRIVILEGED_PORT, Filter, Network};
 
 /// Time limit of a start, a reload and a request.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// The process is restarted if it exceeds this amount of memory despite the limits in its configuration.
-const MAX_MEMORY_KIB: u64 = 1 << 20;
+/// Memory that the process may use for its caches. It is restarted if it exceeds this and the buffers of its clients.
+const MAX_MEMORY_KIB: usize = 1 << 20;
+/// Number of concurrent requests of a client, each of which can hold a buffer of 1 MiB.
+const SLOTS: usize = 16;
 
 pub struct Export<'a> {
     pub volume: &'a str,
@@ -77,6 +79,7 @@ impl Export<'_> {
             recovery = self.recovery.display(),
             address = self.listen.ip(),
             port = self.listen.port(),
+            slots = SLOTS,
             clients = entries,
         )
     }
@@ -155,12 +158,18 @@ impl Ganesha {
         let address = probe.address;
         let status = fs::read_to_string(format!("/proc/{}/status", self.child.id()))?;
         let memory = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.split_whitespace().next());
-        let problem = match memory.and_then(|kib| kib.parse::<u64>().ok()) {
+        let problem = match memory.and_then(|kib| kib.parse::<usize>().ok()) {
             None => Some("has exited".to_owned()),
-            Some(kib) if kib > MAX_MEMORY_KIB => Some(format!("uses {kib} KiB of memory, more than {MAX_MEMORY_KIB}")),
+            Some(kib) if kib > MAX_MEMORY_KIB && kib > self.memory_limit_kib() => {
+                Some(format!("uses {kib} KiB of memory, more than {MAX_MEMORY_KIB} and the buffers of its clients"))
+            }
             Some(_) => probe.call().err().map(|error| format!("does not respond at {address}: {error}")),
         };
         problem.map_or(Ok(()), |problem| Err(io::Error::other(format!("NFS-Ganesha {problem}"))))
+    }
+
+    fn memory_limit_kib(&self) -> usize {
+        MAX_MEMORY_KIB + connections::count_peers(self.child.id(), self.port).unwrap_or_default() * SLOTS * 1024
     }
 
     /// Ends the connections of the clients, which use privileged ports. That of the [`Probe`] stays open.
@@ -195,18 +204,24 @@ impl Drop for Ganesha {
 /// The connection of the health checks. It stays open, because a client can use up the server's remaining connections.
 pub struct Probe {
     address: SocketAddr,
+    timeout: Duration,
     stream: Option<TcpStream>,
 }
 
 impl Probe {
     pub fn new(address: SocketAddr) -> Self {
-        Self { address, stream: None }
+        Self { address, timeout: TIMEOUT, stream: None }
+    }
+
+    /// Whether the server handles a new connection within `timeout`, which requires one of its threads to be free.
+    pub fn is_responsive(address: SocketAddr, timeout: Duration) -> bool {
+        Self { address, timeout, stream: None }.call().is_ok()
     }
 
     fn call(&mut self) -> io::Result<()> {
         // Linux connects a wildcard address to the local host.
-        let stream = self.stream.take().map_or_else(|| TcpStream::connect_timeout(&self.address, TIMEOUT), Ok);
-        match stream.and_then(|mut stream| call_null(&mut stream).map(|()| stream)) {
+        let stream = self.stream.take().map_or_else(|| TcpStream::connect_timeout(&self.address, self.timeout), Ok);
+        match stream.and_then(|mut stream| call_null(&mut stream, self.timeout).map(|()| stream)) {
             // A working server closes excess connections. If it has exited instead, the next check fails.
             Err(error) if matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof) => {
                 tracing::warn!(address = %self.address, "the NFS server closed the connection of the health check");
@@ -218,12 +233,12 @@ impl Probe {
 }
 
 /// Calls the NULL procedure of NFSv4 (RFC 5531).
-fn call_null(stream: &mut TcpStream) -> io::Result<()> {
+fn call_null(stream: &mut TcpStream, timeout: Duration) -> io::Result<()> {
     // Record mark, XID, CALL, RPC version, program, version, procedure, and an empty credential and verifier.
     const CALL: [u32; 11] = [0x8000_0028, 1, 0, 2, 100_003, 4, 0, 0, 0, 0, 0];
     // Record mark, XID, REPLY, MSG_ACCEPTED, an empty verifier, and SUCCESS.
     const REPLY: [u32; 7] = [0x8000_0018, 1, 1, 0, 0, 0, 0];
-    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.set_read_timeout(Some(timeout))?;
     stream.write_all(CALL.map(u32::to_be_bytes).as_flattened())?;
     let mut reply = [[0; 4]; 7];
     stream.read_exact(reply.as_flattened_mut())?;
@@ -245,6 +260,8 @@ mod tests {
         let entries: Vec<_> = text.lines().filter(|line| line.contains("CLIENT")).map(str::trim).collect();
         assert_eq!(entries, ["CLIENT { Clients = 192.0.2.0/24; Protocols = 4; Access_Type = RO; }"]);
         assert!(text.contains("Minor_Versions = 1;"), "a read-only client can erase files with NFSv4.2");
+        assert!(text.contains("NFS_Commit = true;"), "COMMIT can acknowledge data whose writeback has failed");
+        assert!(text.contains("Slot_Table_Size = 16;"), "the memory limit does not cover more slots");
         export.own.0 = "a";
         assert!(export.configuration().contains("Clients = 198.51.100.1; Protocols = 4; Access_Type = RO;"));
     }
@@ -259,6 +276,13 @@ mod tests {
         let text = export.configuration();
         let written: Vec<_> = text.split_whitespace().filter(|word| word.starts_with("fd00")).collect();
         assert_eq!(written, ["fd00::5/99;", "fd00::5;"]);
+    }
+
+    #[test]
+    fn a_server_without_a_free_thread_is_not_responsive() {
+        // The kernel completes the connection, but nothing reads the request.
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        assert!(!Probe::is_responsive(listener.local_addr().unwrap(), Duration::from_millis(50)));
     }
 
     #[test]

@@ -36,6 +36,8 @@ const RECORD_BYTES_MAX: usize = DEPTH_MAX * 256;
 /// to the second before it is removed from the first, so reading them in this order misses no client.
 const PREVIOUS: &str = "v4old";
 const CURRENT: &str = "v4recov";
+/// Far more than the number of times that clients mount again during one grace period.
+const PLACEHOLDERS: usize = 1024;
 
 /// The records of a share that this node serves.
 pub struct Records {
@@ -46,22 +48,35 @@ pub struct Records {
     saved: Vec<PathBuf>,
     /// The records that the directory had at the latest save.
     seen: Option<BTreeSet<PathBuf>>,
+    /// The encoded [`Served`], until the volume has it.
+    pending: Option<Vec<u8>>,
 }
 
 impl Records {
     /// Copies the records of the volume that is mounted at `root` to `directory`. No NFS server may be running.
-    pub fn load(root: &Path, directory: PathBuf) -> io::Result<Self> {
+    pub fn load(root: &Path, directory: PathBuf, served: &Served) -> io::Result<Self> {
         let file = File::open(root)?;
         let saved = get_attribute(&file, ATTRIBUTE)?.map(|value| decode(&value)).unwrap_or_default();
         fs::create_dir_all(&directory)?;
         saved.iter().try_for_each(|record| fs::create_dir_all(directory.join(CURRENT).join(record)))?;
-        let mut records = Self { root: file, directory, saved, seen: None };
+        let mut records = Self { root: file, directory, saved, seen: None, pending: Some(serde_json::to_vec(served)?) };
         records.save()?;
+        if records.pending.is_some() {
+            tracing::warn!(?root, "cannot record the export ID of the share yet; its file system may be full");
+        }
         Ok(records)
     }
 
     /// Writes the records to the volume if they have changed.
     pub fn save(&mut self) -> io::Result<()> {
+        // A full file system must not stop the server, because clients need it to free space.
+        if self.pending.take_if(|value| set_attribute(&self.root, SERVED, value).is_ok()).is_some() {
+            self.seen = None;
+        }
+        // The next start would take records without an export ID for those of version 0.1, and change the ID.
+        if self.pending.is_some() && get_attribute(&self.root, ATTRIBUTE)?.is_none() {
+            return Ok(());
+        }
         let found = scan(&self.directory)?;
         if self.seen.as_ref() != Some(&found) {
             self.saved = store(&self.saved, &found, |value| set_attribute(&self.root, ATTRIBUTE, value))?;
@@ -78,35 +93,48 @@ impl Records {
 
 /// The contents that a share has served, and the export ID in the file handles of their clients.
 #[derive(Serialize, Deserialize)]
-struct Served {
+pub struct Served {
     uuid: String,
     generation: u64,
-    export_id: u16,
+    pub export_id: u16,
 }
 
-/// Returns the export ID for these contents of the volume, and discards the records of other contents.
-///
-/// After a revert or a restore, clients that still have the share mounted get another ID, and so `ESTALE`. They would
-/// otherwise reclaim their locks, and write from an outdated cache.
-pub fn export_id(root: &Path, uuid: &str, generation: u64) -> io::Result<u16> {
-    let file = File::open(root)?;
-    let served = get_attribute(&file, SERVED)?.and_then(|value| serde_json::from_slice::<Served>(&value).ok());
-    // ID 0 belongs to the pseudo file system.
-    let new_id = (generation % u64::from(u16::MAX)) as u16 + 1;
-    let export_id = match served {
-        // A Volume that was restored from a backup of the API objects can report an older generation.
-        Some(served) if served.uuid == uuid && served.generation >= generation => return Ok(served.export_id),
-        Some(_) => store(&[], &BTreeSet::new(), |value| set_attribute(&file, ATTRIBUTE, value)).map(|_| new_id)?,
-        // The clients of version 0.1 continue across the upgrade.
-        None if get_attribute(&file, ATTRIBUTE)?.is_some() => 1,
-        None => new_id,
-    };
-    let value = serde_json::to_vec(&Served { uuid: uuid.to_owned(), generation, export_id })?;
-    // A full file system must not stop the server, because clients need it to free space.
-    if let Err(error) = set_attribute(&file, SERVED, &value) {
-        tracing::warn!(?root, %error, "cannot record the contents generation of the share");
+impl Served {
+    /// Chooses the export ID for these contents of the volume, and discards the records of other contents. [`Records`]
+    /// stores the result.
+    ///
+    /// After a revert or a restore, clients that still have the share mounted get another ID, and so `ESTALE`. They would
+    /// otherwise reclaim their locks, and write from an outdated cache.
+    pub fn identify(root: &Path, uuid: &str, generation: u64) -> io::Result<Self> {
+        let file = File::open(root)?;
+        let served = get_attribute(&file, SERVED)?.and_then(|value| serde_json::from_slice::<Self>(&value).ok());
+        // ID 0 belongs to the pseudo file system.
+        let new_id = (generation % u64::from(u16::MAX)) as u16 + 1;
+        let export_id = match served {
+            // A Volume that was restored from a backup of the API objects can report an older generation.
+            Some(served) if served.uuid == uuid && served.generation >= generation => return Ok(served),
+            Some(_) => store(&[], &BTreeSet::new(), |value| set_attribute(&file, ATTRIBUTE, value)).map(|_| new_id)?,
+            // The clients of version 0.1 continue across the upgrade.
+            None if get_attribute(&file, ATTRIBUTE)?.is_some() => 1,
+            None => new_id,
+        };
+        Ok(Self { uuid: uuid.to_owned(), generation, export_id })
     }
-    Ok(export_id)
+}
+
+/// Arranges the records in a recovery directory for the start of an NFS server. No server may be running.
+pub fn prepare_start(directory: &Path) -> io::Result<()> {
+    let records = scan(directory)?;
+    // The server deletes the previous records as it reads them, but keeps the current ones until its grace period ends.
+    records.iter().try_for_each(|record| fs::create_dir_all(directory.join(CURRENT).join(record)))?;
+    let previous = directory.join(PREVIOUS);
+    if is_directory(&previous) {
+        fs::remove_dir_all(&previous)?;
+    }
+    // The server ends its grace period when it has counted one RECLAIM_COMPLETE per record, but a client that mounts again
+    // is counted again. Records that match no client keep the period from ending before another client has reclaimed.
+    let placeholders = if records.len() > 1 { PLACEHOLDERS } else { 0 };
+    (0..placeholders).try_for_each(|index| fs::create_dir_all(previous.join(format!("placeholder-{index}-(1:x)"))))
 }
 
 /// Writes as many of the records in `found` as fit, beginning with those in `saved`. Returns the written records.
@@ -230,8 +258,38 @@ mod tests {
             [("a", 2, (1, 1)), ("a", 2, (1, 1)), ("a", 0, (1, 1)), ("a", 3, (4, 0)), ("a", 3, (4, 1)), ("b", 0, (1, 0))]
         {
             set_attribute(&root, ATTRIBUTE, &encode(&[PathBuf::from("client")]).unwrap()).unwrap();
-            let id = export_id(volume.path(), uuid, generation).unwrap();
-            assert_eq!((id, decode(&get_attribute(&root, ATTRIBUTE).unwrap().unwrap()).len()), expected);
+            let served = Served::identify(volume.path(), uuid, generation).unwrap();
+            let directory = tempfile::tempdir().unwrap();
+            let records = Records::load(volume.path(), directory.path().to_owned(), &served).unwrap();
+            assert_eq!((served.export_id, records.saved.len()), expected);
+        }
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn records_are_not_stored_before_the_export_id() {
+        let volume = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let identify = || Served::identify(volume.path(), "a", 3).unwrap();
+        // The kernel rejects this value, as a full file system would reject any.
+        let oversized = Served { uuid: "a".repeat(ATTRIBUTE_MAX), ..identify() };
+        let mut records = Records::load(volume.path(), directory.path().to_owned(), &oversized).unwrap();
+        fs::create_dir_all(directory.path().join("v4recov/client")).unwrap();
+        records.save().unwrap();
+        assert_eq!((identify().export_id, records.saved.len()), (4, 0));
+        records.pending = Some(serde_json::to_vec(&identify()).unwrap());
+        records.save().unwrap();
+        assert_eq!((identify().export_id, records.saved.len()), (4, 1));
+    }
+
+    #[test]
+    fn a_start_keeps_absent_clients_and_a_full_grace_period_for_several() {
+        let top = tempfile::tempdir().unwrap();
+        let count = |name: &str| fs::read_dir(top.path().join(name)).map_or(0, Iterator::count);
+        for (record, expected) in [("v4old/a", (1, 0)), ("v4old/a", (1, 0)), ("v4old/b", (2, PLACEHOLDERS))] {
+            fs::create_dir_all(top.path().join(record)).unwrap();
+            prepare_start(top.path()).unwrap();
+            assert_eq!((count(CURRENT), count(PREVIOUS)), expected);
         }
     }
 
@@ -266,7 +324,8 @@ mod tests {
             return eprintln!("skipped: trusted attributes need CAP_SYS_ADMIN");
         }
         fs::create_dir(at("volume")).unwrap();
-        let mut first = Records::load(&at("volume"), at("first")).unwrap();
+        let served = Served::identify(&at("volume"), "a", 0).unwrap();
+        let mut first = Records::load(&at("volume"), at("first"), &served).unwrap();
         for name in ["first/v4recov/long/id", "first/v4recov/old"] {
             fs::create_dir_all(at(name)).unwrap();
         }
@@ -276,7 +335,7 @@ mod tests {
 
         fs::rename(at("first/v4recov/old"), at("first/v4recov/new")).unwrap();
         first.save().unwrap();
-        Records::load(&at("volume"), at("second")).unwrap();
+        Records::load(&at("volume"), at("second"), &served).unwrap();
         assert_eq!(scan(&at("second")).unwrap(), BTreeSet::from(["long/id", "new"].map(PathBuf::from)));
     }
 }

@@ -8,8 +8,9 @@
 //! - Clients can reach every inode of the volume, so neither this thread nor the NFS server keeps a file there. See
 //!   [`super::recovery`].
 //!
-//! *Failures.* A failed NFS server is restarted in place. Any other failure ends the thread, and another node takes over.
-//! I/O can block indefinitely, so each phase has a deadline that [`Server::phase`] enforces from outside the thread.
+//! *Failures.* A failed or unresponsive NFS server is restarted in place. Any other failure ends the thread, and another
+//! node takes over. I/O can block indefinitely, so each phase has a deadline that [`Server::phase`] enforces from outside
+//! the thread.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -17,7 +18,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread::{JoinHandle, ScopedJoinHandle};
 use std::time::{Duration, Instant};
@@ -39,7 +40,7 @@ use zeroize::Zeroizing;
 use super::address::FloatingAddress;
 use super::ganesha::{Export, Ganesha, Probe};
 use super::plan::{self, Phase, Report};
-use super::recovery::{self, Records};
+use super::recovery::{self, Records, Served};
 use super::{Context, acl};
 use crate::controller::tickets::{self, PublishMode};
 use crate::error::to_status;
@@ -54,7 +55,11 @@ const START_TIMEOUT: Duration = Duration::from_secs(1800);
 const STALL_TIMEOUT: Duration = Duration::from_secs(90);
 /// Interval at which a stalled server renews its floating address, or else disconnects its clients. It is well below the
 /// lifetime of the address and the grace period.
-const STALL_INTERVAL: Duration = Duration::from_secs(10);
+const STALL_INTERVAL: Duration = Duration::from_secs(9);
+/// Delay of the health check after which the NFS server is probed, and the time limit of that probe. A server whose threads
+/// all wait for the volume reads no lease renewals, but still expires leases. Linux renews a lease after two thirds of its
+/// 20 seconds, so the server must be killed within the remaining third.
+const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval at which changed recovery records are copied to the volume.
@@ -205,10 +210,18 @@ impl Worker {
         // Staging tolerates a failed expansion, so only `expand` may report a size.
         let mut size = 0;
         self.context.steps.stage(&self.volume, &stage).map_err(to_status)?;
+        let mounted = self.context.steps.host.mounted(&self.root())?;
+        if mounted.is_some_and(|root| root.file_system == Some(FileSystem::Btrfs)) {
+            return Err(Status::failed_precondition(format!(
+                "volume {} holds btrfs, which cannot be shared; copy its files to a volume with ext4 or xfs",
+                self.volume
+            )));
+        }
         let scan_id = format!("{}/{generation}", share.uid().unwrap_or_default());
         acl::require_none(&self.root(), &scan_id, || self.advance(Phase::Starting, START_TIMEOUT))?;
-        let id = recovery::export_id(&self.root(), volume.uuid(), generation).map_err(recovery_error)?;
-        let mut records = Records::load(&self.root(), self.recovery()).map_err(recovery_error)?;
+        let served = Served::identify(&self.root(), volume.uuid(), generation).map_err(recovery_error)?;
+        let id = served.export_id;
+        let mut records = Records::load(&self.root(), self.recovery(), &served).map_err(recovery_error)?;
         // This follows the attachment, which fences a predecessor that took the address but never reported it.
         if spec.floating && !plan::owns_address(share) {
             self.address().probe(address)?;
@@ -242,6 +255,7 @@ impl Worker {
         let own = (self.context.node.as_str(), masquerade_addresses()?);
         let mut export =
             Export { volume: &self.volume, id, root: self.root(), recovery: self.recovery(), listen, clients, own };
+        recovery::prepare_start(&self.recovery()).map_err(recovery_error)?;
         let process = Arc::new(Ganesha::spawn(&self.directory, &export)?);
         lock(&self.state).process = Arc::downgrade(&process);
         process.wait_until_ready()?;
@@ -263,16 +277,7 @@ impl Worker {
             let saver = std::thread::Builder::new().name("share-records".into()).spawn_scoped(scope, save)?;
             let (progress, progressed) = sync_channel::<()>(1);
             let watched = &*process;
-            // A node without the API server cannot tell whether it is fenced, so it must not attract or keep the clients
-            // of a successor.
-            let watch = move || loop {
-                match progressed.recv_timeout(STALL_INTERVAL) {
-                    Err(RecvTimeoutError::Disconnected) => break,
-                    Err(RecvTimeoutError::Timeout) if !is_floating => watched.disconnect_clients(),
-                    Err(RecvTimeoutError::Timeout) => self.renew_during_stall(listen.ip()),
-                    Ok(()) => {}
-                }
-            };
+            let watch = move || self.watch_stalls(watched, listen, is_floating, &progressed);
             std::thread::Builder::new().name("share-stall".into()).spawn_scoped(scope, watch)?;
             let failure = self.supervise(&process, &mut export, is_floating, size, &saver, progress);
             process.kill();
@@ -280,6 +285,34 @@ impl Worker {
             let saved = saver.join().unwrap_or_else(|_| Err(io::Error::other("the thread panicked")));
             failure.and_then(|failure| saved.map(|()| failure).map_err(recovery_error))
         })
+    }
+
+    /// Protects the clients while the health check reports no progress. Returns when the health checks have ended.
+    fn watch_stalls(&self, process: &Ganesha, listen: SocketAddr, is_floating: bool, progressed: &Receiver<()>) {
+        let mut handled_at = Instant::now();
+        let mut is_killed = false;
+        loop {
+            match progressed.recv_timeout(PROBE_INTERVAL) {
+                Err(RecvTimeoutError::Disconnected) => return,
+                Ok(()) => handled_at = Instant::now(),
+                Err(RecvTimeoutError::Timeout) if !is_killed && !Probe::is_responsive(listen, PROBE_INTERVAL) => {
+                    tracing::warn!(volume = self.volume, "killing the NFS server, because it does not respond");
+                    process.kill();
+                    is_killed = true;
+                }
+                Err(RecvTimeoutError::Timeout) => {}
+            }
+            if handled_at.elapsed() >= STALL_INTERVAL {
+                handled_at = Instant::now();
+                // A node without the API server cannot tell whether it is fenced, so it must not attract or keep the
+                // clients of a successor.
+                if is_floating {
+                    self.renew_during_stall(listen.ip());
+                } else {
+                    process.disconnect_clients();
+                }
+            }
+        }
     }
 
     fn renew_during_stall(&self, address: IpAddr) {
@@ -355,7 +388,8 @@ impl Worker {
         // NFS-Ganesha does not sync the directory and attribute changes that it acknowledges. On XFS, staging extends
         // dirsync to the latter.
         let flags = ["dirsync", "nodev", "nosuid"].map(str::to_owned).to_vec();
-        let how = VolumeAccess { file_system: FileSystem::named(&spec.fs_type), flags, ..VolumeAccess::default() };
+        let file_system = FileSystem::named(&spec.fs_type);
+        let how = VolumeAccess { file_system, flags, shared: true, ..VolumeAccess::default() };
         let options = Some(spec.mkfs_options.join(" ")).filter(|options| !options.is_empty());
         let context =
             options.map(|options| (crate::parameters::MKFS_OPTIONS.to_owned(), options)).into_iter().collect();
@@ -380,10 +414,13 @@ impl Worker {
             return Err(Status::failed_precondition(format!("volume {name} is being deleted")));
         }
         let keeps_rdma = volume.spec.frontend == Frontend::Rdma && steps.can.frontend == Frontend::Nvmf;
-        if volume.spec.frontend != steps.can.frontend && !keeps_rdma {
+        let attachment = objects.find::<VolumeAttachment>(name).await?;
+        // The ticket of another user makes the attachment fail below, and that user still needs its frontend.
+        let is_foreign = attachment.as_ref().and_then(tickets::foreign).is_some();
+        if volume.spec.frontend != steps.can.frontend && !keeps_rdma && !is_foreign {
             objects.patch::<Volume>(name, json!({"spec": {"frontend": steps.can.frontend}})).await?;
         }
-        let is_held = objects.find::<VolumeAttachment>(name).await?.as_ref().is_some_and(tickets::is_held_by_driver);
+        let is_held = attachment.as_ref().is_some_and(tickets::is_held_by_driver);
         format_marker::record(&objects.0, name, if is_held { Event::Held } else { Event::Attach })
             .await
             .map_err(to_status)?;
