@@ -86,6 +86,8 @@ pub(super) struct Opened {
     pub(super) config: Config,
     /// Incarnation ID of each replica's data plane when the replica was fenced.
     pub(super) planes: BTreeMap<String, String>,
+    /// The replicas that were connected at another storage address than the desired state has.
+    pub(super) moved: Vec<DesiredMember>,
     /// No in-sync replica is certain to hold every acknowledged write (rule 1).
     pub(super) hosts_must_detach: bool,
     /// The facts about the volume (rule 30).
@@ -119,6 +121,7 @@ struct Known {
     /// The version of the record that the attempt's last update replaced.
     replaced: Option<ConfigVersion>,
     planes: BTreeMap<String, String>,
+    moved: Vec<DesiredMember>,
 }
 
 impl Attempt {
@@ -383,6 +386,9 @@ async fn promote_and_attach(
     // Fence only after the check above, because fencing clears the `fresh` flag that identifies an emptied replica.
     let promoted =
         attempt.peers.promote(&member, Promotion { head: Some(head), ..identity.promotion_on(&attempt.plane) }).await?;
+    let moved = moved_member(&attempt.desired.borrow(), &promoted);
+    lock(known).moved.extend(moved.clone());
+    let member = moved.unwrap_or(member);
     let volatile = promoted.volatile;
     let instance = boot_id_of(&promoted);
     let idle_ns = promoted.idle_ns;
@@ -398,6 +404,21 @@ async fn promote_and_attach(
     })?;
     lock(known).planes.insert(replica.to_owned(), plane);
     Ok(ReplicaFacts { volatile, instance, idle_ns })
+}
+
+/// Whether the agent follows a replica to a new storage address by itself. Managers replace the engines of the other
+/// frontends, which would remove a ublk or vhost-user disk.
+pub(super) fn follows_replicas(desired: &DesiredEngine) -> bool {
+    matches!(desired.frontend, Frontend::Ublk | Frontend::Vhost)
+}
+
+/// Returns the member with the storage address that its agent reports, if the engine must follow it there.
+pub(super) fn moved_member(desired: &DesiredEngine, found: &pb::Replica) -> Option<DesiredMember> {
+    let known = desired.members.get(&found.name).filter(|_| follows_replicas(desired))?;
+    let address = found.address.as_ref()?;
+    let trsvcid = u16::try_from(address.trsvcid).ok()?;
+    let moved = DesiredMember { traddr: address.traddr.clone(), trsvcid, ..known.clone() };
+    (moved != *known).then_some(moved)
 }
 
 /// Returns the boot ID to report to the mirror for a replica. It is empty if the disk has no volatile cache (rule 1).
@@ -569,6 +590,7 @@ async fn create(
         identity: identity.clone(),
         config: config.clone(),
         planes: known.planes.clone(),
+        moved: known.moved.clone(),
         hosts_must_detach,
         facts,
         closing: false,

@@ -14,6 +14,7 @@ use addax_api::nqn::LOCAL_HOST;
 use addax_api::paths::HostListener;
 use addax_api::volume_attachment::TICKET_CLI;
 use addax_api::{Engine, EngineSpec, EngineStatus, InstanceState, Volume, VolumeAttachment};
+use addax_standalone::access::client::host_of;
 use anyhow::{Result, ensure};
 use kube::{Client, ResourceExt};
 use tokio::time::{Instant, sleep};
@@ -116,6 +117,53 @@ pub(super) async fn confirm_loss(
     recovery::confirm(name, &warning, None)
 }
 
+/// Whether the engine's spec or status allows a host for which `is_removed` holds. A denied host cannot write.
+pub(super) fn admits(engine: &Engine, is_removed: impl Fn(&String) -> bool) -> bool {
+    let reported = engine.status.iter().flat_map(|status| {
+        let allowed = status.allowed_hosts.iter().filter(|host| !status.denied_hosts.contains(host));
+        allowed.chain(&status.connected_hosts)
+    });
+    engine.spec.allowed_hosts.iter().chain(reported).any(is_removed)
+}
+
+/// Whether the volume's last engine has closed it. The Engine of a node that does not respond is deleted without that,
+/// although its data plane may still serve hosts.
+pub(super) fn was_closed(volume: &Volume) -> bool {
+    volume.status.as_ref().and_then(|status| status.config.as_ref()).is_none_or(|config| config.clean)
+}
+
+/// Whether the hosts for which `is_removed` holds are known to be unable to write. Only a running engine has applied the
+/// allow-list that it reports, and has fenced its predecessors.
+fn is_fenced(volume: &Volume, engine: Option<&Engine>, is_removed: impl Fn(&String) -> bool) -> bool {
+    let Some(engine) = engine else { return was_closed(volume) };
+    let is_running = engine.status.as_ref().is_some_and(|status| status.current_state == InstanceState::Running);
+    is_running && !admits(engine, is_removed)
+}
+
+/// Waits until only the hosts that the volume or its tickets allow can write to the volume `name`.
+pub(super) async fn wait_fenced(client: &Client, name: &str, limit: Duration) -> Result<()> {
+    let deadline = Instant::now() + limit;
+    loop {
+        let engine = api::<Engine>(client).get_opt(&engine_name(name)).await.map_err(api_error)?;
+        let Some(volume) = api::<Volume>(client).get_opt(name).await.map_err(api_error)? else { return Ok(()) };
+        let allowed = tickets::hosts(&tickets::get(client, name).await?.spec);
+        let is_removed = |host: &String| {
+            let has_ticket = allowed.iter().any(|allowed| allowed == host_of(host));
+            host != LOCAL_HOST && !has_ticket && !volume.spec.allowed_hosts.contains(host)
+        };
+        if is_fenced(&volume, engine.as_ref(), is_removed) {
+            return Ok(());
+        }
+        ensure!(
+            Instant::now() < deadline,
+            "no engine of volume {name} has confirmed its allowed hosts within {} s, so a removed host may still write; \
+             restore the engine's node, or attach the volume to another node; see `addax volume show {name}`",
+            limit.as_secs()
+        );
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
 /// Names the NBD clients of the engines that are about to be stopped or restarted. Unlike the clients of other frontends, most
 /// of them do not reconnect. A caller that cannot list the engines gets no warning.
 pub(super) async fn warn_of_nbd_clients(client: &Client, is_affected: impl Fn(&EngineSpec) -> bool) {
@@ -137,6 +185,29 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_host_is_fenced_only_by_a_running_engine_or_a_clean_close() {
+        let is_removed = |host: &String| host == "old";
+        let mut volume = Volume::new("v", VolumeSpec::with_size(1));
+        for (current_state, wanted, reported, expected) in [
+            (InstanceState::Running, "new", "new", true),
+            (InstanceState::Running, "new", "old", false),
+            (InstanceState::Running, "old", "new", false),
+            (InstanceState::Starting, "new", "new", false),
+            (InstanceState::Unknown, "new", "new", false),
+        ] {
+            let mut engine =
+                Engine::new("v-e", EngineSpec { allowed_hosts: vec![wanted.into()], ..EngineSpec::default() });
+            engine.status =
+                Some(EngineStatus { current_state, allowed_hosts: vec![reported.into()], ..EngineStatus::default() });
+            assert_eq!(is_fenced(&volume, Some(&engine), is_removed), expected);
+        }
+        for clean in [false, true] {
+            volume.status.get_or_insert_default().config.get_or_insert_default().clean = clean;
+            assert_eq!(is_fenced(&volume, None, is_removed), clean);
+        }
+    }
 
     #[test]
     fn only_hosts_that_use_the_volume_and_lose_their_access_need_confirmation() {

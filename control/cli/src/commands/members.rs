@@ -346,6 +346,14 @@ async fn revoke(
     for volume in volumes.iter().filter(|_| !args.yes) {
         hosts::confirm_loss(client, volume, is_client, "").await?;
     }
+    // The Engine of a node that does not respond may be deleted once the client's ticket is gone.
+    let mut admitting = BTreeSet::new();
+    for volume in volumes {
+        let engine = api::<Engine>(client).get_opt(&engine_name(volume)).await.map_err(api_error)?;
+        if engine.is_some_and(|engine| hosts::admits(&engine, is_client)) {
+            admitting.insert(volume.as_str());
+        }
+    }
     remove.await?;
     let _bar = cx.progress(format!("{name}: disconnecting"));
     let limit = Duration::from_secs(args.timeout);
@@ -362,7 +370,8 @@ async fn revoke(
     for volume in volumes {
         let waited = async {
             wait_until(&api::<VolumeAttachment>(client), volume, limit, "updated", has_no_ticket).await?;
-            wait_until(&api::<Engine>(client), &engine_name(volume), limit, "updated", is_gone).await
+            wait_until(&api::<Engine>(client), &engine_name(volume), limit, "updated", is_gone).await?;
+            if admitting.contains(volume.as_str()) { hosts::wait_fenced(client, volume, limit).await } else { Ok(()) }
         };
         waited.await.with_context(|| {
             format!("client {name} was revoked, but may still be connected to volume {volume}; see `addax volume show {volume}`")

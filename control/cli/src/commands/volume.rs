@@ -790,8 +790,8 @@ pub async fn request_attachment(client: &Client, volume: &str, node: &str, hosts
     tickets::put(client, &found, node, hosts).await
 }
 
-/// Waits until the node serves the volume, and returns the endpoint and the allowed hosts. Their key files are saved even after a
-/// timeout, because the attachment may still complete.
+/// Waits until the node serves the volume and the removed hosts are fenced. Returns the endpoint and the allowed hosts.
+/// Their key files are saved even after a timeout, because the attachment may still complete.
 pub async fn wait_attached(
     client: &Client,
     volume: &str,
@@ -801,7 +801,9 @@ pub async fn wait_attached(
 ) -> Result<(Endpoint, Vec<Host>)> {
     let endpoint = wait_served(client, volume, node, limit).await;
     let hosts = keys.refresh(client, volume).await;
-    Ok((endpoint?, hosts?))
+    let endpoint = endpoint?;
+    super::hosts::wait_fenced(client, volume, limit).await?;
+    Ok((endpoint, hosts?))
 }
 
 /// Whether the volume has a ticket whose type matches `by`. Tickets for internal operations are removed automatically.
@@ -880,13 +882,20 @@ pub async fn detach(client: &Client, volume: &str, limit: Duration) -> Result<()
     let mut why = None;
     let waited = wait_until(&volumes, volume, limit, "detached", |found| {
         // A volume whose deletion is confirmed disappears as soon as it is detached.
-        let Some(found) = found else { return Some(()) };
+        let Some(found) = found else { return Some(true) };
         why = attachment_obstacle(found).map(str::to_owned);
         let status = found.status.as_ref()?;
         let is_detached = matches!(status.state, VolumeState::Detached | VolumeState::Creating | VolumeState::Deleting);
-        (is_detached || status.maintenance).then_some(())
+        (is_detached || status.maintenance).then(|| !is_detached || super::hosts::was_closed(found))
     })
     .await;
+    // This is not an error, because a volume must be detached from a lost node before it can be attached elsewhere.
+    if matches!(waited, Ok(false)) {
+        eprintln!(
+            "warning: the engine of volume {volume} has not confirmed a clean close; if its node is only cut off, its hosts \
+             can still write until the volume is attached again"
+        );
+    }
     let Err(error) = waited else { return Ok(()) };
     let tickets = tickets::get(client, volume).await.map(|found| found.spec.tickets).unwrap_or_default();
     let holder = tickets.iter().find(|(_, ticket)| ticket.type_.is_for_hosts()).map(|(id, ticket)| {

@@ -85,7 +85,12 @@ pub(super) fn record_settings(pass: &mut Pass<'_>) {
 
 /// Whether an in-sync replica has a different address from the one that the engine was given, because its disk has
 /// moved. The engine keeps waiting for it at the old address, so the engine is replaced.
+///
+/// A replacement would remove a ublk or vhost-user disk, so the agent of such an engine reopens the mirror instead.
 fn has_moved_replica(pass: &Pass<'_>, config: &VolumeConfig, engine: &Engine) -> bool {
+    if matches!(engine.spec.frontend, Frontend::Ublk | Frontend::Vhost) {
+        return false;
+    }
     config.in_sync.iter().any(|name| {
         let given = engine.spec.replica_addresses.get(name);
         let current = pass.replicas.get(name).and_then(|replica| replica.status.as_ref()?.address.as_ref());

@@ -552,6 +552,20 @@ fn with_reservations() -> Observed {
 }
 
 #[test]
+fn a_new_replica_address_does_not_stop_an_engine_whose_disk_would_be_removed() {
+    use addax_api::DesiredState::{Running, Stopped};
+    use addax_api::access::Frontend;
+    for (frontend, expected) in [(Frontend::Nvmf, Stopped), (Frontend::Ublk, Running), (Frontend::Vhost, Running)] {
+        let mut seen = attached();
+        seen.edit::<Engine>("v-e", |object| {
+            object.spec.frontend = frontend;
+            object.spec.replica_addresses.get_mut("b").unwrap().traddr = "192.0.2.1".to_owned();
+        });
+        assert_eq!(step(seen, 0).1.engines.get("v-e").unwrap().spec.desire_state, expected);
+    }
+}
+
+#[test]
 fn pending_settings_apply_only_after_the_served_tickets_are_removed() {
     use addax_api::access::Frontend;
     for pending in [Frontend::None, Frontend::Nbd] {

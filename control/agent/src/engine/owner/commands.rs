@@ -15,6 +15,7 @@ use std::time::Duration;
 use addax_proto::engine_v1 as pb;
 use tokio::time::Instant;
 
+use super::running::REPLICA_MOVED;
 use super::status::is_named;
 use super::{CLOSE_DEADLINE, Command, EngineOwner, Phase, REMOVE_DEADLINE};
 use crate::engine::device::Device;
@@ -206,6 +207,11 @@ impl EngineOwner {
     }
 
     async fn add_replica(&mut self, member: DesiredMember) -> Result<(), AgentError> {
+        // The mirror ends first, so that a restarted agent cannot adopt one that uses another address than the stored one.
+        let must_reopen = self.must_reopen_for(&member);
+        if must_reopen {
+            self.end(REPLICA_MOVED).await;
+        }
         let mut desired = self.desired.clone();
         let known = desired.members.insert(member.replica.clone(), member.clone());
         if desired != self.desired {
@@ -213,7 +219,7 @@ impl EngineOwner {
         }
         // The request only announces a new address. An open in progress and the repair of connections use it from now on.
         let is_open = matches!(self.phase, Phase::Open(_));
-        if known.map_or(!is_open, |known| known.agent != member.agent) {
+        if must_reopen || known.map_or(!is_open, |known| known.agent != member.agent) {
             return Ok(());
         }
         self.refresh(true).await;

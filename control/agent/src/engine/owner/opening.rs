@@ -301,6 +301,7 @@ impl EngineOwner {
             identity,
             config,
             planes: BTreeMap::new(),
+            moved: Vec::new(),
             hosts_must_detach: mirror.hosts_must_detach,
             facts,
             closing: mirror.state == MirrorState::Closing,
@@ -347,8 +348,14 @@ impl EngineOwner {
         }
     }
 
-    /// Takes over the facts of a running mirror, and returns the input that reports the mirror.
+    /// Takes over the facts and the replica addresses of a running mirror, and returns the input that reports the mirror.
     fn take_over(&mut self, opened: &mut Opened) -> Input {
+        for moved in std::mem::take(&mut opened.moved) {
+            if let Some(member) = self.desired.members.get_mut(&moved.replica) {
+                member.traddr = moved.traddr;
+                member.trsvcid = moved.trsvcid;
+            }
+        }
         if opened.hosts_must_detach {
             hosts::deny(&mut opened.facts, &self.desired.facts, &self.desired.allowed_hosts);
             tracing::error!(volume = %self.desired.volume, hosts = ?opened.facts.denied_hosts,

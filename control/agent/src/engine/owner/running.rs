@@ -21,13 +21,15 @@ use tokio::time::Instant;
 
 use super::{EngineOwner, Phase, REPAIR_BACKOFF_MAX, REPAIR_BACKOFF_MIN};
 use crate::engine::build;
-use crate::engine::open::boot_id_of;
+use crate::engine::open::{boot_id_of, follows_replicas, moved_member};
 use crate::error::AgentError;
 use crate::membership_store::checkpoint_to_api;
 use crate::membership_store::mirror_to_config;
 use crate::replica::Promotion;
 use crate::rpc::{FailureCause, LegParams, LegState, MirrorConfig, MirrorState, MirrorStatus};
 use crate::state::DesiredMember;
+
+pub(super) const REPLICA_MOVED: &str = "an in-sync replica has a new storage address";
 
 impl EngineOwner {
     /// Applies pending events, and reads the mirror if anything other than progress changed or `force` is set.
@@ -178,12 +180,25 @@ impl EngineOwner {
     pub(super) async fn reconnect(&mut self, found: pb::Replica) {
         let named = |members: Vec<DesiredMember>| members.into_iter().find(|member| member.replica == found.name);
         if let Some(member) = named(self.lost_legs()) {
-            self.reconnect_leg(&member, found).await;
+            let moved = moved_member(&self.desired, &found).filter(|_| found.state() == pb::State::Running);
+            match moved {
+                Some(moved) if self.must_reopen_for(&moved) => self.end(REPLICA_MOVED).await,
+                _ => self.reconnect_leg(&member, found).await,
+            }
         } else if let Some(member) = named(self.unconnected_targets())
             && let Err(error) = self.connect_leg(&member).await
         {
             tracing::warn!(volume = %self.desired.volume, replica = %member.replica, %error, "cannot rebuild yet");
         }
+    }
+
+    /// Whether `member` is in sync and has a new storage address. A leg cannot change its address, so the mirror is then
+    /// reopened, while the frontend holds the I/O of its host.
+    pub(super) fn must_reopen_for(&self, member: &DesiredMember) -> bool {
+        let Phase::Open(open) = &self.phase else { return false };
+        let known = self.desired.members.get(&member.replica);
+        let has_moved = known.is_some_and(|known| known.traddr != member.traddr || known.trsvcid != member.trsvcid);
+        has_moved && follows_replicas(&self.desired) && open.config.in_sync.contains(&member.replica)
     }
 
     /// Reconnects a lost leg.

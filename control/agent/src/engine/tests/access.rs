@@ -50,6 +50,21 @@ async fn rule_30_a_ublk_device_is_removed_at_the_first_open_and_kept_after_a_cra
 }
 
 #[tokio::test]
+async fn a_ublk_device_is_kept_when_a_replica_gets_a_new_address() {
+    let cluster = cluster(1).await;
+    let node = &cluster.nodes[0];
+    let mut outdated = node.member(NAMES[0]);
+    outdated.address.as_mut().unwrap().traddr = "192.0.2.1".to_owned();
+    let request = pb::StartEngineRequest { replicas: vec![outdated.clone()], ..ublk_request(&cluster) };
+    node.services.engines.start(request).await.unwrap();
+    assert!(has_replaced_ublk_device(node, 0).await);
+    node.plane.state.lock().unwrap().calls.retain(|(method, _)| method != "addax_ublk_detach_disk");
+    // The open has stored the address that the replica reported, so the first address now counts as a change.
+    node.services.engines.add_replica("v", Some(outdated)).await.unwrap();
+    assert!(!has_replaced_ublk_device(node, 1).await);
+}
+
+#[tokio::test]
 async fn rule_30_an_agent_without_its_state_keeps_a_ublk_device_unless_another_engine_has_served() {
     for has_moved in [false, true] {
         let mut cluster = cluster(2).await;
