@@ -20,7 +20,7 @@ pub const RELEASED: &str = "addax.io/csi-released";
 /// Annotation of a VolumeAttachment: the access mode of each node to which the volume is published, as JSON.
 pub const TERMS: &str = "addax.io/csi-publish-options";
 /// Label of a Snapshot that the driver created: its purpose.
-pub const PURPOSE: &str = "addax.io/csi-purpose";
+pub const PURPOSE: &str = addax_plan::recurring::LABEL_CSI_PURPOSE;
 /// Label of a Snapshot: the group to which it belongs, or the clone for which it was taken.
 pub const PART_OF: &str = "addax.io/csi-part-of";
 /// Annotation of a Snapshot: it was taken with the requested consistency.

@@ -4,7 +4,8 @@
 //! `completed` or `failed`. A volume has one backup in progress per target. From then on, `catalog` maintains the object.
 //!
 //! *Invariants.* A snapshot has the controller's finalizer exactly while an unfinished backup needs it. Of the snapshots
-//! that the controller took, it keeps one per target as the base of the next incremental backup.
+//! that the controller took, it keeps one per target as the base of the next incremental backup, and those from
+//! which a volume has yet to be created.
 //!
 //! *Failures.* A failed job is retried with backoff on another replica. A backup fails permanently only if it can never
 //! succeed.
@@ -18,6 +19,7 @@ use addax_api::{
     condition, snapshot,
 };
 use addax_plan::model::action::Severity;
+use addax_plan::model::observed::is_pending_clone;
 use addax_plan::model::predicates::capture_obstacle;
 use addax_proto::backup_v1::job::Task;
 use addax_proto::backup_v1::{Ancestor, BackupInfo, BackupTask};
@@ -408,8 +410,12 @@ fn prune_snapshots(plan: &mut Plan, volume: &str, requests: &[&Backup]) {
                 .filter_map(|backup| backup.status.as_ref())
                 .any(|status| status.snapshot == name(snapshot))
         };
+        let is_awaited = || {
+            let clones = observed.volumes.iter().filter(|other| is_pending_clone(other));
+            clones.filter_map(|other| other.spec.source.as_ref()).any(|source| source.snapshot == name(snapshot))
+        };
         // The cache may not show the Backup of a new snapshot yet, because the watches lag independently.
-        if !is_base && (has_backup() || !is_new(plan, snapshot)) {
+        if !is_base && (has_backup() || !is_new(plan, snapshot)) && !is_awaited() {
             plan.delete(snapshot);
         }
     }

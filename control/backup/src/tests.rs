@@ -371,6 +371,21 @@ fn backups_of_a_volume_take_turns_and_only_the_newest_snapshot_is_kept() {
 }
 
 #[test]
+fn the_snapshot_of_an_earlier_backup_is_kept_while_a_clone_waits_for_it() {
+    let mut world = World::new(json!({}));
+    let first = world.begin_backup("b1");
+    world.complete_backup(&first);
+    let source = world.observed.snapshots.iter().next().unwrap().name_any();
+    world.set("Volume", "c", json!({"spec": {"size": MIB, "source": {"snapshot": source}}}));
+    let second = world.begin_backup("b2");
+    world.complete_backup(&second);
+    assert!(world.observed.snapshots.get(&source).is_some());
+    world.delete("Volume", "c");
+    world.settle();
+    assert!(world.observed.snapshots.get(&source).is_none());
+}
+
+#[test]
 fn a_volume_reports_its_corrupt_newest_backup_until_it_is_repaired() {
     let mut world = World::new(json!({}));
     let job = world.begin_backup("b1");

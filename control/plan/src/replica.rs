@@ -366,6 +366,7 @@ impl Pass<'_> {
             volume: spec.volume_name.clone(),
             disk: spec.disk_id.clone(),
             size_bytes: spec.size,
+            standby: spec.standby,
             create: !reported && (unnamed || spec.image_copy.is_some()) && is_new,
             source: source::first(self.replica).map(|snapshot| ReplicaSource {
                 // If no source replica is named, the snapshot is copied from any holder.
@@ -601,6 +602,7 @@ mod tests {
             create,
             source: None,
             adopt_lvol: String::new(),
+            standby: false,
         }
     }
 
@@ -644,6 +646,14 @@ mod tests {
             let seen = seen.with(replica);
             assert_eq!(calls(&plan(&seen, "a", at(0))), [start(create)]);
         }
+    }
+
+    #[test]
+    fn rule_27_the_agent_is_told_that_a_new_replica_belongs_to_a_standby_volume() {
+        let mut seen = seen().with(volume("v")).with(replica("a", "v").on("n1", "d"));
+        seen.edit::<Replica>("a", |replica| replica.spec.standby = true);
+        let actions = plan(&seen, "a", at(0));
+        assert!(matches!(&calls(&actions)[..], [AgentCall::StartReplica { create: true, standby: true, .. }]));
     }
 
     #[test]

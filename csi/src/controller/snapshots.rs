@@ -45,8 +45,8 @@ pub enum Purpose<'a> {
 }
 
 const GROUP: &str = "group";
-const CLONE: &str = "clone";
-const BACKUP: &str = "backup";
+const CLONE: &str = addax_plan::recurring::PURPOSE_CLONE;
+const BACKUP: &str = addax_plan::recurring::PURPOSE_BACKUP;
 
 impl Purpose<'_> {
     fn labels(self) -> Map {

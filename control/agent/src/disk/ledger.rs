@@ -79,6 +79,8 @@ pub enum Claim<'a> {
     /// The replica is created with, or expanded to, the given size in bytes. The space stays reserved after the grant
     /// is dropped.
     Size(&'a str, u64),
+    /// Like [`Self::Size`], for a new replica of a standby volume, which also reserves space for its restore point.
+    Standby(&'a str, u64),
     /// A snapshot of the replica takes over the clusters of its head. The head must not be written until the grant is
     /// dropped.
     Snapshot(&'a str),
@@ -202,11 +204,12 @@ impl State {
             .fold(0, i64::saturating_add);
         let limit = self.limit.unwrap_or(i64::MAX);
         let free = limit.saturating_sub(replicas).saturating_sub(snapshots).max(0);
+        let is_standby_claim = matches!(claim, Claim::Standby(..));
         let (what, need) = match claim {
-            Claim::Size(replica, size) => {
+            Claim::Size(replica, size) | Claim::Standby(replica, size) => {
                 let has = self.replicas.get(replica);
-                let standby = has.is_some_and(|has| has.standby);
-                ("the replica", reserved(signed(size), standby) - has.map_or(0, |has| reserved(has.size, standby)))
+                let standby = is_standby_claim || has.is_some_and(|has| has.standby);
+                ("the replica", reserved(signed(size), standby) - has.map_or(0, |has| reserved(has.size, has.standby)))
             }
             Claim::Snapshot(replica) => {
                 let head = self.replicas.get(replica).filter(|has| !has.standby).map(|has| &has.head);
@@ -226,11 +229,12 @@ impl State {
                 self.place
             )));
         }
-        if let Claim::Size(replica, size) = claim {
+        if let Claim::Size(replica, size) | Claim::Standby(replica, size) = claim {
             let created =
                 || Reservation { head: replica.to_owned(), fallback: None, size: 0, standby: false, trashed: false };
             let has = self.replicas.entry(replica.to_owned()).or_insert_with(created);
             has.size = signed(size).max(has.size);
+            has.standby |= is_standby_claim;
             return Ok(0);
         }
         self.require_pages(what, replicas, cluster)?;

@@ -157,6 +157,8 @@ struct DesiredReplica {
     source: Option<ReplicaSource>,
     /// Name of the unmanaged lvol to adopt as the replica's data, or an empty string if there is none.
     adopt_lvol: String,
+    /// Whether a new replica also reserves space for the restore point of a standby volume.
+    standby: bool,
 }
 
 /// An engine's request to take a snapshot.
@@ -286,8 +288,8 @@ impl Replicas {
             return Err(invalid("name", &request.name, allowed));
         }
         let handle = self.owner_on(&request.name, &request.disk)?;
-        let pb::StartReplicaRequest { volume, size_bytes: size, create, adopt_lvol, .. } = request;
-        let desired = DesiredReplica { volume, size, source, adopt_lvol };
+        let pb::StartReplicaRequest { volume, size_bytes: size, create, adopt_lvol, standby, .. } = request;
+        let desired = DesiredReplica { volume, size, source, adopt_lvol, standby };
         // If no replica is created, the owner task frees the name. This function cannot do that, because it may be
         // cancelled before the response arrives.
         call_owner(&handle, |reply| Command::Start { desired, create, reply }).await

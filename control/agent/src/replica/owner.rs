@@ -502,14 +502,15 @@ impl ReplicaOwner {
                 )));
             }
         }
-        let DesiredReplica { volume, size, source, adopt_lvol } = desired;
+        let DesiredReplica { volume, size, source, adopt_lvol, standby } = desired;
         if let Some(source) = &source {
             self.check_source(&disk, source).await?;
         }
         // Skip the space check when adopting an lvol, because it already counts against the disk's limit as an
         // unmanaged lvol.
         if adopt_lvol.is_empty() {
-            let _reserved = self.ledger().admit(&disk, Claim::Size(&self.name, size)).await?;
+            let claim = if standby { Claim::Standby(&self.name, size) } else { Claim::Size(&self.name, size) };
+            let _reserved = self.ledger().admit(&disk, claim).await?;
         }
         let checksums_complete = adopt_lvol.is_empty() && self.starts_with_checksums(source.as_ref());
         let created = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
@@ -523,6 +524,7 @@ impl ReplicaOwner {
             meta: Some(MetaArea::default()),
             uuid: Uuid::new_v4(),
             created,
+            created_as_standby: standby,
             checksums_complete,
             ..ReplicaRecord::default()
         };

@@ -354,6 +354,9 @@ pub struct ReplicaRecord {
     /// Creation time, in seconds since the Unix epoch.
     #[serde(default)]
     pub created: u64,
+    /// Whether the replica was created for a standby volume. See [`Self::is_standby`] for its current role.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub created_as_standby: bool,
     /// Whether the replica should be exported.
     #[serde(default)]
     pub running: bool,
@@ -448,9 +451,10 @@ impl ReplicaRecord {
         self.description.as_deref().map(VolumeDescription::parse).unwrap_or_default()
     }
 
-    /// Whether the replica belongs to a standby volume, according to its description.
+    /// Whether the replica belongs to a standby volume, according to its description. A new replica has none yet,
+    /// and keeps the role with which it was admitted.
     pub fn is_standby(&self) -> bool {
-        self.volume_description().spec.is_some_and(|spec| spec.standby.is_some())
+        self.volume_description().spec.map_or(self.created_as_standby, |spec| spec.standby.is_some())
     }
 
     /// The version of the recorded facts, if this release can parse them.

@@ -86,7 +86,8 @@ pub async fn run(
     volume::require_absent(client, new).await?;
     let found = existing::<Volume>(client, source).await?;
     let replicas = replicas.unwrap_or(found.spec.number_of_replicas);
-    let taken = snapshot::create(client, source, &snapshot::generate_name(source), format!("for volume {new}")).await?;
+    let taken =
+        snapshot::create(client, source, &snapshot::generate_name(source), format!("for volume {new}"), full).await?;
     snapshot::wait_taken(client, &taken, limit.time).await?;
     let made = async {
         let from = VolumeSource { snapshot: taken.clone(), full };

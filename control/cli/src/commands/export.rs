@@ -65,7 +65,7 @@ pub async fn run(cx: &Context, args: &ExportArgs) -> Result<()> {
         Some(text) => names::object_name::<Snapshot>(&cx.client, text, Some(&args.name)).await?,
         None => {
             let description = "temporary snapshot for an export".to_owned();
-            snapshot::create(&cx.client, &args.name, &snapshot::generate_name(&args.name), description).await?
+            snapshot::create(&cx.client, &args.name, &snapshot::generate_name(&args.name), description, true).await?
         }
     };
     let export = async {

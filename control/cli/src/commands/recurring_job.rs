@@ -293,7 +293,9 @@ async fn run_now(client: &Client, job: &str, limit: Option<Duration>) -> Result<
         let volumes = list::<Volume>(client).await?;
         let number = begun.status.as_ref().map_or(0, |status| status.run);
         let remaining = volumes.iter().filter(|volume| run_of(&begun, volume).is_none_or(|run| run.run <= number));
-        let mut busy = remaining.filter(|volume| is_busy(&begun, volume, Timestamp::now()));
+        // A volume records a missed starting deadline shortly after that deadline.
+        let earlier = Timestamp::now() - Duration::from_secs(5);
+        let mut busy = remaining.filter(|volume| is_busy(&begun, volume, earlier));
         let Some(first) = busy.next() else { return Ok(begun) };
         if tokio::time::Instant::now() > until {
             bail!(

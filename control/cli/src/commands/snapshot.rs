@@ -10,6 +10,7 @@ use addax_api::scoped_name::{Names, Scoped, spec_name};
 use addax_api::snapshot::{CONDITION_COMPLETE, CONDITION_DELETION_BLOCKED, CONDITION_READY};
 use addax_api::volume::SnapshotTree;
 use addax_api::{ConditionStatus, LABEL_VOLUME, Snapshot, SnapshotSpec, SnapshotStatus, Time, Volume, condition, name};
+use addax_plan::recurring::LABEL_TEMPORARY;
 use anyhow::{Result, bail};
 use clap::Subcommand;
 use jiff::{SignedDuration, Timestamp};
@@ -107,7 +108,7 @@ pub async fn run(cx: &Context, command: SnapshotCommand) -> Result<()> {
     match command {
         SnapshotCommand::Create { volume, name, description, no_wait, timeout } => {
             let name = name.unwrap_or_else(|| generate_name(&volume));
-            let object = create(client, &volume, &name, description).await?;
+            let object = create(client, &volume, &name, description, false).await?;
             if !no_wait {
                 let bar = cx.progress(format!("{name}: taking the snapshot"));
                 wait_taken(client, &object, Duration::from_secs(timeout)).await?;
@@ -191,8 +192,14 @@ pub(super) fn generate_name(volume: &str) -> String {
     format!("{volume}-s-{}", &random[..name::REPLICA_SUFFIX_LEN])
 }
 
-/// Requests a snapshot, and returns the name of its object.
-pub(super) async fn create(client: &Client, volume: &str, snapshot: &str, description: String) -> Result<String> {
+/// Requests a snapshot, and returns the name of its object. The retention of recurring jobs ignores a temporary snapshot.
+pub(super) async fn create(
+    client: &Client,
+    volume: &str,
+    snapshot: &str,
+    description: String,
+    is_temporary: bool,
+) -> Result<String> {
     name::validate_label("snapshot name", snapshot, name::MAX_LABEL)?;
     let length = description.chars().count();
     if length > DESCRIPTION_MAX {
@@ -207,6 +214,9 @@ pub(super) async fn create(client: &Client, volume: &str, snapshot: &str, descri
         let mut object =
             Snapshot::new(object_name, SnapshotSpec { name: spec_name(object_name, snapshot), ..spec.clone() });
         object.metadata.labels = Some([(LABEL_VOLUME.to_owned(), volume.to_owned())].into());
+        if is_temporary {
+            object.labels_mut().insert(LABEL_TEMPORARY.to_owned(), "true".to_owned());
+        }
         object
     };
     Ok(names::create::<Snapshot>(client, (volume, snapshot), |_| true, build).await?.name_any())

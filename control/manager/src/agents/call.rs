@@ -110,10 +110,11 @@ async fn send(
             let _: pb::RemoveDiskResponse = ask!(DisksClient.remove_disk, message);
             Some(AgentChange::Disk(disk, None))
         }
-        AgentCall::StartReplica { name, volume, disk, size_bytes, create, source, adopt_lvol } => {
+        AgentCall::StartReplica { name, volume, disk, size_bytes, create, source, adopt_lvol, standby } => {
             let size_bytes = bytes(size_bytes);
             let source = source.map(|ReplicaSource { replica, snapshot }| pb::ReplicaSource { replica, snapshot });
-            let message = pb::StartReplicaRequest { name, volume, disk, size_bytes, create, source, adopt_lvol };
+            let message =
+                pb::StartReplicaRequest { name, volume, disk, size_bytes, create, source, adopt_lvol, standby };
             Some(view::replica_change(ask!(ReplicasClient.start_replica, message), Timestamp::now()))
         }
         AgentCall::SetReplicaDescription { name, description } => {

@@ -298,6 +298,8 @@ pub enum AgentCall {
         source: Option<ReplicaSource>,
         /// Name of an unmanaged lvol that the replica takes over as its data; empty for none.
         adopt_lvol: String,
+        /// Whether a new replica also reserves space for the restore point of a standby volume.
+        standby: bool,
     },
     /// Store the description of a replica's volume on the replica's disk.
     SetReplicaDescription {

@@ -611,8 +611,8 @@ pub trait Tabled: ResourceExt + Sized {
     }
 
     /// Whether [`Table::notable`] lists the object. Plans use that index to find relevant objects of other volumes
-    /// without scanning the whole table. That index holds the engines that have a replica which is not in sync, and the
-    /// replicas that are cloned from a snapshot.
+    /// without scanning the whole table. That index holds the engines that have a replica which is not in sync, the
+    /// replicas that are cloned from a snapshot, and the volumes that have yet to be created from a snapshot.
     fn is_notable(&self) -> bool {
         false
     }
@@ -673,7 +673,7 @@ macro_rules! tabled {
     };
 }
 
-tabled!(Volume in volumes, node = |o| &o.spec.node_id);
+tabled!(Volume in volumes, node = |o| &o.spec.node_id, notable = is_pending_clone);
 tabled!(VolumeAttachment in attachments, volume = |o| &o.spec.volume);
 tabled!(Engine in engines, volume = |o| &o.spec.volume_name, node = |o| &o.spec.node_id, notable = is_unsettled);
 tabled!(Replica in replicas, volume = |o| &o.spec.volume_name, node = |o| &o.spec.node_id, notable = is_clone_replica,
@@ -687,6 +687,12 @@ tabled!(Orphan in orphans, volume = |o| &o.spec.volume_name, node = |o| &o.spec.
 tabled!(EngineImage in engine_images);
 tabled!(BackingImage in backing_images);
 tabled!(SupportBundle in support_bundles);
+
+/// Whether the volume has yet to be created from its source snapshot.
+pub fn is_pending_clone(volume: &Volume) -> bool {
+    let has_record = volume.status.as_ref().is_some_and(|status| status.config.is_some());
+    volume.spec.source.is_some() && !has_record && !volume.is_being_erased()
+}
 
 fn is_unsettled(engine: &Engine) -> bool {
     let mode = |name: &String| Some(engine.status.as_ref()?.replica_modes.get(name)?.mode);

@@ -39,6 +39,15 @@ use crate::model::patch;
 pub use job::plan;
 pub use retention::exceeds;
 
+/// Label of a snapshot that a command takes for its own use and deletes afterwards.
+pub const LABEL_TEMPORARY: &str = "addax.io/temporary";
+/// Label of a snapshot that the CSI driver took. The value is its purpose.
+pub const LABEL_CSI_PURPOSE: &str = "addax.io/csi-purpose";
+/// Purpose of a temporary snapshot that the CSI driver took for a clone.
+pub const PURPOSE_CLONE: &str = "clone";
+/// Purpose of a temporary snapshot that the CSI driver took for a backup.
+pub const PURPOSE_BACKUP: &str = "backup";
+
 /// Maximum number of jobs tracked in a volume's status.
 const JOBS_MAX: usize = 64;
 /// How long a run may take on one volume, in seconds.

@@ -2,15 +2,18 @@
 //!
 //! *Invariants.* A job's retention policy always keeps the newest usable snapshot regardless of its age, so a job that
 //! has been failing for a long time does not delete it. The cleanup task makes no such exception for the snapshots of
-//! deleted jobs. A snapshot is neither deleted nor counted if it backs other volumes, is the target of a revert or the
-//! restore point of an unfinished restore, or is the base of the next incremental backup.
+//! deleted jobs. A snapshot is neither deleted nor counted if it backs other volumes, is the source of a volume that is
+//! still being created, is the target of a revert or the restore point of an unfinished restore, or is the base of the
+//! next incremental backup. A retention policy also ignores temporary snapshots.
 
+use addax_api::backing_image::LABEL_BACKING_IMAGE;
 use addax_api::backup::LABEL_SNAPSHOT_FOR;
 use addax_api::recurring_job::{LABEL_TAKEN_BY, RecurringJob, Task};
 use addax_api::restore::LABEL_RESTORE_POINT;
 use addax_api::{ResourceExt, Snapshot, SnapshotStatus, Volume};
 use jiff::{SignedDuration, Timestamp};
 
+use super::{LABEL_CSI_PURPOSE, LABEL_TEMPORARY, PURPOSE_BACKUP, PURPOSE_CLONE};
 use crate::model::observed::{Observed, Tabled};
 use crate::model::predicates::is_reverting_to;
 use crate::source;
@@ -56,7 +59,7 @@ fn beyond<'a>(
     room_for: usize,
     now: Timestamp,
 ) -> Vec<&'a Snapshot> {
-    snapshots.retain(|snapshot| !is_needed(observed, volume, snapshot));
+    snapshots.retain(|snapshot| !is_temporary(snapshot) && !is_needed(observed, volume, snapshot));
     snapshots.sort_by_key(|snapshot| std::cmp::Reverse(version(snapshot)));
     let (usable, mut gone): (Vec<&Snapshot>, Vec<&Snapshot>) =
         snapshots.into_iter().partition(|snapshot| is_usable(snapshot));
@@ -110,6 +113,14 @@ fn is_taken(snapshot: &Snapshot) -> bool {
     snapshot.status.as_ref().is_some_and(SnapshotStatus::is_taken)
 }
 
+/// Whether the operation that took the snapshot also deletes it, so that it cannot replace an older snapshot.
+fn is_temporary(snapshot: &Snapshot) -> bool {
+    let labels = snapshot.labels();
+    labels.contains_key(LABEL_TEMPORARY)
+        || labels.contains_key(LABEL_BACKING_IMAGE)
+        || labels.get(LABEL_CSI_PURPOSE).is_some_and(|purpose| purpose == PURPOSE_CLONE || purpose == PURPOSE_BACKUP)
+}
+
 /// Whether any replica holds the snapshot.
 fn is_usable(snapshot: &Snapshot) -> bool {
     is_taken(snapshot) && snapshot.status.as_ref().is_some_and(|status| status.ready)
@@ -126,5 +137,12 @@ fn is_needed(observed: &Observed, volume: &str, snapshot: &Snapshot) -> bool {
     let is_restore_point = snapshot.labels().contains_key(LABEL_RESTORE_POINT);
     let is_target = |volume: &Volume| is_reverting_to(volume, uuid) || (is_restore_point && volume.is_restoring());
     let is_base = snapshot.labels().contains_key(LABEL_SNAPSHOT_FOR) && is_usable(snapshot);
-    is_base || observed.volumes.get(volume).is_some_and(is_target) || !source::clones(observed, uuid).is_empty()
+    // A clone that waits for space has no replicas yet, so only its spec names the snapshot.
+    let name = snapshot.name_any();
+    let is_awaited =
+        observed.volumes.notable().filter_map(|clone| clone.spec.source.as_ref()).any(|from| from.snapshot == name);
+    is_base
+        || is_awaited
+        || observed.volumes.get(volume).is_some_and(is_target)
+        || !source::clones(observed, uuid).is_empty()
 }

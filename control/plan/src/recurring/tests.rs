@@ -385,6 +385,66 @@ fn retention_keeps_backup_bases_and_the_restore_point_of_a_restoring_volume() {
 }
 
 #[test]
+fn retention_keeps_the_source_of_a_clone_that_has_no_replicas_yet() {
+    let seen = observed()
+        .with(volume("v").change(|spec| spec.snapshot_max_count = 2))
+        .with(recurring_job("job", Task::Snapshot, "@daily").change(|spec| spec.retain = 1))
+        .with(by("old", 1, Some("job")))
+        .with(by("new", 2, Some("job")));
+    for (clone, is_kept) in [
+        (volume("c").source("old"), true),
+        (volume("c").source("old").full(), true),
+        (volume("c").source("other"), false),
+        (volume("c").source("old").deleting(), false),
+        (volume("c").source("old").in_sync(&["c-r"]), false),
+    ] {
+        let seen = seen.clone().with(clone);
+        assert_eq!(expired(&seen, "job", 0, 9).is_empty(), is_kept);
+        assert_eq!(retention::displaceable(&seen, seen.volumes.get("v").unwrap(), "job").is_none(), is_kept);
+    }
+}
+
+#[test]
+fn a_temporary_snapshot_is_neither_counted_nor_deleted() {
+    let cases = [
+        (LABEL_TEMPORARY, "true", vec![]),
+        (addax_api::backing_image::LABEL_BACKING_IMAGE, "image", vec![]),
+        (LABEL_CSI_PURPOSE, PURPOSE_CLONE, vec![]),
+        (LABEL_CSI_PURPOSE, PURPOSE_BACKUP, vec![]),
+        (LABEL_CSI_PURPOSE, "snapshot", vec!["older", "mine"]),
+    ];
+    for (label, value, expected) in cases {
+        let with_label = |name: &str, version| {
+            snapshot(name, "v").labels([(label.to_owned(), value.to_owned())].into()).taken(version, &["r"])
+        };
+        let seen = observed()
+            .with(volume("v"))
+            .with(recurring_job("all", Task::SnapshotDelete, "@daily").change(|spec| spec.retain = 1))
+            .with(with_label("older", 1))
+            .with(by("mine", 2, None))
+            .with(with_label("newer", 3));
+        assert_eq!(expired(&seen, "all", 0, 9), expected, "{label}={value}");
+    }
+}
+
+#[test]
+fn a_volume_that_misses_its_first_run_reports_the_failure() {
+    for (late, expected) in [(1, vec![(1, JobPhase::Failed)]), (3600, vec![])] {
+        let mut seen = cluster(1).with(recurring_job("job", Task::Snapshot, "@yearly"));
+        let mut job = seen.recurring_jobs.get("job").unwrap().clone();
+        let status = job.status.get_or_insert_default();
+        status.run = 1;
+        status.last_start_time = Some(Time(at(1000)));
+        let now = patch::after(start_deadline(&job).unwrap(), late);
+        seen.recurring_jobs.put(Arc::new(job));
+        let mut pass = Pass::new(&seen, "v0", seen.volumes.get("v0").unwrap(), now);
+        step(&mut pass);
+        let actions = pass.finish();
+        assert_eq!(Managers::new(seen.apply(&actions)).phases("job"), expected);
+    }
+}
+
+#[test]
 fn a_faulted_volume_delays_neither_the_next_volume_nor_the_next_run() {
     let job = recurring_job("job", Task::Snapshot, "* * * * *").change(|spec| spec.concurrency = 1);
     let mut truth = cluster(2).with(job);
@@ -478,9 +538,14 @@ fn runs_that_take_no_snapshot_do_not_erode_the_history() {
 }
 
 #[test]
-fn a_volume_that_cannot_be_attached_gives_up_its_turn() {
-    for (second, expected) in [(19, true), (20, false)] {
-        let seen = after_run(waiting(SnapshotReason::NotAttached, 7, 100), second);
+fn a_volume_whose_snapshot_is_delayed_gives_up_its_turn() {
+    for (reason, second, expected) in [
+        (SnapshotReason::NotAttached, 19, true),
+        (SnapshotReason::NotAttached, 20, false),
+        (SnapshotReason::Failed, 19, true),
+        (SnapshotReason::Failed, 20, false),
+    ] {
+        let seen = after_run(waiting(reason, 7, 100), second);
         let job = seen.recurring_jobs.get("job").unwrap();
         assert_eq!(needs_turn(job, seen.volumes.get("v").unwrap(), at(second)), expected);
     }

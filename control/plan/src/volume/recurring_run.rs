@@ -17,8 +17,10 @@ use crate::volume::Pass;
 
 /// Maximum number of snapshots deleted in one reconcile.
 const DELETIONS_PER_RECONCILE: usize = 16;
-/// Time in seconds after which a run that still waits for the volume's engine gives up its turn.
-const ATTACH_SECONDS: i64 = 20;
+/// Time in seconds after which a run that still waits for its snapshot gives up its turn.
+const TURN_SECONDS: i64 = 20;
+/// Time in seconds after the starting deadline within which a volume reports that it has missed its first run.
+const MISSED_SECONDS: i64 = 60;
 
 /// One step of every recurring job on the volume.
 pub(crate) fn step(pass: &mut Pass<'_>) {
@@ -62,9 +64,11 @@ fn begin(pass: &mut Pass<'_>, job: &RecurringJob, before: Option<&JobRun>) -> Op
         ..JobRun::default()
     };
     if pass.now > until {
-        // Report the missed run only if the volume has taken part in the job before. Otherwise, the job may not have
-        // selected this volume when the run started.
-        before?;
+        // A volume that waits for its turn is reconciled at the deadline. One that appears much later, and has never
+        // taken part in the job, was probably not selected when the run started.
+        if before.is_none() && pass.now > patch::after(until, MISSED_SECONDS) {
+            return None;
+        }
         let message = format!("the run could not start within {} s", job.spec.starting_deadline_seconds);
         end(pass, job, &mut run, JobPhase::Failed, message);
         return Some(run);
@@ -138,13 +142,15 @@ fn resume(pass: &mut Pass<'_>, job: &RecurringJob, run: &mut JobRun) {
         if desired.is_none() {
             pass.actions.push(Action::Create(Box::new(Object::Snapshot(wanted(pass, job, run)))));
         }
-        if run.obstacle.is_empty() && why.is_some_and(|ready| ready.reason == SnapshotReason::NotAttached) {
+        if let Some(ready) = why.filter(|_| run.obstacle.is_empty()) {
             // A detached volume is attached for its snapshot, so a short wait counts toward the job's concurrency.
-            let due = patch::after(since, ATTACH_SECONDS);
+            let due = patch::after(since, TURN_SECONDS);
             if pass.now < due {
                 pass.actions.push(Action::RequeueAt(due));
-            } else {
+            } else if ready.reason == SnapshotReason::NotAttached {
                 run.obstacle.push_str("the volume's engine is not running");
+            } else {
+                run.obstacle.push_str("the snapshot has not been taken yet; see `addax snapshot list` for the reason");
             }
         }
         if why

@@ -120,6 +120,13 @@ pub(crate) fn missing_space(pass: &Pass<'_>, config: &VolumeConfig, replica: &Re
     (behind + disk.storage_maximum / 100 - disk.storage_available - disk.storage_trash_used).max(0)
 }
 
+/// Whether the replica has missed an expansion for which its disk has no space.
+fn cannot_grow(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica) -> bool {
+    let is_smaller = replica.status.as_ref().is_some_and(|status| (1..config.size).contains(&status.size));
+    let unreserved = (config.size - replica.spec.size).max(0);
+    is_smaller && Scheduler::new(pass.observed, &pass.settings, pass.now).is_over_limit(replica, unreserved)
+}
+
 /// Returns the time until which the volume waits for a failed or unavailable replica before replacing it, or `None` if
 /// the volume does not wait for this replica.
 pub(crate) fn awaited_until(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica) -> Option<Timestamp> {
@@ -137,6 +144,7 @@ pub(crate) fn awaited_until(pass: &Pass<'_>, config: &VolumeConfig, replica: &Re
         || slow::is_given_up(replica)
         || is_useless(pass, config, replica)
         || missing_space(pass, config, replica) > 0
+        || cannot_grow(pass, config, replica)
         || (lacks_majority(pass, config) && is_held_back(pass, config, replica))
         || fault.is_some_and(|fault| fault.is_readable() || fault.cause == Cause::NodeRemoved);
     let since = fault.and_then(|fault| fault.since(pass.observed)).unwrap_or(pass.now);
@@ -161,13 +169,18 @@ pub(crate) fn awaited<'p>(pass: &'p Pass<'_>, config: &VolumeConfig) -> Option<(
 
 /// Finds a disk for one more replica, and sets the condition `Scheduled`. The disk must also have space for the
 /// volume's snapshots. This requirement is dropped if no disk meets it and the volume has fewer healthy replicas than
-/// requested.
+/// requested. A strict-local volume whose data is on a failed disk uses another node if its own has no suitable disk.
 pub(crate) fn find_place(pass: &mut Pass<'_>, config: &VolumeConfig, beside: Vec<Place>) -> Option<Place> {
     let request = request(pass, beside);
     let place = |request: &Request<'_>| Scheduler::new(pass.observed, &pass.settings, pass.now).place(request);
     let is_degraded = pass.redundancy(config) < pass.new.spec.number_of_replicas as usize;
-    let found = match place(&request) {
+    let fit = |request: &Request<'_>| match place(request) {
         Err(_) if is_degraded && request.snapshot_bytes > 0 => place(&Request { snapshot_bytes: 0, ..request.clone() }),
+        found => found,
+    };
+    let is_at_risk = pass.in_sync(config).any(|replica| pass.is_at_risk(replica));
+    let found = match fit(&request) {
+        Err(_) if is_at_risk && request.only_local => fit(&Request { only_local: false, ..request.clone() }),
         found => found,
     };
     pass.actions.extend(request.backoffs.iter().map(|(_, until)| *until).min().map(Action::RequeueAt));

@@ -101,6 +101,26 @@ async fn the_space_of_a_restore_point_is_kept_for_its_standby_volume() {
     }
 }
 
+#[tokio::test]
+async fn rule_27_a_standby_replica_reserves_its_restore_point_from_its_creation_until_its_activation() {
+    let node = limited(35).await;
+    let standby = |name: &str| pb::StartReplicaRequest {
+        name: name.to_owned(),
+        size_bytes: 9 * MIB,
+        standby: true,
+        ..request(true)
+    };
+    // Each reserves 19 MiB, although none has a description yet.
+    let created = join_all(["v-r-1", "v-r-2", "v-r-3"].map(|name| node.replicas.start(standby(name)))).await;
+    assert_eq!(admitted(&created), 1);
+    assert_eq!(admitted(&[start(&node, "v-r-4", 20).await]), 0);
+
+    let winner = created.into_iter().flatten().next().unwrap();
+    let activated = VolumeDescription { spec: Some(VolumeSpec::with_size(9 << 20)), ..VolumeDescription::default() };
+    node.replicas.set_description(&winner.name, activated.to_json()).await.unwrap();
+    start(&node, "v-r-4", 20).await.unwrap();
+}
+
 #[test]
 fn the_reservation_of_a_replica_covers_its_metadata_area() {
     let mebibytes = (0..=26).flat_map(|shift| [(1 << shift) - 1, 1 << shift, (1 << shift) + 1, 3 << shift]);

@@ -21,7 +21,7 @@ const ENOSPC: &str = "No space left on device (os error 28)";
 #[derive(Debug, Default)]
 pub(super) struct Mishaps {
     /// Nodes whose agents cannot write their state, so that deletions, copies and expansions fail.
-    obstructed: BTreeSet<String>,
+    pub(super) obstructed: BTreeSet<String>,
     /// Whether engines fail to open volumes.
     cannot_open: bool,
 }
@@ -373,6 +373,17 @@ fn data_and_snapshots_leave_an_unlinked_disk_immediately() {
 }
 
 #[test]
+fn a_strictly_local_replica_leaves_an_unlinked_disk_for_another_node() {
+    let mut world = with_snapshot_on(&["n1"]);
+    world.edit_volume("v", |spec| spec.data_locality = addax_api::placement::DataLocality::StrictLocal);
+    world.attach("v", "n1");
+    world.set_disk("n1", DiskReason::DeviceUnlinked.as_str());
+    world.settle();
+    assert!(world.data["n1"].is_empty() && ready(&world, "s1"));
+    assert_eq!((world.status("v").state, world.status("v").robustness), (VolumeState::Attached, Robustness::Healthy));
+}
+
+#[test]
 fn the_unhealthy_replica_is_removed_when_the_count_is_lowered() {
     for (bad, good) in [("n1", "n2"), ("n2", "n1")] {
         for attached in [false, true] {
@@ -402,7 +413,7 @@ fn a_deleted_replica_does_not_leave_the_data_to_one_on_an_unlinked_disk() {
 }
 
 /// The only copy of the snapshot is on n1; the replica on n2 is in sync and cannot copy it.
-fn with_last_copy_on_n1() -> World {
+pub(super) fn with_last_copy_on_n1() -> World {
     let mut world = with_snapshot_on(&["n1"]);
     ["n3", "n4"].iter().for_each(|node| world.edit_node(node, |spec| spec.allow_scheduling = false));
     world.resize_set("v", 2);
