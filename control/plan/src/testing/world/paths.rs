@@ -144,6 +144,20 @@ fn rule_20_an_expansion_waits_for_every_node_that_may_offer_the_old_size() {
 }
 
 #[test]
+fn standby_paths_return_when_an_expansion_is_replaced_by_one_that_does_not_fit() {
+    let mut world = attached();
+    world.want_size(2 * GIB);
+    let is_withdrawn = (0..30).any(|_| {
+        world.tick();
+        world.status("v").path_withdrawal.is_some()
+    });
+    assert!(is_withdrawn);
+    world.want_size(1000 * GIB);
+    world.settle();
+    world.assert_paths_settled();
+}
+
+#[test]
 fn rule_30_a_denied_host_is_not_admitted_on_any_path() {
     let mut world = attached();
     world.truth.edit::<Volume>("v", |volume| {

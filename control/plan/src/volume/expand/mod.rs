@@ -59,7 +59,7 @@ pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     request_size(pass, config.size, &kept);
     let wanted = pass.new.spec.size;
     if wanted <= config.size {
-        // A withdrawal ends no earlier than this, because a call to the engine may be in progress.
+        // A withdrawal outlasts a temporary obstacle, because a call to the engine may be in progress.
         pass.status().path_withdrawal = None;
     }
     if wanted == config.size {
@@ -75,6 +75,10 @@ pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     } else {
         grow(pass, config, wanted)
     };
+    // A request that does not fit cancels the smaller one that it has replaced, and can be pending indefinitely.
+    if reason == REASON_INSUFFICIENT_SPACE {
+        pass.status().path_withdrawal = None;
+    }
     pass.set_condition(CONDITION_EXPANDED, false, reason, &message);
 }
 
