@@ -638,8 +638,9 @@ metadata:
   namespace: addax-system
 spec:
   selector: { matchLabels: { app.kubernetes.io/name: addax-cluster-controller } }
-  # An old pod would overwrite the address that the new one has published.
-  strategy: { type: Recreate }
+  # The old pod is stopped first, because it would overwrite the address that the new one has published. The strategy
+  # Recreate would wait forever for a pod on a failed node.
+  strategy: { type: RollingUpdate, rollingUpdate: { maxSurge: 0, maxUnavailable: 1 } }
   template:
     metadata:
       labels: {"app.kubernetes.io/name":"addax-cluster-controller","app.kubernetes.io/part-of":"addax"}
@@ -726,7 +727,7 @@ spec:
         - name: provisioner
           image: registry.k8s.io/sig-storage/csi-provisioner:v6.4.1
           imagePullPolicy: IfNotPresent
-          args: ["--csi-address=/csi/csi.sock","--extra-create-metadata","--default-fstype=ext4","--enable-capacity","--capacity-ownerref-level=2","--capacity-for-immediate-binding","--timeout=120s","--leader-election","--leader-election-lease-duration=15s","--leader-election-renew-deadline=10s","--leader-election-retry-period=5s"]
+          args: ["--csi-address=/csi/csi.sock","--extra-create-metadata","--enable-capacity","--capacity-ownerref-level=2","--capacity-for-immediate-binding","--timeout=120s","--leader-election","--leader-election-lease-duration=15s","--leader-election-renew-deadline=10s","--leader-election-retry-period=5s"]
           resources: {"requests":{"cpu":"10m","memory":"32Mi"}}
           env:
             - { name: NAMESPACE, value: addax-system }
@@ -741,7 +742,7 @@ spec:
         - name: attacher
           image: registry.k8s.io/sig-storage/csi-attacher:v4.12.0
           imagePullPolicy: IfNotPresent
-          args: ["--csi-address=/csi/csi.sock","--default-fstype=ext4","--timeout=120s","--leader-election","--leader-election-lease-duration=15s","--leader-election-renew-deadline=10s","--leader-election-retry-period=5s"]
+          args: ["--csi-address=/csi/csi.sock","--timeout=120s","--leader-election","--leader-election-lease-duration=15s","--leader-election-renew-deadline=10s","--leader-election-retry-period=5s"]
           resources: {"requests":{"cpu":"10m","memory":"32Mi"}}
           securityContext:
             runAsNonRoot: true

@@ -263,7 +263,8 @@ storageClass:
   annotations: {}
   # Make the StorageClass the default of the cluster.
   isDefault: false
-  # Whether a volume is deleted or retained when its PersistentVolumeClaim is deleted.
+  # Whether a volume is deleted or retained when its PersistentVolumeClaim is deleted. Delete the StorageClass before
+  # you change this value.
   reclaimPolicy: Delete
   # Whether a volume is created with its claim, or when its first pod is scheduled. Delete the StorageClass before you
   # change this value.

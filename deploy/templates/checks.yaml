@@ -38,6 +38,22 @@
 {{- $_ := set $variables .name true }}
 {{- end }}
 
+{{- range lookup "apps/v1" "DaemonSet" "addax-system" "addax-agent" | dig "spec" "template" "spec" "volumes" list }}
+{{- if and (eq .name "state") (ne (dig "hostPath" "path" $.Values.stateDir .) $.Values.stateDir) }}
+{{- fail (printf "stateDir: '%s' must remain '%s', because the nodes keep their state and their first disk there" $.Values.stateDir .hostPath.path) }}
+{{- end }}
+{{- end }}
+
+{{- if .Values.storageClass.create }}
+{{- with lookup "storage.k8s.io/v1" "StorageClass" "" .Values.storageClass.name }}
+{{- range $field, $value := pick . "reclaimPolicy" "volumeBindingMode" }}
+{{- if ne $value (get $.Values.storageClass $field) }}
+{{- fail (printf "storageClass.%s: the value '%s' of the existing StorageClass is immutable; run `kubectl delete storageclass %s` first, which does not affect existing volumes" $field $value $.Values.storageClass.name) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{- range $file, $_ := .Files.Glob "crds/*.yaml" }}
 {{- $name := printf "%s.addax.io" (base $file | trimSuffix ".yaml") }}
 {{- with $installed := lookup "apiextensions.k8s.io/v1" "CustomResourceDefinition" "" $name }}

@@ -61,8 +61,9 @@ kind: Deployment
 metadata: {{- include "addax.metadata" (list $ "addax-cluster-controller") | nindent 2 }}
 spec:
   selector: { matchLabels: { app.kubernetes.io/name: addax-cluster-controller } }
-  # An old pod would overwrite the address that the new one has published.
-  strategy: { type: Recreate }
+  # The old pod is stopped first, because it would overwrite the address that the new one has published. The strategy
+  # Recreate would wait forever for a pod on a failed node.
+  strategy: { type: RollingUpdate, rollingUpdate: { maxSurge: 0, maxUnavailable: 1 } }
   template:
     metadata: {{- include "addax.podMetadata" (list $ "addax-cluster-controller") | nindent 6 }}
     spec:

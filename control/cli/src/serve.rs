@@ -276,6 +276,8 @@ pub async fn manager(
     MetricsArgs { metrics, metrics_tls_dir }: MetricsArgs,
     first_disk: Option<i64>,
 ) -> Result<()> {
+    // The cluster controller would reject such a name as an invalid token.
+    addax_api::name::validate_node_name(&args.node).context("--node")?;
     let NodeConfig { agent, metrics_port, tls, controller, client, cluster, disk_size, renewal, .. } =
         NodeConfig::of(layout, args, kubeconfig).await?;
     let addax_apiserver::TlsConfig { ca_pem, cert_pem, key_pem, .. } = tls.read()?;

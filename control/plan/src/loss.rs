@@ -36,13 +36,25 @@ pub(crate) fn snapshot_copies<'a>(
     has: impl Fn(&str) -> bool,
     now: Timestamp,
 ) -> Copies<'a> {
+    copies_among(observed, (volume, replica), has, |_| true, now)
+}
+
+/// As [`snapshot_copies`], but relies only on the other replicas that `counts` accepts.
+pub(crate) fn copies_among<'a>(
+    observed: &'a Observed,
+    (volume, replica): (&str, &str),
+    has: impl Fn(&str) -> bool,
+    counts: impl Fn(&Replica) -> bool,
+    now: Timestamp,
+) -> Copies<'a> {
     let mut copies = Copies::default();
     let Some(config) = observed.config_of(volume).filter(|_| !Bug::IgnoreLastSnapshotCopy.is_enabled()) else {
         return copies;
     };
     let others = config.in_sync.iter().filter(|name| *name != replica).filter_map(|name| observed.replicas.get(name));
-    let safe: Vec<&Replica> =
-        others.filter(|other| !other.is_deleting() && health::fault(observed, other, now).is_none()).collect();
+    let safe: Vec<&Replica> = others
+        .filter(|other| counts(other) && !other.is_deleting() && health::fault(observed, other, now).is_none())
+        .collect();
     for (snapshot, status) in wanted(observed, volume) {
         if let Some(attempt) = &status.attempt {
             // The membership record lists the holders of a new snapshot before the Snapshot's status does.
@@ -62,8 +74,18 @@ pub(crate) fn snapshot_copies<'a>(
 
 /// As [`snapshot_copies`], for a Replica object.
 pub(crate) fn of_replica<'a>(observed: &'a Observed, replica: &Replica, now: Timestamp) -> Copies<'a> {
+    of_replica_among(observed, replica, |_| true, now)
+}
+
+/// As [`of_replica`], but relies only on the other replicas that `counts` accepts.
+pub(crate) fn of_replica_among<'a>(
+    observed: &'a Observed,
+    replica: &Replica,
+    counts: impl Fn(&Replica) -> bool,
+    now: Timestamp,
+) -> Copies<'a> {
     let has = |uuid: &str| chain::has_copied(replica, uuid);
-    snapshot_copies(observed, (&replica.spec.volume_name, &replica.name_any()), has, now)
+    copies_among(observed, (&replica.spec.volume_name, &replica.name_any()), has, counts, now)
 }
 
 /// Returns a snapshot that would survive the removal of a healthy in-sync replica, but with fewer copies than the volume
@@ -81,6 +103,16 @@ pub(crate) fn awaited_snapshot<'a>(observed: &'a Observed, replica: &Replica, no
         status.ready && holds(own, status) && (1..requested).contains(&remaining)
     };
     wanted(observed, volume).find(is_short).map(|(snapshot, _)| snapshot)
+}
+
+/// Why a quarantined replica has to stay, and what to do; `None` if the replica is not quarantined.
+pub(crate) fn of_quarantined(observed: &Observed, volume: &str, replica: &str) -> Option<String> {
+    observed.volumes.get(volume)?.status.as_ref()?.is_discarded(replica).then(|| {
+        format!(
+            "the quarantined replica {replica} may hold writes that no other replica has; to discard them, run \
+             `addax volume purge-quarantined {volume} --replica {replica}`"
+        )
+    })
 }
 
 /// The snapshots of a volume that are not being deleted.

@@ -78,6 +78,53 @@ fn keep_survivor(orphan: &Orphan, seen: &AgentReplica) -> Retention {
     Retention::Keep("Unusable", format!("{what}, but {obstacle}"))
 }
 
+/// Describes the data that may be lost with the orphan's node, and how to keep or discard it. Only the replicas that
+/// `counts` accepts are relied on for snapshots and backing images. Other orphans are not, because they may be stale.
+pub(crate) fn last_copy(
+    observed: &Observed,
+    orphan: &Orphan,
+    counts: impl Fn(&Replica) -> bool,
+    now: Timestamp,
+) -> Option<String> {
+    let name = orphan.name_any();
+    if orphan.trash().is_some() || is_claimed(observed, &name) {
+        return None;
+    }
+    let of = orphan.spec.volume_name.as_str();
+    let label = orphan.status.as_ref().and_then(|status| status.label.as_ref());
+    let listed = observed.agent(&orphan.spec.node_id).and_then(|agent| agent.replicas.get(&name)?.snapshots.as_ref());
+    // The label stands in for an agent that is restarting.
+    let description = VolumeDescription::parse(label.map_or("", |label| label.description.as_str()));
+    let has =
+        |uuid: &str| listed.map_or_else(|| description.snapshots.contains_key(uuid), |all| all.contains_key(uuid));
+    let describe = |data: String, remedy: String| {
+        format!(
+            "orphan {name} may be the last copy of {data}; {remedy}, or run `addax orphan delete {name}` to discard it"
+        )
+    };
+    if let Some(image) = image_of_copy(&name) {
+        let is_same = |other: &Replica| other.spec.image_copy.as_ref().is_some_and(|copy| has(&copy.snapshot));
+        let is_kept =
+            observed.replicas.of_volume(of).any(|other| other.holds_image() && is_same(other) && counts(other));
+        let remedy = "run `addax volume adopt --all` to recreate the image".to_owned();
+        return (!is_kept).then(|| describe(format!("backing image {image}"), remedy));
+    }
+    let is_own =
+        |volume: &&Volume| label.is_none_or(|label| label.volume_uuid.is_empty() || label.volume_uuid == volume.uuid());
+    let Some(volume) = observed.volumes.get(of).filter(is_own) else {
+        let remedy = format!("run `addax volume adopt {of}` to recreate the volume once its name is free");
+        return Some(describe(format!("a former volume {of}"), remedy));
+    };
+    let in_sync = observed.config_of(of).into_iter().flat_map(|config| &config.in_sync);
+    let mut members = in_sync.filter_map(|member| observed.replicas.get(member));
+    let is_served = members.any(|member| health::fault(observed, member, now).is_none());
+    if !is_served || volume.is_adopting() || held(volume).is_some() {
+        return Some(describe(format!("data of volume {of}"), format!("follow the steps in `addax volume show {of}`")));
+    }
+    loss::of_quarantined(observed, of, &name)
+        .or_else(|| loss::copies_among(observed, (of, &name), has, counts, now).obstacle(observed, &name, now))
+}
+
 /// Whether a Replica object accounts for the data. Returns false while the volume is being adopted, so that the Orphan
 /// object is kept: the adoption reads the replica's label from that object.
 fn is_claimed(observed: &Observed, name: &str) -> bool {

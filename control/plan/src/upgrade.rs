@@ -154,6 +154,21 @@ fn all_ready(observed: &Observed) -> Check {
     Check { check: "nodes are ready", failed: some(down.map(ResourceExt::name_any)) }
 }
 
+/// Checks the disks that have replicas, because a node is ready even if its new data plane cannot load them.
+fn disks_ready(observed: &Observed) -> Check {
+    let mut failing = Vec::new();
+    for (name, node) in observed.nodes.entries() {
+        for (disk, status) in node.status.iter().flat_map(|status| &status.disk_status) {
+            let is_used =
+                !status.scheduled_replicas.is_empty() && node.spec.disks.get(disk).is_some_and(|spec| !spec.released);
+            if is_used && !condition::is_true(&status.conditions, CONDITION_READY) {
+                failing.push(format!("{name}/{disk} (see `addax disk show {name} {disk}`)"));
+            }
+        }
+    }
+    Check { check: "disks with replicas are ready", failed: some(failing.into_iter()) }
+}
+
 /// Runs the checks that must pass before release `version` is installed.
 pub fn before(observed: &Observed, version: &str) -> Vec<Check> {
     let volumes = |check, fails: &dyn Fn(&addax_api::Volume, &addax_api::VolumeStatus) -> bool| {
@@ -210,8 +225,11 @@ pub fn checksum_warning(observed: &Observed) -> Option<String> {
 /// Runs the checks that must pass after release `version` is installed.
 pub fn after(observed: &Observed, version: &str) -> Vec<Check> {
     let others = versions(observed).filter(|(_, running)| *running != version);
+    let faulty = observed.nodes.iter().filter(|node| node.has_data_plane_fault());
     vec![
         Check { check: "managers and agents run this release", failed: some(others.map(|(who, _)| who)) },
         all_ready(observed),
+        Check { check: "data planes can start", failed: some(faulty.map(ResourceExt::name_any)) },
+        disks_ready(observed),
     ]
 }

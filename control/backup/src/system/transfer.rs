@@ -67,11 +67,33 @@ const WITHHELD_SETTINGS: [&str; 13] = [
 
 /// Runs a job of the key. The tasks that do not transfer a document go straight to the agent.
 pub async fn run(call: &Call, key: &Key, task: Task, progress: impl Fn(pb::JobUpdate)) -> Result<Outcome, Status> {
+    match &task {
+        Task::Delete(_) => require_installed::<addax_api::Backup>(&call.client).await?,
+        Task::DeleteImageBackup(_) => require_installed::<addax_api::BackupBackingImage>(&call.client).await?,
+        Task::DeleteSystemBackup(_) => require_installed::<addax_api::SystemBackup>(&call.client).await?,
+        _ => {}
+    }
     match (key, task) {
         (_, Task::PutSystemBackup(info)) => upload(call, info).await,
         (Key::SystemRestore(restore), Task::GetSystemBackup(stored)) => restore_objects(call, restore, stored).await,
         (Key::SystemBackup(backup), Task::DeleteSystemBackup(stored)) => delete(call, backup, stored).await,
         (_, task) => call.run(task, progress).await,
+    }
+}
+
+/// Fails while the namespace or the kind's CRD is being deleted, because Kubernetes then deletes objects that no user has
+/// chosen. The API server rejects every creation in that state, before it validates the object, so a dry run detects it.
+async fn require_installed<K: Resource<DynamicType = ()>>(client: &Client) -> Result<(), Status> {
+    let resource = ApiResource::erase::<K>(&());
+    let api = Api::<DynamicObject>::namespaced_with(client.clone(), NAMESPACE, &resource);
+    let params = PostParams { dry_run: true, field_manager: None };
+    let probe = DynamicObject::new("installation-check", &resource);
+    let what = format!("rule out that the namespace or the CRD of {} is being deleted", resource.plural);
+    match request(&what, api.create(&params, &probe)).await? {
+        Err(status) if [403, 404].contains(&status.code) => {
+            Err(Status::unavailable(format!("cannot {what}, so the stored data is kept: {}", status.message)))
+        }
+        _ => Ok(()),
     }
 }
 

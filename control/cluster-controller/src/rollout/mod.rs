@@ -177,7 +177,8 @@ impl Rollout {
 
         let nodes = self.api::<Node>().list(&ListParams::default()).await?;
         let is_ready = |node: &&Node| {
-            node.status.as_ref().is_some_and(|status| condition::is_true(&status.conditions, CONDITION_READY))
+            !node.has_data_plane_fault()
+                && node.status.as_ref().is_some_and(|status| condition::is_true(&status.conditions, CONDITION_READY))
         };
         let ready: Vec<String> = nodes.iter().filter(is_ready).map(ResourceExt::name_any).collect();
         for set in automatic() {
@@ -349,7 +350,7 @@ fn agent(pod: &Pod, desired_revision: String, ready_nodes: &[String]) -> Agent {
     let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
     let node = node_of(pod);
     let problem = if conditions.any(|own| own.type_ == "Ready" && own.status == "True") {
-        (!ready_nodes.contains(&node)).then(|| "the Addax Node is not ready".to_owned())
+        (!ready_nodes.contains(&node)).then(|| "the Addax Node is not ready, or its data plane cannot start".to_owned())
     } else {
         Some(format!("the pod is not ready{}", failure(pod).map(|why| format!(" ({why})")).unwrap_or_default()))
     };

@@ -41,12 +41,10 @@ impl Actor {
                 }
                 let name = budget_name(node);
                 let budgets = Untyped::of::<PodDisruptionBudget>(&self.client, Some(&self.namespace));
+                // The default eviction policy also protects a guard pod that is not ready, as during a kubelet outage.
                 let budget = json!({
                     "apiVersion": "policy/v1", "kind": budgets.kind, "metadata": metadata(&name, node, (Kind::Node, node, uid)),
-                    "spec": {
-                        "minAvailable": 1, "selector": {"matchLabels": {LABEL_AGENT_OF: node}},
-                        "unhealthyPodEvictionPolicy": "AlwaysAllow",
-                    },
+                    "spec": {"minAvailable": 1, "selector": {"matchLabels": {LABEL_AGENT_OF: node}}},
                 });
                 match holds {
                     true => apply(request, &budgets, &name, budget).await?,

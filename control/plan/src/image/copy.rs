@@ -63,6 +63,12 @@ pub(super) fn is_available(observed: &Observed, copy: &Replica, uuid: &str, now:
     uuid_of(copy) == uuid && copy.holds_image() && health::fault(observed, copy, now).is_none()
 }
 
+/// Whether the copy is complete, and `counts` accepts no complete copy of the same contents.
+pub(crate) fn is_last(observed: &Observed, copy: &Replica, counts: impl Fn(&Replica) -> bool) -> bool {
+    let mut all = observed.replicas.of_volume(&copy.spec.volume_name);
+    copy.holds_image() && !all.any(|other| other.holds_image() && uuid_of(other) == uuid_of(copy) && counts(other))
+}
+
 /// Returns why the copy cannot be cloned now.
 pub(super) fn obstacle(observed: &Observed, copy: &Replica, now: Timestamp) -> Option<String> {
     if let Some(fault) = health::fault(observed, copy, now) {

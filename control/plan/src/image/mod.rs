@@ -10,6 +10,7 @@
 //! - A copy that backs a replica or an orphan is not deleted, and neither is an image that a volume uses.
 //! - An unused copy is deleted only if the minimum number of other nodes have a complete one. A copy that has to leave
 //!   its disk is also deleted if another complete copy exists and no disk can take a replacement.
+//! - If all copies are on cordoned nodes, another node gets one, because their drains wait for that.
 //!
 //! *Failures.* `status.message` says what the image is waiting for.
 
@@ -255,9 +256,11 @@ impl Pass<'_> {
             }
         }
         let is_copying = counted.iter().any(|copy| !copy.holds_image());
-        // The source may be deleted as soon as one copy is complete, which would interrupt the other transfers.
-        let wanted = if self.status.uuid.is_empty() { 1 } else { self.old.spec.min_number_of_copies as usize };
         let has = count_nodes(counted.iter().copied());
+        let blocks_drains = counted.iter().all(|copy| is_cordoned(observed, copy));
+        let minimum = (self.old.spec.min_number_of_copies as usize).max(if blocks_drains { has + 1 } else { 0 });
+        // The source may be deleted as soon as one copy is complete, which would interrupt the other transfers.
+        let wanted = if self.status.uuid.is_empty() { 1 } else { minimum };
         if has >= wanted {
             return is_copying;
         }
@@ -298,10 +301,12 @@ impl Pass<'_> {
         };
         let is_unneeded = |copy: &&Replica| {
             let others = current.iter().copied().filter(|other| other.metadata.name != copy.metadata.name);
-            let others = count_nodes(others.filter(is_safe));
+            let safe: Vec<&Replica> = others.filter(is_safe).collect();
+            let frees_drains = !is_cordoned(observed, copy) && safe.iter().all(|other| is_cordoned(observed, other));
+            let others = count_nodes(safe.into_iter());
             let must_leave = is_leaving(observed, copy) || observed.nodes.get(&copy.spec.node_id).is_none();
             let is_replaced = !copy.holds_image() || (others > 0 && !is_replenishing);
-            let is_surplus = others >= self.old.spec.min_number_of_copies as usize;
+            let is_surplus = others >= self.old.spec.min_number_of_copies as usize && !frees_drains;
             !copy.is_deleting()
                 && !dependents.contains_key(&copy.name_any())
                 && (is_surplus || (must_leave && is_replaced))
@@ -358,6 +363,10 @@ fn copies<'a>(observed: &'a Observed, image: &str) -> impl Iterator<Item = &'a R
 
 fn uuid_of(copy: &Replica) -> &str {
     copy.spec.image_copy.as_ref().map_or("", |contents| &contents.snapshot)
+}
+
+fn is_cordoned(observed: &Observed, copy: &Replica) -> bool {
+    observed.nodes.get(&copy.spec.node_id).is_some_and(addax_api::Node::is_cordoned)
 }
 
 fn count_nodes<'a>(copies: impl Iterator<Item = &'a Replica>) -> usize {

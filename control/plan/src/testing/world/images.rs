@@ -24,7 +24,7 @@ impl World {
         self.truth.backing_images.get("os").unwrap().status.clone().unwrap()
     }
 
-    fn copies(&self) -> Vec<Replica> {
+    pub(super) fn copies(&self) -> Vec<Replica> {
         self.truth.replicas.of_volume("addax-image-os").cloned().collect()
     }
 
@@ -43,7 +43,7 @@ impl World {
 }
 
 /// Returns a cluster with the image `os`, whose source volume has been deleted.
-fn world_with_image() -> World {
+pub(super) fn world_with_image() -> World {
     let mut world = world_with_volume();
     world.want_image(ImageSource { volume: "v".to_owned(), ..ImageSource::default() });
     world.settle();

@@ -4,6 +4,23 @@ use super::*;
 use crate::model::kubernetes::{KubeNode, NodeView, PersistentVolume, Pod, Write};
 
 impl World {
+    fn join_kubernetes(&mut self) {
+        let node = Some(Some(KubeNode { ready: true, ..KubeNode::default() }));
+        self.truth.kubernetes.nodes = NODES
+            .map(|name| (name.to_owned(), NodeView { node: node.clone(), has_budget: Some(false), pods: None }))
+            .into();
+    }
+
+    /// Cordons the nodes, and lets the drain timeout expire.
+    fn drain_past_timeout(&mut self, nodes: &[&str]) {
+        for node in nodes {
+            self.kube_node(node).cordoned = true;
+        }
+        self.ticks(10);
+        self.second += 3600;
+        self.ticks(10);
+    }
+
     fn view(&mut self, node: &str) -> &mut NodeView {
         self.truth.kubernetes.nodes.get_mut(node).unwrap()
     }
@@ -37,10 +54,7 @@ fn in_kubernetes(copies: &[&str]) -> World {
 }
 
 fn with_pods(mut world: World, copies: &[&str]) -> World {
-    let node = Some(Some(KubeNode { ready: true, ..KubeNode::default() }));
-    world.truth.kubernetes.nodes = NODES
-        .map(|name| (name.to_owned(), NodeView { node: node.clone(), has_budget: Some(false), pods: None }))
-        .into();
+    world.join_kubernetes();
     let pod = |kind: &str| Pod {
         name: kind.to_owned(),
         controller: kind.to_owned(),
@@ -107,6 +121,88 @@ fn nodes_that_are_cordoned_together_do_not_release_all_replicas() {
         assert!(world.execute(action));
     }
     assert_eq!(nodes.map(|node| world.view(node).has_budget), [Some(false), Some(true)]);
+}
+
+const BLOCKING_POLICIES: [&str; 3] = ["block-if-last-replica", "evict-last-replica", "evict-all"];
+
+#[test]
+fn rule_26_a_drain_waits_until_the_last_copy_of_a_snapshot_has_been_copied() {
+    for policy in BLOCKING_POLICIES {
+        let mut world = mishaps::with_last_copy_on_n1();
+        world.join_kubernetes();
+        world.choose("node-drain-policy", policy);
+        world.drain_past_timeout(&["n1"]);
+        let says = world.says(Kind::Node, "n1", "Drainable");
+        assert!(says.contains("last healthy copy of snapshot s1"), "{policy}: {says}");
+        assert_eq!(world.view("n1").has_budget, Some(true), "{policy}");
+        world.mishaps.obstructed.clear();
+        world.settle();
+        assert_eq!(world.view("n1").has_budget, Some(false), "{policy}");
+    }
+}
+
+#[test]
+fn a_drain_waits_until_a_backing_image_has_been_copied_to_a_node_that_stays() {
+    for policy in BLOCKING_POLICIES {
+        let mut world = images::world_with_image();
+        world.join_kubernetes();
+        world.choose("node-drain-policy", policy);
+        let has_copy = |world: &World, node: &str| world.copies().iter().any(|copy| copy.spec.node_id == node);
+        let (drained, others): (Vec<&str>, Vec<&str>) = NODES.into_iter().partition(|node| has_copy(&world, node));
+        for node in &others {
+            world.edit_node(node, |spec| spec.allow_scheduling = false);
+        }
+        world.drain_past_timeout(&drained);
+        let node = world.copies().remove(0).spec.node_id;
+        assert!(world.says(Kind::Node, &node, "Drainable").contains("backing image os"), "{policy}");
+        assert_eq!(world.view(&node).has_budget, Some(true), "{policy}");
+        world.edit_node(others[0], |spec| spec.allow_scheduling = true);
+        world.settle();
+        assert!(has_copy(&world, others[0]), "{policy}");
+        assert!(drained.iter().all(|node| world.view(node).has_budget == Some(false)), "{policy}");
+    }
+}
+
+#[test]
+fn a_drain_keeps_a_stale_replica_while_no_in_sync_replica_is_healthy() {
+    let mut world = in_kubernetes(&["n2", "n3"]);
+    for node in ["n1", "n4"] {
+        world.edit_node(node, |spec| spec.allow_scheduling = false);
+    }
+    world.power_off("n3");
+    world.settle();
+    world.want("v", None);
+    world.settle();
+    world.power_off("n2");
+    world.ticks(20);
+    world.power_on("n3");
+    world.drain_past_timeout(&["n3"]);
+    assert_eq!(world.holders("v"), ["n2"]);
+    assert!(world.says(Kind::Node, "n3", "Drainable").contains("`addax volume show v`"));
+    assert_eq!(world.view("n3").has_budget, Some(true));
+    world.power_on("n2");
+    world.settle();
+    assert_eq!(world.view("n3").has_budget, Some(false));
+}
+
+#[test]
+fn a_drain_keeps_an_orphan_unless_its_volume_has_a_healthy_replica() {
+    for policy in BLOCKING_POLICIES {
+        let mut world = in_kubernetes(&["n2", "n3"]);
+        world.choose("node-drain-policy", policy);
+        for name in ["v-r-old", "w-r-old"] {
+            world.start_replica("n4", name, (true, 1 << 20), None).unwrap();
+        }
+        world.settle();
+        world.drain_past_timeout(&["n4"]);
+        let says = world.says(Kind::Node, "n4", "Drainable");
+        assert!(says.contains("`addax volume adopt w`"), "{policy}: {says}");
+        assert_eq!(world.view("n4").has_budget, Some(true), "{policy}");
+        world.truth.edit::<addax_api::Orphan>("w-r-old", |orphan| orphan.spec.delete_data = true);
+        world.settle();
+        assert!(world.truth.orphans.get("v-r-old").is_some(), "{policy}");
+        assert_eq!(world.view("n4").has_budget, Some(false), "{policy}");
+    }
 }
 
 #[test]

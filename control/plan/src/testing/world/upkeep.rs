@@ -110,6 +110,16 @@ fn an_upgrade_needs_a_healthy_cluster_and_one_minor_version_step() {
 }
 
 #[test]
+fn an_upgrade_is_not_complete_while_a_disk_with_replicas_is_not_ready() {
+    let mut world = with_images();
+    let node = world.holders("v").remove(1);
+    world.set_disk(&node, super::mishaps::MISSING);
+    world.tick();
+    let expected = format!("{node}/d (see `addax disk show {node} d`)");
+    assert_eq!(failed(upgrade::after(&world.truth, env!("CARGO_PKG_VERSION"))), [expected]);
+}
+
+#[test]
 fn a_volume_gets_its_own_process_when_it_is_attached_and_its_image_at_once() {
     let mut world = with_images();
     world.choose("engine-isolation", "volume");
