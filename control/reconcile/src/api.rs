@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use kube::api::{ApiResource, DynamicObject, ObjectMeta};
+use kube::api::{ApiResource, DynamicObject, ObjectMeta, PostParams};
 use kube::core::DynamicResourceScope;
 use kube::{Api, Client, Resource};
 use serde::de::{DeserializeOwned, Error as _};
@@ -35,6 +35,9 @@ pub enum Error {
     /// The API server did not respond in time to the described request.
     #[error("{0}: no response within {seconds} s", seconds = REQUEST_TIMEOUT.as_secs())]
     Deadline(String),
+    /// The namespace or a CRD is being deleted, which must not erase data.
+    #[error("no data is erased while the namespace or the CRDs of Addax are being deleted: {0}")]
+    Uninstalling(Box<Self>),
     /// A plan wrote a kind for which its controller has no cache.
     #[error("cannot write a {0}, because the controller does not watch that kind; please report this bug")]
     Unwatched(String),
@@ -120,6 +123,29 @@ impl Untyped {
                 raw: Api::all_with(client.clone(), resource),
             },
         }
+    }
+}
+
+/// Checks that neither the namespace nor the resource's CRD is being deleted. Kubernetes then deletes objects that no user
+/// has chosen, so their data must not be erased (deletion, rule 32).
+///
+/// The API server rejects every creation in that state, before it validates the object. A dry run with an invalid object
+/// therefore needs no further permission and involves no cache.
+///
+/// # Errors
+/// [`Error::Uninstalling`], or the error of a request that does not show the state.
+pub async fn require_installed(client: &Client, namespace: &str, resource: &ApiResource) -> Result<(), Error> {
+    let name = "installation-check";
+    let params = PostParams { dry_run: true, field_manager: None };
+    let api = Untyped::new(client, Some(namespace), resource).api;
+    let request = Request { operation: "create (dry run)", kind: &resource.kind, name };
+    let Err(error) = request.send(api.create(&params, &DynamicObject::new(name, resource))).await else {
+        return Ok(());
+    };
+    match error.code() {
+        Some(400 | 409 | 422) => Ok(()),
+        Some(403..=405) => Err(Error::Uninstalling(Box::new(error))),
+        _ => Err(error),
     }
 }
 

@@ -23,7 +23,7 @@ pub mod queue;
 mod watch;
 mod writer;
 
-pub use api::{Error, REQUEST_TIMEOUT, RawObject, Request, Untyped, named};
+pub use api::{Error, REQUEST_TIMEOUT, RawObject, Request, Untyped, named, require_installed};
 pub use cache::{Cache, Revision, Table};
 pub use metrics::Metrics;
 pub use watch::{fill_caches, watch};

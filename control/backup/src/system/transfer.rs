@@ -81,20 +81,10 @@ pub async fn run(call: &Call, key: &Key, task: Task, progress: impl Fn(pb::JobUp
     }
 }
 
-/// Fails while the namespace or the kind's CRD is being deleted, because Kubernetes then deletes objects that no user has
-/// chosen. The API server rejects every creation in that state, before it validates the object, so a dry run detects it.
+/// Fails while the namespace or the kind's CRD is being deleted, so that the stored data is kept.
 async fn require_installed<K: Resource<DynamicType = ()>>(client: &Client) -> Result<(), Status> {
-    let resource = ApiResource::erase::<K>(&());
-    let api = Api::<DynamicObject>::namespaced_with(client.clone(), NAMESPACE, &resource);
-    let params = PostParams { dry_run: true, field_manager: None };
-    let probe = DynamicObject::new("installation-check", &resource);
-    let what = format!("rule out that the namespace or the CRD of {} is being deleted", resource.plural);
-    match request(&what, api.create(&params, &probe)).await? {
-        Err(status) if [403, 404].contains(&status.code) => {
-            Err(Status::unavailable(format!("cannot {what}, so the stored data is kept: {}", status.message)))
-        }
-        _ => Ok(()),
-    }
+    let checked = addax_reconcile::require_installed(client, NAMESPACE, &ApiResource::erase::<K>(&())).await;
+    checked.map_err(|error| Status::unavailable(error.to_string()))
 }
 
 /// Whether the stored document is another one than the SystemBackup stands for, or the object is gone.

@@ -13,10 +13,9 @@ use std::sync::Arc;
 use addax_api::kubernetes::FIELD_MANAGER;
 use addax_plan::model::action::{Action, AgentCall, Key, Kind, Object, ObjectRef};
 use addax_reconcile::events::EventWriter;
-use addax_reconcile::{Cache, Error, Request, Untyped, Writer, Writes};
+use addax_reconcile::{Cache, Error, Writer, Writes};
 use jiff::Timestamp;
 use kube::Client;
-use kube::api::{DynamicObject, PostParams};
 use serde_json::json;
 
 use crate::agents::{Agents, CallError};
@@ -28,9 +27,6 @@ pub(crate) enum ActError {
     /// A request to the API server failed, or the cache was stale.
     #[error(transparent)]
     Request(#[from] Error),
-    /// The namespace or a CRD is being deleted, which must not erase data.
-    #[error("no data is erased while the namespace or the CRDs of Addax are being deleted: {0}")]
-    Uninstalling(Error),
     /// A call to an agent failed.
     #[error(transparent)]
     Agent(#[from] CallError),
@@ -137,22 +133,8 @@ impl Actor {
         Ok(())
     }
 
-    /// Fails while the namespace or the kind's CRD is being deleted. The API server rejects every creation then, before it
-    /// validates the object. A dry run with an invalid object therefore needs no further permission and involves no cache.
-    async fn require_installed(&self, kind: Kind) -> Result<(), ActError> {
-        let name = "installation-check";
-        let params = PostParams { dry_run: true, field_manager: Some(FIELD_MANAGER.to_owned()) };
-        let resource = resource(kind);
-        let api = Untyped::new(&self.client, Some(&self.namespace), &resource).api;
-        let request = Request { operation: "create (dry run)", kind: kind.as_str(), name };
-        let Err(error) = request.send(api.create(&params, &DynamicObject::new(name, &resource))).await else {
-            return Ok(());
-        };
-        match error.code() {
-            Some(400 | 409 | 422) => Ok(()),
-            Some(403..=405) => Err(ActError::Uninstalling(error)),
-            _ => Err(error.into()),
-        }
+    async fn require_installed(&self, kind: Kind) -> Result<(), Error> {
+        addax_reconcile::require_installed(&self.client, &self.namespace, &resource(kind)).await
     }
 }
 

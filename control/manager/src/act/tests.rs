@@ -8,7 +8,7 @@ use addax_plan::model::action::{Object, Severity};
 use addax_plan::model::observed::{Tabled, ThisNode};
 use k8s_openapi::api::events::v1::Event;
 use kube::Api;
-use kube::api::{DeleteParams, Patch, PatchParams};
+use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
 
 use crate::datastore::caches;
 
@@ -273,6 +273,6 @@ async fn nothing_is_erased_while_the_namespace_is_being_deleted() {
     }
     namespaces.delete("other", &DeleteParams::default()).await.unwrap();
     for call in &calls {
-        assert!(matches!(actor.call_agent("n1", call).await, Err(ActError::Uninstalling(_))));
+        assert!(matches!(actor.call_agent("n1", call).await, Err(ActError::Request(Error::Uninstalling(_)))));
     }
 }
