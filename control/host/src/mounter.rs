@@ -51,7 +51,7 @@ fn mount_options(how: &VolumeAccess, file_system: FileSystem) -> Vec<String> {
 
 /// Returns the file system for a blank device of `size` bytes.
 fn new_file_system(how: &VolumeAccess, mkfs_options: &[String], size: u64) -> FileSystem {
-    // Only XFS makes the attribute changes of a share durable at once. Options without a file system are those of ext4.
+    // XFS syncs the attribute changes of a share at a lower cost. Options without a file system are those of ext4.
     let prefers_xfs = how.shared && !how.read_only && mkfs_options.is_empty();
     let is_xfs = prefers_xfs && size >= FileSystem::Xfs.min_size().unsigned_abs();
     how.file_system.unwrap_or(if is_xfs { FileSystem::Xfs } else { FileSystem::Ext4 })

@@ -10,7 +10,7 @@ use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command};
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -20,8 +20,8 @@ use addax_host::host::FileChange;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::connections;
 use super::filter::{FIRST_UNPRIVILEGED_PORT, Filter, Network};
+use super::{connections, preload};
 
 /// Time limit of a start, a reload and a request.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -119,7 +119,8 @@ impl Ganesha {
         command.arg("-p").arg(directory.join("ganesha.pid"));
         // File handles contain the file system's UUID, which must not come from an outdated cache.
         command.env("BLKID_FILE", "/dev/null").env("MALLOC_ARENA_MAX", "4");
-        let child = command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output).spawn();
+        preload::configure(&mut command, &export.root)?;
+        let child = command.stdout(output.try_clone()?).stderr(output).spawn();
         let child =
             child.map_err(|error| io::Error::other(format!("cannot run setpriv: {error}; install util-linux")))?;
         Ok(Self { child, file, port: export.listen.port(), loaded: Mutex::new(loaded) })
@@ -129,7 +130,8 @@ impl Ganesha {
         let loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner).recv_timeout(TIMEOUT);
         loaded
             .unwrap_or_else(|_| Err("it did not respond; see the log of the node plugin".to_owned()))
-            .map_err(|why| io::Error::other(format!("NFS-Ganesha did not load its configuration: {why}")))
+            .map_err(|why| io::Error::other(format!("NFS-Ganesha did not load its configuration: {why}")))?;
+        preload::require_loaded(self.child.id())
     }
 
     /// Restricts the port to the clients, and disconnects all other peers.

@@ -12,6 +12,7 @@ mod filter;
 mod ganesha;
 mod passphrase;
 mod plan;
+mod preload;
 mod recovery;
 mod server;
 

@@ -386,7 +386,7 @@ impl Worker {
 
     fn stage_request(&self, spec: &ShareManagerSpec) -> Result<Stage> {
         // NFS-Ganesha does not sync the directory and attribute changes that it acknowledges. On XFS, staging extends
-        // dirsync to the latter.
+        // dirsync to the latter. On ext4, the preloaded library syncs them.
         let flags = ["dirsync", "nodev", "nosuid"].map(str::to_owned).to_vec();
         let file_system = FileSystem::named(&spec.fs_type);
         let how = VolumeAccess { file_system, flags, shared: true, ..VolumeAccess::default() };

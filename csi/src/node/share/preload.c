@@ -1,0 +1,137 @@
+// The library that the share server loads into NFS-Ganesha. preload.rs states its contract.
+
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <fcntl.h>
+#include <pthread.h>
+#include <stdarg.h>
+#include <stdbool.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <sys/stat.h>
+#include <unistd.h>
+
+// The function that the wrapper of the same name replaces.
+#define REAL(name) ((__typeof__(&name))dlsym(RTLD_NEXT, #name))
+
+// Names are spread over several locks, so that unrelated renames can share one commit of the journal.
+#define LOCKS 256
+static pthread_mutex_t locks[LOCKS] = {[0 ... LOCKS - 1] = PTHREAD_MUTEX_INITIALIZER};
+static __thread bool is_rename_locked;
+
+// The root of the file system, or -1 if its mount options already make attribute changes durable.
+static int root = -1;
+
+__attribute__((constructor)) static void open_root(void)
+{
+	const char *path = getenv("ADDAX_SYNC_ROOT");
+	if (path != NULL && (root = open(path, O_RDONLY | O_DIRECTORY | O_CLOEXEC)) < 0) {
+		fprintf(stderr, "cannot open %s to sync attribute changes: %m\n", path);
+		_exit(1);
+	}
+}
+
+// NFS-Ganesha loads its backend with RTLD_DEEPBIND, which would bind it to the C library instead of these wrappers.
+void *dlopen(const char *path, int flags)
+{
+	return REAL(dlopen)(path, flags & ~RTLD_DEEPBIND);
+}
+
+static pthread_mutex_t *lock_of(const char *name)
+{
+	unsigned hash = 0;
+	while (*name != '\0')
+		hash = hash * 31 + (unsigned char)*name++;
+	return &locks[hash % LOCKS];
+}
+
+// The result of an operation in NFS-Ganesha.
+struct status {
+	int major;
+	int minor;
+};
+
+// Version 6 added the parameters a to d. Earlier versions neither pass nor read them, and the calling conventions of
+// amd64 and arm64 allow a wrapper to forward them regardless.
+struct status fsal_rename(void *from, const char *old_name, void *to, const char *new_name, void *a, void *b, void *c,
+			  void *d)
+{
+	pthread_mutex_t *source = lock_of(old_name);
+	pthread_mutex_t *target = lock_of(new_name);
+	// A fixed order prevents a deadlock with the opposite rename.
+	pthread_mutex_lock(source < target ? source : target);
+	if (source != target)
+		pthread_mutex_lock(source < target ? target : source);
+	is_rename_locked = true;
+	struct status status = REAL(fsal_rename)(from, old_name, to, new_name, a, b, c, d);
+	is_rename_locked = false;
+	if (source != target)
+		pthread_mutex_unlock(target);
+	pthread_mutex_unlock(source);
+	return status;
+}
+
+struct status fsal_remove(void *directory, const char *name, void *a, void *b)
+{
+	pthread_mutex_t *lock = lock_of(name);
+	pthread_mutex_lock(lock);
+	struct status status = REAL(fsal_remove)(directory, name, a, b);
+	pthread_mutex_unlock(lock);
+	return status;
+}
+
+static void warn_of_unlocked_rename(void)
+{
+	fputs("warning: this build of NFS-Ganesha bypasses the lock around renames, so concurrent renames of one file can "
+	      "all succeed; install a build that is linked without -Bsymbolic-functions, such as Debian's\n",
+	      stderr);
+}
+
+int renameat(int from, const char *old_name, int to, const char *new_name)
+{
+	static pthread_once_t warned = PTHREAD_ONCE_INIT;
+	if (!is_rename_locked)
+		pthread_once(&warned, warn_of_unlocked_rename);
+	return REAL(renameat)(from, old_name, to, new_name);
+}
+
+// Makes a successful change durable. fsync cannot do this: it rejects symbolic links and special files, and it would
+// consume a writeback error that a concurrent WRITE on the same descriptor must report.
+static int synced(int result)
+{
+	return result == 0 && root >= 0 ? syncfs(root) : result;
+}
+
+#define SYNCED(name, parameters, arguments) \
+	int name parameters { return synced(REAL(name) arguments); }
+
+SYNCED(ftruncate64, (int fd, off64_t size), (fd, size))
+SYNCED(fchmod, (int fd, mode_t mode), (fd, mode))
+SYNCED(fchmodat, (int fd, const char *name, mode_t mode, int flags), (fd, name, mode, flags))
+SYNCED(fchown, (int fd, uid_t user, gid_t group), (fd, user, group))
+SYNCED(fchownat, (int fd, const char *name, uid_t user, gid_t group, int flags), (fd, name, user, group, flags))
+SYNCED(futimens, (int fd, const struct timespec times[2]), (fd, times))
+SYNCED(utimensat, (int fd, const char *name, const struct timespec times[2], int flags), (fd, name, times, flags))
+
+// Makes the truncation by an open durable. An exclusive creation has nothing to truncate.
+static int opened(int fd, int flags)
+{
+	if (fd < 0 || (flags & (O_TRUNC | O_EXCL)) != O_TRUNC || synced(0) == 0)
+		return fd;
+	close(fd);
+	return -1;
+}
+
+int open_by_handle_at(int mount, struct file_handle *handle, int flags)
+{
+	return opened(REAL(open_by_handle_at)(mount, handle, flags), flags);
+}
+
+int openat64(int directory, const char *name, int flags, ...)
+{
+	va_list rest;
+	va_start(rest, flags);
+	mode_t mode = (flags & O_CREAT) != 0 || (flags & O_TMPFILE) == O_TMPFILE ? va_arg(rest, mode_t) : 0;
+	va_end(rest);
+	return opened(REAL(openat64)(directory, name, flags, mode), flags);
+}
