@@ -213,6 +213,8 @@ impl Soak<'_> {
         self.log_step(&format!("move the replicas of {node} to a drive that will fail"));
         let cluster = self.cluster;
         let drive = FaultyDrive::new(DISK_BYTES >> 20);
+        // The emulated drive is much slower than the other disks, and the guide requires this setting for such a move.
+        cluster.cli(&["setting", "set", "slow-replica-ejection", "false"])?;
         cluster.cli(&["disk", "create", node, FaultyDrive::DISK, "--block", drive.path(), "--tag", SMALL])?;
         cluster.cli(&["disk", "evict", node, DISK])?;
         cluster.cli(&["disk", "enable", node, DISK])?;
@@ -239,6 +241,7 @@ impl Soak<'_> {
         until(cluster, node, FaultyDrive::DISK, "Ready");
         cluster.cli(&["disk", "evict", node, FaultyDrive::DISK])?;
         cluster.cli(&["disk", "remove", node, FaultyDrive::DISK])?;
+        cluster.cli(&["setting", "set", "slow-replica-ejection", "true"])?;
         self.healthy()
     }
 
