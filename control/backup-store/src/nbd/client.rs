@@ -32,6 +32,13 @@ pub(super) const DEADLINE: Duration = Duration::from_secs(90);
 const IN_FLIGHT_MAX: usize = 32;
 /// The size of one read request. The engine serves hosts between requests, so large ones would delay them.
 const READ_BYTES: usize = 128 << 10;
+/// The transmission flag of a server that accepts [`DO_NOT_FRAGMENT`].
+const CAN_SEND_UNFRAGMENTED: u16 = 1 << 7;
+/// The flag of a read whose data must arrive in one chunk. Without it, `qemu-nbd` closes the connection when its disk
+/// fails a read, so a bad sector would look like a network fault.
+const DO_NOT_FRAGMENT: u16 = 1 << 2;
+/// The largest read with that flag that every server must accept.
+const UNFRAGMENTED_READ_BYTES: usize = 64 << 10;
 
 struct Request {
     command: u16,
@@ -54,6 +61,8 @@ pub struct Client {
     size: u64,
     /// The granularity of the list of allocated ranges, if the connection can provide one.
     block_bytes: Option<u64>,
+    /// The maximum size of a read request.
+    read_bytes: usize,
     requests: mpsc::Sender<Request>,
     permits: std::sync::Arc<Semaphore>,
     task: AbortHandle,
@@ -99,13 +108,14 @@ impl Client {
         if block_bytes.is_some() {
             timeout(DEADLINE, allocation::select(&mut stream, name)).await??;
         }
-        let size = timeout(DEADLINE, select_export(&mut stream, name)).await??;
+        let (size, flags) = timeout(DEADLINE, select_export(&mut stream, name)).await??;
+        let is_unfragmented = flags & CAN_SEND_UNFRAGMENTED != 0;
         let (reader, writer) = tokio::io::split(stream);
         let (requests, queue) = mpsc::channel(IN_FLIGHT_MAX);
         let task = tokio::spawn(async move {
             let pending = Mutex::default();
             let outcome = tokio::select! {
-                outcome = send(writer, queue, &pending) => outcome,
+                outcome = send(writer, queue, &pending, is_unfragmented) => outcome,
                 outcome = receive(reader, &pending) => outcome,
             };
             tracing::debug!(?outcome, "NBD connection closed");
@@ -113,6 +123,7 @@ impl Client {
         Ok(Self {
             size,
             block_bytes,
+            read_bytes: if is_unfragmented { UNFRAGMENTED_READ_BYTES } else { READ_BYTES },
             requests,
             permits: Semaphore::new(IN_FLIGHT_MAX).into(),
             task: task.abort_handle(),
@@ -129,8 +140,8 @@ impl Client {
     /// # Errors
     /// This and the following methods fail with the server's error, on a timeout, or if the connection is closed.
     pub async fn read(&self, offset: u64, mut buffer: Vec<u8>) -> io::Result<Vec<u8>> {
-        for start in (0..buffer.len()).step_by(READ_BYTES) {
-            let part = start..buffer.len().min(start + READ_BYTES);
+        for start in (0..buffer.len()).step_by(self.read_bytes) {
+            let part = start..buffer.len().min(start + self.read_bytes);
             let offset = offset + start as u64;
             let length = part.len() as u64;
             buffer = self.request(command::READ, offset, length, Bytes::new(), (buffer, part)).await?;
@@ -239,15 +250,14 @@ async fn greet(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> io::Result
     stream.write_u32(flags.into()).await
 }
 
-/// Selects an export and returns its size.
-async fn select_export(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), name: &str) -> io::Result<u64> {
+/// Selects an export and returns its size and its transmission flags.
+async fn select_export(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), name: &str) -> io::Result<(u64, u16)> {
     let head = fields!(OPTION_MAGIC, option::EXPORT_NAME, name.len() as u32);
     stream.write_all(&[&head, name.as_bytes()].concat()).await?;
     // The server refuses an export by closing the connection.
     let refused = |error| io::Error::new(ErrorKind::NotFound, format!("the NBD server refused {name:?}: {error}"));
     let size = stream.read_u64().await.map_err(refused)?;
-    stream.read_u16().await?;
-    Ok(size)
+    Ok((size, stream.read_u16().await?))
 }
 
 /// The requests that await a reply, by cookie.
@@ -257,10 +267,12 @@ async fn send(
     mut writer: impl AsyncWrite + Unpin,
     mut queue: mpsc::Receiver<Request>,
     pending: &Pending,
+    is_unfragmented: bool,
 ) -> io::Result<()> {
     for cookie in 0u64.. {
         let Some(mut request) = queue.recv().await else { break };
-        let head = fields!(REQUEST_MAGIC, 0u16, request.command, cookie, request.offset, request.length);
+        let flags = if is_unfragmented && request.command == command::READ { DO_NOT_FRAGMENT } else { 0 };
+        let head = fields!(REQUEST_MAGIC, flags, request.command, cookie, request.offset, request.length);
         let data = std::mem::take(&mut request.data);
         pending.lock().unwrap_or_else(PoisonError::into_inner).insert(cookie, request);
         writer.write_all(&head).await?;
