@@ -15,6 +15,7 @@ const USAGE: u8 = 2;
 const IO: u8 = 3;
 
 fn main() -> ExitCode {
+    addax_nss::use_built_in_services();
     // Other users must not be able to change write logs and reports. A stricter umask is kept.
     let no_write = Mode::S_IWGRP | Mode::S_IWOTH;
     umask(umask(no_write) | no_write);

@@ -407,6 +407,7 @@ fn definition() -> clap::Command {
 }
 
 fn main() -> ExitCode {
+    addax_nss::use_built_in_services();
     // Files, sockets and directories are private unless the code that creates them sets another mode.
     umask(Mode::S_IRWXG | Mode::S_IRWXO);
     // All TLS code shares one crypto provider. An error only means that one is already installed.

@@ -36,12 +36,14 @@ impl Tier {
 
     /// Whether debug builds are too slow for a job of the tier. That applies to whole nodes under emulation, and to a
     /// built-in engine next to `addax-spdk`, which is always optimized: the mirror would eject its replica as slow.
+    /// One job tests the static linking itself.
     pub fn uses_release_binaries(self, job: &str) -> bool {
         job.ends_with(ON_LATEST_KERNEL)
             || KUBELETS.contains(&job)
             || matches!(
                 (self, job),
-                (Spdk, "spdk::guest_pci" | "cluster::demo") | (_, "guest::guest_drives" | "guest::guest_systemd")
+                (Spdk, "spdk::guest_pci" | "cluster::demo")
+                    | (_, "guest::guest_drives" | "guest::guest_systemd" | "release::static_binaries")
             )
     }
 
@@ -72,6 +74,7 @@ const REASONS: &[(&str, Tier)] = &[
     ("needs MinIO", Cluster),
     ("needs root and NFS-Ganesha", Cluster),
     ("needs minutes of faults", Cluster),
+    ("needs the static build", Cluster),
     ("slow simulation", Simulation),
     ("needs a release build", Simulation),
     ("needs valgrind and a release build", Simulation),

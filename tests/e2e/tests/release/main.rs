@@ -4,3 +4,4 @@
 mod chart;
 mod generated;
 mod package;
+mod static_binaries;
