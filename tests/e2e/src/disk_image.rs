@@ -72,7 +72,16 @@ pub fn records_to_replay(path: &Path) -> Result<usize> {
     Ok(journal.filter(|_| is_dirty).map_or(0, |journal| journal.records))
 }
 
-/// Compares the replicas of a detached volume, one mebibyte at a time. Each disk must have one replica.
+/// Whether a disk has a snapshot, which includes one that is being merged.
+///
+/// # Errors
+/// There is no lvstore.
+pub fn has_snapshot(path: &Path) -> Result<bool> {
+    Ok(open(path)?.lvols().any(|lvol| lvol.names.name.contains("-snap-")))
+}
+
+/// Compares the replicas of a detached volume, one mebibyte at a time. Each disk must have one replica. The cluster maps
+/// are read only once, so no snapshot may be merging.
 ///
 /// # Errors
 /// A replica is missing, unreadable or different.

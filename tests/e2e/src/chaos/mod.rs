@@ -379,6 +379,12 @@ impl<'a> Soak<'a> {
             self.cluster.cli(&["volume", "detach", &target.volume, "--yes"])?;
         }
         self.log_step("all is read back");
+        // The merge that follows a rebuild moves data and frees its clusters, even while the volume is detached (ADR 89).
+        let has_large = self.config.large_gib > 0;
+        for number in (1..=NODES).filter(|_| has_large) {
+            let disk = large_disk(self.cluster, number);
+            self.wait("the merge of a fallback snapshot", |_| Ok(!disk_image::has_snapshot(&disk)?))?;
+        }
         for Volume { target, .. } in &self.volumes {
             if target.volume == LARGE {
                 let disks = Vec::from_iter((1..=NODES).map(|number| large_disk(self.cluster, number)));
