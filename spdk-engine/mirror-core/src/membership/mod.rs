@@ -418,8 +418,10 @@ impl Mirror {
     }
 
     fn plan_update(&mut self) -> Option<(Config, UpdateReason)> {
+        // A target can be dropped before the update that adds it to `R` commits. It must then be removed after that update.
         let recorded = &self.gate.config.rebuilding;
-        self.abandoned.retain(|r| recorded.contains(r));
+        let latest = &self.gate.latest().rebuilding;
+        self.abandoned.retain(|r| recorded.contains(r) || latest.contains(r));
         if !self.gate.is_caught_up() {
             // Nothing follows a close or a revert, which end the mirror and delay no host.
             let is_ending = self.gate.is_pending(UpdateReason::Close) || self.gate.is_pending(UpdateReason::Revert);

@@ -132,7 +132,7 @@ pub struct Mirror {
     pub(crate) found: Vec<IoId>,
     /// State has changed that may unblock any command.
     pub(crate) rescan: bool,
-    /// Replicas whose rebuild was abandoned but that are still in `R`.
+    /// Replicas whose rebuild was abandoned but that are still in `R`, or that a pending update adds to it.
     pub(crate) abandoned: Vec<ReplicaId>,
     /// Required replicas that had no leg when the owner reopened the volume. No command succeeds until they are
     /// ejected.

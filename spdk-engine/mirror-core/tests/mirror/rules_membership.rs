@@ -216,6 +216,17 @@ fn rule_08_an_abandoned_rebuild_leaves_the_record() {
 }
 
 #[test]
+fn rule_08_a_target_that_is_dropped_while_its_start_is_pending_leaves_the_record() {
+    let mut b = Bench::of(&["a"]);
+    add(&mut b, 1, "b");
+    assert_eq!(b.asked().reason, UpdateReason::StartRebuild);
+    b.input(Input::RemoveLeg { leg: LegId(1) });
+    assert_eq!(b.drops, [(LegId(1), DropReason::Removed)]);
+    b.commit();
+    assert_eq!((b.asked().reason, b.asked().next.rebuilding.len()), (UpdateReason::AbandonRebuild, 0));
+}
+
+#[test]
 fn rule_08_a_replica_that_is_being_rebuilt_and_never_came_can_leave_the_record() {
     let mut params = params(&["a"], &["b", "c"], 1);
     params.legs.retain(|leg| leg.replica != replica("b"));
