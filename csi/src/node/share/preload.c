@@ -3,11 +3,13 @@
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <fcntl.h>
+#include <link.h>
 #include <pthread.h>
 #include <stdarg.h>
 #include <stdbool.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
@@ -17,7 +19,6 @@
 // Names are spread over several locks, so that unrelated renames can share one commit of the journal.
 #define LOCKS 256
 static pthread_mutex_t locks[LOCKS] = {[0 ... LOCKS - 1] = PTHREAD_MUTEX_INITIALIZER};
-static __thread bool is_rename_locked;
 
 // The root of the file system, or -1 if its mount options already make attribute changes durable.
 static int root = -1;
@@ -62,9 +63,7 @@ struct status fsal_rename(void *from, const char *old_name, void *to, const char
 	pthread_mutex_lock(source < target ? source : target);
 	if (source != target)
 		pthread_mutex_lock(source < target ? target : source);
-	is_rename_locked = true;
 	struct status status = REAL(fsal_rename)(from, old_name, to, new_name, a, b, c, d);
-	is_rename_locked = false;
 	if (source != target)
 		pthread_mutex_unlock(target);
 	pthread_mutex_unlock(source);
@@ -80,19 +79,38 @@ struct status fsal_remove(void *directory, const char *name, void *a, void *b)
 	return status;
 }
 
-static void warn_of_unlocked_rename(void)
+// Whether one of the relocations that the tags of `dynamic` locate refers to the symbol `name`.
+static bool relocates(const ElfW(Dyn) *dynamic, int table_tag, int size_tag, const char *name)
 {
-	fputs("warning: this build of NFS-Ganesha bypasses the lock around renames, so concurrent renames of one file can "
-	      "all succeed; install a build that is linked without -Bsymbolic-functions, such as Debian's\n",
-	      stderr);
+	ElfW(Addr) values[DT_NUM] = {0};
+	for (; dynamic->d_tag != DT_NULL; dynamic++)
+		if (dynamic->d_tag < DT_NUM)
+			values[dynamic->d_tag] = dynamic->d_un.d_ptr;
+	const ElfW(Rela) *table = (const void *)values[table_tag];
+	const ElfW(Sym) *symbols = (const void *)values[DT_SYMTAB];
+	for (size_t i = 0; i < values[size_tag] / sizeof *table; i++)
+		if (strcmp((const char *)values[DT_STRTAB] + symbols[ELF64_R_SYM(table[i].r_info)].st_name, name) == 0)
+			return true;
+	return false;
 }
 
-int renameat(int from, const char *old_name, int to, const char *new_name)
+// The library that defines fsal_rename is also its caller. It reaches the wrapper only if it calls through a relocation.
+__attribute__((constructor)) static void require_locked_renames(void)
 {
-	static pthread_once_t warned = PTHREAD_ONCE_INIT;
-	if (!is_rename_locked)
-		pthread_once(&warned, warn_of_unlocked_rename);
-	return REAL(renameat)(from, old_name, to, new_name);
+	Dl_info info;
+	struct link_map *library;
+	// The program that starts the server loads this library too, and has no such function.
+	void *real = REAL(fsal_rename);
+	if (real == NULL || !dladdr1(real, &info, (void **)&library, RTLD_DL_LINKMAP))
+		return;
+	if (relocates(library->l_ld, DT_JMPREL, DT_PLTRELSZ, "fsal_rename") ||
+	    relocates(library->l_ld, DT_RELA, DT_RELASZ, "fsal_rename"))
+		return;
+	fprintf(stderr,
+		"%s bypasses the lock around renames, so concurrent renames of one file could all succeed; install a build of "
+		"NFS-Ganesha that is linked without -Bsymbolic-functions, such as Debian's\n",
+		info.dli_fname);
+	_exit(1);
 }
 
 // Makes a successful change durable. fsync cannot do this: it rejects symbolic links and special files, and it would

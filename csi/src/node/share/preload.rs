@@ -4,7 +4,8 @@
 //! - Renames and removals that involve the same name run one at a time, from their first lookup to their result.
 //! - A change of a file's size, mode, owner or times is durable before the server acknowledges it.
 //!
-//! *Failures.* A failed sync fails the client's request. A server that has not loaded the library is stopped.
+//! *Failures.* A failed sync fails the client's request. A server that has not loaded the library is stopped, and a build
+//! that would bypass the locks exits before it serves.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -146,6 +147,24 @@ mod tests {
         }
         set("file", None, None, Some(2), None).await.unwrap();
         assert_eq!(scene.after_crash("file").len(), 2);
+    }
+
+    #[test]
+    fn a_server_that_would_bypass_the_locks_does_not_start() {
+        let directory = tempfile::tempdir().unwrap();
+        let source = "int fsal_rename(void) { return 0; } int serve(void) { return fsal_rename(); }";
+        fs::write(directory.path().join("core.c"), source).unwrap();
+        fs::write(directory.path().join("main.c"), "int serve(void); int main(void) { return !serve; }").unwrap();
+        for (flag, starts) in [("", true), ("-fno-plt", true), ("-Wl,-Bsymbolic-functions", false)] {
+            let script = format!(
+                "cc -shared -fPIC {flag} core.c -o core.so; cc main.c -Wl,--no-as-needed $PWD/core.so -o server"
+            );
+            assert!(Command::new("sh").args(["-ec", &script]).current_dir(&directory).status().unwrap().success());
+            let mut server = Command::new(directory.path().join("server"));
+            configure(&mut server, directory.path()).unwrap();
+            let output = server.output().unwrap();
+            assert_eq!(output.status.success(), starts, "{flag}: {output:?}");
+        }
     }
 
     #[test]
