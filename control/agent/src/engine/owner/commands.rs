@@ -240,10 +240,9 @@ impl EngineOwner {
         };
         let client = open.plane.client.clone();
         let identity = open.identity.clone();
-        let has_leg = open.legs.iter().any(|leg| leg.replica == replica);
         // A rebuild target can be removed without reconnecting it.
         let is_rebuild_target = open.config.rebuilding.iter().any(|name| name == replica);
-        if has_leg || is_rebuild_target {
+        if open.has_leg(replica) || is_rebuild_target {
             client.addax_mirror_remove_leg(&open.device.name, replica, REMOVE_DEADLINE).await?;
             self.wait_until_removed(replica).await?;
         } else if is_named(&open.config, replica) {
@@ -282,7 +281,7 @@ impl EngineOwner {
             let Phase::Open(open) = &self.phase else {
                 return Err(AgentError::Unavailable(format!("volume '{}' is not open any more", self.desired.volume)));
             };
-            if !is_named(&open.config, replica) && !open.legs.iter().any(|leg| leg.replica == replica) {
+            if !is_named(&open.config, replica) && !open.has_leg(replica) {
                 return Ok(());
             }
             if Instant::now() >= end {

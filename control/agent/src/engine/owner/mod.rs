@@ -27,7 +27,7 @@
 //!
 //! *Failures.* A lost leg whose data plane has restarted is fenced again in the same epoch, so that it can return
 //! within the mirror's grace period. A rebuild target without a leg is reconnected. Both are retried with a backoff
-//! from [`REPAIR_BACKOFF_MIN`] to [`REPAIR_BACKOFF_MAX`].
+//! from [`REPAIR_BACKOFF_MIN`] to [`REPAIR_BACKOFF_MAX`]. The rebuild of a target that stays [`unconnected`] is abandoned.
 
 mod commands;
 mod cutoff;
@@ -41,6 +41,7 @@ mod reverts;
 mod running;
 mod snapshots;
 mod status;
+mod unconnected;
 mod verdicts;
 
 use std::collections::BTreeMap;
@@ -151,6 +152,7 @@ struct Open {
     departures: Vec<Departure>,
     /// Queries to the agents of replicas that are not connected.
     lookups: lookups::Lookups,
+    unconnected: unconnected::Unconnected,
     recorder: Recorder,
     /// Why the volume is not exported yet.
     unexported: Option<String>,
@@ -162,6 +164,15 @@ struct Open {
 }
 
 impl Open {
+    fn has_leg(&self, replica: &str) -> bool {
+        self.legs.iter().any(|leg| leg.replica == replica)
+    }
+
+    /// Returns the rebuild targets that the record names and that have no leg.
+    fn targets_without_leg(&self) -> Vec<String> {
+        self.config.rebuilding.iter().filter(|replica| !self.has_leg(replica)).cloned().collect()
+    }
+
     /// Returns the head that a replica must serve, according to the mirror's record. That head is always current,
     /// because a revert stops the mirror.
     fn head_desired(&self, replica: &str) -> DesiredHead {

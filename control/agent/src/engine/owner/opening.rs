@@ -426,6 +426,7 @@ impl EngineOwner {
             cutoff: super::cutoff::Cutoff::default(),
             departures: Vec::new(),
             lookups: super::lookups::Lookups::default(),
+            unconnected: super::unconnected::Unconnected::default(),
             recorder: Recorder::default(),
             unexported: Some("not exported yet".to_owned()),
             path: String::new(),

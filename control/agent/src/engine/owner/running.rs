@@ -19,7 +19,7 @@ use addax_proto::engine_v1 as pb;
 use mirror_core::PromoteError;
 use tokio::time::Instant;
 
-use super::{EngineOwner, Phase, REPAIR_BACKOFF_MAX, REPAIR_BACKOFF_MIN};
+use super::{EngineOwner, Phase, REMOVE_DEADLINE, REPAIR_BACKOFF_MAX, REPAIR_BACKOFF_MIN};
 use crate::engine::build;
 use crate::engine::open::{boot_id_of, follows_replicas, moved_member};
 use crate::error::AgentError;
@@ -83,6 +83,9 @@ impl EngineOwner {
         open.integrity = mirror.integrity;
         open.verdicts.observe(mirror.verdict_wait);
         open.departures = mirror.departures;
+        let targets = open.targets_without_leg();
+        let out: BTreeSet<&String> = self.desired.members.keys().filter(|replica| !open.has_leg(replica)).collect();
+        open.unconnected.observe(&targets, |replica| out.contains(replica));
         match mirror.state {
             MirrorState::Stopped => {
                 return self.end("the mirror stopped: the membership store or a replica rejected this engine").await;
@@ -124,7 +127,7 @@ impl EngineOwner {
             || (self.has_awaited_facts() && !open.closing)
             || open.settings != Some(self.desired.settings)
             || !self.lost_legs().is_empty()
-            || !self.unconnected_targets().is_empty()
+            || !open.targets_without_leg().is_empty()
     }
 
     /// Sends the settings to the mirror, unless it is known to have them.
@@ -148,16 +151,28 @@ impl EngineOwner {
         lost.filter_map(|leg| self.desired.members.get(&leg.replica).cloned()).collect()
     }
 
-    /// Returns the rebuild targets that have no leg.
+    /// Returns the rebuild targets that have no leg and should get one.
     fn unconnected_targets(&self) -> Vec<DesiredMember> {
         let Phase::Open(open) = &self.phase else { return Vec::new() };
-        let has_leg = |replica: &String| open.legs.iter().any(|leg| leg.replica == *replica);
         // The record lists a slow target until the mirror has removed it. Connecting it again would bypass its backoff.
         let is_slow = |replica: &String| {
             open.departures.iter().any(|left| left.replica == *replica && left.cause == FailureCause::Slow)
         };
-        let targets = open.config.rebuilding.iter().filter(|replica| !has_leg(replica) && !is_slow(replica));
-        targets.filter_map(|replica| self.desired.members.get(replica).cloned()).collect()
+        let mut targets = open.targets_without_leg();
+        targets.retain(|replica| !is_slow(replica) && !open.unconnected.is_overdue(replica));
+        targets.iter().filter_map(|replica| self.desired.members.get(replica).cloned()).collect()
+    }
+
+    /// Has the mirror remove the overdue rebuild targets from the record, so that the planner retries or replaces them.
+    async fn abandon_overdue_targets(&self) {
+        let Phase::Open(open) = &self.phase else { return };
+        let volume = &self.desired.volume;
+        for replica in open.targets_without_leg().iter().filter(|replica| open.unconnected.is_overdue(replica)) {
+            match open.device.client.addax_mirror_remove_leg(&open.device.name, replica, REMOVE_DEADLINE).await {
+                Ok(()) => tracing::warn!(volume, replica, "abandoning a rebuild whose target cannot be connected"),
+                Err(error) => tracing::warn!(volume, replica, %error, "cannot abandon the rebuild yet"),
+            }
+        }
     }
 
     pub(super) async fn repair(&mut self) {
@@ -166,6 +181,7 @@ impl EngineOwner {
             self.export().await;
         }
         self.settle_settings().await;
+        self.abandon_overdue_targets().await;
         let disconnected = [self.lost_legs(), self.unconnected_targets()].concat();
         if let Phase::Open(open) = &mut self.phase {
             disconnected.into_iter().for_each(|member| open.lookups.start(&self.context.peers, member));

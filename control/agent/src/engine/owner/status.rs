@@ -14,6 +14,7 @@ use addax_proto::engine_v1 as pb;
 use mirror_core::{ReplicaId, Shortfall};
 use pb::event::Object;
 
+use super::unconnected::CONNECT_DEADLINE;
 use super::{EngineOwner, Open, Phase};
 use crate::engine::frontend;
 use crate::hub::Key;
@@ -214,9 +215,12 @@ fn describe_replica(open: &Open, replica: &str) -> pb::ReplicaMode {
         FailureCause::Unknown => pb::FailureCause::Unspecified,
     });
     let slow = leg.and_then(|leg| leg.slow.clone());
+    let is_overdue = !member && open.unconnected.is_overdue(replica);
     let cause = cause.or(slow.is_some().then_some(pb::FailureCause::Slow));
+    let cause = cause.or(is_overdue.then_some(pb::FailureCause::ConnectionLost));
     let message = match departure {
         Some(departure) => departure.message.clone(),
+        None if is_overdue => format!("the engine could not connect to the replica within {CONNECT_DEADLINE:?}"),
         None if rebuilding && leg.is_none() => "waiting to be connected".to_owned(),
         None => slow.unwrap_or_default(),
     };

@@ -832,6 +832,33 @@ async fn unavailable_rebuild_target_can_be_removed() {
 }
 
 #[tokio::test]
+async fn rule_37_a_rebuild_target_that_cannot_be_connected_leaves_the_record() {
+    for has_address in [true, false] {
+        let cluster = cluster(3).await;
+        let mut config = record(&NAMES[..2]);
+        config.rebuilding = [mirror_core::ReplicaId::new(NAMES[2]).unwrap()].into();
+        cluster.membership_store.put("v", config);
+        cluster.nodes[2].kill_plane();
+        let mut request = cluster.request();
+        request.replicas.truncate(2 + usize::from(has_address));
+        let node = &cluster.nodes[0];
+        node.services.engines.start(request).await.unwrap();
+        node.running().await;
+        // This call makes the owner read the mirror, which starts the deadline.
+        node.services.engines.remove_replica("v", "v-r-9").await.unwrap();
+        assert_eq!(cluster.membership_store.get("v").unwrap().rebuilding.len(), 1);
+        tokio::time::pause();
+        tokio::time::advance(Duration::from_secs(30)).await;
+        tokio::time::resume();
+        let has_left = |engine: &pb::Engine| !modes(engine).contains(&(NAMES[2], pb::Mode::Rebuilding));
+        let engine = node.wait_engine("abandoned", has_left).await;
+        assert!(cluster.membership_store.get("v").unwrap().rebuilding.is_empty());
+        let cause = engine.replicas.get(2).map(pb::ReplicaMode::cause);
+        assert_eq!(cause, has_address.then_some(pb::FailureCause::ConnectionLost));
+    }
+}
+
+#[tokio::test]
 async fn hosts_are_replaced() {
     let cluster = cluster(1).await;
     cluster.open(0).await;

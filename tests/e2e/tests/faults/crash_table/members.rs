@@ -49,6 +49,27 @@ fn row_09_a_rebuild_target_dies_in_the_middle() {
     scene.finish(load);
 }
 
+/// A rebuild target crashes together with the engine, and does not return. The next engine never has a leg for it.
+#[test]
+#[ignore = "needs ADDAX_BIN_DIR and root"]
+fn a_rebuild_target_that_dies_with_the_engine_leaves_the_record() {
+    let cluster = turn();
+    let scene = Scene::new(cluster, "both-die");
+    let load = scene.load(&MIXED);
+    scene.wait_writes(2000);
+    scene.kill_node("node-2");
+    scene.wait("without node-2's replica", |found| in_sync(found) == 2);
+    scene.during_rebuild("node-2", || {
+        LocalCluster::signal(&[scene.engine("node-1")], Signal::SIGSTOP).unwrap();
+        scene.kill_node("node-2");
+        assert_eq!(rebuilding(&scene.record()), 1);
+        scene.kill_engine("node-1");
+        scene.wait("without a rebuild target", |found| rebuilding(found) == 0);
+    });
+    scene.wait_whole();
+    scene.finish(load);
+}
+
 /// Row 12: the only replica is partitioned and returns, and then its data plane crashes and returns. The in-sync set
 /// and the epoch do not change, and no membership update is needed.
 #[test]
