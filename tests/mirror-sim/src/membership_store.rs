@@ -162,6 +162,10 @@ impl World {
         let report = self.report(r);
         let hasty = self.breaks(ModelBug::Rule22DeleteAtOnce);
         if hasty || may_delete(record.as_ref(), &replica_id(r), &report).is_ok() {
+            // Later checks cannot notice this, because they excuse an empty replica like one restored from an image.
+            if self.commits.config.in_sync.contains(&replica_id(r)) && self.replicas[r].past.image.is_none() {
+                return self.fail(format!("the data of r{r} is deleted although it is in sync"));
+            }
             self.trace(|| format!("the data of r{r} is deleted"));
             self.outcome.deletions += 1;
             self.wipe(r);

@@ -530,10 +530,7 @@ fn rule_21_recovering_from_replicas_that_were_not_fenced_is_found() {
 #[test]
 #[ignore = "slow simulation"]
 fn rule_22_deleting_what_is_still_needed_is_found() {
-    // A deleted replica also lacks the record in its superblock.
-    let seen = [HISTORY, &["does not carry"]].concat();
-    let faults = [0, 1, 2].map(|replica| at([300], 100, FaultKind::Delete(replica)));
-    is_found_with(ModelBug::Rule22DeleteAtOnce, &faults, &seen);
+    is_found(ModelBug::Rule22DeleteAtOnce, &["is deleted although it is in sync"]);
 }
 
 #[test]
