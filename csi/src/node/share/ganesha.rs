@@ -23,6 +23,9 @@ use nix::unistd::Pid;
 use super::filter::{FIRST_UNPRIVILEGED_PORT, Filter, Network};
 use super::{connections, preload};
 
+/// The only major version that may serve a share. [`preload`] replaces internal functions whose parameters differ in
+/// others, and in version 5 one client can make the opens of a file hang (ADR 97).
+const SUPPORTED_VERSION: &str = "4";
 /// Time limit of a start, a reload and a request.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Memory that the process may use for its caches. It is restarted if it exceeds this and the buffers of its clients.
@@ -96,6 +99,10 @@ pub struct Ganesha {
 
 impl Ganesha {
     pub fn spawn(directory: &Path, export: &Export<'_>) -> io::Result<Self> {
+        let version = Command::new("ganesha.nfsd").arg("-v").output().map_err(|error| {
+            io::Error::other(format!("cannot run ganesha.nfsd: {error}; install NFS-Ganesha {SUPPORTED_VERSION}"))
+        })?;
+        require_supported(&String::from_utf8_lossy(&[version.stdout, version.stderr].concat()))?;
         let file = directory.join("ganesha.conf");
         FileChange::Write(&file, &export.configuration()).apply()?;
         let (log, output) = io::pipe()?;
@@ -203,6 +210,19 @@ impl Drop for Ganesha {
     }
 }
 
+/// Fails unless `output`, from `ganesha.nfsd -v`, reports the [supported version](SUPPORTED_VERSION).
+fn require_supported(output: &str) -> io::Result<()> {
+    let version = output.lines().find_map(|line| line.strip_prefix("NFS-Ganesha Release = V"));
+    let problem = match version {
+        Some(version) if version.split('.').next() == Some(SUPPORTED_VERSION) => return Ok(()),
+        Some(version) => format!("NFS-Ganesha {version} is not supported"),
+        None => format!("`ganesha.nfsd -v` printed no version, but {:?}", output.trim()),
+    };
+    Err(io::Error::other(format!(
+        "{problem}; install version {SUPPORTED_VERSION}, such as 4.3 of Debian 12, on this node"
+    )))
+}
+
 /// The connection of the health checks. It stays open, because a client can use up the server's remaining connections.
 pub struct Probe {
     address: SocketAddr,
@@ -250,6 +270,16 @@ fn call_null(stream: &mut TcpStream, timeout: Duration) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_supported_version_may_start() {
+        assert!(require_supported("NFS-Ganesha Release = V4.3\n").is_ok());
+        for version in ["3.5", "5.9", "6.5", "40.1"] {
+            let error = require_supported(&format!("NFS-Ganesha Release = V{version}\n")).unwrap_err();
+            assert!(error.to_string().contains(version), "{error}");
+        }
+        assert!(require_supported("error while loading shared libraries").is_err());
+    }
 
     #[test]
     fn only_valid_addresses_reach_the_configuration() {

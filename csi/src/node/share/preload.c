@@ -52,10 +52,8 @@ struct status {
 	int minor;
 };
 
-// Version 6 added the parameters a to d. Earlier versions neither pass nor read them, and the calling conventions of
-// amd64 and arm64 allow a wrapper to forward them regardless.
-struct status fsal_rename(void *from, const char *old_name, void *to, const char *new_name, void *a, void *b, void *c,
-			  void *d)
+// These are the parameters of version 4, which ganesha.rs requires.
+struct status fsal_rename(void *from, const char *old_name, void *to, const char *new_name)
 {
 	pthread_mutex_t *source = lock_of(old_name);
 	pthread_mutex_t *target = lock_of(new_name);
@@ -63,18 +61,18 @@ struct status fsal_rename(void *from, const char *old_name, void *to, const char
 	pthread_mutex_lock(source < target ? source : target);
 	if (source != target)
 		pthread_mutex_lock(source < target ? target : source);
-	struct status status = REAL(fsal_rename)(from, old_name, to, new_name, a, b, c, d);
+	struct status status = REAL(fsal_rename)(from, old_name, to, new_name);
 	if (source != target)
 		pthread_mutex_unlock(target);
 	pthread_mutex_unlock(source);
 	return status;
 }
 
-struct status fsal_remove(void *directory, const char *name, void *a, void *b)
+struct status fsal_remove(void *directory, const char *name)
 {
 	pthread_mutex_t *lock = lock_of(name);
 	pthread_mutex_lock(lock);
-	struct status status = REAL(fsal_remove)(directory, name, a, b);
+	struct status status = REAL(fsal_remove)(directory, name);
 	pthread_mutex_unlock(lock);
 	return status;
 }
