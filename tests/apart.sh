@@ -10,5 +10,6 @@ TMPDIR=$(mktemp -d "${TMPDIR:-/tmp}/a.XXXX")
 # Tests return to this namespace to download what they cache.
 ADDAX_HOST_NETNS=${ADDAX_HOST_NETNS:-/proc/$$/ns/net}
 export TMPDIR ADDAX_HOST_NETNS
-trap 'rm -rf "$TMPDIR"' EXIT
+# A cluster that tests share is stopped only after their process has exited. That cleanup locks the directory while it runs.
+trap 'flock --verbose --wait 120 "$TMPDIR" rm -rf "$TMPDIR" >/dev/null' EXIT
 unshare --net sh -c 'ip link set lo up && exec "$@"' - "$@"

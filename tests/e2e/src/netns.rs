@@ -214,6 +214,9 @@ fn tool(name: &str, args: &[&str]) -> Result<()> {
 }
 
 /// A shell that runs a cleanup script when this process exits or this value is dropped.
+///
+/// The script can outlive this process, so the shell holds a shared lock on the temporary directory until the script has
+/// finished. `tests/apart.sh` waits for that lock before it removes the directory.
 #[derive(Debug)]
 pub struct Reaper {
     shell: Child,
@@ -226,8 +229,14 @@ impl Reaper {
     /// The shell cannot be started.
     pub fn start(script: &str, variables: &[(&str, &str)]) -> Result<Self> {
         // A signal to the test's process group, such as Ctrl-C, must not kill the cleanup.
-        let script =
-            format!("trap '' INT TERM HUP\nPATH=$PATH:/usr/sbin:/sbin\nread -r line\n{{ {script}\n}} 2>/dev/null");
+        let script = format!(
+            r#"trap '' INT TERM HUP
+            PATH=$PATH:/usr/sbin:/sbin
+            exec 9<"${{TMPDIR:-/tmp}}"
+            flock --shared 9
+            read -r line
+            {script}"#
+        );
         let mut shell = Command::new("sh");
         shell
             .args(["-c", &script])
@@ -256,6 +265,14 @@ mod tests {
 
     use super::*;
     use crate::door::within;
+
+    #[test]
+    fn the_temporary_directory_is_locked_while_the_cleanup_runs() {
+        let directory = tempfile::tempdir().unwrap();
+        let script = r#"flock --nonblock "$TMPDIR" true; echo $? >"$TMPDIR/status""#;
+        drop(Reaper::start(script, &[("TMPDIR", directory.path().to_str().unwrap())]).unwrap());
+        assert_eq!(std::fs::read_to_string(directory.path().join("status")).unwrap(), "1\n");
+    }
 
     #[test]
     #[ignore = "needs root"]
