@@ -126,17 +126,19 @@ k8s: setup ## Run the tests on a real kube-apiserver
 csi-sanity: setup ## Run the CSI conformance suite on simulated machines and on a real Linux kernel
 	$(MAKE) test TIER='kubernetes guest' FILTER=sanity_passes
 
-sim: ## Run the mirror simulator over SEEDS=0..2000; SIM=fleet simulates whole engines, SIM=model checks the protocol model
+# Selects the seeds of a simulator, given their default number. The simulator chooses the first seed of a count, and prints it.
+SEED_OPTION = $(if $(SEED),--seeds $(SEED),$(if $(findstring ..,$(SEEDS)),--seeds $(SEEDS),--count $(or $(SEEDS),$(1))))
+sim: ## Run the mirror simulator over SEEDS=2000 seeds from a random start (0 if CI is set), SEEDS=A..B or one SEED; SIM=fleet simulates whole engines, SIM=model checks the protocol model
 ifeq ($(SIM),model)
 	$(RELEASE) --bin mirror-model
 	$(OPTIMIZED)/mirror-model
 else ifeq ($(SIM),fleet)
 	$(RELEASE) --bin dataplane-sim
-	$(OPTIMIZED)/dataplane-sim --jobs $(JOBS) --seeds $(or $(SEEDS),0..200)
+	$(OPTIMIZED)/dataplane-sim --jobs $(JOBS) $(call SEED_OPTION,200)
 else
 	$(if $(SIM),$(error SIM=$(SIM) is not a simulator; use fleet or model, or leave it unset))
 	$(RELEASE) --bin mirror-sim
-	$(OPTIMIZED)/mirror-sim --seeds $(or $(SEEDS),0..2000)
+	$(OPTIMIZED)/mirror-sim $(call SEED_OPTION,2000)
 endif
 
 fuzz: ## Run every fuzzer for SECONDS=60 (needs cargo-fuzz and nightly Rust); FUZZER=mutation runs seeded mutations on stable Rust

@@ -3,21 +3,23 @@
 //! A killed engine leaks its buffers, so each seed of a range runs in a child process.
 
 use std::num::NonZeroUsize;
-use std::ops::Range;
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::mpsc;
 
 use clap::{Parser, ValueEnum};
 use dataplane_sim::Outcome;
 use dataplane_sim::disk::FaultCounts;
+use mirror_sim::SeedOptions;
+
+/// Number of seeds that run by default.
+const DEFAULT_SEEDS: u64 = 20;
 
 /// Run complete engines on simulated machines with disk, network and power faults
 #[derive(Parser, Debug)]
-#[command(after_help = "Example: dataplane-sim --seeds 0..100")]
+#[command(after_help = format!("The default is --count {DEFAULT_SEEDS}."))]
 struct Args {
-    /// Seeds to run: a single number, or a range `A..B` that excludes B.
-    #[arg(long, default_value = "0..20", value_parser = parse_seeds)]
-    seeds: Range<u64>,
+    #[command(flatten)]
+    seeds: SeedOptions,
     /// Print one line per event: time in milliseconds and description. The engines' logs appear in between.
     #[arg(long)]
     trace: bool,
@@ -36,14 +38,6 @@ struct Args {
     /// Run only this seed, and print its result for the parent process.
     #[arg(long, hide = true)]
     child: Option<u64>,
-}
-
-fn parse_seeds(text: &str) -> Result<Range<u64>, String> {
-    let number = |text: &str| text.parse::<u64>().map_err(|_| format!("{text:?}: `A..B` or one number is allowed"));
-    match text.split_once("..") {
-        Some((from, to)) => Ok(number(from)?..number(to)?),
-        None => number(text).map(|seed| seed..seed + 1),
-    }
 }
 
 fn run_in_child(seed: u64) -> Result<Outcome, String> {
@@ -78,17 +72,18 @@ fn main() -> ExitCode {
         println!("{}", serde_json::json!(run(seed)));
         return ExitCode::SUCCESS;
     }
+    let seeds = args.seeds.choose(DEFAULT_SEEDS);
     let mode = match args.only.and_then(|part| part.to_possible_value()) {
         Some(part) => format!(" --only {}", part.get_name()),
         None if args.power_cuts => " --power-cuts".to_owned(),
         None => String::new(),
     };
-    let has_children = !args.trace && args.seeds.clone().count() > 1;
+    let has_children = !args.trace && seeds.clone().count() > 1;
     std::thread::scope(|scope| {
         let (sender, results) = mpsc::channel();
         for job in 0..args.jobs.get() {
             let sender = sender.clone();
-            let mut seeds = args.seeds.clone().skip(job).step_by(args.jobs.get());
+            let mut seeds = seeds.clone().skip(job).step_by(args.jobs.get());
             scope.spawn(move || {
                 seeds
                     .try_for_each(|seed| sender.send((seed, if has_children { run_in_child(seed) } else { run(seed) })))
@@ -109,8 +104,8 @@ fn main() -> ExitCode {
     });
     println!(
         "seeds {}..{}: {failed} failed; {} commands, {} ended with an error, {} faults, {} openings in {} simulated seconds",
-        args.seeds.start,
-        args.seeds.end,
+        seeds.start,
+        seeds.end,
         sum.commands,
         sum.errors,
         sum.faults,

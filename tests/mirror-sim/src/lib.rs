@@ -72,6 +72,7 @@ mod replica;
 mod revert;
 mod rollback;
 mod rot;
+mod seeds;
 mod shrink;
 mod slowness;
 mod snapshot;
@@ -85,6 +86,7 @@ pub use availability::Focus;
 pub use coverage::Coverage;
 pub use faults::{Fault, FaultKind, LinkFault, Restore, Shutdown};
 pub use model_bug::ModelBug;
+pub use seeds::SeedOptions;
 pub use shrink::{Shrunk, shrink};
 pub use sim_rng::Rng;
 #[cfg(feature = "injected-bugs")]

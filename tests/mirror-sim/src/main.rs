@@ -6,15 +6,17 @@
 use std::process::ExitCode;
 
 use clap::Parser;
-use mirror_sim::{ModelBug, Outcome, Scenario, run, shrink};
+use mirror_sim::{ModelBug, Outcome, Scenario, SeedOptions, run, shrink};
+
+/// Number of seeds that run by default.
+const DEFAULT_SEEDS: u64 = 2000;
 
 /// Run the mirror state machine against simulated disks, networks, clocks and a membership store.
 #[derive(Debug, Parser)]
-#[command(name = "mirror-sim", version)]
+#[command(name = "mirror-sim", version, after_help = format!("The default is --count {DEFAULT_SEEDS}."))]
 struct Args {
-    /// Seeds to run: a single number, or a range `A..B` that excludes B.
-    #[arg(long, default_value = "0..2000", value_parser = parse_seeds)]
-    seeds: std::ops::Range<u64>,
+    #[command(flatten)]
+    seeds: SeedOptions,
     /// Print one line per event: time in milliseconds, component and action.
     #[arg(long)]
     trace: bool,
@@ -60,26 +62,18 @@ fn find_switch<T: Copy + std::fmt::Debug>(all: &[T], text: &str) -> Result<T, St
     found.copied().ok_or_else(|| format!("{text:?} is not a switch: {all:?} are allowed"))
 }
 
-fn parse_seeds(text: &str) -> Result<std::ops::Range<u64>, String> {
-    let number = |t: &str| t.parse::<u64>().map_err(|e| format!("{t:?} is not a seed: {e}"));
-    let range = match text.split_once("..") {
-        Some((from, to)) => number(from)?..number(to)?,
-        None => number(text)?..number(text)?.checked_add(1).ok_or("the seed is too large")?,
-    };
-    if range.is_empty() { Err(format!("{text:?} is empty: A..B with A < B is allowed")) } else { Ok(range) }
-}
-
 fn main() -> ExitCode {
     let args = Args::parse();
+    let seeds = args.seeds.choose(DEFAULT_SEEDS);
     #[cfg(feature = "injected-bugs")]
     if args.report_invariants {
-        report_invariants(&args.seeds);
+        report_invariants(&seeds);
         return ExitCode::SUCCESS;
     }
     let mut total = Outcome::default();
     let mut failed = 0u64;
     let began = std::time::Instant::now();
-    for seed in args.seeds.clone() {
+    for seed in seeds.clone() {
         let scenario = Scenario {
             ops: args.ops,
             trace: args.trace,
@@ -103,12 +97,12 @@ fn main() -> ExitCode {
             eprintln!("up to seed {seed}: {failed} failed");
         }
     }
-    let rate = (args.seeds.end - args.seeds.start) as f64 / began.elapsed().as_secs_f64();
+    let rate = (seeds.end - seeds.start) as f64 / began.elapsed().as_secs_f64();
     println!(
         "seeds {}..{}: {failed} failed; {rate:.0} seeds/s; {} commands ({} acknowledged), {} opens, {} lost connections, {} joins, {} updates of \
          unknown outcome, {} ended with hosts that must detach, {} records recovered, {} snapshots, {} reverts, {} expansions, {} replicas deleted, {} faults, {} events; {} blocks copied, {} meta writes, {} bits cleared, {} of {} regions inherited, {} blocks rotten, {} reads refused, {} replicas restored, {} rollbacks reported, {} undetected",
-        args.seeds.start,
-        args.seeds.end,
+        seeds.start,
+        seeds.end,
         total.ops,
         total.acked,
         total.opens,
