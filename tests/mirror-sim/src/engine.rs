@@ -121,6 +121,8 @@ pub(crate) struct Process {
     pub(crate) is_reopened: bool,
     /// The opener has chosen its in-sync set.
     pub(crate) has_decided: bool,
+    /// In-sync replicas that the opener has activated, and has then made rebuild targets.
+    demoted: Set,
     pub(crate) verdicts: Verdicts,
     pub(crate) slow: SlowReplicas,
     pub(crate) epoch: Epoch,
@@ -273,6 +275,7 @@ impl World {
             instance,
             is_reopened,
             has_decided: false,
+            demoted: Set(0),
             verdicts: Verdicts::default(),
             slow: SlowReplicas::default(),
             epoch: Epoch(0),
@@ -579,7 +582,13 @@ impl World {
                 self.trace(|| format!("{me:?} {event:?}"));
                 match &event {
                     OpenEvent::RolledBack(rollback) => self.rollback_reported(me, rollback),
-                    OpenEvent::Decided { .. } => self.process(me).into_iter().for_each(|p| p.has_decided = true),
+                    OpenEvent::Decided { config, .. } => {
+                        let demoted = self.commits.in_sync().and(Set::of(&config.rebuilding));
+                        if let Some(process) = self.process(me) {
+                            process.has_decided = true;
+                            process.demoted = demoted;
+                        }
+                    }
                     _ => {}
                 }
             }
@@ -621,8 +630,10 @@ impl World {
             leg.up = self.process(me).and_then(|p| p.legs.get(&leg.leg)).is_some_and(|l| l.conn.is_some());
         }
         if params.hosts_must_detach {
+            // A replica that has lost nothing must not be overwritten as a rebuild target either (rule 1).
+            let demoted = self.process_ref(me).map_or(Set(0), |process| process.demoted);
             let members = params.legs.iter().filter(|leg| params.config.in_sync.contains(&leg.replica));
-            let members: Vec<usize> = members.map(|leg| replica_index(&leg.replica)).collect();
+            let members: Vec<usize> = members.map(|leg| replica_index(&leg.replica)).chain(demoted.iter()).collect();
             if !self.hosts_refused(&members) {
                 return;
             }

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use super::bits::MemberBits;
 use super::{OpenAction, OpenError, OpenEvent, Opener, Phase, members_needed};
 use crate::events::Nanos;
 use crate::format::RegionBits;
@@ -59,8 +60,11 @@ impl Opener {
         };
         if !self.was_clean {
             sources = self.choose_sources(&base, sources, out);
-            let unread = self.unread(&promoted);
-            // An unread replica may still have every write, so retry the open instead of accepting a loss (rule 1).
+            // A replica that did not respond, or failed its reads, may still have every write. The open is retried,
+            // because a replica that has lost its cache would overwrite those writes (rule 1).
+            let has_failed = |r: &&ReplicaId| matches!(self.bits.get(*r), Some(MemberBits::Unreadable));
+            let mut unread = self.unread(&promoted);
+            unread.extend(promoted.iter().filter(has_failed).cloned());
             if self.hosts_must_detach && !unread.is_empty() {
                 return self.fail(OpenError::Unread(unread), out);
             }

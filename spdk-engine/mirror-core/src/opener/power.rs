@@ -23,7 +23,8 @@
 //! by the `raid1` device of upstream SPDK, which gives no guarantee about power loss. A superblock that has vanished is
 //! a rollback (see [`super::verify`]).
 //!
-//! *Failures.* A replica with an unreadable superblock counts as changed.
+//! *Failures.* A replica whose metadata area cannot be read is no source while another replica is unchanged. Read errors
+//! do not prove a cache loss, so they never cause hosts to be denied: the open fails instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 

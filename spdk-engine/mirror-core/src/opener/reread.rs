@@ -2,7 +2,7 @@
 //!
 //! *Motivation.* An activation request that timed out may still arrive after a later one has completed. It names the
 //! same engine, so the replica accepts it and ends the session on which its metadata area is being read. No data was
-//! lost, but an unreadable replica is assumed to have lost its cache (rule 1), and hosts would be rejected
+//! lost, but an unreadable replica is no source (rule 1), so it would be rebuilt or the open would fail
 //! unnecessarily.
 //!
 //! *Behavior.* The replica is reactivated, reconnected and read again, up to [`READS_MAX`] times and within

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use crate::common::{self, Bench, MS, REGION, config, params, regions, replica, set, superblock, with_bits};
 use mirror_core::format::{META_BLOCK_BYTES, ReplicaState, Superblock, encode_bits};
 use mirror_core::{
-    Config, EngineIncarnation, Epoch, Input, LegError, LegId, MetaUnreadable, OpenAction, OpenError, OpenEvent,
-    OpenInput, OpenParams, OpenWaits, Opener, OpenerParams, Options, PromoteError, ReplicaFacts, StopReason,
+    Checkpoint, Config, EngineIncarnation, Epoch, Input, LegError, LegId, MetaUnreadable, OpenAction, OpenError,
+    OpenEvent, OpenInput, OpenParams, OpenWaits, Opener, OpenerParams, Options, PromoteError, ReplicaFacts, StopReason,
     UpdateOutcome, VolumeId,
 };
 
@@ -364,14 +364,47 @@ fn rule_01_what_a_replica_says_at_the_last_promote_counts() {
 }
 
 #[test]
-fn rule_01_a_superblock_that_cannot_be_read_is_given_up() {
+fn rule_01_an_unreadable_replica_is_not_taken_to_have_lost_its_cache() {
     let mut b = read_lost();
     for attempt in 1..4 {
         assert!(b.ready().is_none(), "attempt {attempt}");
         assert!(b.promote_again("a1") && b.connect_again());
         b.input(OpenInput::MetaRead { leg: LegId(0), result: Err(MetaUnreadable) });
     }
-    assert!(b.ready().unwrap().hosts_must_detach, "its disk is bad: nobody knows what it holds");
+    assert_eq!(b.failed(), Some(OpenError::Unread(set(&["a"]))));
+}
+
+/// Opens a volume whose replica `a` fails every read, and whose replica `b` has the boot ID `instance`.
+fn open_with_unreadable(record: &Config, instance: &str) -> Opening {
+    let mut b = Opening::new(record, &[("a", "a1"), ("b", instance)], true);
+    (0..2).for_each(|leg| b.input(OpenInput::Connected { leg: LegId(leg), up: true }));
+    b.input(OpenInput::MetaRead { leg: LegId(1), result: Ok(area("b", "b1", ReplicaState::Member)) });
+    b.input(OpenInput::MetaRead { leg: LegId(0), result: Err(MetaUnreadable) });
+    for _ in 1..4 {
+        assert!(b.promote_again("a1") && b.connect_again());
+        b.input(OpenInput::MetaRead { leg: LegId(0), result: Err(MetaUnreadable) });
+    }
+    b
+}
+
+#[test]
+fn rule_01_a_changed_replica_never_overwrites_an_unreadable_one() {
+    for min_in_sync in [1, 2] {
+        let unconfirmed = config(&["a", "b"], &[], min_in_sync);
+        let checkpoints = [(replica("a"), Checkpoint { epoch: Epoch(5), sequence: 1 })].into();
+        for record in [Config { checkpoints, ..unconfirmed.clone() }, unconfirmed] {
+            let b = open_with_unreadable(&record, "b2");
+            assert_eq!(b.failed(), Some(OpenError::Unread(set(&["a"]))), "{record:?}");
+        }
+    }
+}
+
+#[test]
+fn rule_01_an_unchanged_replica_opens_without_an_unreadable_one() {
+    let mut b = open_with_unreadable(&config(&["a", "b"], &[], 1), "b1");
+    b.commit();
+    let params = b.ready().unwrap();
+    assert_eq!((params.config.in_sync, params.hosts_must_detach), (set(&["b"]), false));
 }
 
 #[test]
