@@ -200,6 +200,7 @@ impl Mirror {
     }
 
     /// Merges the checkpoints that the superblock of an in-sync replica lists for replicas outside the in-sync set.
+    /// That includes the replicas that a reopened mirror has yet to eject, because its log lacks their checkpoints.
     pub(crate) fn inherit_checkpoints(&mut self, superblock: &Superblock) {
         if superblock.record.lineage == self.gate.config.lineage {
             self.learn_checkpoints(&superblock.record.checkpoints, false);
@@ -209,7 +210,8 @@ impl Mirror {
     fn learn_checkpoints(&mut self, from: &Checkpoints, of_members: bool) {
         let confirmed = &mut self.checkpoints.confirmed;
         let in_sync = &self.gate.config.in_sync;
-        merge_checkpoints(confirmed, from, |replica| of_members || !in_sync.contains(replica));
+        let has_left = |replica: &ReplicaId| !in_sync.contains(replica) || self.absent.contains(replica);
+        merge_checkpoints(confirmed, from, |replica| of_members || has_left(replica));
         // A superblock holds at most `CHECKPOINTS_MAX` entries. If a replica whose entry was dropped returns, its
         // rebuild compares every region.
         while confirmed.len() > CHECKPOINTS_MAX {

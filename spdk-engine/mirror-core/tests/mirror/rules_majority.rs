@@ -338,6 +338,22 @@ fn rule_33_a_reopened_mirror_ejects_a_replica_without_a_leg_before_it_completes_
     assert_eq!(b.core.config().in_sync, set(&["a", "b"]));
 }
 
+/// Without that checkpoint, the replica's region generations are not trusted, and its rebuild compares every region.
+#[test]
+fn rule_09_a_reopened_mirror_keeps_the_checkpoint_of_a_replica_without_a_leg() {
+    for is_ejection_logged in [true, false] {
+        let mut first = serving(&THREE);
+        if is_ejection_logged {
+            eject(&mut first, 2);
+        }
+        let listed = |b: &Bench| [0, 1].map(|leg| stored(b, leg).record.checkpoints.get(&replica("c")).copied());
+        let mut b = reopen(&first, &["a", "b"]);
+        log(&mut b);
+        assert!(is_writable(&mut b) && listed(&first).iter().all(Option::is_some));
+        assert_eq!(listed(&b), listed(&first), "logged: {is_ejection_logged}");
+    }
+}
+
 #[test]
 fn rule_33_a_reopened_mirror_writes_to_a_replica_whose_join_is_unsettled_but_does_not_read_it() {
     let mut first = serving(&["a"]);
