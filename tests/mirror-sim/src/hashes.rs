@@ -46,6 +46,13 @@ impl KnownHashes {
         }
     }
 
+    /// Forgets all contents after a request has failed, because whole windows may then be copied. The times of the writes
+    /// remain, so that a late response to an abandoned request is still recognized as stale.
+    fn forget_contents(&mut self) {
+        self.values.clear();
+        self.read_at.clear();
+    }
+
     /// Records the response to a hash request that was sent at `sent`.
     fn learn(&mut self, leg: LegId, (lba, sent): (u64, u64), values: &[u64], now: u64) {
         for (lba, value) in (lba..).zip(values) {
@@ -169,9 +176,7 @@ impl World {
                 Input::Hashes { leg, io, data }
             }
             Err(error) => {
-                // Without hashes, whole windows may be copied.
-                let hole_requests = std::mem::take(&mut process.known_hashes.hole_requests);
-                process.known_hashes = KnownHashes { hole_requests, ..KnownHashes::default() };
+                process.known_hashes.forget_contents();
                 Input::LegDone { leg, io, result: Err(error) }
             }
         };
@@ -207,5 +212,23 @@ impl World {
         if let Some(lba) = vain {
             self.fail(format!("block {lba} is copied to {leg:?}, which said that it holds it"));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_response_from_before_a_write_stays_stale_after_a_failed_request() {
+        let [source, target] = [0, 1].map(LegId);
+        let mut known = KnownHashes::default();
+        known.changed(source, (8, 1), 20);
+        known.forget_contents();
+        known.learn(source, (8, 10), &[7], 30);
+        known.learn(target, (8, 30), &[7], 40);
+        assert!(!known.is_known(8, target, &[source], 50));
+        known.learn(source, (8, 30), &[7], 40);
+        assert!(known.is_known(8, target, &[source], 50));
     }
 }

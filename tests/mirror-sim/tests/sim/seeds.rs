@@ -250,3 +250,42 @@ fn rule_37_the_clean_record_of_an_unfinished_open_is_safe() {
         assert_eq!(run(&Scenario::new(seed)).violation, None, "seed {seed}");
     }
 }
+
+/// The opener could not read the only replica that had kept its cache. It took that for a cache loss, and denied the hosts.
+#[test]
+fn rule_01_read_errors_are_no_cache_loss() {
+    for seed in [16_307_002_657, 16_307_011_589] {
+        assert_eq!(run(&Scenario::new(seed)).violation, None, "seed {seed}");
+    }
+}
+
+/// Two replicas lose power while the third one fails its reads. The open must wait for the third one.
+#[test]
+fn rule_01_an_open_waits_for_the_unreadable_replica_that_kept_its_cache() {
+    const MS: u64 = 1_000_000;
+    let fault = |kind, for_ns| Fault { at: 700 * MS, for_ns, kind };
+    let faults = vec![
+        fault(FaultKind::EngineReboot, 0),
+        fault(FaultKind::ReadErrors(0), 800 * MS),
+        fault(FaultKind::PowerLoss(1), 10 * MS),
+        fault(FaultKind::PowerLoss(2), 10 * MS),
+    ];
+    for seed in 0..16 {
+        let outcome =
+            run(&Scenario { faults: Some(faults.clone()), focus: Some(Focus::Outage), ..Scenario::new(seed) });
+        assert_eq!((outcome.violation, outcome.refusals), (None, 0), "seed {seed}");
+    }
+}
+
+/// A mirror that was reopened before the record had an ejection forgot the checkpoint of the ejected replica. It then
+/// distrusted that replica's region generations, and compared every region.
+#[test]
+fn rule_09_a_reopen_during_an_ejection_keeps_the_rebuild_a_delta() {
+    assert_eq!(run(&Scenario::new(16_307_004_194)).violation, None);
+}
+
+/// The simulator took a late response to an abandoned hash request for current, and rejected a necessary copy.
+#[test]
+fn a_late_hash_does_not_make_a_copy_redundant() {
+    assert_eq!(run(&Scenario::new(237_574_323_095_124)).violation, None);
+}
