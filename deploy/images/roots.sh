@@ -6,7 +6,7 @@
 set -eu
 programs=$1 out=$2
 PATH="$PATH:/usr/sbin:/sbin"
-tools="blockdev btrfs cryptsetup e2fsck fsfreeze fstrim keyctl mkfs.btrfs mkfs.ext4 mkfs.xfs modprobe mount nbd-client qemu-img resize2fs umount xfs_growfs"
+tools="blockdev btrfs cryptsetup e2fsck fsfreeze fstrim keyctl mkfs.btrfs mkfs.ext4 mkfs.xfs modprobe mount nbd-client qemu-img resize2fs tune2fs umount xfs_growfs"
 # The servers and clients of shared file systems need these.
 tools="$tools arping ganesha.nfsd ip setpriv ss"
 

@@ -200,6 +200,17 @@ impl FileChange<'_> {
     }
 }
 
+/// The extent of a check of ext4.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CheckMode {
+    /// Replays the journal. If the file system is not marked as clean, this is the same as `Full`.
+    Quick,
+    /// Checks all metadata, and makes the repairs that are safe without confirmation.
+    Full,
+    /// Checks all metadata, and makes every repair.
+    Repair,
+}
+
 /// An operation that the plugin performs on its machine. Devices are identified by path, and dm-crypt mappings by name.
 #[derive(Clone, Copy, Debug)]
 pub enum Change<'a> {
@@ -241,8 +252,12 @@ pub enum Change<'a> {
     CloseWithin { name: &'a str, is_deferred: bool, limit: Duration },
     /// Creates a file system, overwriting any existing data.
     Format { device: &'a Path, file_system: FileSystem, uuid: &'a str, options: &'a [String] },
-    /// Checks an ext4 file system, and makes the repairs that are safe without confirmation.
-    Check { device: &'a Path },
+    /// Checks an ext4 file system. Fails if errors remain.
+    Check { device: &'a Path, mode: CheckMode },
+    /// Records in an ext4 file system that its expansion begins.
+    MarkExpansion { device: &'a Path },
+    /// Expands an ext4 file system that is not mounted and has had a full check. An interruption leaves it inconsistent.
+    GrowUnmounted { device: &'a Path },
     /// Mounts a file system.
     Mount { device: &'a Path, path: &'a Path, file_system: FileSystem, options: &'a [String] },
     /// Mounts an NFS export.
@@ -303,6 +318,8 @@ pub trait Host: Send + Sync {
     fn has_failed(&self, path: &Path) -> io::Result<bool>;
     /// Whether a file system or a mapping holds the device, including one in another mount namespace.
     fn is_held(&self, device: &Path) -> io::Result<bool>;
+    /// Whether the kernel permits this process to expand a mounted ext4 file system.
+    fn may_grow_mounted_ext4(&self) -> bool;
     /// Reads whole blocks from a device, bypassing the page cache.
     fn read(&self, device: &Path, offset: u64, length: usize) -> io::Result<Vec<u8>>;
     /// Whether a range of whole blocks reads as zeroes.

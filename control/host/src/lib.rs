@@ -16,6 +16,7 @@ pub mod cluster;
 pub mod connection;
 mod content;
 mod error;
+mod ext4;
 mod first_mount;
 mod format;
 pub mod format_marker;

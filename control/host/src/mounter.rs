@@ -3,7 +3,7 @@
 //!
 //! *Invariants.* Only an unused volume is encrypted or formatted (rule 38). The formatting marker is removed before the mount.
 //!
-//! *Failures.* A failed step can leave the mapping open, which the next attempt reuses.
+//! *Failures.* A failed step can leave the mapping open, which the next attempt reuses. A failed expansion does not prevent the mount.
 
 use std::path::Path;
 
@@ -11,8 +11,9 @@ use tokio::runtime::Handle;
 
 use crate::capability::VolumeAccess;
 use crate::content::{BLANK_HEAD, BLANK_TAIL, Content, Format, SIGNATURES};
+use crate::ext4::{self, Superblock};
 use crate::format_marker::{self, Event, FormatMarker};
-use crate::host::{Change, Device, FileSystem, Host};
+use crate::host::{Change, CheckMode, Device, FileSystem, Host};
 use crate::steps::{PASSPHRASE, PREVIOUS, Passphrases, Stage, Staging, done, mapping_name};
 use crate::{Error, ErrorKind, LUKS_HEADER, Result};
 
@@ -64,6 +65,26 @@ pub(crate) fn resized_mapping(host: &dyn Host, volume: &str, raw: &Device) -> Re
         apply(host, Change::Resize { name })?;
     }
     Ok(host.mapping(name)?.map(|(mapping, _)| mapping))
+}
+
+/// Expands a mounted file system. A failure is `FailedPrecondition`, the only kind after which the kubelet still starts the pod.
+pub(crate) fn grow_mounted(
+    host: &dyn Host,
+    volume: &str,
+    device: &Path,
+    path: &Path,
+    file_system: FileSystem,
+) -> Result<()> {
+    apply(host, Change::Grow { device, path, file_system }).map_err(|error| {
+        let remedy = if file_system == FileSystem::Ext4 && !host.may_grow_mounted_ext4() {
+            "a mounted ext4 can be expanded only with CAP_SYS_RESOURCE, which this process lacks; stop the volume's workloads \
+             and start them again, so that it is expanded before the mount, which is possible up to about 1000 times its \
+             original size"
+        } else {
+            "correct the cause, for example by freeing space, and then stop the volume's workloads and start them again"
+        };
+        Error::failed_precondition(format!("cannot expand the file system of volume {volume}: {error}; {remedy}"))
+    })
 }
 
 impl Mounter<'_> {
@@ -160,8 +181,11 @@ impl Mounter<'_> {
             }
             return Err(refused(why));
         }
-        resized_mapping(self.host, volume, &raw)?
-            .ok_or_else(|| Error::internal(format!("the dm-crypt mapping {name} has disappeared")))
+        if let Err(error) = resized_mapping(self.host, volume, &raw) {
+            tracing::warn!(volume, "cannot expand the dm-crypt mapping: {error}");
+        }
+        let mapping = self.host.mapping(name)?.map(|(mapping, _)| mapping);
+        mapping.ok_or_else(|| Error::internal(format!("the dm-crypt mapping {name} has disappeared")))
     }
 
     pub(crate) fn mount(&self, staging: &mut Staging<'_>, top: &Device) -> Result<()> {
@@ -185,6 +209,30 @@ impl Mounter<'_> {
         self.check_and_mount(device, path, file_system, how)
     }
 
+    fn superblock(&self, device: &Path) -> Result<Superblock> {
+        Ok(Superblock(self.host.read(device, 0, ext4::HEAD)?))
+    }
+
+    fn check_ext4(&self, device: &Path) -> Result<()> {
+        let mode = if self.superblock(device)?.is_expanding() { CheckMode::Repair } else { CheckMode::Quick };
+        self.change(Change::Check { device, mode }).map_err(|error| {
+            let remedy = "if the file system needs a repair, stop the volume's workloads, take a snapshot, and run e2fsck on \
+                          the device that `addax connect VOLUME` prints, or on its mapping if it is encrypted";
+            Error::new(error.kind(), format!("{error}; {remedy}"))
+        })
+    }
+
+    /// Expands a checked file system, unless the kernel can do that after the mount, which is faster and survives a crash.
+    fn grow_unmounted_ext4(&self, device: &Path) -> Result<()> {
+        let size = self.host.device(device)?.map_or(0, |found| found.size);
+        if self.host.may_grow_mounted_ext4() || !self.superblock(device)?.can_expand_in_place(size) {
+            return Ok(());
+        }
+        self.change(Change::Check { device, mode: CheckMode::Full })?;
+        self.change(Change::MarkExpansion { device })?;
+        self.change(Change::GrowUnmounted { device })
+    }
+
     pub(crate) fn check_and_mount(
         &self,
         device: &Path,
@@ -194,11 +242,11 @@ impl Mounter<'_> {
     ) -> Result<()> {
         // The other file systems check themselves when they are mounted. One that is still mounted elsewhere cannot be checked.
         if file_system == FileSystem::Ext4 && !how.read_only && !self.host.is_held(device)? {
-            self.change(Change::Check { device }).map_err(|error| {
-                let remedy = "if the file system needs a repair, stop the volume's workloads, take a snapshot, and run e2fsck on \
-                              the device that `addax connect VOLUME` prints, or on its mapping if it is encrypted";
-                Error::new(error.kind(), format!("{error}; {remedy}"))
-            })?;
+            self.check_ext4(device)?;
+            if let Err(error) = self.grow_unmounted_ext4(device) {
+                tracing::warn!(device = %device.display(), "cannot expand the file system before its mount: {error}");
+                self.check_ext4(device)?;
+            }
         }
         match self.change(Change::Mount { device, path, file_system, options: &mount_options(how, file_system) }) {
             // The device of multiple readers is write-protected, so the kernel rejects a journal that needs recovery.

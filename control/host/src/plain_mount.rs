@@ -24,7 +24,7 @@ use crate::capability::VolumeAccess;
 use crate::content::Format;
 use crate::format_marker::FormatMarker;
 use crate::host::{Change, Device, FileSystem, Host, Key, MountSource};
-use crate::mounter::{Markers, Mounter, resized_mapping};
+use crate::mounter::{Markers, Mounter, grow_mounted, resized_mapping};
 use crate::steps::{Passphrases, Stage, Staging, mapping_name};
 use crate::{Error, ErrorKind, Result};
 
@@ -250,7 +250,7 @@ impl PlainMount {
         let writable = self.host.mounted(path)?.filter(|found| !found.read_only);
         let Some(file_system) = writable.and_then(|found| found.file_system) else { return Ok(()) };
         let device = resized_mapping(&*self.host, &self.volume, raw)?.unwrap_or_else(|| raw.clone());
-        Ok(self.host.apply(Change::Grow { device: &device.path, path, file_system })?)
+        grow_mounted(&*self.host, &self.volume, &device.path, path, file_system)
     }
 
     /// Thaws and removes the topmost mount at the directory. Fails if it is in use, or its data is not written within `limit`.

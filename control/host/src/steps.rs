@@ -23,7 +23,7 @@ use crate::cluster::Cluster;
 use crate::content::{Content, Format, SIGNATURES};
 use crate::format_marker::FormatMarker;
 use crate::host::{Change, Device, FileChange, Host, Key, Mounted, Unit, VolumeUsage};
-use crate::mounter::{Markers, Mounter, apply, resized_mapping};
+use crate::mounter::{Markers, Mounter, apply, grow_mounted, resized_mapping};
 use crate::record::{self, Record};
 use crate::{Abilities, Error, Map, Result};
 
@@ -243,10 +243,10 @@ impl Steps {
         }
         self.mounter().mark(&mut staging, None)?;
         // The volume may be larger than its source, or may have been expanded while it was not staged.
-        if let Err(error) = self.grow(&record, &device) {
+        if let Err(error) = self.grow(volume, &record, &device) {
             // The expansion of a full file system can fail, and only a workload can free space. NodeExpandVolume reports it.
             self.refuse_failed(volume, &record)?;
-            tracing::warn!(volume, "cannot expand the file system: {error}");
+            tracing::warn!(volume, "{error}");
         }
         self.give_to_group(&desired.path, &desired.how)
     }
@@ -275,10 +275,10 @@ impl Steps {
         if read_only { self.change(Change::Restrict { path: &desired.path }) } else { Ok(()) }
     }
 
-    fn grow(&self, record: &Record, device: &Device) -> Result<()> {
+    fn grow(&self, volume: &str, record: &Record, device: &Device) -> Result<()> {
         let mounted = self.host.mounted(&record.point())?.filter(|_| !record.how.block && !record.how.read_only);
         match mounted.and_then(|mounted| mounted.file_system) {
-            Some(file_system) => self.change(Change::Grow { device: &device.path, path: &record.path, file_system }),
+            Some(file_system) => grow_mounted(&*self.host, volume, &device.path, &record.path, file_system),
             None => Ok(()),
         }
     }
@@ -435,14 +435,19 @@ impl Steps {
                 "the device has {has} of the {size} bytes of {volume}: {why}"
             )));
         }
-        let device = resized_mapping(&*self.host, volume, &raw)?.unwrap_or(raw);
+        let mapping = resized_mapping(&*self.host, volume, &raw).map_err(|error| {
+            Error::failed_precondition(format!(
+                "cannot expand the dm-crypt mapping of volume {volume}: {error}; stop the volume's pods and start them again"
+            ))
+        })?;
+        let device = mapping.unwrap_or(raw);
         if device.size < least {
             return Err(Error::out_of_range(format!(
                 "volume {volume} has {} bytes, less than the required {least}",
                 device.size
             )));
         }
-        self.grow(&record, &device)?;
+        self.grow(volume, &record, &device)?;
         Ok(device.size)
     }
 

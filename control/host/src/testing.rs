@@ -12,12 +12,12 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use addax_api::nqn::volume_nqn;
 
-use crate::LUKS_HEADER;
 use crate::content::{Format, KNOWN, SIGNATURES, XFS_IN_PROGRESS};
 use crate::host::{
-    Change, Connection, Device, FileChange, FileSystem, HEADER_BLOCKS, HEADER_SECTORS, Host, Key, MountSource, Mounted,
-    Unit, VolumeUsage, Writes,
+    Change, CheckMode, Connection, Device, FileChange, FileSystem, HEADER_BLOCKS, HEADER_SECTORS, Host, Key,
+    MountSource, Mounted, Unit, VolumeUsage, Writes,
 };
+use crate::{LUKS_HEADER, ext4};
 
 /// Contents of a volume, or of the mapping of an encrypted volume.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -41,6 +41,27 @@ pub(crate) struct Disk {
     /// Whether synced files exist only in the journal.
     pub needs_replay: bool,
     pub read_only: bool,
+    /// Number of bytes by which the file system is smaller than its device.
+    pub unused_bytes: u64,
+    /// Whether ext4 has had a full check since its last mount.
+    pub is_checked: bool,
+    /// Whether ext4 has the record of an expansion. The kernel keeps it until a file is opened.
+    pub is_marked: bool,
+    /// Whether ext4 has the errors of an interrupted expansion.
+    pub is_half_grown: bool,
+    /// Whether ext4 has errors whose repair needs a confirmation.
+    pub is_damaged: bool,
+}
+
+impl Disk {
+    fn describe_ext4(&self, device_size: u64, head: &mut [u8]) {
+        let mut set = |offset: usize, value: &[u8]| head[offset..offset + value.len()].copy_from_slice(value);
+        set(ext4::BLOCKS, &((device_size - self.unused_bytes) / 4096).to_le_bytes()[..4]);
+        set(ext4::LOG_BLOCK_SIZE, &[2]);
+        set(ext4::BLOCKS_PER_GROUP, &32768_u32.to_le_bytes());
+        set(ext4::MOUNT_COUNT, &[u8::from(!self.is_checked)]);
+        set(ext4::LAST_MOUNTED, if self.is_marked { ext4::EXPANDING.as_bytes() } else { b"/" });
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -67,6 +88,8 @@ pub(crate) struct State {
     pub leaked: BTreeMap<PathBuf, u64>,
     /// The error with which the system disk rejects changes.
     pub disk_error: Option<io::ErrorKind>,
+    /// Whether the plugin lacks `CAP_SYS_RESOURCE`.
+    pub lacks_resource_capability: bool,
     /// Whether mappings have a null cipher.
     pub null_cipher: bool,
     /// Fault points that have been passed.
@@ -162,6 +185,12 @@ impl State {
     fn disk(&mut self, path: &Path) -> io::Result<&mut Disk> {
         let nqn = self.devices[&self.number(path)?].nqn.clone();
         Ok(self.disks.entry(nqn).or_default())
+    }
+
+    fn unmounted(&mut self, path: &Path) -> io::Result<&mut Disk> {
+        let number = self.number(path)?;
+        assert!(!self.is_held(number) && !self.is_leaked(number), "a tool changes a mounted file system");
+        self.disk(path)
     }
 
     fn layer(&mut self, path: &Path) -> io::Result<&mut Layer> {
@@ -365,9 +394,26 @@ impl Host for Machine {
             Change::Format { device, file_system, uuid, .. } => {
                 state.make(device, Format::FileSystem(file_system), uuid)?
             }
-            Change::Check { device } => {
-                let number = state.number(device)?;
-                assert!(!state.is_held(number) && !state.is_leaked(number), "a mounted file system is checked");
+            Change::Check { device, mode } => {
+                let disk = state.unmounted(device)?;
+                if mode == CheckMode::Repair {
+                    assert!(!disk.is_damaged, "a repair that can delete files has no confirmation");
+                    disk.is_half_grown = false;
+                }
+                if disk.is_damaged || disk.is_half_grown {
+                    return Err(io::Error::other("unexpected inconsistency"));
+                }
+                disk.is_checked |= mode != CheckMode::Quick;
+            }
+            Change::MarkExpansion { device } => state.unmounted(device)?.is_marked = true,
+            Change::GrowUnmounted { device } => {
+                let disk = state.unmounted(device)?;
+                assert!(disk.is_checked, "a file system is expanded without a full check");
+                disk.is_half_grown = true;
+                state.point("HalfGrown")?;
+                let disk = state.disk(device)?;
+                disk.is_half_grown = false;
+                disk.unused_bytes = 0;
             }
             Change::Mount { device, path, file_system, options } => {
                 let holds = state.layer(device)?.clone();
@@ -376,6 +422,8 @@ impl Host for Machine {
                     "{holds:?}"
                 );
                 let disk = state.disk(device)?;
+                assert!(!disk.is_half_grown, "an inconsistent file system is mounted");
+                disk.is_checked = false;
                 if disk.needs_replay {
                     let skips = ["noload", "norecovery", "rescue=nologreplay"];
                     assert!(!options.iter().any(|option| skips.contains(&option.as_str())), "synced files are missing");
@@ -403,7 +451,16 @@ impl Host for Machine {
                 let mounted = Mounted { device: Some(device.number), file_system: None, read_only, nfs: true };
                 state.mount(&device.path, path, mounted)?;
             }
-            Change::Grow { path, .. } | Change::GiveToGroup { path, .. } => {
+            Change::Grow { device, path, file_system } => {
+                state.mounts.get(path).filter(|found| !found.read_only).ok_or(io::ErrorKind::ReadOnlyFilesystem)?;
+                let is_denied = file_system == FileSystem::Ext4 && state.lacks_resource_capability;
+                let disk = state.disk(device)?;
+                if is_denied && disk.unused_bytes > 0 {
+                    return Err(io::ErrorKind::PermissionDenied.into());
+                }
+                disk.unused_bytes = 0;
+            }
+            Change::GiveToGroup { path, .. } => {
                 state.mounts.get(path).filter(|found| !found.read_only).ok_or(io::ErrorKind::ReadOnlyFilesystem)?;
             }
             Change::Bind { from, to } => {
@@ -506,6 +563,10 @@ impl Host for Machine {
         Ok(state.is_held(number) || state.is_leaked(number))
     }
 
+    fn may_grow_mounted_ext4(&self) -> bool {
+        !self.state().lacks_resource_capability
+    }
+
     fn read(&self, device: &Path, offset: u64, length: usize) -> io::Result<Vec<u8>> {
         let mut state = self.state();
         if state.nbd.get(&state.number(device)?) == Some(&false) {
@@ -524,6 +585,10 @@ impl Host for Machine {
                 bytes[at..at + magic.len()].copy_from_slice(magic);
                 bytes[uuid_at..uuid_at + uuid.len()].copy_from_slice(uuid);
                 bytes[XFS_IN_PROGRESS] = u8::from(!is_complete);
+                if format == Format::FileSystem(FileSystem::Ext4) {
+                    let size = state.devices[&state.number(device)?].size;
+                    state.disk(device)?.describe_ext4(size, &mut bytes);
+                }
             }
             layer if is_mapping || is_behind_header || layer == Layer::Noise => bytes[length - 1] = 1,
             _ => {}

@@ -1,6 +1,7 @@
 //! Tests of the steps on a simulated machine, which panics on a double mount or if data is formatted.
 
 mod connection;
+mod expansion;
 mod formatting;
 mod plain_mount;
 

@@ -35,8 +35,8 @@ use tokio::runtime::Handle;
 
 use self::programs::Program;
 use super::host::{
-    Change, Connection, Device, FileChange, FileSystem, HEADER_BLOCKS, Host, Key, MountSource, Mounted, Unit,
-    VolumeUsage, Writes,
+    Change, CheckMode, Connection, Device, FileChange, FileSystem, HEADER_BLOCKS, Host, Key, MountSource, Mounted,
+    Unit, VolumeUsage, Writes,
 };
 use crate::Abilities;
 
@@ -337,8 +337,19 @@ impl Host for Linux {
             Change::Close { name } => self.cryptsetup("close").arg(name).run(),
             Change::CloseWithin { name, is_deferred, limit } => self.close_within(name, is_deferred, limit),
             Change::Format { device, file_system, uuid, options } => self.format(device, file_system, uuid, options),
-            // An exit code below 4 means that all errors were corrected.
-            Change::Check { device } => self.program("e2fsck").arg("-p").arg(device).ends(|code, _| code < 4).map(drop),
+            Change::Check { device, mode } => {
+                let options = match mode {
+                    CheckMode::Quick => "-p",
+                    CheckMode::Full => "-fp",
+                    CheckMode::Repair => "-fy",
+                };
+                // An exit code below 4 means that all errors were corrected.
+                self.program("e2fsck").arg(options).arg(device).ends(|code, _| code < 4).map(drop)
+            }
+            Change::MarkExpansion { device } => {
+                self.program("tune2fs").args(["-M", crate::ext4::EXPANDING]).arg(device).run()
+            }
+            Change::GrowUnmounted { device } => self.program("resize2fs").arg(device).run(),
             Change::Mount { device, path, file_system, options } => {
                 // systemd reads this option from the table that -n would leave unchanged.
                 let is_listed = options.iter().any(|option| option == crate::plain_mount::NETWORK_DEVICE);
@@ -475,6 +486,14 @@ impl Host for Linux {
         // A device that cannot be opened for another reason is unusable, so it counts as not held.
         let opened = File::options().read(true).custom_flags(O_EXCL).open(device);
         Ok(opened.is_err_and(|error| error.raw_os_error() == Some(EBUSY)))
+    }
+
+    fn may_grow_mounted_ext4(&self) -> bool {
+        const CAP_SYS_RESOURCE: u64 = 1 << 24;
+        let status = attribute("/proc/self/status").unwrap_or_default();
+        let effective =
+            status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("CapEff:")?.trim(), 16).ok());
+        effective.is_none_or(|capabilities| capabilities & CAP_SYS_RESOURCE != 0)
     }
 
     fn read(&self, device: &Path, offset: u64, length: usize) -> io::Result<Vec<u8>> {

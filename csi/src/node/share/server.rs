@@ -363,9 +363,8 @@ impl Worker {
             if is_upkeep_due {
                 self.advance(phase.clone(), START_TIMEOUT)?;
                 let failure = self.expand(size).err();
-                message = failure
-                    .map(|error| format!("cannot expand the file system: {}", error.message()))
-                    .unwrap_or_default();
+                message =
+                    failure.map(|error| format!("the share was not expanded: {}", error.message())).unwrap_or_default();
             }
             self.advance(phase, STALL_TIMEOUT)?;
             std::thread::park_timeout(CHECK_INTERVAL);

@@ -510,7 +510,7 @@ impl Mount {
             }
             // The volume may be larger than its source, or may have been expanded while it was not mounted.
             if let Err(error) = self.blocking(&record, move |local| local.grow(&device)).await {
-                tracing::warn!(volume = name, "cannot expand the file system: {error:#}");
+                tracing::warn!(volume = name, "{error:#}");
             }
             anyhow::Ok(())
         };
