@@ -30,12 +30,11 @@ rules:
   {{- if or $fast (has (get .Values.settings "node-down-pod-deletion-policy") (list "statefulset" "deployment" "both")) }}
   - { apiGroups: [""], resources: [pods], verbs: [delete] }
   - { apiGroups: [storage.k8s.io], resources: [volumeattachments], verbs: [delete] }
+  - { apiGroups: [""], resources: [nodes], verbs: [get] }
+  - { apiGroups: [""], resources: [nodes/status], verbs: [patch] }
   {{- end }}
   {{- if or $fast (eq (get .Values.settings "node-down-out-of-service-taint" | toString) "true") }}
   - { apiGroups: [""], resources: [nodes], verbs: [get, patch] }
-  {{- end }}
-  {{- if $fast }}
-  - { apiGroups: [""], resources: [nodes/status], verbs: [patch] }
   {{- end }}
 ---
 apiVersion: apps/v1

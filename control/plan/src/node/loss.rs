@@ -54,12 +54,9 @@ pub(super) fn step(observed: &Observed, view: &NodeView, node: &Node, now: Times
         PodDeletionPolicy::Deployment => &["ReplicaSet"],
         PodDeletionPolicy::Both => &["StatefulSet", "ReplicaSet"],
     };
-    for (uid, pod) in view.pods.iter().flatten().filter(|(_, pod)| controllers.contains(&pod.controller.as_str())) {
-        let volumes: Vec<String> = observed.kubernetes.volumes_of(pod).cloned().collect();
-        if !volumes.is_empty() {
-            actions.extend(delete_pod(node, uid, pod, volumes));
-        }
-    }
+    let pods = view.pods.iter().flatten().filter(|(_, pod)| controllers.contains(&pod.controller.as_str()));
+    let leaving: Vec<_> = pods.filter(|(_, pod)| observed.kubernetes.volumes_of(pod).next().is_some()).collect();
+    actions.extend(delete_pods(observed, node, &leaving));
     actions
 }
 
@@ -68,9 +65,23 @@ pub(super) fn are_most_nodes_missing(observed: &Observed, now: Timestamp) -> boo
     observed.live_nodes(now).count() * 2 < observed.nodes.len()
 }
 
-/// Returns the actions that force-delete a pod and report that.
-pub(super) fn delete_pod(node: &Node, uid: &str, pod: &Pod, volumes: Vec<String>) -> [Action; 2] {
-    let message = format!("pod {}/{} was deleted so that it can start on another node", pod.namespace, pod.name);
-    let write = Write::DeletePod { node: node.name_any(), uid: uid.to_owned(), pod: pod.clone(), volumes };
-    [Action::Kubernetes(write), patch::event(node, Severity::Warning, "PodDeleted", message)]
+/// Returns the actions that force-delete pods, given with their UIDs, and report that. They also release the pods' volumes,
+/// because Kubernetes notices a deleted VolumeAttachment only in a check that runs once a minute.
+pub(super) fn delete_pods(observed: &Observed, node: &Node, pods: &[(&String, &Pod)]) -> Vec<Action> {
+    if pods.is_empty() {
+        return Vec::new();
+    }
+    let volumes = pods.iter().flat_map(|(_, pod)| observed.kubernetes.volumes_of(pod)).cloned().collect();
+    let release = Action::Kubernetes(Write::ReleaseVolumes { node: node.name_any(), volumes });
+    // Release before the deletions, because no plan retries once the pods are gone. Release again afterwards, because a
+    // kubelet that still runs may have listed the volumes again.
+    let mut actions = vec![release.clone()];
+    for &(uid, pod) in pods {
+        let message = format!("pod {}/{} was deleted so that it can start on another node", pod.namespace, pod.name);
+        let volumes = observed.kubernetes.volumes_of(pod).cloned().collect();
+        let write = Write::DeletePod { node: node.name_any(), uid: uid.clone(), pod: pod.clone(), volumes };
+        actions.extend([Action::Kubernetes(write), patch::event(node, Severity::Warning, "PodDeleted", message)]);
+    }
+    actions.push(release);
+    actions
 }

@@ -35,12 +35,11 @@ pub(super) fn step(observed: &Observed, view: &NodeView, node: &Node, now: Times
             && links().all(|link| link.is_lost())
             && (links().count() > 0 || !seen.ready);
         for (uid, pod) in view.pods.iter().flatten() {
-            let volumes: Vec<String> = observed.kubernetes.volumes_of(pod).cloned().collect();
-            if volumes.is_empty() || !is_pod_movable(observed, &name, seen, pod) {
+            if observed.kubernetes.volumes_of(pod).next().is_none() || !is_pod_movable(observed, &name, seen, pod) {
                 continue;
             }
             match if is_down { Some(now) } else { cut_off_at(observed, &name, pod, now) } {
-                Some(due) if due <= now => leaving.push((uid, pod, volumes)),
+                Some(due) if due <= now => leaving.push((uid, pod)),
                 Some(due) => actions.push(Action::RequeueAt(due)),
                 None => {}
             }
@@ -52,15 +51,7 @@ pub(super) fn step(observed: &Observed, view: &NodeView, node: &Node, now: Times
         return actions;
     }
     actions.extend((!seen.tainted_unreachable).then(|| taint(true)));
-    let volumes = leaving.iter().flat_map(|(_, _, volumes)| volumes.clone()).collect();
-    let release = Action::Kubernetes(Write::ReleaseVolumes { node: name.clone(), volumes });
-    // Release before the deletions, because no plan retries once the pods are gone. Release again afterwards, because a
-    // kubelet that still runs may have listed the volumes again.
-    actions.push(release.clone());
-    for (uid, pod, volumes) in leaving {
-        actions.extend(loss::delete_pod(node, uid, pod, volumes));
-    }
-    actions.push(release);
+    actions.extend(loss::delete_pods(observed, node, &leaving));
     actions
 }
 

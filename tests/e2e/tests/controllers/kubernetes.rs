@@ -51,6 +51,8 @@ fn workload(c: &Cluster) {
         ATTACHMENT,
         json!({"spec": {"attacher": "csi.addax.io", "nodeName": "n1", "source": {"persistentVolumeName": "p"}}}),
     );
+    let in_use = ["kubernetes.io/csi/csi.addax.io^v", "kubernetes.io/csi/other^v"];
+    c.patch("kubenodes/n1/status", json!({"status": {"volumesInUse": in_use}}));
     pod(c, "bare", None, "c");
     pod(c, "db", Some("StatefulSet"), "c");
     pod(c, "other", Some("StatefulSet"), "other");
@@ -228,6 +230,7 @@ fn pods_of_stateful_sets_are_deleted_with_their_attachments(c: &mut Cluster) {
     ready(c, "n1", "Unknown");
     pods_left(c, &["bare", "other", "web"]);
     c.until(ATTACHMENT, GONE);
+    c.status(K, json!({"volumesInUse": ["kubernetes.io/csi/other^v"]}));
 }
 
 fn pods_of_deployments_are_deleted_after_the_wait(c: &mut Cluster) {
@@ -274,8 +277,6 @@ fn fast_workload(c: &Cluster) {
     c.set("fast-pod-failover", "true");
     c.enable_probes();
     workload(c);
-    let in_use = ["kubernetes.io/csi/csi.addax.io^v", "kubernetes.io/csi/other^v"];
-    c.patch("kubenodes/n1/status", json!({"status": {"volumesInUse": in_use}}));
 }
 
 fn fast_failover_moves_pods_before_kubernetes_notices_the_loss(c: &mut Cluster) {
