@@ -428,7 +428,7 @@ spec:
       hostPID: true
       containers:
         - name: agent
-          image: "localhost/addax-node:0.2.0"
+          image: "localhost/addax-node:0.3.0"
           imagePullPolicy: IfNotPresent
           args:
             - agent
@@ -493,7 +493,7 @@ spec:
       terminationGracePeriodSeconds: 60
       containers:
         - name: driver
-          image: "localhost/addax-node:0.2.0"
+          image: "localhost/addax-node:0.3.0"
           imagePullPolicy: IfNotPresent
           args:
             - csi
@@ -592,7 +592,7 @@ spec:
       securityContext: {"fsGroup":65532,"runAsGroup":65532,"runAsUser":65532}
       containers:
         - name: manager
-          image: "localhost/addax:0.2.0"
+          image: "localhost/addax:0.3.0"
           imagePullPolicy: IfNotPresent
           args:
             - manager
@@ -654,7 +654,7 @@ spec:
       securityContext: {"fsGroup":65532,"runAsGroup":65532,"runAsUser":65532}
       containers:
         - name: cluster-controller
-          image: "localhost/addax:0.2.0"
+          image: "localhost/addax:0.3.0"
           imagePullPolicy: IfNotPresent
           args: [cluster-controller, "--listen=$(POD_IP):7452", "--webhook=$(POD_IP):9443"]
           env:
@@ -703,7 +703,7 @@ spec:
       # backup clients.
       containers:
         - name: driver
-          image: "localhost/addax:0.2.0"
+          image: "localhost/addax:0.3.0"
           imagePullPolicy: IfNotPresent
           args: [csi, controller, "--endpoint=unix:///csi/csi.sock"]
           env:
@@ -1059,7 +1059,7 @@ spec:
         object.spec.containers.all(container,
           (variables.name.startsWith('addax-guard-') && container.image == 'registry.k8s.io/pause:3.10.2' && !('args' in container) ||
             variables.name.startsWith('addax-pull-') && container.?args.orValue([]) == ['--version'] &&
-            container.image in ["localhost/addax-node:0.2.0","localhost/addax-spdk:0.2.0"]) &&
+            container.image in ["localhost/addax-node:0.3.0","localhost/addax-spdk:0.3.0"]) &&
           container.securityContext.runAsNonRoot && !container.securityContext.allowPrivilegeEscalation &&
           ['command', 'env', 'envFrom', 'ports', 'lifecycle', 'livenessProbe', 'readinessProbe', 'startupProbe'].all(field,
             !(field in container)))

@@ -505,5 +505,8 @@ fn this_version_has_fixtures() {
         assert!(!release.exists(), "the fixtures of {version} exist; delete them first, unless {version} was released");
         record(&release);
     }
-    assert!(release.join("manifest.json").exists(), "{version} has no fixtures: see tests/compatibility/README.md");
+    // The formats of a version can change until it is released.
+    let is_unreleased = include_str!("../../../../CHANGELOG.md").contains(&format!("## {version} (unreleased)"));
+    let has_fixtures = release.join("manifest.json").exists();
+    assert!(has_fixtures || is_unreleased, "{version} has no fixtures: see tests/compatibility/README.md");
 }
