@@ -12,13 +12,15 @@ COMMA = ,
 VERSION = $(shell sed -n 's/^appVersion: //p' deploy/Chart.yaml)
 TARGET = $(abspath $(or $(CARGO_TARGET_DIR),target))
 
-# Cargo derives the features of dependencies from the selected packages, and rebuilds them for each new selection. Every build
-# therefore selects the whole workspace, and names only targets. Optimized builds exclude the test harness and its test features.
-DEBUG = $(CARGO) build --workspace
+# Cargo derives the features of dependencies from the selected packages, and rebuilds them for each new selection. Every build except
+# the demo therefore selects the whole workspace, and names only targets. Optimized builds exclude the test harness and its test features.
+DEBUG = $(CARGO) build --workspace $(CONFIG:%=--config %)
+# Optimized dependencies double the first build. That pays off only in CI and in targets that run clusters.
+CONFIG = $(if $(or $(CI),$(filter-out fast,$(TIER)),$(filter-out demo test lint generated,$(MAKECMDGOALS))),.cargo/optimized.toml)
 RELEASE = $(CARGO) build --locked --profile $(PROFILE) --workspace --exclude e2e --exclude bench
 SPDK = $(CARGO) build --locked --profile $(PROFILE) --package addax-spdk --features link
 OPTIMIZED = $(TARGET)/$(PROFILE)
-RUNNER = $(TARGET)/debug/test-runner $(TARGET)/test-binaries.json $(TIER:all=--all) --jobs $(JOBS) $(FILTER:%=--filter %) $(SKIP:%=--skip %)
+RUNNER = $(TARGET)/debug/test-runner $(TARGET)/test-binaries.json $(TIER:all=--all) --jobs $(JOBS) $(CONFIG:%=--cargo-config %) $(FILTER:%=--filter %) $(SKIP:%=--skip %)
 
 TRIPLE_amd64 = x86_64-unknown-linux-gnu
 TRIPLE_arm64 = aarch64-unknown-linux-gnu
@@ -28,7 +30,7 @@ CROSS_arm64 = $(if $(filter aarch64,$(shell uname -m)),,CARGO_TARGET_AARCH64_UNK
 	AARCH64_UNKNOWN_LINUX_GNU_OPENSSL_LIB_DIR=/usr/lib/aarch64-linux-gnu AARCH64_UNKNOWN_LINUX_GNU_OPENSSL_INCLUDE_DIR=/usr/include)
 
 .PHONY: help prerequisites setup build static ui spdk programs images images-spdk deb deb-spdk release generated demo test test-all test-arm64 guest k8s csi-sanity \
-	sim fuzz coverage soak bench bench-control bench-backup lint fmt docs
+	cluster-up cluster-down sim fuzz coverage soak bench bench-control bench-backup lint fmt docs
 
 help: ## List the targets
 	@grep -E '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 15
@@ -83,12 +85,12 @@ release: ## Build all files of a release into target/dist (ARCHES='amd64 arm64';
 	deploy/release.sh
 
 generated: programs ## Regenerate docs/reference and the generated parts of deploy/
-	ADDAX_RECORD=1 ADDAX_BIN_DIR=$(TARGET)/debug $(CARGO) test --workspace --test release generated:: -- --ignored
+	ADDAX_RECORD=1 ADDAX_BIN_DIR=$(TARGET)/debug $(CARGO) test --workspace $(CONFIG:%=--config %) --test release generated:: -- --ignored
 
-# The demo optimizes only the data plane and the load generator. Everything else is the debug build, which `make test` reuses.
+# The demo optimizes only the data plane and the load generator, and omits the dependencies and features of the tests.
 # The programs find each other in the directory of their executable, so symbolic links would not do.
 demo: prerequisites $(if $(filter spdk,$(subst $(COMMA), ,$(DATA_PLANE))),spdk) ## Run a replicated volume through failures on a temporary local cluster (DATA_PLANE=spdk or spdk,builtin,spdk)
-	$(DEBUG) --locked --config .cargo/demo.toml --bin addax --bin addax-engine --bin addax-perf --test schema
+	$(CARGO) build --locked --config .cargo/demo.toml $(foreach name,addax addax-engine addax-perf,--package $(name) --bin $(name))
 	mkdir -p $(TARGET)/demo
 	ln -f $(addprefix $(TARGET)/debug/,addax addax-engine addax-perf) $(if $(filter spdk,$^),$(OPTIMIZED)/addax-spdk) $(TARGET)/demo
 	$(TARGET)/demo/addax demo $(DATA_PLANE:%=--data-plane %)
@@ -122,6 +124,12 @@ guest: setup ## Run the tests with a real Linux kernel as the host
 
 k8s: setup ## Run the tests on a real kube-apiserver
 	$(MAKE) test TIER=kubernetes
+
+cluster-up: setup $(if $(ADDAX_BIN_DIR),,programs) ## Start Kubernetes with NODES=3 on this machine, install the chart, and leave it running (needs root; HELM_OPTIONS='--set ...')
+	tests/kubelet/cluster.sh up $(HELM_OPTIONS)
+
+cluster-down: ## Stop that cluster, and delete its volumes
+	tests/kubelet/cluster.sh down
 
 csi-sanity: setup ## Run the CSI conformance suite on simulated machines and on a real Linux kernel
 	$(MAKE) test TIER='kubernetes guest' FILTER=sanity_passes
@@ -160,8 +168,8 @@ endif
 coverage: ## Measure the planner's line coverage, and fail below 95 % (LLVM_BIN: directory of llvm-cov and llvm-profdata)
 	tests/coverage.py
 
-soak: setup programs ## Inject random faults into a cluster under verified I/O (SOAK_MINUTES=30, SOAK_VOLUMES=10, SOAK_LARGE_GIB=0, SOAK_SEED)
-	ADDAX_BIN_DIR=$(or $(ADDAX_BIN_DIR),$(TARGET)/debug) $(TARGET)/debug/bench soak --seconds $$((60 * $(or $(SOAK_MINUTES),30))) $(SOAK_VOLUMES:%=--volumes %) $(SOAK_LARGE_GIB:%=--large-gib %) $(SOAK_SEED:%=--seed %)
+soak: setup programs ## Overlap operations and faults on a cluster, and check every replica (SOAK_MINUTES=30, SOAK_VOLUMES=6, SOAK_LARGE_GIB=0, SOAK_SEED, SOAK=--help)
+	ADDAX_BIN_DIR=$(or $(ADDAX_BIN_DIR),$(TARGET)/debug) $(TARGET)/debug/soak $(SOAK_MINUTES:%=--minutes %) $(SOAK_VOLUMES:%=--volumes %) $(SOAK_LARGE_GIB:%=--large-gib %) $(SOAK_SEED:%=--seed %) $(SOAK)
 
 bench: programs build $(if $(SPDK_DIR),spdk) ## Benchmark large volumes into target/bench (needs 55 GB in TMPDIR; BENCH=--help lists the options and the values of SUITE)
 	ADDAX_BIN_DIR=$(OPTIMIZED) $(TARGET)/debug/bench $(SUITE) $(BENCH)
@@ -183,7 +191,7 @@ lint: ## Check formatting, code guidelines, Clippy, licenses, dependency sources
 	$(CARGO) clippy --workspace --all-targets --target-dir $(TARGET)/clippy -- -D warnings
 	$(if $(SPDK_DIR),$(CARGO) clippy --package addax-spdk --features link --target-dir $(TARGET)/clippy -- -D warnings)
 	$(CARGO) deny --log-level error check bans licenses sources
-	$(CARGO) test --workspace --test schema
+	$(CARGO) test --workspace $(CONFIG:%=--config %) --test schema
 
 fmt: ## Format the sources
 	$(CARGO) fmt --all

@@ -52,6 +52,9 @@ struct Args {
     /// Number of jobs that run concurrently, in addition to one simulation.
     #[arg(long, default_value = "3")]
     jobs: NonZeroUsize,
+    /// Configuration file with which Cargo has built the tests, so that the documentation tests reuse that build.
+    #[arg(long)]
+    cargo_config: Option<String>,
     /// Print the Make targets that build what the selected tests need, instead of running the tests.
     #[arg(long)]
     print_builds: bool,
@@ -146,8 +149,10 @@ fn plan(args: &Args, binaries: &[Binary], target: &Path) -> Result<Vec<Job>> {
         }
     }
     let cargo = std::env::var_os("CARGO").map_or_else(|| "cargo".into(), PathBuf::from);
+    let mut doctests = vec!["test", "--offline", "--workspace", "--doc"];
+    doctests.extend(args.cargo_config.iter().flat_map(|file| ["--config", file]));
     for (name, tier, program, arguments) in [
-        ("doctests", Tier::Fast, cargo, &["test", "--offline", "--workspace", "--doc"][..]),
+        ("doctests", Tier::Fast, cargo, &doctests[..]),
         (BROWSER, Tier::Cluster, "npm".into(), &["--prefix", "control/ui", "test"]),
         ("sim::more_seeds", Tier::Simulation, target.join("release/mirror-sim"), &["--seeds", "0..2000"]),
     ] {
