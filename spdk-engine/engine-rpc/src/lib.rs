@@ -1,7 +1,8 @@
 //! The JSON-RPC contract between the data plane and the agent: the types and the error codes of all `addax_*` methods.
 //!
 //! [`request`] and the crate root have the types for mirrors and events. Every other family of methods has a module. A
-//! method that is not named on a parameter type takes no parameters.
+//! method that is not named on a parameter type takes no parameters. [`writers`] has the locks on a disk, which the
+//! two processes also agree on.
 //!
 //! Requests are strict: the engine rejects a field or a value that it does not know, so it never ignores part of a
 //! request. Responses and events are lenient, so that an older agent can drive a newer engine: unknown fields are
@@ -29,6 +30,7 @@ mod response;
 mod states;
 #[cfg(test)]
 mod tests;
+pub mod writers;
 
 pub use config::{MirrorConfig, RequestConfig, SnapshotTree, UpdateLog};
 pub use event::{Event, EventBatch};

@@ -78,6 +78,13 @@ pub fn fill(host: &mut Namespace, mut mebibytes: Range<u64>, byte: u8) -> Option
     })
 }
 
+/// Returns whether an open file has the exclusive claim on a block device.
+pub fn is_claimed(device: &str) -> bool {
+    use std::os::unix::fs::OpenOptionsExt;
+    let opened = std::fs::File::options().read(true).custom_flags(nix::libc::O_EXCL).open(device);
+    opened.is_err_and(|error| error.kind() == std::io::ErrorKind::ResourceBusy)
+}
+
 /// Runs a program that must succeed, and returns its output.
 pub fn run(program: &str, args: &[&str]) -> String {
     let output = Command::new(program).args(args).output().unwrap();

@@ -31,7 +31,7 @@ use super::cache::CacheFile;
 use super::claim::DeviceClaim;
 use super::pci::Drive;
 use super::probe::{self, Content, ProbeError, Store};
-use super::{NotReady, health};
+use super::{NotReady, drain, health};
 use crate::error::{AgentError, blocking};
 use crate::keys::Keys;
 use crate::rpc::{AttachParams, Lvstore, RpcError};
@@ -49,11 +49,19 @@ pub(super) struct Refusal {
     pub(super) fingerprint: String,
     /// The lvstore that is on the device.
     pub(super) found: Option<Uuid>,
+    /// Whether the disk waits for the writes of an earlier data plane.
+    pub(super) is_draining: bool,
+}
+
+impl Refusal {
+    fn draining() -> Self {
+        Self { is_draining: true, ..drain::state(Duration::ZERO).into() }
+    }
 }
 
 impl From<NotReady> for Refusal {
     fn from(away: NotReady) -> Self {
-        Self { away, fingerprint: String::new(), found: None }
+        Self { away, fingerprint: String::new(), found: None, is_draining: false }
     }
 }
 
@@ -196,7 +204,11 @@ fn decide_lvstore_use(record: &DiskRecord, device: &str, uuid: Uuid, name: &str,
         return UseDecision::Open { uuid, name: name.to_owned() };
     }
     let text = format!("the device holds the lvstore '{name}' ({uuid}): import it, or erase it");
-    UseDecision::Refuse(Refusal { fingerprint, found: Some(uuid), away: NotReady::lasting(DiskReason::NotEmpty, text) })
+    UseDecision::Refuse(Refusal {
+        fingerprint,
+        found: Some(uuid),
+        ..NotReady::lasting(DiskReason::NotEmpty, text).into()
+    })
 }
 
 /// Returns the name of the lvstore whose creation was started on this device, if any.
@@ -335,10 +347,19 @@ impl Attach<'_> {
 
     /// Locks the device that is now at the path, which may differ from the previous one.
     async fn hold(&self, held: &mut Option<Arc<File>>) -> Result<(), Refusal> {
-        *held = None;
-        if let Some((path, _)) = self.local() {
-            *held = Some(hold(&path).await?);
+        let Some((path, _)) = self.local() else {
+            *held = None;
+            return Ok(());
+        };
+        // Only a health check that is still running shares the handle, and its write may be stuck in the device.
+        if let Some(shared) = held.as_ref().filter(|file| Arc::strong_count(file) > 1).cloned() {
+            let path = path.clone();
+            if blocking(move || health::detachment(&shared, &path).is_none()).await? {
+                return Err(Refusal::draining());
+            }
         }
+        *held = None;
+        *held = Some(hold(&path).await?);
         Ok(())
     }
 
@@ -416,8 +437,9 @@ impl Attach<'_> {
         };
         let mut name = String::new();
         if let Some((path, _)) = self.local() {
+            let content = self.content().await?;
             blocking(move || health::refuse_condemned(&path, expected)).await??;
-            match self.content().await? {
+            match content {
                 Content::Blobstore { store: Store::Named(names), .. } if names.uuid == expected => name = names.name,
                 Content::Blobstore { store: Store::Named(names), .. } => {
                     return changed(format!("the lvstore '{}' ({})", names.name, names.uuid), Some(names.uuid));
@@ -532,6 +554,7 @@ impl Attach<'_> {
     async fn content(&self) -> Result<Content, Refusal> {
         let (path, block) =
             self.local().ok_or_else(|| NotReady::lasting(DiskReason::WrongKind, "the disk is not a local device"))?;
+        self.require_drained(&path).await?;
         self.claim_device(&path).await?;
         // A PCIe drive is claimed only briefly, because its block device disappears when the drive is opened.
         let is_drive = self.drive().is_some();
@@ -540,6 +563,18 @@ impl Attach<'_> {
             probe::probe(&path, block)
         };
         Ok(blocking(read).await??.content)
+    }
+
+    /// Fails while earlier writes can reach a local device that the data plane does not have open.
+    async fn require_drained(&self, path: &Path) -> Result<(), Refusal> {
+        let claim = matches!(self.record.desired.place, Place::Block { .. }).then_some(self.claim);
+        if self.is_open().await? || drain::wait(path, claim).await? {
+            return Ok(());
+        }
+        if !self.record.was_opened() {
+            return Err(ProbeError::InUse(path.to_owned()).into());
+        }
+        Err(Refusal::draining())
     }
 
     /// Claims the disk's block device at `path`, together with the data plane if that has the device open.
@@ -598,6 +633,8 @@ impl Attach<'_> {
         let name = base_bdev(self.record);
         let place = PathBuf::from(path);
         let block_size = blocking(move || probe::block_size(&place)).await??;
+        // The data plane takes the claim with the open file of its I/O, and shares it afterwards.
+        self.claim.release();
         let opened = self.plane.client.create_base_bdev(&name, path, block_size).await;
         opened.map_err(|error| {
             NotReady::transient(DiskReason::DeviceFailed, format!("cannot open the device: {error}"))

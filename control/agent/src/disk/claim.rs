@@ -1,7 +1,8 @@
 //! The exclusive claim on a disk's block device, which makes `mkfs`, `mount` and other disks refuse it (ADR 76).
 //!
 //! Linux ties an `O_EXCL` claim to an open file, and keeps it until the last descriptor of that file is closed. The agent
-//! and the data plane each hold a descriptor, and a restarted process gets its own from the other one.
+//! and the data plane each hold a descriptor, and a restarted process gets its own from the other one. The data plane
+//! claims the device with the open file of its I/O, so the claim also outlasts its last write (see `drain`).
 //!
 //! *Failures.* A claim that cannot be shared, such as with a data plane of version 0.1, ends with its only holder.
 
@@ -60,6 +61,12 @@ impl DeviceClaim {
             self.set(Some(Descriptor(probe::open(path, true)?.into_raw_fd())));
         }
         Ok(())
+    }
+
+    /// Claims the block device with a new open file, which fails while the previous one has another holder. This blocks.
+    pub(super) fn renew(&self, path: &Path) -> Result<(), ProbeError> {
+        self.release();
+        self.acquire(path)
     }
 
     /// Gives the claim to a base bdev of the data plane, or gets it from there. Does nothing if there is no such bdev.

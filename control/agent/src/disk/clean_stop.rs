@@ -20,7 +20,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::cache::CacheFile;
-use super::health;
+use super::{drain, health};
 use crate::error::blocking;
 use crate::state::{DiskStore, Place};
 
@@ -104,8 +104,15 @@ fn write_marker(directory: &Path, boot: &str) -> io::Result<()> {
 /// A disk cannot be flushed in time, or the marker cannot be written. The next reboot then counts as a power loss.
 pub async fn record(directory: &Path, boot: &str) -> io::Result<()> {
     let owned = directory.to_owned();
-    let flush = tokio::time::timeout(FLUSH_DEADLINE, blocking(move || flush_disks(&owned)));
-    flush.await?.map_err(io::Error::other)??;
+    let flush = async {
+        // The flush must follow the last write of a data plane that was killed (earlier writes, rule 40).
+        for disk in DiskStore::open(directory).all().filter(|disk| disk.was_opened()) {
+            let (Place::File { path, .. } | Place::Block { path }) = &disk.desired.place else { continue };
+            while !drain::wait(path, None).await? {}
+        }
+        blocking(move || flush_disks(&owned)).await
+    };
+    tokio::time::timeout(FLUSH_DEADLINE, flush).await?.map_err(io::Error::other)??;
     write_marker(directory, boot)
 }
 

@@ -14,6 +14,7 @@
 //! - A new device is formatted only on request, and only if it is empty or the fingerprint of its current contents was
 //!   given as permission. A local device is read before the data plane opens it. An lvstore created elsewhere is opened
 //!   only by UUID (the disk reports [`DiskReason::LvstoreFound`] until then), because another node may be using it.
+//! - A local device is not read, written or given up while writes of an earlier data plane can reach it (see `drain`).
 //! - Lvols that are not replicas of this node are counted and listed, but never modified.
 //! - A disk with replicas cannot be removed, but it can be released; see [`Disks::release`]. The owner task decides
 //!   whether to remove the disk, and skips a request whose caller has already timed out.
@@ -30,6 +31,7 @@ mod checksums;
 mod claim;
 pub mod clean_stop;
 mod damage;
+mod drain;
 mod health;
 mod ledger;
 mod owner;

@@ -5,7 +5,7 @@
 //!
 //! *Invariants.* The identity is durable before the disk first becomes `Ready`. The name and device of a new lvstore
 //! are durable before it is created. A disk is removed and its device unlocked only when no data plane can have it
-//! open. Before a removal, this task atomically checks that no replica uses the disk and blocks new replicas.
+//! open or still write to it. Before a removal, this task atomically checks that no replica uses the disk and blocks new replicas.
 //!
 //! *Failures.* The disk becomes `NotReady` if its lvstore disappears (the device was unplugged), is replaced, or is on
 //! a remote namespace whose target is lost. It is used again when the device returns. If the device disappears and
@@ -37,19 +37,22 @@ use super::health::{self, Health, Monitor, Report};
 use super::pci::{self, smart};
 use super::space::FileSystem;
 use super::{
-    DiskContext, DiskState, NotReady, ReadyDisk, Records, Table, Unmanaged, Usage, damage, is_same_place, probe, status,
+    DiskContext, DiskState, NotReady, ReadyDisk, Records, Table, Unmanaged, Usage, damage, drain, is_same_place, probe,
+    status,
 };
 use crate::error::{AgentError, blocking};
 use crate::hub::Key;
 use crate::rpc::{Lvol, Lvstore, RpcError};
 use crate::state::{
-    BLOCK_SIZE, DesiredDisk, DiskIdentity, DiskRecord, ErrorLog, PendingFormat, Place, is_part_lvol, lvol_prefixes,
-    meta_lvol_name,
+    BLOCK_SIZE, DesiredDisk, DiskIdentity, DiskRecord, ErrorLog, PendingFormat, Place, is_part_lvol, is_snapshot_lvol,
+    lvol_prefixes, meta_lvol_name,
 };
 use crate::supervise::Plane;
 
 /// Interval between attempts to open an unusable disk.
 const RETRY: Duration = Duration::from_secs(5);
+/// The same interval for a disk that waits for earlier writes, which may complete at any moment.
+const DRAIN_RETRY: Duration = Duration::from_millis(100);
 /// How often the health of an open disk is checked.
 const CHECK: Duration = Duration::from_secs(5);
 /// Minimum interval between reports of usage changes that host I/O causes. It bounds the API writes under load.
@@ -123,6 +126,8 @@ pub(super) struct DiskOwner {
     claim: DeviceClaim,
     /// Whether a flush has failed, and the lvstore has not been closed since.
     has_lost_cache: bool,
+    /// Since when the disk has been waiting for the writes of an earlier data plane.
+    draining_since: Option<Instant>,
     /// Checks `held` while the lvstore is open.
     monitor: Option<Monitor>,
     /// Why the open disk is at risk.
@@ -187,6 +192,7 @@ impl DiskOwner {
             held: None,
             claim: DeviceClaim::default(),
             has_lost_cache: false,
+            draining_since: None,
             monitor: None,
             fault: None,
             file_system: None,
@@ -214,6 +220,7 @@ impl DiskOwner {
             let pause = match &self.state {
                 _ if std::mem::take(&mut first) => Duration::ZERO,
                 DiskState::Ready(_) => CHECK,
+                DiskState::NotReady(away) if self.draining_since.is_some() && !away.lasting => DRAIN_RETRY,
                 DiskState::NotReady(away) if self.probe_requires_attach() && away.is_about_content() => {
                     REMOTE_PROBE_INTERVAL
                 }
@@ -324,7 +331,6 @@ impl DiskOwner {
         // Keep the lock until the data plane has closed the device, so that no other process opens it meanwhile.
         self.close().await?;
         self.held = None;
-        self.claim.release();
         self.found = None;
         self.set_not_ready(NotReady::transient(DiskReason::Starting, "the disk is being opened"));
         Ok(())
@@ -338,7 +344,6 @@ impl DiskOwner {
         if result.is_ok() {
             self.held = None;
             self.monitor = None;
-            self.claim.release();
             // A released disk may return with its replicas.
             if let Some(file) = self.plane().ok().filter(|_| !release).and_then(|plane| self.cache_file(&plane)) {
                 file.remove().await;
@@ -355,7 +360,25 @@ impl DiskOwner {
         self.records.remove(self.name()).await
     }
 
+    /// Closes the device, and fails until its next user is safe from earlier writes (rule 40).
     async fn close(&self) -> Result<(), AgentError> {
+        self.close_in_data_plane().await?;
+        let (Place::File { path, .. } | Place::Block { path }) = &self.record.desired.place else { return Ok(()) };
+        let is_other_device = matches!(
+            &self.state,
+            DiskState::NotReady(NotReady { reason: DiskReason::DiskChanged | DiskReason::DeviceChanged, .. })
+        );
+        // The claim shares its open file, and with it the write lock, with the earlier writes.
+        self.claim.release();
+        let path = self.held.as_deref().map_or_else(|| path.clone(), health::handle_path);
+        if is_other_device || !self.record.was_opened() || drain::wait(&path, None).await? {
+            return Ok(());
+        }
+        let waited = self.draining_since.map(|since| since.elapsed()).unwrap_or_default();
+        Err(AgentError::Unavailable(format!("cannot close disk '{}': {}", self.name(), drain::state(waited).message)))
+    }
+
+    async fn close_in_data_plane(&self) -> Result<(), AgentError> {
         match self.plane() {
             Ok(plane) => Ok(self.attach(&plane).close().await?),
             // An exited data plane has nothing open, and its successor will not be given this disk.
@@ -410,6 +433,7 @@ impl DiskOwner {
     }
 
     async fn advance(&mut self, thorough: bool) {
+        let draining_since = self.draining_since.take().unwrap_or_else(Instant::now);
         let plane = match self.plane() {
             Ok(plane) => plane,
             Err(away) => return self.set_not_ready(away),
@@ -449,6 +473,10 @@ impl DiskOwner {
         self.monitor = None;
         match self.open_watched(&plane).await {
             Ok((store, block_bytes)) => self.ready(plane, store, block_bytes).await,
+            Err(refusal) if refusal.is_draining => {
+                self.draining_since = Some(draining_since);
+                self.set_not_ready(drain::state(draining_since.elapsed()));
+            }
             Err(refusal) => {
                 self.fingerprint = refusal.fingerprint;
                 self.found = refusal.found;
@@ -896,7 +924,7 @@ impl DiskOwner {
         let bytes = |clusters: u64| clusters.saturating_mul(store.cluster_size);
         let names = OwnNames::of(&replicas);
         let (own, others): (Vec<Lvol>, Vec<Lvol>) = lvols.into_iter().partition(|lvol| names.have(&lvol.name));
-        let is_snapshot = |lvol: &&Lvol| lvol.is_snapshot || is_part_lvol(&lvol.name);
+        let is_snapshot = |lvol: &&Lvol| lvol.is_snapshot || is_snapshot_lvol(&lvol.name) || is_part_lvol(&lvol.name);
         let snapshots = own.iter().filter(is_snapshot).map(|lvol| bytes(lvol.num_allocated_clusters)).sum();
         let suspected = own.iter().filter(|lvol| !lvol.suspected.is_empty());
         let suspected = suspected.map(|lvol| (lvol.name.clone(), lvol.suspected.clone())).collect();

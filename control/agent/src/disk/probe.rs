@@ -57,7 +57,7 @@ pub enum ProbeError {
     },
     /// The system or another process is using the device.
     #[error(
-        "{0} is in use: it, its parent or one of its partitions is mounted, backs another device, or belongs to another disk or node"
+        "{0} is in use: it, its parent or one of its partitions is mounted, backs another device, belongs to another disk or node, or has writes in flight"
     )]
     InUse(PathBuf),
     /// An I/O error occurred.
@@ -192,7 +192,7 @@ pub fn identity(path: &Path, block: bool) -> Result<String, ProbeError> {
 }
 
 /// Locks a device until the returned file is dropped. The lock excludes other agents on this machine and other disks of
-/// this agent. Data planes do not take the lock, so a running data plane does not conflict with it.
+/// this agent. Data planes take a different lock, so a running data plane does not conflict with it.
 ///
 /// # Errors
 /// [`ProbeError::InUse`] if the device is already locked.

@@ -175,6 +175,21 @@ async fn two_agents_cannot_share_a_disk() {
 }
 
 #[tokio::test]
+async fn rule_40_a_disk_is_neither_opened_nor_released_while_an_earlier_data_plane_can_write() {
+    let node = node().await;
+    node.disks.put(node.desired("d", true)).await.unwrap();
+    node.until("d", "").await;
+    let earlier = std::fs::File::options().write(true).open(node.file("d")).unwrap();
+    assert!(engine_rpc::writers::lock(&earlier).unwrap());
+    node.restart().await;
+    assert!(node.until("d", "Starting").await.message.contains("earlier data plane"));
+    assert!(matches!(node.disks.release("d").await, Err(AgentError::Unavailable(_))));
+    drop(earlier);
+    node.until("d", "").await;
+    node.disks.release("d").await.unwrap();
+}
+
+#[tokio::test]
 async fn non_empty_device_is_formatted_only_with_its_fingerprint() {
     let node = node().await;
     let file = std::fs::File::create(node.file("d")).unwrap();

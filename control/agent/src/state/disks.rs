@@ -125,6 +125,13 @@ pub struct DiskRecord {
     pub errors: ErrorLog,
 }
 
+impl DiskRecord {
+    /// Whether a data plane of this node may have written to the disk.
+    pub fn was_opened(&self) -> bool {
+        self.identity.is_some() || self.forming.is_some()
+    }
+}
+
 /// The disks of this node, by name.
 pub type DiskStore = Table<DiskRecord>;
 

@@ -1,16 +1,15 @@
 //! The exclusive claim on the block device of a file bdev, which the engine shares with its agent (ADR 76).
 //!
 //! Linux ties an `O_EXCL` claim to an open file, and keeps it until the last descriptor of that file is closed. In
-//! `addax_share_claim`, the engine and the agent send each other their descriptors, so either can restart alone.
+//! `addax_share_claim`, the engine and the agent send each other their descriptors, so either can restart alone. The
+//! claim is normally that of the open file which performs the I/O (earlier writes, rule 40).
 //!
-//! *Failures.* A device that is claimed already is opened regardless, because the claim is normally the agent's.
+//! *Failures.* A device that is claimed already is opened regardless, because an agent of version 0.2 keeps its own claim.
 
 use std::fs::File;
 use std::io;
 use std::os::linux::net::SocketAddrExt;
-use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::net::{SocketAddr, UnixStream};
-use std::path::Path;
 use std::sync::OnceLock;
 
 use engine_rpc::bdev::ShareClaim;
@@ -29,13 +28,11 @@ use crate::rpc::{RpcError, RpcResult};
 const SHARE_NS: Nanos = 5 * NANOS_PER_S;
 
 /// The file that holds the claim, once there is one.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Claim(OnceLock<File>);
 
 impl Claim {
-    /// Claims a block device if it is free.
-    pub(super) fn attempt(path: &Path) -> Self {
-        let file = File::options().read(true).custom_flags(libc::O_EXCL).open(path);
+    pub(super) fn new(file: Option<File>) -> Self {
         Self(file.map(OnceLock::from).unwrap_or_default())
     }
 

@@ -78,6 +78,9 @@ impl Bdev for Delay {
     fn unmap_reads_zeroes(&self) -> bool {
         self.base.bdev.unmap_reads_zeroes()
     }
+    fn exclude_earlier_writers(&self) -> Result<(), BdevError> {
+        self.base.bdev.exclude_earlier_writers()
+    }
     fn holds_guest_data(&self) -> bool {
         self.base.bdev.holds_guest_data()
     }

@@ -466,6 +466,14 @@ pub trait Bdev: Send + Sync + Debug {
     fn unmap_reads_zeroes(&self) -> bool {
         false
     }
+    /// Confirms that no write of an earlier process or open can still reach the device (earlier writes, rule 40).
+    ///
+    /// # Errors
+    /// [`BdevError::Io`] with EBUSY otherwise. An lvstore is then neither loaded nor formatted, and the caller may delete
+    /// the bdev and try again.
+    fn exclude_earlier_writers(&self) -> Result<(), BdevError> {
+        Ok(())
+    }
     /// Whether a guest controls the contents. Such a device is never examined automatically for lvstores or arrays.
     fn holds_guest_data(&self) -> bool {
         false

@@ -86,6 +86,9 @@ impl Bdev for Passthru {
         let inner = Inner { base: self.base.open(core)?, running: std::cell::RefCell::default() };
         Ok(Rc::new(PassthruChannel(Rc::new(inner))))
     }
+    fn exclude_earlier_writers(&self) -> Result<(), BdevError> {
+        self.base.bdev.exclude_earlier_writers()
+    }
     fn holds_guest_data(&self) -> bool {
         self.base.bdev.holds_guest_data()
     }

@@ -33,14 +33,14 @@ pub fn register(m: &mut Methods) {
     m.add("bdev_null_delete", When::Runtime, |app, p| async move { delete(&app, p, "null").await });
     m.add("bdev_null_resize", When::Runtime, |app, p| async move { null_resize(&app, p) });
     m.add("bdev_aio_create", When::Runtime, |app, p| async move {
-        let made = aio_create(&app, p)?;
+        let made = aio_create(&app, p).await?;
         examine::settled(&app).await;
         Ok(made)
     });
     m.add("bdev_aio_delete", When::Runtime, |app, p| async move { delete(&app, p, "aio").await });
     m.add("bdev_aio_rescan", When::Runtime, |app, p| async move { rescan(&app, p, "aio") });
     m.add("bdev_uring_create", When::Runtime, |app, p| async move {
-        let made = uring_create(&app, p)?;
+        let made = uring_create(&app, p).await?;
         examine::settled(&app).await;
         Ok(made)
     });
@@ -276,7 +276,7 @@ struct AioCreate {
     nowait: bool,
 }
 
-fn aio_create(app: &App, params: Option<Value>) -> RpcResult {
+async fn aio_create(app: &App, params: Option<Value>) -> RpcResult {
     let request: AioCreate = decode(params, decode_failed)?;
     // Disk operations may block in the kernel's worker threads, and `nowait` would only turn that into errors.
     let _ = request.nowait;
@@ -284,7 +284,8 @@ fn aio_create(app: &App, params: Option<Value>) -> RpcResult {
     let name = request.name.clone();
     let block_size = request.block_size.filter(|b| *b != 0);
     let file = FileParams { name: request.name, path: request.filename, block_size, uuid: request.uuid };
-    app.registry().register(Arc::new(FileBdev::open_file(file, flavour)?), Vec::new(), "aio")?;
+    let bdev = FileBdev::open_file(app.core(), file, flavour).await?;
+    app.registry().register(Arc::new(bdev), Vec::new(), "aio")?;
     Ok(json!(name))
 }
 
@@ -297,12 +298,13 @@ struct UringCreate {
     uuid: Option<Uuid>,
 }
 
-fn uring_create(app: &App, params: Option<Value>) -> RpcResult {
+async fn uring_create(app: &App, params: Option<Value>) -> RpcResult {
     let request: UringCreate = decode(params, decode_failed)?;
     let name = request.name.clone();
     let block_size = request.block_size.filter(|b| *b != 0);
     let file = FileParams { name: request.name, path: request.filename, block_size, uuid: request.uuid };
-    let made = FileBdev::open_file(file, Flavour::Uring)
+    let made = FileBdev::open_file(app.core(), file, Flavour::Uring)
+        .await
         .and_then(|bdev| app.registry().register(Arc::new(bdev), Vec::new(), "uring"));
     made.map_err(|error| {
         tracing::error!(bdev = name, %error, "cannot create a uring device");

@@ -5,7 +5,8 @@
 //!
 //! *Invariants.* A hole in a file reads as zeroes. Write-zeroes punches a hole in a file where supported
 //! (`PUNCH_HOLE`), and zeroes the range on a block device. Unmap never writes zeroes: it punches a hole, discards, or
-//! is not supported. Flush is `fdatasync`. A writable block device is claimed (see `claim`).
+//! is not supported. Flush is `fdatasync`. A writable block device is claimed (see `claim`). A bdev
+//! that was opened while earlier writes could reach its file gets no lvstore (earlier writes, rule 40).
 //!
 //! *Failures.* Errno values map to NVMe statuses. ENOSPC becomes Capacity Exceeded, never a media error, so that a full
 //! disk is not mistaken for a broken one. A failed write is a media error, and so is a read that failed because of the
@@ -17,6 +18,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use engine_rpc::writers;
 use nvme_wire::Status;
 use serde_json::{Value, json};
 use slab::Slab;
@@ -25,7 +27,12 @@ use uuid::Uuid;
 use super::claim::Claim;
 use super::{Bdev, BdevError, BdevInfo, Bufs, Channel, Io, IoOp, IoTypes, gather, share};
 use crate::reactor::disk::{DiskFile, DiskOp, DiskOpKind};
+use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use crate::reactor::{Core, OnDisk};
+
+/// Maximum time for which the opening of a file waits for its earlier writers.
+const DRAIN_NS: Nanos = 5 * NANOS_PER_S;
+const DRAIN_POLL_NS: Nanos = 20 * NANOS_PER_MS;
 
 /// The SPDK module that the bdev was created as.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,9 +68,13 @@ pub struct FileParams {
 }
 
 impl FileBdev {
-    /// Opens the file.
-    pub fn open_file(params: FileParams, flavour: Flavour) -> Result<Self, BdevError> {
+    /// Opens the file. A writable bdev first waits a few seconds for the file's earlier writers.
+    pub async fn open_file(core: &Core, params: FileParams, flavour: Flavour) -> Result<Self, BdevError> {
         let readonly = matches!(flavour, Flavour::Aio { readonly: true, .. });
+        let deadline = core.now() + DRAIN_NS;
+        while !readonly && core.now() < deadline && writers::exist(&params.path).unwrap_or(false) {
+            core.sleep(DRAIN_POLL_NS).await;
+        }
         let file = DiskFile::open(&params.path, readonly)
             .map_err(|e| BdevError::io(format!("open {}", params.path.display()), &e))?;
         Self::over(params, flavour, file)
@@ -76,7 +87,7 @@ impl FileBdev {
         let num_blocks = blocks_of(bytes, block_size)?;
         let readonly = matches!(flavour, Flavour::Aio { readonly: true, .. });
         let may_fallocate = !readonly && matches!(flavour, Flavour::Uring | Flavour::Aio { fallocate: true, .. });
-        let claim = if file.is_block_device && !readonly { Claim::attempt(&params.path) } else { Claim::default() };
+        let claim = file.claim().map_err(|e| BdevError::io(format!("claim {}", params.path.display()), &e))?;
         let info = BdevInfo {
             name: params.name,
             product_name: if flavour == Flavour::Uring { "URING bdev" } else { "AIO disk" },
@@ -103,7 +114,7 @@ impl FileBdev {
             flavour,
             block_size_given: params.block_size.is_some(),
             num_blocks: AtomicU64::new(num_blocks),
-            claim,
+            claim: Claim::new(claim),
         })
     }
 
@@ -169,6 +180,19 @@ impl Bdev for FileBdev {
     /// A drive may ignore a discard, in whole or in part (holes, rule 5).
     fn unmap_reads_zeroes(&self) -> bool {
         !self.file.is_block_device
+    }
+    fn exclude_earlier_writers(&self) -> Result<(), BdevError> {
+        // A read-only bdev cannot lock its file, and no lvstore can write through it.
+        if self.file.is_sole_writer || !self.info.io_types.write {
+            return Ok(());
+        }
+        Err(BdevError::Io {
+            what: format!("cannot use {}", self.path.display()),
+            errno: libc::EBUSY,
+            source_text: "another bdev has it open, or writes of an earlier process have not completed; delete this \
+                          bdev, and create it again when the device is idle"
+                .to_owned(),
+        })
     }
     fn driver_specific(&self) -> Value {
         let filename = self.path.display().to_string();

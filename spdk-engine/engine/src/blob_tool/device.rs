@@ -1,16 +1,18 @@
 //! Exclusive access to a disk for the commands that write to it.
 //!
-//! A command holds the lock that an agent takes on its disks, so no agent opens the disk meanwhile. It also looks for
-//! processes that have the disk open, but cannot see those of other machines or PID namespaces.
+//! A command holds the locks that an agent and a data plane take on their disks, so neither opens the disk meanwhile. It
+//! also looks for processes that have the disk open, but cannot see those of other machines or PID namespaces.
 
 use std::any::Any;
 use std::cell::RefCell;
-use std::fs::{self, File, Metadata, TryLockError};
+use std::fs::{self, File, TryLockError};
 use std::io;
-use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use blobstore_format::ReadAt;
+use engine_rpc::writers::{self, User};
 use lvol_core::device::{Device, DeviceError, DeviceFuture};
 
 use super::Image;
@@ -18,9 +20,13 @@ use super::Image;
 const RELEASE_HINT: &str = "run `addax disk release NODE DISK`, or stop the process that uses it";
 /// Bytes of zeroes per write.
 const ZEROES_BYTES: u64 = 1 << 20;
+/// Maximum time to wait for the writes of a data plane that has exited.
+const DRAIN_DEADLINE: Duration = Duration::from_secs(60);
+const DRAIN_POLL: Duration = Duration::from_millis(100);
 
 /// Opens and locks a disk for writing, unless it is in use.
 pub(super) fn open_unused(path: &Path) -> Result<File, String> {
+    wait_for_earlier_writes(path)?;
     let metadata = fs::metadata(path).map_err(|e| e.to_string())?;
     // On a block device, `O_EXCL` fails if the device is mounted or is part of another device.
     let flags = if metadata.file_type().is_block_device() { libc::O_EXCL } else { 0 };
@@ -31,45 +37,34 @@ pub(super) fn open_unused(path: &Path) -> Result<File, String> {
         Err(TryLockError::WouldBlock) => return Err(format!("the disk is locked by another process; {RELEASE_HINT}")),
         Err(TryLockError::Error(error)) => return Err(format!("cannot lock the disk: {error}")),
     }
-    let path = fs::canonicalize(path).map_err(|e| e.to_string())?;
-    match process_using(&path, &metadata).or_else(|| loop_device_on(&path)) {
-        Some(user) => Err(format!("the disk is in use by {user}; {RELEASE_HINT}")),
-        None => Ok(file),
+    let is_other = |user: &User| !matches!(user, User::Process { pid, .. } if *pid == std::process::id());
+    if let Some(user) = writers::users(path).into_iter().find(is_other) {
+        return Err(format!("the disk is in use by {user}; {RELEASE_HINT}"));
+    }
+    match writers::lock(&file) {
+        Ok(true) => Ok(file),
+        Ok(false) => Err(format!("a data plane has the disk open; {RELEASE_HINT}")),
+        Err(error) => Err(format!("cannot lock the disk: {error}")),
     }
 }
 
-/// Returns the readable entries of a directory.
-fn entries(directory: impl AsRef<Path>) -> impl Iterator<Item = fs::DirEntry> {
-    fs::read_dir(directory).into_iter().flatten().flatten()
-}
-
-/// Describes another process that has the disk open. `path` is canonical.
-fn process_using(path: &Path, disk: &Metadata) -> Option<String> {
-    let identity = |file: &Metadata| match file.file_type().is_block_device() {
-        true => (file.rdev(), None),
-        false => (file.dev(), Some(file.ino())),
-    };
-    // A container may have the disk in another directory. The name comes first, because examining an unrelated file can
-    // block on its file system.
-    let is_disk = |descriptor: &Path| {
-        fs::read_link(descriptor).is_ok_and(|target| target.file_name() == path.file_name())
-            && fs::metadata(descriptor).is_ok_and(|file| identity(&file) == identity(disk))
-    };
-    let own = fs::read_link("/proc/self").ok()?;
-    entries("/proc").filter(|process| process.file_name() != own.as_os_str()).find_map(|process| {
-        let pid: u32 = process.file_name().to_str()?.parse().ok()?;
-        entries(process.path().join("fd")).find(|descriptor| is_disk(&descriptor.path()))?;
-        let name = fs::read_to_string(process.path().join("comm")).unwrap_or_default();
-        Some(format!("process {pid} ({})", name.trim_end()))
-    })
-}
-
-/// Describes a loop device that is backed by the disk. `path` is canonical.
-fn loop_device_on(path: &Path) -> Option<String> {
-    entries("/sys/block").find_map(|device| {
-        let backing = fs::read_to_string(device.path().join("loop/backing_file")).ok()?;
-        (Path::new(backing.trim_end()) == path).then(|| format!("/dev/{}", device.file_name().display()))
-    })
+/// Waits for the writes of a data plane that has exited (earlier writes, rule 40). It does not wait for a running one.
+pub(super) fn wait_for_earlier_writes(path: &Path) -> Result<(), String> {
+    let began = Instant::now();
+    let mut is_reported = false;
+    while writers::exist(path).map_err(|e| e.to_string())? && !writers::users(path).iter().any(User::writes) {
+        if began.elapsed() >= DRAIN_DEADLINE {
+            return Err(format!(
+                "writes of an earlier process have not completed, or a process in another container has the disk open; \
+                 check the kernel log for a hung device, or {RELEASE_HINT}"
+            ));
+        }
+        if !std::mem::replace(&mut is_reported, true) {
+            eprintln!("addax-engine: {}: waiting for the writes of an earlier process to complete", path.display());
+        }
+        std::thread::sleep(DRAIN_POLL);
+    }
+    Ok(())
 }
 
 /// A device with blocking I/O through the page cache.

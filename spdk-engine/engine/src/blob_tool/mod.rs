@@ -2,7 +2,8 @@
 //!
 //! `check` exits with 0 if the blobstore is consistent, 1 if it is not, and 2 if the image is unreadable or contains no
 //! blobstore. The other commands exit with 0 or 2. Only `convert` and `repair` write. The results of the others are unreliable if an
-//! engine has the blobstore open, because it can change while it is being read.
+//! engine has the blobstore open, because it can change while it is being read. Every command first waits for the
+//! writes of an engine that has exited.
 
 mod convert;
 mod device;
@@ -121,6 +122,7 @@ struct Image {
 
 impl Image {
     fn open(path: &Path, start: u64) -> Result<Self, String> {
+        device::wait_for_earlier_writes(path)?;
         Self::of(File::open(path).map_err(|e| e.to_string())?, start)
     }
 

@@ -3,10 +3,12 @@
 //! A [`DiskOp`] owns all memory that the kernel may access while it runs (the buffers and their I/O vector), so an
 //! operation cannot outlive its memory. The reactor keeps it in a slab until its event arrives.
 //!
-//! *Invariants.* `iov` describes the part that remains to be transferred. The reactor resubmits short transfers.
+//! *Invariants.* `iov` describes the part that remains to be transferred. The reactor resubmits short transfers. The
+//! write lock and the claim of a disk belong to the open file that performs its I/O, so they last until its last write has
+//! completed, even if the process is killed (earlier writes, rule 40).
 #![allow(unsafe_code)]
 
-use std::fs::OpenOptions;
+use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
@@ -14,6 +16,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use addax_hugepages::BufSlice;
+use engine_rpc::writers;
 use nix::sys::statfs::{TMPFS_MAGIC, fstatfs};
 use smallvec::SmallVec;
 
@@ -34,6 +37,10 @@ pub struct DiskFile {
     pub is_block_device: bool,
     /// Whether ranges can be freed: with [`DiskOpKind::PunchHole`] in a file, or [`Self::discard`] on a block device.
     pub can_deallocate: bool,
+    /// Whether the file has the write lock, and no earlier write was outstanding when it was opened.
+    pub is_sole_writer: bool,
+    /// Whether the file has the `O_EXCL` claim on its block device.
+    is_claimed: bool,
     /// io_uring has no discard before Linux 6.12. Each device has its own thread, so a hung one delays no other.
     discards: Worker,
     /// Whether the file is on tmpfs, where a transfer is only a memory copy.
@@ -47,19 +54,25 @@ enum Handle {
 }
 
 impl DiskFile {
-    /// Opens a file or block device, with O_DIRECT if the file system supports it.
+    /// Opens a file or block device, with O_DIRECT if the file system supports it. A writable disk is locked and
+    /// claimed if it is free, and opened regardless.
     pub fn open(path: &Path, readonly: bool) -> io::Result<Arc<Self>> {
         let open = |flags| OpenOptions::new().read(true).write(!readonly).custom_flags(flags).open(path);
-        let (file, direct) = match open(libc::O_DIRECT | libc::O_CLOEXEC) {
-            Ok(file) => (file, true),
-            Err(error) if error.raw_os_error() == Some(libc::EINVAL) => (open(libc::O_CLOEXEC)?, false),
-            Err(error) => return Err(error),
+        let open_direct = |flags| match open(flags | libc::O_DIRECT) {
+            Err(error) if error.raw_os_error() == Some(libc::EINVAL) => open(flags).map(|file| (file, false)),
+            opened => opened.map(|file| (file, true)),
         };
+        let is_drained = !readonly && !writers::exist(path)?;
+        let may_claim = is_drained && std::fs::metadata(path)?.file_type().is_block_device();
+        let claimed = may_claim.then(|| open_direct(libc::O_EXCL).ok()).flatten();
+        let is_claimed = claimed.is_some();
+        let (file, direct) = claimed.map_or_else(|| open_direct(0), Ok)?;
         let meta = file.metadata()?;
         let is_block_device = meta.file_type().is_block_device();
         if !is_block_device && !meta.file_type().is_file() {
             return Err(io::Error::from_raw_os_error(libc::EINVAL));
         }
+        let is_sole_writer = is_drained && writers::lock(&file)?;
         let size_bytes = if is_block_device { block_device_size(file.as_raw_fd())? } else { meta.len() };
         let can_deallocate =
             !readonly && if is_block_device { has_discard(meta.rdev()) } else { punches_holes(&file, size_bytes) };
@@ -71,6 +84,8 @@ impl DiskFile {
             alignment_bytes: if direct && !is_in_memory { 512 } else { 1 },
             is_block_device,
             can_deallocate,
+            is_sole_writer,
+            is_claimed,
             discards: Worker::new("discard", 0),
             is_in_memory,
         }))
@@ -85,9 +100,19 @@ impl DiskFile {
             alignment_bytes: 512,
             is_block_device: false,
             can_deallocate: true,
+            is_sole_writer: true,
+            is_claimed: false,
             discards: Worker::new("discard", 0),
             is_in_memory: false,
         })
+    }
+
+    /// Returns another descriptor of this open file if it has the claim on its block device.
+    pub fn claim(&self) -> io::Result<Option<File>> {
+        match &self.handle {
+            Handle::Fd(fd) if self.is_claimed => Ok(Some(fd.try_clone()?.into())),
+            _ => Ok(None),
+        }
     }
 
     /// The current size of the open file in bytes, even if its path has changed.
@@ -130,7 +155,7 @@ impl DiskFile {
 }
 
 /// Probes for hole punching beyond the end of the file, where the call frees nothing.
-fn punches_holes(file: &std::fs::File, size_bytes: u64) -> bool {
+fn punches_holes(file: &File, size_bytes: u64) -> bool {
     use nix::fcntl::{FallocateFlags, fallocate};
     let (Ok(end), flags) = (i64::try_from(size_bytes), FallocateFlags::FALLOC_FL_PUNCH_HOLE) else { return false };
     let answer = fallocate(file, flags | FallocateFlags::FALLOC_FL_KEEP_SIZE, end, 4096);

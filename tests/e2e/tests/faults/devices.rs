@@ -1,11 +1,11 @@
 //! Disks on file systems and block devices that fill up, grow and fail.
 
 use std::fs::{self, File};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::process::Command;
 
 use e2e::cluster::LocalCluster;
-use e2e::disks::{MIB, Tmpfs, connect, fill, mebibyte, run, until, until_status};
+use e2e::disks::{MIB, Tmpfs, connect, fill, is_claimed, mebibyte, run, until, until_status};
 use e2e::objects::wait;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
@@ -143,11 +143,6 @@ fn formatting_and_freeing_discard_where_possible_and_never_write_zeroes() {
         assert!(host.read(1, MIB).unwrap() == mebibyte(0));
         assert!(written_mib() - before < 16);
     }
-}
-
-fn is_claimed(device: &str) -> bool {
-    let opened = File::options().read(true).custom_flags(nix::libc::O_EXCL).open(device);
-    opened.is_err_and(|error| error.kind() == std::io::ErrorKind::ResourceBusy)
 }
 
 #[test]

@@ -3,13 +3,13 @@
 
 mod availability;
 mod backups;
-mod chaos;
 mod control_plane;
 mod control_plane_loss;
 mod crash_table;
 mod delta_blocks;
 mod devices;
 mod disk_errors;
+mod earlier_writes;
 mod etcd_store;
 mod failed_flushes;
 mod fencing;

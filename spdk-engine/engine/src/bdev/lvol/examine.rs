@@ -11,6 +11,7 @@ use serde_json::json;
 use super::owner::{self, Open};
 use super::stores::{Lvols, OpenError};
 use crate::app::App;
+use crate::bdev::BdevError;
 use crate::bdev::activity::unless_stalled;
 use crate::bdev::registry::{Access, Entry};
 use crate::reactor::driver::{NANOS_PER_S, Nanos};
@@ -54,7 +55,8 @@ async fn probe(app: &App, entry: &Arc<Entry>) -> Result<bool, Error> {
 
 fn report_load_failure(app: &App, entry: &Entry, error: &OpenError) {
     let base = &entry.bdev.info().name;
-    entry.activity.set_load_error(error.to_string(), matches!(error, OpenError::Store(Error::Device(_))));
+    let is_device_fault = matches!(error, OpenError::Store(Error::Device(_)) | OpenError::Device(BdevError::Io { .. }));
+    entry.activity.set_load_error(error.to_string(), is_device_fault);
     tracing::error!(base, %error, "cannot load the lvstore on this bdev");
     app.events().push("lvstore", base, json!({ "base_bdev": base, "state": "refused", "reason": error.to_string() }));
 }

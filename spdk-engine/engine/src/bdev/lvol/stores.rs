@@ -307,8 +307,10 @@ impl Lvols {
     /// Formats or loads the lvstore on a bdev and registers its volumes.
     ///
     /// # Errors
-    /// Fails if the bdev cannot be claimed, the lvstore cannot be opened, or its name is in use.
+    /// Fails if earlier writes can still reach the bdev, the bdev cannot be claimed, the lvstore cannot be opened, or its
+    /// name is in use.
     pub async fn open(self: &Rc<Self>, entry: &Arc<Entry>, how: Open) -> Result<Rc<LvolStore>, OpenError> {
+        entry.bdev.exclude_earlier_writers()?;
         let base_name = entry.bdev.info().name;
         let id = StoreId(self.next.get());
         self.next.set(id.0 + 1);
