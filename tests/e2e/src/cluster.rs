@@ -42,7 +42,7 @@ pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 const API_PORT: u16 = 7443;
 
 /// Disk size in bytes of a cluster with an isolated network.
-pub(crate) const DISK_BYTES: u64 = 1 << 30;
+pub const DISK_BYTES: u64 = 1 << 30;
 
 /// A local cluster in a temporary directory.
 #[derive(Debug)]
@@ -152,8 +152,16 @@ impl LocalCluster {
     /// # Errors
     /// As [`Self::up`], or the network cannot be created.
     pub fn apart(nodes: u32) -> Result<Self> {
+        Self::apart_with(nodes, &[])
+    }
+
+    /// As [`Self::apart`], with more arguments of `addax up`.
+    ///
+    /// # Errors
+    /// As [`Self::apart`].
+    pub fn apart_with(nodes: u32, more: &[&str]) -> Result<Self> {
         let net = Net::new(nodes)?;
-        let mut cluster = Self::plan(nodes, &[])?;
+        let mut cluster = Self::plan(nodes, more)?;
         cluster.lay_out()?;
         let hub = net.namespace(HUB);
         // First start everything in one namespace to create certificates and objects. Then start each node in its own.
@@ -244,11 +252,29 @@ impl LocalCluster {
     fn command_at(&self, place: &str, args: &[&str]) -> Result<Command> {
         let file = self.net.as_ref().map(|net| net.file(place));
         let addax = if self.steps.is_some() { built("debug", "addax") } else { program("addax")? };
-        let mut command = command_in(file.as_deref(), &addax);
+        let boot_id = self.boot_id_file(place);
+        let is_rebooted = boot_id.exists();
+        let mut command = command_in(file.as_deref(), if is_rebooted { Path::new("unshare") } else { &addax });
+        if is_rebooted {
+            let script = r#"mount --bind "$0" /proc/sys/kernel/random/boot_id; exec "$@""#;
+            command.args(["--mount", "--propagation", "slave", "sh", "-ec", script]).arg(boot_id).arg(&addax);
+        }
         command.arg("--dir").arg(self.dir()).args(args).stdin(Stdio::null());
         command.envs(self.variables.iter().cloned());
         command.envs(self.steps.iter().map(|steps| ("ADDAX_STEPS", steps.socket())));
         Ok(command)
+    }
+
+    fn boot_id_file(&self, place: &str) -> PathBuf {
+        self.directory.path().join(format!("{place}.boot-id"))
+    }
+
+    /// Gives a node whose processes have been killed a new boot ID, which [`Self::start`] shows to them. Needs root.
+    ///
+    /// # Errors
+    /// The ID cannot be written.
+    pub fn change_boot_id(&self, node: &str) -> Result<()> {
+        Ok(fs::write(self.boot_id_file(node), fs::read("/proc/sys/kernel/random/uuid")?)?)
     }
 
     /// Runs a subcommand and returns its output.

@@ -1,40 +1,77 @@
-//! A block device with bad sectors and a write cache that it can lose. It needs root.
+//! A block device with bad sectors, writes that stall, and a write cache that it can lose. It needs root.
 //!
-//! A thread of the test serves the drive over NBD, `nbdfuse` presents it as a file, and a loop device makes that file a
-//! block device. Create the drive before the cluster, so that it is dropped after the cluster.
+//! A thread of the test serves the drive as a FUSE file, and a loop device makes that file a block device. The thread speaks
+//! the kernel's protocol itself, so that it can complete requests out of order. Create the drive before the cluster, so that
+//! it is dropped after the cluster.
 //!
 //! *Failures.* Functions panic on errors.
 #![allow(clippy::unwrap_used, clippy::missing_panics_doc)]
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::io::{self, Read, Write};
 use std::ops::Range;
-use std::os::unix::net::{UnixListener, UnixStream};
-use std::process::{Child, Command, Stdio};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::process::Command;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
 
+use nix::errno::Errno;
 use tempfile::TempDir;
 
-use crate::cluster::LocalCluster;
+use crate::cluster::{LocalCluster, Random};
 use crate::disks::run;
 
 const SECTOR: usize = 512;
 const BLOCK: usize = 4096;
+/// The name of the FUSE file.
+const FILE: &str = "drive";
 
-const READ: u16 = 0;
-const WRITE: u16 = 1;
-const DISCONNECT: u16 = 2;
-const FLUSH: u16 = 3;
-/// The transmission flags for flush, trim and Write Zeroes.
-const FEATURES: u32 = 1 | 1 << 2 | 1 << 5 | 1 << 6;
-const EIO: u32 = 5;
+/// The FUSE operations that a loop device needs.
+mod opcode {
+    pub const FORGET: u32 = 2;
+    pub const GETATTR: u32 = 3;
+    pub const OPEN: u32 = 14;
+    pub const READ: u32 = 15;
+    pub const WRITE: u32 = 16;
+    pub const STATFS: u32 = 17;
+    pub const RELEASE: u32 = 18;
+    pub const FSYNC: u32 = 20;
+    pub const INIT: u32 = 26;
+    pub const INTERRUPT: u32 = 36;
+    pub const BATCH_FORGET: u32 = 42;
+    pub const FALLOCATE: u32 = 43;
+}
+
+/// The length of `fuse_in_header`, and also that of `fuse_write_in`.
+const HEADER_BYTES: usize = 40;
+/// The largest read or write, in pages of 4 KiB.
+const PAGES_MAX: u32 = 256;
+/// `FUSE_ASYNC_READ`, `FUSE_BIG_WRITES`, `FUSE_ASYNC_DIO` and `FUSE_MAX_PAGES`.
+const FEATURES: u32 = 1 | 1 << 5 | 1 << 15 | 1 << 22;
+const FOPEN_DIRECT_IO: u32 = 1;
 
 /// Sectors by byte offset. A missing sector reads as zeroes.
 type Sectors = BTreeMap<u64, [u8; SECTOR]>;
 
+/// The contents of a drive at one moment.
+#[derive(Debug, Clone)]
+pub struct DriveImage(Sectors);
+
+/// A write that the drive has received, but has neither applied nor completed.
+#[derive(Debug)]
+struct StalledWrite {
+    unique: u64,
+    range: Range<u64>,
+    payload: Vec<u8>,
+}
+
 #[derive(Debug, Default)]
 struct State {
+    /// The FUSE channel, for replies.
+    channel: Option<File>,
+    stalls_writes: bool,
+    stalled: Vec<StalledWrite>,
     sectors: Sectors,
     /// The durable content of the sectors that have changed since the last flush.
     durable: Sectors,
@@ -83,39 +120,93 @@ impl State {
         }
         !fails
     }
+
+    /// Completes a request.
+    fn reply(&mut self, unique: u64, result: Result<Vec<u8>, Errno>) {
+        let error = result.as_ref().err().map_or(0, |errno| -(*errno as i32));
+        let body = result.unwrap_or_default();
+        let header = words(&[16 + body.len() as u32, error.cast_unsigned()]);
+        if let Some(channel) = &mut self.channel {
+            // The reply fails only if the kernel has aborted the request.
+            let _ = channel.write(&[&header[..], &unique.to_ne_bytes(), &body].concat());
+        }
+    }
+
+    /// Applies and completes a write.
+    fn complete(&mut self, unique: u64, range: Range<u64>, payload: &[u8]) {
+        self.write(range, payload);
+        self.reply(unique, Ok(words(&[payload.len() as u32, 0])));
+    }
 }
 
-fn receive<const N: usize>(stream: &mut UnixStream) -> io::Result<[u8; N]> {
-    let mut bytes = [0; N];
-    stream.read_exact(&mut bytes).map(|()| bytes)
+fn words(numbers: &[u32]) -> Vec<u8> {
+    numbers.iter().flat_map(|number| number.to_ne_bytes()).collect()
 }
 
-/// Serves one connection with the oldstyle negotiation of NBD.
-fn serve(mut stream: UnixStream, size: u64, state: &Mutex<State>) -> io::Result<()> {
-    let magic = 0x4202_8186_1253_u64.to_be_bytes();
-    stream.write_all(&[&b"NBDMAGIC"[..], &magic, &size.to_be_bytes(), &FEATURES.to_be_bytes(), &[0; 124]].concat())?;
+/// Returns the response to a request that does not depend on the contents of the drive.
+fn describe(opcode: u32, size: u64) -> Result<Vec<u8>, Errno> {
+    match opcode {
+        opcode::INIT => {
+            // Version 7.31, with up to 256 asynchronous requests.
+            let [background, pages] = [256, PAGES_MAX as u16].map(u16::to_ne_bytes);
+            let limits = words(&[PAGES_MAX * BLOCK as u32, 1]);
+            Ok([&words(&[7, 31, 0, FEATURES])[..], &background, &background, &limits, &pages, &[0; 34]].concat())
+        }
+        opcode::GETATTR => {
+            let [valid_seconds, inode, size] = [86_400, 1, size].map(u64::to_ne_bytes);
+            let mode_and_links = words(&[0o100_600, 1]);
+            Ok([&valid_seconds[..], &[0; 8], &inode, &size, &[0; 44], &mode_and_links, &[0; 20]].concat())
+        }
+        opcode::OPEN => Ok(words(&[0, 0, FOPEN_DIRECT_IO, 0])),
+        // The block size becomes the discard granularity of the loop device.
+        opcode::STATFS => Ok([&[0; 40][..], &words(&[SECTOR as u32, 255, SECTOR as u32]), &[0; 28]].concat()),
+        opcode::RELEASE => Ok(Vec::new()),
+        _ => Err(Errno::ENOSYS),
+    }
+}
+
+/// Serves a FUSE file of `size` bytes until it is unmounted and closed.
+fn serve(mut channel: File, size: u64, state: &Mutex<State>) {
+    let mut buffer = vec![0; (PAGES_MAX as usize + 1) * BLOCK];
     loop {
-        let _magic_and_flags = receive::<6>(&mut stream)?;
-        let command = u16::from_be_bytes(receive(&mut stream)?);
-        let cookie = receive::<8>(&mut stream)?;
-        let offset = u64::from_be_bytes(receive(&mut stream)?);
-        let length = u32::from_be_bytes(receive(&mut stream)?);
-        let mut payload = vec![0; if command == WRITE { length as usize } else { 0 }];
-        stream.read_exact(&mut payload)?;
-        let range = offset..offset + u64::from(length);
-        let reply = match command {
-            DISCONNECT => return Ok(()),
-            READ => state.lock().unwrap().read(range),
-            FLUSH => state.lock().unwrap().flush().then(Vec::new),
-            _ if state.lock().unwrap().fails_writes => None,
-            _ => {
-                state.lock().unwrap().write(range, &payload);
-                Some(Vec::new())
-            }
+        let length = match channel.read(&mut buffer) {
+            Ok(length) => length,
+            Err(error) if matches!(error.kind(), io::ErrorKind::Interrupted | io::ErrorKind::NotFound) => continue,
+            Err(_) => return,
         };
-        let error = if reply.is_some() { 0 } else { EIO };
-        let magic = 0x6744_6698_u32.to_be_bytes();
-        stream.write_all(&[&magic[..], &error.to_be_bytes(), &cookie, &reply.unwrap_or_default()].concat())?;
+        let word = |at: usize| u32::from_ne_bytes(*buffer[at..].first_chunk().unwrap());
+        let long = |at: usize| u64::from_ne_bytes(*buffer[at..].first_chunk().unwrap());
+        let opcode = word(4);
+        let unique = long(8);
+        // The arguments of reads, writes and discards begin with a file handle, an offset and a length.
+        let range = || {
+            let offset = long(HEADER_BYTES + 8);
+            offset
+                ..offset
+                    + if opcode == opcode::FALLOCATE { long(HEADER_BYTES + 16) } else { word(HEADER_BYTES + 16).into() }
+        };
+        let mut state = state.lock().unwrap();
+        let result = match opcode {
+            opcode::FORGET | opcode::BATCH_FORGET | opcode::INTERRUPT => continue,
+            opcode::READ => state.read(range()).ok_or(Errno::EIO),
+            opcode::FSYNC => state.flush().then(Vec::new).ok_or(Errno::EIO),
+            opcode::WRITE | opcode::FALLOCATE if state.fails_writes => Err(Errno::EIO),
+            opcode::WRITE => {
+                let payload = &buffer[2 * HEADER_BYTES..length];
+                if state.stalls_writes {
+                    state.stalled.push(StalledWrite { unique, range: range(), payload: payload.to_vec() });
+                } else {
+                    state.complete(unique, range(), payload);
+                }
+                continue;
+            }
+            opcode::FALLOCATE => {
+                state.write(range(), &[]);
+                Ok(Vec::new())
+            }
+            _ => describe(opcode, size),
+        };
+        state.reply(unique, result);
     }
 }
 
@@ -124,7 +215,7 @@ fn serve(mut stream: UnixStream, size: u64, state: &Mutex<State>) -> io::Result<
 pub struct FaultyDrive {
     state: Arc<Mutex<State>>,
     device: String,
-    fuse: Child,
+
     directory: TempDir,
 }
 
@@ -135,22 +226,18 @@ impl FaultyDrive {
     /// Creates an empty drive of `mib` MiB.
     pub fn new(mib: u64) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let socket = directory.path().join("socket");
-        let file = directory.path().join("mount/drive");
-        std::fs::create_dir(directory.path().join("mount")).unwrap();
-        let listener = UnixListener::bind(&socket).unwrap();
-        let state = Arc::<Mutex<State>>::default();
+        let file = directory.path().join(FILE);
+        File::create(&file).unwrap();
+        let channel = File::options().read(true).write(true).open("/dev/fuse").unwrap();
+        let mut mount = Command::new("mount");
+        // The root of the file system is the file, and the channel is the standard input of the command.
+        mount.args(["--internal-only", "-t", "fuse", "-o", "fd=0,rootmode=100600,user_id=0,group_id=0", "drive"]);
+        let mut mount = mount.arg(&file).stdin(channel.try_clone().unwrap()).spawn().unwrap();
+        assert!(mount.wait().unwrap().success(), "cannot mount a FUSE file system at {}", file.display());
+        let state = Arc::new(Mutex::new(State { channel: channel.try_clone().ok(), ..State::default() }));
         let served = state.clone();
-        std::thread::spawn(move || serve(listener.accept()?.0, mib << 20, &served));
-        // The program would print a line for every injected error.
-        let fuse = Command::new("nbdfuse").arg(&file).arg("--unix").arg(socket).stderr(Stdio::null()).spawn();
-        let fuse = fuse.unwrap_or_else(|error| panic!("cannot run nbdfuse, which `make setup` installs: {error}"));
-        let mut drive = Self { state, device: String::new(), fuse, directory };
-        let deadline = Instant::now() + Duration::from_secs(60);
-        while !file.exists() {
-            assert!(Instant::now() < deadline, "nbdfuse has not mounted {}", file.display());
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        std::thread::spawn(move || serve(channel, mib << 20, &served));
+        let mut drive = Self { state, device: String::new(), directory };
         drive.device = run("losetup", &["--find", "--show", "--direct-io=on", file.to_str().unwrap()]);
         drive
     }
@@ -198,6 +285,74 @@ impl FaultyDrive {
         self.state.lock().unwrap().fails_next_flush = true;
     }
 
+    /// Cancels [`Self::fail_next_flush`], and returns whether the drive was still waiting for a flush.
+    pub fn cancel_flush_failure(&self) -> bool {
+        std::mem::take(&mut self.state.lock().unwrap().fails_next_flush)
+    }
+
+    /// Sets whether new writes stall until [`Self::complete_stalled_writes`]. Other requests overtake them, and
+    /// they outlive the process that issued them.
+    pub fn stall_writes(&self, stalls: bool) {
+        self.state.lock().unwrap().stalls_writes = stalls;
+    }
+
+    /// Returns the number of writes that are stalled now.
+    pub fn stalled_writes(&self) -> usize {
+        self.state.lock().unwrap().stalled.len()
+    }
+
+    /// Applies and completes the stalled writes, and stalls no more.
+    pub fn complete_stalled_writes(&self) {
+        let mut state = self.state.lock().unwrap();
+        state.stalls_writes = false;
+        for StalledWrite { unique, range, payload } in std::mem::take(&mut state.stalled) {
+            state.complete(unique, range, &payload);
+        }
+    }
+
+    /// Loses a random part of the unflushed sectors, including those of stalled writes, and returns their number.
+    pub fn cut_power(&self, random: &mut Random) -> usize {
+        self.complete_stalled_writes();
+        let percent = [5, 30, 70, 100][random.below(4) as usize];
+        let unit = [SECTOR, BLOCK, 32 * BLOCK][random.below(3) as usize] as u64;
+        let salt = random.below(u64::MAX);
+        let mut state = self.state.lock().unwrap();
+        let mut lost = std::mem::take(&mut state.durable);
+        lost.retain(|offset, _| Random::new(salt ^ (offset / unit)).below(100) < percent);
+        let count = lost.len();
+        state.sectors.extend(lost);
+        count
+    }
+
+    /// Lets `edit` change the first sector of each 4 KiB block that was written, without any error being reported.
+    pub fn corrupt(&self, mut edit: impl FnMut(&mut [u8; SECTOR])) {
+        let mut state = self.state.lock().unwrap();
+        let firsts = state.sectors.iter_mut().filter(|(offset, _)| offset.is_multiple_of(BLOCK as u64));
+        firsts.for_each(|(_, sector)| edit(sector));
+    }
+
+    /// Returns the contents, including unflushed writes.
+    pub fn image(&self) -> DriveImage {
+        DriveImage(self.state.lock().unwrap().sectors.clone())
+    }
+
+    /// Replaces the contents. No process may be using the drive.
+    pub fn restore(&self, image: DriveImage) {
+        let mut state = self.state.lock().unwrap();
+        state.sectors = image.0;
+        state.durable.clear();
+    }
+
+    /// Writes the contents to a sparse file of `bytes` bytes.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn save(&self, path: &Path, bytes: u64) -> io::Result<()> {
+        let file = File::create(path)?;
+        file.set_len(bytes)?;
+        self.state.lock().unwrap().sectors.iter().try_for_each(|(offset, sector)| file.write_all_at(sector, *offset))
+    }
+
     /// Sets whether all writes and discards fail, as on a worn-out SSD.
     pub fn fail_writes(&self, fails: bool) {
         self.state.lock().unwrap().fails_writes = fails;
@@ -221,9 +376,8 @@ impl FaultyDrive {
 
 impl Drop for FaultyDrive {
     fn drop(&mut self) {
+        self.complete_stalled_writes();
         let _ = Command::new("losetup").args(["--detach", &self.device]).output();
-        let _ = Command::new("umount").arg("--lazy").arg(self.directory.path().join("mount")).output();
-        let _ = self.fuse.kill();
-        let _ = self.fuse.wait();
+        let _ = Command::new("umount").arg("--lazy").arg(self.directory.path().join(FILE)).output();
     }
 }
