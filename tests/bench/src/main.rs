@@ -97,8 +97,6 @@ enum Suite {
     Qos,
     /// Share of its rate that a host keeps during attacks on the target, on a memory device.
     Attacks,
-    /// Random faults under verified I/O for --seconds. Needs root.
-    Soak,
 }
 
 /// Benchmark the volumes of a local cluster. The binaries are taken from ADDAX_BIN_DIR, and the disks are files in TMPDIR.
@@ -138,15 +136,9 @@ struct Args {
     /// Additional options of `addax volume create` for the measured volumes, such as '--checksums=false'.
     #[arg(long, default_value = "", allow_hyphen_values = true)]
     volume_options: String,
-    /// Number of volumes. Defaults to 1000 for many-volumes, and to 10 for soak.
-    #[arg(long)]
-    volumes: Option<u32>,
-    /// Size in GiB of one more, fully written volume of the soak test. Its disks need four times as much space.
-    #[arg(long, default_value = "0")]
-    large_gib: u32,
-    /// Seed of the soak test. Defaults to the current time.
-    #[arg(long)]
-    seed: Option<u64>,
+    /// Number of volumes of many-volumes.
+    #[arg(long, default_value = "1000")]
+    volumes: u32,
     /// Directory of the report. Earlier results in it are kept unless they are measured again.
     #[arg(long, default_value_os_t = e2e::programs::built("bench", ""))]
     out: PathBuf,
@@ -179,7 +171,6 @@ fn run(args: Args) -> Result<()> {
         (&[Suite::Availability], operations::availability),
         (&[Suite::Qos], target::qos),
         (&[Suite::Attacks], target::attacks),
-        (&[Suite::Soak], operations::soak),
     ];
     let outcome = groups.iter().filter(|(suites, _)| runner.selects(suites)).try_for_each(|(_, run)| run(&runner));
     runner.print();

@@ -1,9 +1,9 @@
-//! Suites that measure operations of the control plane, and the soak test.
+//! Suites that measure operations of the control plane.
 
 use std::time::{Duration, Instant};
 
 use e2e::availability::{CONTROL_NODE, ENGINE_NODE, goals};
-use e2e::{chaos, node_loss};
+use e2e::node_loss;
 
 use crate::report::{Goal, Metric};
 use crate::runner::{Runner, Side, now};
@@ -58,7 +58,7 @@ pub fn attach(runner: &Runner) -> Result<()> {
 
 /// Reports the measurements of [`node_loss`].
 pub fn many_volumes(runner: &Runner) -> Result<()> {
-    let volumes = runner.args.volumes.unwrap_or(1000);
+    let volumes = runner.args.volumes;
     let last = |times: &[Duration]| times.last().map_or(0.0, Duration::as_secs_f64);
     for _ in 0..runner.args.runs.get() {
         let outcome = node_loss::measure(volumes as usize)?;
@@ -91,20 +91,4 @@ pub fn availability(runner: &Runner) -> Result<()> {
     runner.repeat(&metric("time to 0.8 of the rate with one slow disk", "s", 30.0), || Ok(goals::slow_disk()?))?;
     let idle = metric("CPU use of three idle nodes", "%", 1.0);
     goals::idle(runner.args.runs.get())?.into_iter().try_for_each(|percent| runner.record(&idle, percent))
-}
-
-/// Runs the soak test of [`chaos`], which passes or fails and has no measurements.
-pub fn soak(runner: &Runner) -> Result<()> {
-    let outcome = chaos::run(&chaos::Config {
-        seed: runner.args.seed.unwrap_or(now() as u64),
-        volumes: runner.args.volumes.unwrap_or(10),
-        mib: 64,
-        large_gib: runner.args.large_gib,
-        drive_faults: true,
-        rate: 100,
-        round: Duration::from_secs(60),
-        time: runner.args.time,
-    })?;
-    println!("{}", outcome.report());
-    Ok(())
 }

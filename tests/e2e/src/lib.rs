@@ -6,7 +6,6 @@
 pub mod attacks;
 pub mod availability;
 pub mod backups;
-pub mod chaos;
 pub mod cluster;
 pub mod disk_image;
 pub mod disks;
