@@ -1,5 +1,6 @@
 # shellcheck shell=bash
-# Shared functions for the scripts that run against the cluster of tests/e2e/tests/guest/kubelet.rs.
+# Shared functions for the scripts that run against a cluster with kubelets. Its nodes are either native (cluster.sh), or
+# guests under QEMU (tests/e2e/tests/guest/kubelet.rs).
 set -Eeuo pipefail
 export ADDAX_KUBECONFIG=$KUBECONFIG
 
@@ -34,6 +35,17 @@ on_node() {
 	return "${said##* }"
 }
 
+is_native() { [ "${NODE_KIND:-}" = native ]; }
+
+# power off|on NODE...: the file $WORK/NODE.off exists while a node is off. A guest follows that file a moment later.
+power() {
+	local node
+	for node in "${@:2}"; do
+		if [ "$1" = off ]; then touch "$WORK/$node.off"; else rm "$WORK/$node.off"; fi
+		! is_native || "$root/tests/kubelet/cluster.sh" power "$1" "$node"
+	done
+}
+
 # Runs a command until it succeeds.
 eventually() {
 	local until=$((SECONDS + 900))
@@ -49,15 +61,16 @@ follow() {
 	"$root/tests/follow.sh" "$root/$1" "${@:2}"
 }
 
-# Installs the chart as the guide does, but with settings for slow nodes, and a replica on each of them. The arguments are
-# more options of Helm.
+# Installs the chart as the guide does, but with no more replicas than nodes, and with settings for slow nodes on guests. The
+# arguments are more options of Helm.
 install() {
+	local number values=settings.default-replica-count=$((nodes < 3 ? nodes : 3))
+	is_native || values+=,csi.controllerReplicas=1,settings.node-lease-duration-seconds=600,settings.node-lease-renew-seconds=30
 	for number in $(seq "$nodes"); do
 		for what in create condition=Ready; do kubectl wait --for=$what --timeout=10m "node/node-$number"; done
 	done
 	(
-		export HELM_OPTIONS="--timeout 20m --set csi.controllerReplicas=1,settings.default-replica-count=$nodes
-			--set settings.node-lease-duration-seconds=600,settings.node-lease-renew-seconds=30 $*"
+		export HELM_OPTIONS="--timeout 20m --set $values $*"
 		# shellcheck disable=SC2086,SC2317,SC2329  # The guide's shell calls this function, which splits the options.
 		helm() { command helm "$@" $HELM_OPTIONS; }
 		export -f helm
@@ -86,9 +99,10 @@ all_is_gone() {
 	eventually none kubectl -n addax-system get replicas.addax.io,engines.addax.io
 	eventually addax trash rm --all --yes
 	eventually none kubectl -n addax-system get orphans.addax.io
-	# shellcheck disable=SC2016  # for the node's shell
+	local number devices='/sys/class/nvme/*'
+	! is_native || devices='/sys/block/nbd*/pid'
 	for number in $(seq "$nodes"); do
-		on_node '! grep -e /dev/nvme -e /dev/mapper /proc/mounts && [ -z "$(ls /sys/class/nvme)" ]' "node-$number"
+		on_node "! grep -e /dev/nvme -e /dev/nbd -e /dev/mapper /proc/mounts && ! ls -d $devices 2>/dev/null" "node-$number"
 	done
 }
 

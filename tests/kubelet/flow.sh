@@ -97,6 +97,18 @@ is_writing() {
 	eventually has_written_since "$(written)"
 }
 
+dns() {
+	step "a pod resolves the name of a Service"
+	local address
+	address=$(kubectl get service kubernetes -o 'jsonpath={.spec.clusterIP}')
+	claim resolver addax
+	pod resolver
+	await condition=Ready pod/resolver
+	is "the address of the Service" "$(inside resolver 'nslookup -type=a kubernetes.default.svc.cluster.local' | awk '/^Address: / { print $2 }')" "$address"
+	kubectl delete pod,pvc resolver
+	all_is_gone
+}
+
 guides() {
 	follow docs/guide/first-steps.md
 	all_is_gone
@@ -143,11 +155,14 @@ migration() {
 	kubectl rollout status --timeout=15m statefulset/db
 	before=$(inside db-0 "cd /data; $listing")
 	follow docs/guide/migrating.md 'Files, from any claim'
-	inside db-0 'grep "^/dev/nvme.* /data " /proc/mounts'
+	inside db-0 'grep -E "^/dev/(nvme|nbd).* /data " /proc/mounts'
 	diff <(echo "$before") <(inside db-0 "cd /data; $listing")
 	kubectl delete statefulset/db pvc/data-db-0 pv/data-db-0
 
-	device=$(on_node 'head -c 10002432 /dev/urandom >/old/device && /sbin/losetup --sector-size 4096 -f --show /old/device')
+	# In a guest, the shell would prefer the applet of BusyBox.
+	local losetup=/sbin/losetup
+	! is_native || losetup=losetup
+	device=$(on_node "head -c 10002432 /dev/urandom >/old/device && $losetup -f --show --sector-size 4096 /old/device")
 	foreign raw Block "$device"
 	follow docs/guide/migrating.md 'A block device'
 	pod moved 'volumeDevices: [{name: data, devicePath: /dev/data}]'
@@ -267,7 +282,7 @@ shared_encrypted() {
 	kubectl delete secret,storageclass shared
 }
 
-# Upgrades the chart to add the required certificate. This cluster has no DNS, so use a forwarded port.
+# Upgrades the chart to add the required certificate. The client runs outside the cluster, so it uses a forwarded port.
 metadata() {
 	step "changed blocks, as a backup asks for them"
 	openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=metadata -addext subjectAltName=IP:127.0.0.1 \
@@ -406,6 +421,7 @@ removal() {
 	for number in $(seq "$nodes"); do eventually on_node '! pidof addax addax-engine' "node-$number"; done
 }
 
-[ $# != 0 ] || set -- install guides care migration classes capacity shared shared_encrypted benchmark metadata web_ui deaths trash
+# By default, run the parts that native nodes cannot. tests/e2e/tests/native names the others.
+[ $# != 0 ] || set -- install guides classes shared shared_encrypted web_ui deaths
 for part; do $part; done
 step passed

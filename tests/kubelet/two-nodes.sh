@@ -2,83 +2,9 @@
 # Runs a StatefulSet under write load on two nodes through an upgrade, a drain, the loss of a node and a power cut, and then
 # drains the server of a shared file system. Arguments select the parts to run. The first part is `previous`. The parts `upgrade`,
 # `drain`, `loss` and `power_cut` can each be left out, and need `workload` before them and `finish` after them.
-# shellcheck source=tests/kubelet/common.sh
-. "$(dirname "$0")/common.sh"
+# shellcheck source=tests/kubelet/statefulset.sh
+. "$(dirname "$0")/statefulset.sh"
 ((nodes == 2)) || fail "this script needs two nodes; select its test with FILTER=two_kubelets"
-
-field() { kubectl get pod "$1" --ignore-not-found -o "jsonpath={.$2}"; }
-written() { kubectl logs "$1" --tail 1; }
-runs_on() { [ "$(field "$1" spec.nodeName) $(field "$1" 'status.containerStatuses[0].ready')" = "$2 true" ]; }
-are_healthy() { [ "$(kubectl -n addax-system get volumes.addax.io -o 'jsonpath={.items[*].status.robustness}')" = "healthy healthy" ]; }
-ours_field() { kubectl -n addax-system get "${@:2}" -o "jsonpath={.items[*].$1}"; }
-
-# The UIDs of the pods whose container was stopped by a power cut, which counts as one restart.
-interrupted=
-
-# Ends the script if the container of a pod has restarted for another reason.
-has_not_failed() {
-	local restarts allowed=0
-	[[ -z $interrupted || $interrupted != *" $(field "$1" metadata.uid) "* ]] || allowed=1
-	restarts=$(field "$1" 'status.containerStatuses[0].restartCount') || return
-	((${restarts:-0} <= allowed)) || fail "$1 saw an I/O error or wrong data: $(kubectl logs "$1" --previous --tail 5 2>&1)"
-}
-
-# A kubelet finds logs by the name of the pod, so it can still return those of a deleted pod that had the same name. The
-# log therefore counts only if the container of the current pod was already running.
-has_written_since() {
-	local ready now
-	ready=$(field "$1" 'status.containerStatuses[0].ready') || return
-	now=$(written "$1" 2>/dev/null || true)
-	has_not_failed "$1" && [ "$ready" = true ] && [[ $now =~ ^[0-9]+$ ]] && ((now > $2))
-}
-
-# Waits until a pod has acknowledged another record. The pod must never have failed.
-is_writing() {
-	local count
-	eventually has_written_since "$1" 0
-	count=$(written "$1")
-	eventually has_written_since "$1" "$count"
-}
-
-# has_kept POD COUNT: the pod found at least COUNT records when it started.
-has_kept() {
-	is_writing "$1"
-	local found
-	found=$(kubectl logs "$1" | sed -n 's/^verified //p')
-	echo "$1 has verified $found records, of which at least $2 were acknowledged"
-	((found >= $2)) || fail "$1 has lost acknowledged records"
-}
-
-# Each pod verifies its records when it starts, and then appends one per second. It prints the number of a record once
-# that is durable, and fails on the first I/O error.
-workload() {
-	step "a StatefulSet with a pod on each node"
-	kubectl create configmap writer --from-file run=/dev/stdin <<-'END'
-		trap exit TERM
-		touch /data/log && sync /data /data/log
-		tr -d '\0' </data/log >/tmp/found
-		n=$(wc -l </tmp/found)
-		seq "$n" | cmp - /tmp/found
-		echo "verified $n"
-		while :; do
-			echo $((n + 1)) | dd of=/data/log bs=4k seek=$n conv=sync,notrunc,fsync status=none
-			echo $((n += 1))
-			sleep 1
-		done
-	END
-	echo "{apiVersion: apps/v1, kind: StatefulSet, metadata: {name: db}, spec: {replicas: 2, podManagementPolicy: Parallel,
-		selector: {matchLabels: {app: db}}, template: {metadata: {labels: {app: db}}, spec: {terminationGracePeriodSeconds: 10,
-			topologySpreadConstraints: [{topologyKey: kubernetes.io/hostname, maxSkew: 1, whenUnsatisfiable: DoNotSchedule,
-				nodeTaintsPolicy: Honor, labelSelector: {matchLabels: {app: db}}}],
-			volumes: [{name: writer, configMap: {name: writer}}],
-			containers: [{name: main, image: 'docker.io/library/busybox:1.37', command: [sh, -e, /writer/run],
-				volumeMounts: [{name: data, mountPath: /data}, {name: writer, mountPath: /writer}]}]}},
-		volumeClaimTemplates: [{metadata: {name: data},
-			spec: {storageClassName: addax, accessModes: [ReadWriteOnce], resources: {requests: {storage: 320Mi}}}}]}}" | apply
-	has_kept db-0 0
-	has_kept db-1 0
-	eventually are_healthy
-}
 
 previous() { install_previous --set settings.node-down-pod-deletion-policy=statefulset; }
 
@@ -86,8 +12,8 @@ are_upgraded() { local images && images=$(ours_field 'spec.containers[*].image' 
 
 upgrade() {
 	step "an upgrade to the build under test, and to a storage network in the other address family"
-	local pods
-	pods=$(field db-0 metadata.uid)$(field db-1 metadata.uid)
+	local uids
+	uids=$(field db-0 metadata.uid)$(field db-1 metadata.uid)
 	helm upgrade addax "$chart" -n addax-system --reuse-values --set image.tag=,agent.storageNetwork="$storage"
 	addax post-upgrade --timeout 1800
 	kubectl -n addax-system events --for daemonset/addax-agent
@@ -95,7 +21,7 @@ upgrade() {
 	eventually are_upgraded
 	is_writing db-0
 	is_writing db-1
-	is "the identity of the pods" "$(field db-0 metadata.uid)$(field db-1 metadata.uid)" "$pods"
+	is "the identity of the pods" "$(field db-0 metadata.uid)$(field db-1 metadata.uid)" "$uids"
 	eventually are_healthy
 	for number in 1 2; do on_node "grep -F 'traddr=${storage%[0:]/*}' /sys/class/nvme/*/address" node-$number; done
 	# The previous build may have left the host keys readable by all pods.
@@ -113,7 +39,6 @@ uncordon() {
 	kubectl uncordon "$1"
 	eventually is_untainted "$1"
 }
-is_untainted() { local taints && taints=$(kubectl get node "$1" -o 'jsonpath={.spec.taints}') && [ -z "$taints" ]; }
 
 drain() {
 	locate
@@ -139,10 +64,10 @@ drain() {
 # Moves the controllers off a node, unless a drain has done that. Each has one pod, and this cluster does not evict pods
 # from a lost node.
 move_controllers() {
-	local pods=(pods -l 'app.kubernetes.io/name in (addax-csi-controller,addax-cluster-controller)' --field-selector "spec.nodeName=$1")
-	if ! none kubectl -n addax-system get "${pods[@]}"; then
+	local selection=(pods -l 'app.kubernetes.io/name in (addax-csi-controller,addax-cluster-controller)' --field-selector "spec.nodeName=$1")
+	if ! none kubectl -n addax-system get "${selection[@]}"; then
 		kubectl cordon "$1"
-		kubectl -n addax-system delete "${pods[@]}"
+		kubectl -n addax-system delete "${selection[@]}"
 		kubectl -n addax-system rollout status --timeout 15m deployment/addax-{csi,cluster}-controller
 		uncordon "$1"
 	fi
@@ -166,7 +91,7 @@ loss() {
 	eventually are_healthy
 	local count began=$SECONDS
 	count=$(written db-0)
-	touch "$WORK/$node.off"
+	power off "$node"
 	await condition=Ready=Unknown "node/$node"
 	echo "Kubernetes reports the loss after $((SECONDS - began)) s"
 	eventually runs_on db-0 "$other"
@@ -176,7 +101,7 @@ loss() {
 
 	step "$node returns"
 	set_lease 600 30
-	rm "$WORK/$node.off"
+	power on "$node"
 	await condition=Ready "node/$node"
 	eventually is_untainted "$node"
 	eventually are_healthy
@@ -199,30 +124,19 @@ power_cut() {
 		interrupted+=" $(field $pod metadata.uid) "
 	done
 	for pod in db-{0,1}; do counts[$pod]=$(written $pod); done
-	touch "$WORK"/node-{1,2}.off
+	power off node-{1,2}
 	await condition=Ready=Unknown node/node-{1,2}
 
 	# Each manager first waits for the lease of its predecessor, which lasts ten minutes in this test.
 	step "the nodes return, and the pods start without an operator"
 	began=$SECONDS
-	rm "$WORK"/node-{1,2}.off
+	power on node-{1,2}
 	for pod in db-{0,1}; do
 		eventually runs_again $pod "${containers[$pod]}"
 		echo "$pod runs $((SECONDS - began)) s after the power has returned"
 		has_kept $pod "${counts[$pod]}"
 	done
 	eventually are_healthy
-}
-
-finish() {
-	step "both pods verify their volumes"
-	local first second
-	first=$(written db-0) second=$(written db-1)
-	kubectl delete pod db-0 db-1
-	has_kept db-0 "$first"
-	has_kept db-1 "$second"
-	kubectl delete statefulset/db configmap/writer pvc/data-db-{0,1}
-	all_is_gone
 }
 
 share_node() { ours_field status.ownerID sharemanagers; }

@@ -13,6 +13,7 @@ pub enum Tier {
     Cluster,
     Simulation,
     Kubernetes,
+    Native,
     Guest,
     Spdk,
     /// Benchmarks, and tests that change the host or need a special build of SPDK. `--all` does not include them.
@@ -25,13 +26,13 @@ use Tier::*;
 pub const ON_SPDK: &str = "@addax-spdk";
 /// The suffix of the jobs whose tests have the reason [`LATEST_KERNEL`].
 pub const ON_LATEST_KERNEL: &str = "@latest-kernel";
-/// The jobs that install the chart on real kubelets.
+/// The jobs that install the chart on kubelets in guests.
 pub const KUBELETS: [&str; 2] = ["guest::kubelet", "guest::two_kubelets"];
 
 impl Tier {
     /// The environment variable without which a job of the tier is skipped. Any other missing prerequisite fails a test.
     pub fn required_variable(self, job: &str) -> Option<&'static str> {
-        if self == Spdk { Some("SPDK_DIR") } else { KUBELETS.contains(&job).then_some("CSI_PROGRAMS") }
+        if self == Spdk { Some("SPDK_DIR") } else { (job == "native::snapshot_metadata").then_some("CSI_PROGRAMS") }
     }
 
     /// Whether debug builds are too slow for a job of the tier. That applies to whole nodes under emulation, and to a
@@ -80,11 +81,12 @@ const REASONS: &[(&str, Tier)] = &[
     ("needs valgrind and a release build", Simulation),
     ("needs minutes of model checking", Simulation),
     ("needs Go", Kubernetes),
+    ("needs native nodes", Native),
+    ("needs CSI_PROGRAMS", Native),
     ("needs QEMU", Guest),
     ("needs minutes in QEMU", Guest),
     ("needs QEMU for the CSI node plugin", Guest),
     (LATEST_KERNEL, Guest),
-    ("needs CSI_PROGRAMS", Guest),
     ("needs PostgreSQL and QEMU", Guest),
     ("needs SPDK_DIR", Spdk),
     ("needs the whole machine", Manual),
@@ -111,6 +113,7 @@ const REPEATED_ON_SPDK: &[&str] = &[
     "cluster::snapshots::",
     "cluster::standby_paths::",
     "faults::crash_table::",
+    "faults::earlier_writes::",
     "faults::failed_flushes::",
     "faults::fencing::",
     "faults::power::",
@@ -126,7 +129,7 @@ pub fn is_repeated_on_spdk(path: &str, reason: &str) -> bool {
         && REPEATED_ON_SPDK.iter().any(|prefix| path.starts_with(prefix))
 }
 
-/// Jobs that compare throughput or emulate whole nodes, and therefore run before all others with the machine to
+/// Jobs that compare throughput or run whole nodes, and therefore run before all others with the machine to
 /// themselves.
 pub const ALONE: &[&str] = &[
     "engine::load",
@@ -135,6 +138,8 @@ pub const ALONE: &[&str] = &[
     "guest::guest_systemd",
     "guest::kubelet",
     "guest::two_kubelets",
+    "native::failover",
+    "native::storage_suite",
     "spdk::guest_pci",
 ];
 

@@ -1,6 +1,7 @@
 //! A cluster with real nodes. The API server, controllers, scheduler and snapshot controller run on this machine; the
 //! kubelet, kube-proxy, containerd and all pods of the chart run in one guest per node. A test runs a script against
 //! that cluster and then uninstalls Addax. `$ADDAX_KUBELET_RUN` replaces the script with another command.
+//! These tests cover what needs a kernel of its own. All others belong in the test binary `native`, which is much faster.
 //!
 //! Everything runs in an isolated network with a tap device to each guest, so its services need no authentication. The
 //! script gets `$KUBECONFIG`, `$SIDECARS` (the build of `tests/sidecars`), the binaries in its `$PATH`, and a shell on
@@ -11,10 +12,6 @@
 //!
 //! `$ADDAX_RELEASE` can name the output directory of `make release`. The images, the chart and the `addax` command then
 //! come from there, instead of being built from the binaries under test.
-//!
-//! `$CSI_PROGRAMS` must name a directory with the files that are not available as Go modules: the binaries
-//! `csi-attacher`, `csi-snapshot-metadata` and `snapshot-metadata-lister`, and
-//! `cbt.storage.k8s.io_snapshotmetadataservices.yaml`.
 //!
 //! `$ADDAX_KUBELET_PREVIOUS` can name a directory with `addax` and `addax-engine` of an older build, from which the
 //! script upgrades. It defaults to the binaries under test.
@@ -75,22 +72,18 @@ fn boot(directory: &Path, number: usize, family: &str) -> Guest {
     let config = GuestConfig { memory_mib: 4096, qemu_options, cpus: 1, ..GuestConfig::default() };
     let guest = Guest::boot(config).unwrap();
     let text = std::fs::read_to_string(directory.join("kubeconfig")).unwrap();
-    guest.check(&format!("echo '{text}' >/etc/kubeconfig && /sbin/node {number} {family}"), WAIT_TIMEOUT).unwrap();
+    guest.check(&format!("echo '{text}' >/etc/kubeconfig && /sbin/guest-node {number} {family}"), WAIT_TIMEOUT).unwrap();
     guest
 }
 
 #[test]
-#[ignore = "needs CSI_PROGRAMS"]
+#[ignore = "needs minutes in QEMU"]
 fn the_chart_serves_pods_on_a_real_kubelet() {
     run_on_cluster(1, "tests/kubelet/flow.sh");
 }
 
 /// Starts a cluster of `count` nodes, runs the script, and uninstalls Addax.
 pub(crate) fn run_on_cluster(count: usize, script: &str) {
-    assert!(
-        std::env::var_os("CSI_PROGRAMS").is_some(),
-        "this test needs CSI_PROGRAMS to name a directory with external-attacher and external-snapshot-metadata"
-    );
     let cache = image::cache_dir().unwrap();
     let directory = tempfile::tempdir().unwrap();
     let initrd = image::build(&[]).unwrap().initrd;

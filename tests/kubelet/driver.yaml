@@ -23,3 +23,14 @@ DriverInfo:
     onlineExpansion: true
     readWriteOncePod: true
     capReadOnlyMany: true
+# The nodes share a few CPUs with each other and with the tests.
+Timeouts:
+  PodStart: 15m
+  PodDelete: 15m
+  ClaimProvision: 15m
+  ClaimBound: 15m
+  DataSourceProvision: 15m
+  PVCreate: 15m
+  PVDelete: 15m
+  SnapshotCreate: 15m
+  SnapshotDelete: 15m

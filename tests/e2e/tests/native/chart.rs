@@ -1,0 +1,7 @@
+//! The guides and the lifecycle of volumes, as far as they work with NBD.
+
+#[test]
+#[ignore = "needs native nodes"]
+fn the_chart_serves_pods() {
+    crate::run_on_cluster(1, "tests/kubelet/flow.sh install dns care migration capacity benchmark trash");
+}
