@@ -52,8 +52,8 @@ spec:
                 type: string
               confirmLoss:
                 description: |-
-                  Confirms that deleting this replica may lose snapshots that no other replica holds. `addax node rm` and `addax
-                  disk remove --force` set it after the user confirms.
+                  Confirms that deleting this replica may lose snapshots that no other replica holds, and blocks that no other
+                  replica can read. `addax node rm` and `addax disk remove --force` set it after the user confirms.
                 type: boolean
               desireState:
                 default: stopped
@@ -748,6 +748,42 @@ spec:
                     deletionError:
                       description: Error of the last attempt to delete the snapshot from this replica.
                       type: string
+                    unrepaired:
+                      description: First ranges of the snapshot that this replica cannot read, and that another replica may still provide.
+                      items:
+                        description: A range in which a replica's data was corrupted.
+                        properties:
+                          length:
+                            description: Length of the range, in bytes.
+                            format: int64
+                            minimum: 0.0
+                            type: integer
+                          offset:
+                            description: Offset of the range in the volume, in bytes.
+                            format: int64
+                            minimum: 0.0
+                            type: integer
+                          outcome:
+                            description: Outcome of the repair.
+                            enum:
+                            - repaired
+                            - lost
+                            - undecided
+                            - accepted
+                            type: string
+                          replica:
+                            description: Name of the replica.
+                            maxLength: 63
+                            minLength: 1
+                            type: string
+                        required:
+                        - length
+                        - offset
+                        - outcome
+                        - replica
+                        type: object
+                      maxItems: 32
+                      type: array
                   type: object
                 description: |-
                   Snapshots found on the replica, by UUID, as last reported by its agent. The Snapshot objects determine which of
@@ -763,8 +799,8 @@ spec:
                 type: string
               unreadable:
                 description: |-
-                  Ranges that the replica has failed to read since its agent started. Ranges of snapshots are `repaired` or `lost`.
-                  Ranges of the current data are `undecided` until they are repaired or overwritten.
+                  Ranges that the replica has failed to read. Ranges of snapshots are `repaired` or `lost`, and are listed until the
+                  agent restarts. Ranges of the current data are `undecided` until they are repaired or overwritten.
                 items:
                   description: A range in which a replica's data was corrupted.
                   properties:

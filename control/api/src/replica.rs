@@ -126,8 +126,8 @@ pub struct ReplicaSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_failure: Option<ReplicaFailure>,
 
-    /// Confirms that deleting this replica may lose snapshots that no other replica holds. `addax node rm` and `addax
-    /// disk remove --force` set it after the user confirms.
+    /// Confirms that deleting this replica may lose snapshots that no other replica holds, and blocks that no other
+    /// replica can read. `addax node rm` and `addax disk remove --force` set it after the user confirms.
     #[serde(default, skip_serializing_if = "is_default")]
     pub confirm_loss: bool,
 }
@@ -296,8 +296,8 @@ pub struct ReplicaStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollback: Option<crate::volume::Rollback>,
 
-    /// Ranges that the replica has failed to read since its agent started. Ranges of snapshots are `repaired` or `lost`.
-    /// Ranges of the current data are `undecided` until they are repaired or overwritten.
+    /// Ranges that the replica has failed to read. Ranges of snapshots are `repaired` or `lost`, and are listed until the
+    /// agent restarts. Ranges of the current data are `undecided` until they are repaired or overwritten.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     pub unreadable: Vec<crate::integrity::Corruption>,
@@ -348,6 +348,10 @@ pub struct SnapshotCopy {
     /// Error of the last attempt to delete the snapshot from this replica.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub deletion_error: String,
+    /// First ranges of the snapshot that this replica cannot read, and that another replica may still provide.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 32))]
+    pub unrepaired: Vec<crate::integrity::Corruption>,
 }
 
 /// Progress of copying the data that a linked clone shares with its source.

@@ -40,6 +40,7 @@ pub mod paths;
 mod rebuilds;
 pub mod recurring;
 pub mod related;
+mod repair_source;
 pub mod replica;
 pub mod scheduler;
 pub mod setting;

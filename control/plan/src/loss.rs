@@ -17,7 +17,7 @@ use crate::injected::Bug;
 use crate::model::action::Action;
 use crate::model::observed::{Observed, Tabled};
 use crate::model::patch;
-use crate::{chain, health};
+use crate::{chain, health, repair_source};
 
 /// The snapshots that only one replica holds, and the other replicas that hold the rest of its snapshots.
 #[derive(Debug, Default)]
@@ -62,7 +62,8 @@ pub(crate) fn copies_among<'a>(
                 copies.last.push(snapshot);
             }
         } else if status.replicas.contains_key(replica) || has(&status.uuid) {
-            match safe.iter().find(|other| holds(other, status)) {
+            let holders = safe.iter().filter(|other| holds(other, status));
+            match holders.min_by_key(|other| repair_source::unrepaired(other, &status.uuid).len()) {
                 None => copies.last.push(snapshot),
                 Some(other) if copies.witnesses.iter().any(|known| std::ptr::eq(*known, *other)) => {}
                 Some(other) => copies.witnesses.push(other),
@@ -116,13 +117,16 @@ pub(crate) fn of_quarantined(observed: &Observed, volume: &str, replica: &str) -
 }
 
 /// The snapshots of a volume that are not being deleted.
-fn wanted<'a>(observed: &'a Observed, volume: &str) -> impl Iterator<Item = (&'a Snapshot, &'a SnapshotStatus)> {
+pub(crate) fn wanted<'a>(
+    observed: &'a Observed,
+    volume: &str,
+) -> impl Iterator<Item = (&'a Snapshot, &'a SnapshotStatus)> {
     let kept = observed.snapshots.of_volume(volume).filter(|snapshot| !snapshot.is_deleting());
     kept.filter_map(|snapshot| Some((snapshot, snapshot.status.as_ref()?)))
 }
 
 /// Whether both the snapshot and the replica report that the replica holds the snapshot.
-fn holds(replica: &Replica, snapshot: &SnapshotStatus) -> bool {
+pub(crate) fn holds(replica: &Replica, snapshot: &SnapshotStatus) -> bool {
     let listed = replica.status.as_ref().and_then(|status| status.snapshots.as_ref());
     chain::has(snapshot, &replica.name_any()) && listed.is_none_or(|listed| listed.contains_key(&snapshot.uuid))
 }

@@ -14,7 +14,7 @@
 //! - The plan requests the deletion of each obsolete snapshot (`snapshot::unwanted`) until the agent stops listing
 //!   it. Missed snapshots are copied from other replicas (`chain`).
 //! - A replica that holds the last copy of a snapshot keeps running until another replica has copied it, unless the
-//!   loss is confirmed ([`loss`]).
+//!   loss is confirmed ([`loss`]). The same applies to the last readable copy of a block of a snapshot (`repair_source`).
 //!
 //! *Failures.* A failed call is retried after its backoff, and the condition shows the agent's error.
 
@@ -36,7 +36,7 @@ use crate::model::observed::{AgentReplica, AgentView, Observed, Tabled};
 use crate::model::patch;
 use crate::model::predicates::record_names;
 use crate::model::predicates::{held, is_orphaning, is_purging, owns, removal_obstacle};
-use crate::{chain, description, health, image, loss, snapshot, source, trash};
+use crate::{chain, description, health, image, loss, repair_source, snapshot, source, trash};
 
 /// Delay in seconds before a failed replica is restarted.
 const RESTART_AFTER_SECONDS: i64 = 5;
@@ -121,7 +121,11 @@ impl Pass<'_> {
             let copy = |(uuid, bytes): (&String, &i64)| {
                 let failure = agent.failures.get(&CallTarget::ReplicaSnapshot(self.name.to_owned(), uuid.clone()));
                 let deletion_error = failure.map(|failure| failure.message.clone()).unwrap_or_default();
-                (uuid.clone(), SnapshotCopy { allocated_bytes: *bytes, copied: copied(uuid), deletion_error })
+                let unrepaired = seen.and_then(|seen| seen.unrepaired.get(uuid)).cloned().unwrap_or_default();
+                (
+                    uuid.clone(),
+                    SnapshotCopy { allocated_bytes: *bytes, copied: copied(uuid), deletion_error, unrepaired },
+                )
             };
             status.snapshots = Some(lvols.iter().map(copy).collect());
             status.retained_bytes = seen.map_or(0, |seen| seen.retained_bytes);
@@ -492,6 +496,11 @@ impl Pass<'_> {
         }
         if self.observed.nodes.get(node).is_none() {
             return Removal::Keep;
+        }
+        if let Some(message) =
+            repair_source::of_snapshots(self.observed, self.replica, self.now).filter(|_| !is_confirmed)
+        {
+            return Removal::Blocked(repair_source::REASON, message);
         }
         let has_data =
             record_names(volume, self.name) || self.agent().is_none_or(|agent| agent.replicas.contains_key(self.name));

@@ -67,7 +67,7 @@ use crate::disk::{ChecksumTable, Claim, DiskState, Disks, Ledger, MIB, NotReady,
 use crate::error::AgentError;
 use crate::hub::Key;
 use crate::membership_store::describe_rollback;
-use crate::state::{BLOCK_SIZE, MetaArea, ReplicaRecord, meta_lvol_name, non_empty};
+use crate::state::{BLOCK_SIZE, MetaArea, ReplicaRecord, Unrepaired, meta_lvol_name, non_empty};
 
 /// Pause before a failed export is tried again.
 const RETRY: Duration = Duration::from_secs(1);
@@ -96,6 +96,8 @@ pub(super) enum Command {
     Copy { request: CopyRequest, copier: Copier, reply: Reply<()> },
     Flatten { cancel: bool, copy_permit: Arc<Semaphore>, reply: Reply<pb::Replica> },
     ReportUnreadable { outcome: pb::CorruptionOutcome, ranges: Vec<Range<u64>>, reply: Reply<()> },
+    Unrepaired { reply: Reply<Unrepaired> },
+    ReportUnrepaired { unrepaired: Unrepaired, reply: Reply<()> },
     Verify { id: String, bytes_per_second: u64, reply: Reply<pb::Replica> },
     ReportVerification { progress: pb::SnapshotVerification, reply: Reply<()> },
     LocateHead { reply: Reply<Located> },
@@ -156,7 +158,7 @@ pub(super) struct ReplicaOwner {
     /// The snapshot deletions that need more steps, oldest first.
     pub(super) merges: VecDeque<Merge>,
     pub(super) rebuild_watch: RebuildWatch,
-    unreadable: Findings,
+    pub(super) unreadable: Findings,
     pub(super) checksums: Checksums,
     /// When the deletion of the lvols last failed on a disk that fails writes.
     deletion_deferred: Option<Instant>,
@@ -352,6 +354,12 @@ impl ReplicaOwner {
                 self.unreadable.record(&self.name, outcome, &ranges);
                 self.tell();
                 let _ = reply.send(Ok(()));
+            }
+            Command::Unrepaired { reply } => {
+                let _ = reply.send(Ok(self.unrepaired().cloned().unwrap_or_default()));
+            }
+            Command::ReportUnrepaired { unrepaired, reply } => {
+                let _ = reply.send(self.record_unrepaired(unrepaired).await);
             }
             Command::Verify { id, bytes_per_second, reply } => {
                 self.verify_snapshots(id, bytes_per_second);
@@ -1130,7 +1138,7 @@ impl ReplicaOwner {
             lineage: record.and_then(|record| record.lineage.clone()).unwrap_or_default(),
             volatile,
             boot_id,
-            snapshots: self.listing.told.clone(),
+            snapshots: self.describe_snapshots(),
             retained_bytes: self.listing.retained_bytes,
             head: record.and_then(|record| record.head.clone()).unwrap_or_default(),
             head_parent: record.and_then(|record| record.head_parent.clone()).unwrap_or_default(),
@@ -1145,7 +1153,7 @@ impl ReplicaOwner {
             facts: record.and_then(ReplicaRecord::reported_facts).unwrap_or_default(),
             idle_ns: 0,
             integrity: self.checksums.describe(),
-            unreadable: self.unreadable.list(),
+            unreadable: self.describe_unreadable(),
             inconsistent: self.is_inconsistent(),
             corrupt_source: matches!(self.source_check, SourceCheck::Corrupt(_)),
         }

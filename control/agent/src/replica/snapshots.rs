@@ -13,7 +13,6 @@
 //!
 //! *Failures.* [`AgentError`]. An lvol left by a failed call is found by name and can be deleted.
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use addax_api::nqn::copy_nqn;
@@ -39,6 +38,23 @@ pub(super) struct Listing {
     pub(super) of: Option<Uuid>,
     /// Space of the deleted snapshots that the list omits (see `retained`).
     pub(super) retained_bytes: u64,
+}
+
+/// Sorts lvols so that each precedes its children.
+pub(super) async fn parents_first(disk: &ReadyDisk, mut lvols: Vec<Lvol>) -> Result<Vec<Lvol>, AgentError> {
+    let mut parents = BTreeMap::new();
+    for lvol in &lvols {
+        match disk.plane.client.relatives_of(&lvol.uuid.to_string()).await {
+            Ok(relatives) => parents.extend(relatives.base_snapshot.map(|parent| (lvol.name.clone(), parent))),
+            // An lvol that cannot be opened has no bdev.
+            Err(error) if error.is_not_found() => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    // A rebase between the calls can make the parents appear to form a cycle.
+    let ancestors = |lvol: &Lvol| std::iter::successors(parents.get(&lvol.name), |name| parents.get(*name));
+    lvols.sort_by_cached_key(|lvol| ancestors(lvol).take(parents.len()).count());
+    Ok(lvols)
 }
 
 impl ReplicaOwner {
@@ -93,7 +109,7 @@ _ => error.into(),
 })?;
         drop(grant);
         tracing::info!(replica = %self.name, snapshot = %request.snapshot, %uuid, "taken");
-        Ok(pb::ReplicaSnapshot { snapshot: request.snapshot.to_string(), allocated_bytes: 0, copied: false })
+        Ok(pb::ReplicaSnapshot { snapshot: request.snapshot.to_string(), ..pb::ReplicaSnapshot::default() })
     }
 
     /// Returns the alias of the metadata snapshot that version 0.1 may have taken with a snapshot.
@@ -142,6 +158,7 @@ _ => error.into(),
             snapshot: snapshot.to_string(),
             allocated_bytes: lvol.num_allocated_clusters.saturating_mul(disk.cluster_bytes),
             copied: record.copied.contains(&snapshot),
+            unrepaired: Vec::new(),
         };
         let mut snapshots: Vec<pb::ReplicaSnapshot> = found.into_iter().map(describe).collect();
         // Report a partial copy too, so that it can be deleted.
@@ -167,7 +184,9 @@ _ => error.into(),
         let mut left = self.find_snapshots(disk).await?.len();
         while left > 0 {
             let mut refused = None;
-            for lvol in self.children_first(disk).await? {
+            let snapshots = self.find_snapshots(disk).await?.into_iter().map(|(_, lvol)| lvol).collect();
+            // If children go first, no deletion copies data into another snapshot.
+            for lvol in parents_first(disk, snapshots).await?.into_iter().rev() {
                 if let Err(error) = delete_now(disk, &lvol.uuid.to_string()).await {
                     refused = Some(error);
                 }
@@ -179,20 +198,6 @@ _ => error.into(),
             left = now;
         }
         Ok(())
-    }
-
-    /// Returns the snapshots, each before its parent. In this order, no deletion copies data into another snapshot.
-    async fn children_first(&self, disk: &ReadyDisk) -> Result<Vec<Lvol>, AgentError> {
-        let mut lvols: Vec<Lvol> = self.find_snapshots(disk).await?.into_iter().map(|(_, lvol)| lvol).collect();
-        let mut parents = BTreeMap::new();
-        for lvol in &lvols {
-            // An lvol that cannot be opened has no bdev, but must still be deleted.
-            let relatives = disk.plane.client.relatives_of(&lvol.uuid.to_string()).await.unwrap_or_default();
-            parents.extend(relatives.base_snapshot.map(|parent| (lvol.name.clone(), parent)));
-        }
-        let depth = |lvol: &Lvol| std::iter::successors(parents.get(&lvol.name), |name| parents.get(*name)).count();
-        lvols.sort_by_cached_key(|lvol| Reverse(depth(lvol)));
-        Ok(lvols)
     }
 
     pub(super) async fn find_snapshots(&self, disk: &ReadyDisk) -> Result<Vec<(Uuid, Lvol)>, AgentError> {

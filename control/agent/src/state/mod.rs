@@ -121,6 +121,13 @@ pub fn part_of_lvol(replica: &str, lvol: &str) -> Option<Uuid> {
     lvol.strip_prefix(&lvol_prefix(replica, PART_INFIX))?.parse().ok()
 }
 
+/// Returns whether an lvol has the name of a replica's snapshot. The name decides, because a data plane of version 0.2
+/// does not report a snapshot without children as a snapshot after a restart.
+#[must_use]
+pub fn is_snapshot_lvol(lvol: &str) -> bool {
+    lvol.rsplit_once(SNAPSHOT_INFIX).is_some_and(|(_, id)| id.parse::<Uuid>().is_ok())
+}
+
 /// Returns whether an lvol is a partial copy of a snapshot.
 #[must_use]
 pub fn is_part_lvol(lvol: &str) -> bool {
@@ -308,6 +315,16 @@ pub struct ForeignLvol {
     pub uuid: Uuid,
 }
 
+/// Byte ranges that a replica cannot read, and that another replica may still provide (rule 35).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Unrepaired {
+    /// The ranges of the head.
+    pub head: Vec<std::ops::Range<u64>>,
+    /// The ranges of each snapshot that has any.
+    pub snapshots: std::collections::BTreeMap<Uuid, Vec<std::ops::Range<u64>>>,
+}
+
 /// The durable state of a replica. Its JSON form is the replica label, an on-disk format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -390,6 +407,9 @@ pub struct ReplicaRecord {
     /// The latest rebase, until the clusters that it made unnecessary have been freed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rebase: Option<Rebase>,
+    /// The unreadable ranges that await a repair. The data plane forgets failed reads when it restarts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unrepaired: Option<Box<Unrepaired>>,
     /// The description of its volume as JSON; see [`addax_api::description`]. It is kept as text, so that the fields of
     /// a later release survive when the record is rewritten.
     #[serde(default, with = "empty_as_none")]

@@ -111,6 +111,7 @@ pub(crate) fn replica_change(replica: pb::Replica, now: Timestamp) -> AgentChang
         corrupt_source: replica.corrupt_source,
         inconsistent: replica.inconsistent,
         unreadable: replica.unreadable.into_iter().map(corruption).collect(),
+        unrepaired: replica.snapshots.iter().flat_map(unrepaired).collect(),
         copied: replica.snapshots.iter().flat_map(copied).collect(),
         snapshots: replica.snapshots.map(snapshots),
         copying: replica.copying.map(copying),
@@ -170,6 +171,11 @@ fn snapshots(told: pb::ListReplicaSnapshotsResponse) -> BTreeMap<String, i64> {
 
 fn copied(told: &pb::ListReplicaSnapshotsResponse) -> impl Iterator<Item = String> {
     told.snapshots.iter().filter(|snapshot| snapshot.copied).map(|snapshot| snapshot.snapshot.clone())
+}
+
+fn unrepaired(told: &pb::ListReplicaSnapshotsResponse) -> impl Iterator<Item = (String, Vec<Corruption>)> {
+    let affected = told.snapshots.iter().filter(|snapshot| !snapshot.unrepaired.is_empty());
+    affected.map(|snapshot| (snapshot.snapshot.clone(), snapshot.unrepaired.iter().cloned().map(corruption).collect()))
 }
 
 fn copying(copy: pb::SnapshotCopy) -> SnapshotProgress {

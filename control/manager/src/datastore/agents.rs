@@ -443,6 +443,7 @@ mod tests {
             inconsistent: false,
             integrity: None,
             unreadable: Vec::new(),
+            unrepaired: Default::default(),
             facts: None,
             checked: None,
             volume: String::new(),

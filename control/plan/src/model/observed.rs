@@ -355,6 +355,8 @@ pub struct AgentReplica {
     pub integrity: Option<Box<addax_api::integrity::ReplicaIntegrity>>,
     /// The ranges that it has failed to read.
     pub unreadable: Vec<Corruption>,
+    /// The ranges that await a repair, by the UUID of their snapshot.
+    pub unrepaired: BTreeMap<String, Vec<Corruption>>,
     /// The progress of flattening; `None` unless it was requested since the replica's disk was opened.
     pub flatten: Option<addax_api::replica::FlattenProgress>,
     /// The label that the replica stores on its disk, with `volume_uuid` left empty; `None` if the agent is too old to

@@ -266,6 +266,7 @@ impl AgentBuilder {
             inconsistent: false,
             integrity: None,
             unreadable: Vec::new(),
+            unrepaired: Default::default(),
             facts: None,
             checked: None,
             volume: name.split("-r-").next().unwrap().to_owned(),

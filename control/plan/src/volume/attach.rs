@@ -390,7 +390,8 @@ fn kept_addresses(pass: &Pass<'_>, config: &VolumeConfig, engine: &Engine) -> BT
 
 /// Whether an in-sync replica may be removed from the membership record. At least `minInSync` other in-sync replicas
 /// must remain. They must be readable and must not be in the process of being deleted. An unhealthy replica, such as
-/// one on a failed disk, counts only if the replica to remove is unreadable.
+/// one on a failed disk, counts only if the replica to remove is unreadable. The replica also stays while the others
+/// need it for a repair.
 pub(crate) fn can_leave(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica) -> bool {
     let is_connected =
         |other: &Replica| !members::serving(pass) || pass.mode(other).is_some_and(|mode| mode.mode == Mode::RW);
@@ -400,7 +401,9 @@ pub(crate) fn can_leave(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replic
     };
     let remaining = pass.in_sync(config).filter(can_take_over).count();
     let is_too_early = remaining == 1 && last_disk_checked_at(pass, replica).is_some_and(|due| due > pass.now);
-    remaining >= config.min_in_sync.max(1) as usize && !is_too_early
+    remaining >= config.min_in_sync.max(1) as usize
+        && !is_too_early
+        && super::integrity::awaited_repair(pass, config, replica).is_none()
 }
 
 /// For a healthy replica that is being deleted but not evicted, returns the time by which the agents will have checked

@@ -10,6 +10,7 @@
 //! *Invariants.*
 //! - A replica that was once in sync is removed only if the requested number of healthy in-sync replicas remain, and if
 //!   it does not hold the last copy of a snapshot (rule 26). Of surplus replicas, unhealthy ones are removed first.
+//! - A replica stays while it may have the last readable copy of a block (see [`repair_source`]).
 //! - A replica stays while the volume needs its failure domain (see [`spread`]). A healthy in-sync replica also stays
 //!   until the requested number of other replicas have its snapshots.
 //! - A replica that ran out of space keeps its data, and is rebuilt in place only when its disk has enough free space
@@ -33,7 +34,7 @@ use addax_api::{DesiredState, InstanceState, LABEL_NODE, Replica, ReplicaAddress
 use jiff::Timestamp;
 
 use super::{Pass, address_of, serving};
-use super::{balance, rebuild_failures, slow, spread};
+use super::{balance, integrity, rebuild_failures, slow, spread};
 use crate::failover::hold_back;
 use crate::health::{self, Cause};
 use crate::injected::Bug;
@@ -44,7 +45,7 @@ use crate::model::{hash, patch};
 use crate::scheduler::{Place, Request, Scheduler, Violations};
 use crate::source::InitialReplica;
 use crate::volume::evict::{self, is_evicting};
-use crate::{image, loss, rebuilds, source};
+use crate::{image, loss, rebuilds, repair_source, source};
 
 /// Maximum number of failed rebuilds of a replica before it is replaced.
 pub(crate) const RETRIES_MAX: u32 = 5;
@@ -462,6 +463,7 @@ pub(crate) fn removable<'p>(pass: &'p Pass<'_>, config: &VolumeConfig) -> Vec<&'
     let mut found = unneeded(pass, config);
     found.retain(|replica| loss::of_replica(pass.observed, replica, pass.now).last.is_empty());
     found.retain(|replica| loss::awaited_snapshot(pass.observed, replica, pass.now).is_none());
+    found.retain(|replica| integrity::removal_obstacle(pass, config, replica).is_none());
     found
 }
 
@@ -490,7 +492,8 @@ pub(crate) fn unneeded<'p>(pass: &'p Pass<'_>, config: &VolumeConfig) -> Vec<&'p
     if !is_changing && members.len() > wanted {
         // Remove an unhealthy replica first, then an evicted one, and then the one whose removal leaves the best
         // placement. In a tie, prefer to keep a replica that shares data with clones, then one with the last copy of
-        // a snapshot, then one whose snapshots have too few copies, and then the replica on the engine's node.
+        // a snapshot, then one whose snapshots have too few copies, then one that a repair needs, then one that needs no
+        // repair, and then the replica on the engine's node.
         let engine_node = pass.engine.map_or("", |engine| &engine.spec.node_id);
         let surplus = members.iter().copied().filter(|replica| is_surplus(&replica.name_any()));
         found.extend(surplus.min_by_key(|replica| {
@@ -507,6 +510,8 @@ pub(crate) fn unneeded<'p>(pass: &'p Pass<'_>, config: &VolumeConfig) -> Vec<&'p
                 is_linked,
                 has_last,
                 is_awaited,
+                integrity::removal_obstacle(pass, config, replica).is_some(),
+                !repair_source::awaits_repair(replica),
                 is_local,
                 Reverse(replica.name_any()),
             )

@@ -13,7 +13,7 @@ use addax_api::volume::{
 use addax_api::{ConditionStatus, InstanceState, Replica, ResourceExt, condition};
 
 use super::{Pass, attach, serving};
-use super::{evict, maintenance, remedy, replenish, spread};
+use super::{evict, integrity, maintenance, remedy, replenish, spread};
 use crate::failover::hold_back;
 use crate::health::{self, Cause, named};
 use crate::loss;
@@ -213,6 +213,13 @@ fn removal(pass: &Pass<'_>, config: &VolumeConfig) -> Option<(&'static str, Stri
     };
     if let Some(why) = unneeded.iter().find_map(last_copy) {
         return Some(("LastSnapshotReplica", why));
+    }
+    let deleting = pass.in_sync(config).filter(|replica| replica.is_deleting());
+    let repairs = deleting.filter_map(|replica| integrity::awaited_repair(pass, config, replica));
+    if let Some(why) =
+        unneeded.iter().filter_map(|replica| integrity::removal_obstacle(pass, config, replica)).chain(repairs).next()
+    {
+        return Some((crate::repair_source::REASON, why));
     }
     for replica in unneeded {
         if let Some(snapshot) = loss::awaited_snapshot(pass.observed, replica, pass.now) {

@@ -100,7 +100,8 @@ impl Agent {
         self.fleet.change_replica(replica, |replica| {
             let all = &mut replica.snapshots.get_or_insert_default().snapshots;
             all.retain(|found| found.snapshot != snapshot);
-            all.push(pb::ReplicaSnapshot { snapshot: snapshot.to_owned(), allocated_bytes: 4096, copied });
+            let snapshot = snapshot.to_owned();
+            all.push(pb::ReplicaSnapshot { snapshot, allocated_bytes: 4096, copied, unrepaired: Vec::new() });
         });
     }
 

@@ -7,6 +7,10 @@
 //! Merges, rebases and flattening fail on an unreadable block until the task has repaired it or accepted its loss. The task
 //! accepts it once every holder has answered, or after [`HOLDER_TIMEOUT`].
 //!
+//! *Invariant.* A range of a snapshot is reported as [`Unrepaired`] from its discovery until it has been rewritten, or every
+//! other holder has failed to read it too. The manager keeps the replicas that could provide it. The ranges are stored in the
+//! replica record, and are read again after a restart.
+//!
 //! *Failures.* While ranges remain, the task repeats its pass at growing intervals.
 
 use std::collections::BTreeMap;
@@ -16,26 +20,30 @@ use std::time::Duration;
 
 use addax_api::integrity::DAMAGED_RANGES_MAX;
 use addax_backup_store::ranges::{normalize, subtract};
-use addax_proto::engine_v1::{Corruption, CorruptionOutcome};
+use addax_proto::engine_v1::{Corruption, CorruptionOutcome, ListReplicaSnapshotsResponse};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{HOLDER_TIMEOUT, Repairer};
+use super::{BLOCK, HOLDER_TIMEOUT, Repairer};
 use crate::disk::Usage;
 use crate::error::AgentError;
 use crate::extents::CHUNK_BYTES;
-use crate::replica::owner::Command;
+use crate::replica::owner::{Command, ReplicaOwner};
 use crate::replica::restore::belongs_to;
 use crate::replica::{Replicas, call_owner};
-use crate::state::snapshot_of_lvol;
+use crate::state::{ReplicaRecord, Unrepaired, snapshot_of_lvol};
 
 /// The shortest and the longest interval between passes over the same ranges.
 const RETRY_MIN: Duration = Duration::from_secs(10);
 const RETRY_MAX: Duration = Duration::from_secs(6 * 3600);
+/// The longest interval while a snapshot awaits its repair, which may delay the removal of another replica.
+const RETRY_UNREPAIRED: Duration = Duration::from_secs(30);
 /// Ratio of the pause after a pass to its duration. A drive serves little else while it retries a bad sector.
 const PAUSE_FACTOR: u32 = 4;
 /// Maximum number of ranges that are reported for the head, and for the snapshots.
 const REPORTED_MAX: usize = DAMAGED_RANGES_MAX / 2;
+/// Number of unrepaired ranges that the snapshots of a replica share. Each snapshot keeps at least one.
+const UNREPAIRED_MAX: usize = 256;
 
 /// Byte ranges by lvol name.
 type Suspected = BTreeMap<String, Vec<Range<u64>>>;
@@ -43,34 +51,67 @@ type Suspected = BTreeMap<String, Vec<Range<u64>>>;
 /// The unreadable ranges that a replica reports.
 #[derive(Debug, Default)]
 pub(in crate::replica) struct Findings {
-    snapshots: Vec<Corruption>,
-    head: Vec<Corruption>,
+    /// The latest ranges of snapshots that were repaired or are lost.
+    decided: Vec<Corruption>,
+    /// Takes precedence over the replica record, which a failing disk may not be able to store.
+    unrepaired: Option<Unrepaired>,
+}
+
+fn describe(replica: &str, outcome: CorruptionOutcome, ranges: &[Range<u64>]) -> Vec<Corruption> {
+    let describe = |range: &Range<u64>| Corruption {
+        replica: replica.to_owned(),
+        offset: range.start,
+        length: range.end - range.start,
+        outcome: outcome.into(),
+    };
+    ranges.iter().take(REPORTED_MAX).map(describe).collect()
 }
 
 impl Findings {
-    /// Adds ranges of a snapshot. With the outcome `Undecided`, replaces the ranges of the head instead.
+    /// Adds ranges of a snapshot that were repaired or are lost.
     pub(in crate::replica) fn record(&mut self, replica: &str, outcome: CorruptionOutcome, ranges: &[Range<u64>]) {
-        let found = ranges.iter().take(REPORTED_MAX).map(|range| Corruption {
-            replica: replica.to_owned(),
-            offset: range.start,
-            length: range.end - range.start,
-            outcome: outcome.into(),
-        });
-        if outcome == CorruptionOutcome::Undecided {
-            self.head = found.collect();
-            return;
-        }
-        for new in found {
-            match self.snapshots.iter_mut().find(|old| old.offset == new.offset) {
+        for new in describe(replica, outcome, ranges) {
+            match self.decided.iter_mut().find(|old| old.offset == new.offset) {
                 Some(old) => *old = new,
-                None => self.snapshots.push(new),
+                None => self.decided.push(new),
             }
         }
-        self.snapshots.drain(..self.snapshots.len().saturating_sub(REPORTED_MAX));
+        self.decided.drain(..self.decided.len().saturating_sub(REPORTED_MAX));
+    }
+}
+
+impl ReplicaOwner {
+    pub(in crate::replica) fn unrepaired(&self) -> Option<&Unrepaired> {
+        self.unreadable.unrepaired.as_ref().or(self.record.as_ref().and_then(|record| record.unrepaired.as_deref()))
     }
 
-    pub(in crate::replica) fn list(&self) -> Vec<Corruption> {
-        self.snapshots.iter().chain(&self.head).cloned().collect()
+    /// Reports and stores the first ranges of the head, and of each snapshot that still exists.
+    pub(in crate::replica) async fn record_unrepaired(&mut self, mut found: Unrepaired) -> Result<(), AgentError> {
+        let listed = self.listing.told.as_ref().map(|told| &told.snapshots);
+        let exists = |uuid: String| listed.is_none_or(|listed| listed.iter().any(|one| one.snapshot == uuid));
+        found.snapshots.retain(|uuid, ranges| !ranges.is_empty() && exists(uuid.to_string()));
+        let most = (UNREPAIRED_MAX / found.snapshots.len().max(1)).clamp(1, REPORTED_MAX);
+        found.snapshots.values_mut().for_each(|ranges| ranges.truncate(most));
+        found.head.truncate(REPORTED_MAX);
+        let unrepaired = (found != Unrepaired::default()).then(|| Box::new(found.clone()));
+        self.unreadable.unrepaired = Some(found);
+        self.tell();
+        let record = self.known_record()?.clone();
+        if record.unrepaired == unrepaired { Ok(()) } else { self.save(ReplicaRecord { unrepaired, ..record }).await }
+    }
+
+    pub(in crate::replica) fn describe_unreadable(&self) -> Vec<Corruption> {
+        let head = self.unrepaired().map(|found| describe(&self.name, CorruptionOutcome::Undecided, &found.head));
+        self.unreadable.decided.iter().cloned().chain(head.unwrap_or_default()).collect()
+    }
+
+    pub(in crate::replica) fn describe_snapshots(&self) -> Option<ListReplicaSnapshotsResponse> {
+        let mut listing = self.listing.told.clone()?;
+        for snapshot in &mut listing.snapshots {
+            let ranges = self.unrepaired().and_then(|found| found.snapshots.get(&snapshot.snapshot.parse().ok()?));
+            snapshot.unrepaired = describe(&self.name, CorruptionOutcome::Undecided, ranges.map_or(&[], Vec::as_slice));
+        }
+        Some(listing)
     }
 }
 
@@ -82,15 +123,18 @@ pub(in crate::replica) async fn run(replicas: Replicas, replica: String, mut usa
         own.map(|(lvol, ranges)| (lvol.clone(), ranges.clone())).collect()
     };
     let mut suspected = Suspected::new();
-    let mut retry = RETRY_MAX;
+    // The first pass examines the ranges in the replica record.
+    let mut retry = RETRY_MIN;
     let mut since = Instant::now();
     loop {
         let changed = async { usage.wait_for(|usage| own(usage) != suspected).await.map(|usage| own(&usage)) };
+        let mut has_new_ranges = false;
         match timeout(retry, changed).await {
             Ok(Ok(now)) => {
                 // A new snapshot lists the known ranges again, which must not extend the wait.
                 let known = normalize(suspected.values().flatten().cloned().collect());
-                if now.values().any(|ranges| !subtract(ranges, &known).is_empty()) {
+                has_new_ranges = now.values().any(|ranges| !subtract(ranges, &known).is_empty());
+                if has_new_ranges {
                     since = Instant::now();
                 }
                 suspected = now;
@@ -100,39 +144,74 @@ pub(in crate::replica) async fn run(replicas: Replicas, replica: String, mut usa
             Err(_) => retry = RETRY_MAX.min(retry * 2),
         }
         let began = Instant::now();
+        let recorded = async { call_owner(&replicas.owner(&replica)?, |reply| Command::Unrepaired { reply }).await };
+        let Ok(mut unrepaired) = recorded.await else { continue };
+        if suspected.is_empty() && unrepaired == Unrepaired::default() {
+            retry = RETRY_MAX;
+            continue;
+        }
+        for (snapshot, ranges) in
+            suspected.iter().filter_map(|(lvol, ranges)| Some((snapshot_of_lvol(&replica, lvol)?, ranges)))
+        {
+            let known = unrepaired.snapshots.entry(snapshot).or_default();
+            *known = normalize([known.as_slice(), ranges].concat());
+        }
+        // A pass over many bad sectors takes minutes.
+        if has_new_ranges {
+            report(&replicas, &replica, unrepaired.clone()).await;
+        }
         let mut is_decided = true;
-        for (lvol, ranges) in &suspected {
-            if let Some(snapshot) = snapshot_of_lvol(&replica, lvol)
-                && let Err(error) = repair_snapshot(replicas.repairer(&replica, snapshot), ranges).await
-            {
+        for (snapshot, ranges) in &mut unrepaired.snapshots {
+            if let Err(error) = repair_snapshot(replicas.repairer(&replica, *snapshot), ranges).await {
                 tracing::warn!(replica, %snapshot, %error, "cannot repair the unreadable blocks of a snapshot yet");
                 is_decided = false;
             }
         }
-        if (is_decided || began >= since + HOLDER_TIMEOUT)
+        if !suspected.is_empty()
+            && (is_decided || began >= since + HOLDER_TIMEOUT)
             && let Err(error) = accept_losses(&replicas, &replica, &suspected).await
         {
             tracing::debug!(replica, %error, "cannot accept the loss of unreadable blocks yet");
         }
-        if let Err(error) = report_head(&replicas, &replica).await {
-            tracing::debug!(replica, %error, "cannot examine the unreadable blocks of the head yet");
+        match examine_head(&replicas, &replica, &unrepaired.head).await {
+            Ok(ranges) => unrepaired.head = ranges,
+            Err(error) => tracing::debug!(replica, %error, "cannot examine the unreadable blocks of the head yet"),
+        }
+        report(&replicas, &replica, unrepaired).await;
+        if !is_decided {
+            retry = retry.min(RETRY_UNREPAIRED);
         }
         sleep(RETRY_MAX.min(began.elapsed() * PAUSE_FACTOR)).await;
     }
 }
 
-async fn repair_snapshot(repairer: Repairer<'_>, ranges: &[Range<u64>]) -> Result<(), AgentError> {
+async fn report(replicas: &Replicas, replica: &str, unrepaired: Unrepaired) {
+    let command = |reply| Command::ReportUnrepaired { unrepaired, reply };
+    if let Err(error) = async { call_owner(&replicas.owner(replica)?, command).await }.await {
+        tracing::warn!(replica, %error, "cannot record the unreadable blocks");
+    }
+}
+
+/// Repairs ranges of a snapshot, and leaves those in `ranges` that a later attempt may repair.
+async fn repair_snapshot(repairer: Repairer<'_>, ranges: &mut Vec<Range<u64>>) -> Result<(), AgentError> {
     let mut failure = None;
     let mut lost = Vec::new();
-    for range in ranges {
+    let mut left = Vec::new();
+    for range in ranges.iter() {
         for start in range.clone().step_by(CHUNK_BYTES as usize) {
             let attempt = repairer.attempt(start..range.end.min(start + CHUNK_BYTES)).await?;
+            if attempt.unwritten.is_some() {
+                left.extend(attempt.fetched.iter().map(|(offset, _)| *offset..offset + BLOCK));
+            }
             if attempt.unanswered.is_none() {
-                lost.extend(attempt.missing);
+                lost.extend(attempt.missing)
+            } else {
+                left.extend(attempt.missing)
             }
             failure = failure.or(attempt.unanswered).or(attempt.unwritten);
         }
     }
+    *ranges = normalize(left);
     repairer.report(CorruptionOutcome::Lost, normalize(lost)).await?;
     failure.map_or(Ok(()), Err)
 }
@@ -147,17 +226,17 @@ async fn accept_losses(replicas: &Replicas, replica: &str, suspected: &Suspected
     Ok(())
 }
 
-async fn report_head(replicas: &Replicas, replica: &str) -> Result<(), AgentError> {
+/// Returns the unreadable ranges of the head, among the `known` ones and those that the data plane suspects.
+async fn examine_head(replicas: &Replicas, replica: &str, known: &[Range<u64>]) -> Result<Vec<Range<u64>>, AgentError> {
     let handle = replicas.owner(replica)?;
     let head = call_owner(&handle, |reply| Command::LocateHead { reply }).await?;
     let lvols = head.disk.plane.client.lvols_of(&head.disk.store).await?;
     let suspected = lvols.into_iter().find(|lvol| lvol.uuid.to_string() == head.lvol).map(|lvol| lvol.suspected);
     let mut ranges = Vec::new();
-    for range in suspected.unwrap_or_default() {
+    for range in normalize([&suspected.unwrap_or_default(), known].concat()) {
         ranges.extend(head.find_unreadable(range).await?);
     }
     // The data plane lists only the first ranges of an lvol, so a repair can reveal more.
     replicas.disks.look(&handle.disk);
-    let outcome = CorruptionOutcome::Undecided;
-    call_owner(&handle, |reply| Command::ReportUnreadable { outcome, ranges, reply }).await
+    Ok(ranges)
 }

@@ -14,23 +14,25 @@
 
 pub(super) mod replicas;
 
-use addax_api::Time;
-use addax_api::Volume;
 use addax_api::integrity::{
     Corruption, CorruptionOutcome, DAMAGED_RANGES_MAX, IntegrityStatus, VerifyPhase, VerifyStatus,
 };
-use addax_api::volume::{CONDITION_INTACT, VolumeConfig};
+use addax_api::volume::{CONDITION_INTACT, CONDITION_REMOVAL_PENDING, VolumeConfig};
+use addax_api::{ConditionStatus, Replica, ResourceExt, Time, Volume};
 use jiff::{SignedDuration, Timestamp};
 
 use super::{Pass, members, revert};
 use crate::model::action::{Action, AgentCall, CallTarget, Severity};
-use crate::model::observed::AgentIntegrity;
+use crate::model::observed::{AgentIntegrity, Tabled};
 use crate::model::{hash, patch};
+use crate::repair_source;
 
 /// Number of steps in which progress is written to the status.
 const STEPS: i64 = 20;
 /// Time for which the result of a verification stays visible before a repair starts the next one.
 const REPAIR_PAUSE: SignedDuration = SignedDuration::from_secs(10);
+/// Time in seconds after which a failed repair is repeated, if the removal of a replica waits for it.
+const REPAIR_RETRY_SECONDS: i64 = 600;
 /// Length in seconds of the daily window in which a detached volume begins a scheduled run. Each volume has its own
 /// window, so that overdue volumes are not all attached at the same time.
 const WINDOW_SECONDS: i64 = 300;
@@ -49,6 +51,7 @@ pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
         remember(&mut status.corruptions, &seen.corruptions);
     }
     replicas::report_checksums(pass, config, &mut status);
+    retry_repair(pass, &mut status);
     begin(pass, config, &mut status);
     if let Some(verify) = status.verify.as_mut().filter(|verify| verify.is_under_way()) {
         resume(pass, config, verify, seen.as_ref());
@@ -98,6 +101,52 @@ fn repairable(pass: &Pass<'_>, config: &VolumeConfig) -> Vec<Corruption> {
 /// Whether one of the ranges has not been the subject of a verification.
 fn needs_repair(status: &IntegrityStatus, ranges: &[Corruption]) -> bool {
     ranges.iter().any(|range| !status.repair_attempts.contains(range))
+}
+
+/// Whether a verification has examined every unreadable range of the current data, and left none that is repairable.
+fn is_settled(pass: &Pass<'_>, config: &VolumeConfig, status: &IntegrityStatus) -> bool {
+    let has_succeeded = status.verify.as_ref().is_some_and(|verify| !verify.is_under_way() && verify.undecided == 0);
+    has_succeeded && !needs_repair(status, &repairable(pass, config))
+}
+
+/// The other replicas from which the current data can be repaired. Returns `None` unless this replica is one of them.
+fn other_sources<'p>(pass: &'p Pass<'_>, config: &VolumeConfig, replica: &Replica) -> Option<Vec<&'p Replica>> {
+    let stays = |other: &&Replica| other.metadata.name != replica.metadata.name && !other.is_deleting();
+    let others = pass.in_sync(config).filter(stays).filter(|other| pass.is_readable(other));
+    (config.is_in_sync(&replica.name_any()) && pass.is_readable(replica)).then(|| others.collect())
+}
+
+/// Why the replica has to stay in sync until the current data of another one has been repaired (rule 35).
+pub(super) fn awaited_repair(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica) -> Option<String> {
+    let status = pass.old.status.as_ref()?.integrity.as_ref();
+    repair_source::of_head(replica, &other_sources(pass, config, replica)?)
+        .filter(|_| !status.is_some_and(|status| is_settled(pass, config, status)))
+}
+
+/// Why the volume must not choose this replica for removal, given the corruption that is known (rule 35).
+pub(super) fn removal_obstacle(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica) -> Option<String> {
+    let difference = || {
+        let status = pass.old.status.as_ref()?.integrity.as_ref()?;
+        // The findings are a history. Only a verification shows that the replicas no longer differ.
+        status.verify.as_ref().filter(|verify| verify.is_under_way() || verify.undecided > 0)?;
+        pass.condition(CONDITION_INTACT).filter(|intact| intact.status == ConditionStatus::False)?;
+        repair_source::of_difference(replica, &other_sources(pass, config, replica)?, &status.corruptions)
+    };
+    awaited_repair(pass, config, replica)
+        .or_else(|| repair_source::of_snapshots(pass.observed, replica, pass.now))
+        .or_else(difference)
+}
+
+/// Forgets the attempts of a failed repair after some time, if the removal of a replica waits for that repair.
+fn retry_repair(pass: &mut Pass<'_>, status: &mut IntegrityStatus) {
+    let is_awaited =
+        pass.condition(CONDITION_REMOVAL_PENDING).is_some_and(|found| found.reason == repair_source::REASON);
+    let failed = status.verify.as_ref().filter(|verify| verify.undecided > 0 && is_awaited);
+    match failed.and_then(|verify| verify.ended_at.as_ref()).map(|at| patch::after(at.0, REPAIR_RETRY_SECONDS)) {
+        Some(due) if due > pass.now => pass.actions.push(Action::RequeueAt(due)),
+        Some(_) => status.repair_attempts.clear(),
+        None => {}
+    }
 }
 
 /// Whether a verification is ready for the engine, or is due to repair what a replica cannot read.
