@@ -156,7 +156,7 @@ pub struct StoreInfo {
     pub free_clusters: u64,
     /// Pages of the metadata region. A redundant store is not limited to them.
     pub total_md_pages: u32,
-    /// Metadata pages free.
+    /// Metadata pages free. In a store with a journal, the next checkpoint or load may take or free some of them.
     pub free_md_pages: u32,
     /// Maximum device size in bytes that the store can use in full.
     pub max_growable_size: u64,
@@ -212,7 +212,7 @@ pub struct CopiedPart {
     pub copied: u64,
 }
 
-/// Properties of a volume.
+/// Properties of a volume. Except for `is_degraded`, they depend only on the disk, so a load does not change them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LvolInfo {
     /// Id of its blob.
@@ -229,7 +229,8 @@ pub struct LvolInfo {
     pub thin: bool,
     /// Whether the volume rejects writes.
     pub read_only: bool,
-    /// Whether it is a snapshot in SPDK's sense: it has had a clone at some point since the load.
+    /// Whether it is read-only or has a clone. The disk format does not distinguish a snapshot from another read-only
+    /// volume. Unlike in SPDK, a snapshot without clones is therefore still a snapshot after a load.
     pub is_snapshot: bool,
     /// Whether it has a parent snapshot.
     pub is_clone: bool,
@@ -241,7 +242,7 @@ pub struct LvolInfo {
     pub parent: Option<BlobId>,
     /// Name of the parent snapshot.
     pub parent_name: Option<String>,
-    /// Blob IDs of the volume's clones.
+    /// Blob IDs of the volume's clones, in ascending order.
     pub clones: Vec<BlobId>,
     /// Identity of the external device that it is a clone of: the UUID of a bdev.
     pub external: Option<String>,

@@ -18,8 +18,8 @@ use crate::disk::{MIB, ReadyDisk};
 use crate::error::AgentError;
 use crate::rpc::{Lvol, LvolRelatives};
 use crate::state::{
-    META_SUFFIX, MetaArea, ReplicaRecord, ReplicaSource, SpareHead, head_of_lvol, lvol_prefixes, meta_lvol_name,
-    snapshot_of_lvol,
+    META_SUFFIX, MetaArea, ReplicaRecord, ReplicaSource, SpareHead, head_of_lvol, is_snapshot_lvol, lvol_prefixes,
+    meta_lvol_name, snapshot_of_lvol,
 };
 
 /// The names of the replicas that have a meta lvol among these lvols.
@@ -155,7 +155,7 @@ pub(super) async fn derive(
         left: false,
     };
     let mut own = lvols.iter().filter(|lvol| is_own(&lvol.name) && lvol.uuid != meta.uuid);
-    let was_used = was_opened || own.any(|lvol| lvol.num_allocated_clusters > 0 || lvol.is_snapshot);
+    let was_used = was_opened || own.any(|lvol| lvol.num_allocated_clusters > 0 || is_snapshot_lvol(&lvol.name));
     Ok(Some(ReplicaRecord {
         replica: replica.to_owned(),
         volume: volume.to_owned(),
@@ -187,9 +187,8 @@ pub(super) async fn describe_unknown_snapshots(
     record: &mut ReplicaRecord,
     lvols: &[Lvol],
 ) -> Result<(), AgentError> {
-    let snapshots = lvols.iter().filter(|lvol| lvol.is_snapshot);
     let own: Vec<_> =
-        snapshots.filter_map(|lvol| Some((snapshot_of_lvol(&record.replica, &lvol.name)?, lvol))).collect();
+        lvols.iter().filter_map(|lvol| Some((snapshot_of_lvol(&record.replica, &lvol.name)?, lvol))).collect();
     let mut description = record.volume_description();
     let data = record.lvol.filter(|data| lvols.iter().any(|lvol| lvol.uuid == *data));
     let is_unknown = |id: &Uuid| !record.retained.contains(id) && !description.snapshots.contains_key(&id.to_string());

@@ -84,10 +84,8 @@ pub(crate) struct BlobState {
     /// Number of clusters that the blob owns.
     pub(crate) allocated: u64,
     pub(crate) parent: Parent,
-    /// Volumes whose parent is this blob.
+    /// Volumes whose parent is this blob, in ascending order.
     pub(crate) clones: Vec<BlobId>,
-    /// The blob has had a clone at some point since the load.
-    pub(crate) is_snapshot: bool,
     pub(crate) name: String,
     pub(crate) uuid: Option<Uuid>,
 }
@@ -120,7 +118,6 @@ impl Blob {
                 allocated,
                 parent,
                 clones: Vec::new(),
-                is_snapshot: false,
                 name,
                 uuid,
             }),
@@ -165,6 +162,11 @@ impl Blob {
     /// Whether data must not be written.
     pub(crate) fn data_read_only(&self) -> bool {
         self.flags().data_is_read_only()
+    }
+
+    /// See [`LvolInfo::is_snapshot`].
+    pub(crate) fn is_snapshot(&self) -> bool {
+        self.data_read_only() || !self.state.borrow().clones.is_empty()
     }
 
     /// Whether metadata must not be changed by the user.

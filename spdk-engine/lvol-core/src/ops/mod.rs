@@ -148,9 +148,9 @@ impl Inner {
         if let Parent::Snapshot(id) = parent
             && let Some(new) = self.blob(id)
         {
-            let mut state = new.state.borrow_mut();
-            state.clones.push(blob.id);
-            state.is_snapshot = true;
+            // A load cannot reproduce the order in which the clones were linked.
+            let clones = &mut new.state.borrow_mut().clones;
+            clones.insert(clones.partition_point(|clone| *clone < blob.id), blob.id);
         }
     }
 

@@ -26,7 +26,7 @@ impl Inner {
         if !blob.thin() {
             return invalid(format!("{name:?} is not thin"));
         }
-        if !snapshot.state.borrow().is_snapshot {
+        if !snapshot.is_snapshot() {
             return invalid(format!("{:?} is not a snapshot", snapshot.name()));
         }
         if blob.num_clusters() != snapshot.num_clusters() {

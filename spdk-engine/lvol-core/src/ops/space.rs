@@ -23,7 +23,7 @@ impl Inner {
             allocated_clusters: state.allocated,
             thin: state.md.flags.thin(),
             read_only: state.md.flags.data_is_read_only(),
-            is_snapshot: state.is_snapshot,
+            is_snapshot: blob.is_snapshot(),
             is_clone: parent.is_some(),
             is_esnap_clone: matches!(state.parent, Parent::External(_)),
             is_degraded: self.is_degraded(blob),

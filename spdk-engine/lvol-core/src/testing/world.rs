@@ -810,7 +810,7 @@ pub fn check_tree(store: &Store, model: &Model) -> Result<(), String> {
         }
         let clones: BTreeSet<VolId> = info.clones.iter().filter_map(|blob| id_of(*blob)).collect();
         let expected: BTreeSet<VolId> = model.clones(*vol).into_iter().collect();
-        if clones != expected || (!expected.is_empty() && !info.is_snapshot) || info.is_degraded {
+        if clones != expected || info.is_snapshot != volume.read_only || info.is_degraded {
             return Err(format!("lvol {vol} has clones {clones:?} in place of {expected:?}: {info:?}"));
         }
         for (name, number) in &volume.attributes {

@@ -82,11 +82,7 @@ pub(super) async fn assert_no_leak(device: &Rc<MemoryDevice>, store: &Store) {
     assert_eq!((a.free_clusters, a.free_md_pages), (b.free_clusters, b.free_md_pages));
     let infos = |store: &Store| store.lvols().iter().map(Lvol::info).collect::<Vec<_>>();
     let strip = |mut infos: Vec<LvolInfo>| {
-        infos.iter_mut().for_each(|info| {
-            info.is_snapshot = !info.clones.is_empty();
-            info.clones.sort_unstable();
-            info.is_degraded = false;
-        });
+        infos.iter_mut().for_each(|info| info.is_degraded = false);
         infos
     };
     assert_eq!(strip(infos(store)), strip(infos(&recovered)));

@@ -13,6 +13,7 @@ mod holes;
 mod injected;
 mod journal;
 mod property;
+mod reload;
 mod scale;
 mod space;
 mod support;

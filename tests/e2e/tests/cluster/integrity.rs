@@ -302,6 +302,29 @@ fn an_overwritten_block_that_is_corrupt_in_the_only_replica_fails_exports_and_st
 
 #[test]
 #[ignore = "needs ADDAX_BIN_DIR"]
+fn a_snapshot_without_children_is_verified_and_counted_after_a_restart() {
+    let bench = Bench::with_replicas(1, "--checksums");
+    let cluster = &bench.cluster;
+    let cli = |line: &str| cluster.cli(&line.split(' ').collect::<Vec<_>>());
+    let replica = &bench.copies[0];
+    cli("snapshot create data --name empty").unwrap();
+    bench.connect().write(0, &(0..BLOCKS).flat_map(block).collect::<Vec<u8>>()).unwrap();
+    cli("snapshot create data --name leaf").unwrap();
+    cli("volume detach data --yes").unwrap();
+    cli("snapshot revert data empty --yes").unwrap();
+    let lvols = || cluster.rpc(&replica.node, "bdev_lvol_get_lvols", Value::Null).unwrap();
+    wait(lvols, |all| all.as_array().unwrap().iter().all(|lvol| lvol["name"] != replica.name));
+
+    cluster.kill_all(|_| ()).unwrap();
+    bench.corrupt_on_disk(replica, 300);
+    cluster.up_again().unwrap();
+    let error = cli("volume verify data --timeout 120").unwrap_err().to_string();
+    assert!(error.contains("4 KiB of its snapshots"), "{error}");
+    e2e::disks::until_status(cluster, &replica.node, "disk-1", |disk| disk["storageSnapshots"] == BLOCKS * BLOCK);
+}
+
+#[test]
+#[ignore = "needs ADDAX_BIN_DIR"]
 fn an_earlier_loss_of_checksums_does_not_make_a_later_crash_accept_corruption() {
     let bench = Bench::with_replicas(1, "--checksums");
     let cluster = &bench.cluster;

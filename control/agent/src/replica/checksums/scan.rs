@@ -3,6 +3,7 @@
 //! *Invariants.*
 //! - A scan costs what is allocated (rule 36). All scans of a disk together keep it busy for at most half of the time.
 //! - The checksums of version 0.1 are imported before any is computed, so that existing corruption is not accepted.
+//! - A scan reads each lvol before its children, because the deletion of a snapshot moves its clusters to its child.
 //! - A scan repairs only snapshots. The monitor reports the failed reads of the head (ADR 77).
 //!
 //! *Failures.* A failed batch is retried after [`RETRY`]. An lvol that is deleted meanwhile is skipped.
@@ -23,9 +24,10 @@ use crate::disk::ReadyDisk;
 use crate::error::AgentError;
 use crate::replica::owner::{Command, ReplicaOwner};
 use crate::replica::restore::belongs_to;
+use crate::replica::snapshots::parents_first;
 use crate::replica::{Replicas, call_owner, locked};
 use crate::rpc::Lvol;
-use crate::state::{BLOCK_SIZE, ReplicaRecord, is_meta_lvol, snapshot_of_lvol};
+use crate::state::{BLOCK_SIZE, ReplicaRecord, is_meta_lvol, is_snapshot_lvol, snapshot_of_lvol};
 
 /// Amount of data that one call reads.
 const BATCH_BYTES: u64 = 16 << 20;
@@ -100,7 +102,7 @@ impl Scan {
         while self.state() == Some(pb::ChecksumState::Computing) {
             self.pause(&AgentError::Unavailable("the checksums of existing data are being computed".to_owned())).await;
         }
-        self.read_all(|lvol| lvol.is_snapshot).await;
+        self.read_all(|lvol| is_snapshot_lvol(&lvol.name)).await;
         self.progress.finished = true;
         while self.report(String::new()).await.is_err() {
             sleep(RETRY).await;
@@ -115,13 +117,17 @@ impl Scan {
         Ok(call_owner(&self.replicas.owner(&self.replica)?, |reply| Command::LocateHead { reply }).await?.disk)
     }
 
-    /// Returns the lvols with data. Snapshots come first, because their deletion moves clusters toward the head.
+    /// Returns the lvols with data.
     async fn lvols(&self) -> Result<Vec<Lvol>, AgentError> {
         let disk = self.disk().await?;
         let is_own = belongs_to(&self.replica);
         let mut lvols = disk.plane.client.lvols_of(&disk.store).await?;
         lvols.retain(|lvol| is_own(&lvol.name) && !is_meta_lvol(&lvol.name));
-        lvols.sort_by_key(|lvol| !lvol.is_snapshot);
+        // The data plane omits an lvstore that it is reloading, which must not look like the deletion of the snapshots.
+        if lvols.is_empty() {
+            return Err(AgentError::Unavailable(format!("the disk of replica '{}' is being reloaded", self.replica)));
+        }
+        lvols.sort_by_key(|lvol| !is_snapshot_lvol(&lvol.name));
         Ok(lvols)
     }
 
@@ -136,7 +142,7 @@ impl Scan {
 
     async fn read_all(&mut self, is_selected: impl FnMut(&Lvol) -> bool) {
         let mut lvols = loop {
-            match self.lvols().await {
+            match async { parents_first(&*self.disk().await?, self.lvols().await?).await }.await {
                 Ok(lvols) => break lvols,
                 Err(error) => self.pause(&error).await,
             }

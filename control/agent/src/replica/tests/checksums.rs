@@ -60,3 +60,21 @@ async fn checksums_follow_the_disk_the_description_and_the_engine() {
     wait_for(&node, ChecksumState::Disabled).await;
     assert_eq!(take_calls(&node), ["head false"]);
 }
+
+#[tokio::test]
+async fn a_snapshot_is_verified_and_counted_although_the_data_plane_does_not_report_it_as_one() {
+    let node = node().await;
+    node.replicas.start(request(true)).await.unwrap();
+    node.replicas.promote("v-r-1", promotion(1, "e1")).await.unwrap();
+    let snapshot = SnapshotRequest { snapshot: Uuid::from_u128(1), epoch: 1, instance: "e1".to_owned() };
+    node.replicas.snapshot("v-r-1", snapshot).await.unwrap();
+    node.disks.usage("d").wait_for(|usage| usage.snapshots == 1 << 20).await.unwrap();
+    wait_for(&node, ChecksumState::Unavailable).await;
+    let request = pb::VerifyReplicaRequest { name: "v-r-1".to_owned(), id: "x".to_owned(), bytes_per_second: 0 };
+    node.replicas.verify(request).await.unwrap();
+    let finished = || node.hub.replica("v-r-1")?.integrity?.verification.filter(|run| run.finished);
+    while finished().is_none() {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    assert_eq!(finished().unwrap().read_bytes, 4096);
+}

@@ -1,7 +1,8 @@
 //! The part of a volume's integrity that its replicas report: their checksums, and the verification of their snapshots.
 //!
-//! *Invariants.* A verification waits only for healthy in-sync replicas that have snapshots, and whose agents report their
-//! integrity. A finished verification stays in the replica's status when its agent restarts.
+//! *Invariants.* A verification waits for every in-sync replica that has snapshots and has ever reported its integrity, also
+//! while the replica restarts. Only a healthy replica delays the attachment of a detached volume, because the engine
+//! removes the replicas that it cannot use. A finished verification stays in the replica's status when its agent restarts.
 
 use addax_api::integrity::{
     ChecksumState, IntegrityStatus, ReplicaIntegrity, SnapshotTotals, SnapshotVerification, VerifyStatus,
@@ -14,6 +15,7 @@ use super::Pass;
 use crate::model::action::{Action, AgentCall};
 use crate::model::observed::{AgentView, Observed};
 use crate::model::predicates::state_of;
+use crate::volume::serving;
 
 fn integrity_of(replica: &Replica) -> Option<&ReplicaIntegrity> {
     replica.status.as_ref()?.integrity.as_deref()
@@ -28,7 +30,6 @@ fn is_pending(replica: &Replica, verify: &VerifyStatus) -> bool {
     let snapshots = replica.status.as_ref().and_then(|status| status.snapshots.as_ref());
     verify.is_under_way()
         && verify.position == 0
-        && state_of(replica) == InstanceState::Running
         && snapshots.is_some_and(|all| !all.is_empty())
         && integrity_of(replica).is_some()
         && run_of(replica, verify).is_none_or(|run| !run.finished)
@@ -52,11 +53,14 @@ pub(crate) fn step(observed: &Observed, replica: &mut Replica, agent: &AgentView
 
 /// Describes the first replica for which the verification waits.
 pub(super) fn awaited(pass: &Pass<'_>, config: &VolumeConfig, verify: &VerifyStatus) -> Option<String> {
-    pass.in_sync(config).filter(|replica| pass.is_healthy(replica)).find_map(|replica| {
+    pass.in_sync(config).filter(|replica| serving(pass) || pass.is_healthy(replica)).find_map(|replica| {
         let name = replica.name_any();
         // The engine would compute checksums that the replica may be about to import.
         if integrity_of(replica)?.checksums == ChecksumState::Computing && state_of(replica) == InstanceState::Running {
             return Some(format!("replica {name} is computing the checksums of existing data"));
+        }
+        if let Some(fault) = pass.fault(replica).filter(|fault| !fault.is_readable() && is_pending(replica, verify)) {
+            return Some(format!("the snapshots cannot be verified yet: {:.1024}", fault.with_remedy()));
         }
         let stalled = run_of(replica, verify).filter(|run| !run.message.is_empty());
         let why = stalled.map(|run| format!(": {:.1024}", run.message)).unwrap_or_default();

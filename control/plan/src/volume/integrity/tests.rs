@@ -192,6 +192,23 @@ fn snapshots_are_verified_first_and_a_loss_in_them_fails_the_verification() {
 }
 
 #[test]
+fn a_verification_waits_for_the_snapshots_of_a_replica_that_restarts() {
+    use addax_api::{InstanceState, Replica};
+    for (state, mode) in [(InstanceState::Unknown, Mode::RW), (InstanceState::Starting, Mode::LOST)] {
+        let mut seen = attached().with(engine("v").on("n1").replicas(&["a", "b"]).modes(&[MODES[0], ("b", mode)]));
+        tell(&mut seen, AgentIntegrity::default());
+        report(&mut seen, ChecksumState::Active, None);
+        seen.edit::<Replica>("b", |replica| replica.status.as_mut().unwrap().current_state = state);
+        change(&mut seen, |v| v.spec.verify = Some(VerifyRequest { id: "x".to_owned(), bytes_per_second: 7 }));
+        let (mut seen, asked) = step_at(&seen, 0);
+        assert_eq!(asked, []);
+        assert!(verify(&seen).message.contains("replica b on n2/d"), "{}", verify(&seen).message);
+        change(&mut seen, |v| v.status.as_mut().unwrap().config.as_mut().unwrap().in_sync.truncate(1));
+        assert_eq!(step_at(&seen, 1).1, [call(0)], "an ejected replica is not awaited");
+    }
+}
+
+#[test]
 fn a_replica_without_checksums_is_named_unless_they_are_disabled() {
     let mut seen = attached();
     assert!(crate::upgrade::checksum_warning(&seen).is_some(), "the replicas of version 0.1 report nothing");
