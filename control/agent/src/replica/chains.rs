@@ -86,20 +86,29 @@ impl ReplicaOwner {
         if !is_data {
             self.data_lvol(&record)?;
         }
+        let size = if is_data { record.size.max(request.size) } else { request.size };
         let part = self.prepare_destination(&disk, &record, &request, is_data).await?;
+        // The base was taken during a pending expansion if it is larger. No lvol may be smaller than its parent.
+        let size = match &part.base {
+            Some(base) => {
+                let base = disk.plane.client.find_bdev(&disk.lvol_alias(&self.snapshot_or_image(base))).await?;
+                base.map_or(size, |base| base.size().max(size))
+            }
+            None => size,
+        };
         let request = CopyRequest { base: part.base, ..request };
         let replica = self.name.clone();
         let address = self.data_address();
         tracing::info!(replica, %snapshot, base = ?part.base, from = part.done, "copying a snapshot");
         let ledger = (!is_data && !record.is_standby()).then(|| self.ledger());
-        let copy = Copy { replica, disk, ledger, lvol: part.lvol, address, request, done: part.done };
+        let copy = Copy { replica, disk, ledger, lvol: part.lvol, size, address, request, done: part.done };
         self.copying = Some(copy.start(copier));
         // Refresh the snapshot list, because there is now a partial copy that can be deleted.
         self.refresh_snapshots().await;
         Ok(())
     }
 
-    /// Returns the destination lvol, reusing the recorded one if possible.
+    /// Returns the destination lvol, reusing the recorded one if possible. The copy task sets its size.
     async fn prepare_destination(
         &mut self,
         disk: &ReadyDisk,
@@ -112,7 +121,7 @@ impl ReplicaOwner {
         let is_resumable =
             |part: &Part| part.snapshot == request.snapshot && (part.base.is_none() || part.base == request.base);
         if let Some(part) = record.part.clone().filter(is_resumable)
-            && client.find_bdev(&part.lvol.to_string()).await?.is_some_and(|bdev| bdev.size() >= request.size)
+            && client.find_bdev(&part.lvol.to_string()).await?.is_some()
         {
             return Ok(part);
         }
@@ -121,7 +130,6 @@ impl ReplicaOwner {
         let name = if is_data { self.name.clone() } else { part_lvol_name(&self.name, &snapshot) };
         // Delete any lvol left by an interrupted call.
         client.bdev_lvol_delete(&disk.lvol_alias(&name)).await?;
-        let size = if is_data { record.size.max(request.size) } else { request.size };
         let base_name = |base: &Uuid| disk.lvol_alias(&self.snapshot_or_image(base));
         let mut base = request.base.filter(|_| !is_data);
         if let Some(uuid) = &base
@@ -131,9 +139,8 @@ impl ReplicaOwner {
         }
         let lvol = match &base {
             Some(base) => client.bdev_lvol_clone(&base_name(base), &name).await?,
-            None => client.create_thin_lvol(&disk.store, &name, size.div_ceil(MIB)).await?,
+            None => client.create_thin_lvol(&disk.store, &name, request.size.div_ceil(MIB)).await?,
         };
-        self.fit(disk, lvol, size).await?;
         let part = Part { snapshot, base, lvol, done: 0, whole: false };
         self.save_part(Some(part.clone())).await?;
         Ok(part)

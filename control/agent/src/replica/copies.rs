@@ -7,6 +7,10 @@
 //! *Invariants.*
 //! - A part is complete once it is durable on this node. The copy can then continue from any source, because all
 //!   sources have the same data.
+//! - A snapshot has its own size, which is that of its volume when it was taken. A source's lvol can be larger, because
+//!   replicas are expanded before their volume (rule 20), and the excess reads as zeroes. A source needs a target as large as
+//!   its own lvol, so the task expands the lvol for each source, and shrinks it when the copy is complete. A larger copy
+//!   could not become the parent of the replica's head.
 //! - The export is removed before completion is reported, so that nothing can write the lvol afterwards.
 //! - One copy runs per node at a time. Host I/O has priority: the task pauses after each part for as long as the part
 //!   took, and sources obey their node's rebuild rate limit.
@@ -33,7 +37,7 @@ use uuid::Uuid;
 use super::chains::Located;
 use super::export::serial;
 use super::{Holder, Peers};
-use crate::disk::{Claim, Ledger, ReadyDisk};
+use crate::disk::{Claim, Ledger, MIB, ReadyDisk};
 use crate::error::AgentError;
 use crate::keys::Keys;
 use crate::rpc::{AttachParams, Listener, NewSubsystem};
@@ -139,6 +143,8 @@ pub(super) struct Copy {
     /// `None` if the copy goes into the replica's head, whose space is reserved already.
     pub(super) ledger: Option<Ledger>,
     pub(super) lvol: Uuid,
+    /// Size of the lvol when the copy is complete, in bytes.
+    pub(super) size: u64,
     pub(super) address: SocketAddr,
     pub(super) request: CopyRequest,
     pub(super) done: u64,
@@ -180,18 +186,27 @@ impl Copy {
     ) -> Result<(), AgentError> {
         let host = copy_host_nqn(&Uuid::new_v4().to_string());
         let keys = Keys::generate(self.request.encrypted)?.towards(peers.is_local(&holder.replica));
+        // Only the size in the response is needed, so the comparison starts at the end of the snapshot.
+        let source = peers.compare_snapshots(holder, (self.request.snapshot, None), self.request.size).await?;
+        // Remove the export of an earlier attempt, whose source may still be writing.
+        self.disk.plane.client.nvmf_delete_subsystem(&copy_nqn(&self.replica)).await?;
+        self.resize(self.size.max(source.size_bytes)).await?;
         self.export(&host, &keys).await?;
         let copied = self.copy_parts(holder, peers, (&host, &keys), progress).await;
         self.disk.plane.client.nvmf_delete_subsystem(&copy_nqn(&self.replica)).await?;
-        copied
+        copied?;
+        self.resize(self.size).await
+    }
+
+    /// Expands or shrinks the lvol.
+    async fn resize(&self, size: u64) -> Result<(), AgentError> {
+        Ok(self.disk.plane.client.bdev_lvol_resize(&self.lvol.to_string(), size.div_ceil(MIB)).await?)
     }
 
     /// Exports the lvol to only the given host.
     async fn export(&self, host: &str, keys: &Keys) -> Result<(), AgentError> {
         let client = &self.disk.plane.client;
         let nqn = copy_nqn(&self.replica);
-        // Remove the export of an earlier attempt, whose source may still be writing.
-        client.nvmf_delete_subsystem(&nqn).await?;
         let serial = serial(&self.lvol);
         let model = "Addax Copy";
         let new = NewSubsystem { nqn: &nqn, serial: &serial, model, max_namespaces: 1, path: None };

@@ -730,7 +730,8 @@ impl FakeState {
                 for store in self.bases.values().filter_map(|path| disks.get(path)) {
                     all.extend(store.lvols.iter().map(|(name, lvol)| {
                         json!({"name": name, "uuid": lvol.uuid, "num_allocated_clusters": lvol.clusters,
-                            "is_snapshot": name.contains("-snap-") || name.contains("-meta-"),
+                            // As in version 0.2 after a restart, because no lvol of this data plane has children.
+                            "is_snapshot": name.contains("-meta-"),
                             "lvs": {"uuid": store.uuid, "name": store.name}})
                     }));
                 }
@@ -776,18 +777,26 @@ impl FakeState {
                 }
                 Err(absent())
             }
-            "addax_lvol_copy_difference" => {
+            "addax_lvol_copy_difference" | "addax_lvol_get_difference" => {
                 // Each cluster differs.
                 let name = params["lvol_name"].as_str().unwrap();
                 let named = |store: &FakeStore, lvol: &str| format!("{}/{lvol}", store.name) == name;
                 let mut all = disks.values().flat_map(|store| store.lvols.iter().map(move |lvol| (store, lvol)));
                 let found = all.find(|(store, (lvol, _))| named(store, lvol)).ok_or_else(absent)?;
                 let clusters = found.1.1.size >> 20;
+                let first = params["first_cluster"].as_u64().unwrap();
+                let next = clusters.min(first + params["max_clusters"].as_u64().unwrap()).max(first);
+                if method == "addax_lvol_get_difference" {
+                    let differing = Vec::from_iter(first..next);
+                    return Ok(json!({"differing_clusters": differing, "next_cluster": next, "clusters": clusters}));
+                }
                 if !self.bdevs.contains_key(params["bdev_name"].as_str().unwrap()) {
                     return Err(absent());
                 }
-                let first = params["first_cluster"].as_u64().unwrap();
-                let next = clusters.min(first + params["max_clusters"].as_u64().unwrap());
+                let lvols = disks.values().flat_map(|store| &store.lvols);
+                if lvols.into_iter().any(|(name, lvol)| name.contains("-part-") && lvol.size >> 20 < clusters) {
+                    return Err((-22, "the target is too small".to_owned()));
+                }
                 Ok(json!({"next_cluster": next, "clusters": clusters, "copied_clusters": next - first}))
             }
             "addax_lvol_get_label" | "addax_lvol_set_label" => {

@@ -123,7 +123,9 @@ fn sources(
     };
     let volume = &replica.spec.volume_name;
     let sibling = crate::snapshot::deleted::sibling(observed, volume, status);
-    for base in sibling.into_iter().chain(bases(observed, volume, status)).filter(is_here) {
+    // A forced open can make a volume smaller. The copy would keep the data of a larger base beyond its own end.
+    let fits = |base: &&SnapshotStatus| base.size <= status.size;
+    for base in sibling.into_iter().chain(bases(observed, volume, status)).filter(is_here).filter(fits) {
         let both: Vec<(String, String)> = holders.iter().filter(|(name, _)| has(base, name)).cloned().collect();
         if both.iter().any(is_acceptable) {
             return Some((base.uuid.clone(), both));

@@ -6,12 +6,13 @@ use std::time::{Duration, Instant};
 
 use addax_api::{NAMESPACE, Volume};
 use e2e::cluster::{LocalCluster, Random, Target, arguments};
-use e2e::objects::wait;
+use e2e::disks::{allocated, connect, fill, mebibyte};
+use e2e::objects::{Objects, wait};
 use kube::api::{Patch, PatchParams};
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Api, Client, Config};
 use nix::sys::signal::Signal;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 const VOLUME: &str = "data";
 /// The background load, which is stopped by a signal.
@@ -40,7 +41,7 @@ fn set_spec_size(cluster: &LocalCluster, size: u64) {
         let config = Kubeconfig::read_from(cluster.dir().join("kubeconfig")).unwrap();
         let config = Config::from_custom_kubeconfig(config, &KubeConfigOptions::default()).await.unwrap();
         let volumes: Api<Volume> = Api::namespaced(Client::try_from(config).unwrap(), NAMESPACE);
-        let patch = Patch::Merge(serde_json::json!({"spec": {"size": size << 20}}));
+        let patch = Patch::Merge(json!({"spec": {"size": size << 20}}));
         volumes.patch(VOLUME, &PatchParams::default(), &patch).await.unwrap();
     });
 }
@@ -129,4 +130,52 @@ fn rule_20_a_volume_grows_under_load_all_or_nothing_whoever_dies_meanwhile() {
     assert!(cluster.equal_images(3).unwrap(), "the copies of the volume differ");
     let images = cluster.images(VOLUME, &[]).unwrap();
     assert!(images.iter().all(|(_, bytes)| bytes.len() as u64 >> 20 == size), "a copy has another size");
+}
+
+#[test]
+#[ignore = "needs ADDAX_BIN_DIR"]
+fn rule_20_a_snapshot_of_an_expanded_replica_keeps_the_size_of_its_volume() {
+    let cluster = LocalCluster::up(2).unwrap();
+    let cli = |line: &str| cluster.cli(&line.split(' ').collect::<Vec<_>>()).unwrap();
+    let objects = Objects::of(&cluster.dir().join("kubeconfig")).unwrap();
+    cli("node set node-2 --allow-scheduling false");
+    cli("volume create data --size 4MiB --replicas 1");
+    cli("node set node-2 --allow-scheduling true");
+    let mut host = connect(&cluster, VOLUME);
+    assert_eq!(fill(&mut host, 0..4, 1), None);
+
+    // A pending or canceled expansion leaves the replica larger than its volume.
+    let first = cluster.volume(VOLUME).unwrap()["status"]["config"]["inSync"][0].as_str().unwrap().to_owned();
+    let replica = format!("replicas/{first}");
+    objects.edit(&replica, json!({"size": 6 << 20}));
+    objects.status(&replica, json!({"size": 6 << 20}));
+    cli("snapshot create data --name old");
+    assert_eq!(fill(&mut host, 3..4, 2), None);
+    cli("snapshot create data --name new");
+    drop(host);
+
+    let old = mebibyte(1).repeat(4);
+    let new = [mebibyte(1).repeat(3), mebibyte(2)].concat();
+    let assert_exports = |source: &str, expected: &[u8]| {
+        let file = cluster.dir().join("export");
+        cli(&format!("volume export {source} --force --to {}", file.display()));
+        assert!(std::fs::read(file).unwrap() == expected, "{source}");
+    };
+    cli("volume create full --from-snapshot old --full --replicas 1 --timeout 60");
+    assert_exports("full", &old);
+    cli("volume rm full --yes");
+
+    // The replacement has the size of the volume. It receives both snapshots, and stores their shared blocks once.
+    cli("disk evict node-1 disk-1 --timeout 120");
+    wait(
+        || allocated(&cluster, "node-2", |lvol| lvol.starts_with("data-") && !lvol.ends_with("-meta")),
+        |bytes| bytes.iter().sum::<u64>() == 5 << 20,
+    );
+    assert_exports("data --snapshot old", &old);
+    cli("volume detach data --yes");
+    cli("snapshot revert data new --yes");
+    cli("snapshot delete old --yes");
+    expand(&cluster, 6);
+    assert_exports("data --snapshot new", &new);
+    assert_exports("data", &[new, mebibyte(0).repeat(2)].concat());
 }

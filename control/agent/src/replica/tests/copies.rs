@@ -132,3 +132,29 @@ async fn a_replica_whose_data_is_copied_runs_when_that_is_whole() {
     node.replicas.delete("c-r-1", "d").await.unwrap();
     assert!(!node.lvols().iter().any(|name| name.starts_with("c-r-1")));
 }
+
+#[tokio::test]
+async fn rule_20_a_copy_has_the_size_of_its_snapshot_or_its_base_whatever_the_size_of_the_source() {
+    let base = Uuid::from_u128(2);
+    for (source_mib, base_mib, expected_mib) in
+        [(5, None, 3), (2, None, 3), (5, Some(2), 3), (3, Some(4), 4), (6, Some(4), 4)]
+    {
+        let node = pair().await;
+        let taken = SnapshotRequest { snapshot: base, epoch: 3, instance: "e3".to_owned() };
+        node.replicas.snapshot("v-r-2", taken).await.unwrap();
+        let resize = |replica: &str, snapshot: &Uuid, mib: u64| {
+            node.with_store(|store| {
+                store.lvols.get_mut(&snapshot_lvol_name(replica, snapshot)).unwrap().size = mib << 20
+            });
+        };
+        resize("v-r-1", &SNAPSHOT, source_mib);
+        resize("v-r-2", &base, base_mib.unwrap_or(3));
+        let holders = vec![Holder { replica: "v-r-1".to_owned(), agent: "127.0.0.1:1".to_owned() }];
+        let base = base_mib.map(|_| base);
+        let request = CopyRequest { snapshot: SNAPSHOT, base, size: 3 << 20, holders, encrypted: false };
+        node.replicas.copy_snapshot("v-r-2", request, Peers::new(node.replicas.clone(), None)).await.unwrap();
+        wait(&node.hub, "v-r-2", has_copy).await;
+        let size = node.with_store(|store| store.lvols[&snapshot_lvol_name("v-r-2", &SNAPSHOT)].size);
+        assert_eq!(size >> 20, expected_mib, "source of {source_mib} MiB, base of {base_mib:?} MiB");
+    }
+}

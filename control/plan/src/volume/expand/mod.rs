@@ -19,6 +19,7 @@
 //! - Either all readable in-sync replicas are expanded or none. Replicas that an earlier attempt left larger are
 //!   harmless, and the next attempt uses their space.
 //! - A replica that missed an expansion is expanded before it is used again (join, rule 10).
+//! - A snapshot has the size that the volume had when it was taken, although its lvols may be larger.
 //! - Nothing shrinks. A pending expansion can be canceled.
 //!
 //! *Failures.* Every reconcile starts from the current state. An error from the engine is shown in the condition, and
@@ -26,7 +27,7 @@
 
 use addax_api::paths::PathWithdrawal;
 use addax_api::volume::{CONDITION_EXPANDED, REASON_INSUFFICIENT_SPACE, VolumeConfig};
-use addax_api::{Replica, ResourceExt, condition};
+use addax_api::{Replica, ResourceExt, Snapshot, condition};
 
 use super::{Pass, members, revert};
 use crate::health::{self, named};
@@ -173,6 +174,14 @@ fn ask(pass: &mut Pass<'_>, config: &VolumeConfig, wanted: i64) -> Pending {
     let to = bytes(wanted);
     if revert::is_under_way(pass) {
         return Pending("Waiting", "the volume is being reverted to a snapshot".to_owned());
+    }
+    // A Snapshot takes its size from the membership record, and the replicas may have taken it before they were expanded.
+    let is_unrecorded = |snapshot: &&Snapshot| {
+        let attempt = snapshot.status.as_ref().and_then(|status| status.attempt.as_ref());
+        !snapshot.is_deleting() && attempt.is_some_and(|attempt| attempt.uuid == config.snapshots.last)
+    };
+    if let Some(snapshot) = pass.observed.snapshots.of_volume(pass.name).find(is_unrecorded) {
+        return Pending("Expanding", format!("snapshot {} is being recorded", snapshot.name_any()));
     }
     if let Some(pending) = withdraw_paths(pass, config) {
         return pending;

@@ -155,3 +155,21 @@ fn a_size_change_during_creation_is_applied_afterwards() {
     assert_eq!(record(&seen).size, MIB, "no copy has more");
     assert_eq!(sizes(&step(&seen, 1).0), [4]);
 }
+
+#[test]
+fn a_snapshot_records_the_old_size_before_the_volume_is_expanded() {
+    let attempt = addax_api::snapshot::Attempt { uuid: "uuid".to_owned(), after_version: 0 };
+    let snapshot = crate::testing::builders::snapshot("s", "v").status(|status| status.attempt = Some(attempt));
+    let mut seen = grown(grown(step(&wanted(4), 0).0, "a"), "b").with(snapshot);
+    seen.edit::<addax_api::Volume>("v", |volume| {
+        let tree = &mut volume.status.as_mut().unwrap().config.as_mut().unwrap().snapshots;
+        tree.version = 1;
+        tree.last = "uuid".to_owned();
+        tree.replicas = vec!["a".to_owned(), "b".to_owned()];
+    });
+    let (seen, none) = step(&seen, 1);
+    assert_eq!(none, []);
+    let seen = seen.apply(&crate::snapshot::plan(&seen, "s", at(2)));
+    assert_eq!(seen.snapshots.get("s").unwrap().status.as_ref().unwrap().size, MIB);
+    assert_eq!(step(&seen, 3).1, [call(4)]);
+}
