@@ -749,7 +749,9 @@ spec:
                       description: Error of the last attempt to delete the snapshot from this replica.
                       type: string
                     unrepaired:
-                      description: First ranges of the snapshot that this replica cannot read, and that another replica may still provide.
+                      description: >-
+                        First ranges of the snapshot that this replica cannot read, and that another
+                        replica may still provide.
                       items:
                         description: A range in which a replica's data was corrupted.
                         properties:
