@@ -793,8 +793,8 @@ impl FakeState {
                 if !self.bdevs.contains_key(params["bdev_name"].as_str().unwrap()) {
                     return Err(absent());
                 }
-                let lvols = disks.values().flat_map(|store| &store.lvols);
-                if lvols.into_iter().any(|(name, lvol)| name.contains("-part-") && lvol.size >> 20 < clusters) {
+                let mut lvols = disks.values().flat_map(|store| &store.lvols);
+                if lvols.any(|(name, lvol)| name.contains("-part-") && lvol.size >> 20 < clusters) {
                     return Err((-22, "the target is too small".to_owned()));
                 }
                 Ok(json!({"next_cluster": next, "clusters": clusters, "copied_clusters": next - first}))
