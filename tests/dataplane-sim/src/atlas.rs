@@ -24,6 +24,10 @@ fn damage(site: &Site, machine: usize, lba: u64, damage: Damage, duplicate: Opti
 /// Damages metadata pages and unused blocks of an lvstore that is about to be loaded.
 pub fn damage_lvstore(site: &Site, machine: usize, rng: &mut Rng) {
     let disk = site.disk_image(machine);
+    if disk.has_pending_write() {
+        // Two copies that are equal now may differ when the lvstore is loaded.
+        return;
+    }
     // The load reports an lvstore that is already unusable.
     let Ok(scan) = Scan::read(disk, None) else { return };
     let blocks = |bytes: Range<u64>| bytes.start / BLOCK_BYTES as u64..bytes.end / BLOCK_BYTES as u64;

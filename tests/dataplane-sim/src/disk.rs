@@ -7,6 +7,10 @@
 //! *Cache loss.* A power loss or a failed flush drops the cache. Each 512-byte sector that was written since the last
 //! flush then takes any of the values that it had since then, so writes may be lost, torn and reordered.
 //!
+//! *Late writes.* A write, a Write Zeroes command or a discard takes effect when it is submitted or when it completes.
+//! One that is still in the drive outlives its process, but not a power loss. As in the kernel, it keeps the lock of the
+//! [`SimDisk`] through which it was submitted (rule 40).
+//!
 //! *Failures.* A disk may hang, fail a request ([`Failure`]), and have blocks with an unreadable sector or a flipped bit
 //! until they are rewritten ([`Damage`]). [`crate::atlas`] decides which blocks may be damaged.
 
@@ -18,8 +22,8 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use addax_engine::bdev::{Bdev, BdevError, BdevInfo, Channel, Io, IoOp, IoTypes};
-use addax_engine::reactor::Core;
 use addax_engine::reactor::driver::Nanos;
+use addax_engine::reactor::{Core, CoreId};
 use blobstore_format::ReadAt;
 use mirror_sim::Rng;
 use nvme_wire::Status;
@@ -36,6 +40,10 @@ pub const DISK_BYTES: u64 = 64 << 20;
 pub const DISK_BLOCKS: u64 = DISK_BYTES / BLOCK_BYTES as u64;
 /// Minimum and maximum I/O latency.
 const LATENCY_NS: (Nanos, Nanos) = (15_000, 120_000);
+
+/// Percentage of the writes that take effect only when they complete.
+const DEFERRED_PERCENT: u64 = 40;
+const EBUSY: i32 = 16;
 
 /// The content of a block.
 pub type Block = Arc<[u8]>;
@@ -58,7 +66,7 @@ pub enum Damage {
     FlippedBit,
 }
 
-/// Numbers of the faults that have taken effect.
+/// Numbers of the faults and races that have occurred.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct FaultCounts {
     pub torn_blocks: u64,
@@ -67,6 +75,12 @@ pub struct FaultCounts {
     pub failed_writes: u64,
     /// Flushes that failed and dropped the cache.
     pub failed_flushes: u64,
+    /// Writes that took effect after their process was killed.
+    pub late_writes: u64,
+    /// Attempts to lock the disk that failed because of such a write.
+    pub refused_locks: u64,
+    /// Requests that were submitted while the disk was executing one of another reactor.
+    pub cross_reactor_requests: u64,
 }
 
 impl std::ops::AddAssign for FaultCounts {
@@ -76,7 +90,29 @@ impl std::ops::AddAssign for FaultCounts {
         self.failed_reads += other.failed_reads;
         self.failed_writes += other.failed_writes;
         self.failed_flushes += other.failed_flushes;
+        self.late_writes += other.late_writes;
+        self.refused_locks += other.refused_locks;
+        self.cross_reactor_requests += other.cross_reactor_requests;
     }
+}
+
+/// A request that changes blocks.
+#[derive(Debug)]
+struct Change {
+    op: IoOp,
+    range: Range<u64>,
+    data: Vec<u8>,
+}
+
+/// A request that the drive is executing.
+#[derive(Debug)]
+struct Request {
+    /// The number of the [`SimDisk`] through which it was submitted.
+    open: u64,
+    reactor: CoreId,
+    ends_at: Nanos,
+    /// The change, unless it has already taken effect.
+    deferred: Option<Change>,
 }
 
 #[derive(Debug)]
@@ -93,8 +129,19 @@ struct Medium {
     /// Per damaged block: its other copy, which does not tear until the damaged block is durably rewritten.
     spared: BTreeMap<u64, u64>,
     writes: u64,
-    /// Only the [`SimDisk`] with this number reaches the disk.
-    connection: u64,
+    /// Number of times that a [`SimDisk`] was created.
+    opens: u64,
+    /// The [`SimDisk`]s up to this number belong to processes that have ended.
+    last_dead_open: u64,
+    /// The requests in the drive, by sequence number.
+    requests: BTreeMap<u64, Request>,
+    submissions: u64,
+    /// Additional latency of the next change.
+    next_delay: Option<Nanos>,
+    /// The lock is granted although it is held.
+    grants_every_lock: bool,
+    /// Whether the disk has received a write while a write of an earlier open could still reach it.
+    was_written_early: bool,
     rng: Rng,
     hangs_until: Nanos,
     next_failure: Option<Failure>,
@@ -175,7 +222,44 @@ impl Medium {
         self.next_failure.take_if(|next| *next == failure).is_some()
     }
 
-    /// Performs the part of a request that takes effect when it is submitted.
+    fn has_earlier_writer(&self, open: u64) -> bool {
+        self.requests.values().any(|request| request.open != open && request.deferred.is_some())
+    }
+
+    /// Accepts a request. Returns its sequence number, its status so far, and its latency.
+    fn submit(&mut self, open: u64, core: &Core, io: &Io) -> (u64, Status, Nanos) {
+        let is_crossing = self.requests.values().any(|other| other.open == open && other.reactor != core.id());
+        self.counts.cross_reactor_requests += u64::from(is_crossing);
+        let mut latency = self.rng.range(LATENCY_NS.0, LATENCY_NS.1) + self.hangs_until.saturating_sub(core.now());
+        let mut deferred = None;
+        let mut status = Status::SUCCESS;
+        if matches!(io.op, IoOp::Write { .. } | IoOp::WriteZeroes | IoOp::Unmap) {
+            self.was_written_early |= !self.grants_every_lock && self.has_earlier_writer(open);
+            let data = io.bufs.iter().map(|buf| buf.to_vec()).collect::<Vec<_>>().concat();
+            let change = Change { op: io.op, range: io.lba..io.lba + io.blocks, data };
+            let delay = self.next_delay.take();
+            latency += delay.unwrap_or(0);
+            if delay.is_some() || self.rng.percent(DEFERRED_PERCENT) {
+                deferred = Some(change);
+            } else {
+                status = self.apply(change);
+            }
+        } else {
+            status = self.start(io);
+        }
+        self.submissions += 1;
+        let request = Request { open, reactor: core.id(), ends_at: core.now() + latency, deferred };
+        self.requests.insert(self.submissions, request);
+        (self.submissions, status, latency)
+    }
+
+    /// Ends a request, and returns the status of its change if that takes effect only now.
+    fn complete(&mut self, number: u64) -> Option<Status> {
+        let change = self.requests.remove(&number)?.deferred?;
+        Some(self.apply(change))
+    }
+
+    /// Starts a request that changes no blocks.
     fn start(&mut self, io: &Io) -> Status {
         let range = io.lba..io.lba + io.blocks;
         match io.op {
@@ -191,10 +275,17 @@ impl Medium {
                 }
                 assert!(offset <= range.end * BLOCK_BYTES as u64, "the buffers of a read exceed its blocks");
             }
+            IoOp::Flush | IoOp::Reset => {}
+            _ => return Status::INVALID_OPCODE.with_dnr(),
+        }
+        Status::SUCCESS
+    }
+
+    fn apply(&mut self, Change { op, range, data }: Change) -> Status {
+        match op {
             IoOp::Write { .. } => {
                 let fails = self.fails_with(Failure::Write);
-                let bytes = io.bufs.iter().map(|buf| buf.to_vec()).collect::<Vec<_>>().concat();
-                for (lba, block) in range.zip(bytes.chunks(BLOCK_BYTES)) {
+                for (lba, block) in range.zip(data.chunks(BLOCK_BYTES)) {
                     if !fails {
                         self.write(lba, block.into());
                     } else if !self.unreadable.contains(&lba) && !self.spared.contains_key(&lba) {
@@ -210,7 +301,6 @@ impl Medium {
             IoOp::Unmap if self.io_types.unmap && !self.unmap_reads_zeroes => {}
             IoOp::Unmap if self.io_types.unmap => self.zero(range),
             IoOp::WriteZeroes if self.io_types.write_zeroes => self.zero(range),
-            IoOp::Flush | IoOp::Reset => {}
             _ => return Status::INVALID_OPCODE.with_dnr(),
         }
         Status::SUCCESS
@@ -253,7 +343,13 @@ impl DiskImage {
             unreadable: BTreeSet::new(),
             spared: BTreeMap::new(),
             writes: 0,
-            connection: 0,
+            opens: 0,
+            last_dead_open: 0,
+            requests: BTreeMap::new(),
+            submissions: 0,
+            next_delay: None,
+            grants_every_lock: false,
+            was_written_early: false,
             rng,
             hangs_until: 0,
             next_failure: None,
@@ -267,15 +363,64 @@ impl DiskImage {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Ignores all further requests of the existing bdevs.
+    /// Ignores all further requests of the existing bdevs. Their changes that have not taken effect stay in the drive.
     pub fn disconnect(&self) {
-        self.lock().connection += 1;
+        let mut medium = self.lock();
+        medium.last_dead_open = medium.opens;
+        medium.next_delay = None;
+        medium.requests.retain(|_, request| request.deferred.is_some());
+    }
+
+    /// Completes the writes that killed processes have left in the drive, each at its time.
+    pub async fn complete_late_writes(self, core: Core) {
+        loop {
+            let next = {
+                let medium = self.lock();
+                let late = medium.requests.iter().filter(|(_, request)| request.open <= medium.last_dead_open);
+                late.map(|(number, request)| (request.ends_at, *number)).min()
+            };
+            let Some((ends_at, number)) = next else { return };
+            core.sleep(ends_at.saturating_sub(core.now())).await;
+            let mut medium = self.lock();
+            let has_taken_effect = medium.complete(number).is_some();
+            medium.counts.late_writes += u64::from(has_taken_effect);
+        }
+    }
+
+    /// Makes the next write, Write Zeroes command or discard take `delay` longer, and waits for it for at most `limit`.
+    pub async fn stall_next_write(&self, core: &Core, delay: Nanos, limit: Nanos) {
+        const POLLS: u64 = 50;
+        self.lock().next_delay = Some(delay);
+        for _ in 0..POLLS {
+            core.sleep(limit / POLLS).await;
+            if self.lock().next_delay.is_none() {
+                return;
+            }
+        }
+    }
+
+    /// Whether a write is in the drive that has not taken effect yet.
+    #[must_use]
+    pub fn has_pending_write(&self) -> bool {
+        self.lock().requests.values().any(|request| request.deferred.is_some())
+    }
+
+    /// Whether the disk has received a write while a write of an earlier open could still reach it (rule 40).
+    #[must_use]
+    pub fn was_written_early(&self) -> bool {
+        self.lock().was_written_early
+    }
+
+    /// Makes the disk grant its lock while writes of an earlier open are in flight.
+    pub fn grant_every_lock(&self) {
+        self.lock().grants_every_lock = true;
     }
 
     /// Simulates a power loss.
     pub fn lose_power(&self) {
         let mut medium = self.lock();
         medium.cut_after = None;
+        medium.requests.clear();
         medium.drop_cache();
     }
 
@@ -367,6 +512,8 @@ impl ReadAt for DiskImage {
 #[derive(Debug)]
 pub struct SimDisk {
     info: BdevInfo,
+    /// Whether the disk had no earlier writes when it was opened. As with a file, only a new open can get the lock.
+    has_lock: bool,
     channel: SimChannel,
 }
 
@@ -386,8 +533,12 @@ impl SimDisk {
             io_types,
             write_cache: true,
         };
-        let connection = disk_image.lock().connection;
-        Self { info, channel: SimChannel { disk_image, connection } }
+        let mut medium = disk_image.lock();
+        medium.opens += 1;
+        let open = medium.opens;
+        let has_lock = medium.grants_every_lock || !medium.has_earlier_writer(open);
+        drop(medium);
+        Self { info, has_lock, channel: SimChannel { disk_image, open } }
     }
 }
 
@@ -400,6 +551,17 @@ impl Bdev for SimDisk {
     }
     fn open(&self, _core: &Core) -> Result<Rc<dyn Channel>, BdevError> {
         Ok(Rc::new(self.channel.clone()))
+    }
+    fn exclude_earlier_writers(&self) -> Result<(), BdevError> {
+        if self.has_lock {
+            return Ok(());
+        }
+        self.channel.disk_image.lock().counts.refused_locks += 1;
+        Err(BdevError::Io {
+            what: format!("cannot use {}", self.info.name),
+            errno: EBUSY,
+            source_text: "writes of an earlier process have not completed".to_owned(),
+        })
     }
     fn unmap_reads_zeroes(&self) -> bool {
         self.channel.disk_image.lock().unmap_reads_zeroes
@@ -415,36 +577,35 @@ impl Bdev for SimDisk {
 #[derive(Debug, Clone)]
 struct SimChannel {
     disk_image: DiskImage,
-    connection: u64,
+    open: u64,
 }
 
 impl Channel for SimChannel {
     fn submit(&self, core: &Core, io: Io) {
         let disk_image = self.disk_image.clone();
-        let now = core.now();
         let mut medium = disk_image.lock();
-        if medium.cut_after == Some(0) || medium.connection != self.connection {
+        if medium.cut_after == Some(0) || self.open <= medium.last_dead_open {
             // The submitter would notice a dropped request.
             return std::mem::forget(io);
         }
         medium.cut_after = medium.cut_after.map(|left| left - u64::from(io.op != IoOp::Read));
-        let status = medium.start(&io);
+        let (number, status, latency) = medium.submit(self.open, core, &io);
         let writes = medium.writes;
-        let takes = medium.rng.range(LATENCY_NS.0, LATENCY_NS.1) + medium.hangs_until.saturating_sub(now);
         drop(medium);
         let waiting = RefCell::new(Some(io));
         let answer = move |core: &Core| {
             let Some(io) = waiting.borrow_mut().take() else { return };
+            let mut medium = disk_image.lock();
+            let (status, writes) = medium.complete(number).map_or((status, writes), |status| (status, medium.writes));
             let status = match io.op {
-                IoOp::Flush => disk_image.lock().flush(writes, 0..DISK_BLOCKS),
-                IoOp::Write { fua: true } if status.is_success() => {
-                    disk_image.lock().flush(writes, io.lba..io.lba + io.blocks)
-                }
+                IoOp::Flush => medium.flush(writes, 0..DISK_BLOCKS),
+                IoOp::Write { fua: true } if status.is_success() => medium.flush(writes, io.lba..io.lba + io.blocks),
                 _ => status,
             };
+            drop(medium);
             core.complete(io, status);
         };
-        core.after(takes, Rc::new(answer));
+        core.after(latency, Rc::new(answer));
     }
 }
 

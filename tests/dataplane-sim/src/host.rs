@@ -1,6 +1,6 @@
 //! Simulated hosts that read and write through the product's own initiator, and verify every read.
 //!
-//! *What it is.* Two machines whose engines attach the volume alternately, with clients on each. Every write fills its
+//! *What it is.* Two machines whose engines attach the volume alternately, with clients on their data reactors. Every write fills its
 //! blocks with a unique value ([`crate::pattern`]). Two writes to one block are never in flight together,
 //! because an initiator may resend a write whose response was lost, and no other write may come between the two
 //! attempts.
@@ -150,8 +150,8 @@ impl Hosts {
         *self.path.borrow_mut() = Some((path, entry));
         site.log_event(|| format!("hosts use {}", serving.engine.instance));
         if let (Some((_, old)), Some(process)) = (old, site.process(self.machine(left))) {
-            let there = process.app.core();
             for place in (0..self.blocks).step_by(64) {
+                let there = site.any_data_core(&process);
                 there.spawn(Rc::clone(self).linger(there.clone(), Arc::clone(&old), place));
             }
         }

@@ -3,10 +3,11 @@
 //! *What it is.* `mirror-sim` runs the mirror state machine against a model of its environment, at many thousands of
 //! operations per second. Here the environment is the product's own code: the reactor, the NVMe/TCP target and
 //! initiator, lvstores, and the mirror device. Only the operating system's part is simulated: clock,
-//! network, disks and power ([`net`], [`disk`], [`driver`]). The agent of the engine's machine runs the product's
+//! threads, network, disks and power (`scheduler`, [`net`], [`disk`]). The agent of the engine's machine runs the product's
 //! state machines ([`addax_owner`]). The agents of the replicas ([`replica`]) and the manager are simulated.
 //!
-//! *Invariants.* The simulator uses one thread and no real time. The seed determines all delays, losses and faults.
+//! *Invariants.* The simulator uses one thread and no real time. The seed determines all delays, losses and faults, and
+//! the number and the interleaving of the reactors.
 //!
 //! *Failures.* A failing run reports the violation and its seed. `--trace` prints every event with its simulated time.
 //! All state machines check their invariants after every input, and a violation ends the process with a panic.
@@ -16,7 +17,7 @@ mod agent;
 pub mod atlas;
 mod checks;
 pub mod disk;
-pub mod driver;
+mod driver;
 pub mod host;
 mod lone_disk;
 pub mod membership_store;
@@ -27,7 +28,8 @@ pub mod pattern;
 pub mod power_cuts;
 pub mod replica;
 pub mod run;
+mod scheduler;
 pub mod site;
 pub mod volume;
 
-pub use run::{Broken, Outcome, Part, run};
+pub use run::{Broken, Outcome, Part, Setup, run};

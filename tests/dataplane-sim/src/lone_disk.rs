@@ -1,6 +1,7 @@
 //! One machine whose [`Neighbor`] works without a pause while the drive, the power and the process fail (rule 35).
 //!
 //! A fault of a whole run rarely meets a metadata write. Here most faults do, and each load finds new damage.
+//! Most kills leave a write in the drive, which takes effect while the next process runs (rule 40).
 //! Every fourth seed formats a disk that held another lvstore, and creates more lvols than it has metadata pages at first.
 //!
 //! *Checks.* After every fault, the lvstore loads and accepts writes, and the checks of the neighbor and the agent hold.
@@ -18,7 +19,7 @@ use serde_json::json;
 use crate::disk::Failure;
 use crate::neighbor::Neighbor;
 use crate::replica::Replica;
-use crate::run::Outcome;
+use crate::run::{Outcome, Setup};
 use crate::site::{Fleet, Order, Site};
 
 const MACHINE: usize = 0;
@@ -27,17 +28,17 @@ const FAULTS: u64 = 16;
 const WORK_NS: Nanos = 6 * NANOS_PER_MS;
 /// Time within which the lvstore must be usable after a fault.
 const RECOVERY_NS: Nanos = 5 * NANOS_PER_S;
+/// Minimum and maximum time for which a write is stalled before a kill. The agent loads the lvstore within 20 ms.
+const STALL_NS: (Nanos, Nanos) = (10 * NANOS_PER_MS, 120 * NANOS_PER_MS);
 /// Number of blocks that hold the copies of the super block.
 const SUPER_BLOCKS: u64 = 2;
 
-pub(crate) fn run(seed: u64, trace: bool) -> Result<Outcome, String> {
-    let mut fleet = Fleet::new(1, seed, trace);
-    let site = Rc::clone(fleet.site());
-    let machine = Machine { core: fleet.agents().clone(), site: Rc::clone(&site), seed };
+pub(crate) fn run(setup: &Setup) -> Result<Outcome, String> {
+    let mut fleet = Fleet::new(1, setup);
+    let machine = Machine { core: fleet.agents().clone(), site: Rc::clone(fleet.site()), seed: setup.seed };
     let result = fleet.drive(async move { machine.run().await }, || false);
-    site.order(MACHINE, Order::Kill);
-    fleet.close();
-    result.map(|()| Outcome { faults: FAULTS, drives: site.disk_image(MACHINE).counts(), ..Outcome::default() })
+    let outcome = fleet.close();
+    result.map(|()| Outcome { faults: FAULTS, ..outcome })
 }
 
 struct Machine {
@@ -144,7 +145,13 @@ impl Machine {
             // The process usually ends before its agent has noticed the failure.
             self.core.sleep(rng.below(WORK_NS / 2)).await;
         }
-        self.restart(if rng.percent(35) { Order::Kill } else { Order::PowerOff }).await;
+        let order = if rng.percent(45) { Order::Kill } else { Order::PowerOff };
+        if order == Order::Kill && rng.percent(60) {
+            let delay = rng.range(STALL_NS.0, STALL_NS.1);
+            self.site.log_event(|| format!("the next write is stalled for {} ms", delay / NANOS_PER_MS));
+            disk.stall_next_write(&self.core, delay, WORK_NS / 2).await;
+        }
+        self.restart(order).await;
         if rng.percent(25) {
             // The power fails during the recovery.
             disk.cut_after(rng.range(1, 20));

@@ -3,12 +3,13 @@
 //! A killed engine leaks its buffers, so each seed of a range runs in a child process.
 
 use std::num::NonZeroUsize;
+use std::ops::RangeInclusive;
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::mpsc;
 
 use clap::{Parser, ValueEnum};
-use dataplane_sim::Outcome;
 use dataplane_sim::disk::FaultCounts;
+use dataplane_sim::{Outcome, Setup};
 use mirror_sim::SeedOptions;
 
 /// Number of seeds that run by default.
@@ -32,12 +33,23 @@ struct Args {
     /// Part of each seed to run, instead of all parts.
     #[arg(long, conflicts_with = "power_cuts")]
     only: Option<dataplane_sim::Part>,
+    /// Number of data reactors per process, or a range `A-B` from which the seed chooses. Each process also has a control reactor.
+    #[arg(long, default_value = "1-4", value_parser = parse_reactors)]
+    reactors: RangeInclusive<usize>,
     /// Number of seeds that run concurrently.
     #[arg(long, default_value = "1", conflicts_with = "trace")]
     jobs: NonZeroUsize,
     /// Run only this seed, and print its result for the parent process.
     #[arg(long, hide = true)]
     child: Option<u64>,
+}
+
+fn parse_reactors(text: &str) -> Result<RangeInclusive<usize>, String> {
+    let (least, most) = text.split_once('-').unwrap_or((text, text));
+    match (least.parse(), most.parse()) {
+        (Ok(least @ 1..), Ok(most @ ..=8)) if least <= most => Ok(least..=most),
+        _ => Err("expected a number from 1 to 8, or a range such as 2-4".to_owned()),
+    }
 }
 
 fn run_in_child(seed: u64) -> Result<Outcome, String> {
@@ -62,11 +74,8 @@ fn main() -> ExitCode {
     let run = |seed| {
         // The engines report a violated invariant with a panic, which does not name the seed.
         std::panic::set_hook(Box::new(move |panic| eprintln!("seed {seed} panicked: {panic}")));
-        if args.power_cuts {
-            dataplane_sim::power_cuts::run(seed, args.trace, args.broken)
-        } else {
-            dataplane_sim::run(seed, args.trace, args.broken, args.only)
-        }
+        let setup = Setup { seed, trace: args.trace, broken: args.broken, reactors: args.reactors.clone() };
+        if args.power_cuts { dataplane_sim::power_cuts::run(&setup) } else { dataplane_sim::run(&setup, args.only) }
     };
     if let Some(seed) = args.child {
         println!("{}", serde_json::json!(run(seed)));
@@ -78,6 +87,7 @@ fn main() -> ExitCode {
         None if args.power_cuts => " --power-cuts".to_owned(),
         None => String::new(),
     };
+    let mode = format!("{mode} --reactors {}-{}", args.reactors.start(), args.reactors.end());
     let has_children = !args.trace && seeds.clone().count() > 1;
     std::thread::scope(|scope| {
         let (sender, results) = mpsc::channel();
@@ -114,10 +124,16 @@ fn main() -> ExitCode {
     );
     if !args.power_cuts {
         println!("owners: {} reopens from the log, {} adopted mirrors", sum.reopens, sum.adoptions);
-        let FaultCounts { torn_blocks, flipped_bits, failed_reads, failed_writes, failed_flushes } = sum.drives;
+        let FaultCounts { torn_blocks, flipped_bits, failed_reads, failed_writes, failed_flushes, .. } = sum.drives;
         println!(
             "drives: {torn_blocks} torn blocks, {flipped_bits} flipped bits, {failed_reads} failed reads, \
              {failed_writes} failed writes, {failed_flushes} failed flushes"
+        );
+        let FaultCounts { late_writes, refused_locks, cross_reactor_requests, .. } = sum.drives;
+        println!("kills: {late_writes} late writes, {refused_locks} refused loads");
+        println!(
+            "reactors: {cross_reactor_requests} disk requests overlapped those of another reactor, {} delayed messages",
+            sum.delayed_messages
         );
     }
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }

@@ -18,7 +18,7 @@ use serde_json::json;
 use crate::disk::{BLOCK_BYTES, SECTOR_BYTES};
 use crate::membership_store::MembershipStore;
 use crate::replica::{Replica, name};
-use crate::run::{Broken, Outcome, REPLICAS, record};
+use crate::run::{Broken, Outcome, REPLICAS, Setup, record};
 use crate::site::{CallError, Fleet, Order};
 use crate::volume::{Engine, MIRROR, Volume};
 
@@ -53,14 +53,14 @@ const WORKLOAD: [Step; 10] = [
 ///
 /// # Errors
 /// Returns a description of the first violation.
-pub fn run(seed: u64, trace: bool, broken: Option<Broken>) -> Result<Outcome, String> {
+pub fn run(setup: &Setup) -> Result<Outcome, String> {
+    let Setup { seed, broken, .. } = *setup;
     let mut faults = 0;
     for (checksums, machines) in [(true, ENGINE + 1..=ENGINE + 1), (true, REPLICAS), (false, REPLICAS)] {
         for disk in machines.clone() {
             for count in 1.. {
-                let mut fleet = Fleet::new(REPLICAS.end() + 1, seed, trace);
+                let mut fleet = Fleet::new(REPLICAS.end() + 1, setup);
                 let was_cut = cut_once(&mut fleet, seed, checksums, machines.clone(), broken, (disk, count));
-                REPLICAS.for_each(|machine| fleet.site().order(machine, Order::Kill));
                 fleet.close();
                 faults += 1;
                 if !was_cut.map_err(|error| {

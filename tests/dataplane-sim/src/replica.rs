@@ -6,6 +6,7 @@
 //!
 //! *Failures.* After a failed flush, the agent loads the lvstore again and reports another boot ID (rule 35). Like the real
 //! agent, it learns of the failure only from the data plane. The [`atlas`] damages the lvstore before each load.
+//! While a write of an earlier process keeps the disk locked, the replica is unreachable, and the agent retries (rule 40).
 
 use std::cell::{Cell, RefCell};
 
@@ -27,7 +28,7 @@ use crate::disk::{BLOCK_BYTES, DISK_BYTES, SimDisk};
 use crate::neighbor::NEIGHBOR;
 use crate::net::address;
 use crate::run::Broken;
-use crate::site::{CallError, Site};
+use crate::site::{CallError, Process, Site};
 
 /// Name of the bdev with the replica's data.
 pub const DATA: &str = "store/data";
@@ -35,6 +36,8 @@ pub const DATA: &str = "store/data";
 const LOADS_MAX: u32 = 5;
 /// Size of the metadata area in MiB.
 const META_MIB: u64 = 1;
+/// Size of the idle disks and volumes.
+const IDLE_BYTES: u64 = 16 << 20;
 const PORT: u16 = 4420;
 /// Timeout for draining old sessions.
 const DRAIN_MS: u64 = 10_000;
@@ -70,6 +73,8 @@ pub struct Replica {
     pub has_checksums: bool,
     /// Incarnation ID of the process that currently exports the replica.
     exported: Cell<u64>,
+    /// Incarnation ID of the last process for which the agent has chosen reactors.
+    placed: Cell<u64>,
     /// Durable state: the epoch and engine instance that last fenced the replica.
     promoted: RefCell<(u64, String)>,
     /// Durable state: the facts in the label.
@@ -99,6 +104,7 @@ impl Replica {
             mib,
             has_checksums: false,
             exported: Cell::new(0),
+            placed: Cell::new(0),
             promoted,
             facts: RefCell::default(),
             formatted: Cell::new(false),
@@ -125,7 +131,8 @@ impl Replica {
         self.formatted.get()
     }
 
-    /// Fails if the lvstore has lost an lvol, or the data plane has reported a cache loss that did not happen.
+    /// Fails if the lvstore has lost an lvol, or the data plane has reported a cache loss that did not happen or has used
+    /// the disk without its lock.
     ///
     /// # Errors
     /// Returns a description of the violation.
@@ -167,14 +174,37 @@ impl Replica {
 
     /// Returns whether the data plane has stopped using the lvstore because of a failed flush.
     pub async fn has_lost_cache(&self, core: &Core, site: &Site) -> bool {
-        let stores = self.call(core, site, "bdev_lvol_get_lvstores", Value::Null).await;
+        let stores = self.call(core, site, "bdev_lvol_get_lvstores", json!({ "lvs_name": "store" })).await;
         stores.is_ok_and(|stores| stores[0]["addax_disk"]["cache_lost"] == true)
+    }
+
+    /// Makes a new process choose random reactors for the lvstore and the mirror, as on a node with several disks and
+    /// volumes. The engine would choose the first data reactor for both, so idle ones are created before them.
+    async fn occupy_reactors(&self, core: &Core, site: &Site, process: &Process) -> Result<(), CallError> {
+        let [lvstores, volumes] = [(); 2].map(|()| self.rng.borrow_mut().index(process.data_cores.len()));
+        for name in (0..lvstores).map(|number| format!("idle-disk-{number}")) {
+            let disk =
+                json!({ "name": name, "block_size": BLOCK_BYTES, "num_blocks": IDLE_BYTES / BLOCK_BYTES as u64 });
+            self.call(core, site, "bdev_null_create", disk).await?;
+            let store = json!({ "bdev_name": name, "lvs_name": name, "clear_method": "none" });
+            self.call(core, site, "bdev_lvol_create_lvstore", store).await?;
+        }
+        // A mirror runs on the reactor of its volume's placeholder.
+        for (number, volume) in std::iter::repeat_n("idle", volumes).chain(["v"]).enumerate() {
+            let placeholder = json!({ "name": format!("placeholder-{number}"), "volume": volume,
+                "uuid": Uuid::from_u128(0xC000 + number as u128), "sector_size": BLOCK_BYTES, "size_bytes": IDLE_BYTES });
+            self.call(core, site, "addax_placeholder_set", placeholder).await?;
+        }
+        Ok(())
     }
 
     /// Loads the lvstore, after abandoning the one that the process may have.
     async fn load(&self, core: &Core, site: &Site) -> Result<(), CallError> {
         let process = site.process(self.machine).ok_or(CallError::Away)?;
         let image = site.disk_image(self.machine);
+        if self.placed.replace(process.run) != process.run {
+            self.occupy_reactors(core, site, &process).await?;
+        }
         if process.app.registry().find("disk").is_some() {
             self.call(core, site, crate::site::DELETE_DISK, Value::Null).await?;
         }
@@ -184,10 +214,22 @@ impl Replica {
         if self.formatted.get() {
             atlas::damage_lvstore(site, self.machine, &mut self.rng.borrow_mut());
         }
+        if site.process(self.machine).is_none_or(|current| current.run != process.run) {
+            return Err(CallError::Away);
+        }
+        let refused_locks = image.counts().refused_locks;
         let disk = SimDisk::new("disk", Uuid::from_u128(0xD15C_0000 + self.machine as u128), image.clone());
         let registered = process.app.registry().register(std::sync::Arc::new(disk), Vec::new(), "sim");
         registered.map_err(|error| CallError::Refused(error.to_string()))?;
         self.call(core, site, "bdev_wait_for_examine", Value::Null).await?;
+        if image.was_written_early() {
+            let violation =
+                format!("disk {} is written while a write of an earlier process can reach it", self.machine);
+            self.violation.replace(Some(violation));
+        }
+        if image.counts().refused_locks > refused_locks {
+            return Err(CallError::Refused("the disk is locked".to_owned()));
+        }
         if !self.formatted.get() {
             self.format(core, site).await?;
             self.formatted.set(true);

@@ -1,13 +1,14 @@
 //! The simulated machines. Each has a disk, may be powered on, and may run an engine.
 //!
 //! *What it is.* A [`Site`] is the agents' interface to the machines: it shows which engines run, calls their RPC
-//! methods, and queues orders to start or kill them. The [`Fleet`] polls all engines, executes the orders between poll
-//! iterations, and advances the clock when all engines are idle.
+//! methods, and queues orders to start or kill them. The [`Fleet`] runs all engines, executes the orders between poll
+//! iterations, and advances the clock when no reactor can run. Like a real process, an engine has a control reactor and
+//! one or more data reactors. The seed chooses their number at each start.
 //!
 //! *Invariants.* There is one thread, and it never sleeps. The clock jumps from one event to the next.
 
 use std::cell::{Cell, RefCell};
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -15,31 +16,31 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use addax_engine::app::{App, Options, Phase};
 use addax_engine::bdev::lvol::retained::{self, Source, Words};
+use addax_engine::bdev::registry::Access;
 use addax_engine::bdev::{self, Bufs, IoOp, awaited, examine};
 use addax_engine::bdev::{mirror, nvme};
 use addax_engine::nvmf;
+use addax_engine::reactor::Core;
 use addax_engine::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
-use addax_engine::reactor::idle::Policy;
-use addax_engine::reactor::{CONTROL, Core, Reactor};
 use addax_engine::rpc::{self, Methods, When};
-use addax_hugepages::{Buf, BufPool, ClassConfig, MapPolicy, PoolConfig};
+use addax_hugepages::Buf;
 use futures::channel::oneshot;
 use futures::future::{AbortHandle, Abortable, Either, FutureExt, Shared, select};
+use mirror_sim::Rng;
 use nvme_wire::Status;
 use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::disk::DiskImage;
-use crate::driver::Driver;
 use crate::net::Network;
+use crate::run::{Broken, Outcome, Setup};
+use crate::scheduler::Scheduler;
 use crate::volume::RECOVERY_TIMEOUT_NS;
 
 /// The RPC method that removes the bdev of a simulated disk.
 pub const DELETE_DISK: &str = "bdev_sim_delete";
 /// Timeout of an RPC call.
 const CALL_NS: Nanos = 20 * NANOS_PER_S;
-/// Number of poll iterations without the clock advancing after which an engine is considered stuck.
-const POLLS_MAX: u32 = 1_000_000;
 
 /// Error of an RPC call.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,6 +55,8 @@ pub enum CallError {
 #[derive(Clone)]
 pub struct Process {
     pub app: App,
+    /// The data reactors.
+    pub(crate) data_cores: Rc<[Core]>,
     methods: Rc<Methods>,
     /// Incarnation ID, which distinguishes the process from earlier ones on the machine.
     pub run: u64,
@@ -61,11 +64,11 @@ pub struct Process {
 }
 
 impl Process {
-    /// Runs a task in the process. Returns `None` if the process ends first.
-    async fn perform<T: 'static>(self, task: impl Future<Output = T> + 'static) -> Option<T> {
+    /// Runs a task on a reactor of the process. Returns `None` if the process ends first.
+    pub(crate) async fn perform<T: 'static>(&self, core: &Core, task: impl Future<Output = T> + 'static) -> Option<T> {
         let (sender, receiver) = oneshot::channel();
-        self.app.core().spawn(async move { drop(sender.send(task.await)) });
-        match select(receiver, self.ended).await {
+        core.spawn(async move { drop(sender.send(task.await)) });
+        match select(receiver, self.ended.clone()).await {
             Either::Left((result, _)) => result.ok(),
             Either::Right(_) => None,
         }
@@ -102,6 +105,7 @@ pub struct Site {
     machines: Vec<Machine>,
     orders: RefCell<Vec<(usize, Order)>>,
     runs: Cell<u64>,
+    rng: RefCell<Rng>,
     pub trace: bool,
 }
 
@@ -138,6 +142,11 @@ impl Site {
         losses.get()
     }
 
+    /// Returns a random data reactor of a process.
+    pub(crate) fn any_data_core(&self, process: &Process) -> Core {
+        process.data_cores[self.rng.borrow_mut().index(process.data_cores.len())].clone()
+    }
+
     pub fn order(&self, machine: usize, order: Order) {
         self.orders.borrow_mut().push((machine, order));
     }
@@ -159,14 +168,16 @@ impl Site {
         let found = process.methods.table.get(method).ok_or_else(|| CallError::Refused(format!("no {method}")))?;
         let handler = Rc::clone(&found.handler);
         let app = process.app.clone();
-        let answered = process.perform(async move { handler(app, Some(params).filter(|p| !p.is_null())).await });
+        let call = async move { handler(app, Some(params).filter(|p| !p.is_null())).await };
+        let answered = process.perform(process.app.core(), call);
         match from.timeout(CALL_NS, answered).await {
             Some(Some(result)) => result.map_err(|e| CallError::Refused(format!("{method}: {}", e.message))),
             _ => Err(CallError::Away),
         }
     }
 
-    /// Performs one I/O on a bdev of a machine, and returns the contents of its buffer. Only a write has `data`.
+    /// Performs one I/O on a bdev from any data reactor of a machine, and returns the contents of its buffer. Only a
+    /// write has `data`.
     ///
     /// # Errors
     /// Returns the status of the I/O, or a path error if the process or the bdev is gone.
@@ -179,9 +190,10 @@ impl Site {
     ) -> Result<Vec<u8>, Status> {
         const GONE: Status = Status::INTERNAL_PATH_ERROR;
         let process = self.process(machine).ok_or(GONE)?;
-        let core = process.app.core().clone();
-        let entry = process.app.registry().find(bdev).ok_or(GONE)?;
-        let chan = entry.open(&core).map_err(|_| GONE)?;
+        let core = self.any_data_core(&process);
+        // The descriptor keeps the bdev from being removed before the reactor has opened its channel.
+        let descriptor = process.app.registry().open(bdev, Access::ReadOnly, |_| {}).map_err(|_| GONE)?;
+        let entry = Arc::clone(descriptor.entry());
         let count = blocks.end - blocks.start;
         let buf = match op {
             IoOp::Read => Some(Buf::copy_of(&vec![0xEE; count as usize * entry.bdev.info().block_size as usize])),
@@ -189,7 +201,9 @@ impl Site {
         };
         let buf = buf.map(Buf::into_slice);
         let bufs = Bufs::from_iter(buf.clone());
-        let done = process.perform(async move {
+        let there = core.clone();
+        let done = process.perform(&there, async move {
+            let chan = entry.open(&core).map_err(|_| GONE)?;
             let result = awaited::try_run(&core, &chan, op, (blocks.start, count), bufs).await;
             chan.close(&core);
             result
@@ -201,18 +215,10 @@ impl Site {
 /// The reactors of all machines, and the reactor that runs the agents and operators.
 pub struct Fleet {
     site: Rc<Site>,
-    reactors: Vec<Option<Reactor>>,
-    agents: Reactor,
-}
-
-fn reactor(network: &Network, buffers: u32) -> Reactor {
-    let policy = MapPolicy::plain();
-    let class = |bytes, count| ClassConfig { bytes, count };
-    let config = PoolConfig { small: class(8 << 10, 4 * buffers), large: class(132 << 10, buffers), policy };
-    let pool = BufPool::new(config).expect("memory for the buffers of a simulated machine");
-    let (reactor, peer) = Reactor::new(CONTROL, Box::new(Driver::new(network)), pool, Policy::SLEEP);
-    reactor.set_peers(Arc::new(vec![peer]));
-    reactor
+    scheduler: Scheduler,
+    agents: Core,
+    /// Number of data reactors that a process may have.
+    reactors: RangeInclusive<usize>,
 }
 
 fn copy_of(words: &Words) -> Words {
@@ -227,6 +233,7 @@ fn methods() -> Methods {
     nvme::register(&mut methods);
     bdev::lvol::register(&mut methods);
     mirror::register(&mut methods);
+    bdev::placeholder::register(&mut methods);
     nvmf::register(&mut methods);
     methods.add(DELETE_DISK, When::Runtime, |app, _| async move {
         app.registry().unregister(app.core(), "disk").await?;
@@ -238,7 +245,8 @@ fn methods() -> Methods {
 impl Fleet {
     /// Creates `machines` machines, all powered off.
     #[must_use]
-    pub fn new(machines: usize, seed: u64, trace: bool) -> Self {
+    pub fn new(machines: usize, setup: &Setup) -> Self {
+        let Setup { seed, trace, broken, .. } = *setup;
         let network = Network::new(seed);
         let machine = |number: usize| Machine {
             disk_image: DiskImage::new(seed.rotate_left(7) ^ number as u64),
@@ -249,11 +257,16 @@ impl Fleet {
             retained: RefCell::default(),
             alive: Cell::default(),
         };
-        let agents = reactor(&network, 1);
+        let machines: Vec<Machine> = (0..machines).map(machine).collect();
+        if broken == Some(Broken::Lock) {
+            machines.iter().for_each(|machine| machine.disk_image.grant_every_lock());
+        }
+        let mut rng = Rng::salted(seed.rotate_left(41) ^ u64::MAX);
+        let (scheduler, agents) = Scheduler::new(&network, rng.fork());
         let orders = RefCell::default();
         let runs = Cell::new(0);
-        let site = Rc::new(Site { network, machines: (0..machines).map(machine).collect(), orders, runs, trace });
-        Self { site, reactors: (0..machines).map(|_| None).collect(), agents }
+        let site = Rc::new(Site { network, machines, orders, runs, rng: RefCell::new(rng), trace });
+        Self { site, scheduler, agents, reactors: setup.reactors.clone() }
     }
 
     #[must_use]
@@ -264,7 +277,7 @@ impl Fleet {
     /// Returns the reactor that runs the agents, operators and checks.
     #[must_use]
     pub fn agents(&self) -> &Core {
-        self.agents.core()
+        &self.agents
     }
 
     fn execute(&mut self, number: usize, order: Order) {
@@ -272,22 +285,25 @@ impl Fleet {
         let machine = &site.machines[number];
         site.log_event(|| format!("machine {number}: {order:?}"));
         match order {
-            Order::Start if self.reactors[number].is_some() => {}
+            Order::Start if machine.process.borrow().is_some() => {}
             Order::Start => {
                 site.network.power_on(number);
                 if machine.boot.get() == 0 {
                     machine.boot.set(1);
                 }
                 site.runs.set(site.runs.get() + 1);
-                let reactor = reactor(&site.network, 64);
+                let choices = self.reactors.clone().count();
+                let data_reactors = self.reactors.start() + site.rng.borrow_mut().index(choices);
+                site.log_event(|| format!("machine {number} has {data_reactors} data reactors"));
+                let cores = self.scheduler.start(Some(number), data_reactors);
                 let options = Options {
                     rpc_socket: "/nonexistent".into(),
-                    cpus: vec![0],
+                    cpus: (0..data_reactors as u32).collect(),
                     interrupt_mode: false,
                     rebuild_limit: Arc::default(),
                     check_invariants: true,
                 };
-                let app = App::new(reactor.core().clone(), Rc::new(site.network.net(number)), options);
+                let app = App::new(cores[0].clone(), Rc::new(site.network.net(number)), options);
                 app.set_phase(Phase::Runtime);
                 Source::Simulated(Arc::clone(machine.retained.borrow_mut().get_or_insert_with(retained::empty)))
                     .install(&app);
@@ -296,41 +312,47 @@ impl Fleet {
                 let (alive, ended) = oneshot::channel();
                 machine.directory.replace(Some(TempDir::new().expect("a directory for a simulated machine")));
                 machine.alive.set(Some(alive));
-                *machine.process.borrow_mut() =
-                    Some(Process { app, methods, run: site.runs.get(), ended: ended.shared() });
-                self.reactors[number] = Some(reactor);
+                *machine.process.borrow_mut() = Some(Process {
+                    app,
+                    data_cores: cores[1..].into(),
+                    methods,
+                    run: site.runs.get(),
+                    ended: ended.shared(),
+                });
             }
             Order::Kill | Order::PowerOff => {
                 let power = order == Order::PowerOff;
                 site.network.ended(number, power);
                 machine.process.borrow_mut().take();
                 machine.alive.take();
-                // Tasks of the process still run when their requests are cancelled, but must have no effect.
+                // The destructors of the process still run, but must have no effect.
                 site.count_cache_losses(number);
                 machine.directory.take();
                 // The memory is sometimes lost without the power, as when a container gets a new tmpfs.
                 let kept = machine.retained.take().filter(|_| !power && !site.runs.get().is_multiple_of(5));
                 machine.retained.replace(kept.as_ref().map(copy_of));
                 machine.disk_image.disconnect();
-                if let Some(reactor) = self.reactors[number].take() {
-                    reactor.dismantle();
-                }
+                self.scheduler.kill(Some(number));
                 if power {
                     machine.disk_image.lose_power();
                     machine.boot.set(machine.boot.get() + 1);
+                } else {
+                    self.agents.spawn(machine.disk_image.clone().complete_late_writes(self.agents.clone()));
                 }
             }
         }
     }
 
-    /// Executes the pending orders and shuts down the agents' reactor.
-    pub fn close(mut self) {
-        for (machine, order) in self.site.orders.take() {
-            self.execute(machine, order);
+    /// Ends all processes, and returns the statistics of the disks and the reactors.
+    pub fn close(mut self) -> Outcome {
+        let mut outcome = Outcome { delayed_messages: self.scheduler.delayed_messages, ..Outcome::default() };
+        for machine in 0..self.site.machines.len() {
+            outcome.drives += self.site.disk_image(machine).counts();
+            // A kill would leave a task behind that completes the late writes.
+            self.execute(machine, Order::PowerOff);
         }
-        self.agents.dismantle();
-        // The cancelled tasks are in a queue of the thread, which must be empty when the thread ends.
-        reactor(&self.site.network, 1).settle(POLLS_MAX);
+        self.scheduler.kill(None);
+        outcome
     }
 
     /// Runs a task until it ends or `interrupt` returns true.
@@ -348,32 +370,16 @@ impl Fleet {
         result.take().unwrap_or(Ok(()))
     }
 
-    /// Polls the reactors in turn and executes orders until nothing happens. Returns the time of the next timer.
+    /// Runs the reactors and executes orders until nothing happens. Returns the time at which a reactor runs next.
     fn settle(&mut self) -> Result<Option<Nanos>, String> {
-        let count = self.reactors.len() + 1;
-        let mut idle = 0;
-        let mut due = None;
-        for index in (0..count).cycle().take(POLLS_MAX as usize) {
-            if let Some(reactor) = self.reactors.get_mut(index).map_or(Some(&mut self.agents), Option::as_mut) {
-                let (worked, next) = reactor.settle(POLLS_MAX).ok_or("an engine does not come to rest")?;
-                if worked {
-                    idle = 0;
-                    due = None;
-                }
-                due = next.map(|next| next.min(due.unwrap_or(next))).or(due);
+        loop {
+            let due = self.scheduler.settle()?;
+            let orders = self.site.orders.take();
+            if orders.is_empty() {
+                return Ok(due);
             }
-            idle += 1;
-            if idle == count {
-                let orders = self.site.orders.take();
-                if orders.is_empty() {
-                    return Ok(due);
-                }
-                orders.into_iter().for_each(|(machine, order)| self.execute(machine, order));
-                idle = 0;
-                due = None;
-            }
+            orders.into_iter().for_each(|(machine, order)| self.execute(machine, order));
         }
-        Err("the engines do not come to rest".to_owned())
     }
 
     /// Runs until `done` returns true.

@@ -31,6 +31,7 @@ pub mod idle;
 pub mod message;
 pub mod net;
 pub mod socket;
+pub mod stepped;
 pub mod timer;
 pub mod tls;
 pub mod uring;
@@ -627,31 +628,6 @@ impl Reactor {
         let worked = self.deliver(&mut events);
         self.events = events;
         worked
-    }
-
-    /// Polls until there is no work, for simulators whose clock stands still meanwhile. Returns whether there was any
-    /// work and when the next timer is due, or `None` if work remains after `most` iterations.
-    pub fn settle(&mut self, most: u32) -> Option<(bool, Option<Nanos>)> {
-        self.refresh_clock();
-        let turns = (0..most).position(|_| !self.turn())?;
-        Some((turns > 0, self.core.0.timers.borrow_mut().next_due()))
-    }
-
-    /// Destroys the reactor as a process exit would: nothing more runs, and pending work is dropped. Otherwise,
-    /// reference cycles through pending work would leak.
-    pub fn dismantle(self) {
-        let inner = Rc::clone(&self.core.0);
-        drop(inner.timers.take());
-        drop(inner.deferred.take());
-        drop(inner.done.take());
-        drop(inner.flushes.take());
-        let watches = inner.watches.replace(Slab::new());
-        let disks = inner.disks.replace(Slab::new());
-        drop((watches, disks));
-        while self.mail.take().is_some() {}
-        drop(inner.locals.take());
-        drop(inner.timers.take());
-        while self.mail.take().is_some() {}
     }
 
     fn deliver(&mut self, events: &mut Vec<Event>) -> bool {

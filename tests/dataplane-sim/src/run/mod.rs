@@ -15,6 +15,7 @@ mod owner;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 
 use addax_engine::bdev::IoOp;
@@ -33,7 +34,7 @@ use crate::replica::{Replica, name};
 use crate::site::{Fleet, Order, Site};
 use crate::volume::{Engine, RECOVERY_TIMEOUT_NS, Serving, Volume};
 
-pub(crate) const REPLICAS: std::ops::RangeInclusive<usize> = 1..=3;
+pub(crate) const REPLICAS: RangeInclusive<usize> = 1..=3;
 const HOSTS: [usize; 2] = [4, 5];
 const MACHINES: usize = 6;
 const CLIENTS: u64 = 6;
@@ -47,6 +48,28 @@ const OPEN_NS: Nanos = 3 * NANOS_PER_S;
 /// Maximum time for which hosts may pause when a replica's machine fails together with the membership store (rule 33).
 const PAUSE_NS: Nanos = 3 * NANOS_PER_S;
 
+/// Time for which a fault waits for a write that it can stall.
+const WRITE_WAIT_NS: Nanos = 50 * NANOS_PER_MS;
+
+/// The parameters of a run.
+#[derive(Debug, Clone)]
+pub struct Setup {
+    pub seed: u64,
+    /// Whether every event is printed.
+    pub trace: bool,
+    pub broken: Option<Broken>,
+    /// Number of data reactors that a process may have.
+    pub reactors: RangeInclusive<usize>,
+}
+
+impl Setup {
+    /// Returns the default parameters for a seed.
+    #[must_use]
+    pub fn new(seed: u64) -> Self {
+        Self { seed, trace: false, broken: None, reactors: 1..=4 }
+    }
+}
+
 /// Statistics of a run.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Outcome {
@@ -59,6 +82,8 @@ pub struct Outcome {
     pub adoptions: u64,
     pub faults: u64,
     pub drives: FaultCounts,
+    /// Messages that had to wait for a preempted reactor.
+    pub delayed_messages: u64,
     /// Simulated duration of the run.
     pub took_ns: Nanos,
 }
@@ -72,6 +97,7 @@ impl std::ops::AddAssign for Outcome {
         self.adoptions += other.adoptions;
         self.faults += other.faults;
         self.drives += other.drives;
+        self.delayed_messages += other.delayed_messages;
         self.took_ns += other.took_ns;
     }
 }
@@ -93,6 +119,8 @@ pub enum Part {
 enum Fault {
     /// An engine is killed and restarted.
     Kill(usize),
+    /// An engine is killed and restarted at once, while one of its writes stays in the drive for a while.
+    KillDuringWrite(usize),
     /// A machine loses power for a while.
     PowerOff(usize),
     /// Two machines are partitioned.
@@ -114,6 +142,7 @@ impl Fault {
     fn victim(self) -> Option<usize> {
         match self {
             Self::Kill(one)
+            | Self::KillDuringWrite(one)
             | Self::PowerOff(one)
             | Self::Hang(one)
             | Self::Move(one)
@@ -128,7 +157,8 @@ fn draw(rng: &mut Rng) -> Fault {
     let one = 1 + rng.index(3);
     let other = rng.index(5);
     match rng.range(0, 130) {
-        0..20 => Fault::Kill(one),
+        0..10 => Fault::Kill(one),
+        10..20 => Fault::KillDuringWrite(one),
         20..35 => Fault::PowerOff(one),
         35..55 => Fault::Cut(one, other),
         55..75 => Fault::Reset(one, other),
@@ -182,25 +212,28 @@ pub enum Broken {
     Power,
     /// Fenced replicas overstate their idle time (read lease, rule 16).
     Idle,
+    /// Disks grant their lock while a write of a killed process is in flight (late writes, rule 40).
+    Lock,
 }
 
 /// Runs one seed, or only a part of it.
 ///
 /// # Errors
 /// Returns a description of the violation.
-pub fn run(seed: u64, trace: bool, broken: Option<Broken>, only: Option<Part>) -> Result<Outcome, String> {
+pub fn run(setup: &Setup, only: Option<Part>) -> Result<Outcome, String> {
     let mut outcome = Outcome::default();
     for part in only.map_or(vec![Part::LoneDisk, Part::Volume], |part| vec![part]) {
         outcome += match part {
-            Part::LoneDisk => crate::lone_disk::run(seed, trace)?,
-            Part::BadSectors | Part::Owner | Part::Volume => run_volume(seed, trace, broken, part)?,
+            Part::LoneDisk => crate::lone_disk::run(setup)?,
+            Part::BadSectors | Part::Owner | Part::Volume => run_volume(setup, part)?,
         };
     }
     Ok(outcome)
 }
 
-fn run_volume(seed: u64, trace: bool, broken: Option<Broken>, part: Part) -> Result<Outcome, String> {
-    let mut fleet = Fleet::new(MACHINES, seed, trace);
+fn run_volume(setup: &Setup, part: Part) -> Result<Outcome, String> {
+    let Setup { seed, broken, .. } = *setup;
+    let mut fleet = Fleet::new(MACHINES, setup);
     let core = fleet.agents().clone();
     let site = Rc::clone(fleet.site());
     // Checksums would hide some wrong data from the hosts.
@@ -243,11 +276,7 @@ fn run_volume(seed: u64, trace: bool, broken: Option<Broken>, part: Part) -> Res
     fleet.run(NODE_LEASE_NS + OPEN_NS + FAULTS_NS + 2 * RECOVERY_TIMEOUT_NS, has_ended)?;
     let end = checks.violation.take().map(Err).or(run.end.take()).unwrap_or(Ok(()));
     let took_ns = site.network.now();
-    for machine in 1..MACHINES {
-        run.count(|outcome| outcome.drives += site.disk_image(machine).counts());
-        site.order(machine, Order::Kill);
-    }
-    fleet.close();
+    run.count(|outcome| *outcome += fleet.close());
     end.map(|()| Outcome {
         took_ns,
         commands: run.hosts.commands.get(),
@@ -340,8 +369,9 @@ impl Run {
         }
         let clients = if part == Part::Owner { 1 } else { CLIENTS };
         for machine in HOSTS {
-            let there = self.site.process(machine).ok_or("a host's engine does not run")?.app.core().clone();
+            let process = self.site.process(machine).ok_or("a host's engine does not run")?;
             for client in 0..clients {
+                let there = self.site.any_data_core(&process);
                 let rng = Rng::salted(seed.rotate_left(17) ^ client ^ ((machine as u64) << 8));
                 there.spawn(Rc::clone(&self.hosts).client(machine, there.clone(), rng));
             }
@@ -470,6 +500,13 @@ impl Run {
                 self.core.sleep(lasts).await;
                 self.site.order(machine, Order::Start);
             }
+            Fault::KillDuringWrite(machine) => {
+                self.site.disk_image(machine).stall_next_write(&self.core, lasts, WRITE_WAIT_NS).await;
+                self.site.order(machine, Order::Kill);
+                self.core.sleep(NANOS_PER_MS).await;
+                self.site.order(machine, Order::Start);
+                self.core.sleep(lasts).await;
+            }
             // A machine cannot be partitioned from itself.
             Fault::Cut(one, other) if one != other => {
                 self.site.network.cut(one, other, true);
@@ -523,14 +560,10 @@ impl Run {
 
     async fn verify_hosts(&self) -> Result<(), String> {
         let process = self.site.process(self.hosts.machine_in_use()).ok_or("a host's engine does not run")?;
-        let there = process.app.core();
-        let (answer, answered) = futures::channel::oneshot::channel();
+        let there = self.site.any_data_core(&process);
         let hosts = Rc::clone(&self.hosts);
         let on = there.clone();
-        there.spawn(async move {
-            let _ = answer.send(hosts.verify(&on).await);
-        });
-        answered.await.map_err(|_| "the hosts' engine has ended")?
+        process.perform(&there, async move { hosts.verify(&on).await }).await.ok_or("the hosts' engine has ended")?
     }
 
     /// Closes the volume and compares the replicas.

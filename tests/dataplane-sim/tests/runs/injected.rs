@@ -1,10 +1,10 @@
-//! The simulator finds an injected bug for each clause of rule 35 that the data plane implements, and
-//! the injected bugs of the engine owner.
+//! The simulator finds an injected bug for each clause of rule 35 that the data plane implements, the
+//! injected bugs of the engine owner, and the effect of a late write on a disk without a lock (rule 40).
 //!
 //! A release build has no injected bugs, so these tests run the short parts of a seed in their own process.
 
 use addax_owner::injected::Bug as OwnerBug;
-use dataplane_sim::Part;
+use dataplane_sim::{Broken, Part, Setup};
 use lvol_core::injected::{self, Bug};
 use mirror_core::InjectedBug;
 
@@ -12,7 +12,7 @@ use mirror_core::InjectedBug;
 const FOUND_WITHIN: u64 = 40;
 
 fn is_found(name: &str, part: Part, plant: fn()) {
-    let run = move |seed| dataplane_sim::run(seed, false, None, Some(part));
+    let run = move |seed| dataplane_sim::run(&Setup::new(seed), Some(part));
     let violation = |seed| {
         // A bug applies to the thread that plants it. An engine reports a violated invariant with a panic.
         let thread = std::thread::spawn(move || {
@@ -25,6 +25,17 @@ fn is_found(name: &str, part: Part, plant: fn()) {
     let (seed, violation) = found.unwrap_or_else(|| panic!("{name} is not found by any seed below {FOUND_WITHIN}"));
     println!("{name}: seed {seed}: {violation}");
     assert_eq!(run(seed).err(), None, "seed {seed} also fails without the bug");
+}
+
+#[test]
+#[ignore = "slow simulation"]
+fn a_late_write_damages_a_disk_that_has_no_lock() {
+    let run = |seed, broken| dataplane_sim::run(&Setup { broken, ..Setup::new(seed) }, Some(Part::LoneDisk));
+    let found = (0..FOUND_WITHIN).find_map(|seed| Some((seed, run(seed, Some(Broken::Lock)).err()?)));
+    let (seed, violation) = found.unwrap_or_else(|| panic!("no seed below {FOUND_WITHIN} finds a late write"));
+    println!("seed {seed}: {violation}");
+    let drives = run(seed, None).unwrap().drives;
+    assert!(drives.late_writes > 0 && drives.refused_locks > 0, "{drives:?}");
 }
 
 macro_rules! found {

@@ -8,6 +8,8 @@ mod injected;
 use std::path::Path;
 use std::process::Command;
 
+use dataplane_sim::{Part, Setup};
+
 /// Number of seeds within which an injected fault has to be detected.
 const FOUND_WITHIN: u64 = 20;
 
@@ -22,13 +24,23 @@ fn run(seed: u64, arguments: &[&str]) -> (bool, String) {
 }
 
 #[test]
+fn a_seed_reproduces_the_interleaving_of_reactors() {
+    let setup = Setup { reactors: 2..=4, ..Setup::new(1) };
+    let outcome = dataplane_sim::run(&setup, Some(Part::LoneDisk)).unwrap();
+    assert!(outcome.delayed_messages > 0, "{outcome:?}");
+    assert_eq!(dataplane_sim::run(&setup, Some(Part::LoneDisk)), Ok(outcome));
+}
+
+#[test]
 #[ignore = "needs a release build"]
 fn whole_engines_survive_what_fails_around_them() {
     for seed in 0..3 {
-        let (passed, text) = run(seed, &[]);
+        let (passed, text) = run(seed, &["--reactors", "2-4"]);
         assert!(passed, "{text}");
+        assert_eq!(run(seed, &["--reactors", "2-4"]).1, text, "seed {seed} is not reproducible");
         let count = |unit| text.split_once(unit).unwrap().0.rsplit(' ').next().unwrap().parse::<u64>().unwrap();
         assert!(count(" commands") > 1000 && count(" faults") > 0 && count(" openings") > 0, "{text}");
+        assert!(count(" disk requests") > 100 && count(" delayed messages") > 100, "{text}");
     }
 }
 
