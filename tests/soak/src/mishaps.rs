@@ -59,14 +59,14 @@ impl Mishaps<'_, '_, '_> {
         let with_file = nodes.into_iter().find(|node| run.drive(node).is_none());
         let needs_file = [Mishap::UnlinkDisk, Mishap::RenameDisk, Mishap::FullFileSystem];
         let mishap = run.weights.draw(random, |mishap| with_file.is_some() || !needs_file.contains(&mishap));
-        let Some(mishap) = mishap.filter(|mishap| *mishap != Mishap::NoMishap) else { return Ok(()) };
+        let Some(mishap) = mishap.filter(|mishap| *mishap != Mishap::Nothing) else { return Ok(()) };
         run.enter(Phase::Mishap);
         run.announce(format_args!("mishap {}", mishap.name()));
         run.count(&format!("mishap {}", mishap.name()), 1);
         self.names().try_for_each(|name| run.must(&format!("volume set {name} --replicas 3")))?;
         self.converge()?;
         match mishap {
-            Mishap::NoMishap => Ok(()),
+            Mishap::Nothing => Ok(()),
             Mishap::Rollback => self.roll_back(&nodes[..=random.index(2)], random.percent(50)),
             Mishap::UnlinkDisk => self.unlink(with_file.unwrap_or(SMALL_NODE)),
             Mishap::RenameDisk => self.rename(with_file.unwrap_or(SMALL_NODE)),

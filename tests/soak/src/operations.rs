@@ -249,8 +249,8 @@ impl<'a, 'env> Family<'a, 'env> {
             })?;
         if is_reverted {
             host.model().revert(&snapshot.image);
-            run.count("completed reverts", 1);
         }
+        run.count(if is_reverted { "completed reverts" } else { "failed reverts" }, 1);
         volume.attach()?;
         host.check()
     }

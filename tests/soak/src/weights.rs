@@ -142,7 +142,7 @@ impl Choice for Fault {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Mishap {
     /// Start the round without a mishap
-    NoMishap,
+    Nothing,
     /// Restore one node or two in turn, or only their disks, to an earlier image
     Rollback,
     /// Delete the disk file of a running node, and replace the disk
@@ -161,7 +161,7 @@ impl Choice for Mishap {
     const GROUP: &str = "mishaps";
 
     fn default_weight(self) -> u64 {
-        if self == Self::NoMishap { 4 } else { 1 }
+        if self == Self::Nothing { 4 } else { 1 }
     }
 }
 
