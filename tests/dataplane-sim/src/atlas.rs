@@ -25,7 +25,7 @@ fn damage(site: &Site, machine: usize, lba: u64, damage: Damage, duplicate: Opti
 pub fn damage_lvstore(site: &Site, machine: usize, rng: &mut Rng) {
     let disk = site.disk_image(machine);
     if disk.has_pending_write() {
-        // Two copies that are equal now may differ when the lvstore is loaded.
+        // A page that equals its duplicate now may differ from it when the lvstore is loaded.
         return;
     }
     // The load reports an lvstore that is already unusable.

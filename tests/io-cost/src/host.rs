@@ -15,10 +15,21 @@ const QUEUE_ENTRIES: u16 = 128;
 /// Largest write whose data goes in the capsule, as the target offers.
 const IN_CAPSULE: u32 = 4096;
 
+/// The kind of an I/O.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum Op {
+    /// Read the same blocks in every batch.
+    Read,
+    /// Overwrite the same blocks in every batch.
+    Write,
+    /// Write blocks that were never written, so that a thin volume allocates them.
+    FirstWrite,
+}
+
 /// A batch of identical I/Os that are sent together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Workload {
-    pub write: bool,
+    pub op: Op,
     /// Bytes of one I/O, a multiple of 4096, at most 128 KiB.
     pub bytes: u32,
     /// I/Os per batch, at most 128.
@@ -82,6 +93,8 @@ pub struct Host {
     /// The last batch, as bytes.
     batch: Vec<u8>,
     built: Option<Workload>,
+    /// The block after the last one that a batch has used.
+    unused_lba: u64,
     payload: Vec<u8>,
     outstanding: usize,
 }
@@ -99,7 +112,8 @@ impl Host {
         admin.run(turn, configure(Configuration::enabled()).to_sqe(1, Sgl::NONE), &[])?;
         let mut io = Queue::open(world, turn)?;
         io.connect(turn, 1, cntlid)?;
-        Ok(Self { _admin: admin, io, batch: Vec::new(), built: None, payload: vec![0xa5; 128 << 10], outstanding: 0 })
+        let payload = vec![0xa5; 128 << 10];
+        Ok(Self { _admin: admin, io, batch: Vec::new(), built: None, unused_lba: 0, payload, outstanding: 0 })
     }
 
     /// Number of commands that were sent and have not completed.
@@ -110,7 +124,7 @@ impl Host {
 
     /// Sends one batch.
     pub fn send(&mut self, io: &Workload) {
-        if self.built != Some(*io) {
+        if self.built != Some(*io) || io.op == Op::FirstWrite {
             self.build(io);
         }
         self.outstanding = usize::from(io.depth);
@@ -120,12 +134,15 @@ impl Host {
     fn build(&mut self, io: &Workload) {
         self.built = Some(*io);
         self.batch.clear();
-        let in_capsule = io.write && io.bytes <= IN_CAPSULE;
+        let first_lba = if io.op == Op::FirstWrite { self.unused_lba } else { 0 };
+        let in_capsule = io.op != Op::Read && io.bytes <= IN_CAPSULE;
         let sgl = if in_capsule { Sgl::in_capsule(io.bytes) } else { Sgl::transport(io.bytes) };
         for cid in 0..io.depth {
             let blocks = io.bytes / BLOCK_BYTES;
-            let range = BlockRange { slba: u64::from(u32::from(cid) * blocks), blocks, ..BlockRange::default() };
-            let command = if io.write { IoCommand::Write(range) } else { IoCommand::Read(range) };
+            let slba = first_lba + u64::from(u32::from(cid) * blocks);
+            self.unused_lba = self.unused_lba.max(slba + u64::from(blocks));
+            let range = BlockRange { slba, blocks, ..BlockRange::default() };
+            let command = if io.op == Op::Read { IoCommand::Read(range) } else { IoCommand::Write(range) };
             let sqe = command.to_sqe(cid, 1, sgl);
             let data = if in_capsule { &self.payload[..io.bytes as usize] } else { &[] };
             self.batch.extend(self.io.codec.encode(&Pdu::CapsuleCmd(sqe), data));

@@ -1,9 +1,12 @@
-//! A single-threaded engine that is stepped manually: feed bytes, poll the reactor, collect bytes.
+//! A single-threaded engine that is stepped manually: feed bytes, poll the reactors, collect bytes.
 //!
-//! [`Step`] is a whole target (reactor, devices, NVMe/TCP sessions), and one more for each remote replica, in a simulated
+//! [`Step`] is a whole target (reactors, devices, NVMe/TCP sessions), and one more for each remote replica, in a simulated
 //! environment: the [`wire`] and the disks are in memory, the clock stands still, and nothing sleeps. It is therefore
 //! deterministic, so the instructions, system calls, disk operations and allocations of one I/O can be counted. All
 //! counts are sums over the nodes. They exclude periodic work, such as keep-alives and clearing write-intent bits.
+//!
+//! Like a real process, each node has a control reactor and at least one data reactor. All of them are polled in turn, so
+//! the counts include the polls that find no work.
 //!
 //! *Use.* The `io-cost` binary runs a number of I/Os under an instruction counter. `tests/` holds the recorded counts.
 
@@ -11,6 +14,7 @@ pub mod host;
 pub mod wire;
 
 use std::net::SocketAddr;
+use std::num::NonZeroUsize;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -18,15 +22,15 @@ use addax_engine::app::{App, Options, Phase};
 use addax_engine::bdev::uring::{FileBdev, FileParams, Flavour};
 use addax_engine::bdev::{lvol, mirror, nvme, raid};
 use addax_engine::reactor::disk::DiskFile;
-use addax_engine::reactor::idle::Policy;
-use addax_engine::reactor::{CONTROL, Reactor};
+use addax_engine::reactor::driver;
+use addax_engine::reactor::stepped::SteppedReactor;
 use addax_engine::rpc::Methods;
 use addax_engine::{bdev, nvmf};
 use addax_hugepages::{BufPool, ClassConfig, MapPolicy, PoolConfig};
 use engine_rpc::lvstore::LvstoreFormat;
 use serde_json::{Value, json};
 
-use host::Host;
+use host::{Host, Op};
 use wire::{Driver, World};
 
 /// The subsystem that the host attaches to.
@@ -52,10 +56,22 @@ pub enum Device {
     MirrorBits,
     /// Volume as the agent builds it, with one local replica: a mirror over an exported lvol in a file.
     Volume1,
-    /// Like `Volume1`, but the lvstore computes and verifies checksums.
-    Checksums,
     /// Volume as the agent builds it, with one local replica and two replicas on other nodes.
     Volume3,
+}
+
+/// The configuration of the nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::Args)]
+pub struct Setup {
+    /// Device that receives the I/O.
+    #[arg(long, value_enum, default_value = "malloc")]
+    pub device: Device,
+    /// Whether a volume has checksums, and data digests on the connections to its remote replicas.
+    #[arg(long, default_value_t = true, action = clap::ArgAction::Set)]
+    pub checksums: bool,
+    /// Number of data reactors per node. With several, a replica's lvstore runs on another reactor than its I/O queue.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=8))]
+    pub reactors: u32,
 }
 
 /// The address of a node's NVMe/TCP listener. Node 0 serves the host.
@@ -77,12 +93,13 @@ impl std::error::Error for Failed {}
 
 /// One data-plane process.
 struct Node {
-    reactor: Reactor,
+    reactors: Vec<SteppedReactor>,
     app: App,
 }
 
 /// The nodes that serve one device to one host.
 pub struct Step {
+    setup: Setup,
     nodes: Vec<Node>,
     world: World,
     methods: Methods,
@@ -98,22 +115,22 @@ impl std::fmt::Debug for Step {
 const ITERATIONS_MAX: u32 = 100_000;
 
 impl Step {
-    /// Creates an engine with `device` as namespace 1 of [`SUBSYSTEM`].
+    /// Creates an engine with the device as namespace 1 of [`SUBSYSTEM`].
     ///
     /// # Errors
     /// If an RPC call of the setup fails.
-    pub fn new(device: Device) -> Result<Self, Failed> {
+    pub fn new(setup: Setup) -> Result<Self, Failed> {
         let mut methods = Methods::default();
         for register in
             [bdev::rpc::register, lvol::register, mirror::register, nvme::register, nvmf::register, raid::register]
         {
             register(&mut methods);
         }
-        let mut step = Self { nodes: Vec::new(), world: World::default(), methods };
-        for _ in 0..if device == Device::Volume3 { 3 } else { 1 } {
+        let mut step = Self { setup, nodes: Vec::new(), world: World::default(), methods };
+        for _ in 0..if setup.device == Device::Volume3 { 3 } else { 1 } {
             step.add_node()?;
         }
-        step.create(device)?;
+        step.create(setup.device)?;
         step.export(0, SUBSYSTEM, &["d"])?;
         Ok(step)
     }
@@ -124,20 +141,21 @@ impl Step {
             large: ClassConfig { bytes: 132 << 10, count: 128 },
             policy: MapPolicy::plain(),
         };
-        let pool = BufPool::new(config).map_err(|e| Failed(e.to_string()))?;
+        let partitions = NonZeroUsize::new(self.setup.reactors as usize).unwrap_or(NonZeroUsize::MIN);
+        let pool = BufPool::partitioned(config, partitions).map_err(|e| Failed(e.to_string()))?;
         let node = self.nodes.len();
-        let (reactor, peer) = Reactor::new(CONTROL, Box::new(Driver::new(&self.world)), pool, Policy::SLEEP);
-        reactor.set_peers(Arc::new(vec![peer]));
+        let drivers = Driver::for_node(&self.world, self.setup.reactors);
+        let reactors = SteppedReactor::for_process(drivers.map(|one| Box::new(one) as Box<dyn driver::Driver>), &pool);
         let options = Options {
             rpc_socket: "/nonexistent".into(),
-            cpus: vec![0],
+            cpus: (0..self.setup.reactors).collect(),
             interrupt_mode: false,
             rebuild_limit: std::sync::Arc::default(),
             check_invariants: false,
         };
-        let app = App::new(reactor.core().clone(), Rc::new(self.world.net(address_of(node).ip())), options);
+        let app = App::new(reactors[0].core().clone(), Rc::new(self.world.net(address_of(node).ip())), options);
         app.set_phase(Phase::Runtime);
-        self.nodes.push(Node { reactor, app });
+        self.nodes.push(Node { reactors, app });
         self.rpc(node, "nvmf_create_transport", json!({ "trtype": "TCP" }))
     }
 
@@ -160,12 +178,6 @@ impl Step {
                 let legs = MEMBERS.iter().map(|name| self.malloc_leg(name));
                 let legs = legs.collect::<Result<Vec<_>, _>>()?;
                 self.mirror(&legs)
-            }
-            Device::Checksums => {
-                let leg = self.replica_leg(0)?;
-                self.rpc(0, "addax_lvol_set_checksums", json!({ "name": "store/meta", "enabled": false }))?;
-                self.rpc(0, "addax_lvol_enable_checksums", json!({ "lvs_name": "store" }))?;
-                self.mirror(&[leg])
             }
             Device::Volume1 | Device::Volume3 => {
                 let legs = (0..self.nodes.len()).map(|node| self.replica_leg(node)).collect::<Result<Vec<_>, _>>()?;
@@ -194,6 +206,13 @@ impl Step {
     /// Creates a replica on a node's disk and attaches it to node 0. Unlike the agent, it omits authentication, which
     /// affects only the start of a connection.
     fn replica_leg(&mut self, node: usize) -> Result<Value, Failed> {
+        if self.setup.reactors > 1 {
+            // The first lvstore of a node gets the reactor that also gets the first mirror and the first I/O queue.
+            let idle = json!({ "name": "idle", "num_blocks": DEVICE_BLOCKS, "block_size": BLOCK_BYTES });
+            self.rpc(node, "bdev_null_create", idle)?;
+            let store = json!({ "bdev_name": "idle", "lvs_name": "idle", "clear_method": "none" });
+            self.rpc(node, "bdev_lvol_create_lvstore", store)?;
+        }
         let params = FileParams { name: "disk".into(), path: "disk".into(), block_size: Some(BLOCK_BYTES), uuid: None };
         FileBdev::over(params, Flavour::Uring, DiskFile::simulated(0, wire::DISK_BYTES as u64))
             .and_then(|disk| self.nodes[node].app.registry().register(Arc::new(disk), Vec::new(), "uring"))
@@ -204,12 +223,17 @@ impl Step {
             let lvol = json!({ "lvs_name": "store", "lvol_name": name, "size_in_mib": mib, "thin_provision": true });
             self.rpc(node, "bdev_lvol_create", lvol)?;
         }
+        if self.setup.checksums {
+            self.rpc(node, "addax_lvol_set_checksums", json!({ "name": "store/meta", "enabled": false }))?;
+            self.rpc(node, "addax_lvol_enable_checksums", json!({ "lvs_name": "store" }))?;
+        }
         let name = MEMBERS[node];
         let nqn = format!("nqn.2026-11.io.addax:replica:{name}");
         let address = self.export(node, &nqn, &["store/data", "store/meta"])?;
         let controller = json!({ "name": name, "trtype": "tcp", "adrfam": "ipv4", "traddr": address["traddr"],
             "trsvcid": address["trsvcid"], "subnqn": nqn, "hostnqn": "nqn.2026-11.io.addax:engine:step:1:step",
-            "ctrlr_loss_timeout_sec": -1, "reconnect_delay_sec": 1, "addax_no_replay": true });
+            "ctrlr_loss_timeout_sec": -1, "reconnect_delay_sec": 1, "addax_no_replay": true,
+            "ddgst": self.setup.checksums && node != 0 });
         self.rpc(0, "bdev_nvme_attach_controller", controller)?;
         let data = format!("{name}n1");
         let meta = format!("{name}n2");
@@ -266,8 +290,8 @@ impl Step {
     // Not inlined, so that an instruction counter can measure only this function.
     #[inline(never)]
     pub fn turn_engine(&mut self) {
-        for node in &mut self.nodes {
-            node.reactor.turn();
+        for reactor in self.nodes.iter_mut().flat_map(|node| &mut node.reactors) {
+            reactor.step();
         }
     }
 
@@ -277,7 +301,7 @@ impl Step {
     /// # Errors
     /// As [`Self::run`].
     pub fn warm_up(&mut self, host: &mut Host, io: &host::Workload, batches: u32) -> Result<(), Failed> {
-        self.run(host, &host::Workload { write: true, ..*io }, 2)?;
+        self.run(host, &host::Workload { op: Op::Write, ..*io }, 2)?;
         self.run(host, io, batches).map(drop)
     }
 
@@ -287,6 +311,11 @@ impl Step {
     /// # Errors
     /// If an I/O fails or does not complete.
     pub fn run(&mut self, host: &mut Host, io: &host::Workload, batches: u32) -> Result<wire::Calls, Failed> {
+        for node in &mut self.nodes {
+            // A real control reactor sleeps when it is idle, and so stops polling the sockets of its admin queues.
+            node.reactors[0].prepare_sleep();
+            node.reactors[0].end_sleep();
+        }
         self.world.take_calls();
         for _ in 0..batches {
             host.send(io);

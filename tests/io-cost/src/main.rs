@@ -8,19 +8,18 @@
 use std::process::ExitCode;
 
 use clap::Parser;
-use io_cost::host::Workload;
+use io_cost::host::{Op, Workload};
 use io_cost::wire::Calls;
-use io_cost::{Device, Failed, Step};
+use io_cost::{Failed, Setup, Step};
 
 /// Run I/Os through the engine in a simulated environment.
 #[derive(Debug, Parser)]
 struct Args {
-    /// Device that receives the I/O.
-    #[arg(long, value_enum, default_value = "malloc")]
-    device: Device,
-    /// Write instead of read.
-    #[arg(long)]
-    write: bool,
+    #[command(flatten)]
+    setup: Setup,
+    /// Kind of the I/Os.
+    #[arg(long, value_enum, default_value = "read")]
+    op: Op,
     /// Size of one I/O in bytes, a multiple of 4096.
     #[arg(long, default_value_t = 4096)]
     bytes: u32,
@@ -36,16 +35,16 @@ struct Args {
 }
 
 fn run(args: &Args) -> Result<(), Failed> {
-    let mut step = Step::new(args.device)?;
+    let mut step = Step::new(args.setup)?;
     let mut host = step.attach()?;
-    let io = Workload { write: args.write, bytes: args.bytes, depth: args.depth };
+    let io = Workload { op: args.op, bytes: args.bytes, depth: args.depth };
     step.warm_up(&mut host, &io, args.warm_up)?;
-    let Calls { receives, empty_receives, sends, same_node, arms, disk_ops, ring_submits } =
+    let Calls { receives, empty_receives, sends, same_node, arms, disk_ops, cross_reactor_disk_ops, ring_submits } =
         step.run(&mut host, &io, args.batches)?;
     let ios = u64::from(args.batches) * u64::from(args.depth);
     println!(
         "ios {ios} receives {receives} empty_receives {empty_receives} sends {sends} same_node {same_node} \
-         arms {arms} disk_ops {disk_ops} ring_submits {ring_submits}"
+         arms {arms} disk_ops {disk_ops} cross_reactor_disk_ops {cross_reactor_disk_ops} ring_submits {ring_submits}"
     );
     Ok(())
 }

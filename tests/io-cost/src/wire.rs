@@ -3,10 +3,12 @@
 //! A send delivers all its bytes immediately, and a disk operation completes at the next poll. Each connection has a
 //! unique pair of addresses, on which its two ends agree. Nothing allocates in the steady state.
 
+use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::RawFd;
+use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use addax_engine::reactor::disk::{DiskOp, DiskOpKind};
@@ -36,6 +38,8 @@ pub struct Calls {
     pub arms: u64,
     /// Submitted disk operations.
     pub disk_ops: u64,
+    /// The disk operations of reactors other than the one that has the I/O queues. The count above includes them.
+    pub cross_reactor_disk_ops: u64,
     /// Polls that follow new disk operations or armed sockets. The real driver calls `io_uring_enter` in each of them.
     pub ring_submits: u64,
 }
@@ -269,11 +273,13 @@ impl Disk {
     }
 }
 
-/// The in-memory reactor driver of one node.
+/// The in-memory driver of one reactor.
 #[derive(Debug)]
 pub struct Driver {
     world: World,
-    disk: Disk,
+    disk: Rc<RefCell<Disk>>,
+    /// Whether this is the first data reactor, which gets the I/O queues.
+    has_io_queues: bool,
     watched: Vec<(RawFd, u64)>,
     once: Vec<(RawFd, u64)>,
     /// Events for the next poll.
@@ -284,19 +290,19 @@ pub struct Driver {
 }
 
 impl Driver {
-    /// A driver over the sockets of `world` and an empty disk.
-    #[must_use]
-    pub fn new(world: &World) -> Self {
-        let disk = Disk { bytes: vec![0; DISK_BYTES], written_end: 0 };
-        Self {
+    /// Returns the drivers of a node's control reactor and data reactors, which share an empty disk.
+    pub fn for_node(world: &World, data_reactors: u32) -> impl Iterator<Item = Self> {
+        let disk = Rc::new(RefCell::new(Disk { bytes: vec![0; DISK_BYTES], written_end: 0 }));
+        (0..=data_reactors).map(move |reactor| Self {
             world: world.clone(),
-            disk,
+            disk: Rc::clone(&disk),
+            has_io_queues: reactor == 1,
             watched: Vec::new(),
             once: Vec::new(),
             completed: Vec::new(),
             disk_ops: 0,
             arms: 0,
-        }
+        })
     }
 }
 
@@ -312,7 +318,7 @@ impl driver::Driver for Driver {
     }
     fn submit_disk(&mut self, op: &mut DiskOp, token: u64) {
         self.disk_ops += 1;
-        self.completed.push(Event::Disk { token, result: self.disk.execute(op) as i32 });
+        self.completed.push(Event::Disk { token, result: self.disk.borrow_mut().execute(op) as i32 });
     }
     fn watch(&mut self, fd: RawFd, token: u64) {
         self.arms += 1;
@@ -331,9 +337,10 @@ impl driver::Driver for Driver {
         self.once.retain(|(_, t)| *t != token);
     }
     fn poll(&mut self, events: &mut Vec<Event>) {
-        let Self { world, watched, once, completed, disk_ops, arms, .. } = self;
+        let Self { world, watched, once, completed, disk_ops, arms, has_io_queues, .. } = self;
         let mut inner = lock(world);
         inner.calls.ring_submits += u64::from(*disk_ops + *arms > 0);
+        inner.calls.cross_reactor_disk_ops += if *has_io_queues { 0 } else { *disk_ops };
         inner.calls.disk_ops += std::mem::take(disk_ops);
         inner.calls.arms += std::mem::take(arms);
         events.append(completed);

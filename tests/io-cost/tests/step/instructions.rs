@@ -30,27 +30,37 @@ fn record_path() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/step/instructions.json")
 }
 
-const CASES: [(&str, &[&str]); 10] = [
-    ("null read 4096", &["--device", "null"]),
-    ("null write 4096", &["--device", "null", "--write"]),
-    ("malloc read 4096", &["--device", "malloc"]),
-    ("malloc write 4096", &["--device", "malloc", "--write"]),
-    ("raid1 read 4096", &["--device", "raid1"]),
-    ("raid1 write 4096", &["--device", "raid1", "--write"]),
-    ("volume1 read 4096", &["--device", "volume1"]),
-    ("volume1 write 4096", &["--device", "volume1", "--write"]),
-    ("volume3 read 4096", &["--device", "volume3"]),
-    ("volume3 write 4096", &["--device", "volume3", "--write"]),
+/// The arguments of each case, which also name it in the baseline. Volumes have checksums and digests by default.
+const CASES: [&str; 19] = [
+    "--device null --op read",
+    "--device null --op write",
+    "--device malloc --op read",
+    "--device malloc --op write",
+    "--device raid1 --op read",
+    "--device raid1 --op write",
+    "--device volume1 --op read",
+    "--device volume1 --op write",
+    "--device volume1 --checksums false --op read",
+    "--device volume1 --checksums false --op write",
+    "--device volume3 --op read",
+    "--device volume3 --op write",
+    "--device volume3 --op first-write",
+    "--device volume3 --checksums false --op read",
+    "--device volume3 --checksums false --op write",
+    "--device volume3 --checksums false --op first-write",
+    "--device volume3 --reactors 2 --op read",
+    "--device volume3 --reactors 2 --op write",
+    "--device volume3 --reactors 2 --op first-write",
 ];
 
 /// Returns the totals of one run, in the order of the fields of [`Cost`].
-fn count(step: &Path, args: &[&str], batches: u64, out: &Path) -> [u64; 4] {
+fn count(step: &Path, args: &str, batches: u64, out: &Path) -> [u64; 4] {
     let batches = batches.to_string();
     let run = Command::new("valgrind")
         .args(["--tool=callgrind", "--toggle-collect=*turn_engine*"])
         .arg(format!("--callgrind-out-file={}", out.display()))
         .arg(step)
-        .args(args)
+        .args(args.split(' '))
         .args(["--batches", &batches])
         .output()
         .expect("cannot run valgrind, which this test needs; run `make setup`");
@@ -97,7 +107,7 @@ fn own_instructions(profile: &str) -> u64 {
     total
 }
 
-fn measure(step: &Path, args: &[&str], dir: &Path) -> Cost {
+fn measure(step: &Path, args: &str, dir: &Path) -> Cost {
     let out = dir.join("profile");
     let few = 10;
     let many = 60;
@@ -115,7 +125,7 @@ fn an_io_costs_what_is_recorded() {
     assert!(step.exists(), "{} is not built; run `make test TIER=simulation`", step.display());
     let dir = tempfile::tempdir().unwrap();
     let measured: BTreeMap<String, Cost> =
-        CASES.iter().map(|(name, args)| ((*name).to_owned(), measure(&step, args, dir.path()))).collect();
+        CASES.iter().map(|args| ((*args).to_owned(), measure(&step, args, dir.path()))).collect();
     for (name, cost) in &measured {
         println!("{name}: {cost:?}");
     }

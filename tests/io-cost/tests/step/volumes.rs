@@ -1,18 +1,18 @@
 //! Properties of the volume path that a new baseline must not change.
 
-use io_cost::host::Workload;
+use io_cost::host::{Op, Workload};
 use io_cost::wire::Calls;
-use io_cost::{Device, Step};
+use io_cost::{Device, Setup, Step};
 
 const BATCHES: u32 = 50;
 
-/// Calls `check` with the replica count, the workload and the calls of each case.
-fn for_each_case(check: impl Fn(u64, Workload, Calls)) {
+/// Calls `check` with the replica count, the workload and the calls of each case, on nodes with two data reactors.
+fn for_each_case(checksums: bool, check: impl Fn(u64, Workload, Calls)) {
     for (device, replicas) in [(Device::Volume1, 1), (Device::Volume3, 3)] {
-        let mut step = Step::new(device).unwrap();
+        let mut step = Step::new(Setup { device, checksums, reactors: 2 }).unwrap();
         let mut host = step.attach().unwrap();
-        for (write, depth) in [(false, 1), (false, 32), (true, 1), (true, 32)] {
-            let io = Workload { write, bytes: 4096, depth };
+        for (op, depth) in [(Op::Read, 1), (Op::Read, 32), (Op::Write, 1), (Op::Write, 32)] {
+            let io = Workload { op, bytes: 4096, depth };
             step.warm_up(&mut host, &io, BATCHES).unwrap();
             check(replicas, io, step.run(&mut host, &io, BATCHES).unwrap());
         }
@@ -22,14 +22,32 @@ fn for_each_case(check: impl Fn(u64, Workload, Calls)) {
 #[test]
 #[ignore = "slow simulation"]
 fn the_local_replica_causes_no_network_calls() {
-    for_each_case(|replicas, io, calls| assert_eq!(calls.same_node, 0, "{replicas} replicas, {io:?}: {calls:?}"));
+    for_each_case(true, |replicas, io, calls| assert_eq!(calls.same_node, 0, "{replicas} replicas, {io:?}: {calls:?}"));
 }
 
 #[test]
 #[ignore = "slow simulation"]
 fn a_read_is_one_disk_operation_and_a_write_is_one_per_replica() {
-    for_each_case(|replicas, io, calls| {
-        let expected = u64::from(BATCHES) * u64::from(io.depth) * if io.write { replicas } else { 1 };
+    for_each_case(false, |replicas, io, calls| {
+        let expected = u64::from(BATCHES) * u64::from(io.depth) * if io.op == Op::Write { replicas } else { 1 };
         assert_eq!(calls.disk_ops, expected, "{replicas} replicas, {io:?}: {calls:?}");
     });
+}
+
+#[test]
+#[ignore = "slow simulation"]
+fn the_data_of_reads_and_overwrites_stays_on_one_reactor() {
+    for_each_case(true, |replicas, io, calls| {
+        let data_ops = u64::from(BATCHES) * u64::from(io.depth) * if io.op == Op::Write { replicas } else { 1 };
+        let local_ops = calls.disk_ops - calls.cross_reactor_disk_ops;
+        assert_eq!(local_ops, data_ops, "{replicas} replicas, {io:?}: {calls:?}");
+    });
+}
+
+#[test]
+fn first_writes_cross_to_the_reactor_of_the_lvstore() {
+    let mut step = Step::new(Setup { device: Device::Volume3, checksums: true, reactors: 2 }).unwrap();
+    let mut host = step.attach().unwrap();
+    let calls = step.run(&mut host, &Workload { op: Op::FirstWrite, bytes: 4096, depth: 1 }, 4).unwrap();
+    assert!(calls.cross_reactor_disk_ops >= 3 * 4, "{calls:?}");
 }
