@@ -93,8 +93,16 @@ impl Opener {
         out: &mut Vec<OpenAction>,
     ) {
         let Some(replica) = self.legs.iter().find(|l| l.leg == leg).map(|l| l.replica.clone()) else { return };
-        let Some(MemberBits::Reading { reads }) = self.bits.get(&replica) else { return };
-        let (reads, Phase::ReadingBits { .. }) = (*reads, &self.phase) else { return };
+        let (Some(&MemberBits::Reading { reads }), Phase::ReadingBits { .. }) = (self.bits.get(&replica), &self.phase)
+        else {
+            // The replica counts as unread, but its superblock may be the only evidence of a peer's rollback (rule 24).
+            let slots = SUPERBLOCK_SLOTS as usize * META_BLOCK_BYTES;
+            let superblock = result.ok().and_then(|bytes| newest_superblock(bytes.get(..slots)?));
+            if let Some(superblock) = superblock.filter(|s| self.is_own(s, &replica)) {
+                self.late_superblocks.insert(replica, superblock);
+            }
+            return;
+        };
         match result {
             Ok(bytes) => {
                 // Checked first, because a stale record invalidates every decision that would be based on it (rule 21).

@@ -155,6 +155,8 @@ pub struct Opener {
     hosts_must_detach: bool,
     /// Superblocks of the in-sync replicas.
     superblocks: BTreeMap<ReplicaId, Superblock>,
+    /// Superblocks that arrived after their read had timed out. Only their checkpoints are used.
+    late_superblocks: BTreeMap<ReplicaId, Superblock>,
     /// Replicas with an unreadable superblock slot, which may have held their newest superblock.
     partly_read: BTreeSet<ReplicaId>,
     inherited: Option<RegionBits>,
@@ -186,6 +188,7 @@ impl Opener {
             recorded: BTreeMap::new(),
             hosts_must_detach: false,
             superblocks: BTreeMap::new(),
+            late_superblocks: BTreeMap::new(),
             partly_read: BTreeSet::new(),
             inherited: None,
             give_up_at: Nanos::MAX,

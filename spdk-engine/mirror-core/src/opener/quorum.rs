@@ -105,7 +105,7 @@ impl Opener {
     /// Returns the checkpoints that `record` or any superblock lists as confirmed.
     fn confirmed_checkpoints(&self, record: &Config) -> Checkpoints {
         let mut confirmed = record.checkpoints.clone();
-        for superblock in self.superblocks.values().filter(|s| s.record.lineage == record.lineage) {
+        for superblock in self.all_superblocks().filter(|s| s.record.lineage == record.lineage) {
             merge_checkpoints(&mut confirmed, &superblock.record.checkpoints, |_| true);
         }
         confirmed

@@ -19,11 +19,17 @@ use std::collections::BTreeSet;
 
 use super::bits::MemberBits;
 use super::{OpenAction, OpenError, OpenEvent, Opener};
+use crate::format::Superblock;
 use crate::io::flushes::{ignores_flushes, may_have_lost_flushed};
 use crate::membership::record::{Config, ReplicaId};
 use crate::rollback::{Checkpoint, Rollback, merge_checkpoints};
 
 impl Opener {
+    /// Returns every superblock whose checkpoints are evidence, including those that arrived late.
+    pub(super) fn all_superblocks(&self) -> impl Iterator<Item = &Superblock> {
+        self.superblocks.values().chain(self.late_superblocks.values())
+    }
+
     /// Returns the replicas among `promoted` that may be sources, and adds the confirmed checkpoints from their
     /// superblocks to `next`.
     pub(super) fn verify(
@@ -36,7 +42,7 @@ impl Opener {
             next.checkpoints.clear();
             return Ok(promoted.clone());
         }
-        let peers = self.superblocks.values().filter(|_| !injected!(self.params.options, Rule24PeersIgnored));
+        let peers = self.all_superblocks().filter(|_| !injected!(self.params.options, Rule24PeersIgnored));
         // All evidence is merged before any replica is checked, because its latest confirmed checkpoint may be known
         // only to a peer.
         for superblock in peers.filter(|s| s.record.lineage == next.lineage) {

@@ -2,8 +2,8 @@
 
 use mirror_core::format::{META_BLOCK_BYTES, Superblock, UNREADABLE_BLOCK, encode_bits};
 use mirror_core::{
-    Checkpoint, Config, ConfigNumber, Epoch, LegId, Mirror, OpenAction, OpenError, OpenEvent, OpenInput, OpenerParams,
-    PromoteError, ReplicaFacts, Shortfall, UnservedEpoch, UpdateLog, UpdateOutcome,
+    Checkpoint, Config, ConfigNumber, Epoch, LegId, Mirror, OpenAction, OpenError, OpenEvent, OpenInput, OpenWaits,
+    OpenerParams, PromoteError, ReplicaFacts, Shortfall, UnservedEpoch, UpdateLog, UpdateOutcome,
 };
 
 use crate::common::opening::{Bench, clean};
@@ -97,6 +97,30 @@ fn rule_33_a_replica_that_restarts_after_its_activation_completes_the_quorum() {
     assert_eq!(b.bits_asked(), 1);
     read(&mut b, 0, &stored("a", 0, ALL));
     assert_eq!(b.asked().unwrap().1.in_sync, set(&["a", "b"]));
+}
+
+/// `a` and `c` have ejected `b`, and `c` was then restored to an earlier image. Only the superblock of `a` shows that.
+#[test]
+fn rule_24_a_superblock_that_arrives_after_its_timeout_exposes_a_rollback() {
+    for arrives in [false, true] {
+        let mut b = Bench::raised(&after(0, ALL));
+        activate(&mut b, "a");
+        activate(&mut b, "b");
+        b.advance(2_000 * MS);
+        b.connect_all();
+        read(&mut b, 1, &stored("b", 0, ALL));
+        b.advance(OpenWaits::default().bits_wait_ns);
+        assert!(waits_for_quorum(&b));
+        if arrives {
+            let mut late = stored("a", 1, &["a", "c"]);
+            late.record.checkpoints.insert(replica("c"), Checkpoint { epoch: Epoch(5), sequence: 5 });
+            read(&mut b, 0, &late);
+        }
+        activate(&mut b, "c");
+        b.connect_all();
+        read(&mut b, 2, &stored("c", 0, ALL));
+        assert_eq!((b.asked().is_none(), b.opener.rollback_evidence().is_some()), (arrives, arrives));
+    }
 }
 
 #[test]
