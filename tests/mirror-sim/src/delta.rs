@@ -89,11 +89,12 @@ impl World {
 
     /// Records a clean open that follows an interrupted open of another driver. The record does not show that the interrupted
     /// engine never served, so the region generations are renewed. After an unclean shutdown, all regions are dirty instead.
+    /// Failed opens of the engine's own driver may lie in between, and do not count as served.
     pub(crate) fn note_skipped_epoch(&mut self, params: &OpenParams) {
-        let previous = Epoch(params.config.epoch.0.saturating_sub(1));
+        let Some(served) = params.meta.served else { return };
         let mut members = params.config.in_sync.iter().map(|member| self.replicas[replica_index(member)].superblock());
-        let is_skipped = members.all(|superblock| superblock.is_some_and(|known| known.record.epoch < previous));
-        if params.flushed && params.meta.served == Some(previous) && is_skipped {
+        let is_skipped = members.all(|superblock| superblock.is_some_and(|known| known.record.epoch < served));
+        if params.flushed && is_skipped {
             self.note_unknown(None);
         }
     }

@@ -289,3 +289,18 @@ fn rule_09_a_reopen_during_an_ejection_keeps_the_rebuild_a_delta() {
 fn a_late_hash_does_not_make_a_copy_redundant() {
     assert_eq!(run(&Scenario::new(237_574_323_095_124)).violation, None);
 }
+
+/// An open failed on one node, and several more on the other. The simulator expected the renewal of the region generations
+/// only directly after the first of them.
+#[test]
+fn rule_09_generations_are_renewed_after_failed_opens_on_both_nodes() {
+    assert_eq!(run(&Scenario::new(13_398_210_054_772)).violation, None);
+}
+
+/// The superblock of the only good replica arrived after its read had timed out. The opener discarded it, and used an
+/// ejected replica together with one that had been restored to an image from before that ejection.
+#[test]
+fn rule_24_a_late_superblock_is_evidence() {
+    let outcome = run(&Scenario::new(13_398_210_059_697));
+    assert_eq!((outcome.violation, outcome.escapes), (None, 0));
+}
