@@ -391,7 +391,7 @@ fn kept_addresses(pass: &Pass<'_>, config: &VolumeConfig, engine: &Engine) -> BT
 /// Whether an in-sync replica may be removed from the membership record. At least `minInSync` other in-sync replicas
 /// must remain. They must be readable and must not be in the process of being deleted. An unhealthy replica, such as
 /// one on a failed disk, counts only if the replica to remove is unreadable. The replica also stays while the others
-/// need it for a repair.
+/// need it for a repair, and while the volume is being reverted to a snapshot that it holds.
 pub(crate) fn can_leave(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica) -> bool {
     let is_connected =
         |other: &Replica| !members::serving(pass) || pass.mode(other).is_some_and(|mode| mode.mode == Mode::RW);
@@ -403,6 +403,7 @@ pub(crate) fn can_leave(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replic
     let is_too_early = remaining == 1 && last_disk_checked_at(pass, replica).is_some_and(|due| due > pass.now);
     remaining >= config.min_in_sync.max(1) as usize
         && !is_too_early
+        && !revert::needs(pass, replica)
         && super::integrity::awaited_repair(pass, config, replica).is_none()
 }
 

@@ -19,6 +19,7 @@
 //! - A request is bound to the lineage and epoch at which it is accepted. It fails if the replicas show that it was
 //!   carried out before, or that a host was admitted later (irreversible facts, rule 30).
 //! - The snapshot is not deleted while a revert to it is in progress ([`crate::model::predicates::is_reverting_to`]).
+//!   Nor is a replica that holds it removed from the in-sync set.
 //!
 //! *Failures.* If an attempt fails permanently, a new attempt starts, until the revert times out. After the timeout,
 //! hosts are allowed again regardless of the last attempt's outcome. This is safe because an agent never reverts while
@@ -32,7 +33,7 @@ use addax_api::revert::{RevertPhase, RevertRequest, RevertStatus};
 use addax_api::snapshot::SnapshotStatus;
 use addax_api::volume::VolumeConfig;
 use addax_api::volume_attachment::{Ticket, TicketParameters, TicketType};
-use addax_api::{InstanceState, ResourceExt, Snapshot, Time, Volume};
+use addax_api::{InstanceState, Replica, ResourceExt, Snapshot, Time, Volume};
 use addax_proto::engine_v1 as pb;
 
 use super::Pass;
@@ -54,6 +55,13 @@ const EARLIER_REVERTS_MAX: usize = 100;
 /// Whether a revert is in progress according to the draft.
 pub(super) fn is_under_way(pass: &Pass<'_>) -> bool {
     pass.new.status.as_ref().is_some_and(|status| status.reverting().is_some())
+}
+
+/// Whether a revert in progress needs a replica. No snapshot is copied meanwhile, so nothing could replace a holder.
+pub(super) fn needs(pass: &Pass<'_>, replica: &Replica) -> bool {
+    let revert = pass.new.status.as_ref().and_then(|status| status.reverting());
+    let snapshot = revert.and_then(|revert| pass.observed.snapshots.get(&revert.snapshot)?.status.as_ref());
+    pass.is_readable(replica) && snapshot.is_some_and(|status| status.replicas.contains_key(&replica.name_any()))
 }
 
 /// Rejects or starts a request that has not been handled yet.

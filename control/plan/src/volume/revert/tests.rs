@@ -114,6 +114,19 @@ fn rule_19_a_detached_volume_is_attached_without_hosts_reverted_and_detached_aga
 }
 
 #[test]
+fn a_deleted_replica_stays_in_sync_until_the_revert_to_its_snapshot_has_ended() {
+    let keeps_a = |seen: &Observed| seen.engines.get("v-e").unwrap().spec.replica_addresses.contains_key("a");
+    let seen = open(step(&asked(), 0).0, 4, &[]).with(snapshot("s", "v").taken(1, &["a"]));
+    let (seen, _) = step(&seen.with(replica("a", "v").on("n1", "d").running().was_healthy(0).deleting()), 60);
+    assert!(revert(&seen).is_under_way() && keeps_a(&seen));
+    let without_revert = change(seen, |volume| {
+        volume.spec.revert = None;
+        volume.status.as_mut().unwrap().revert = None;
+    });
+    assert!(!keeps_a(&step(&without_revert, 61).0));
+}
+
+#[test]
 fn rule_19_no_host_is_allowed_meanwhile_and_those_of_tickets_that_come_are_afterwards() {
     let (seen, _) = step(&asked(), 0);
     let seen = open(seen, 4, &["nqn.h"]);
