@@ -72,7 +72,9 @@ fn boot(directory: &Path, number: usize, family: &str) -> Guest {
     let config = GuestConfig { memory_mib: 4096, qemu_options, cpus: 1, ..GuestConfig::default() };
     let guest = Guest::boot(config).unwrap();
     let text = std::fs::read_to_string(directory.join("kubeconfig")).unwrap();
-    guest.check(&format!("echo '{text}' >/etc/kubeconfig && /sbin/guest-node {number} {family}"), WAIT_TIMEOUT).unwrap();
+    guest
+        .check(&format!("echo '{text}' >/etc/kubeconfig && /sbin/guest-node {number} {family}"), WAIT_TIMEOUT)
+        .unwrap();
     guest
 }
 
