@@ -106,7 +106,7 @@ pub enum ManualRecoveryReason {
     /// Replicas belong to different histories.
     #[error("replicas belong to different lineages: {0:?}")]
     Lineages(BTreeSet<Lineage>),
-    /// Two replicas have different sets or sizes under the same configuration number.
+    /// Two replicas have different sets under the same configuration number.
     #[error("replicas {0} and {1} have different records with the same config_number")]
     Contradiction(ReplicaId, ReplicaId),
     /// No in-sync replica of the newest record still has its data.
@@ -187,10 +187,11 @@ fn newest<'a>(
         return Err(ManualRecoveryReason::Lineages(lineages));
     }
     let position = |k: &ReplicaView| (k.record.epoch, k.record.config_number);
-    let Some(newest) = known.iter().max_by_key(|(_, k)| position(k)).copied() else {
+    // A superblock has the size of its own layout, which lags behind its record until an expansion is published (rule 20).
+    let Some(newest) = known.iter().max_by_key(|(_, k)| (position(k), k.record.size_blocks)).copied() else {
         return Err(ManualRecoveryReason::NoData);
     };
-    let content = |k: &ReplicaView| (k.record.in_sync.clone(), k.record.rebuilding.clone(), k.record.size_blocks);
+    let content = |k: &ReplicaView| (k.record.in_sync.clone(), k.record.rebuilding.clone());
     let same_number = known.iter().filter(|(_, k)| position(k) == position(newest.1));
     match same_number.clone().find(|(_, k)| content(k) != content(newest.1)) {
         Some((other, _)) => Err(ManualRecoveryReason::Contradiction(newest.0.clone(), (*other).clone())),

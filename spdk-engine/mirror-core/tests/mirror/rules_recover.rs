@@ -110,6 +110,16 @@ fn rule_21_a_member_whose_disk_was_emptied_is_no_member() {
 }
 
 #[test]
+fn rule_21_an_expansion_that_only_some_superblocks_have_is_recovered() {
+    let old = knows(12, &["a", "b"]);
+    let expanded = change(&old, |k| k.record.size_blocks *= 2);
+    let size = rebuilt(&evidence(None, &[("a", old.clone()), ("b", old.clone())])).size_blocks;
+    for [a, b] in [[&old, &expanded], [&expanded, &old]] {
+        assert_eq!(rebuilt(&evidence(None, &[("a", a.clone()), ("b", b.clone())])).size_blocks, 2 * size);
+    }
+}
+
+#[test]
 fn rule_21_what_contradicts_itself_is_left_to_an_operator() {
     let other = change(&knows(12, &["b"]), |k| k.record.lineage = Lineage::new("x").unwrap());
     let e = evidence(None, &[("a", knows(12, &["a"])), ("b", other)]);

@@ -304,3 +304,9 @@ fn rule_24_a_late_superblock_is_evidence() {
     let outcome = run(&Scenario::new(13_398_210_059_697));
     assert_eq!((outcome.violation, outcome.escapes), (None, 0));
 }
+
+/// The membership store was restored while only some superblocks had the new size, which the recovery took for a contradiction.
+#[test]
+fn rule_21_a_recovery_during_an_expansion_needs_no_operator() {
+    assert_eq!(run(&Scenario::new(881_428_091_603_007)).violation, None);
+}
