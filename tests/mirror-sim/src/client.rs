@@ -252,7 +252,7 @@ impl World {
             if op.op.changes_blocks() {
                 self.history.write_ends(block, op.value, now);
                 op.ghosts.iter().for_each(|ghost| self.history.write_abandoned(block, *ghost, now));
-            } else if op.op == Op::Read {
+            } else if op.op == Op::Read && !self.may_read_stale(from) {
                 let Some(value) = data.as_ref().and_then(|d| d.get(i)) else {
                     return self.fail(format!("read {} was answered without data", id.0));
                 };

@@ -10,9 +10,12 @@
 //! - No join and no clean close is sent while the record lacks a committed ejection.
 //! - A new engine does not count an ejected replica as in sync. The exception is the window of rule 24: a remaining replica
 //!   was restored to an image without the ejection, and no evidence of that has reached the engine or the record.
+//!   The new engine then also counts the read lease from the fence on the ejected replica, which the old engine no longer
+//!   needed (ADR 60). The old engine's reads may be stale until its own lease ends, but no longer.
 
-use mirror_core::{Config, UpdateReason};
+use mirror_core::{Config, EngineIncarnation, Nanos, UpdateReason};
 
+use crate::engine::LEASE_NS;
 use crate::health::Set;
 use crate::world::{EngineRef, World};
 
@@ -31,11 +34,13 @@ pub(crate) struct Commits {
     pub(crate) config: Config,
     /// Later updates of the same epoch, oldest first.
     sent: Vec<Sent>,
+    /// The engine whose ejection an undetected rollback has undone, and the latest end of its read lease.
+    undone: Option<(EngineIncarnation, Nanos)>,
 }
 
 impl Commits {
     pub(crate) fn new(config: Config) -> Self {
-        Self { config, sent: Vec::new() }
+        Self { config, sent: Vec::new(), undone: None }
     }
 
     pub(crate) fn in_sync(&self) -> Set {
@@ -128,11 +133,20 @@ impl World {
         let ejected = Set::of(&config.in_sync).minus(complete);
         if self.commits.in_sync().iter().any(|r| self.is_rollback_hidden(r, config)) {
             ejected.iter().for_each(|r| self.escape(r));
+            if !ejected.is_empty() {
+                self.commits.undone = Some((self.commits.config.engine_incarnation.clone(), self.now + LEASE_NS));
+            }
         } else if let Some(r) = ejected.iter().next().filter(|_| self.scenario.check_bits) {
             return self.fail(format!("epoch {} counts r{r} as in sync although it was ejected", config.epoch));
         }
         self.commits.sent.clear();
         self.commit(config.clone());
+    }
+
+    /// Returns whether an engine may still answer reads with stale data, because a rollback has undone its ejection.
+    pub(crate) fn may_read_stale(&self, engine: EngineRef) -> bool {
+        let Some((undone, until)) = &self.commits.undone else { return false };
+        self.now < *until && self.process_ref(engine).is_some_and(|process| process.instance() == undone)
     }
 
     fn commit(&mut self, config: Config) {

@@ -310,3 +310,11 @@ fn rule_24_a_late_superblock_is_evidence() {
 fn rule_21_a_recovery_during_an_expansion_needs_no_operator() {
     assert_eq!(run(&Scenario::new(881_428_091_603_007)).violation, None);
 }
+
+/// A replica was restored to an image from before an ejection that only the replicas had committed. The opener reached
+/// only that replica and the ejected one, so nothing showed that the old engine had renewed its read lease (ADR 60).
+#[test]
+fn an_undetectable_rollback_also_hides_the_lease_of_the_old_engine() {
+    let outcome = run(&Scenario::new(995_501_562_135_794));
+    assert_eq!((outcome.violation, outcome.escapes), (None, 2));
+}
