@@ -25,6 +25,8 @@ struct Sent {
     config: Config,
     /// Replicas whose superblock has had the update.
     stored: Set,
+    /// Whether the update has left the engine, which it does after it is in the log.
+    is_released: bool,
 }
 
 /// The committed membership and the updates that may still replace it.
@@ -57,6 +59,21 @@ impl Commits {
         self.sent.last().map_or(&self.config, |sent| &sent.config)
     }
 
+    /// Records that an update may now reach the replicas and the membership store.
+    pub(crate) fn release(&mut self, config: &Config) {
+        if self.is_current(config) {
+            let earlier = self.sent.iter_mut().filter(|sent| sent.config.config_number <= config.config_number);
+            earlier.for_each(|sent| sent.is_released = true);
+        }
+    }
+
+    /// Forgets the updates that ended with their process, when the engine of `config` restarts and reuses their numbers.
+    pub(crate) fn forget_unreleased(&mut self, config: &Config) {
+        if self.is_current(config) {
+            self.sent.retain(|sent| sent.is_released);
+        }
+    }
+
     /// Returns whether `config` belongs to the engine that chose the committed set.
     pub(crate) fn is_current(&self, config: &Config) -> bool {
         config.epoch == self.config.epoch && config.lineage == self.config.lineage
@@ -75,7 +92,7 @@ impl World {
             return self.fail(format!("{me:?} requests a {} before the record has caught up", reason.as_str()));
         }
         if is_new {
-            self.commits.sent.push(Sent { config: next.clone(), stored: Set::default() });
+            self.commits.sent.push(Sent { config: next.clone(), stored: Set::default(), is_released: false });
         }
     }
 

@@ -44,6 +44,7 @@ impl World {
     /// Checks that an engine does not reopen a volume whose clean close it has recorded.
     pub(crate) fn check_reopen(&mut self, me: EngineRef, config: &Config) {
         self.outcome.coverage.reopens += 1;
+        self.commits.forget_unreleased(config);
         let record = &self.membership_store.record;
         if record.clean
             && !self.membership_store.is_restored_to_an_open()
@@ -63,6 +64,7 @@ impl World {
         if !self.process_ref(me).is_some_and(|process| process.is_serving()) {
             return;
         }
+        self.commits.release(&next);
         let is_unconfirmed = self.breaks(ModelBug::Rule33LoggedAfterSending) && !next.clean;
         let skips = is_unconfirmed || (next.clean && self.breaks(ModelBug::Rule33ReopenAfterClose));
         if let Some(log) = &mut self.nodes[me.node].log {
