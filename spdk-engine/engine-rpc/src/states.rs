@@ -171,6 +171,7 @@ wire_enum! {
         RolledBack = "rolled_back",
         CloseFailed = "close_failed",
         Reverted = "reverted",
+        ExpansionBlocked = "expansion_blocked",
         LegLost = "leg_lost",
         LegHung = "leg_hung",
         LegSlow = "leg_slow",
@@ -211,6 +212,7 @@ impl From<&mirror_core::StopReason> for StateReason {
             Core::RolledBack { .. } => Self::RolledBack,
             Core::CloseFailed { .. } => Self::CloseFailed,
             Core::Reverted => Self::Reverted,
+            Core::ExpansionBlocked => Self::ExpansionBlocked,
         }
     }
 }

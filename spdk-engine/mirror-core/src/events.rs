@@ -539,6 +539,9 @@ pub enum StopReason {
     },
     /// The volume was reverted, so the replicas are serving an obsolete head. The volume must be reopened.
     Reverted,
+    /// An expansion whose size is recorded waits for a failed replica that cannot leave before another one has joined. The
+    /// volume must be reopened, which completes the expansion.
+    ExpansionBlocked,
 }
 
 impl StopReason {
@@ -551,6 +554,7 @@ impl StopReason {
             Self::RolledBack { .. } => "rolled_back",
             Self::CloseFailed { .. } => "close_failed",
             Self::Reverted => "reverted",
+            Self::ExpansionBlocked => "expansion_blocked",
         }
     }
 }

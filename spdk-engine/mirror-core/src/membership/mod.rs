@@ -241,6 +241,10 @@ impl Mirror {
         let refused = self.life != Lifecycle::Running || member || self.expansion.is_some();
         if refused || !self.legs.insert(fresh) {
             out.push(Action::LegDrop { leg, reason: DropReason::Refused });
+            // The expansion waits for the ejection, the ejection for this join, and the join for the expansion.
+            if !member && self.is_new_size_recorded() && self.leaving() > self.may_leave() {
+                self.stop(StopReason::ExpansionBlocked, out);
+            }
         } else {
             self.probe_if_returning(leg);
         }

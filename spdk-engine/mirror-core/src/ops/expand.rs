@@ -28,7 +28,8 @@
 //!
 //! *Failures.* See [`ExpandError`]. The volume keeps its size, and the next attempt reuses the expanded replicas. A
 //! timeout applies until the membership update is sent. If the engine crashes after the update, superblocks with the
-//! old size remain, and the next engine treats those replicas as having no bitmap.
+//! old size remain, and the next engine treats those replicas as having no bitmap. The mirror stops for the same
+//! effect if a deferred expansion could end only after a join ([`crate::StopReason::ExpansionBlocked`]).
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -88,7 +89,7 @@ impl Mirror {
     }
 
     /// Whether the record has a size whose layout the mirror does not use yet.
-    fn is_new_size_recorded(&self) -> bool {
+    pub(crate) fn is_new_size_recorded(&self) -> bool {
         self.gate.config.size_blocks != self.num_blocks
     }
 

@@ -318,3 +318,16 @@ fn an_undetectable_rollback_also_hides_the_lease_of_the_old_engine() {
     let outcome = run(&Scenario::new(995_501_562_135_794));
     assert_eq!((outcome.violation, outcome.escapes), (None, 2));
 }
+
+/// A deferred expansion was recorded after a replica had failed that `minInSync` kept in the in-sync set. The expansion waited
+/// for its ejection, and refused the join that the ejection needed.
+#[test]
+fn rule_20_a_deferred_expansion_does_not_block_the_join_that_it_needs() {
+    assert_eq!(run(&Scenario::new(995_501_562_150_235)).violation, None);
+}
+
+/// An engine died before an update was in its log. The simulator confused the next update of the same number with it.
+#[test]
+fn an_update_that_never_left_its_engine_is_forgotten() {
+    assert_eq!(run(&Scenario::new(995_501_562_151_283)).violation, None);
+}
