@@ -557,6 +557,16 @@ impl Volume {
         Some(serde_json::json!({"metadata": {"uid": self.metadata.uid, "annotations": annotations}}))
     }
 
+    /// Whether hosts that connect now see at least `size` bytes. The membership record has a new size shortly before the
+    /// engine publishes it (expansion, rule 20), and the manager removes the `Expanded` condition only afterwards.
+    pub fn is_expanded_to(&self, size: i64) -> bool {
+        let Some(status) = &self.status else { return false };
+        let Some(config) = &status.config else { return false };
+        let is_pending = crate::condition::get(&status.conditions, CONDITION_EXPANDED).is_some();
+        let is_publishing = is_pending && config.size == self.spec.size;
+        config.size >= size && !is_publishing
+    }
+
     /// Whether the volume is being adopted and has no membership record yet. Until then none of its data is deleted.
     pub fn is_adopting(&self) -> bool {
         self.spec.adoption.is_some() && self.status.as_ref().is_none_or(|status| status.config.is_none())

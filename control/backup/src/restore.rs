@@ -780,7 +780,7 @@ impl<'a> Pass<'_, 'a> {
         self.attach()?;
         self.new.spec.size = self.old.spec.size.max(size);
         let status = self.old.status.as_ref().ok_or(Obstacle::Busy)?;
-        if status.config.as_ref().is_none_or(|config| config.size < size) {
+        if !self.old.is_expanded_to(size) {
             let expanded = condition::get(&status.conditions, CONDITION_EXPANDED);
             self.status.error = expanded.map(|expanded| expanded.message.clone()).unwrap_or_default();
             return Err(Obstacle::Busy);

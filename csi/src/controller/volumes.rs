@@ -312,7 +312,7 @@ impl Controller {
     async fn grow(&self, id: &str, size: i64) -> Result<()> {
         let mut volume = self.volume(id).await?;
         let timeout = Backoff::new();
-        while present_size(&volume) < Some(size) {
+        while !volume.is_expanded_to(size) {
             timeout
                 .pause(format!(
                     "volume {id} has not been expanded yet: {}",

@@ -26,10 +26,10 @@ pub async fn run(client: &Client, volume: &str, size: i64, limit: Duration, bar:
     let mut last = String::new();
     let what = format!("{} large", bytes(size));
     let waited = wait_until(&volumes, volume, limit, &what, |found| {
-        let status = found?.status.as_ref()?;
-        if status.config.as_ref().is_some_and(|config| config.size >= size) {
+        if found?.is_expanded_to(size) {
             return Some(());
         }
+        let status = found?.status.as_ref()?;
         let held = condition::get(&status.conditions, CONDITION_EXPANDED)?;
         if held.message != last {
             last.clone_from(&held.message);
@@ -64,6 +64,22 @@ fn check(name: &str, volume: &Volume, size: i64) -> Result<()> {
 mod tests {
     use super::*;
     use addax_api::{VolumeConfig, VolumeSpec, VolumeStatus};
+
+    #[test]
+    fn an_expansion_is_complete_only_when_the_engine_has_published_the_recorded_size() {
+        let config = Some(VolumeConfig { size: 8 << 20, ..VolumeConfig::default() });
+        let mut status = VolumeStatus { config, ..VolumeStatus::default() };
+        let mut volume = Volume::new("v", VolumeSpec::with_size(8 << 20));
+        volume.status = Some(status.clone());
+        assert!(volume.is_expanded_to(8 << 20));
+        assert!(!volume.is_expanded_to(9 << 20));
+
+        condition::set(&mut status.conditions, CONDITION_EXPANDED, false, "Expanding", "", jiff::Timestamp::UNIX_EPOCH);
+        volume.status = Some(status);
+        assert!(!volume.is_expanded_to(8 << 20));
+        volume.spec.size = 9 << 20;
+        assert!(volume.is_expanded_to(8 << 20), "the condition belongs to a later request");
+    }
 
     #[test]
     fn only_larger_sizes_are_accepted_and_a_pending_expansion_can_be_cancelled() {
