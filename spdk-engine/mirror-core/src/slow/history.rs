@@ -142,6 +142,8 @@ impl History {
             {
                 self.spare_windows -= 1;
             }
+            // A pause in the hosts' writes says nothing about the leg.
+            (Phase::OnTrial { .. }, Finding::Unknown) if self.spare_windows > 0 => self.spare_windows -= 1,
             (Phase::OnTrial { .. }, Finding::Normal { .. } | Finding::Unknown) => {
                 self.phase = Phase::Watched;
                 self.is_returning = false;

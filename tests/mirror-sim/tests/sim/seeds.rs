@@ -331,3 +331,9 @@ fn rule_20_a_deferred_expansion_does_not_block_the_join_that_it_needs() {
 fn an_update_that_never_left_its_engine_is_forgotten() {
     assert_eq!(run(&Scenario::new(995_501_562_151_283)).violation, None);
 }
+
+/// The hosts sent no write in one window of each of three trials. The slow replica passed them, and the pauses grew.
+#[test]
+fn rule_34_an_idle_window_does_not_end_the_trial_of_a_slow_replica() {
+    assert_eq!(run(&Scenario::new(995_501_562_183_432)).violation, None);
+}
