@@ -217,8 +217,10 @@ impl Mirror {
 
     fn compare_reads(&mut self, window: u64, out: &mut Vec<Action>) {
         let elapsed = self.now.saturating_sub(self.slowness.window_began);
-        for leg in self.legs.iter_mut().filter(|leg| leg.gauge.history.is_probed() && leg.probing) {
-            // Probes are sent one at a time, so a replica that has answered only a few was busy with them throughout.
+        let is_probing = !self.slowness.probed.is_empty();
+        for leg in self.legs.iter_mut().filter(|leg| is_probing && leg.probing) {
+            // Probes are sent one at a time, so a replica that has answered only a few was busy with them throughout. This
+            // includes the peers, because the reference would otherwise omit the slowest of them.
             let tally = &mut leg.gauge.tallies[READS];
             while tally.count < SAMPLES_MIN {
                 tally.add(elapsed / SAMPLES_MIN);
