@@ -843,7 +843,7 @@ impl World {
         let replica = state.replica;
         let updating = matches!(&process.job, Job::Serving(core) if core.status().updating);
         process.alone = !updating && process.legs.values().all(|l| l.conn.is_none());
-        process.forget_hashes(leg);
+        process.forget_hashes(leg, now);
         process.io.retain(|_, flight| flight.leg != leg);
         process.losses.lost(replica, now);
         process.space.lost(replica);
@@ -873,7 +873,7 @@ impl World {
         }
         process.known_hashes.changed(leg, changes, now);
         if result.is_err() {
-            process.forget_hashes(leg);
+            process.forget_hashes(leg, now);
         }
         process.note_response(leg, payload, result.as_ref().err().copied());
         if let (Ok(data), Payload::Copy(slot)) = (&result, payload) {
@@ -1103,8 +1103,9 @@ impl World {
     }
 
     fn drop_leg(&mut self, me: EngineRef, leg: LegId) {
+        let now = self.now;
         let Some(process) = self.process(me) else { return };
-        process.forget_hashes(leg);
+        process.forget_hashes(leg, now);
         let Some(state) = process.legs.get_mut(&leg) else { return };
         state.dropped = true;
         let conn = state.conn.take();

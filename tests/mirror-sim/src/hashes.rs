@@ -24,6 +24,9 @@ pub(crate) struct KnownHashes {
     /// Last time at which a block was being written, as far as the engine knows. Hashes requested before then are
     /// stale.
     written: BTreeMap<(u64, LegId), u64>,
+    /// Time of the latest failure of a hash request, by its first block. The window of that request may be copied whole,
+    /// so the responses to its other requests prove nothing, even if another window compares the same blocks later.
+    failed: BTreeMap<u64, u64>,
     /// The requests that ask for holes instead of hashes.
     hole_requests: BTreeSet<IoId>,
 }
@@ -46,15 +49,19 @@ impl KnownHashes {
         }
     }
 
-    /// Forgets all contents after a request has failed, because whole windows may then be copied. The times of the writes
-    /// remain, so that a late response to an abandoned request is still recognized as stale.
-    fn forget_contents(&mut self) {
+    /// Forgets all contents after the request at `lba` has failed, because whole windows may then be copied. The times of
+    /// the writes remain, so that a late response to an abandoned request is still recognized as stale.
+    fn forget_contents(&mut self, lba: u64, now: u64) {
+        self.failed.insert(lba, now);
         self.values.clear();
         self.read_at.clear();
     }
 
     /// Records the response to a hash request that was sent at `sent`.
     fn learn(&mut self, leg: LegId, (lba, sent): (u64, u64), values: &[u64], now: u64) {
+        if self.failed.get(&lba).is_some_and(|failed| sent < *failed) {
+            return;
+        }
         for (lba, value) in (lba..).zip(values) {
             if self.written.get(&(lba, leg)).is_none_or(|until| *until < sent) {
                 self.values.insert((lba, leg), (*value, now));
@@ -74,9 +81,11 @@ impl KnownHashes {
 impl Process {
     /// Forgets a leg's hashes. Either its connection was lost, possibly with a response, so whole windows may be
     /// copied, or the leg has failed and receives no more writes.
-    pub(crate) fn forget_hashes(&mut self, leg: LegId) {
-        let asked = self.io.values().any(|flight| flight.leg == leg && flight.hashes.is_some());
-        self.known_hashes.values.retain(|(_, l), _| *l != leg && !asked);
+    pub(crate) fn forget_hashes(&mut self, leg: LegId, now: u64) {
+        for lba in self.io.values().filter(|flight| flight.leg == leg).filter_map(|flight| flight.hashes) {
+            self.known_hashes.forget_contents(lba, now);
+        }
+        self.known_hashes.values.retain(|(_, l), _| *l != leg);
         self.known_hashes.written.retain(|(_, l), _| *l != leg);
     }
 }
@@ -176,7 +185,7 @@ impl World {
                 Input::Hashes { leg, io, data }
             }
             Err(error) => {
-                process.known_hashes.forget_contents();
+                process.known_hashes.forget_contents(asked.0, now);
                 Input::LegDone { leg, io, result: Err(error) }
             }
         };
@@ -224,11 +233,23 @@ mod tests {
         let [source, target] = [0, 1].map(LegId);
         let mut known = KnownHashes::default();
         known.changed(source, (8, 1), 20);
-        known.forget_contents();
+        known.forget_contents(0, 25);
         known.learn(source, (8, 10), &[7], 30);
         known.learn(target, (8, 30), &[7], 40);
         assert!(!known.is_known(8, target, &[source], 50));
         known.learn(source, (8, 30), &[7], 40);
+        assert!(known.is_known(8, target, &[source], 50));
+    }
+
+    #[test]
+    fn a_response_counts_only_if_no_other_request_of_its_window_has_failed() {
+        let [source, target] = [0, 1].map(LegId);
+        let mut known = KnownHashes::default();
+        known.forget_contents(8, 20);
+        known.learn(target, (8, 10), &[7], 30);
+        known.learn(source, (8, 30), &[7], 40);
+        assert!(!known.is_known(8, target, &[source], 50));
+        known.learn(target, (8, 30), &[7], 40);
         assert!(known.is_known(8, target, &[source], 50));
     }
 }

@@ -337,3 +337,18 @@ fn an_update_that_never_left_its_engine_is_forgotten() {
 fn rule_34_an_idle_window_does_not_end_the_trial_of_a_slow_replica() {
     assert_eq!(run(&Scenario::new(995_501_562_183_432)).violation, None);
 }
+
+/// A slow peer answered too few probes for a mean, so a returning replica was compared only with the fast peer.
+#[test]
+fn rule_34_a_returning_replica_is_also_compared_with_a_slow_peer() {
+    assert_eq!(run(&Scenario::new(611_488_482_772_545)).violation, None);
+}
+
+/// The source could not hash a window, which was therefore copied whole. The simulator compared the target's late response
+/// with the hashes that the source gave for another target's window.
+#[test]
+fn a_window_whose_source_fails_to_hash_may_be_copied_whole() {
+    for seed in [611_488_482_765_198, 611_488_482_785_688] {
+        assert_eq!(run(&Scenario::new(seed)).violation, None, "seed {seed}");
+    }
+}
