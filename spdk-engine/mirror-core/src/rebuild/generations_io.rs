@@ -196,6 +196,10 @@ impl Mirror {
         if waits || none_read {
             return;
         }
+        // A reopened mirror can have read a replica while its join was still pending.
+        for (_, meta) in areas().filter(|(_, m)| m.stamps.is_read() && m.stamps.origin == Origin::Current) {
+            self.bitmap.stamps.merge(&meta.stamps.held);
+        }
         self.bitmap.stamps.become_known();
     }
 
