@@ -3,15 +3,17 @@
 //!
 //! *What it is.* The simulator's own record, independent of the mirror state machine, of the regions that may differ on
 //! each replica. When a replica leaves the in-sync set, these are the regions whose write-intent bit is set on any disk
-//! and those with in-flight or recent host writes. Afterwards, every region that a host changes or whose bit is set on
-//! any disk is added. Copying any other region to the replica is a violation, because the rebuild was not a delta
-//! rebuild. Host reads and the final comparison of the disks verify that the rebuild copies *enough*.
+//! or was rejected by a full disk, and those with in-flight or recent host writes. Afterwards, every region that a host
+//! changes or whose bit is set on any disk is added.
+//!
+//! Copying any other region to the replica is a violation, because the rebuild was not a delta rebuild.
+//! Host reads and the final comparison of the disks verify that the rebuild copies *enough*.
 //!
 //! All regions may differ when region generations are unreliable: the data was deleted, the record has a new lineage, a
 //! metadata area could not be read, or an in-sync replica may have lost its cache.
 
-use mirror_core::format::RegionBits;
-use mirror_core::{Config, CopySlot, Epoch, LegId, OpenParams};
+use mirror_core::format::{RegionBits, SUPERBLOCK_SLOTS, decode_bits};
+use mirror_core::{Config, CopySlot, Epoch, LegId, MetaOp, OpenParams};
 
 use crate::engine::COPY_QUEUE_DEPTH;
 use crate::faults::MS;
@@ -27,6 +29,8 @@ pub(crate) struct Changes {
     may_differ: Vec<RegionBits>,
     /// Per replica: its metadata area has failed since it joined, so any region generation may be missing.
     failed: Vec<bool>,
+    /// Per replica: the bits of the latest bitmap write, if it was rejected. They stay set in the engine.
+    rejected: Vec<RegionBits>,
     /// Per region: the time of the last host write.
     changed_at: Vec<u64>,
     /// Epoch of the last engine that renewed region generations after a revert.
@@ -39,6 +43,7 @@ impl Changes {
         Self {
             may_differ: vec![RegionBits::full(regions); REPLICAS],
             failed: vec![false; REPLICAS],
+            rejected: vec![RegionBits::empty(regions); REPLICAS],
             changed_at: vec![0; regions as usize],
             generations_reset: Epoch(0),
         }
@@ -66,6 +71,15 @@ impl World {
     /// Records that the in-sync replicas may differ in these regions.
     pub(crate) fn note_dirty(&mut self, regions: &RegionBits) {
         self.changes.may_differ.iter_mut().for_each(|bits| bits.union_with(regions));
+    }
+
+    /// Records the outcome of an I/O to a replica's metadata area, if it writes the bitmap.
+    pub(crate) fn note_bitmap_write(&mut self, r: usize, op: &MetaOp, is_stored: bool) {
+        if let MetaOp::Write { block: SUPERBLOCK_SLOTS, data } = op {
+            let geometry = layout();
+            self.changes.rejected[r] =
+                if is_stored { RegionBits::empty(geometry.regions()) } else { decode_bits(&geometry, data).0 };
+        }
     }
 
     /// Records that an I/O to a replica's metadata area failed.
@@ -150,6 +164,7 @@ impl World {
         let geometry = layout();
         let mut set = RegionBits::empty(geometry.regions());
         self.replicas.iter().for_each(|r| set.union_with(&r.bits(&geometry)));
+        self.changes.rejected.iter().for_each(|bits| set.union_with(bits));
         let recent = |region: &u32| self.changes.changed_at[*region as usize] + RECENT_NS >= self.now;
         (0..geometry.regions()).filter(recent).for_each(|region| set.insert(region));
         // An unacknowledged command may be queued anywhere.

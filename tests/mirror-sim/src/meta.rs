@@ -136,6 +136,7 @@ impl World {
         let result = self.replicas[r].execute_meta(op, self.now, &mut self.rng);
         let after = self.replicas[r].bits(&geometry);
         self.note_dirty(&after);
+        self.note_bitmap_write(r, op, result.is_ok());
         if matches!(op, MetaOp::Write { block: 0 | 1, .. }) {
             self.superblock_written(r);
         }

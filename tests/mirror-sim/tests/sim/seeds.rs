@@ -352,3 +352,17 @@ fn a_window_whose_source_fails_to_hash_may_be_copied_whole() {
         assert_eq!(run(&Scenario::new(seed)).violation, None, "seed {seed}");
     }
 }
+
+/// A reopened mirror read the region generations of a replica before its join was committed, and never used them. With the
+/// other in-sync replica away, it renewed every generation, and that replica's rebuild compared every region.
+#[test]
+fn rule_09_a_reopened_mirror_uses_the_generations_of_a_pending_join() {
+    assert_eq!(run(&Scenario::new(460_080_592_091_319)).violation, None);
+}
+
+/// Full disks rejected the bit of a write that had waited for long. The simulator saw the bit on no disk, and did not expect
+/// the rebuild to compare its region.
+#[test]
+fn a_bit_that_full_disks_reject_makes_its_region_part_of_a_rebuild() {
+    assert_eq!(run(&Scenario::new(460_080_592_099_614)).violation, None);
+}
