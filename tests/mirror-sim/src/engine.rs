@@ -123,6 +123,8 @@ pub(crate) struct Process {
     pub(crate) has_decided: bool,
     /// In-sync replicas that the opener has activated, and has then made rebuild targets.
     demoted: Set,
+    /// Replicas whose rollback this engine has reported.
+    pub(crate) rolled_back: Set,
     pub(crate) verdicts: Verdicts,
     pub(crate) slow: SlowReplicas,
     pub(crate) epoch: Epoch,
@@ -276,6 +278,7 @@ impl World {
             is_reopened,
             has_decided: false,
             demoted: Set(0),
+            rolled_back: Set(0),
             verdicts: Verdicts::default(),
             slow: SlowReplicas::default(),
             epoch: Epoch(0),
@@ -634,7 +637,7 @@ impl World {
             let demoted = self.process_ref(me).map_or(Set(0), |process| process.demoted);
             let members = params.legs.iter().filter(|leg| params.config.in_sync.contains(&leg.replica));
             let members: Vec<usize> = members.map(|leg| replica_index(&leg.replica)).chain(demoted.iter()).collect();
-            if !self.hosts_refused(&members) {
+            if !self.hosts_refused(me, &members) {
                 return;
             }
             let after = self.rng.range(MS, 300 * MS);

@@ -12,6 +12,7 @@ use mirror_core::{LegId, Op};
 use crate::disk::Disk;
 use crate::engine::{Job, LegState, Process};
 use crate::faults::MS;
+use crate::health::Set;
 use crate::model_bug::ModelBug;
 use crate::world::{BLOCKS, ENGINES, EngineRef, Event, REPLICAS, ToEngine, World, replica_id};
 
@@ -170,11 +171,13 @@ impl World {
 
     /// Handles an engine's report that hosts must detach, because all in-sync replicas lost power and acknowledged
     /// writes may be lost (rule 1). The hosts restart without any state. Returns false if the report is a violation.
-    pub(crate) fn hosts_refused(&mut self, members: &[usize]) -> bool {
+    pub(crate) fn hosts_refused(&mut self, me: EngineRef, members: &[usize]) -> bool {
         let lost_cache = |r: &usize| self.replicas[*r].media.volatile && self.replicas[*r].lost_power;
         // A rolled-back replica is never read (rule 24), so it does not compensate for the caches that the others have
-        // lost.
-        let is_unread = |r: &usize| self.replicas[*r].past.is_known_rollback() && members.iter().any(lost_cache);
+        // lost. It may have been restored again since the opener's decision.
+        let reported = self.process_ref(me).map_or(Set(0), |process| process.rolled_back);
+        let is_rolled_back = |r: usize| reported.has(r) || self.replicas[r].past.is_known_rollback();
+        let is_unread = |r: &usize| is_rolled_back(*r) && members.iter().any(lost_cache);
         let spared = members.iter().find(|r| !lost_cache(r) && !is_unread(r));
         if let Some(r) = spared {
             self.fail(format!("hosts must detach although r{r} never lost anything"));

@@ -223,7 +223,11 @@ impl World {
     /// Checks a rollback that the opener or the mirror has reported.
     pub(crate) fn rollback_reported(&mut self, me: EngineRef, rollback: &Rollback) {
         self.outcome.rollbacks_reported += 1;
-        let past = &mut self.replicas[replica_index(&rollback.replica)].past;
+        let r = replica_index(&rollback.replica);
+        if let Some(process) = self.process(me) {
+            process.rolled_back = process.rolled_back.iter().chain([r]).collect();
+        }
+        let past = &mut self.replicas[r].past;
         past.reported |= past.image == Some(rollback.found);
         if !past.restored_to.contains(&rollback.found) {
             self.fail(format!("{me:?} reports a rollback that never happened: {rollback}"));

@@ -366,3 +366,10 @@ fn rule_09_a_reopened_mirror_uses_the_generations_of_a_pending_join() {
 fn a_bit_that_full_disks_reject_makes_its_region_part_of_a_rebuild() {
     assert_eq!(run(&Scenario::new(460_080_592_099_614)).violation, None);
 }
+
+/// The opener found a replica rolled back, and denied the hosts because the others had lost power. That replica was restored
+/// again before the decision was committed, and the simulator forgot that the opener had detected its rollback.
+#[test]
+fn a_second_restore_does_not_make_a_rolled_back_replica_a_source() {
+    assert_eq!(run(&Scenario::new(820_833_767_445_731)).violation, None);
+}
