@@ -671,6 +671,8 @@ impl World {
             self.note_unknown(None);
         }
         self.note_skipped_epoch(&params);
+        // A reopened mirror completes the pending join of its log without another rebuild.
+        let logged = params.config.in_sync.clone();
         self.note_unconfirmed(&params.config, params.log.is_some());
         let legs = params.legs.clone();
         let core = match Mirror::open(params) {
@@ -695,7 +697,8 @@ impl World {
         if let Some(Job::Serving(core)) = self.process_ref(me).map(|p| &p.job) {
             let config = core.config().clone();
             self.check_size(me, &config);
-            for leg in legs.iter().filter(|leg| config.in_sync.contains(&leg.replica)) {
+            for leg in legs.iter().filter(|leg| config.in_sync.contains(&leg.replica) || logged.contains(&leg.replica))
+            {
                 self.replica_admitted(me, leg.leg, leg.changed);
             }
         }

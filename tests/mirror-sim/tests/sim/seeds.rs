@@ -373,3 +373,10 @@ fn a_bit_that_full_disks_reject_makes_its_region_part_of_a_rebuild() {
 fn a_second_restore_does_not_make_a_rolled_back_replica_a_source() {
     assert_eq!(run(&Scenario::new(820_833_767_445_731)).violation, None);
 }
+
+/// Both in-sync replicas were restored to images that no checkpoint could expose. The log of the reopened mirror still had the
+/// join of one of them, and the simulator expected only the outdated data of the other one to return.
+#[test]
+fn an_undetectable_rollback_of_a_joining_replica_escapes_too() {
+    assert_eq!(run(&Scenario::new(820_833_767_540_872)).violation, None);
+}
