@@ -17,7 +17,7 @@ TARGET = $(abspath $(or $(CARGO_TARGET_DIR),target))
 DEBUG = $(CARGO) build --workspace $(CONFIG:%=--config %)
 # Optimized dependencies double the first build. That pays off only in CI and in targets that run clusters.
 CONFIG = $(if $(or $(CI),$(filter-out fast,$(TIER)),$(filter-out demo test lint generated,$(MAKECMDGOALS))),.cargo/optimized.toml)
-RELEASE = $(CARGO) build --locked --profile $(PROFILE) --workspace --exclude e2e --exclude bench
+RELEASE = $(CARGO) build --locked --profile $(PROFILE) --workspace --exclude e2e --exclude bench --exclude soak
 SPDK = $(CARGO) build --locked --profile $(PROFILE) --package addax-spdk --features link
 OPTIMIZED = $(TARGET)/$(PROFILE)
 RUNNER = $(TARGET)/debug/test-runner $(TARGET)/test-binaries.json $(TIER:all=--all) --jobs $(JOBS) $(CONFIG:%=--cargo-config %) $(FILTER:%=--filter %) $(SKIP:%=--skip %)

@@ -35,14 +35,12 @@ firstDiskSize: 20Gi
 # permitted to delete pods or taint nodes only if the corresponding setting is enabled here.
 settings: {}
 
-# Logging and tracing.
+# Logging.
 log:
   # Log filter, such as `info,addax_agent=debug,addax_jobs=debug`.
   filter: info
   # Log format.
   format: text
-  # URL of an OpenTelemetry collector. Allow traffic to it in `networkPolicy.extraEgress`.
-  otlpEndpoint: ""
 
 # Ports on the host network of each node.
 ports:

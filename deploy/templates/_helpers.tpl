@@ -82,9 +82,6 @@ securityContext:
 {{- define "addax.env" -}}
 - { name: ADDAX_LOG, value: {{ quote .Values.log.filter }} }
 - { name: ADDAX_LOG_FORMAT, value: {{ .Values.log.format }} }
-{{- with .Values.log.otlpEndpoint }}
-- { name: OTEL_EXPORTER_OTLP_ENDPOINT, value: {{ quote . }} }
-{{- end }}
 - { name: NODE_NAME, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
 - { name: HOST_IP, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
 - { name: POD_IP, valueFrom: { fieldRef: { fieldPath: status.podIP } } }

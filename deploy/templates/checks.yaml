@@ -3,6 +3,10 @@
 {{- fail (printf "namespace: '%s' must be 'addax-system'" .Release.Namespace) }}
 {{- end }}
 
+{{- if .Values.log.otlpEndpoint }}
+{{- fail "log.otlpEndpoint: version 0.3 removed the OpenTelemetry exporter; remove this value" }}
+{{- end }}
+
 {{- $rules := .Files.Get "setting-rules.yaml" | fromYaml }}
 {{- range $name, $value := .Values.settings }}
 {{- $rule := get $rules $name }}

@@ -10,7 +10,26 @@ use std::{fmt, sync::Arc};
 
 use serde_json::Value;
 
-use crate::{error::ApiError, fault::RequestInfo, registry::Kind, rest::Api, store::Scope};
+use crate::{error::ApiError, registry::Kind, rest::Api, store::Scope};
+
+/// The attributes of a request that an [`Authorizer`] decides about.
+#[derive(Debug, Clone)]
+pub struct RequestInfo {
+    /// `get`, `list`, `watch`, `create`, `update`, `patch`, `delete` or `deletecollection`.
+    pub verb: &'static str,
+    /// API group, empty for core.
+    pub group: String,
+    /// API version.
+    pub version: String,
+    /// The plural.
+    pub resource: String,
+    /// Empty for cluster-scoped objects and for all namespaces.
+    pub namespace: String,
+    /// The name in the path, or the one that the field selector of a list or watch requires. Otherwise empty.
+    pub name: String,
+    /// `status` or empty.
+    pub subresource: String,
+}
 
 /// Decides about the requests of clients.
 pub trait Authorizer: fmt::Debug + Send + Sync {

@@ -1,25 +1,11 @@
-//! Per-request fault injection for tests.
+//! Per-request fault injection for tests. The module exists only with the feature `testing`.
 
 use std::{fmt, sync::Arc, time::Duration};
 
-/// The request attributes passed to a fault hook and to an [authorizer](crate::auth::Authorizer).
-#[derive(Debug, Clone)]
-pub struct RequestInfo {
-    /// `get`, `list`, `watch`, `create`, `update`, `patch`, `delete` or `deletecollection`.
-    pub verb: &'static str,
-    /// API group, empty for core.
-    pub group: String,
-    /// API version.
-    pub version: String,
-    /// The plural.
-    pub resource: String,
-    /// Empty for cluster-scoped objects and for all namespaces.
-    pub namespace: String,
-    /// The name in the path, or the one that the field selector of a list or watch requires. Otherwise empty.
-    pub name: String,
-    /// `status` or empty.
-    pub subresource: String,
-}
+use crate::{
+    auth::RequestInfo,
+    error::{About, ApiError},
+};
 
 /// What happens to a request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -46,6 +32,34 @@ pub struct Fault {
     pub delay: Duration,
     /// What happens then.
     pub outcome: Outcome,
+}
+
+impl Fault {
+    /// Returns the error with which the server responds instead of executing the request, if any.
+    pub(crate) fn before_request(&self, about: About) -> Result<(), ApiError> {
+        match self.outcome {
+            Outcome::Conflict => Err(ApiError::stale(about)),
+            Outcome::TooManyRequests => Err(ApiError::too_many_requests("injected fault", 1)),
+            Outcome::InternalError => Err(ApiError::internal("injected fault")),
+            Outcome::Serve | Outcome::LoseAnswer | Outcome::CutWatch(_) => Ok(()),
+        }
+    }
+
+    /// Returns the error that replaces the response to an executed request, if any.
+    pub(crate) fn after_request(&self) -> Result<(), ApiError> {
+        match self.outcome {
+            Outcome::LoseAnswer => Err(ApiError::timeout("injected fault: the answer was lost")),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the number of events after which a watch is closed.
+    pub(crate) fn watch_events_max(&self) -> Option<usize> {
+        match self.outcome {
+            Outcome::CutWatch(events) => Some(events),
+            _ => None,
+        }
+    }
 }
 
 impl From<Outcome> for Fault {

@@ -18,6 +18,7 @@ pub mod auth;
 pub mod clock;
 pub mod discovery;
 pub mod error;
+#[cfg(feature = "testing")]
 pub mod fault;
 mod gc;
 pub mod hooks;

@@ -18,10 +18,11 @@ use tokio::{
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
+#[cfg(feature = "testing")]
+use crate::fault::FaultHook;
 use crate::{
     auth::Authorizer,
     clock::Clock,
-    fault::FaultHook,
     gc,
     hooks::Hooks,
     http::{ApiService, Certificate, Client, Limits},
@@ -63,6 +64,7 @@ pub struct ServerConfig {
     /// Source of timestamps.
     pub clock: Clock,
     /// Faults to inject.
+    #[cfg(feature = "testing")]
     pub faults: FaultHook,
     /// Limits of requests.
     pub limits: Limits,
@@ -81,6 +83,7 @@ impl Default for ServerConfig {
             crds: Vec::new(),
             hooks: Hooks::default(),
             clock: Clock::system(),
+            #[cfg(feature = "testing")]
             faults: FaultHook::none(),
             limits: Limits::default(),
             store: StoreOptions::default(),
@@ -142,6 +145,7 @@ impl Embedded {
         let service = ApiService::new(
             api.clone(),
             config.limits.clone(),
+            #[cfg(feature = "testing")]
             config.faults.clone(),
             config.authorizer.clone(),
             shutdown.clone(),

@@ -86,6 +86,7 @@ pub struct WatchOptions {
     /// Longest duration of the watch.
     pub timeout: Duration,
     /// Fault injection: end the watch after so many events.
+    #[cfg(feature = "testing")]
     pub cut_after: Option<usize>,
 }
 
@@ -97,6 +98,7 @@ pub struct Watch {
     options: WatchOptions,
     initial: Vec<WatchEvent>,
     changes: Result<Watcher, ApiError>,
+    #[cfg(feature = "testing")]
     sent: usize,
 }
 
@@ -104,6 +106,7 @@ pub struct Watch {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum End {
     Reader,
+    #[cfg(feature = "testing")]
     Cut,
     Revoked,
 }
@@ -131,7 +134,15 @@ impl Watch {
         }
         let scope = Scope::resource(kind.storage(), namespace.map(str::to_owned));
         let changes = api.store.watch(scope, since).map_err(|error| ApiError::from_store(error, kind.about("")));
-        Ok(Self { api: api.clone(), kind, options, initial, changes, sent: 0 })
+        Ok(Self {
+            api: api.clone(),
+            kind,
+            options,
+            initial,
+            changes,
+            #[cfg(feature = "testing")]
+            sent: 0,
+        })
     }
 
     /// Sends events until the watch ends.
@@ -208,10 +219,14 @@ impl Watch {
     }
 
     async fn send(&mut self, sink: &mpsc::Sender<WatchEvent>, event: WatchEvent) -> Result<(), End> {
+        #[cfg(feature = "testing")]
         if self.options.cut_after.is_some_and(|cut| self.sent >= cut) {
             return Err(End::Cut);
         }
-        self.sent += 1;
+        #[cfg(feature = "testing")]
+        {
+            self.sent += 1;
+        }
         match timeout(STALL_MAX, sink.send(event)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(End::Reader),

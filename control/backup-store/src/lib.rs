@@ -45,6 +45,7 @@ mod restore;
 mod store;
 mod system;
 pub mod target;
+#[cfg(feature = "testing")]
 pub mod testing;
 mod transfer;
 mod verify;

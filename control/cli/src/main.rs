@@ -442,11 +442,8 @@ fn main() -> ExitCode {
     }
     let made = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let result = made.map_err(anyhow::Error::from).and_then(|runtime| {
-        let traces = runtime.block_on(async { telemetry::start(service) })?;
-        let result = runtime.block_on(run(cli));
-        // The last spans are lost if the collector is unavailable.
-        let _ = traces.map(|traces| traces.shutdown());
-        result
+        runtime.block_on(async { telemetry::start(service) })?;
+        runtime.block_on(run(cli))
     });
     match result {
         Ok(()) => ExitCode::SUCCESS,

@@ -1,29 +1,24 @@
-//! Logging and tracing setup.
+//! Logging setup.
 //!
 //! Logs go to standard error, at level `warn` for client commands and `info` for daemons. `ADDAX_LOG` overrides the
-//! level, and `ADDAX_LOG_FORMAT=json` selects JSON. Daemons export spans to an OpenTelemetry collector if the standard
-//! environment variables configure one. URLs are redacted in every log line, including those of libraries. Repeated
-//! messages are [rate-limited](crate::repeats).
-//!
-//! *Failures.* Spans are buffered in a bounded queue and exported by a dedicated thread. If the collector is
-//! unavailable, spans are dropped and the daemon is not delayed.
+//! level, and `ADDAX_LOG_FORMAT=json` selects JSON. URLs are redacted in every log line, including those of libraries.
+//! Repeated messages are [rate-limited](crate::repeats).
 
 use std::io::{self, Write};
 
 use anyhow::{Context, Result};
 use engine_rpc::log_writer::LogWriter;
-use opentelemetry::trace::TracerProvider;
-use opentelemetry_sdk::Resource;
-use opentelemetry_sdk::trace::SdkTracerProvider;
 use tracing::field::Field;
 use tracing_subscriber::fmt::format::{Writer, debug_fn};
 use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::prelude::*;
 use tracing_subscriber::{EnvFilter, fmt};
 
-/// Initializes logging and tracing. Must be called inside a runtime. `service` is the name of the daemon, if this is
-/// one. The caller must shut down the returned provider before exiting.
-pub fn start(service: Option<&'static str>) -> Result<Option<SdkTracerProvider>> {
+/// The variables with which version 0.2 exported traces to an OpenTelemetry collector.
+const COLLECTOR_VARIABLES: [&str; 2] = ["OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"];
+
+/// Initializes logging. Must be called inside a runtime. `service` is the name of the daemon, if this is one.
+pub fn start(service: Option<&'static str>) -> Result<()> {
     // Client commands report API errors themselves, so the log of `kube_client` would be redundant.
     let default = if service.is_some() { "info" } else { "warn,kube_client=off" };
     let filter = EnvFilter::try_from_env("ADDAX_LOG").unwrap_or_else(|_| EnvFilter::new(default));
@@ -37,13 +32,14 @@ pub fn start(service: Option<&'static str>) -> Result<Option<SdkTracerProvider>>
     let is_json = std::env::var("ADDAX_LOG_FORMAT").as_deref() == Ok("json");
     let logs =
         if is_json { logs.json().boxed() } else { logs.fmt_fields(debug_fn(write_field).delimited(" ")).boxed() };
-    let has_collector = ["OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"]
-        .iter()
-        .any(|name| std::env::var_os(name).is_some());
-    let provider = service.filter(|_| has_collector).map(provider).transpose()?;
-    let traces = provider.as_ref().map(|provider| tracing_opentelemetry::layer().with_tracer(provider.tracer("addax")));
-    tracing_subscriber::registry().with(logs).with(traces).with(crate::repeats::start()).with(filter).init();
-    Ok(provider)
+    tracing_subscriber::registry().with(logs).with(crate::repeats::start()).with(filter).init();
+    // A daemon starts nevertheless, because a cluster may set these standard variables in every container.
+    for name in COLLECTOR_VARIABLES {
+        if service.is_some() && std::env::var_os(name).is_some() {
+            tracing::error!("cannot export traces: version 0.3 removed the OpenTelemetry exporter; unset {name}");
+        }
+    }
+    Ok(())
 }
 
 /// Redacts the URLs in each write. The log layer passes every line in a single write, so no URL is split.
@@ -70,13 +66,6 @@ fn write_field(writer: &mut Writer<'_>, field: &Field, value: &dyn std::fmt::Deb
 /// Escapes unprintable characters, so that a string from a peer can neither forge a log line nor control a terminal.
 fn escape(text: &str) -> String {
     text.chars().map(|c| if c.is_ascii_graphic() { c.to_string() } else { c.escape_debug().to_string() }).collect()
-}
-
-fn provider(service: &'static str) -> Result<SdkTracerProvider> {
-    let exporter =
-        opentelemetry_otlp::SpanExporter::builder().with_tonic().build().context("OTEL_EXPORTER_OTLP_ENDPOINT")?;
-    let resource = Resource::builder().with_service_name(service).build();
-    Ok(SdkTracerProvider::builder().with_batch_exporter(exporter).with_resource(resource).build())
 }
 
 #[cfg(test)]

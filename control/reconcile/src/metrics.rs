@@ -1,4 +1,4 @@
-//! The metrics, traces and log lines of reconciles and watches.
+//! The metrics and log lines of reconciles and watches.
 
 use std::fmt::Display;
 use std::sync::atomic::{AtomicU64, Ordering};

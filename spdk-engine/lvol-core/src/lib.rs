@@ -8,7 +8,7 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | [`device`] | the block device trait; [`memory`] implements it for tests |
+//! | [`device`] | the block device trait; `memory` implements it for tests |
 //! | [`hooks`] | callbacks that pause the engine's I/O |
 //! | [`map`] | cluster maps that other threads read without locks |
 //! | [`store`] | the store: format, load, unload, grow, names |
@@ -45,6 +45,7 @@ pub mod hooks;
 pub mod injected;
 pub mod lvol;
 pub mod map;
+#[cfg(feature = "testing")]
 pub mod memory;
 pub mod store;
 #[cfg(feature = "testing")]
@@ -58,6 +59,7 @@ pub use hooks::{Hooks, NoHooks};
 pub use lost::LostBlocks;
 pub use lvol::Lvol;
 pub use map::{Map, MapView, Place};
+#[cfg(feature = "testing")]
 pub use memory::MemoryDevice;
 pub use store::Store;
 pub use types::*;

@@ -33,11 +33,12 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tower::Service;
 
+#[cfg(feature = "testing")]
+use crate::fault::FaultHook;
 use crate::{
-    auth::Authorizer,
+    auth::{Authorizer, RequestInfo},
     discovery,
     error::{About, ApiError},
-    fault::{FaultHook, RequestInfo},
     openapi,
     rest::Api,
 };
@@ -90,6 +91,7 @@ pub struct ApiService {
 struct Inner {
     api: Api,
     limits: Limits,
+    #[cfg(feature = "testing")]
     faults: FaultHook,
     authorizer: Option<Arc<dyn Authorizer>>,
     requests: Semaphore,
@@ -102,13 +104,22 @@ impl ApiService {
     pub fn new(
         api: Api,
         limits: Limits,
-        faults: FaultHook,
+        #[cfg(feature = "testing")] faults: FaultHook,
         authorizer: Option<Arc<dyn Authorizer>>,
         shutdown: CancellationToken,
     ) -> Self {
         let requests = Semaphore::new(limits.requests_max);
         Self {
-            inner: Arc::new(Inner { api, limits, faults, authorizer, requests, watches: Mutex::default(), shutdown }),
+            inner: Arc::new(Inner {
+                api,
+                limits,
+                #[cfg(feature = "testing")]
+                faults,
+                authorizer,
+                requests,
+                watches: Mutex::default(),
+                shutdown,
+            }),
         }
     }
 

@@ -18,9 +18,9 @@ use super::{
     route::{Query, ResourcePath},
 };
 use crate::{
+    auth::RequestInfo,
     clock::Clock,
     error::{ApiError, Cause},
-    fault::{Outcome, RequestInfo},
     patch::Patch,
     registry::{Access, Kind},
     rest::{Api, DeleteOptions, FieldValidation, ListOptions, Propagation, Subresource, VersionMatch, WriteOptions},
@@ -85,20 +85,19 @@ impl ApiService {
         let info = call.info();
         self.refresh().await?;
         call.api = self.authorize(&parts, Some(&info))?;
+        #[cfg(feature = "testing")]
         let fault = self.inner.faults.decide(&info);
-        match fault.outcome {
-            Outcome::Conflict => return Err(ApiError::stale(call.kind.about(call.name()))),
-            Outcome::TooManyRequests => return Err(ApiError::too_many_requests("injected fault", 1)),
-            Outcome::InternalError => return Err(ApiError::internal("injected fault")),
-            Outcome::Serve | Outcome::LoseAnswer | Outcome::CutWatch(_) => {}
-        }
+        #[cfg(feature = "testing")]
+        fault.before_request(call.kind.about(call.name()))?;
         if call.verb == "watch" {
+            #[cfg(feature = "testing")]
             tokio::time::sleep(fault.delay).await;
-            let cut_after = match fault.outcome {
-                Outcome::CutWatch(events) => Some(events),
-                _ => None,
-            };
-            return self.watch(call, client, cut_after);
+            return self.watch(
+                call,
+                client,
+                #[cfg(feature = "testing")]
+                fault.watch_events_max(),
+            );
         }
         let _permit = self
             .inner
@@ -107,16 +106,16 @@ impl ApiService {
             .map_err(|_| ApiError::too_many_requests("too many requests, please try again later", 1))?;
         let deadline = self.inner.limits.request_timeout;
         let serve = async {
+            #[cfg(feature = "testing")]
             tokio::time::sleep(fault.delay).await;
             self.serve(&call, body).await
         };
         let answer = timeout(deadline, serve)
             .await
             .map_err(|_| ApiError::timeout(format!("the request took longer than {} s", deadline.as_secs())))??;
-        match fault.outcome {
-            Outcome::LoseAnswer => Err(ApiError::timeout("injected fault: the answer was lost")),
-            _ => Ok(answer),
-        }
+        #[cfg(feature = "testing")]
+        fault.after_request()?;
+        Ok(answer)
     }
 
     fn call(&self, path: ResourcePath, form: Form, parts: &Parts) -> Result<Call, ApiError> {
@@ -276,7 +275,12 @@ impl ApiService {
         Ok(json_response(StatusCode::OK, &list_object(&call.kind, metadata, &deleted), &[]))
     }
 
-    fn watch(&self, mut call: Call, client: Client, cut_after: Option<usize>) -> Result<Response<Body>, ApiError> {
+    fn watch(
+        &self,
+        mut call: Call,
+        client: Client,
+        #[cfg(feature = "testing")] cut_after: Option<usize>,
+    ) -> Result<Response<Body>, ApiError> {
         let guard = self.count_watch(client)?;
         let limits = &self.inner.limits;
         let watch_timeout = match parse_number(&call.query, "timeoutSeconds")? {
@@ -294,6 +298,7 @@ impl ApiService {
             initial_events,
             bookmark_interval: limits.bookmark_interval,
             timeout: watch_timeout,
+            #[cfg(feature = "testing")]
             cut_after,
         };
         let watch = Watch::start(&call.api, call.kind.clone(), call.path.namespace.as_deref(), options)?;

@@ -225,8 +225,7 @@ pub fn reference() -> String {
      `backup/Restore`.\n";
     page += "\nAlerts based on these metrics are in `deploy/monitoring/alerts.yaml`, and a Grafana dashboard is in \
      the same directory.\n`addax top` shows the I/O of volumes in a terminal. I/O counters reset when an \
-     engine restarts.\n\nIf `OTEL_EXPORTER_OTLP_ENDPOINT` is set (gRPC), a \
-     manager sends a trace of each reconcile to that OpenTelemetry collector.\n`ADDAX_LOG_FORMAT=json` \
+     engine restarts.\n\n`ADDAX_LOG_FORMAT=json` \
      switches logs to JSON. The log lines of one reconcile share its `id`.\n\nThis page is generated from \
      the source code: `ADDAX_RECORD=1 cargo test -p addax-manager metrics`.\n";
     page

@@ -20,7 +20,7 @@ use addax_api::readmission::{PLACEHOLDER_PREFIX, replace_host};
 use addax_api::volume::ANNOTATION_FORMATTING;
 use addax_api::volume_attachment::{TICKET_CLI, Ticket, TicketParameters, TicketType, VolumeAttachmentSpec};
 use addax_api::{Condition, Node, NodeSpec, Volume};
-use addax_apiserver::fault::RequestInfo;
+use addax_apiserver::auth::RequestInfo;
 use addax_apiserver::registry::Kind;
 use addax_apiserver::rest::Api;
 use serde::Deserialize;

@@ -23,9 +23,8 @@ mod tests;
 use std::sync::Arc;
 
 use addax_api::NAMESPACE;
-use addax_apiserver::auth::{Authorizer, Permit};
+use addax_apiserver::auth::{Authorizer, Permit, RequestInfo};
 use addax_apiserver::error::ApiError;
-use addax_apiserver::fault::RequestInfo;
 use addax_apiserver::registry::Kind;
 use addax_apiserver::rest::Api;
 use addax_apiserver::store::{Key, Scope};

@@ -7,7 +7,7 @@
 use addax_api::kubernetes::csi_object_name;
 use addax_api::name::engine_name;
 use addax_api::{Engine, NAMESPACE, Volume, VolumeAttachment};
-use addax_apiserver::fault::RequestInfo;
+use addax_apiserver::auth::RequestInfo;
 use addax_apiserver::registry::Kind;
 use addax_apiserver::rest::Api;
 use addax_apiserver::store::Scope;

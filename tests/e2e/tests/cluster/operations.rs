@@ -1,4 +1,4 @@
-//! Observability on a cluster of real processes: settings, events, metrics, traces, orphans and support bundles.
+//! Observability on a cluster of real processes: settings, events, metrics, orphans and support bundles.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
@@ -132,7 +132,7 @@ fn promtool_accepts_the_alerts_and_the_queries_of_the_dashboard() {
 
 #[test]
 #[ignore = "needs ADDAX_BIN_DIR"]
-fn io_is_counted_passes_are_traced_and_an_orphan_is_found() {
+fn io_is_counted_and_an_orphan_is_found() {
     let cluster = LocalCluster::up(3).unwrap();
     let objects = Objects::of(&cluster.dir().join("kubeconfig")).unwrap();
     cluster.create("data", 16).unwrap();
@@ -155,20 +155,6 @@ fn io_is_counted_passes_are_traced_and_an_orphan_is_found() {
             .to_string()
             .contains("no file system of the volume is mounted")
     );
-
-    // A collector that only listens is enough, because the first export needs no response.
-    let collector = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    LocalCluster::signal(&cluster.processes_of_role("node-2", "manager"), nix::sys::signal::SIGTERM).unwrap();
-    wait(|| cluster.processes_of_role("node-2", "manager"), Vec::is_empty);
-    let mut manager = cluster.command(&["manager", "--node", "node-2"]).unwrap();
-    manager.env("OTEL_EXPORTER_OTLP_ENDPOINT", format!("http://{}", collector.local_addr().unwrap()));
-    std::thread::spawn(move || manager.output());
-    collector.set_nonblocking(true).unwrap();
-    let mut stream = wait(|| collector.accept(), Result::is_ok).unwrap().0;
-    let mut sent = Vec::new();
-    stream.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
-    let _ = stream.read_to_end(&mut sent);
-    assert!(["addax-manager", "reconcile", "node-2"].iter().all(|word| String::from_utf8_lossy(&sent).contains(word)));
 
     // The objects are lost, and the data is not. A running manager would recreate the Replica objects.
     cluster.cli(&["volume", "detach", "data"]).unwrap();

@@ -241,6 +241,7 @@ fn an_error_names_the_value_and_what_is_allowed() {
         ("agent.memoryMiB=1Ti", ["agent.memoryMiB: '1Ti'", "from 8 to 65536 MiB"]),
         ("agent.memoryMiB=65", ["agent.memoryMiB: '65'", "a multiple of 2 MiB"]),
         ("image.digests.addax=latest", ["digests", "sha256"]),
+        ("log.otlpEndpoint=http://192.0.2.1:4317", ["log.otlpEndpoint", "remove this value"]),
         ("extraEnv[0].name=POD_IP", ["extraEnv", "'POD_IP' is already set"]),
         (r"podLabels.app\.kubernetes\.io/name=x", ["podLabels", "use another label"]),
         ("ui.enabled=true,ui.ingress.enabled=true", ["ui.ingress.enabled", "needs ui.tlsSecret"]),

@@ -12,7 +12,7 @@ stateDir: /srv/addax
 kubeletDir: /var/lib/k0s/kubelet
 firstDiskSize: ""
 settings: { fast-pod-failover: true, node-down-pod-deletion-policy: both, node-down-out-of-service-taint: true, rebuild-bandwidth-cluster-limit: 1000000 }
-log: { filter: "info,addax_agent=debug", format: json, otlpEndpoint: "http://192.0.2.1:4317" }
+log: { filter: "info,addax_agent=debug", format: json }
 hosts: [store-1]
 agent: { updateStrategy: RollingUpdate, cores: "[2,3]", memoryMiB: 128, hugepages: true, diskDirs: [/mnt/a, /mnt/b] }
 spdk: { enabled: true, cores: "[4-5]", reactorMode: interrupt, memoryMiB: 128, spdkMemoryMiB: 1024, hugepagesMiB: 2048 }
