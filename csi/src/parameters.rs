@@ -50,6 +50,8 @@ pub enum Values {
     Words(&'static [&'static str]),
     /// `true` or `false`.
     Switch,
+    /// Only `false`: the feature was removed, but existing classes are immutable and may still name it.
+    Removed,
     /// A comma-separated list of names.
     Names,
     /// Any string.
@@ -94,7 +96,7 @@ pub const PARAMETERS: &[Parameter] = {
         row("checksums", Switch, Spec, "true", "store and verify block checksums"),
         row("writeThrough", Switch, Fixed, "false", "make every write durable before it is acknowledged"),
         row(SECTOR_SIZE, Values::Either(SECTOR_SIZES), Fixed, "4096, or that of the source", "[logical sector size](concepts.md#sector-size) in bytes"),
-        row("reservations", Switch, Spec, "false", "enable NVMe reservations; takes effect at the next attachment"),
+        row("reservations", Values::Removed, Spec, "false", "removed in version 0.3"),
         row("frontend", Words(&["nvmf", "rdma"]), Fixed, "nvmf", "rdma connects over [NVMe/RDMA](data-planes.md#nvmerdma); nvmf uses the frontend of the node plugin"),
         row("dataLocality", Words(DataLocality::WORDS), Spec, "disabled", "keep a replica on the node of the pod"),
         row("replicaAutoBalance", Words(AutoBalance::WORDS), Spec, "cluster setting", "policy for rebalancing replicas"),
@@ -139,6 +141,7 @@ impl std::fmt::Display for Values {
             Self::Words(words) => f.write_str(&words.join(" or ")),
             Self::Switch => f.write_str("true or false"),
             Self::Names => f.write_str("a comma-separated list of names"),
+            Self::Removed => f.write_str("false"),
             Self::Text => f.write_str("any text"),
         }
     }
@@ -152,6 +155,12 @@ impl Values {
             Self::Words(words) => words.contains(&text).then(|| text.into()),
             Self::Switch => text.parse::<bool>().ok().map(Value::from),
             Self::Names => Some(names(text).collect()).filter(|_| names(text).all(|one| one.len() <= MAX_LABEL)),
+            Self::Removed if text == "false" => Some(false.into()),
+            Self::Removed => {
+                return Err(Status::invalid_argument(format!(
+                    "parameter {name} is {text:?}, but version 0.3 removed this feature; recreate the class without it"
+                )));
+            }
             Self::Text => Some(text.into()),
         };
         value.ok_or_else(|| Status::invalid_argument(format!("parameter {name} is {text:?}: must be {self}")))
@@ -335,6 +344,7 @@ mod tests {
         {
             let text = match known.values {
                 Values::Count(_, most) => most.to_string(),
+                Values::Removed => continue,
                 Values::Either([one, _]) => one.to_string(),
                 Values::Words(words) => words[1].to_owned(),
                 _ => (known.default != "true").to_string(),
@@ -366,6 +376,13 @@ mod tests {
         }
         Class::parse(&one("csi.storage.k8s.io/pvc/name", "data"), &none).unwrap();
         assert_eq!(Class::parse(&one("iops", "1"), &one("iops", "2")).unwrap().spec["qos"], json!({"iops": 2}));
+    }
+
+    #[test]
+    fn a_class_can_disable_reservations_but_cannot_enable_them() {
+        let parse = |text| Class::parse(&one("reservations", text), &Map::new());
+        assert_eq!(parse("false").unwrap().spec["reservations"], false);
+        assert!(parse("true").unwrap_err().message().contains("version 0.3 removed"));
     }
 
     #[test]

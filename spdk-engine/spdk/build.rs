@@ -7,6 +7,7 @@ fn main() {
         "spdk_nvmf_request_exec",
         "spdk_nvmf_subsystem_host_allowed",
         "nvmf_subsystem_remove_ctrlr",
+        "nvmf_ns_get_rescap",
         "nvmf_transport_poll_group_add",
         "spdk_nvmf_request_get_buffers",
         "spdk_sock_recv",

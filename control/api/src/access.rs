@@ -1,4 +1,4 @@
-//! Host access to a volume: frontend, host Secrets, socket owner, QoS limits and NVMe reservations.
+//! Host access to a volume: frontend, host Secrets, socket owner and QoS limits.
 
 use std::collections::BTreeMap;
 
@@ -83,7 +83,7 @@ pub struct AttachedWith {
     /// Interface through which the hosts access the volume.
     #[serde(default)]
     pub frontend: Frontend,
-    /// Whether NVMe reservations are enabled.
+    /// Whether the volume was attached with the NVMe reservations of version 0.2.
     #[serde(default, skip_serializing_if = "is_default")]
     pub reservations: bool,
     /// Owner of the NBD or vhost-user socket.
@@ -94,34 +94,11 @@ pub struct AttachedWith {
     pub tickets: Vec<String>,
 }
 
-/// The NVMe reservations of a volume.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Reservations {
-    /// Reservation generation counter, incremented by registrations and preemptions.
-    #[serde(default)]
-    #[schemars(range(min = 0, max = 4294967295_u32), with = "i64")]
-    pub generation: u32,
-    /// Whether hosts requested Persist Through Power Loss (PTPL). Reservations are persisted in either case.
-    #[serde(default)]
-    pub persists: bool,
-    /// NVMe reservation type, 1 to 6, or 0 if there is no reservation.
-    #[serde(default, rename = "type")]
-    #[schemars(range(min = 0, max = 6))]
-    pub type_: u32,
-    /// Host identifier of the reservation holder.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub holder: Option<String>,
-    /// Registered hosts.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(length(max = 16))]
-    pub registrants: Vec<Registrant>,
-}
-
-/// A host that is registered with a volume.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Registrant {
-    /// NVMe host identifier.
-    pub host: String,
-    /// Reservation key, as 16 hexadecimal digits.
-    pub key: String,
+/// Explains why a volume that still requests NVMe reservations admits no host, and what to do about it.
+pub fn reservations_removed(volume: &str) -> String {
+    format!(
+        "volume {volume} admits no NVMe host, because it uses NVMe reservations, which version 0.3 removed; stop or \
+         disallow every host that must stay fenced, run `addax volume set {volume} --reservations=false`, then detach \
+         the volume and attach it again"
+    )
 }

@@ -77,7 +77,7 @@ pub struct EngineSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     pub frontend: Frontend,
 
-    /// Whether NVMe reservations are enabled, copied from the Volume when it was attached.
+    /// Copied from the Volume when it was attached. If it is true, the engine admits no NVMe host.
     #[serde(default, skip_serializing_if = "is_default")]
     pub reservations: bool,
 

@@ -17,7 +17,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::Time;
-use crate::access::{AttachedWith, Frontend, Qos, Reservations, SECRET_NAME, Transport};
+use crate::access::{AttachedWith, Frontend, Qos, SECRET_NAME, Transport};
 use crate::backup::LastBackup;
 use crate::condition::Condition;
 use crate::history::StandbySource;
@@ -103,8 +103,6 @@ pub const REASON_DELETION_PENDING: &str = "DeletionPending";
 /// Annotation that confirms a pending deletion. Its value must be `UID/DELETION_TIMESTAMP` of the Volume, so that it cannot be
 /// written before the deletion and does not apply to any other.
 pub const ANNOTATION_CONFIRM_DELETION: &str = "addax.io/confirm-deletion";
-/// Annotation that accepts reservations which may be outdated. Its value must equal `status.reservationsHold`.
-pub const ANNOTATION_CONFIRM_RESERVATIONS: &str = "addax.io/confirm-reservations";
 /// Annotation of a Volume: the formatting marker, which permits a mount to format the volume (ADR 90).
 pub const ANNOTATION_FORMATTING: &str = "addax.io/csi-formatting";
 /// Reason of [`CONDITION_ACCESSIBLE`]: a host may have cached writes that all replicas have lost.
@@ -271,9 +269,8 @@ pub struct VolumeSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     pub qos: Qos,
 
-    /// Whether NVMe reservations are enabled, with which hosts can fence each other. A change takes effect at the next
-    /// attachment. Reservations are stored in the volume's status so that they survive an engine restart; hosts can
-    /// change them only while the API server is reachable.
+    /// Removed in version 0.3. A volume that still has this field set admits no NVMe host, because a host that a
+    /// reservation has fenced could write again. Set it to false, then detach the volume and attach it again.
     #[serde(default, skip_serializing_if = "is_default")]
     pub reservations: bool,
 
@@ -492,6 +489,11 @@ pub struct LvolReference {
     pub name: String,
 }
 
+/// Returns the schema of an object whose fields the API server stores without validating them.
+fn opaque_object(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
+    schemars::json_schema!({"type": "object", "nullable": true, "x-kubernetes-preserve-unknown-fields": true})
+}
+
 impl Volume {
     fn attached_with(&self) -> Option<&AttachedWith> {
         self.status.as_ref()?.attached_with.as_deref()
@@ -502,7 +504,7 @@ impl Volume {
         self.attached_with().map_or(self.spec.frontend, |current| current.frontend)
     }
 
-    /// Whether reservations are enabled in the current attachment, or in the next one if there is none.
+    /// Whether the current attachment, or the next one if there is none, requests the reservations of version 0.2.
     pub fn has_reservations(&self) -> bool {
         self.attached_with().map_or(self.spec.reservations, |current| current.reservations)
     }
@@ -700,15 +702,10 @@ pub struct VolumeStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub facts: Option<Box<crate::facts::VolumeFacts>>,
 
-    /// NVMe reservation state: registrants and holder. Only the agent of the engine in the membership record changes
-    /// it.
+    /// NVMe reservation state of version 0.2. Agents of that version need it to keep hosts fenced until they are upgraded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub reservations: Option<Box<Reservations>>,
-
-    /// Set if the reservations may be outdated, as after a restore of the API objects. No NVMe host is admitted until the
-    /// annotation `addax.io/confirm-reservations` has this value.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub reservations_hold: Option<String>,
+    #[schemars(schema_with = "opaque_object")]
+    pub reservations: Option<Box<serde_json::Value>>,
 
     /// Settings of the current attachment. A move or a failover keeps them, even if the spec has changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]

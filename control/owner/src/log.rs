@@ -1,7 +1,7 @@
 //! The engine log, from which an agent reopens its volume without the API server (rule 33).
 //!
 //! In addition to the membership updates, the log holds everything else that an open would read from the Volume's
-//! status. `P` identifies a data-plane process, and `R` holds the NVMe reservations.
+//! status. `P` identifies a data-plane process.
 //!
 //! *Invariants.* The file contains every update that the engine has sent, or it is invalid. The driver therefore sends
 //! an update only after it has saved the change that [`Log::unsaved`] returns. Deleting the file counts as saving it,
@@ -15,21 +15,19 @@ use crate::attempt::Plan;
 
 /// The contents of a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Logged<P, R> {
+pub struct Logged<P> {
     /// The membership updates.
     pub updates: UpdateLog,
     /// The process that ran the mirror last, if the agent can tell whether it is alive.
     pub process: Option<P>,
     /// The mirror's record with the latest checkpoints that the agent has seen (rule 24).
     pub checkpoints: Option<Config>,
-    /// The reservations that are in effect, once they have been read.
-    pub reservations: Option<R>,
 }
 
-impl<P, R> Logged<P, R> {
-    /// Returns a log without checkpoints and reservations.
+impl<P> Logged<P> {
+    /// Returns a log without checkpoints.
     pub fn new(updates: UpdateLog, process: Option<P>) -> Self {
-        Self { updates, process, checkpoints: None, reservations: None }
+        Self { updates, process, checkpoints: None }
     }
 
     /// Returns the incarnation ID of the engine.
@@ -40,28 +38,28 @@ impl<P, R> Logged<P, R> {
 
 /// The log of one volume in memory.
 #[derive(Debug)]
-pub struct Log<P, R> {
-    logged: Option<Logged<P, R>>,
+pub struct Log<P> {
+    logged: Option<Logged<P>>,
     /// Number of changes so far.
     changes: u64,
     /// Number of changes that the file is known to contain.
     saved: u64,
 }
 
-impl<P: Copy + Eq, R: Clone + Eq> Log<P, R> {
+impl<P: Copy + Eq> Log<P> {
     /// Starts with the contents of the file, if it is valid.
-    pub fn new(logged: Option<Logged<P, R>>) -> Self {
+    pub fn new(logged: Option<Logged<P>>) -> Self {
         // A file that cannot be read now must not become valid again after the next update.
         Self { changes: u64::from(logged.is_none()), saved: 0, logged }
     }
 
     /// Returns the contents.
-    pub fn get(&self) -> Option<&Logged<P, R>> {
+    pub fn get(&self) -> Option<&Logged<P>> {
         self.logged.as_ref()
     }
 
     /// Replaces the log, or deletes it if `logged` is `None`.
-    pub fn replace(&mut self, logged: Option<Logged<P, R>>) {
+    pub fn replace(&mut self, logged: Option<Logged<P>>) {
         self.changes += u64::from(self.logged != logged);
         self.logged = logged;
     }
@@ -105,7 +103,7 @@ impl<P: Copy + Eq, R: Clone + Eq> Log<P, R> {
     }
 
     /// Changes the log if it belongs to the engine `instance`.
-    pub fn change(&mut self, instance: &str, change: impl FnOnce(&mut Logged<P, R>)) {
+    fn change(&mut self, instance: &str, change: impl FnOnce(&mut Logged<P>)) {
         let Some(logged) = self.logged.as_mut().filter(|logged| logged.instance() == instance) else { return };
         let before = logged.clone();
         change(logged);

@@ -10,7 +10,7 @@
 //! | Label cache | A copy of the label | The replica's agent | A reboot; a missing data disk | Wins only if it is newer and was never written as the label ([`cache_precedes_label`]). The higher admitted epoch of the two is kept. |
 //! | `engines` table | Desired state, the agent's engines, facts | The engine's agent | A reboot, but possibly as an older version | Its facts win within their own epoch, and count in no other ([`kept_facts`]). |
 //! | `rollbacks` table | Checkpoints that revealed a rollback | The engine's agent | A reboot; the removal of the engine | Adds to the checkpoints of its own lineage ([`checkpoints_for_open`], [`record_with`]). |
-//! | Engine log | Sent updates, checkpoints, reservations | The engine's agent | A failed system disk, but no reboot | Replaces an unavailable record, only for the last engine that served ([`log_for_reopen`]). |
+//! | Engine log | Sent updates, checkpoints | The engine's agent | A failed system disk, but no reboot | Replaces an unavailable record, only for the last engine that served ([`log_for_reopen`]). |
 //! | Admission file | The engine that a replica admitted last | The replica's agent | The same as the engine log | Replaces an unavailable record, only if the label names the same engine. |
 //! | Clean-stop marker | The boot ID before a clean stop | The node's agent | One reboot; it is deleted at the next start | Replaces the machine's boot ID. Without it, a reboot counts as a power loss (rule 1). |
 //!

@@ -45,8 +45,6 @@ pub enum Event {
         #[serde(flatten)]
         range: CorruptedRange,
     },
-    /// A host requests a change to the reservations of the mirror's namespace.
-    Reservations { name: String },
     /// A client has connected or disconnected. `name` is the NQN of its subsystem, or the bdev of its NBD export or
     /// vhost-user controller.
     Connections { name: String },
@@ -66,8 +64,7 @@ impl Event {
             | Self::Progress { name, .. }
             | Self::Checkpoint { name }
             | Self::Scrub { name, .. }
-            | Self::Corruption { name, .. }
-            | Self::Reservations { name } => Some(name),
+            | Self::Corruption { name, .. } => Some(name),
             Self::Connections { .. } | Self::Unknown => None,
         }
     }

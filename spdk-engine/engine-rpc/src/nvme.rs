@@ -1,7 +1,6 @@
 //! Parameters and results of the methods of the NVMe-oF target (`addax_nvmf_*`) and initiator (`addax_nvme_*`).
 
 use serde::{Deserialize, Serialize};
-use uuid::Uuid;
 
 /// Parameters of `addax_nvme_set_psk`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -47,8 +46,9 @@ pub struct ReplacePlaceholder {
     pub nqn: String,
     pub nsid: u32,
     pub bdev_name: String,
-    /// The reservations that the caller persists, if the namespace supports them.
-    pub reservations: Option<ReservationsJson>,
+    /// An agent of version 0.2 sends `null` here. Any other value is rejected.
+    #[serde(default, skip_serializing)]
+    pub reservations: (),
 }
 
 /// Parameters of `addax_nvmf_set_outdated_hosts`, whose result maps each of the hosts to an [`OutdatedDevice`].
@@ -111,54 +111,13 @@ impl Default for ConnectionLimits {
     }
 }
 
-/// Parameters of `addax_nvmf_get_reservations`, and of SPDK's method that removes a namespace.
+/// Parameters of SPDK's method that removes a namespace.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NamespaceName {
     pub nqn: String,
     pub tgt_name: Option<String>,
     pub nsid: u32,
-}
-
-/// The result of `addax_nvmf_get_reservations`. `R` is [`ReservationsJson`], or the type in which a caller stores it.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct ReservationStatus<R> {
-    #[serde(default)]
-    pub in_force: R,
-    /// The change that waits to be persisted and confirmed.
-    pub proposed: Option<R>,
-}
-
-/// Parameters of `addax_nvmf_confirm_reservations`. `R` is as in [`ReservationStatus`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct ConfirmReservations<R> {
-    pub nqn: String,
-    pub nsid: u32,
-    /// The state that the caller has persisted.
-    pub kept: R,
-}
-
-/// The reservation state of a namespace.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct ReservationsJson {
-    pub generation: u32,
-    pub persists: bool,
-    /// The reservation type, or 0 while no host holds a reservation.
-    #[serde(rename = "type")]
-    pub kind: u8,
-    pub holder: Option<Uuid>,
-    pub registrants: Vec<RegistrantJson>,
-}
-
-/// A registered host in [`ReservationsJson`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct RegistrantJson {
-    pub host: Uuid,
-    /// The key as a hexadecimal string, because some JSON parsers lose 64-bit precision.
-    pub key: String,
 }
 
 /// The `in_capsule_data_size` of a node's NVMe/TCP transports, and the maximum of Addax's target. A write of up to this many

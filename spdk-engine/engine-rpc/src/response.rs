@@ -45,7 +45,7 @@ pub struct DataPlane {
 
 impl Default for DataPlane {
     fn default() -> Self {
-        let capabilities = vec![Capability::HostTls, Capability::Reservations, Capability::EngineImages];
+        let capabilities = vec![Capability::HostTls, Capability::EngineImages];
         Self { name: "addax-engine".to_owned(), capabilities, embeds_spdk: false }
     }
 }

@@ -257,8 +257,6 @@ wire_enum! {
     Capability {
         /// The target that serves hosts can require TLS from individual hosts.
         HostTls = "hostTls",
-        /// Reservations are kept when the engine moves.
-        Reservations = "reservations",
         /// An engine image can replace the binary.
         EngineImages = "engineImages",
         /// NVMe drives can be used through a userspace PCIe driver.

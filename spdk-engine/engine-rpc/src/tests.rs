@@ -90,7 +90,6 @@ fn events_keep_their_encoding() {
         json!({"type": "checkpoint", "name": "m"}),
         json!({"type": "scrub", "name": "m", "state": "over"}),
         json!({"type": "corruption", "name": "m", "replica": "a", "offset": 0, "length": 512, "outcome": "lost"}),
-        json!({"type": "reservations", "name": "m"}),
     ] {
         assert_eq!(round_trip::<Event>(&event).mirror(), Some("m"));
     }

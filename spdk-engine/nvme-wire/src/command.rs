@@ -8,7 +8,6 @@ use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use crate::Status;
-pub use crate::reservation::{ReservationAcquire, ReservationRegister, ReservationRelease};
 pub use crate::sgl::Sgl;
 
 /// Opcodes. Bits 1:0 give the direction of the data, see [`Direction`].
@@ -31,15 +30,9 @@ pub mod opcode {
         pub const WRITE: u8 = 0x01;
         pub const READ: u8 = 0x02;
         pub const WRITE_UNCORRECTABLE: u8 = 0x04;
-        pub const COMPARE: u8 = 0x05;
         pub const WRITE_ZEROES: u8 = 0x08;
         pub const DATASET_MANAGEMENT: u8 = 0x09;
         pub const VERIFY: u8 = 0x0C;
-        pub const RESERVATION_REGISTER: u8 = 0x0D;
-        pub const RESERVATION_REPORT: u8 = 0x0E;
-        pub const RESERVATION_ACQUIRE: u8 = 0x11;
-        pub const RESERVATION_RELEASE: u8 = 0x15;
-        pub const COPY: u8 = 0x19;
     }
     /// Any Fabrics command, on either kind of queue (Base 2.0, 6).
     pub const FABRICS: u8 = 0x7F;
@@ -230,7 +223,7 @@ impl Cqe {
     }
 }
 
-/// The range and options of a Read, Write, Compare or Verify (NVM 1.0, 3.2.1, 3.2.4 to 3.2.6).
+/// The range and options of a Read, Write or Verify (NVM 1.0, 3.2.4 to 3.2.6).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct BlockRange {
     /// First logical block.
@@ -296,8 +289,6 @@ pub enum IoCommand {
     Read(BlockRange),
     /// Write (NVM 1.0, 3.2.6).
     Write(BlockRange),
-    /// Compare (NVM 1.0, 3.2.1).
-    Compare(BlockRange),
     /// Verify (NVM 1.0, 3.2.5).
     Verify(BlockRange),
     /// Write Uncorrectable (NVM 1.0, 3.2.7).
@@ -316,38 +307,13 @@ pub enum IoCommand {
         /// Attribute Deallocate (AD). Without it the command is a hint.
         deallocate: bool,
     },
-    /// Copy (NVM 1.0, 3.2.2); the data is a list of [`CopyRange`].
-    Copy {
-        /// First destination block.
-        sdlba: u64,
-        /// Source ranges, 1 to 256.
-        ranges: u16,
-        /// Descriptor format; this crate knows format 0.
-        format: u8,
-        /// Force Unit Access for the destination.
-        fua: bool,
-    },
-    /// Reservation Register.
-    ReservationRegister(ReservationRegister),
-    /// Reservation Report.
-    ReservationReport {
-        /// Requested length in bytes.
-        bytes: u64,
-        /// Extended data structure (128-bit host identifiers).
-        extended: bool,
-    },
-    /// Reservation Acquire.
-    ReservationAcquire(ReservationAcquire),
-    /// Reservation Release.
-    ReservationRelease(ReservationRelease),
 }
 
 impl IoCommand {
     /// The typed view of an I/O submission.
     ///
     /// # Errors
-    /// [`Status::INVALID_OPCODE`] for any opcode not listed in [`opcode::io`]; [`Status::INVALID_FIELD`] for a
-    /// reservation action that does not exist.
+    /// [`Status::INVALID_OPCODE`] for any opcode not listed in [`opcode::io`].
     pub fn parse(sqe: &Sqe) -> Result<Self, Status> {
         let cdw10 = sqe.cdw10.get();
         let cdw11 = sqe.cdw11.get();
@@ -357,7 +323,6 @@ impl IoCommand {
             opcode::io::READ => Self::Read(BlockRange::parse(sqe)),
             opcode::io::WRITE => Self::Write(BlockRange::parse(sqe)),
             opcode::io::WRITE_UNCORRECTABLE => Self::WriteUncorrectable(BlockRange::parse(sqe)),
-            opcode::io::COMPARE => Self::Compare(BlockRange::parse(sqe)),
             opcode::io::VERIFY => Self::Verify(BlockRange::parse(sqe)),
             opcode::io::WRITE_ZEROES => {
                 Self::WriteZeroes { range: BlockRange::parse(sqe), deallocate: cdw12 & DEALLOCATE != 0 }
@@ -365,18 +330,6 @@ impl IoCommand {
             opcode::io::DATASET_MANAGEMENT => {
                 Self::DatasetManagement { ranges: (cdw10 as u16 & 0xFF) + 1, deallocate: cdw11 & 4 != 0 }
             }
-            opcode::io::COPY => Self::Copy {
-                sdlba: sqe.cdw10_11(),
-                ranges: (cdw12 as u16 & 0xFF) + 1,
-                format: (cdw12 >> 8) as u8 & 0xF,
-                fua: cdw12 & FUA != 0,
-            },
-            opcode::io::RESERVATION_REGISTER => Self::ReservationRegister(ReservationRegister::parse(cdw10)?),
-            opcode::io::RESERVATION_REPORT => {
-                Self::ReservationReport { bytes: (u64::from(cdw10) + 1) * 4, extended: cdw11 & 1 != 0 }
-            }
-            opcode::io::RESERVATION_ACQUIRE => Self::ReservationAcquire(ReservationAcquire::parse(cdw10)?),
-            opcode::io::RESERVATION_RELEASE => Self::ReservationRelease(ReservationRelease::parse(cdw10)?),
             _ => return Err(Status::INVALID_OPCODE),
         })
     }
@@ -388,15 +341,9 @@ impl IoCommand {
             Self::Read(_) => opcode::io::READ,
             Self::Write(_) => opcode::io::WRITE,
             Self::WriteUncorrectable(_) => opcode::io::WRITE_UNCORRECTABLE,
-            Self::Compare(_) => opcode::io::COMPARE,
             Self::Verify(_) => opcode::io::VERIFY,
             Self::WriteZeroes { .. } => opcode::io::WRITE_ZEROES,
             Self::DatasetManagement { .. } => opcode::io::DATASET_MANAGEMENT,
-            Self::Copy { .. } => opcode::io::COPY,
-            Self::ReservationRegister(_) => opcode::io::RESERVATION_REGISTER,
-            Self::ReservationReport { .. } => opcode::io::RESERVATION_REPORT,
-            Self::ReservationAcquire(_) => opcode::io::RESERVATION_ACQUIRE,
-            Self::ReservationRelease(_) => opcode::io::RESERVATION_RELEASE,
         }
     }
 
@@ -405,11 +352,7 @@ impl IoCommand {
         let mut sqe = Sqe::new(self.opcode(), cid, nsid, sgl);
         match self {
             Self::Flush => {}
-            Self::Read(range)
-            | Self::Write(range)
-            | Self::WriteUncorrectable(range)
-            | Self::Compare(range)
-            | Self::Verify(range) => {
+            Self::Read(range) | Self::Write(range) | Self::WriteUncorrectable(range) | Self::Verify(range) => {
                 range.put(&mut sqe, 0);
             }
             Self::WriteZeroes { range, deallocate } => range.put(&mut sqe, flag(*deallocate, DEALLOCATE)),
@@ -417,18 +360,6 @@ impl IoCommand {
                 sqe.cdw10 = u32::from(ranges.wrapping_sub(1) & 0xFF).into();
                 sqe.cdw11 = flag(*deallocate, 4).into();
             }
-            Self::Copy { sdlba, ranges, format, fua } => {
-                sqe.set_cdw10_11(*sdlba);
-                sqe.cdw12 =
-                    (u32::from(ranges.wrapping_sub(1) & 0xFF) | u32::from(format & 0xF) << 8 | flag(*fua, FUA)).into();
-            }
-            Self::ReservationRegister(command) => sqe.cdw10 = command.cdw10().into(),
-            Self::ReservationReport { bytes, extended } => {
-                sqe.cdw10 = ((bytes / 4).saturating_sub(1) as u32).into();
-                sqe.cdw11 = flag(*extended, 1).into();
-            }
-            Self::ReservationAcquire(command) => sqe.cdw10 = command.cdw10().into(),
-            Self::ReservationRelease(command) => sqe.cdw10 = command.cdw10().into(),
         }
         sqe
     }
@@ -446,29 +377,7 @@ layout! {
     }
 }
 
-layout! {
-    /// One source range of a Copy command, descriptor format 0 (NVM 1.0, 3.2.2). Protection fields are not named.
-    pub struct CopyRange[32] {
-        /// First logical block.
-        8 slba: u64,
-        /// Logical blocks, 0's based as on the wire; see [`CopyRange::blocks`].
-        16 nlb: u16,
-    }
-}
-
-impl CopyRange {
-    /// Logical blocks, 1 to 65536.
-    pub fn blocks(&self) -> u32 {
-        u32::from(self.nlb) + 1
-    }
-}
-
 /// The complete ranges in the data of a Dataset Management command, at most `count` of them.
 pub fn dsm_ranges(data: &[u8], count: u16) -> impl Iterator<Item = DsmRange> + '_ {
-    (0..usize::from(count)).map_while(|i| crate::layout::entry(data, i))
-}
-
-/// The complete source ranges in the data of a Copy command, at most `count` of them.
-pub fn copy_ranges(data: &[u8], count: u16) -> impl Iterator<Item = CopyRange> + '_ {
     (0..usize::from(count)).map_while(|i| crate::layout::entry(data, i))
 }

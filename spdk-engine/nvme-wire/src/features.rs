@@ -19,8 +19,6 @@ pub mod fid {
     pub const KEEP_ALIVE_TIMER: u8 = 0x0F;
     pub const HOST_BEHAVIOR: u8 = 0x16;
     pub const HOST_ID: u8 = 0x81;
-    pub const RESERVATION_MASK: u8 = 0x82;
-    pub const RESERVATION_PERSISTENCE: u8 = 0x83;
 }
 
 /// Number of Queues, feature 07h (5.27.1.5): I/O queues requested or allocated, 1 to 65535 of each kind.
@@ -106,8 +104,6 @@ pub enum AsyncEvent {
     AnaChange,
     /// Notice: the discovery log page changed.
     DiscoveryChange,
-    /// I/O command set: a reservation notification is available.
-    ReservationLog,
     /// Any other event.
     Other {
         /// Event type, 3 bits.
@@ -122,7 +118,6 @@ pub enum AsyncEvent {
 const TYPE_ERROR: u8 = 0;
 const TYPE_HEALTH: u8 = 1;
 const TYPE_NOTICE: u8 = 2;
-const TYPE_IO_COMMAND_SET: u8 = 6;
 
 impl AsyncEvent {
     /// From Dword 0.
@@ -135,7 +130,6 @@ impl AsyncEvent {
             (TYPE_NOTICE, 0x01, lid::FIRMWARE_SLOT) => Self::FirmwareActivation,
             (TYPE_NOTICE, 0x03, lid::ANA) => Self::AnaChange,
             (TYPE_NOTICE, 0xF0, lid::DISCOVERY) => Self::DiscoveryChange,
-            (TYPE_IO_COMMAND_SET, 0x00, lid::RESERVATION) => Self::ReservationLog,
             (kind, info, log) => Self::Other { kind, info, log },
         }
     }
@@ -149,7 +143,6 @@ impl AsyncEvent {
             Self::FirmwareActivation => (TYPE_NOTICE, 0x01, lid::FIRMWARE_SLOT),
             Self::AnaChange => (TYPE_NOTICE, 0x03, lid::ANA),
             Self::DiscoveryChange => (TYPE_NOTICE, 0xF0, lid::DISCOVERY),
-            Self::ReservationLog => (TYPE_IO_COMMAND_SET, 0x00, lid::RESERVATION),
             Self::Other { kind, info, log } => (kind & 7, info, log),
         };
         u32::from_le_bytes([kind, info, log, 0])
@@ -168,7 +161,7 @@ impl AsyncEvent {
             Self::FirmwareActivation => Some(AsyncEventConfig::FIRMWARE_ACTIVATION),
             Self::AnaChange => Some(AsyncEventConfig::ANA_CHANGE),
             Self::DiscoveryChange => Some(AsyncEventConfig::DISCOVERY_CHANGE),
-            Self::Error(_) | Self::Health(_) | Self::ReservationLog | Self::Other { .. } => None,
+            Self::Error(_) | Self::Health(_) | Self::Other { .. } => None,
         }
     }
 }
@@ -187,24 +180,6 @@ layout! {
         1 etdas: u8,
         /// LBA Format Extension Enable: 1 for more than 16 formats.
         2 lbafee: u8,
-    }
-}
-
-/// Reservation Notification Mask, feature 82h (5.27.1.26): a set bit silences the kind of notification.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct ReservationMask(pub u32);
-
-impl ReservationMask {
-    /// Registration preempted.
-    pub const REGISTRATION_PREEMPTED: Self = Self(1 << 1);
-    /// Reservation released.
-    pub const RESERVATION_RELEASED: Self = Self(1 << 2);
-    /// Reservation preempted.
-    pub const RESERVATION_PREEMPTED: Self = Self(1 << 3);
-
-    /// Whether notifications of `kind` (see [`crate::reservation::notification`]) are silenced.
-    pub const fn silences(self, kind: u8) -> bool {
-        kind < 32 && self.0 & (1 << kind) != 0
     }
 }
 

@@ -186,15 +186,10 @@ pub mod anacap {
 /// Bits of [`ControllerData::oncs`].
 pub mod oncs {
     #![allow(missing_docs)]
-    pub const COMPARE: u16 = 1 << 0;
     pub const WRITE_UNCORRECTABLE: u16 = 1 << 1;
     pub const DATASET_MANAGEMENT: u16 = 1 << 2;
     pub const WRITE_ZEROES: u16 = 1 << 3;
-    pub const RESERVATIONS: u16 = 1 << 5;
     pub const VERIFY: u16 = 1 << 7;
-    pub const COPY: u16 = 1 << 8;
-    /// The commands that an SPDK target offers if all its namespaces support them: 12Dh.
-    pub const TARGET_DEFAULT: u16 = COMPARE | DATASET_MANAGEMENT | WRITE_ZEROES | RESERVATIONS | COPY;
 }
 
 /// Bits of [`ControllerData::vwc`].
@@ -293,7 +288,7 @@ impl Default for IoController<'_> {
             queue_depth: 128,
             max_namespaces: 32,
             ana: false,
-            oncs: oncs::TARGET_DEFAULT,
+            oncs: oncs::DATASET_MANAGEMENT | oncs::WRITE_ZEROES,
             write_cache: true,
             crdt: [0; 3],
         }
@@ -335,9 +330,7 @@ impl IoController<'_> {
             maxcmd: self.queue_depth,
             nn: self.max_namespaces,
             oncs: self.oncs,
-            fuses: 1,
             vwc: vwc::NO_FLUSH_BROADCAST | if self.write_cache { vwc::PRESENT } else { 0 },
-            ocfs: 1,
             sgls: TARGET_SGLS,
             subnqn: NulPadded::new(self.subnqn)?,
             ioccsz: 64u32.saturating_add(self.in_capsule_data) / 16,

@@ -13,7 +13,6 @@
 //! | [`identify`], [`namespace`] | Identify data structures | Base 2.0, 5.17; NVM 1.0, 4.1.5 |
 //! | [`log`], [`ana`], [`discovery`] | log pages | Base 2.0, 5.16 |
 //! | [`features`] | features and asynchronous events | Base 2.0, 5.27 and 5.2 |
-//! | [`reservation`] | reservation commands and report | Base 2.0, 7.2 to 7.5 |
 //! | [`hash`] | Hash Blocks, a vendor-specific I/O command | this project's own |
 //! | [`holes`] | Map Holes, a vendor-specific I/O command | this project's own |
 //! | [`write_table`] | vendor-specific commands for a replica's writes in flight | this project's own |
@@ -48,7 +47,6 @@ pub mod namespace;
 pub mod nqn;
 pub mod pdu;
 pub mod property;
-pub mod reservation;
 pub mod sgl;
 pub mod status;
 pub mod write_table;

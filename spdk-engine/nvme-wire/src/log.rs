@@ -1,5 +1,4 @@
-//! Log pages other than ANA ([`crate::ana`]), discovery ([`crate::discovery`]) and reservation notifications
-//! ([`crate::reservation`]); Base 2.0, 5.16.
+//! Log pages other than ANA ([`crate::ana`]) and discovery ([`crate::discovery`]); Base 2.0, 5.16.
 //!
 //! A page is always built in full, and [`window`] extracts the range that a Get Log Page command requests.
 
@@ -19,7 +18,6 @@ pub mod lid {
     pub const FEATURE_EFFECTS: u8 = 0x12;
     pub const MI_EFFECTS: u8 = 0x13;
     pub const DISCOVERY: u8 = 0x70;
-    pub const RESERVATION: u8 = 0x80;
 }
 
 /// Copies `page` from `offset` on into `out` and zero-fills the rest of `out`. Returns the number of bytes copied.
@@ -208,15 +206,9 @@ impl EffectsLog {
             (io::FLUSH, 0, effect::SUPPORTED),
             (io::WRITE, 0, WRITES),
             (io::READ, 0, effect::SUPPORTED),
-            (io::COMPARE, bit::COMPARE, effect::SUPPORTED),
             (io::WRITE_UNCORRECTABLE, bit::WRITE_UNCORRECTABLE, WRITES),
             (io::WRITE_ZEROES, bit::WRITE_ZEROES, WRITES),
             (io::DATASET_MANAGEMENT, bit::DATASET_MANAGEMENT, WRITES),
-            (io::RESERVATION_REGISTER, bit::RESERVATIONS, effect::SUPPORTED),
-            (io::RESERVATION_REPORT, bit::RESERVATIONS, effect::SUPPORTED),
-            (io::RESERVATION_ACQUIRE, bit::RESERVATIONS, effect::SUPPORTED),
-            (io::RESERVATION_RELEASE, bit::RESERVATIONS, effect::SUPPORTED),
-            (io::COPY, bit::COPY, WRITES),
             (io::VERIFY, bit::VERIFY, effect::SUPPORTED),
         ] {
             if oncs & needs == needs {

@@ -43,7 +43,7 @@ layout! {
         29 dps: u8,
         /// Sharing: bit 0 attachable to several controllers.
         30 nmic: u8,
-        /// Reservation capabilities, see [`rescap`].
+        /// Reservation capabilities.
         31 rescap: u8,
         /// Format progress.
         32 fpi: u8,
@@ -112,14 +112,6 @@ pub mod nsfeat {
     pub const OPTIMAL_PERFORMANCE: u8 = 1 << 4;
 }
 
-/// Bits of [`NamespaceData::rescap`].
-pub mod rescap {
-    /// Reservations can persist through power loss.
-    pub const PERSIST: u8 = 1 << 0;
-    /// All six types, and Ignore Existing Key as version 1.3 defines it.
-    pub const ALL_TYPES: u8 = 0xFE;
-}
-
 /// Bit of [`NamespaceData::nmic`]: attachable to several controllers.
 pub const NMIC_SHARED: u8 = 1;
 /// FLBAS bit 4 and MC bit 0: metadata is interleaved with the data.
@@ -163,20 +155,14 @@ pub struct Namespace {
     pub has_write_unit: bool,
     /// Optimal write size in blocks; 0 for the largest transfer.
     pub optimal_write_blocks: u32,
-    /// Atomic compare and write unit in blocks, from 1.
-    pub acwu: u32,
     /// Maximum data per command in bytes.
     pub max_io_size: u32,
-    /// Maximum blocks per Copy command; 0 for 65535.
-    pub max_copy: u16,
     /// Globally unique identifier.
     pub nguid: [u8; 16],
     /// Extended unique identifier; all zero for none.
     pub eui64: [u8; 8],
     /// ANA group; 0 without ANA.
     pub anagrpid: u32,
-    /// Reservations can persist through power loss.
-    pub persistent_reservations: bool,
     /// Whether the namespace is unreachable on this path (ANA inaccessible or persistent loss). If so, NUSE is reported
     /// as 0.
     pub inaccessible: bool,
@@ -192,13 +178,10 @@ impl Default for Namespace {
             optimal_io_boundary: 0,
             has_write_unit: false,
             optimal_write_blocks: 0,
-            acwu: 1,
             max_io_size: 128 * 1024,
-            max_copy: 0,
             nguid: [0; 16],
             eui64: [0; 8],
             anagrpid: 0,
-            persistent_reservations: false,
             inaccessible: false,
         }
     }
@@ -212,16 +195,13 @@ impl Namespace {
         let granularity = zero_based(self.physical_block_size / self.block_size.max(1));
         let optimal_write = if self.optimal_write_blocks == 0 { max_blocks } else { self.optimal_write_blocks };
         let boundary = if self.has_write_unit { 0 } else { self.optimal_io_boundary.min(max_blocks) };
-        let max_copy = if self.max_copy == 0 { u16::MAX } else { self.max_copy };
         let mut data = NamespaceData {
             nsze: self.blocks,
             ncap: self.blocks,
             nuse: if self.inaccessible { 0 } else { self.blocks },
             nsfeat: nsfeat::ATOMIC | nsfeat::OPTIMAL_PERFORMANCE,
             nmic: NMIC_SHARED,
-            rescap: rescap::ALL_TYPES | if self.persistent_reservations { rescap::PERSIST } else { 0 },
             nawupf: granularity,
-            nacwu: zero_based(self.acwu),
             nabsn: granularity,
             nabspf: granularity,
             noiob: boundary.min(u32::from(u16::MAX)) as u16,
@@ -230,8 +210,6 @@ impl Namespace {
             npdg: granularity,
             npda: granularity,
             nows: zero_based(optimal_write),
-            mssrl: max_copy,
-            mcl: u32::from(max_copy),
             anagrpid: self.anagrpid,
             nguid: self.nguid,
             eui64: self.eui64,
@@ -263,7 +241,7 @@ layout! {
         0 nsfeat: u8,
         /// Sharing, as in [`NamespaceData::nmic`].
         1 nmic: u8,
-        /// Reservation capabilities, see [`rescap`].
+        /// Reservation capabilities.
         2 rescap: u8,
         /// Format progress.
         3 fpi: u8,

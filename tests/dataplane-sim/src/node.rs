@@ -14,9 +14,9 @@ use futures::future::{AbortHandle, abortable};
 
 use crate::volume::Serving;
 
-/// The engine log. A process is identified by [`crate::site::Process::run`], and there are no reservations.
-pub(crate) type Log = addax_owner::log::Log<u64, ()>;
-pub(crate) type Logged = addax_owner::log::Logged<u64, ()>;
+/// The engine log. A process is identified by [`crate::site::Process::run`].
+pub(crate) type Log = addax_owner::log::Log<u64>;
+pub(crate) type Logged = addax_owner::log::Logged<u64>;
 
 /// A task that is aborted when this handle is dropped.
 pub(crate) struct Task(AbortHandle);

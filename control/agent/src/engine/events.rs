@@ -83,7 +83,6 @@ fn dispatch(engines: &Engines, event: &Event) {
         }
         Event::MembershipUpdate { .. } => signals.updates.notify_one(),
         Event::Checkpoint { .. } => signals.checkpoints.notify_one(),
-        Event::Reservations { .. } => signals.reservations.notify_one(),
         _ => {
             // A lost leg may be followed by a membership update, and checking costs only one call.
             signals.updates.notify_one();

@@ -4,7 +4,6 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use addax_api::access::Reservations;
 use addax_owner::attempt::Plan;
 use engine_rpc::MirrorConfig;
 use mirror_core::{Config, ConfigNumber, ConfigVersion};
@@ -16,8 +15,8 @@ use crate::state::{BootFile, BootFiles};
 use crate::supervise::process::ProcessId;
 
 /// The contents of a log.
-pub(super) type Logged = addax_owner::log::Logged<ProcessId, Reservations>;
-type State = addax_owner::log::Log<ProcessId, Reservations>;
+pub(super) type Logged = addax_owner::log::Logged<ProcessId>;
+type State = addax_owner::log::Log<ProcessId>;
 
 /// The form of [`Logged`] in the file.
 #[derive(Serialize, Deserialize)]
@@ -25,7 +24,6 @@ struct Stored {
     updates: engine_rpc::UpdateLog,
     process: Option<ProcessId>,
     checkpoints: Option<MirrorConfig>,
-    reservations: Option<Reservations>,
 }
 
 impl Stored {
@@ -34,7 +32,6 @@ impl Stored {
             updates: engine_rpc::UpdateLog::of(&logged.updates, block_size()),
             process: logged.process,
             checkpoints: logged.checkpoints.as_ref().map(config_to_mirror),
-            reservations: logged.reservations.clone(),
         }
     }
 
@@ -43,7 +40,6 @@ impl Stored {
             updates: self.updates.parse(block_size()).ok()?,
             process: self.process,
             checkpoints: self.checkpoints.as_ref().map(mirror_to_config).transpose().ok()?,
-            reservations: self.reservations,
         })
     }
 }
@@ -102,11 +98,6 @@ impl EngineLog {
     /// Merges the checkpoints of the engine's record `of` into the log in memory.
     pub(super) fn add_checkpoints(&self, of: &Config) {
         self.lock().add_checkpoints(of);
-    }
-
-    /// Changes the log in memory if it belongs to the engine `instance`. The next [`Self::save`] writes the change.
-    pub(super) fn change(&self, instance: &str, change: impl FnOnce(&mut Logged)) {
-        self.lock().change(instance, change);
     }
 
     /// Writes the changes that the file may lack.

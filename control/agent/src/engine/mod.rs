@@ -167,8 +167,6 @@ struct Signals {
     updates: Notify,
     /// The mirror may have checkpoints that the membership record lacks.
     checkpoints: Notify,
-    /// The namespace may have a pending reservation change.
-    reservations: Notify,
     /// A host may have connected or disconnected.
     connections: Notify,
     /// The owner should refresh the engine's state.
@@ -557,7 +555,6 @@ impl Engines {
         for handle in self.lock().values() {
             handle.signals.updates.notify_one();
             handle.signals.checkpoints.notify_one();
-            handle.signals.reservations.notify_one();
             handle.signals.connections.notify_one();
             handle.signals.stale();
         }

@@ -24,7 +24,6 @@ use mirror_core::{Config, ConfigVersion, RecordError, UpdateOutcome};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use addax_api::access::Reservations;
 use addax_api::recovery::{self, RecoveryHistoryEntry, RecoveryOutcome};
 use addax_api::{NAMESPACE, Volume, VolumeConfig, VolumeStatus};
 use serde_json::json;
@@ -338,42 +337,6 @@ impl MembershipStore for KubeStore {
         Box::pin(async move { history_of(volume, &self.object(volume).await?) })
     }
 
-    fn reservations<'a>(&'a self, volume: &'a str) -> BoxFuture<'a, Result<Reservations, RecordError>> {
-        Box::pin(async move {
-            let kept = self.object(volume).await?.data["status"]["reservations"].take();
-            serde_json::from_value::<Option<_>>(kept).map(Option::unwrap_or_default).map_err(|error| {
-                tracing::error!(volume, %error, "cannot parse the volume's reservations");
-                RecordError::Unavailable
-            })
-        })
-    }
-
-    fn put_reservations<'a>(
-        &'a self,
-        volume: &'a str,
-        instance: &'a str,
-        next: &'a Reservations,
-    ) -> BoxFuture<'a, WriteOutcome> {
-        let attempts = async move {
-            loop {
-                let Ok((mut object, record)) = self.get(volume).await else { return WriteOutcome::Unknown };
-                if record.engine_incarnation.as_str() != instance {
-                    return WriteOutcome::Refused;
-                }
-                object.data["status"]["reservations"] = json!(next);
-                match self.write(volume, &object).await {
-                    Ok(_) => return WriteOutcome::Done,
-                    Err(kube::Error::Api(status)) if status.code == 409 => {}
-                    Err(error) => {
-                        tracing::warn!(volume, %error, "reservations may not have been written");
-                        return WriteOutcome::Unknown;
-                    }
-                }
-            }
-        };
-        Box::pin(async move { timeout(UPDATE_DEADLINE, attempts).await.unwrap_or(WriteOutcome::Unknown) })
-    }
-
     fn conclude<'a>(
         &'a self,
         volume: &'a str,
@@ -476,23 +439,6 @@ mod tests {
         assert_eq!((status.state, status.owner_id.as_str()), (VolumeState::Attached, "n1"));
         let refused = world.membership_store.swap("v", &base.version(), &raised).await;
         assert_eq!(refused, UpdateOutcome::Refused { current: next });
-        world.api.shutdown().await;
-    }
-
-    #[tokio::test]
-    async fn reservations_are_written_by_the_engine_of_the_record_alone() {
-        let world = world().await;
-        let record = world.membership_store.read("v").await.unwrap();
-        let kept = Reservations { generation: u32::MAX, ..Reservations::default() };
-        assert_eq!(world.membership_store.put_reservations("v", "of-before", &kept).await, WriteOutcome::Refused);
-        assert_eq!(world.membership_store.reservations("v").await.unwrap(), Reservations::default());
-        world.faults.lock().unwrap().extend([Outcome::Conflict]);
-        assert_eq!(
-            world.membership_store.put_reservations("v", record.engine_incarnation.as_str(), &kept).await,
-            WriteOutcome::Done
-        );
-        assert_eq!(world.membership_store.reservations("v").await.unwrap(), kept);
-        assert_eq!(world.membership_store.read("v").await.unwrap(), record);
         world.api.shutdown().await;
     }
 

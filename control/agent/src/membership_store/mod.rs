@@ -10,10 +10,9 @@
 //! *Checkpoints* (rule 24) advance without changing the record's version. Only a recovery can lower the checkpoint of a
 //! replica that stays in sync.
 //!
-//! *Recoveries and reservations.* [`MembershipStore::conclude`] lets a recovery create a missing record, or replace a
+//! *Recoveries.* [`MembershipStore::conclude`] lets a recovery create a missing record, or replace a
 //! record with one of a new lineage. It writes the record, the history entry and the list of quarantined replicas
-//! atomically. A volume's reservations are stored alongside its record, and only the engine that the record names can
-//! change them.
+//! atomically.
 //!
 //! *Failures.* An unreachable store yields `Unavailable` or `Unknown`. Callers wait and retry, and no write is
 //! acknowledged in the meantime.
@@ -30,7 +29,6 @@ pub use record::{
 
 use std::time::Duration;
 
-use addax_api::access::Reservations;
 use addax_api::recovery::{QuarantinedReplica, RecoveryHistoryEntry};
 use futures::future::BoxFuture;
 use mirror_core::{Config, ConfigVersion, RecordError, UpdateOutcome};
@@ -67,17 +65,6 @@ pub trait MembershipStore: Send + Sync + std::fmt::Debug {
         expect: Option<&'a ConfigVersion>,
         conclusion: &'a Conclusion,
     ) -> BoxFuture<'a, WriteOutcome>;
-
-    /// Reads a volume's reservations.
-    fn reservations<'a>(&'a self, volume: &'a str) -> BoxFuture<'a, Result<Reservations, RecordError>>;
-
-    /// Replaces the reservations if the record names the given engine instance. Returns `Refused` only if it does not.
-    fn put_reservations<'a>(
-        &'a self,
-        volume: &'a str,
-        instance: &'a str,
-        next: &'a Reservations,
-    ) -> BoxFuture<'a, WriteOutcome>;
 }
 
 /// A volume's membership record and recovery history.
@@ -109,7 +96,7 @@ pub struct Conclusion {
     pub generation: u32,
 }
 
-/// Outcome of writing a recovery result, checkpoints or reservations.
+/// Outcome of writing a recovery result or checkpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WriteOutcome {
     /// The write is committed.

@@ -1,16 +1,14 @@
-//! Typed RPC methods for QoS limits, reservations and node-local frontends. All are idempotent and fail with
-//! [`RpcError`].
+//! Typed RPC methods for QoS limits and node-local frontends. All are idempotent and fail with [`RpcError`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use addax_api::access::Reservations;
 use addax_proto::engine_v1 as pb;
 use engine_rpc::bdev::{Limits, SetQos};
 use engine_rpc::frontend::{
     NbdExport, NbdExportName, NbdExportStatus, UblkAttach, UblkDetach, UblkDisk, VhostAttach, VhostDetach,
 };
-use engine_rpc::nvme::{ConfirmReservations, NamespaceName, OutdatedDevice, ReservationStatus, SetOutdatedHosts};
+use engine_rpc::nvme::{OutdatedDevice, SetOutdatedHosts};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -33,21 +31,6 @@ impl Client {
             burst_ms: u64::from(limits.burst_seconds) * 1000,
         };
         self.call("addax_set_qos", json!(SetQos { name: device.to_owned(), limits }), CALL_DEADLINE).await.map(drop)
-    }
-
-    /// Returns the reservation change of a subsystem's first namespace that is waiting to be persisted.
-    pub(crate) async fn proposed_reservations(&self, nqn: &str) -> Result<Option<Reservations>, RpcError> {
-        let params = json!(NamespaceName { nqn: nqn.to_owned(), tgt_name: None, nsid: 1 });
-        match self.call_as("addax_nvmf_get_reservations", params, CALL_DEADLINE).await {
-            Ok(ReservationStatus { proposed, .. }) => Ok(proposed),
-            Err(error) => ignore_not_found(Err(error)).map(|()| None),
-        }
-    }
-
-    /// Confirms that a reservation change has been persisted.
-    pub(crate) async fn addax_nvmf_confirm_reservations(&self, nqn: &str, kept: &Reservations) -> Result<(), RpcError> {
-        let params = json!(ConfirmReservations { nqn: nqn.to_owned(), nsid: 1, kept });
-        self.call("addax_nvmf_confirm_reservations", params, SETTLE_DEADLINE).await.map(drop)
     }
 
     /// Sets the hosts that may not reconnect an old device, and returns their states. A data plane of version 0.1 has no

@@ -2,7 +2,6 @@
 //!
 //! *Failures.* [`RpcError`]. This module never retries.
 
-use addax_api::access::Reservations;
 use engine_rpc::bdev::SetPlaceholder;
 use engine_rpc::nvme::SetPaths;
 use serde_json::{Value, json};
@@ -22,13 +21,8 @@ impl Client {
     }
 
     /// Replaces the placeholder behind a subsystem's first namespace with another bdev. Hosts keep the namespace.
-    pub(crate) async fn replace_placeholder(
-        &self,
-        nqn: &str,
-        bdev: &str,
-        reservations: Option<Reservations>,
-    ) -> Result<(), RpcError> {
-        let params = json!({"nqn": nqn, "nsid": 1, "bdev_name": bdev, "reservations": reservations});
+    pub(crate) async fn replace_placeholder(&self, nqn: &str, bdev: &str) -> Result<(), RpcError> {
+        let params = json!({"nqn": nqn, "nsid": 1, "bdev_name": bdev});
         self.call("addax_nvmf_replace_placeholder", params, CALL_DEADLINE).await.map(drop)
     }
 

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use addax_api::access::{Reservations, Transport};
+use addax_api::access::Transport;
 use engine_rpc::request::Name;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -429,24 +429,9 @@ impl Client {
         bdev: &str,
         uuid: uuid::Uuid,
     ) -> Result<(), RpcError> {
-        self.add_namespace(nqn, nsid, bdev, uuid, None).await
-    }
-
-    /// Adds a namespace with reservations that the caller persists. Reservations require `addax-engine`.
-    pub(crate) async fn add_namespace(
-        &self,
-        nqn: &str,
-        nsid: u32,
-        bdev: &str,
-        uuid: uuid::Uuid,
-        kept: Option<Reservations>,
-    ) -> Result<(), RpcError> {
         let nguid = uuid.simple().to_string().to_ascii_uppercase();
-        let mut params = json!({"nqn": nqn, "namespace": {"nsid": nsid, "bdev_name": bdev,
+        let params = json!({"nqn": nqn, "namespace": {"nsid": nsid, "bdev_name": bdev,
             "uuid": uuid.to_string(), "nguid": nguid}});
-        if let Some(kept) = kept {
-            params["namespace"]["addax_reservations"] = json!(kept);
-        }
         self.call("nvmf_subsystem_add_ns", params, CALL_DEADLINE).await.map(drop)
     }
 

@@ -57,7 +57,7 @@ pub struct DesiredEngine {
     /// The frontend through which hosts reach the volume.
     #[serde(default)]
     pub frontend: Frontend,
-    /// Whether the volume supports NVMe reservations.
+    /// Whether the volume still requests the NVMe reservations of version 0.2. It then admits no NVMe host.
     #[serde(default)]
     pub reservations: bool,
     /// Per-volume mirror options.

@@ -175,7 +175,6 @@ impl Plane {
             Capability::Pci => {
                 ("PCIe disks", "addax-spdk, started with hugepages, an IOMMU and vfio-pci (see `addax doctor`)")
             }
-            Capability::Reservations => ("reservations that survive a move of the engine", "addax-engine"),
             _ => ("this operation", "addax-engine"),
         };
         Err(AgentError::Forbidden(format!(

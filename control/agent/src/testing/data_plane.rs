@@ -134,8 +134,6 @@ pub(crate) struct FakeState {
     pub(crate) bdevs: BTreeMap<String, Value>,
     pub(crate) subsystems: BTreeMap<String, FakeSubsystem>,
     pub(crate) controllers: BTreeMap<String, Value>,
-    /// The pending reservation change, or null.
-    pub(crate) proposed_reservations: Value,
     /// The idle time of every subsystem.
     pub(crate) idle_ns: u64,
     /// The result of `addax_nvmf_set_outdated_hosts`. Without one, the method is missing, as in version 0.1.
@@ -588,11 +586,6 @@ impl FakeState {
             }
             "addax_nvmf_set_outdated_hosts" => Ok(self.outdated_devices.clone()),
             "addax_nvmf_get_idle_ns" => Ok(json!(self.idle_ns)),
-            "addax_nvmf_get_reservations" => Ok(json!({"proposed": self.proposed_reservations})),
-            "addax_nvmf_confirm_reservations" => {
-                assert_eq!(self.proposed_reservations.take(), params["kept"]);
-                yes
-            }
             "keyring_file_add_key" => {
                 self.keyring.insert(name, params["path"].as_str().unwrap().to_owned());
                 yes

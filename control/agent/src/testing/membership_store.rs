@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use addax_api::access::Reservations;
 use futures::future::BoxFuture;
 use mirror_core::{Config, ConfigVersion, RecordError, UpdateOutcome};
 
@@ -40,7 +39,6 @@ struct Store {
     hangs: bool,
     history: Vec<(String, Config)>,
     told: BTreeMap<String, History>,
-    reservations: BTreeMap<String, Reservations>,
     placements: BTreeMap<String, (String, String)>,
 }
 
@@ -222,32 +220,6 @@ impl MembershipStore for MemoryStore {
             }
             let record = store.records.get(volume).map(|(_, config)| config.clone());
             Ok(History { record, ..store.told.get(volume).cloned().unwrap_or_default() })
-        })
-    }
-
-    fn reservations<'a>(&'a self, volume: &'a str) -> BoxFuture<'a, Result<Reservations, RecordError>> {
-        Box::pin(async move {
-            self.read(volume).await?;
-            Ok(self.lock().reservations.get(volume).cloned().unwrap_or_default())
-        })
-    }
-
-    fn put_reservations<'a>(
-        &'a self,
-        volume: &'a str,
-        instance: &'a str,
-        next: &'a Reservations,
-    ) -> BoxFuture<'a, WriteOutcome> {
-        Box::pin(async move {
-            let mut store = self.lock();
-            match store.records.get(volume).filter(|_| !store.away) {
-                None => WriteOutcome::Unknown,
-                Some((_, record)) if record.engine_incarnation.as_str() != instance => WriteOutcome::Refused,
-                Some(_) => {
-                    store.reservations.insert(volume.to_owned(), next.clone());
-                    WriteOutcome::Done
-                }
-            }
         })
     }
 

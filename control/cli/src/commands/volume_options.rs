@@ -31,8 +31,8 @@ pub struct VolumeOptions {
     /// socket then has a stable path. Pass '' to clear it. Takes effect at the next attachment.
     #[arg(long, value_name = "USER[:GROUP]", help_heading = "Host access")]
     socket_owner: Option<String>,
-    /// Enable NVMe reservations, with which hosts can fence each other. Takes effect at the next attachment.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", help_heading = "Host access")]
+    /// Removed in version 0.3. Pass false for a volume that still has NVMe reservations enabled.
+    #[arg(long, hide = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = only_false)]
     reservations: Option<bool>,
     #[command(flatten)]
     #[serde(serialize_with = "given_limits")]
@@ -101,6 +101,12 @@ struct Limits {
     /// Seconds of unused I/O allowance that can accumulate and be spent in a burst above the limits.
     #[arg(long, value_name = "SECONDS", help_heading = "I/O limits")]
     burst_seconds: Option<u32>,
+}
+
+/// Parses the value of `--reservations`.
+fn only_false(text: &str) -> anyhow::Result<bool> {
+    anyhow::ensure!(text == "false", "version 0.3 removed NVMe reservations, so the only allowed value is false");
+    Ok(false)
 }
 
 /// Omits the limits that were not passed, because a null in a merge patch would remove them.

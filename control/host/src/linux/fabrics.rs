@@ -119,7 +119,7 @@ impl Fabrics {
         Self { host, id_file: Mutex::new(state.join("hostid")) }
     }
 
-    /// The host ID. It is random, so that no other host can guess it, and stored, because reservations refer to it.
+    /// The host ID. It is random, so that no other host can guess it, and stored, because the target recognizes a reconnecting host by it.
     fn host_id(&self) -> io::Result<Uuid> {
         let file = self.id_file.lock().unwrap_or_else(PoisonError::into_inner);
         let read = |path: &Path| attribute(path)?.parse::<Uuid>().ok();

@@ -296,7 +296,6 @@ fn path_spec(store: &Datastore, desired: addax_plan::paths::DesiredPath) -> pb::
         uuid: desired.uuid,
         size_bytes: bytes(desired.size_bytes),
         sector_size: desired.sector_size,
-        reservations: desired.reservations,
         controller_id_range: desired.controller_id_range,
         allowed_hosts: desired.allowed_hosts,
         access_policy: Some(with_keys(store, desired.access_policy)),

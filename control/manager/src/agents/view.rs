@@ -148,7 +148,6 @@ pub(crate) fn path_change(pb::Path { volume, spec, ready, message }: pb::Path) -
         uuid: spec.uuid,
         size_bytes: bytes(spec.size_bytes),
         sector_size: spec.sector_size,
-        reservations: spec.reservations,
         controller_id_range: spec.controller_id_range,
         allowed_hosts: spec.allowed_hosts,
         access_policy,

@@ -550,13 +550,13 @@ fn rule_21_a_new_volume_waits_for_the_first_load_of_a_disk_while_it_is_recent_or
 }
 
 #[test]
-fn an_adopted_volume_with_reservations_needs_a_confirmation() {
+fn an_adoption_does_not_drop_the_reservations_of_version_0_2() {
     for has_reservations in [false, true] {
         let mut seen = cluster(3);
         seen.edit::<Volume>("v", |volume| volume.spec.reservations = has_reservations);
         run(&mut seen);
         disaster(&mut seen, &[]);
         adopt(&mut seen, ALL[0]);
-        assert_eq!(status(&seen).reservations_hold.is_some(), has_reservations);
+        assert_eq!(seen.volumes.get("v").unwrap().has_reservations(), has_reservations);
     }
 }

@@ -358,9 +358,7 @@ fn restore(pass: &mut Pass<'_>, taken: &[&Orphan], mut saved: VolumeStatus) -> R
     }
     super::sectors::adopt(pass, &found);
     let status = pass.status();
-    // The trash does not keep reservations, so a fenced host must not be admitted without a confirmation.
-    let reservations_hold = status.reservations_hold.take();
-    *status = VolumeStatus { owner_id: status.owner_id.clone(), in_use: status.in_use, reservations_hold, ..saved };
+    *status = VolumeStatus { owner_id: status.owner_id.clone(), in_use: status.in_use, ..saved };
     pass.set_condition(CONDITION_INITIALIZED, true, "Recorded", "");
     Ok(())
 }

@@ -13,9 +13,9 @@ use addax_api::contents::ContentsVersion;
 use addax_api::nqn::{LOCAL_HOST, volume_nqn};
 use addax_api::placement::DataLocality;
 use addax_api::readmission::is_withdrawn;
-use addax_api::volume::{ANNOTATION_CONFIRM_RESERVATIONS, CONDITION_ACCESSIBLE, Endpoint};
+use addax_api::volume::{CONDITION_ACCESSIBLE, Endpoint};
 use addax_api::volume_attachment::Ticket;
-use addax_api::{Engine, NAMESPACE, condition};
+use addax_api::{Engine, condition};
 
 use super::balance;
 use super::{Pass, revert};
@@ -41,9 +41,9 @@ fn has_outdated_device(pass: &Pass<'_>, host: &str) -> bool {
     pass.new.has_outdated_device(host, device.and_then(|device| device.handover))
 }
 
-/// The value that an operator must confirm before NVMe hosts are admitted, if the reservations may be outdated.
-fn reservations_hold(pass: &Pass<'_>) -> Option<String> {
-    pass.new.status.as_ref()?.reservations_hold.clone().filter(|_| !pass.new.frontend().is_local())
+/// Whether the volume's hosts may rely on NVMe reservations, which no engine of this version enforces.
+fn relies_on_reservations(pass: &Pass<'_>) -> bool {
+    pass.new.has_reservations() && !pass.new.frontend().is_local()
 }
 
 /// The allowed hosts and the access policy for a new engine on that node.
@@ -67,7 +67,7 @@ pub(super) fn wanted(pass: &Pass<'_>, node: &str, frontend: Frontend) -> (Vec<St
             tickets.any(|ticket| ticket.type_.is_for_hosts() && !is_withdrawn(&ticket.parameters, LOCAL_HOST));
         return (is_used.then(|| LOCAL_HOST.to_owned()).into_iter().collect(), access_policy);
     }
-    if reservations_hold(pass).is_some() {
+    if relies_on_reservations(pass) {
         return (Vec::new(), access_policy);
     }
     // The engine also needs the declaration of a host that was replaced before the engine saw it.
@@ -137,14 +137,9 @@ pub(super) fn judge(pass: &mut Pass<'_>) {
         patch::some(refused.filter(|host| engine.is_some_and(|status| status.allowed_hosts.contains(host))).cloned());
     if let Some(problem) = problem {
         pass.set_condition(CONDITION_ACCESSIBLE, false, "AccessPolicyNotApplied", problem);
-    } else if let Some(value) = reservations_hold(pass) {
-        let message = format!(
-            "no host is admitted, because the volume's reservations may be outdated after a restore or an adoption; \
-             stop or disallow every host that must stay fenced, then run `kubectl -n {NAMESPACE} annotate --overwrite \
-             volumes.addax.io {} {ANNOTATION_CONFIRM_RESERVATIONS}={value}`",
-            pass.name
-        );
-        pass.set_condition(CONDITION_ACCESSIBLE, false, "ReservationsOutdated", &message);
+    } else if relies_on_reservations(pass) {
+        let message = addax_api::access::reservations_removed(pass.name);
+        pass.set_condition(CONDITION_ACCESSIBLE, false, "ReservationsRemoved", &message);
     } else if let Some(hosts) = denied {
         let message = format!(
             "host {hosts} is denied, because all replicas lost power and its cache may hold writes that they have lost; \

@@ -168,7 +168,6 @@ impl<'a> Pass<'a> {
             return;
         }
         if self.old.is_adopting() {
-            recovery::hold_reservations(self, true);
             return adopt::step(self);
         }
         if !sectors::inherit(self) {

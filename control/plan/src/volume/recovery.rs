@@ -23,8 +23,8 @@
 
 use addax_api::recovery::{self as api, RecoveryAction, RecoveryHistoryEntry, RecoveryOutcome, RecoveryRequest};
 use addax_api::volume::{
-    ANNOTATION_CONFIRM_RESERVATIONS, CONDITION_ENGINE_READY, CONDITION_INITIALIZED, CONDITION_REBUILDING,
-    CONDITION_RECOVERY_HOLD, Robustness, VolumeState,
+    CONDITION_ENGINE_READY, CONDITION_INITIALIZED, CONDITION_REBUILDING, CONDITION_RECOVERY_HOLD, Robustness,
+    VolumeState,
 };
 use addax_api::{NAMESPACE, Node, Orphan, Replica, ReplicaAddress, Time, condition};
 
@@ -74,7 +74,6 @@ pub(super) fn step(pass: &mut Pass<'_>) -> Flow {
     purge(pass);
     let hold = hold(pass);
     report_hold(pass, hold.as_ref());
-    hold_reservations(pass, matches!(hold, Some(Hold::Missing(_) | Hold::Restored | Hold::Stale)));
     let mut flow = if hold.is_some() { Flow::Held } else { Flow::Go };
     match unanswered(pass) {
         Some(request) if request.action == RecoveryAction::Purge => begin_purge(pass, &request),
@@ -96,20 +95,6 @@ pub(super) fn step(pass: &mut Pass<'_>) -> Flow {
         keep_closed(pass);
     }
     flow
-}
-
-/// Maintains `status.reservationsHold`. The replicas do not store reservations, so a recovery cannot tell whether a host
-/// was fenced in the meantime. The value is a time, so that a restored annotation cannot confirm a later hold.
-pub(super) fn hold_reservations(pass: &mut Pass<'_>, is_recovering: bool) {
-    let annotations = pass.old.metadata.annotations.as_ref();
-    let confirmed = annotations.and_then(|all| all.get(ANNOTATION_CONFIRM_RESERVATIONS)).cloned();
-    let is_enabled = pass.new.has_reservations() || pass.new.spec.reservations;
-    let is_outdated = is_enabled && is_recovering;
-    let new = is_outdated.then(|| pass.now.as_second().to_string());
-    let status = pass.status();
-    if status.reservations_hold.is_none() || status.reservations_hold == confirmed {
-        status.reservations_hold = new;
-    }
 }
 
 // --- requests ---

@@ -538,16 +538,9 @@ fn edit_volume(seen: &mut Observed, edit: impl FnOnce(&mut Volume)) {
     seen.volumes.put(object.into());
 }
 
-/// Attached for one NVMe host, with reservations.
-fn with_reservations() -> Observed {
+fn attached_for_one_host() -> Observed {
     let mut seen = attached().with(attachment("v").ticket("cli", TicketType::Api, "n1"));
-    edit_volume(&mut seen, |object| {
-        object.spec.reservations = true;
-        object.spec.allowed_hosts = vec!["nqn.h".to_owned()];
-    });
-    let mut object = seen.engines.get("v-e").unwrap().clone();
-    object.spec.reservations = true;
-    seen.engines.put(object.into());
+    edit_volume(&mut seen, |object| object.spec.allowed_hosts = vec!["nqn.h".to_owned()]);
     seen
 }
 
@@ -569,40 +562,35 @@ fn a_new_replica_address_does_not_stop_an_engine_whose_disk_would_be_removed() {
 fn pending_settings_apply_only_after_the_served_tickets_are_removed() {
     use addax_api::access::Frontend;
     for pending in [Frontend::None, Frontend::Nbd] {
-        let mut seen = with_reservations();
-        edit_volume(&mut seen, |object| {
-            object.spec.frontend = pending;
-            object.spec.reservations = false;
-        });
+        let mut seen = attached_for_one_host();
+        edit_volume(&mut seen, |object| object.spec.frontend = pending);
         let seen = step(seen, 0).1;
         assert_eq!(seen.engines.get("v-e").unwrap().spec.allowed_hosts, ["nqn.h"]);
-        for (ticket, expected) in [("cli", (Frontend::Nvmf, true)), ("other", (pending, false))] {
+        for (ticket, expected) in [("cli", Frontend::Nvmf), ("other", pending)] {
             let mut moved = detached().with(attachment("v").ticket(ticket, TicketType::Api, "n2"));
             moved.volumes.put(seen.volumes.get("v").unwrap().clone().into());
             edit_volume(&mut moved, |object| object.spec.node_id = "n2".to_owned());
             let moved = step(moved, 1).1;
             let spec = &moved.engines.get("v-e").unwrap().spec;
-            assert_eq!((spec.frontend, spec.reservations), expected);
+            assert_eq!(spec.frontend, expected);
         }
     }
 }
 
 #[test]
-fn outdated_reservations_admit_no_host_until_they_are_confirmed() {
-    let mut stale = with_reservations();
-    edit_volume(&mut stale, |object| object.status.get_or_insert_default().stale_record = true);
-    let hold = status(&step(stale, 0).1).reservations_hold.unwrap();
-    for value in ["earlier", hold.as_str()] {
-        let mut seen = with_reservations();
-        edit_volume(&mut seen, |object| {
-            object.status.get_or_insert_default().reservations_hold = Some(hold.clone());
-            let key = addax_api::volume::ANNOTATION_CONFIRM_RESERVATIONS.to_owned();
-            object.metadata.annotations.get_or_insert_default().insert(key, value.to_owned());
-        });
-        let after = step(seen, 1).1;
-        assert_eq!(after.engines.get("v-e").unwrap().spec.allowed_hosts.is_empty(), value != hold);
-        assert_eq!(message(&after, "Accessible").contains(&hold), value != hold);
+fn a_volume_with_the_reservations_of_version_0_2_admits_no_host_until_it_is_attached_without_them() {
+    let mut seen = attached_for_one_host();
+    edit_volume(&mut seen, |object| object.spec.reservations = true);
+    seen.edit::<Engine>("v-e", |object| object.spec.reservations = true);
+    for is_in_spec in [true, false] {
+        edit_volume(&mut seen, |object| object.spec.reservations = is_in_spec);
+        seen = step(seen, 0).1;
+        assert!(seen.engines.get("v-e").unwrap().spec.allowed_hosts.is_empty());
+        assert!(message(&seen, "Accessible").contains("--reservations=false"));
     }
+    let mut next = detached().with(attachment("v").ticket("other", TicketType::Api, "n1"));
+    next.volumes.put(seen.volumes.get("v").unwrap().clone().into());
+    assert_eq!(step(next, 1).1.engines.get("v-e").unwrap().spec.allowed_hosts, ["nqn.h"]);
 }
 
 #[test]

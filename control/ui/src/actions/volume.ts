@@ -54,7 +54,6 @@ const OPTIONS: Field[] = advanced([
     options: ["nvmf", "rdma", "nbd", "ublk", "vhost", "none"],
   },
   { name: "checksums", label: "Checksums", type: "boolean", flag: "--checksums" },
-  { name: "reservations", label: "NVMe reservations", type: "boolean", flag: "--reservations" },
   { name: "isolation", label: "Engine isolation", flag: "--isolation", options: ["node", "volume"] },
   {
     name: "dataLocality",
@@ -267,7 +266,7 @@ function edit(volume: Volume): Action {
     label: "Edit",
     title: `Edit volume ${nameOf(volume)}`,
     fields,
-    description: "Changes of the frontend, reservations and isolation take effect at the next attachment.",
+    description: "Changes of the frontend and isolation take effect at the next attachment.",
     command: (values) => addax("volume set", nameOf(volume), ...flagsOf(fields, values)),
     run: (values) => patchSpec("Volume", nameOf(volume), specOf(fields, values)),
   };

@@ -113,8 +113,8 @@ impl Channel for DelayChannel {
         self.count.set(self.count.get() + 1);
         let slow = self.count.get().is_multiple_of(100);
         let us = match (io.op, slow) {
-            (IoOp::Read | IoOp::Compare, false) => &self.latencies.avg_read,
-            (IoOp::Read | IoOp::Compare, true) => &self.latencies.p99_read,
+            (IoOp::Read, false) => &self.latencies.avg_read,
+            (IoOp::Read, true) => &self.latencies.p99_read,
             (_, false) => &self.latencies.avg_write,
             (_, true) => &self.latencies.p99_write,
         };

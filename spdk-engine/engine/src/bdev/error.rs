@@ -176,12 +176,9 @@ struct ErrorChannel {
 impl ErrorChannel {
     fn fault(&self, op: IoOp) -> Option<Fault> {
         let kind = match op {
-            IoOp::Read
-            | IoOp::Compare
-            | IoOp::Hash
-            | IoOp::ComputeChecksums { .. }
-            | IoOp::MapHoles
-            | IoOp::WriteTable(_) => Kind::Read,
+            IoOp::Read | IoOp::Hash | IoOp::ComputeChecksums { .. } | IoOp::MapHoles | IoOp::WriteTable(_) => {
+                Kind::Read
+            }
             IoOp::Write { .. } | IoOp::WriteZeroes | IoOp::WriteUncorrectable => Kind::Write,
             IoOp::Unmap => Kind::Unmap,
             IoOp::Flush => Kind::Flush,

@@ -22,7 +22,6 @@ pub enum IoType {
     Flush,
     Reset,
     WriteZeroes,
-    Compare,
 }
 
 impl IoType {
@@ -34,7 +33,6 @@ impl IoType {
             IoOp::Flush => Self::Flush,
             IoOp::Reset => Self::Reset,
             IoOp::WriteZeroes => Self::WriteZeroes,
-            IoOp::Compare => Self::Compare,
             IoOp::Hash
             | IoOp::ComputeChecksums { .. }
             | IoOp::MapHoles

@@ -45,7 +45,6 @@ impl Malloc {
             flush: true,
             reset: true,
             write_zeroes: true,
-            compare: true,
             abort: true,
             copy: true,
             zcopy: true,
@@ -116,14 +115,6 @@ impl MallocChannel {
                 }
             }
             IoOp::Unmap | IoOp::WriteZeroes => self.medium.slice(at..end).fill(0),
-            IoOp::Compare => {
-                for buf in &io.bufs {
-                    if self.medium.slice(at..at + buf.len()).to_vec() != buf.to_vec() {
-                        return Status::COMPARE_FAILURE.with_dnr();
-                    }
-                    at += buf.len();
-                }
-            }
             IoOp::Hash
             | IoOp::ComputeChecksums { .. }
             | IoOp::MapHoles

@@ -113,8 +113,6 @@ pub enum IoOp {
     /// Marks the range as lost. Reads of it fail with Unrecovered Read Error until it is written, zeroed or unmapped. The
     /// mark is durable after a flush. A device that cannot record it fails with Invalid Opcode and changes nothing.
     WriteUncorrectable,
-    /// Compares the range with the buffers, and fails with Compare Failure if they differ.
-    Compare,
     /// Hashes the range (see [`hash`]). The buffers are the output and the key.
     Hash,
     /// Fills the buffer with a map of the unallocated parts of the range (see [`nvme_wire::holes`]).
@@ -368,8 +366,6 @@ pub struct IoTypes {
     pub write_zeroes: bool,
     /// The device may still reject the operation, because an lvol's support depends on the current format of its disk.
     pub write_uncorrectable: bool,
-    pub compare: bool,
-    pub compare_and_write: bool,
     pub abort: bool,
     pub copy: bool,
     pub zcopy: bool,
@@ -391,8 +387,6 @@ impl IoTypes {
         reset: false,
         write_zeroes: false,
         write_uncorrectable: false,
-        compare: false,
-        compare_and_write: false,
         abort: false,
         copy: false,
         zcopy: false,
@@ -414,8 +408,6 @@ impl IoTypes {
             reset: self.reset && other.reset,
             write_zeroes: self.write_zeroes && other.write_zeroes,
             write_uncorrectable: self.write_uncorrectable && other.write_uncorrectable,
-            compare: self.compare && other.compare,
-            compare_and_write: self.compare_and_write && other.compare_and_write,
             abort: self.abort && other.abort,
             copy: self.copy && other.copy,
             zcopy: self.zcopy && other.zcopy,
@@ -680,7 +672,6 @@ impl Chan {
             IoOp::Write { .. } => self.io_types.write,
             IoOp::WriteTable(_) => self.bdev.has_write_table(),
             IoOp::Unmap => self.io_types.unmap,
-            IoOp::Compare => self.io_types.compare,
             IoOp::WriteUncorrectable => self.io_types.write_uncorrectable,
             _ => true,
         };

@@ -139,7 +139,6 @@ impl CoreIoStats {
             IoOp::Write { .. } => self.write.record_io(bytes, ns),
             IoOp::Unmap | IoOp::WriteZeroes => self.unmap.record_io(bytes, ns),
             IoOp::Flush
-            | IoOp::Compare
             | IoOp::Hash
             | IoOp::ComputeChecksums { .. }
             | IoOp::MapHoles

@@ -249,8 +249,7 @@ impl Channel for FileChannel {
             }
             IoOp::WriteZeroes => DiskOp::plain(file(), DiskOpKind::PunchHole, offset, len),
             IoOp::Reset => return core.complete(io, Status::SUCCESS),
-            IoOp::Compare
-            | IoOp::Hash
+            IoOp::Hash
             | IoOp::ComputeChecksums { .. }
             | IoOp::MapHoles
             | IoOp::WriteTable(_)

@@ -15,7 +15,7 @@ const UNLIMITED_BYTES: u64 = 1 << 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NsLimits {
     pub block_size: u32,
-    /// Reads, writes and compares.
+    /// Reads and writes.
     pub transfer: u64,
     pub write_zeroes: u64,
     pub unmap: u64,
@@ -38,7 +38,6 @@ pub struct NamespaceInfo {
     pub optimal_io_boundary: u32,
     /// Attachable to several controllers.
     pub shared: bool,
-    pub compare: bool,
     pub unmap: bool,
     pub write_zeroes: bool,
     pub read_only: bool,
@@ -99,7 +98,6 @@ impl NamespaceInfo {
             physical_block_size: block_size.saturating_mul(u32::from(data.npwg) + 1),
             optimal_io_boundary: u32::from(data.noiob),
             shared: data.is_shared(),
-            compare: supports(oncs::COMPARE),
             unmap: supports(oncs::DATASET_MANAGEMENT),
             write_zeroes: supports(oncs::WRITE_ZEROES),
             read_only: data.nsattr & 1 != 0,
@@ -110,8 +108,7 @@ impl NamespaceInfo {
     /// Whether `other`, from another controller, is known to be the same namespace and supports the same commands.
     #[must_use]
     pub fn is_shared_with(&self, other: &Self) -> bool {
-        let facts =
-            |ns: &Self| (ns.nsid, ns.uuid, ns.limits.block_size, [ns.compare, ns.unmap, ns.write_zeroes, ns.read_only]);
+        let facts = |ns: &Self| (ns.nsid, ns.uuid, ns.limits.block_size, [ns.unmap, ns.write_zeroes, ns.read_only]);
         self.shared && other.shared && self.uuid.is_some() && facts(self) == facts(other)
     }
 

@@ -6,7 +6,7 @@
 use std::rc::Rc;
 
 use nvme_wire::admin::AdminCommand;
-use nvme_wire::command::{Direction, Fuse, opcode};
+use nvme_wire::command::{Direction, opcode};
 use nvme_wire::fabrics::{FabricsCommand, PropertySize};
 use nvme_wire::{Sqe, Status};
 
@@ -76,9 +76,6 @@ fn dispatch(
     if sqe.opcode == opcode::FABRICS {
         return fabrics(controller, core, sqe);
     }
-    if sqe.fuse() != Fuse::Normal {
-        return Err(Status::INVALID_FIELD);
-    }
     if !controller.is_enabled() {
         return Err(Status::COMMAND_SEQUENCE_ERROR);
     }
@@ -88,7 +85,7 @@ fn dispatch(
     match command {
         AdminCommand::Identify(identify) => identify::answer(controller, nsid, &identify, room),
         AdminCommand::GetLogPage(page) => logs::answer(controller, nsid, &page, room),
-        AdminCommand::GetFeatures(get) => features::get(controller, nsid, &get),
+        AdminCommand::GetFeatures(get) => features::get(controller, &get),
         AdminCommand::SetFeatures(set) => features::set(controller, core, sqe, &set, sent),
         AdminCommand::Abort { .. } | AdminCommand::AsyncEventRequest | AdminCommand::KeepAlive if nsid != 0 => {
             Err(Status::INVALID_FIELD)

@@ -359,7 +359,6 @@ impl PendingConn {
         let adoption = Adoption {
             key: queue.key,
             subsystem: subsystem.id,
-            host: uuid::Uuid::from_bytes(controller.hostid()),
             host_nqn: controller.host().to_owned(),
             keys: keys.clone(),
             channel_mode: *channel_mode,

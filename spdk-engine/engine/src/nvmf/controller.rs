@@ -79,7 +79,6 @@ pub struct Controller {
     pub permit: RefCell<Option<Permit>>,
     /// The entry of an unauthenticated discovery controller in its pool.
     pub ticket: RefCell<Option<Ticket>>,
-    pub inbox: RefCell<super::reservation::Inbox>,
     pub origin: Cell<Origin>,
     cc: Cell<Configuration>,
     csts: Cell<ControllerStatus>,
@@ -135,7 +134,6 @@ impl Controller {
             options,
             association,
             conn,
-            inbox: RefCell::default(),
             origin: Cell::default(),
             cc: Cell::default(),
             csts: Cell::default(),

@@ -33,8 +33,7 @@ impl ErrorLog {
     pub fn note(&self, sqid: u16, sqe: &Sqe, status: Status) -> Status {
         let status = if self.delays_retries.load(Relaxed) && !status.dnr() { status.with_crd(1) } else { status };
         let has_lba =
-            [io::READ, io::WRITE, io::WRITE_UNCORRECTABLE, io::COMPARE, io::VERIFY, io::WRITE_ZEROES, io::COPY]
-                .contains(&sqe.opcode);
+            [io::READ, io::WRITE, io::WRITE_UNCORRECTABLE, io::VERIFY, io::WRITE_ZEROES].contains(&sqe.opcode);
         let mut entries = self.entries();
         let error_count = entries.front().map_or(1, |newest| newest.error_count + 1);
         entries.truncate(ENTRIES - 1);

@@ -13,7 +13,6 @@ use nvme_wire::{Sqe, Status};
 
 use super::admin::Answer;
 use super::controller::Controller;
-use super::reservation::ReservationManager;
 use super::session::Completion;
 use crate::reactor::Core;
 
@@ -48,7 +47,6 @@ impl Features {
 
 /// The page of supported features, with the scope of each (Base 2.0, 5.16.1.18).
 pub fn effects() -> Vec<u8> {
-    const OF_NAMESPACE: u32 = 1 | 1 << 20;
     const OF_CONTROLLER: u32 = 1 | 1 << 21;
     let of_controller = [
         fid::ARBITRATION,
@@ -65,17 +63,15 @@ pub fn effects() -> Vec<u8> {
         fid::HOST_BEHAVIOR,
         fid::HOST_ID,
     ];
-    let of_namespace = [fid::RESERVATION_MASK, fid::RESERVATION_PERSISTENCE].map(|id| (id, OF_NAMESPACE));
-    encode_id_table(of_controller.map(|id| (id, OF_CONTROLLER)).into_iter().chain(of_namespace)).to_vec()
+    encode_id_table(of_controller.map(|id| (id, OF_CONTROLLER))).to_vec()
 }
 
 /// Get Features.
-pub fn get(controller: &Controller, nsid: u32, get: &GetFeatures) -> Result<Answer, Status> {
+pub fn get(controller: &Controller, get: &GetFeatures) -> Result<Answer, Status> {
     let features = &controller.features;
     if controller.is_discovery() && !matches!(get.fid, fid::ASYNC_EVENT_CONFIG | fid::KEEP_ALIVE_TIMER) {
         return Err(Status::INVALID_FIELD);
     }
-    let reservation_manager = || reservation_manager(controller, nsid).ok_or(Status::INVALID_FIELD);
     let dw0 = match get.fid {
         fid::ARBITRATION => features.arbitration.get(),
         fid::POWER_MANAGEMENT => features.power.get(),
@@ -87,10 +83,6 @@ pub fn get(controller: &Controller, nsid: u32, get: &GetFeatures) -> Result<Answ
         fid::WRITE_ATOMICITY => features.write_atomicity.get(),
         fid::ASYNC_EVENT_CONFIG => controller.events.config().0,
         fid::KEEP_ALIVE_TIMER => controller.keep_alive_ms(),
-        fid::RESERVATION_MASK => {
-            reservation_manager().map(|_| controller.inbox.borrow().masks.get(&nsid).copied().unwrap_or(0))?
-        }
-        fid::RESERVATION_PERSISTENCE => reservation_manager()?.state().persists.into(),
         fid::HOST_BEHAVIOR => {
             let acre = controller.errors.delays_retries.load(Relaxed).into();
             let lbafee = features.lbafee.get().into();
@@ -119,12 +111,7 @@ pub fn set(
     if controller.is_discovery() && !matches!(set.fid, fid::ASYNC_EVENT_CONFIG | fid::KEEP_ALIVE_TIMER) {
         return Err(Status::INVALID_FIELD);
     }
-    match set.fid {
-        fid::RESERVATION_MASK => return set_mask(controller, sqe.nsid.get(), set.cdw11),
-        // Only Reservation Register can change this feature.
-        fid::RESERVATION_PERSISTENCE => return Err(Status::FEATURE_NOT_CHANGEABLE),
-        _ => check_nsid(controller, sqe.nsid.get())?,
-    }
+    check_nsid(controller, sqe.nsid.get())?;
     let features = &controller.features;
     let value = set.cdw11;
     match set.fid {
@@ -146,10 +133,6 @@ pub fn set(
     Ok(Answer::Done(Completion::dw0(0)))
 }
 
-fn reservation_manager(controller: &Controller, nsid: u32) -> Option<Rc<ReservationManager>> {
-    controller.with_namespace(nsid, |namespace| namespace.reservation_manager.clone())?
-}
-
 fn check_nsid(controller: &Controller, nsid: u32) -> Result<(), Status> {
     let max = controller.subsystem.config.max_namespaces;
     match nsid {
@@ -157,17 +140,6 @@ fn check_nsid(controller: &Controller, nsid: u32) -> Result<(), Status> {
         nsid if nsid > max => Err(Status::INVALID_NAMESPACE),
         _ => Err(Status::FEATURE_NOT_NAMESPACE_SPECIFIC),
     }
-}
-
-fn set_mask(controller: &Controller, nsid: u32, mask: u32) -> Result<Answer, Status> {
-    if nsid != NSID_ALL && reservation_manager(controller, nsid).is_none() {
-        return Err(Status::INVALID_FIELD);
-    }
-    controller.with_namespaces(|all| {
-        let meant = all.keys().filter(|one| [**one, NSID_ALL].contains(&nsid));
-        controller.inbox.borrow_mut().masks.extend(meant.map(|one| (*one, mask)));
-    });
-    Ok(Answer::Done(Completion::dw0(0)))
 }
 
 fn set_queues(controller: &Controller, value: u32) -> Result<Answer, Status> {

@@ -15,7 +15,6 @@ use nvme_wire::namespace::{
 use super::admin::Answer;
 use super::controller::Controller;
 use super::hash::{HASH_BYTES_MAX, supports_hash_blocks};
-use super::sequences::{COPY_BLOCKS_MAX, COPY_RANGES_MAX};
 use super::subsystem::Namespace;
 use crate::bdev::IoTypes;
 
@@ -67,15 +66,12 @@ pub fn optional_commands(controller: &Controller) -> u16 {
         .subsystem
         .with_namespaces(|all| all.values().map(|n| n.info().io_types).fold(everything, IoTypes::and));
     let bit = |has: bool, bit: u16| if has { bit } else { 0 };
-    let reserves = controller.subsystem.with_namespaces(|all| all.values().any(|n| n.reservation_manager.is_some()));
     let marks = controller.subsystem.with_namespaces(|all| all.values().any(|n| n.info().io_types.write_uncorrectable));
     // Write zeroes is emulated for every device that can be written.
-    oncs::COMPARE
-        | oncs::VERIFY
+    oncs::VERIFY
         | bit(marks, oncs::WRITE_UNCORRECTABLE)
-        | bit(reserves, oncs::RESERVATIONS)
         | bit(common.unmap, oncs::DATASET_MANAGEMENT)
-        | bit(common.write, oncs::WRITE_ZEROES | oncs::COPY)
+        | bit(common.write, oncs::WRITE_ZEROES)
 }
 
 fn io_controller(controller: &Controller) -> Result<Answer, Status> {
@@ -111,10 +107,6 @@ fn check_nsid(controller: &Controller, nsid: u32) -> Result<(), Status> {
     }
 }
 
-fn rescap(namespace: &Namespace) -> u8 {
-    namespace.reservation_manager.as_ref().map_or(0, |reservation_manager| reservation_manager.capabilities())
-}
-
 fn ana_group(controller: &Controller, namespace: &Namespace) -> u32 {
     if controller.subsystem.config.ana_reporting { namespace.ana_group } else { 0 }
 }
@@ -141,10 +133,6 @@ fn namespace(controller: &Controller, nsid: u32) -> Result<Answer, Status> {
             data.vendor_hash = hash::ANNOUNCED;
             data.vendor_hash_bytes = HASH_BYTES_MAX;
         }
-        data.rescap = rescap(namespace);
-        data.mssrl = COPY_BLOCKS_MAX;
-        data.mcl = COPY_BLOCKS_MAX.into();
-        data.msrc = COPY_RANGES_MAX - 1;
         data.encode()
     });
     Ok(Answer::data(built.unwrap_or([0; IDENTIFY_SIZE])))
@@ -192,8 +180,7 @@ fn independent_namespace(controller: &Controller, nsid: u32) -> Result<Answer, S
     let built = controller.with_namespace(nsid, |namespace| {
         let nmic = nvme_wire::namespace::NMIC_SHARED;
         let anagrpid = ana_group(controller, namespace);
-        IndependentNamespaceData { nmic, anagrpid, rescap: rescap(namespace), nstat: NSTAT_READY, ..Default::default() }
-            .encode()
+        IndependentNamespaceData { nmic, anagrpid, nstat: NSTAT_READY, ..Default::default() }.encode()
     });
     Ok(Answer::data(built.unwrap_or([0; IDENTIFY_SIZE])))
 }

@@ -7,13 +7,12 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use mirror_core::write_table::Note;
-use nvme_wire::command::{BlockRange, DsmRange, Fuse, dsm_ranges, opcode};
+use nvme_wire::command::{BlockRange, DsmRange, dsm_ranges, opcode};
 use nvme_wire::{IoCommand, Sqe, Status, write_table};
 
 use super::poll_group::{IoQueue, OpenNamespace};
-use super::sequences::{Sequence, Steps, Then};
+use super::sequences::{Steps, verify};
 use super::session::Completion;
-use super::{fused, range_lock, reservation};
 use crate::bdev::{Bufs, CommandId, Io, IoOp, IoSink, IoStatus, TableCommand};
 use crate::reactor::Core;
 
@@ -24,16 +23,12 @@ const HOLE_BLOCKS_MAX: u32 = 1 << 24;
 pub fn execute(queue: &Rc<IoQueue>, core: &Core, slot: u16) {
     let sqe = *queue.conn.session().sqe(slot);
     if queue.gate.stops(&sqe) {
-        queue.fail_second(core, slot);
         return queue.gate.answer(core, slot);
     }
     let namespace = match check(queue, &sqe) {
         Ok(namespace) => namespace,
         Err(status) => return queue.refuse(core, slot, status),
     };
-    if namespace.has_range_lock.get() && range_lock::parks(core, queue, slot) {
-        return;
-    }
     let planned = match sqe.opcode {
         opcode::io::READ | opcode::io::WRITE => transfer(queue, core, slot, &sqe, &namespace),
         nvme_wire::checksums::OPCODE => super::hash::compute_checksums(queue, core, slot, &sqe, &namespace),
@@ -99,10 +94,6 @@ fn table_command(
 /// Starts any other command.
 #[inline(never)]
 fn other(queue: &Rc<IoQueue>, core: &Core, slot: u16, sqe: &Sqe, namespace: &Rc<OpenNamespace>) -> Result<(), Status> {
-    if sqe.fuse() != Fuse::Normal {
-        fused::execute(queue, core, slot, namespace);
-        return Ok(());
-    }
     match plan(queue, slot, sqe, namespace)? {
         Plan::Io { op, lba, blocks, bufs } => {
             queue.begin(slot, namespace);
@@ -127,13 +118,9 @@ fn other(queue: &Rc<IoQueue>, core: &Core, slot: u16, sqe: &Sqe, namespace: &Rc<
             queue.begin(slot, namespace);
             unmap(queue, core, slot, namespace, &ranges);
         }
-        Plan::Sequence(sequence) => {
+        Plan::Verify(range) => {
             let steps = Steps { core: core.clone(), queue: Rc::clone(queue), namespace: Rc::clone(namespace), slot };
-            queue.spawn(core, slot, namespace, sequence.run(steps));
-        }
-        Plan::Reservation(command) => {
-            let work = reservation::execute(core.clone(), Rc::clone(queue), slot, sqe.nsid.get(), command);
-            queue.spawn(core, slot, namespace, work);
+            queue.spawn(core, slot, namespace, verify(steps, range));
         }
         Plan::Nothing => queue.refuse(core, slot, Status::SUCCESS),
     }
@@ -144,8 +131,7 @@ enum Plan {
     Io { op: IoOp, lba: u64, blocks: u64, bufs: Bufs },
     DurableZeroes { lba: u64, blocks: u64 },
     Unmap(Vec<DsmRange>),
-    Sequence(Sequence),
-    Reservation(IoCommand),
+    Verify(BlockRange),
     Nothing,
 }
 
@@ -161,35 +147,15 @@ fn check(queue: &IoQueue, sqe: &Sqe) -> Result<Rc<OpenNamespace>, Status> {
     if let Some(status) = refusal {
         return Err(status);
     }
-    if namespace
-        .reservations
-        .borrow()
-        .as_ref()
-        .is_some_and(|state| reservation::conflicts(state, queue.host, sqe.opcode))
-    {
-        return Err(Status::RESERVATION_CONFLICT.with_dnr());
-    }
     Ok(namespace)
 }
 
 fn plan(queue: &IoQueue, slot: u16, sqe: &Sqe, namespace: &OpenNamespace) -> Result<Plan, Status> {
     let num_blocks = namespace.chan.num_blocks();
     match IoCommand::parse(sqe).map_err(Status::with_dnr)? {
-        IoCommand::Compare(range) => {
-            let bufs = transfer_bufs(queue, slot, &range, num_blocks, namespace.block_shift, false)?;
-            if namespace.chan.bdev().info().io_types.compare {
-                return Ok(Plan::Io { op: IoOp::Compare, lba: range.slba, blocks: range.blocks.into(), bufs });
-            }
-            Ok(Plan::Sequence(Sequence { ranges: vec![range], then: Then::Compare(bufs[0].clone()) }))
-        }
         IoCommand::Verify(range) => {
             check_range(&range, num_blocks)?;
-            Ok(Plan::Sequence(Sequence { ranges: vec![range], then: Then::Nothing }))
-        }
-        IoCommand::Copy { format: 1.., .. } => Err(Status::INVALID_FIELD),
-        IoCommand::Copy { sdlba, ranges, fua, .. } => {
-            let data = queue.conn.session().data(slot).map(|data| data.to_vec()).unwrap_or_default();
-            Sequence::copy(&data, ranges, sdlba, fua, num_blocks).map(Plan::Sequence)
+            Ok(Plan::Verify(range))
         }
         IoCommand::Flush => Ok(Plan::Io { op: IoOp::Flush, lba: 0, blocks: num_blocks, bufs: Bufs::new() }),
         IoCommand::WriteZeroes { deallocate: true, .. } => Err(Status::INVALID_FIELD),
@@ -213,10 +179,6 @@ fn plan(queue: &IoQueue, slot: u16, sqe: &Sqe, namespace: &OpenNamespace) -> Res
         }
         IoCommand::DatasetManagement { deallocate: false, .. } => Ok(Plan::Nothing),
         IoCommand::DatasetManagement { ranges, .. } => plan_unmap(queue, slot, ranges, num_blocks),
-        command @ (IoCommand::ReservationRegister(_)
-        | IoCommand::ReservationReport { .. }
-        | IoCommand::ReservationAcquire(_)
-        | IoCommand::ReservationRelease(_)) => Ok(Plan::Reservation(command)),
         _ => Err(Status::INVALID_OPCODE.with_dnr()),
     }
 }
@@ -226,7 +188,7 @@ pub(super) fn check_range(range: &BlockRange, num_blocks: u64) -> Result<(), Sta
 }
 
 #[inline]
-pub(super) fn transfer_bufs(
+fn transfer_bufs(
     queue: &IoQueue,
     slot: u16,
     range: &BlockRange,

@@ -47,7 +47,6 @@ fn io_page(controller: &Controller, nsid: u32, page: &GetLogPage) -> Result<Vec<
         lid::SUPPORTED => supported(controller),
         lid::ERROR => controller.errors.page(),
         lid::HEALTH => controller_health(controller).encode().to_vec(),
-        lid::RESERVATION => controller.inbox.borrow_mut().take().encode().to_vec(),
         lid::FIRMWARE_SLOT => FirmwareSlotLog::running().encode().to_vec(),
         lid::CHANGED_NAMESPACES => changed_namespaces(&controller.events.take_changed()).to_vec(),
         lid::EFFECTS => EffectsLog::target(identify::optional_commands(controller)).encode().to_vec(),
@@ -69,7 +68,6 @@ fn supported(controller: &Controller) -> Vec<u8> {
         lid::EFFECTS,
         lid::FEATURE_EFFECTS,
         lid::MI_EFFECTS,
-        lid::RESERVATION,
     ];
     supported_log_pages(ids.into_iter().chain(ana)).to_vec()
 }

@@ -8,11 +8,11 @@
 //! | [`controller`], [`admin`], [`identify`], [`logs`], [`features`] | admin queues | control |
 //! | [`outdated`] | reconnections of devices with an outdated cache | control |
 //! | [`events`], [`discovery`] | asynchronous events; the discovery log page | control |
-//! | [`poll_group`], [`io`], `sequences`, `fused`, `range_lock`, `activity` | I/O queues | data |
+//! | [`poll_group`], [`io`], `sequences`, `activity` | I/O queues | data |
 //! | [`direct`] | I/O of initiators in this process | data |
 //! | [`session`] | the sans-I/O PDU state machine | both |
 //! | [`auth`] | DH-HMAC-CHAP on every queue | both |
-//! | [`reservation`], [`masking`] | namespace reservations; per-host visibility | both |
+//! | [`masking`] | per-host visibility | both |
 //! | [`conn`] | a socket and its session | both |
 //! | [`queues`], [`ana`], [`errors`], [`log_limit`] | state shared by control and data cores | both |
 //! | `rpc` | `nvmf_*` methods, saved configuration | control |
@@ -42,7 +42,6 @@ pub mod discovery;
 pub mod errors;
 pub mod events;
 pub mod features;
-mod fused;
 pub(crate) mod hash;
 pub mod identify;
 pub mod io;
@@ -55,8 +54,6 @@ pub mod outdated;
 pub mod poll_group;
 mod probe;
 pub mod queues;
-mod range_lock;
-pub mod reservation;
 mod rpc;
 mod secure;
 mod sequences;

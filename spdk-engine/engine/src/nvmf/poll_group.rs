@@ -20,7 +20,6 @@ use addax_hugepages::BufSlice;
 use futures::channel::oneshot;
 use futures::future::{FutureExt, LocalBoxFuture};
 use nvme_wire::{Sqe, Status};
-use uuid::Uuid;
 
 use super::activity::Activity;
 use super::ana::AnaStates;
@@ -28,12 +27,11 @@ use super::auth::{ChannelMode, Gate};
 use super::conn::{Conn, Owner};
 use super::direct::DirectQueue;
 use super::errors::ErrorLog;
+use super::io;
 use super::masking::Visibility;
 use super::queues::{self, QueueKey};
-use super::reservation::Reservations;
-use super::sequences::SequenceLimiter;
+use super::sequences::VerifyLimiter;
 use super::session::{Abort, Completion, Session};
-use super::{io, range_lock};
 use crate::bdev::registry::Entry;
 use crate::bdev::{Chan, CommandId, IoSink, IoStatus, Withdrawal, withdrawing_gated};
 use crate::keyring::HostKeys;
@@ -55,7 +53,6 @@ pub struct NamespaceUse {
     pub entry: Arc<Entry>,
     pub ana_group: u32,
     pub visibility: Visibility,
-    pub reservations: Option<Arc<Reservations>>,
 }
 
 /// An I/O queue in transit to its data core: an authorized connection whose session holds the unsent success response.
@@ -65,7 +62,6 @@ pub struct Adoption {
     pub subsystem: u64,
     pub keys: HostKeys,
     pub channel_mode: ChannelMode,
-    pub host: Uuid,
     pub host_nqn: String,
     pub namespaces: Vec<NamespaceUse>,
     pub ana: Option<Arc<AnaStates>>,
@@ -104,10 +100,7 @@ pub struct OpenNamespace {
     pub block_shift: u32,
     pub ana_group: Cell<u32>,
     pub visibility: RefCell<Visibility>,
-    pub(super) sequences: SequenceLimiter,
-    pub reservations: RefCell<Option<Arc<Reservations>>>,
-    /// Whether any range of the namespace is locked (see `range_lock`).
-    pub has_range_lock: Cell<bool>,
+    pub(super) verifications: VerifyLimiter,
     running: Cell<u32>,
     idle: Waiters,
 }
@@ -128,9 +121,7 @@ impl OpenNamespace {
             block_shift,
             ana_group,
             visibility: namespace.visibility.clone().into(),
-            sequences: SequenceLimiter::default(),
-            reservations: namespace.reservations.clone().into(),
-            has_range_lock: Cell::new(false),
+            verifications: VerifyLimiter::default(),
             running: Cell::new(0),
             idle: Waiters::default(),
         }))
@@ -145,7 +136,6 @@ impl NamespaceTable {
 
     fn add(&self, core: &Core, namespace: &NamespaceUse) {
         if let Some(open) = OpenNamespace::open(core, namespace) {
-            open.has_range_lock.set(range_lock::has_any(core, self.subsystem, namespace.nsid));
             let placeholder = self.namespaces.borrow_mut().insert(namespace.nsid, open);
             if let Some(placeholder) = placeholder {
                 placeholder.chan.close(core);
@@ -168,7 +158,6 @@ pub fn adopt(core: &Core, adoption: Adoption) {
         key: adoption.key,
         qid: adoption.qid,
         errors: adoption.errors,
-        host: adoption.host,
         host_nqn: adoption.host_nqn,
         gate: Gate::open(&conn, adoption.keys, adoption.channel_mode),
         conn: Rc::clone(&conn),
@@ -227,20 +216,6 @@ pub fn set_visibility(
         namespace.visibility.replace(visibility);
     }
     async move { drop(futures::future::join_all(running).await) }
-}
-
-/// Sets the reservation state that this core checks a namespace's commands against.
-pub fn set_reservations(core: &Core, subsystem: u64, nsid: u32, state: Option<Arc<Reservations>>) {
-    if let Some(namespace) = group(core).tables.borrow().get(&subsystem).and_then(|table| table.get(nsid)) {
-        namespace.reservations.replace(state);
-    }
-}
-
-/// Sets whether writes to a namespace must check for range locks.
-pub fn set_range_locked(core: &Core, subsystem: u64, nsid: u32, has_range_lock: bool) {
-    if let Some(namespace) = group(core).tables.borrow().get(&subsystem).and_then(|table| table.get(nsid)) {
-        namespace.has_range_lock.set(has_range_lock);
-    }
 }
 
 /// The queues of a subsystem on this core, including closed queues that still have I/O in flight.
@@ -348,8 +323,6 @@ pub struct IoQueue {
     pub key: QueueKey,
     qid: u16,
     errors: ErrorLog,
-    /// The host's identifier.
-    pub host: Uuid,
     pub host_nqn: String,
     pub conn: Rc<Conn>,
     pub gate: Rc<Gate>,
@@ -385,8 +358,6 @@ impl IoQueue {
             !self.closing.get()
                 && self.gate.is_open()
                 && self.ana.as_ref().is_none_or(|ana| ana.get(namespace.ana_group.get()).refusal().is_none())
-                && !namespace.has_range_lock.get()
-                && namespace.reservations.borrow().is_none()
                 && namespace.visibility.borrow().includes(&self.host_nqn)
         })
     }
@@ -460,21 +431,8 @@ impl IoQueue {
         if !status.is_success() {
             status = self.errors.note(self.qid, self.conn.session().sqe(slot), status);
         }
-        let second = self.conn.session().take_second(slot);
         self.count_completion(core);
         self.conn.complete(core, slot, status);
-        if let Some(second) = second {
-            // Another path may be able to execute both commands.
-            self.refuse(core, second, if status.is_path_error() { status } else { Status::ABORTED_FAILED_FUSED });
-        }
-    }
-
-    /// If the command in `slot` is the first half of a fused pair, fails the second half. Used when the authentication
-    /// gate intercepts the first half.
-    #[cold]
-    pub fn fail_second(&self, core: &Core, slot: u16) {
-        let second = self.conn.session().take_second(slot);
-        second.into_iter().for_each(|second| self.refuse(core, second, Status::ABORTED_FAILED_FUSED));
     }
 
     fn count_completion(&self, core: &Core) {
@@ -521,7 +479,7 @@ impl IoQueue {
 
     /// Returns a receiver that resolves when the currently executing commands that match `which` have completed, or
     /// `None` if there are none. All direct I/O matches.
-    pub fn when_ended(&self, which: impl Fn(&Sqe) -> bool) -> Option<oneshot::Receiver<()>> {
+    fn when_ended(&self, which: impl Fn(&Sqe) -> bool) -> Option<oneshot::Receiver<()>> {
         let started = self.started.borrow();
         let session = self.conn.session();
         let executing = started.iter().enumerate().filter(|(_, n)| n.is_some()).map(|(index, _)| index as u16);
@@ -537,7 +495,7 @@ impl IoQueue {
         Some(wait)
     }
 
-    /// Fails the commands that a rate limit, a range lock or a gate is delaying, because the caller's timeout does not allow
+    /// Fails the commands that a rate limit or a gate is delaying, because the caller's timeout does not allow
     /// for such delays. They fail with a path error, so the host resends them and they queue up again.
     fn withdraw_delayed(&self, core: &Core) {
         self.withdraw(core, None, Status::CONTROLLER_PATHING_ERROR);
@@ -546,10 +504,8 @@ impl IoQueue {
     /// Withdraws the command in `slot` if possible, or all commands that have not started. Returns whether any were
     /// withdrawn.
     fn withdraw(&self, core: &Core, slot: Option<u16>, status: Status) -> bool {
-        let parked = range_lock::unpark(core, self.key, slot);
-        parked.iter().for_each(|slot| self.refuse(core, *slot, status));
         let which = Withdrawal { queue: Some(self.key.0), slot, status, only_gated: false };
-        self.withdraw_started(core, which) || !parked.is_empty()
+        self.withdraw_started(core, which)
     }
 
     fn withdraw_started(&self, core: &Core, which: Withdrawal) -> bool {

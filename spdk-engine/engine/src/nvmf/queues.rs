@@ -31,11 +31,6 @@ pub fn sent(core: &Core, key: QueueKey, controller: &Rc<Controller>, qid: u16, p
     core.local(Owners::default).0.borrow_mut().insert(key, (Rc::downgrade(controller), qid, permit));
 }
 
-/// Control core: returns the controller that owns a queue.
-pub fn controller(core: &Core, key: QueueKey) -> Option<Rc<Controller>> {
-    core.local(Owners::default).0.borrow().get(&key)?.0.upgrade()
-}
-
 /// Data core: reports that a queue has ended and drained, and that it completed no command after `idle_since`.
 pub fn gone(core: &Core, key: QueueKey, idle_since: Nanos) {
     core.post(CONTROL, move |core| {

@@ -29,7 +29,6 @@ use super::ana::AnaStates;
 use super::controller::Controller;
 use super::masking::Visibility;
 use super::poll_group::{self, NamespaceUse};
-use super::reservation::{ReservationManager, ReservationStore};
 use crate::bdev::placeholder::is_placeholder;
 use crate::bdev::registry::{Access, BdevEvent, Desc, Registry};
 use crate::bdev::{Bdev, BdevError, BdevInfo};
@@ -88,7 +87,6 @@ pub struct Namespace {
     pub uuid: Uuid,
     pub ana_group: u32,
     pub visibility: Visibility,
-    pub reservation_manager: Option<Rc<ReservationManager>>,
 }
 
 impl Namespace {
@@ -110,7 +108,6 @@ impl Namespace {
             entry: Arc::clone(self.desc.entry()),
             ana_group: self.ana_group,
             visibility: self.visibility.clone(),
-            reservations: self.reservation_manager.as_deref().and_then(ReservationManager::in_force),
         }
     }
 }
@@ -126,7 +123,6 @@ pub struct NamespaceParams {
     pub uuid: Option<Uuid>,
     pub ana_group: Option<u32>,
     pub visibility: Visibility,
-    pub reservations: ReservationStore,
 }
 
 /// The reason that a change to a subsystem failed.
@@ -363,12 +359,6 @@ impl Subsystem {
         look(&self.namespaces.borrow())
     }
 
-    /// The reservation manager of a namespace.
-    #[must_use]
-    pub fn reservation_manager(&self, nsid: u32) -> Option<Rc<ReservationManager>> {
-        self.namespaces.borrow().get(&nsid)?.reservation_manager.clone()
-    }
-
     /// The namespace descriptions that a data core needs.
     #[must_use]
     pub fn namespace_uses(&self) -> Vec<NamespaceUse> {
@@ -397,7 +387,6 @@ impl Subsystem {
         registry: &Rc<Registry>,
         nsid: u32,
         bdev_name: String,
-        reservations: ReservationStore,
     ) -> Result<(), SubsystemError> {
         let new = registry.find(&bdev_name).ok_or_else(|| BdevError::NotFound(bdev_name.clone()))?.bdev.info();
         let (params, num_blocks) = {
@@ -414,7 +403,6 @@ impl Subsystem {
                 uuid: Some(old.uuid),
                 ana_group: Some(old.ana_group),
                 visibility: old.visibility.clone(),
-                reservations,
             };
             (params, old.info().num_blocks)
         };
@@ -456,7 +444,6 @@ impl Subsystem {
         let desc = registry.open(&params.bdev_name, Access::Exclusive(CLAIM), listener)?;
         let uuid = params.uuid.unwrap_or(desc.entry().bdev.info().uuid);
         let namespace = Namespace {
-            reservation_manager: ReservationManager::open(&*desc.entry().bdev, params.reservations)?,
             nsid,
             nguid: params.nguid.unwrap_or(*uuid.as_bytes()),
             eui64: params.eui64.unwrap_or_default(),

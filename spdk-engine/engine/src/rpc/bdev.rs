@@ -139,7 +139,7 @@ fn io_types(t: IoTypes) -> Value {
     json!({ "read": t.read, "write": t.write, "unmap": t.unmap, "flush": t.flush, "reset": t.reset,
         "nvme_admin": t.nvme_admin, "nvme_io": t.nvme_io, "nvme_io_md": false,
         "write_zeroes": t.write, "zcopy": t.zcopy, "get_zone_info": false, "zone_management": false,
-        "zone_append": false, "compare": t.compare, "compare_and_write": t.compare_and_write, "abort": t.abort,
+        "zone_append": false, "compare": false, "compare_and_write": false, "abort": t.abort,
         "seek_hole": t.seek_hole, "seek_data": t.seek_data, "copy": t.copy, "nvme_iov_md": false,
         "nvme_nssr": false, "write_uncorrectable": t.write_uncorrectable })
 }

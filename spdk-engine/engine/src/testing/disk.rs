@@ -116,7 +116,7 @@ impl Medium {
     }
 
     fn run(&self, io: &Io) -> IoStatus {
-        let is_read = matches!(io.op, IoOp::Read | IoOp::Compare);
+        let is_read = io.op == IoOp::Read;
         let range = io.lba..io.lba + io.blocks;
         let hit = |fault: &&Fault| {
             (if is_read { fault.reads } else { fault.writes })
@@ -143,8 +143,7 @@ impl Medium {
                 }
             }
             IoOp::Unmap | IoOp::WriteZeroes => bytes[at..at + io.blocks as usize * size].fill(0),
-            IoOp::Compare
-            | IoOp::Hash
+            IoOp::Hash
             | IoOp::ComputeChecksums { .. }
             | IoOp::MapHoles
             | IoOp::WriteTable(_)

@@ -1,7 +1,7 @@
 //! Fuzzes submission entries: an accepted entry must round-trip.
 
 use nvme_wire::admin::AdminCommand;
-use nvme_wire::command::{copy_ranges, dsm_ranges};
+use nvme_wire::command::dsm_ranges;
 use nvme_wire::fabrics::FabricsCommand;
 use nvme_wire::{IoCommand, Sgl, Sqe};
 
@@ -27,5 +27,4 @@ pub fn run(bytes: &[u8]) {
     }
     let data = &bytes[Sqe::SIZE..];
     assert_eq!(dsm_ranges(data, 256).count(), (data.len() / 16).min(256));
-    assert_eq!(copy_ranges(data, 256).count(), (data.len() / 32).min(256));
 }

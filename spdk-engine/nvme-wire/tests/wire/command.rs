@@ -1,9 +1,5 @@
 use nvme_wire::admin::{AdminCommand, GetFeatures, GetLogPage, Identify, SetFeatures};
-use nvme_wire::command::{BlockRange, Direction, Fuse, copy_ranges, dsm_ranges};
-use nvme_wire::reservation::{
-    AcquireAction, PersistChange, RegisterAction, ReleaseAction, ReservationAcquire, ReservationRegister,
-    ReservationRelease,
-};
+use nvme_wire::command::{BlockRange, Direction, Fuse, dsm_ranges};
 use nvme_wire::{Cqe, Fes, IoCommand, Sgl, Sqe, Status, TermError};
 use proptest::prelude::*;
 use zerocopy::IntoBytes;
@@ -86,36 +82,22 @@ fn the_other_commands_set_each_bit_in_its_place() {
     };
     assert_eq!(dwords(IoCommand::Flush), (0x00, 0, 0, 0));
     assert_eq!(dwords(IoCommand::Write(BlockRange::new(1, 1))), (0x01, 1, 0, 0));
-    assert_eq!(dwords(IoCommand::Compare(BlockRange::new(1, 2))), (0x05, 1, 0, 1));
     assert_eq!(dwords(IoCommand::Verify(BlockRange::new(1, 2))), (0x0C, 1, 0, 1));
     let zero = IoCommand::WriteZeroes { range: BlockRange::new(1, 2), deallocate: true };
     assert_eq!(dwords(zero), (0x08, 1, 0, 1 << 25 | 1));
     assert_eq!(dwords(IoCommand::DatasetManagement { ranges: 1, deallocate: true }), (0x09, 0, 4, 0));
     assert_eq!(dwords(IoCommand::DatasetManagement { ranges: 256, deallocate: false }), (0x09, 255, 0, 0));
-    let copy = IoCommand::Copy { sdlba: 1 << 32 | 2, ranges: 3, format: 1, fua: true };
-    assert_eq!(dwords(copy), (0x19, 2, 1, 1 << 30 | 1 << 8 | 2));
-    let register =
-        ReservationRegister { action: RegisterAction::Replace, ignore_existing_key: true, persist: PersistChange::Set };
-    assert_eq!(dwords(IoCommand::ReservationRegister(register)), (0x0D, 0xC000_000A, 0, 0));
-    assert_eq!(dwords(IoCommand::ReservationReport { bytes: 4096, extended: true }), (0x0E, 1023, 1, 0));
-    let acquire = ReservationAcquire { action: AcquireAction::PreemptAndAbort, ignore_existing_key: false, rtype: 3 };
-    assert_eq!(dwords(IoCommand::ReservationAcquire(acquire)), (0x11, 0x302, 0, 0));
-    let release = ReservationRelease { action: ReleaseAction::Clear, ignore_existing_key: false, rtype: 6 };
-    assert_eq!(dwords(IoCommand::ReservationRelease(release)), (0x15, 0x601, 0, 0));
 }
 
 #[test]
-fn unknown_opcodes_and_actions_are_refused() {
+fn unknown_opcodes_are_refused() {
     let with = |opcode: u8, cdw10: u32| Sqe { opcode, cdw10: cdw10.into(), ..Sqe::default() };
-    for opcode in [0x03, 0x06, 0x0B, 0x7D, 0x7F, 0x80, 0xFF] {
+    for opcode in [0x03, 0x05, 0x06, 0x0B, 0x0D, 0x0E, 0x11, 0x15, 0x19, 0x7D, 0x7F, 0x80, 0xFF] {
         assert_eq!(IoCommand::parse(&with(opcode, 0)), Err(Status::INVALID_OPCODE), "{opcode:#x}");
     }
     for opcode in [0x00, 0x01, 0x04, 0x05, 0x0D, 0x7F, 0x80] {
         assert_eq!(AdminCommand::parse(&with(opcode, 0)), Err(Status::INVALID_OPCODE), "{opcode:#x}");
     }
-    assert_eq!(IoCommand::parse(&with(0x0D, 3)), Err(Status::INVALID_FIELD));
-    assert_eq!(IoCommand::parse(&with(0x11, 3)), Err(Status::INVALID_FIELD));
-    assert_eq!(IoCommand::parse(&with(0x15, 2)), Err(Status::INVALID_FIELD));
 }
 
 #[test]
@@ -132,7 +114,7 @@ fn direction_follows_the_opcode_or_the_fabrics_type() {
 
 #[test]
 fn fused_pairs_are_marked_in_the_flags() {
-    let sqe = IoCommand::Compare(BlockRange::new(0, 1)).to_sqe(0, 1, Sgl::NONE);
+    let sqe = IoCommand::Write(BlockRange::new(0, 1)).to_sqe(0, 1, Sgl::NONE);
     assert_eq!(sqe.fuse(), Fuse::Normal);
     assert_eq!(sqe.with_fuse(Fuse::First).flags, 0x41);
     assert_eq!(sqe.with_fuse(Fuse::Second).flags, 0x42);
@@ -175,11 +157,6 @@ fn ranges_stop_at_the_count_and_at_the_data() {
     assert_eq!(ranges.len(), 1);
     assert_eq!((ranges[0].attributes, ranges[0].blocks, ranges[0].slba), (1, 8, 16));
     assert_eq!(dsm_ranges(&data, 256).count(), 3);
-    data[8] = 5;
-    data[16] = 7;
-    let ranges: Vec<_> = copy_ranges(&data, 4).collect();
-    assert_eq!(ranges.len(), 1);
-    assert_eq!((ranges[0].slba, ranges[0].blocks()), (5, 8));
 }
 
 #[test]
@@ -228,31 +205,11 @@ fn io_command() -> impl Strategy<Value = IoCommand> {
         Just(IoCommand::Flush),
         block_range().prop_map(IoCommand::Read),
         block_range().prop_map(IoCommand::Write),
-        block_range().prop_map(IoCommand::Compare),
         block_range().prop_map(IoCommand::Verify),
         block_range().prop_map(IoCommand::WriteUncorrectable),
         (block_range(), any::<bool>()).prop_map(|(range, deallocate)| IoCommand::WriteZeroes { range, deallocate }),
         (1..=256u16, any::<bool>())
             .prop_map(|(ranges, deallocate)| IoCommand::DatasetManagement { ranges, deallocate }),
-        (any::<u64>(), 1..=256u16, 0..16u8, any::<bool>()).prop_map(|(sdlba, ranges, format, fua)| IoCommand::Copy {
-            sdlba,
-            ranges,
-            format,
-            fua
-        }),
-        (1..=1u64 << 32, any::<bool>())
-            .prop_map(|(dwords, extended)| IoCommand::ReservationReport { bytes: dwords * 4, extended }),
-        (any::<bool>(), any::<u8>()).prop_map(|(ignore_existing_key, rtype)| IoCommand::ReservationAcquire(
-            ReservationAcquire { action: AcquireAction::Preempt, ignore_existing_key, rtype }
-        )),
-        (any::<bool>(), any::<u8>()).prop_map(|(ignore_existing_key, rtype)| IoCommand::ReservationRelease(
-            ReservationRelease { action: ReleaseAction::Release, ignore_existing_key, rtype }
-        )),
-        any::<bool>().prop_map(|ignore_existing_key| IoCommand::ReservationRegister(ReservationRegister {
-            action: RegisterAction::Unregister,
-            ignore_existing_key,
-            persist: PersistChange::Clear,
-        })),
     ]
 }
 

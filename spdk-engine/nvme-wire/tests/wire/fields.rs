@@ -1,16 +1,13 @@
 //! Checks each field of each data structure against its byte offset in the specification.
 
 use nvme_wire::ana::{AnaGroupHeader, AnaHeader};
-use nvme_wire::command::{CopyRange, DsmRange};
+use nvme_wire::command::DsmRange;
 use nvme_wire::discovery::{DiscoveryEntry, DiscoveryHeader};
 use nvme_wire::fabrics::ConnectData;
 use nvme_wire::features::HostBehavior;
 use nvme_wire::identify::{CommandSetData, ControllerData, NvmControllerData};
 use nvme_wire::log::{EffectsLog, ErrorEntry, FirmwareSlotLog, HealthLog};
 use nvme_wire::namespace::{IndependentNamespaceData, LbaFormat, NamespaceData, NvmNamespaceData};
-use nvme_wire::reservation::{
-    AcquireData, NotificationLog, RegisterData, RegisteredController, ReleaseData, ReportHeader,
-};
 use nvme_wire::{NulPadded, SpacePadded};
 
 /// Each integer field: set alone to a value whose bytes all differ, it appears little-endian at its offset and nowhere
@@ -137,16 +134,7 @@ others!(discovery_texts: DiscoveryEntry,
 );
 
 integers!(dsm_range: DsmRange, 0 attributes 4 blocks 8 slba);
-integers!(copy_range: CopyRange, 8 slba 16 nlb);
 integers!(host_behavior: HostBehavior, 0 acre 1 etdas 2 lbafee);
-
-integers!(register: RegisterData, 0 crkey 8 nrkey);
-integers!(acquire: AcquireData, 0 crkey 8 prkey);
-integers!(release: ReleaseData, 0 crkey);
-integers!(report_header: ReportHeader, 0 generation 4 rtype 5 registered 9 ptpls);
-integers!(registered_controller: RegisteredController, 0 cntlid 2 rcsts 8 rkey);
-others!(registered_host: RegisteredController, 16 hostid = [5; 16] => [5; 16];);
-integers!(notification: NotificationLog, 0 count 8 kind 9 available 12 nsid);
 
 #[test]
 fn text_fields_are_padded_and_trimmed() {

@@ -40,8 +40,8 @@ fn io_controller_reports_what_spdk_reports_except_for_its_identity() {
             (266, &[0x57, 1, 0x75, 1]),
             (320, &[100, 0]),
             (342, &[10, 0x47, 32, 0, 0, 0, 32, 0, 0, 0]),
-            (512, &[0x66, 0x44, 128, 0, 32, 0, 0, 0, 0x2D, 1, 1, 0, 0, 5]),
-            (532, &[0, 0, 1, 0, 5, 0, 0x10, 0, 32, 0, 0, 0]),
+            (512, &[0x66, 0x44, 128, 0, 32, 0, 0, 0, 0x0C, 0, 0, 0, 0, 5]),
+            (532, &[0, 0, 0, 0, 5, 0, 0x10, 0, 32, 0, 0, 0]),
             (768, b"nqn.2026-11.io.addax:volume:a\0"),
             (1792, &[4, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 1, 0, 0]),
         ],
@@ -103,14 +103,14 @@ fn namespace_reports_what_spdk_reports() {
     let namespace = Namespace { blocks: 0x0102_0304, nguid: [7; 16], anagrpid: 1, ..Namespace::default() };
     let data = namespace.build();
     assert_eq!((data.nsze, data.ncap, data.nuse), (0x0102_0304, 0x0102_0304, 0x0102_0304));
-    assert_eq!((data.nsfeat, data.nlbaf, data.flbas, data.nmic, data.rescap), (0x12, 0, 0, 1, 0xFE));
+    assert_eq!((data.nsfeat, data.nlbaf, data.flbas, data.nmic, data.rescap), (0x12, 0, 0, 1, 0));
     assert_eq!((data.nows, data.noiob, data.npwg, data.nacwu), (0xFF, 0, 0, 0));
-    assert_eq!((data.mssrl, data.mcl, data.msrc, data.anagrpid), (65_535, 65_535, 0, 1));
+    assert_eq!((data.mssrl, data.mcl, data.msrc, data.anagrpid), (0, 0, 0, 1));
     assert_eq!(data.lbaf[0], LbaFormat { ms: 0, lbads: 9, rp: 0 });
     assert_eq!(data.block_size(), Some(512));
     assert!(data.is_shared());
-    let hidden = Namespace { inaccessible: true, persistent_reservations: true, ..namespace }.build();
-    assert_eq!((hidden.nsze, hidden.nuse, hidden.rescap), (0x0102_0304, 0, 0xFF));
+    let hidden = Namespace { inaccessible: true, ..namespace }.build();
+    assert_eq!((hidden.nsze, hidden.nuse), (0x0102_0304, 0));
 }
 
 #[test]
@@ -119,16 +119,13 @@ fn performance_hints_stay_within_the_transfer_limit() {
         block_size: 4096,
         physical_block_size: 16_384,
         optimal_io_boundary: 1000,
-        acwu: 8,
         optimal_write_blocks: 16,
-        max_copy: 64,
         ..Namespace::default()
     };
     let data = large.build();
     // 128 KiB are 32 blocks of 4 KiB.
-    assert_eq!((data.noiob, data.nows, data.nacwu), (32, 15, 7));
+    assert_eq!((data.noiob, data.nows), (32, 15));
     assert_eq!((data.npwg, data.npwa, data.npdg, data.npda, data.nawupf), (3, 3, 3, 3, 3));
-    assert_eq!((data.mssrl, data.mcl), (64, 64));
     assert_eq!(Namespace { has_write_unit: true, ..large.clone() }.build().noiob, 0);
     assert_eq!(Namespace { optimal_io_boundary: 8, ..large }.build().noiob, 8);
 }

@@ -2,7 +2,7 @@ use std::net::SocketAddr;
 
 use nvme_wire::ana::{AnaGroup, AnaLog, AnaState};
 use nvme_wire::discovery::{DiscoveryEntry, DiscoveryLog, ExtendedAttribute, exattype};
-use nvme_wire::features::{AsyncEvent, AsyncEventConfig, NumberOfQueues, ReservationMask, round_keep_alive};
+use nvme_wire::features::{AsyncEvent, AsyncEventConfig, NumberOfQueues, round_keep_alive};
 use nvme_wire::log::{EffectsLog, changed_namespaces, id_table_entry, lid, supported_log_pages, window};
 use nvme_wire::namespace::parse_namespace_list;
 use nvme_wire::{Nqn, SpacePadded, Status};
@@ -32,12 +32,12 @@ fn supported_pages_are_marked() {
 
 #[test]
 fn effects_follow_the_optional_commands() {
-    let all = EffectsLog::target(nvme_wire::identify::oncs::TARGET_DEFAULT);
+    let all = EffectsLog::target(u16::MAX);
     let supported = |table: &[u32; 256]| -> Vec<usize> { (0..256).filter(|i| table[*i] & 1 != 0).collect() };
     assert_eq!(supported(&all.admin), [0x02, 0x06, 0x08, 0x09, 0x0A, 0x0C, 0x18]);
-    assert_eq!(supported(&all.io), [0x00, 0x01, 0x02, 0x05, 0x08, 0x09, 0x0D, 0x0E, 0x11, 0x15, 0x19]);
+    assert_eq!(supported(&all.io), [0x00, 0x01, 0x02, 0x04, 0x08, 0x09, 0x0C]);
     let writers: Vec<usize> = (0..256).filter(|i| all.io[*i] & 2 != 0).collect();
-    assert_eq!(writers, [0x01, 0x08, 0x09, 0x19]);
+    assert_eq!(writers, [0x01, 0x04, 0x08, 0x09]);
     assert_eq!(supported(&EffectsLog::target(0).io), [0x00, 0x01, 0x02]);
 }
 
@@ -150,7 +150,6 @@ fn events_as_bytes() {
         (AsyncEvent::NamespaceAttribute, 0x0004_0002),
         (AsyncEvent::AnaChange, 0x000C_0302),
         (AsyncEvent::DiscoveryChange, 0x0070_F002),
-        (AsyncEvent::ReservationLog, 0x0080_0006),
         (AsyncEvent::Error(5), 0x0001_0500),
         (AsyncEvent::Health(1), 0x0002_0101),
         (AsyncEvent::FirmwareActivation, 0x0003_0102),
@@ -185,16 +184,6 @@ fn keep_alive_is_rounded_up() {
     assert_eq!((round(0), round(1), round(1000), round(10_000), round(12_345)), (0, 10_000, 10_000, 10_000, 20_000));
     assert_eq!(round(u32::MAX), 4_294_960_000);
     assert_eq!(round_keep_alive(5, 0), 5);
-}
-
-#[test]
-fn a_mask_bit_silences_its_notification() {
-    use nvme_wire::reservation::notification;
-    assert!(ReservationMask(2).silences(notification::REGISTRATION_PREEMPTED));
-    assert!(ReservationMask(4).silences(notification::RESERVATION_RELEASED));
-    assert!(ReservationMask(8).silences(notification::RESERVATION_PREEMPTED));
-    assert!(!ReservationMask(0).silences(1));
-    assert!(!ReservationMask(u32::MAX).silences(200));
 }
 
 proptest! {

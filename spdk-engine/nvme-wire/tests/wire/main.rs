@@ -11,5 +11,4 @@ mod identify;
 mod link;
 mod logs;
 mod nqn;
-mod reservation;
 mod status;

@@ -200,7 +200,6 @@ impl Channel {
                     sys::spdk_bdev_flush(desc, raw, 0, size(sys::spdk_bdev_desc_get_bdev(desc)), done, argument)
                 }
                 IoOp::Reset
-                | IoOp::Compare
                 | IoOp::Hash
                 | IoOp::ComputeChecksums { .. }
                 | IoOp::MapHoles

@@ -26,6 +26,8 @@ const AUTHENTICATION_REQUIRED: u16 = 0x191;
 const CONNECT_BYTES: usize = 1024;
 /// The ONCS bits of Compare and Copy. SPDK emulates both with a second buffer from the pool that supplied the first.
 const COMPARE_AND_COPY: u16 = 1 | (1 << 8);
+/// The ONCS bit of reservations. SPDK would keep them in this process only, so a failover would end their fencing.
+const RESERVATIONS: u16 = 1 << 5;
 /// An offset at which no property exists.
 const NO_PROPERTY: u32 = 1 << 28;
 /// The value of `SPDK_NVME_DATA_CONTROLLER_TO_HOST`.
@@ -137,7 +139,7 @@ unsafe fn refuse(request: *mut c_void, status: u16) {
     }
 }
 
-/// Disables zero copy, Compare, Copy and fused commands, whatever an agent or a saved configuration asks for.
+/// Disables zero copy, reservations, Compare, Copy and fused commands, whatever the options ask for.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn __wrap_spdk_nvmf_transport_create_async(
     name: *const c_char,
@@ -148,11 +150,18 @@ unsafe extern "C" fn __wrap_spdk_nvmf_transport_create_async(
     // SAFETY: SPDK's RPC method passes its own complete and mutable options.
     unsafe {
         options.byte_add(sys::NVMF_TRANSPORT_OPTS_ZCOPY).cast::<bool>().write(false);
-        let commands = field::<u16>(options, sys::NVMF_TRANSPORT_OPTS_ONCS) & !COMPARE_AND_COPY;
+        let commands = field::<u16>(options, sys::NVMF_TRANSPORT_OPTS_ONCS) & !(COMPARE_AND_COPY | RESERVATIONS);
         options.byte_add(sys::NVMF_TRANSPORT_OPTS_ONCS).cast::<u16>().write_unaligned(commands);
         options.byte_add(sys::NVMF_TRANSPORT_OPTS_FUSES).cast::<u16>().write_unaligned(0);
         __real_spdk_nvmf_transport_create_async(name, options, done, context)
     }
+}
+
+/// Reports that a namespace supports no type of reservation. SPDK would report all types, regardless of ONCS. Its result
+/// is a structure of one byte, which the C calling conventions of amd64 and arm64 return like an integer.
+#[unsafe(no_mangle)]
+extern "C" fn __wrap_nvmf_ns_get_rescap(_namespace: *mut c_void) -> u8 {
+    0
 }
 
 /// Runs before every command of every transport, and again if a paused subsystem has delayed the command.

@@ -309,10 +309,6 @@ fn addax_spdk_authenticates_hosts_and_rejects_what_its_target_cannot_enforce() {
     run("host-secret create tls --tls");
     let error = cli(&format!("{attach} tls --timeout 20")).unwrap_err().to_string();
     assert!(error.contains("cannot enforce TLS"), "{error}");
-    run("volume detach v");
-    run("volume create r --size 16MiB --replicas 1 --reservations");
-    let error = cluster.attach("r", "node-1", 60).unwrap_err().to_string();
-    assert!(error.contains("capability 'reservations'"), "{error}");
 }
 
 #[test]

@@ -57,8 +57,5 @@ fn nodes_keep_their_data_planes_until_others_are_chosen() {
         run("snapshot create data");
         cluster.wait_healthy("data", 2).unwrap();
     }
-    run("volume create reserved --size 16MiB --replicas 1 --reservations");
-    let why = format!("{:#}", cluster.attach("reserved", "node-2", 60).err().unwrap());
-    assert!(why.contains("cannot attach volume reserved") && why.contains("reservations"), "{why}");
     assert_eq!(run("down --delete --yes"), "", "no file is kept");
 }

@@ -1,42 +1,36 @@
-//! Linux connects to a volume with the commands that `addax volume attach` prints and the keys of a Secret. A host that
-//! it has fenced stays fenced when the engine crashes or moves. A device with an outdated cache cannot reconnect.
+//! Linux connects to a volume with the commands that `addax volume attach` prints and the keys of a Secret. Its device
+//! keeps working when the engine crashes or moves. A device with an outdated cache cannot reconnect.
 
 use std::time::Duration;
 
 use e2e::cluster::LocalCluster;
 use e2e::guest::forward::Forwarder;
 use e2e::guest::{Guest, GuestConfig, nvme};
-use e2e::nvme_tcp::{HOST_NQN, Namespace, Refused};
+use e2e::nvme_tcp::{HOST_NQN, Namespace};
 use e2e::objects::{Objects, wait};
 use nix::sys::signal::Signal;
-use nvme_wire::Status;
 use serde_json::json;
 
 const NQN: &str = "nqn.2026-11.io.addax:volume:v";
 const GUEST: &str = "nqn.2026-11.io.addax:host:guest";
 
-/// Whether the other host may write.
-fn other_writes(cluster: &LocalCluster) -> bool {
+/// Writes as another host, which has no keys.
+fn write_as_other_host(cluster: &LocalCluster) {
     let endpoint = cluster.wait_healthy("v", 3).unwrap()["status"]["endpoint"].take();
     let way =
         Forwarder::start(format!("{}:{}", endpoint["traddr"].as_str().unwrap(), endpoint["trsvcid"]).parse().unwrap())
             .unwrap();
     let mut namespace = wait(|| Namespace::connect(way.port(), NQN, 1), Result::is_ok).unwrap();
-    let refused = namespace.write(0, &[1; 4096]).err();
-    refused
-        .inspect(|error| {
-            assert!(error.downcast_ref::<Refused>().unwrap().0.is(Status::RESERVATION_CONFLICT), "{error}")
-        })
-        .is_none()
+    namespace.write(0, &[1; 4096]).unwrap();
 }
 
 #[test]
 #[ignore = "needs minutes in QEMU"]
-fn the_printed_commands_connect_and_a_reservation_goes_with_the_volume() {
+fn the_printed_commands_connect_and_the_device_survives_a_crash_and_a_move() {
     let cluster = LocalCluster::up(3).unwrap();
     let guest = Guest::boot(GuestConfig::default()).unwrap();
     let run = |script: &str| guest.check(&format!("set -ex\n{script}"), Duration::from_secs(300)).unwrap();
-    cluster.cli(&["volume", "create", "v", "--size", "16MiB", "--reservations"]).unwrap();
+    cluster.cli(&["volume", "create", "v", "--size", "16MiB"]).unwrap();
     Objects::of(&cluster.dir().join("kubeconfig")).unwrap().edit("volumes/v", json!({"allowedHosts": [HOST_NQN]}));
     cluster.cli(&["host-secret", "create", "s"]).unwrap();
     let printed =
@@ -48,23 +42,19 @@ fn the_printed_commands_connect_and_a_reservation_goes_with_the_volume() {
     run(&format!(
         "modprobe nvme-tcp; if {without_keys}; then exit 1; fi\n{connect} --reconnect-delay 1 --keep-alive-tmo 60"
     ));
-    assert!(other_writes(&cluster));
-    run(&format!("{device}; nvme resv-register $dev --nrkey=7; nvme resv-acquire $dev --crkey=7 --rtype=1"));
-    assert!(!other_writes(&cluster));
+    write_as_other_host(&cluster);
+    run(&device);
 
     let epoch = cluster.epoch("v").unwrap();
     LocalCluster::signal(&[cluster.engine("node-1").unwrap()], Signal::SIGKILL).unwrap();
     cluster.wait("v", "open again", |found| found["status"]["config"]["epoch"].as_u64() > Some(epoch)).unwrap();
-    assert!(!other_writes(&cluster));
+    write_as_other_host(&cluster);
     run(&format!("{device}; dd if=/dev/zero of=$dev bs=4k count=1 oflag=direct"));
     cluster.cli(&["volume", "move", "v", "--node", "node-2"]).unwrap();
-    assert!(!other_writes(&cluster));
+    write_as_other_host(&cluster);
     cluster.cli(&["volume", "move", "v", "--node", "node-1"]).unwrap();
-    run(&format!(
-        "{device}; dd if=/dev/zero of=$dev bs=4k count=1 oflag=direct; nvme resv-release $dev --crkey=7 --rtype=1"
-    ));
-    assert!(other_writes(&cluster));
-    assert_eq!(cluster.volume("v").unwrap()["status"]["reservations"]["registrants"][0]["key"], "0000000000000007");
+    run(&format!("{device}; dd if=/dev/zero of=$dev bs=4k count=1 oflag=direct"));
+    write_as_other_host(&cluster);
 }
 
 #[test]

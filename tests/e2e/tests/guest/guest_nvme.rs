@@ -55,19 +55,19 @@ fn commands_file_systems_and_changes_on_eight_queues_with_digests() {
     host.run(
         "nvme discover $at | grep volume:guest
         connect --hdr-digest --data-digest; found; grep -x 9 /sys/class/nvme/$ctrl/queue_count
-        nvme list | grep ADDAX-TEST; nvme id-ctrl $dev | grep 'oncs.*0x1af'; nvme id-ns $dev | grep 'nsze.*0x14000'
+        nvme list | grep ADDAX-TEST; nvme id-ctrl $dev | grep 'oncs.*0x8e'; nvme id-ns $dev | grep 'nsze.*0x14000'
         nvme ns-rescan /dev/$ctrl
         nvme set-feature /dev/$ctrl -f 1 -v 3; nvme get-feature /dev/$ctrl -f 1 | grep 0x00000003
         head -c 4096 /dev/urandom >block; head -c 4096 /dev/zero >zeroes
-        holds() { nvme compare $dev -s $1 -c 0 -z 4096 -d $2; }
+        holds() { rm -f back; nvme read $dev -s $1 -c 0 -z 4096 -d back && cmp back $2; }
         nvme write $dev -s 5 -c 0 -z 4096 -d block; holds 5 block; fails holds 5 zeroes
-        nvme error-log /dev/$ctrl -e 1 >log; grep -i 'status_field.*compare' log; grep 'lba.*0x5$' log
+        fails nvme compare $dev -s 5 -c 0 -z 4096 -d block; fails nvme resv-register $dev --nrkey=7
+        fails nvme verify $dev -s 81920 -c 0
+        nvme error-log /dev/$ctrl -e 1 >log; grep -i 'status_field.*range' log; grep 'lba.*0x14000$' log
         nvme smart-log /dev/$ctrl | grep 'host_write_commands.*: 1$'
-        nvme copy $dev --sdlba=900 --slbs=4,5 --blocks=0,0; holds 901 block; nvme verify $dev -s 0 -c 999
+        nvme write $dev -s 901 -c 0 -z 4096 -d block; holds 901 block; nvme verify $dev -s 0 -c 999
         nvme write-zeroes $dev -s 5 -c 0; holds 5 zeroes; nvme dsm $dev -d -s 768 -b 256; holds 901 zeroes; nvme flush $dev
-        nvme resv-register $dev --nrkey=7; fails nvme resv-acquire $dev --crkey=8 --rtype=2; nvme resv-acquire $dev --crkey=7 --rtype=2
-        nvme reset /dev/$ctrl; reads; nvme resv-report $dev --eds | grep 'rtype.*2'
-        nvme resv-release $dev --crkey=7 --rtype=2; nvme resv-report $dev --eds | grep 'rtype.*0'
+        nvme reset /dev/$ctrl; reads
         head -c 4000000 /dev/urandom >file; modprobe xfs; mkfs.xfs -q $dev
         mount -t xfs $dev /mnt; cp file /mnt; umount /mnt; mount -t xfs $dev /mnt; cmp file /mnt/file; umount /mnt",
     );

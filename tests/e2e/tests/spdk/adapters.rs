@@ -14,7 +14,9 @@ use nvme_test_host::{Host, Names, Queue, WireError, configure};
 use nvme_wire::admin::{AdminCommand, GetLogPage};
 use nvme_wire::command::{Fuse, opcode};
 use nvme_wire::fabrics::{CNTLID_DYNAMIC, Connect};
+use nvme_wire::identify::ControllerData;
 use nvme_wire::log::lid;
+use nvme_wire::namespace::NamespaceData;
 use nvme_wire::pdu::H2cData;
 use nvme_wire::property::Configuration;
 use nvme_wire::{DISCOVERY_NQN, Pdu, Sgl, Sqe};
@@ -239,16 +241,10 @@ fn an_oversized_buffer_returns_no_earlier_data() {
     let host = Host::connect(address, Names::new(NQN, HOST), 0).unwrap();
     let mut queue = host.io_queue(1, 32).unwrap();
     let read = Queue::read_command(0, 1, BYTES);
-    let mut reservation_report = read;
-    reservation_report.opcode = 0x0e;
-    reservation_report.cdw10 = (BYTES / 4 - 1).into();
-    reservation_report.cdw11 = 1_u32.into();
-    for command in [read, reservation_report] {
-        queue.write(0, BYTES / 4096, &vec![7; BYTES as usize]).unwrap();
-        let (_, data) = queue.execute(command, &[]).unwrap();
-        assert_eq!(data.len(), BYTES as usize);
-        assert!(data[4096..].iter().all(|byte| *byte == 0));
-    }
+    queue.write(0, BYTES / 4096, &vec![7; BYTES as usize]).unwrap();
+    let (_, data) = queue.execute(read, &[]).unwrap();
+    assert_eq!(data.len(), BYTES as usize);
+    assert!(data[4096..].iter().all(|byte| *byte == 0));
 }
 
 #[test]
@@ -281,17 +277,30 @@ fn add_keyed_host(engine: &Engine) -> Names {
 
 #[test]
 #[ignore = "needs SPDK_DIR"]
-fn commands_that_need_a_second_buffer_are_refused() {
+fn compare_copy_and_reservations_are_neither_advertised_nor_accepted() {
     let (_engine, address) = serve();
     let mut host = Host::connect(address, Names::new(NQN, HOST), 0).unwrap();
     let mut identify = Sqe::new(opcode::admin::IDENTIFY, 0, 0, Sgl::transport(4096));
     identify.cdw10 = 1_u32.into();
     let (_, data) = host.admin().execute(identify, &[]).unwrap();
-    assert_eq!([data[520] & 1, data[521] & 1, data[522]], [0; 3], "Compare, Copy and fused commands");
+    let controller = ControllerData::parse(&data).unwrap();
+    const ONCS_COMPARE_RESERVATIONS_COPY: u16 = 1 | 1 << 5 | 1 << 8;
+    assert_eq!((controller.oncs & ONCS_COMPARE_RESERVATIONS_COPY, controller.fuses), (0, 0));
+    let identify = Sqe::new(opcode::admin::IDENTIFY, 0, 1, Sgl::transport(4096));
+    let (_, data) = host.admin().execute(identify, &[]).unwrap();
+    assert_eq!(NamespaceData::parse(&data).unwrap().rescap, 0);
     let mut queue = host.io_queue(1, 32).unwrap();
-    for (code, bytes) in [(opcode::io::COMPARE, 4096), (opcode::io::COPY, 32)] {
-        let command = Sqe::new(code, 0, 1, Sgl::transport(bytes));
-        assert!(!queue.execute(command, &vec![0; bytes as usize]).unwrap().0.status().is_success());
+    for (name, code) in [
+        ("Compare", 0x05),
+        ("Reservation Register", 0x0D),
+        ("Reservation Report", 0x0E),
+        ("Reservation Acquire", 0x11),
+        ("Reservation Release", 0x15),
+        ("Copy", 0x19),
+    ] {
+        let command = Sqe::new(code, 0, 1, Sgl::transport(4096));
+        let status = queue.execute(command, &[0; 4096]).unwrap().0.status();
+        assert!(status.is(nvme_wire::Status::INVALID_OPCODE), "{name}: {status}");
     }
     queue.read(0, 1, 4096).unwrap();
 }

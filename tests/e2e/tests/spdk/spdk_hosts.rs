@@ -17,15 +17,21 @@ use tempfile::NamedTempFile;
 const NQN: &str = "nqn.2026-11.io.addax:volume:tools";
 const SMALL: &str = "--no-huge -s 256";
 
-/// Prefixes of the `spdk_nvme_identify` lines that are expected to differ: Verify, Copy with multiple ranges, health
-/// log counters, Flush not changing any block, and Addax's identity.
-const DIFFERENCES: [&str; 11] = [
+/// Prefixes of the `spdk_nvme_identify` lines that are expected to differ: Verify, the commands that only SPDK
+/// supports, health log counters, Flush not changing any block, and Addax's identity.
+const DIFFERENCES: &[&str] = &[
     "Vendor ID:",
     "Subsystem Vendor ID:",
     "IEEE OUI Identifier:",
     "Firmware Version:",
     "Slot 1 Firmware Revision:",
     "Verify (0Ch)",
+    "Compare",
+    "Fused Compare & Write:",
+    "Reservation",
+    "Copy",
+    "Maximum Single Source Range Length:",
+    "Maximum Copy Length:",
     "Maximum Source Range Count",
     "Available Spare:",
     "Data Units Read",

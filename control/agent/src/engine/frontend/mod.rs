@@ -10,7 +10,6 @@
 pub(super) mod connections;
 mod local;
 mod nvmf;
-pub(super) mod reservations;
 mod socket_owner;
 pub(super) mod standby;
 
@@ -22,21 +21,20 @@ use engine_rpc::Capability;
 use super::EngineContext;
 use super::build::mirror_name;
 use crate::engine::build::Identity;
-use crate::engine::log::EngineLog;
 use crate::error::AgentError;
 use crate::state::DesiredEngine;
 use crate::supervise::Plane;
 
-/// Checks that the data plane has the capabilities that the volume's frontend needs.
+/// Checks that the data plane can serve the volume's hosts as requested.
 pub(super) fn check_supported(plane: &Plane, desired: &DesiredEngine) -> Result<(), AgentError> {
-    let needs = [
-        (desired.frontend == Frontend::Rdma, Capability::Rdma),
-        (
-            desired.reservations && !desired.frontend.is_local() && !desired.admitted_hosts().is_empty(),
-            Capability::Reservations,
-        ),
-    ];
-    needs.into_iter().filter(|(is_needed, _)| *is_needed).try_for_each(|(_, capability)| plane.require(capability))
+    // The request can come from a manager or a state file of version 0.2. Serving it would admit fenced hosts.
+    if desired.reservations && !desired.frontend.is_local() && !desired.admitted_hosts().is_empty() {
+        return Err(AgentError::Forbidden(addax_api::access::reservations_removed(&desired.volume)));
+    }
+    if desired.frontend == Frontend::Rdma {
+        plane.require(Capability::Rdma)?;
+    }
+    Ok(())
 }
 
 /// Creates the frontend of an open mirror. Returns the path of a node-local frontend, or an empty string.
@@ -45,14 +43,13 @@ pub(super) async fn export(
     desired: &DesiredEngine,
     identity: &Identity,
     context: &EngineContext,
-    log: &EngineLog,
 ) -> Result<String, AgentError> {
     if desired.frontend.is_local() {
         return admit(plane, desired).await;
     }
     check_supported(plane, desired)?;
     limit(plane, desired).await?;
-    nvmf::export(plane, desired, identity, context, log).await.map(|()| String::new())
+    nvmf::export(plane, desired, identity, context).await.map(|()| String::new())
 }
 
 /// Applies the allow-list and access policy to an existing frontend. Returns the same as [`export`].

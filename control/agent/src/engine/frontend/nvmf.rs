@@ -14,16 +14,14 @@ use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use addax_api::access::{Reservations, Transport};
+use addax_api::access::Transport;
 use addax_api::nqn::volume_nqn;
-use engine_rpc::Capability;
 use engine_rpc::nvme::{OutdatedDevice, SetOutdatedHosts};
 use tokio::time::Instant;
 
 use super::standby;
 use crate::engine::EngineContext;
 use crate::engine::build::{Identity, mirror_name, placeholder_name};
-use crate::engine::log::EngineLog;
 use crate::error::AgentError;
 use crate::keys::Keys;
 use crate::replica::{DRAIN_DEADLINE, serial, wait_drained};
@@ -77,7 +75,6 @@ pub(super) async fn export(
     desired: &DesiredEngine,
     identity: &Identity,
     context: &EngineContext,
-    log: &EngineLog,
 ) -> Result<(), AgentError> {
     let client = &plane.host_target().client;
     let nqn = volume_nqn(&desired.volume);
@@ -91,8 +88,7 @@ pub(super) async fn export(
     };
     let listener = Listener::new(transport, address);
     if plane.client.find_bdev(&placeholder_name(&desired.volume)).await?.is_some() {
-        let reservations = read_reservations(plane, desired, identity, context, log).await?;
-        standby::take_over(plane, desired, &listener, reservations, context).await?;
+        standby::take_over(plane, desired, &listener, context).await?;
     }
     if plane.spdk.is_some() {
         client.ensure_host_transport(transport).await.map_err(cannot_listen)?;
@@ -102,8 +98,7 @@ pub(super) async fn export(
         create_subsystem(plane.host_target(), &desired.volume, &desired.uuid, controller_numbers(identity.epoch))
             .await?;
     if found.namespaces.is_empty() {
-        let kept = read_reservations(plane, desired, identity, context, log).await?;
-        client.add_namespace(&nqn, 1, &mirror_name(&desired.volume), desired.uuid, kept).await?;
+        client.nvmf_subsystem_add_ns(&nqn, 1, &mirror_name(&desired.volume), desired.uuid).await?;
     }
     set_outdated_hosts(plane, desired).await?;
     set_hosts(plane.host_target(), &found, desired.admitted_hosts()).await?;
@@ -114,20 +109,6 @@ pub(super) async fn export(
         client.nvmf_subsystem_add_listener(&nqn, &listener).await.map_err(cannot_listen)?;
     }
     Ok(())
-}
-
-/// Returns the volume's reservations, if its namespace supports them.
-async fn read_reservations(
-    plane: &Plane,
-    desired: &DesiredEngine,
-    identity: &Identity,
-    context: &EngineContext,
-    log: &EngineLog,
-) -> Result<Option<Reservations>, AgentError> {
-    if !desired.reservations || !plane.can(Capability::Reservations) {
-        return Ok(None);
-    }
-    super::reservations::read(&*context.membership_store, log, identity).await.map(Some)
 }
 
 /// Marks this path inaccessible, so that hosts queue their commands. On failure, hosts find out through an I/O error

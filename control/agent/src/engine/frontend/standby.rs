@@ -13,9 +13,8 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use addax_api::access::{Reservations, Transport};
+use addax_api::access::Transport;
 use addax_api::nqn::volume_nqn;
-use engine_rpc::Capability;
 use engine_rpc::bdev::SetPlaceholder;
 use uuid::Uuid;
 
@@ -38,7 +37,6 @@ pub(in crate::engine) struct StandbyPath<'a> {
     pub size_bytes: u64,
     /// The logical sector size in bytes, or 0 for the default.
     pub sector_size: u32,
-    pub reservations: bool,
     pub controller_id_range: u32,
     pub address: SocketAddr,
     pub hosts: BTreeMap<String, Keys>,
@@ -106,10 +104,8 @@ pub(in crate::engine) async fn offer(plane: &Plane, path: &StandbyPath<'_>) -> R
     }
     let found = create_subsystem(target, volume, &uuid, standby_controller_ids(path.controller_id_range)).await?;
     if found.namespaces.is_empty() {
-        // The namespace announces reservations, but rejects their commands while it is inaccessible.
-        let reservations = (path.reservations && plane.can(Capability::Reservations)).then(Reservations::default);
         let bdev = if plane.spdk.is_some() { &mirror } else { &name };
-        target.client.add_namespace(&nqn, 1, bdev, uuid, reservations).await?;
+        target.client.nvmf_subsystem_add_ns(&nqn, 1, bdev, uuid).await?;
     }
     // A host that must now authenticate may not keep a controller that it has connected without a key.
     for host in found.hosts_without_key() {
@@ -154,7 +150,6 @@ pub(super) async fn take_over(
     plane: &Plane,
     desired: &DesiredEngine,
     listener: &Listener,
-    reservations: Option<Reservations>,
     context: &EngineContext,
 ) -> Result<(), AgentError> {
     let volume = &desired.volume;
@@ -178,7 +173,7 @@ pub(super) async fn take_over(
     }
     let replaced = match plane.spdk {
         Some(_) => plane.client.addax_spdk_export_bdev(&mirror_name(volume), None).await,
-        None => plane.client.replace_placeholder(&found.nqn, &mirror_name(volume), reservations).await,
+        None => plane.client.replace_placeholder(&found.nqn, &mirror_name(volume)).await,
     };
     if let Err(error) = replaced {
         tracing::warn!(volume, %error, "cannot take the standby path over, so its hosts must reconnect");

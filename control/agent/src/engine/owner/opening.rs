@@ -16,7 +16,7 @@ use addax_owner::attempt::Plan;
 use addax_owner::hosts;
 use addax_owner::lifecycle::{self, Failure, Inspection, Running};
 use addax_owner::recorder::Recorder;
-use engine_rpc::{Capability, MirrorState, MirrorStatus};
+use engine_rpc::{MirrorState, MirrorStatus};
 use futures::future::BoxFuture;
 use mirror_core::{Config, Nanos, OpenError, RecordError};
 use tokio::sync::watch;
@@ -385,18 +385,6 @@ impl EngineOwner {
             signals: self.signals.clone(),
             log: self.log.clone(),
         };
-        if self.desired.reservations && opened.plane.can(Capability::Reservations) {
-            let client = opened.plane.client.clone();
-            let membership_store = server.membership_store.clone();
-            let keep = frontend::reservations::keep(
-                client,
-                membership_store,
-                self.log.clone(),
-                opened.identity.clone(),
-                self.signals.clone(),
-            );
-            tokio::spawn(stop_updates.clone().run_until_cancelled_owned(keep));
-        }
         let keep = checkpoints::keep_recorded(
             self.desired.volume.clone(),
             opened.device.clone(),
@@ -448,7 +436,7 @@ impl EngineOwner {
         };
         let Phase::Open(open) = &mut self.phase else { return };
         let result = match recorded {
-            Ok(()) => frontend::export(&open.plane, &self.desired, &open.identity, &self.context, &self.log).await,
+            Ok(()) => frontend::export(&open.plane, &self.desired, &open.identity, &self.context).await,
             Err(error) => Err(error),
         };
         // The export has admitted the hosts again, or will be retried.

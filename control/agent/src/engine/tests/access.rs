@@ -1,4 +1,4 @@
-//! Node-local frontends, reservations and connected hosts.
+//! Node-local frontends and connected hosts.
 
 use addax_api::nqn::LOCAL_HOST;
 use serde_json::json;
@@ -86,34 +86,12 @@ async fn rule_30_an_agent_without_its_state_keeps_a_ublk_device_unless_another_e
 }
 
 #[tokio::test]
-async fn reservations_apply_once_persisted_and_an_old_engine_cannot_persist_them() {
+async fn a_volume_with_the_reservations_of_version_0_2_is_not_exported() {
     let cluster = cluster(1).await;
     let node = &cluster.nodes[0];
     node.services.engines.start(pb::StartEngineRequest { reservations: true, ..cluster.request() }).await.unwrap();
-    let instance = node.running().await.engine_incarnation;
-    cluster.membership_store.set_unreachable(true);
-    {
-        let mut state = node.plane.state.lock().unwrap();
-        state.proposed_reservations = json!({"generation": 1, "persists": false, "type": 0});
-        state.calls.clear();
-        state.event(json!({"type": "reservations", "name": "v.v"}));
-    }
-    node.plane.changed.notify_waiters();
-    node.plane.wait_until("tried again", |state| state.called("get_reservations").len() > 1).await;
-    assert_eq!(node.plane.state.lock().unwrap().called("confirm"), [] as [&str; 0]);
-    cluster.membership_store.set_unreachable(false);
-    node.plane.wait_until("confirmed", |state| state.proposed_reservations.is_null()).await;
-    assert_eq!(cluster.membership_store.reservations("v").await.unwrap().generation, 1);
-
-    node.services.engines.stop("v").await.unwrap();
-    node.services.engines.start(pb::StartEngineRequest { reservations: true, ..cluster.request() }).await.unwrap();
-    node.running().await;
-    let namespace = node.plane.state.lock().unwrap().subsystems["nqn.2026-11.io.addax:volume:v"].namespaces[0].clone();
-    assert_eq!(namespace["addax_reservations"]["generation"], 1);
-    assert_eq!(
-        cluster.membership_store.put_reservations("v", &instance, &Default::default()).await,
-        crate::membership_store::WriteOutcome::Refused
-    );
+    node.wait_engine("rejected", |engine| engine.message.contains("--reservations=false")).await;
+    assert!(!node.plane.state.lock().unwrap().subsystems.contains_key("nqn.2026-11.io.addax:volume:v"));
 }
 
 #[tokio::test]

@@ -24,7 +24,7 @@ impl Cluster {
 #[tokio::test]
 async fn rule_33_the_owner_continues_its_epoch_after_restarts_of_its_data_plane_and_agent() {
     let mut cluster = cluster(3).await;
-    let request = pb::StartEngineRequest { reservations: true, ..cluster.request() };
+    let request = cluster.request();
     cluster.nodes[0].services.engines.start(request).await.unwrap();
     let first = cluster.nodes[0].running().await;
     let store = cluster.membership_store.clone();

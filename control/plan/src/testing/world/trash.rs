@@ -247,19 +247,6 @@ proptest! {
 }
 
 #[test]
-fn a_restored_volume_with_reservations_needs_a_confirmation() {
-    for has_reservations in [false, true] {
-        let mut world = with_trash();
-        let mut volume = entries(world.truth.orphans.iter())[0].volume.clone();
-        volume.spec.reservations = has_reservations;
-        world.put_volume(volume);
-        world.settle();
-        assert!(world.status("v").config.is_some());
-        assert_eq!(world.status("v").reservations_hold.is_some(), has_reservations);
-    }
-}
-
-#[test]
 fn one_in_sync_replica_restores_a_volume_with_its_snapshots_permanently() {
     let mut world = with_trash();
     let erased = world.truth.orphans.on_node("n2").next().unwrap().name_any();

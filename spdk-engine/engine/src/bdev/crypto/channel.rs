@@ -63,7 +63,7 @@ impl Channel for CryptoChannel {
     fn submit(&self, core: &Core, io: Io) {
         match io.op {
             IoOp::Write { .. } => self.0.write(core, io),
-            IoOp::WriteZeroes | IoOp::Compare | IoOp::WriteUncorrectable | IoOp::ComputeChecksums { .. } => {
+            IoOp::WriteZeroes | IoOp::WriteUncorrectable | IoOp::ComputeChecksums { .. } => {
                 core.complete(io, Status::INVALID_OPCODE.with_dnr())
             }
             _ => {

@@ -224,7 +224,7 @@ impl Inner {
             IoOp::ComputeChecksums { .. } if self.is_checked() && self.volume.map.verifies_checksums() => {
                 self.delegate(core, io)
             }
-            IoOp::ComputeChecksums { .. } | IoOp::Compare | IoOp::Hash | IoOp::MapHoles | IoOp::WriteTable(_) => {
+            IoOp::ComputeChecksums { .. } | IoOp::Hash | IoOp::MapHoles | IoOp::WriteTable(_) => {
                 core.complete(io, Status::INVALID_OPCODE.with_dnr())
             }
             IoOp::Reset => core.complete(io, Status::SUCCESS),

@@ -37,7 +37,6 @@ impl<C: Channel + 'static> Channel for WriteThrough<C> {
             }
             IoOp::Read
             | IoOp::Flush
-            | IoOp::Compare
             | IoOp::Hash
             | IoOp::ComputeChecksums { .. }
             | IoOp::MapHoles

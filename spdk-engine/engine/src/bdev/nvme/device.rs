@@ -55,7 +55,6 @@ impl NvmeBdev {
                 write_uncorrectable: !namespace.read_only,
                 flush: write_cache,
                 reset: true,
-                compare: namespace.compare,
                 // Whether hashing is native or emulated depends on the namespace's capabilities at the time of the I/O.
                 hash: true,
                 ..IoTypes::READ_WRITE

@@ -151,7 +151,6 @@ impl Task {
                 let sqe = MapHoles { slba, blocks: blocks as u32 }.to_sqe(0, self.nsid, Sgl::NONE);
                 return Command { sqe, data: Data::Receive(self.io.bufs.clone()) };
             }
-            IoOp::Compare => (IoCommand::Compare(range), Data::Send(part())),
             IoOp::WriteZeroes => (IoCommand::WriteZeroes { range, deallocate: false }, Data::None),
             IoOp::WriteUncorrectable => (IoCommand::WriteUncorrectable(range), Data::None),
             IoOp::ComputeChecksums { mode } => {

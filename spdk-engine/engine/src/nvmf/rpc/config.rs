@@ -6,7 +6,6 @@ use serde_json::{Value, json};
 use super::subsystems::hex_upper;
 use crate::nvmf::limits::ConnectionLimits;
 use crate::nvmf::masking::Visibility;
-use crate::nvmf::reservation::ReservationStore;
 use crate::nvmf::subsystem::{Namespace, Subsystem};
 use crate::nvmf::target::{Target, target};
 use crate::rpc::Methods;
@@ -105,11 +104,6 @@ fn namespace_params(nqn: &str, namespace: &Namespace, ana: bool) -> Value {
         inner["eui64"] = json!(hex_upper(&namespace.eui64));
     }
     inner["uuid"] = json!(namespace.uuid.to_string());
-    if let Some(ReservationStore::File(file)) =
-        namespace.reservation_manager.as_ref().map(|reservation_manager| &reservation_manager.storage)
-    {
-        inner["ptpl_file"] = json!(file.display().to_string());
-    }
     if matches!(namespace.visibility, Visibility::Hosts(_)) {
         inner["no_auto_visible"] = json!(true);
     }

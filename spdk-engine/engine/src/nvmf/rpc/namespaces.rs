@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use engine_rpc::nvme::{ConfirmReservations, NamespaceName, ReplacePlaceholder, ReservationStatus, ReservationsJson};
+use engine_rpc::nvme::{NamespaceName, ReplacePlaceholder};
 use nvme_wire::Nqn;
 use serde::Deserialize;
 use serde_json::json;
@@ -10,7 +10,6 @@ use uuid::Uuid;
 
 use super::{named_subsystem, named_target, refused, subsystem_or_enodev};
 use crate::nvmf::masking::Visibility;
-use crate::nvmf::reservation::{ReservationStore, Reservations};
 use crate::nvmf::subsystem::NamespaceParams;
 use crate::rpc::params::{decode, decode_relaxed, invalid_parameters};
 use crate::rpc::{Methods, RpcError, When};
@@ -32,7 +31,6 @@ struct Params {
     eui64: Option<String>,
     uuid: Option<Uuid>,
     ptpl_file: Option<String>,
-    addax_reservations: Option<ReservationsJson>,
     anagrpid: Option<u32>,
     #[serde(default)]
     no_auto_visible: bool,
@@ -63,6 +61,9 @@ pub fn register(methods: &mut Methods) {
         let Add { nqn, tgt_name, namespace } = decode_relaxed(params, invalid_parameters)?;
         let target = named_target(&app, tgt_name.as_deref())?;
         let subsystem = named_subsystem(&target, &nqn)?;
+        if namespace.ptpl_file.is_some() {
+            return Err(RpcError::invalid_params("ptpl_file: the target does not support reservations; omit it"));
+        }
         let params = NamespaceParams {
             nsid: namespace.nsid,
             bdev_name: namespace.bdev_name,
@@ -71,27 +72,15 @@ pub fn register(methods: &mut Methods) {
             uuid: namespace.uuid,
             ana_group: namespace.anagrpid,
             visibility: if namespace.no_auto_visible { Visibility::Hosts(Arc::default()) } else { Visibility::All },
-            reservations: match (namespace.ptpl_file, namespace.addax_reservations) {
-                (None, None) => ReservationStore::Nowhere,
-                (Some(file), None) => ReservationStore::File(file.into()),
-                (None, Some(told)) => ReservationStore::Outside(app.events().clone(), reservations(told)?),
-                (Some(_), Some(_)) => {
-                    return Err(RpcError::invalid_params("ptpl_file: not allowed with addax_reservations"));
-                }
-            },
         };
         let nsid = subsystem.add_namespace(app.core(), target.registry(), params).await.map_err(|e| refused(&e))?;
         Ok(json!(nsid))
     });
     methods.add("addax_nvmf_replace_placeholder", When::Runtime, |app, params| async move {
-        let ReplacePlaceholder { nqn, nsid, bdev_name, reservations: kept } = decode(params, invalid_parameters)?;
+        let ReplacePlaceholder { nqn, nsid, bdev_name, reservations: () } = decode(params, invalid_parameters)?;
         let target = named_target(&app, None)?;
         let subsystem = subsystem_or_enodev(&target, &nqn)?;
-        let store = match kept {
-            Some(kept) => ReservationStore::Outside(app.events().clone(), reservations(kept)?),
-            None => ReservationStore::Nowhere,
-        };
-        let replaced = subsystem.replace_placeholder(app.core(), target.registry(), nsid, bdev_name, store).await;
+        let replaced = subsystem.replace_placeholder(app.core(), target.registry(), nsid, bdev_name).await;
         replaced.map(|()| json!(true)).map_err(|e| refused(&e))
     });
     methods.add("nvmf_subsystem_remove_ns", When::Runtime, |app, params| async move {
@@ -118,27 +107,6 @@ pub fn register(methods: &mut Methods) {
             Ok(json!(true))
         });
     }
-    methods.add("addax_nvmf_get_reservations", When::Runtime, |app, params| async move {
-        let NamespaceName { nqn, tgt_name, nsid } = decode(params, invalid_parameters)?;
-        let target = named_target(&app, tgt_name.as_deref())?;
-        let reservation_manager = subsystem_or_enodev(&target, &nqn)?
-            .reservation_manager(nsid)
-            .ok_or_else(|| RpcError::errno(libc::ENODEV))?;
-        let in_force = ReservationsJson::from(&*reservation_manager.state());
-        let proposed = reservation_manager.proposed().as_ref().map(ReservationsJson::from);
-        Ok(json!(ReservationStatus { in_force, proposed }))
-    });
-    methods.add("addax_nvmf_confirm_reservations", When::Runtime, |app, params| async move {
-        let ConfirmReservations { nqn, nsid, kept } = decode(params, invalid_parameters)?;
-        let subsystem = subsystem_or_enodev(&*named_target(&app, None)?, &nqn)?;
-        let reservation_manager = subsystem.reservation_manager(nsid).ok_or_else(|| RpcError::errno(libc::ENODEV))?;
-        let confirmed = reservation_manager.confirm(app.core(), &subsystem, nsid, &reservations(kept)?).await;
-        confirmed.map(|()| json!(true)).map_err(|_| RpcError::errno(libc::ETIMEDOUT))
-    });
-}
-
-fn reservations(told: ReservationsJson) -> Result<Reservations, RpcError> {
-    Reservations::from_json(told).map_err(|why| RpcError::invalid_params(format!("reservations: {why}")))
 }
 
 /// An identifier of `N` bytes given as hexadecimal digits.

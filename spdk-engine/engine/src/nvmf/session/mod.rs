@@ -19,7 +19,6 @@
 //! queue depth, or a termination request from the host, ends the connection immediately ([`Fault::Broken`]).
 
 mod buffer_quota;
-mod fused;
 mod rx;
 mod slots;
 #[cfg(test)]
@@ -193,12 +192,6 @@ pub struct Session {
     muted: bool,
     /// Number of commands that an unauthenticated peer may still send.
     unauthenticated: Option<u8>,
-    /// The most recent command, if it is the first half of a fused pair. If that half fails before the second arrives,
-    /// this is cleared and `first_failed` is set.
-    lone: Option<u16>,
-    first_failed: bool,
-    /// One of the three fields above is set, so the next command cannot take the fast path.
-    needs_slow_path: bool,
     /// Whether commands get buffers of the pool.
     uses_pool: bool,
     /// See [`Self::set_loading`].
@@ -233,9 +226,6 @@ impl Session {
             fault: None,
             muted: false,
             unauthenticated: None,
-            lone: None,
-            first_failed: false,
-            needs_slow_path: false,
             uses_pool: true,
             is_loading: false,
             debt: QuotaUsage::default(),
@@ -266,9 +256,6 @@ impl Session {
             fault: Some(Fault::Broken(Reason::Stopped)),
             muted: true,
             unauthenticated: None,
-            lone: None,
-            first_failed: false,
-            needs_slow_path: false,
             uses_pool: false,
             is_loading: false,
             debt: QuotaUsage::default(),
@@ -293,7 +280,6 @@ impl Session {
     /// pool buffers.
     pub fn set_unauthenticated(&mut self, is: bool) {
         self.unauthenticated = is.then_some(UNAUTHENTICATED_COMMANDS);
-        self.needs_slow_path |= is;
         self.uses_pool = !is && self.queue != Queue::Admin;
     }
 
@@ -319,10 +305,10 @@ impl Session {
         allocated.filter(|(_, slot)| matches!(Sgl::parse(&slot.sqe.dptr), Ok(Sgl::Transport { .. }))).count()
     }
 
-    /// Whether any command is waiting for the host to send its data or its fused partner.
+    /// Whether any command is waiting for the host to send its data.
     #[must_use]
     pub fn is_waiting_for_host(&self) -> bool {
-        self.receiving > 0 || self.lone.is_some()
+        self.receiving > 0
     }
 
     /// Advances the wait timers by one second, and returns the longest wait for the host in seconds.
@@ -510,7 +496,7 @@ impl Session {
             self.fault = Some(Fault::Broken(Reason::Overrun));
             return Ok(());
         };
-        if (sqe.fuse() != Fuse::Normal) | self.needs_slow_path {
+        if (sqe.fuse() != Fuse::Normal) | self.unauthenticated.is_some() {
             self.take_slow_path(index)?;
         }
         self.sq_head = if self.sq_head + 1 >= self.sq_size { 0 } else { self.sq_head + 1 };
@@ -557,9 +543,11 @@ impl Session {
         if let Some(left) = &mut self.unauthenticated {
             *left = left.checked_sub(1).ok_or(TermError::sequence())?;
         }
-        self.pair(index);
-        self.first_failed = false;
-        self.needs_slow_path = self.unauthenticated.is_some() || self.lone.is_some();
+        // The target supports no fused operation.
+        let slot = self.slots.get_mut(index);
+        if slot.sqe.fuse() != Fuse::Normal {
+            slot.early_status = Some(Status::INVALID_FIELD);
+        }
         Ok(())
     }
 
@@ -685,7 +673,7 @@ impl Session {
     /// Dispatches a command that has all its data, or completes it if its status is already determined.
     fn make_ready(&mut self, index: u16) {
         match self.slots.get(index).early_status {
-            Some(early_status) => self.conclude(index, early_status),
+            Some(early_status) => self.complete(index, early_status.into()),
             None => self.ready.push_back(index),
         }
     }
@@ -780,7 +768,6 @@ impl Session {
         self.payload = None;
         self.direct = 0;
         self.receiving = 0;
-        self.lone = None;
         self.debt.release_all();
         self.starved.clear();
         let ready = std::mem::take(&mut self.ready);
@@ -789,7 +776,6 @@ impl Session {
         };
         let drop: Vec<u16> = self.slots.used().filter_map(unstarted).collect();
         for index in drop {
-            self.slots.get_mut(index).partner = None;
             self.slots.release(index);
         }
     }
@@ -857,16 +843,20 @@ impl Session {
     /// Aborts a command unless it was already dispatched.
     pub fn abort(&mut self, cid: u16) -> Abort {
         let Some(index) = self.find(cid) else { return Abort::Unknown };
-        // A complete pair is dispatched together.
-        let executes = |index| self.slots.get(index).stage == Stage::Executing;
-        if executes(index) || self.slots.get(index).partner.is_some_and(executes) {
+        if self.slots.get(index).stage == Stage::Executing {
             return Abort::Executing(index);
         }
         // Keep an earlier failure, such as a digest error, so that revoking the abort cannot erase it.
-        if self.slots.get(index).early_status.is_some_and(|status| status != fused::WAITS) {
+        if self.slots.get(index).early_status.is_some() {
             return Abort::Unknown;
         }
-        self.fail_undispatched(index, Status::ABORTED_BY_REQUEST);
+        let slot = self.slots.get_mut(index);
+        slot.early_status = Some(Status::ABORTED_BY_REQUEST);
+        // If an R2T is outstanding, the completion waits for the data, which must still find its slot.
+        if slot.stage != Stage::Receiving {
+            self.starved.retain(|starved| *starved != index);
+            self.complete(index, Status::ABORTED_BY_REQUEST.into());
+        }
         Abort::Cancelled
     }
 
@@ -879,24 +869,12 @@ impl Session {
     /// Lets an aborted command that still waits for its data execute normally. Returns whether there was one.
     pub fn revoke_abort(&mut self, cid: u16) -> bool {
         let Some(index) = self.find(cid).filter(|_| self.is_abort_pending(cid)) else { return false };
-        let slot = self.slots.get_mut(index);
-        slot.early_status = (slot.sqe.fuse() != Fuse::Normal).then_some(fused::WAITS);
+        self.slots.get_mut(index).early_status = None;
         true
     }
 
     fn find(&self, cid: u16) -> Option<u16> {
         self.slots.used().find(|(_, slot)| slot.sqe.cid.get() == cid).map(|(index, _)| index)
-    }
-
-    /// Fails a command that was not dispatched. If an R2T is outstanding, the completion waits for the data, which must
-    /// still find its slot.
-    fn fail_undispatched(&mut self, index: u16, status: Status) {
-        let slot = self.slots.get_mut(index);
-        slot.early_status = Some(status);
-        if slot.stage != Stage::Receiving {
-            self.starved.retain(|starved| *starved != index);
-            self.conclude(index, status);
-        }
     }
 }
 

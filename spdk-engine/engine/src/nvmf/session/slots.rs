@@ -19,8 +19,6 @@ pub enum Stage {
     Starved,
     /// An R2T was sent; its data is being received.
     Receiving,
-    /// Half of a fused pair that has its data.
-    Paired,
     /// Dispatched to the owner of the session.
     Executing,
 }
@@ -42,8 +40,6 @@ pub struct Slot {
     is_large: bool,
     /// The status, if it is determined before the command executes.
     pub early_status: Option<Status>,
-    /// The other half of a fused pair, until the pair is dispatched or completed.
-    pub partner: Option<u16>,
     /// Seconds for which it has waited for the host.
     pub waited_s: u8,
 }
@@ -60,7 +56,6 @@ impl Slot {
             pooled: false,
             is_large: false,
             early_status: None,
-            partner: None,
             waited_s: 0,
         }
     }
@@ -184,7 +179,7 @@ impl Slots {
 
     /// Adds one second to each command that is waiting for the host, and returns the longest wait.
     pub fn age(&mut self) -> u8 {
-        let waiting = self.table.iter_mut().filter(|slot| matches!(slot.stage, Stage::Receiving | Stage::Paired));
+        let waiting = self.table.iter_mut().filter(|slot| slot.stage == Stage::Receiving);
         waiting.fold(0, |longest, slot| {
             slot.waited_s = slot.waited_s.saturating_add(1);
             longest.max(slot.waited_s)

@@ -24,7 +24,7 @@ fn identify_reports_controller_and_namespaces() {
     assert_eq!((data.sn.as_str(), data.mn.as_str(), data.cntlid), ("S1", "SPDK bdev Controller", controller.cntlid));
     assert_eq!((data.max_transfer(), data.in_capsule_data(), data.nn), (Some(131_072), 4096, 32));
     // A write cache is reported although this namespace has none, because a later one may.
-    assert_eq!((data.oncs, data.fuses, data.has_ana(), data.has_write_cache()), (0x1AD, 1, true, true));
+    assert_eq!((data.oncs, data.fuses, data.has_ana(), data.has_write_cache()), (0x8C, 0, true, true));
     let (_, page) = controller.admin.identify(cns::NAMESPACE, 1);
     let namespace = NamespaceData::parse(&page).unwrap();
     assert_eq!((namespace.nsze, namespace.block_size(), namespace.anagrpid), (BLOCKS, Some(512), 1));

@@ -105,11 +105,6 @@ impl Engine {
         self.ok("bdev_delay_create", params);
     }
 
-    /// Reads that a device has completed.
-    pub fn reads(&self, name: &'static str) -> u64 {
-        self.on_control(move |app| app.registry().find(name).unwrap().stats.total().read.ops)
-    }
-
     /// Waits until `done` returns true.
     pub fn until(&self, done: impl Fn() -> bool) {
         let began = std::time::Instant::now();
@@ -227,7 +222,7 @@ fn info(name: &str) -> BdevInfo {
         num_blocks: BLOCKS,
         physical_block_size: 4096,
         optimal_io_boundary: 0,
-        io_types: IoTypes { flush: true, unmap: true, compare: true, ..IoTypes::READ_WRITE },
+        io_types: IoTypes { flush: true, unmap: true, ..IoTypes::READ_WRITE },
         write_cache: false,
     }
 }

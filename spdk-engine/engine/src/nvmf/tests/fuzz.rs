@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use nvme_wire::admin::{AdminCommand, GetFeatures, GetLogPage, Identify, SetFeatures};
-use nvme_wire::command::opcode::io;
 use nvme_wire::command::{BlockRange, Direction, Fuse};
 use nvme_wire::fabrics::{AuthTransfer, CNTLID_DYNAMIC, Connect, ConnectData, FabricsCommand, PropertySize};
 use nvme_wire::pdu::{H2cData, IcReq, R2t};
@@ -210,39 +209,33 @@ impl Fuzzer {
         (command.to_sqe(0, nsid, Sgl::NONE), len)
     }
 
-    /// One command, or a fused pair.
+    /// One command, or a fused pair, which the target rejects.
     fn io_commands(&mut self) -> Vec<(Sqe, u32)> {
         let blocks = self.pick(&[1, 1, 1, 8, 8, 16, 17, 256]);
         let range = BlockRange::new(self.pick(&[0, 0, 4, 300, BLOCKS - 8]), blocks);
         let nsid = self.pick(&[1, 1, 2, 2, 2, 3]);
         let ranges = self.rng.u16(1..4);
         let sqe = |command: IoCommand, len| (command.to_sqe(0, nsid, Sgl::NONE), len);
-        let [compare, write] = [IoCommand::Compare(range), IoCommand::Write(range)].map(|one| sqe(one, blocks * 512));
-        vec![match self.rng.u8(..20) {
+        let write = sqe(IoCommand::Write(range), blocks * 512);
+        vec![match self.rng.u8(..15) {
             0..4 => sqe(IoCommand::Read(range), blocks * 512),
-            4..8 => write,
-            8 => compare,
+            4..9 => write,
             9 => sqe(IoCommand::Flush, 0),
             10 => sqe(IoCommand::Verify(range), 0),
             11 => sqe(IoCommand::WriteZeroes { range, deallocate: false }, 0),
             12 => sqe(IoCommand::DatasetManagement { ranges, deallocate: true }, 64),
-            13 => sqe(IoCommand::Copy { sdlba: range.slba, ranges, format: 0, fua: false }, 128),
-            14 | 15 => {
-                let opcodes = [io::RESERVATION_REGISTER, io::RESERVATION_ACQUIRE, io::RESERVATION_RELEASE];
-                let opcode = self.pick(
-                    &[&opcodes[..], &[io::RESERVATION_REPORT, nvme_wire::hash::OPCODE, nvme_wire::holes::OPCODE]]
-                        .concat(),
-                );
+            13 => {
+                let opcode = self.pick(&[nvme_wire::hash::OPCODE, nvme_wire::holes::OPCODE]);
                 let cdw10 = (self.rng.u32(..3) | self.rng.u32(..7) << 8).into();
                 (Sqe { cdw10, cdw11: 1.into(), ..Sqe::new(opcode, 0, nsid, Sgl::NONE) }, 64)
             }
             _ => {
-                return vec![(compare.0.with_fuse(Fuse::First), compare.1), (write.0.with_fuse(Fuse::Second), write.1)];
+                return vec![(write.0.with_fuse(Fuse::First), write.1), (write.0.with_fuse(Fuse::Second), write.1)];
             }
         }]
     }
 
-    /// Zeroes, which compare equal and are valid lists, with a few small numbers where keys and ranges are.
+    /// Zeroes, which are valid lists, with a few small numbers where ranges are.
     fn data(&mut self, len: u32) -> Vec<u8> {
         let mut data = vec![0; len as usize];
         if len <= 128 || self.chance(4) {
@@ -410,8 +403,7 @@ fn a_hostile_host_leaves_nothing_behind_and_harms_no_other() {
         "live target: {pdus} PDUs by seeds {seeds:?}, {terminations} terminations, {verified} verified writes beside"
     );
     println!("answers by status: {statuses:x?}");
-    for status in [Status::SUCCESS, Status::COMPARE_FAILURE, Status::ABORTED_BY_REQUEST, Status::ABORTED_MISSING_FUSED]
-    {
+    for status in [Status::SUCCESS, Status::LBA_OUT_OF_RANGE, Status::ABORTED_BY_REQUEST, Status::INVALID_FIELD] {
         assert!(statuses.contains_key(&(status.sct(), status.sc())), "it never came as far as {status}");
     }
     let left = || {

@@ -2,8 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use nvme_wire::command::{BlockRange, CopyRange, DsmRange, Fuse};
-use nvme_wire::{IoCommand, Sgl, Status};
+use nvme_wire::admin::cns;
+use nvme_wire::command::{BlockRange, DsmRange, Fuse};
+use nvme_wire::identify::ControllerData;
+use nvme_wire::namespace::NamespaceData;
+use nvme_wire::{IoCommand, Sgl, Sqe, Status};
 use serde_json::json;
 
 use super::engine::{BLOCKS, Engine, HOST, SUBSYSTEM};
@@ -47,15 +50,12 @@ fn what_was_written_is_read_on_every_queue() {
 }
 
 #[test]
-fn zeroes_deallocation_and_compare() {
+fn zeroes_and_deallocation() {
     let engine = Engine::with_namespace();
     let controller = Controller::connect(engine.addr);
     let mut queue = controller.io_queue(1);
     let data = pattern(1, 64);
     queue.io(IoCommand::Write(range(0, 64)), 32_768, &data);
-    assert_eq!(queue.io(IoCommand::Compare(range(0, 64)), 32_768, &data).0.status(), Status::SUCCESS);
-    let (cqe, _) = queue.io(IoCommand::Compare(range(1, 64)), 32_768, &data);
-    assert!(cqe.status().is(Status::COMPARE_FAILURE));
     let zeroes = |deallocate| IoCommand::WriteZeroes { range: range(8, 8), deallocate };
     assert_eq!(queue.io(zeroes(true), 0, &[]).0.status(), Status::INVALID_FIELD);
     assert_eq!(queue.io(zeroes(false), 0, &[]).0.status(), Status::SUCCESS);
@@ -91,8 +91,6 @@ fn refusals() {
     assert_eq!(status(IoCommand::Read(range(0, 1)), 0, 512), Status::INVALID_NAMESPACE.with_dnr());
     assert_eq!(status(IoCommand::Flush, u32::MAX, 0), Status::INVALID_NAMESPACE.with_dnr());
     assert_eq!(status(IoCommand::Verify(past_end), 1, 0), Status::LBA_OUT_OF_RANGE);
-    let fused = IoCommand::Compare(range(0, 1)).to_sqe(0, 1, Sgl::transport(512)).with_fuse(Fuse::Reserved);
-    assert_eq!(queue.run(fused, &[0; 512]).0.status(), Status::INVALID_FIELD);
     let (_, data) = queue.io(IoCommand::Read(range(0, 1)), 4096, &[]);
     assert_eq!(data, vec![0; 4096], "the rest of a longer transfer is zeroes");
 }
@@ -133,27 +131,44 @@ fn starved_commands_execute_without_further_input() {
 }
 
 #[test]
-fn a_copy_gathers_its_ranges_or_touches_nothing() {
+fn compare_copy_and_reservations_are_neither_advertised_nor_accepted() {
+    let engine = Engine::with_namespace();
+    let mut controller = Controller::connect(engine.addr);
+    let identity = ControllerData::parse(&controller.admin.identify(cns::CONTROLLER, 0).1).unwrap();
+    const ONCS_COMPARE_RESERVATIONS_COPY: u16 = 1 | 1 << 5 | 1 << 8;
+    assert_eq!((identity.oncs & ONCS_COMPARE_RESERVATIONS_COPY, identity.fuses, identity.ocfs), (0, 0, 0));
+    let namespace = NamespaceData::parse(&controller.admin.identify(cns::NAMESPACE, 1).1).unwrap();
+    assert_eq!((namespace.rescap, namespace.mssrl, namespace.mcl, namespace.msrc), (0, 0, 0, 0));
+    let mut queue = controller.io_queue(1);
+    for (name, opcode) in [
+        ("Compare", 0x05),
+        ("Reservation Register", 0x0D),
+        ("Reservation Report", 0x0E),
+        ("Reservation Acquire", 0x11),
+        ("Reservation Release", 0x15),
+        ("Copy", 0x19),
+    ] {
+        let (cqe, _) = queue.run(Sqe::new(opcode, 0, 1, Sgl::transport(512)), &[0; 512]);
+        assert_eq!(cqe.status(), Status::INVALID_OPCODE.with_dnr(), "{name}");
+    }
+    engine.add_malloc("M1");
+    let namespace = json!({ "bdev_name": "M1", "ptpl_file": "reservations.json" });
+    let error = engine.call("nvmf_subsystem_add_ns", json!({ "nqn": SUBSYSTEM, "namespace": namespace })).unwrap_err();
+    assert!(error.message.contains("ptpl_file"), "{error:?}");
+}
+
+#[test]
+fn a_fused_command_fails_and_writes_nothing() {
     let engine = Engine::with_namespace();
     let controller = Controller::connect(engine.addr);
     let mut queue = controller.io_queue(1);
-    let source = [pattern(1, 256), pattern(2, 256)].concat();
-    for (lba, half) in [0, 256].into_iter().zip(source.chunks(131_072)) {
-        queue.io(IoCommand::Write(range(lba, 256)), 131_072, half);
+    for sgl in [Sgl::in_capsule(512), Sgl::transport(512)] {
+        for fuse in [Fuse::First, Fuse::Second, Fuse::Reserved] {
+            let write = IoCommand::Write(range(0, 1)).to_sqe(0, 1, sgl).with_fuse(fuse);
+            assert_eq!(queue.run(write, &[7; 512]).0.status(), Status::INVALID_FIELD, "{fuse:?}");
+        }
     }
-    let mut copy = |sdlba, from: &[(u64, u16)]| {
-        let data: Vec<u8> =
-            from.iter().flat_map(|&(slba, blocks)| CopyRange { slba, nlb: blocks - 1 }.encode()).collect();
-        let command = IoCommand::Copy { sdlba, ranges: from.len() as u16, format: 0, fua: true };
-        queue.io(command, data.len() as u32, &data).0.status()
-    };
-    assert_eq!(copy(1000, &[(500, 3), (1, 300)]), Status::SUCCESS);
-    assert_eq!(copy(1000, &[(0, 1), (BLOCKS, 1)]), Status::LBA_OUT_OF_RANGE);
-    assert_eq!(copy(u64::MAX, &[(0, 2)]), Status::LBA_OUT_OF_RANGE);
-    assert_eq!(copy(1000, &[(999, 2)]), Status::INVALID_FIELD);
-    assert_eq!(copy(1000, &[(0, 1); 129]), Status::COMMAND_SIZE_LIMIT_EXCEEDED);
-    let copied = [read(&mut queue, 1000, 256), read(&mut queue, 1256, 48)].concat();
-    assert!(copied == [&source[500 * 512..503 * 512], &source[512..301 * 512], &[0; 512]].concat());
+    assert_eq!(read(&mut queue, 0, 1), [0; 512]);
 }
 
 #[test]

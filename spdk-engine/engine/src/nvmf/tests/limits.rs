@@ -117,9 +117,13 @@ fn a_host_that_asks_for_it_is_told_to_wait_before_it_repeats_a_command() {
     let enable = AdminCommand::SetFeatures(SetFeatures { fid: fid::HOST_BEHAVIOR, ..Default::default() });
     controller.admin.run(enable.to_sqe(0, 0, Sgl::transport(512)), &[&[1][..], &[0; 511]].concat());
     let mut queue = controller.io_queue(1);
-    let mut compare = || queue.io(IoCommand::Compare(BlockRange::new(0, 1)), 512, &[1; 512]).0.status();
-    assert_eq!(compare(), Status::COMPARE_FAILURE.with_dnr(), "what is not to be repeated has no delay");
+    let unknown = IoCommand::Flush.to_sqe(0, 9, Sgl::NONE);
+    let status = queue.run(unknown, &[]).0.status();
+    assert_eq!(status, Status::INVALID_NAMESPACE.with_dnr(), "a command that must not be retried has no delay");
     let away = json!({ "nqn": SUBSYSTEM, "listen_address": engine.address(), "ana_state": "inaccessible" });
     engine.ok("nvmf_subsystem_listener_set_ana_state", away);
-    assert_eq!(compare(), Status::ANA_INACCESSIBLE.with_crd(1));
+    assert_eq!(
+        queue.io(IoCommand::Read(BlockRange::new(0, 1)), 512, &[]).0.status(),
+        Status::ANA_INACCESSIBLE.with_crd(1)
+    );
 }

@@ -543,8 +543,7 @@ impl Device {
             IoOp::Unmap => Op::Unmap,
             IoOp::WriteZeroes => Op::WriteZeroes,
             IoOp::Reset => return core.complete(io, Status::SUCCESS),
-            IoOp::Compare
-            | IoOp::Hash
+            IoOp::Hash
             | IoOp::ComputeChecksums { .. }
             | IoOp::MapHoles
             | IoOp::WriteTable(_)

@@ -1,7 +1,7 @@
 //! The gate of a mirror, which holds the I/O of hosts while the volume is loading. [`engine_rpc::gate`] is its contract.
 //!
 //! *Flow.* opener → [`HostChannel`] or [`FillChannel`] → sector emulation → write-through → mirror. [`ledger`] decides,
-//! and this module acts. Compare, Verify, Copy and block hashes reach the gate as reads and writes.
+//! and this module acts. Verify commands and block hashes reach the gate as reads.
 //!
 //! *Invariants.*
 //! - All channels of a mirror share one [`Gate`] on the mirror's home reactor. Other reactors send messages to it.
@@ -110,12 +110,9 @@ fn act(core: &Core, below: &dyn Channel, io: Io, verdict: Verdict) {
 /// Returns what an operation needs of its range, or `None` if it has no range.
 fn kind_of(op: IoOp) -> Option<DemandKind> {
     match op {
-        IoOp::Read
-        | IoOp::Compare
-        | IoOp::Hash
-        | IoOp::ComputeChecksums { .. }
-        | IoOp::MapHoles
-        | IoOp::WriteTable(_) => Some(DemandKind::Read),
+        IoOp::Read | IoOp::Hash | IoOp::ComputeChecksums { .. } | IoOp::MapHoles | IoOp::WriteTable(_) => {
+            Some(DemandKind::Read)
+        }
         IoOp::Write { .. } => Some(DemandKind::Write),
         IoOp::Unmap | IoOp::WriteZeroes => Some(DemandKind::Discard),
         IoOp::Flush | IoOp::Reset | IoOp::WriteUncorrectable => None,

@@ -76,7 +76,6 @@ impl Channel for SectorChannel {
         match io.op {
             IoOp::Flush
             | IoOp::Reset
-            | IoOp::Compare
             | IoOp::Hash
             | IoOp::ComputeChecksums { .. }
             | IoOp::MapHoles

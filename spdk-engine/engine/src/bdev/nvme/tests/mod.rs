@@ -199,11 +199,6 @@ async fn exercise(core: Core, chan: Chan, block: usize) {
         let bytes = pattern(seed, len);
         assert_eq!(put(&core, &chan, 3, &bytes, block).await, Status::SUCCESS, "write of {len}");
         assert_eq!(get(&core, &chan, 3, len, block).await.unwrap(), bytes, "read of {len}");
-        let blocks = (len / block) as u64;
-        let same = start(&core, &chan, IoOp::Compare, 3, blocks, bufs(&bytes)).await.unwrap();
-        assert_eq!(same, Status::SUCCESS);
-        let other = start(&core, &chan, IoOp::Compare, 3, blocks, bufs(&pattern(99, len))).await.unwrap();
-        assert!(other.is(Status::COMPARE_FAILURE), "{other}");
     }
     let blocks = (1 << 20) / block as u64;
     for op in [IoOp::WriteZeroes, IoOp::Unmap] {
