@@ -1,8 +1,8 @@
-//! Host access to a volume: frontend, host Secrets, socket owner and QoS limits.
+//! Host access to a volume: frontend, host Secrets and QoS limits.
 
 use std::collections::BTreeMap;
 
-pub use addax_facts::frontend::{Frontend, SOCKET_DIR, Transport};
+pub use addax_facts::frontend::{Frontend, Transport};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -17,9 +17,6 @@ pub const ENTRY_PSK: &str = "psk";
 
 /// Pattern of a valid Secret name.
 pub(crate) const SECRET_NAME: &str = "^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$";
-
-/// Pattern of a socket owner: `USER` or `USER:GROUP`, each a name or a number. The empty string means no owner.
-pub(crate) const SOCKET_OWNER: &str = "^([A-Za-z0-9_][-A-Za-z0-9_.]*(:[A-Za-z0-9_][-A-Za-z0-9_.]*)?)?$";
 
 /// Limits on the combined I/O of all hosts of a volume. 0 or unset means unlimited. Rebuild traffic is not counted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -55,7 +52,7 @@ pub struct Qos {
     pub burst_seconds: u32,
 }
 
-/// Access policy of an engine: host Secrets, QoS limits and socket owner. It can change while the engine is running.
+/// Access policy of an engine: host Secrets and QoS limits. It can change while the engine is running.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct AccessPolicy {
@@ -66,10 +63,6 @@ pub struct AccessPolicy {
     /// QoS limits on host I/O.
     #[serde(default, skip_serializing_if = "is_default")]
     pub qos: Qos,
-    /// Owner of the NBD or vhost-user socket, as `USER` or `USER:GROUP`. If it is empty, the socket is private.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    #[schemars(length(max = 65), regex(pattern = SOCKET_OWNER))]
-    pub socket_owner: String,
     /// Maps a host NQN to the handover that the host has declared in the VolumeAttachment's `devices`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 128))]
@@ -86,9 +79,6 @@ pub struct AttachedWith {
     /// Whether the volume was attached with the NVMe reservations of version 0.2.
     #[serde(default, skip_serializing_if = "is_default")]
     pub reservations: bool,
-    /// Owner of the NBD or vhost-user socket.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub socket_owner: String,
     /// Names of the tickets that were served with these settings. The settings apply until all of them are removed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tickets: Vec<String>,

@@ -258,11 +258,10 @@ pub struct VolumeSpec {
     #[schemars(extend("maxProperties" = 64, "additionalProperties" = {"type": "string", "maxLength": 253, "pattern": SECRET_NAME}))]
     pub host_secrets: BTreeMap<String, String>,
 
-    /// User of the attached node who may use the socket of the frontend `nbd` or `vhost`, as `USER` or `USER:GROUP`. Each
-    /// is a name or a number, and a group gets access too. The socket then has a stable path in `/run/addax-sockets`. A
-    /// change takes effect at the next attachment.
+    /// Removed in version 0.3. The field is accepted so that stored objects stay readable, but no host can attach a volume
+    /// that sets it together with the frontend `nbd`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    #[schemars(length(max = 65), regex(pattern = crate::access::SOCKET_OWNER))]
+    #[schemars(length(max = 65))]
     pub socket_owner: String,
 
     /// QoS limits on host I/O. A change takes effect immediately.
@@ -509,9 +508,20 @@ impl Volume {
         self.attached_with().map_or(self.spec.reservations, |current| current.reservations)
     }
 
-    /// Returns the socket owner of the current attachment, or of the next one if there is none.
-    pub fn socket_owner(&self) -> &str {
-        self.attached_with().map_or(self.spec.socket_owner.as_str(), |current| current.socket_owner.as_str())
+    /// Explains why no host can attach the volume, if it uses a frontend option that version 0.3 has removed (ADR 99).
+    pub fn removed_frontend(&self) -> Option<String> {
+        let name = self.metadata.name.as_deref().unwrap_or_default();
+        match self.frontend() {
+            Frontend::Vhost => Some(format!(
+                "volume {name} has the frontend vhost, which version 0.3 has removed; detach the volume, run `addax volume \
+                 set {name} --frontend nvmf`, and connect it with `addax connect`"
+            )),
+            Frontend::Nbd if !self.spec.socket_owner.is_empty() => Some(format!(
+                "volume {name} has a socket owner, which version 0.3 has removed; run `addax volume set {name} \
+                 --socket-owner ''`, and add `--frontend nvmf` if a virtual machine uses the volume"
+            )),
+            _ => None,
+        }
     }
 
     /// Whether Addax encrypts the volume on its hosts. Returns `None` if that is not recorded, as after a manual restore.
@@ -913,8 +923,8 @@ pub struct Endpoint {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 1, max = 65535))]
     pub trsvcid: u16,
-    /// Location of a node-local frontend: the URI for `nbd`, the device for `ublk`, or the socket for `vhost`. If it is
-    /// set, `nqn`, `traddr` and `trsvcid` are unset.
+    /// Location of a node-local frontend: the URI for `nbd`, or the device for `ublk`. If it is set,
+    /// `nqn`, `traddr` and `trsvcid` are unset.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub path: String,
     /// UUID of the volume's namespace. It is stable across attachments.

@@ -1,27 +1,24 @@
 //! Tracks whose caches are outdated, as part of the facts on the replicas (irreversible facts, rule 30; ADR 55).
 //!
-//! A kernel reconnects its old device, and a virtual machine its socket, as soon as it can. Only the engine can prevent that.
+//! A kernel reconnects its old device as soon as it can. Only the engine can prevent that.
 //!
 //! *Invariants.* A host that has declared a device, and is not allowed while another host is admitted, is not admitted again
-//! until it declares a handover that did not exist before. No older API object can hold that number. A recorded socket
-//! that was served before the volume changed by other means accepts only processes that started later.
+//! until it declares a handover that did not exist before. No older API object can hold that number.
 //!
-//! *Bounds.* The oldest entries are forgotten beyond 128 hosts and 16 sockets.
+//! *Bounds.* The oldest entries are forgotten beyond 128 hosts.
 
 use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::frontend::Frontend;
 use crate::is_default;
 
 const DEVICES_MAX: usize = 128;
-const SOCKETS_MAX: usize = 16;
 /// Each epoch has its own range of handovers, so that an engine never repeats one that its predecessor only reported.
 const HANDOVERS_PER_EPOCH: u64 = 1_000_000;
 
-/// The hosts and sockets that may have cached the volume's data.
+/// The hosts that may have cached the volume's data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct HostCaches {
@@ -33,31 +30,6 @@ pub struct HostCaches {
     /// or to 0 if its device is current.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub devices: BTreeMap<String, u64>,
-
-    /// The sockets on which the volume was served, oldest first. NBD sockets without an owner are omitted.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub sockets: Vec<ServedSocket>,
-}
-
-/// An NBD or vhost-user socket during one boot of a machine.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
-pub struct ServedSocket {
-    /// Boot ID of the machine.
-    #[serde(default)]
-    pub boot: String,
-
-    /// Protocol of the socket.
-    #[serde(default)]
-    pub frontend: Frontend,
-
-    /// Whether the volume may have changed by other means since it was served on this socket.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub outdated: bool,
-
-    /// Processes that started before this time, in milliseconds since the boot, are refused.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub min_peer_start_ms: Option<u64>,
 }
 
 impl HostCaches {
@@ -96,33 +68,11 @@ impl HostCaches {
             self.devices.remove(&host);
         }
     }
-
-    /// Records that the volume changes by other means than the sockets on which it was served.
-    pub fn outdate_sockets(&mut self) {
-        self.sockets.iter_mut().for_each(|socket| socket.outdated = true);
-    }
-
-    /// Records that the volume is served on a socket, `now_ms` milliseconds after the machine's `boot`.
-    pub fn serve_socket(&mut self, boot: &str, frontend: Frontend, now_ms: u64) {
-        let index = self.sockets.iter().position(|socket| socket.boot == boot && socket.frontend == frontend);
-        let known = index.map(|index| self.sockets.remove(index));
-        let min_peer_start_ms =
-            known.and_then(|socket| if socket.outdated { Some(now_ms) } else { socket.min_peer_start_ms });
-        self.outdate_sockets();
-        self.sockets.push(ServedSocket { boot: boot.to_owned(), frontend, outdated: false, min_peer_start_ms });
-        self.sockets.drain(..self.sockets.len().saturating_sub(SOCKETS_MAX));
-    }
-
-    /// Returns the earliest start time of a client of the socket that is being served, if there is a limit.
-    pub fn min_peer_start_ms(&self) -> Option<u64> {
-        self.sockets.last().filter(|socket| !socket.outdated)?.min_peer_start_ms
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Binding, PartialRestore, VolumeFacts};
 
     /// Applies an allow-list, and returns the hosts that are admitted.
     fn allow(caches: &mut HostCaches, allowed: &[&str], declared: &[(&str, u64)]) -> Vec<String> {
@@ -161,28 +111,9 @@ mod tests {
     }
 
     #[test]
-    fn rule_30_a_socket_refuses_older_processes_after_any_other_change_of_the_volume() {
-        let changes: [fn(&mut VolumeFacts); 6] = [
-            |facts| facts.opened("", 2, "reverted"),
-            |facts| facts.begin_restore(&Binding::default(), PartialRestore::default()).unwrap_or_default(),
-            |facts| facts.forced_open("1"),
-            |facts| facts.deny_attached_hosts(&[]),
-            |facts| facts.caches.serve_socket("other", Frontend::Nbd, 25),
-            |facts| facts.caches.serve_socket("boot", Frontend::Vhost, 25),
-        ];
-        for (index, change) in changes.into_iter().enumerate() {
-            let serve = |facts: &mut VolumeFacts, boot: &str, now_ms: u64| {
-                facts.caches.serve_socket(boot, Frontend::Nbd, now_ms);
-                facts.caches.min_peer_start_ms()
-            };
-            let facts = &mut VolumeFacts::default();
-            assert_eq!(serve(facts, "boot", 10), None);
-            facts.opened("", 1, "");
-            assert_eq!(serve(facts, "boot", 20), None, "the volume was only reopened");
-            change(facts);
-            assert_eq!(serve(facts, "boot", 30), Some(30), "change {index}");
-            assert_eq!(serve(facts, "boot", 40), Some(30), "change {index}");
-            assert_eq!(serve(facts, "next boot", 5), None);
-        }
+    fn the_sockets_that_version_0_2_recorded_are_ignored() {
+        let stored = r#"{"handover":7,"sockets":[{"boot":"b","frontend":"vhost","outdated":true}]}"#;
+        let caches: HostCaches = serde_json::from_str(stored).unwrap();
+        assert_eq!(caches, HostCaches { handover: 7, ..HostCaches::default() });
     }
 }

@@ -81,7 +81,7 @@ pub struct VolumeFacts {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub denied_hosts: Vec<String>,
 
-    /// The hosts and sockets that may have cached the volume's data, and whether those caches are outdated.
+    /// The hosts that may have cached the volume's data, and whether those caches are outdated.
     #[serde(default, skip_serializing_if = "is_default")]
     pub caches: HostCaches,
 
@@ -594,7 +594,6 @@ impl VolumeFacts {
     fn raise_generation(&mut self) {
         // A plain counter could repeat a value that only lost replicas have seen.
         self.generation = self.generation.saturating_add(1).max(self.epoch);
-        self.caches.outdate_sockets();
     }
 
     /// Records that hosts are admitted in the current epoch.
@@ -631,7 +630,6 @@ impl VolumeFacts {
     /// Denies the attached hosts, because all replicas may have lost writes that they have seen (rule 1). If the facts
     /// know of no host, they may have been lost too, and the `allowed` hosts are denied.
     pub fn deny_attached_hosts(&mut self, allowed: &[String]) {
-        self.caches.outdate_sockets();
         self.denied_hosts.append(&mut self.attached_hosts);
         if self.host_epoch == 0 {
             self.denied_hosts.extend_from_slice(allowed);

@@ -45,8 +45,7 @@ pub enum Event {
         #[serde(flatten)]
         range: CorruptedRange,
     },
-    /// A client has connected or disconnected. `name` is the NQN of its subsystem, or the bdev of its NBD export or
-    /// vhost-user controller.
+    /// A client has connected or disconnected. `name` is the NQN of its subsystem, or the bdev of its NBD export.
     Connections { name: String },
     /// An event that does not concern a mirror, or whose type this version does not know.
     #[serde(other)]

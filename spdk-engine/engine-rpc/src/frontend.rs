@@ -1,6 +1,4 @@
-//! Parameters and results of the methods of the node-local frontends: NBD, ublk and vhost-user.
-
-use std::path::PathBuf;
+//! Parameters and results of the methods of the node-local frontends: NBD and ublk.
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -29,9 +27,6 @@ pub struct NbdExport {
     /// TLS configuration. It must be the same for all exports at an address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tls: Option<NbdTls>,
-    /// If set, the address accepts only processes that started at or after this time, in milliseconds since the boot.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub min_peer_start_ms: Option<u64>,
 }
 
 /// The TLS configuration of an NBD address. Files are identified by their keyring names.
@@ -108,40 +103,4 @@ pub struct UblkDisk {
 pub struct UblkDetach {
     /// The UUID of the bdev.
     pub uuid: Uuid,
-}
-
-/// Parameters of `addax_vhost_attach_controller` and `vhost_create_blk_controller`.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct VhostAttach {
-    /// The name of the controller, which is also the path of its socket.
-    pub ctrlr: String,
-    pub dev_name: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub cpumask: Option<String>,
-    #[serde(default)]
-    pub readonly: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub transport: Option<String>,
-    /// Accepted but ignored. Packed rings are not offered, so guests use split rings.
-    #[serde(default, skip_serializing)]
-    pub packed_ring: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub serial: Option<String>,
-    /// If set, the socket accepts only processes that started at or after this time, in milliseconds since the boot.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub min_peer_start_ms: Option<u64>,
-}
-
-/// The result of `addax_vhost_attach_controller`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct VhostSocket {
-    pub socket: PathBuf,
-}
-
-/// Parameters of `addax_vhost_detach_controller` and `vhost_delete_controller`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct VhostDetach {
-    pub ctrlr: String,
 }

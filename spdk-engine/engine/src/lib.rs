@@ -7,7 +7,7 @@
 //! | [`bdev::raid`], [`bdev::mirror`] | SPDK's raid1; replicated volumes |
 //! | [`nvme`], [`nvmf`] | NVMe/TCP initiator and target |
 //! | [`frontend::nbd`] | NBD server |
-//! | [`frontend::ublk`], [`frontend::vhost`], [`frontend`] | Local and VM frontends; their shared code |
+//! | [`frontend::ublk`], [`frontend`] | Local block devices that outlive their bdev |
 //! | [`listener`] | Limits and deadlines for pending connections; private sockets |
 //! | [`keyring`] | Named key files |
 //! | [`rpc`], [`events`] | JSON-RPC socket, methods, events for agents |

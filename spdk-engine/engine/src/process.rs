@@ -19,7 +19,7 @@ use crate::app::{App, Options, Phase};
 use crate::bdev::mirror::device::limit::RebuildLimit;
 use crate::bdev::{mirror, nvme, raid};
 use crate::cpus::{Cpus, REACTOR_MEMORY_MIB, parse_cpus};
-use crate::frontend::{nbd, ublk, vhost};
+use crate::frontend::{nbd, ublk};
 use crate::log_escape::Escaped;
 use crate::rpc::config::Config;
 use crate::rpc::framework::{InitGate, LOG_FLAGS, LOG_LEVELS, Logging, matching_log_flags};
@@ -40,9 +40,6 @@ pub struct Args {
     /// Path of the RPC socket.
     #[arg(short = 'r', long = "rpc-socket", default_value = "/var/tmp/spdk.sock")]
     rpc_socket: PathBuf,
-    /// Directory for the sockets of vhost controllers whose names are not absolute paths.
-    #[arg(short = 'S', long, default_value = ".")]
-    socket_dir: PathBuf,
     /// JSON configuration file to load at startup.
     #[arg(short = 'c', long = "config", visible_alias = "json")]
     config: Option<PathBuf>,
@@ -164,7 +161,6 @@ fn common_methods(cell: &Rc<OnceCell<Rc<Methods>>>) -> Methods {
     nvmf::register(&mut methods);
     nbd::register(&mut methods);
     ublk::register(&mut methods);
-    vhost::register(&mut methods);
     methods
 }
 
@@ -282,7 +278,6 @@ fn stop_by_signal(core: &crate::reactor::Core) {
 
 async fn bring_up(app: &App, args: &Args, config: Option<Config>, process: &Process) -> Result<(), String> {
     let methods = all_methods(app, &*process.platform);
-    app.module(vhost::SocketDir::default).0.replace(args.socket_dir.clone());
     bdev::examine::start(app, methods.examiners.clone());
     let server = Server::start(app.clone(), Rc::clone(&methods), &args.rpc_socket)
         .map_err(|e| format!("RPC socket {}: {e}", args.rpc_socket.display()))?;

@@ -33,12 +33,11 @@ enum Listener {
     Nvme,
     NbdTcp,
     NbdUnix,
-    Vhost,
 }
 
 use Listener::*;
 
-const LISTENERS: [Listener; 5] = [Rpc, Nvme, NbdTcp, NbdUnix, Vhost];
+const LISTENERS: [Listener; 4] = [Rpc, Nvme, NbdTcp, NbdUnix];
 
 impl Listener {
     /// The bound of its pending connections.
@@ -52,7 +51,6 @@ impl Listener {
             Rpc => &[b"", br#"{"jsonrpc":"#],
             Nvme => &[b"", b"\0\0\x80", b"\x16\x03\x01\x01\0\x01"],
             NbdTcp | NbdUnix => &[b"", b"\0\0\0\x03IHAVE"],
-            Vhost => &[b"", b"\x01\0\0"],
         }
     }
 }
@@ -109,22 +107,12 @@ impl Engine {
     }
 
     fn spawn(directory: &Path) -> Child {
-        let script =
-            r#"umask 0; ulimit -Sn 256; exec "$0" -r "$1/rpc" -S "$1" -s 8 --no-huge --interrupt-mode 2>"$1/log""#;
+        let script = r#"umask 0; ulimit -Sn 256; exec "$0" -r "$1/rpc" -s 8 --no-huge --interrupt-mode 2>"$1/log""#;
         let mut command = Command::new("sh");
         command.args(["-c", script, env!("CARGO_BIN_EXE_addax-engine")]).arg(directory);
         let process = command.spawn().unwrap();
         until("the engine listens", || std::os::unix::net::UnixStream::connect(directory.join("rpc")).is_ok());
         process
-    }
-
-    /// Kills the engine, and starts one that has only the vhost-user controller.
-    fn restart_vhost(&mut self) {
-        self.process.kill().unwrap();
-        self.process.wait().unwrap();
-        self.process = Self::spawn(self.directory.path());
-        self.rpc("bdev_malloc_create", json!({ "name": "vhost", "num_blocks": 64, "block_size": 512 }));
-        self.rpc("vhost_create_blk_controller", json!({ "ctrlr": "vhost", "dev_name": "vhost" }));
     }
 
     fn configure(&self) {
@@ -133,7 +121,7 @@ impl Engine {
             file.write_all(key.as_bytes()).unwrap();
             self.rpc("keyring_file_add_key", json!({ "name": name, "path": self.path(name) }));
         }
-        for name in ["nvme", "nbd-tcp", "nbd-unix", "vhost"] {
+        for name in ["nvme", "nbd-tcp", "nbd-unix"] {
             self.rpc("bdev_malloc_create", json!({ "name": name, "num_blocks": 64, "block_size": 512 }));
         }
         self.rpc(
@@ -152,7 +140,6 @@ impl Engine {
             json!({ "address": format!("{CLIENT}:{}", self.nbd_port), "bdev_name": "nbd-tcp", "name": "d" }),
         );
         self.rpc("addax_nbd_add_export", json!({ "address": self.path("nbd"), "bdev_name": "nbd-unix", "name": "d" }));
-        self.rpc("vhost_create_blk_controller", json!({ "ctrlr": "vhost", "dev_name": "vhost" }));
     }
 
     fn nvme_address(&self) -> Value {
@@ -201,7 +188,6 @@ impl Engine {
             Nvme => tcp(self.nvme_port),
             NbdTcp => tcp(self.nbd_port),
             NbdUnix => unix("nbd"),
-            Vhost => unix("vhost"),
         };
         connected.unwrap();
         fd.into()
@@ -260,10 +246,6 @@ fn converse(listener: Listener, connection: &mut File) {
             assert_eq!(receive::<128>(connection)[0], 1, "an ICResp");
         }
         NbdTcp | NbdUnix => nbd_read(connection, b'd'),
-        Vhost => {
-            connection.write_all(&[1, 1, 0].map(u32::to_ne_bytes).concat()).unwrap();
-            assert_eq!(receive::<20>(connection)[..4], 1_u32.to_ne_bytes(), "the reply to GET_FEATURES");
-        }
     }
 }
 
@@ -317,54 +299,9 @@ fn every_listener_survives_emfile_without_spinning() {
 }
 
 #[test]
-fn a_second_vhost_user_client_is_refused_until_the_first_has_left() {
-    let engine = Engine::start();
-    for _ in 0..3 {
-        let mut first = engine.connect(Vhost, CLIENT);
-        converse(Vhost, &mut first);
-        wait_closed(&engine.connect(Vhost, CLIENT));
-        converse(Vhost, &mut first);
-        // A child that another test is starting may hold a copy of the descriptor.
-        socket::shutdown(first.as_raw_fd(), socket::Shutdown::Both).unwrap();
-    }
-}
-
-#[test]
-fn a_vhost_user_disk_stays_reserved_for_its_client_across_a_restart() {
-    let mut engine = Engine::start();
-    let mut first = engine.connect(Vhost, CLIENT);
-    converse(Vhost, &mut first);
-    engine.restart_vhost();
-    let mut first = engine.connect(Vhost, CLIENT);
-    converse(Vhost, &mut first);
-
-    // All connections of this test come from one process, so another one takes its place in the record.
-    let file = engine.path("vhost.client");
-    let mut record: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
-    assert_eq!(record["pid"], std::process::id());
-    let mut holder = Command::new("cat").stdin(std::process::Stdio::piped()).spawn().unwrap();
-    let stat = fs::read_to_string(format!("/proc/{}/stat", holder.id())).unwrap();
-    record["pid"] = holder.id().into();
-    record["start_ticks"] = stat.split(' ').nth(21).unwrap().parse::<u64>().unwrap().into();
-    fs::write(&file, record.to_string()).unwrap();
-    for _ in 0..2 {
-        engine.restart_vhost();
-        wait_closed(&engine.connect(Vhost, CLIENT));
-        until("the refusal is logged", || engine.log().contains("was using the disk"));
-    }
-    let awaited = || engine.rpc("vhost_get_controllers", json!({}))[0]["addax_awaited_pid"].clone();
-    assert_eq!(awaited(), holder.id());
-    holder.kill().unwrap();
-    holder.wait().unwrap();
-    assert!(awaited().is_null());
-    converse(Vhost, &mut engine.connect(Vhost, CLIENT));
-    until("the reservation ends with the connection", || !file.exists());
-}
-
-#[test]
 fn files_and_sockets_are_private_whatever_the_umask() {
     let engine = Engine::start();
-    for name in ["rpc", "rpc.lock", "nbd", "vhost"] {
+    for name in ["rpc", "rpc.lock", "nbd"] {
         assert_eq!(engine.path(name).metadata().unwrap().mode() & 0o777, 0o600, "{name}");
     }
 }

@@ -182,8 +182,6 @@ struct SignalState {
     trim: Option<pb::Trim>,
     /// The hosts that are connected to the open volume.
     connected: BTreeSet<String>,
-    /// The ID of a process that has not resumed its vhost-user session after a restart of the data plane.
-    lost_client: Option<u64>,
 }
 
 impl Signals {
@@ -610,8 +608,8 @@ fn parse_desired(request: pb::StartEngineRequest) -> Result<DesiredEngine, Agent
         Ok(pb::Frontend::Rdma) => Frontend::Rdma,
         Ok(pb::Frontend::Nbd) => Frontend::Nbd,
         Ok(pb::Frontend::Ublk) => Frontend::Ublk,
-        Ok(pb::Frontend::Vhost) => Frontend::Vhost,
-        Err(_) => return Err(invalid("frontend", request.frontend, "nvmf, rdma, nbd, ublk and vhost are allowed")),
+        Ok(pb::Frontend::Vhost) => return Err(frontend::removed_vhost(&request.volume)),
+        Err(_) => return Err(invalid("frontend", request.frontend, "nvmf, rdma, nbd and ublk are allowed")),
     };
     let sector_size = match request.sector_size {
         0 | 4096 => None,

@@ -407,9 +407,9 @@ async fn promote_and_attach(
 }
 
 /// Whether the agent follows a replica to a new storage address by itself. Managers replace the engines of the other
-/// frontends, which would remove a ublk or vhost-user disk.
+/// frontends, which would remove a ublk disk.
 pub(super) fn follows_replicas(desired: &DesiredEngine) -> bool {
-    matches!(desired.frontend, Frontend::Ublk | Frontend::Vhost)
+    desired.frontend == Frontend::Ublk
 }
 
 /// Returns the member with the storage address that its agent reports, if the engine must follow it there.

@@ -5,9 +5,7 @@ use std::time::Duration;
 
 use addax_proto::engine_v1 as pb;
 use engine_rpc::bdev::{Limits, SetQos};
-use engine_rpc::frontend::{
-    NbdExport, NbdExportName, NbdExportStatus, UblkAttach, UblkDetach, UblkDisk, VhostAttach, VhostDetach,
-};
+use engine_rpc::frontend::{NbdExport, NbdExportName, NbdExportStatus, UblkAttach, UblkDetach, UblkDisk};
 use engine_rpc::nvme::{OutdatedDevice, SetOutdatedHosts};
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -54,24 +52,10 @@ impl Client {
         }
     }
 
-    /// Returns whether the NBD export of one of these sockets has a connection.
-    pub(crate) async fn has_nbd_client(&self, sockets: &[String]) -> Result<bool, RpcError> {
+    /// Returns whether the NBD export of a socket has a connection.
+    pub(crate) async fn has_nbd_client(&self, socket: &str) -> Result<bool, RpcError> {
         let exports: Vec<NbdExportStatus> = self.call_as("addax_nbd_get_exports", Value::Null, CALL_DEADLINE).await?;
-        Ok(exports.iter().any(|status| sockets.contains(&status.export.address) && status.connections > 0))
-    }
-
-    /// Returns whether the vhost-user controller of one of these sockets has a session.
-    pub(crate) async fn has_vhost_client(&self, sockets: &[String]) -> Result<bool, RpcError> {
-        let controllers: Vec<Value> = self.call_as("vhost_get_controllers", json!({}), CALL_DEADLINE).await?;
-        let mut connected = controllers.iter().filter(|controller| !controller["sessions"][0].is_null());
-        Ok(connected.any(|controller| sockets.iter().any(|socket| controller["ctrlr"] == *socket)))
-    }
-
-    /// Returns the ID of a process that used one of these sockets before the data plane restarted, and has not resumed.
-    pub(crate) async fn awaited_vhost_client(&self, sockets: &[String]) -> Result<Option<u64>, RpcError> {
-        let controllers: Vec<Value> = self.call_as("vhost_get_controllers", json!({}), CALL_DEADLINE).await?;
-        let own = controllers.iter().find(|controller| sockets.iter().any(|socket| controller["ctrlr"] == *socket));
-        Ok(own.and_then(|controller| controller["addax_awaited_pid"].as_u64()))
+        Ok(exports.iter().any(|status| status.export.address == socket && status.connections > 0))
     }
 
     /// Returns the path of the ublk device that exposes a device.
@@ -80,25 +64,13 @@ impl Client {
         Ok(disks.into_iter().find(|disk| disk.bdev_name.as_deref() == Some(device)).map(|disk| disk.ublk_device))
     }
 
-    /// Exports a device as the only NBD export of a socket, unless the export exists with that limit on its clients.
-    pub(crate) async fn ensure_nbd_export(
-        &self,
-        socket: &str,
-        device: &str,
-        min_peer_start_ms: Option<u64>,
-    ) -> Result<(), RpcError> {
+    /// Exports a device as the only NBD export of a socket, unless the export exists.
+    pub(crate) async fn ensure_nbd_export(&self, socket: &str, device: &str) -> Result<(), RpcError> {
         let exports: Vec<NbdExportStatus> = self.call_as("addax_nbd_get_exports", Value::Null, CALL_DEADLINE).await?;
-        match exports.iter().find(|status| status.export.address == socket) {
-            Some(status) if status.export.min_peer_start_ms == min_peer_start_ms => return Ok(()),
-            Some(_) => self.addax_nbd_remove_export(socket).await?,
-            None => {}
+        if exports.iter().any(|status| status.export.address == socket) {
+            return Ok(());
         }
-        let export = NbdExport {
-            address: socket.to_owned(),
-            bdev_name: device.to_owned(),
-            min_peer_start_ms,
-            ..NbdExport::default()
-        };
+        let export = NbdExport { address: socket.to_owned(), bdev_name: device.to_owned(), ..NbdExport::default() };
         self.call("addax_nbd_add_export", json!(export), CALL_DEADLINE).await.map(drop)
     }
 
@@ -142,27 +114,5 @@ impl Client {
     /// Removes the ublk device of the bdev with that UUID.
     pub(crate) async fn addax_ublk_detach_disk(&self, device: Uuid) -> Result<(), RpcError> {
         self.call("addax_ublk_detach_disk", json!(UblkDetach { uuid: device }), SETTLE_DEADLINE).await.map(drop)
-    }
-
-    /// Starts or resumes serving a device on a vhost-user socket.
-    pub(crate) async fn addax_vhost_attach_controller(
-        &self,
-        socket: &str,
-        device: &str,
-        min_peer_start_ms: Option<u64>,
-    ) -> Result<(), RpcError> {
-        let params = VhostAttach {
-            ctrlr: socket.to_owned(),
-            dev_name: device.to_owned(),
-            min_peer_start_ms,
-            ..VhostAttach::default()
-        };
-        self.call("addax_vhost_attach_controller", json!(params), SETTLE_DEADLINE).await.map(drop)
-    }
-
-    /// Closes the vhost-user connection and removes the socket.
-    pub(crate) async fn addax_vhost_detach_controller(&self, socket: &str) -> Result<(), RpcError> {
-        let params = json!(VhostDetach { ctrlr: socket.to_owned() });
-        self.call("addax_vhost_detach_controller", params, SETTLE_DEADLINE).await.map(drop)
     }
 }

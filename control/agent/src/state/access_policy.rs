@@ -11,14 +11,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::keys::Keys;
 
-/// Host secrets, QoS limits and socket owner of an attached volume.
+/// Host secrets and QoS limits of an attached volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AccessPolicy {
     /// Secrets by host NQN.
     secrets: BTreeMap<String, HostSecret>,
     /// QoS limits.
     pub limits: pb::Limits,
-    /// `USER` or `USER:GROUP` of an NBD or vhost-user socket. If it is empty, the socket is private.
+    /// The socket owner that version 0.2 stored. It remains until the engine is closed, and prevents an NBD export.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub socket_owner: String,
     /// The handover that each host has declared with its device, by host NQN.
@@ -50,7 +50,7 @@ impl AccessPolicy {
         Self {
             secrets: access_policy.secrets.into_iter().map(secret).collect(),
             limits: access_policy.limits.unwrap_or_default(),
-            socket_owner: access_policy.socket_owner,
+            socket_owner: String::new(),
             handovers: access_policy.handovers.into_iter().collect(),
         }
     }
@@ -60,6 +60,7 @@ impl AccessPolicy {
         for (host, secret) in self.secrets.iter_mut().filter(|(_, secret)| secret.keys.is_none()) {
             secret.keys = old.secrets.get(host).filter(|old| old.name == secret.name).and_then(|old| old.keys.clone());
         }
+        self.socket_owner.clone_from(&old.socket_owner);
         self
     }
 
@@ -87,7 +88,6 @@ impl AccessPolicy {
         pb::AccessPolicy {
             secrets: self.secrets.iter().map(secret).collect(),
             limits: Some(self.limits),
-            socket_owner: self.socket_owner.clone(),
             handovers: self.handovers.clone().into_iter().collect(),
         }
     }

@@ -162,13 +162,9 @@ fn commands(frontend: Frontend, endpoint: &Endpoint, hosts: &[Host]) -> Result<S
     Ok(match frontend {
         Frontend::Nbd => format!("attached; to access it, run on its node:\n  qemu-img info {path}\n"),
         Frontend::Ublk => format!("attached; on its node it is the block device {path}\n"),
-        Frontend::Vhost => format!(
-            "attached; for a QEMU on its node, with the guest's memory as RAM:\n  \
-             -object memory-backend-memfd,id=mem,size=RAM,share=on -machine memory-backend=mem \\\n  \
-             -chardev socket,id=disk,path={},reconnect=1 -device vhost-user-blk-pci,chardev=disk\n",
-            // QEMU reads a single comma as the start of another option.
-            quote(&endpoint.path.replace(',', ",,"))
-        ),
+        Frontend::Vhost => {
+            "attached; no host can reach it, because version 0.3 has removed frontend vhost\n".to_owned()
+        }
         Frontend::None => "attached; with frontend none no host can reach it\n".to_owned(),
         Frontend::Nvmf | Frontend::Rdma if hosts.is_empty() => {
             "attached; no host may connect yet: allow one with --host-nqn\n".to_owned()
@@ -292,7 +288,7 @@ mod tests {
     fn a_forged_endpoint_cannot_inject_commands_or_terminal_escapes() {
         let forged = || "x'$(id)\n\x1b".to_owned();
         let endpoint = Endpoint { nqn: forged(), traddr: forged(), path: forged(), ..Endpoint::default() };
-        for frontend in [Frontend::Nvmf, Frontend::Nbd, Frontend::Ublk, Frontend::Vhost] {
+        for frontend in [Frontend::Nvmf, Frontend::Nbd, Frontend::Ublk] {
             let host = Host { nqn: "h".into(), secret: Some(forged()), entries: vec![ENTRY_PSK], ..Host::default() };
             let text = commands(frontend, &endpoint, &[host]).unwrap();
             assert_eq!(text.matches("$(id)").count(), text.matches(r"x'\''$(id)\n\u{1b}").count(), "{text}");

@@ -228,8 +228,8 @@ pub enum VolumeCommand {
     Export(super::export::ExportArgs),
     /// Print the libvirt disk definition of a volume.
     ///
-    /// For the frontends nvmf and rdma, the disk is the block device that `addax connect` creates, which has the same path on
-    /// every host. For nbd and vhost, it is the socket on the attached node, and the volume needs a --socket-owner.
+    /// The disk is the block device that `addax connect` creates, which has the same path on every host. The volume must have
+    /// the frontend nvmf or rdma.
     #[command(after_help = "Example: addax volume libvirt-xml data --target vdb >disk.xml")]
     LibvirtXml(super::libvirt::LibvirtArgs),
     /// List volumes.
@@ -271,7 +271,7 @@ pub enum VolumeCommand {
     /// Move an attached volume to another node. Hosts that use multipath pause I/O until they have connected to that
     /// node.
     ///
-    /// A client of the frontends nbd, ublk and vhost cannot follow the volume, so the command asks for confirmation while one is
+    /// A client of the frontends nbd and ublk cannot follow the volume, so the command asks for confirmation while one is
     /// connected. Without a terminal, it fails instead.
     #[command(after_help = "Example: addax volume move data --node node-2")]
     Move {
@@ -817,7 +817,7 @@ async fn require_node(client: &Client, node: &str, volume: &Volume) -> Result<()
     let found = existing::<addax_api::Node>(client, node).await?;
     let unsupported =
         found.frontend_obstacle(volume.frontend()).or_else(|| found.frontend_obstacle(volume.spec.frontend));
-    match unsupported.or_else(|| source_obstacle(volume, node)) {
+    match unsupported.or_else(|| volume.removed_frontend()).or_else(|| source_obstacle(volume, node)) {
         Some(why) => bail!("cannot attach volume {}: {why}", volume.name_any()),
         None => Ok(()),
     }

@@ -23,13 +23,12 @@ pub struct VolumeOptions {
     /// Defaults to true for a new volume.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", help_heading = "Data protection")]
     checksums: Option<bool>,
-    /// Frontend that exposes the volume: NVMe/TCP (nvmf), NVMe/RDMA (rdma, which needs addax-spdk), or NBD, ublk or
-    /// vhost-user on the attached node. Takes effect at the next attachment.
+    /// Frontend that exposes the volume: NVMe/TCP (nvmf), NVMe/RDMA (rdma, which needs addax-spdk), or NBD or ublk
+    /// on the attached node. Takes effect at the next attachment.
     #[arg(long, value_parser = PossibleValuesParser::new(Frontend::WORDS), value_name = "MODE", help_heading = "Host access")]
     frontend: Option<String>,
-    /// User of the attached node, such as that of QEMU, who may use the NBD or vhost-user socket. A group gets access too. The
-    /// socket then has a stable path. Pass '' to clear it. Takes effect at the next attachment.
-    #[arg(long, value_name = "USER[:GROUP]", help_heading = "Host access")]
+    /// Removed in version 0.3. Pass '' to clear the socket owner that version 0.2 stored.
+    #[arg(long, hide = true, value_parser = parse_socket_owner)]
     socket_owner: Option<String>,
     /// Removed in version 0.3. Pass false for a volume that still has NVMe reservations enabled.
     #[arg(long, hide = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = only_false)]
@@ -107,6 +106,17 @@ struct Limits {
 fn only_false(text: &str) -> anyhow::Result<bool> {
     anyhow::ensure!(text == "false", "version 0.3 removed NVMe reservations, so the only allowed value is false");
     Ok(false)
+}
+
+/// Parses the value of `--socket-owner`.
+fn parse_socket_owner(text: &str) -> Result<String, &'static str> {
+    if text.is_empty() {
+        return Ok(String::new());
+    }
+    Err(
+        "version 0.3 has removed socket owners; give a virtual machine a volume with the frontend nvmf, and connect it with \
+         `addax connect`",
+    )
 }
 
 /// Omits the limits that were not passed, because a null in a merge patch would remove them.

@@ -268,10 +268,7 @@ fn engine(engine: pb::Engine) -> Option<AgentChange> {
     Some(view::engine_change(engine, Timestamp::now()))
 }
 
-fn with_keys(
-    store: &Datastore,
-    AccessPolicy { host_secrets, qos, socket_owner, handovers }: AccessPolicy,
-) -> pb::AccessPolicy {
+fn with_keys(store: &Datastore, AccessPolicy { host_secrets, qos, handovers }: AccessPolicy) -> pb::AccessPolicy {
     let Qos { iops, read_iops, write_iops, mib_per_second, read_mib_per_second, write_mib_per_second, burst_seconds } =
         qos;
     pb::AccessPolicy {
@@ -285,7 +282,6 @@ fn with_keys(
             write_mib_per_second,
             burst_seconds,
         }),
-        socket_owner,
         handovers: handovers.into_iter().collect(),
     }
 }

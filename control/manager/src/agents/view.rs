@@ -226,7 +226,7 @@ fn verdict_wait(wait: pb::VerdictWait, now: Timestamp) -> VerdictWait {
 }
 
 fn access(
-    pb::AccessPolicy { secrets, limits, socket_owner, handovers }: pb::AccessPolicy,
+    pb::AccessPolicy { secrets, limits, handovers }: pb::AccessPolicy,
     problem: String,
     path: String,
 ) -> AgentAccess {
@@ -243,7 +243,7 @@ fn access(
         Qos { iops, read_iops, write_iops, mib_per_second, read_mib_per_second, write_mib_per_second, burst_seconds };
     let (host_secrets, versions) =
         secrets.into_iter().map(|one| ((one.host.clone(), one.name), (one.host, one.version))).unzip();
-    let access_policy = AccessPolicy { host_secrets, qos, socket_owner, handovers: handovers.into_iter().collect() };
+    let access_policy = AccessPolicy { host_secrets, qos, handovers: handovers.into_iter().collect() };
     AgentAccess { access_policy, versions, problem, path, ..AgentAccess::default() }
 }
 

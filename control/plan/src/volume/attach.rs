@@ -76,7 +76,6 @@ pub(super) fn record_settings(pass: &mut Pass<'_>) {
         Some(engine) => Some(Box::new(AttachedWith {
             frontend: engine.spec.frontend,
             reservations: engine.spec.reservations,
-            socket_owner: engine.spec.access_policy.socket_owner.clone(),
             tickets,
         })),
         None => recorded.map(|recorded| Box::new(AttachedWith { tickets, ..*recorded })),
@@ -86,9 +85,9 @@ pub(super) fn record_settings(pass: &mut Pass<'_>) {
 /// Whether an in-sync replica has a different address from the one that the engine was given, because its disk has
 /// moved. The engine keeps waiting for it at the old address, so the engine is replaced.
 ///
-/// A replacement would remove a ublk or vhost-user disk, so the agent of such an engine reopens the mirror instead.
+/// A replacement would remove a ublk disk, so the agent of such an engine reopens the mirror instead.
 fn has_moved_replica(pass: &Pass<'_>, config: &VolumeConfig, engine: &Engine) -> bool {
-    if matches!(engine.spec.frontend, Frontend::Ublk | Frontend::Vhost) {
+    if engine.spec.frontend == Frontend::Ublk {
         return false;
     }
     config.in_sync.iter().any(|name| {
@@ -235,7 +234,8 @@ fn start(pass: &mut Pass<'_>, config: &VolumeConfig, node: &str) {
     let is_idle = maintenance && !is_restoring && !pass.old.is_loading();
     // A maintenance engine gets no frontend, because it may run on a node that does not support the volume's frontend.
     let frontend = if maintenance { Frontend::None } else { pass.new.frontend() };
-    let unsupported = pass.observed.nodes.get(node).and_then(|node| node.frontend_obstacle(frontend));
+    let removed = pass.new.removed_frontend().filter(|_| !maintenance);
+    let unsupported = pass.observed.nodes.get(node).and_then(|node| node.frontend_obstacle(frontend)).or(removed);
     match &unsupported {
         Some(why) if pass.observed.nodes.get(node).is_some_and(addax_api::Node::has_data_plane_fault) => {
             pass.set_condition(CONDITION_ENGINE_READY, false, addax_api::node::CONDITION_DATA_PLANE_FAULT, why)

@@ -49,12 +49,7 @@ fn relies_on_reservations(pass: &Pass<'_>) -> bool {
 /// The allowed hosts and the access policy for a new engine on that node.
 pub(super) fn wanted(pass: &Pass<'_>, node: &str, frontend: Frontend) -> (Vec<String>, AccessPolicy) {
     let spec = &pass.new.spec;
-    // An engine keeps its socket owner, because setting or clearing one moves the socket away from its client.
-    let socket_owner = pass
-        .engine
-        .map_or(pass.new.socket_owner(), |engine| engine.spec.access_policy.socket_owner.as_str())
-        .to_owned();
-    let mut access_policy = AccessPolicy { qos: spec.qos, socket_owner, ..AccessPolicy::default() };
+    let mut access_policy = AccessPolicy { qos: spec.qos, ..AccessPolicy::default() };
     // No host is allowed during a revert or a restore, which would invalidate the host's caches.
     let is_maintenance = pass.engine.is_some_and(|engine| engine.spec.maintenance);
     let is_being_replaced = revert::is_under_way(pass) || pass.old.is_restoring();

@@ -545,10 +545,32 @@ fn attached_for_one_host() -> Observed {
 }
 
 #[test]
+fn a_volume_with_a_removed_frontend_option_is_not_attached_until_it_is_changed() {
+    use addax_api::access::Frontend;
+    for (frontend, owner, remedy) in
+        [(Frontend::Vhost, "", "--frontend nvmf"), (Frontend::Nbd, "qemu", "--socket-owner ''")]
+    {
+        let mut seen = detached().with(attachment("v").ticket("cli", TicketType::Api, "n1"));
+        edit_volume(&mut seen, |object| {
+            object.spec.node_id = "n1".to_owned();
+            object.spec.frontend = frontend;
+            object.spec.socket_owner = owner.to_owned();
+        });
+        let mut seen = step(seen, 0).1;
+        assert!(seen.engines.get("v-e").is_none());
+        let message = message(&seen, "EngineReady");
+        assert!(message.contains("version 0.3 has removed") && message.contains(remedy), "{message}");
+
+        edit_volume(&mut seen, |object| object.spec.frontend = Frontend::Nvmf);
+        assert_eq!(step(seen, 1).1.engines.get("v-e").unwrap().spec.frontend, Frontend::Nvmf);
+    }
+}
+
+#[test]
 fn a_new_replica_address_does_not_stop_an_engine_whose_disk_would_be_removed() {
     use addax_api::DesiredState::{Running, Stopped};
     use addax_api::access::Frontend;
-    for (frontend, expected) in [(Frontend::Nvmf, Stopped), (Frontend::Ublk, Running), (Frontend::Vhost, Running)] {
+    for (frontend, expected) in [(Frontend::Nvmf, Stopped), (Frontend::Ublk, Running)] {
         let mut seen = attached();
         seen.edit::<Engine>("v-e", |object| {
             object.spec.frontend = frontend;

@@ -73,7 +73,7 @@ async function requestAttachment(name: string, values: Values) {
   await requireNode(node, volume);
   const { frontend, nodeID } = volume.spec;
   ensure(
-    !hosts.length || !["nbd", "ublk", "vhost"].includes(frontend),
+    !hosts.length || !["nbd", "ublk"].includes(frontend),
     `Volume ${name} has the node-local frontend ${frontend}. Remove the host NQNs.`,
   );
   const attachment = await find("VolumeAttachment", name);
@@ -180,7 +180,7 @@ export function move(volume: Volume): Action {
       const current = await get("Volume", name);
       await requireNode(node, current);
       ensure(
-        !["nbd", "ublk", "vhost"].includes(current.spec.frontend ?? "") || !current.status?.connectedHosts?.length,
+        !["nbd", "ublk"].includes(current.spec.frontend ?? "") || !current.status?.connectedHosts?.length,
         `A client on the node of volume ${name} is connected, and cannot follow it to another node. Stop that client first.`,
       );
       const { metadata, spec } = await get("VolumeAttachment", name);

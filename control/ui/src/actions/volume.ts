@@ -51,7 +51,7 @@ const OPTIONS: Field[] = advanced([
     name: "frontend",
     label: "Frontend",
     flag: "--frontend",
-    options: ["nvmf", "rdma", "nbd", "ublk", "vhost", "none"],
+    options: ["nvmf", "rdma", "nbd", "ublk", "none"],
   },
   { name: "checksums", label: "Checksums", type: "boolean", flag: "--checksums" },
   { name: "isolation", label: "Engine isolation", flag: "--isolation", options: ["node", "volume"] },

@@ -1,8 +1,8 @@
-//! Code shared by the ublk and vhost-user frontends: a disk that outlives its bdev.
+//! The node-local frontends [`nbd`] and [`ublk`], and the part of a ublk disk that outlives its bdev.
 //!
-//! An NVMe host reconnects and resends its I/O when a bdev goes away. The hosts of these frontends cannot, so this
-//! module holds their I/O until the bdev is back. A [`DeviceHandle`] on the control core claims the bdev. Its [`Port`]
-//! on one data core executes requests, and queues them while there is no bdev.
+//! An NVMe host reconnects and resends its I/O when a bdev goes away. The host of a ublk disk cannot, so this module
+//! holds its I/O until the bdev is back. A [`DeviceHandle`] on the control core claims the bdev. Its [`Port`] on one
+//! data core executes requests, and queues them while there is no bdev.
 //!
 //! *States.* serving → (bdev removed) → paused → ([`DeviceHandle::resume`]) → serving, until [`DeviceHandle::close`]. A
 //! bdev that reappears is not resumed automatically, because only the caller that opened it knows whether it still has
@@ -12,12 +12,10 @@
 //! its I/O has completed.
 
 pub mod nbd;
-mod peer_start;
 mod port;
 #[cfg(test)]
 mod tests;
 pub mod ublk;
-pub mod vhost;
 
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
@@ -34,7 +32,7 @@ use crate::reactor::{Core, CoreId};
 use crate::rpc::RpcError;
 pub use port::{Client, Port, PortId, Request};
 
-/// Sector size in bytes. Both frontends use it regardless of the block size.
+/// Sector size in bytes. ublk uses it regardless of the block size.
 pub const SECTOR_BYTES: u64 = 512;
 /// Maximum number of sectors in one discard or write-zeroes request.
 pub const CLEAR_SECTORS_MAX: u32 = 1 << 21;

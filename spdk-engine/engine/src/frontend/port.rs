@@ -46,8 +46,7 @@ pub struct Request {
     pub durable: bool,
 }
 
-/// A source of requests, such as a virtqueue or the queues of a ublk device. `at` is a byte offset into a request's
-/// data.
+/// A source of requests, such as the queues of a ublk device. `at` is a byte offset into a request's data.
 pub trait Client {
     /// Copies write data from the host. Returns false if the data is inaccessible.
     fn capture(&self, tag: u32, at: u64, into: &mut [u8]) -> bool;
@@ -197,11 +196,6 @@ pub struct Port {
 }
 
 impl Port {
-    /// Returns the disk properties that are reported to hosts.
-    pub fn shape(&self) -> Shape {
-        self.shape
-    }
-
     /// Returns the number of outstanding requests.
     pub fn requests(&self) -> usize {
         self.state.borrow().jobs.len()

@@ -21,6 +21,7 @@
 
 mod contention;
 mod cpu_yield;
+pub mod descriptors;
 pub mod disk;
 pub mod driver;
 mod exec;

@@ -27,7 +27,6 @@ const SUBSYSTEMS: &[(&str, &[&str])] = &[
     ("nvmf", &["bdev", "keyring", "sock", "iobuf"]),
     ("nbd", &["bdev"]),
     ("ublk", &["bdev"]),
-    ("vhost_blk", &["bdev"]),
 ];
 
 /// Adds this module's methods; `methods` is filled in after all modules have registered.

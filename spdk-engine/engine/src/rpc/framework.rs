@@ -266,7 +266,6 @@ pub const LOG_FLAGS: &[(&str, &str)] = &[
     ("rpc", "rpc"),
     ("ublk", "frontend::ublk"),
     ("uring", "bdev::uring"),
-    ("vhost", "frontend::vhost"),
 ];
 
 /// Returns the log flags that a pattern selects: `all`, a name, or a prefix followed by `*`. Case is ignored.

@@ -91,7 +91,7 @@ impl Agent<'_> {
         }
         let host = volume.host.get();
         let mut facts = self.row.facts.clone();
-        hosts::allow(&mut facts, &[host_nqn(host)], &Default::default(), None).map_err(|error| error.to_string())?;
+        hosts::allow(&mut facts, &[host_nqn(host)], &Default::default()).map_err(|error| error.to_string())?;
         self.record_facts(facts).await?;
         let admitted = Some(host_nqn(host)).filter(|nqn| self.row.facts.admits(nqn));
         if admitted.is_some() {

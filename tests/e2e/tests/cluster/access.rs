@@ -6,7 +6,7 @@ use std::process::Command;
 use e2e::cluster::{HOST, LocalCluster};
 use e2e::engine::Engine;
 use e2e::nvme_tcp::HOST_NQN;
-use e2e::objects::wait;
+use e2e::objects::{Objects, wait};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
@@ -205,15 +205,6 @@ fn limits_follow_the_volume_and_frontends_of_the_node_follow_its_attachment() {
     cluster.cli(&["volume", "detach", "v"]).unwrap();
     assert!(!io("read 0 4k"));
 
-    cluster.cli(&["volume", "set", "v", "--frontend", "vhost"]).unwrap();
-    let socket = path();
-    let listens = || std::os::unix::net::UnixStream::connect(&socket).is_ok();
-    assert!(listens());
-    kill_engine(&cluster, "node-1");
-    wait(listens, |does| *does);
-    cluster.cli(&["volume", "detach", "v"]).unwrap();
-    assert!(!Path::new(&socket).exists());
-
     cluster.cli(&["volume", "set", "v", "--frontend", "ublk"]).unwrap();
     if Path::new("/dev/ublk-control").exists() {
         assert!(Path::new(&path()).exists());
@@ -227,42 +218,27 @@ fn limits_follow_the_volume_and_frontends_of_the_node_follow_its_attachment() {
 }
 
 #[test]
-#[ignore = "needs root"]
-fn a_socket_keeps_its_path_and_owner_and_a_reused_name_gets_another_path() {
-    use std::os::unix::process::CommandExt;
-
+#[ignore = "needs ADDAX_BIN_DIR"]
+fn the_frontend_options_that_version_0_3_removed_are_rejected_with_a_remedy() {
     let cluster = LocalCluster::up(1).unwrap();
+    let objects = Objects::of(&cluster.dir().join("kubeconfig")).unwrap();
     let cli = |line: &str| cluster.cli(&line.split(' ').collect::<Vec<_>>());
-    let attach = || {
-        let endpoints = cluster.json(&["volume", "attach", "v", "--node", "node-1"]).unwrap();
-        endpoints[0]["path"].as_str().unwrap().trim_start_matches("nbd+unix:///?socket=").to_owned()
-    };
-    let connects = |socket: &str, user: u32, group: u32| {
-        let mut command = Command::new("socat");
-        command.args(["-u", "/dev/null", &format!("UNIX-CONNECT:{socket}")]).current_dir("/").uid(user).gid(group);
-        command.output().unwrap().status.success()
-    };
-    let create = "volume create v --size 16MiB --replicas 1 --frontend nbd --socket-owner";
-    assert!(cli(&format!("{create} ../x")).unwrap_err().to_string().contains("socketOwner"));
-    cli(&format!("{create} 64055:64056")).unwrap();
-    let first = attach();
-    assert!(cli("volume libvirt-xml v").unwrap().contains(&format!("'{first}'")));
-    assert!(connects(&first, 64055, 1) && connects(&first, 1, 64056) && !connects(&first, 1, 1));
-    kill_engine(&cluster, "node-1");
-    wait(|| connects(&first, 64055, 1), |does| *does);
-    cli("volume detach v --yes").unwrap();
-    cli("volume rm v --yes").unwrap();
+    let error = |line: &str| cli(line).unwrap_err().to_string();
+    cli("volume create v --size 16MiB --replicas 1").unwrap();
+    assert!(error("volume set v --frontend vhost").contains("possible values"));
+    assert!(error("volume set v --socket-owner qemu").contains("version 0.3 has removed socket owners"));
 
-    cli(&format!("{create} no-such-user")).unwrap();
-    cli("volume attach v --node node-1 --timeout 0").unwrap_err();
-    let is_reported = |found: &Value| found["status"]["conditions"].to_string().contains("no user 'no-such-user'");
-    cluster.wait("v", "refused for its owner", is_reported).unwrap();
-    cli("volume detach v --yes").unwrap();
-    cli("volume set v --socket-owner 64055").unwrap();
-    let second = attach();
-    assert!(connects(&second, 64055, 1) && !connects(&second, 1, 0) && !connects(&first, 0, 0));
-    cli("volume detach v --yes").unwrap();
-    assert!(!Path::new(&second).exists());
+    // An adoption or a system restore can create a Volume with the spec that version 0.2 stored.
+    for (spec, remedy) in [
+        (json!({"frontend": "vhost"}), "--frontend nvmf"),
+        (json!({"frontend": "nbd", "socketOwner": "qemu"}), "--socket-owner ''"),
+    ] {
+        objects.patch("volumes/v", json!({"spec": spec}));
+        let message = error("volume attach v --node node-1");
+        assert!(message.contains("version 0.3 has removed") && message.contains(remedy), "{message}");
+    }
+    cli("volume set v --socket-owner=").unwrap();
+    cli("volume attach v --node node-1").unwrap();
 }
 
 #[test]

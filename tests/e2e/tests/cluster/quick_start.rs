@@ -60,11 +60,9 @@ fn the_quick_start_is_private_and_requires_keys() {
     let denied = shell(&cluster, &format!("{} --dir /nonexistent", perf(ME)));
     assert!(String::from_utf8_lossy(&denied.stderr).contains("--dhchap-secret-file"), "{denied:?}");
 
-    // Each of these frontends adds a socket.
-    for frontend in ["nbd", "vhost"] {
-        let create = format!("addax volume create {frontend} --size 16MiB --replicas 1 --frontend {frontend}");
-        run(&cluster, &format!("{create}; addax volume attach {frontend} --node node-1"));
-    }
+    // This frontend adds a socket.
+    let create = "addax volume create nbd --size 16MiB --replicas 1 --frontend nbd";
+    run(&cluster, &format!("{create}; addax volume attach nbd --node node-1"));
     let mode = |path: &PathBuf| fs::metadata(path).map_or(0, |found| found.mode() & 0o777);
     let exposed = tree(&cluster.dir()).into_iter().filter(|path| mode(path) & 0o077 != 0);
     let exposed: Vec<String> = exposed.map(|path| format!("{:o} {}", mode(&path), path.display())).collect();

@@ -1,11 +1,10 @@
 //! The scripts in `perf/fio`, each with its own cluster. The SPDK and kubelet tests run the remaining scripts.
 
-use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
 use e2e::fio_rigs;
-use e2e::guest::{Guest, GuestConfig, image};
+use e2e::guest::{Guest, GuestConfig};
 use e2e::programs::program;
 
 const TIMEOUT: Duration = Duration::from_secs(600);
@@ -14,14 +13,6 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 #[ignore = "needs minutes in QEMU"]
 fn the_nbd_rig_measures_a_volume() {
     fio_rigs::run("nbd.sh", &[]).unwrap();
-}
-
-#[test]
-#[ignore = "needs minutes in QEMU"]
-fn the_vhost_user_rig_measures_a_volume() {
-    let image = image::build(&[]).unwrap();
-    let variables = [("KERNEL", image.kernel.as_path()), ("MODULES", &image.modules), ("ACCEL", Path::new("tcg"))];
-    fio_rigs::run("vhost-user.sh", &variables).unwrap();
 }
 
 /// The clusters run in the guest, so this test has a reason that selects release binaries.

@@ -1,9 +1,6 @@
-//! A real Linux kernel on the frontends other than NVMe: booted from a volume over NBD and vhost-user-blk, and with an
+//! A real Linux kernel on the frontends other than NVMe: booted from a volume over NBD, and with an
 //! in-guest engine behind ublk. Engines are killed and devices are removed and recreated during verified writes.
 
-use std::cell::RefCell;
-use std::io::{Read, Write};
-use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -39,31 +36,9 @@ fn assert_refused(answer: Result<Value>, says: &str) {
     assert!(error.contains(says), "{error}");
 }
 
-/// An engine that serves a guest the unwritten device `data`, of at least 64 MiB.
-trait Served {
-    fn rpc(&self, method: &str, params: Value) -> Result<Value>;
-    /// Stops the engine and starts a new one without any configuration.
-    fn restart(&self, in_order: bool);
-    fn remove_devices(&self);
-    fn make_devices(&self);
-    fn attach(&self);
-    /// Runs a script on the engine's machine, with its PID in `$engine`.
-    fn beside(&self, script: &str) -> String;
-
-    fn limit(&self, writes_per_second: u64) {
-        self.rpc("addax_set_qos", json!({"name": "s/data", "limits": {"w_ios_per_sec": writes_per_second}})).unwrap();
-    }
-
-    fn writes(&self) -> u64 {
-        self.rpc("bdev_get_iostat", json!({"names": ["s/data"]})).unwrap()["bdevs"][0]["num_write_ops"]
-            .as_u64()
-            .unwrap()
-    }
-}
-
 /// A write limit keeps fio from finishing early and makes reads overtake writes, so that the outstanding requests are
 /// not just the tail of a queue.
-fn verify_through_outages(guest: &Guest, disk: &str, served: &impl Served) {
+fn verify_through_outages(guest: &Guest, disk: &str, served: &Ublk<'_>) {
     const RATE: u64 = 50;
     served.limit(RATE);
     let job = guest.spawn(&format!(
@@ -109,7 +84,7 @@ fn verify_through_outages(guest: &Guest, disk: &str, served: &impl Served) {
 }
 
 /// Checks that write-zeroes and discards reach the engine, and that an engine with idle disks is never woken.
-fn clear_and_rest(guest: &Guest, disk: &str, served: &impl Served) {
+fn clear_and_rest(guest: &Guest, disk: &str, served: &Ublk<'_>) {
     let clusters = || {
         let told = served.rpc("bdev_get_bdevs", json!({"name": "s/data"})).unwrap();
         told[0]["driver_specific"]["lvol"]["num_allocated_clusters"].as_u64().unwrap()
@@ -131,7 +106,7 @@ fn clear_and_rest(guest: &Guest, disk: &str, served: &impl Served) {
     assert!(micros < 100_000);
 }
 
-fn make_store(served: &impl Served, volumes: &[(&str, u64)]) {
+fn make_store(served: &Ublk<'_>, volumes: &[(&str, u64)]) {
     served.rpc("bdev_lvol_create_lvstore", json!({"bdev_name": "disk", "lvs_name": "s", "cluster_sz": MIB})).unwrap();
     for (name, mib) in volumes {
         let volume = json!({"lvs_name": "s", "lvol_name": name, "size_in_mib": mib, "thin_provision": true});
@@ -139,176 +114,44 @@ fn make_store(served: &impl Served, volumes: &[(&str, u64)]) {
     }
 }
 
-fn open_disk(served: &impl Served, file: &Path) {
+fn open_disk(served: &Ublk<'_>, file: &Path) {
     served.rpc("bdev_uring_create", json!({"name": "disk", "filename": file, "block_size": 4096})).unwrap();
     served.rpc("bdev_wait_for_examine", Value::Null).unwrap();
 }
 
-/// The guest's disks are `root`, `data`, and `view`, which may only be read.
-struct Vhost(RefCell<Engine>);
-
-impl Vhost {
-    fn path(&self, name: &str) -> String {
-        self.0.borrow().directory().join(name).display().to_string()
-    }
-}
-
-impl Served for Vhost {
-    fn rpc(&self, method: &str, params: Value) -> Result<Value> {
-        self.0.borrow().rpc(method, params)
-    }
-
-    fn restart(&self, in_order: bool) {
-        assert!(!in_order || self.0.borrow_mut().terminate().unwrap());
-        self.0.borrow_mut().restart().unwrap();
-    }
-
-    fn remove_devices(&self) {
-        self.rpc("bdev_uring_delete", json!({"name": "disk"})).unwrap();
-        let told = self.rpc("vhost_get_controllers", json!({"name": self.path("data")})).unwrap();
-        assert!(
-            told[0]["backend_specific"]["block"]["bdev"].is_null() && told[0]["sessions"][0]["max_queues"] == 2,
-            "{told}"
-        );
-    }
-
-    fn make_devices(&self) {
-        open_disk(self, self.path("disk").as_ref());
-    }
-
-    fn attach(&self) {
-        for (name, device) in [("root", "s/root"), ("data", "s/data"), ("view", "s/data")] {
-            let params =
-                json!({"ctrlr": self.path(name), "dev_name": device, "serial": name, "readonly": name == "view"});
-            assert_eq!(self.rpc("addax_vhost_attach_controller", params).unwrap()["socket"], self.path(name));
-        }
-    }
-
-    fn beside(&self, script: &str) -> String {
-        let engine = self.0.borrow().pid().unwrap().to_string();
-        String::from_utf8(Command::new("sh").args(["-c", script]).env("engine", engine).output().unwrap().stdout)
-            .unwrap()
-    }
-}
-
 #[test]
 #[ignore = "needs minutes in QEMU"]
-fn linux_boots_from_a_volume_by_nbd_and_by_vhost_user_and_outlives_the_engine() {
-    let served = Vhost(Engine::start(&["-m", "0x1"]).unwrap().into());
-    let directory = served.0.borrow().directory().to_owned();
-    shell(&directory, "truncate -s 1G disk");
-    served.make_devices();
-    make_store(&served, &[("root", 256), ("data", 64)]);
-    let export = json!({"address": served.path("nbd"), "bdev_name": "s/root"});
-    served.rpc("addax_nbd_add_export", export).unwrap();
+fn linux_boots_from_an_nbd_export_and_finds_its_writes_at_the_next_boot() {
+    let engine = Engine::start(&["-m", "0x1"]).unwrap();
+    let directory = engine.directory();
+    shell(directory, "truncate -s 1G disk");
+    let rpc = |method: &str, params: Value| engine.rpc(method, params).unwrap();
+    let socket = directory.join("nbd");
+    rpc("bdev_uring_create", json!({"name": "disk", "filename": directory.join("disk"), "block_size": 4096}));
+    rpc("bdev_wait_for_examine", Value::Null);
+    rpc("bdev_lvol_create_lvstore", json!({"bdev_name": "disk", "lvs_name": "s", "cluster_sz": MIB}));
+    rpc("bdev_lvol_create", json!({"lvs_name": "s", "lvol_name": "root", "size_in_mib": 256, "thin_provision": true}));
+    rpc("addax_nbd_add_export", json!({"address": socket, "bdev_name": "s/root"}));
     let files = image::build(&config().extra_tools).unwrap().initrd;
-    let uri = format!("nbd+unix:///?socket={}", served.path("nbd"));
+    let uri = format!("nbd+unix:///?socket={}", socket.display());
     let install = format!(
         "mkdir tree; (cd tree; busybox cpio -id <{}); PATH=$PATH:/sbin mke2fs -q -t ext4 -b 4096 -d tree image 256M
         qemu-img convert -n --target-is-zero -f raw -O raw image '{uri}'; rm -r tree image",
         files.display()
     );
-    shell(&directory, &install);
-    let boot = |options: String| {
+    shell(directory, &install);
+    let options = format!(
+        "-drive file={uri},format=raw,if=none,id=root -device virtio-blk-pci,drive=root,logical_block_size=4096,physical_block_size=4096"
+    );
+    for script in [
+        "head -c 3000000 /dev/urandom >/root/kept && md5sum /root/kept /sbin/* >/root/sums && sync",
+        "md5sum -c /root/sums",
+    ] {
         let qemu_options = options.split_whitespace().map(String::from).collect();
         let guest = Guest::boot(GuestConfig { qemu_options, root: Some("/dev/vda".into()), ..config() }).unwrap();
         guest.check("grep '^/dev/vda / ext4 rw' /proc/mounts", STEP).unwrap();
-        guest
-    };
-
-    let guest = boot(format!(
-        "-drive file={uri},format=raw,if=none,id=root -device virtio-blk-pci,drive=root,logical_block_size=4096,physical_block_size=4096"
-    ));
-    guest
-        .check("head -c 3000000 /dev/urandom >/root/kept && md5sum /root/kept /sbin/* >/root/sums && sync", STEP)
-        .unwrap();
-    drop(guest);
-    served.rpc("addax_nbd_remove_export", json!({"address": served.path("nbd")})).unwrap();
-
-    served.attach();
-    let disks = ["root", "data", "view"].map(|name| {
-        format!(
-            "-chardev socket,id=of-{name},path={},reconnect=1 -device vhost-user-blk-pci,chardev=of-{name}",
-            served.path(name)
-        )
-    });
-    let guest = boot(format!(
-        "-object memory-backend-memfd,id=ram,size=1G,share=on -machine memory-backend=ram {}",
-        disks.join(" ")
-    ));
-    let facts = "cd /sys/block; echo $(cat vdb/serial) $(cat vdb/ro vdc/ro vdb/queue/logical_block_size vdb/cache_type; ls vdb/mq)";
-    assert_eq!(guest.check(facts, STEP).unwrap(), "data 0 1 4096 write back 0 1\n");
-    assert_refused(served.rpc("vhost_delete_controller", json!({"ctrlr": served.path("data")})), "busy");
-
-    verify_through_outages(&guest, "/dev/vdb", &served);
-    guest.check("echo 3 >/proc/sys/vm/drop_caches && md5sum -c /root/sums", STEP).unwrap();
-    clear_and_rest(&guest, "/dev/vdb", &served);
-
-    // Once while the device is served, and once while it is not.
-    for mib in [96, 128] {
-        if mib == 128 {
-            assert_eq!(
-                served.rpc("addax_vhost_detach_controller", json!({"ctrlr": served.path("data")})).unwrap(),
-                true
-            );
-        }
-        served.rpc("bdev_lvol_resize", json!({"name": "s/data", "size_in_mib": mib})).unwrap();
-        served.attach();
-        until("the guest sees the size", || {
-            guest.check("blockdev --getsize64 /dev/vdb", STEP).unwrap() == format!("{}\n", mib * MIB)
-        });
+        guest.check(script, STEP).unwrap();
     }
-    guest.check("dd if=/dev/zero of=/dev/vdb oflag=direct bs=1M seek=127 count=1", STEP).unwrap();
-}
-
-#[test]
-#[ignore = "needs minutes in QEMU"]
-fn controllers_are_saved_refuse_what_is_wrong_and_outlive_hostile_peers() {
-    let directory = tempfile::tempdir().unwrap();
-    let engine = Engine::start(&["-m", "0x1", "-S", directory.path().to_str().unwrap()]).unwrap();
-    for name in ["a", "b"] {
-        engine.rpc("bdev_malloc_create", json!({"name": name, "num_blocks": 64, "block_size": 512})).unwrap();
-    }
-    let made = json!({"ctrlr": "one", "dev_name": "a", "cpumask": "0x1", "readonly": false});
-    engine.rpc("vhost_create_blk_controller", made.clone()).unwrap();
-    let saved = engine.rpc("framework_get_config", json!({"name": "vhost_blk"})).unwrap();
-    assert_eq!(saved, json!([{"method": "vhost_create_blk_controller", "params": made}]));
-    assert_refused(engine.rpc("vhost_create_blk_controller", made), "-32602 File exists");
-    for (params, says) in [
-        (json!({"ctrlr": "one", "dev_name": "b"}), "-17"),
-        (json!({"ctrlr": "two", "dev_name": "a"}), "claimed by vhost"),
-        (json!({"ctrlr": "two", "dev_name": "c"}), "-19"),
-        (json!({"ctrlr": "two", "dev_name": "b", "cpumask": "0x2"}), "cpumask"),
-        (json!({"ctrlr": engine.socket(), "dev_name": "b"}), "-98"),
-        (json!({"ctrlr": "two", "dev_name": "b", "serial": "x".repeat(21)}), "serial"),
-    ] {
-        assert_refused(engine.rpc("addax_vhost_attach_controller", params), says);
-    }
-    engine.rpc("vhost_create_blk_controller", json!({"ctrlr": "two", "dev_name": "b"})).unwrap();
-
-    let send = |words: &[u32]| {
-        let mut peer = UnixStream::connect(directory.path().join("one")).unwrap();
-        peer.set_read_timeout(Some(STEP)).unwrap();
-        peer.write_all(&words.iter().flat_map(|word| word.to_ne_bytes()).collect::<Vec<_>>()).unwrap();
-        peer
-    };
-    // An unknown request, a wrong version, an oversized message, one ring too many, memory without its file, and a kick
-    // without its descriptor.
-    let wrong: [&[u32]; 6] =
-        [&[99, 1, 0], &[1, 2, 0], &[2, 1, u32::MAX], &[8, 1, 8, 256, 8], &[5, 1, 8, 1, 0], &[12, 1, 8, 0, 0]];
-    for words in wrong {
-        assert_eq!(send(words).read(&mut [0]).unwrap(), 0, "{words:?}");
-    }
-    let mut honest = send(&[24, 1, 20, 0, 8, 0, 0, 0]);
-    let mut answer = [0; 32];
-    honest.read_exact(&mut answer).unwrap();
-    assert_eq!(answer[24..], 64_u64.to_le_bytes());
-    for was_there in [true, false] {
-        assert_eq!(engine.rpc("addax_vhost_detach_controller", json!({"ctrlr": "one"})).unwrap(), was_there);
-    }
-    assert!(honest.read(&mut [0]).unwrap() == 0 && !directory.path().join("one").exists());
-    engine.rpc("vhost_delete_controller", json!({"ctrlr": "two"})).unwrap();
-    assert_eq!(engine.rpc("vhost_get_controllers", Value::Null).unwrap(), json!([]));
 }
 
 /// An engine in the guest. Its disks are `files` and `data`, whose queues are so short that fio fills them.
@@ -343,13 +186,12 @@ impl Ublk<'_> {
         }
         Ok(answer["result"].take())
     }
-}
 
-impl Served for Ublk<'_> {
     fn rpc(&self, method: &str, params: Value) -> Result<Value> {
         self.rpc_of("first", method, params)
     }
 
+    /// Stops the engine and starts a new one without any configuration.
     fn restart(&self, in_order: bool) {
         let signal = if in_order { "TERM" } else { "KILL" };
         self.beside(&format!(
@@ -375,6 +217,16 @@ impl Served for Ublk<'_> {
         }
     }
 
+    fn limit(&self, writes_per_second: u64) {
+        self.rpc("addax_set_qos", json!({"name": "s/data", "limits": {"w_ios_per_sec": writes_per_second}})).unwrap();
+    }
+
+    fn writes(&self) -> u64 {
+        let statistics = self.rpc("bdev_get_iostat", json!({"names": ["s/data"]})).unwrap();
+        statistics["bdevs"][0]["num_write_ops"].as_u64().unwrap()
+    }
+
+    /// Runs a script in the guest, with the engine's PID in `$engine`.
     fn beside(&self, script: &str) -> String {
         self.0.check(&format!("engine=$(cat /tmp/first.pid); {script}"), STEP).unwrap()
     }

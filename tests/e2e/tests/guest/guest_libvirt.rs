@@ -2,17 +2,13 @@
 //! Each domain boots `verify_writes.s` from its volume, and QEMU runs as an unprivileged user.
 
 use std::fs;
-use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
-use e2e::cluster::LocalCluster;
 use e2e::guest::{HOST_ADDRESS, debian};
 use e2e::plain_hosts::{Hosts, IPV4};
-use nix::sys::signal::Signal;
 use serde_json::{Value, json};
-use tempfile::TempDir;
 
 use crate::guest_connect::{Client, FOLLOW, pack};
 
@@ -37,10 +33,8 @@ fn assemble(directory: &Path) {
 
 /// Returns a domain that boots from `disk`, and whose serial port writes to `/tmp/NAME.serial`.
 fn domain(name: &str, disk: &str) -> String {
-    // The definition of a vhost-user disk quotes the element that its domain needs.
-    let memory = disk.lines().find(|line| line.contains("<memoryBacking>")).unwrap_or_default().trim_end_matches("-->");
     format!(
-        "<domain type='qemu'><name>{name}</name><memory unit='MiB'>16</memory>{memory}
+        "<domain type='qemu'><name>{name}</name><memory unit='MiB'>16</memory>
           <os><type arch='x86_64' machine='pc'>hvm</type></os>
           <devices>{disk}<serial type='file'><source path='/tmp/{name}.serial'/></serial>
             <controller type='usb' model='none'/><memballoon model='none'/></devices>
@@ -61,102 +55,6 @@ fn wait_for_rounds(serial: impl Fn() -> String) {
         }
         assert!(Instant::now() < deadline, "the domain makes no progress: {printed}");
         std::thread::sleep(Duration::from_millis(500));
-    }
-}
-
-/// Mounts the image `$0` in the directory `$2`, with a home for the user `$1`, and then reaps orphans until its input ends.
-const SESSION: &str = r#"cd "$2"; mkdir -p root home/.config/libvirt
-    echo 'stdio_handler = "file"' >home/.config/libvirt/qemu.conf; chown -R $1:$1 "$2/home"
-    echo "qemu:x:$1:$1::/tmp:/bin/sh" >passwd; echo "qemu:x:$1:" >group; chmod a+r passwd group
-    mount -o loop,ro "$0" root; mount -t proc proc root/proc; mount --bind home root/tmp
-    mount -t tmpfs -o mode=755 etc root/etc; cp -p passwd group root/etc
-    for name in dev sys run; do mount --rbind /$name root/$name; done
-    echo ready; cat; exit"#;
-
-/// The libvirt session of an unprivileged user on this machine. Its processes and mounts end with its namespaces.
-struct Session {
-    init: Child,
-    directory: TempDir,
-}
-
-impl Session {
-    fn start() -> Self {
-        let directory = tempfile::tempdir().unwrap();
-        let mut command = Command::new("unshare");
-        command.args(["--mount", "--pid", "--fork", "--kill-child", "sh", "-ec", SESSION]);
-        command.arg(debian::build(PACKAGES).unwrap()).arg(QEMU_ID).arg(directory.path());
-        let init = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let mut session = Self { init, directory };
-        let mut line = String::new();
-        BufReader::new(session.init.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
-        assert_eq!(line, "ready\n");
-        session.run("libvirtd --daemon");
-        session
-    }
-
-    /// The directory that the session sees as `/tmp`.
-    fn home(&self) -> std::path::PathBuf {
-        self.directory.path().join("home")
-    }
-
-    fn run(&self, script: &str) -> String {
-        let namespaces = format!("/proc/{}/ns", self.init.id());
-        let mut command = Command::new("timeout");
-        command.args([&TIMEOUT.as_secs().to_string(), "nsenter"]);
-        command.args([format!("--mount={namespaces}/mnt"), format!("--pid={namespaces}/pid_for_children")]);
-        command.args(["/usr/sbin/chroot", &format!("--userspec={QEMU_ID}:{QEMU_ID}")]);
-        command.arg(self.directory.path().join("root"));
-        run(command.args(["/bin/env", "-i", "HOME=/tmp", "PATH=/bin:/sbin", "sh", "-ec", script]))
-    }
-}
-
-impl Drop for Session {
-    fn drop(&mut self) {
-        // This closes the input of the namespace's first process, whose exit kills all others.
-        let _ = self.init.wait();
-    }
-}
-
-#[test]
-#[ignore = "needs minutes in QEMU"]
-fn an_unprivileged_domain_boots_over_nbd_and_vhost_user_and_outlives_the_engine() {
-    const FRONTENDS: [&str; 2] = ["nbd", "vhost"];
-    let session = Session::start();
-    let home = session.home();
-    assemble(&home);
-    let cluster = LocalCluster::up(1).unwrap();
-    let cli = |line: &str| cluster.cli(&line.split(' ').collect::<Vec<_>>()).unwrap();
-    for name in FRONTENDS {
-        cli(&format!("volume create {name} --size 16MiB --replicas 1 --sector-size 512 --frontend nbd"));
-        let endpoints = cluster.json(&["volume", "attach", name, "--node", "node-1"]).unwrap();
-        let uri = endpoints[0]["path"].as_str().unwrap();
-        run(Command::new("qemu-img")
-            .args(["convert", "-n", "-f", "raw", "-O", "raw", "boot.img", uri])
-            .current_dir(&home));
-        cli(&format!("volume detach {name}"));
-
-        cli(&format!("volume set {name} --frontend {name} --socket-owner {QEMU_ID}"));
-        cli(&format!("volume attach {name} --node node-1"));
-        let xml = domain(name, &cli(&format!("volume libvirt-xml {name}")));
-        session.run(&format!(
-            "echo \"{xml}\" >/tmp/domain.xml; virsh define --validate /tmp/domain.xml; virsh start {name}"
-        ));
-    }
-    let wait_for_both = || {
-        for name in FRONTENDS {
-            wait_for_rounds(|| fs::read_to_string(home.join(format!("{name}.serial"))).unwrap());
-        }
-    };
-    wait_for_both();
-    LocalCluster::signal(&[cluster.engine("node-1").unwrap()], Signal::SIGKILL).unwrap();
-    wait_for_both();
-    // After a reboot, the agent has only its stored state. An orderly stop is used, because a crash may deny hosts (rule 1).
-    cli("down");
-    cluster.up_again().unwrap();
-    wait_for_both();
-    for name in FRONTENDS {
-        session.run(&format!("virsh destroy {name}"));
-        cli(&format!("volume detach {name} --yes"));
     }
 }
 

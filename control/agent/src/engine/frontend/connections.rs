@@ -4,8 +4,7 @@
 //! no connections, so it counts as connected while it is mounted or backs another block device.
 //!
 //! *Invariants.* The task reads the connections after an event of the data plane. It polls only where no event exists:
-//! on SPDK's target and for a ublk device, and while a vhost-user client has not resumed after a restart of the data
-//! plane. The engine's status changes only when the set of hosts does, or when such a client is reported as lost.
+//! on SPDK's target and for a ublk device. The engine's status changes only when the set of hosts does.
 //!
 //! *Failures.* A failed query keeps the last result and is retried.
 
@@ -16,9 +15,9 @@ use std::time::Duration;
 
 use addax_api::access::Frontend;
 use addax_api::nqn::{LOCAL_HOST, volume_nqn};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
-use super::local::sockets;
+use super::local::nbd_socket;
 use crate::engine::Signals;
 use crate::engine::build::mirror_name;
 use crate::error::{AgentError, blocking};
@@ -29,8 +28,6 @@ use crate::supervise::Plane;
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Minimum interval between two queries, so that a host that reconnects in a loop cannot flood the API server.
 const PAUSE: Duration = Duration::from_millis(250);
-/// Time after which a vhost-user client that has not resumed its session is reported as lost.
-const RESUME_DEADLINE: Duration = Duration::from_secs(15);
 
 /// Keeps the connected hosts in `signals` up to date, until the caller cancels the task.
 pub(in crate::engine) async fn watch(plane: Arc<Plane>, desired: DesiredEngine, signals: Arc<Signals>) {
@@ -39,17 +36,9 @@ pub(in crate::engine) async fn watch(plane: Arc<Plane>, desired: DesiredEngine, 
         Frontend::Ublk => false,
         Frontend::Nvmf | Frontend::Rdma | Frontend::None => plane.spdk.is_none(),
     };
-    let mut awaited_since = None;
     loop {
         let found = query(&plane, &desired).await;
-        let awaited = match desired.frontend {
-            Frontend::Vhost => plane.client.awaited_vhost_client(&sockets(&plane, &desired)).await,
-            _ => Ok(None),
-        };
-        if let Ok(pid) = &awaited {
-            signals.lock().lost_client = lost_client(*pid, &mut awaited_since, Instant::now());
-        }
-        let must_poll = !has_events || found.is_err() || !matches!(awaited, Ok(None));
+        let must_poll = !has_events || found.is_err();
         match found {
             Ok(hosts) => signals.set_connected(hosts),
             Err(error) => tracing::debug!(volume = %desired.volume, %error, "cannot list the connected hosts"),
@@ -62,19 +51,13 @@ pub(in crate::engine) async fn watch(plane: Arc<Plane>, desired: DesiredEngine, 
     }
 }
 
-/// Returns the `awaited` process once it has missed [`RESUME_DEADLINE`]. `since` holds the start of the wait.
-fn lost_client(awaited: Option<u64>, since: &mut Option<Instant>, now: Instant) -> Option<u64> {
-    *since = awaited.map(|_| since.unwrap_or(now));
-    awaited.filter(|_| since.is_some_and(|start| now.duration_since(start) >= RESUME_DEADLINE))
-}
-
 async fn query(plane: &Plane, desired: &DesiredEngine) -> Result<BTreeSet<String>, AgentError> {
     let is_connected = match desired.frontend {
         Frontend::Nvmf | Frontend::Rdma | Frontend::None => {
             return Ok(plane.host_target().client.connected_hosts(&volume_nqn(&desired.volume)).await?);
         }
-        Frontend::Nbd => plane.client.has_nbd_client(&sockets(plane, desired)).await?,
-        Frontend::Vhost => plane.client.has_vhost_client(&sockets(plane, desired)).await?,
+        Frontend::Nbd => plane.client.has_nbd_client(&nbd_socket(plane, desired)).await?,
+        Frontend::Vhost => false,
         Frontend::Ublk => match plane.client.ublk_device(&mirror_name(&desired.volume)).await? {
             Some(device) => blocking(move || is_in_use(Path::new("/"), &device)).await?,
             None => false,
@@ -104,17 +87,6 @@ fn is_in_use(root: &Path, device: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_vhost_client_is_lost_from_its_deadline_until_it_resumes() {
-        let start = Instant::now();
-        let late = start + RESUME_DEADLINE;
-        let mut since = None;
-        assert_eq!(lost_client(Some(7), &mut since, start), None);
-        assert_eq!(lost_client(Some(7), &mut since, late), Some(7));
-        assert_eq!(lost_client(None, &mut since, late), None);
-        assert_eq!(lost_client(Some(7), &mut since, late), None, "a new wait has its own deadline");
-    }
 
     #[test]
     fn a_block_device_is_in_use_while_it_or_a_partition_is_mounted_or_held() {

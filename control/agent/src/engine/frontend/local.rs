@@ -1,31 +1,52 @@
-//! Node-local frontends. A socket is next to the data plane's socket, where only the agent's user can reach it, unless the
-//! volume has a [`SocketOwner`].
+//! Node-local frontends. An NBD socket is next to the data plane's socket, where only the agent's user can reach it.
 //!
-//! *Invariants.* A ublk device and a vhost-user socket outlive the mirror and its process, and their clients wait until
-//! the volume is reopened. They are therefore removed only when the volume is closed permanently, or before a
-//! reopen that follows another engine. An NBD export is removed with its mirror, and its clients reconnect. Every socket
-//! but a private NBD one refuses the processes whose caches may be outdated ([`addax_api::caches`]).
-
-use std::path::PathBuf;
+//! *Invariants.* A ublk device outlives the mirror and its process, and its clients wait until the volume is reopened. It
+//! is therefore removed only when the volume is closed permanently, or before a reopen that follows another engine. An
+//! NBD export is removed with its mirror, and its clients reconnect.
+//!
+//! *Failures.* An engine that version 0.2 stored with the frontend `vhost` or with a socket owner gets no frontend. It
+//! reports the reason until it is closed (ADR 99).
 
 use addax_api::access::Frontend;
 use addax_api::nqn::LOCAL_HOST;
 
-use super::socket_owner::SocketOwner;
 use crate::engine::build::{mirror_name, mirror_uuid};
-use crate::error::{AgentError, blocking};
+use crate::error::AgentError;
 use crate::state::DesiredEngine;
 use crate::supervise::{Plane, socket};
 
-/// Returns the two paths that a volume's socket can have: first the one that the access policy selects, then the other.
-pub(super) fn sockets(plane: &Plane, desired: &DesiredEngine) -> [String; 2] {
+/// Returns the path of the volume's NBD socket.
+pub(super) fn nbd_socket(plane: &Plane, desired: &DesiredEngine) -> String {
     // Clients reconnect to the path that they know, even if the data plane's own socket has moved.
     let own = socket::configured(&plane.socket);
     let own = std::path::absolute(&own).unwrap_or(own);
-    let kind = if desired.frontend == Frontend::Nbd { "nbd" } else { "vhost" };
-    let private = own.with_extension(format!("{}.{kind}", desired.volume)).display().to_string();
-    let owned = desired.frontend.owned_socket(&desired.volume, desired.uuid.as_u128()).unwrap_or_default();
-    if desired.access_policy.socket_owner.is_empty() { [private, owned] } else { [owned, private] }
+    own.with_extension(format!("{}.nbd", desired.volume)).display().to_string()
+}
+
+/// Returns the error for a volume with the frontend `vhost`.
+pub(in crate::engine) fn removed_vhost(volume: &str) -> AgentError {
+    AgentError::Invalid {
+        field: "frontend",
+        value: "vhost".to_owned(),
+        allowed: format!(
+            "version 0.3 has removed this frontend; detach the volume, and run `addax volume set {volume} --frontend nvmf`"
+        ),
+    }
+}
+
+/// Rejects an NBD socket with an owner, because its client expects it at another path.
+fn check_no_socket_owner(desired: &DesiredEngine) -> Result<(), AgentError> {
+    if desired.access_policy.socket_owner.is_empty() {
+        return Ok(());
+    }
+    Err(AgentError::Invalid {
+        field: "socketOwner",
+        value: desired.access_policy.socket_owner.clone(),
+        allowed: format!(
+            "version 0.3 has removed this option; detach the volume, and run `addax volume set {} --socket-owner ''`",
+            desired.volume
+        ),
+    })
 }
 
 /// Creates the frontend if the local host is allowed, and removes it otherwise. Returns its path.
@@ -34,39 +55,15 @@ pub(super) async fn admit(plane: &Plane, desired: &DesiredEngine) -> Result<Stri
         return withdraw(Some(plane), desired).await.map(|()| String::new());
     }
     match desired.frontend {
-        Frontend::Nbd => Ok(format!("nbd+unix:///?socket={}", listen(plane, desired).await?)),
-        Frontend::Vhost => listen(plane, desired).await,
+        Frontend::Nbd => {
+            check_no_socket_owner(desired)?;
+            let socket = nbd_socket(plane, desired);
+            plane.client.ensure_nbd_export(&socket, &mirror_name(&desired.volume)).await?;
+            Ok(format!("nbd+unix:///?socket={socket}"))
+        }
+        Frontend::Vhost => Err(removed_vhost(&desired.volume)),
         Frontend::Ublk => Ok(plane.client.addax_ublk_attach_disk(&mirror_name(&desired.volume)).await?),
         Frontend::Nvmf | Frontend::Rdma | Frontend::None => Ok(String::new()),
-    }
-}
-
-/// Serves the volume on its NBD or vhost-user socket, and returns the socket's path.
-async fn listen(plane: &Plane, desired: &DesiredEngine) -> Result<String, AgentError> {
-    let [socket, other] = sockets(plane, desired);
-    // A recreated Engine object can set or clear the owner of a running engine.
-    remove_socket(plane, desired.frontend, &other).await?;
-    let owner = match desired.access_policy.socket_owner.as_str() {
-        "" => None,
-        text => Some(SocketOwner::prepare(text).await?),
-    };
-    let device = mirror_name(&desired.volume);
-    let min_peer_start_ms = desired.facts.caches.min_peer_start_ms();
-    match desired.frontend == Frontend::Nbd {
-        true => plane.client.ensure_nbd_export(&socket, &device, min_peer_start_ms).await?,
-        false => plane.client.addax_vhost_attach_controller(&socket, &device, min_peer_start_ms).await?,
-    }
-    if let Some(owner) = owner {
-        let path = PathBuf::from(&socket);
-        blocking(move || owner.apply(&path)).await??;
-    }
-    Ok(socket)
-}
-
-async fn remove_socket(plane: &Plane, frontend: Frontend, socket: &str) -> Result<(), AgentError> {
-    match frontend == Frontend::Nbd {
-        true => Ok(plane.client.addax_nbd_remove_export(socket).await?),
-        false => Ok(plane.client.addax_vhost_detach_controller(socket).await?),
     }
 }
 
@@ -78,13 +75,29 @@ pub(in crate::engine) async fn withdraw(plane: Option<&Plane>, desired: &Desired
         (Frontend::Ublk, None) => Err(AgentError::Unavailable(
             "the volume's ublk device cannot be removed until the data plane is back".to_owned(),
         )),
-        (_, None) | (Frontend::Nvmf | Frontend::Rdma | Frontend::None, _) => Ok(()),
+        (_, None) | (Frontend::Nvmf | Frontend::Rdma | Frontend::Vhost | Frontend::None, _) => Ok(()),
         (Frontend::Ublk, Some(plane)) => Ok(plane.client.addax_ublk_detach_disk(mirror_uuid(&desired.uuid)).await?),
-        (Frontend::Nbd | Frontend::Vhost, Some(plane)) => {
-            for socket in sockets(plane, desired) {
-                remove_socket(plane, desired.frontend, &socket).await?;
-            }
-            Ok(())
-        }
+        (Frontend::Nbd, Some(plane)) => Ok(plane.client.addax_nbd_remove_export(&nbd_socket(plane, desired)).await?),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::state::AccessPolicy;
+
+    #[test]
+    fn an_engine_that_version_0_2_stored_with_removed_options_is_read_and_reported() {
+        let mut row = json!(DesiredEngine { volume: "v".to_owned(), ..DesiredEngine::default() });
+        row["frontend"] = "vhost".into();
+        row["accessPolicy"]["socket_owner"] = "qemu".into();
+        let mut desired: DesiredEngine = serde_json::from_value(row).unwrap();
+        assert_eq!(desired.frontend, Frontend::Vhost);
+        // A manager of this version sends a policy without the owner.
+        desired.access_policy = AccessPolicy::default().after(&desired.access_policy);
+        let error = check_no_socket_owner(&desired).unwrap_err().to_string();
+        assert!(error.contains("'qemu'") && error.contains("`addax volume set v --socket-owner ''`"), "{error}");
     }
 }

@@ -1,5 +1,4 @@
-//! Host access to an open volume: an NVMe-oF subsystem or a node-local frontend (NBD, ublk or vhost-user-blk), and QoS
-//! limits.
+//! Host access to an open volume: an NVMe-oF subsystem or a node-local frontend (NBD or ublk), and QoS limits.
 //!
 //! *Invariants.* Limits apply before any host is admitted. A node-local frontend exists only while
 //! [`addax_api::nqn::LOCAL_HOST`] is admitted, so anything that denies hosts also denies the local client. Examples are
@@ -10,7 +9,6 @@
 pub(super) mod connections;
 mod local;
 mod nvmf;
-mod socket_owner;
 pub(super) mod standby;
 
 use std::net::SocketAddr;
@@ -70,7 +68,7 @@ pub(super) async fn leave(plane: &Plane, desired: &DesiredEngine, address: Socke
     }
 }
 
-pub(super) use local::withdraw;
+pub(super) use local::{removed_vhost, withdraw};
 pub(super) use nvmf::{disconnect_hosts, set_outdated_hosts};
 
 /// Describes the parts of the access policy that this data plane cannot enforce.

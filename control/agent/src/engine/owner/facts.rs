@@ -7,14 +7,11 @@
 //!
 //! *Failures.* The caller gets the error of the step that failed, and an awaited change is retried with the export.
 
-use std::time::Duration;
-
 use addax_api::facts::{Refusal, VolumeFacts};
-use addax_owner::hosts::{self, GuardedSocket};
+use addax_owner::hosts;
 use addax_owner::recorder::{Action, Input, Outcome, Response, Urgency};
 use engine_rpc::nvme::OutdatedDevice;
 use futures::future::join_all;
-use nix::time::ClockId;
 
 use super::{EngineOwner, Phase, REMOVE_DEADLINE};
 use crate::engine::device::Device;
@@ -22,13 +19,6 @@ use crate::engine::frontend::set_outdated_hosts;
 use crate::error::AgentError;
 use crate::rpc::LegState;
 use crate::state::DesiredEngine;
-
-/// Reads the clock by which the kernel reports the start time of a process.
-fn milliseconds_since_boot() -> Result<u64, AgentError> {
-    let now = ClockId::CLOCK_BOOTTIME.now();
-    let now = now.map_err(|error| AgentError::Internal(format!("cannot read the time since the boot: {error}")))?;
-    Ok(u64::try_from(Duration::from(now).as_millis()).unwrap_or(u64::MAX))
-}
 
 impl EngineOwner {
     /// Records the facts that must be durable before the allow-list is applied.
@@ -43,20 +33,15 @@ impl EngineOwner {
         }
         let allowed = self.desired.allowed_hosts.clone();
         let declared = self.desired.access_policy.handovers.clone();
-        let frontend = self.desired.frontend;
-        let is_guarded = hosts::is_guarded_socket(frontend, !self.desired.access_policy.socket_owner.is_empty());
-        let boot = self.context.machine.boot().to_owned();
-        let now_ms = milliseconds_since_boot()?;
-        let socket = is_guarded.then_some(GuardedSocket { boot: &boot, frontend, now_ms });
         let mut next = self.desired.facts.clone();
-        let is_accepted = hosts::allow(&mut next, &allowed, &declared, socket).is_ok();
+        let is_accepted = hosts::allow(&mut next, &allowed, &declared).is_ok();
         let mut unobserved = next.undeclared_devices.outdated.clone();
         unobserved.retain(|host| is_accepted && allowed.contains(host) && next.admits(host));
         if !unobserved.is_empty() && !self.serves_outdated_hosts().await? {
             unobserved.clear();
         }
         self.record_facts(|facts| {
-            hosts::allow(facts, &allowed, &declared, socket)?;
+            hosts::allow(facts, &allowed, &declared)?;
             unobserved.iter().for_each(|host| facts.undeclared_devices.record_new_device(host));
             Ok(())
         })

@@ -124,13 +124,6 @@ impl EngineOwner {
         if let Phase::Open(open) = &self.phase {
             problems.extend(frontend::problems(&open.plane, &self.desired));
             problems.extend(open.unexported.clone().filter(|_| self.desired.frontend.is_local() && !open.closing));
-            let lost_client = self.signals.lock().lost_client;
-            problems.extend(lost_client.map(|pid| {
-                format!(
-                    "process {pid} has not resumed its vhost-user session since the engine restarted, so its disk hangs or \
-                     will hang at the next restart; shut the domain down or destroy it, and start it again"
-                )
-            }));
         }
         problems.truncate(PROBLEMS_MAX);
         problems.join(". ")

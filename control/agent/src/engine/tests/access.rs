@@ -29,6 +29,14 @@ async fn a_ublk_device_outlives_its_data_plane_and_not_its_attachment() {
     assert_eq!(called(node).last().unwrap(), "addax_ublk_detach_disk");
 }
 
+#[tokio::test]
+async fn the_frontend_vhost_is_rejected_with_a_remedy() {
+    let cluster = cluster(1).await;
+    let request = pb::StartEngineRequest { frontend: pb::Frontend::Vhost.into(), ..cluster.request() };
+    let error = cluster.nodes[0].services.engines.start(request).await.unwrap_err().to_string();
+    assert!(error.contains("version 0.3 has removed") && error.contains("--frontend nvmf"), "{error}");
+}
+
 fn ublk_request(cluster: &Cluster) -> pb::StartEngineRequest {
     let frontend = pb::Frontend::Ublk.into();
     pb::StartEngineRequest { frontend, allowed_hosts: vec![LOCAL_HOST.to_owned()], ..cluster.request() }

@@ -44,20 +44,17 @@ mod reply {
     pub const INFO: u32 = 3;
     pub const CONTEXT: u32 = 4;
     pub const UNSUPPORTED: u32 = 0x8000_0001;
-    pub const POLICY: u32 = 0x8000_0002;
     pub const INVALID: u32 = 0x8000_0003;
     pub const TLS_REQUIRED: u32 = 0x8000_0005;
     pub const UNKNOWN: u32 = 0x8000_0006;
 }
 
-/// Runs the handshake. Returns `None` if the client selects no export. `pause` is awaited after each option. With a
-/// `refusal`, every option fails with that message.
+/// Runs the handshake. Returns `None` if the client selects no export. `pause` is awaited after each option.
 pub async fn run(
     core: &Core,
     stream: Box<dyn Stream>,
     offers: &[Offer],
     tls: Option<&Tls>,
-    refusal: Option<&str>,
     pause: impl AsyncFn(),
 ) -> io::Result<Option<(Negotiated, Box<dyn Stream>)>> {
     let mut socket = Socket::new(core, stream);
@@ -83,12 +80,7 @@ pub async fn run(
         let mut data = vec![0; length as usize];
         socket.receive(&mut data).await?;
         let before = haggling.security;
-        let answer = match refusal {
-            // This option has no error reply.
-            Some(_) if option == option::EXPORT_NAME => break,
-            Some(text) => [&fields!(REPLY_MAGIC, option, reply::POLICY, text.len() as u32), text.as_bytes()].concat(),
-            None => haggling.answer(option, &data, offers),
-        };
+        let answer = haggling.answer(option, &data, offers);
         socket.send(&answer, None).await?;
         if let Some(tls) = tls.filter(|_| haggling.security != before) {
             socket = Socket::new(core, secure(core, socket, tls).await?);

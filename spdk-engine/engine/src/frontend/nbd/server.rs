@@ -19,7 +19,6 @@ use super::{handshake, transmission};
 use crate::app::App;
 use crate::bdev::lvol;
 use crate::bdev::registry::{Desc, Entry};
-use crate::frontend::peer_start;
 use crate::listener::{self, HANDSHAKE_NS, Pool, listen_at_path};
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
@@ -169,13 +168,7 @@ async fn connection(
     let core = app.core();
     let pending = app.module(|| Pending(Pool::new(KIND, PENDING_MAX)));
     let source = stream.source();
-    let is_refused = exports
-        .iter()
-        .filter_map(Weak::upgrade)
-        .any(|export| peer_start::is_refused(core, &export.config.address, source, export.config.min_peer_start_ms));
-    let refusal = is_refused.then_some(peer_start::REFUSAL);
-    let haggle =
-        handshake::run(core, stream, &offers, tls.as_deref(), refusal, async || core.sleep(OPTION_PAUSE_NS).await);
+    let haggle = handshake::run(core, stream, &offers, tls.as_deref(), async || core.sleep(OPTION_PAUSE_NS).await);
     let agreed = pending.0.guard(core, source, haggle).await;
     let Some((agreed, stream)) = agreed.ok_or(ErrorKind::TimedOut)?? else { return Ok(()) };
     let export = exports.iter().filter_map(Weak::upgrade).find(|export| export.config.name == agreed.offer.name);
