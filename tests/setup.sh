@@ -39,7 +39,6 @@ need nbd-client nbd-client
 need curl curl
 need protoc protobuf-compiler
 [ -e /usr/include/google/protobuf/descriptor.proto ] || missing="$missing libprotobuf-dev"
-need arping iputils-arping
 need ganesha.nfsd nfs-ganesha
 dpkg-query -W -f '${Status}' nfs-ganesha-vfs 2>/dev/null | grep -q 'ok installed' ||
 	missing="$missing nfs-ganesha-vfs"

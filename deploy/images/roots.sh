@@ -8,7 +8,7 @@ programs=$1 out=$2
 PATH="$PATH:/usr/sbin:/sbin"
 tools="blockdev btrfs cryptsetup e2fsck fsfreeze fstrim keyctl mkfs.btrfs mkfs.ext4 mkfs.xfs modprobe mount nbd-client qemu-img resize2fs tune2fs umount xfs_growfs"
 # The servers and clients of shared file systems need these.
-tools="$tools arping ganesha.nfsd ip setpriv ss"
+tools="$tools ganesha.nfsd setpriv ss"
 
 # Copies a file from this machine, to the same path or to the path in the second argument.
 take() {

@@ -3,7 +3,7 @@
 #
 # Each machine is a network namespace on one bridge: node-1 and node-2 (10.0.2.21 and 22) can serve the share at
 # 10.0.2.50, the clients a and b (31 and 32) mount it, and the client c (33) is denied. The machines have the same numbers
-# in fd00::/64.
+# in fd00::/64. The cluster has no Services, so direct_service moves the address of the share to its serving node.
 # Tools are named by their paths where BusyBox has an applet of the same name.
 set -eu
 cd /share
@@ -68,6 +68,13 @@ start_nodes() {
 			--no-host-keys --state-dir /share/$node --share-dir /run/$node >$node.log 2>&1 &
 		eventually test -S $node.sock
 	done
+}
+
+# direct_service NODE: does the work of kube-proxy. A node that had the address before must be off the bridge.
+direct_service() {
+	on "$1" /sbin/ip address add 10.0.2.50/24 dev lan
+	on "$1" /sbin/ip address add fd00::50/64 dev lan nodad
+	for client in a b c; do on $client /sbin/ip neighbor flush dev lan; done
 }
 
 # mount_nfs CLIENT SERVER DIRECTORY: the host name gives each client its own NFS client ID.
@@ -205,7 +212,7 @@ run_pjdfstest() {
 	truncate -s 128M /tmp/plain
 	/sbin/mke2fs -q -t ext4 -b 4096 /tmp/plain
 	/sbin/mount -n -t ext4 -o loop /tmp/plain /plain/root
-	sed 's|/run/node-./data|/plain|; s|10.0.2.50|10.0.2.15|; s|addax-data|plain|' /run/node-*/data/ganesha.conf >plain.conf
+	sed 's|/run/node-./data|/plain|; s|addax-data|plain|' /run/node-*/data/ganesha.conf >plain.conf
 	ganesha.nfsd -F -L STDERR -f /share/plain.conf -p /share/plain.pid >plain.log 2>&1 &
 	eventually grep -q 'SERVER INITIALIZED' plain.log
 	mount_nfs b 10.0.2.15 /mnt/plain

@@ -11,9 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::is_default;
 
-/// The standard NFS port.
-pub const NFS_PORT: u16 = 2049;
-/// Ports on which servers behind a Service listen. They are below the NodePort and ephemeral ranges.
+/// Ports on which servers listen. They are below the NodePort and ephemeral ranges.
 pub const SERVICE_PORTS: std::ops::Range<u16> = 21000..29000;
 /// Mount options of clients. The short timeout makes a client replace its connection to a lost node promptly.
 pub const MOUNT_OPTIONS: &str = "vers=4.1,proto=tcp,hard,timeo=50,retrans=2";
@@ -38,7 +36,7 @@ pub const MOUNT_OPTIONS: &str = "vers=4.1,proto=tcp,hard,timeo=50,retrans=2";
 )]
 #[serde(rename_all = "camelCase")]
 pub struct ShareManagerSpec {
-    /// IP address that clients mount. Immutable.
+    /// IP address of the Service that clients mount. Immutable.
     #[schemars(length(min = 2, max = 45), extend("pattern" = "^[0-9a-fA-F:.]+$"))]
     #[x_kube(validation = Rule::new("self == oldSelf").message("address cannot change"))]
     pub address: String,
@@ -46,8 +44,8 @@ pub struct ShareManagerSpec {
     #[schemars(range(min = 1, max = 65535))]
     #[x_kube(validation = Rule::new("self == oldSelf").message("port cannot change"))]
     pub port: u16,
-    /// Whether the serving node adds the address to its own network interface. Otherwise a Service forwards the address
-    /// to that node.
+    /// Removed in version 0.3. The field is accepted so that stored objects stay readable, but no node serves a share that
+    /// sets it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub floating: bool,
     /// Clients that may mount the share, by name. Without clients, the server stops and the volume is detached.
@@ -132,6 +130,18 @@ impl ShareManager {
         format!("{},port={}", MOUNT_OPTIONS.replace("tcp", protocol), self.spec.port)
     }
 
+    /// Explains why no node serves the share, if version 0.2 created it with a floating address (ADR 99).
+    pub fn removed_floating_address(&self) -> Option<String> {
+        let name = self.metadata.name.as_deref().unwrap_or_default();
+        self.spec.floating.then(|| {
+            format!(
+                "the share of volume {name} has a floating address, which version 0.3 has removed; unmount it on all \
+                 clients, and run `addax volume detach {name} --force`; to share the volume on Kubernetes, also delete \
+                 its ShareManager"
+            )
+        })
+    }
+
     /// Whether a running server admits the client with this name.
     pub fn admits(&self, client: &str) -> bool {
         let running = self.status.as_ref().filter(|status| status.state == ShareState::Running);
@@ -139,7 +149,7 @@ impl ShareManager {
     }
 }
 
-/// Returns `spec.port` for a share behind a Service. It depends on the name, so that shares rarely compete for a port.
+/// Returns `spec.port` for a share. It depends on the name, so that shares rarely compete for a port.
 pub fn service_port(volume: &str) -> u16 {
     let hash = volume.bytes().fold(0_u16, |hash, byte| hash.wrapping_mul(31).wrapping_add(byte.into()));
     SERVICE_PORTS.start + hash % (SERVICE_PORTS.end - SERVICE_PORTS.start)

@@ -60,7 +60,7 @@ pub enum CsiCommand {
         #[arg(long, value_name = "SIZE", value_parser = output::parse_size)]
         ephemeral_max_size: Option<i64>,
         /// Serve shared volumes with NFS-Ganesha, and keep their mounts and passphrases in this directory. It should be
-        /// on a tmpfs, such as /run/addax/shares.
+        /// on a tmpfs, such as /run/addax/shares. Shares require the Services of Kubernetes.
         #[arg(long, value_name = "DIR")]
         share_dir: Option<PathBuf>,
         #[command(flatten)]

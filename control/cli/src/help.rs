@@ -118,8 +118,6 @@ const VOLUME: &[Group] = &[
             ("attach", "Attach a volume to a node, so that hosts can connect"),
             ("detach", "Detach a volume"),
             ("move", "Move an attached volume to another node"),
-            ("share", "Share a volume's file system over NFS"),
-            ("unshare", "Stop sharing a volume over NFS"),
             ("libvirt-xml", "Print the libvirt disk definition of a volume"),
         ],
     ),

@@ -75,7 +75,7 @@ pub async fn run(client: &kube::Client, name: &str) -> Result<()> {
     let attachment = objects.find::<VolumeAttachment>(name).await?;
     let mut users: BTreeSet<String> = attachment.as_ref().map(tickets::nodes).unwrap_or_default().into_keys().collect();
     if let Some(share) = &share {
-        // The clients of `addax volume share` have a colon in their names, and no node plugin.
+        // The clients that `addax volume share` of version 0.2 added have a colon in their names, and no node plugin.
         users.extend(share.spec.clients.keys().filter(|client| !client.contains(':')).cloned());
     }
     update(&objects, name, |listed| listed.extend(users.iter().cloned())).await?;

@@ -64,8 +64,8 @@ pub async fn ensure_service(objects: &Objects, share: &ShareManager) -> Result<S
     };
     address.ok_or_else(|| {
         Status::failed_precondition(format!(
-            "cannot share volume {volume}: the API server does not allocate Service addresses; give the share an \
-             address with `addax volume share` first"
+            "cannot share volume {volume}: the API server does not allocate Service addresses; shared file systems \
+             require Kubernetes, so use a ReadWriteOnce volume on plain hosts"
         ))
     })
 }
@@ -128,6 +128,7 @@ pub async fn run(objects: &Objects) -> Infallible {
     let mut reconciled = BTreeMap::new();
     while let Some(event) = events.next().await {
         match event {
+            // The floating address of a share that version 0.2 created cannot be the address of a Service.
             Ok(watcher::Event::Apply(share) | watcher::Event::InitApply(share)) if !share.spec.floating => {
                 let round = share.status.as_ref().map(|status| status.heartbeat / RESYNC_HEARTBEATS);
                 let volume = share.name_any();

@@ -56,6 +56,9 @@ impl Controller {
         addax_host::mkfs::check_request(how, &context.mkfs_options).map_err(to_status)?;
         let attachment = self.attachment(&id).await?;
         let share = self.objects.find::<ShareManager>(&id).await?;
+        if let Some(why) = share.as_ref().and_then(ShareManager::removed_floating_address) {
+            return Err(Status::failed_precondition(why));
+        }
         if let Some(user) = tickets::user(&attachment).filter(|_| !share.as_ref().is_some_and(is_active)) {
             return Err(Status::failed_precondition(format!(
                 "cannot share volume {id}: it is attached to node {user} and must be detached first"

@@ -362,20 +362,9 @@ pub enum VolumeCommand {
         #[arg(long, value_parser = clap::value_parser!(u64).range(1..=2_592_000))]
         timeout: Option<u64>,
     },
-    /// Export the volume's file system over NFS, and print the command that mounts it. A blank volume is formatted.
-    ///
-    /// At least one node must run `addax csi node --share-dir`. Repeat the command to change the allowed clients.
-    #[command(after_help = "Example: addax volume share data --address 192.0.2.50 --client 192.0.2.0/24")]
-    Share(super::share::ShareArgs),
-    /// Stop exporting a volume over NFS, and detach it. Unmount it on all clients first.
-    #[command(after_help = "Example: addax volume unshare data")]
-    Unshare {
-        /// Name of the volume.
-        name: String,
-        /// Maximum time to wait, in seconds.
-        #[arg(long, default_value_t = 120)]
-        timeout: u32,
-    },
+    /// Removed in version 0.3.
+    #[command(hide = true, alias = "unshare")]
+    Share(super::share::RemovedArgs),
     /// Let the next mount format a volume that may hold data, but has no recognized file system. That data is lost.
     #[command(after_help = "Example: addax volume allow-format data")]
     AllowFormat {
@@ -672,11 +661,7 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
             super::flatten::run(cx, &name, cancel, Work::Volume(&name).limit(timeout, 3600)).await?;
             print_one(cx, &name).await
         }
-        VolumeCommand::Share(args) => super::share::share(cx, args).await,
-        VolumeCommand::Unshare { name, timeout } => {
-            let _bar = cx.progress(format!("{name}: stopping the NFS server"));
-            super::share::unshare(client, &name, Duration::from_secs(timeout.into())).await
-        }
+        VolumeCommand::Share(_) => super::share::reject(),
         VolumeCommand::AllowFormat { name, yes_i_lose_data, cancel } => {
             super::format::allow(client, &name, yes_i_lose_data, cancel).await
         }

@@ -12,7 +12,7 @@ mod local;
 mod luks;
 mod mounts;
 pub mod plain_mount;
-pub mod programs;
+mod programs;
 pub(crate) mod writes;
 
 pub use fabrics::{check as check_fabrics, connected_host, load_driver};

@@ -116,7 +116,7 @@ pub struct LastServer(Option<String>);
 impl LastServer {
     /// Returns the address of the Service if the connections of `node` to it may lead to a replaced server.
     pub fn observe(&mut self, share: &ShareManager, node: &str) -> Option<SocketAddr> {
-        if share.spec.floating || !share.spec.clients.contains_key(node) {
+        if !share.spec.clients.contains_key(node) {
             self.0 = None;
             return None;
         }
@@ -192,14 +192,12 @@ mod tests {
         let spec = ShareManagerSpec { address: "fd00::1".into(), port: 21000, clients, ..ShareManagerSpec::default() };
         let mut share = ShareManager::new("v", spec);
         let mut last = LastServer::default();
-        for (server, state, floating, expected) in [
-            ("a", ShareState::Running, false, None),
-            ("b", ShareState::Starting, false, None),
-            ("b", ShareState::Running, false, "[fd00::1]:21000".parse::<SocketAddr>().ok()),
-            ("b", ShareState::Running, false, None),
-            ("a", ShareState::Running, true, None),
+        for (server, state, expected) in [
+            ("a", ShareState::Running, None),
+            ("b", ShareState::Starting, None),
+            ("b", ShareState::Running, "[fd00::1]:21000".parse::<SocketAddr>().ok()),
+            ("b", ShareState::Running, None),
         ] {
-            share.spec.floating = floating;
             share.status = Some(ShareManagerStatus { node_id: server.into(), state, ..ShareManagerStatus::default() });
             assert_eq!(last.observe(&share, "c"), expected);
         }

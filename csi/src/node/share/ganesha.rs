@@ -100,7 +100,9 @@ pub struct Ganesha {
 impl Ganesha {
     pub fn spawn(directory: &Path, export: &Export<'_>) -> io::Result<Self> {
         let version = Command::new("ganesha.nfsd").arg("-v").output().map_err(|error| {
-            io::Error::other(format!("cannot run ganesha.nfsd: {error}; install NFS-Ganesha {SUPPORTED_VERSION}"))
+            io::Error::other(format!(
+                "cannot run ganesha.nfsd: {error}; run the node plugin from the image of the Helm chart"
+            ))
         })?;
         require_supported(&String::from_utf8_lossy(&[version.stdout, version.stderr].concat()))?;
         let file = directory.join("ganesha.conf");
@@ -219,7 +221,7 @@ fn require_supported(output: &str) -> io::Result<()> {
         None => format!("`ganesha.nfsd -v` printed no version, but {:?}", output.trim()),
     };
     Err(io::Error::other(format!(
-        "{problem}; install version {SUPPORTED_VERSION}, such as 4.3 of Debian 12, on this node"
+        "{problem}; build the node image with version {SUPPORTED_VERSION}, such as 4.3 of Debian 12"
     )))
 }
 

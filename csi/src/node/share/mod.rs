@@ -6,7 +6,6 @@
 //! *Failures.* A server continues while the API server is unavailable, and that time does not count against its heartbeat.
 
 mod acl;
-mod address;
 mod connections;
 mod filter;
 mod ganesha;
@@ -36,7 +35,7 @@ use tonic::{Code, Status};
 use zeroize::Zeroizing;
 
 use self::connections::LastServer;
-use self::passphrase::PassphraseFiles;
+use self::passphrase::PassphraseFile;
 use self::plan::{Local, Phase, Step};
 use self::server::Server;
 use crate::error::to_status;
@@ -131,7 +130,7 @@ impl Shares {
         Passphrases::of(secrets).map_err(to_status)?;
         let Some(context) = &self.0 else { return Ok(()) };
         let text = Zeroizing::new(serde_json::to_string(secrets).map_err(io::Error::from)?);
-        addax_credentials::client::replace(&context.steps.state, &context.passphrases(volume).staged, &text)
+        addax_credentials::client::replace(&context.steps.state, &context.passphrase_file(volume).path, &text)
             .map_err(|error| Status::internal(format!("cannot store the passphrase of volume {volume}: {error}")))
     }
 
@@ -164,8 +163,8 @@ impl Shares {
 }
 
 impl Context {
-    fn passphrases(&self, volume: &str) -> PassphraseFiles {
-        PassphraseFiles::new(&self.steps.state, volume)
+    fn passphrase_file(&self, volume: &str) -> PassphraseFile {
+        PassphraseFile::new(&self.steps.state, volume)
     }
 
     async fn reconcile_all(self: &Arc<Self>, cache: &reflector::Store<ShareManager>, shutdown: &CancellationToken) {
@@ -193,7 +192,7 @@ impl Context {
             }
             futures::future::join_all(steps).await;
             all.retain(|name, one| {
-                shares.contains_key(name) || one.server.is_some() || self.passphrases(name).staged.exists()
+                shares.contains_key(name) || one.server.is_some() || self.passphrase_file(name).path.exists()
             });
             tokio::time::sleep(TICK).await;
         }
@@ -216,10 +215,9 @@ impl Context {
         if let Some(service) = cached.and_then(|share| tracked.last_server.observe(share, &self.node)) {
             tokio::spawn(connections::reconnect(service));
         }
-        let is_entitled =
-            cached.is_some_and(|share| share.spec.floating || share.spec.clients.contains_key(&self.node));
+        let is_entitled = cached.is_some_and(|share| share.spec.clients.contains_key(&self.node));
         // An optimistic decision from the cache keeps idle nodes from sending requests.
-        node.has_passphrase = self.passphrases(name).check(is_entitled);
+        node.has_passphrase = self.passphrase_file(name).check(is_entitled);
         node.is_ready = true;
         node.is_cordoned = status.draining && status.node_id == self.node;
         if plan::decide(cached, &tracked.view(&node)) == Step::Wait {

@@ -1,6 +1,6 @@
-//! The files from which a share server reads the passphrase of a volume.
+//! The file from which a share server reads the passphrase of a volume.
 //!
-//! *Invariant.* The plugin never changes or deletes the administrator's file, which may be the only copy.
+//! *Invariant.* A node keeps the passphrase only while it is a client of the share.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -8,31 +8,20 @@ use std::time::Duration;
 /// Minimum lifetime of a staged passphrase, which can arrive before the watch reports the node as a client.
 const GRACE: Duration = Duration::from_secs(60);
 
-pub struct PassphraseFiles {
+pub struct PassphraseFile {
     /// The plugin writes this file from a NodeStageVolume request.
-    pub staged: PathBuf,
-    /// The administrator writes this file.
-    provided: PathBuf,
+    pub path: PathBuf,
 }
 
-impl PassphraseFiles {
+impl PassphraseFile {
     pub fn new(directory: &Path, volume: &str) -> Self {
-        Self {
-            staged: directory.join(format!("{volume}.staged-secret")),
-            provided: directory.join(format!("{volume}.secret")),
-        }
+        Self { path: directory.join(format!("{volume}.staged-secret")) }
     }
 
-    pub fn current(self) -> PathBuf {
-        if self.staged.exists() { self.staged } else { self.provided }
-    }
-
-    /// Whether the node has a passphrase that it may use. Deletes a staged one to which it is no longer entitled.
+    /// Whether the node has a passphrase that it may use. Deletes one to which the node is no longer entitled.
     pub fn check(&self, is_entitled: bool) -> bool {
-        let Ok(stored) = self.staged.metadata().and_then(|found| found.modified()) else {
-            return is_entitled && self.provided.exists();
-        };
-        is_entitled || stored.elapsed().is_ok_and(|age| age < GRACE) || std::fs::remove_file(&self.staged).is_err()
+        let Ok(stored) = self.path.metadata().and_then(|found| found.modified()) else { return false };
+        is_entitled || stored.elapsed().is_ok_and(|age| age < GRACE) || std::fs::remove_file(&self.path).is_err()
     }
 }
 
@@ -41,16 +30,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_passphrase_that_the_plugin_wrote_is_deleted() {
+    fn a_passphrase_is_deleted_once_the_node_is_no_longer_entitled() {
         let directory = tempfile::tempdir().unwrap();
-        let files = PassphraseFiles::new(directory.path(), "v");
-        for path in [&files.staged, &files.provided] {
-            std::fs::File::create(path).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
-        }
-        assert!(files.check(true) && files.staged.exists());
-        assert!(!files.check(false) && !files.staged.exists());
-        assert!(!files.check(false));
-        assert!(files.check(true));
-        assert_eq!(files.current(), directory.path().join("v.secret"));
+        let file = PassphraseFile::new(directory.path(), "v");
+        std::fs::File::create(&file.path).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        assert!(file.check(true) && file.path.exists());
+        assert!(!file.check(false) && !file.path.exists());
+        assert!(!file.check(true));
     }
 }

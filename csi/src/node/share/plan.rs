@@ -75,17 +75,6 @@ pub fn is_wanted(share: &ShareManager) -> bool {
     !share.spec.clients.is_empty() && share.metadata.deletion_timestamp.is_none()
 }
 
-/// Whether the share has run at its floating address. Until then, a machine that responds there is not a previous server.
-pub fn owns_address(share: &ShareManager) -> bool {
-    share.spec.floating && share.status.as_ref().is_some_and(|status| status.port != 0)
-}
-
-/// Returns the status of a share without a server. It preserves [`owns_address`].
-fn released(share: &ShareManager) -> ShareManagerStatus {
-    let port = if owns_address(share) { share.spec.port } else { 0 };
-    ShareManagerStatus { port, ..ShareManagerStatus::default() }
-}
-
 pub fn decide(share: Option<&ShareManager>, local: &Local<'_>) -> Step {
     let status = share.and_then(|share| share.status.clone()).unwrap_or_default();
     match (share, &local.phase) {
@@ -110,8 +99,8 @@ fn as_server(share: &ShareManager, old: ShareManagerStatus, local: &Local<'_>) -
             ShareManagerStatus { state: ShareState::Running, port, clients, size, message, ..kept }
         }
         Phase::Stopping => ShareManagerStatus { state: ShareState::Stopped, ..kept },
-        Phase::Stopped => released(share),
-        Phase::Failed(message) => ShareManagerStatus { message, ..released(share) },
+        Phase::Stopped => ShareManagerStatus::default(),
+        Phase::Failed(message) => ShareManagerStatus { message, ..ShareManagerStatus::default() },
     };
     if new == old && local.silence < HEARTBEAT_INTERVAL {
         return Step::Wait;
@@ -135,7 +124,7 @@ fn as_standby(share: &ShareManager, old: ShareManagerStatus, local: &Local<'_>) 
             node_id: local.node.to_owned(),
             heartbeat: old.heartbeat.saturating_add(1),
             message: old.message,
-            ..released(share)
+            ..ShareManagerStatus::default()
         })
     } else if old.draining && old.successor.is_empty() && penalties == 0 {
         Step::Write(ShareManagerStatus { successor: local.node.to_owned(), ..old })
@@ -230,25 +219,5 @@ mod tests {
         write(&mut share, &node("b", Phase::Absent, 12));
         assert_eq!(write(&mut share, &node("b", Phase::Stopped, 0)).node_id, "");
         assert_eq!(decide(Some(&share), &node("b", Phase::Absent, 99)), Step::Wait);
-    }
-
-    #[test]
-    fn a_floating_address_is_probed_until_the_share_has_run() {
-        let spec = ShareManagerSpec { floating: true, port: 2049, ..served_by_a().spec };
-        let mut share = ShareManager::new("v", spec);
-        for (name, phase, expected) in [
-            ("a", Phase::Absent, false),
-            ("a", Phase::Failed("in use".into()), false),
-            ("b", Phase::Absent, false),
-            ("a", Phase::Absent, false),
-            ("a", Phase::Running(Report { port: 2049, ..Report::default() }), true),
-            ("b", Phase::Absent, true),
-            ("b", Phase::Failed("failed".into()), true),
-            ("a", Phase::Absent, true),
-            ("a", Phase::Stopped, true),
-        ] {
-            write(&mut share, &node(name, phase, 12));
-            assert_eq!(owns_address(&share), expected, "{:?}", share.status);
-        }
     }
 }

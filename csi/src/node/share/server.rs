@@ -37,7 +37,6 @@ use tokio::runtime::Handle;
 use tonic::{Code, Status};
 use zeroize::Zeroizing;
 
-use super::address::FloatingAddress;
 use super::ganesha::{Export, Ganesha, Probe};
 use super::plan::{self, Phase, Report};
 use super::recovery::{self, Records, Served};
@@ -53,8 +52,7 @@ const MODE: PublishMode = PublishMode { block: false, read_only: false, shared: 
 const START_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Time limit of a health check. It outlasts a freeze for a snapshot and a restart of the data plane.
 const STALL_TIMEOUT: Duration = Duration::from_secs(90);
-/// Interval at which a stalled server renews its floating address, or else disconnects its clients. It is well below the
-/// lifetime of the address and the grace period.
+/// Interval at which a stalled server disconnects its clients. It is well below the grace period.
 const STALL_INTERVAL: Duration = Duration::from_secs(9);
 /// Delay of the health check after which the NFS server is probed, and the time limit of that probe. A server whose threads
 /// all wait for the volume reads no lease renewals, but still expires leases. Linux renews a lease after two thirds of its
@@ -64,8 +62,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval at which changed recovery records are copied to the volume.
 const SAVE_INTERVAL: Duration = Duration::from_millis(100);
-/// Interval at which the floating address is renewed and the volume's size is checked.
-const UPKEEP_INTERVAL: Duration = Duration::from_secs(8);
+/// Interval at which the volume's size is checked.
+const EXPAND_INTERVAL: Duration = Duration::from_secs(8);
 /// The share moves to another node if its NFS server fails twice within this time.
 const RESTART_WINDOW: Duration = Duration::from_secs(30);
 
@@ -79,11 +77,6 @@ struct State {
 impl State {
     fn is_active(&self) -> bool {
         matches!(self.phase, Phase::Starting | Phase::Running(_))
-    }
-
-    /// Whether a stalled server keeps its floating address. Without the address, the server would expire its clients.
-    fn tolerates_stall(&self, now: Instant) -> bool {
-        self.is_active() && now <= self.deadline
     }
 
     fn stop(&mut self) {
@@ -166,10 +159,6 @@ impl Worker {
         self.directory.join("recovery")
     }
 
-    fn address(&self) -> FloatingAddress<'_> {
-        FloatingAddress { record: self.directory.join("address"), runtime: &self.runtime }
-    }
-
     fn run(&self, share: Option<ShareManager>) {
         let served = share.filter(plan::is_wanted).map_or(Ok(()), |share| self.serve(&share));
         // A requested stop interrupts the server with an error, which is not a failure.
@@ -199,6 +188,9 @@ impl Worker {
     }
 
     fn serve(&self, share: &ShareManager) -> Result<()> {
+        if let Some(why) = share.removed_floating_address() {
+            return Err(Status::failed_precondition(why));
+        }
         let spec = &share.spec;
         let invalid = |_| Status::invalid_argument(format!("spec.address {:?} is not an IP address", spec.address));
         let address = spec.address.parse::<IpAddr>().map_err(invalid)?;
@@ -222,18 +214,11 @@ impl Worker {
         let served = Served::identify(&self.root(), volume.uuid(), generation).map_err(recovery_error)?;
         let id = served.export_id;
         let mut records = Records::load(&self.root(), self.recovery(), &served).map_err(recovery_error)?;
-        // This follows the attachment, which fences a predecessor that took the address but never reported it.
-        if spec.floating && !plan::owns_address(share) {
-            self.address().probe(address)?;
-        }
         let mut failed_at = None::<Instant>;
         loop {
             self.advance(Phase::Starting, STALL_TIMEOUT)?;
-            let listen = match spec.floating {
-                true => self.address().hold(address).map(|()| SocketAddr::new(address, spec.port))?,
-                false => free_port(address, spec.port)?,
-            };
-            let error = self.export(id, listen, spec.floating, &mut size, &mut records)?;
+            let listen = free_port(address, spec.port)?;
+            let error = self.export(id, listen, &mut size, &mut records)?;
             self.advance(Phase::Starting, STALL_TIMEOUT)?;
             if failed_at.replace(Instant::now()).is_some_and(|at| at.elapsed() < RESTART_WINDOW) {
                 return Err(error.into());
@@ -243,14 +228,7 @@ impl Worker {
     }
 
     /// Runs one NFS server process until it fails, and returns that failure. An `Err` is one that a restart cannot fix.
-    fn export(
-        &self,
-        id: u16,
-        listen: SocketAddr,
-        is_floating: bool,
-        size: &mut i64,
-        records: &mut Records,
-    ) -> Result<io::Error> {
+    fn export(&self, id: u16, listen: SocketAddr, size: &mut i64, records: &mut Records) -> Result<io::Error> {
         let clients = lock(&self.state).clients.clone();
         let own = (self.context.node.as_str(), masquerade_addresses()?);
         let mut export =
@@ -259,10 +237,6 @@ impl Worker {
         let process = Arc::new(Ganesha::spawn(&self.directory, &export)?);
         lock(&self.state).process = Arc::downgrade(&process);
         process.wait_until_ready()?;
-        if is_floating {
-            // A slow start can outlast the address.
-            self.address().renew(listen.ip())?;
-        }
         process.restrict(&export)?;
         tracing::info!(volume = self.volume, %listen, "serving the share");
         // The checks can wait for seconds, so the records have their own thread.
@@ -277,9 +251,9 @@ impl Worker {
             let saver = std::thread::Builder::new().name("share-records".into()).spawn_scoped(scope, save)?;
             let (progress, progressed) = sync_channel::<()>(1);
             let watched = &*process;
-            let watch = move || self.watch_stalls(watched, listen, is_floating, &progressed);
+            let watch = move || self.watch_stalls(watched, listen, &progressed);
             std::thread::Builder::new().name("share-stall".into()).spawn_scoped(scope, watch)?;
-            let failure = self.supervise(&process, &mut export, is_floating, size, &saver, progress);
+            let failure = self.supervise(&process, &mut export, size, &saver, progress);
             process.kill();
             drop(stop);
             let saved = saver.join().unwrap_or_else(|_| Err(io::Error::other("the thread panicked")));
@@ -288,7 +262,7 @@ impl Worker {
     }
 
     /// Protects the clients while the health check reports no progress. Returns when the health checks have ended.
-    fn watch_stalls(&self, process: &Ganesha, listen: SocketAddr, is_floating: bool, progressed: &Receiver<()>) {
+    fn watch_stalls(&self, process: &Ganesha, listen: SocketAddr, progressed: &Receiver<()>) {
         let mut handled_at = Instant::now();
         let mut is_killed = false;
         loop {
@@ -304,21 +278,10 @@ impl Worker {
             }
             if handled_at.elapsed() >= STALL_INTERVAL {
                 handled_at = Instant::now();
-                // A node without the API server cannot tell whether it is fenced, so it must not attract or keep the
+                // A node without the API server cannot tell whether it is fenced, so it must not keep the
                 // clients of a successor.
-                if is_floating {
-                    self.renew_during_stall(listen.ip());
-                } else {
-                    process.disconnect_clients();
-                }
+                process.disconnect_clients();
             }
-        }
-    }
-
-    fn renew_during_stall(&self, address: IpAddr) {
-        let is_tolerated = lock(&self.state).tolerates_stall(Instant::now());
-        if is_tolerated && let Err(error) = self.address().renew(address) {
-            tracing::warn!(volume = self.volume, %error, "cannot renew the floating address");
         }
     }
 
@@ -327,25 +290,20 @@ impl Worker {
         &self,
         process: &Ganesha,
         export: &mut Export<'_>,
-        is_floating: bool,
         size: &mut i64,
         saver: &ScopedJoinHandle<'_, io::Result<()>>,
         progress: SyncSender<()>,
     ) -> Result<io::Error> {
         let listen = export.listen;
-        let mut upkeep_at = Instant::now();
+        let mut size_checked_at = Instant::now();
         let mut message = String::new();
         let mut probe = Probe::new(listen);
         loop {
             check_volume(&self.root())?;
             let _ = progress.try_send(());
-            let is_upkeep_due = upkeep_at.elapsed() >= UPKEEP_INTERVAL;
-            if is_upkeep_due {
-                upkeep_at = Instant::now();
-                // This precedes the check of the process, which connects to the address.
-                if is_floating {
-                    self.address().hold(listen.ip())?;
-                }
+            let is_size_check_due = size_checked_at.elapsed() >= EXPAND_INTERVAL;
+            if is_size_check_due {
+                size_checked_at = Instant::now();
             }
             if saver.is_finished() {
                 return Ok(io::Error::other("the recovery records are no longer saved"));
@@ -360,7 +318,7 @@ impl Worker {
             }
             let clients = export.clients.keys().cloned().collect();
             let phase = Phase::Running(Report { port: listen.port(), clients, size: *size, message: message.clone() });
-            if is_upkeep_due {
+            if is_size_check_due {
                 self.advance(phase.clone(), START_TIMEOUT)?;
                 let failure = self.expand(size).err();
                 message =
@@ -394,7 +352,7 @@ impl Worker {
             options.map(|options| (crate::parameters::MKFS_OPTIONS.to_owned(), options)).into_iter().collect();
         let mut stage = crate::node::parse_stage(self.root(), how, &context, &Map::new())?;
         if spec.encrypted {
-            let file = self.context.passphrases(&self.volume).current();
+            let file = self.context.passphrase_file(&self.volume).path;
             let secrets =
                 fs::read(&file).ok().and_then(|text| serde_json::from_slice::<Map>(&Zeroizing::new(text)).ok());
             let invalid =
@@ -483,7 +441,6 @@ impl Worker {
 
     fn clean_up(&self) -> Result<()> {
         let steps = &self.context.steps;
-        self.address().release()?;
         if record::file(&steps.state, &self.volume).exists() {
             // The lock lets a freeze finish. A client on this node may hold it while it waits for a server, so the
             // cleanup continues after a timeout.
@@ -546,21 +503,4 @@ fn free_port(service: IpAddr, preferred: u16) -> Result<SocketAddr> {
     let ports = [preferred].into_iter().chain(preferred..SERVICE_PORTS.end).chain(SERVICE_PORTS);
     let free = ports.map(|port| SocketAddr::new(any, port)).find(|address| TcpListener::bind(address).is_ok());
     free.ok_or_else(|| Status::resource_exhausted(format!("no TCP port in the range {SERVICE_PORTS:?} is free")))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_stalled_server_keeps_its_address_until_its_deadline_or_a_stop() {
-        let start = Instant::now();
-        let phase = Phase::Running(Report::default());
-        let mut state =
-            State { phase, deadline: start + STALL_TIMEOUT, clients: BTreeMap::new(), process: Weak::new() };
-        assert!(state.tolerates_stall(start + Duration::from_secs(45)));
-        assert!(!state.tolerates_stall(start + STALL_TIMEOUT + STALL_INTERVAL));
-        state.stop();
-        assert!(!state.tolerates_stall(start));
-    }
 }

@@ -281,8 +281,14 @@ fn nfs_clients_are_published_without_tickets_and_unmount_without_the_server() {
 
     // The embedded API server has no Services.
     let error = of.attach(&claim, "node-1").unwrap_err();
-    assert!(error.message().contains("addax volume share"), "{error:?}");
+    assert!(error.message().contains("require Kubernetes"), "{error:?}");
     of.objects.create("sharemanagers/rwx", json!({"spec": {"address": "192.0.2.9", "port": 2049, "floating": true}}));
+    let error = of.attach(&claim, "node-1").unwrap_err();
+    assert!(error.message().contains("floating address, which version 0.3 has removed"), "{error:?}");
+    let error = of.cluster.cli(&["volume", "share", "rwx", "--address", "192.0.2.9"]).unwrap_err();
+    assert!(error.to_string().contains("only on Kubernetes"), "{error}");
+    // This ShareManager stands in for one with the address of a Service.
+    of.objects.edit("sharemanagers/rwx", json!({"floating": false}));
     of.attach(&direct, "node-1").unwrap();
     assert_eq!(of.attach(&claim, "node-2").unwrap_err().code(), Code::FailedPrecondition);
 

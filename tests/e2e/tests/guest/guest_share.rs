@@ -1,5 +1,6 @@
 //! A shared volume with Linux NFS clients. The cluster runs on this machine. Two share servers and their clients run in
-//! network namespaces of one guest, as set up by `tests/share/guest.sh`.
+//! network namespaces of one guest, as set up by `tests/share/guest.sh`. The test takes the place of the CSI controller
+//! plugin and of the Service, which the tests with real kubelets cover.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,13 +11,18 @@ use e2e::cluster::LocalCluster;
 use e2e::guest::forward::Forwarder;
 use e2e::guest::{Guest, GuestConfig, image};
 use e2e::helm::ROOT;
-use serde_json::Value;
+use e2e::objects::{Objects, wait_longer};
+use serde_json::{Value, json};
 
 const IPV4: &str = "10.0.2.";
+const SHARE: &str = "sharemanagers/data";
+/// Time that an emulated node may need to start or stop a server.
+const SERVER_DELAY: Duration = Duration::from_secs(240);
 const TIMEOUT: Duration = Duration::from_secs(1800);
 
 struct Scene {
     guest: Guest,
+    objects: Objects,
     cluster: LocalCluster,
     _relays: Vec<Forwarder>,
 }
@@ -59,24 +65,30 @@ impl Scene {
             step += &format!(" {address}:{}", relay.port());
             relays.push(relay);
         }
-        let scene = Self { guest, cluster, _relays: relays };
+        let objects = Objects::of(&cluster.dir().join("kubeconfig")).unwrap();
+        let scene = Self { guest, objects, cluster, _relays: relays };
         scene.step(&step);
-        // The second command changes the clients of a running server.
-        scene.share(&format!("--address {prefix}50 --client {prefix}31 --client {prefix}33"));
-        let share = scene.share(&format!("--client {prefix}31 --client {prefix}32"));
+        let client = |number: u8| json!({"addresses": [format!("{prefix}{number}")]});
+        let clients = json!({"a": client(31), "c": client(33)});
+        scene
+            .objects
+            .create(SHARE, json!({"spec": {"address": format!("{prefix}50"), "port": 2049, "clients": clients}}));
+        scene.wait_for_share(|share| share.admits("c"));
+        // This changes the clients of a running server.
+        scene.objects.edit(SHARE, json!({"clients": {"b": client(32), "c": null}}));
+        let share = scene.wait_for_share(|share| share.admits("b") && !share.admits("c"));
+        scene.step(&format!("direct_service {}", scene.serving_node()));
         scene.step(&format!("mount_clients {prefix}50 {}", share.mount_options()));
         scene
     }
 
-    /// Runs `addax volume share`, and returns the share.
-    fn share(&self, options: &str) -> ShareManager {
-        let command = format!("volume share data --timeout 240 {options}");
-        let shares = self.cluster.json(&Vec::from_iter(command.split_whitespace())).unwrap();
-        serde_json::from_value(shares[0].clone()).unwrap()
+    #[track_caller]
+    fn wait_for_share(&self, is_wanted: impl Fn(&ShareManager) -> bool) -> ShareManager {
+        wait_longer(SERVER_DELAY, || serde_json::from_value(self.objects.get(SHARE)).unwrap(), is_wanted)
     }
 
     fn serving_node(&self) -> String {
-        self.share("").status.unwrap().node_id
+        self.wait_for_share(|share| share.admits("a")).status.unwrap().node_id
     }
 
     #[track_caller]
@@ -109,12 +121,15 @@ fn kill_the_server_and_its_node(prefix: &str) {
     let epoch = scene.cluster.epoch("data").unwrap();
     scene.step(&format!("kill_node {node}"));
     scene.cluster.kill_node(&node).unwrap();
+    let survivor = if node == "node-1" { "node-2" } else { "node-1" };
+    scene.step(&format!("direct_service {survivor}"));
     scene.step("check_recovery");
-    assert_ne!(scene.serving_node(), node);
+    assert_eq!(scene.serving_node(), survivor);
     assert!(scene.cluster.epoch("data").unwrap() > epoch);
     scene.step("check_writes");
 
-    scene.cluster.cli(&["volume", "unshare", "data"]).unwrap();
+    scene.objects.edit(SHARE, json!({"clients": null}));
+    scene.wait_for_share(|share| share.status.as_ref().is_some_and(|status| status.node_id.is_empty()));
     scene.step("check_cleanup");
 }
 
