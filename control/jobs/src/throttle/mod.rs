@@ -1,6 +1,6 @@
 //! Slows a backup down while it delays the hosts of its node.
 //!
-//! A task samples the latency histograms of the data plane that the backup reads from, and `pace` decides from them
+//! A task samples the latency histograms of the data plane that the backup reads from, and `schedule` decides from them
 //! when the next block may be read. Hashing, compressing and storing follow the reads, so they slow down too. Host I/O
 //! is the I/O of mirrors and of the heads of replicas. The throttle therefore also protects volumes whose engine is on
 //! another node, and backups, which read snapshots, do not count each other as hosts.
@@ -9,7 +9,7 @@
 //!
 //! *Failures.* If the data plane does not report its histograms, hosts count as idle.
 
-mod pace;
+mod schedule;
 #[cfg(test)]
 mod tests;
 
@@ -27,7 +27,7 @@ use mirror_core::Nanos;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use self::pace::{Pace, SAMPLE_INTERVAL};
+use self::schedule::{Admission, SAMPLE_INTERVAL, Schedule};
 use super::locked;
 
 /// Number of samples after which the heads of new and reverted replicas are looked up.
@@ -38,7 +38,7 @@ const LOOKUP_DEADLINE: Duration = Duration::from_millis(100);
 /// The throttle of one backup. Dropping it ends the sampling.
 pub(super) struct Throttle {
     start: Instant,
-    pace: Arc<Mutex<Pace>>,
+    schedule: Arc<Mutex<Schedule>>,
     _sampler: AbortOnDropHandle<()>,
 }
 
@@ -46,16 +46,16 @@ impl Throttle {
     /// Starts to observe the hosts of a data plane.
     pub(super) fn start(services: &Services, plane: Arc<Plane>) -> Self {
         let start = Instant::now();
-        let pace = Arc::new(Mutex::new(Pace::default()));
-        let sampler = tokio::spawn(sample(services.clone(), plane, start, pace.clone()));
-        Self { start, pace, _sampler: AbortOnDropHandle::new(sampler) }
+        let schedule = Arc::new(Mutex::new(Schedule::default()));
+        let sampler = tokio::spawn(sample(services.clone(), plane, start, schedule.clone()));
+        Self { start, schedule, _sampler: AbortOnDropHandle::new(sampler) }
     }
 
     /// Waits until a block of `bytes` may be read.
     pub(super) async fn admit(&self, bytes: u64) {
         loop {
             let now = since(self.start);
-            let Err(at) = locked(&self.pace).begin(now, bytes) else { return };
+            let Admission::RetryAt(at) = locked(&self.schedule).admit(now, bytes) else { return };
             // The next sample may end the wait.
             sleep(Duration::from_nanos(at.saturating_sub(now).min(SAMPLE_INTERVAL / 10))).await;
         }
@@ -66,7 +66,7 @@ fn since(start: Instant) -> Nanos {
     Nanos::try_from(start.elapsed().as_nanos()).unwrap_or(Nanos::MAX)
 }
 
-async fn sample(services: Services, plane: Arc<Plane>, start: Instant, pace: Arc<Mutex<Pace>>) {
+async fn sample(services: Services, plane: Arc<Plane>, start: Instant, schedule: Arc<Mutex<Schedule>>) {
     let mut heads = Heads::new();
     for round in 0u64.. {
         if round.is_multiple_of(SAMPLES_PER_LOOKUP) {
@@ -78,7 +78,7 @@ async fn sample(services: Services, plane: Arc<Plane>, start: Instant, pace: Arc
         });
         let lvols: HashSet<&String> = heads.values().collect();
         latencies.bdevs.retain(|bdev| lvols.contains(&bdev.name) || volume_of(&bdev.name).is_some());
-        locked(&pace).observe(since(start), latencies);
+        locked(&schedule).observe(since(start), latencies);
         sleep(Duration::from_nanos(SAMPLE_INTERVAL)).await;
     }
 }

@@ -3,7 +3,7 @@
 use engine_rpc::bdev::{BdevLatencies, Histogram, Latencies};
 use mirror_core::Nanos;
 
-use super::pace::{PAUSE_MAX, Pace, SAMPLE_INTERVAL};
+use super::schedule::{Admission, PAUSE_MAX, SAMPLE_INTERVAL, Schedule};
 
 const US: Nanos = 1000;
 const MS: Nanos = 1000 * US;
@@ -19,7 +19,7 @@ const STEP: Nanos = 250 * US;
 /// A backup, and one device with a host.
 #[derive(Default)]
 struct Model {
-    pace: Pace,
+    schedule: Schedule,
     now: Nanos,
     busy_until: Nanos,
     counters: [u64; 21],
@@ -43,12 +43,14 @@ impl Model {
                 self.sample();
             }
             if self.now >= self.busy_until {
-                match self.pace.begin(self.now, BLOCK_BYTES) {
-                    Ok(()) => {
+                match self.schedule.admit(self.now, BLOCK_BYTES) {
+                    Admission::Started => {
                         self.busy_until = self.now + BLOCK_TIME;
                         blocks += 1;
                     }
-                    Err(at) => assert!(at > self.now && at <= self.now + PAUSE_MAX, "{at} at {}", self.now),
+                    Admission::RetryAt(at) => {
+                        assert!(at > self.now && at <= self.now + PAUSE_MAX, "{at} at {}", self.now)
+                    }
                 }
             }
             self.commands += 1;
@@ -66,7 +68,7 @@ impl Model {
         let histogram = |buckets: [u64; 21]| Histogram { bytes: 0, latency_ns: 0, buckets: buckets.to_vec() };
         let read = histogram(self.counters);
         let device = BdevLatencies { name: "v.data".to_owned(), read, write: histogram([0; 21]), errors: 0 };
-        self.pace.observe(self.now, Latencies { bounds_ns: bounds(), bdevs: vec![device] });
+        self.schedule.observe(self.now, Latencies { bounds_ns: bounds(), bdevs: vec![device] });
     }
 }
 
@@ -140,8 +142,8 @@ fn a_device_that_is_recreated_with_new_counters_is_no_evidence() {
 
 #[test]
 fn a_backup_proceeds_without_samples() {
-    let mut pace = Pace::default();
-    assert_eq!(pace.begin(0, BLOCK_BYTES), Err(PAUSE_MAX));
-    assert_eq!(pace.begin(PAUSE_MAX, BLOCK_BYTES), Ok(()));
-    assert_eq!(pace.begin(PAUSE_MAX, BLOCK_BYTES), Ok(()));
+    let mut schedule = Schedule::default();
+    assert_eq!(schedule.admit(0, BLOCK_BYTES), Admission::RetryAt(PAUSE_MAX));
+    assert_eq!(schedule.admit(PAUSE_MAX, BLOCK_BYTES), Admission::Started);
+    assert_eq!(schedule.admit(PAUSE_MAX, BLOCK_BYTES), Admission::Started);
 }
