@@ -195,7 +195,7 @@ impl Agent {
         let context = ReplicaContext {
             node: config.node.clone(),
             membership_store: membership_store.clone(),
-            directory: config.runtime_dir.join("replicas"),
+            directory: crate::state::replica_cache_dir(&config.runtime_dir),
             boot_files: BootFiles::new(&config.runtime_dir, &machine),
             plane: plane.clone(),
             hub: hub.clone(),

@@ -518,8 +518,8 @@ async fn run(cli: Cli) -> Result<()> {
         Command::Down { delete, yes } => {
             let layout = layout?;
             if delete {
-                commands::inventory::check_mounts(&layout).await?;
-                commands::inventory::confirm_deletion(&layout, yes, options.quiet)?;
+                commands::cluster_deletion::check_mounts(&layout).await?;
+                commands::cluster_deletion::confirm(&layout, yes, options.quiet)?;
             }
             commands::handover::before_stop(&layout, options.quiet).await;
             for path in addax_standalone::down(&layout, delete, options.quiet).await? {

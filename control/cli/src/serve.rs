@@ -253,7 +253,7 @@ pub async fn agent(
         node: name.to_owned(),
         listen: agent,
         data_plane: options.into_config(data, layout.engine_socket(name), &resources)?,
-        runtime_dir: layout.node_dir(name).join("agent"),
+        runtime_dir: layout.agent_dir(name),
         tls: Some(tls),
     };
     let shared = cluster.filter(Cluster::is_shared);

@@ -153,7 +153,7 @@ impl Bundle {
 
     async fn data_planes(&mut self, layout: &Layout) -> Result<()> {
         for node in self.ok_or_record("data-planes", layout.require()).into_iter().flat_map(|cluster| cluster.nodes) {
-            let runtime_dir = layout.node_dir(&node.name).join("agent");
+            let runtime_dir = layout.agent_dir(&node.name);
             let socket = layout.engine_socket(&node.name);
             for (name, content) in (DataPlaneLocation { node: node.name, runtime_dir, socket }).gather().await {
                 self.add(&name, content.map_err(anyhow::Error::msg))?;

@@ -408,6 +408,10 @@ impl Layout {
     pub fn node_dir(&self, node: &str) -> PathBuf {
         self.dir.join("nodes").join(node)
     }
+    /// State directory of a node's agent.
+    pub fn agent_dir(&self, node: &str) -> PathBuf {
+        self.node_dir(node).join("agent")
+    }
     /// Path of a node's default disk file.
     pub fn disk_file(&self, node: &str) -> PathBuf {
         self.node_dir(node).join("disks").join("disk-1")

@@ -440,7 +440,7 @@ async fn stop_and_delete(layout: &Layout, delete: bool, quiet: bool) -> Result<V
     }
     let nodes = cluster.iter().flat_map(|cluster| &cluster.nodes);
     for name in nodes.map(|node| &node.name).filter(|_| !delete) {
-        let state = layout.node_dir(name).join("agent");
+        let state = layout.agent_dir(name);
         if state.exists()
             && let Err(error) = clean_stop::record(&state, Machine::this().boot()).await
         {

@@ -57,7 +57,7 @@ mod tests {
     fn the_logs_of_all_processes_are_rotated_and_other_files_are_not() {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::new(Some(dir.path().to_owned())).unwrap();
-        let agent = layout.node_dir("n").join("agent");
+        let agent = layout.agent_dir("n");
         let daemons =
             ["apiserver", "etcd", "n-agent", "n-manager"].map(|name| layout.log().join(format!("{name}.log")));
         let data_planes = [agent.join(LOG_FILE), agent.join("isolated/4421").join(LOG_FILE)];

@@ -166,7 +166,7 @@ pub(crate) fn with_replaced_binary(layout: &Layout) -> Vec<(Role, ProcessId)> {
 
 /// Removes a node's data-plane PID files that name an unrelated process, which the agent would otherwise adopt or kill.
 pub fn forget_foreign_data_planes(layout: &Layout, node: &str) -> Result<()> {
-    let agent = layout.node_dir(node).join("agent");
+    let agent = layout.agent_dir(node);
     let isolated = addax_agent::supervise::isolated::directories(&agent).into_iter().map(|(_, dir)| dir);
     for dir in isolated.chain([agent]) {
         if read_pid_file(&dir).is_some_and(|found| role_in(layout.dir(), found.pid).is_none() && !is_exiting(found)) {
@@ -382,7 +382,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::new(Some(dir.path().to_owned())).unwrap();
         let daemon = Daemon::api_server(&layout);
-        let agent = layout.node_dir("n").join("agent");
+        let agent = layout.agent_dir("n");
         [&layout.run(), &agent].into_iter().for_each(|dir| fs::create_dir_all(dir).unwrap());
         let other = ProcessId::of(i32::try_from(std::process::id()).unwrap()).unwrap();
         fs::write(daemon.pid_file(), format!("{} {}\n", other.pid, other.start_time)).unwrap();

@@ -33,7 +33,7 @@ pub use evidence::{EvidenceStore, StoredEvidence};
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use addax_api::description::VolumeDescription;
 use addax_api::facts::VolumeFacts;
@@ -530,6 +530,12 @@ pub fn cache_replica(directory: &Path, record: &ReplicaRecord) -> Result<(), Slo
 /// See [`SlotsError`].
 pub fn remove_replica(directory: &Path, name: &str) -> Result<(), SlotsError> {
     if directory.exists() { Slots::open(directory, name).0.remove() } else { Ok(()) }
+}
+
+/// Returns the directory of the cached records within an agent's state directory.
+#[must_use]
+pub fn replica_cache_dir(state_dir: &Path) -> PathBuf {
+    state_dir.join("replicas")
 }
 
 /// All readable records in the cache.

@@ -104,7 +104,7 @@ async fn run_restart(layout: &Layout, node: &str) -> Result<()> {
 /// once belong to its first node.
 fn outdated(layout: &Layout, node: &str) -> Result<Vec<(Process, Role, ProcessId)>> {
     let is_first = layout.require()?.nodes.first().is_some_and(|first| first.name == node);
-    let agent = layout.node_dir(node).join("agent");
+    let agent = layout.agent_dir(node);
     let directories = isolated::directories(&agent).into_iter().map(|(_, directory)| directory).chain([agent.clone()]);
     let data_planes: Vec<_> = directories.filter_map(|directory| read_pid_file(&directory)).collect();
     let classify = |(role, id): (Role, ProcessId)| {
@@ -127,7 +127,7 @@ fn outdated(layout: &Layout, node: &str) -> Result<Vec<(Process, Role, ProcessId
 pub async fn restart_outdated(layout: &Layout, node: &str) -> Result<()> {
     let all = outdated(layout, node)?;
     let stage = all.chunk_by(|a, b| a.0.stage() == b.0.stage()).next().unwrap_or_default();
-    let agent = layout.node_dir(node).join("agent");
+    let agent = layout.agent_dir(node);
     for (process, role, id) in stage {
         match process {
             Process::Supervisor => {

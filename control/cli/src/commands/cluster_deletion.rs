@@ -1,15 +1,17 @@
-//! Lists what `addax down --delete` would erase, and asks for confirmation (deletion, rule 32).
+//! The safeguards of `addax down --delete`: a check for mounted volumes, and a confirmation that lists the data to be
+//! erased (deletion, rule 32).
 //!
 //! The list comes from the records that the agents keep of the replicas on their disks. It therefore needs neither a running
 //! cluster nor its API server, and includes orphans.
 //!
-//! *Failures.* The list states it if the records of a node are missing.
+//! *Failures.* If the records of a node are missing, the list says so.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
+use addax_agent::state::{cached_replicas, replica_cache_dir};
 use addax_api::{ResourceExt, Volume, VolumeAttachment};
 use addax_host::linux::plain_mount::find_mount;
 use addax_standalone::layout::{Cluster, Layout};
@@ -42,7 +44,7 @@ pub async fn check_mounts(layout: &Layout) -> Result<()> {
 }
 
 /// Lists the data of the cluster in `layout`, and fails unless `yes` is set or the user confirms its deletion.
-pub fn confirm_deletion(layout: &Layout, yes: bool, quiet: bool) -> Result<()> {
+pub fn confirm(layout: &Layout, yes: bool, quiet: bool) -> Result<()> {
     // Nothing is deleted from a directory without a cluster.
     let Some(cluster) = layout.load()? else { return Ok(()) };
     if !yes || !quiet {
@@ -56,15 +58,25 @@ pub fn confirm_deletion(layout: &Layout, yes: bool, quiet: bool) -> Result<()> {
     Ok(())
 }
 
+/// The replicas of one volume on this machine.
+#[derive(Default)]
+struct LocalReplicas {
+    /// Size of the largest replica, in bytes.
+    size: u64,
+    /// The disk of each replica, as `NODE/DISK`.
+    disks: Vec<String>,
+}
+
+/// Returns a table of the volumes with replicas on this machine, followed by the other effects of the deletion.
 fn describe(layout: &Layout, cluster: &Cluster) -> String {
-    let mut volumes: BTreeMap<String, (u64, Vec<String>)> = BTreeMap::new();
+    let mut volumes: BTreeMap<String, LocalReplicas> = BTreeMap::new();
     let mut notes = Vec::new();
     for node in cluster.nodes.iter().map(|node| &node.name) {
-        let records = layout.node_dir(node).join("agent/replicas");
-        for record in addax_agent::state::cached_replicas(&records) {
-            let (size, disks) = volumes.entry(output::printable(&record.volume)).or_default();
-            *size = record.size.max(*size);
-            disks.push(format!("{node}/{}", output::printable(&record.disk)));
+        let records = replica_cache_dir(&layout.agent_dir(node));
+        for record in cached_replicas(&records) {
+            let replicas = volumes.entry(output::printable(&record.volume)).or_default();
+            replicas.size = replicas.size.max(record.size);
+            replicas.disks.push(format!("{node}/{}", output::printable(&record.disk)));
         }
         let file = layout.disk_file(node);
         let is_own = file.strip_prefix(layout.dir()).is_ok_and(|path| !cluster.preexisting.contains(path));
@@ -95,7 +107,9 @@ fn describe(layout: &Layout, cluster: &Cluster) -> String {
     if volumes.is_empty() {
         return format!("No replicas are recorded on this machine.\n{notes}");
     }
-    let rows = volumes.into_iter().map(|(volume, (size, disks))| vec![volume, output::size(size), disks.join(", ")]);
+    let rows = volumes
+        .into_iter()
+        .map(|(volume, LocalReplicas { size, disks })| vec![volume, output::size(size), disks.join(", ")]);
     format!("{}\n{notes}", output::table(&["volume", "size", "replicas on this machine"], rows))
 }
 
@@ -121,7 +135,7 @@ mod tests {
             disk: "disk-1".to_owned(),
             ..ReplicaRecord::default()
         };
-        cache_replica(&layout.node_dir("node-1").join("agent/replicas"), &record).unwrap();
+        cache_replica(&replica_cache_dir(&layout.agent_dir("node-1")), &record).unwrap();
 
         let text = describe(&layout, &cluster);
         let line = |part: &str| text.lines().find(|line| line.contains(part)).unwrap_or_else(|| panic!("{text}"));
