@@ -47,19 +47,18 @@
 //! | first write to a cluster | fill, F if anything was filled; extent page | hole or cluster with the same content |
 //! | … without extent page | fill, F; extent page, F; chain | the same |
 //! | unmap of whole clusters, thin without parent | hole in the map; grace; extent page, F; clear; free | old data or zeroes |
-//! | rename, attribute, read-only, new parent | chain | old or new |
+//! | rename, attribute | chain | old or new |
 //! | expand a volume | (thick: clusters zeroed, F); new boundary extent page; F; chain; old page zeroed | old or new size |
 //! | shrink | pause I/O; new boundary extent page; F; chain; resume I/O; grace; clear, free | old or new size |
 //! | snapshot | pause I/O; snapshot chain with SNAPTMP and all clusters; volume chain with its parent and no clusters; resume I/O; snapshot chain without mark, read-only | before the second chain: the snapshot is not the volume's parent, so its root is zeroed. After it: snapshot kept, mark removed |
 //! | clone | chain | exists or not |
 //! | delete without clone | root page zeroed, F; grace; clear, free; pages zeroed | intact or deleted |
 //! | delete with a clone | snapshot chain with SNAPRM; pause the clone's I/O; new merged extent pages; F; clone chain with inherited clusters and new parent; resume I/O; snapshot root page zeroed, F; grace; clear and free the rest | before the second chain: mark removed. After it: the snapshot is not the clone's parent, so its root is zeroed |
-//! | inflate, decouple, flatten | like first writes, cluster by cluster; then F, chain without parent | content unchanged |
+//! | flatten | like first writes, cluster by cluster; then F, chain without parent | content unchanged |
 //! | rebase | like first writes, cluster by cluster; then F, chain with the new parent | content unchanged |
 //! | deduplicate | block writes to a batch; grace; compare with the parent; extent page; allow writes; grace; F; clear; free | content unchanged |
 //! | expand the store | super block with the new size, F | old or new size |
 //! | unload | masks, F; super block "clean", F | recovered, or clean |
-//! | destroy | super block zeroed, F; clear | intact or deleted |
 //!
 //! Repairs after a crash use the same writes (root page zeroed, F; extent page in place, F; chain). They are planned
 //! from the on-disk state, so a second crash only causes them to be repeated. They run before anything is allocated.
@@ -78,7 +77,7 @@
 //! | first write to whole subclusters | data and a record with its checksum, in any order; the record is settled only after both | recovery verifies the data, so the subclusters have the old or the new content |
 //! | overwrite of such a subcluster, until its record is settled | fill the rest of the cluster, F; record that settles the earlier ones, F; data | the checksum is no longer consulted |
 //! | unmap, thin | record; grace; F; clear; free | old data or zeroes |
-//! | inflate, decouple, flatten, rebase | as above, but the journal is written before the last flush, and an inflate makes a checkpoint | content unchanged |
+//! | flatten, rebase | as above, but the journal is written before the last flush | content unchanged |
 //! | exchange with an abandoned snapshot | block writes to a batch; settle; copy into the snapshot's clusters, F; records of the clone; records of the snapshot; settle | the clone's content is unchanged, and it owns the clusters that both list |
 //! | checkpoint | journal, F; extent pages, and chains for new ones; F; new tail, F | the records are applied again |
 //! | snapshot, resize, delete | pause I/O; checkpoint; then as above | no record refers to a map that has moved |

@@ -5,7 +5,7 @@
 //! [`Device::flush`] completes, and a power loss may drop any subset of unflushed writes. Writes of a metadata page
 //! (4096 bytes or more) must be atomic unless the store is redundant (see [`crate::crash`]).
 
-use std::{any::Any, future::Future, pin::Pin};
+use std::{future::Future, pin::Pin};
 
 /// A boxed future that is not `Send`.
 pub type LocalFuture<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
@@ -85,21 +85,6 @@ pub trait Device {
         })
     }
 
-    /// Copies `len` bytes from another device to this one. The default implementation reads and writes at most 1 MiB at
-    /// a time.
-    fn copy_from<'a>(&'a self, source: &'a dyn Device, from: u64, to: u64, len: u64) -> DeviceFuture<'a, ()> {
-        Box::pin(async move {
-            let mut done = 0;
-            while done < len {
-                let piece = (len - done).min(COPY_PIECE);
-                let data = source.read(from + done, piece as usize).await?;
-                self.write(to + done, &data).await?;
-                done += piece;
-            }
-            Ok(())
-        })
-    }
-
     /// Returns the first offset at or after `offset` that may contain data; everything before it reads as zeroes. The
     /// result may be `offset` itself (the default) and must not exceed `end`. Lets recovery skip the holes of a sparse
     /// file.
@@ -117,9 +102,6 @@ pub trait Device {
     fn preallocate(&self, _offset: u64, _len: u64) -> DeviceFuture<'_, ()> {
         Box::pin(async { Ok(()) })
     }
-
-    /// Allows an implementation to downcast the source in [`Device::copy_from`].
-    fn as_any(&self) -> &dyn Any;
 }
 
 /// Bytes per request in the default copy implementations.

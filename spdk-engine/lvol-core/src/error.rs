@@ -35,9 +35,9 @@ pub enum Error {
     /// A block is marked as lost, or a copy can neither read it nor mark it at the destination.
     #[error("a block at or after byte {0} of the volume is unreadable")]
     Unreadable(u64),
-    /// The external device that the volume is a clone of is absent.
-    #[error("the external device {0} is absent")]
-    NoExternal(String),
+    /// The volume depends on an external snapshot of SPDK. Such a volume can be listed and deleted, but not used.
+    #[error("the lvol depends on an external snapshot, which Addax cannot read; inflate the lvol with SPDK first")]
+    ExternalSnapshot,
     /// The store was unloaded, or an earlier failure left it unusable until it is loaded again.
     #[error("the store is not loaded")]
     Unloaded,
@@ -64,7 +64,7 @@ impl Error {
             Self::NotAStore(_) => 6,
             Self::Damaged(_) => 84,
             Self::Unreadable(_) => 61,
-            Self::NoExternal(_) | Self::Unloaded | Self::Device(DeviceError::Gone) => 19,
+            Self::ExternalSnapshot | Self::Unloaded | Self::Device(DeviceError::Gone) => 19,
             Self::Device(DeviceError::Io) => 5,
         }
     }

@@ -5,7 +5,7 @@
 //!
 //! Structural operations (snapshot, delete, resize, …) on one volume are mutually exclusive: as in SPDK, the second
 //! fails with [`Error::Busy`]. I/O continues during them, except while paused by [`crate::Hooks::quiesce`]. I/O to a
-//! degraded volume fails with [`Error::NoExternal`].
+//! degraded volume fails with [`Error::ExternalSnapshot`].
 
 use crate::{
     blob::{Blob, Fill},
@@ -237,6 +237,7 @@ impl Lvol {
     }
 
     /// Makes the volume permanently read-only.
+    #[cfg(any(test, feature = "testing"))]
     pub async fn set_read_only(&self) -> Result<(), Error> {
         let (inner, blob) = self.parts()?;
         inner.set_read_only(blob).await
@@ -286,24 +287,6 @@ impl Lvol {
         inner.prepare_delete(blob, part).await
     }
 
-    /// Allocates all clusters, copying data from the ancestors, and removes the parent. The volume becomes thick.
-    /// `progress` is called at the start and after each batch.
-    ///
-    /// Errors: [`Error::NoSpace`], [`Error::Busy`]. Clusters copied so far are kept.
-    pub async fn inflate(&self, progress: &dyn Fn(CopyProgress)) -> Result<(), Error> {
-        let (inner, blob) = self.parts()?;
-        inner.inflate(blob, progress).await
-    }
-
-    /// Copies the clusters that the direct parent owns, then makes the grandparent, if any, the parent. A clone of an
-    /// external device is fully inflated.
-    ///
-    /// Errors: [`Error::Invalid`] without parent, [`Error::NoSpace`], [`Error::Busy`].
-    pub async fn decouple_parent(&self, progress: &dyn Fn(CopyProgress)) -> Result<(), Error> {
-        let (inner, blob) = self.parts()?;
-        inner.decouple(blob, progress).await
-    }
-
     /// Returns the number of clusters that this volume reads from its ancestors.
     pub fn shared_clusters(&self) -> Result<u64, Error> {
         let (inner, blob) = self.parts()?;
@@ -314,38 +297,11 @@ impl Lvol {
     /// when none remains. The volume stays thin, and concurrent writes are allowed. Returns the cluster at which to
     /// continue, or `None` when the volume has no parent.
     ///
-    /// Errors: [`Error::Invalid`] if the volume is backed by an external device; [`Error::NoSpace`]; [`Error::Busy`].
+    /// Errors: [`Error::ExternalSnapshot`]; [`Error::NoSpace`]; [`Error::Busy`].
     /// Clusters copied so far are kept.
     pub async fn flatten(&self, part: CopyPart) -> Result<Option<u64>, Error> {
         let (inner, blob) = self.parts()?;
         inner.flatten(blob, part).await
-    }
-
-    /// Makes another snapshot of the same size the parent of this thin volume. The volume's unallocated clusters then
-    /// read from the new parent.
-    ///
-    /// Errors: [`Error::Exists`] if `snapshot` is already the parent; [`Error::Invalid`] if `snapshot` is not a
-    /// snapshot, differs in size or is a descendant, or if this volume is not thin; [`Error::Busy`].
-    pub async fn set_parent(&self, snapshot: &Lvol) -> Result<(), Error> {
-        let (inner, blob) = self.parts()?;
-        let (_, parent) = snapshot.parts()?;
-        if !Rc::ptr_eq(&self.inner, &snapshot.inner) {
-            return Err(Error::Invalid("the snapshot is in another store".into()));
-        }
-        if blob.map.records_checksums() {
-            inner.turn_on(parent).await?;
-        }
-        inner.set_parent(blob, parent).await
-    }
-
-    /// Copies the clusters that this volume owns, excluding those of its ancestors, to the same offsets of another
-    /// device. The volume must be read-only. `progress` is called at the start, with the total, and after each cluster.
-    ///
-    /// Errors: [`Error::NotPermitted`] when not read-only; [`Error::Invalid`] when the target is too small or its block
-    /// size does not divide the store's.
-    pub async fn shallow_copy(&self, target: &Rc<dyn Device>, progress: &dyn Fn(CopyProgress)) -> Result<(), Error> {
-        let (inner, blob) = self.parts()?;
-        inner.shallow_copy(blob, target, progress).await
     }
 
     /// Makes a read-only volume the parent of this thin volume without changing its content: clusters that would differ
@@ -378,7 +334,7 @@ impl Lvol {
 
     /// Returns one batch of the clusters in which this volume may differ from `base`, or from zeroes, at this moment.
     ///
-    /// Errors: [`Error::Invalid`] if either is backed by an external device.
+    /// Errors: [`Error::ExternalSnapshot`].
     pub fn difference(&self, base: Option<&Lvol>, part: CopyPart) -> Result<Difference, Error> {
         let (inner, blob) = self.parts()?;
         inner.difference(blob, self.blob_in_same_store(base)?, part)

@@ -105,8 +105,7 @@ pub enum Place {
     Own(u32),
     /// In this disk cluster, which belongs to an ancestor snapshot and must not be written.
     Ancestor(u32),
-    /// On the external device at the end of the chain, at the same offset. Offsets beyond the device's end read as
-    /// zeroes.
+    /// On an external snapshot of SPDK at the end of the chain. Addax cannot read it.
     External,
     /// Unallocated; reads as zeroes.
     Zeroes,
@@ -122,33 +121,6 @@ impl Place {
     }
 }
 
-/// An external device that a chain of clones ends in.
-#[derive(Debug)]
-pub struct External {
-    id: String,
-    size: AtomicU64,
-}
-
-impl External {
-    pub(crate) fn new(id: String) -> Self {
-        Self { id, size: AtomicU64::new(0) }
-    }
-
-    /// Returns the device's ID, which is the UUID of a bdev.
-    pub fn id(&self) -> &str {
-        &self.id
-    }
-
-    /// Returns the device's size in bytes, or 0 while it is absent.
-    pub fn size(&self) -> u64 {
-        self.size.load(Ordering::Acquire)
-    }
-
-    pub(crate) fn set_size(&self, bytes: u64) {
-        self.size.store(bytes, Ordering::Release);
-    }
-}
-
 /// The data source for the holes of a map.
 #[derive(Clone, Debug)]
 pub enum Backing {
@@ -156,8 +128,8 @@ pub enum Backing {
     Zeroes,
     /// The map of the parent snapshot.
     Parent(Arc<Map>),
-    /// An external device.
-    External(Arc<External>),
+    /// An external snapshot of SPDK, which Addax cannot read.
+    External,
 }
 
 /// One version of a map: its size, chunks and backing.
@@ -383,13 +355,13 @@ impl Map {
         MapView { map: self.clone(), generation, table, parent: None }
     }
 
-    /// The external device behind this map, however far down the chain.
-    pub fn external(self: &Arc<Self>) -> Option<Arc<External>> {
+    /// Whether the chain of parents ends in an external snapshot.
+    pub(crate) fn ends_in_external(&self) -> bool {
         let mut table = self.table();
         loop {
             table = match table.backing() {
-                Backing::Zeroes => return None,
-                Backing::External(external) => return Some(external.clone()),
+                Backing::Zeroes => return false,
+                Backing::External => return true,
                 Backing::Parent(map) => map.table(),
             };
         }
@@ -515,54 +487,32 @@ impl MapView {
         found
     }
 
-    /// Returns the subclusters that may hold data; the others read as zeroes. An external device counts as data up to its
-    /// end, and everywhere while it is absent. `cluster_size` is in bytes.
-    pub fn data(&mut self, cluster: u64, cluster_size: u64) -> u32 {
-        let mut is_external = false;
-        let data = self.subclusters_in(cluster, |place| {
-            is_external |= place == Place::External;
-            place != Place::Zeroes
-        });
-        if is_external && !self.external_reaches(cluster, cluster_size) {
-            return self.subclusters_in(cluster, |place| place.cluster().is_some());
-        }
-        data
+    /// Returns the subclusters that may hold data; the others read as zeroes. An external snapshot counts as data.
+    pub fn data(&mut self, cluster: u64) -> u32 {
+        self.subclusters_in(cluster, |place| place != Place::Zeroes)
     }
 
     /// Returns what [`Self::data`] would return if the volume's own entry were a hole.
-    pub(crate) fn data_below(&mut self, cluster: u64, cluster_size: u64) -> u32 {
+    pub(crate) fn data_below(&mut self, cluster: u64) -> u32 {
         self.refresh();
-        if let Ok(parent) = self.behind() {
-            return parent.data(cluster, cluster_size);
-        }
-        if self.external_reaches(cluster, cluster_size) { ALL } else { 0 }
-    }
-
-    /// Whether the chain ends in an external device that is absent or includes the start of the cluster.
-    fn external_reaches(&mut self, cluster: u64, cluster_size: u64) -> bool {
-        let mut view = self;
-        loop {
-            view.refresh();
-            if let Backing::External(external) = view.table.backing() {
-                let size = external.size();
-                return size == 0 || cluster < size.div_ceil(cluster_size);
-            }
-            let Ok(parent) = view.behind() else { return false };
-            view = parent;
+        match self.behind() {
+            Ok(parent) => parent.data(cluster),
+            Err(Place::Zeroes) => 0,
+            Err(_) => ALL,
         }
     }
 
     /// The first cluster of a range that has [data](Self::data); the clusters before it read as zeroes.
     ///
     /// Scanning a range that was never allocated costs one check per [`CHUNK`] clusters for each map in the chain.
-    pub fn first_data(&mut self, range: Range<u64>, cluster_size: u64) -> Option<u64> {
+    pub fn first_data(&mut self, range: Range<u64>) -> Option<u64> {
         let end = range.end.min(self.clusters());
         let mut start = range.start;
         while start < end {
             let mut until = end.min(start + WINDOW);
-            if let Some(first) = self.first_entry(start..until, cluster_size) {
+            if let Some(first) = self.first_entry(start..until) {
                 until = until.min((first + 1).next_multiple_of(CHUNK));
-                if let Some(found) = (first..until).find(|cluster| self.data(*cluster, cluster_size) != 0) {
+                if let Some(found) = (first..until).find(|cluster| self.data(*cluster) != 0) {
                     return Some(found);
                 }
             }
@@ -572,7 +522,7 @@ impl MapView {
     }
 
     /// The first cluster of a range that is not a hole in the whole chain.
-    fn first_entry(&mut self, range: Range<u64>, cluster_size: u64) -> Option<u64> {
+    fn first_entry(&mut self, range: Range<u64>) -> Option<u64> {
         let mut view = self;
         let mut end = range.end;
         let mut found = None;
@@ -583,10 +533,7 @@ impl MapView {
                 found = Some(cluster);
                 end = cluster;
             }
-            if matches!(view.table.backing(), Backing::External(_))
-                && range.start < end
-                && view.external_reaches(range.start, cluster_size)
-            {
+            if matches!(view.table.backing(), Backing::External) && range.start < end {
                 return Some(range.start);
             }
             let Ok(parent) = view.behind() else { return found };
@@ -598,7 +545,7 @@ impl MapView {
     fn behind(&mut self) -> Result<&mut MapView, Place> {
         match self.table.backing() {
             Backing::Zeroes => Err(Place::Zeroes),
-            Backing::External(_) => Err(Place::External),
+            Backing::External => Err(Place::External),
             Backing::Parent(map) => Ok(self.parent.get_or_insert_with(|| Box::new(map.view()))),
         }
     }
@@ -635,40 +582,34 @@ mod tests {
 
     #[test]
     fn the_first_data_of_a_range_is_where_lookups_find_it() {
-        let external = Arc::new(External::new("e".into()));
-        let mut backing = Backing::External(external.clone());
-        // The middle map is the shortest, so it hides cluster 1500 of its parent.
-        for (clusters, allocated) in [(2000, [511, 1500]), (1100, [512, 1099]), (5000, [700, 4999])] {
-            let table = Table::new(clusters, backing);
-            allocated.into_iter().for_each(|cluster| assert_eq!(table.set(cluster, 9), Entry::HOLE));
-            backing = Backing::Parent(Arc::new(Map::new(table)));
-        }
-        let mut view = Arc::new(Map::new(Table::new(6000, backing))).view();
-        let borders = [0, 2, 3, 511, 512, 513, 700, 701, 1099, 1100, 1501, 4999, 5000, 6000, 7000];
-        for (size, shown) in [(0, u64::MAX), (2 * 4096 + 1, 3)] {
-            external.set_size(size);
+        for bottom in [Backing::Zeroes, Backing::External] {
+            let mut backing = bottom.clone();
+            // The middle map is the shortest, so it hides cluster 1500 of its parent.
+            for (clusters, allocated) in [(2000, [511, 1500]), (1100, [512, 1099]), (5000, [700, 4999])] {
+                let table = Table::new(clusters, backing);
+                allocated.into_iter().for_each(|cluster| assert_eq!(table.set(cluster, 9), Entry::HOLE));
+                backing = Backing::Parent(Arc::new(Map::new(table)));
+            }
+            let mut view = Arc::new(Map::new(Table::new(6000, backing))).view();
+            let borders = [0, 2, 3, 511, 512, 513, 700, 701, 1099, 1100, 1501, 4999, 5000, 6000, 7000];
             for range in borders.into_iter().flat_map(|start| borders.map(|end| start..end)) {
-                let expected = range.clone().find(|cluster| match view.locate(*cluster, 0).0 {
-                    Place::External => *cluster < shown,
-                    place => place != Place::Zeroes,
-                });
-                assert_eq!(view.first_data(range.clone(), 4096), expected, "{range:?}, external size {size}");
+                let expected = range.clone().find(|cluster| view.locate(*cluster, 0).0 != Place::Zeroes);
+                assert_eq!(view.first_data(range.clone()), expected, "{range:?} over {bottom:?}");
             }
         }
     }
 
     #[test]
     fn a_view_notices_a_replaced_table_and_a_replaced_parent() {
-        let external = Arc::new(External::new("e".into()));
-        let parent = Arc::new(Map::new(Table::new(10, Backing::External(external))));
+        let parent = Arc::new(Map::new(Table::new(10, Backing::External)));
         let child = Arc::new(Map::new(Table::new(10, Backing::Parent(parent.clone()))));
         let mut view = child.view();
         assert_eq!(view.locate(3, 0).0, Place::External);
-        assert_eq!(child.external().unwrap().id(), "e");
+        assert!(child.ends_in_external());
         parent.replace(Table::new(10, Backing::Zeroes));
         assert_eq!(view.locate(3, 0).0, Place::Zeroes);
         child.replace(child.table().with_backing(Backing::Zeroes));
-        assert!(child.external().is_none());
+        assert!(!child.ends_in_external());
     }
 
     #[test]
@@ -697,12 +638,12 @@ mod tests {
         let mut view = child.view();
         let expected = [(Place::Ancestor(5), 4), (Place::Own(7), 4), (Place::Ancestor(5), 16), (Place::Zeroes, 8)];
         assert_eq!([0, 4, 8, 24].map(|subcluster| view.locate(700, subcluster)), expected);
-        assert_eq!((view.data(701, 4096), view.data_below(701, 4096)), (!0xf, ALL));
+        assert_eq!((view.data(701), view.data_below(701)), (!0xf, ALL));
         assert_eq!(view.writable(700, 0x010), None);
         child.table().unguard(700);
         assert_eq!((view.writable(700, 0x010), view.writable(700, 0x018), view.plain(700)), (Some(7), None, None));
         child.table().set(700, Entry::ZEROES);
-        assert_eq!(view.first_data(0..1000, 4096), Some(701));
+        assert_eq!(view.first_data(0..1000), Some(701));
     }
 
     #[test]

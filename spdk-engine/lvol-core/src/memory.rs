@@ -2,7 +2,6 @@
 
 use crate::device::{Device, DeviceError, DeviceFuture};
 use std::{
-    any::Any,
     cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet},
 };
@@ -305,10 +304,6 @@ impl Device for MemoryDevice {
             let next = self.pieces.borrow().range(offset / PIECE..).next().map_or(end, |(n, _)| n * PIECE);
             Ok(next.clamp(offset, end.max(offset)))
         })
-    }
-
-    fn as_any(&self) -> &dyn Any {
-        self
     }
 }
 

@@ -234,9 +234,9 @@ pub struct LvolInfo {
     pub is_snapshot: bool,
     /// Whether it has a parent snapshot.
     pub is_clone: bool,
-    /// Whether its (nearest) parent is an external device.
+    /// Whether its (nearest) parent is an external snapshot of SPDK.
     pub is_esnap_clone: bool,
-    /// Whether an external device that it needs is absent.
+    /// Whether its chain of parents ends in an external snapshot, so that it cannot be read or written.
     pub is_degraded: bool,
     /// Parent snapshot.
     pub parent: Option<BlobId>,
@@ -244,8 +244,6 @@ pub struct LvolInfo {
     pub parent_name: Option<String>,
     /// Blob IDs of the volume's clones, in ascending order.
     pub clones: Vec<BlobId>,
-    /// Identity of the external device that it is a clone of: the UUID of a bdev.
-    pub external: Option<String>,
     /// How freed clusters are cleared.
     pub clear_method: ClearMethod,
 }

@@ -14,7 +14,6 @@
 //! *Failures.* A disk may hang, fail a request ([`Failure`]), and have blocks with an unreadable sector or a flipped bit
 //! until they are rewritten ([`Damage`]). [`crate::atlas`] decides which blocks may be damaged.
 
-use std::any::Any;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -568,9 +567,6 @@ impl Bdev for SimDisk {
     }
     fn config(&self) -> Option<(&'static str, Value)> {
         None
-    }
-    fn as_any(&self) -> &dyn Any {
-        self
     }
 }
 

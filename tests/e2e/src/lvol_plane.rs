@@ -20,9 +20,6 @@ use crate::spdk::{BareTarget, free_port};
 pub const STORE: &str = "store";
 /// The base device's name.
 const BASE: &str = "base";
-/// The external device's name and UUID.
-const EXTERNAL: &str = "external";
-const EXTERNAL_UUID: &str = "3c1d7f6a-92a4-4f65-8e3e-5b8f0a6d2e11";
 const NQN: &str = "nqn.2014-08.io.addax:test:lvol";
 const MIB: u64 = 1 << 20;
 
@@ -59,15 +56,13 @@ pub struct Disk {
 pub type Uuids = BTreeMap<VolId, String>;
 
 impl Disk {
-    /// Creates an empty image of `size_mib`, and an external device of `external_mib` filled with `external_tag`.
+    /// Creates an empty image of `size_mib`.
     ///
     /// # Errors
     /// The files cannot be created.
-    pub fn new(tree: &Path, block_size: usize, size_mib: u64, external_mib: u64, external_tag: u32) -> Result<Self> {
+    pub fn new(tree: &Path, block_size: usize, size_mib: u64) -> Result<Self> {
         let directory = tempfile::tempdir()?;
         fs::File::create(directory.path().join("image"))?.set_len(size_mib * MIB)?;
-        let blocks = external_mib * MIB / block_size as u64;
-        fs::write(directory.path().join("external"), pattern::blocks(block_size, 0, blocks, external_tag))?;
         Ok(Self { directory, block_size, tree: tree.to_owned() })
     }
 
@@ -113,18 +108,9 @@ impl Plane {
             Process::Spdk(target) => target.socket(),
         };
         let plane = Self { process, socket, port: free_port()?, block_size: disk.block_size, kind };
-        let device = |name: &str, file: &str, uuid: Option<&str>| {
-            let path = disk.directory.path().join(file);
-            // Enable unmap. Without it, SPDK exposes old data in reused clusters.
-            let mut params = json!({"name": name, "filename": path, "block_size": disk.block_size, "fallocate": true});
-            if let Some(uuid) = uuid {
-                params["uuid"] = json!(uuid);
-            }
-            params
-        };
-        plane.rpc("bdev_aio_create", device(EXTERNAL, "external", Some(EXTERNAL_UUID)))?;
-        plane.rpc("bdev_wait_for_examine", Value::Null)?;
-        plane.rpc("bdev_aio_create", device(BASE, "image", None))?;
+        // Enable unmap. Without it, SPDK exposes old data in reused clusters.
+        let device = json!({"name": BASE, "filename": disk.image(), "block_size": disk.block_size, "fallocate": true});
+        plane.rpc("bdev_aio_create", device)?;
         plane.rpc("bdev_wait_for_examine", Value::Null)?;
         plane.rpc("nvmf_create_transport", json!({"trtype": "TCP"}))?;
         let subsystem = json!({"nqn": NQN, "allow_any_host": true, "serial_number": "ADDAX-TEST", "max_namespaces": 4});
@@ -214,10 +200,6 @@ impl Plane {
                 let params = json!({"snapshot_name": of(vol)?, "clone_name": name});
                 Some((*id, self.rpc("bdev_lvol_clone", params)?))
             }
-            Call::CloneExternal { id, name } => {
-                let params = json!({"bdev": EXTERNAL, "lvs_name": STORE, "clone_name": name});
-                Some((*id, self.rpc("bdev_lvol_clone_bdev", params)?))
-            }
             _ => {
                 self.change(call, &of)?;
                 None
@@ -239,15 +221,8 @@ impl Plane {
             Call::Resize { vol, clusters } => {
                 self.rpc("bdev_lvol_resize", json!({"name": of(vol)?, "size_in_mib": clusters}))?;
             }
-            Call::Inflate { vol } => drop(self.rpc("bdev_lvol_inflate", json!({"name": of(vol)?}))?),
-            Call::Decouple { vol } => drop(self.rpc("bdev_lvol_decouple_parent", json!({"name": of(vol)?}))?),
             Call::Rename { vol, name } => {
                 self.rpc("bdev_lvol_rename", json!({"old_name": of(vol)?, "new_name": name}))?;
-            }
-            Call::ReadOnly { vol } => drop(self.rpc("bdev_lvol_set_read_only", json!({"name": of(vol)?}))?),
-            Call::SetParent { vol, parent } => {
-                let params = json!({"lvol_name": of(vol)?, "parent_name": of(parent)?});
-                self.rpc("bdev_lvol_set_parent", params)?;
             }
             other => bail!("{other:?} is no call by RPC"),
         }
@@ -292,10 +267,8 @@ impl Plane {
                 Parent::Vol(parent) => model.volumes.get(&parent).map(|parent| json!(parent.name)).unwrap_or_default(),
                 _ => Value::Null,
             };
-            let seen =
-                json!([lvol["name"], size, driver["thin_provision"], driver["base_snapshot"], driver["esnap_clone"]]);
-            let external = volume.parent == Parent::External;
-            let expected = json!([volume.name, volume.clusters * MIB, volume.thin, parent, external]);
+            let seen = json!([lvol["name"], size, driver["thin_provision"], driver["base_snapshot"]]);
+            let expected = json!([volume.name, volume.clusters * MIB, volume.thin, parent]);
             ensure!(seen == expected, "lvol {vol} is {seen} in place of {expected}");
             allocated.insert(*vol, lvol["num_allocated_clusters"].as_u64().unwrap_or(0));
         }

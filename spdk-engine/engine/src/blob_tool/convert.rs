@@ -12,7 +12,6 @@ use std::rc::Rc;
 use blobstore_format::check::{Severity, check};
 use blobstore_format::image::read_super;
 use lvol_core::device::Device;
-use lvol_core::store::no_external;
 use lvol_core::{CopyProgress, Error, LoadOptions, NoHooks, Store};
 use serde::Serialize;
 
@@ -59,7 +58,7 @@ pub(super) fn convert(path: &Path, offset: u64) -> Result<Conversion, String> {
             let (cause, action) = match (&error, device.first_error.take()) {
                 (_, Some(cause)) => (cause.to_string(), "fix the cause"),
                 (Error::NoSpace(_), None) => (error.to_string(), "delete snapshots or volumes on this disk"),
-                (Error::NoExternal(_), None) => (error.to_string(), "inflate the clones of that device"),
+                (Error::ExternalSnapshot, None) => (error.to_string(), "inflate the clones of that device"),
                 (_, None) => (error.to_string(), "fix the cause"),
             };
             Err(format!("the conversion failed: {cause}; all lvols keep their content, so {action} and try again"))
@@ -75,7 +74,7 @@ fn damaged(reason: &dyn fmt::Display) -> String {
 
 /// Returns the number of clusters that were filled.
 async fn fill_and_convert(device: Rc<dyn Device>) -> Result<u64, Error> {
-    let (store, _) = Store::load(device, Rc::new(NoHooks), LoadOptions::default(), no_external(), &|_| {}).await?;
+    let (store, _) = Store::load(device, Rc::new(NoHooks), LoadOptions::default(), &|_| {}).await?;
     let reported = Cell::new(None);
     let filled = Cell::new(0);
     let progress = |CopyProgress { copied_clusters, total_clusters }| {

@@ -3,7 +3,6 @@
 //! A command holds the locks that an agent and a data plane take on their disks, so neither opens the disk meanwhile. It
 //! also looks for processes that have the disk open, but cannot see those of other machines or PID namespaces.
 
-use std::any::Any;
 use std::cell::RefCell;
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -136,9 +135,5 @@ impl Device for FileDevice {
 
     fn flush(&self) -> DeviceFuture<'_, ()> {
         self.complete(self.image.file.sync_data())
-    }
-
-    fn as_any(&self) -> &dyn Any {
-        self
     }
 }

@@ -10,7 +10,6 @@ use std::fmt;
 use std::rc::Rc;
 
 use clap::Args;
-use lvol_core::store::no_external;
 use lvol_core::{BlobId, Error, LoadOptions, LoadProgress, Lvol, NoHooks, Salvage, Store};
 use serde::Serialize;
 use uuid::Uuid;
@@ -107,7 +106,7 @@ impl Repair {
             }
         };
         Ok(futures::executor::block_on(async {
-            let (store, mut report) = Store::load(device, Rc::new(NoHooks), options, no_external(), &progress).await?;
+            let (store, mut report) = Store::load(device, Rc::new(NoHooks), options, &progress).await?;
             // Only the metadata area of a replica has a label. Without its superblocks, no engine reads the replica (rule 24).
             for area in store.lvols().iter().filter(|lvol| distrusts_replicas && !lvol.label().is_empty()) {
                 area.write_zeroes(0, area.size_bytes()).await?;

@@ -6,7 +6,6 @@
 use super::{Blob, Inner};
 use crate::{
     alloc::Clusters,
-    device::Device,
     error::Error,
     injected::{self, Bug},
     lost::Span,
@@ -19,7 +18,7 @@ use blobstore_format::{
     checksums::{BLOCK, Sum},
     entry::{ALL, runs_of},
 };
-use std::{cell::Cell, rc::Rc};
+use std::cell::Cell;
 
 /// What an entry must store. Without a journal, the result is always a plain entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,7 +72,7 @@ impl Inner {
         let old = view.entry(cluster);
         let subclusters = match fill {
             Fill::Detached if old.inherited() == 0 => return None,
-            Fill::Detached if self.journal.is_some() => view.data(cluster, self.cluster_size()),
+            Fill::Detached if self.journal.is_some() => view.data(cluster),
             Fill::Mergeable => {
                 let Backing::Parent(parent) = blob.map.table().backing().clone() else { return None };
                 let below = parent.table().entry(cluster);
@@ -125,40 +124,19 @@ impl Inner {
                         let can_wait = !matches!(fill, Fill::Urgent(_));
                         self.copy_span(blob, Span::new(from, start + within, len), filling.at, can_wait).await?;
                     }
-                    Place::External => {
-                        let from = filling.cluster * self.cluster_size() + within;
-                        let (device, shown) = self.external_of(blob, from, len)?;
-                        if shown > 0 {
-                            self.device.copy_from(&*device, from, to, shown).await?;
-                        }
-                        if shown < len {
-                            self.device.write_zeroes(to + shown, len - shown).await?;
-                        }
-                    }
+                    Place::External => return Err(Error::ExternalSnapshot),
                     Place::Zeroes if filling.is_zeroed && self.records(blob) => {}
                     Place::Zeroes if filling.is_zeroed || injected::is(Bug::NoZeroing) => continue,
                     Place::Zeroes if len == self.cluster_size() => self.make_zero(filling.at, 1).await?,
                     Place::Zeroes => self.zero_bytes(to, len).await?,
                 }
-                if place.cluster().is_none() && self.records(blob) {
-                    let sum = if place == Place::Zeroes { Sum::of(&[0; BLOCK as usize]) } else { Sum::UNKNOWN };
-                    self.assign(to, len, sum).await?;
+                if place == Place::Zeroes && self.records(blob) {
+                    self.assign(to, len, Sum::of(&[0; BLOCK as usize])).await?;
                 }
                 wrote.set(true);
             }
         }
         Ok(())
-    }
-
-    /// Returns the blob's external device, and how many of the `len` bytes at `offset` are within that device.
-    pub(crate) fn external_of(&self, blob: &Blob, offset: u64, len: u64) -> Result<(Rc<dyn Device>, u64), Error> {
-        let Some(external) = blob.map.external() else {
-            return Err(Error::NoExternal("of the volume".into()));
-        };
-        let device = self.external(external.id()).device.borrow().clone();
-        let device = device.ok_or_else(|| Error::NoExternal(external.id().to_owned()))?;
-        let shown = device.size_bytes().saturating_sub(offset).min(len);
-        Ok((device, shown))
     }
 
     /// Zeroes a run of clusters, unless the device reports that the run is a hole.

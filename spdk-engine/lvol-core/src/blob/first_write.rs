@@ -311,14 +311,13 @@ impl Inner {
         released: &mut Vec<u32>,
         guarded: &mut Vec<u64>,
     ) -> Result<(), Error> {
-        let size = self.cluster_size();
         let mut view = blob.map.view();
         for (cluster, subclusters) in clusters.filter(|(_, subclusters)| *subclusters != 0) {
             // The next step depends on state that can change at every await.
             let mut next_step = || {
                 let old = view.entry(cluster);
                 let tentative = journal.guard(blob, cluster).filter(|guard| guard.tentative != 0);
-                match (trimmed(old, subclusters, view.data_below(cluster, size), blob.keep_clusters.get()), tentative) {
+                match (trimmed(old, subclusters, view.data_below(cluster), blob.keep_clusters.get()), tentative) {
                     (new, _) if new == Some(old) || !blob.thin() => TrimStep::Done,
                     (None, _) => TrimStep::Detach,
                     (Some(new), Some(guard)) if new.cluster() != 0 => TrimStep::Settle(guard.settled_at),

@@ -75,17 +75,6 @@ fn pieces(offset: u64, len: u64, cluster_size: u64) -> impl Iterator<Item = Piec
     })
 }
 
-/// Reads a byte range that need not be aligned to the device's block size.
-async fn read_bytes(device: &dyn Device, offset: u64, len: u64) -> Result<Vec<u8>, DeviceError> {
-    let block = u64::from(device.block_size().max(1));
-    let start = offset / block * block;
-    let end = (offset + len).next_multiple_of(block);
-    let mut bytes = device.read(start, (end - start) as usize).await?;
-    bytes.drain(..(offset - start) as usize);
-    bytes.truncate(len as usize);
-    Ok(bytes)
-}
-
 impl Inner {
     /// Checks that a request lies within the blob and is aligned to the I/O unit.
     pub(crate) fn check_range(&self, blob: &Blob, offset: u64, len: u64) -> Result<(), Error> {
@@ -136,13 +125,7 @@ impl Inner {
                     bytes.extend(self.read_span(blob, span).await?);
                 }
                 Place::Zeroes => {}
-                Place::External => {
-                    let offset = piece.cluster * self.cluster_size() + at;
-                    let (device, shown) = self.external_of(blob, offset, end - at)?;
-                    if shown > 0 {
-                        bytes.extend(read_bytes(&*device, offset, shown).await?);
-                    }
-                }
+                Place::External => return Err(Error::ExternalSnapshot),
             }
             bytes.resize((end - piece.at) as usize, 0);
         }
@@ -217,7 +200,7 @@ impl Inner {
                 self.sync_journal(journal).await?;
                 self.release_guard(journal, blob, cluster);
                 return Ok(());
-            } else if is_zeroing && blob.map.view().data(cluster, self.cluster_size()) & touched == 0 {
+            } else if is_zeroing && blob.map.view().data(cluster) & touched == 0 {
                 // A concurrent unmap has released the cluster. Its record must be written too.
                 return match &self.journal {
                     Some(journal) => self.sync_journal(journal).await,
@@ -273,7 +256,7 @@ impl Inner {
         loop {
             // A cluster that is being released is a hole in the map before it is one on the disk, so it has to be waited for.
             let busy = blob.busy.borrow().range(left.clone()).next().copied();
-            let Some(first) = view.first_data(left.start..busy.unwrap_or(left.end), size).or(busy) else { break };
+            let Some(first) = view.first_data(left.start..busy.unwrap_or(left.end)).or(busy) else { break };
             left.start = (first + 1).next_multiple_of(step).min(left.end);
             let from = offset.max(first * size);
             let to = (offset + len).min(left.start * size);
@@ -283,7 +266,7 @@ impl Inner {
                 None => self.release(blob, pieces().filter(|p| p.len == size).map(|p| p.cluster).collect()).await?,
             }
             let with_data = pieces().flat_map(|piece| {
-                runs_of(view.data(piece.cluster, size) & piece.touched(subcluster)).map(move |run| {
+                runs_of(view.data(piece.cluster) & piece.touched(subcluster)).map(move |run| {
                     let at = piece.at.max(u64::from(run.start) * subcluster);
                     let end = (piece.at + piece.len).min(u64::from(run.end) * subcluster);
                     Piece { at, len: end - at, ..piece }

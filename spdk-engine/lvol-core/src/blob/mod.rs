@@ -55,7 +55,7 @@ pub(crate) struct Blob {
     pub(crate) locked: Cell<bool>,
     /// Whether the blob was deleted.
     pub(crate) removed: Cell<bool>,
-    /// Prevents unmap from freeing clusters while an inflate depends on them.
+    /// Prevents unmap from freeing clusters while a rebase depends on them.
     pub(crate) keep_clusters: Cell<bool>,
     /// Clusters of this blob that are being allocated or released.
     pub(crate) busy: RefCell<BTreeSet<u64>>,

@@ -105,7 +105,7 @@ impl Lvol {
         let replace = replace && inner.checksums.shared.has_lost_records();
         let mut view = blob.map.view();
         let mut left = range.start / CLUSTER..range.end.div_ceil(CLUSTER);
-        while let Some(cluster) = view.first_data(left.clone(), CLUSTER).filter(|_| inner.verifies(blob)) {
+        while let Some(cluster) = view.first_data(left.clone()).filter(|_| inner.verifies(blob)) {
             left.start = cluster + 1;
             let _inside = self.enter(false).await?;
             // An exchange would leave the new checksums behind in the old cluster.

@@ -107,7 +107,7 @@ impl Loader<'_> {
             blobs: BTreeMap::new(),
             names: HashMap::new(),
             uuids: HashMap::new(),
-            externals: HashMap::new(),
+            has_external_clones: false,
             name: names.name,
             uuid: names.uuid,
         };

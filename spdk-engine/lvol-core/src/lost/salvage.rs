@@ -122,9 +122,7 @@ impl Inner {
 
     /// Reads everything that is readable in a byte range of a blob.
     pub(crate) async fn salvage(&self, blob: &Blob, offset: u64, len: usize) -> Result<Salvaged, Error> {
-        if blob.map.external().is_some() {
-            return Ok(Salvaged { offset, data: self.read(blob, offset, len).await?, unreadable: Vec::new() });
-        }
+        self.check_external(blob)?;
         self.check_range(blob, offset, len as u64)?;
         let mut data = vec![0; len];
         let mut unreadable = Vec::new();

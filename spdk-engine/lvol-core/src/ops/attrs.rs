@@ -58,6 +58,7 @@ impl Inner {
         Ok(())
     }
 
+    #[cfg(any(test, feature = "testing"))]
     pub(crate) async fn set_read_only(&self, blob: &Rc<Blob>) -> Result<(), Error> {
         let _operation = self.begin(&[blob])?;
         if blob.data_read_only() {

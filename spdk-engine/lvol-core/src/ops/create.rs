@@ -1,9 +1,8 @@
-//! New volumes: thick, thin, and clones of external devices.
+//! New volumes: thick or thin.
 
-use super::{Draft, set_parent};
+use super::Draft;
 use crate::{
     blob::{Blob, Fresh},
-    device::Device,
     error::Error,
     lvol::Lvol,
     map::Table,
@@ -16,7 +15,6 @@ use blobstore_format::{
     metadata::{Extents, Parent},
 };
 use std::rc::Rc;
-use uuid::Uuid;
 
 impl Store {
     /// Creates a volume. A thick volume's clusters are allocated immediately and read as zeroes.
@@ -32,46 +30,6 @@ impl Store {
         let blob = inner.create_blob(draft, md, clusters, Parent::None).await?;
         Ok(Lvol::new(&self.inner, &blob))
     }
-
-    /// Creates a clone of an external device: a thin volume of `size_bytes` whose unwritten ranges read from that
-    /// device. `external_id` is the device's UUID as text, and `external` is the device, if it is present.
-    ///
-    /// Errors: [`Error::Exists`]; [`Error::Invalid`] when the size is not a multiple of the cluster size.
-    pub async fn clone_external(
-        &self,
-        external_id: &str,
-        size_bytes: u64,
-        external: Option<Rc<dyn Device>>,
-        name: &str,
-        uuid: Uuid,
-    ) -> Result<Lvol, Error> {
-        let inner = &*self.inner;
-        let _operation = inner.begin(&[])?;
-        let draft = inner.draft(name, uuid).await?;
-        if !size_bytes.is_multiple_of(inner.cluster_size()) {
-            let size = inner.cluster_size();
-            return Err(Error::Invalid(format!("{size_bytes} bytes are not a multiple of the cluster size, {size}")));
-        }
-        let clusters = inner.size_in_clusters(size_bytes)?;
-        let parent = Parent::External(external_value(external_id)?);
-        let mut md = draft.metadata(true)?;
-        set_parent(&mut md, &parent);
-        let blob = inner.create_blob(draft, md, clusters, parent).await?;
-        if let Some(device) = external {
-            self.attach_external(external_id, device).await;
-        }
-        Ok(Lvol::new(&self.inner, &blob))
-    }
-}
-
-/// Encodes an external device's ID as an EXTSNAP value: its text followed by a NUL.
-pub(super) fn external_value(id: &str) -> Result<Vec<u8>, Error> {
-    if id.is_empty() || id.len() > 255 || id.contains('\0') {
-        return Err(Error::Invalid(format!("{id:?} does not name an external device; 1 to 255 bytes are allowed")));
-    }
-    let mut value = id.as_bytes().to_vec();
-    value.push(0);
-    Ok(value)
 }
 
 impl Inner {

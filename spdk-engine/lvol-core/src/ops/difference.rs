@@ -31,9 +31,7 @@ impl Inner {
         self.check_loaded()?;
         for one in base.map(Rc::as_ref).into_iter().chain([blob]) {
             one.check()?;
-            if one.map.external().is_some() {
-                return Err(Error::Invalid(format!("{:?} is backed by an external device", one.name())));
-            }
+            self.check_external(one)?;
         }
         let clusters = blob.num_clusters();
         let mut view = blob.map.view();
@@ -41,14 +39,14 @@ impl Inner {
         // Both volumes read as zeroes before the first cluster with data.
         let mut next = clusters.min(part.first.saturating_add(MAX_SKIPPED_CLUSTERS)).max(part.first);
         for view in under.iter_mut().chain([&mut view]) {
-            next = view.first_data(part.first..next, self.cluster_size()).unwrap_or(next);
+            next = view.first_data(part.first..next).unwrap_or(next);
         }
         let end = clusters.min(next.saturating_add(MAX_SCANNED_CLUSTERS));
         let mut differing = Vec::new();
         while next < end && (differing.len() as u64) < part.most.max(1) {
             let subclusters = match &mut under {
                 Some(under) => view.differences(under, next),
-                None => view.data(next, self.cluster_size()),
+                None => view.data(next),
             };
             if subclusters != 0 {
                 differing.push(next);
@@ -110,7 +108,7 @@ impl Inner {
     /// slow, and clusters cannot be freed while this read is in flight.
     async fn read_shown(&self, blob: &Blob, n: u64, from: u64, len: usize) -> Result<Option<Salvaged>, Error> {
         let size = self.cluster_size();
-        let has_data = blob.map.view().data(n, size) != 0;
+        let has_data = blob.map.view().data(n) != 0;
         let data = if has_data { Some(self.salvage(blob, n * size + from, len).await?) } else { None };
         // A deletion may have passed the cluster to a writable volume.
         blob.check()?;

@@ -2,14 +2,12 @@
 
 mod attrs;
 mod clone;
-mod copy;
 mod create;
 mod delete;
 mod difference;
-mod inflate;
+mod flatten;
 mod merge;
 mod rebase;
-mod relink;
 mod resize;
 mod snapshot;
 mod space;
@@ -128,7 +126,10 @@ impl Inner {
     pub(crate) fn backing_of(&self, parent: &Parent) -> Result<Backing, Error> {
         Ok(match parent {
             Parent::None => Backing::Zeroes,
-            Parent::External(id) => Backing::External(self.external(&lvs::name_text(id)).shared.clone()),
+            Parent::External(_) => {
+                self.state.borrow_mut().has_external_clones = true;
+                Backing::External
+            }
             Parent::Snapshot(id) => {
                 let blob = self.blob(*id).ok_or_else(|| Error::NotFound(format!("the snapshot {id}")))?;
                 Backing::Parent(blob.map.clone())

@@ -4,7 +4,6 @@
 //! new parent are first copied into the volume's own clusters. Holes that map to the same disk cluster under both
 //! parents are left alone. [`crate::Lvol::deduplicate`] then frees the clusters that the new parent makes unnecessary.
 
-use super::inflate::Keep;
 use crate::{
     blob::{Blob, Fill},
     error::Error,
@@ -13,6 +12,22 @@ use crate::{
 };
 use blobstore_format::metadata::Parent;
 use std::{rc::Rc, sync::Arc};
+
+/// Prevents unmap from freeing a blob's clusters until dropped.
+struct Keep<'a>(&'a Blob);
+
+impl<'a> Keep<'a> {
+    fn new(blob: &'a Blob) -> Self {
+        blob.keep_clusters.set(true);
+        Self(blob)
+    }
+}
+
+impl Drop for Keep<'_> {
+    fn drop(&mut self) {
+        self.0.keep_clusters.set(false);
+    }
+}
 
 impl Inner {
     /// Makes a snapshot the parent of a thin blob, preserving its content, if that requires copying at most `most`
@@ -29,7 +44,7 @@ impl Inner {
                 self.may_rebase(blob, snapshot)?;
                 let needed = differing(blob, snapshot);
                 if needed.is_empty() {
-                    self.repoint(blob, Parent::Snapshot(snapshot.id), false).await?;
+                    self.repoint(blob, Parent::Snapshot(snapshot.id)).await?;
                     return Ok(0);
                 }
                 needed
@@ -62,10 +77,20 @@ impl Inner {
         if self.is_ancestor(blob, snapshot) {
             return invalid(format!("{name:?} is an ancestor of {:?}", snapshot.name()));
         }
-        if blob.map.external().is_some() || snapshot.map.external().is_some() {
-            return invalid(format!("{name:?} or {:?} is backed by an external device", snapshot.name()));
+        self.check_external(blob)?;
+        self.check_external(snapshot)
+    }
+
+    /// Whether `old` is an ancestor of `young`.
+    fn is_ancestor(&self, old: &Blob, young: &Blob) -> bool {
+        let mut parent = young.state.borrow().parent.clone();
+        while let Parent::Snapshot(id) = parent {
+            if id == old.id {
+                return true;
+            }
+            parent = self.blob(id).map_or(Parent::None, |blob| blob.state.borrow().parent.clone());
         }
-        Ok(())
+        false
     }
 }
 
@@ -73,7 +98,7 @@ impl Inner {
 fn chain(map: &Arc<Map>) -> Vec<Arc<Map>> {
     let parent = |map: &Arc<Map>| match map.table().backing() {
         Backing::Parent(parent) => Some(parent.clone()),
-        Backing::Zeroes | Backing::External(_) => None,
+        Backing::Zeroes | Backing::External => None,
     };
     std::iter::successors(Some(map.clone()), parent).collect()
 }

@@ -27,7 +27,7 @@ impl Inner {
     /// Expands a blob. Existing clusters do not move, so I/O is paused only to keep the journal free of the blob's records.
     async fn extend(&self, blob: &Rc<Blob>, clusters: u64) -> Result<(), Error> {
         let _quiet = if self.journal.is_some() && blob.thin() { Some(self.quiet(blob).await?) } else { None };
-        // A thick blob gets no new records, but may have some from an inflate.
+        // A thick blob gets no new records, but may have some from an inflate by an earlier version.
         self.checkpoint_of(blob).await?;
         let _md = blob.md.lock().await;
         let old = blob.map.table();

@@ -6,7 +6,7 @@ use crate::{
     store::Inner,
     types::{LvolInfo, SpaceUse},
 };
-use blobstore_format::{lvs, metadata::Parent};
+use blobstore_format::metadata::Parent;
 
 impl Inner {
     pub(crate) fn info(&self, blob: &Blob) -> LvolInfo {
@@ -26,31 +26,18 @@ impl Inner {
             is_snapshot: blob.is_snapshot(),
             is_clone: parent.is_some(),
             is_esnap_clone: matches!(state.parent, Parent::External(_)),
-            is_degraded: self.is_degraded(blob),
+            is_degraded: self.check_external(blob).is_err(),
             parent,
             parent_name: parent.and_then(|id| self.blob(id)).map(|blob| blob.name()),
             clones: state.clones.clone(),
-            external: match &state.parent {
-                Parent::External(id) => Some(lvs::name_text(id)),
-                Parent::None | Parent::Snapshot(_) => None,
-            },
             clear_method: state.md.flags.clear_method(),
         }
     }
 
-    fn is_degraded(&self, blob: &Blob) -> bool {
-        self.check_external(blob).is_err()
-    }
-
-    /// Fails when the external device at the end of the blob's chain is absent.
+    /// Fails if the blob's chain of parents ends in an external snapshot.
     pub(crate) fn check_external(&self, blob: &Blob) -> Result<(), Error> {
-        let state = self.state.borrow();
-        if state.externals.is_empty() {
-            return Ok(());
-        }
-        let Some(external) = blob.map.external() else { return Ok(()) };
-        let there = state.externals.get(external.id()).is_some_and(|slot| slot.device.borrow().is_some());
-        if there { Ok(()) } else { Err(Error::NoExternal(external.id().to_owned())) }
+        let is_external = self.state.borrow().has_external_clones && blob.map.ends_in_external();
+        if is_external { Err(Error::ExternalSnapshot) } else { Ok(()) }
     }
 
     pub(crate) fn space(&self, blob: &Blob) -> SpaceUse {

@@ -29,7 +29,7 @@ impl Store {
     /// Trimmed ranges that hide an ancestor's data need clusters in SPDK's format.
     ///
     /// Errors: [`Error::NoSpace`] if too few clusters are free for that, or the metadata exceeds its region; [`Error::Damaged`] with damaged blobs;
-    /// [`Error::NoExternal`]. After an error the store is closed, and the next load recovers it.
+    /// [`Error::ExternalSnapshot`]. After an error the store is closed, and the next load recovers it.
     pub async fn convert_to_spdk(&self, progress: &dyn Fn(CopyProgress)) -> Result<(), Error> {
         self.stop().await?;
         let converted = self.inner.convert(progress).await;
@@ -153,7 +153,7 @@ impl Inner {
         let mut holes = Vec::new();
         let mut partial = Vec::new();
         for (n, entry) in blob.map.table().entries(0).filter(|(_, entry)| !entry.fits_spdk()) {
-            if entry.cluster() == 0 && view.data_below(n, self.cluster_size()) & entry.zeroes() == 0 {
+            if entry.cluster() == 0 && view.data_below(n) & entry.zeroes() == 0 {
                 holes.push((n, Entry::HOLE));
             } else {
                 partial.push(n);

@@ -4,7 +4,7 @@
 //! as requested → flush → write the super blob with name and UUID → flush → write the super block → flush. The store
 //! exists only after the last write. A redundant store zeroes only its journal and its first segment of metadata pages.
 
-use super::{Inner, Phase, Segments, State, Store, check_blocks, write_zero_bytes};
+use super::{Inner, Segments, State, Store, check_blocks, write_zero_bytes};
 use crate::{
     alloc::{Clusters, Pages},
     blob::Blob,
@@ -77,7 +77,7 @@ impl Store {
             blobs: BTreeMap::new(),
             names: HashMap::new(),
             uuids: HashMap::new(),
-            externals: HashMap::new(),
+            has_external_clones: false,
             name: options.name,
             uuid: options.uuid,
         };
@@ -97,21 +97,6 @@ impl Store {
         let first = inner.state.borrow_mut().pages.take();
         debug_assert_eq!(first, Some(0));
         Ok(Self { inner: Rc::new(inner) })
-    }
-
-    /// Zeroes the super block, then clears what the volumes used.
-    pub(super) async fn wipe(&self) -> Result<(), Error> {
-        let inner = &self.inner;
-        debug_assert_eq!(inner.phase.get(), Phase::Unloading);
-        let copies = if inner.geometry().is_redundant() { 2 } else { 1 };
-        wipe_head(&*inner.device, copies * u64::from(inner.geometry().md_page_size)).await?;
-        let blobs: Vec<_> = inner.state.borrow().blobs.values().cloned().collect();
-        for blob in blobs {
-            blob.removed.set(true);
-            let clusters = blob.map.table().allocated().map(|(_, at)| at).collect();
-            inner.retire_clusters(clusters, blob.clear_method()).await;
-        }
-        Ok(())
     }
 }
 

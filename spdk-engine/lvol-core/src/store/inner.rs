@@ -17,7 +17,6 @@ use crate::{
     hooks::Hooks,
     journal::Journal,
     lost::Lost,
-    map::External,
     sync::{Epochs, Gate, LocalMutex, WaitList},
     types::*,
 };
@@ -26,18 +25,11 @@ use std::{
     cell::{Cell, RefCell},
     collections::{BTreeMap, HashMap},
     rc::Rc,
-    sync::Arc,
 };
 use uuid::Uuid;
 
 /// Maximum number of concurrent requests per operation.
 pub(crate) const IN_FLIGHT: usize = 8;
-
-/// An external device, or its placeholder while it is absent.
-pub(crate) struct ExternalSlot {
-    pub(crate) shared: Arc<External>,
-    pub(crate) device: RefCell<Option<Rc<dyn Device>>>,
-}
 
 /// Lifecycle phase of a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,7 +58,8 @@ pub(crate) struct State {
     /// Names in use, including those of volumes being created.
     pub(crate) names: HashMap<String, BlobId>,
     pub(crate) uuids: HashMap<Uuid, BlobId>,
-    pub(crate) externals: HashMap<String, Rc<ExternalSlot>>,
+    /// Whether any blob was loaded with an external snapshot as its parent. If not, I/O need not check for one.
+    pub(crate) has_external_clones: bool,
     pub(crate) name: String,
     pub(crate) uuid: Uuid,
 }
@@ -217,15 +210,6 @@ impl Inner {
     pub(crate) async fn grace(&self) {
         self.accesses.drain().await;
         self.hooks.grace().await;
-    }
-
-    /// Returns the slot of an external device, creating it if necessary.
-    pub(crate) fn external(&self, id: &str) -> Rc<ExternalSlot> {
-        let mut state = self.state.borrow_mut();
-        let slot = state.externals.entry(id.to_owned()).or_insert_with(|| {
-            Rc::new(ExternalSlot { shared: Arc::new(External::new(id.to_owned())), device: RefCell::new(None) })
-        });
-        slot.clone()
     }
 
     /// Records a write with an unknown outcome. What it referenced stays reserved until the store is recovered.

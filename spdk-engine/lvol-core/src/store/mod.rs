@@ -25,17 +25,9 @@ pub(crate) use read::{
 pub use scrub::Scrubbed;
 pub(crate) use segments::{Purpose, Segments, existing_pages};
 
-use crate::{
-    device::{Device, LocalFuture},
-    error::Error,
-    hooks::Hooks,
-    load,
-    lvol::Lvol,
-    map::External,
-    types::*,
-};
-use blobstore_format::{directory, lvs, metadata::Parent};
-use std::{collections::HashSet, rc::Rc};
+use crate::{device::Device, error::Error, hooks::Hooks, load, lvol::Lvol, types::*};
+use blobstore_format::directory;
+use std::rc::Rc;
 use uuid::Uuid;
 
 /// A loaded lvstore.
@@ -55,14 +47,6 @@ pub struct Label {
     pub size: u64,
 }
 
-/// Looks up an external device by its ID (the UUID of a bdev, as text). Returns `None` if the device is absent.
-pub type FindExternal<'a> = &'a dyn Fn(&str) -> LocalFuture<'a, Option<Rc<dyn Device>>>;
-
-/// Finds no external device.
-pub fn no_external<'a>() -> FindExternal<'a> {
-    &|_| Box::pin(std::future::ready(None))
-}
-
 impl Store {
     /// Reads the super block to detect an lvstore. Returns `Ok(None)` if the device contains something else, and
     /// [`Error::Damaged`] if it is a blobstore with a corrupt super block.
@@ -76,15 +60,13 @@ impl Store {
 
     /// Opens the store on a device, recovering it after an unclean shutdown. `progress` is called periodically.
     ///
-    /// `find` is called for each external device that a volume needs. Volumes whose device is absent are degraded until
-    /// [`Store::attach_external`].
+    /// Volumes that depend on an external snapshot of SPDK are [degraded](LvolInfo::is_degraded).
     ///
     /// Errors: [`Error::NotAStore`], [`Error::Damaged`] (nothing is written in either case).
     pub async fn load(
         device: Rc<dyn Device>,
         hooks: Rc<dyn Hooks>,
         options: LoadOptions,
-        find: FindExternal<'_>,
         progress: &dyn Fn(LoadProgress),
     ) -> Result<(Self, LoadReport), Error> {
         let (inner, report) = load::load(device, hooks, &options, progress).await?;
@@ -98,11 +80,6 @@ impl Store {
         if options.salvage.is_some() {
             for blob in &report.damaged {
                 store.delete_damaged(blob.id).await?;
-            }
-        }
-        for id in store.missing_externals() {
-            if let Some(device) = find(&id).await {
-                store.attach_external(&id, device).await;
             }
         }
         Ok((store, report))
@@ -165,14 +142,6 @@ impl Store {
         self.inner.phase.set(Phase::Ended);
     }
 
-    /// Deletes the store and all its volumes, and clears their space.
-    pub async fn destroy(&self) -> Result<(), Error> {
-        self.stop().await?;
-        let result = self.wipe().await;
-        self.abandon();
-        result
-    }
-
     /// Rejects new operations and I/O, and waits for those in flight.
     async fn stop(&self) -> Result<(), Error> {
         if self.inner.phase.get() != Phase::Loaded {
@@ -224,16 +193,6 @@ impl Store {
         self.inner.has_failed.get()
     }
 
-    /// Renames the store. The caller must ensure that the name is unique among stores.
-    pub async fn rename(&self, name: &str) -> Result<(), Error> {
-        let value = lvs::short_name(name).map_err(|e| Error::Invalid(e.to_string()))?;
-        let blob = self.inner.state.borrow().super_blob.clone();
-        let _operation = self.inner.begin(&[&blob])?;
-        self.inner.commit_md(&blob, |md| md.set_xattr(lvs::NAME, value)).await?;
-        self.inner.state.borrow_mut().name = name.to_owned();
-        Ok(())
-    }
-
     /// All volumes, in the order of their blob ids.
     pub fn lvols(&self) -> Vec<Lvol> {
         let state = self.inner.state.borrow();
@@ -256,64 +215,5 @@ impl Store {
     pub fn lvol_by_uuid(&self, uuid: Uuid) -> Option<Lvol> {
         let id = self.inner.state.borrow().uuids.get(&uuid).copied()?;
         self.lvol(id)
-    }
-
-    /// Attaches an external device and returns the volumes that become usable. A device whose block size does not
-    /// divide the store's I/O unit is ignored.
-    pub async fn attach_external(&self, external_id: &str, device: Rc<dyn Device>) -> Vec<Lvol> {
-        let slot = self.inner.state.borrow().externals.get(external_id).cloned();
-        let block = device.block_size();
-        let Some(slot) = slot else { return Vec::new() };
-        if block == 0 || !self.inner.geometry().io_unit_size.is_multiple_of(block) {
-            tracing::warn!(external_id, block, "the blocks of an external device do not divide the store's I/O unit");
-            return Vec::new();
-        }
-        slot.shared.set_size(device.size_bytes());
-        let was_absent = slot.device.replace(Some(device)).is_none();
-        if was_absent { self.on_external(&slot.shared) } else { Vec::new() }
-    }
-
-    /// Detaches an external device and returns the volumes that become degraded.
-    pub fn detach_external(&self, external_id: &str) -> Vec<Lvol> {
-        let slot = self.inner.state.borrow().externals.get(external_id).cloned();
-        let Some(slot) = slot.filter(|slot| slot.device.replace(None).is_some()) else { return Vec::new() };
-        slot.shared.set_size(0);
-        self.on_external(&slot.shared)
-    }
-
-    /// Returns the IDs of the external devices that are absent.
-    pub fn missing_externals(&self) -> Vec<String> {
-        let state = self.inner.state.borrow();
-        let mut ids: Vec<String> = state
-            .externals
-            .iter()
-            .filter(|(_, slot)| slot.device.borrow().is_none())
-            .map(|(id, _)| id.clone())
-            .collect();
-        ids.sort_unstable();
-        ids
-    }
-
-    /// The volumes whose chain ends in an external device.
-    fn on_external(&self, external: &External) -> Vec<Lvol> {
-        let state = self.inner.state.borrow();
-        let mut found = HashSet::new();
-        let mut next: Vec<BlobId> = state
-            .blobs
-            .values()
-            .filter(|blob| {
-                let on = |bytes: &Vec<u8>| lvs::name_text(bytes) == external.id();
-                matches!(&blob.state.borrow().parent, Parent::External(id) if on(id))
-            })
-            .map(|blob| blob.id)
-            .collect();
-        while let Some(id) = next.pop() {
-            if found.insert(id)
-                && let Some(blob) = state.blobs.get(&id)
-            {
-                next.extend(&blob.state.borrow().clones);
-            }
-        }
-        state.blobs.values().filter(|blob| found.contains(&blob.id)).map(|b| Lvol::new(&self.inner, b)).collect()
     }
 }

@@ -22,7 +22,7 @@ use super::model::{self, Model, Parent, VolId};
 use super::pattern::{Found, Tag};
 use super::power::{DiskOp, PowerDisk, PowerOptions, Tear, Unmapped};
 use super::program::{Numbers, Op, Shape, Workload, generate};
-use super::world::{Layout, World, check_tree, defined_units, fill_external, take_allocation};
+use super::world::{Layout, World, check_tree, defined_units, take_allocation};
 use crate::{Device, Store};
 use sim_rng::{Rng, mix};
 
@@ -61,7 +61,6 @@ pub fn setup(seed: u64) -> Setup {
         tear: Tear { coarse: 4096.max(u64::from(md_page_size)), coarse_until: 0, fine: u64::from(block_size) },
         seed,
     };
-    let external_clusters = rng.percent(40).then(|| 3 + rng.below(8));
     let layout = Layout {
         cluster_size,
         md_page_size,
@@ -70,7 +69,6 @@ pub fn setup(seed: u64) -> Setup {
         journal_pages: 0,
         redundant: false,
         is_maintained: false,
-        external_clusters,
         shape,
     };
     Setup { disk, layout }
@@ -97,7 +95,6 @@ pub fn journaled_setup(seed: u64) -> Setup {
     layout.md_pages_per_cluster_ratio = if clusters > 200 { 10 } else { 50 };
     layout.journal_pages = 4;
     layout.is_maintained = rng.percent(50);
-    layout.external_clusters = layout.external_clusters.map(|clusters| clusters.min(shape.clusters));
     layout.shape = shape;
     Setup { disk, layout }
 }
@@ -147,22 +144,9 @@ impl std::fmt::Debug for Crash<'_> {
     }
 }
 
-/// The external device of a layout: durable, full of its tag.
-fn external_disk(setup: &Setup, seed: u64) -> Result<Option<PowerDisk>, String> {
-    let Some(clusters) = setup.layout.external_clusters else { return Ok(None) };
-    let size = clusters * u64::from(setup.layout.cluster_size);
-    let disk = PowerDisk::new(PowerOptions { size, fill: Fill::Zeroes, seed, ..setup.disk.clone() });
-    Exec::new(seed, &[&disk]).run(fill_external(&disk)).map_err(|error| error.to_string())??;
-    Ok(Some(disk))
-}
-
-fn disks<'a>(disk: &'a PowerDisk, external: Option<&'a PowerDisk>) -> Vec<&'a PowerDisk> {
-    std::iter::once(disk).chain(external).collect()
-}
-
 /// Whether this operation creates a new crash point.
-fn counts(disk: usize, op: &DiskOp) -> bool {
-    disk == 0 && !matches!(op, DiskOp::Read { .. })
+fn counts(op: &DiskOp) -> bool {
+    !matches!(op, DiskOp::Read { .. })
 }
 
 /// Runs a program without cuts and compares after every operation; contents at the end and after a clean load.
@@ -171,8 +155,7 @@ fn counts(disk: usize, op: &DiskOp) -> bool {
 /// The first difference.
 pub fn run_whole(seed: u64, setup: &Setup, program: &[Op], check: ImageCheck<'_>) -> Result<(), String> {
     let disk = PowerDisk::new(setup.disk.clone());
-    let external = external_disk(setup, seed)?;
-    let world = World::new(setup.layout.clone(), disk.clone(), external.clone());
+    let world = World::new(setup.layout.clone(), disk.clone());
     let main = async {
         world.format().await?;
         for op in program {
@@ -181,7 +164,7 @@ pub fn run_whole(seed: u64, setup: &Setup, program: &[Op], check: ImageCheck<'_>
         }
         reopened(&world, &disk, check).await
     };
-    Exec::new(seed, &disks(&disk, external.as_ref())).run(main).map_err(|error| error.to_string())?
+    Exec::new(seed, &[&disk]).run(main).map_err(|error| error.to_string())?
 }
 
 /// Unloads the store cleanly, checks the image, reloads it and compares it with the model.
@@ -204,8 +187,7 @@ impl Crash<'_> {
     /// The first violation, with the number of the power cut.
     pub fn run(&self, program: &[Op]) -> Result<Cuts, String> {
         let disk = PowerDisk::new(self.setup.disk.clone());
-        let external = external_disk(&self.setup, self.seed)?;
-        let world = World::new(self.setup.layout.clone(), disk.clone(), external.clone());
+        let world = World::new(self.setup.layout.clone(), disk.clone());
         let ready = Cell::new(false);
         let main = async {
             // There is nothing to verify before the store is formatted.
@@ -218,9 +200,9 @@ impl Crash<'_> {
         };
         let mut cuts = Cuts::default();
         let mut failed = None;
-        let mut exec = Exec::new(self.seed, &disks(&disk, external.as_ref()));
-        let end = exec.run_with(main, |which, op| {
-            if !counts(which, op) || !ready.get() {
+        let mut exec = Exec::new(self.seed, &[&disk]);
+        let end = exec.run_with(main, |_, op| {
+            if !counts(op) || !ready.get() {
                 return ControlFlow::Continue(());
             }
             cuts.possible += 1;
@@ -231,7 +213,7 @@ impl Crash<'_> {
             let seed = mix(self.seed ^ cuts.possible << 20);
             let keeps_power = mix(seed).is_multiple_of(5);
             let numbers = world.numbers();
-            let cut = Cut { crash: self, keeps_power, external: external.as_ref(), at_cut, numbers, seed };
+            let cut = Cut { crash: self, keeps_power, at_cut, numbers, seed };
             match cut.look(&disk, true) {
                 Ok(made) => cuts.made += made,
                 Err(error) => {
@@ -260,7 +242,6 @@ struct Cut<'a> {
     crash: &'a Crash<'a>,
     /// Whether only the process crashes.
     keeps_power: bool,
-    external: Option<&'a PowerDisk>,
     at_cut: AtCut,
     numbers: Numbers,
     seed: u64,
@@ -278,8 +259,7 @@ impl Cut<'_> {
         let mut numbers = self.numbers.clone();
         numbers.skip();
         let first = self.at_cut.candidates[0].clone();
-        let external = self.external.cloned();
-        let world = World::with_model(setup.layout.clone(), disk.clone(), external, first, numbers);
+        let world = World::with_model(setup.layout.clone(), disk.clone(), first, numbers);
         let adopted = Cell::new(false);
         let main = self.recover(&world, &disk, &adopted);
         let mut rng = Rng::new(self.seed);
@@ -287,10 +267,10 @@ impl Cut<'_> {
         let mut done = 0;
         let mut made = 1;
         let mut failed = None;
-        let mut exec = Exec::new(self.seed, &disks(&disk, self.external));
-        let end = exec.run_with(main, |which, op| {
-            done += u64::from(counts(which, op));
-            if done != second || !counts(which, op) {
+        let mut exec = Exec::new(self.seed, &[&disk]);
+        let end = exec.run_with(main, |_, op| {
+            done += u64::from(counts(op));
+            if done != second || !counts(op) {
                 return ControlFlow::Continue(());
             }
             let at_cut = if adopted.get() { world.ledger().borrow().at_cut() } else { self.at_cut.clone() };

@@ -1,7 +1,5 @@
 //! [`PowerDisk`] as the store's device.
 
-use std::any::Any;
-
 use super::power::{DiskFailure, DiskOp, PowerDisk, Unmapped};
 use crate::device::{Device, DeviceError, DeviceFuture};
 
@@ -72,9 +70,5 @@ impl Device for PowerDisk {
     fn next_data(&self, offset: u64, end: u64) -> DeviceFuture<'_, u64> {
         let data = self.current().next_data(offset).min(end);
         Box::pin(std::future::ready(Ok(data)))
-    }
-
-    fn as_any(&self) -> &dyn Any {
-        self
     }
 }

@@ -58,8 +58,6 @@ pub enum Parent {
     None,
     /// A snapshot.
     Vol(VolId),
-    /// The external device.
-    External,
 }
 
 /// One lvol.
@@ -187,13 +185,6 @@ pub enum Call {
         /// Its name.
         name: String,
     },
-    /// A clone of the external device.
-    CloneExternal {
-        /// Its id.
-        id: VolId,
-        /// Its name.
-        name: String,
-    },
     /// Removes an lvol.
     Delete {
         /// Which.
@@ -205,16 +196,6 @@ pub enum Call {
         vol: VolId,
         /// Clusters.
         clusters: u64,
-    },
-    /// Allocates all clusters and removes the parent.
-    Inflate {
-        /// Which lvol.
-        vol: VolId,
-    },
-    /// Copies the parent's clusters and makes the grandparent the parent. Fully inflates an external clone.
-    Decouple {
-        /// Which lvol.
-        vol: VolId,
     },
     /// Copies the data of all ancestors and removes the parent.
     Flatten {
@@ -232,13 +213,6 @@ pub enum Call {
     ReadOnly {
         /// Which lvol.
         vol: VolId,
-    },
-    /// Changes an lvol's parent.
-    SetParent {
-        /// Which lvol.
-        vol: VolId,
-        /// Which snapshot.
-        parent: VolId,
     },
     /// Changes an lvol's parent while preserving its content.
     Rebase {
@@ -285,8 +259,6 @@ pub enum Refusal {
     NotSnapshot,
     /// Others depend on it.
     HasClones,
-    /// It has no parent.
-    NoParent,
     /// Thick, other size, or already so.
     Unfit,
 }
@@ -309,8 +281,6 @@ pub struct Model {
     pub blocks_per_cluster: u64,
     /// Units in a cluster.
     pub units_per_cluster: u64,
-    /// Clusters and tag of the external device.
-    pub external: Option<(u64, Tag)>,
     /// The lvols.
     pub volumes: BTreeMap<VolId, Volume>,
     acknowledged: u64,
@@ -319,11 +289,10 @@ pub struct Model {
 
 impl Model {
     /// An empty store.
-    pub fn new(blocks_per_cluster: u64, external: Option<(u64, Tag)>, rules: Rules) -> Self {
+    pub fn new(blocks_per_cluster: u64, rules: Rules) -> Self {
         Self {
             blocks_per_cluster,
             units_per_cluster: 1,
-            external,
             volumes: BTreeMap::new(),
             acknowledged: 0,
             clone_unmap_zeroes: rules.clone_unmap == CloneUnmap::Zeroes,
@@ -373,7 +342,6 @@ impl Model {
             }
             match volume.parent {
                 Parent::None => return Cell::default(),
-                Parent::External => return Cell::certain(self.external_tag(cluster)),
                 Parent::Vol(parent) => at = parent,
             }
         }
@@ -390,10 +358,6 @@ impl Model {
             let Parent::Vol(parent) = volume.parent else { return None };
             at = parent;
         }
-    }
-
-    fn external_tag(&self, cluster: u64) -> Tag {
-        self.external.map_or(0, |(clusters, tag)| if cluster < clusters { tag } else { 0 })
     }
 
     /// The clones of a snapshot.
@@ -425,10 +389,7 @@ impl Model {
             Call::Resize { vol, clusters } => {
                 of(vol).map_or(0, |v| if v.thin { 0 } else { clusters.saturating_sub(v.clusters) })
             }
-            Call::Inflate { vol } | Call::Decouple { vol } | Call::Flatten { vol } | Call::Rebase { vol, .. } => {
-                all_holes(vol)
-            }
-            Call::SetParent { vol, .. } if has_subclusters => all_holes(vol),
+            Call::Flatten { vol } | Call::Rebase { vol, .. } => all_holes(vol),
             _ => 0,
         }
     }
@@ -436,7 +397,7 @@ impl Model {
     /// Returns the expected outcome of a call, given enough space.
     pub fn verdict(&self, call: &Call) -> Verdict {
         let judged = match call {
-            Call::Create { name, .. } | Call::CloneExternal { name, .. } => self.name_is_free(name),
+            Call::Create { name, .. } => self.name_is_free(name),
             Call::Write { vol, .. } | Call::Zero { vol, .. } | Call::Unmap { vol, .. } => self.writable(*vol),
             Call::Flush { .. } | Call::ReadOnly { .. } => Ok(()),
             Call::Attribute { vol, .. } if self.is_read_only(*vol) => return Verdict::Open,
@@ -446,15 +407,11 @@ impl Model {
             Call::Delete { vol } if self.clones(*vol).len() > 1 => Err(Refusal::HasClones),
             Call::Delete { .. } => Ok(()),
             Call::Resize { vol, .. } => self.writable(*vol),
-            Call::Decouple { vol } if self.has_no_parent(*vol) => Err(Refusal::NoParent),
-            Call::Inflate { vol } | Call::Decouple { vol } if self.is_read_only(*vol) => return Verdict::Open,
-            Call::Flatten { vol } if self.is_external(*vol) => Err(Refusal::Unfit),
-            Call::Inflate { .. } | Call::Decouple { .. } | Call::Flatten { .. } => Ok(()),
+            Call::Flatten { .. } => Ok(()),
             Call::Rename { vol, name } if self.by_name(name) == Some(*vol) => {
                 return if self.is_read_only(*vol) { Verdict::Open } else { Verdict::Succeeds };
             }
             Call::Rename { vol, name } => self.writable(*vol).and_then(|()| self.name_is_free(name)),
-            Call::SetParent { vol, parent } => return self.may_set_parent(*vol, *parent),
             Call::Rebase { vol, parent } => self.may_rebase(*vol, *parent),
         };
         judged.map_or_else(Verdict::Refused, |()| Verdict::Succeeds)
@@ -462,10 +419,6 @@ impl Model {
 
     fn is_read_only(&self, vol: VolId) -> bool {
         self.volumes.get(&vol).is_some_and(|v| v.read_only)
-    }
-
-    fn has_no_parent(&self, vol: VolId) -> bool {
-        self.volumes.get(&vol).is_none_or(|v| v.parent == Parent::None)
     }
 
     fn name_is_free(&self, name: &str) -> Result<(), Refusal> {
@@ -480,35 +433,13 @@ impl Model {
         if self.is_read_only(vol) { Ok(()) } else { Err(Refusal::NotSnapshot) }
     }
 
-    fn may_set_parent(&self, vol: VolId, parent: VolId) -> Verdict {
-        let (Some(v), Some(p)) = (self.volumes.get(&vol), self.volumes.get(&parent)) else {
-            return Verdict::Refused(Refusal::Unfit);
-        };
-        let fits = v.thin && v.clusters == p.clusters && v.parent != Parent::Vol(parent) && vol != parent;
-        if !fits || !p.read_only || self.is_above(vol, parent) {
-            return Verdict::Refused(Refusal::Unfit);
-        }
-        // Upstream SPDK treats only lvols with clones as snapshots, and allows a read-only lvol to change its parent.
-        if v.read_only || self.clones(parent).is_empty() { Verdict::Open } else { Verdict::Succeeds }
-    }
-
     fn may_rebase(&self, vol: VolId, parent: VolId) -> Result<(), Refusal> {
         let (Some(v), Some(p)) = (self.volumes.get(&vol), self.volumes.get(&parent)) else {
             return Err(Refusal::Unfit);
         };
         let fits =
             v.thin && p.read_only && p.clusters <= v.clusters && v.parent != Parent::Vol(parent) && vol != parent;
-        let external = self.is_external(vol) || self.is_external(parent);
-        if fits && !external && !self.is_above(vol, parent) { Ok(()) } else { Err(Refusal::Unfit) }
-    }
-
-    /// Whether the chain of parents ends in the external device.
-    pub fn is_external(&self, vol: VolId) -> bool {
-        match self.volumes.get(&vol).map(|v| v.parent) {
-            Some(Parent::External) => true,
-            Some(Parent::Vol(parent)) => self.is_external(parent),
-            Some(Parent::None) | None => false,
-        }
+        if fits && !self.is_above(vol, parent) { Ok(()) } else { Err(Refusal::Unfit) }
     }
 
     /// Whether `vol` is in the chain of parents of `below`.
@@ -530,15 +461,10 @@ impl Model {
         let is_shorter_than_parent = |of: &VolId| match parent(of) {
             Parent::None => false,
             Parent::Vol(parent) => self.units(*of) < self.units(parent),
-            Parent::External => self.units(*of) < self.external.map_or(0, |(n, _)| n * self.units_per_cluster),
         };
         let depends_on = |of: &VolId| *of == vol || self.is_above(*of, vol);
         match call {
-            Call::SetParent { vol: of, .. } => depends_on(of),
             Call::Delete { vol: of } => depends_on(of) && is_shorter_than_parent(of),
-            Call::Decouple { vol: of } => {
-                depends_on(of) && matches!(parent(of), Parent::Vol(parent) if is_shorter_than_parent(&parent))
-            }
             _ => false,
         }
     }
@@ -546,7 +472,7 @@ impl Model {
     /// Applies a call that [`Model::verdict`] allows.
     pub fn apply(&mut self, call: &Call) {
         self.acknowledged += 1;
-        if matches!(call, Call::SetParent { .. } | Call::Delete { .. } | Call::Decouple { .. }) {
+        if matches!(call, Call::Delete { .. }) {
             // Released units would hide the new inherited content. The store has flushed their release.
             self.volumes.values_mut().for_each(|volume| volume.given_back.clear());
         }
@@ -570,17 +496,10 @@ impl Model {
                 let clusters = self.volumes.get(vol).map_or(0, |v| v.clusters);
                 self.volumes.insert(*id, Volume::new(name, clusters, true, Parent::Vol(*vol)));
             }
-            Call::CloneExternal { id, name } => {
-                let clusters = self.external.map_or(0, |(clusters, _)| clusters);
-                self.volumes.insert(*id, Volume::new(name, clusters, true, Parent::External));
-            }
             Call::Delete { vol } => self.delete(*vol),
             Call::Resize { vol, clusters } => self.resize(*vol, *clusters),
-            Call::Inflate { vol } => self.inflate(*vol),
-            Call::Decouple { vol } => self.decouple(*vol),
             Call::Rename { vol, name } => self.change(*vol, |v| v.name.clone_from(name)),
             Call::ReadOnly { vol } => self.change(*vol, |v| v.read_only = true),
-            Call::SetParent { vol, parent } => self.set_parent(*vol, *parent),
             Call::Rebase { vol, parent } => self.rebase(*vol, Some(*parent)),
             Call::Flatten { vol } => self.rebase(*vol, None),
             Call::Attribute { vol, name, number } => {
@@ -701,17 +620,6 @@ impl Model {
         }
     }
 
-    /// Only clusters that are holes as a whole follow the new parent.
-    fn set_parent(&mut self, vol: VolId, parent: VolId) {
-        let Some(volume) = self.volumes.get(&vol) else { return };
-        let count = self.units_per_cluster;
-        let clusters: BTreeSet<u64> = volume.own.keys().map(|unit| unit / count).collect();
-        for unit in clusters.into_iter().flat_map(|cluster| cluster * count..(cluster + 1) * count) {
-            self.allocate(vol, unit);
-        }
-        self.change(vol, |v| v.parent = Parent::Vol(parent));
-    }
-
     fn rebase(&mut self, vol: VolId, parent: Option<VolId>) {
         for unit in 0..self.units(vol) {
             if self.holder(vol, unit) != parent.and_then(|parent| self.holder(parent, unit)) {
@@ -759,32 +667,5 @@ impl Model {
             v.given_back.split_off(&new);
             v.clusters = clusters;
         });
-    }
-
-    fn inflate(&mut self, vol: VolId) {
-        for unit in 0..self.units(vol) {
-            self.allocate(vol, unit);
-        }
-        self.change(vol, |v| {
-            v.thin = false;
-            v.parent = Parent::None;
-        });
-    }
-
-    fn decouple(&mut self, vol: VolId) {
-        let Some(volume) = self.volumes.get(&vol) else { return };
-        match volume.parent {
-            Parent::None => {}
-            Parent::External => self.inflate(vol),
-            Parent::Vol(parent) => {
-                let Some(parent) = self.volumes.get(&parent) else { return };
-                let held: Vec<u64> = parent.own.range(..self.units(vol)).map(|(unit, _)| *unit).collect();
-                let grandparent = parent.parent;
-                for unit in held {
-                    self.allocate(vol, unit);
-                }
-                self.change(vol, |v| v.parent = grandparent);
-            }
-        }
     }
 }

@@ -4,7 +4,7 @@
 //! [`shrink`] uses this to remove operations while the run still fails. [`Op::resolve`] converts an operation into a
 //! [`Call`] for a given state.
 
-use super::model::{Call, Model, Parent, Verdict, VolId};
+use super::model::{Call, Model, Verdict, VolId};
 use super::pattern::Tag;
 use sim_rng::Rng;
 
@@ -39,14 +39,10 @@ pub enum Kind {
     Read,
     Snapshot,
     Clone,
-    CloneExternal,
     Delete,
     Resize,
-    Inflate,
-    Decouple,
     Rename,
     ReadOnly,
-    SetParent,
     Rebase,
     Attribute,
     ReopenClean,
@@ -63,7 +59,7 @@ pub enum Kind {
 use Kind::*;
 
 /// How often each kind is drawn.
-const WEIGHTS: [(Kind, u64); 24] = [
+const WEIGHTS: [(Kind, u64); 21] = [
     (CreateThin, 4),
     (CreateThick, 2),
     (Write, 22),
@@ -76,14 +72,11 @@ const WEIGHTS: [(Kind, u64); 24] = [
     (Read, 3),
     (Snapshot, 12),
     (Clone, 6),
-    (CloneExternal, 2),
     (Delete, 7),
     (Resize, 6),
-    (Inflate, 2),
-    (Decouple, 3),
     (Rename, 3),
     (ReadOnly, 1),
-    (SetParent, 3),
+    (Flatten, 4),
     (Rebase, 4),
     (Attribute, 3),
     (ReopenClean, 3),
@@ -95,12 +88,11 @@ const CONCURRENT_WEIGHTS: [(Kind, u64); 7] =
     [(Write, 10), (WriteCluster, 3), (Zero, 1), (UnmapCluster, 2), (ZeroCluster, 1), (Flush, 2), (Read, 4)];
 
 /// Weights that are added for a journaled store.
-const JOURNAL_WEIGHTS: [(Kind, u64); 8] = [
+const JOURNAL_WEIGHTS: [(Kind, u64); 7] = [
     (WriteSubclusters, 30),
     (UnmapSubclusters, 8),
     (Flush, 8),
     (Delete, 3),
-    (Flatten, 3),
     (PrepareDelete, 4),
     (Deduplicate, 4),
     (Maintain, 2),
@@ -249,11 +241,6 @@ impl Op {
                 let thin = self.kind == CreateThin;
                 Some(Call::Create { id, name, clusters: if thin { clusters } else { clusters.min(8) }, thin })
             }
-            CloneExternal => {
-                model.external?;
-                let (id, name) = numbers.vol();
-                Some(Call::CloneExternal { id, name })
-            }
             ReopenClean | ReopenDirty | Read => None,
             _ => self.resolve_at(model, numbers, shape, self.picked(model)?),
         }
@@ -298,27 +285,12 @@ impl Op {
                 let most = if volume.thin { shape.clusters } else { shape.clusters.min(10) };
                 Some(Call::Resize { vol, clusters: 1 + self.place % most })
             }
-            Inflate => Some(Call::Inflate { vol }),
             Flatten => Some(Call::Flatten { vol }),
-            Decouple => {
-                let clones = model.volumes.iter().filter(|(_, v)| v.parent != Parent::None).map(|(id, _)| *id);
-                let vol = if self.len.is_multiple_of(8) { vol } else { pick(&clones.collect::<Vec<_>>(), self.vol)? };
-                Some(Call::Decouple { vol })
-            }
             Rename => {
                 let (_, fresh) = numbers.vol();
                 Some(Call::Rename { vol, name: self.taken_name(model).unwrap_or(fresh) })
             }
             ReadOnly => Some(Call::ReadOnly { vol }),
-            SetParent => {
-                let fit = |id: &VolId| {
-                    model.volumes.get(id).is_some_and(|p| p.read_only && p.clusters == volume.clusters && *id != vol)
-                };
-                let fitting: Vec<VolId> = model.volumes.keys().copied().filter(fit).collect();
-                let any: Vec<VolId> = model.volumes.keys().copied().collect();
-                let parent = pick(&fitting, self.place).or_else(|| pick(&any, self.place))?;
-                Some(Call::SetParent { vol, parent })
-            }
             Rebase => {
                 let calls = model.volumes.keys().map(|parent| Call::Rebase { vol, parent: *parent });
                 // Occasionally choose a call that must be rejected.
@@ -432,7 +404,7 @@ mod tests {
         let mut refused = 0;
         let mut succeeded = 0;
         for seed in 0..20 {
-            let mut model = Model::new(4, Some((6, 9)), Rules { clone_unmap: CloneUnmap::Zeroes });
+            let mut model = Model::new(4, Rules { clone_unmap: CloneUnmap::Zeroes });
             let mut numbers = Numbers::default();
             for op in generate(seed, shape) {
                 let Some(call) = op.resolve(&model, &mut numbers, shape) else { continue };

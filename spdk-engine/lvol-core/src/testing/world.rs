@@ -21,12 +21,6 @@ use crate::entry::{SUBCLUSTERS, mask_of, runs_of};
 use crate::map::Place;
 use crate::{ClearMethod, CopyPart, CreateOptions, Error, Format, FormatOptions, LoadOptions, LoadReport, Lvol, Store};
 
-/// The UUID of the external device.
-pub const EXTERNAL_ID: &str = "1f0bd2a4-7c43-4d7c-9c37-5a1b3b1c0e55";
-
-/// What the external device holds in every block.
-pub const EXTERNAL_TAG: Tag = 1;
-
 /// Parameters of the store and of its operation sequences.
 #[derive(Debug, Clone)]
 pub struct Layout {
@@ -42,8 +36,6 @@ pub struct Layout {
     pub redundant: bool,
     /// Whether the store is maintained after each I/O, as in the engine. Otherwise its journal fills up.
     pub is_maintained: bool,
-    /// Size of the external device in clusters. Without one, no external clones are created.
-    pub external_clusters: Option<u64>,
     /// The programs.
     pub shape: Shape,
 }
@@ -52,7 +44,6 @@ pub struct Layout {
 pub struct World {
     layout: Layout,
     disk: PowerDisk,
-    external: Option<PowerDisk>,
     ledger: Rc<RefCell<Ledger>>,
     gates: Rc<Gates>,
     numbers: RefCell<Numbers>,
@@ -85,25 +76,18 @@ async fn delete_in_steps(lvol: &Lvol) -> Result<(), Error> {
 }
 
 impl World {
-    /// On a disk without a store. The external device must hold [`EXTERNAL_TAG`].
-    pub fn new(layout: Layout, disk: PowerDisk, external: Option<PowerDisk>) -> Rc<Self> {
+    /// On a disk without a store.
+    pub fn new(layout: Layout, disk: PowerDisk) -> Rc<Self> {
         let blocks = u64::from(layout.cluster_size / disk.options().block_size);
-        let external_clusters = layout.external_clusters.map(|clusters| (clusters, EXTERNAL_TAG));
-        let mut model = Model::new(blocks, external_clusters, Rules { clone_unmap: CloneUnmap::Zeroes });
+        let mut model = Model::new(blocks, Rules { clone_unmap: CloneUnmap::Zeroes });
         if layout.journal_pages != 0 {
             model.use_subclusters();
         }
-        Self::with_model(layout, disk, external, model, Numbers::default())
+        Self::with_model(layout, disk, model, Numbers::default())
     }
 
     /// On a disk whose store contains what the model says.
-    pub fn with_model(
-        layout: Layout,
-        disk: PowerDisk,
-        external: Option<PowerDisk>,
-        model: Model,
-        numbers: Numbers,
-    ) -> Rc<Self> {
+    pub fn with_model(layout: Layout, disk: PowerDisk, model: Model, numbers: Numbers) -> Rc<Self> {
         let ledger = Rc::new(RefCell::new(Ledger::new(model)));
         Rc::new_cyclic(|weak: &std::rc::Weak<Self>| {
             let weak = weak.clone();
@@ -117,7 +101,6 @@ impl World {
             Self {
                 layout,
                 disk,
-                external,
                 ledger,
                 gates,
                 numbers: RefCell::new(numbers),
@@ -189,12 +172,8 @@ impl World {
     /// # Errors
     /// Any error of the store.
     pub async fn load(&self) -> Result<LoadReport, Error> {
-        let find = |id: &str| -> LocalFuture<'_, Option<Rc<dyn Device>>> {
-            let found = (id == EXTERNAL_ID).then(|| self.external.clone()).flatten();
-            Box::pin(async move { found.map(|disk| Rc::new(disk) as Rc<dyn Device>) })
-        };
         let device = Rc::new(self.disk.clone());
-        let (store, report) = Store::load(device, self.gates.clone(), LoadOptions::default(), &find, &|_| {}).await?;
+        let (store, report) = Store::load(device, self.gates.clone(), LoadOptions::default(), &|_| {}).await?;
         for lvol in store.lvols() {
             if lvol.parts()?.1.is_abandoned() {
                 delete_in_steps(&lvol).await?;
@@ -434,11 +413,6 @@ impl World {
             }
             Call::Snapshot { vol, id, name } => lvol(vol)?.snapshot(name, uuid_of(*id)).await.map(drop),
             Call::Clone { vol, id, name } => lvol(vol)?.clone_to(name, uuid_of(*id)).await.map(drop),
-            Call::CloneExternal { id, name } => {
-                let device = self.external.clone().map(|disk| Rc::new(disk) as Rc<dyn Device>);
-                let size = self.layout.external_clusters.unwrap_or(0) * cluster;
-                store.clone_external(EXTERNAL_ID, size, device, name, uuid_of(*id)).await.map(drop)
-            }
             Call::Delete { vol } => {
                 let lvol = lvol(vol)?;
                 let has_one_clone = self.ledger.borrow().model().clones(*vol).len() == 1;
@@ -450,8 +424,6 @@ impl World {
                 }
             }
             Call::Resize { vol, clusters } => lvol(vol)?.resize(clusters * cluster).await,
-            Call::Inflate { vol } => lvol(vol)?.inflate(&|_| {}).await,
-            Call::Decouple { vol } => lvol(vol)?.decouple_parent(&|_| {}).await,
             Call::Flatten { vol } => {
                 let mut next = Some(0);
                 while let Some(first) = next {
@@ -461,7 +433,6 @@ impl World {
             }
             Call::Rename { vol, name } => lvol(vol)?.rename(name).await,
             Call::ReadOnly { vol } => lvol(vol)?.set_read_only().await,
-            Call::SetParent { vol, parent } => lvol(vol)?.set_parent(&lvol(parent)?).await,
             Call::Rebase { vol, parent } => lvol(vol)?.rebase(&lvol(parent)?, u64::MAX).await.map(drop),
             Call::Attribute { vol, name, number } => lvol(vol)?.set_xattr(name, &attribute(*number)).await,
             Call::Write { .. } | Call::Zero { .. } | Call::Unmap { .. } | Call::Flush { .. } => Ok(()),
@@ -683,19 +654,10 @@ impl World {
                     bytes.extend(self.disk.read(u64::from(own) * cluster_size + within, take).await?);
                 }
                 Place::Zeroes => bytes.resize(bytes.len() + take, 0),
-                Place::External => bytes.extend(self.read_external(at, piece).await?),
+                Place::External => return Err(Error::ExternalSnapshot),
             }
             at += piece;
         }
-        Ok(bytes)
-    }
-
-    async fn read_external(&self, at: u64, len: u64) -> Result<Vec<u8>, Error> {
-        let Some(external) = &self.external else { return Err(Error::NoExternal(EXTERNAL_ID.to_owned())) };
-        let there = external.size_bytes().saturating_sub(at).min(len);
-        let mut bytes =
-            if there == 0 { Vec::new() } else { external.read(at, usize::try_from(there).unwrap_or(0)).await? };
-        bytes.resize(usize::try_from(len).unwrap_or(0), 0);
         Ok(bytes)
     }
 
@@ -778,7 +740,6 @@ fn conflicts_with_io(model: &Model, call: Option<&Call>, vol: VolId) -> bool {
             *of == vol && model.volumes.get(of).is_some_and(|volume| *clusters < volume.clusters)
         }
         Some(Call::Delete { vol: of } | Call::Resize { vol: of, .. } | Call::ReadOnly { vol: of }) => *of == vol,
-        Some(Call::SetParent { vol: of, parent }) => *of == vol || *parent == vol,
         _ => false,
     }
 }
@@ -798,11 +759,7 @@ pub fn check_tree(store: &Store, model: &Model) -> Result<(), String> {
     let id_of = |blob| found.iter().find(|(_, lvol)| lvol.id() == blob).map(|(vol, _)| *vol);
     for (vol, lvol) in &found {
         let (info, Some(volume)) = (lvol.info(), model.volumes.get(vol)) else { continue };
-        let parent = match (info.parent.and_then(id_of), &info.external) {
-            (Some(parent), _) => Parent::Vol(parent),
-            (None, Some(_)) => Parent::External,
-            (None, None) => Parent::None,
-        };
+        let parent = info.parent.and_then(id_of).map_or(Parent::None, Parent::Vol);
         let seen = (&info.name, info.num_clusters, info.thin, info.read_only, parent);
         let expected = (&volume.name, volume.clusters, volume.thin, volume.read_only, volume.parent);
         if seen != expected {
@@ -863,16 +820,4 @@ pub fn take_allocation(store: &Store, model: &mut Model) -> Result<(), String> {
     } else {
         Err(format!("{used} clusters are counted as used, {} are in lvols", owned.len()))
     }
-}
-
-/// Fills the external device.
-///
-/// # Errors
-/// Any error of the disk.
-pub async fn fill_external(disk: &PowerDisk) -> Result<(), String> {
-    let options = disk.options();
-    let size = usize::try_from(options.block_size).unwrap_or(usize::MAX);
-    let bytes = pattern::blocks(size, 0, options.size / u64::from(options.block_size), EXTERNAL_TAG);
-    disk.write(0, &bytes).await.map_err(|error| error.to_string())?;
-    disk.flush().await.map_err(|error| error.to_string())
 }

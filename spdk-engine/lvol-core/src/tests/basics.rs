@@ -44,11 +44,9 @@ fn data_names_and_sizes_survive() {
         assert_eq!(thin.rename("thick").await, Err(Error::Exists("thick".into())));
         assert_eq!(thin.read(0, 100).await.unwrap_err().errno(), 22);
         assert_eq!(thin.write(600 * CLUSTER, &[0; 512]).await.unwrap_err().errno(), 22);
-        store.rename("new").await.unwrap();
         assert_no_leak(&device, &store).await;
         store.unload().await.unwrap();
         let store = load(&device).await;
-        assert_eq!(store.info().name, "new");
         let thin = store.lvol_by_name("other").unwrap();
         let back = thin.read(511 * CLUSTER, 2 * CLUSTER as usize).await.unwrap();
         for (at, byte) in back.iter().enumerate() {
@@ -80,7 +78,6 @@ fn refusals_change_nothing() {
         assert_eq!(errno(store.create(options(&"x".repeat(64), 1, true)).await), 22);
         assert_eq!(errno(store.create(options("b", 100_000, false)).await), 28);
         assert_eq!(errno(a.clone_to("b", uuid(77)).await), 22);
-        assert_eq!(a.decouple_parent(&|_| ()).await.unwrap_err().errno(), 22);
         let snapshot = a.snapshot("s", uuid(78)).await.unwrap();
         assert_eq!(errno(snapshot.snapshot("b", uuid(77)).await), 22);
         assert_eq!(snapshot.resize(CLUSTER).await.unwrap_err().errno(), 1);
@@ -88,7 +85,6 @@ fn refusals_change_nothing() {
         assert_eq!(snapshot.write(0, &[0; 512]).await.unwrap_err().errno(), 1);
         let clone = snapshot.clone_to("c", uuid(79)).await.unwrap();
         assert_eq!(snapshot.delete().await.unwrap_err().errno(), 1);
-        assert_eq!(a.set_parent(&snapshot).await.unwrap_err().errno(), 17);
         clone.delete().await.unwrap();
         assert_eq!(clone.delete().await.unwrap_err().errno(), 2);
         snapshot.delete().await.unwrap();
@@ -118,9 +114,6 @@ fn a_store_grows_with_its_device() {
         assert_eq!(store.grow().await.unwrap_err().errno(), 28);
         device.set_size(SIZE);
         assert_eq!(store.grow().await.unwrap_err().errno(), 28);
-        store.destroy().await.unwrap();
-        assert_eq!(Store::probe(&(device.clone() as Rc<dyn Device>)).await, Ok(None));
-        assert!(matches!(try_load(&device).await.map(|_| ()), Err(Error::NotAStore(_))));
     });
 }
 

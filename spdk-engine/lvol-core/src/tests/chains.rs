@@ -1,4 +1,7 @@
 use super::*;
+use blobstore_format::metadata::Parent;
+
+const WHOLE: CopyPart = CopyPart { first: 0, most: u64::MAX };
 
 async fn content(lvol: &Lvol) -> Vec<u8> {
     lvol.read(0, lvol.size_bytes() as usize).await.unwrap()
@@ -42,23 +45,17 @@ fn snapshots_keep_their_content_and_can_be_deleted_in_any_order() {
 }
 
 #[test]
-fn inflate_and_decouple_keep_the_content() {
+fn flattening_keeps_the_content() {
     run(async {
         let device = Rc::new(MemoryDevice::new(SIZE));
         let store = format(&device).await;
         let (a, s1, s2) = chain(&store).await;
         let before = content(&a).await;
-        a.decouple_parent(&|_| ()).await.unwrap();
-        assert_eq!(a.info().parent_name.as_deref(), Some("s1"));
-        assert_eq!((content(&a).await, a.info().allocated_clusters), (before.clone(), 2));
-        assert_no_leak(&device, &store).await;
+        assert_eq!(a.flatten(WHOLE).await, Ok(None));
+        assert_eq!((a.info().parent, a.info().allocated_clusters), (None, 4));
         s2.delete().await.unwrap();
-        let seen = std::cell::Cell::new(CopyProgress::default());
-        a.inflate(&|p| seen.set(p)).await.unwrap();
-        assert_eq!(seen.get(), CopyProgress { copied_clusters: 6, total_clusters: 6 });
-        assert!(!a.info().thin);
-        assert_eq!((content(&a).await, a.info().parent), (before, None));
         s1.delete().await.unwrap();
+        assert_eq!(content(&a).await, before);
         assert_no_leak(&device, &store).await;
     });
 }
@@ -111,88 +108,34 @@ fn a_grown_clone_inherits_pages_of_another_length() {
 }
 
 #[test]
-fn parents_can_be_changed_but_not_into_a_cycle() {
+fn clones_of_an_external_snapshot_load_as_unusable_and_can_be_deleted() {
     run(async {
         let device = Rc::new(MemoryDevice::new(SIZE));
         let store = format(&device).await;
-        let (a, s1, s2) = chain(&store).await;
-        let b = create(&store, "b", 8, true).await;
-        b.write(7 * CLUSTER, &[9; 512]).await.unwrap();
-        b.set_parent(&s1).await.unwrap();
-        assert_eq!(b.read(0, 512).await.unwrap(), [1; 512]);
-        assert_eq!(b.read(7 * CLUSTER, 512).await.unwrap(), [9; 512]);
-        assert_eq!(s1.delete().await.unwrap_err().errno(), 1);
-        assert_eq!(s1.set_parent(&s2).await.unwrap_err().errno(), 22);
-        b.set_parent(&s2).await.unwrap();
-        assert_eq!(b.read(CLUSTER, 512).await.unwrap(), [2; 512]);
-        assert_eq!(s2.info().clones, [a.id(), b.id()]);
-        assert_no_leak(&device, &store).await;
-    });
-}
-
-#[test]
-fn external_devices_show_through_and_may_be_absent() {
-    run(async {
-        let device = Rc::new(MemoryDevice::new(SIZE));
-        let external = Rc::new(MemoryDevice::new(4 * CLUSTER));
-        external.fill(0, 4 * CLUSTER, 0xee);
-        let store = format(&device).await;
-        let id = uuid(55).to_string();
-        assert_eq!(store.clone_external(&id, CLUSTER + 512, None, "x", uuid(5)).await.unwrap_err().errno(), 22);
-        let a = store.clone_external(&id, 4 * CLUSTER, Some(external.clone()), "a", uuid(5)).await.unwrap();
-        a.resize(6 * CLUSTER).await.unwrap();
-        a.write(512, &[1; 512]).await.unwrap();
-        let before = content(&a).await;
-        assert_eq!((before[0], before[512], before[1024]), (0xee, 1, 0xee));
-        assert_eq!(before[4 * CLUSTER as usize..], vec![0; 2 * CLUSTER as usize]);
-        let s = a.snapshot("s", uuid(6)).await.unwrap();
-        assert!(s.info().is_esnap_clone && !a.info().is_esnap_clone);
-        a.write(5 * CLUSTER, &[2; 512]).await.unwrap();
-        a.write(CLUSTER, &[3; 512]).await.unwrap();
-        assert_no_leak(&device, &store).await;
+        let ordinary = create(&store, "ordinary", 4, true).await;
+        ordinary.write(0, &[1; 512]).await.unwrap();
+        // Only SPDK creates such clones.
+        let parent = Parent::External(format!("{}\0", uuid(55)).into_bytes());
+        let draft = store.inner.draft("a", uuid(5)).await.unwrap();
+        let mut md = draft.metadata(true).unwrap();
+        crate::ops::set_parent(&mut md, &parent);
+        store.inner.create_blob(draft, md, 4, parent).await.unwrap();
+        store.lvol_by_name("a").unwrap().snapshot("s", uuid(6)).await.unwrap();
         store.unload().await.unwrap();
 
         let store = load(&device).await;
-        assert_eq!(store.missing_externals(), vec![id.clone()]);
         let a = store.lvol_by_name("a").unwrap();
         let s = store.lvol_by_name("s").unwrap();
+        assert!(s.info().is_esnap_clone && !a.info().is_esnap_clone);
         assert!(a.info().is_degraded && s.info().is_degraded);
-        assert_eq!(a.read(2 * CLUSTER, 512).await.unwrap_err().errno(), 19);
-        assert_eq!(store.attach_external(&id, external.clone()).await.len(), 2);
-        assert_eq!(a.read(2 * CLUSTER, 512).await.unwrap(), [0xee; 512]);
-        assert_eq!(content(&s).await, before);
+        assert_eq!(a.read(0, 512).await, Err(Error::ExternalSnapshot));
+        assert_eq!(a.write(0, &[2; 512]).await, Err(Error::ExternalSnapshot));
+        assert_eq!(a.flatten(WHOLE).await, Err(Error::ExternalSnapshot));
+        assert_eq!(store.lvol_by_name("ordinary").unwrap().read(0, 512).await.unwrap(), [1; 512]);
         s.delete().await.unwrap();
-        assert_eq!(a.info().external.as_deref(), Some(id.as_str()));
-        a.inflate(&|_| ()).await.unwrap();
-        assert_eq!(store.detach_external(&id), []);
-        assert_eq!(a.read(2 * CLUSTER, 512).await.unwrap(), [0xee; 512]);
+        assert!(a.info().is_esnap_clone && a.info().is_degraded);
+        a.delete().await.unwrap();
         assert_no_leak(&device, &store).await;
-
-        let b = create(&store, "b", 4, true).await;
-        b.set_external_parent(&id, external.clone()).await.unwrap();
-        assert_eq!(b.read(0, 512).await.unwrap(), [0xee; 512]);
-        assert_eq!(b.set_external_parent(&id, external).await.unwrap_err().errno(), 17);
-        b.decouple_parent(&|_| ()).await.unwrap();
-        assert!(!b.info().thin);
-    });
-}
-
-#[test]
-fn a_shallow_copy_has_the_volumes_own_clusters_alone() {
-    run(async {
-        let device = Rc::new(MemoryDevice::new(SIZE));
-        let store = format(&device).await;
-        let (a, _, s2) = chain(&store).await;
-        let target: Rc<dyn Device> = Rc::new(MemoryDevice::new(8 * CLUSTER));
-        assert_eq!(a.shallow_copy(&target, &|_| ()).await.unwrap_err().errno(), 1);
-        let seen = std::cell::Cell::new(CopyProgress::default());
-        s2.shallow_copy(&target, &|p| seen.set(p)).await.unwrap();
-        assert_eq!(seen.get(), CopyProgress { copied_clusters: 2, total_clusters: 2 });
-        let mut expected = vec![0; 8 * CLUSTER as usize];
-        expected[CLUSTER as usize..3 * CLUSTER as usize].fill(2);
-        assert_eq!(target.read(0, expected.len()).await.unwrap(), expected);
-        let small: Rc<dyn Device> = Rc::new(MemoryDevice::new(CLUSTER));
-        assert_eq!(s2.shallow_copy(&small, &|_| ()).await.unwrap_err().errno(), 22);
     });
 }
 

@@ -93,7 +93,6 @@ fn a_target_that_cannot_record_a_lost_block_keeps_its_data_there() {
         let target: Rc<dyn Device> = Rc::new(MemoryDevice::new(SIZE));
         target.write(BAD, &[9; 512]).await.unwrap();
         assert_eq!(snapshot.copy_difference(None, &target, ALL).await.unwrap_err(), Error::Unreadable(BAD));
-        assert_eq!(snapshot.shallow_copy(&target, &|_| ()).await, Err(Error::Unreadable(BAD)));
         assert_eq!(target.read(BAD, 512).await.unwrap(), [9; 512]);
     });
 }

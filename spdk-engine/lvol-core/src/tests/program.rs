@@ -14,9 +14,7 @@ enum Step {
     Clone(usize),
     Delete(usize),
     Resize(usize, u64),
-    Inflate(usize),
-    Decouple(usize),
-    SetParent(usize, usize),
+    Flatten(usize),
     Rebase(usize, usize),
     Rename(usize),
     Unload,
@@ -39,9 +37,7 @@ fn step() -> impl Strategy<Value = Step> {
         3 => lvol.clone().prop_map(Step::Clone),
         3 => lvol.clone().prop_map(Step::Delete),
         2 => (lvol.clone(), 0u64..650).prop_map(|(l, n)| Step::Resize(l, n)),
-        1 => lvol.clone().prop_map(Step::Inflate),
-        1 => lvol.clone().prop_map(Step::Decouple),
-        1 => (lvol.clone(), 0usize..8).prop_map(|(a, b)| Step::SetParent(a, b)),
+        2 => lvol.clone().prop_map(Step::Flatten),
         2 => (lvol.clone(), 0usize..8).prop_map(|(a, b)| Step::Rebase(a, b)),
         1 => lvol.prop_map(Step::Rename),
         1 => Just(Step::Unload),
@@ -133,17 +129,10 @@ impl Program {
                     self.resized(&name, &lvol, clusters).await;
                 }
             }
-            Step::Inflate(n) => {
+            Step::Flatten(n) => {
                 let Some((_, lvol)) = self.pick(n) else { return };
-                let _ = lvol.inflate(&|_| ()).await;
+                let _ = lvol.flatten(CopyPart { first: 0, most: u64::MAX }).await;
             }
-            Step::Decouple(n) => {
-                let Some((_, lvol)) = self.pick(n) else { return };
-                if !lvol.info().parent.is_some_and(|parent| self.hides_data(parent)) {
-                    let _ = lvol.decouple_parent(&|_| ()).await;
-                }
-            }
-            Step::SetParent(a, b) => self.set_parent(a, b).await,
             Step::Rebase(a, b) => {
                 let (Some((_, lvol)), Some((_, snapshot))) = (self.pick(a), self.pick(b)) else { return };
                 let _ = lvol.rebase(&snapshot, a as u64 * 3).await;
@@ -229,17 +218,6 @@ impl Program {
         if new > old && lvol.info().parent.is_some() {
             let tail = lvol.read(old as u64, new - old).await.unwrap();
             model.content[old..].copy_from_slice(&tail);
-        }
-    }
-
-    async fn set_parent(&mut self, a: usize, b: usize) {
-        let (Some((name, lvol)), Some((_, snapshot))) = (self.pick(a), self.pick(b)) else { return };
-        if !lvol.info().clones.is_empty() {
-            return;
-        }
-        if lvol.set_parent(&snapshot).await.is_ok() {
-            let now = lvol.read(0, lvol.size_bytes() as usize).await.unwrap();
-            self.lvols.get_mut(&name).unwrap().content = now;
         }
     }
 

@@ -60,9 +60,6 @@ impl Device for Stops {
     fn flush(&self) -> DeviceFuture<'_, ()> {
         Box::pin(async move { if self.left.get() == 0 { Err(DeviceError::Gone) } else { Ok(()) } })
     }
-    fn as_any(&self) -> &dyn std::any::Any {
-        self
-    }
 }
 
 /// The name, parent and content of every volume.
@@ -105,9 +102,7 @@ fn cut_everywhere(op: Op) {
         let mut states = [0, 0];
         for writes in 0.. {
             let stops = Rc::new(Stops { device: device.fork(), left: Cell::new(u64::MAX) });
-            let loaded = Store::load(stops.clone(), Rc::new(NoHooks), LoadOptions::default(), no_external(), &|_| ())
-                .await
-                .unwrap();
+            let loaded = Store::load(stops.clone(), Rc::new(NoHooks), LoadOptions::default(), &|_| ()).await.unwrap();
             // The recovery flushes, so the count starts after it.
             stops.left.set(writes);
             let done = op(loaded.0).await.is_ok();
@@ -168,16 +163,9 @@ fn resize_cut_off() {
 }
 
 #[test]
-fn rename_and_relink_cut_off() {
+fn rename_and_read_only_cut_off() {
     cut_everywhere(|store| Box::pin(async move { lvol(&store, "a").rename("b").await }));
-    cut_everywhere(|store| Box::pin(async move { lvol(&store, "c").set_parent(&lvol(&store, "s2")).await }));
     cut_everywhere(|store| Box::pin(async move { lvol(&store, "t").set_read_only().await }));
-}
-
-#[test]
-fn inflate_cut_off() {
-    cut_everywhere(|store| Box::pin(async move { lvol(&store, "a").decouple_parent(&|_| ()).await }));
-    cut_everywhere(|store| Box::pin(async move { lvol(&store, "c").decouple_parent(&|_| ()).await }));
 }
 
 #[test]

@@ -12,7 +12,7 @@ use blobstore_format::directory::Directory;
 use blobstore_format::{Geometry, SuperBlock};
 use futures::future::{join, join_all};
 use lvol_core::checksums::{Pass, RETAINED_WORDS, Retained, Sum};
-use lvol_core::store::{Scrubbed, no_external};
+use lvol_core::store::Scrubbed;
 use lvol_core::testing::{DiskOp, Exec, Fill, PowerDisk, PowerOptions, Tear, Unmapped};
 use lvol_core::{CopyPart, CreateOptions, FormatOptions, LoadOptions, Lvol, NoHooks, Store};
 use sim_rng::Rng;
@@ -55,7 +55,7 @@ async fn create(disk: &PowerDisk, memory: &Arc<Vec<AtomicU64>>) -> Lvol {
 async fn restart(disk: &PowerDisk, memory: &[AtomicU64]) -> Store {
     let copy: Vec<_> = memory.iter().map(|word| AtomicU64::new(word.load(Relaxed))).collect();
     let options = LoadOptions { retained: Retained::new(Arc::new(copy)), ..LoadOptions::default() };
-    Store::load(Rc::new(disk.clone()), Rc::new(NoHooks), options, no_external(), &|_| {}).await.unwrap().0
+    Store::load(Rc::new(disk.clone()), Rc::new(NoHooks), options, &|_| {}).await.unwrap().0
 }
 
 async fn fill(lvol: &Lvol, byte: u8) {

@@ -6,7 +6,6 @@ use std::rc::Rc;
 
 use blobstore_format::image::{Blob, Scan};
 use lvol_core::injected::{Bug, plant};
-use lvol_core::store::no_external;
 use lvol_core::testing::{DiskFailure, DiskOp, Exec, Fill, Image, PowerDisk, PowerOptions, Tear, Unmapped};
 use lvol_core::{CreateOptions, Error, Format, FormatOptions, LoadOptions, LoadReport, Lvol, NoHooks, Salvage, Store};
 use uuid::Uuid;
@@ -58,7 +57,7 @@ async fn format(disk: &PowerDisk, format: Format, ratio: u32) -> Store {
 
 async fn try_load(disk: &PowerDisk, salvage: Option<Salvage>) -> Result<(Store, LoadReport), Error> {
     let options = LoadOptions { salvage, ..LoadOptions::default() };
-    Store::load(Rc::new(disk.clone()), Rc::new(NoHooks), options, no_external(), &|_| {}).await
+    Store::load(Rc::new(disk.clone()), Rc::new(NoHooks), options, &|_| {}).await
 }
 
 async fn create(store: &Store, name: &str, chunks: u64) -> Result<Lvol, Error> {
@@ -81,7 +80,7 @@ async fn content(lvol: &Lvol) -> BTreeMap<u64, Vec<u8>> {
     let mut view = lvol.map().view();
     let mut found = BTreeMap::new();
     let mut next = 0;
-    while let Some(cluster) = view.first_data(next..u64::MAX, CLUSTER) {
+    while let Some(cluster) = view.first_data(next..u64::MAX) {
         found.insert(cluster, lvol.read(cluster * CLUSTER, CLUSTER as usize).await.unwrap());
         next = cluster + 1;
     }

@@ -6,7 +6,6 @@ use std::rc::Rc;
 
 use blobstore_format::check::{Severity, check};
 use futures::join;
-use lvol_core::store::no_external;
 use lvol_core::testing::exec::pause;
 use lvol_core::testing::gates::Gates;
 use lvol_core::testing::{DiskFailure, Exec, Fill, Image, PowerDisk, PowerOptions, Rng, Tear, Unmapped};
@@ -186,8 +185,7 @@ impl Scene {
     fn assert_recovers(&self, image: Image, allowed: &Allowed) {
         let disk = PowerDisk::with_image(self.disk.options(), image);
         let check = async {
-            let loading =
-                Store::load(Rc::new(disk.clone()), Rc::new(NoHooks), LoadOptions::default(), no_external(), &|_| ());
+            let loading = Store::load(Rc::new(disk.clone()), Rc::new(NoHooks), LoadOptions::default(), &|_| ());
             let (store, report) = loading.await.unwrap();
             assert_eq!(report.damaged, []);
             assert_content(&store.lvol_by_name("head").unwrap(), allowed).await;

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use blobstore_format::ReadAt;
 use blobstore_golden::{Case, Class, Lvol as Expected, Sparse};
 use lvol_core::testing::{Fill, Image, PowerDisk, PowerOptions, Tear, Unmapped};
-use lvol_core::{Device, LoadOptions, LoadReport, LocalFuture, Lvol, NoHooks, Place, Store};
+use lvol_core::{LoadOptions, LoadReport, Lvol, NoHooks, Place, Store};
 use sha2::{Digest, Sha256};
 
 use crate::support::{check_image, full, on_all};
@@ -42,28 +42,19 @@ fn disk(sparse: &Sparse, block_size: u32, unmap: bool) -> PowerDisk {
 
 struct Opened {
     disk: PowerDisk,
-    external: Option<(String, PowerDisk)>,
 }
 
 impl Opened {
-    fn of(case: &Case, with_external: bool) -> Self {
-        let external = case.external.as_ref().filter(|_| with_external);
-        let external = external.map(|e| (e.uuid.clone(), disk(&e.image(), e.block_size, true)));
-        Self { disk: disk(&case.image(), case.block_size, case.unmap), external }
+    fn of(case: &Case) -> Self {
+        Self { disk: disk(&case.image(), case.block_size, case.unmap) }
     }
 
     fn run<T>(&self, code: impl Future<Output = T>) -> T {
-        let disks: Vec<&PowerDisk> = std::iter::once(&self.disk).chain(self.external.iter().map(|(_, d)| d)).collect();
-        on_all(&disks, code)
+        on_all(&[&self.disk], code)
     }
 
     async fn load(&self) -> Result<(Store, LoadReport), lvol_core::Error> {
-        let find = |id: &str| -> LocalFuture<'_, Option<Rc<dyn Device>>> {
-            let found = self.external.as_ref().filter(|(uuid, _)| uuid == id);
-            let found = found.map(|(_, disk)| Rc::new(disk.clone()) as Rc<dyn Device>);
-            Box::pin(async move { found })
-        };
-        Store::load(Rc::new(self.disk.clone()), Rc::new(NoHooks), LoadOptions::default(), &find, &|_| {}).await
+        Store::load(Rc::new(self.disk.clone()), Rc::new(NoHooks), LoadOptions::default(), &|_| {}).await
     }
 }
 
@@ -89,8 +80,7 @@ async fn chunks(lvol: &Lvol, cluster_size: u64) -> Result<BTreeMap<u64, String>,
 }
 
 async fn contents(lvol: &Lvol, cluster_size: u64, expected: &Expected) -> Result<(), String> {
-    // Part of it lies beyond its external device: SPDK fails such reads, here it is zeroes.
-    if !expected.unreadable_chunks.is_empty() {
+    if lvol.info().is_degraded {
         return Ok(());
     }
     let found = chunks(lvol, cluster_size).await?;
@@ -158,11 +148,11 @@ fn lvol_is(store: &Store, lvol: &Lvol, expected: &Expected) -> Result<(), String
         expected.num_allocated_clusters,
         expected_clones,
     );
-    let kind = match (&info.external, info.is_clone, info.clones.is_empty()) {
+    let kind = match (info.is_esnap_clone, info.is_clone, info.clones.is_empty()) {
         (_, _, false) => "snapshot",
-        (Some(_), ..) => "esnap clone",
-        (None, true, _) => "clone",
-        (None, false, _) => "lvol",
+        (true, ..) => "esnap clone",
+        (false, true, _) => "clone",
+        (false, false, _) => "lvol",
     };
     let kind_fits = expected.kind.as_deref().is_none_or(|expected| expected == kind);
     if seen == is && kind_fits { Ok(()) } else { Err(format!("{}: {seen:?} ({kind}) in place of {is:?}", info.name)) }
@@ -175,7 +165,7 @@ fn undamaged_images_hold_exactly_what_spdk_finds_in_them_also_after_they_were_wr
     let cases = blobstore_golden::cases().iter().filter(|case| !case.is_damaged());
     let mut checked = 0;
     for case in cases {
-        let opened = Opened::of(case, true);
+        let opened = Opened::of(case);
         let result = opened.run(async {
             let (store, report) = opened.load().await.map_err(|error| error.to_string())?;
             if !report.damaged.is_empty() {
@@ -203,9 +193,9 @@ fn undamaged_images_hold_exactly_what_spdk_finds_in_them_also_after_they_were_wr
 
 #[test]
 #[ignore = "slow simulation"]
-fn without_their_external_device_only_its_clones_are_degraded() {
+fn only_the_clones_of_an_external_snapshot_are_degraded() {
     for case in blobstore_golden::cases().iter().filter(|case| case.without_external.is_some()) {
-        let opened = Opened::of(case, false);
+        let opened = Opened::of(case);
         let mut degraded = opened.run(async {
             let (store, _) = opened.load().await.unwrap();
             let names: Vec<String> =
@@ -262,7 +252,7 @@ fn damaged_images_are_refused_unchanged_or_opened_without_what_is_damaged() {
     let mut refused = 0;
     let mut opened_without = 0;
     for case in blobstore_golden::cases().iter().filter(|case| case.is_damaged()) {
-        let opened = Opened::of(case, true);
+        let opened = Opened::of(case);
         let result = opened.run(async {
             match opened.load().await {
                 Err(error) if opened.disk.counts().changes > 0 => Err(format!("changed before it is refused: {error}")),
@@ -298,10 +288,10 @@ fn a_recovery_that_is_cut_short_is_finished_by_the_next_load() {
             continue;
         }
         for after in 1.. {
-            let opened = Opened::of(case, true);
+            let opened = Opened::of(case);
             let Some(image) = opened.cut(after) else { break };
             let options = opened.disk.options();
-            let again = Opened { disk: PowerDisk::with_image(options, image), external: opened.external };
+            let again = Opened { disk: PowerDisk::with_image(options, image) };
             let result = again.run(async {
                 let (store, _) = again.load().await.map_err(|error| error.to_string())?;
                 compare(&store, case, true).await
@@ -316,8 +306,7 @@ impl Opened {
     fn cut(&self, after: u64) -> Option<Image> {
         let mut cut = None;
         let mut seen = 0;
-        let disks: Vec<&PowerDisk> = std::iter::once(&self.disk).chain(self.external.iter().map(|(_, d)| d)).collect();
-        let mut exec = lvol_core::testing::Exec::new(after, &disks);
+        let mut exec = lvol_core::testing::Exec::new(after, &[&self.disk]);
         let load = async { drop(self.load().await.unwrap()) };
         let ended = exec.run_with(load, |disk, op| {
             seen += u64::from(disk == 0 && op.changes().is_some());

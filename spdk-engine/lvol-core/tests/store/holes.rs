@@ -131,7 +131,7 @@ fn unmapped_ranges_of_a_clone_read_as_zeroes() {
             let runs = [(CLUSTER + 512, CLUSTER, 5), (3 * CLUSTER + 512, 2 * CLUSTER - 512, 5)];
             only(&clone, &runs, &when).await;
             only(&snapshot, &[(0, 6 * CLUSTER, 5)], &when).await;
-            clone.inflate(&|_| {}).await.unwrap();
+            clone.flatten(lvol_core::CopyPart { first: 0, most: u64::MAX }).await.unwrap();
             only(&clone, &runs, &when).await;
             store.unload().await.unwrap();
             let store = load(&disk).await;

@@ -264,11 +264,11 @@ fn the_parent_is_removed_only_after_concurrent_writes_are_recorded() {
 
 #[test]
 #[ignore = "slow simulation"]
-fn an_inflated_lvol_survives_a_power_loss() {
+fn a_flattened_lvol_survives_a_power_loss() {
     let disk = disk(40, 1);
     on(&disk, async {
         let (lvol, _) = filled_with_snapshot(&format(&disk, 4).await, 2).await;
-        lvol.inflate(&|_| {}).await.unwrap();
+        lvol.flatten(lvol_core::CopyPart { first: 0, most: u64::MAX }).await.unwrap();
     });
     assert!(after_power_loss(&disk, 1, BLOCK) == [1; BLOCK]);
 }

@@ -5,8 +5,8 @@
 use std::rc::Rc;
 
 use lvol_core::testing::crash::Setup;
-use lvol_core::testing::world::{World, fill_external};
-use lvol_core::testing::{Exec, Fill, Kind, Op, PowerDisk, PowerOptions};
+use lvol_core::testing::world::World;
+use lvol_core::testing::{Exec, Kind, Op, PowerDisk};
 use lvol_core::{CopyPart, Lvol, StoreInfo};
 
 use crate::support::{drawn, fail, on, seeds};
@@ -33,7 +33,7 @@ impl Reported {
     fn of(world: &World) -> Result<Self, String> {
         let store = world.store()?;
         let flags = (store.has_failed(), store.checksums().is_active(), store.lost_blocks().has_marks());
-        let mut lines = vec![format!("{:?} {:?} {flags:?}", store.damaged(), store.missing_externals())];
+        let mut lines = vec![format!("{:?} {flags:?}", store.damaged())];
         lines.push(format!("{:?}", store.lvols()));
         lines.extend(store.lvols().iter().map(describe));
         Ok(Self { store: store.info(), lines })
@@ -63,15 +63,9 @@ fn alone(kind: Kind, len: u64) -> [Op; 1] {
 /// After each operation, compares the running store with a copy of its disk after a crash, and with that copy after a
 /// clean restart. The running store restarts only when its program says so, and at the end.
 fn run(seed: u64, setup: &Setup, program: &[Op]) -> Result<(), String> {
-    let external = setup.layout.external_clusters.map(|clusters| {
-        let size = clusters * u64::from(setup.layout.cluster_size);
-        let disk = PowerDisk::new(PowerOptions { size, fill: Fill::Zeroes, ..setup.disk.clone() });
-        on(&disk, fill_external(&disk)).unwrap();
-        disk
-    });
     let open = |disk: &PowerDisk| {
-        let world = World::new(setup.layout.clone(), disk.clone(), external.clone());
-        (world, Exec::new(seed, &Vec::from_iter(external.iter().chain([disk]))))
+        let world = World::new(setup.layout.clone(), disk.clone());
+        (world, Exec::new(seed, &[disk]))
     };
     let disk = PowerDisk::new(setup.disk.clone());
     let (world, mut exec) = open(&disk);

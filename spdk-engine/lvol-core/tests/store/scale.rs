@@ -73,9 +73,8 @@ fn load(image: &Image) -> Load {
     let mut loaded = None;
     let started = Instant::now();
     let allocated = allocation_counter::measure(|| {
-        let find = |_: &str| -> lvol_core::LocalFuture<'_, _> { Box::pin(async { None }) };
         let device = Rc::new(disk.clone());
-        loaded = Some(on(&disk, Store::load(device, Rc::new(NoHooks), LoadOptions::default(), &find, &|_| {})));
+        loaded = Some(on(&disk, Store::load(device, Rc::new(NoHooks), LoadOptions::default(), &|_| {})));
     });
     let seconds = started.elapsed().as_secs_f64();
     let (store, report) = loaded.unwrap().unwrap();

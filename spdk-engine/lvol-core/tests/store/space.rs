@@ -121,8 +121,7 @@ fn copies_that_find_no_space_leave_the_lvol_as_it_was() {
         let snapshot = lvol.snapshot("s", Uuid::from_u128(2)).await.unwrap();
         let room = store.info().free_clusters;
         assert!(room < 20, "{room}");
-        assert!(matches!(lvol.inflate(&|_| {}).await, Err(Error::NoSpace(_))));
-        assert!(matches!(lvol.decouple_parent(&|_| {}).await, Err(Error::NoSpace(_))));
+        assert!(matches!(lvol.flatten(lvol_core::CopyPart { first: 0, most: u64::MAX }).await, Err(Error::NoSpace(_))));
         assert_eq!(lvol.info().parent, Some(snapshot.id()));
         for cluster in 0..store.info().free_clusters {
             write(&lvol, cluster, 2).await.unwrap();

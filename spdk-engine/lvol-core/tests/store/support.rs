@@ -8,7 +8,7 @@ use blobstore_format::check::{Finding, Kind, Severity};
 use lvol_core::testing::crash::{Setup, journaled_setup, redundant_setup, setup};
 use lvol_core::testing::program::{self, shrink};
 use lvol_core::testing::{Exec, Image, Op, PowerDisk};
-use lvol_core::{LoadOptions, LocalFuture, NoHooks, Store};
+use lvol_core::{LoadOptions, NoHooks, Store};
 
 /// Whether everything is to be run.
 pub fn full() -> bool {
@@ -71,6 +71,5 @@ pub fn on_all<T>(disks: &[&PowerDisk], code: impl Future<Output = T>) -> T {
 
 /// Opens the store on a disk.
 pub async fn load(disk: &PowerDisk) -> Store {
-    let find = |_: &str| -> LocalFuture<'_, _> { Box::pin(async { None }) };
-    Store::load(Rc::new(disk.clone()), Rc::new(NoHooks), LoadOptions::default(), &find, &|_| {}).await.unwrap().0
+    Store::load(Rc::new(disk.clone()), Rc::new(NoHooks), LoadOptions::default(), &|_| {}).await.unwrap().0
 }

@@ -16,7 +16,6 @@ use e2e::lvol_plane::{Disk, Kind, Plane, STORE};
 use e2e::programs::program;
 use e2e::spdk::tree;
 use futures::executor::block_on;
-use lvol_core::store::no_external;
 use lvol_core::testing::Rng;
 use lvol_core::testing::pattern::{self, Found, Tag};
 use lvol_core::{Device, LoadOptions, MemoryDevice, NoHooks, Store};
@@ -100,7 +99,7 @@ fn check_lvol(name: &str, bytes: &[u8], states: &[&Volumes]) -> Result<()> {
 #[test]
 #[ignore = "needs SPDK_DIR"]
 fn upstream_spdk_opens_a_journaled_disk_only_after_its_conversion() {
-    let disk = Disk::new(&tree(), BLOCK, DISK_MIB, 1, 1).unwrap();
+    let disk = Disk::new(&tree(), BLOCK, DISK_MIB).unwrap();
     let plane = Plane::open(Kind::Addax, &disk).unwrap();
     let mut volumes = format(&plane).unwrap();
     run_workload(&plane, &mut volumes, |_, _| {}).unwrap();
@@ -233,8 +232,7 @@ fn check_crashed(disk: &[u8], states: &[&Volumes]) -> Result<()> {
 
     let device = Rc::new(MemoryDevice::new(disk.len() as u64).with_write_cache());
     block_on(device.write(0, disk))?;
-    let (store, loaded) =
-        block_on(Store::load(device.clone(), Rc::new(NoHooks), LoadOptions::default(), no_external(), &|_| {}))?;
+    let (store, loaded) = block_on(Store::load(device.clone(), Rc::new(NoHooks), LoadOptions::default(), &|_| {}))?;
     ensure!(loaded.damaged.is_empty() && store.lvols().len() == names.len(), "{loaded:?}");
     for lvol in image.lvols() {
         let name = &lvol.names.name;
@@ -261,7 +259,7 @@ struct Completed {
 #[test]
 #[ignore = "needs minutes in QEMU"]
 fn a_recorded_disk_is_consistent_at_every_flush_and_between_flushes() {
-    let disk = Disk::new(Path::new(""), BLOCK, DISK_MIB, 1, 1).unwrap();
+    let disk = Disk::new(Path::new(""), BLOCK, DISK_MIB).unwrap();
     let recorder = Recorder::start(&disk.image()).unwrap();
     let plane = Plane::open(Kind::Addax, &disk).unwrap();
     let mut volumes = format(&plane).unwrap();

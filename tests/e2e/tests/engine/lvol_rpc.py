@@ -1,11 +1,10 @@
 """Calls every method of the lvol family and prints the responses as JSON, with nondeterministic values normalized.
 
-Arguments: the part to run ("calls" or "reopened"), the socket, a directory with the files disk, external and target.
+Arguments: the part to run ("calls" or "reopened"), the socket, a directory with the files disk and target.
 """
 import json
 import re
 import sys
-import time
 
 from spdk.rpc.client import JSONRPCClient, JSONRPCException
 
@@ -13,7 +12,6 @@ part, socket, folder = sys.argv[1:4]
 client = JSONRPCClient(socket, timeout=60)
 answers = []
 known = {}
-EXTERNAL_UUID = "5a3e8f60-64a7-4f4e-9b1e-3c1f4c1d2e3f"
 UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
 
 
@@ -56,7 +54,7 @@ def devices(*names):
         # Unlike SPDK, addax-engine forwards flushes of an lvol, and can mark its blocks as lost.
         own = ("flush", "write_uncorrectable")
         types = {key: on for key, on in device["supported_io_types"].items() if key not in own}
-        shown["supported_io_types"] = types if name not in ("disk", "external", "target") else None
+        shown["supported_io_types"] = types if name not in ("disk", "target") else None
         shown["driver_specific"] = device["driver_specific"].get("lvol")
         answers.append({"call": f"device {name}", "answer": plain(shown)})
 
@@ -68,7 +66,6 @@ def lists():
 
 
 def attach():
-    ok("bdev_aio_create", name="external", filename=f"{folder}/external", block_size=512, uuid=EXTERNAL_UUID)
     ok("bdev_aio_create", name="target", filename=f"{folder}/target", block_size=512)
     ok("bdev_aio_create", name="disk", filename=f"{folder}/disk", block_size=512)
     ok("bdev_wait_for_examine")
@@ -85,26 +82,18 @@ def stores():
     refused("bdev_lvol_create_lvstore", **{**create, "clear_method": "burn"})
     refused("bdev_lvol_create_lvstore", **{**create, "colour": "red"})
     refused("bdev_lvol_create_lvstore", bdev_name="disk")
-    ok("bdev_lvol_create_lvstore", **create, clear_method="none")
+    ok("bdev_lvol_create_lvstore", **create, clear_method="none", num_md_pages_per_cluster_ratio=200)
     refused("bdev_lvol_create_lvstore", **{**create, "lvs_name": "other"})
     refused("bdev_lvol_create_lvstore", **{**create, "bdev_name": "target"})
     devices("disk")
-    refused("bdev_lvol_rename_lvstore", old_name="nothing", new_name="x")
-    refused("bdev_lvol_rename_lvstore", old_name="lvs")
-    ok("bdev_lvol_rename_lvstore", old_name="lvs", new_name="lvs")
-    ok("bdev_lvol_rename_lvstore", old_name="lvs", new_name="store")
-    refused("bdev_lvol_get_lvstores", lvs_name="lvs")
-    refused("bdev_lvol_get_lvstores", uuid="x", lvs_name="store")
+    refused("bdev_lvol_get_lvstores", lvs_name="nothing")
+    refused("bdev_lvol_get_lvstores", uuid="x", lvs_name="lvs")
     refused("bdev_lvol_get_lvstores", uuid="not-a-uuid")
-    ok("bdev_lvol_get_lvstores", lvs_name="store")
-    refused("bdev_lvol_get_lvols", lvs_name="lvs")
-    ok("bdev_lvol_get_lvols", lvs_name="store")
-    refused("bdev_lvol_delete_lvstore", lvs_name="lvs")
-    refused("bdev_lvol_grow_lvstore", lvs_name="lvs")
-    ok("bdev_lvol_grow_lvstore", lvs_name="store")
-    ok("bdev_lvol_delete_lvstore", lvs_name="store")
-    devices("disk")
-    ok("bdev_lvol_create_lvstore", **create, num_md_pages_per_cluster_ratio=200)
+    ok("bdev_lvol_get_lvstores", lvs_name="lvs")
+    refused("bdev_lvol_get_lvols", lvs_name="nothing")
+    ok("bdev_lvol_get_lvols", lvs_name="lvs")
+    refused("bdev_lvol_grow_lvstore", lvs_name="nothing")
+    ok("bdev_lvol_grow_lvstore", lvs_name="lvs")
 
 
 def volumes():
@@ -121,9 +110,7 @@ def volumes():
     refused("bdev_lvol_create", **create)
     ok("bdev_lvol_create", **{**create, "lvol_name": "thin", "thin_provision": True, "clear_method": "write_zeroes"})
     devices("lvs/thick", "lvs/thin")
-    for method, name in [("bdev_lvol_rename", "old_name"), ("bdev_lvol_resize", "name"),
-                         ("bdev_lvol_set_read_only", "name"), ("bdev_lvol_inflate", "name"),
-                         ("bdev_lvol_decouple_parent", "name"), ("bdev_lvol_delete", "name")]:
+    for method, name in [("bdev_lvol_rename", "old_name"), ("bdev_lvol_resize", "name"), ("bdev_lvol_delete", "name")]:
         more = {"bdev_lvol_rename": {"new_name": "x"}, "bdev_lvol_resize": {"size_in_mib": 1}}.get(method, {})
         refused(method, **{name: "lvs/nothing"}, **more)
         refused(method, **{name: "target"}, **more)
@@ -157,69 +144,13 @@ def snapshots():
     refused("bdev_lvol_delete", name="lvs/s1")
     refused("bdev_lvol_rename", old_name="lvs/c1", new_name="c3")
     refused("bdev_lvol_resize", name="lvs/s1", size_in_mib=1)
-    call("bdev_lvol_inflate", name="lvs/s1")
     lists()
-    ok("bdev_lvol_decouple_parent", name="lvs/c1")
-    refused("bdev_lvol_decouple_parent", name="lvs/c1")
-    ok("bdev_lvol_inflate", name="lvs/c3")
     ok("bdev_lvol_delete", name="lvs/s2")
     devices("lvs/thin", "lvs/s3", "lvs/c1", "lvs/c3")
     lists()
-    ok("bdev_lvol_set_read_only", name="lvs/c1")
-    refused("bdev_lvol_resize", name="lvs/c1", size_in_mib=1)
     ok("bdev_lvol_delete", name="lvs/c1")
     ok("bdev_lvol_delete", name=client.call("bdev_get_bdevs", {"name": "lvs/c3"})[0]["name"])
     refused("bdev_lvol_delete", name="lvs/c3")
-
-
-def parents():
-    ok("bdev_lvol_create", lvol_name="p", size_in_mib=8, lvs_name="lvs", thin_provision=True)
-    ok("bdev_lvol_snapshot", lvol_name="lvs/p", snapshot_name="p1")
-    ok("bdev_lvol_create", lvol_name="q", size_in_mib=8, lvs_name="lvs", thin_provision=True)
-    refused("bdev_lvol_set_parent", lvol_name="lvs/q", parent_name="lvs/nothing")
-    refused("bdev_lvol_set_parent", lvol_name="lvs/nothing", parent_name="lvs/p1")
-    refused("bdev_lvol_set_parent", lvol_name="lvs/q", parent_name="target")
-    refused("bdev_lvol_set_parent", lvol_name="lvs/q", parent_name="lvs/thin")
-    refused("bdev_lvol_set_parent", lvol_name="lvs/q", parent_name="lvs/s1")
-    ok("bdev_lvol_set_parent", lvol_name="lvs/q", parent_name="lvs/p1")
-    refused("bdev_lvol_set_parent", lvol_name="lvs/q", parent_name="lvs/p1")
-    refused("bdev_lvol_set_parent_bdev", lvol_name="lvs/q", parent_name="nothing")
-    refused("bdev_lvol_set_parent_bdev", lvol_name="lvs/nothing", parent_name="external")
-    ok("bdev_lvol_set_parent_bdev", lvol_name="lvs/q", parent_name="external")
-    refused("bdev_lvol_clone_bdev", bdev="external", lvs_name="nothing", clone_name="e")
-    refused("bdev_lvol_clone_bdev", bdev="nothing", lvs_name="lvs", clone_name="e")
-    refused("bdev_lvol_clone_bdev", bdev="lvs/thin", lvs_name="lvs", clone_name="e")
-    refused("bdev_lvol_clone_bdev", bdev="external", lvs_name="lvs", clone_name="thin")
-    ok("bdev_lvol_clone_bdev", bdev="external", lvs_name="lvs", clone_name="e")
-    ok("bdev_lvol_clone_bdev", bdev=EXTERNAL_UUID, lvs_name="lvs", clone_name="f")
-    ok("bdev_lvol_snapshot", lvol_name="lvs/f", snapshot_name="f1")
-    devices("external", "lvs/p", "lvs/p1", "lvs/q", "lvs/e", "lvs/f", "lvs/f1")
-    ok("bdev_lvol_inflate", name="lvs/q")
-    devices("lvs/q")
-    lists()
-
-
-def copies():
-    def copy(source, target):
-        answer = call("bdev_lvol_start_shallow_copy", src_lvol_name=source, dst_bdev_name=target)
-        if "error" in answer:
-            return
-        deadline = time.monotonic() + 60
-        while time.monotonic() < deadline:
-            state = client.call("bdev_lvol_check_shallow_copy", {"operation_id": answer["operation_id"]})
-            if state["state"] != "in progress":
-                answers.append({"call": f"copied {source} to {target}", "answer": state})
-                return
-            time.sleep(0.01)
-        raise AssertionError("the copy does not end")
-
-    copy("lvs/nothing", "target")
-    copy("lvs/s1", "nothing")
-    copy("lvs/s1", "disk")
-    copy("lvs/thick", "target")
-    copy("lvs/s1", "external")
-    copy("lvs/s1", "target")
-    refused("bdev_lvol_check_shallow_copy", operation_id=1000)
 
 
 if part == "calls":
@@ -227,26 +158,18 @@ if part == "calls":
     stores()
     volumes()
     snapshots()
-    parents()
-    copies()
     refused("bdev_lvol_set_xattr", name="lvs/thin")
 else:
     attach()
     lists()
-    devices("lvs/thick", "lvs/thin", "lvs/s1", "lvs/s3", "lvs/p", "lvs/p1", "lvs/q", "lvs/e", "lvs/f", "lvs/f1")
+    devices("lvs/thick", "lvs/thin", "lvs/s1", "lvs/s3")
     # Lvstores are found by examine and are not part of the saved configuration.
     saved = client.call("framework_get_config", {"name": "bdev"})
     assert not [e for e in saved if e["method"].startswith("bdev_lvol")], saved
-    # A clone's bdev disappears with its external snapshot device and reappears with it.
     ok("bdev_aio_delete", name="disk")
-    ok("bdev_aio_delete", name="external")
+    refused("bdev_get_bdevs", name="lvs/thin")
     ok("bdev_aio_create", name="disk", filename=f"{folder}/disk", block_size=512)
     ok("bdev_wait_for_examine")
-    lists()
-    refused("bdev_get_bdevs", name="lvs/e")
-    ok("bdev_aio_create", name="external", filename=f"{folder}/external", block_size=512, uuid=EXTERNAL_UUID)
-    client.call("bdev_wait_for_examine")
-    devices("lvs/e", "lvs/f", "lvs/f1")
     lists()
 
 print(json.dumps(answers))

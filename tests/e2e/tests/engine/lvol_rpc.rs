@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 const SCRIPT: &str = include_str!("lvol_rpc.py");
 
 fn disks(directory: &Path) {
-    for (name, mib) in [("disk", 256u64), ("external", 8), ("target", 64)] {
+    for (name, mib) in [("disk", 256u64), ("target", 64)] {
         File::create(directory.join(name)).unwrap().set_len(mib << 20).unwrap();
     }
 }

@@ -16,11 +16,9 @@ use blobstore_format::read::ReadFn;
 use e2e::lvol_plane::{Disk, Kind, Plane, Uuids};
 use e2e::spdk::tree;
 use lvol_core::testing::Rng;
-use lvol_core::testing::model::{Call, Model, Parent, Refusal, Verdict, VolId};
+use lvol_core::testing::model::{Call, Model, Refusal, Verdict, VolId};
 use lvol_core::testing::program::{self, Kind as OpKind, Numbers, Op, Shape};
 
-const EXTERNAL_TAG: u32 = 1;
-const EXTERNAL_CLUSTERS: u64 = 5;
 const SIZE_MIB: u64 = 320;
 /// Operations between two hand-overs.
 const LEG: usize = 12;
@@ -67,10 +65,9 @@ impl Run {
     fn new(tree: &Path, seed: u64) -> Result<Self> {
         let mut rng = Rng::new(seed ^ 0x5EED);
         let block_size = if rng.percent(50) { 512 } else { 4096 };
-        let disk = Disk::new(tree, block_size, SIZE_MIB, EXTERNAL_CLUSTERS, EXTERNAL_TAG)?;
+        let disk = Disk::new(tree, block_size, SIZE_MIB)?;
         let (kind, other) = planes(seed);
-        let external = Some((EXTERNAL_CLUSTERS, EXTERNAL_TAG));
-        let model = Model::new((1 << 20) / block_size as u64, external, kind.rules());
+        let model = Model::new((1 << 20) / block_size as u64, kind.rules());
         let shape = Shape { ops: DRAWN, beside: 0, clusters: 10, ..Shape::default() };
         let plane = Plane::open(kind, &disk)?;
         plane.format()?;
@@ -121,25 +118,15 @@ impl Run {
     /// Whether a call must be skipped because SPDK cannot handle it:
     ///
     /// - Attributes have no RPC.
-    /// - SPDK creates a parent cycle on request and then cannot reopen the lvstore.
-    /// - It fails reads of an external clone beyond the end of its device.
     /// - When a snapshot is deleted, a smaller clone gets all of the snapshot's clusters in its extent page, including
     ///   those that SPDK has freed. SPDK cannot reopen that either.
-    /// - It cannot decouple an lvol from a snapshot that is itself an external clone, because it looks for that parent
-    ///   among the blobs.
     fn is_beyond_spdk(&self, call: &Call) -> bool {
         let clusters = |vol: &VolId| self.model.volumes.get(vol).map_or(0, |v| v.clusters);
         match call {
             Call::Delete { vol } if self.kind == Kind::Spdk => {
                 self.model.clones(*vol).iter().any(|clone| clusters(clone) < clusters(vol))
             }
-            Call::Decouple { vol } if self.kind == Kind::Spdk => {
-                let parent = |vol| self.model.volumes.get(&vol).map(|v| v.parent);
-                matches!(parent(*vol), Some(Parent::Vol(above)) if parent(above) == Some(Parent::External))
-            }
-            Call::Attribute { .. } | Call::Rebase { .. } => true,
-            Call::SetParent { vol, parent } => self.model.is_above(*vol, *parent),
-            Call::Resize { vol, clusters } => *clusters > EXTERNAL_CLUSTERS && self.model.is_external(*vol),
+            Call::Attribute { .. } | Call::Rebase { .. } | Call::Flatten { .. } | Call::ReadOnly { .. } => true,
             _ => false,
         }
     }

@@ -11,8 +11,8 @@
 //! disk: it does not delay a stop, and its lookup is repeated when the response arrives.
 //!
 //! *Failures.* Disk statuses pass through [`Disk`]. A write fails with Capacity Exceeded if no cluster can be
-//! allocated, and with Namespace is Write Protected if the volume is read-only. A missing external device results in
-//! Namespace Not Ready, and a read of a lost block in Unrecovered Read Error.
+//! allocated, and with Namespace is Write Protected if the volume is read-only. A read of a lost block fails
+//! with Unrecovered Read Error.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -105,7 +105,7 @@ impl Channel for LvolChannel {
         let data = if self.inner.stopped.get() || self.inner.disk.has_lost_cache() {
             first
         } else {
-            let data = view.first_data(first..end, cluster_size).unwrap_or(end);
+            let data = view.first_data(first..end).unwrap_or(end);
             // A resync must not skip a hole that may hide a flushed write.
             let discarded = self.inner.volume.map.first_discarded(first * cluster_size..data * cluster_size);
             discarded.map_or(data, |offset| offset / cluster_size)
@@ -268,7 +268,8 @@ impl Inner {
                 io.bufs.iter().for_each(|b| b.fill(0));
                 core.complete(io, Status::SUCCESS);
             }
-            Place::External => self.read_split(core, io),
+            // A volume that depends on an external snapshot has no bdev.
+            Place::External => core.complete(io, Status::INTERNAL_ERROR),
         }
     }
 

@@ -8,7 +8,6 @@
 //! statuses map to lvstore errors: Capacity Exceeded to *no space*, any failure after [`BaseDevice::set_gone`] to
 //! *gone*, and all others to an I/O error.
 
-use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -222,13 +221,13 @@ impl BaseDevice {
         let _: Result<(), _> = receiver.await;
     }
 
-    /// Copies from `source`, which may be this device, in concurrent chunks.
-    async fn copy_pieces(&self, source: &Self, from: u64, to: u64, len: u64) -> Result<(), DeviceError> {
+    /// Copies within the device, in concurrent chunks.
+    async fn copy_pieces(&self, from: u64, to: u64, len: u64) -> Result<(), DeviceError> {
         let pieces = (0..len.div_ceil(PIECE_BYTES)).map(|n| async move {
             let _permit = self.copies.take().await;
             let at = n * PIECE_BYTES;
             let now = PIECE_BYTES.min(len - at);
-            let data = source.read_piece(from + at, now).await?;
+            let data = self.read_piece(from + at, now).await?;
             self.io(IoOp::Write { fua: false }, to + at, now, smallvec::smallvec![data]).await
         });
         join_all(pieces).await.into_iter().collect()
@@ -319,24 +318,8 @@ impl Device for BaseDevice {
         Box::pin(async move {
             match self.copy_in_memory(from, to, len).await {
                 Some(copied) => copied,
-                None => self.copy_pieces(self, from, to, len).await,
+                None => self.copy_pieces(from, to, len).await,
             }
-        })
-    }
-
-    fn copy_from<'a>(&'a self, source: &'a dyn Device, from: u64, to: u64, len: u64) -> DeviceFuture<'a, ()> {
-        Box::pin(async move {
-            if let Some(source) = source.as_any().downcast_ref::<Self>() {
-                return self.copy_pieces(source, from, to, len).await;
-            }
-            let mut done = 0;
-            while done < len {
-                let now = (len - done).min(PIECE_BYTES);
-                let data = source.read(from + done, now as usize).await?;
-                self.write(to + done, &data).await?;
-                done += now;
-            }
-            Ok(())
         })
     }
 
@@ -352,10 +335,6 @@ impl Device for BaseDevice {
                 other => other,
             }
         })
-    }
-
-    fn as_any(&self) -> &dyn Any {
-        self
     }
 }
 

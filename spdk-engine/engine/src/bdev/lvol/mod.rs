@@ -5,7 +5,7 @@
 //!
 //! | Module | Runs on | Purpose |
 //! |---|---|---|
-//! | `stores` | control core | lvstores, claims, registered volumes, external devices |
+//! | `stores` | control core | lvstores, claims, registered volumes |
 //! | `rpc` | control core | RPC methods |
 //! | `examine` | control core | Finds lvstores on new bdevs |
 //! | `owner` | owner core | The lvstore itself, channel requests |

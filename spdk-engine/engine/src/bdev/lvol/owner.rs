@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use engine_rpc::lvol::Operation;
 use lvol_core::checksums::Retained;
-use lvol_core::device::{Device, LocalFuture};
+use lvol_core::device::Device;
 use lvol_core::{
     BlobId, Error, FormatOptions, Hooks, LoadOptions, LoadProgress, LoadReport, LoadStage, Lvol, Map, Store, StoreInfo,
 };
@@ -23,7 +23,7 @@ use super::device::BaseDevice;
 use super::disk::Disk;
 use super::hooks::{EngineHooks, Serving};
 use super::requests::{OwnerOp, OwnerRequest, answer, status_of};
-use super::shared::{LvolKey, Report, StoreId, StoreShared, Volume, lock};
+use super::shared::{LvolKey, Report, StoreId, StoreShared, Volume};
 use super::stores;
 use crate::bdev::IoStatus;
 use crate::bdev::registry::Entry;
@@ -147,7 +147,6 @@ async fn open_on(
     let hooks = Rc::new(EngineHooks { core: core.clone(), store: id, serving: Rc::clone(&serving) });
     let as_device = Rc::clone(&device) as Rc<dyn Device>;
     let as_hooks = Rc::clone(&hooks) as Rc<dyn Hooks>;
-    let externals: RefCell<HashMap<String, Arc<Entry>>> = RefCell::default();
     let retained = Retained::new(device.disk.retained_checksums());
     let (store, report) = match how {
         Open::Format(options) => {
@@ -157,14 +156,13 @@ async fn open_on(
         }
         Open::Load => {
             let name = base.bdev.info().name;
-            let find = |external: &str| find_external(core, id, external.to_owned(), &externals);
             let told = Cell::new(None);
             let progress = |p: LoadProgress| {
                 base.activity.set_stage(Operation::Loading, p.done, p.total);
                 report_progress(core, &name, &told, p);
             };
             let options = LoadOptions { retained, ..LoadOptions::default() };
-            let (store, report) = Store::load(as_device, as_hooks, options, &find, &progress).await?;
+            let (store, report) = Store::load(as_device, as_hooks, options, &progress).await?;
             if store.has_rejected_retained() {
                 device.disk.retained.iter().for_each(|memory| memory.discard_tables());
             }
@@ -172,28 +170,11 @@ async fn open_on(
         }
     };
     let shared = Arc::new(StoreShared::new(id, core.id(), base, Arc::clone(&device.disk), &store));
-    *lock(&shared.externals) = externals.into_inner();
     let disk = Arc::clone(&device.disk);
     store.defer_losses(move || disk.is_watched());
     let will_settle = Cell::new(false);
     let will_record_flush = Cell::new(false);
     Ok((Owned { shared, store, device, hooks, serving, will_settle, will_record_flush }, report))
-}
-
-/// Requests an external device from the control core and opens it on this core.
-fn find_external<'a>(
-    core: &'a Core,
-    id: StoreId,
-    external: String,
-    found: &'a RefCell<HashMap<String, Arc<Entry>>>,
-) -> LocalFuture<'a, Option<Rc<dyn Device>>> {
-    Box::pin(async move {
-        let name = external.clone();
-        let entry = core.call(CONTROL, move |core| stores::claim_external(core, id, &name)).await.flatten()?;
-        let device = open_device(core, &entry).ok()?;
-        found.borrow_mut().insert(external, entry);
-        Some(device as Rc<dyn Device>)
-    })
 }
 
 /// Reports load progress to the control core, at each new stage and periodically within a stage.
@@ -223,8 +204,6 @@ pub fn set_gone(core: &Core, id: StoreId) {
 pub enum End {
     /// Unload it gracefully, leaving it clean on disk.
     Unload,
-    /// Delete it with all its volumes.
-    Destroy,
     /// Drop it without writing anything.
     Abandon,
 }
@@ -232,7 +211,7 @@ pub enum End {
 /// Closes and removes an lvstore whose volumes have no more I/O.
 ///
 /// # Errors
-/// Returns the error from unloading or destroying the lvstore, which is removed regardless.
+/// Returns the error from unloading the lvstore, which is removed regardless.
 pub async fn end(core: Core, id: StoreId, how: End) -> Result<(), Error> {
     let all = core.local(OwnedStores::default);
     let Some(owned) = all.stores.borrow_mut().remove(&id) else { return Err(Error::Unloaded) };
@@ -240,7 +219,6 @@ pub async fn end(core: Core, id: StoreId, how: End) -> Result<(), Error> {
     let ended = match how {
         _ if owned.shared.disk.has_lost_cache() => Err(Error::Device(lvol_core::DeviceError::Io)),
         End::Unload => owned.store.unload().await,
-        End::Destroy => owned.store.destroy().await,
         End::Abandon => {
             owned.store.abandon();
             Ok(())
@@ -273,14 +251,6 @@ impl Owned {
     /// Returns [`Error::NotFound`] if it does not exist.
     pub fn lvol(&self, blob: BlobId) -> Result<Lvol, Error> {
         self.store.lvol(blob).ok_or_else(|| Error::NotFound(format!("blob {blob:?}")))
-    }
-
-    /// Opens a device on this core for an lvstore operation.
-    ///
-    /// # Errors
-    /// Fails if the device cannot be opened.
-    pub fn open_device(&self, core: &Core, entry: &Arc<Entry>) -> Result<Rc<dyn Device>, Error> {
-        open_device(core, entry).map(|device| device as Rc<dyn Device>)
     }
 
     /// Has the lvstore reloaded as after a failed flush, if an operation has left its state on disk unknown.

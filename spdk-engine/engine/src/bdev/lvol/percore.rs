@@ -41,7 +41,6 @@ pub struct StoreCore {
     pub base: Chan,
     /// In-flight disk I/O whose address came from a cluster map of this lvstore.
     pub flights: InFlightCounter,
-    externals: RefCell<HashMap<String, Chan>>,
     /// Ids of the open channels of its volumes.
     channels: RefCell<Vec<(LvolKey, u64)>>,
 }
@@ -65,7 +64,6 @@ impl CoreLvolState {
             shared: Arc::clone(shared),
             base: shared.base.open(core)?,
             flights: InFlightCounter::default(),
-            externals: RefCell::default(),
             channels: RefCell::default(),
         });
         self.stores.borrow_mut().insert(shared.id, Rc::clone(&store));
@@ -105,7 +103,6 @@ impl CoreLvolState {
         if store.channels.borrow().is_empty() {
             self.stores.borrow_mut().remove(&store.shared.id);
             store.base.close(core);
-            store.drop_externals(core);
         }
     }
 
@@ -116,31 +113,6 @@ impl CoreLvolState {
         let channels = self.channels.borrow();
         let wanted = open.iter().filter(|(key, _)| wanted(*key));
         wanted.filter_map(|(_, id)| channels.get(id).cloned()).collect()
-    }
-}
-
-impl StoreCore {
-    /// The channel of an external device, opened at its first use.
-    pub fn external(&self, core: &Core, id: &str) -> Option<Chan> {
-        if let Some(chan) = self.externals.borrow().get(id) {
-            return Some(chan.clone());
-        }
-        let entry = self.shared.external(id)?;
-        let chan = match entry.open(core) {
-            Ok(chan) => chan,
-            Err(error) => {
-                tracing::error!(external = id, %error, "cannot open the external device of a clone");
-                return None;
-            }
-        };
-        self.externals.borrow_mut().insert(id.to_owned(), chan.clone());
-        Some(chan)
-    }
-
-    fn drop_externals(&self, core: &Core) {
-        for (_, chan) in self.externals.borrow_mut().drain() {
-            chan.close(core);
-        }
     }
 }
 
@@ -180,15 +152,6 @@ pub fn barrier(core: &Core, store: StoreId) -> Option<oneshot::Receiver<()>> {
     let cores = CoreLvolState::of(core);
     let stores = cores.stores.borrow();
     stores.get(&store).and_then(|s| s.flights.barrier())
-}
-
-/// Closes this core's channel to an external device that is being removed.
-pub fn forget_external(core: &Core, store: StoreId, id: &str) {
-    let cores = CoreLvolState::of(core);
-    let found = cores.stores.borrow().get(&store).cloned();
-    if let Some(chan) = found.and_then(|s| s.externals.borrow_mut().remove(id)) {
-        chan.close(core);
-    }
 }
 
 /// Whether this core has released the lvstore.

@@ -217,7 +217,7 @@ pub fn status_of(error: &lvol_core::Error) -> IoStatus {
         Error::NoSpace(_) | Error::Device(DeviceError::NoSpace) => Status::CAPACITY_EXCEEDED,
         Error::NotPermitted(_) => Status::NAMESPACE_WRITE_PROTECTED.with_dnr(),
         Error::Invalid(_) => Status::LBA_OUT_OF_RANGE,
-        Error::NoExternal(_) => Status::NAMESPACE_NOT_READY,
+        Error::ExternalSnapshot => Status::NAMESPACE_NOT_READY,
         Error::Device(DeviceError::Io) | Error::Unreadable(_) => Status::WRITE_FAULT,
         _ => Status::INTERNAL_ERROR,
     }

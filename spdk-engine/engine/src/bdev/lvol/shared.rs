@@ -4,7 +4,6 @@
 //! lock. The cluster map is the lvstore's own [`lvol_core::Map`], which is read without locks.
 
 use std::any::Any;
-use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -55,8 +54,6 @@ pub struct StoreShared {
     pub journaled: bool,
     /// Whether the base bdev has a volatile write cache.
     pub write_cache: bool,
-    /// External devices in use, by the UUID recorded in the lvstore.
-    pub externals: Mutex<HashMap<String, Arc<Entry>>>,
     pub durability: Durability,
     pub lost: Arc<LostBlocks>,
     pub checksums: Arc<Checksums>,
@@ -78,7 +75,6 @@ impl StoreShared {
             cluster_blocks: u64::from(info.cluster_size / info.io_unit_size),
             journaled: info.journaled,
             write_cache,
-            externals: Mutex::default(),
             durability: Durability::default(),
             lost: store.lost_blocks(),
             checksums: store.checksums(),
@@ -89,12 +85,6 @@ impl StoreShared {
     #[must_use]
     pub fn has_volatile_metadata(&self) -> bool {
         self.write_cache && self.durability.is_volatile()
-    }
-
-    /// Looks up an external device by ID.
-    #[must_use]
-    pub fn external(&self, id: &str) -> Option<Arc<Entry>> {
-        lock(&self.externals).get(id).cloned()
     }
 }
 
@@ -257,9 +247,6 @@ impl Bdev for LvolBdev {
             lvol["clones"] = json!(clones);
         }
         lvol["esnap_clone"] = json!(info.is_esnap_clone);
-        if let (true, Some(external)) = (info.is_esnap_clone, &info.external) {
-            lvol["external_snapshot_name"] = json!(external);
-        }
         json!({ "lvol": lvol })
     }
 

@@ -7,7 +7,6 @@
 use std::rc::Rc;
 
 use lvol_core::Place;
-use lvol_core::map::External;
 use nvme_wire::Status;
 use smallvec::SmallVec;
 
@@ -15,7 +14,7 @@ use super::channel::{Inner, Running};
 use super::checked::Check;
 use super::disk::Request;
 use super::durability::Mark;
-use crate::bdev::{Bufs, Chan, Io, IoOp, IoSink, IoStatus};
+use crate::bdev::{Bufs, Io, IoOp, IoSink, IoStatus};
 use crate::reactor::Core;
 
 /// A parent I/O whose children are in flight.
@@ -34,8 +33,6 @@ pub struct Split {
 enum Target {
     /// The base device, at this block.
     Base(u64),
-    /// The external device, at this block of the volume.
-    External(u64),
     Zeroes,
 }
 
@@ -53,9 +50,7 @@ type ChildIos = SmallVec<[ChildIo; 4]>;
 fn push(pieces: &mut ChildIos, piece: ChildIo) {
     if let Some(last) = pieces.last_mut() {
         let goes_on = match (last.target, piece.target) {
-            (Target::Base(at), Target::Base(next)) | (Target::External(at), Target::External(next)) => {
-                at + last.blocks == next
-            }
+            (Target::Base(at), Target::Base(next)) => at + last.blocks == next,
             (Target::Zeroes, Target::Zeroes) => true,
             _ => false,
         };
@@ -87,7 +82,7 @@ fn slice(bufs: &Bufs, mut start: usize, mut len: usize) -> Bufs {
 }
 
 impl Inner {
-    /// Reads a range that has several sources or lies on the external device.
+    /// Reads a range that has several sources.
     pub(super) fn read_split(self: &Rc<Self>, core: &Core, io: Io) {
         let mut pieces = ChildIos::new();
         let mut start = 0;
@@ -96,7 +91,7 @@ impl Inner {
             let (place, blocks) = self.clusters.source(&mut self.view.borrow_mut(), cluster, within);
             let target = match place {
                 Place::Own(at) | Place::Ancestor(at) => Target::Base(self.block_of(at) + within),
-                Place::External => Target::External(io.lba + start),
+                Place::External => return core.complete(io, Status::INTERNAL_ERROR),
                 Place::Zeroes => Target::Zeroes,
             };
             let blocks = blocks.min(io.blocks - start);
@@ -130,7 +125,7 @@ impl Inner {
         }
         let on_base = pieces.iter().filter_map(|piece| match piece.target {
             Target::Base(at) => Some([piece.start, at, piece.blocks]),
-            Target::External(_) | Target::Zeroes => None,
+            Target::Zeroes => None,
         });
         let Some(check) = self.begin_check(core, &io, on_base) else {
             return if io.op == IoOp::Read { self.delegate(core, io) } else { self.request_write(core, io) };
@@ -139,73 +134,42 @@ impl Inner {
         let is_fua = io.op == IoOp::Write { fua: true };
         let flush = (is_fua && self.volume.store.has_volatile_metadata()).then_some(None);
         let op = if flush.is_some() { IoOp::Write { fua: false } } else { io.op };
-        let lba = io.lba;
         let bufs = io.bufs.clone();
         // Start with one extra count so that the parent cannot complete before all children are submitted.
         let split = Split { io, check, left: 1, status: Status::SUCCESS, flush };
         let key = self.splits.borrow_mut().insert(split);
         for piece in pieces {
-            self.submit_child(core, key, op, lba, &bufs, *piece);
+            self.submit_child(core, key, op, &bufs, *piece);
         }
         for (fetch, buf) in fetches {
             let [at, blocks] =
                 [fetch.offset, buf.len() as u64].map(|bytes| bytes / u64::from(self.volume.store.block_size));
-            self.send(core, &self.store.base, key, IoOp::Read, at, blocks, smallvec::smallvec![buf]);
+            self.send(core, key, IoOp::Read, at, blocks, smallvec::smallvec![buf]);
         }
         self.child_done(core, key, Status::SUCCESS);
     }
 
-    fn submit_child(self: &Rc<Self>, core: &Core, split: usize, op: IoOp, lba: u64, bufs: &Bufs, piece: ChildIo) {
+    fn submit_child(self: &Rc<Self>, core: &Core, split: usize, op: IoOp, bufs: &Bufs, piece: ChildIo) {
         let block_size = u64::from(self.volume.store.block_size);
         let part = slice(bufs, (piece.start * block_size) as usize, (piece.blocks * block_size) as usize);
         match piece.target {
-            Target::Base(at) => self.send(core, &self.store.base, split, op, at, piece.blocks, part),
+            Target::Base(at) => self.send(core, split, op, at, piece.blocks, part),
             Target::Zeroes => part.iter().for_each(|b| b.fill(0)),
-            Target::External(_) => self.read_external(core, split, lba + piece.start, part),
         }
     }
 
-    #[allow(clippy::too_many_arguments, reason = "the parts of one request")]
-    fn send(self: &Rc<Self>, core: &Core, to: &Chan, split: usize, op: IoOp, lba: u64, blocks: u64, bufs: Bufs) {
+    fn send(self: &Rc<Self>, core: &Core, split: usize, op: IoOp, lba: u64, blocks: u64, bufs: Bufs) {
         if let Some(split) = self.splits.borrow_mut().get_mut(split) {
             split.left += 1;
         }
         let period = self.store.flights.begin();
         let request = Request { op, lba, blocks };
         let tag = self.running.borrow_mut().insert(Running::ChildIo { split, request, period }) as u64;
-        self.disk.submit(core, to, Io::new(op, lba, blocks, bufs, Rc::clone(self) as Rc<dyn IoSink>, tag));
-    }
-
-    /// Reads from the external device. Blocks beyond its end read as zeroes.
-    fn read_external(self: &Rc<Self>, core: &Core, split: usize, lba: u64, bufs: Bufs) {
-        let Some(external) = self.volume.map.external() else { return self.fail(split, Status::NAMESPACE_NOT_READY) };
-        let Some(chan) = self.store.external(core, external.id()) else {
-            return self.fail(split, Status::NAMESPACE_NOT_READY);
-        };
-        let offset = lba * u64::from(self.volume.store.block_size);
-        let len: u64 = bufs.iter().map(|b| b.len() as u64).sum();
-        let Some(there) = external_bytes(&external, offset, len) else {
-            return self.fail(split, Status::NAMESPACE_NOT_READY);
-        };
-        if there < len {
-            slice(&bufs, there as usize, (len - there) as usize).iter().for_each(|b| b.fill(0));
-        }
-        if there == 0 {
-            return;
-        }
-        let block_size = u64::from(chan.bdev().info().block_size);
-        if !offset.is_multiple_of(block_size) || !there.is_multiple_of(block_size) {
-            return self.fail(split, Status::INTERNAL_ERROR);
-        }
-        let lba = offset / block_size;
-        let blocks = there / block_size;
-        self.send(core, &chan, split, IoOp::Read, lba, blocks, slice(&bufs, 0, there as usize));
-    }
-
-    fn fail(&self, split: usize, status: IoStatus) {
-        if let Some(split) = self.splits.borrow_mut().get_mut(split) {
-            split.status = status;
-        }
+        self.disk.submit(
+            core,
+            &self.store.base,
+            Io::new(op, lba, blocks, bufs, Rc::clone(self) as Rc<dyn IoSink>, tag),
+        );
     }
 
     /// Handles the completion of a child. The last one completes the parent.
@@ -222,9 +186,8 @@ impl Inner {
         if let (Some(None), true) = (split.flush, split.status.is_success()) {
             split.flush = Some(Some(self.volume.store.durability.mark()));
             drop(splits);
-            let base = self.store.base.clone();
-            let blocks = base.bdev().num_blocks();
-            return self.send(core, &base, key, IoOp::Flush, 0, blocks, Bufs::new());
+            let blocks = self.store.base.bdev().num_blocks();
+            return self.send(core, key, IoOp::Flush, 0, blocks, Bufs::new());
         }
         let split = splits.remove(key);
         drop(splits);
@@ -236,14 +199,6 @@ impl Inner {
         }
         self.note_status(split.io.lba, split.io.blocks, split.status);
         core.complete(split.io, self.disk.unless_failed(split.status));
-    }
-}
-
-/// Returns how many of the `len` bytes at `offset` are within the device, or `None` while the device is absent.
-fn external_bytes(external: &External, offset: u64, len: u64) -> Option<u64> {
-    match external.size() {
-        0 => None,
-        size => Some(size.saturating_sub(offset).min(len)),
     }
 }
 
@@ -262,18 +217,11 @@ mod tests {
             (Target::Zeroes, 16),
             (Target::Zeroes, 24),
             (Target::Base(50), 32),
-            (Target::External(40), 40),
-            (Target::External(48), 48),
         ] {
             push(&mut pieces, ChildIo { target, start, blocks: 8 });
         }
         let got: Vec<_> = pieces.iter().map(|p| (p.target, p.start, p.blocks)).collect();
-        let expected = [
-            (Target::Base(100), 0, 16),
-            (Target::Zeroes, 16, 16),
-            (Target::Base(50), 32, 8),
-            (Target::External(40), 40, 16),
-        ];
+        let expected = [(Target::Base(100), 0, 16), (Target::Zeroes, 16, 16), (Target::Base(50), 32, 8)];
         assert_eq!(got, expected);
     }
 

@@ -3,10 +3,8 @@
 //! *States.* opening (base bdev claimed) → ready → closing. The lvstore itself lives on its owner core
 //! ([`super::owner`]). This module holds the names, the claims and the registered volumes.
 //!
-//! *Invariants.* The base bdev is claimed while the lvstore is open, and the external device of a clone while it is in
-//! use. lvstore names are unique within the process. A volume has a bdev unless it is *degraded*, meaning that an
-//! external device that it needs is missing. Its bdev is registered when that device appears and unregistered when the
-//! device is removed.
+//! *Invariants.* The base bdev is claimed while the lvstore is open. lvstore names are unique within the process. A
+//! volume has a bdev unless it is *degraded*, meaning that it depends on an external snapshot of SPDK.
 //!
 //! *Failures.* An lvstore that cannot be opened is left unchanged, and the reason is logged. When the base bdev is
 //! removed, the lvstore is unloaded if that is still possible, and abandoned otherwise.
@@ -29,9 +27,9 @@ use super::percore;
 use super::retained::Retained;
 use super::shared::{LvolBdev, Report, StoreId, StoreShared, lock};
 use crate::app::App;
+use crate::bdev::BdevError;
 use crate::bdev::activity::{Running, unless_stalled};
 use crate::bdev::registry::{Access, BdevEvent, Desc, Entry};
-use crate::bdev::{BdevError, examine};
 use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use crate::reactor::{Core, CoreId};
 
@@ -51,11 +49,6 @@ pub struct Lvols {
     next: Cell<u64>,
     /// Names of lvstores that are being created.
     reserved: RefCell<BTreeSet<String>>,
-    externals: RefCell<HashMap<(StoreId, String), Desc>>,
-    /// Reference counts of the external devices that calls in progress need.
-    held: RefCell<HashMap<(StoreId, String), usize>>,
-    /// lvstores that wait for a missing external device, by device ID.
-    missing: RefCell<HashMap<String, BTreeSet<StoreId>>>,
     /// By the name of the base bdev.
     histories: RefCell<HashMap<String, Arc<Mutex<History>>>>,
 }
@@ -63,7 +56,7 @@ pub struct Lvols {
 /// One store.
 pub struct LvolStore {
     pub shared: Arc<StoreShared>,
-    name: RefCell<String>,
+    name: String,
     base: RefCell<Option<Desc>>,
     volumes: RefCell<BTreeMap<u64, Rc<Volume>>>,
     by_blob: RefCell<HashMap<BlobId, u64>>,
@@ -108,7 +101,7 @@ impl LvolStore {
     /// Returns the lvstore's name.
     #[must_use]
     pub fn name(&self) -> String {
-        self.name.borrow().clone()
+        self.name.clone()
     }
 
     /// Whether the lvstore is being closed.
@@ -142,7 +135,7 @@ impl LvolStore {
     }
 
     fn alias(&self, lvol: &str) -> String {
-        format!("{}/{lvol}", self.name.borrow())
+        format!("{}/{lvol}", self.name)
     }
 
     fn insert(&self, volume: Rc<Volume>) {
@@ -199,18 +192,13 @@ impl Lvols {
     pub fn of(app: &App) -> Rc<Self> {
         let place = app.module(LvolsCell::default);
         let made = place.0.get_or_init(|| {
-            let lvols = Rc::new(Self {
+            Rc::new(Self {
                 app: app.clone(),
                 stores: RefCell::default(),
                 next: Cell::new(1),
                 reserved: RefCell::default(),
-                externals: RefCell::default(),
-                held: RefCell::default(),
-                missing: RefCell::default(),
                 histories: RefCell::default(),
-            });
-            lvols.watch_for_externals();
-            lvols
+            })
         });
         Rc::clone(made)
     }
@@ -234,7 +222,7 @@ impl Lvols {
     /// Looks up an lvstore by name.
     #[must_use]
     pub fn store_named(&self, name: &str) -> Option<Rc<LvolStore>> {
-        self.stores.borrow().iter().find(|s| *s.name.borrow() == name).cloned()
+        self.stores.borrow().iter().find(|s| s.name == name).cloned()
     }
 
     /// Looks up an lvstore by UUID.
@@ -290,7 +278,7 @@ impl Lvols {
         self.app.core().data_cores().into_iter().min_by_key(load).unwrap_or(crate::reactor::CONTROL)
     }
 
-    /// Reserves a name for an lvstore that is being created or renamed.
+    /// Reserves a name for an lvstore that is being created.
     ///
     /// # Errors
     /// Returns [`OpenError::Exists`] if the name is in use.
@@ -324,26 +312,19 @@ impl Lvols {
         let disk = Disk::new(entry.bdev.info(), Arc::clone(&history), Some(retained));
         lock(&history).current = Arc::downgrade(&disk);
         let call = self.app.core().call_async(owner, move |core| owner::open(core.clone(), id, base, disk, how));
-        let opened = match call.await.unwrap_or(Err(Error::Unloaded)) {
-            Ok(opened) => opened,
-            Err(error) => {
-                self.drop_externals(id);
-                return Err(error.into());
-            }
-        };
+        let opened = call.await.unwrap_or(Err(Error::Unloaded))?;
         let name = opened.info.name.clone();
         let clashes = !is_new && (self.store_named(&name).is_some() || self.reserved.borrow().contains(&name));
         if clashes || self.store_with_uuid(opened.info.uuid).is_some() {
             let give_up = move |core: &Core| owner::end(core.clone(), id, End::Abandon);
             let _ = self.app.core().call_async(owner, give_up).await;
-            self.drop_externals(id);
             return Err(OpenError::Exists(name));
         }
         log_opened(&base_name, &opened);
         lock(&self.history(&base_name)).add_repaired(opened.report.repaired_pages);
         let store = Rc::new(LvolStore {
             shared: opened.shared,
-            name: RefCell::new(name.clone()),
+            name: name.clone(),
             base: RefCell::new(Some(desc)),
             volumes: RefCell::default(),
             by_blob: RefCell::default(),
@@ -354,7 +335,6 @@ impl Lvols {
         for volume in opened.volumes {
             self.apply(&store, volume);
         }
-        self.look_for_missing(id);
         let fields = json!({ "base_bdev": base_name, "uuid": store.shared.uuid.to_string(), "state": "open",
             "recovered": opened.report.recovered, "damaged": opened.report.damaged.len() });
         self.app.events().push("lvstore", &name, fields);
@@ -415,13 +395,9 @@ impl Lvols {
             return;
         }
         if report.info.is_degraded {
-            if let Some(external) = &report.info.external {
-                self.missing.borrow_mut().entry(external.clone()).or_default().insert(store.shared.id);
-            }
             tracing::warn!(
                 lvol = store.alias(&report.info.name),
-                external = report.info.external,
-                "volume is degraded; not registering its bdev"
+                "the lvol gets no bdev, because it depends on an external snapshot; inflate it with SPDK, or delete it"
             );
             return;
         }
@@ -450,21 +426,10 @@ impl Lvols {
         store.forget(blob);
     }
 
-    /// Updates the name and the volume aliases after the lvstore was renamed on disk.
-    pub fn renamed(&self, store: &LvolStore, name: &str) {
-        let old = store.name.replace(name.to_owned());
-        for volume in store.volumes().iter().filter(|v| v.bdev.borrow().is_some()) {
-            let lvol = volume.report.borrow().info.name.clone();
-            if let Err(error) = self.app.registry().rename_alias(&format!("{old}/{lvol}"), &format!("{name}/{lvol}")) {
-                tracing::error!(%error, lvol, "cannot rename the volume's alias");
-            }
-        }
-    }
-
     /// Closes an lvstore: unregisters its volumes, closes it on its owner core, and releases its claims.
     ///
     /// # Errors
-    /// Returns the error from unloading or destroying the lvstore, which is closed regardless.
+    /// Returns the error from unloading the lvstore, which is closed regardless.
     pub async fn close(self: &Rc<Self>, store: &Rc<LvolStore>, how: End) -> Result<(), Error> {
         if store.closing.replace(true) {
             return Err(Error::Busy("the store is being closed".to_owned()));
@@ -475,7 +440,6 @@ impl Lvols {
         let id = store.shared.id;
         let end = move |core: &Core| owner::end(core.clone(), id, how);
         let ended = self.app.core().call_async(store.shared.owner, end).await.unwrap_or(Err(Error::Unloaded));
-        self.drop_externals(id);
         self.stores.borrow_mut().retain(|s| !Rc::ptr_eq(s, store));
         // Release the base bdev last, because unloading still writes to it.
         drop(store.base.borrow_mut().take());
@@ -545,167 +509,6 @@ impl Lvols {
             }
         }
     }
-
-    // ---- external devices ----
-
-    fn watch_for_externals(self: &Rc<Self>) {
-        let lvols = Rc::downgrade(self);
-        self.app.registry().watch(move |entry| {
-            let Some(lvols) = lvols.upgrade() else { return };
-            let id = entry.bdev.info().uuid.to_string();
-            let waiting = lvols.missing.borrow_mut().remove(&id).unwrap_or_default();
-            for store in waiting {
-                lvols.on_external_added(store, &id, entry);
-            }
-        });
-    }
-
-    /// Attaches external devices that appeared while the lvstore was loading.
-    fn look_for_missing(self: &Rc<Self>, id: StoreId) {
-        let missing = self.missing.borrow();
-        let ours: Vec<String> = missing.iter().filter(|(_, s)| s.contains(&id)).map(|(name, _)| name.clone()).collect();
-        drop(missing);
-        for external in ours {
-            if let Some(entry) = self.app.registry().find(&external) {
-                self.on_external_added(id, &external, &entry);
-            }
-        }
-    }
-
-    fn on_external_added(self: &Rc<Self>, store: StoreId, id: &str, entry: &Arc<Entry>) {
-        let Some(store) = self.store(store).filter(|s| !s.is_closing()) else { return };
-        if let Err(error) = self.claim(store.shared.id, id) {
-            tracing::error!(external = id, %error, "cannot claim the external device that appeared");
-            return;
-        }
-        lock(&store.shared.externals).insert(id.to_owned(), Arc::clone(entry));
-        let lvols = Rc::clone(self);
-        let id = id.to_owned();
-        let entry = Arc::clone(entry);
-        let busy = examine::busy(&self.app);
-        self.app.core().spawn(async move {
-            let _busy = busy;
-            let attached = lvols.on_owner(&store, move |core, owned| async move {
-                let device = owned.open_device(&core, &entry)?;
-                let volumes = owned.store.attach_external(&id, device).await;
-                Ok(volumes.iter().map(|lvol| owned.describe(lvol)).collect::<Vec<_>>())
-            });
-            match attached.await {
-                Ok(volumes) => {
-                    for new in volumes {
-                        let volume = lvols.apply(&store, new);
-                        lvols.register(&store, &volume);
-                    }
-                }
-                Err(error) => tracing::error!(%error, "cannot attach the external device"),
-            }
-        });
-    }
-
-    /// Claims an external device for an lvstore. One claim covers all its clones.
-    ///
-    /// # Errors
-    /// Fails if the device is missing or open for writing.
-    pub fn claim(self: &Rc<Self>, store: StoreId, id: &str) -> Result<(), BdevError> {
-        let key = (store, id.to_owned());
-        if self.externals.borrow().contains_key(&key) {
-            return Ok(());
-        }
-        let lvols = Rc::downgrade(self);
-        let external = id.to_owned();
-        let desc = self.app.registry().open(id, Access::WriteNone(MODULE), move |event| {
-            if let (BdevEvent::Removing, Some(lvols)) = (event, lvols.upgrade()) {
-                lvols.on_external_removed(store, external.clone());
-            }
-        })?;
-        self.externals.borrow_mut().insert(key, desc);
-        Ok(())
-    }
-
-    /// Claims a bdev as an external device of an lvstore for the duration of a call. The claim is kept afterwards if a
-    /// clone uses the device.
-    ///
-    /// # Errors
-    /// See [`Self::claim`].
-    pub fn hold(self: &Rc<Self>, store: &Rc<LvolStore>, entry: &Arc<Entry>) -> Result<Held, BdevError> {
-        let id = entry.bdev.info().uuid.to_string();
-        self.claim(store.shared.id, &id)?;
-        lock(&store.shared.externals).insert(id.clone(), Arc::clone(entry));
-        *self.held.borrow_mut().entry((store.shared.id, id.clone())).or_default() += 1;
-        Ok(Held { lvols: Rc::clone(self), store: Rc::clone(store), id })
-    }
-
-    /// Releases the claims on external devices that no clone in the lvstore uses.
-    pub fn release_unused(&self, store: &LvolStore) {
-        let id = store.shared.id;
-        let used: BTreeSet<String> =
-            store.volumes().iter().filter_map(|v| v.report.borrow().info.external.clone()).collect();
-        let held = self.held.borrow();
-        let unused = |key: &(StoreId, String)| key.0 == id && !used.contains(&key.1) && !held.contains_key(key);
-        let keys: Vec<_> = self.externals.borrow().keys().filter(|key| unused(key)).cloned().collect();
-        for key in keys {
-            lock(&store.shared.externals).remove(&key.1);
-            self.forget_external(id, &key.1);
-            self.externals.borrow_mut().remove(&key);
-        }
-    }
-
-    fn forget_external(&self, store: StoreId, id: &str) {
-        for peer in self.app.core().peers().iter() {
-            let id = id.to_owned();
-            self.app.core().post(peer.id, move |core| percore::forget_external(core, store, &id));
-        }
-    }
-
-    fn on_external_removed(self: &Rc<Self>, id: StoreId, external: String) {
-        let Some(store) = self.store(id) else { return };
-        tracing::warn!(store = store.name(), external, "an external device is being removed: its clones are degraded");
-        let lvols = Rc::clone(self);
-        self.app.core().spawn(async move {
-            let name = external.clone();
-            let detached = lvols.on_owner(&store, move |_, owned| async move {
-                let volumes = owned.store.detach_external(&name);
-                Ok(volumes.iter().map(|lvol| owned.describe(lvol)).collect::<Vec<_>>())
-            });
-            let affected = detached.await.unwrap_or_default();
-            let volumes: Vec<_> = affected.into_iter().map(|new| lvols.apply(&store, new)).collect();
-            join_all(volumes.iter().map(|volume| lvols.unregister(volume))).await;
-            lock(&store.shared.externals).remove(&external);
-            lvols.forget_external(id, &external);
-            lvols.missing.borrow_mut().entry(external.clone()).or_default().insert(id);
-            lvols.externals.borrow_mut().remove(&(id, external));
-        });
-    }
-
-    fn drop_externals(&self, id: StoreId) {
-        self.externals.borrow_mut().retain(|(store, _), _| *store != id);
-        for waiting in self.missing.borrow_mut().values_mut() {
-            waiting.remove(&id);
-        }
-    }
-}
-
-/// See [`Lvols::hold`].
-pub struct Held {
-    lvols: Rc<Lvols>,
-    store: Rc<LvolStore>,
-    /// The device's ID as recorded in the lvstore.
-    pub id: String,
-}
-
-impl Drop for Held {
-    fn drop(&mut self) {
-        let key = (self.store.shared.id, self.id.clone());
-        let mut held = self.lvols.held.borrow_mut();
-        if let Some(count) = held.get_mut(&key) {
-            *count -= 1;
-            if *count == 0 {
-                held.remove(&key);
-            }
-        }
-        drop(held);
-        self.lvols.release_unused(&self.store);
-    }
 }
 
 /// Reservation of an lvstore name, released on drop.
@@ -727,19 +530,6 @@ fn log_opened(base: &str, opened: &owner::Opened) {
     let store = &opened.info.name;
     let volumes = opened.volumes.len();
     tracing::info!(base, store, volumes, recovered = opened.report.recovered, "lvstore opened");
-}
-
-/// Claims an external device for an lvstore that is being loaded. Called on the control core.
-pub fn claim_external(core: &Core, store: StoreId, id: &str) -> Option<Arc<Entry>> {
-    let lvols = Lvols::on(core)?;
-    let entry = lvols.app.registry().find(id)?;
-    match lvols.claim(store, id) {
-        Ok(()) => Some(entry),
-        Err(error) => {
-            tracing::warn!(external = id, %error, "an external device cannot be used");
-            None
-        }
-    }
 }
 
 /// Logs the load progress of an lvstore and emits an event. Called on the control core.

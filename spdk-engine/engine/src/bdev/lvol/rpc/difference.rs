@@ -109,7 +109,6 @@ async fn rebase(app: &App, params: Option<Value>) -> RpcResult {
     });
     let (left, changed) = done.await.map_err(|e| failed_with_errno(&e))?;
     apply_volumes(&lvols, &store, changed);
-    lvols.release_unused(&store);
     Ok(json!(Rebased { clusters_left: left }))
 }
 

@@ -5,11 +5,9 @@
 //! errno as their code in both cases.
 
 mod checksums;
-mod copy;
 mod difference;
 mod disk_calls;
 mod label;
-mod parent_calls;
 mod repair;
 mod reports;
 mod store_calls;
@@ -32,10 +30,8 @@ const NAME_BYTES_MAX: usize = lvol_core::NAME_MAX;
 pub fn register(m: &mut Methods) {
     store_calls::register(m);
     volume_calls::register(m);
-    parent_calls::register(m);
     reports::register(m);
     checksums::register(m);
-    copy::register(m);
     difference::register(m);
     disk_calls::register(m);
     label::register(m);

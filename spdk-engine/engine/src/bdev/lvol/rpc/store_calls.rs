@@ -1,13 +1,13 @@
-//! RPC methods that create, delete, rename, grow and upgrade lvstores, and that delete their damaged lvols.
+//! RPC methods that create, grow and upgrade lvstores, and that delete their damaged lvols.
 
-use engine_rpc::lvol::{DeleteDamaged, LvstoreName, Operation, Rename};
+use engine_rpc::lvol::{DeleteDamaged, LvstoreName, Operation};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::{StoreClear, check_name, failed, failed_with_errno, find_store, late};
 use crate::app::App;
-use crate::bdev::lvol::owner::{End, Open};
+use crate::bdev::lvol::owner::Open;
 use crate::bdev::lvol::stores::{Lvols, OpenError};
 use crate::rpc::params::{decode, decode_failed};
 use crate::rpc::{Methods, RpcError, RpcResult, When};
@@ -20,8 +20,6 @@ const MD_RATIO: u32 = 100;
 /// Registers the RPC methods.
 pub fn register(m: &mut Methods) {
     m.add("bdev_lvol_create_lvstore", When::Runtime, |app, p| async move { create(&app, p).await });
-    m.add("bdev_lvol_rename_lvstore", When::Runtime, |app, p| async move { rename(&app, p).await });
-    m.add("bdev_lvol_delete_lvstore", When::Runtime, |app, p| async move { delete(&app, p).await });
     m.add("bdev_lvol_grow_lvstore", When::Runtime, |app, p| async move { grow(&app, p, false).await });
     m.add("addax_lvol_grow_lvstore_to_limit", When::Runtime, |app, p| async move { grow(&app, p, true).await });
     m.add("addax_lvol_upgrade_lvstore", When::Runtime, |app, p| async move { upgrade(&app, p).await });
@@ -93,33 +91,6 @@ async fn create(app: &App, params: Option<Value>) -> RpcResult {
             Err(late(error.errno()))
         }
     }
-}
-
-async fn rename(app: &App, params: Option<Value>) -> RpcResult {
-    let request: Rename = decode(params, decode_failed)?;
-    let lvols = Lvols::of(app);
-    let store = lvols
-        .store_named(&request.old_name)
-        .filter(|s| !s.is_closing())
-        .ok_or_else(|| RpcError::new(-i64::from(libc::ENOENT), format!("Lvol store {} not found", request.old_name)))?;
-    if request.old_name == request.new_name {
-        return Ok(json!(true));
-    }
-    check_name(&request.new_name).map_err(late)?;
-    let _reserved = lvols.reserve(&request.new_name).map_err(|e| late(e.errno()))?;
-    let name = request.new_name.clone();
-    let renamed = lvols.on_owner(&store, |_, owned| async move { owned.store.rename(&name).await }).await;
-    renamed.map_err(|e| failed(&e))?;
-    lvols.renamed(&store, &request.new_name);
-    Ok(json!(true))
-}
-
-async fn delete(app: &App, params: Option<Value>) -> RpcResult {
-    let request: LvstoreName = decode(params, decode_failed)?;
-    let lvols = Lvols::of(app);
-    let store = find_store(&lvols, request.uuid.as_deref(), request.lvs_name.as_deref())?;
-    lvols.close(&store, End::Destroy).await.map_err(|e| failed(&e))?;
-    Ok(json!(true))
 }
 
 async fn grow(app: &App, params: Option<Value>, to_limit: bool) -> RpcResult {

@@ -28,7 +28,6 @@ pub fn register(m: &mut Methods) {
     m.add("bdev_lvol_create", When::Runtime, |app, p| async move { create(&app, p).await });
     m.add("bdev_lvol_snapshot", When::Runtime, |app, p| async move { snapshot(&app, p).await });
     m.add("bdev_lvol_clone", When::Runtime, |app, p| async move { clone(&app, p).await });
-    m.add("bdev_lvol_clone_bdev", When::Runtime, |app, p| async move { clone_bdev(&app, p).await });
     m.add("bdev_lvol_rename", When::Runtime, |app, p| async move { rename(&app, p, false).await });
     m.add("addax_lvol_rename_snapshot", When::Runtime, |app, p| async move { rename(&app, p, true).await });
     m.add("bdev_lvol_resize", When::Runtime, |app, p| async move { resize(&app, p).await });
@@ -157,39 +156,6 @@ async fn clone(app: &App, params: Option<Value>) -> RpcResult {
         Ok(describe(&owned, &[Some(clone.id()), Some(blob)]))
     });
     Ok(apply_volumes(&lvols, &store, made.await.map_err(|e| failed(&e))?))
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct CloneBdev {
-    bdev: String,
-    lvs_name: String,
-    clone_name: String,
-}
-
-async fn clone_bdev(app: &App, params: Option<Value>) -> RpcResult {
-    let request: CloneBdev = decode(params, decode_failed)?;
-    let lvols = Lvols::of(app);
-    let store = lvols.store_named(&request.lvs_name).filter(|s| !s.is_closing());
-    let store = store.ok_or_else(|| RpcError::invalid_params("lvs does not exist"))?;
-    let entry = app.registry().find(&request.bdev);
-    let entry = entry.ok_or_else(|| RpcError::invalid_params("bdev does not exist"))?;
-    if lvols.volume_named(&request.bdev).is_some_and(|(of, _)| Rc::ptr_eq(&of, &store)) {
-        let text = "bdev is an lvol in same lvs as clone; use bdev_lvol_clone instead";
-        return Err(RpcError::invalid_params(text));
-    }
-    check_name(&request.clone_name).map_err(late)?;
-    let info = entry.bdev.info();
-    let size_bytes = info.num_blocks * u64::from(info.block_size);
-    let held = lvols.hold(&store, &entry).map_err(|e| late(e.errno()))?;
-    let id = held.id.clone();
-    let made = lvols.on_owner(&store, move |core, owned| async move {
-        let device = owned.open_device(&core, &entry)?;
-        let name = &request.clone_name;
-        let clone = owned.store.clone_external(&id, size_bytes, Some(device), name, Uuid::new_v4()).await?;
-        Ok(describe(&owned, &[Some(clone.id())]))
-    });
-    made.await.map_err(|e| failed(&e)).map(|made| apply_volumes(&lvols, &store, made))
 }
 
 async fn rename(app: &App, params: Option<Value>, snapshot: bool) -> RpcResult {
@@ -331,7 +297,6 @@ async fn delete(app: &App, params: Option<Value>) -> RpcResult {
         Ok(near) => {
             lvols.forget(&store, blob);
             apply_volumes(&lvols, &store, near);
-            lvols.release_unused(&store);
             Ok(json!(true))
         }
         Err(error) => {

@@ -80,8 +80,8 @@ fn snapshots_and_clones_keep_what_they_show() {
         // The clone of s2 inherits its clusters, so the visible data does not change.
         e.delete("s2").await;
         assert_eq!(e.read(DATA[0], "v", 0, MIB).await, now);
-        e.ok("bdev_lvol_inflate", json!({ "name": "lvs/v" })).await;
-        e.ok("bdev_lvol_decouple_parent", json!({ "name": "lvs/c" })).await;
+        e.flatten("v").await;
+        e.flatten("c").await;
         e.delete("s1").await;
         assert_eq!(e.read(DATA[1], "v", 0, MIB).await, now);
         assert_eq!(e.read(DATA[1], "c", 4096 / 512, MIB - 4096).await, one[4096..]);

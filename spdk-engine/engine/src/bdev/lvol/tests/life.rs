@@ -90,47 +90,6 @@ fn guests_devices_are_examined_only_when_named() {
 }
 
 #[test]
-fn clones_of_an_external_device_come_and_go_with_it() {
-    engine(|e| async move {
-        e.store(16).await;
-        let uuid = "2f7c1b7e-7c67-4c0e-9d7a-0e1f3a5b6c7d";
-        let external = || json!({ "name": "E", "block_size": BLOCK, "num_blocks": 2 * MIB / BLOCK, "uuid": uuid });
-        e.ok("bdev_malloc_create", external()).await;
-        let bytes = pattern(8, 2 * MIB);
-        let entry = e.entry("E");
-        let sent = bytes.clone();
-        let wrote = e.app.core().call_async(DATA[0], move |core| {
-            let (core, chan) = (core.clone(), entry.open(core).unwrap());
-            async move { put(&core, &chan, WRITE, 0, &sent).await }
-        });
-        assert_eq!(wrote.await.unwrap(), Status::SUCCESS);
-        e.ok("bdev_lvol_clone_bdev", json!({ "bdev": "E", "lvs_name": "lvs", "clone_name": "c" })).await;
-        assert_eq!(e.ok("bdev_get_bdevs", json!({ "name": "E" })).await[0]["claim_type"], "read_many_write_none");
-        let own = pattern(9, 4096);
-        assert_eq!(e.write(DATA[1], "c", CLUSTER_BLOCKS + 4, own.clone()).await, Status::SUCCESS);
-        let mut expected = bytes.clone();
-        let at = CLUSTER + 4 * BLOCK;
-        expected[at..at + 4096].copy_from_slice(&own);
-        assert_eq!(e.read(DATA[0], "c", 0, 2 * MIB).await, expected);
-        e.snapshot("c", "s").await;
-
-        e.ok("bdev_malloc_delete", json!({ "name": "E" })).await;
-        for name in ["c", "s"] {
-            assert_eq!(e.lvol(name).await["is_degraded"], true, "{name}");
-            assert!(e.app.registry().find(&format!("lvs/{name}")).is_none(), "{name}");
-        }
-        e.ok("bdev_malloc_create", external()).await;
-        e.ok("bdev_wait_for_examine", Value::Null).await;
-        // The external device is matched only by its identity, so a new device with the same one is accepted.
-        assert_eq!(e.read(DATA[0], "c", 0, CLUSTER).await, vec![0; CLUSTER]);
-        assert_eq!(e.read(DATA[0], "c", CLUSTER_BLOCKS + 4, 4096).await, own);
-        e.ok("bdev_lvol_inflate", json!({ "name": "lvs/c" })).await;
-        e.delete("s").await;
-        assert_eq!(e.ok("bdev_get_bdevs", json!({ "name": "E" })).await[0]["claimed"], json!(false));
-    });
-}
-
-#[test]
 fn shutdown_leaves_a_clean_lvstore() {
     engine(|e| async move {
         let directory = tempfile::tempdir().unwrap();

@@ -141,6 +141,14 @@ impl Engine {
         self.ok("bdev_lvol_clone", params).await;
     }
 
+    async fn flatten(&self, lvol: &str) {
+        let mut next = json!(0);
+        while !next.is_null() {
+            let batch = json!({ "lvol_name": format!("lvs/{lvol}"), "first_cluster": next, "max_clusters": 16 });
+            next = self.ok("addax_lvol_flatten", batch).await["next_cluster"].take();
+        }
+    }
+
     async fn delete(&self, lvol: &str) {
         self.ok("bdev_lvol_delete", json!({ "name": format!("lvs/{lvol}") })).await;
     }

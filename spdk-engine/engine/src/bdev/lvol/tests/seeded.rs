@@ -82,8 +82,6 @@ struct Scenario {
     count: u64,
     calls: u64,
     size_mib: u64,
-    /// The volume was decoupled, so it and its former parent may be clones of the same snapshot.
-    may_branch: bool,
 }
 
 impl Scenario {
@@ -115,7 +113,6 @@ impl Scenario {
             count: 0,
             calls: 0,
             size_mib: 1,
-            may_branch: false,
         }
     }
 
@@ -195,15 +192,11 @@ impl Scenario {
                 let name = self.snapshots.remove(at).name;
                 ("bdev_lvol_delete", json!({ "name": format!("s/{name}") }))
             }
-            5 if !self.snapshots.is_empty() => {
-                self.may_branch = true;
-                ("bdev_lvol_decouple_parent", json!({ "name": "s/v" }))
-            }
             6 => {
                 self.size_mib = 1 + self.random.below(3);
                 ("bdev_lvol_resize", json!({ "name": "s/v", "size_in_mib": self.size_mib }))
             }
-            _ => ("bdev_lvol_inflate", json!({ "name": "s/v" })),
+            _ => ("addax_lvol_flatten", json!({ "lvol_name": "s/v", "first_cluster": 0, "max_clusters": 1024 })),
         };
         self.call = Some(self.world.begin(method, params));
     }
@@ -212,12 +205,7 @@ impl Scenario {
         let Some(answer) = self.call.as_ref().and_then(|call| call.take()) else { return };
         self.call = None;
         self.calls += u64::from(answer.is_ok());
-        // Only decoupling a volume that no longer has a parent may fail, and deleting a snapshot with two clones.
-        if let Err(error) = &answer {
-            let has_two_clones =
-                self.may_branch && *error == crate::rpc::RpcError::new(-32603, "Operation not permitted");
-            assert!(self.taking.is_none() && (error.code == -32602 || has_two_clones), "seed {}: {error:?}", self.seed);
-        }
+        assert!(answer.is_ok(), "seed {}: {answer:?}", self.seed);
         if let Some(taken) = self.taking.take() {
             self.snapshots.push(taken);
         }

@@ -92,13 +92,12 @@ async fn operate(e: &Engine, rounds: u32) {
                 e.delete(&name("s")).await;
             }
             2 => {
-                e.ok("bdev_lvol_decouple_parent", json!({ "name": "lvs/v" })).await;
                 e.delete(&name("t")).await;
-                e.ok("bdev_lvol_inflate", json!({ "name": "lvs/v" })).await;
+                e.flatten("v").await;
                 e.delete(&name("s")).await;
             }
             _ => {
-                e.ok("bdev_lvol_inflate", json!({ "name": "lvs/v" })).await;
+                e.flatten("v").await;
                 e.delete(&name("t")).await;
                 e.delete(&name("s")).await;
             }
