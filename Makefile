@@ -112,7 +112,7 @@ test-all: setup ## Run every tier except the manual one
 # The emulator has no io_uring. The other skipped modules search thousands of crash points, which takes too long under emulation.
 ARM64_CRATES = addax-engine addax-hugepages blobstore-format engine-rpc engine-tls lvol-core mirror-core nvme-auth nvme-wire
 ARM64_NEEDS_RING = reactor::uring:: nvmf::tests:: bdev::nvme::tests:: $(addprefix bdev::lvol::tests::,calls:: data:: life:: storm::)
-ARM64_TOO_SLOW = bdev::lvol::tests::seeded:: bdev::raid::tests::crash::
+ARM64_TOO_SLOW = bdev::lvol::tests::seeded::
 test-arm64: ## Run the data plane's unit tests for arm64 under qemu-aarch64-static (needs the packages of `make release`)
 	$(CROSS_arm64) CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER=qemu-aarch64-static \
 		$(CARGO) test --locked --no-fail-fast --target $(TRIPLE_arm64) --lib $(ARM64_CRATES:%=--package %) -- \
@@ -157,7 +157,7 @@ ifeq ($(FUZZER),mutation)
 else
 	cd spdk-engine/nvme-wire && for target in pdu sqe connect identify; do \
 		$(CARGO) +nightly fuzz run $$target -- -max_total_time=$(SECONDS) || exit 1; done
-	cd spdk-engine/blobstore-format && for target in super_block page image raid; do mkdir -p fuzz/corpus/$$target && \
+	cd spdk-engine/blobstore-format && for target in super_block page image; do mkdir -p fuzz/corpus/$$target && \
 		$(CARGO) +nightly fuzz run $$target fuzz/corpus/$$target fuzz/seeds/$$target -- \
 			-max_total_time=$(SECONDS) || exit 1; done
 	cd spdk-engine/nvme-auth && for target in keys identity chap hello records; do mkdir -p fuzz/corpus/$$target && \

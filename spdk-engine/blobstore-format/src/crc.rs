@@ -1,18 +1,8 @@
-//! The two CRC-32C conventions on disk. Both use the Castagnoli polynomial, reflected; they differ in start value and
-//! final inversion.
-
-use crc_fast::{CrcAlgorithm, Digest};
+//! The checksum of on-disk metadata.
 
 /// CRC of super blocks and metadata pages: the standard CRC-32C.
 pub fn blobstore(bytes: &[u8]) -> u32 {
     crc_fast::crc32_iscsi(bytes)
-}
-
-/// CRC of RAID superblocks: start value 0, no final inversion.
-pub fn raid(bytes: &[u8]) -> u32 {
-    let mut digest = Digest::new_with_init_state(CrcAlgorithm::Crc32Iscsi, 0);
-    digest.update(bytes);
-    !(digest.finalize() as u32)
 }
 
 #[cfg(test)]
@@ -32,12 +22,11 @@ mod tests {
     }
 
     #[test]
-    fn both_follow_the_definition() {
+    fn the_crc_follows_the_definition() {
         assert_eq!(blobstore(b"123456789"), 0xe306_9283);
         for len in [0, 1, 7, 16, 255, 256, 4092, 16576] {
             let bytes: Vec<u8> = (0..len).map(|i| (i * 7 + 3) as u8).collect();
             assert_eq!(blobstore(&bytes), !slow(&bytes, !0), "{len}");
-            assert_eq!(raid(&bytes), slow(&bytes, 0), "{len}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The on-disk formats of SPDK's blobstore, lvstore and RAID superblock.
+//! The on-disk formats of SPDK's blobstore and lvstore.
 //!
 //! Parses bytes into typed values and serializes them again. The output is byte for byte what SPDK writes for the same
 //! content. This crate performs no I/O itself: the `image` reader and the checker read through a trait.
@@ -18,7 +18,6 @@
 //! | [`repair`] | recovery rules for unfinished snapshots |
 //! | [`image`], [`read`] | a read-only reader of whole images |
 //! | [`check`], [`dump`] | the consistency checker and the metadata dump |
-//! | [`raid`] | the RAID superblock of a member disk |
 //!
 //! # Invariants
 //! * All on-disk integers are little-endian. "Page" means a metadata page. Its content is always [`PAGE_SIZE`] bytes;
@@ -49,7 +48,6 @@ pub mod lvs;
 pub mod mask;
 pub mod metadata;
 pub mod page;
-pub mod raid;
 pub mod read;
 pub mod repair;
 pub mod superblock;

@@ -1,15 +1,6 @@
-//! Parameters and results of the methods of the NVMe-oF target (`addax_nvmf_*`) and initiator (`addax_nvme_*`).
+//! Parameters and results of the methods of the NVMe-oF target (`addax_nvmf_*`).
 
 use serde::{Deserialize, Serialize};
-
-/// Parameters of `addax_nvme_set_psk`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct SetControllerPsk {
-    pub name: String,
-    /// The keyring name of the key. Absent to connect without TLS.
-    pub psk: Option<String>,
-}
 
 /// Parameters of `addax_nvmf_set_paths`, and an element of the result of `addax_nvmf_get_paths`: the paths of a
 /// subsystem, on any target, that the discovery log page lists.

@@ -155,11 +155,11 @@ impl HostKeys {
         self.in_use.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Replaces the DH-HMAC-CHAP keys and returns the previous ones. PSKs generated from the previous keys are revoked.
-    pub fn set(&self, names: KeyNames, terms: Option<Terms>) -> (KeyNames, Option<Terms>) {
+    /// Replaces the DH-HMAC-CHAP keys. PSKs generated from the previous keys are revoked.
+    pub fn set(&self, names: KeyNames, terms: Option<Terms>) {
         let mut keys = self.lock();
         keys.generated.clear();
-        std::mem::replace(&mut keys.dhchap, (names, terms))
+        keys.dhchap = (names, terms);
     }
 
     /// Returns the current authentication parameters, if the host must authenticate.

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`reactor`] | One event loop per core; interfaces for the clock, disks and network |
 //! | [`bdev`] | Block device trait and basic devices |
-//! | [`bdev::raid`], [`bdev::mirror`] | SPDK's raid1; replicated volumes |
+//! | [`bdev::mirror`] | Replicated volumes |
 //! | [`nvme`], [`nvmf`] | NVMe/TCP initiator and target |
 //! | [`frontend::nbd`] | NBD server |
 //! | [`frontend::ublk`], [`frontend`] | Local block devices that outlive their bdev |

@@ -17,7 +17,7 @@ use tracing_subscriber::reload;
 
 use crate::app::{App, Options, Phase};
 use crate::bdev::mirror::device::limit::RebuildLimit;
-use crate::bdev::{mirror, nvme, raid};
+use crate::bdev::{mirror, nvme};
 use crate::cpus::{Cpus, REACTOR_MEMORY_MIB, parse_cpus};
 use crate::frontend::{nbd, ublk};
 use crate::log_escape::Escaped;
@@ -148,12 +148,9 @@ fn common_methods(cell: &Rc<OnceCell<Rc<Methods>>>) -> Methods {
     rpc::bdev::register(&mut methods);
     bdev::examine::register(&mut methods);
     bdev::rpc::register(&mut methods);
-    bdev::passthru::register(&mut methods);
     keyring::register(&mut methods);
-    bdev::crypto::register(&mut methods);
     nvme::register(&mut methods);
     bdev::lvol::register(&mut methods);
-    raid::register(&mut methods);
     mirror::register(&mut methods);
     bdev::placeholder::register(&mut methods);
     rpc::bdev::register_examine_entry(&mut methods);

@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 use addax_engine::app::{App, Options, Phase};
 use addax_engine::bdev::uring::{FileBdev, FileParams, Flavour};
-use addax_engine::bdev::{lvol, mirror, nvme, raid};
+use addax_engine::bdev::{lvol, mirror, nvme};
 use addax_engine::reactor::disk::DiskFile;
 use addax_engine::reactor::driver;
 use addax_engine::reactor::stepped::SteppedReactor;
@@ -50,8 +50,6 @@ pub enum Device {
     Null,
     /// In-memory device.
     Malloc,
-    /// RAID 1 of three in-memory devices.
-    Raid1,
     /// Mirrored volume with write-intent bitmaps.
     MirrorBits,
     /// Volume as the agent builds it, with one local replica: a mirror over an exported lvol in a file.
@@ -121,9 +119,7 @@ impl Step {
     /// If an RPC call of the setup fails.
     pub fn new(setup: Setup) -> Result<Self, Failed> {
         let mut methods = Methods::default();
-        for register in
-            [bdev::rpc::register, lvol::register, mirror::register, nvme::register, nvmf::register, raid::register]
-        {
+        for register in [bdev::rpc::register, lvol::register, mirror::register, nvme::register, nvmf::register] {
             register(&mut methods);
         }
         let mut step = Self { setup, nodes: Vec::new(), world: World::default(), methods };
@@ -168,12 +164,6 @@ impl Step {
                 json!({ "name": "d", "num_blocks": DEVICE_BLOCKS, "block_size": BLOCK_BYTES }),
             ),
             Device::Malloc => self.malloc("d"),
-            Device::Raid1 => {
-                for name in MEMBERS {
-                    self.malloc(name)?;
-                }
-                self.rpc(0, "bdev_raid_create", json!({ "name": "d", "raid_level": "raid1", "base_bdevs": MEMBERS }))
-            }
             Device::MirrorBits => {
                 let legs = MEMBERS.iter().map(|name| self.malloc_leg(name));
                 let legs = legs.collect::<Result<Vec<_>, _>>()?;

@@ -143,7 +143,7 @@ impl Ends {
     }
 
     fn describe(&self) -> &'static str {
-        const SIGNATURES: [(usize, &[u8], &str); 10] = [
+        const SIGNATURES: [(usize, &[u8], &str); 11] = [
             (512, b"EFI PART", "a GPT partition table"),
             (4096, b"EFI PART", "a GPT partition table"),
             (1024 + 56, b"\x53\xef", "an ext file system"),
@@ -153,6 +153,7 @@ impl Ends {
             (512, b"LABELONE", "an LVM physical volume"),
             (4086, b"SWAPSPACE2", "a swap area"),
             (4096, b"\xfc\x4e\x2b\xa9", "a software RAID member"),
+            (0, b"SPDKRAID", "a member of an SPDK RAID array"),
             (510, b"\x55\xaa", "a boot sector or an MBR partition table"),
         ];
         let at = |offset: usize, mark: &[u8]| self.head.get(offset..offset + mark.len()) == Some(mark);

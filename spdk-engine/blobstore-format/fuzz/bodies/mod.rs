@@ -10,7 +10,6 @@ use blobstore_format::extent::ExtentPage;
 use blobstore_format::image::{Image, Mode};
 use blobstore_format::journal::{self, Contents};
 use blobstore_format::metadata::Reading;
-use blobstore_format::raid::{self, RaidSuperblock};
 use blobstore_format::{Entry, Geometry, MaskKind, MdPage, Metadata, SuperBlock, crc};
 
 thread_local! {
@@ -152,22 +151,4 @@ fn whole(image: &Image<&[u8]>) {
         }
     }
     assert!(owned.count() + image.free_clusters <= image.geometry.data_clusters());
-}
-
-/// A RAID superblock. Short input is padded to its declared length.
-pub fn raid(bytes: &[u8]) -> bool {
-    let mut bytes = bytes.to_vec();
-    if bytes.len() >= raid::HEADER
-        && let Ok(need) = RaidSuperblock::length(&bytes)
-        && bytes.len() < need
-    {
-        bytes.resize(need, 0);
-        bytes[16..20].fill(0);
-        let crc = crc::raid(&bytes);
-        bytes[16..20].copy_from_slice(&crc.to_le_bytes());
-    }
-    let Ok(sb) = RaidSuperblock::parse(&bytes) else { return false };
-    let length = RaidSuperblock::length(&bytes).expect("what was parsed has a length");
-    assert_eq!(sb.emit().expect("what was parsed can be emitted"), bytes[..length]);
-    true
 }

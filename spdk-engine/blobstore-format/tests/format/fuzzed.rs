@@ -62,8 +62,3 @@ fn pages() {
 fn images() {
     run("image", bodies::image);
 }
-
-#[test]
-fn raid_superblocks() {
-    run("raid", bodies::raid);
-}

@@ -5,7 +5,6 @@ use blobstore_format::entry::{ALL, CLUSTER_LIMIT};
 use blobstore_format::extent::{ExtentPage, ExtentTable, Run, TableRun, pages_for, push_run};
 use blobstore_format::journal::{Layout, Page, Record};
 use blobstore_format::metadata::{Extents, Reading, UnknownDescriptor, chain};
-use blobstore_format::raid::{Level, Member, MemberState, RaidSuperblock};
 use blobstore_format::superblock::{BsType, JOURNALED_VERSION, Region};
 use blobstore_format::{Bits, BlobId, Entry, MaskKind, MdPage, Metadata, SuperBlock, mask};
 use proptest::prelude::*;
@@ -155,23 +154,6 @@ proptest! {
             let bytes = mask::emit(kind, &bits, room).unwrap();
             prop_assert_eq!(mask::parse(kind, &bytes, len).unwrap(), bits.clone());
         }
-    }
-
-    #[test]
-    fn raid_superblocks_round_trip(
-        name in "[a-zA-Z0-9_é]{1,31}", seq: u64, members in prop::collection::vec(any::<(u128, u64, u64, u8)>(), 1..255),
-    ) {
-        let places = members.len() as u8;
-        let states = [MemberState::Missing, MemberState::Configured, MemberState::Failed, MemberState::Spare];
-        let members = members.into_iter().map(|(uuid, offset, size, pick)| {
-            Member::new(Uuid::from_u128(uuid), offset, size, states[usize::from(pick % 4)], pick % places)
-        });
-        let mut sb = RaidSuperblock::new(Uuid::from_u128(1), name, Level::Raid1, 512, 0, members.collect());
-        sb.seq_number = seq;
-        let bytes = sb.emit().unwrap();
-        let read = RaidSuperblock::parse(&bytes).unwrap();
-        prop_assert_eq!(read.emit().unwrap(), bytes);
-        prop_assert_eq!(read, sb);
     }
 }
 

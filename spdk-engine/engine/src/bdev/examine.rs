@@ -5,7 +5,7 @@
 //! separate tasks.
 //!
 //! *Scope.* Automatic examination (the default) covers every bdev except those that hold guest data
-//! ([`super::Bdev::holds_guest_data`]), because guest data must never be mistaken for one of our lvstores or arrays.
+//! ([`super::Bdev::holds_guest_data`]), because guest data must never be mistaken for one of our lvstores.
 //! Those bdevs, and all bdevs if automatic examination is off, are examined only if `bdev_examine` names them, either
 //! immediately or when they appear.
 //!
@@ -96,12 +96,11 @@ fn examine(app: &App, state: &Rc<Examination>, entry: &Arc<Entry>) {
     });
 }
 
-/// Guard that makes [`settled`] wait. It also covers work other than examination that a new bdev triggers.
-pub struct Busy(Rc<Examination>);
+/// Guard that makes [`settled`] wait.
+struct Busy(Rc<Examination>);
 
-/// Marks the start of work triggered by a new bdev.
-#[must_use]
-pub fn busy(app: &App) -> Busy {
+/// Marks the start of an examination.
+fn busy(app: &App) -> Busy {
     let state = app.module(Examination::default);
     state.pending.set(state.pending.get() + 1);
     Busy(state)

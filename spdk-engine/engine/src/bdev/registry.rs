@@ -8,11 +8,10 @@
 //! [`UNREGISTER_DEADLINE_NS`], logs an error and removes the name, so that a control call cannot hang.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap};
 use std::rc::{Rc, Weak};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use serde::Serialize;
 use uuid::Uuid;
 
 use super::{Bdev, BdevError, Chan, IoStats};
@@ -21,29 +20,6 @@ use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 
 /// Maximum time that unregistering waits for open descriptors to be closed.
 pub const UNREGISTER_DEADLINE_NS: Nanos = 30_000 * NANOS_PER_MS;
-/// Number of notifications that the registry retains.
-pub const NOTIFICATIONS_MAX: usize = 1024;
-
-/// The type of a [`Notification`].
-#[derive(Debug, Clone, Copy, Serialize)]
-pub enum NotificationType {
-    #[serde(rename = "bdev_register")]
-    Register,
-    #[serde(rename = "bdev_unregister")]
-    Unregister,
-    #[serde(rename = "bdev_resize")]
-    Resize,
-}
-
-/// A change of the registry, as `notify_get_notifications` reports it.
-#[derive(Debug, Clone, Serialize)]
-pub struct Notification {
-    r#type: NotificationType,
-    /// The name of the bdev.
-    ctx: String,
-    /// The sequence number, from 0.
-    id: u64,
-}
 
 /// Event delivered to the openers of a bdev.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,8 +41,6 @@ pub enum Access {
     Exclusive(&'static str),
     /// Single writer, with readers allowed (SPDK's `read_many_write_one` claim).
     WriteOne(&'static str),
-    /// No writers allowed. Several modules can hold this claim (SPDK's `read_many_write_none` claim).
-    WriteNone(&'static str),
 }
 
 impl Access {
@@ -77,7 +51,6 @@ impl Access {
             Self::Shared | Self::ReadOnly => None,
             Self::Exclusive(module) => Some((module, "exclusive_write")),
             Self::WriteOne(module) => Some((module, "read_many_write_one")),
-            Self::WriteNone(module) => Some((module, "read_many_write_none")),
         }
     }
 
@@ -85,7 +58,6 @@ impl Access {
     fn is_compatible_with(self, other: Self) -> bool {
         match (self, other) {
             (Self::ReadOnly, _) | (_, Self::ReadOnly) | (Self::Shared, Self::Shared) => true,
-            (Self::WriteNone(_), Self::WriteNone(_)) => true,
             // A writer that opened the bdev before the exclusive claim keeps its access and is not notified.
             (Self::Exclusive(_), Self::Shared) => true,
             _ => false,
@@ -154,7 +126,6 @@ pub struct Registry {
     by_alias: RefCell<HashMap<String, String>>,
     next: Cell<u64>,
     watchers: RefCell<Vec<Rc<dyn Fn(&Arc<Entry>)>>>,
-    notifications: RefCell<VecDeque<Notification>>,
 }
 
 impl std::fmt::Debug for Registry {
@@ -201,7 +172,6 @@ impl Registry {
             by_alias: RefCell::default(),
             next: Cell::new(0),
             watchers: RefCell::default(),
-            notifications: RefCell::default(),
         })
     }
 
@@ -243,7 +213,6 @@ impl Registry {
         };
         self.slots.borrow_mut().insert(info.name.clone(), slot);
         tracing::info!(bdev = info.name, product = info.product_name, "block device registered");
-        self.record(NotificationType::Register, &info.name);
         let watchers = self.watchers.borrow().clone();
         for watcher in watchers {
             watcher(&entry);
@@ -341,23 +310,7 @@ impl Registry {
 
     /// Notifies the openers that the bdev was resized.
     pub fn resized(&self, name: &str) {
-        self.record(NotificationType::Resize, name);
         self.notify_openers(name, BdevEvent::Resized);
-    }
-
-    /// Returns up to `max` of the retained notifications, starting at the sequence number `first`.
-    #[must_use]
-    pub fn notifications(&self, first: u64, max: usize) -> Vec<Notification> {
-        self.notifications.borrow().iter().filter(|notification| notification.id >= first).take(max).cloned().collect()
-    }
-
-    fn record(&self, r#type: NotificationType, name: &str) {
-        let mut ring = self.notifications.borrow_mut();
-        let id = ring.back().map_or(0, |last| last.id + 1);
-        if ring.len() == NOTIFICATIONS_MAX {
-            ring.pop_front();
-        }
-        ring.push_back(Notification { r#type, ctx: name.to_owned(), id });
     }
 
     fn notify_openers(&self, name: &str, event: BdevEvent) {
@@ -395,9 +348,7 @@ impl Registry {
                 tracing::error!(bdev = key, "timed out waiting for descriptors to be closed; removing the bdev anyway");
             }
         }
-        if self.slots.borrow_mut().remove(&key).is_some() {
-            self.record(NotificationType::Unregister, &key);
-        }
+        self.slots.borrow_mut().remove(&key);
         let mut by_alias = self.by_alias.borrow_mut();
         for alias in entry.aliases() {
             by_alias.remove(&alias);
@@ -457,15 +408,13 @@ mod tests {
 
     #[test]
     fn claims_are_compatible_according_to_their_types() {
-        let kinds =
-            [Access::Shared, Access::ReadOnly, Access::Exclusive("a"), Access::WriteOne("a"), Access::WriteNone("a")];
+        let kinds = [Access::Shared, Access::ReadOnly, Access::Exclusive("a"), Access::WriteOne("a")];
         // Rows are the access mode held, and columns are the mode requested.
         let allowed = [
-            [true, true, true, false, false],
-            [true, true, true, true, true],
-            [false, true, false, false, false],
-            [false, true, false, false, false],
-            [false, true, false, false, true],
+            [true, true, true, false],
+            [true, true, true, true],
+            [false, true, false, false],
+            [false, true, false, false],
         ];
         for (held, row) in kinds.iter().zip(allowed) {
             for (asked, allowed) in kinds.iter().zip(row) {

@@ -3,14 +3,12 @@
 //! *Invariants.* Only the thread of its own core writes a [`CoreIoStats`]. A reset never writes the counters: it saves
 //! their values as a baseline and signals the core to reset its minimum and maximum.
 //!
-//! The optional [`Histogram`] is the exception: the control core installs and reads it under a per-core lock, which I/O
-//! takes only while the histogram is enabled. The queue depth is sampled by a timer on the control core.
+//! The queue depth is sampled by a timer on the control core.
 
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::histogram::Histogram;
 use super::{IoOp, IoStatus};
 use crate::reactor::driver::Nanos;
 use crate::reactor::timer::TimerId;
@@ -37,8 +35,6 @@ pub struct CoreIoStats {
     unmap: OpStats,
     errors: AtomicU64,
     in_flight: AtomicU64,
-    has_histogram: AtomicBool,
-    histogram: Mutex<Option<Histogram>>,
 }
 
 /// Counters of one kind of I/O.
@@ -118,19 +114,6 @@ impl CoreIoStats {
         add(&self.in_flight, 1u64.wrapping_neg());
     }
 
-    fn set_histogram(&self, empty: Option<&Histogram>) {
-        *lock(&self.histogram) = empty.cloned();
-        self.has_histogram.store(empty.is_some(), Ordering::Relaxed);
-    }
-
-    #[cold]
-    #[inline(never)]
-    fn record_in_histogram(&self, op: IoOp, ns: Nanos) {
-        if let Some(histogram) = &mut *lock(&self.histogram) {
-            histogram.record(op, ns);
-        }
-    }
-
     /// Records an I/O that took `ns`. Must be called on the owning core's thread.
     pub fn record_io(&self, op: IoOp, bytes: u64, ns: Nanos, status: IoStatus) {
         match op {
@@ -145,9 +128,6 @@ impl CoreIoStats {
             | IoOp::WriteTable(_)
             | IoOp::Reset
             | IoOp::WriteUncorrectable => {}
-        }
-        if self.has_histogram.load(Ordering::Relaxed) {
-            self.record_in_histogram(op, ns);
         }
     }
 
@@ -265,8 +245,6 @@ pub struct QueueDepth {
 #[derive(Debug, Default)]
 pub struct IoStats {
     shards: Mutex<Vec<Shard>>,
-    /// The histogram with which each core starts. It is locked after `shards`.
-    empty_histogram: Mutex<Option<Histogram>>,
     /// The results so far and the timer of the next sample.
     sampling: Mutex<Option<(QueueDepth, TimerId)>>,
 }
@@ -274,27 +252,6 @@ pub struct IoStats {
 impl IoStats {
     fn shards(&self) -> MutexGuard<'_, Vec<Shard>> {
         lock(&self.shards)
-    }
-
-    /// Enables or disables the histogram. The counts are kept if the options are unchanged.
-    pub fn set_histogram(&self, empty: Option<Histogram>) {
-        let shards = self.shards();
-        let mut current = lock(&self.empty_histogram);
-        if current.as_ref().map(Histogram::options) != empty.as_ref().map(Histogram::options) {
-            shards.iter().for_each(|shard| shard.counters.set_histogram(empty.as_ref()));
-            *current = empty;
-        }
-    }
-
-    /// Returns the histogram over all cores, if it is enabled.
-    #[must_use]
-    pub fn histogram(&self) -> Option<Histogram> {
-        let shards = self.shards();
-        let mut sum = lock(&self.empty_histogram).clone()?;
-        for shard in shards.iter() {
-            lock(&shard.counters.histogram).iter().for_each(|histogram| sum.merge(histogram));
-        }
-        Some(sum)
     }
 
     /// Samples the queue depth every `period_us`, or stops sampling if that is 0. Must be called on the control core.
@@ -336,7 +293,6 @@ impl IoStats {
             return Arc::clone(&shard.counters);
         }
         let counters = Arc::<CoreIoStats>::default();
-        counters.set_histogram(lock(&self.empty_histogram).as_ref());
         shards.push(Shard { core, counters: Arc::clone(&counters), base: Counts::default() });
         counters
     }

@@ -5,7 +5,6 @@ use std::rc::Rc;
 use addax_hugepages::{Buf, BufSlice};
 use nvme_wire::admin::{AdminCommand, GetFeatures, GetLogPage, Identify, SetFeatures, cns};
 use nvme_wire::ana::{self, AnaLog};
-use nvme_wire::discovery::{DiscoveryHeader, DiscoveryLog, ENTRY_SIZE};
 use nvme_wire::fabrics::{FabricsCommand, PropertySize};
 use nvme_wire::features::{AsyncEventConfig, NumberOfQueues, fid};
 use nvme_wire::identify::{ControllerData, IDENTIFY_SIZE, NvmControllerData};
@@ -26,8 +25,6 @@ const READY_POLL_NS: Nanos = 10 * NANOS_PER_MS;
 const READY_UNIT_NS: Nanos = 500 * NANOS_PER_MS;
 /// Maximum number of bytes read from the ANA log page.
 const ANA_BYTES_MAX: usize = 1 << 20;
-/// Maximum number of attempts to read a discovery log page that changes during the read.
-const DISCOVERY_READS_MAX: usize = 8;
 
 /// Parses response data.
 pub(super) fn parse<T>(
@@ -99,32 +96,6 @@ impl Admin<'_> {
         parse(&bytes, AnaLog::parse)
     }
 
-    /// Reads the discovery log page in parts that every controller can transfer. All parts are of the same generation.
-    pub(super) async fn discovery_log(&self) -> Result<DiscoveryLog, HostError> {
-        const WHAT: &str = "get the discovery log page";
-        let part = |offset: usize, len: usize| {
-            let page =
-                GetLogPage { lid: lid::DISCOVERY, offset: offset as u64, bytes: len as u64, ..GetLogPage::default() };
-            self.read(WHAT, AdminCommand::GetLogPage(page), 0, len)
-        };
-        for _ in 0..DISCOVERY_READS_MAX {
-            let mut bytes = part(0, ENTRY_SIZE).await?;
-            let DiscoveryHeader { genctr, numrec, .. } = parse(&bytes, DiscoveryHeader::parse)?;
-            if numrec > 4096 {
-                let allowed = "at most 4096 discovery log entries are supported";
-                return Err(HostError::Invalid { field: "NUMREC", value: numrec.to_string(), allowed });
-            }
-            let len = (numrec as usize + 1) * ENTRY_SIZE;
-            while bytes.len() < len {
-                bytes.extend(part(bytes.len(), IDENTIFY_SIZE.min(len - bytes.len())).await?);
-            }
-            if parse(&part(0, ENTRY_SIZE).await?, DiscoveryHeader::parse)?.genctr == genctr {
-                return parse(&bytes, DiscoveryLog::parse);
-            }
-        }
-        Err(HostError::Deadline { what: WHAT })
-    }
-
     pub(super) async fn property(&self, offset: u32, size: PropertySize) -> Result<u64, HostError> {
         let sqe = FabricsCommand::PropertyGet { size, offset }.to_sqe(0, Sgl::NONE);
         Ok(self.run("property get", Command::plain(sqe)).await?.result())
@@ -171,7 +142,7 @@ impl Admin<'_> {
 
     pub(super) async fn request_events(&self, data: &ControllerData) -> Result<(), HostError> {
         let wanted = AsyncEventConfig::NAMESPACE_ATTRIBUTE.with(AsyncEventConfig::ANA_CHANGE);
-        let config = wanted.with(AsyncEventConfig::DISCOVERY_CHANGE).0 & data.oaes;
+        let config = wanted.0 & data.oaes;
         match self.set_feature(fid::ASYNC_EVENT_CONFIG, config).await {
             Ok(_) => Ok(()),
             Err(HostError::Command { status, .. }) => {

@@ -9,8 +9,7 @@
 //! been closed, so the host sends nothing further for that session.
 //!
 //! *Failures.* Any socket error, protocol error or command timeout ends the whole connection, because an unresponsive
-//! controller cannot be distinguished from a dead one. Only the owner can extend a command's deadline
-//! ([`Owner::grace`]).
+//! controller cannot be distinguished from a dead one.
 
 use std::cell::{Cell, RefCell};
 use std::io::ErrorKind;
@@ -40,12 +39,6 @@ pub trait Owner {
     fn completed(self: Rc<Self>, core: &Core, tag: u64, cqe: &Cqe);
     /// Called when the connection is lost, which ends all its commands.
     fn lost(self: Rc<Self>, core: &Core, loss: &Loss);
-    /// Returns the one-time grace period for a command that has missed its deadline.
-    fn grace(&self) -> Option<Nanos> {
-        None
-    }
-    /// Called when commands enter their grace period. [`Conn::is_overdue`] reports whether they are still outstanding.
-    fn overdue(self: Rc<Self>, _core: &Core, _cids: Vec<u16>) {}
 }
 
 /// An initiator connection. See the module documentation.
@@ -61,8 +54,6 @@ pub struct Conn {
     writing: Cell<bool>,
     flush_queued: Cell<bool>,
     ticking: Cell<bool>,
-    /// Commands in their grace period, with their extended deadlines.
-    graced: RefCell<Vec<(u16, Nanos)>>,
 }
 
 impl std::fmt::Debug for Conn {
@@ -118,7 +109,6 @@ impl Conn {
             writing: Cell::new(true),
             flush_queued: Cell::new(false),
             ticking: Cell::new(false),
-            graced: RefCell::default(),
         });
         let watch = core.watch_hot(raw, Rc::clone(&conn) as Rc<dyn OnReady>);
         conn.watch.set(Some(watch));
@@ -254,36 +244,11 @@ impl Conn {
             let qpair = self.qpair.borrow();
             (qpair.slots().expired(core.now()), qpair.slots().has_deadlines())
         };
-        if expired && self.grant_grace(core).is_none() {
+        if expired {
             self.lost(core, Loss::Deadline);
         } else if more {
             self.tick(core);
         }
-    }
-
-    /// Extends the deadlines of overdue commands. Returns `None` if the connection must be closed instead.
-    fn grant_grace(&self, core: &Core) -> Option<()> {
-        let owner = self.owner.borrow().clone()?;
-        let until = core.now().saturating_add(owner.grace()?);
-        let still: Vec<_> = self.graced.borrow().iter().copied().filter(|(cid, _)| self.is_overdue(*cid)).collect();
-        if still.iter().any(|(_, deadline)| *deadline <= core.now()) {
-            return None;
-        }
-        let mut cids = Vec::new();
-        for (cid, busy) in self.qpair.borrow_mut().slots_mut().overdue(core.now()) {
-            busy.deadline = until;
-            cids.push(cid);
-        }
-        self.graced.replace(still.into_iter().chain(cids.iter().map(|cid| (*cid, until))).collect());
-        owner.overdue(core, cids);
-        Some(())
-    }
-
-    /// Whether the command that was given a grace period under this ID is still outstanding.
-    #[must_use]
-    pub fn is_overdue(&self, cid: u16) -> bool {
-        let deadline = self.qpair.borrow().slots().get(cid).map(|busy| busy.deadline);
-        self.is_open() && deadline.is_some_and(|deadline| self.graced.borrow().contains(&(cid, deadline)))
     }
 
     fn queue_flush(self: &Rc<Self>, core: &Core) {

@@ -20,13 +20,12 @@ use addax_hugepages::Buf;
 use nvme_auth::psk::Psk;
 use nvme_auth::{Concatenation, Terms};
 use nvme_wire::admin::{AdminCommand, cns, csi};
-use nvme_wire::discovery::DiscoveryLog;
 use nvme_wire::fabrics::{CNTLID_DYNAMIC, Connect, ConnectData, ConnectResponse, FabricsCommand, PropertySize, cattr};
 use nvme_wire::features::AsyncEvent;
 use nvme_wire::identify::{ControllerData, IDENTIFY_SIZE, NvmControllerData};
 use nvme_wire::namespace::{NamespaceData, NamespaceIds, parse_namespace_list};
 use nvme_wire::property::{Capabilities, Configuration, offset};
-use nvme_wire::{Cqe, DISCOVERY_NQN, NulPadded, Sgl, Status};
+use nvme_wire::{Cqe, NulPadded, Sgl, Status};
 
 use super::admin::{Admin, parse};
 use super::auth::secure;
@@ -40,7 +39,6 @@ use crate::keyring::HostKeys;
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::reactor::net::{Net, Stream};
-use crate::reactor::wait::Waiters;
 
 /// Admin queue size, the same as the SPDK and Linux hosts request.
 const ADMIN_ENTRIES: u16 = 32;
@@ -117,9 +115,6 @@ pub struct Controller {
     keep_alive_ms: u32,
     /// Whether a liveness probe is outstanding.
     probe_pending: Cell<bool>,
-    aborts: Cell<u8>,
-    abort_ended: Waiters,
-    authenticating: Cell<bool>,
     events: RefCell<Option<Rc<dyn ControllerEvents>>>,
 }
 
@@ -163,7 +158,7 @@ impl Controller {
         let version = admin.property(offset::VS, PropertySize::Four).await? as u32;
         let data = parse(&admin.identify(0, cns::CONTROLLER).await?, ControllerData::parse)?;
         let nvm = admin.nvm_limits(version).await?;
-        let io_queues = if params.subnqn == DISCOVERY_NQN { 0 } else { admin.io_queues(params.io_queues).await? };
+        let io_queues = admin.io_queues(params.io_queues).await?;
         admin.request_events(&data).await?;
         let keep_alive_ms = admin.keep_alive_timeout(params.keep_alive_ms).await?;
         guard.conn = None;
@@ -177,9 +172,6 @@ impl Controller {
             io_queues,
             keep_alive_ms,
             probe_pending: Cell::new(false),
-            aborts: Cell::new(0),
-            abort_ended: Waiters::default(),
-            authenticating: Cell::new(false),
             params,
             events: RefCell::new(None),
         }))
@@ -223,18 +215,10 @@ impl Controller {
     ///
     /// # Errors
     /// Same as for authentication during Connect. A controller ends the association after a failed authentication.
-    pub async fn authenticate(&self, core: &Core) -> Result<(), HostError> {
+    #[cfg(test)]
+    pub async fn reauthenticate(&self, core: &Core) -> Result<(), HostError> {
         let Some(terms) = self.params.keys.terms() else { return Ok(()) };
-        self.authenticating.set(true);
-        let outcome = self.admin(core).authenticate(terms, 0).await;
-        self.authenticating.set(false);
-        outcome.map(drop)
-    }
-
-    /// Whether [`Self::authenticate`] is in progress.
-    #[must_use]
-    pub fn is_authenticating(&self) -> bool {
-        self.authenticating.get()
+        self.admin(core).authenticate(terms, 0).await.map(drop)
     }
 
     /// Starts keep-alives and event requests.
@@ -255,14 +239,16 @@ impl Controller {
     /// Fails if a command fails.
     pub async fn namespaces(&self, core: &Core) -> Result<Vec<NamespaceInfo>, HostError> {
         let admin = self.admin(core);
-        let ana = if self.data.has_ana() { Some(admin.ana(&self.data).await?) } else { None };
+        if self.data.has_ana() {
+            // The controller reports the next ANA change only after this page has been read.
+            admin.ana(&self.data).await?;
+        }
         let mut found = Vec::new();
         let mut after = 0;
         for _ in 0..LIST_PAGES_MAX {
             let list: Vec<u32> = parse_namespace_list(&admin.identify(after, cns::ACTIVE_NAMESPACES).await?).collect();
             for nsid in &list {
-                if let Some(mut info) = self.namespace(&admin, *nsid).await? {
-                    info.ana_state = ana.as_ref().and_then(|log| log.state_of(*nsid));
+                if let Some(info) = self.namespace(&admin, *nsid).await? {
                     found.push(info);
                 }
             }
@@ -295,14 +281,6 @@ impl Controller {
             tracing::warn!(nsid, "skipping a namespace with metadata or an unsupported block size");
         }
         Ok(info)
-    }
-
-    /// Reads the log page of a discovery controller.
-    ///
-    /// # Errors
-    /// Fails if a command fails, or if the page is too large or keeps changing.
-    pub async fn discovery_log(&self, core: &Core) -> Result<DiscoveryLog, HostError> {
-        self.admin(core).discovery_log().await
     }
 
     /// Describes the I/O queue `qid`, 1 to [`Self::io_queues`].
@@ -346,18 +324,6 @@ impl Controller {
             }
             controller.probe_pending.set(false);
         });
-    }
-
-    /// Sends an Abort for a command. The command's own completion reports the outcome.
-    pub async fn abort(&self, core: &Core, sqid: u16, cid: u16) {
-        self.abort_ended.until(|| self.aborts.get() < ABORTS.min(self.data.acl.saturating_add(1))).await;
-        self.aborts.update(|count| count + 1);
-        let command = Command::plain(AdminCommand::Abort { sqid, cid }.to_sqe(0, 0, Sgl::NONE));
-        if let Err(error) = self.admin(core).run("abort", command).await {
-            tracing::warn!(%error, subnqn = self.params.subnqn, "cannot abort a command that timed out");
-        }
-        self.aborts.update(|count| count - 1);
-        self.abort_ended.wake();
     }
 
     /// Closes the admin queue without a shutdown notification.

@@ -1,6 +1,5 @@
 //! The controller and namespace properties that an initiator needs, from Identify data.
 
-use nvme_wire::ana::AnaState;
 use nvme_wire::hash;
 use nvme_wire::identify::{ControllerData, NvmControllerData, PAGE_SIZE, oncs};
 use nvme_wire::namespace::{NamespaceData, NamespaceIds};
@@ -41,8 +40,6 @@ pub struct NamespaceInfo {
     pub unmap: bool,
     pub write_zeroes: bool,
     pub read_only: bool,
-    /// None without ANA.
-    pub ana_state: Option<AnaState>,
 }
 
 impl NsLimits {
@@ -101,15 +98,7 @@ impl NamespaceInfo {
             unmap: supports(oncs::DATASET_MANAGEMENT),
             write_zeroes: supports(oncs::WRITE_ZEROES),
             read_only: data.nsattr & 1 != 0,
-            ana_state: None,
         })
-    }
-
-    /// Whether `other`, from another controller, is known to be the same namespace and supports the same commands.
-    #[must_use]
-    pub fn is_shared_with(&self, other: &Self) -> bool {
-        let facts = |ns: &Self| (ns.nsid, ns.uuid, ns.limits.block_size, [ns.unmap, ns.write_zeroes, ns.read_only]);
-        self.shared && other.shared && self.uuid.is_some() && facts(self) == facts(other)
     }
 
     /// Whether `other` is the same medium with the same format, whatever its size.

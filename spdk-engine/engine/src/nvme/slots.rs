@@ -111,14 +111,6 @@ impl Slots {
         self.timed > 0
     }
 
-    /// Returns the commands whose deadline has passed at `now`.
-    pub fn overdue(&mut self, now: Nanos) -> impl Iterator<Item = (u16, &mut Busy)> {
-        let bits = self.index_bits;
-        (0..).zip(&mut self.slots).filter_map(move |(index, slot)| {
-            Some((slot.generation << bits | index, slot.busy.as_mut().filter(|busy| busy.deadline <= now)?))
-        })
-    }
-
     /// Whether any command's deadline has passed at `now`.
     #[must_use]
     pub fn expired(&self, now: Nanos) -> bool {

@@ -6,12 +6,10 @@
 
 use std::sync::atomic::{AtomicU8, Ordering};
 
-use futures::future::join_all;
 use nvme_wire::ana::AnaState;
 use nvme_wire::features::AsyncEvent;
 
 use super::address::Address;
-use super::poll_group;
 use super::subsystem::{Subsystem, SubsystemError};
 use crate::reactor::Core;
 
@@ -81,31 +79,6 @@ impl Subsystem {
             return Err(SubsystemError::AnaGroup { group, max: self.config.max_namespaces });
         }
         for controller in self.controllers().iter().filter(|c| c.listen() == address) {
-            controller.raise(core, AsyncEvent::AnaChange);
-        }
-        Ok(())
-    }
-
-    /// Moves a namespace to an ANA group. Resolves when every core has applied the change.
-    pub async fn set_ana_group(&self, core: &Core, nsid: u32, group: u32) -> Result<(), SubsystemError> {
-        let max = self.config.max_namespaces;
-        if !self.config.ana_reporting {
-            return Err(SubsystemError::NoAna);
-        }
-        if group == 0 || group > max {
-            return Err(SubsystemError::AnaGroup { group, max });
-        }
-        match self.namespaces.borrow_mut().get_mut(&nsid) {
-            Some(namespace) => namespace.ana_group = group,
-            None => return Err(SubsystemError::NoNamespace(nsid)),
-        }
-        let id = self.id;
-        let calls = core
-            .data_cores()
-            .into_iter()
-            .map(|to| core.call(to, move |core| poll_group::set_ana_group(core, id, nsid, group)));
-        join_all(calls).await;
-        for controller in self.controllers() {
             controller.raise(core, AsyncEvent::AnaChange);
         }
         Ok(())

@@ -282,12 +282,6 @@ impl PendingConn {
     ) -> Result<(), Completion> {
         let Trigger { conn, request, authentication, .. } = trigger;
         let options = target.transport().ok_or(Status::INTERNAL_ERROR)?;
-        let is_twin = |c: &Rc<Controller>| {
-            c.permit.borrow().is_some() && (c.hostid(), c.listen()) == (request.data.hostid, self.listen)
-        };
-        if target.restricts_hosts.get() && subsystem.controllers().iter().any(is_twin) {
-            return Err(Status::INTERNAL_ERROR.into());
-        }
         let cntlid = authentication.map(|authentication| authentication.cntlid);
         let cntlid = cntlid.or_else(|| subsystem.next_cntlid()).ok_or(Status::INTERNAL_ERROR)?;
         if subsystem.controller(cntlid).is_some() {

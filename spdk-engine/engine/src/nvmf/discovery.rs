@@ -6,30 +6,8 @@
 //! change to the page increments its generation counter.
 
 use nvme_wire::discovery::{DiscoveryEntry, DiscoveryLog, ExtendedAttribute, exattype};
-use serde::Deserialize;
 
-use super::address::Address;
 use super::controller::Controller;
-
-/// The attribute that a listener must share with the host's discovery listener to appear in the log page.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Filter {
-    #[serde(alias = "match_any")]
-    Transport,
-    Address,
-    Svcid,
-}
-
-impl Filter {
-    fn passes(self, one: Address, other: Address) -> bool {
-        match self {
-            Self::Transport => true,
-            Self::Address => one.0.ip() == other.0.ip(),
-            Self::Svcid => one.0.port() == other.0.port(),
-        }
-    }
-}
 
 /// Leaves TREQ unspecified if TLS is not needed. SPDK reports "not required", which makes libnvme 1.3 request TLS and
 /// fail without a key.
@@ -50,8 +28,6 @@ pub fn log_page(controller: &Controller, extended: bool) -> Vec<u8> {
             continue;
         }
         let mut listeners = subsystem.listeners();
-        let filters = target.discovery_filters.borrow();
-        listeners.retain(|listener| filters.iter().all(|filter| filter.passes(listener.address, controller.listen())));
         listeners.reverse();
         for listener in listeners {
             let depth = controller.options.max_aq_depth;

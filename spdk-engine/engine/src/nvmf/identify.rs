@@ -92,7 +92,6 @@ fn io_controller(controller: &Controller) -> Result<Answer, Status> {
         // namespace that is added later.
         // Otherwise, initiators would complete flushes themselves, and that would renew a read lease (ADR 44).
         write_cache: true,
-        crdt: controller.target.retry_delays(),
         ..IoController::default()
     };
     let data = builder.build().map_err(|_| Status::INTERNAL_ERROR)?;
@@ -113,7 +112,7 @@ fn ana_group(controller: &Controller, namespace: &Namespace) -> u32 {
 
 fn namespace(controller: &Controller, nsid: u32) -> Result<Answer, Status> {
     check_nsid(controller, nsid)?;
-    let built = controller.with_namespace(nsid, |namespace| {
+    let built = controller.subsystem.with_namespace(nsid, |namespace| {
         let info = namespace.info();
         let anagrpid = ana_group(controller, namespace);
         let mut data = NamespaceBuilder {
@@ -142,13 +141,14 @@ fn active(controller: &Controller, after: u32) -> Result<Answer, Status> {
     if after >= NSID_LIST_END {
         return Err(Status::INVALID_NAMESPACE);
     }
-    let list =
-        controller.with_namespaces(|all| encode_namespace_list(all.keys().copied().filter(|nsid| *nsid > after)));
+    let list = controller
+        .subsystem
+        .with_namespaces(|all| encode_namespace_list(all.keys().copied().filter(|nsid| *nsid > after)));
     Ok(Answer::data(list))
 }
 
 fn descriptors(controller: &Controller, nsid: u32) -> Result<Answer, Status> {
-    let ids = controller.with_namespace(nsid, |namespace| NamespaceIds {
+    let ids = controller.subsystem.with_namespace(nsid, |namespace| NamespaceIds {
         eui64: Some(namespace.eui64),
         nguid: Some(namespace.nguid),
         uuid: Some(namespace.uuid),
@@ -160,6 +160,7 @@ fn descriptors(controller: &Controller, nsid: u32) -> Result<Answer, Status> {
 fn command_set_namespace(controller: &Controller, nsid: u32) -> Result<Answer, Status> {
     check_nsid(controller, nsid)?;
     controller
+        .subsystem
         .with_namespace(nsid, |_| Answer::data(NvmNamespaceData::default().encode()))
         .ok_or(Status::INVALID_NAMESPACE)
 }
@@ -177,7 +178,7 @@ fn command_set_controller(controller: &Controller) -> Answer {
 
 fn independent_namespace(controller: &Controller, nsid: u32) -> Result<Answer, Status> {
     check_nsid(controller, nsid)?;
-    let built = controller.with_namespace(nsid, |namespace| {
+    let built = controller.subsystem.with_namespace(nsid, |namespace| {
         let nmic = nvme_wire::namespace::NMIC_SHARED;
         let anagrpid = ana_group(controller, namespace);
         IndependentNamespaceData { nmic, anagrpid, nstat: NSTAT_READY, ..Default::default() }.encode()

@@ -73,7 +73,8 @@ fn supported(controller: &Controller) -> Vec<u8> {
 }
 
 fn controller_health(controller: &Controller) -> HealthLog {
-    let log = controller.with_namespaces(|all| health(all.values().map(|namespace| &**namespace.desc.entry())));
+    let log =
+        controller.subsystem.with_namespaces(|all| health(all.values().map(|namespace| &**namespace.desc.entry())));
     HealthLog { error_entries: controller.errors.count().into(), ..log }
 }
 
@@ -96,7 +97,7 @@ pub fn health<'a>(namespaces: impl IntoIterator<Item = &'a Entry>) -> HealthLog 
 
 fn ana(controller: &Controller, groups_only: bool) -> Vec<u8> {
     let mut groups: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
-    controller.with_namespaces(|all| {
+    controller.subsystem.with_namespaces(|all| {
         for namespace in all.values() {
             groups.entry(namespace.ana_group).or_default().push(namespace.nsid);
         }

@@ -12,7 +12,6 @@
 //! | [`direct`] | I/O of initiators in this process | data |
 //! | [`session`] | the sans-I/O PDU state machine | both |
 //! | [`auth`] | DH-HMAC-CHAP on every queue | both |
-//! | [`masking`] | per-host visibility | both |
 //! | [`conn`] | a socket and its session | both |
 //! | [`queues`], [`ana`], [`errors`], [`log_limit`] | state shared by control and data cores | both |
 //! | `rpc` | `nvmf_*` methods, saved configuration | control |
@@ -48,7 +47,6 @@ pub mod io;
 pub mod limits;
 pub mod log_limit;
 pub mod logs;
-pub mod masking;
 pub mod options;
 pub mod outdated;
 pub mod poll_group;

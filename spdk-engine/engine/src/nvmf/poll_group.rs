@@ -28,7 +28,6 @@ use super::conn::{Conn, Owner};
 use super::direct::DirectQueue;
 use super::errors::ErrorLog;
 use super::io;
-use super::masking::Visibility;
 use super::queues::{self, QueueKey};
 use super::sequences::VerifyLimiter;
 use super::session::{Abort, Completion, Session};
@@ -52,7 +51,6 @@ pub struct NamespaceUse {
     pub nsid: u32,
     pub entry: Arc<Entry>,
     pub ana_group: u32,
-    pub visibility: Visibility,
 }
 
 /// An I/O queue in transit to its data core: an authorized connection whose session holds the unsent success response.
@@ -98,8 +96,7 @@ pub struct NamespaceTable {
 pub struct OpenNamespace {
     pub chan: Chan,
     pub block_shift: u32,
-    pub ana_group: Cell<u32>,
-    pub visibility: RefCell<Visibility>,
+    pub ana_group: u32,
     pub(super) verifications: VerifyLimiter,
     running: Cell<u32>,
     idle: Waiters,
@@ -115,12 +112,10 @@ impl OpenNamespace {
             }
         };
         let block_shift = chan.bdev().info().block_size.trailing_zeros();
-        let ana_group = Cell::new(namespace.ana_group);
         Some(Rc::new(Self {
             chan,
             block_shift,
-            ana_group,
-            visibility: namespace.visibility.clone().into(),
+            ana_group: namespace.ana_group,
             verifications: VerifyLimiter::default(),
             running: Cell::new(0),
             idle: Waiters::default(),
@@ -193,29 +188,6 @@ pub fn add_namespace(core: &Core, subsystem: u64, namespace: &NamespaceUse) {
     if let Some(table) = table {
         table.add(core, namespace);
     }
-}
-
-/// Puts a namespace of the subsystem's queues on this core into another ANA group.
-pub fn set_ana_group(core: &Core, subsystem: u64, nsid: u32, group: u32) {
-    let table = self::group(core).tables.borrow().get(&subsystem).cloned();
-    if let Some(namespace) = table.and_then(|table| table.get(nsid)) {
-        namespace.ana_group.set(group);
-    }
-}
-
-/// Sets the hosts that can use a namespace. Resolves when the I/O of all other hosts to it has completed on this core.
-pub fn set_visibility(
-    core: &Core,
-    subsystem: u64,
-    nsid: u32,
-    visibility: Visibility,
-) -> impl Future<Output = ()> + use<> {
-    let excluded = queues_of(core, subsystem).into_iter().filter(|queue| !visibility.includes(&queue.host_nqn));
-    let running: Vec<_> = excluded.map(|queue| queue.when_drained(core, |sqe| sqe.nsid.get() == nsid)).collect();
-    if let Some(namespace) = group(core).tables.borrow().get(&subsystem).and_then(|table| table.get(nsid)) {
-        namespace.visibility.replace(visibility);
-    }
-    async move { drop(futures::future::join_all(running).await) }
 }
 
 /// The queues of a subsystem on this core, including closed queues that still have I/O in flight.
@@ -357,8 +329,7 @@ impl IoQueue {
         self.table.get(nsid).filter(|namespace| {
             !self.closing.get()
                 && self.gate.is_open()
-                && self.ana.as_ref().is_none_or(|ana| ana.get(namespace.ana_group.get()).refusal().is_none())
-                && namespace.visibility.borrow().includes(&self.host_nqn)
+                && self.ana.as_ref().is_none_or(|ana| ana.get(namespace.ana_group).refusal().is_none())
         })
     }
 

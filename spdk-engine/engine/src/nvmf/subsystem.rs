@@ -27,7 +27,6 @@ use uuid::Uuid;
 use super::address::Address;
 use super::ana::AnaStates;
 use super::controller::Controller;
-use super::masking::Visibility;
 use super::poll_group::{self, NamespaceUse};
 use crate::bdev::placeholder::is_placeholder;
 use crate::bdev::registry::{Access, BdevEvent, Desc, Registry};
@@ -86,7 +85,6 @@ pub struct Namespace {
     pub eui64: [u8; 8],
     pub uuid: Uuid,
     pub ana_group: u32,
-    pub visibility: Visibility,
 }
 
 impl Namespace {
@@ -103,12 +101,7 @@ impl Namespace {
     }
 
     fn to_use(&self) -> NamespaceUse {
-        NamespaceUse {
-            nsid: self.nsid,
-            entry: Arc::clone(self.desc.entry()),
-            ana_group: self.ana_group,
-            visibility: self.visibility.clone(),
-        }
+        NamespaceUse { nsid: self.nsid, entry: Arc::clone(self.desc.entry()), ana_group: self.ana_group }
     }
 }
 
@@ -122,7 +115,6 @@ pub struct NamespaceParams {
     pub eui64: Option<[u8; 8]>,
     pub uuid: Option<Uuid>,
     pub ana_group: Option<u32>,
-    pub visibility: Visibility,
 }
 
 /// The reason that a change to a subsystem failed.
@@ -138,8 +130,6 @@ pub enum SubsystemError {
     NamespacesFull(u32),
     #[error("no namespace {0}")]
     NoNamespace(u32),
-    #[error("namespace {0} is visible to all hosts; add it with no_auto_visible to select its hosts")]
-    NotMasked(u32),
     #[error("namespace {0} is not backed by a placeholder with the same block size")]
     NoPlaceholder(u32),
     #[error("anagrpid {group}: 1 to {max} are allowed")]
@@ -402,7 +392,6 @@ impl Subsystem {
                 eui64: Some(old.eui64),
                 uuid: Some(old.uuid),
                 ana_group: Some(old.ana_group),
-                visibility: old.visibility.clone(),
             };
             (params, old.info().num_blocks)
         };
@@ -449,7 +438,6 @@ impl Subsystem {
             eui64: params.eui64.unwrap_or_default(),
             uuid,
             ana_group,
-            visibility: params.visibility,
             desc,
         };
         let using = namespace.to_use();
@@ -505,9 +493,14 @@ impl Subsystem {
         }
     }
 
-    /// Notifies the controllers to which a namespace is visible that it was added, was changed or is being removed.
+    /// Calls `read` with a namespace, if it exists.
+    pub fn with_namespace<T>(&self, nsid: u32, read: impl FnOnce(&Namespace) -> T) -> Option<T> {
+        self.namespaces.borrow().get(&nsid).map(read)
+    }
+
+    /// Notifies the controllers that a namespace was added, was changed or is being removed.
     pub fn namespace_changed(&self, core: &Core, nsid: u32) {
-        for controller in self.controllers().iter().filter(|c| c.with_namespace(nsid, |_| ()).is_some()) {
+        for controller in self.controllers() {
             controller.namespace_changed(core, nsid);
         }
     }

@@ -38,7 +38,7 @@ const ACCEPTS_MAX: usize = 16;
 /// other work.
 const ACCEPT_PAUSE_NS: Nanos = 10 * NANOS_PER_MS;
 /// Default maximum number of subsystems, excluding discovery. A node needs one per volume and one per replica.
-const SUBSYSTEMS_MAX: u32 = 1 << 16;
+const SUBSYSTEMS_MAX: usize = 1 << 16;
 
 /// Another discovery service that hosts are referred to.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,15 +72,10 @@ pub struct Target {
     generation: Cell<u64>,
     next_id: Cell<u64>,
     next_core: Cell<usize>,
-    max_subsystems: Cell<Option<u32>>,
-    retry_delays: Cell<[u16; 3]>,
     config: RefCell<Option<Value>>,
     admin_qpairs: Cell<u64>,
     pub pools: Pools,
     pub limits: Cell<ConnectionLimits>,
-    /// `dup_host_policy` is `restrict_per_listener`.
-    pub restricts_hosts: Cell<bool>,
-    pub discovery_filters: RefCell<Vec<super::discovery::Filter>>,
     discovery_limiter: SourceRateLimiter,
     /// Rate limit for log lines about rejected hosts.
     pub refusals: LogLimit,
@@ -130,14 +125,10 @@ impl Target {
             generation: Cell::new(0),
             next_id: Cell::new(1),
             next_core: Cell::new(0),
-            max_subsystems: Cell::new(None),
-            retry_delays: Cell::new([0; 3]),
             config: RefCell::new(None),
             admin_qpairs: Cell::new(0),
             pools: Pools::default(),
             limits: Cell::default(),
-            restricts_hosts: Cell::new(false),
-            discovery_filters: RefCell::default(),
             probe_address: Cell::new(None),
             discovery_limiter: SourceRateLimiter::default(),
             refusals: LogLimit::default(),
@@ -162,28 +153,6 @@ impl Target {
 
     pub fn set_transport(&self, options: TransportOptions) {
         *self.transport.borrow_mut() = Some(options);
-    }
-
-    /// Sets the maximum number of subsystems. Returns false if it was already set.
-    pub fn set_max_subsystems(&self, max: u32) -> bool {
-        self.max_subsystems.replace(Some(max)).is_none_or(|old| {
-            self.max_subsystems.set(Some(old));
-            false
-        })
-    }
-
-    /// The maximum number of subsystems, if it was set.
-    pub fn max_subsystems(&self) -> Option<u32> {
-        self.max_subsystems.get()
-    }
-
-    /// Command retry delays in units of 100 ms.
-    pub fn retry_delays(&self) -> [u16; 3] {
-        self.retry_delays.get()
-    }
-
-    pub fn set_retry_delays(&self, delays: [u16; 3]) {
-        self.retry_delays.set(delays);
     }
 
     /// Parameters of `nvmf_set_config`, kept for `save_config`.
@@ -211,9 +180,8 @@ impl Target {
 
     /// Creates a subsystem. Returns `None` if the NQN is in use or the limit is reached.
     pub fn create_subsystem(&self, config: SubsystemConfig, allow_any_host: bool) -> Option<Rc<Subsystem>> {
-        let max = self.max_subsystems.get().unwrap_or(SUBSYSTEMS_MAX) as usize;
         let mut subsystems = self.subsystems.borrow_mut();
-        if config.nqn.is_discovery() || subsystems.contains_key(&config.nqn) || subsystems.len() >= max {
+        if config.nqn.is_discovery() || subsystems.contains_key(&config.nqn) || subsystems.len() >= SUBSYSTEMS_MAX {
             return None;
         }
         let nqn = config.nqn.clone();
@@ -415,19 +383,6 @@ impl Target {
             self.referrals.borrow_mut().push(referral);
             self.discovery_changed(|_| true);
         }
-    }
-
-    /// Removes a referral. Returns false if it does not exist.
-    pub fn remove_referral(&self, address: Address, subnqn: &Nqn) -> bool {
-        let mut referrals = self.referrals.borrow_mut();
-        let before = referrals.len();
-        referrals.retain(|r| r.address != address || r.subnqn != *subnqn);
-        let removed = referrals.len() != before;
-        drop(referrals);
-        if removed {
-            self.discovery_changed(|_| true);
-        }
-        removed
     }
 
     // Counters.

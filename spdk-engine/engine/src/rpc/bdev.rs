@@ -26,7 +26,12 @@ pub fn register(m: &mut Methods) {
     m.add("addax_get_latencies", When::Runtime, |app, _| async move { Ok(get_latencies(&app)) });
     m.add("bdev_get_iostat", When::Runtime, |app, params| async move { get_iostat(&app, params) });
     m.add("bdev_reset_iostat", When::Runtime, |app, params| async move { reset_iostat(&app, params) });
-    super::monitoring::register(m);
+    m.add("bdev_set_qd_sampling_period", When::Runtime, |app, params| async move {
+        let SetSampling { name, period } = params::decode(params, params::decode_failed)?;
+        let entry = app.registry().find(&name).ok_or_else(|| RpcError::errno(libc::ENODEV))?;
+        entry.stats.set_sampling_period(app.core(), period);
+        Ok(json!(true))
+    });
     m.add("bdev_set_options", When::Startup, |app, params| async move {
         let options: BdevOptions = params::decode(params, params::invalid_parameters)?;
         if options.bdev_io_pool_size < options.bdev_io_cache_size {
@@ -48,7 +53,6 @@ pub fn register(m: &mut Methods) {
 /// Adds the entries of the `bdev` section that need all devices to exist. Call it after all device modules.
 pub fn register_examine_entry(m: &mut Methods) {
     m.add_config("bdev", |_| vec![("bdev_wait_for_examine".into(), Value::Null)]);
-    m.add_config("bdev", super::monitoring::saved);
 }
 
 /// Accepted and saved for SPDK compatibility. This engine sizes its memory with `-s`.
@@ -130,8 +134,7 @@ pub fn bdev_object(app: &App, entry: &Entry) -> Value {
     }
     object["zoned"] = json!(false);
     object["supported_io_types"] = io_types(info.io_types);
-    object["driver_specific"] =
-        crate::bdev::raid::driver_specific(app, &info.name).unwrap_or_else(|| entry.bdev.driver_specific());
+    object["driver_specific"] = entry.bdev.driver_specific();
     object
 }
 
@@ -226,6 +229,15 @@ fn reset_iostat(app: &App, params: Option<Value>) -> RpcResult {
         entries.iter().for_each(|entry| entry.stats.reset(what));
     }
     Ok(json!(true))
+}
+
+/// Parameters of `bdev_set_qd_sampling_period`, which `iostat.py` needs for its extended columns.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct SetSampling {
+    name: String,
+    /// The period in microseconds, or 0 to stop sampling.
+    period: u64,
 }
 
 /// `addax_get_latencies`: histograms of the reads and writes of every device.

@@ -18,13 +18,9 @@ use crate::app::{App, Phase};
 
 /// Subsystems in SPDK's order, with their dependencies.
 const SUBSYSTEMS: &[(&str, &[&str])] = &[
-    ("scheduler", &[]),
-    ("sock", &[]),
-    ("iobuf", &[]),
     ("keyring", &[]),
-    ("accel", &["iobuf"]),
-    ("bdev", &["accel", "keyring", "sock", "iobuf"]),
-    ("nvmf", &["bdev", "keyring", "sock", "iobuf"]),
+    ("bdev", &["keyring"]),
+    ("nvmf", &["bdev", "keyring"]),
     ("nbd", &["bdev"]),
     ("ublk", &["bdev"]),
 ];

@@ -1,5 +1,5 @@
 //! Methods about the process: `rpc_get_methods`, `spdk_get_version`, `framework_*`, `thread_get_stats`, logging,
-//! signals, buffers, and Addax's own `addax_get_info`, `addax_get_liveness` and `addax_wait_events`.
+//! signals, and Addax's own `addax_get_info`, `addax_get_liveness` and `addax_wait_events`.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeSet;
@@ -10,7 +10,7 @@ use engine_rpc::EngineInfo;
 use engine_rpc::request::WaitEvents;
 use futures::channel::oneshot;
 use serde::Deserialize;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::{Methods, RpcError, RpcResult, When, params};
 use crate::app::App;
@@ -85,11 +85,6 @@ pub fn register(m: &mut Methods, methods: Rc<OnceCell<Rc<Methods>>>) {
         params::none(params.as_ref(), "`framework_get_reactors`")?;
         Ok(reactors(&app))
     });
-    m.add("framework_set_scheduler", When::Always, |_, params| async move {
-        let request: SetScheduler = params::decode(params, params::invalid_parameters)?;
-        // Work stays on the core where it started. This matches SPDK's static scheduler, the only one supported.
-        if request.name == "static" { Ok(json!(true)) } else { Err(RpcError::errno(libc::EINVAL)) }
-    });
     m.add("framework_get_scheduler", When::Always, |_, params| async move {
         params::none(params.as_ref(), "framework_get_scheduler")?;
         Ok(json!({ "scheduler_name": "static", "scheduler_period": 0 }))
@@ -112,15 +107,6 @@ pub fn register(m: &mut Methods, methods: Rc<OnceCell<Rc<Methods>>>) {
     });
     m.add("spdk_kill_instance", When::Runtime, |_, params| async move { kill(params) });
     register_logging(m);
-    m.add("iobuf_set_options", When::Startup, |app, params| async move { set_buffer_options(&app, params) });
-    m.add_config("iobuf", |app| {
-        let options = app.module(BufferOptions::default).0.borrow().clone();
-        if options.is_empty() { Vec::new() } else { vec![("iobuf_set_options".to_owned(), options.into())] }
-    });
-    m.add("iobuf_get_stats", When::Runtime, |app, params| async move {
-        params::none(params.as_ref(), "iobuf_get_stats")?;
-        Ok(buffers(&app))
-    });
     m.add("addax_get_info", When::Always, |app, params| async move {
         params::none(params.as_ref(), "addax_get_info")?;
         Ok(json!(EngineInfo {
@@ -140,19 +126,14 @@ pub fn register(m: &mut Methods, methods: Rc<OnceCell<Rc<Methods>>>) {
     });
 }
 
-/// Decoded leniently, as in SPDK.
-#[derive(Deserialize)]
-struct SetScheduler {
-    name: String,
-}
-
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct GetMethods {
     #[serde(default)]
     current: bool,
-    #[serde(default)]
-    include_aliases: bool,
+    /// No method has an alias.
+    #[serde(default, rename = "include_aliases")]
+    _include_aliases: bool,
 }
 
 fn get_methods(app: &App, methods: Option<&Methods>, params: Option<Value>) -> RpcResult {
@@ -160,7 +141,6 @@ fn get_methods(app: &App, methods: Option<&Methods>, params: Option<Value>) -> R
     let names: Vec<_> = methods
         .iter()
         .flat_map(|m| m.order.iter().rev().filter_map(|name| m.table.get(name).map(|method| (name, method))))
-        .filter(|(_, method)| request.include_aliases || method.alias_of.is_none())
         .filter(|(_, method)| !request.current || method.when.allows(app.phase()))
         .map(|(name, _)| *name)
         .collect();
@@ -254,7 +234,6 @@ pub const LOG_FLAGS: &[(&str, &str)] = &[
     ("aio", "bdev::uring"),
     ("bdev", "bdev"),
     ("bdev_nvme", "bdev::nvme"),
-    ("bdev_raid", "bdev::raid"),
     ("keyring", "keyring"),
     ("lvol", "bdev::lvol"),
     ("mirror", "bdev::mirror"),
@@ -289,7 +268,6 @@ pub type SetFilter = Rc<dyn Fn(&str, &BTreeSet<String>)>;
 /// The current log levels and flags.
 pub struct Logging {
     pub level: RefCell<String>,
-    pub print_level: RefCell<String>,
     pub flags: RefCell<BTreeSet<String>>,
     pub apply: RefCell<Option<SetFilter>>,
 }
@@ -304,12 +282,7 @@ impl Logging {
 
 impl Default for Logging {
     fn default() -> Self {
-        Self {
-            level: RefCell::new("NOTICE".into()),
-            print_level: RefCell::new("INFO".into()),
-            flags: RefCell::default(),
-            apply: RefCell::default(),
-        }
+        Self { level: RefCell::new("NOTICE".into()), flags: RefCell::default(), apply: RefCell::default() }
     }
 }
 
@@ -353,47 +326,4 @@ fn register_logging(m: &mut Methods) {
         params::none(params.as_ref(), "log_get_level")?;
         Ok(json!(*app.module(Logging::default).level.borrow()))
     });
-    m.add("log_set_print_level", When::Always, |app, params| async move {
-        let level = checked(params)?;
-        *app.module(Logging::default).print_level.borrow_mut() = level;
-        Ok(json!(true))
-    });
-    m.add("log_get_print_level", When::Always, |app, params| async move {
-        params::none(params.as_ref(), "log_get_print_level")?;
-        Ok(json!(*app.module(Logging::default).print_level.borrow()))
-    });
-}
-
-/// The options of `iobuf_set_options`, which are only validated and saved. The option `-s` sizes the buffer pool.
-#[derive(Default)]
-struct BufferOptions(RefCell<Map<String, Value>>);
-
-fn set_buffer_options(app: &App, params: Option<Value>) -> RpcResult {
-    let undecodable = || RpcError::invalid_params("spdk_json_decode_object failed");
-    let options: Map<String, Value> = params::decode(params, undecodable)?;
-    for (name, value) in &options {
-        let minimum = match name.as_str() {
-            "small_pool_count" => 64,
-            "large_pool_count" => 8,
-            "small_bufsize" => 4096,
-            "large_bufsize" => 8192,
-            "enable_numa" if value.is_boolean() => continue,
-            _ => return Err(undecodable()),
-        };
-        if value.as_u64().ok_or_else(undecodable)? < minimum {
-            return Err(RpcError::new((-libc::EINVAL).into(), format!("{name} {value}: the minimum is {minimum}")));
-        }
-    }
-    app.module(BufferOptions::default).0.borrow_mut().extend(options);
-    Ok(json!(true))
-}
-
-fn buffers(app: &App) -> Value {
-    let class = |select: fn(addax_hugepages::PoolStats) -> addax_hugepages::ClassStats| {
-        let stats = || app.core().pool().partitions().map(|pool| select(pool.stats()));
-        let taken: u32 = stats().map(|class| class.taken).sum();
-        let exhausted: u64 = stats().map(|class| class.exhausted).sum();
-        json!({ "cache": 0, "main": taken, "retry": exhausted, "cache_size": 0 })
-    };
-    json!([{ "module": "bdev", "small_pool": class(|pool| pool.small), "large_pool": class(|pool| pool.large) }])
 }

@@ -11,7 +11,6 @@
 pub mod bdev;
 pub mod config;
 pub mod framework;
-mod monitoring;
 pub mod params;
 pub mod server;
 #[cfg(test)]
@@ -99,8 +98,6 @@ impl When {
 pub struct Method {
     pub when: When,
     pub handler: Handler,
-    /// The name of which this is a deprecated alias.
-    pub alias_of: Option<&'static str>,
 }
 
 /// Returns a subsystem's saved configuration: `(method, params)` entries in replay order.
@@ -131,7 +128,7 @@ impl Methods {
         F: Future<Output = RpcResult> + 'static,
     {
         let handler: Handler = Rc::new(move |app, params| Box::pin(handler(app, params)));
-        self.table.insert(name, Method { when, handler, alias_of: None });
+        self.table.insert(name, Method { when, handler });
         self.order.push(name);
     }
 

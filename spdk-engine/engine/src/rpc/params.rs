@@ -22,6 +22,12 @@ pub fn invalid_parameters() -> RpcError {
     RpcError::invalid_params("Invalid parameters")
 }
 
+/// The error for an option of SPDK that this engine lacks, and that would change the result of the call.
+#[must_use]
+pub fn unsupported(option: &str, value: &Value) -> RpcError {
+    RpcError::invalid_params(format!("{option} {value}: Addax does not support this option; omit it, or use SPDK"))
+}
+
 /// Decodes parameters. Absent parameters count as an empty object. On failure, logs the reason and returns the fixed
 /// error from `error`.
 pub fn decode<T: DeserializeOwned>(params: Option<Value>, error: fn() -> RpcError) -> Result<T, RpcError> {

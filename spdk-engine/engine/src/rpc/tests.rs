@@ -3,7 +3,6 @@
 use serde_json::{Value, json};
 
 use crate::app::Phase;
-use crate::bdev::registry::NOTIFICATIONS_MAX;
 use crate::testing::World;
 
 /// An engine with the device `D`, whose reads take 5 ms and whose writes take 50 ms.
@@ -21,43 +20,8 @@ fn world() -> World {
     world
 }
 
-fn read_and_write(world: &mut World, core: u32) {
-    let handle = world.open("D", core);
-    let pending = [handle.read(0, 1), handle.write(0, 1, 0)];
-    world.until(|| pending.iter().all(|io| io.status().is_some()));
-}
-
 fn iostat(world: &mut World) -> Value {
     world.ok("bdev_get_iostat", json!({ "names": ["D"] }))["bdevs"][0].take()
-}
-
-#[test]
-fn a_histogram_counts_the_io_of_all_cores_while_it_is_enabled() {
-    let mut world = world();
-    let counts = |world: &mut World| {
-        let borders = json!({ "name": "D", "borders": [4000, 40_000] });
-        world.call("bdev_get_histogram_borders", borders).ok().map(|mut response| response["borders_count"].take())
-    };
-    read_and_write(&mut world, 1);
-    world.ok("bdev_enable_histogram", json!({ "name": "D", "enable": true }));
-    (1..=2).for_each(|core| read_and_write(&mut world, core));
-    assert_eq!(counts(&mut world), Some(json!([0, 2, 4])));
-
-    // Neither a repeated call nor a rejected one discards the counts.
-    let (method, params) = world.saved("bdev").pop().unwrap();
-    assert_eq!(method, "bdev_enable_histogram");
-    world.ok(&method, params);
-    for field in ["granularity", "max_nsec"] {
-        let error = world.call(&method, json!({ "name": "D", "enable": true, field: 64 })).unwrap_err();
-        assert!(error.message.contains(field), "{error:?}");
-    }
-    assert_eq!(counts(&mut world), Some(json!([0, 2, 4])));
-
-    world.ok(&method, json!({ "name": "D", "enable": true, "opc": "write" }));
-    read_and_write(&mut world, 2);
-    assert_eq!(counts(&mut world), Some(json!([0, 0, 1])));
-    world.ok(&method, json!({ "name": "D", "enable": false }));
-    assert_eq!(counts(&mut world), None);
 }
 
 #[test]
@@ -80,19 +44,6 @@ fn the_queue_depth_is_sampled_and_counters_are_reset() {
         world.ok("bdev_reset_iostat", params);
         assert_eq!(iostat(&mut world)["num_write_ops"], writes);
     }
-}
-
-#[test]
-fn the_newest_notifications_are_retained() {
-    let mut world = world();
-    world.ok("bdev_delay_delete", json!({ "name": "D" }));
-    world.ok("bdev_null_resize", json!({ "name": "N", "new_size": 3 }));
-    let expected = json!([{ "type": "bdev_register", "ctx": "D", "id": 1 },
-        { "type": "bdev_unregister", "ctx": "D", "id": 2 }, { "type": "bdev_resize", "ctx": "N", "id": 3 }]);
-    assert_eq!(world.ok("notify_get_notifications", json!({ "id": 1 })), expected);
-    (0..NOTIFICATIONS_MAX).for_each(|_| world.app.registry().resized("N"));
-    let oldest = json!([{ "type": "bdev_resize", "ctx": "N", "id": 4 }]);
-    assert_eq!(world.ok("notify_get_notifications", json!({ "max": 1 })), oldest);
 }
 
 #[test]
@@ -124,16 +75,6 @@ fn reactors_have_distinct_cpus_and_only_the_fields_that_spdk_top_accepts() {
 }
 
 #[test]
-fn buffer_options_are_validated_and_saved() {
-    let mut world = world();
-    world.ok("iobuf_set_options", json!({ "small_pool_count": 64 }));
-    world.ok("iobuf_set_options", json!({ "enable_numa": true }));
-    assert_eq!(world.call("iobuf_set_options", json!({ "small_pool_count": 63 })).unwrap_err().code, -22);
-    assert_eq!(world.call("iobuf_set_options", json!({ "other": 1 })).unwrap_err().code, -32602);
-    assert_eq!(world.saved("iobuf")[0].1, json!({ "small_pool_count": 64, "enable_numa": true }));
-}
-
-#[test]
 fn log_flags_are_selected_by_name_or_pattern() {
     let mut world = world();
     for (method, flag) in [("log_set_flag", "all"), ("log_clear_flag", "BDEV_*"), ("log_clear_flag", "nvmf")] {
@@ -142,7 +83,7 @@ fn log_flags_are_selected_by_name_or_pattern() {
     assert_eq!(world.call("log_set_flag", json!({ "flag": "other" })).unwrap_err().code, -32602);
     let flags = world.ok("log_get_flags", Value::Null);
     let cleared: Vec<_> = flags.as_object().unwrap().keys().filter(|name| flags[name] == false).collect();
-    assert_eq!(cleared, ["bdev_nvme", "bdev_raid", "nvmf"]);
+    assert_eq!(cleared, ["bdev_nvme", "nvmf"]);
 }
 
 #[test]

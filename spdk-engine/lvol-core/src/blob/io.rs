@@ -5,7 +5,6 @@
 
 use super::{Blob, Fill, Inner};
 use crate::{
-    device::{Device, DeviceError},
     error::Error,
     lost::Span,
     map::{CHUNK, Place},

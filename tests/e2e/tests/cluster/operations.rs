@@ -93,8 +93,6 @@ fn a_support_bundle_holds_what_answers_and_no_secret() {
     let cluster = LocalCluster::up(3).unwrap();
     cluster.create("data", 16).unwrap();
     cluster.attach("data", "node-1", 60).unwrap();
-    let key = json!({"name": "k", "cipher": "AES_XTS", "key": KEY, "key2": KEY.replace('0', "1")});
-    cluster.rpc("node-1", "accel_crypto_key_create", key).unwrap();
     let kubectl = Kubectl::new(&cluster.dir().join("kubeconfig")).unwrap();
     kubectl.run(&["create", "secret", "generic", KEY, "--from-literal=k=v"], "").unwrap();
     kubectl.run(&["annotate", "volume", "data", &format!("note={KEY}")], "").unwrap();

@@ -8,5 +8,4 @@ mod load;
 mod lvol_rpc;
 mod mirror_rpc;
 mod nbd;
-mod raid_rpc;
 mod rpc_client;

@@ -31,14 +31,7 @@ refused(-32601, "Method not found", "bdev_nonsense")
 (m0,) = client.call("bdev_get_bdevs", {"name": "M0"})
 assert list(m0)[:5] == ["name", "aliases", "product_name", "block_size", "num_blocks"]
 assert m0["product_name"] == "Malloc disk" and m0["supported_io_types"]["unmap"]
-for name in ["R0", "R1"]:
-    client.call("bdev_malloc_create", {"name": name, "num_blocks": 16384, "block_size": 512})
-assert client.call("bdev_raid_create", {"name": "R", "raid_level": "raid1", "base_bdevs": ["R0", "R1"]}) is True
-(raid,) = client.call("bdev_raid_get_bdevs", {"category": "online"})
-assert raid["num_base_bdevs_discovered"] == 2 and raid["state"] == "online"
-assert client.call("bdev_raid_remove_base_bdev", {"name": "R1"}) is True
-(raid,) = client.call("bdev_raid_get_bdevs", {"category": "all"})
-assert raid["num_base_bdevs_discovered"] == 1 and raid["base_bdevs_list"][1]["name"] is None
+refused(-32601, "Method not found", "bdev_raid_create", name="R", raid_level="raid1", base_bdevs=["M0"])
 assert client.call("bdev_delay_create", {"name": "D", "base_bdev_name": "later", "avg_read_latency": 1,
     "p99_read_latency": 1, "avg_write_latency": 1, "p99_write_latency": 1}) == "D"
 client.call("bdev_null_create", {"name": "later", "num_blocks": 100, "block_size": 4096})

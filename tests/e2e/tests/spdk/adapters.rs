@@ -162,6 +162,13 @@ fn the_adapters_make_no_invalid_memory_access() {
     life_cycle(Some(valgrind), &["-m", "0x3", "--interrupt-mode"]);
 }
 
+/// Creates a bdev that forwards all I/O to `base` without a delay.
+fn pass_through(engine: &Engine, name: &str, base: &str) {
+    let params = json!({"name": name, "base_bdev_name": base, "avg_read_latency": 0, "p99_read_latency": 0,
+        "avg_write_latency": 0, "p99_write_latency": 0});
+    engine.rpc("bdev_delay_create", params).unwrap();
+}
+
 /// SPDK passes the flag to a bdev module only as an unnamed bit or not at all, so a new version could drop it unnoticed.
 #[test]
 #[ignore = "needs SPDK_DIR"]
@@ -170,7 +177,7 @@ fn rule_28_flushes_and_forced_unit_access_reach_the_drive() {
     drive(&engine, "a");
     engine.spdk("bdev_error_create", json!({"base_name": "a"})).unwrap();
     import(&engine, "lower", "EE_a");
-    engine.rpc("bdev_passthru_create", json!({"name": "v", "base_bdev_name": "lower"})).unwrap();
+    pass_through(&engine, "v", "lower");
     let mut host = connect(export(&engine, "v"));
     // The larger write does not fit into a capsule.
     for bytes in [4096, 64 << 10] {
@@ -216,7 +223,7 @@ fn serve() -> (Engine, SocketAddr) {
     engine.spdk("nvmf_create_transport", json!({"trtype": "TCP", "zcopy": true})).unwrap();
     drive(&engine, "a");
     import(&engine, "lower", "a");
-    engine.rpc("bdev_passthru_create", json!({"name": "v", "base_bdev_name": "lower"})).unwrap();
+    pass_through(&engine, "v", "lower");
     let port = export(&engine, "v");
     (engine, ([127, 0, 0, 1], port).into())
 }

@@ -1,9 +1,8 @@
-"""Runs spdk_top, iostat.py and histogram.py against an engine. Arguments: SPDK tree, RPC socket, free TCP port."""
+"""Runs spdk_top and iostat.py against an engine. Arguments: SPDK tree, RPC socket, free TCP port."""
 
 import json
 import os
 import pty
-import re
 import select
 import subprocess
 import sys
@@ -14,8 +13,8 @@ DELAY_US = 2000
 DEPTH = 4
 
 
-def script(name, *args, stdin=""):
-    return subprocess.check_output([sys.executable, f"{tree}/scripts/{name}", *args], input=stdin, text=True)
+def script(name, *args):
+    return subprocess.check_output([sys.executable, f"{tree}/scripts/{name}", *args], text=True)
 
 
 def rpc(command):
@@ -34,7 +33,6 @@ rpc(f"nvmf_create_subsystem -a {NQN}")
 rpc(f"nvmf_subsystem_add_ns {NQN} D")
 rpc(f"nvmf_subsystem_add_listener -t TCP -a 127.0.0.1 -s {port} {NQN}")
 rpc("bdev_wait_for_examine")
-rpc("bdev_enable_histogram --histogram -o write D")
 rpc("bdev_set_qd_sampling_period D 1000")
 target = f"trtype:TCP adrfam:IPv4 traddr:127.0.0.1 trsvcid:{port} subnqn:{NQN}"
 load = f"--no-huge -s 256 -q {DEPTH} -o 4096 -w randwrite -t 2".split()
@@ -42,13 +40,6 @@ subprocess.check_call([f"{tree}/build/bin/spdk_nvme_perf", "-r", target, *load])
 (counters,) = (bdev for bdev in json.loads(rpc("bdev_get_iostat"))["bdevs"] if bdev["name"] == "D")
 writes = counters["num_write_ops"]
 assert writes > 0, counters
-
-# The histogram has every write, and its outer buckets contain the extreme latencies of the counters.
-report = script("histogram.py", stdin=rpc("bdev_get_histogram D"))
-buckets = [[float(number) for number in row] for row in re.findall(r"([\d.]+) - +([\d.]+):.*\( *(\d+)\)", report)]
-assert sum(count for _, _, count in buckets) == writes, report
-for extreme, (start_us, end_us, _) in [("min", buckets[0]), ("max", buckets[-1])]:
-    assert start_us <= counters[f"{extreme}_write_latency_ticks"] / 1000 <= end_us, (counters, report)
 
 row = iostat()
 assert float(row["KB_wrtn"]) == 4 * writes and 1 <= float(row["aqu-sz"]) <= DEPTH, row

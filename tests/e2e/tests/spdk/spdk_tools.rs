@@ -57,7 +57,7 @@ fn identify_and_perf_work_and_agree_on_the_numbers() {
 
 #[test]
 #[ignore = "needs SPDK_DIR"]
-fn spdk_top_iostat_and_histogram_monitor_the_engine() {
+fn spdk_top_and_iostat_monitor_the_engine() {
     let engine = Engine::start(&["-m", "0x1", "--no-pci"]).unwrap();
     let output = Command::new("timeout")
         .args(["300", "python3", "-c", include_str!("monitoring.py")])

@@ -31,13 +31,11 @@ fn record_path() -> PathBuf {
 }
 
 /// The arguments of each case, which also name it in the baseline. Volumes have checksums and digests by default.
-const CASES: [&str; 19] = [
+const CASES: [&str; 17] = [
     "--device null --op read",
     "--device null --op write",
     "--device malloc --op read",
     "--device malloc --op write",
-    "--device raid1 --op read",
-    "--device raid1 --op write",
     "--device volume1 --op read",
     "--device volume1 --op write",
     "--device volume1 --checksums false --op read",

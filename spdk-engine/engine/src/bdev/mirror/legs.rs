@@ -25,7 +25,6 @@ use super::device::unreadable::reread_meta;
 use super::{drop_leg, refuse};
 use crate::app::App;
 use crate::bdev::awaited;
-use crate::bdev::raid::io;
 use crate::bdev::registry::{Access, BdevEvent, Desc, Entry};
 use crate::bdev::{BdevError, BdevInfo, Chan, IoOp};
 use crate::reactor::Core;
@@ -168,7 +167,9 @@ pub(super) async fn read_meta(app: &App, params: Option<Value>) -> RpcResult {
         return Err(refuse(format!("block {}, blocks {}: {has}", request.block, request.blocks)));
     }
     let entry = Arc::clone(desc.entry());
-    let read = app.core().call_async(io::worker(app.core()), move |core| {
+    // The control core performs no I/O.
+    let reader = app.core().data_cores().first().copied().unwrap_or(app.core().id());
+    let read = app.core().call_async(reader, move |core| {
         let core = core.clone();
         async move { read_here(&core, &entry, request.block, request.blocks).await }
     });

@@ -1,7 +1,6 @@
 //! The `nvme` bdev: one namespace of an attached controller.
 //!
-//! [`NvmeBdev`] describes the device. Its channel is normally a [`Router`] over its paths. With `addax_no_replay` there
-//! is only one path, and the channel submits directly to the core's [`PathQueue`].
+//! [`NvmeBdev`] describes the device. Its channel submits to the core's [`PathQueue`].
 //!
 //! *Invariants.* A namespace keeps its bdev as long as its identifier and format are unchanged; its size may change.
 //! Flush is sent to the controller whenever it has a volatile write cache, regardless of SPDK's `enable_flush`, because
@@ -11,24 +10,24 @@
 use std::any::Any;
 use std::cell::Cell;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::multipath::add_policy_fields;
-use super::policy::Rank;
 use super::queue::PathQueue;
-use super::router::{Route, Router, Routes, SharedRoutes};
+use super::shared::Shared;
 use crate::bdev::{Bdev, BdevError, BdevInfo, Channel, Io, IoTypes, PathWatcher};
 use crate::nvme::{NamespaceInfo, NsLimits};
-use crate::nvmf::ana::state_name;
 use crate::reactor::{Core, CoreId};
 
 /// A namespace as a block device.
 #[derive(Debug)]
 pub struct NvmeBdev {
-    routes: SharedRoutes,
+    shared: Arc<Shared>,
+    /// The namespace as the controller reported it when the bdev was created.
+    namespace: NamespaceInfo,
     info: BdevInfo,
     home: Option<CoreId>,
     num_blocks: AtomicU64,
@@ -37,8 +36,13 @@ pub struct NvmeBdev {
 impl NvmeBdev {
     /// Creates the bdev for a namespace with the local UUID `uuid`. If `home` is set, only that core has a queue.
     #[must_use]
-    pub fn new(routes: Routes, uuid: Uuid, write_cache: bool, home: Option<CoreId>) -> Self {
-        let Route { shared, namespace } = &routes.list[0];
+    pub fn new(
+        shared: Arc<Shared>,
+        namespace: NamespaceInfo,
+        uuid: Uuid,
+        write_cache: bool,
+        home: Option<CoreId>,
+    ) -> Self {
         let info = BdevInfo {
             name: format!("{}n{}", shared.name, namespace.nsid),
             product_name: "NVMe disk",
@@ -62,7 +66,7 @@ impl NvmeBdev {
             write_cache,
         };
         let num_blocks = AtomicU64::new(namespace.blocks);
-        Self { routes: SharedRoutes::new(routes), info, home, num_blocks }
+        Self { shared, namespace, info, home, num_blocks }
     }
 
     /// The device's name.
@@ -71,51 +75,15 @@ impl NvmeBdev {
         &self.info.name
     }
 
-    /// Returns the bdev's paths.
+    /// Whether a namespace has the identifier and the format of this bdev's namespace.
     #[must_use]
-    pub fn routes(&self) -> &SharedRoutes {
-        &self.routes
+    pub fn is_same_medium(&self, namespace: &NamespaceInfo) -> bool {
+        namespace.is_same_medium(&self.namespace)
     }
 
-    /// Returns the namespace as reported by the controller `id`, if that controller is one of the paths.
-    #[must_use]
-    pub fn nvme_address(&self, id: u64) -> Option<NamespaceInfo> {
-        self.routes.get().list.iter().find(|route| route.shared.id == id).map(|route| route.namespace.clone())
-    }
-
-    /// Adds a path. Returns false if it leads to a different namespace, or needs flushes that this bdev does not pass
-    /// on.
-    pub fn join(&self, core: &Core, route: Route, write_cache: bool) -> bool {
-        let fits = self.routes.get().list[0].namespace.is_shared_with(&route.namespace);
-        let joins = fits && (self.info.write_cache || !write_cache);
-        if joins {
-            self.routes.change(core, |routes| routes.list.push(route));
-        }
-        joins
-    }
-
-    /// Removes the path through the controller `id`. Returns false if it is the last path, in which case the bdev
-    /// itself must be removed.
-    pub fn leave(&self, core: &Core, id: u64) -> bool {
-        let has_others = self.routes.get().list.iter().any(|route| route.shared.id != id);
-        if has_others {
-            self.routes.change(core, |routes| routes.list.retain(|route| route.shared.id != id));
-        }
-        has_others
-    }
-
-    /// Applies the namespace state that the controller `id` now reports. Returns whether the size has changed.
-    pub fn update(&self, core: &Core, id: u64, now: &NamespaceInfo) -> bool {
-        let mut counts = false;
-        self.routes.change(core, |routes| {
-            for route in routes.list.iter_mut().filter(|route| route.shared.id == id) {
-                route.namespace.ana_state = now.ana_state;
-                // Ignore the size from a path whose ANA state is unusable, because that target may not know that the
-                // namespace was expanded.
-                counts = !routes.is_multi || route.rank() != Rank::Unusable;
-            }
-        });
-        counts && self.num_blocks.swap(now.blocks, Ordering::Relaxed) != now.blocks
+    /// Applies the size that the controller now reports. Returns whether the size has changed.
+    pub fn resize(&self, blocks: u64) -> bool {
+        self.num_blocks.swap(blocks, Ordering::Relaxed) != blocks
     }
 }
 
@@ -129,17 +97,13 @@ impl Bdev for NvmeBdev {
     }
 
     fn open(&self, core: &Core) -> Result<Rc<dyn Channel>, BdevError> {
-        let Route { shared, namespace } = self.routes.get().list[0].clone();
-        if !shared.no_replay {
-            return Ok(Router::open(core, &self.routes));
-        }
-        let (queue, user) = PathQueue::acquire(core, &shared);
-        let NamespaceInfo { nsid, limits, .. } = namespace;
+        let (queue, user) = PathQueue::acquire(core, &self.shared);
+        let NamespaceInfo { nsid, limits, .. } = self.namespace;
         Ok(Rc::new(NvmeChannel { queue, user, nsid, limits, allows_direct_io: Cell::new(false), core: core.clone() }))
     }
 
     fn has_write_table(&self) -> bool {
-        self.routes.get().list[0].shared.no_replay
+        self.shared.no_replay
     }
 
     fn home(&self) -> Option<CoreId> {
@@ -148,23 +112,13 @@ impl Bdev for NvmeBdev {
 
     /// A controller without replay is a leg of a mirror, so it holds guest data.
     fn holds_guest_data(&self) -> bool {
-        self.routes.get().list[0].shared.no_replay
+        self.shared.no_replay
     }
 
     fn driver_specific(&self) -> Value {
-        let path = |Route { shared, namespace }: &Route| {
-            let mut path: Map<String, Value> = shared.facts();
-            let mut ns_data = json!({ "id": namespace.nsid });
-            if let Some(state) = namespace.ana_state {
-                ns_data["ana_state"] = json!(state_name(state));
-            }
-            ns_data["can_share"] = json!(namespace.shared);
-            path.insert("ns_data".into(), ns_data);
-            path
-        };
-        let routes = self.routes.get().clone();
-        let paths: Vec<_> = routes.list.iter().map(path).collect();
-        add_policy_fields(json!({ "nvme": paths, "mp_policy": routes.policy.policy }), routes.policy)
+        let mut path = self.shared.facts();
+        path.insert("ns_data".into(), json!({ "id": self.namespace.nsid, "can_share": self.namespace.shared }));
+        json!({ "nvme": [path] })
     }
 
     /// Returns `None`, because the controller's configuration entry recreates the bdev.
@@ -191,11 +145,12 @@ impl Channel for NvmeChannel {
         if self.allows_direct_io.get() {
             return self.queue.submit_direct(core, self.nsid, self.limits, io);
         }
-        self.queue.submit(core, self.nsid, self.limits, io, None);
+        self.queue.submit(core, self.nsid, self.limits, io);
     }
 
     fn allow_direct_io(&self) {
-        self.allows_direct_io.set(true);
+        // Direct I/O bypasses the tasks of the queue, so it cannot be replayed.
+        self.allows_direct_io.set(!self.queue.replays());
     }
 
     fn watch_path(&self, _core: &Core, watcher: PathWatcher) {

@@ -5,12 +5,10 @@
 //! | [`crate::nvme`] | NVMe host: connections, controllers, queues | any |
 //! | [`ctrl`], [`scan`] | An attached controller, its sessions and its namespaces | control |
 //! | [`queue`], [`task`] | A controller's per-core I/O queue and its I/O | data |
-//! | [`router`], [`policy`], `multipath` | Multipath: path selection and its RPC methods | both |
 //! | [`device`], [`shared`] | The bdev; controller state shared by all cores | both |
-//! | `discovery` | Services that attach the subsystems of a discovery log page | control |
 //! | [`options`], [`rpc`], `keys` | Options, `bdev_nvme_*` methods, saved configuration | control |
 //!
-//! *Invariants.* Depending on the attach options, the I/O of a lost session is either replayed on the next session,
+//! *Invariants.* A controller has one path to its subsystem. Depending on the attach options, the I/O of a lost session is either replayed on the next session,
 //! after the old connection has been closed, or completed with a path error. Exactly one of the two happens. Every
 //! command has a deadline.
 //!
@@ -18,13 +16,9 @@
 
 pub mod ctrl;
 pub mod device;
-mod discovery;
 mod keys;
-mod multipath;
 pub mod options;
-pub mod policy;
 pub mod queue;
-pub mod router;
 pub mod rpc;
 pub mod scan;
 pub mod shared;
@@ -32,12 +26,4 @@ pub mod task;
 #[cfg(test)]
 mod tests;
 
-use crate::rpc::Methods;
-
-/// Adds this module's methods.
-pub fn register(methods: &mut Methods) {
-    rpc::register(methods);
-    multipath::register(methods);
-    discovery::register(methods);
-    keys::register(methods);
-}
+pub use rpc::register;

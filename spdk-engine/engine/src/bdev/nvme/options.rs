@@ -1,107 +1,79 @@
 //! Initiator options, both global (`bdev_nvme_set_options`) and per controller (`bdev_nvme_attach_controller`).
 //!
-//! All of SPDK's fields are accepted and returned by `save_config`. Fields for features that this initiator lacks
-//! (RDMA, polling periods, priorities) have no effect. Where SPDK disables a timeout, a default applies here, because
-//! every command has a deadline.
+//! Options that only tune features which this initiator lacks are accepted and have no effect. Options that would
+//! change the behavior are rejected. Where SPDK disables a timeout, a default applies here, because every command has a
+//! deadline.
 
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::policy::Policy;
+use super::task::Retries;
 use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use crate::rpc::RpcError;
+use crate::rpc::params::{decode_failed, unsupported};
 
 /// Default command timeout.
 pub const DEFAULT_DEADLINE_NS: Nanos = 30 * NANOS_PER_S;
 /// Default timeout for the TCP connect and the connection initialization.
 pub const DEFAULT_SOCKET_NS: Nanos = 3 * NANOS_PER_S;
 
+/// The `bdev_retry_count` with which an I/O is retried until it succeeds.
+const UNLIMITED_RETRIES: i32 = -1;
+/// Options of `bdev_nvme_set_options` that have no effect. Flushes are always enabled.
+const WITHOUT_EFFECT: &[&str] = &[
+    "arbitration_burst",
+    "low_priority_weight",
+    "medium_priority_weight",
+    "high_priority_weight",
+    "nvme_adminq_poll_period_us",
+    "nvme_ioq_poll_period_us",
+    "io_queue_requests",
+    "delay_cmd_submit",
+    "transport_retry_count",
+    "transport_ack_timeout",
+    "disable_auto_failback",
+    "transport_tos",
+    "nvme_error_stat",
+    "rdma_srq_size",
+    "io_path_stat",
+    "allow_accel_sequence",
+    "rdma_max_cq_size",
+    "rdma_cm_event_timeout_ms",
+    "rdma_umr_per_io",
+    "enable_flush",
+    "multipath_opts",
+];
+
 /// Options of the module, in SPDK's order and with SPDK's defaults.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Options {
-    pub action_on_timeout: TimeoutAction,
     pub timeout_us: u64,
     pub timeout_admin_us: u64,
     pub keep_alive_timeout_ms: u32,
-    pub arbitration_burst: u32,
-    pub low_priority_weight: u32,
-    pub medium_priority_weight: u32,
-    pub high_priority_weight: u32,
-    pub nvme_adminq_poll_period_us: u64,
-    pub nvme_ioq_poll_period_us: u64,
-    pub io_queue_requests: u32,
-    pub delay_cmd_submit: bool,
-    pub transport_retry_count: u32,
     pub bdev_retry_count: i32,
-    pub transport_ack_timeout: u8,
     pub ctrlr_loss_timeout_sec: i32,
     pub reconnect_delay_sec: u32,
     pub fast_io_fail_timeout_sec: u32,
-    pub disable_auto_failback: bool,
-    pub generate_uuids: bool,
-    pub transport_tos: u8,
-    pub nvme_error_stat: bool,
-    pub rdma_srq_size: u32,
-    pub io_path_stat: bool,
-    pub allow_accel_sequence: bool,
-    pub rdma_max_cq_size: u32,
-    pub rdma_cm_event_timeout_ms: u16,
     pub dhchap_digests: Vec<nvme_auth::Hash>,
     pub dhchap_dhgroups: Vec<nvme_auth::Group>,
-    pub rdma_umr_per_io: bool,
     pub tcp_connect_timeout_ms: u32,
-    pub enable_flush: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub multipath_opts: Option<Policy>,
-}
-
-/// Action when an I/O command times out. With `abort`, an Abort is sent and the timeout restarts once before the
-/// session is ended. The other actions end the session immediately.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum TimeoutAction {
-    None,
-    Reset,
-    Abort,
 }
 
 impl Default for Options {
     fn default() -> Self {
         Self {
-            action_on_timeout: TimeoutAction::None,
             timeout_us: 0,
             timeout_admin_us: 0,
             keep_alive_timeout_ms: 10_000,
-            arbitration_burst: 0,
-            low_priority_weight: 0,
-            medium_priority_weight: 0,
-            high_priority_weight: 0,
-            nvme_adminq_poll_period_us: 10_000,
-            nvme_ioq_poll_period_us: 0,
-            io_queue_requests: 0,
-            delay_cmd_submit: true,
-            transport_retry_count: 4,
             bdev_retry_count: 3,
-            transport_ack_timeout: 0,
             ctrlr_loss_timeout_sec: 0,
             reconnect_delay_sec: 0,
             fast_io_fail_timeout_sec: 0,
-            disable_auto_failback: false,
-            generate_uuids: false,
-            transport_tos: 0,
-            nvme_error_stat: false,
-            rdma_srq_size: 0,
-            io_path_stat: false,
-            allow_accel_sequence: false,
-            rdma_max_cq_size: 0,
-            rdma_cm_event_timeout_ms: 0,
             dhchap_digests: nvme_auth::Hash::ALL.into(),
             dhchap_dhgroups: nvme_auth::Group::ALL.into(),
-            rdma_umr_per_io: false,
             tcp_connect_timeout_ms: 0,
-            enable_flush: false,
-            multipath_opts: None,
         }
     }
 }
@@ -110,15 +82,26 @@ impl Options {
     /// Returns a copy of these options with the fields in `change` overridden.
     ///
     /// # Errors
-    /// Returns `None` if a field is unknown or has the wrong type.
-    #[must_use]
-    pub fn changed(&self, change: &Value) -> Option<Self> {
-        let mut merged = serde_json::to_value(self).ok()?;
-        let members = merged.as_object_mut()?;
-        for (name, value) in change.as_object()? {
-            members.insert(name.clone(), value.clone());
+    /// Fails if a field is unknown, is not supported or has the wrong type.
+    pub fn changed(&self, change: &Value) -> Result<Self, RpcError> {
+        let mut merged = json!(self);
+        for (name, value) in change.as_object().ok_or_else(decode_failed)? {
+            match name.as_str() {
+                // A command that times out always ends its session.
+                "action_on_timeout" if value == "none" || value == "reset" => {}
+                "generate_uuids" if value == false => {}
+                "action_on_timeout" | "generate_uuids" => return Err(unsupported(name, value)),
+                name if WITHOUT_EFFECT.contains(&name) => {}
+                name => merged[name] = value.clone(),
+            }
         }
-        serde_json::from_value(merged).ok()
+        serde_json::from_value(merged).map_err(|_| decode_failed())
+    }
+
+    /// The retries of each I/O after transient failures.
+    #[must_use]
+    pub fn retries(&self) -> Retries {
+        u32::try_from(self.bdev_retry_count).map_or(Retries::Unlimited, Retries::Limited)
     }
 
     /// Whether the values are consistent. SPDK returns -22 if they are not.
@@ -130,7 +113,7 @@ impl Options {
             fast_io_fail_sec: self.fast_io_fail_timeout_sec,
         };
         let admin_without_io = self.timeout_us == 0 && self.timeout_admin_us > 0;
-        self.bdev_retry_count >= -1 && !admin_without_io && timeouts.is_valid()
+        self.bdev_retry_count >= UNLIMITED_RETRIES && !admin_without_io && timeouts.is_valid()
     }
 
     /// Timeout of I/O commands.
@@ -208,8 +191,6 @@ pub struct Attach {
     pub ddgst: bool,
     #[serde(default = "connect_timeout_us")]
     pub fabrics_connect_timeout_us: u64,
-    #[serde(default)]
-    pub multipath: Multipath,
     #[serde(default = "io_queues")]
     pub num_io_queues: u32,
     pub ctrlr_loss_timeout_sec: Option<i32>,
@@ -222,7 +203,9 @@ pub struct Attach {
     pub dhchap_ctrlr_key: Option<String>,
     #[serde(default)]
     pub allow_unrecognized_csi: bool,
-    pub multipath_opts: Option<Policy>,
+    /// This field and the next have no effect, because a second path is rejected.
+    pub multipath: Option<IgnoredAny>,
+    pub multipath_opts: Option<IgnoredAny>,
     #[serde(default)]
     pub disable_sq_flow_control: bool,
     /// For callers that replay I/O themselves. When the connection is lost, outstanding I/O fails immediately with a
@@ -233,9 +216,6 @@ pub struct Attach {
     /// Use secure channel concatenation: encrypt each association with a PSK that DH-HMAC-CHAP generates.
     #[serde(default)]
     pub addax_concatenate: bool,
-    /// Whether the request comes from a discovery service, which is then saved instead of the controller.
-    #[serde(skip)]
-    pub is_discovered: bool,
 }
 
 fn connect_timeout_us() -> u64 {
@@ -248,16 +228,6 @@ fn io_queues() -> u32 {
 
 fn max_bdevs() -> u32 {
     128
-}
-
-/// Handling of a second path to the same subsystem.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Multipath {
-    Failover,
-    #[default]
-    Multipath,
-    Disable,
 }
 
 impl Attach {
@@ -274,7 +244,7 @@ impl Attach {
         if timeouts.is_valid() { Ok(timeouts) } else { Err(RpcError::errno(libc::EINVAL)) }
     }
 
-    /// Returns the parameters that recreate this controller, excluding its keys, which may have changed.
+    /// Returns the parameters that recreate this controller, without its keys.
     #[must_use]
     pub fn to_config(&self, timeouts: Timeouts) -> Value {
         let mut config = json!({
@@ -301,9 +271,6 @@ impl Attach {
             if let Some(text) = text {
                 config[name] = json!(text);
             }
-        }
-        if self.multipath != Multipath::default() {
-            config["multipath"] = json!(self.multipath);
         }
         if self.addax_no_replay {
             config["addax_no_replay"] = json!(true);
@@ -333,8 +300,12 @@ mod tests {
         let first = Options::default().changed(&json!({ "timeout_us": 7, "bdev_retry_count": -1 })).unwrap();
         let second = first.changed(&json!({ "reconnect_delay_sec": 3 })).unwrap();
         assert_eq!((second.timeout_us, second.bdev_retry_count, second.reconnect_delay_sec), (7, -1, 3));
-        assert!(second.changed(&json!({ "no_such_option": 1 })).is_none());
-        assert!(second.changed(&json!({ "timeout_us": "7" })).is_none());
+        assert!(second.changed(&json!({ "no_such_option": 1 })).is_err());
+        assert!(second.changed(&json!({ "timeout_us": "7" })).is_err());
+        assert_eq!(second.retries(), Retries::Unlimited);
+        assert_eq!(second.changed(&json!({ "enable_flush": true, "action_on_timeout": "reset" })).unwrap(), second);
+        let unsupported = second.changed(&json!({ "action_on_timeout": "abort" })).unwrap_err();
+        assert!(unsupported.message.contains("action_on_timeout"), "{unsupported:?}");
         assert_eq!(Options::default().changed(&serde_json::to_value(&second).unwrap()).unwrap(), second);
     }
 

@@ -9,12 +9,13 @@
 //! order. Watchers are notified only if the loss of a session causes I/O to fail: [`PathState::Down`] after all I/O has
 //! completed with a path error, then [`PathState::Up`] when a new session serves the channel. The first session and a
 //! session that takes over queued I/O are not reported, because a caller that replays on `Up` would duplicate I/O that
-//! is already in flight. The I/O of a multipath bdev is returned to its [`super::router`] instead.
+//! is already in flight.
 //!
 //! *Failures.* A lost connection is reported to the control core, which ends the whole session. A caller that replays
 //! I/O itself does not have to wait for the command timeout when the target hangs: if I/O makes no progress for
 //! [`PROGRESS_NS`], the controller is probed with a Keep Alive ([`ctrl::probe_liveness`]). A controller that responds
-//! is only slow, and keeps its session.
+//! is only slow, and keeps its session. With replay, I/O to a namespace that is inaccessible or in an ANA transition is
+//! resent until the transition must have ended.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, VecDeque};
@@ -25,18 +26,21 @@ use nvme_wire::{Cqe, Status};
 use slab::Slab;
 
 use super::ctrl;
-use super::router::RetryContext;
 use super::shared::Shared;
 use super::task::Task;
 use crate::bdev::{Bufs, Io, IoOp, IoSink, IoStatus, PathState, PathWatcher};
 use crate::nvme::{Conn, HostError, Loss, NsLimits, Owner, QueueSpec, open_queue};
 use crate::nvmf::direct::DirectQueue;
-use crate::reactor::driver::{NANOS_PER_MS, Nanos};
+use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use crate::reactor::net::Stream;
 use crate::reactor::{CONTROL, Core};
 
 /// Retry delay if the controller specifies none.
 const RETRY_NS: Nanos = 10 * NANOS_PER_MS;
+/// Retry delay while the namespace is inaccessible.
+const ANA_RETRY_NS: Nanos = 100 * NANOS_PER_MS;
+/// Minimum time for which I/O waits for an inaccessible namespace: the typical ANATT.
+const ANA_TRANSITION_MIN_NS: Nanos = 10 * NANOS_PER_S;
 /// Interval between progress checks while I/O is outstanding.
 pub const PROGRESS_NS: Nanos = 300 * NANOS_PER_MS;
 /// Unit of the controller's own retry delays.
@@ -194,38 +198,10 @@ impl PathQueue {
         self.watchers.borrow_mut().push((user, watcher));
     }
 
-    /// Whether a session serves the queue.
+    /// Whether the I/O of a lost session is sent again on the next one.
     #[must_use]
-    pub fn is_up(&self) -> bool {
-        self.state.get() == State::Up
-    }
-
-    /// Whether the queue is connecting or reconnecting.
-    #[must_use]
-    pub fn is_expected(&self) -> bool {
-        matches!(self.state.get(), State::Connecting | State::Down)
-    }
-
-    /// Returns the number of outstanding I/Os.
-    #[must_use]
-    pub fn load(&self) -> usize {
-        self.tasks.borrow().len()
-    }
-
-    /// Hands each I/O that can be retried on another path back to its router, in arrival order. Called while there is
-    /// no session.
-    pub fn hand_back(self: &Rc<Self>, core: &Core) {
-        let mut tasks = self.tasks.borrow_mut();
-        let keys: Vec<usize> = tasks.iter().filter(|(_, task)| task.can_reroute()).map(|(key, _)| key).collect();
-        let mut leaving: Vec<Task> = keys.into_iter().map(|key| tasks.remove(key)).collect();
-        self.waiting.borrow_mut().retain(|key| tasks.contains(*key));
-        drop(tasks);
-        leaving.sort_unstable_by_key(|task| task.sequence);
-        leaving
-            .into_iter()
-            .filter_map(|task| Some((task.retry_context?, task.io)))
-            .for_each(|(retry_context, io)| retry_context.lost(io));
-        self.leave_if_unused(core);
+    pub fn replays(&self) -> bool {
+        !self.shared.no_replay
     }
 
     /// Submits an I/O that is never replayed, without using the socket if possible.
@@ -236,20 +212,13 @@ impl PathQueue {
             None => Some(io),
         };
         match returned {
-            Some(io) => self.submit(core, nsid, limits, io, None),
+            Some(io) => self.submit(core, nsid, limits, io),
             None => self.schedule_progress_check(core),
         }
     }
 
     /// Submits an I/O.
-    pub fn submit(
-        self: &Rc<Self>,
-        core: &Core,
-        nsid: u32,
-        limits: NsLimits,
-        io: Io,
-        retry_context: Option<RetryContext>,
-    ) {
+    pub fn submit(self: &Rc<Self>, core: &Core, nsid: u32, limits: NsLimits, io: Io) {
         if matches!(io.op, IoOp::Hash | IoOp::MapHoles | IoOp::WriteTable(_)) && limits.hash == 0 {
             return core.complete(io, Status::INVALID_OPCODE.with_dnr());
         }
@@ -270,9 +239,7 @@ impl PathQueue {
         }
         let sequence = self.sequence.get() + 1;
         self.sequence.set(sequence);
-        let retries = if self.shared.no_replay { 0 } else { self.shared.retries };
-        let mut task = Task::new(io, nsid, limits, retries, sequence);
-        task.retry_context = retry_context;
+        let task = Task::new(io, nsid, limits, self.shared.retries, sequence);
         let key = self.tasks.borrow_mut().insert(task);
         self.waiting.borrow_mut().push_back(key);
         self.drain(core);
@@ -346,46 +313,44 @@ impl PathQueue {
                 let _ = conn.submit(core, command, key as u64, self.io_ns.get());
                 room -= 1;
             }
-            if task.is_issued() || task.is_paused() {
+            if !task.has_command() {
                 waiting.pop_front();
             }
         }
     }
 
+    /// Completes an I/O whose commands have all completed, or schedules its retry.
     fn end(self: &Rc<Self>, core: &Core, key: usize, status: Status) {
-        let takes_back = |retry_context: &RetryContext| retry_context.takes_back(status);
-        let retry = {
-            let tasks = self.tasks.borrow();
-            let Some(task) = tasks.get(key) else { return };
-            task.retries != 0 && is_transient(status) && !task.retry_context.as_ref().is_some_and(takes_back)
-        };
-        if retry {
-            return self.park(core, key, status);
+        let mut tasks = self.tasks.borrow_mut();
+        let Some(task) = tasks.get_mut(key) else { return };
+        if let Some(delay) = self.retry_delay(core, task, status) {
+            task.delay();
+            let sequence = task.sequence;
+            let queue = Rc::downgrade(self);
+            core.after(delay, Rc::new(move |core| retry(core, &queue, key, sequence)));
+            return;
         }
-        let task = self.tasks.borrow_mut().remove(key);
-        match task.retry_context.filter(takes_back) {
-            Some(retry_context) => retry_context.refused(task.io, self.shared.id, status),
-            None => core.complete(task.io, status),
-        }
+        let task = tasks.remove(key);
+        drop(tasks);
+        core.complete(task.io, status);
         self.leave_if_unused(core);
     }
 
-    /// Schedules a retry of an I/O after a short delay.
-    fn park(self: &Rc<Self>, core: &Core, key: usize, status: Status) {
-        let sequence = {
-            let mut tasks = self.tasks.borrow_mut();
-            let Some(task) = tasks.get_mut(key) else { return };
-            task.rewind();
-            task.parked = true;
-            task.retries -= i32::from(task.retries > 0);
-            task.sequence
-        };
-        let delay = match status.crd() {
+    /// Returns the delay after which an I/O is retried, or `None` if it completes with this status.
+    fn retry_delay(&self, core: &Core, task: &mut Task, status: Status) -> Option<Nanos> {
+        if !is_transient(status) {
+            return None;
+        }
+        if self.replays() && (status.is(Status::ANA_INACCESSIBLE) || status.is(Status::ANA_TRANSITION)) {
+            let since = *task.inaccessible_since.get_or_insert(core.now());
+            let timeout = self.shared.ana_transition_ns().max(ANA_TRANSITION_MIN_NS).max(self.io_ns.get());
+            return (core.now() < since.saturating_add(timeout)).then_some(ANA_RETRY_NS);
+        }
+        task.retries = task.retries.minus_one()?;
+        Some(match status.crd() {
             0 => RETRY_NS,
             which => Nanos::from(self.shared.retry_delay(which)) * RETRY_UNIT_NS,
-        };
-        let queue = Rc::downgrade(self);
-        core.after(delay, Rc::new(move |core| unpark(core, &queue, key, sequence)));
+        })
     }
 
     /// Rewinds all I/O so that it is resent in arrival order.
@@ -435,9 +400,6 @@ impl PathQueue {
         // failed (rule 17).
         self.close_conn(core);
         self.state.set(if why == Down::Failed { State::Failed } else { State::Down });
-        if !self.shared.no_replay {
-            self.hand_back(core);
-        }
         if why != Down::Failed && !self.shared.no_replay {
             return self.rewind_all();
         }
@@ -456,12 +418,13 @@ fn is_transient(status: Status) -> bool {
         && (status.crd() > 0 || status.is_path_error() || passing.iter().any(|p| status.is(*p)))
 }
 
-fn unpark(core: &Core, queue: &Weak<PathQueue>, key: usize, sequence: u64) {
+/// Resends an I/O after its retry delay, unless the loss of a session has already rewound or failed it.
+fn retry(core: &Core, queue: &Weak<PathQueue>, key: usize, sequence: u64) {
     let Some(queue) = queue.upgrade() else { return };
     {
         let mut tasks = queue.tasks.borrow_mut();
-        let Some(task) = tasks.get_mut(key).filter(|t| t.sequence == sequence && t.parked) else { return };
-        task.parked = false;
+        let Some(task) = tasks.get_mut(key).filter(|t| t.sequence == sequence && t.is_delayed()) else { return };
+        task.rewind();
     }
     queue.waiting.borrow_mut().push_back(key);
     queue.drain(core);
@@ -487,7 +450,6 @@ impl IoSink for Marker {
 struct SessionOwner {
     queue: Weak<PathQueue>,
     session: u64,
-    qid: u16,
 }
 
 impl Owner for SessionOwner {
@@ -499,9 +461,9 @@ impl Owner for SessionOwner {
         let ended = {
             let mut tasks = queue.tasks.borrow_mut();
             let Some(task) = tasks.get_mut(key) else { return };
-            let was_paused = task.is_paused();
+            let had_command = task.has_command();
             let ended = task.ended(status, cqe.dw0.get());
-            if was_paused && !task.is_paused() && !task.is_issued() {
+            if !had_command && task.has_command() {
                 queue.waiting.borrow_mut().push_back(key);
             }
             if !status.is_success() && queue.waiting.borrow().front() == Some(&key) {
@@ -518,25 +480,6 @@ impl Owner for SessionOwner {
     fn lost(self: Rc<Self>, core: &Core, loss: &Loss) {
         let Some(queue) = self.queue.upgrade() else { return };
         queue.report_loss(core, self.session, loss);
-    }
-
-    fn grace(&self) -> Option<Nanos> {
-        self.queue.upgrade().filter(|queue| queue.shared.aborts).map(|queue| queue.io_ns.get())
-    }
-
-    fn overdue(self: Rc<Self>, core: &Core, cids: Vec<u16>) {
-        let Some(queue) = self.queue.upgrade() else { return };
-        let Some(conn) = queue.conn.borrow().clone() else { return };
-        let id = queue.shared.id;
-        let session = self.session;
-        let qid = self.qid;
-        let there = core.clone();
-        core.spawn(async move {
-            // Check each command just before aborting it, because command IDs are reused.
-            for cid in cids.into_iter().filter(|cid| conn.is_overdue(*cid)) {
-                there.call_async(CONTROL, move |core| ctrl::abort(core.clone(), id, session, (qid, cid))).await;
-            }
-        });
     }
 }
 
@@ -562,7 +505,7 @@ pub async fn connect(
         // session for the other cores.
         return Queues::find(&core, id, instance).map_or(Ok(()), |_| Err(gone));
     }
-    conn.set_owner(Rc::new(SessionOwner { queue: Rc::downgrade(&queue), session, qid: spec.qid }));
+    conn.set_owner(Rc::new(SessionOwner { queue: Rc::downgrade(&queue), session }));
     if !conn.is_open() {
         return Err(gone);
     }
@@ -580,12 +523,4 @@ pub fn down(core: &Core, id: u64, instance: u64, why: Down) {
     if let Some(queue) = Queues::find(core, id, instance) {
         queue.lose(core, why);
     }
-}
-
-/// Whether this core's queue is connected, if it has one.
-#[must_use]
-pub fn is_connected(core: &Core, id: u64) -> Option<bool> {
-    let queues = core.local(Queues::default);
-    let by_id = queues.by_id.borrow();
-    by_id.get(&id).map(|queue| queue.is_up())
 }

@@ -1,18 +1,17 @@
 //! `bdev_nvme_*` methods and the saved configuration of the initiator.
 
 use std::net::{IpAddr, SocketAddr};
-use std::rc::Rc;
 
-use futures::future::join_all;
 use nvme_wire::Nqn;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::ctrl::{Controllers, Ctrl, Plan, State};
-use super::options::{Attach, Multipath, Options, TimeoutAction};
+use super::options::{Attach, Options};
+use super::task::Retries;
 use crate::app::App;
-use crate::nvme::{ControllerParams, HostError};
+use crate::nvme::ControllerParams;
 use crate::rpc::params::{decode, decode_failed};
 use crate::rpc::{Methods, RpcError, RpcResult, When};
 
@@ -26,7 +25,6 @@ const NQN_BYTES_MAX: usize = 223;
 /// Registers this module's RPC methods.
 pub fn register(m: &mut Methods) {
     m.add("bdev_nvme_set_options", When::Always, |app, p| async move { set_options(&app, p) });
-    m.add("bdev_nvme_set_hotplug", When::Runtime, |_, p| async move { set_hotplug(p) });
     m.add("bdev_nvme_attach_controller", When::Runtime, |app, p| async move { attach(&app, p).await });
     m.add("bdev_nvme_get_controllers", When::Runtime, |app, p| async move { get_controllers(&app, p) });
     m.add("bdev_nvme_detach_controller", When::Runtime, |app, p| async move { detach(&app, p).await });
@@ -35,17 +33,10 @@ pub fn register(m: &mut Methods) {
         let table = Controllers::of(app.core());
         let options = serde_json::to_value(&*table.options.borrow()).unwrap_or_default();
         let mut entries = vec![("bdev_nvme_set_options".to_owned(), options)];
-        for ctrl in table.all().iter().filter(|c| c.is_attached() && !c.attach.is_discovered) {
-            for address in ctrl.addresses() {
-                let traddr = address.ip().to_string();
-                let trsvcid = Some(address.port().to_string());
-                let params = Attach { traddr, trsvcid, ..ctrl.attach.clone() }.to_config(ctrl.timeouts);
-                let params = ctrl.params.keys.add_key_names(params);
-                entries.push(("bdev_nvme_attach_controller".to_owned(), params));
-            }
+        for ctrl in table.all().iter().filter(|ctrl| ctrl.is_attached()) {
+            let params = ctrl.params.keys.add_key_names(ctrl.attach.to_config(ctrl.timeouts));
+            entries.push(("bdev_nvme_attach_controller".to_owned(), params));
         }
-        entries.extend(super::discovery::saved(app));
-        entries.extend(super::multipath::saved(&table));
         entries
     });
 }
@@ -53,7 +44,7 @@ pub fn register(m: &mut Methods) {
 fn set_options(app: &App, params: Option<Value>) -> RpcResult {
     let table = Controllers::of(app.core());
     let change = params.unwrap_or_else(|| json!({}));
-    let options = table.options.borrow().changed(&change).ok_or_else(decode_failed)?;
+    let options = table.options.borrow().changed(&change)?;
     if !options.is_valid() {
         return Err(RpcError::errno(libc::EINVAL));
     }
@@ -61,21 +52,6 @@ fn set_options(app: &App, params: Option<Value>) -> RpcResult {
         return Err(RpcError::new(-1, "RPC not permitted with nvme controllers already attached"));
     }
     *table.options.borrow_mut() = options;
-    Ok(json!(true))
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Hotplug {
-    #[serde(rename = "enable")]
-    _enable: bool,
-    #[serde(default, rename = "period_us")]
-    _period_us: u64,
-}
-
-/// A no-op that exists so that saved configurations load. There is no local bus to scan for drives.
-fn set_hotplug(params: Option<Value>) -> RpcResult {
-    let _: Hotplug = decode(params, decode_failed)?;
     Ok(json!(true))
 }
 
@@ -134,7 +110,7 @@ fn check_nqn(field: &str, nqn: &str) -> Result<(), RpcError> {
 }
 
 /// Validates an attach request.
-pub(super) fn plan(app: &App, request: Attach) -> Result<Plan, RpcError> {
+fn plan(app: &App, request: Attach) -> Result<Plan, RpcError> {
     if request.name.is_empty() {
         return Err(invalid("name \"\": at least one character is needed".to_owned()));
     }
@@ -153,7 +129,7 @@ pub(super) fn plan(app: &App, request: Attach) -> Result<Plan, RpcError> {
     // Derive a distinct host ID for each host NQN and each process, so that targets treat them as different hosts.
     let hostid = Uuid::new_v5(&app.instance(), hostnqn.as_bytes()).into_bytes();
     let params = ControllerParams {
-        keys: super::keys::of_attach(app, &request, (&hostnqn, &subnqn))?,
+        keys: super::keys::of_attach(app, &request, &options, (&hostnqn, &subnqn))?,
         address,
         from,
         subnqn,
@@ -170,76 +146,26 @@ pub(super) fn plan(app: &App, request: Attach) -> Result<Plan, RpcError> {
         admin_ns: options.admin_ns(),
         io_ns: options.io_ns(),
     };
-    let aborts = options.action_on_timeout == TimeoutAction::Abort && !request.addax_no_replay;
-    let retries = options.bdev_retry_count;
-    let generate_uuids = options.generate_uuids;
-    Ok(Plan { attach: request, params, timeouts, retries, aborts, generate_uuids })
-}
-
-/// Checks that another path can be added to an existing controller.
-fn check_additional_path(existing: &Ctrl, plan: &Plan) -> Result<(), RpcError> {
-    let name = &plan.attach.name;
-    let already = |text: String| Err(RpcError::new(-i64::from(libc::EALREADY), text));
-    let differs =
-        |what, value: &str| Err(invalid(format!("A controller named {name} already exists, but {what} ({value})")));
-    if plan.attach.multipath == Multipath::Disable {
-        return already(format!("A controller named {name} already exists and multipath is disabled"));
-    }
-    if existing.params.subnqn != plan.params.subnqn {
-        return differs("uses a different subnqn", &existing.params.subnqn);
-    }
-    if existing.params.hostnqn != plan.params.hostnqn {
-        return differs("uses a different hostnqn", &existing.params.hostnqn);
-    }
-    let is_multipath = |attach: &Attach| attach.multipath == Multipath::Multipath;
-    let same_source = existing.params.from == plan.params.from;
-    if existing.addresses().contains(&plan.params.address) && (same_source || !is_multipath(&plan.attach)) {
-        return already(format!("A controller named {name} already exists with the specified network path"));
-    }
-    if existing.attach.addax_no_replay || plan.attach.addax_no_replay {
-        return differs("there is only one path without replay", "addax_no_replay");
-    }
-    if is_multipath(&existing.attach) != is_multipath(&plan.attach) {
-        return differs("all its paths need the same mode", "multipath or failover");
-    }
-    let keys = |params: &ControllerParams| params.keys.add_key_names(json!({}));
-    if !is_multipath(&plan.attach) && keys(&existing.params) != keys(&plan.params) {
-        return differs("all its addresses need the same keys", "psk, dhchap_key, dhchap_ctrlr_key");
-    }
-    if existing.state() == State::Deleting && !is_multipath(&plan.attach) {
-        return Err(RpcError::errno(libc::EBUSY));
-    }
-    Ok(())
+    let retries = if request.addax_no_replay { Retries::Limited(0) } else { options.retries() };
+    Ok(Plan { attach: request, params, timeouts, retries })
 }
 
 async fn attach(app: &App, params: Option<Value>) -> RpcResult {
-    Ok(json!(attach_path(app, decode(params, decode_failed)?).await?.device_names()))
-}
-
-/// Attaches a controller, or adds a path to the controller with the same name.
-pub(super) async fn attach_path(app: &App, request: Attach) -> Result<Rc<Ctrl>, RpcError> {
-    let plan = plan(app, request)?;
+    let plan = plan(app, decode(params, decode_failed)?)?;
     let name = plan.attach.name.clone();
-    let existing = Controllers::of(app.core()).paths(&name);
-    existing.iter().try_for_each(|existing| check_additional_path(existing, &plan))?;
-    let attached: Result<_, HostError> = match existing.first().filter(|_| plan.attach.multipath == Multipath::Failover)
-    {
-        Some(ctrl) => ctrl.add_address(plan.params.address).await.map(|()| Rc::clone(ctrl)),
-        None => Ctrl::attach(app, plan).await,
-    };
-    match attached {
-        Ok(ctrl) => {
-            // Without replay the bdevs are not examined automatically, so there is no need to wait for examination.
-            if !ctrl.attach.addax_no_replay {
-                crate::bdev::examine::settled(app).await;
-            }
-            Ok(ctrl)
-        }
-        Err(error) => {
-            tracing::error!(controller = name, %error, "cannot attach the NVMe controller");
-            Err(RpcError::errno(libc::EIO))
-        }
+    if Controllers::of(app.core()).named(&name).is_some() {
+        let message = format!("A controller named {name} already exists, and Addax does not support a second path");
+        return Err(RpcError::new(-i64::from(libc::EALREADY), message));
     }
+    let ctrl = Ctrl::attach(app, plan).await.map_err(|error| {
+        tracing::error!(controller = name, %error, "cannot attach the NVMe controller");
+        RpcError::errno(libc::EIO)
+    })?;
+    // Without replay the bdevs are not examined automatically, so there is no need to wait for examination.
+    if !ctrl.attach.addax_no_replay {
+        crate::bdev::examine::settled(app).await;
+    }
+    Ok(json!(ctrl.device_names()))
 }
 
 #[derive(Deserialize)]
@@ -251,23 +177,18 @@ struct Get {
 fn get_controllers(app: &App, params: Option<Value>) -> RpcResult {
     let request: Get = decode(params, decode_failed)?;
     let table = Controllers::of(app.core());
-    if let Some(name) = &request.name
-        && table.paths(name).is_empty()
-    {
-        return Err(invalid(format!("Controller {name} does not exist")));
-    }
-    let by_name = table.by_name.borrow();
-    let wanted = by_name.iter().filter(|(n, _)| request.name.as_ref().is_none_or(|name| name == *n));
-    let ctrlrs = |paths: &[Rc<Ctrl>]| paths.iter().map(|ctrl| describe(ctrl)).collect::<Vec<_>>();
-    Ok(wanted.map(|(name, paths)| json!({ "name": name, "ctrlrs": ctrlrs(paths) })).collect())
+    let wanted = match &request.name {
+        Some(name) => vec![table.named(name).ok_or_else(|| invalid(format!("Controller {name} does not exist")))?],
+        None => table.all(),
+    };
+    Ok(wanted.iter().map(|ctrl| json!({ "name": ctrl.shared.name, "ctrlrs": [describe(ctrl)] })).collect())
 }
 
 fn describe(ctrl: &Ctrl) -> Value {
     let text = |text: &Option<String>| text.clone().unwrap_or_default();
-    let trids: Vec<Value> = ctrl.addresses().into_iter().map(|address| ctrl.trid(address)).collect();
-    let mut described = json!({
+    json!({
         "state": ctrl.state().word(),
-        "trid": trids[0],
+        "trid": ctrl.trid(),
         "cntlid": ctrl.cntlid().unwrap_or_default(),
         "host": {
             "nqn": ctrl.params.hostnqn,
@@ -275,11 +196,7 @@ fn describe(ctrl: &Ctrl) -> Value {
             "svcid": text(&ctrl.attach.hostsvcid),
             "no_shn_notification": false,
         },
-    });
-    if trids.len() > 1 {
-        described["alternate_trids"] = json!(trids[1..]);
-    }
-    described
+    })
 }
 
 #[derive(Deserialize)]
@@ -296,9 +213,9 @@ struct Detach {
 }
 
 impl Detach {
-    /// Whether all fields that are set match the controller at `address`.
-    fn names(&self, ctrl: &Ctrl, address: SocketAddr) -> bool {
-        let trid = ctrl.trid(address);
+    /// Whether all fields that are set match the controller.
+    fn names(&self, ctrl: &Ctrl) -> bool {
+        let trid = ctrl.trid();
         let same = |given: &Option<String>, has: &str| given.as_ref().is_none_or(|g| g.eq_ignore_ascii_case(has));
         let member = |name: &str| trid[name].as_str().unwrap_or_default().to_owned();
         same(&self.trtype, "TCP")
@@ -313,17 +230,12 @@ impl Detach {
 
 async fn detach(app: &App, params: Option<Value>) -> RpcResult {
     let request: Detach = decode(params, decode_failed)?;
-    let mut paths = Controllers::of(app.core()).paths(&request.name);
-    paths.retain(|ctrl| ctrl.state() != State::Deleting);
-    if paths.is_empty() {
-        return Err(RpcError::errno(libc::ENODEV));
-    }
-    let named = |ctrl: &Ctrl| ctrl.addresses().into_iter().filter(|at| request.names(ctrl, *at)).collect::<Vec<_>>();
-    let gone: Vec<_> = paths.iter().map(|ctrl| (ctrl, named(ctrl))).filter(|(_, at)| !at.is_empty()).collect();
-    if gone.is_empty() {
+    let ctrl = Controllers::of(app.core()).named(&request.name).filter(|ctrl| ctrl.state() != State::Deleting);
+    let ctrl = ctrl.ok_or_else(|| RpcError::errno(libc::ENODEV))?;
+    if !request.names(&ctrl) {
         return Err(RpcError::errno(libc::ENXIO));
     }
-    join_all(gone.iter().map(|(ctrl, addresses)| ctrl.detach_from(addresses))).await;
+    ctrl.detach().await;
     Ok(json!(true))
 }
 
@@ -336,15 +248,8 @@ struct Reset {
 
 async fn reset(app: &App, params: Option<Value>) -> RpcResult {
     let request: Reset = decode(params, decode_failed)?;
-    let mut paths = Controllers::of(app.core()).paths(&request.name);
-    paths.retain(|ctrl| request.cntlid.is_none_or(|id| ctrl.cntlid() == Some(id)));
-    if paths.is_empty() {
-        return Err(RpcError::errno(libc::ENODEV));
-    }
-    // Reset the paths sequentially, so that the others keep serving I/O.
-    let mut all = true;
-    for ctrl in paths {
-        all &= ctrl.reset().await;
-    }
-    if all { Ok(json!(true)) } else { Err(RpcError::errno(libc::EIO)) }
+    let is_meant = |ctrl: &Ctrl| request.cntlid.is_none_or(|id| ctrl.cntlid() == Some(id));
+    let ctrl = Controllers::of(app.core()).named(&request.name).filter(|ctrl| is_meant(ctrl));
+    let ctrl = ctrl.ok_or_else(|| RpcError::errno(libc::ENODEV))?;
+    if ctrl.reset().await { Ok(json!(true)) } else { Err(RpcError::errno(libc::EIO)) }
 }

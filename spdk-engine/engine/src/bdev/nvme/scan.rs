@@ -1,6 +1,6 @@
 //! Scanning the namespaces of an attached controller and maintaining their bdevs.
 //!
-//! *Invariants.* A namespace has at most one bdev, shared by all controllers with the same name. A namespace whose
+//! *Invariants.* A namespace has at most one bdev. A namespace whose
 //! identifier or format has changed gets a new bdev; one that was only resized keeps its bdev. Scans of one controller
 //! run one at a time, and a change reported during a scan triggers another scan.
 //!
@@ -13,15 +13,11 @@ use std::sync::Arc;
 
 use uuid::Uuid;
 
-use super::ctrl::{Controllers, Ctrl, State};
+use super::ctrl::{Ctrl, State};
 use super::device::NvmeBdev;
-use super::router::{Route, Routes};
 use crate::nvme::{Controller, HostError, NamespaceInfo};
 use crate::reactor::CoreId;
-use crate::reactor::driver::{NANOS_PER_S, Nanos};
 
-/// Minimum time that I/O waits for a usable ANA state: the typical ANATT.
-const TRANSITION_NS: Nanos = 10 * NANOS_PER_S;
 /// UUID namespace for derived identifiers.
 const DERIVED: Uuid = Uuid::from_u128(0x6a1f_7f0c_8d0b_4a55_9b1e_3f5d_2c70_9e41);
 
@@ -57,16 +53,14 @@ impl Ctrl {
     fn apply(self: &Rc<Self>, controller: &Rc<Controller>, found: Vec<NamespaceInfo>) {
         let present: Vec<(u32, Arc<NvmeBdev>)> =
             self.bdevs.borrow().iter().map(|(nsid, device)| (*nsid, Arc::clone(device))).collect();
-        let id = self.shared.id;
         for (nsid, device) in present {
             match found.iter().find(|info| info.nsid == nsid) {
-                Some(info) if device.nvme_address(id).is_some_and(|known| info.is_same_medium(&known)) => {
-                    if device.update(self.core(), id, info) {
+                Some(info) if device.is_same_medium(info) => {
+                    if device.resize(info.blocks) {
                         tracing::info!(bdev = device.name(), blocks = info.blocks, "resized");
                         self.app().registry().resized(device.name());
                     }
                 }
-                _ if device.leave(self.core(), id) => drop(self.bdevs.borrow_mut().remove(&nsid)),
                 other => self.replace(controller, nsid, &device, other.cloned()),
             }
         }
@@ -121,37 +115,14 @@ impl Ctrl {
         }
         let nsid = info.nsid;
         let write_cache = controller.data().has_write_cache();
-        let route = Route { shared: Arc::clone(&self.shared), namespace: info.clone() };
-        if let Some(device) = self.siblings().iter().find_map(|other| other.bdevs.borrow().get(&nsid).cloned()) {
-            if device.join(self.core(), route, write_cache) {
-                self.bdevs.borrow_mut().insert(nsid, device);
-            } else {
-                tracing::warn!(bdev = device.name(), "skipping the path: its namespace is not known to be the same");
-            }
-            return;
-        }
-        let identity = format!("{}:{}:{nsid}", controller.data().subnqn.as_str(), controller.data().sn.as_str());
-        let stable = || Uuid::new_v5(&DERIVED, identity.as_bytes());
-        let uuid = info.uuid.unwrap_or_else(|| if self.generates_uuids() { stable() } else { Uuid::new_v4() });
+        let uuid = info.uuid.unwrap_or_else(Uuid::new_v4);
         let taken = self.app().registry().find(&uuid.to_string()).is_some();
         let uuid = if taken && self.shared.no_replay {
             Uuid::new_v5(&DERIVED, format!("{}:{uuid}", self.shared.name).as_bytes())
         } else {
             uuid
         };
-        let options = Controllers::of(self.core()).options.borrow().clone();
-        let routes = Routes {
-            list: vec![route],
-            policy: self.attach.multipath_opts.or(options.multipath_opts).unwrap_or_default(),
-            fails_back: !options.disable_auto_failback,
-            path_timeout_ns: self
-                .params
-                .io_ns
-                .max(TRANSITION_NS)
-                .max(Nanos::from(controller.data().anatt) * NANOS_PER_S),
-            is_multi: false,
-        };
-        let device = Arc::new(NvmeBdev::new(routes, uuid, write_cache, self.home(controller)));
+        let device = Arc::new(NvmeBdev::new(Arc::clone(&self.shared), info, uuid, write_cache, self.home(controller)));
         match self.app().registry().register(Arc::clone(&device) as Arc<_>, Vec::new(), "nvme") {
             Ok(_) => {
                 self.bdevs.borrow_mut().insert(nsid, device);

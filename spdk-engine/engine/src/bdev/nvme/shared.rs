@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use nvme_wire::identify::ControllerData;
 use serde_json::{Map, Value, json};
 
+use super::task::Retries;
 use crate::nvme::Controller;
+use crate::reactor::driver::{NANOS_PER_S, Nanos};
 
 /// One attached controller.
 #[derive(Debug)]
@@ -16,20 +18,28 @@ pub struct Shared {
     pub name: String,
     /// Whether the I/O of a lost session fails immediately. See [`super::options::Attach::addax_no_replay`].
     pub no_replay: bool,
-    /// Number of retries after a transient failure. Negative means unlimited.
-    pub retries: i32,
-    /// Whether a command that times out is aborted before the session is ended.
-    pub aborts: bool,
+    /// The retries of each I/O after transient failures.
+    pub retries: Retries,
     /// The controller's three retry delays in units of 100 ms, 16 bits each.
     retry_delays: AtomicU64,
+    /// The controller's ANA transition time (ANATT).
+    ana_transition_ns: AtomicU64,
     /// Controller information for RPC responses. Used only on the control path.
     facts: Mutex<Value>,
 }
 
 impl Shared {
     #[must_use]
-    pub fn new(id: u64, name: String, no_replay: bool, retries: i32, aborts: bool) -> Self {
-        Self { id, name, no_replay, retries, aborts, retry_delays: AtomicU64::new(0), facts: Mutex::new(Value::Null) }
+    pub fn new(id: u64, name: String, no_replay: bool, retries: Retries) -> Self {
+        Self {
+            id,
+            name,
+            no_replay,
+            retries,
+            retry_delays: AtomicU64::new(0),
+            ana_transition_ns: AtomicU64::new(0),
+            facts: Mutex::new(Value::Null),
+        }
     }
 
     /// The controller's retry delay `which` (1 to 3) in units of 100 ms, at least 1.
@@ -40,23 +50,23 @@ impl Shared {
         ((all >> shift) as u16).max(1)
     }
 
+    /// The maximum time for which the controller may report an ANA transition, as of its last session.
+    #[must_use]
+    pub fn ana_transition_ns(&self) -> Nanos {
+        self.ana_transition_ns.load(Ordering::Relaxed)
+    }
+
     /// Stores the controller information from a new session.
     pub fn learn(&self, controller: &Controller, trid: &Value) {
         let [one, two, three] = controller.data().crdt;
         let delays = u64::from(one) | u64::from(two) << 16 | u64::from(three) << 32;
         self.retry_delays.store(delays, Ordering::Relaxed);
+        self.ana_transition_ns.store(Nanos::from(controller.data().anatt) * NANOS_PER_S, Ordering::Relaxed);
         let facts = describe(controller, trid);
         match self.facts.lock() {
             Ok(mut guard) => *guard = facts,
             Err(poisoned) => *poisoned.into_inner() = facts,
         }
-    }
-
-    /// The controller's identifier in its last session.
-    #[must_use]
-    pub fn cntlid(&self) -> u16 {
-        let facts = Value::Object(self.facts());
-        facts["ctrlr_data"]["cntlid"].as_u64().unwrap_or_default() as u16
     }
 
     /// Returns the `trid`, `ctrlr_data` and `vs` fields of a bdev's `driver_specific`.

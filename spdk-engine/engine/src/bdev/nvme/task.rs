@@ -6,6 +6,18 @@
 //! *Holes.* If the target can report holes ([`nvme_wire::hash`]), Write Zeroes commands are sent in batches. The last
 //! command of a batch requests the length of the hole that follows it, and the next batch begins after that hole. The
 //! first batch has one command, so an empty range costs one command.
+//!
+//! # Example
+//! An I/O zeroes blocks 0 to 999. One command covers five blocks, and only block 700 holds data.
+//!
+//! | Event | Next block | State afterwards |
+//! |---|--:|---|
+//! | The task is created. | 0 | `Sending`, with a batch of 1 |
+//! | The command for blocks 0 to 4 is sent, and requests the hole after it. | 5 | `AwaitingHole` |
+//! | It completes, and reports a hole of 695 blocks. | 700 | `Sending`, with a batch of 64 |
+//! | The 60 commands for blocks 700 to 999 are sent. | 1000 | `Draining` |
+//! | They complete, one of them with a transient error. The queue schedules a retry. | 1000 | `Delayed` |
+//! | The delay ends, and the queue rewinds the task. | 0 | `Sending`, with a batch of 1 |
 
 use addax_hugepages::Buf;
 use nvme_wire::checksums::ComputeChecksums;
@@ -14,13 +26,49 @@ use nvme_wire::hash::{HASH_SIZE, HashBlocks, KEY_SIZE, hashes};
 use nvme_wire::holes::MapHoles;
 use nvme_wire::{IoCommand, Sgl, Sqe, Status, write_table};
 
-use super::router::RetryContext;
 use crate::bdev::{Bufs, Io, IoOp, TableCommand};
 use crate::nvme::data::each_part;
 use crate::nvme::{Command, Data, NsLimits};
+use crate::reactor::driver::Nanos;
 
 /// Number of Write Zeroes commands in each batch after the first.
 const BATCH: u32 = 64;
+
+/// How often an I/O may still be retried after a transient failure.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Retries {
+    Limited(u32),
+    Unlimited,
+}
+
+impl Retries {
+    /// Returns the retries that remain after one more, or `None` if no retry is left.
+    #[must_use]
+    pub fn minus_one(self) -> Option<Self> {
+        match self {
+            Self::Limited(left) => left.checked_sub(1).map(Self::Limited),
+            Self::Unlimited => Some(Self::Unlimited),
+        }
+    }
+}
+
+/// The state of a [`Task`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum TaskState {
+    /// More commands can be sent. Only a Write Zeroes that skips holes counts down `left_in_batch`.
+    Sending { left_in_batch: u32 },
+    /// A batch has been sent. When it has completed, the task skips the `hole` blocks that the target has reported.
+    AwaitingHole { hole: u64 },
+    /// No more commands are sent. When those in flight have completed, the I/O ends with `status`.
+    Draining { status: Status },
+    /// The I/O has failed transiently, and waits for its retry.
+    Delayed,
+}
+
+impl TaskState {
+    const START: Self = Self::Sending { left_in_batch: 1 };
+    const ALL_SENT: Self = Self::Draining { status: Status::SUCCESS };
+}
 
 /// An I/O in progress.
 #[derive(Debug)]
@@ -28,101 +76,79 @@ pub struct Task {
     pub io: Io,
     nsid: u32,
     limits: NsLimits,
-    /// Number of blocks for which commands have been issued.
-    next: u64,
-    /// Whether no further commands will be issued.
-    issued: bool,
-    /// Commands in flight.
-    running: u32,
-    /// Commands left in the current batch. It stays above zero for I/O that is not sent in batches.
-    batch: u32,
-    /// Blocks from `next` on that the target has reported as a hole.
-    hole: u64,
-    error: Option<Status>,
-    /// Remaining retries after a transient failure. Negative means unlimited.
-    pub retries: i32,
+    state: TaskState,
+    /// The first block, relative to the start of the I/O, that has been neither sent nor skipped.
+    next_block: u64,
+    /// Number of commands in flight.
+    in_flight: u32,
+    pub retries: Retries,
     /// Order of arrival.
     pub sequence: u64,
-    /// Whether the I/O is waiting for a delayed retry.
-    pub parked: bool,
-    /// Retry context of the router that chose the path.
-    pub retry_context: Option<RetryContext>,
+    /// The time at which the target first reported that the namespace is inaccessible.
+    pub inaccessible_since: Option<Nanos>,
 }
 
 impl Task {
     /// Creates a task for an I/O that has not started.
     #[must_use]
-    pub fn new(io: Io, nsid: u32, limits: NsLimits, retries: i32, sequence: u64) -> Self {
-        Self {
-            io,
-            nsid,
-            limits,
-            next: 0,
-            issued: false,
-            running: 0,
-            batch: 1,
-            hole: 0,
-            error: None,
-            retries,
-            sequence,
-            parked: false,
-            retry_context: None,
-        }
-    }
-
-    /// Whether the I/O can be retried on another path.
-    #[must_use]
-    pub fn can_reroute(&self) -> bool {
-        self.retry_context.as_ref().is_some_and(RetryContext::can_reroute)
+    pub fn new(io: Io, nsid: u32, limits: NsLimits, retries: Retries, sequence: u64) -> Self {
+        let state = TaskState::START;
+        Self { io, nsid, limits, state, next_block: 0, in_flight: 0, retries, sequence, inaccessible_since: None }
     }
 
     /// Restarts the I/O from the beginning, discarding the commands in flight.
     pub fn rewind(&mut self) {
-        self.next = 0;
-        self.issued = false;
-        self.running = 0;
-        self.batch = 1;
-        self.hole = 0;
-        self.error = None;
-        self.parked = false;
+        self.state = TaskState::START;
+        self.next_block = 0;
+        self.in_flight = 0;
     }
 
-    /// Whether no further commands will be issued.
+    /// Holds a failed I/O back until it is [rewound](Self::rewind).
+    pub fn delay(&mut self) {
+        self.state = TaskState::Delayed;
+    }
+
+    /// Whether the I/O waits for its retry.
     #[must_use]
-    pub fn is_issued(&self) -> bool {
-        self.issued
+    pub fn is_delayed(&self) -> bool {
+        self.state == TaskState::Delayed
     }
 
-    /// Whether more commands follow, but only after those in flight have completed.
+    /// Whether [`Self::next_command`] would return a command.
     #[must_use]
-    pub fn is_paused(&self) -> bool {
-        self.batch == 0 && !self.issued
+    pub fn has_command(&self) -> bool {
+        matches!(self.state, TaskState::Sending { .. })
     }
 
-    /// Returns the next command, or `None` if all are issued or the task is paused.
+    /// Returns the next command, if one can be sent now.
     pub fn next_command(&mut self) -> Option<Command> {
-        if self.issued || self.is_paused() {
-            return None;
-        }
-        let blocks = self.limit().min(self.io.blocks - self.next.min(self.io.blocks));
-        let first = self.next;
-        self.next += blocks;
-        self.issued = self.next >= self.io.blocks || self.io.op == IoOp::Flush;
-        self.running += 1;
-        let mut command = self.command(first, blocks);
-        if self.io.op == IoOp::WriteZeroes && self.limits.hash > 0 {
-            self.batch -= 1;
-            if self.is_paused() {
-                command.sqe.cdw2 = u32::try_from(self.io.blocks - self.next).unwrap_or(u32::MAX).into();
-            }
+        let TaskState::Sending { left_in_batch } = self.state else { return None };
+        let blocks = self.limit().min(self.unsent_blocks());
+        let mut command = self.command(self.next_block, blocks);
+        self.next_block += blocks;
+        self.in_flight += 1;
+        let skips_holes = self.io.op == IoOp::WriteZeroes && self.limits.hash > 0;
+        if self.unsent_blocks() == 0 || self.io.op == IoOp::Flush {
+            self.state = TaskState::ALL_SENT;
+        } else if skips_holes && left_in_batch > 1 {
+            self.state = TaskState::Sending { left_in_batch: left_in_batch - 1 };
+        } else if skips_holes {
+            // Dword 2 requests the length of the following hole, up to this number of blocks.
+            command.sqe.cdw2 = u32::try_from(self.unsent_blocks()).unwrap_or(u32::MAX).into();
+            self.state = TaskState::AwaitingHole { hole: 0 };
         }
         Some(command)
     }
 
+    fn unsent_blocks(&self) -> u64 {
+        self.io.blocks.saturating_sub(self.next_block)
+    }
+
+    /// Returns the maximum number of blocks of the next command.
     fn limit(&self) -> u64 {
         match self.io.op {
             // A command ends at a multiple of the limit, because a thin target frees only the clusters that one command covers.
-            IoOp::WriteZeroes => self.limits.write_zeroes - (self.io.lba + self.next) % self.limits.write_zeroes,
+            IoOp::WriteZeroes => self.limits.write_zeroes - (self.io.lba + self.next_block) % self.limits.write_zeroes,
             IoOp::Unmap => self.limits.unmap,
             IoOp::Hash | IoOp::ComputeChecksums { .. } => self.limits.hash,
             IoOp::MapHoles | IoOp::WriteTable(_) => u32::MAX.into(),
@@ -198,21 +224,30 @@ impl Task {
 
     /// Records a command's completion and its Dword 0. Returns the I/O's status if this was the last command.
     pub fn ended(&mut self, status: Status, dw0: u32) -> Option<Status> {
-        self.running = self.running.saturating_sub(1);
-        if !status.is_success() {
-            self.error.get_or_insert(status);
-            self.issued = true;
-        }
-        if self.is_paused() {
+        self.in_flight = self.in_flight.saturating_sub(1);
+        self.state = match self.state {
+            TaskState::Draining { status: first } if !first.is_success() => self.state,
+            _ if !status.is_success() => TaskState::Draining { status },
             // Only the last command of the batch has requested a hole; the others report zero.
-            self.hole = self.hole.max(dw0.into());
-            if self.running == 0 {
-                self.next += std::mem::take(&mut self.hole);
-                self.issued = self.next >= self.io.blocks;
-                self.batch = BATCH;
-            }
+            TaskState::AwaitingHole { hole } => TaskState::AwaitingHole { hole: hole.max(dw0.into()) },
+            other => other,
+        };
+        if self.in_flight > 0 {
+            return None;
         }
-        (self.issued && self.running == 0).then_some(self.error.unwrap_or(Status::SUCCESS))
+        match self.state {
+            TaskState::AwaitingHole { hole } if hole >= self.unsent_blocks() => {
+                self.state = TaskState::ALL_SENT;
+                Some(Status::SUCCESS)
+            }
+            TaskState::AwaitingHole { hole } => {
+                self.next_block += hole;
+                self.state = TaskState::Sending { left_in_batch: BATCH };
+                None
+            }
+            TaskState::Draining { status } => Some(status),
+            TaskState::Sending { .. } | TaskState::Delayed => None,
+        }
     }
 }
 
@@ -233,7 +268,7 @@ mod tests {
     }
 
     fn task(op: IoOp, lba: u64, blocks: u64, bufs: Bufs, limits: NsLimits) -> Task {
-        Task::new(Io::new(op, lba, blocks, bufs, Rc::new(Nobody), 0), 1, limits, 0, 0)
+        Task::new(Io::new(op, lba, blocks, bufs, Rc::new(Nobody), 0), 1, limits, Retries::Limited(0), 0)
     }
 
     const LIMITS: NsLimits = NsLimits { block_size: 512, transfer: 3, write_zeroes: 5, unmap: 7, hash: 0 };
@@ -336,10 +371,17 @@ mod tests {
     }
 
     #[test]
+    fn only_limited_retries_run_out() {
+        assert_eq!(Retries::Limited(1).minus_one(), Some(Retries::Limited(0)));
+        assert_eq!(Retries::Limited(0).minus_one(), None);
+        assert_eq!(Retries::Unlimited.minus_one(), Some(Retries::Unlimited));
+    }
+
+    #[test]
     fn a_flush_is_one_command() {
         let mut task = task(IoOp::Flush, 0, 0, Bufs::new(), LIMITS);
         assert_eq!(IoCommand::parse(&task.next_command().unwrap().sqe), Ok(IoCommand::Flush));
-        assert!(task.is_issued());
+        assert!(!task.has_command());
         assert_eq!(task.ended(Status::SUCCESS, 0), Some(Status::SUCCESS));
     }
 }

@@ -68,17 +68,11 @@ fn close_releases_throttled_io() {
 }
 
 #[test]
-fn spdks_method_rounds_keeps_the_rest_and_is_saved() {
+fn limits_are_saved_until_they_are_removed() {
     let mut world = limited(&json!({ "rw_ios_per_sec": 10, "r_mbytes_per_sec": 5 }));
-    assert_eq!(world.saved("bdev")[0].0, "addax_set_qos");
-    world.ok("bdev_set_qos_limit", json!({ "name": "D", "rw_ios_per_sec": 1001 }));
     let (method, params) = world.saved("bdev").remove(0);
-    assert_eq!(
-        json!([method, params["rw_ios_per_sec"], params["r_mbytes_per_sec"]]),
-        json!(["bdev_set_qos_limit", 2000, 5])
-    );
-    assert_eq!(world.call(&method, json!({ "name": "D" })).unwrap_err().code, -22);
-    assert_eq!(world.call(&method, json!({ "name": "E", "rw_ios_per_sec": 1 })).unwrap_err().code, -19);
-    world.ok(&method, json!({ "name": "D", "rw_ios_per_sec": 0, "r_mbytes_per_sec": 0 }));
+    assert_eq!(json!([method, params["limits"]["rw_ios_per_sec"]]), json!(["addax_set_qos", 10]));
+    assert_eq!(world.call(&method, json!({ "name": "E", "limits": {} })).unwrap_err().code, -19);
+    world.ok(&method, json!({ "name": "D", "limits": {} }));
     assert_eq!(world.saved("bdev"), []);
 }

@@ -5,7 +5,6 @@ use serde_json::{Value, json};
 
 use super::subsystems::hex_upper;
 use crate::nvmf::limits::ConnectionLimits;
-use crate::nvmf::masking::Visibility;
 use crate::nvmf::subsystem::{Namespace, Subsystem};
 use crate::nvmf::target::{Target, target};
 use crate::rpc::Methods;
@@ -17,13 +16,6 @@ pub fn register(methods: &mut Methods) {
         let target = target(app);
         let mut entries = Vec::new();
         entries.extend(target.config().map(|params| entry("nvmf_set_config", params)));
-        entries.extend(
-            target.max_subsystems().map(|max| entry("nvmf_set_max_subsystems", json!({ "max_subsystems": max }))),
-        );
-        let [crdt1, crdt2, crdt3] = target.retry_delays();
-        if [crdt1, crdt2, crdt3] != [0; 3] {
-            entries.push(entry("nvmf_set_crdt", json!({ "crdt1": crdt1, "crdt2": crdt2, "crdt3": crdt3 })));
-        }
         if target.limits.get() != ConnectionLimits::default() {
             entries.push(entry("addax_nvmf_set_limits", json!(target.limits.get())));
         }
@@ -71,12 +63,8 @@ fn save_subsystem(subsystem: &Subsystem, entries: &mut Vec<Entry>) {
     }
     subsystem.with_namespaces(|all| {
         let ana = subsystem.config.ana_reporting;
-        for (nsid, namespace) in all {
+        for namespace in all.values() {
             entries.push(entry("nvmf_subsystem_add_ns", namespace_params(nqn, namespace, ana)));
-            if let Visibility::Hosts(hosts) = &namespace.visibility {
-                let add = |host| entry("nvmf_ns_add_host", json!({ "nqn": nqn, "nsid": nsid, "host": host }));
-                entries.extend(hosts.iter().map(add));
-            }
         }
     });
 }
@@ -104,9 +92,6 @@ fn namespace_params(nqn: &str, namespace: &Namespace, ana: bool) -> Value {
         inner["eui64"] = json!(hex_upper(&namespace.eui64));
     }
     inner["uuid"] = json!(namespace.uuid.to_string());
-    if matches!(namespace.visibility, Visibility::Hosts(_)) {
-        inner["no_auto_visible"] = json!(true);
-    }
     if ana {
         inner["anagrpid"] = json!(namespace.ana_group);
     }

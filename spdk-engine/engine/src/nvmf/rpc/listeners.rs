@@ -4,7 +4,7 @@ use engine_rpc::nvme::{SetPaths, SubsystemName};
 use nvme_wire::Nqn;
 use nvme_wire::ana::AnaState;
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{named_subsystem, named_target, refused};
 use crate::nvmf::address::{Address, TransportId};
@@ -68,20 +68,6 @@ struct AddReferral {
     #[serde(default)]
     secure_channel: bool,
     subnqn: Option<String>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RemoveReferral {
-    address: TransportId,
-    tgt_name: Option<String>,
-    subnqn: Option<String>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct TargetOnly {
-    tgt_name: Option<String>,
 }
 
 fn address(id: &TransportId) -> Result<Address, RpcError> {
@@ -189,28 +175,8 @@ fn register_referrals(methods: &mut Methods) {
         target.add_referral(Referral { address, subnqn, secure_channel: refer.secure_channel });
         Ok(json!(true))
     });
-    methods.add("nvmf_discovery_remove_referral", When::Runtime, |app, params| async move {
-        let refer: RemoveReferral = decode(params, invalid_parameters)?;
-        let target = named_target(&app, refer.tgt_name.as_deref())?;
-        let address = address(&refer.address)?;
-        let subnqn = referral_nqn(refer.subnqn.as_deref())?;
-        match target.remove_referral(address, &subnqn) {
-            true => Ok(json!(true)),
-            false => Err(RpcError::internal("Unable to remove a referral.")),
-        }
-    });
-    methods.add("nvmf_discovery_get_referrals", When::Runtime, |app, params| async move {
-        let TargetOnly { tgt_name } = decode(params, invalid_parameters)?;
-        let target = named_target(&app, tgt_name.as_deref())?;
-        Ok(target.referrals().iter().map(referral_json).collect())
-    });
 }
 
 fn referral_nqn(given: Option<&str>) -> Result<Nqn, RpcError> {
     given.map_or_else(|| Ok(Nqn::discovery()), |text| Nqn::new(text).map_err(|_| invalid_parameters()))
-}
-
-fn referral_json(referral: &Referral) -> Value {
-    json!({ "address": referral.address.to_json(), "secure_channel": referral.secure_channel,
-        "subnqn": referral.subnqn.as_str() })
 }

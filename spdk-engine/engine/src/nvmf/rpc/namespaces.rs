@@ -1,17 +1,13 @@
 //! Namespaces of subsystems.
 
-use std::sync::Arc;
-
 use engine_rpc::nvme::{NamespaceName, ReplacePlaceholder};
-use nvme_wire::Nqn;
 use serde::Deserialize;
 use serde_json::json;
 use uuid::Uuid;
 
 use super::{named_subsystem, named_target, refused, subsystem_or_enodev};
-use crate::nvmf::masking::Visibility;
 use crate::nvmf::subsystem::NamespaceParams;
-use crate::rpc::params::{decode, decode_relaxed, invalid_parameters};
+use crate::rpc::params::{decode, decode_relaxed, invalid_parameters, unsupported};
 use crate::rpc::{Methods, RpcError, When};
 
 #[derive(Deserialize)]
@@ -38,24 +34,6 @@ struct Params {
     _hide_metadata: bool,
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct SetGroup {
-    nqn: String,
-    tgt_name: Option<String>,
-    nsid: u32,
-    anagrpid: u32,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct SetVisible {
-    nqn: String,
-    tgt_name: Option<String>,
-    nsid: u32,
-    host: String,
-}
-
 pub fn register(methods: &mut Methods) {
     methods.add("nvmf_subsystem_add_ns", When::Runtime, |app, params| async move {
         let Add { nqn, tgt_name, namespace } = decode_relaxed(params, invalid_parameters)?;
@@ -64,6 +42,9 @@ pub fn register(methods: &mut Methods) {
         if namespace.ptpl_file.is_some() {
             return Err(RpcError::invalid_params("ptpl_file: the target does not support reservations; omit it"));
         }
+        if namespace.no_auto_visible {
+            return Err(unsupported("no_auto_visible", &json!(true)));
+        }
         let params = NamespaceParams {
             nsid: namespace.nsid,
             bdev_name: namespace.bdev_name,
@@ -71,7 +52,6 @@ pub fn register(methods: &mut Methods) {
             eui64: identifier(namespace.eui64.as_deref(), "eui64")?,
             uuid: namespace.uuid,
             ana_group: namespace.anagrpid,
-            visibility: if namespace.no_auto_visible { Visibility::Hosts(Arc::default()) } else { Visibility::All },
         };
         let nsid = subsystem.add_namespace(app.core(), target.registry(), params).await.map_err(|e| refused(&e))?;
         Ok(json!(nsid))
@@ -90,23 +70,6 @@ pub fn register(methods: &mut Methods) {
         subsystem.remove_namespace(app.core(), nsid).await.map_err(|e| refused(&e))?;
         Ok(json!(true))
     });
-    methods.add("nvmf_subsystem_set_ns_ana_group", When::Runtime, |app, params| async move {
-        let SetGroup { nqn, tgt_name, nsid, anagrpid } = decode(params, invalid_parameters)?;
-        let target = named_target(&app, tgt_name.as_deref())?;
-        let subsystem = named_subsystem(&target, &nqn)?;
-        subsystem.set_ana_group(app.core(), nsid, anagrpid).await.map_err(|e| refused(&e))?;
-        Ok(json!(true))
-    });
-    for (method, visible) in [("nvmf_ns_add_host", true), ("nvmf_ns_remove_host", false)] {
-        methods.add(method, When::Runtime, move |app, params| async move {
-            let SetVisible { nqn, tgt_name, nsid, host } = decode(params, invalid_parameters)?;
-            let subsystem = named_subsystem(&*named_target(&app, tgt_name.as_deref())?, &nqn)?;
-            let host =
-                host.parse::<Nqn>().map_err(|error| RpcError::invalid_params(format!("host {host:?}: {error}")))?;
-            subsystem.set_visible(app.core(), nsid, &host, visible).await.map_err(|e| refused(&e))?;
-            Ok(json!(true))
-        });
-    }
 }
 
 /// An identifier of `N` bytes given as hexadecimal digits.

@@ -5,9 +5,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::named_target;
-use crate::nvmf::discovery::Filter;
 use crate::nvmf::options::TransportOptions;
-use crate::rpc::params::{decode, decode_relaxed, invalid_parameters};
+use crate::rpc::params::{decode, decode_relaxed, invalid_parameters, unsupported};
 use crate::rpc::{Methods, RpcError, When};
 
 #[derive(Deserialize)]
@@ -25,23 +24,6 @@ struct Get {
     tgt_name: Option<String>,
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct MaxSubsystems {
-    max_subsystems: u32,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RetryDelays {
-    #[serde(default)]
-    crdt1: u16,
-    #[serde(default)]
-    crdt2: u16,
-    #[serde(default)]
-    crdt3: u16,
-}
-
 /// Parameters of `nvmf_set_config`. Most configure features that this target lacks, such as passthrough to local drives
 /// and poll group masks. They are stored and included in the saved configuration.
 #[derive(Deserialize)]
@@ -53,19 +35,23 @@ struct SetConfig {
     _admin_cmd_passthru: Option<Value>,
     #[serde(rename = "poll_groups_mask")]
     _poll_groups_mask: Option<String>,
-    /// The legacy form: a comma-separated list.
-    discovery_filter: Option<String>,
-    discovery_filters: Option<Vec<Filter>>,
+    #[serde(rename = "discovery_filter")]
+    _discovery_filter: Option<Value>,
+    #[serde(rename = "discovery_filters")]
+    _discovery_filters: Option<Value>,
+    #[serde(rename = "dup_host_policy")]
+    _dup_host_policy: Option<Value>,
     dhchap_digests: Option<Vec<Hash>>,
     dhchap_dhgroups: Option<Vec<Group>>,
-    dup_host_policy: Option<DuplicateHosts>,
 }
 
-#[derive(Deserialize, PartialEq)]
-#[serde(rename_all = "snake_case")]
-enum DuplicateHosts {
-    Allow,
-    RestrictPerListener,
+/// Options of `nvmf_set_config` that are accepted only with SPDK's default value.
+const UNSUPPORTED_CONFIG: [(&str, &str); 3] =
+    [("discovery_filter", "match_any"), ("discovery_filters", "match_any"), ("dup_host_policy", "allow")];
+
+/// Whether a value, or each element of a list, is the default.
+fn is_default(value: &Value, default: &str) -> bool {
+    value.as_array().map_or(value == default, |list| list.iter().all(|element| element == default))
 }
 
 pub fn register(methods: &mut Methods) {
@@ -98,28 +84,19 @@ pub fn register(methods: &mut Methods) {
     });
     methods.add("nvmf_set_config", When::Startup, |app, params| async move {
         let value = params.clone().unwrap_or_else(|| json!({}));
+        for (option, default) in UNSUPPORTED_CONFIG {
+            if let Some(given) = value.get(option).filter(|given| !is_default(given, default)) {
+                return Err(unsupported(option, given));
+            }
+        }
         let config: SetConfig = decode(params, invalid_parameters)?;
         let target = named_target(&app, None)?;
-        let words = config.discovery_filter.iter().flat_map(|words| words.split(','));
-        let older: Vec<Filter> = serde_json::from_value(words.collect()).map_err(|_| invalid_parameters())?;
-        target.discovery_filters.replace(config.discovery_filters.unwrap_or(older));
-        target.restricts_hosts.set(config.dup_host_policy == Some(DuplicateHosts::RestrictPerListener));
         target.dhchap.replace(Algorithms {
             hashes: config.dhchap_digests.unwrap_or(Hash::ALL.into()),
             groups: config.dhchap_dhgroups.unwrap_or(Group::ALL.into()),
         });
         target.set_config(value);
         Ok(json!(true))
-    });
-    methods.add("nvmf_set_max_subsystems", When::Startup, |app, params| async move {
-        let MaxSubsystems { max_subsystems } = decode(params, invalid_parameters)?;
-        if max_subsystems == 0 {
-            return Err(invalid_parameters());
-        }
-        match named_target(&app, None)?.set_max_subsystems(max_subsystems) {
-            true => Ok(json!(true)),
-            false => Err(RpcError::internal("Must not call more than once")),
-        }
     });
     methods.add("addax_nvmf_set_limits", When::Always, |app, params| async move {
         let limits = serde_json::from_value(params.unwrap_or_else(|| json!({})));
@@ -128,10 +105,5 @@ pub fn register(methods: &mut Methods) {
     });
     methods.add("addax_nvmf_get_limits", When::Always, |app, _| async move {
         Ok(json!(named_target(&app, None)?.limits.get()))
-    });
-    methods.add("nvmf_set_crdt", When::Startup, |app, params| async move {
-        let RetryDelays { crdt1, crdt2, crdt3 } = decode(params, invalid_parameters)?;
-        named_target(&app, None)?.set_retry_delays([crdt1, crdt2, crdt3]);
-        Ok(json!(true))
     });
 }

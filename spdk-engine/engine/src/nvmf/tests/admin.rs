@@ -145,15 +145,6 @@ fn ana_states_are_reported_and_enforced() {
     );
     assert_eq!(told(&mut controller), AsyncEvent::AnaChange.dw0());
     assert_eq!(groups(&mut controller), [(1, AnaState::Inaccessible, vec![1])]);
-    // A namespace that changes its group changes its state.
-    engine.ok("nvmf_subsystem_set_ns_ana_group", json!({ "nqn": SUBSYSTEM, "nsid": 1, "anagrpid": 7 }));
-    assert_eq!(told(&mut controller), AsyncEvent::AnaChange.dw0());
-    assert_eq!(groups(&mut controller), [(7, AnaState::NonOptimized, vec![1])]);
-    assert_eq!(queue.io(read, 512, &[]).0.status(), Status::SUCCESS);
-    for (nsid, group) in [(1, 0), (1, 33), (2, 1)] {
-        let params = json!({ "nqn": SUBSYSTEM, "nsid": nsid, "anagrpid": group });
-        assert!(engine.call("nvmf_subsystem_set_ns_ana_group", params).is_err(), "{nsid} {group}");
-    }
     let listeners = engine.ok("nvmf_subsystem_get_listeners", json!({ "nqn": SUBSYSTEM }));
     assert_eq!(listeners[0]["ana_states"][31], json!({ "ana_group": 32, "ana_state": "inaccessible" }));
 }
@@ -180,8 +171,6 @@ fn discovery_shows_what_the_host_may_have() {
     let kinds: Vec<_> = after.entries.iter().map(|e| (e.subtype, e.address().unwrap())).collect();
     assert_eq!(kinds, [(subtype::NVM, engine.addr), (subtype::REFERRAL, "127.0.0.9:8009".parse().unwrap())]);
     assert_eq!(log("nqn.2026-11.io.addax:engine:other:1:1").entries.len(), 1);
-    engine.ok("nvmf_discovery_remove_referral", json!({ "address": address }));
-    assert_eq!(engine.ok("nvmf_discovery_get_referrals", json!({})), json!([]));
 }
 
 #[test]

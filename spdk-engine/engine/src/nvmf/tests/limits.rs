@@ -2,7 +2,6 @@
 
 use nvme_wire::admin::{AdminCommand, GetLogPage, SetFeatures};
 use nvme_wire::command::BlockRange;
-use nvme_wire::discovery::DiscoveryLog;
 use nvme_wire::fabrics::CNTLID_DYNAMIC;
 use nvme_wire::features::{AsyncEvent, fid};
 use nvme_wire::log::{id_table_entry, lid};
@@ -87,26 +86,19 @@ fn page(admin: &mut Queue, lid: u8) -> Vec<u8> {
 }
 
 #[test]
-fn the_configuration_narrows_discovery_and_keeps_twins_out() {
-    let engine = open_to_all();
-    let mut elsewhere = engine.address();
-    elsewhere["traddr"] = json!("127.0.0.9");
-    engine.ok("nvmf_subsystem_add_listener", json!({ "nqn": SUBSYSTEM, "listen_address": elsewhere }));
-    for (config, shown) in [
-        (json!({ "discovery_filter": "match_any" }), 2),
-        (json!({ "discovery_filter": "transport,address" }), 1),
-        (json!({ "discovery_filters": ["svcid"], "dup_host_policy": "restrict_per_listener" }), 2),
+fn options_that_would_restrict_hosts_are_rejected_instead_of_ignored() {
+    let engine = Engine::with_namespace();
+    engine.ok("nvmf_set_config", json!({ "discovery_filter": "match_any", "dup_host_policy": "allow" }));
+    let masked = json!({ "nqn": SUBSYSTEM, "namespace": { "bdev_name": "other", "no_auto_visible": true } });
+    for (method, params, option) in [
+        ("nvmf_set_config", json!({ "discovery_filter": "transport,address" }), "discovery_filter"),
+        ("nvmf_set_config", json!({ "discovery_filters": ["svcid"] }), "discovery_filters"),
+        ("nvmf_set_config", json!({ "dup_host_policy": "restrict_per_listener" }), "dup_host_policy"),
+        ("nvmf_subsystem_add_ns", masked, "no_auto_visible"),
     ] {
-        engine.ok("nvmf_set_config", config);
-        assert_eq!(
-            DiscoveryLog::parse(&page(&mut discovery(&engine, 0), lid::DISCOVERY)).unwrap().entries.len(),
-            shown
-        );
+        let error = engine.call(method, params).unwrap_err();
+        assert!(error.message.contains(option), "{error:?}");
     }
-    let _first = Controller::connect_as(ONE, engine.addr, false, 0);
-    let connect = |addr| Queue::open(addr, false).connect_as(ONE, SUBSYSTEM, 0, CNTLID_DYNAMIC, 0).status();
-    assert_eq!(connect(engine.addr), Status::INTERNAL_ERROR);
-    assert_eq!(connect(([127, 0, 0, 9], engine.addr.port()).into()), Status::SUCCESS);
 }
 
 #[test]

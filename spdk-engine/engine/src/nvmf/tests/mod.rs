@@ -10,7 +10,6 @@ mod host;
 mod io;
 mod limits;
 mod loading;
-mod masking;
 mod outdated;
 mod pending;
 mod probes;

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::bdev::awaited::Once;
-use crate::bdev::{Bufs, crypto, mirror};
+use crate::bdev::{Bufs, mirror};
 use crate::testing::disk::Medium;
 use crate::testing::{Handle, Pending, World, uuid};
 
@@ -50,10 +50,7 @@ struct Rig {
 
 impl Rig {
     fn new(options: &Value) -> Self {
-        let mut world = World::new(2, |methods| {
-            mirror::register(methods);
-            crypto::register(methods);
-        });
+        let mut world = World::new(2, mirror::register);
         let medium = Medium::new(uuid(1), 4096, BLOCKS);
         world.add_disk("a", &medium);
         world.add_disk("meta", &Medium::new(uuid(9), 4096, 16));
@@ -166,18 +163,13 @@ fn a_failed_range_fails_reads_and_writes_until_it_is_loaded() {
 }
 
 #[test]
-fn a_drained_channel_never_writes_what_the_gate_held_below_encryption_on_another_reactor() {
+fn a_drained_channel_never_writes_what_the_gate_held_on_another_reactor() {
     let mut rig = Rig::gated();
-    let key = json!({"cipher": "AES_XTS", "key": "01".repeat(16), "key2": "02".repeat(16), "name": "k"});
-    rig.world.ok("accel_crypto_key_create", key);
-    rig.world.ok("bdev_crypto_create", json!({"base_bdev_name": "m", "name": "c", "key_name": "k"}));
     rig.mark("writable", 0..32);
     rig.medium.late_ns.store(10_000_000, Relaxed);
-    let other = rig.world.open("c", 2).read(70, 1);
-    let host = rig.world.open("c", 2);
+    let other = rig.world.open("m", 2).read(70, 1);
+    let host = rig.world.open("m", 2);
     let writes: Vec<_> = (64..80).map(|lba| host.write(lba, 1, 1)).collect();
-    assert_eq!(host.core.pool().free(4096), host.core.pool().count(4096) / 2);
-    // The first step of this command passes, and the second reaches the gate after the drain has begun.
     let (sink, zeroed) = Once::new();
     host.chan.submit(&host.core, Io::new(IoOp::WriteZeroes, 0, 64, Bufs::new(), sink, 0));
     let drained = Rc::new(Cell::new(None));

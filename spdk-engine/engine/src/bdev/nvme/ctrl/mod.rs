@@ -15,27 +15,28 @@
 //! with a path error until a reset is requested. After `fast_io_fail_timeout_sec`, I/O fails while the attempts
 //! continue. After `ctrlr_loss_timeout_sec`, the controller and its bdevs are removed.
 
-mod paths;
 mod recovery;
 mod session;
 mod table;
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, VecDeque};
-use std::net::SocketAddr;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use futures::channel::oneshot;
 use futures::future::join_all;
+use serde_json::{Value, json};
 
 pub use self::table::{Controllers, State};
 use super::device::NvmeBdev;
 use super::options::{Attach, Timeouts};
 use super::queue::{self, Down};
 use super::shared::Shared;
+use super::task::Retries;
 use crate::app::App;
 use crate::nvme::{Controller, ControllerParams, HostError};
+use crate::nvmf::address::socket_json;
 use crate::reactor::driver::{NANOS_PER_S, Nanos};
 use crate::reactor::{Core, CoreId};
 
@@ -57,9 +58,6 @@ pub struct Ctrl {
     pub attach: Attach,
     pub params: ControllerParams,
     pub timeouts: Timeouts,
-    /// Failover addresses, the current one first. `params` holds the address from the original attach.
-    addresses: RefCell<VecDeque<SocketAddr>>,
-    generate_uuids: bool,
     pub(super) state: Cell<State>,
     session: Cell<u64>,
     /// Number of a session that was lost before it was put into use.
@@ -92,14 +90,12 @@ pub struct Plan {
     pub attach: Attach,
     pub params: ControllerParams,
     pub timeouts: Timeouts,
-    pub retries: i32,
-    pub aborts: bool,
-    pub generate_uuids: bool,
+    pub retries: Retries,
 }
 
 impl Ctrl {
     /// Attaches a controller: connects to it and registers its namespaces. It is added to the table first, so that a
-    /// second call with the same name and address is rejected.
+    /// second call with the same name is rejected.
     ///
     /// # Errors
     /// Fails if the first session cannot be established. No state is left behind.
@@ -109,12 +105,10 @@ impl Ctrl {
         let id = table.fresh_id();
         let ctrl = Rc::new(Self {
             app: app.clone(),
-            shared: Arc::new(Shared::new(id, name.clone(), plan.attach.addax_no_replay, plan.retries, plan.aborts)),
-            addresses: RefCell::new([plan.params.address].into()),
+            shared: Arc::new(Shared::new(id, name.clone(), plan.attach.addax_no_replay, plan.retries)),
             attach: plan.attach,
             params: plan.params,
             timeouts: plan.timeouts,
-            generate_uuids: plan.generate_uuids,
             state: Cell::new(State::Resetting),
             session: Cell::new(0),
             broken: Cell::new(0),
@@ -129,7 +123,7 @@ impl Ctrl {
             scanning: Cell::new(0),
             scan_again: Cell::new(false),
         });
-        table.by_name.borrow_mut().entry(name.clone()).or_default().push(Rc::clone(&ctrl));
+        table.by_name.borrow_mut().insert(name.clone(), Rc::clone(&ctrl));
         match ctrl.bring_up().await {
             Ok(()) => {
                 tracing::info!(controller = name, address = %ctrl.params.address, "attached");
@@ -153,10 +147,6 @@ impl Ctrl {
 
     pub(super) fn controller(&self) -> Option<Rc<Controller>> {
         self.controller.borrow().clone()
-    }
-
-    pub(super) fn generates_uuids(&self) -> bool {
-        self.generate_uuids
     }
 
     /// Starts a scan and returns the current session's number. If a scan is already running, marks it for repetition
@@ -193,6 +183,14 @@ impl Ctrl {
     #[must_use]
     pub fn device_names(&self) -> Vec<String> {
         self.bdevs.borrow().values().map(|device| device.name().to_owned()).collect()
+    }
+
+    /// Returns the controller's address as an SPDK transport ID.
+    #[must_use]
+    pub fn trid(&self) -> Value {
+        let mut trid = socket_json(self.params.address);
+        trid["subnqn"] = json!(self.params.subnqn);
+        trid
     }
 
     /// Returns the controller ID of the current session.
@@ -233,7 +231,6 @@ impl Ctrl {
         if self.controller.borrow().is_none() {
             self.post_all(Down::Failed);
         }
-        self.leave_shared_devices().await;
         let devices: Vec<_> = std::mem::take(&mut *self.bdevs.borrow_mut()).into_values().collect();
         let core = self.core().clone();
         let removing = devices.iter().map(|device| self.app.registry().unregister(&core, device.name()));
@@ -249,11 +246,8 @@ impl Ctrl {
         }
         let table = Controllers::of(&core);
         let mut by_name = table.by_name.borrow_mut();
-        if let Some(paths) = by_name.get_mut(&self.shared.name) {
-            paths.retain(|other| !Rc::ptr_eq(other, self));
-            if paths.is_empty() {
-                by_name.remove(&self.shared.name);
-            }
+        if by_name.get(&self.shared.name).is_some_and(|listed| Rc::ptr_eq(listed, self)) {
+            by_name.remove(&self.shared.name);
         }
     }
 }
@@ -300,21 +294,6 @@ pub fn probe_liveness(core: &Core, id: u64, session: u64) {
     let controller = ctrl.controller().filter(|_| ctrl.state.get() == State::Enabled && ctrl.session.get() == session);
     if let Some(controller) = controller {
         controller.probe_liveness(core, LIVENESS_PROBE_NS);
-    }
-}
-
-/// Rescans after a data core has received a path error, because the ANA states may have changed.
-pub fn rescan_after_path_error(core: &Core, id: u64) {
-    if let Some(ctrl) = Controllers::by_id(core, id) {
-        core.spawn(async move { ctrl.scan_after_event().await });
-    }
-}
-
-/// Aborts a command of `session`, identified by queue ID and command ID, that has timed out on a data core.
-pub async fn abort(core: Core, id: u64, session: u64, (qid, cid): (u16, u16)) {
-    let ctrl = Controllers::by_id(&core, id).filter(|ctrl| ctrl.session.get() == session);
-    if let Some(controller) = ctrl.and_then(|ctrl| ctrl.controller()) {
-        controller.abort(&core, qid, cid).await;
     }
 }
 

@@ -21,7 +21,6 @@ impl Ctrl {
         match self.state.get() {
             State::Enabled => {
                 tracing::warn!(controller = self.shared.name, loss, "session lost");
-                self.fail_over();
                 self.start_recovery();
             }
             // The users of the bdevs must close them, so no I/O may wait for another session.
@@ -48,7 +47,6 @@ impl Ctrl {
             return self.stop_reconnecting().await;
         }
         let mut quick = QUICK_RETRY_NS;
-        let mut attempts = 0;
         // A target can be away for months, so only rounds 1, 2, 4 and so on are logged.
         let mut round = 1_u64;
         while !self.is_deleting() {
@@ -57,18 +55,6 @@ impl Ctrl {
             if self.is_deleting() {
                 break;
             }
-            attempts += 1;
-            if let Err(error) = &outcome {
-                self.fail_over();
-                // Try every address before backing off.
-                if attempts < self.addresses().len() {
-                    if round.is_power_of_two() {
-                        tracing::warn!(controller = self.shared.name, %error, "reconnect failed; trying the next address");
-                    }
-                    continue;
-                }
-            }
-            attempts = 0;
             self.notify_waiters(outcome.is_ok());
             let Err(error) = outcome else {
                 tracing::info!(controller = self.shared.name, "session restored");

@@ -33,10 +33,10 @@ impl Ctrl {
     async fn make_session(self: &Rc<Self>, session: u64) -> Result<(), HostError> {
         let core = self.core().clone();
         let net = Rc::clone(self.app.net());
-        let controller = Controller::connect(&core, &*net, self.next_params()).await?;
+        let controller = Controller::connect(&core, &*net, self.params.clone()).await?;
         *self.controller.borrow_mut() = Some(Rc::clone(&controller));
         self.check(session)?;
-        self.shared.learn(&controller, &self.trid(controller.params().address));
+        self.shared.learn(&controller, &self.trid());
         controller.watch(&core, Rc::new(SessionEvents { ctrl: Rc::downgrade(self), session }));
         // This precedes the I/O queues, so that an lvstore never trusts a read or a flush of the new session.
         for device in self.bdevs.borrow().values().filter(|_| !self.shared.no_replay) {

@@ -11,8 +11,7 @@ use crate::reactor::Core;
 /// All attached controllers, and the module's options.
 #[derive(Default)]
 pub struct Controllers {
-    /// Controllers by name, one per path, oldest first. No list is empty.
-    pub by_name: RefCell<BTreeMap<String, Vec<Rc<Ctrl>>>>,
+    pub by_name: RefCell<BTreeMap<String, Rc<Ctrl>>>,
     pub options: RefCell<Options>,
     next_id: Cell<u64>,
 }
@@ -23,20 +22,20 @@ impl Controllers {
         core.local(Self::default)
     }
 
-    /// Returns the controllers with this name.
+    /// Returns the controller with this name.
     #[must_use]
-    pub fn paths(&self, name: &str) -> Vec<Rc<Ctrl>> {
-        self.by_name.borrow().get(name).cloned().unwrap_or_default()
+    pub fn named(&self, name: &str) -> Option<Rc<Ctrl>> {
+        self.by_name.borrow().get(name).cloned()
     }
 
     /// Returns all controllers.
     #[must_use]
     pub fn all(&self) -> Vec<Rc<Ctrl>> {
-        self.by_name.borrow().values().flatten().cloned().collect()
+        self.by_name.borrow().values().cloned().collect()
     }
 
     pub(super) fn by_id(core: &Core, id: u64) -> Option<Rc<Ctrl>> {
-        Self::of(core).by_name.borrow().values().flatten().find(|c| c.shared.id == id).cloned()
+        Self::of(core).by_name.borrow().values().find(|c| c.shared.id == id).cloned()
     }
 
     /// Allocates a new controller ID.

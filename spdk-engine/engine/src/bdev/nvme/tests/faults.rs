@@ -8,9 +8,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use nvme_wire::Status;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::{DATA, Engine, WRITE, bufs, engine, get, pattern, put, start};
+use super::{DATA, WRITE, bufs, engine, get, pattern, put, start};
 use crate::bdev::IoOp;
 use crate::bdev::nvme::options::DEFAULT_DEADLINE_NS;
 use crate::reactor::driver::NANOS_PER_MS;
@@ -67,8 +67,6 @@ fn io_survives_resets_under_load() {
             resets += 1;
         }
         assert!(resets > 0);
-        let paths = engine.ok("bdev_nvme_get_io_paths", json!({})).await;
-        assert_eq!(paths, json!({ "poll_groups": [] }), "no core has a channel any more");
     });
 }
 
@@ -163,53 +161,6 @@ fn a_missed_deadline_loses_the_session() {
             .await;
         assert!(status.is(Status::HOST_PATHING_ERROR), "{status}");
         engine.until_state(|state| state == "enabled").await;
-    });
-}
-
-/// Requires a target whose writes never complete unless they are aborted.
-pub async fn aborts_and_keeps_its_session(engine: &Engine, attach: Value) {
-    let options = json!({ "timeout_us": 1_500_000, "timeout_admin_us": 30_000_000, "action_on_timeout": "abort" });
-    engine.ok("bdev_nvme_set_options", options).await;
-    engine.ok("bdev_nvme_attach_controller", attach).await;
-    let before = engine.ok("bdev_nvme_get_controllers", json!({})).await;
-    let work = |core: Core, chan| async move {
-        for write in [0, 1, 2].map(|lba| start(&core, &chan, WRITE, lba, 1, bufs(&[1; 512]))) {
-            assert!(write.await.unwrap().is(Status::ABORTED_BY_REQUEST));
-        }
-        get(&core, &chan, 9, 512, 512).await.unwrap();
-    };
-    engine.on_channel("Nn1", work).await;
-    assert_eq!(engine.ok("bdev_nvme_get_controllers", json!({})).await, before);
-}
-
-#[test]
-fn overdue_commands_are_aborted() {
-    engine(|engine| async move {
-        engine.serve_slow().await;
-        let never = json!({ "delay_bdev_name": "D0", "latency_type": "avg_write", "latency_us": 3_600_000_000_u64 });
-        engine.ok("bdev_delay_update_latency", never).await;
-        aborts_and_keeps_its_session(&engine, engine.attach_params(json!({}))).await;
-    });
-}
-
-/// Neither the command nor its Abort gets a response.
-#[test]
-fn unanswered_abort_loses_the_session() {
-    engine(|engine| async move {
-        let options = json!({ "timeout_us": 500_000, "timeout_admin_us": 50_000_000, "action_on_timeout": "abort",
-            "keep_alive_timeout_ms": 0, "tcp_connect_timeout_ms": 2000 });
-        engine.ok("bdev_nvme_set_options", options).await;
-        engine.serve(512).await;
-        let relay = Relay::start(engine.port);
-        engine.attach(json!({ "trsvcid": relay.port.to_string() })).await;
-        let began = engine.app.core().now();
-        let work = move |core: Core, chan| async move {
-            put(&core, &chan, 0, &[1; 512], 512).await;
-            relay.still.store(true, Ordering::SeqCst);
-            put(&core, &chan, 0, &[2; 512], 512).await
-        };
-        assert_eq!(engine.on_channel("Nn1", work).await, Status::HOST_PATHING_ERROR);
-        assert!(engine.app.core().now() - began < 50_000 * NANOS_PER_MS, "only the Abort has missed its deadline");
     });
 }
 

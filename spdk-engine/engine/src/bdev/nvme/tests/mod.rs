@@ -8,7 +8,6 @@
 mod auth;
 mod direct;
 mod faults;
-mod multipath;
 mod own;
 mod spdk;
 mod tls;

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use futures::channel::oneshot;
 use nvme_wire::Status;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{DATA, HOST, NQN, WRITE, bufs, engine, exercise, get, pattern, put, start};
 use crate::bdev::registry::BdevEvent;
@@ -56,7 +56,8 @@ fn objects_and_errors_are_spdks() {
         let attach = |more| engine.rpc("bdev_nvme_attach_controller", engine.attach_params(more));
         assert_eq!(code(attach(json!({})).await), -114);
         assert_eq!(code(attach(json!({ "multipath": "disable" })).await), -114);
-        assert_eq!(code(attach(json!({ "subnqn": "nqn.2016-06.io.spdk:other" })).await), -22);
+        assert_eq!(code(attach(json!({ "subnqn": "nqn.2016-06.io.spdk:other" })).await), -114);
+        assert_eq!(code(attach(json!({ "trsvcid": "1", "multipath": "multipath" })).await), -114);
         assert_eq!(code(attach(json!({ "name": "O", "trtype": "nonsense" })).await), -22);
         assert_eq!(code(attach(json!({ "name": "O", "trtype": "RDMA" })).await), -19);
         assert_eq!(code(attach(json!({ "name": "O", "reconnect_delay_sec": 1 })).await), -22);
@@ -74,6 +75,37 @@ fn objects_and_errors_are_spdks() {
         let attach = saved.iter().find(|(method, _)| method == "bdev_nvme_attach_controller").unwrap();
         engine.ok("bdev_nvme_detach_controller", json!({ "name": "N" })).await;
         assert_eq!(engine.ok(&attach.0, attach.1.clone()).await, json!(["Nn1"]));
+    });
+}
+
+#[test]
+fn io_waits_while_its_namespace_is_inaccessible_but_a_mirrors_leg_fails() {
+    engine(|engine| async move {
+        // Without retries, a write that does not wait fails at its first completion.
+        engine.ok("bdev_nvme_set_options", json!({ "bdev_retry_count": 0 })).await;
+        engine.serve(512).await;
+        engine.ok("nvmf_delete_subsystem", json!({ "nqn": NQN })).await;
+        engine.ok("nvmf_create_subsystem", json!({ "nqn": NQN, "allow_any_host": true, "ana_reporting": true })).await;
+        engine.add_namespace("M0").await;
+        engine.listener(true).await;
+        engine.attach(json!({ "hostnqn": "nqn.2026-11.io.addax:host:plain" })).await;
+        engine.attach(json!({ "name": "L", "addax_no_replay": true })).await;
+        let set_state = |state: &str| {
+            let params = json!({ "nqn": NQN, "listen_address": engine.listen_address(), "ana_state": state });
+            engine.ok("nvmf_subsystem_listener_set_ana_state", params)
+        };
+        set_state("inaccessible").await;
+        let write = |core, chan| async move { put(&core, &chan, 0, &[1; 512], 512).await };
+        assert_eq!(engine.on_channel("Ln1", write).await, Status::ANA_INACCESSIBLE);
+        let restore = async {
+            let completed = |group: &Value| group["completed_nvme_io"].as_u64().unwrap();
+            let total = |stats: Value| stats["poll_groups"].as_array().unwrap().iter().map(completed).sum::<u64>();
+            while total(engine.ok("nvmf_get_stats", json!({})).await) < 2 {
+                engine.app.core().sleep(NANOS_PER_MS).await;
+            }
+            set_state("optimized").await;
+        };
+        assert_eq!(futures::future::join(engine.on_channel("Nn1", write), restore).await.0, Status::SUCCESS);
     });
 }
 

@@ -7,8 +7,6 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::faults::aborts_and_keeps_its_session;
-use super::multipath::Paths;
 use super::{HOST, NQN, engine, exercise, get, pattern, put};
 
 /// A running `spdk_tgt` with one subsystem, stopped when dropped.
@@ -132,32 +130,4 @@ fn sessions_with_an_spdk_target_are_restored_and_namespaces_followed() {
         spdk.rpc("nvmf_subsystem_remove_ns", json!({ "nqn": NQN, "nsid": 2 }));
         engine.until(move || registry.find("Sn2").is_none()).await;
     });
-}
-
-#[test]
-#[ignore = "needs SPDK_DIR"]
-fn several_paths_to_an_spdk_target() {
-    let spdk = Spdk::start();
-    spdk.serve();
-    engine(|engine| async move {
-        let paths = Paths::serve(&engine, async |method: &str, params| spdk.rpc(method, params)).await;
-        paths.follow_ana_states_losses_and_preferences().await;
-        paths.fail_over().await;
-    });
-}
-
-#[test]
-#[ignore = "needs SPDK_DIR"]
-fn spdk_target_aborts_overdue_commands() {
-    let spdk = Spdk::start();
-    spdk.serve();
-    spdk.rpc("nvmf_subsystem_remove_ns", json!({ "nqn": NQN, "nsid": 1 }));
-    let hour = 3_600_000_000_u64;
-    let slow = json!({ "name": "D0", "base_bdev_name": "M0", "avg_read_latency": 0, "p99_read_latency": 0,
-        "avg_write_latency": hour, "p99_write_latency": hour });
-    spdk.rpc("bdev_delay_create", slow);
-    spdk.rpc("nvmf_subsystem_add_ns", json!({ "nqn": NQN, "namespace": { "bdev_name": "D0", "nsid": 1 } }));
-    engine(
-        |engine| async move { aborts_and_keeps_its_session(&engine, spdk.attach_params(&json!({ "name": "N" }))).await },
-    );
 }

@@ -5,13 +5,14 @@ use std::io;
 use std::net::SocketAddr;
 
 use engine_tls::Key;
+use nvme_auth::Algorithms;
 use nvme_auth::psk::Psk;
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
 use super::{Engine, HOST, NQN, engine, exercise};
 use crate::bdev::nvme::ctrl::Controllers;
-use crate::keyring::{HostKeys, tls_key};
+use crate::keyring::{self, HostKeys, KeyNames, tls_key};
 use crate::nvme::{Controller, ControllerParams, HostError};
 use crate::nvmf::target::target;
 use crate::reactor::net::{Listener, Net, Piece, Stream, pair};
@@ -53,7 +54,7 @@ impl Engine {
     }
 
     fn params(&self) -> ControllerParams {
-        Controllers::of(self.app.core()).paths("N").remove(0).params.clone()
+        Controllers::of(self.app.core()).named("N").unwrap().params.clone()
     }
 
     fn saved(&self) -> String {
@@ -175,35 +176,40 @@ fn handshake_authenticates_one_host_to_one_subsystem() {
 }
 
 #[test]
-fn keys_are_replaced_at_both_ends_while_the_session_stays() {
+fn the_target_replaces_keys_and_reauthenticates_while_the_session_stays() {
     engine(|engine| async move {
         engine.serve(512).await;
         let _files = engine.add_keys().await;
         let demand = |key| engine.ok("nvmf_subsystem_set_keys", json!({ "nqn": NQN, "host": HOST, "dhchap_key": key }));
-        let take = |key| engine.rpc("bdev_nvme_set_keys", json!({ "name": "N", "dhchap_key": key }));
         demand("chap").await;
         engine.demand(Some("sha256")).await;
         let first =
             json!({ "psk": "sha256", "dhchap_key": "chap", "ctrlr_loss_timeout_sec": -1, "reconnect_delay_sec": 1 });
         assert!(engine.attaches(first).await);
         let session = engine.ok("bdev_nvme_get_controllers", json!({})).await;
+        let ctrl = Controllers::of(engine.app.core()).named("N").unwrap();
+        let keys = &ctrl.params.keys;
+        // Linux reauthenticates when it gets a new key. The product's initiator never does.
+        let take = async |key: &str| {
+            let terms = keyring::dhchap_params(&engine.app, (HOST, NQN), (Some(key), None), Algorithms::default());
+            keys.set(KeyNames { dhchap_key: Some(key.to_owned()), dhchap_ctrlr_key: None }, terms.unwrap());
+            ctrl.controller().unwrap().reauthenticate(engine.app.core()).await
+        };
         let rotate = async {
             engine.until(|| target(&engine.app).subsystem(NQN).unwrap().controllers()[0].queues().len() == 1).await;
             engine.demand(Some("sha384")).await;
-            engine.ok("addax_nvme_set_psk", json!({ "name": "N", "psk": "sha384" })).await;
+            keys.set_psk(keyring::psk(&engine.app, (HOST, NQN), Some("sha384")).unwrap());
         };
         futures::join!(engine.on_channel("Nn1", |core, chan| exercise(core, chan, 512)), rotate);
         demand("chap2").await;
         take("chap2").await.unwrap();
-        assert!(take("missing").await.is_err());
         // A new queue uses the new keys.
         engine.on_channel("Nn1", |core, chan| exercise(core, chan, 512)).await;
         assert_eq!(engine.ok("bdev_nvme_get_controllers", json!({})).await, session);
 
-        assert_eq!(take("chap").await.unwrap_err().code, -i64::from(libc::EACCES));
-        engine.ok("bdev_nvme_reset_controller", json!({ "name": "N" })).await;
         let saved = engine.saved();
         assert_eq!(saved.matches(r#""psk":"sha384","dhchap_key":"chap2""#).count(), 2, "{saved}");
+        assert!(matches!(take("chap").await, Err(HostError::Authentication(_))));
     });
 }
 
@@ -276,7 +282,7 @@ fn authentication_generates_the_psk_for_a_secure_listener() {
         assert!(engine.saved().contains(r#""addax_concatenate":true"#));
 
         let generated =
-            Controllers::of(engine.app.core()).paths("N")[0].controller().unwrap().params().keys.psk().unwrap();
+            Controllers::of(engine.app.core()).named("N").unwrap().controller().unwrap().params().keys.psk().unwrap();
         let key = || tls_key(generated.offer(HOST, NQN).unwrap());
         engine.connect_by(key(), HOST, NQN).await.unwrap();
         engine.ok("nvmf_subsystem_add_host", json!({ "nqn": NQN, "host": OTHER, "dhchap_key": "chap" })).await;
