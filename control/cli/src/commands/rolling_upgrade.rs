@@ -92,7 +92,7 @@ async fn check(cx: &Context, limit: Duration) -> Result<()> {
         match checks.as_ref().map(|checks| checks.iter().find(|check| check.failed.is_some())) {
             Ok(None) => {
                 bar.finish_and_clear();
-                return poll(upgrade::warn_of_checksums(&cx.client)).await;
+                return Ok(());
             }
             _ if Instant::now() >= until => {
                 bar.finish_and_clear();

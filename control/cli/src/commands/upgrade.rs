@@ -7,10 +7,11 @@ use std::time::Duration;
 use addax_cluster_controller::Rollout;
 use addax_plan::model::action::Kind;
 use addax_plan::model::observed::{Observed, Tabled};
+use addax_plan::upgrade::removed::{self, StoredObjects};
 use addax_plan::upgrade::{self, Check};
 use anyhow::{Context as _, Result, ensure};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
-use kube::api::{ListParams, Patch, PatchParams};
+use kube::api::{DynamicObject, ListParams, Patch, PatchParams};
 use kube::{Api, Client, ResourceExt};
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -21,17 +22,22 @@ use crate::output::{self, Format};
 
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
-/// Reads all objects of these kinds, which verifies that this release can parse them. Kinds that are new in this
-/// release may be missing.
+/// Parses an object and adds it to `observed`.
+fn parse_into(observed: &mut Observed, kind: Kind, object: DynamicObject) -> Result<()> {
+    let unreadable = format!("this release cannot read {} {}", kind.as_str(), object.name_any());
+    addax_plan::with_kind!(kind, K => {
+        K::table_mut(observed).put(Arc::new(object.try_parse().context(unreadable)?));
+    });
+    Ok(())
+}
+
+/// Reads all objects of these kinds. Kinds that are new in this release may be missing.
 async fn observe(client: &Client, kinds: &[Kind]) -> Result<Observed> {
     let mut observed = Observed::default();
     for (info, (_, objects)) in addax_api::KINDS.iter().zip(all_kinds(client)) {
         let Some(kind) = kinds.iter().find(|kind| kind.as_str() == info.kind) else { continue };
         for object in ignore_not_found(objects.list(&ListParams::default()).await)?.into_iter().flatten() {
-            let unreadable = format!("this release cannot read {} {}", info.kind, object.name_any());
-            addax_plan::with_kind!(kind, K => {
-                K::table_mut(&mut observed).put(Arc::new(object.try_parse().context(unreadable)?));
-            });
+            parse_into(&mut observed, *kind, object)?;
         }
     }
     Ok(observed)
@@ -86,22 +92,32 @@ fn has_fields(installed: &Value, wanted: &Value) -> bool {
 }
 
 /// Runs the checks that must pass before an upgrade to this release.
+///
+/// An object that this release cannot parse fails one check, and does not prevent the others. If a removed value is the
+/// cause, the check for that removal therefore names the object too, together with the remedy.
 pub(super) async fn checks_before(client: &Client) -> Result<Vec<Check>> {
-    Ok(upgrade::before(&observe(client, &Kind::ALL).await?, RELEASE))
-}
-
-/// Names the volumes that lack checksums with this release.
-pub(super) async fn warn_of_checksums(client: &Client) -> Result<()> {
-    if let Some(warning) = upgrade::checksum_warning(&observe(client, &[Kind::Volume, Kind::Replica]).await?) {
-        eprintln!("warning: {warning}");
+    let mut stored = StoredObjects::default();
+    let mut observed = Observed::default();
+    let mut unreadable = Vec::new();
+    for (info, (_, objects)) in addax_api::KINDS.iter().zip(all_kinds(client)) {
+        let kind = Kind::ALL.into_iter().find(|kind| kind.as_str() == info.kind);
+        for object in ignore_not_found(objects.list(&ListParams::default()).await)?.into_iter().flatten() {
+            stored.insert(info.kind, &object.name_any(), serde_json::to_value(&object)?);
+            if let Some(Err(error)) = kind.map(|kind| parse_into(&mut observed, kind, object)) {
+                unreadable.push(format!("{error:#}"));
+            }
+        }
     }
-    Ok(())
+    let mut checks = upgrade::before(&observed, RELEASE);
+    checks.extend(removed::checks(&stored));
+    let failed = (!unreadable.is_empty()).then(|| unreadable.join("\n"));
+    checks.push(Check { check: "all objects are readable", failed });
+    Ok(checks)
 }
 
 pub async fn before(cx: &Context) -> Result<()> {
     super::hosts::warn_of_nbd_clients(&cx.client, |_| true).await;
     let checks = checks_before(&cx.client).await?;
-    warn_of_checksums(&cx.client).await?;
     report(&checks, cx.format)
 }
 
@@ -134,7 +150,6 @@ pub async fn after(cx: &Context, seconds: u32) -> Result<()> {
         }
     }
     bar.finish_and_clear();
-    warn_of_checksums(&cx.client).await?;
     report(&checks, cx.format)
 }
 

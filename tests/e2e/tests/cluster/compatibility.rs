@@ -26,6 +26,10 @@ const NODES: u32 = 3;
 /// The block that is corrupted in volumes of the crashed node.
 const CORRUPT: Range<usize> = 32 * KIB..36 * KIB;
 
+/// The parts of the API that version 0.3 has removed (ADR 99), as lines of `api.txt`. A field and each of its values and
+/// subfields have a line of their own.
+const REMOVED_IN_0_3: &str = include_str!("../../../compatibility/removed-in-0.3.txt");
+
 /// SHA-256 digests of the expected contents, by name.
 type Digests = BTreeMap<String, String>;
 
@@ -363,9 +367,14 @@ fn api() -> BTreeSet<String> {
 #[ignore = "needs ADDAX_BIN_DIR"]
 fn the_api_keeps_the_fields_of_every_release() {
     let current = api();
+    let removed: BTreeSet<&str> =
+        REMOVED_IN_0_3.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
+    let present: Vec<&str> = removed.iter().copied().filter(|line| current.contains(*line)).collect();
+    assert!(present.is_empty(), "these parts of the API are listed as removed, but still exist: {present:#?}");
     for (release, _) in releases() {
         let recorded = fs::read_to_string(release.join("api.txt")).unwrap();
-        let lost: Vec<&str> = recorded.lines().filter(|line| !current.contains(*line)).collect();
+        let lost: Vec<&str> =
+            recorded.lines().filter(|line| !current.contains(*line) && !removed.contains(line)).collect();
         assert!(lost.is_empty(), "these parts of the API in {} were removed or changed: {lost:#?}", release.display());
     }
 }

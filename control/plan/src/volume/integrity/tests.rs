@@ -211,7 +211,6 @@ fn a_verification_waits_for_the_snapshots_of_a_replica_that_restarts() {
 #[test]
 fn a_replica_without_checksums_is_named_unless_they_are_disabled() {
     let mut seen = attached();
-    assert!(crate::upgrade::checksum_warning(&seen).is_some(), "the replicas of version 0.1 report nothing");
     report(&mut seen, ChecksumState::Unavailable, None);
     let message = |seen: &Observed| {
         let status = step_at(seen, 0).0.volumes.get("v")?.status.clone()?;
@@ -219,7 +218,7 @@ fn a_replica_without_checksums_is_named_unless_they_are_disabled() {
     };
     assert_eq!(message(&seen).unwrap(), "replica b has no checksums: why");
     change(&mut seen, |v| v.spec.checksums = false);
-    assert_eq!((message(&seen), crate::upgrade::checksum_warning(&seen)), (None, None));
+    assert_eq!(message(&seen), None);
 }
 
 #[test]

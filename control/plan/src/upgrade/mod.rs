@@ -9,6 +9,8 @@
 //! *Invariant.* Data safety does not depend on this module, because a volume treats the switch as a process crash. The
 //! ordering only keeps I/O pauses short.
 
+pub mod removed;
+
 use addax_api::engine::Mode;
 use addax_api::instance_manager::CONDITION_CURRENT;
 use addax_api::node::CONDITION_READY;
@@ -198,28 +200,6 @@ pub fn before(observed: &Observed, version: &str) -> Vec<Check> {
         }),
         volumes("no volume is being reverted", &|_, status| status.reverting().is_some()),
     ]
-}
-
-/// Returns a warning that names every volume whose checksums this release cannot keep on its current disks. It does not
-/// block the upgrade, because the disks can be upgraded only afterwards.
-pub fn checksum_warning(observed: &Observed) -> Option<String> {
-    let lacks = |replica: &Replica| {
-        let report = replica.status.as_ref().and_then(|status| status.integrity.as_ref());
-        report.is_none_or(|report| report.checksums == addax_api::integrity::ChecksumState::Unavailable)
-    };
-    let affected = observed
-        .volumes
-        .entries()
-        .filter(|(name, volume)| volume.spec.checksums && observed.replicas.of_volume(name).any(lacks));
-    let names: Vec<&str> = affected.map(|(name, _)| name).collect();
-    (!names.is_empty()).then(|| {
-        format!(
-            "with this release, these volumes have no checksums until their disks have the redundant format: {}. When all \
-             nodes are upgraded, run `addax disk upgrade NODE DISK` for each disk, which also imports the existing \
-             checksums. `addax volume show` then names any disk that remains",
-            names.join(", ")
-        )
-    })
 }
 
 /// Runs the checks that must pass after release `version` is installed.
