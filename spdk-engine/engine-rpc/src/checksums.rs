@@ -55,13 +55,3 @@ pub struct Verified {
     pub failed_blocks: u64,
     pub unknown_blocks: u64,
 }
-
-/// Parameters of `addax_lvol_import_checksums`, which stores checksums where they are unknown.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct ImportChecksums {
-    pub name: String,
-    pub offset: u64,
-    /// The CRC-32C of each consecutive block of 4 KiB.
-    pub checksums: Vec<Option<u32>>,
-}

@@ -104,7 +104,6 @@ pub use crate::events::{
     Input, IoId, LegError, LegId, LegIo, MetaOp, Nanos, Op, Payload, RevertError, SnapshotError, StopReason, UpdateId,
     UpdateOutcome, UpdateReason,
 };
-pub use crate::format::checksum;
 #[cfg(feature = "injected-bugs")]
 pub use crate::injected_bugs::InjectedBug;
 pub use crate::integrity::scrub::{Found, ScrubStatus};

@@ -49,13 +49,7 @@ impl Identity {
             expected: None,
             head: None,
             keys: self.keys.clone(),
-            legacy_engine: false,
         }
-    }
-
-    /// Like [`Self::promotion`], for an engine whose mirror runs in `plane`.
-    pub(super) fn promotion_on(&self, plane: &Plane) -> Promotion {
-        Promotion { legacy_engine: plane.is_version_0_1(), ..self.promotion() }
     }
 }
 

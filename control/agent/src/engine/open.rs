@@ -384,8 +384,7 @@ async fn promote_and_attach(
         check_not_emptied(attempt, identity, &member, members, known).await?;
     }
     // Fence only after the check above, because fencing clears the `fresh` flag that identifies an emptied replica.
-    let promoted =
-        attempt.peers.promote(&member, Promotion { head: Some(head), ..identity.promotion_on(&attempt.plane) }).await?;
+    let promoted = attempt.peers.promote(&member, Promotion { head: Some(head), ..identity.promotion() }).await?;
     let moved = moved_member(&attempt.desired.borrow(), &promoted);
     lock(known).moved.extend(moved.clone());
     let member = moved.unwrap_or(member);

@@ -194,7 +194,16 @@ impl Replicas {
             return Err(invalid("offset", &offset.to_string(), allowed));
         }
         let data = connection.read(offset, vec![0; length]).await.map_err(|error| unreadable(name, &error))?;
-        Ok(pb::HashSnapshotResponse { checksums: data.chunks(BLOCK_BYTES).map(mirror_core::checksum).collect() })
+        Ok(pb::HashSnapshotResponse { checksums: data.chunks(BLOCK_BYTES).map(block_checksum).collect() })
+    }
+}
+
+/// Returns the checksum of a block in a `HashSnapshot` response. Agents of different versions compare these values, so
+/// the CRCs 0 and 1 must stay mapped to 2 and 3.
+fn block_checksum(block: &[u8]) -> u32 {
+    match crc_fast::crc32_iscsi(block) {
+        crc @ (0 | 1) => crc + 2,
+        crc => crc,
     }
 }
 

@@ -120,8 +120,6 @@ pub struct Promotion {
     pub head: Option<DesiredHead>,
     /// Keys with which the engine must authenticate.
     pub keys: Keys,
-    /// Whether the engine has version 0.1, which cannot restore checksums after a power loss.
-    pub legacy_engine: bool,
 }
 
 /// The head that a fenced replica must serve.

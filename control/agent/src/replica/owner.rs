@@ -756,7 +756,6 @@ impl ReplicaOwner {
             activated_epoch: promotion.epoch,
             activated_incarnation: Some(promotion.instance.clone()),
             activated_by: caller,
-            legacy_engine: promotion.legacy_engine,
             lineage: Some(promotion.lineage.clone()),
             ..record.clone()
         };
@@ -785,9 +784,6 @@ impl ReplicaOwner {
             self.reexport().await?;
         }
         self.reconcile_checksums().await;
-        if let Some(error) = self.checksums.error.clone().filter(|_| promotion.legacy_engine) {
-            return Err(error);
-        }
         // Admit the new engine last, when its epoch is durable and the export serves the requested head.
         let host = host_nqn(&promotion.volume, promotion.epoch, &promotion.instance);
         self.is_shut_out = false;

@@ -85,7 +85,7 @@ impl Peers {
             epoch: promotion.epoch,
             engine_incarnation: promotion.instance,
             lineage: promotion.lineage,
-            restores_checksums: !promotion.legacy_engine,
+            restores_checksums: true,
             expected_boot_id: promotion.expected,
             head: promotion.head.as_ref().map(|desired| desired.head.clone()),
             head_parent: promotion.head.as_ref().map(|desired| desired.of.clone()).unwrap_or_default(),
@@ -175,7 +175,7 @@ impl Peers {
         call_result(tokio::time::timeout(CALL_DEADLINE, client.prepare_head(request)).await)
     }
 
-    /// Calls `PrepareFallback` for the admitted engine. An agent of version 0.1 yields the default response.
+    /// Calls `PrepareFallback` for the admitted engine.
     pub(crate) async fn prepare_fallback(
         &self,
         member: &DesiredMember,
@@ -193,16 +193,7 @@ impl Peers {
             return tokio::time::timeout(CALL_DEADLINE, self.local.prepare_fallback(request)).await.map_err(late)?;
         }
         let mut client = self.client(&member.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
-        let call = async {
-            match client.prepare_fallback(request).await {
-                // With TLS, an agent denies the methods that it does not know.
-                Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {
-                    Ok(tonic::Response::new(pb::PrepareFallbackResponse::default()))
-                }
-                result => result,
-            }
-        };
-        query(call).await
+        query(client.prepare_fallback(request)).await
     }
 
     /// Deletes a prepared head on a replica.

@@ -1,11 +1,11 @@
 //! RPC methods for the checksums of an lvstore, which [`engine_rpc::checksums`] describes.
 
-use engine_rpc::checksums::{EnableChecksums, ImportChecksums, Pass, SetChecksums, Verified, Verify};
+use engine_rpc::checksums::{EnableChecksums, Pass, SetChecksums, Verified, Verify};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::lvol::{BAD_SECTOR_DEADLINE, SLOW_DEADLINE, ignore_not_found};
-use super::{Client, RpcError, code};
+use super::{Client, RpcError};
 
 impl Client {
     /// Adds the checksum table to a redundant lvstore, or extends it to the size of the lvstore.
@@ -16,13 +16,12 @@ impl Client {
             .map(drop)
     }
 
-    /// Enables or disables the checksums of an lvol, if it exists. A data plane of version 0.1 has none.
+    /// Enables or disables the checksums of an lvol, if it exists.
     pub(crate) async fn addax_lvol_set_checksums(&self, lvol: &Uuid, enabled: bool) -> Result<(), RpcError> {
         let params = json!(SetChecksums { name: lvol.to_string(), enabled });
-        match self.call_long("addax_lvol_set_checksums", params, Some(&lvol.to_string()), SLOW_DEADLINE).await {
-            Err(error) if error.code() == Some(code::METHOD_NOT_FOUND) => Ok(()),
-            result => ignore_not_found(result),
-        }
+        ignore_not_found(
+            self.call_long("addax_lvol_set_checksums", params, Some(&lvol.to_string()), SLOW_DEADLINE).await,
+        )
     }
 
     /// Reads at most `length` bytes of the data that an lvol itself stores from `offset` on.
@@ -35,18 +34,5 @@ impl Client {
     ) -> Result<Verified, RpcError> {
         let params = json!(Verify { name: lvol.to_string(), offset, length, pass });
         self.call_long("addax_lvol_verify", params, Some(&lvol.to_string()), BAD_SECTOR_DEADLINE).await
-    }
-
-    /// Stores the checksums of consecutive blocks where they are unknown.
-    pub(crate) async fn addax_lvol_import_checksums(
-        &self,
-        lvol: &Uuid,
-        offset: u64,
-        checksums: Vec<Option<u32>>,
-    ) -> Result<(), RpcError> {
-        let params = json!(ImportChecksums { name: lvol.to_string(), offset, checksums });
-        self.call_long::<Value>("addax_lvol_import_checksums", params, Some(&lvol.to_string()), SLOW_DEADLINE)
-            .await
-            .map(drop)
     }
 }

@@ -64,7 +64,6 @@ fn is_allowed(caller: &Identity, node: &str, path: &str) -> bool {
                 | "SendSnapshot"
                 | "HashSnapshot"
                 | "ReadSnapshotBlock"
-                | "VerifySnapshot"
                 | "CompareSnapshots"
         ),
         Identity::CsiController => method == "CompareSnapshots",
@@ -151,7 +150,6 @@ mod tests {
             ("Replicas/ActivateReplica", "yyyy--"),
             ("Replicas/HashSnapshot", "yyyy--"),
             ("Replicas/ReadSnapshotBlock", "yyyy--"),
-            ("Replicas/VerifySnapshot", "yyyy--"),
             ("Replicas/CompareSnapshots", "yyyyy-"),
             ("Backups/RunJob", "yyy---"),
             ("Backups/UploadImage", "------"),

@@ -183,6 +183,13 @@ impl pb::replicas_server::Replicas for Services {
     async fn activate_replica(&self, request: Request<pb::ActivateReplicaRequest>) -> Answer<pb::Replica> {
         let caller = request.extensions().get::<authorize::CallerKey>().and_then(|key| key.0.clone());
         let request = request.into_inner();
+        if !request.restores_checksums {
+            return answer(Err(AgentError::Forbidden(format!(
+                "replica '{}' cannot admit the engine of volume '{}', because that engine has version 0.1; attach the volume \
+                 with a current engine image",
+                request.name, request.volume
+            ))));
+        }
         let keys = match Keys::parse(request.keys.unwrap_or_default()) {
             Ok(keys) => keys,
             Err(error) => return answer(Err(error)),
@@ -193,7 +200,6 @@ impl pb::replicas_server::Replicas for Services {
             epoch: request.epoch,
             instance: request.engine_incarnation,
             lineage: request.lineage,
-            legacy_engine: !request.restores_checksums,
             expected: request.expected_boot_id,
             head: request.head.map(|head| DesiredHead { head, of: request.head_parent, member: request.in_sync }),
         };
@@ -284,10 +290,6 @@ impl pb::replicas_server::Replicas for Services {
 
     async fn verify_replica(&self, request: Request<pb::VerifyReplicaRequest>) -> Answer<pb::Replica> {
         answer(self.replicas.verify(request.into_inner()).await)
-    }
-
-    async fn verify_snapshot(&self, _: Request<pb::VerifySnapshotRequest>) -> Answer<pb::VerifySnapshotResponse> {
-        answer(Ok(pb::VerifySnapshotResponse { finished: true }))
     }
 
     async fn compare_snapshots(

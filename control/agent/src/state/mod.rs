@@ -37,7 +37,7 @@ use std::path::{Path, PathBuf};
 
 use addax_api::description::VolumeDescription;
 use addax_api::facts::VolumeFacts;
-use mirror_core::format::{Geometry, META_BLOCK_BYTES, MetaError, SumsArea, sum_blocks};
+use mirror_core::format::{Geometry, META_BLOCK_BYTES, MetaError};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -147,7 +147,8 @@ pub fn is_meta_lvol(lvol: &str) -> bool {
         || lvol.rsplit_once(META_SNAPSHOT_INFIX).is_some_and(|(_, id)| id.parse::<Uuid>().is_ok())
 }
 
-/// Returns the name of the metadata snapshot in which version 0.1 preserved the checksums of a snapshot.
+/// Returns the name of the metadata snapshot in which version 0.1 preserved the checksums of a snapshot. Such an
+/// lvol is never read, and is deleted together with its snapshot.
 #[must_use]
 pub fn meta_snapshot_lvol_name(replica: &str, snapshot: &Uuid) -> String {
     format!("{}{}", lvol_prefix(replica, META_SNAPSHOT_INFIX), snapshot.simple())
@@ -164,7 +165,7 @@ pub(crate) fn non_empty(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_owned())
 }
 
-/// Stores `None` as an empty string, because release 0.1 rejects a label with `null` in these fields.
+/// Stores `None` as an empty string, because release 0.2 rejects a label with `null` in these fields.
 mod empty_as_none {
     use serde::{Deserialize, Deserializer, Serializer};
 
@@ -177,6 +178,11 @@ mod empty_as_none {
     }
 }
 
+/// Size of the header of an unused page; see [`MetaArea::bytes_for`].
+const UNUSED_PAGE_HEADER_BYTES: u64 = 32;
+/// Space in an unused page for each block of its region.
+const UNUSED_PAGE_BYTES_PER_BLOCK: u64 = 4;
+
 /// The metadata area of a replica: a small, separate lvol that the engine uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -187,18 +193,20 @@ pub struct MetaArea {
 }
 
 impl MetaArea {
-    /// Returns the size in bytes of the metadata area for a volume of `size` bytes. It includes the checksum pages,
-    /// which only version 0.1 writes, because agents of that version wait for this size in an expansion.
+    /// Returns the size in bytes of the metadata area for a volume of `size` bytes. It ends with one unused page
+    /// for each region, which once held checksums, because agents of version 0.2 wait for this size in an expansion.
     ///
     /// # Errors
     /// Fails if the volume size is invalid.
     pub fn bytes_for(size: u64) -> Result<u64, MetaError> {
         let geometry = Geometry::for_volume(size / u64::from(BLOCK_SIZE), BLOCK_SIZE)?;
-        let sums = SumsArea::new(&geometry, sum_blocks(BLOCK_SIZE));
-        Ok(sums.end().saturating_mul(META_BLOCK_BYTES as u64))
+        let page_bytes = UNUSED_PAGE_HEADER_BYTES + geometry.region_blocks() * UNUSED_PAGE_BYTES_PER_BLOCK;
+        let page_blocks = page_bytes.div_ceil(META_BLOCK_BYTES as u64);
+        let blocks = geometry.blocks().next_multiple_of(page_blocks) + u64::from(geometry.regions()) * page_blocks;
+        Ok(blocks.saturating_mul(META_BLOCK_BYTES as u64))
     }
 
-    /// Returns the minimum size in bytes of the metadata area, without checksums.
+    /// Returns the minimum size in bytes of the metadata area, without the unused pages.
     ///
     /// # Errors
     /// Fails if the volume size is invalid.
@@ -362,9 +370,6 @@ pub struct ReplicaRecord {
     /// Public key of the node that runs the admitted engine, in Base64. `None` for this node, and where keys are not pinned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub activated_by: Option<String>,
-    /// Whether the admitted engine has version 0.1, which cannot restore checksums after a power loss.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub legacy_engine: bool,
     /// Whether all data was written with checksums, or has had them computed since.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub checksums_complete: bool,
@@ -621,12 +626,13 @@ pub(crate) mod tests {
     }
 
     /// Release 0.1.0 wrote the first two labels. The third has every field, and a description and facts with unknown
-    /// fields. The fourth has every string that can be absent.
+    /// fields. The fourth has every string that can be absent. Only the obsolete field `legacyEngine` is dropped.
     #[test]
     fn labels_are_rewritten_byte_for_byte() {
         let labels: Vec<&str> = include_str!("labels.jsonl").lines().collect();
         let records: Vec<ReplicaRecord> = labels.iter().map(|label| serde_json::from_str(label).unwrap()).collect();
-        assert_eq!(records.iter().map(ReplicaRecord::to_json).collect::<Vec<_>>(), labels);
+        let expected: Vec<String> = labels.iter().map(|label| label.replace(r#""legacyEngine":true,"#, "")).collect();
+        assert_eq!(records.iter().map(ReplicaRecord::to_json).collect::<Vec<_>>(), expected);
         for record in &records[..2] {
             assert_eq!(Some(record.volume_description().to_json()), record.description);
         }

@@ -152,8 +152,8 @@ pub struct Plane {
 }
 
 impl Plane {
-    /// Whether the data plane has version 0.1, whose lvstores have no checksums.
-    pub(crate) fn is_version_0_1(&self) -> bool {
+    /// Whether the data plane has version 0.1, which this agent does not support.
+    fn is_version_0_1(&self) -> bool {
         self.version.split([' ', '.']).skip(1).take(2).eq(["0", "1"])
     }
 
@@ -289,11 +289,11 @@ pub enum SuperviseError {
         /// Its pid.
         pid: i32,
     },
-    /// The process is a build from before the first release.
+    /// The process has version 0.1.
     #[error(
-        "the data plane (pid {pid}) is older than version 0.1.0, and is not supported; stop it, or select a newer image"
+        "the data plane (pid {pid}) has version 0.1, which this agent does not support; stop it, or select a newer engine image"
     )]
-    Unreleased {
+    VersionTooOld {
         /// Its pid.
         pid: i32,
     },
@@ -467,9 +467,8 @@ impl Supervisor {
         // Count an adopted process as the first start, so that the next start is reported as a restart.
         self.starts = self.starts.max(1);
         let plane = self.initialize(client, process).await?;
-        // Builds from before 0.1.0 also report that version, so one of its last methods identifies the release.
-        if !plane.client.rpc_get_methods().await?.contains("addax_mirror_gate_get") {
-            return Err(SuperviseError::Unreleased { pid: process.pid });
+        if plane.is_version_0_1() {
+            return Err(SuperviseError::VersionTooOld { pid: process.pid });
         }
         if self.choice.needs_redundancy && self.choice.is_on_trial() && !plane.client.supports_redundancy().await? {
             return Err(SuperviseError::ImageTooOld(addax_api::node::FORMAT_REDUNDANT));

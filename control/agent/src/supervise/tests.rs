@@ -201,8 +201,8 @@ async fn an_image_that_cannot_open_the_disks_fails_its_trial() {
     supervisor.bring_up().await.unwrap();
     supervisor.choice.needs_redundancy = true;
     assert!(matches!(supervisor.bring_up().await, Err(SuperviseError::ImageTooOld("redundant"))));
-    plane.state.lock().unwrap().is_unreleased = true;
-    assert!(matches!(supervisor.bring_up().await, Err(SuperviseError::Unreleased { .. })));
+    plane.state.lock().unwrap().is_version_0_1 = true;
+    assert!(matches!(supervisor.bring_up().await, Err(SuperviseError::VersionTooOld { .. })));
 }
 
 /// Writes of a process that is stuck in disk I/O may still land.

@@ -159,8 +159,8 @@ pub(crate) struct FakeState {
     /// Whether its lvstores have the redundant format, and whether they have a checksum table.
     pub(crate) is_redundant: bool,
     pub(crate) has_checksums: bool,
-    /// Whether it is a build from before version 0.1.0.
-    pub(crate) is_unreleased: bool,
+    /// Whether it reports version 0.1.0.
+    pub(crate) is_version_0_1: bool,
     /// The damaged lvols of every lvstore.
     pub(crate) damaged: Vec<engine_rpc::lvol::DamagedLvol>,
     /// Number of clusters that the deletion of a snapshot has yet to copy.
@@ -316,7 +316,6 @@ impl FakePlane {
                 state: ReplicaState::Member,
                 instance,
                 checkpoint: Default::default(),
-                page_series: 0,
                 unrecorded: 0,
                 sequence: 1,
             };
@@ -540,12 +539,11 @@ impl FakeState {
                 Ok(json!(["framework_start_init"]))
             }
             "rpc_get_methods" if self.is_spdk => Ok(json!(["spdk_get_version"])),
-            "rpc_get_methods" if !self.is_unreleased => {
-                let mut methods = vec!["spdk_get_version", "addax_get_info", "addax_mirror_gate_get"];
+            "rpc_get_methods" => {
+                let mut methods = vec!["spdk_get_version", "addax_get_info"];
                 methods.extend((!self.outdated_devices.is_null()).then_some("addax_nvmf_set_outdated_hosts"));
                 Ok(json!(methods))
             }
-            "rpc_get_methods" => Ok(json!(["spdk_get_version", "addax_get_info"])),
             "bdev_nvme_set_options" if self.starting => yes,
             "framework_start_init" if self.starting => {
                 self.starting = false;
@@ -562,7 +560,7 @@ impl FakeState {
                 self.has_checksums = true;
                 yes
             }
-            "addax_lvol_set_checksums" if self.is_redundant => yes,
+            "addax_lvol_set_checksums" => yes,
             "addax_lvol_verify" => Ok(json!({"read_bytes": 4096, "failed_blocks": 0, "unknown_blocks": 0})),
             "bdev_examine" | "addax_lvol_abandon" | "addax_nvmf_set_psk" | "addax_set_qos" => yes,
             // Every cluster of the lvol counts as shared.
@@ -596,7 +594,10 @@ impl FakeState {
             }
             "spdk_get_version" => Ok(json!({"version": "fake 1"})),
             "framework_wait_init" | "nvmf_create_transport" => yes,
-            "addax_get_info" => Ok(json!({"engine_incarnation": self.instance, "version": "0"})),
+            "addax_get_info" => {
+                let version = if self.is_version_0_1 { "0.1.0" } else { "0" };
+                Ok(json!({"engine_incarnation": self.instance, "version": version}))
+            }
             _ if method.starts_with("addax_mirror_gate_") => Ok(json!({"state": "closed"})),
             "addax_get_liveness" => Ok(json!({})),
             "nvmf_get_transports" => Ok(json!([])),

@@ -186,8 +186,11 @@ async fn errors_have_the_codes_of_the_interface() {
         epoch: 1,
         engine_incarnation: "e".to_owned(),
         lineage: "l".to_owned(),
+        restores_checksums: true,
         ..Default::default()
     };
+    let old_engine = pb::ActivateReplicaRequest { restores_checksums: false, ..promote.clone() };
+    assert_eq!(code(replicas.activate_replica(old_engine).await.unwrap_err()), Code::FailedPrecondition);
     assert_eq!(code(replicas.activate_replica(promote).await.unwrap_err()), Code::NotFound);
     let absent = pb::GetEngineRequest { volume: "v".to_owned() };
     assert_eq!(code(engines.get_engine(absent).await.unwrap_err()), Code::NotFound);

@@ -111,6 +111,7 @@ impl Node {
             epoch,
             engine_incarnation: instance.to_owned(),
             lineage: "l".to_owned(),
+            restores_checksums: true,
             ..Default::default()
         };
         self.replicas.activate_replica(request).await.map(tonic::Response::into_inner)

@@ -520,7 +520,6 @@ impl Mirror {
             // source.
             instance: if self.hosts_must_detach || leg.changed { &found.instance } else { &leg.instance }.clone(),
             checkpoint: if behind { found.checkpoint } else { self.checkpoints.current },
-            page_series: found.page_series,
             unrecorded: u32::try_from(unrecorded).unwrap_or(u32::MAX),
             sequence,
         })

@@ -148,16 +148,6 @@ pub fn encode_bits(bits: &RegionBits, block: u32, out: &mut Vec<u8>) {
     }
 }
 
-/// Returns the bit of a region, given the bitmap block that holds it. A corrupt or missing sector counts as set.
-#[must_use]
-pub fn decode_bit(region: u32, block: &[u8]) -> bool {
-    let number = region / BITS_PER_SECTOR;
-    let at = number as usize % SECTORS_PER_BLOCK * SECTOR_BYTES;
-    let bit = region % BITS_PER_SECTOR;
-    let payload = block.get(at..at + SECTOR_BYTES).and_then(|sector| open_sector(sector, number));
-    payload.and_then(|payload| payload.get(bit as usize / 8)).is_none_or(|byte| byte >> (bit % 8) & 1 != 0)
-}
-
 /// Decodes the whole bitmap. Also returns the number of corrupt or missing sectors, whose regions are all treated as
 /// set.
 #[must_use]

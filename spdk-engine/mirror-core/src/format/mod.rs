@@ -3,7 +3,7 @@
 //! This module encodes and decodes the small device that accompanies each replica's data, in blocks of 4 KiB:
 //! ```text
 //! block 0   1   2 .....................  then ..............  then ...
-//!      [superblock slots][write-intent bitmap][region generations][checksums of version 0.1.0]
+//!      [superblock slots][write-intent bitmap][region generations][unused]
 //! ```
 //! Numbers are little-endian, and all checksums are CRC-32C. The two superblock slots are written alternately, and the
 //! valid one with the higher sequence number is current ([`Superblock`]). The bitmap and the generations are stored in
@@ -26,12 +26,10 @@
 
 mod bits;
 mod stamps;
-mod sums;
 mod superblock;
 
-pub use bits::{BITS_PER_BLOCK, RegionBits, decode_bit, decode_bits, encode_bits};
+pub use bits::{BITS_PER_BLOCK, RegionBits, decode_bits, encode_bits};
 pub use stamps::{STAMPS_PER_BLOCK, Stamp, decode_stamps, encode_stamps};
-pub use sums::{PageId, SUM_UNIT, SumsArea, checksum, decode_page, encode_page, page_series, page_tag, sum_blocks};
 pub use superblock::{CHECKPOINTS_MAX, INSTANCE_BYTES_MAX, ReplicaState, Superblock, newest_superblock};
 
 /// Size of a metadata block in bytes.
@@ -194,7 +192,7 @@ impl Geometry {
         self.regions.div_ceil(STAMPS_PER_BLOCK)
     }
 
-    /// Returns the minimum size of the metadata device in blocks, which excludes checksums ([`SumsArea`]).
+    /// Returns the minimum size of the metadata device in blocks.
     #[must_use]
     pub fn blocks(&self) -> u64 {
         self.stamps_start() + u64::from(self.stamps_blocks())
@@ -261,17 +259,6 @@ mod tests {
         assert!(Geometry::for_volume(u64::MAX, 4096).is_ok());
         assert_eq!(Geometry::new(10, 3), Err(MetaError::RegionBlocks(3)));
         assert!(Geometry::new(1 << 30, 1).is_err());
-    }
-
-    #[test]
-    fn one_bit_is_decoded_from_its_block_alone() {
-        let region = BITS_PER_BLOCK + 5000;
-        let mut bits = RegionBits::empty(2 * BITS_PER_BLOCK);
-        bits.insert(region);
-        let mut block = Vec::new();
-        encode_bits(&bits, 1, &mut block);
-        assert_eq!([region - 1, region, region + 1].map(|region| decode_bit(region, &block)), [false, true, false]);
-        assert!(decode_bit(0, &block), "the sector belongs to another block");
     }
 
     #[test]

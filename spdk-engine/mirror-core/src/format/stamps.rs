@@ -25,11 +25,6 @@ impl Stamp {
     pub fn new(epoch: Epoch, change: u32) -> Self {
         Self(epoch.0 << 32 | u64::from(change))
     }
-
-    /// Returns the on-disk value.
-    pub(super) fn number(self) -> u64 {
-        self.0
-    }
 }
 
 /// Number of generations in one metadata block.

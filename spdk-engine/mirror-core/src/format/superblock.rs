@@ -20,7 +20,7 @@
 //! | 328..456 | boot ID of the replica: length byte, then text |
 //! | 456..464 | version of the snapshot tree |
 //! | 464..480 | checkpoint: epoch, then sequence |
-//! | 480..484 | series of the checksum pages |
+//! | 480..484 | series of the checksum pages of version 0.1: written as 2^31, and ignored |
 //! | 484..488 | number of updates up to `k` that the membership store had not confirmed |
 //! | 512..1536 | names of `S`, then of `R`: length byte, then text, 64 bytes each |
 //! | 1536..1600, 1600..1664 | head and its parent snapshot: length byte, then text; 0 if there was no revert |
@@ -38,6 +38,9 @@ use crate::rollback::{Checkpoint, Checkpoints};
 
 const MAGIC: u64 = u64::from_le_bytes(*b"ADDAXSB1");
 const VERSION: u32 = 1;
+/// A series that no checksum page of version 0.1 has. The mirror no longer invalidates those pages, so an agent of
+/// version 0.2 must not import them.
+const NO_PAGE_SERIES: u32 = 1 << 31;
 const AT_CRC: usize = 8;
 const AT_VERSION: usize = 12;
 const AT_SEQUENCE: usize = 16;
@@ -126,9 +129,6 @@ pub struct Superblock {
     pub instance: String,
     /// The replica's checkpoint (rule 24).
     pub checkpoint: Checkpoint,
-    /// Series number that a checksum page on this replica must carry to be valid. It increases when the replica's
-    /// region generations are not trusted, because a page may then be outdated even though its generation is current.
-    pub page_series: u32,
     /// Number of updates up to `record` that the membership store had not confirmed (rule 33). They affect only the
     /// configuration number and the sets of `record`.
     pub unrecorded: u32,
@@ -192,7 +192,7 @@ impl Superblock {
         block[AT_HAS_CHECKPOINT] = 1;
         block[AT_CONFIRMED_COUNT] = record.checkpoints.len() as u8;
         put_checkpoint(&mut block, AT_CHECKPOINT, self.checkpoint);
-        put(&mut block, AT_PAGE_SERIES, &self.page_series.to_le_bytes());
+        put(&mut block, AT_PAGE_SERIES, &NO_PAGE_SERIES.to_le_bytes());
         put(&mut block, AT_UNRECORDED, &self.unrecorded.to_le_bytes());
         for (i, (name, checkpoint)) in record.checkpoints.iter().enumerate() {
             let at = AT_CONFIRMED + i * CONFIRMED_FIELD;
@@ -253,7 +253,6 @@ impl Superblock {
             state,
             instance: text(block, AT_INSTANCE, "instance")?.to_owned(),
             checkpoint,
-            page_series: u32_at(block, AT_PAGE_SERIES),
             unrecorded: u32_at(block, AT_UNRECORDED),
             sequence: u64_at(block, AT_SEQUENCE),
         })

@@ -354,7 +354,6 @@ impl Mirror {
         let Some(leg) = self.legs.get_mut(id) else { return };
         let bitmap = &self.bitmap;
         let meta = &mut *leg.meta;
-        meta.found.page_series = meta.found.page_series.wrapping_add(u32::from(!trusted));
         let mine = &mut meta.stamps;
         let stamps = &bitmap.stamps;
         for block in 0..stamps.blocks() {

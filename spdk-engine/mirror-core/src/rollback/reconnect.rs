@@ -42,21 +42,13 @@ pub(crate) struct Found {
     own: Option<Checkpoint>,
     /// The boot ID in the superblock (rule 1).
     pub(crate) instance: String,
-    /// The series number that valid checksum pages on the replica carry. It is incremented if the replica's metadata is
-    /// not trusted, which invalidates all existing pages.
-    pub(crate) page_series: u32,
 }
 
 impl Found {
     pub(crate) fn of(superblock: Option<&Superblock>) -> Self {
         let Some(superblock) = superblock else { return Self::default() };
         let own = superblock.record.checkpoints.get(&superblock.replica).copied();
-        Self {
-            checkpoint: superblock.checkpoint,
-            own,
-            instance: superblock.instance.clone(),
-            page_series: superblock.page_series,
-        }
+        Self { checkpoint: superblock.checkpoint, own, instance: superblock.instance.clone() }
     }
 }
 

@@ -51,7 +51,6 @@ fn superblock() -> impl Strategy<Value = Superblock> {
             state,
             instance: names.4,
             checkpoint: checkpoint(99),
-            page_series: numbers.4,
             unrecorded: 0,
             sequence: numbers.3,
         }
@@ -212,7 +211,6 @@ fn the_bytes_are_those_of_version_1() {
         state: ReplicaState::Rebuilding,
         instance: "boot".to_owned(),
         checkpoint: Default::default(),
-        page_series: 0,
         unrecorded: 0,
         sequence: 9,
     };
@@ -271,7 +269,6 @@ fn what_does_not_fit_is_refused_by_name() {
         state: ReplicaState::Member,
         instance: String::new(),
         checkpoint: Default::default(),
-        page_series: 0,
         unrecorded: 0,
         sequence: 1,
     };

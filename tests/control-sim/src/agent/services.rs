@@ -92,7 +92,6 @@ service! {
         hash_snapshot(HashSnapshotRequest) -> HashSnapshotResponse;
         read_snapshot_block(ReadSnapshotBlockRequest) -> ReadSnapshotBlockResponse;
         verify_replica(VerifyReplicaRequest) -> Replica;
-        verify_snapshot(VerifySnapshotRequest) -> VerifySnapshotResponse;
         send_snapshot(SendSnapshotRequest) -> SendSnapshotResponse;
     }
 }

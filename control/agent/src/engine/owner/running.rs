@@ -240,7 +240,7 @@ impl EngineOwner {
             return;
         }
         let head = Some(open.head_desired(&member.replica));
-        let promotion = Promotion { expected: Some(found.boot_id), head, ..open.identity.promotion_on(&open.plane) };
+        let promotion = Promotion { expected: Some(found.boot_id), head, ..open.identity.promotion() };
         match self.context.peers.promote(member, promotion).await {
             Ok(promoted) => {
                 open.planes.insert(member.replica.clone(), promoted.data_plane_incarnation);
@@ -295,8 +295,7 @@ impl EngineOwner {
         let Phase::Open(open) = &mut self.phase else {
             return Err(AgentError::Unavailable(format!("volume '{}' is not open now", self.desired.volume)));
         };
-        let promotion =
-            Promotion { head: Some(open.head_desired(&member.replica)), ..open.identity.promotion_on(&open.plane) };
+        let promotion = Promotion { head: Some(open.head_desired(&member.replica)), ..open.identity.promotion() };
         let promoted = self.context.peers.promote(member, promotion).await;
         let promoted = promoted.map_err(|error| {
             let text =

@@ -562,7 +562,6 @@ async fn rule_15_an_idle_engine_that_was_replaced_learns_it_from_the_replica_it_
     record.engine_incarnation = mirror_core::EngineIncarnation::new("dead-opener").unwrap();
     cluster.membership_store.put("v", record);
     let promotion = crate::replica::Promotion {
-        legacy_engine: false,
         volume: "v".to_owned(),
         epoch: 2,
         instance: "dead-opener".to_owned(),
@@ -589,7 +588,6 @@ async fn rule_15_an_idle_engine_that_was_replaced_learns_it_from_the_replica_it_
 async fn rule_01_a_promote_that_expects_another_instance_changes_nothing() {
     let cluster = cluster(1).await;
     let promotion = |expected: &str| crate::replica::Promotion {
-        legacy_engine: false,
         volume: "v".to_owned(),
         epoch: 1,
         instance: "e1".to_owned(),
@@ -897,7 +895,6 @@ async fn a_volume_opens_whichever_replicas_an_interrupted_first_open_has_fenced(
         cluster.membership_store.put("v", raised);
         for (node, name) in cluster.nodes.iter().zip(NAMES).take(fenced) {
             let promotion = crate::replica::Promotion {
-                legacy_engine: false,
                 volume: "v".to_owned(),
                 epoch: 1,
                 instance: "e1".to_owned(),

@@ -33,7 +33,6 @@ pub(super) fn superblock(replica: &str, number: u64, in_sync: &[&str], state: Re
         state,
         instance: String::new(),
         checkpoint: Default::default(),
-        page_series: 0,
         unrecorded: 0,
         sequence: 1,
     }
@@ -491,7 +490,6 @@ async fn a_replica_that_has_outrun_the_record_shows_that_the_record_is_old() {
         let name = node.services.replicas.list()[0].name.clone();
         let lineage = "l".to_owned();
         let promotion = crate::replica::Promotion {
-            legacy_engine: false,
             volume: "v".to_owned(),
             epoch: 9,
             instance: "later".to_owned(),

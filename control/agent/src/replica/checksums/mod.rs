@@ -7,13 +7,10 @@
 //! - A new replica has checksums, so that its first writes are covered. A linked clone inherits the flag of its source.
 //! - `checksums_complete` is cleared durably before the flag is cleared, and is set only after a whole scan.
 //! - Only the head is ever disabled. Snapshots keep their checksums, because clones of other volumes may share them.
-//! - The head has no checksums while an engine of version 0.1 is admitted. That engine would treat the outdated checksums
-//!   after a power loss as bad sectors.
 //!
 //! *Failures.* A failed step is reported and retried, and the replica keeps serving. An interrupted scan skips the data that
 //! has checksums when it starts again.
 
-mod import;
 mod scan;
 
 use addax_api::description::VolumeDescription;
@@ -40,7 +37,6 @@ struct Inputs {
     head: Uuid,
     table: ChecksumTable,
     is_requested: bool,
-    legacy_engine: bool,
     is_complete: bool,
 }
 
@@ -49,10 +45,6 @@ impl Inputs {
         match &self.table {
             _ if !self.is_requested => (ChecksumState::Disabled, ""),
             ChecksumTable::Missing(why) => (ChecksumState::Unavailable, why),
-            _ if self.legacy_engine => (
-                ChecksumState::Unavailable,
-                "its last engine has version 0.1; attach the volume with a current engine image",
-            ),
             _ if self.is_complete => (ChecksumState::Active, ""),
             _ => (ChecksumState::Computing, ""),
         }
@@ -110,7 +102,7 @@ impl ReplicaOwner {
         let record = self.known_record().ok()?;
         // Enabling the checksums of a linked clone also affects its source, so that waits for a request.
         let is_linked = record.source.as_ref().is_some_and(|source| source.replica.is_some());
-        if is_linked && record.description.is_none() && !record.checksums_complete && !record.legacy_engine {
+        if is_linked && record.description.is_none() && !record.checksums_complete {
             return None;
         }
         Some(Inputs {
@@ -118,7 +110,6 @@ impl ReplicaOwner {
             head: record.lvol?,
             table: Some(self.checksum_table()).filter(|table| *table != ChecksumTable::Unknown)?,
             is_requested: are_requested(record.description.as_deref()),
-            legacy_engine: record.legacy_engine,
             is_complete: record.checksums_complete,
         })
     }
@@ -144,11 +135,11 @@ impl ReplicaOwner {
         if inputs.is_complete && state != ChecksumState::Active {
             self.save_completeness(false).await?;
         }
-        if !inputs.is_requested || inputs.legacy_engine {
+        if !inputs.is_requested {
             disk.plane.client.addax_lvol_set_checksums(&inputs.head, false).await?;
         }
         if state == ChecksumState::Computing {
-            let scan = Scan::new(self, 0).compute(self.known_record()?.clone());
+            let scan = Scan::new(self, 0).compute();
             self.checksums.computing = Some(AbortOnDropHandle::new(tokio::spawn(scan)));
         }
         Ok(())

@@ -2,7 +2,6 @@
 //!
 //! *Invariants.*
 //! - A scan costs what is allocated (rule 36). All scans of a disk together keep it busy for at most half of the time.
-//! - The checksums of version 0.1 are imported before any is computed, so that existing corruption is not accepted.
 //! - A scan reads each lvol before its children, because the deletion of a snapshot moves its clusters to its child.
 //! - A scan repairs only snapshots. The monitor reports the failed reads of the head (ADR 77).
 //!
@@ -19,7 +18,6 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, sleep_until};
 use uuid::Uuid;
 
-use super::import;
 use crate::disk::ReadyDisk;
 use crate::error::AgentError;
 use crate::replica::owner::{Command, ReplicaOwner};
@@ -27,7 +25,7 @@ use crate::replica::restore::belongs_to;
 use crate::replica::snapshots::parents_first;
 use crate::replica::{Replicas, call_owner, locked};
 use crate::rpc::Lvol;
-use crate::state::{BLOCK_SIZE, ReplicaRecord, is_meta_lvol, is_snapshot_lvol, snapshot_of_lvol};
+use crate::state::{BLOCK_SIZE, is_meta_lvol, is_snapshot_lvol, snapshot_of_lvol};
 
 /// Amount of data that one call reads.
 const BATCH_BYTES: u64 = 16 << 20;
@@ -69,9 +67,9 @@ impl Scan {
         }
     }
 
-    /// Imports or computes all unknown checksums of the replica.
-    pub(super) async fn compute(mut self, record: ReplicaRecord) {
-        while let Err(error) = self.prepare(&record).await {
+    /// Computes all unknown checksums of the replica.
+    pub(super) async fn compute(mut self) {
+        while let Err(error) = self.enable_checksums().await {
             self.pause(&error).await;
         }
         // The creation or deletion of a snapshot moves clusters between lvols, and a round can miss them. A round reads only
@@ -85,9 +83,6 @@ impl Scan {
                 break;
             }
         }
-        while let Err(error) = async { import::clean_up(&*self.disk().await?, &self.replica).await }.await {
-            self.pause(&error).await;
-        }
         tracing::info!(
             replica = self.replica,
             bytes = self.progress.read_bytes,
@@ -98,7 +93,7 @@ impl Scan {
     /// Verifies and repairs all snapshots of the replica.
     pub(super) async fn verify(mut self, id: String) {
         self.progress.id = id;
-        // The other scan must import first.
+        // Data can be verified only when it has checksums.
         while self.state() == Some(pb::ChecksumState::Computing) {
             self.pause(&AgentError::Unavailable("the checksums of existing data are being computed".to_owned())).await;
         }
@@ -131,13 +126,12 @@ impl Scan {
         Ok(lvols)
     }
 
-    async fn prepare(&self, record: &ReplicaRecord) -> Result<(), AgentError> {
+    async fn enable_checksums(&self) -> Result<(), AgentError> {
         let disk = self.disk().await?;
-        let lvols = self.lvols().await?;
-        for lvol in &lvols {
+        for lvol in self.lvols().await? {
             disk.plane.client.addax_lvol_set_checksums(&lvol.uuid, true).await?;
         }
-        import::run(&disk, record, &lvols).await
+        Ok(())
     }
 
     async fn read_all(&mut self, is_selected: impl FnMut(&Lvol) -> bool) {
@@ -162,9 +156,6 @@ impl Scan {
     /// Reads an lvol from the current offset to its end.
     async fn read(&mut self, lvol: &Lvol) -> Result<(), AgentError> {
         let disk = self.disk().await?;
-        if disk.plane.is_version_0_1() {
-            return Ok(());
-        }
         loop {
             let pass = match self.state() {
                 _ if self.progress.id.is_empty() => Pass::Compute,

@@ -36,7 +36,7 @@ fn take_calls(node: &Node) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn checksums_follow_the_disk_the_description_and_the_engine() {
+async fn checksums_follow_the_disk_and_the_description() {
     let node = node().await;
     node.replicas.start(request(true)).await.unwrap();
     assert!(wait_for(&node, ChecksumState::Unavailable).await.contains("addax disk evict n d"));
@@ -46,13 +46,6 @@ async fn checksums_follow_the_disk_the_description_and_the_engine() {
     node.status.send_modify(|_| {});
     wait_for(&node, ChecksumState::Active).await;
     assert_eq!(take_calls(&node)[..4], ["meta false", "table", "head true", "scan head"]);
-
-    node.replicas.promote("v-r-1", Promotion { legacy_engine: true, ..promotion(1, "e1") }).await.unwrap();
-    assert_eq!(take_calls(&node), ["head false"], "the flag is cleared before the engine is admitted");
-    wait_for(&node, ChecksumState::Unavailable).await;
-    node.replicas.promote("v-r-1", promotion(2, "e2")).await.unwrap();
-    wait_for(&node, ChecksumState::Active).await;
-    assert!(take_calls(&node).contains(&"scan head".to_owned()));
 
     let spec = Some(VolumeSpec { checksums: false, ..VolumeSpec::with_size(1 << 20) });
     let description = VolumeDescription { spec, ..VolumeDescription::default() };

@@ -131,7 +131,6 @@ pub(super) fn superblock(replica: &str, number: u64, lineage: &str) -> Superbloc
         state: ReplicaState::Member,
         instance: String::new(),
         checkpoint: Default::default(),
-        page_series: 0,
         unrecorded: 0,
         sequence: 1,
     }
@@ -139,7 +138,6 @@ pub(super) fn superblock(replica: &str, number: u64, lineage: &str) -> Superbloc
 
 fn promotion(epoch: u64, instance: &str) -> Promotion {
     Promotion {
-        legacy_engine: false,
         keys: Default::default(),
         volume: "v".to_owned(),
         epoch,

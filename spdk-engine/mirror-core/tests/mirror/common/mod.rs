@@ -516,7 +516,6 @@ pub fn superblock(name: &str, epoch: u64, instance: &str) -> Superblock {
         state: ReplicaState::Member,
         instance: instance.to_owned(),
         checkpoint: Default::default(),
-        page_series: 0,
         unrecorded: 0,
         sequence: 4,
     }

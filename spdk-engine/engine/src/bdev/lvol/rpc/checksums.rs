@@ -1,6 +1,6 @@
 //! Addax extensions that manage the checksums of an lvstore (ADR 80). [`engine_rpc::checksums`] describes them.
 
-use engine_rpc::checksums::{EnableChecksums, ImportChecksums, SetChecksums, VERIFY_BYTES_MAX, Verified, Verify};
+use engine_rpc::checksums::{EnableChecksums, SetChecksums, VERIFY_BYTES_MAX, Verified, Verify};
 use lvol_core::checksums::Pass;
 use lvol_core::{Error, Lvol};
 use serde_json::{Value, json};
@@ -17,7 +17,6 @@ pub fn register(m: &mut Methods) {
     m.add("addax_lvol_enable_checksums", When::Runtime, |app, p| async move { enable(&app, p).await });
     m.add("addax_lvol_set_checksums", When::Runtime, |app, p| async move { set(&app, p).await });
     m.add("addax_lvol_verify", When::Runtime, |app, p| async move { verify(&app, p).await });
-    m.add("addax_lvol_import_checksums", When::Runtime, |app, p| async move { import(&app, p).await });
 }
 
 async fn enable(app: &App, params: Option<Value>) -> RpcResult {
@@ -60,10 +59,4 @@ async fn verify(app: &App, params: Option<Value>) -> RpcResult {
     let lvol_core::checksums::Verified { next_offset, read_bytes, failed_blocks, unknown_blocks } =
         on_lvol(app, &name, async move |lvol| lvol.verify(offset, length, pass).await).await?;
     Ok(json!(Verified { next_offset, read_bytes, failed_blocks, unknown_blocks }))
-}
-
-async fn import(app: &App, params: Option<Value>) -> RpcResult {
-    let ImportChecksums { name, offset, checksums } = decode(params, decode_failed)?;
-    on_lvol(app, &name, async move |lvol| lvol.import_checksums(offset, &checksums).await).await?;
-    Ok(json!(true))
 }
