@@ -327,7 +327,7 @@ impl Catalog<'_> {
                 continue;
             }
             let mut new = (*old).clone();
-            // Version 0.1 sets no label.
+            // A backup that version 0.1 marked as corrupt may lack the label.
             if old.is_corrupt() {
                 set_corrupt(&mut new, plan.now);
             }
@@ -541,7 +541,7 @@ impl Catalog<'_> {
         let job = plan.job(&id);
         let mut status = verify_status(&request.id, job);
         if let Some(job) = job.filter(|job| job.state == State::Finished) {
-            self.mark_corrupt(plan, &request.backup, &job.update.verification.clone().unwrap_or_default());
+            self.mark_corrupt(plan, &job.update.verification.clone().unwrap_or_default());
         }
         if !status.finished && plan.is_due(&id) {
             let observed = plan.observed;
@@ -567,18 +567,15 @@ impl Catalog<'_> {
         Some(status)
     }
 
-    /// Records the result of a verification in the backups that it covered. An empty `scope` covers all.
-    fn mark_corrupt(&self, plan: &mut Plan, scope: &str, result: &Verification) {
+    /// Records the result of a verification in the backups that it covered.
+    fn mark_corrupt(&self, plan: &mut Plan, result: &Verification) {
         let corrupt: BTreeSet<&String> = result.corrupt_backups.iter().collect();
         let checked: BTreeSet<&String> = result.checked_backups.iter().collect();
-        // An agent of version 0.1 does not name the backups that it has checked.
-        let covers_scope = checked.is_empty() && result.checked_blocks > 0;
         for old in self.backups.iter().filter(|backup| !is_unfinished(backup) && !is_deleted(**backup)) {
             let mut new = (*old).clone();
             let stored = old.location().backup;
             let is_completed = old.state() == BackupState::Completed;
-            let is_in_scope = is_completed && (scope.is_empty() || scope == stored);
-            let is_checked = checked.contains(&stored) || (covers_scope && is_in_scope);
+            let is_checked = checked.contains(&stored);
             if corrupt.contains(&stored) && (is_completed || is_checked) {
                 set_corrupt(&mut new, plan.now);
             } else if is_checked {

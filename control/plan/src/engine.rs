@@ -375,8 +375,6 @@ impl<'a> Pass<'a> {
             sector_size: spec.sector_size,
             encrypt_replica_traffic: spec.encrypt_replica_traffic,
             settings: Some(settings),
-            replica_count: settings.replica_count,
-            movable: settings.movable,
             unreachable: spec.replica_addresses.keys().filter(|name| self.is_unreachable(name)).cloned().collect(),
             isolated: spec.isolated,
             image: self.image().unwrap_or_default().to_owned(),

@@ -112,5 +112,5 @@ pub struct NamespaceName {
 }
 
 /// The `in_capsule_data_size` of a node's NVMe/TCP transports, and the maximum of Addax's target. A write of up to this many
-/// bytes, such as a database page, takes one round trip. A data plane of version 0.1 reduces the value to 8 KiB.
+/// bytes, such as a database page, takes one round trip.
 pub const IN_CAPSULE_BYTES: u32 = 16 << 10;

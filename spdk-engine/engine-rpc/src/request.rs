@@ -1,7 +1,5 @@
 //! Parameters of the methods. Every type rejects unknown fields; the engine checks ranges and names after decoding.
 
-use std::num::NonZeroU32;
-
 pub use mirror_core::{Settings, Verdict};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -67,7 +65,7 @@ pub struct CreateOptions {
     /// How long a leg may leave I/O incomplete before it counts as hung. Absent for the engine's default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hung_ms: Option<u64>,
-    /// Whether a mirror of version 0.1.0 stores checksums. Later versions ignore it, because the replicas store them.
+    /// Ignored, because the replicas store the checksums. Agents of version 0.2 send it.
     pub checksums: bool,
     /// Whether every write is durable on all in-sync replicas before it is acknowledged.
     pub write_through: bool,
@@ -175,29 +173,6 @@ pub struct Configure {
     pub name: String,
     /// The settings, which replace all earlier ones.
     pub settings: Settings,
-}
-
-/// Parameters of `addax_mirror_set_replica_count`, which version 0.1 uses instead of [`Configure`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct SetReplicaCount {
-    /// The name of the mirror.
-    pub name: String,
-    /// The number of replicas that the volume should have (consistency rule 27).
-    pub count: NonZeroU32,
-    /// Whether slow replicas are only reported, and not ejected (consistency rule 34). If absent, the choice is unchanged.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub keep_slow: Option<bool>,
-}
-
-/// Parameters of `addax_mirror_set_movable`, which version 0.1 uses instead of [`Configure`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct SetMovable {
-    /// The name of the mirror.
-    pub name: String,
-    /// Whether the attachment can move to another node (consistency rule 34).
-    pub movable: bool,
 }
 
 /// Parameters of `addax_mirror_set_verdict`.

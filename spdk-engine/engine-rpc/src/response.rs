@@ -68,7 +68,7 @@ pub struct MirrorStatus {
     /// Whether the stored record is known to contain every update that was sent. An older engine omits it.
     #[serde(default)]
     pub caught_up: bool,
-    /// How many earlier mirrors may have run in this epoch (rule 33). Version 0.1 omits it.
+    /// How many earlier mirrors may have run in this epoch (rule 33).
     #[serde(default)]
     pub reopens: u8,
     /// The legs of the mirror.
@@ -95,15 +95,6 @@ pub struct MirrorStatus {
     /// Checksum and scrub status. An older engine omits it.
     #[serde(default)]
     pub integrity: Option<MirrorIntegrity>,
-    /// The requested number of replicas, or 0 if it was not set. Only agents of version 0.1 need it.
-    #[serde(default)]
-    pub replica_count: Option<u32>,
-    /// Whether slow replicas are only reported, and not ejected. Only agents of version 0.1 need it.
-    #[serde(default)]
-    pub keep_slow: Option<bool>,
-    /// Whether the attachment can move to another node. Only agents of version 0.1 need it.
-    #[serde(default)]
-    pub movable: Option<bool>,
     /// Set while the mirror waits for `addax_mirror_set_verdict`.
     #[serde(default)]
     pub verdict_wait: Option<VerdictWait>,
@@ -238,11 +229,8 @@ pub struct Departure {
 /// The checksum and scrub status of a mirror.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MirrorIntegrity {
-    /// Whether the mirror itself stores checksums. Only version 0.1.0 does.
+    /// Always false, because the replicas store the checksums. Agents of version 0.2 require the field.
     pub checksums: bool,
-    /// The replicas whose metadata area is too small for checksums. Only version 0.1.0 lists any.
-    #[serde(default)]
-    pub without_checksums: Vec<String>,
     /// Whether a scrub is running.
     #[serde(default)]
     pub scrubbing: bool,

@@ -70,7 +70,6 @@ fn requests_reject_missing_fields_and_invalid_values() {
         round_trip::<request::CompleteUpdate>(&complete(outcome));
     }
     assert!(from_value::<request::CompleteUpdate>(complete("other")).is_err());
-    assert!(from_value::<request::SetReplicaCount>(json!({"name": "m", "count": 0})).is_err());
     for verdict in ["eject", "eject_when_awaited"] {
         round_trip::<request::SetVerdict>(&json!({"name": "m", "round": 1, "verdict": verdict}));
     }

@@ -1,7 +1,6 @@
 //! Compute Checksums: a vendor-specific I/O command with which a mirror restores the checksums of a replica.
 //!
-//! The command transfers no data. It is sent only to a namespace that advertises [`crate::hash`]. A target of version
-//! 0.1.0 fails it with Invalid Opcode.
+//! The command transfers no data. It is sent only to a namespace that advertises [`crate::hash`].
 //!
 //! | Dword | Contents |
 //! |---|---|

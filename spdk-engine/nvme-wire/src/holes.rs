@@ -9,7 +9,7 @@
 //! | 10, 11 | first logical block |
 //! | 12 | number of logical blocks, for at most [`MAP_UNITS`] units |
 //!
-//! Send it only to a namespace that advertises [Hash Blocks](crate::hash). Version 0.1.0 returns Invalid Opcode.
+//! Send it only to a namespace that advertises [Hash Blocks](crate::hash).
 
 use crate::{Sgl, Sqe};
 

@@ -11,16 +11,14 @@
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use addax_api::reason::DiskReason;
 use engine_rpc::lvol::CacheId;
-use nix::sys::signal::Signal;
 use uuid::Uuid;
 
 use super::{NotReady, ReadyDisk};
 use crate::error::blocking;
-use crate::rpc::{RpcError, code};
+use crate::rpc::RpcError;
 use crate::state::reserve;
 use crate::supervise::Plane;
 
@@ -71,10 +69,7 @@ impl CacheFile {
         if let Ok(Err(error)) = blocking(create).await {
             tracing::warn!(path = %path.display(), %error, "cannot create the file that records failed flushes");
         }
-        match plane.client.addax_lvol_watch_disk(bdev, path).await {
-            Err(error) if error.code() == Some(code::METHOD_NOT_FOUND) => Ok(()),
-            result => result,
-        }
+        plane.client.addax_lvol_watch_disk(bdev, path).await
     }
 }
 
@@ -87,27 +82,12 @@ pub(super) enum Flushed {
     TimedOut,
 }
 
-/// Flushes an open local disk. `may_kill` allows a restart of a data plane of version 0.1.
-pub(super) async fn flush(disk: ReadyDisk, device: Arc<File>, may_kill: bool) -> Flushed {
+/// Flushes an open local disk.
+pub(super) async fn flush(disk: ReadyDisk) -> Flushed {
     let file = CacheFile::new(&disk.plane.runtime_dir, disk.store);
     let is_lost = match disk.plane.client.addax_lvol_flush_disk(&disk.store).await {
         Ok(faults) => faults.cache_lost,
         Err(RpcError::Timeout { .. }) => return Flushed::TimedOut,
-        // A data plane of version 0.1 cannot drop an lvstore without writing to it, except by ending.
-        Err(error) if error.code() == Some(code::METHOD_NOT_FOUND) => {
-            let flush = move || {
-                let is_lost = device.sync_data().is_err_and(|error| !reserve::is_out_of_space(&error));
-                if is_lost {
-                    // The owner task repeats this write, and reports its failure.
-                    let _ = file.renew();
-                    if may_kill {
-                        disk.plane.process.signal(Signal::SIGKILL);
-                    }
-                }
-                is_lost
-            };
-            blocking(flush).await.unwrap_or(false)
-        }
         Err(_) => file.read().await != disk.cache,
     };
     if is_lost { Flushed::CacheLost } else { Flushed::CacheKept }

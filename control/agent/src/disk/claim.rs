@@ -4,7 +4,7 @@
 //! and the data plane each hold a descriptor, and a restarted process gets its own from the other one. The data plane
 //! claims the device with the open file of its I/O, so the claim also outlasts its last write (see `drain`).
 //!
-//! *Failures.* A claim that cannot be shared, such as with a data plane of version 0.1, ends with its only holder.
+//! *Failures.* A claim that cannot be shared ends with its only holder.
 
 use std::fs;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -19,7 +19,6 @@ use tokio::net::UnixListener;
 use uuid::Uuid;
 
 use super::probe::{self, ProbeError};
-use crate::rpc::code;
 use crate::supervise::Plane;
 
 /// An owned descriptor. Safe code cannot turn a received one into an `OwnedFd`.
@@ -82,7 +81,7 @@ impl DeviceClaim {
             tokio::select! {
                 failed = serve => failed,
                 called = plane.client.addax_share_claim(bdev, &socket) => match called {
-                    Err(error) if error.is_not_found() || error.code() == Some(code::METHOD_NOT_FOUND) => Ok(()),
+                    Err(error) if error.is_not_found() => Ok(()),
                     called => called.map_err(io::Error::other),
                 },
             }

@@ -792,9 +792,7 @@ impl DiskOwner {
         {
             tracing::warn!(disk = %self.name(), reason = %refusal.away.reason, "cannot claim the open device yet");
         }
-        // A disk that fails every flush must not restart the data plane at each attempt to open it.
-        let may_kill = matches!(self.state, DiskState::Ready(_)) && self.context.plane.borrow().program.is_some();
-        let flush = cache::flush(ready.clone(), held.clone(), may_kill);
+        let flush = cache::flush(ready.clone());
         self.monitor.get_or_insert_with(|| Monitor::new(held, path, ready.store)).poll(flush).await
     }
 

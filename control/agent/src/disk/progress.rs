@@ -2,7 +2,7 @@
 //!
 //! *Invariants.* This runs in the owner's task, so the two never update the published disk concurrently.
 //!
-//! *Failures.* No progress is shown while the data plane is down, or if it has version 0.1.
+//! *Failures.* No progress is shown while the data plane is down.
 
 use std::time::Duration;
 

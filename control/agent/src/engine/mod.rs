@@ -80,24 +80,6 @@ const HOSTS_MAX: usize = 128;
 /// Minimum interval between rebuild progress reports. Reporting every step would flood the API server.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A change of an engine's settings. Only managers of version 0.1 change a part of them.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum SettingsChange {
-    All(pb::EngineSettings),
-    ReplicaCount { replica_count: u32, keep_slow: bool },
-    Movable(bool),
-}
-
-impl SettingsChange {
-    fn applied_to(self, old: pb::EngineSettings) -> pb::EngineSettings {
-        match self {
-            Self::All(settings) => settings,
-            Self::ReplicaCount { replica_count, keep_slow } => pb::EngineSettings { replica_count, keep_slow, ..old },
-            Self::Movable(movable) => pb::EngineSettings { movable, ..old },
-        }
-    }
-}
-
 /// A request to revert a volume to a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RevertRequest {
@@ -380,13 +362,10 @@ impl Engines {
     }
 
     /// Replaces the allow-list and the access policy.
-    ///
-    /// # Errors
-    /// See [`AgentError`].
-    pub async fn set_hosts(&self, request: pb::SetAllowedHostsRequest) -> Result<pb::Engine, AgentError> {
-        let pb::SetAllowedHostsRequest { volume, allowed_hosts: hosts, access_policy } = request;
+    async fn set_hosts(&self, volume: &str, allowed: pb::AllowedHosts) -> Result<pb::Engine, AgentError> {
+        let pb::AllowedHosts { nqns: hosts, access_policy } = allowed;
         check_hosts(&hosts)?;
-        let handle = self.handle(&volume).ok_or_else(|| not_found(&volume))?;
+        let handle = self.handle(volume).ok_or_else(|| not_found(volume))?;
         let access_policy = parse_policy(access_policy)?;
         self.ask(&handle, |reply| Command::SetHosts { hosts, access_policy, reply }).await
     }
@@ -399,20 +378,19 @@ impl Engines {
         let pb::ConfigureEngineRequest { volume, settings, hosts } = request;
         let mut engine = None;
         // The hosts come first, because only they can be invalid.
-        if let Some(pb::AllowedHosts { nqns: allowed_hosts, access_policy }) = hosts {
-            let request = pb::SetAllowedHostsRequest { volume: volume.clone(), allowed_hosts, access_policy };
-            engine = Some(self.set_hosts(request).await?);
+        if let Some(hosts) = hosts {
+            engine = Some(self.set_hosts(&volume, hosts).await?);
         }
         match settings {
-            Some(settings) => self.change_settings(&volume, SettingsChange::All(settings)).await,
+            Some(settings) => self.change_settings(&volume, settings).await,
             None => engine.map_or_else(|| self.get(&volume), Ok),
         }
     }
 
     /// Stores the settings of an engine, and passes them to its mirror.
-    pub(crate) async fn change_settings(&self, volume: &str, change: SettingsChange) -> Result<pb::Engine, AgentError> {
+    async fn change_settings(&self, volume: &str, settings: pb::EngineSettings) -> Result<pb::Engine, AgentError> {
         let handle = self.handle(volume).ok_or_else(|| not_found(volume))?;
-        self.ask(&handle, |reply| Command::Configure { change, reply }).await
+        self.ask(&handle, |reply| Command::Configure { settings, reply }).await
     }
 
     /// Tells an engine when it may eject the replicas that it has lost (consistency rule 34).
@@ -632,11 +610,7 @@ fn parse_desired(request: pb::StartEngineRequest) -> Result<DesiredEngine, Agent
         access_policy: parse_policy(request.access_policy)?,
         frontend,
         reservations: request.reservations,
-        settings: request.settings.unwrap_or(pb::EngineSettings {
-            replica_count: request.replica_count,
-            movable: request.movable,
-            ..Default::default()
-        }),
+        settings: request.settings.unwrap_or_default(),
         unreachable: request.unreachable,
         options: MirrorOptions { checksums: request.checksums, write_through: request.write_through, sector_size },
         leg_keys: Keys::generate_seed(request.encrypt_replica_traffic)?,

@@ -7,7 +7,6 @@
 //! *Failures.* An event reader that falls behind the data plane's ring buffer gets [`EventBatch::lost`], and rereads
 //! the full state with [`Client::addax_mirror_get`].
 
-use std::num::NonZeroU32;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -24,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::lvol::ignore_not_found;
-use super::{CALL_DEADLINE, Client, RpcError, code};
+use super::{CALL_DEADLINE, Client, RpcError};
 
 /// Deadline of a call for statistics, whose result is optional.
 const STATISTICS_DEADLINE: Duration = Duration::from_secs(3);
@@ -158,23 +157,13 @@ impl Client {
         self.call("addax_mirror_hosts_detached", params, CALL_DEADLINE).await.map(drop)
     }
 
-    /// Replaces the settings of a mirror. A data plane of version 0.1 receives only those that it knows.
+    /// Replaces the settings of a mirror.
     ///
     /// # Errors
     /// See [`RpcError`].
     pub async fn addax_mirror_configure(&self, name: &str, settings: request::Settings) -> Result<(), RpcError> {
         let params = json!(request::Configure { name: name.to_owned(), settings });
-        match self.call("addax_mirror_configure", params, CALL_DEADLINE).await {
-            Err(error) if error.code() == Some(code::METHOD_NOT_FOUND) => {}
-            result => return result.map(drop),
-        }
-        if let Some(count) = NonZeroU32::new(settings.replica_count) {
-            let keep_slow = Some(settings.keep_slow);
-            let params = json!(request::SetReplicaCount { name: name.to_owned(), count, keep_slow });
-            self.call("addax_mirror_set_replica_count", params, CALL_DEADLINE).await?;
-        }
-        let params = json!(request::SetMovable { name: name.to_owned(), movable: settings.movable });
-        self.call("addax_mirror_set_movable", params, CALL_DEADLINE).await.map(drop)
+        self.call("addax_mirror_configure", params, CALL_DEADLINE).await.map(drop)
     }
 
     /// Tells a mirror when it may eject the replicas that it lost in `round` (rule 34).

@@ -28,7 +28,7 @@ use uuid::Uuid;
 
 use super::{CALL_DEADLINE, Client, RpcError, code};
 
-/// Time for which formatting may make no progress. A data plane of version 0.1 reports none.
+/// Time for which formatting may make no progress.
 const FORMAT_DEADLINE: Duration = Duration::from_secs(180);
 /// Time for which a call that reads or frees many clusters may make no progress.
 pub(super) const SLOW_DEADLINE: Duration = Duration::from_secs(60);

@@ -27,7 +27,7 @@ use uuid::Uuid;
 use crate::declarations::Declarations;
 use crate::diagnose::{self, DataPlaneLocation};
 use crate::disk::Disks;
-use crate::engine::{Engines, RevertRequest, SettingsChange};
+use crate::engine::{Engines, RevertRequest};
 use crate::error::{AgentError, blocking};
 use crate::hub::Hub;
 use crate::keys::Keys;
@@ -345,20 +345,6 @@ impl pb::engines_server::Engines for Services {
 
     async fn configure_engine(&self, request: Request<pb::ConfigureEngineRequest>) -> Answer<pb::Engine> {
         answer(self.engines.configure(request.into_inner()).await)
-    }
-
-    async fn set_allowed_hosts(&self, request: Request<pb::SetAllowedHostsRequest>) -> Answer<pb::Engine> {
-        answer(self.engines.set_hosts(request.into_inner()).await)
-    }
-
-    async fn set_replica_count(&self, request: Request<pb::SetReplicaCountRequest>) -> Answer<pb::Engine> {
-        let pb::SetReplicaCountRequest { volume, count: replica_count, keep_slow } = request.into_inner();
-        answer(self.engines.change_settings(&volume, SettingsChange::ReplicaCount { replica_count, keep_slow }).await)
-    }
-
-    async fn set_movable(&self, request: Request<pb::SetMovableRequest>) -> Answer<pb::Engine> {
-        let pb::SetMovableRequest { volume, movable } = request.into_inner();
-        answer(self.engines.change_settings(&volume, SettingsChange::Movable(movable)).await)
     }
 
     async fn set_verdict(&self, request: Request<pb::SetVerdictRequest>) -> Answer<pb::Engine> {

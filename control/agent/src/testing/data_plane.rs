@@ -566,7 +566,6 @@ impl FakeState {
             // Every cluster of the lvol counts as shared.
             "addax_lvol_flatten" => Ok(json!({"next_cluster": params["max_clusters"]})),
             "addax_lvol_preallocate" | "addax_lvol_grow_lvstore_to_limit" => yes,
-            "addax_mirror_set_replica_count" | "addax_mirror_set_movable" => yes,
             "addax_mirror_configure" | "addax_set_rebuild_limit" => yes,
             "addax_ublk_attach_disk" => Ok(json!({"ublk_device": "/dev/ublkb0"})),
             "ublk_get_disks" => {

@@ -25,10 +25,7 @@ pub(super) fn source_state(job: &Job) -> Option<SourceState> {
         return Some(SourceState::Readable);
     }
     let update = &job.update;
-    let has_failed = !update.source_error.is_empty() || !update.failed_ranges.is_empty();
     update.serving.then(|| match update.source_state() {
-        // An agent of version 0.1 reports no state, so only its progress shows that other data is readable.
-        SourceState::Unspecified if has_failed => SourceState::Unreachable,
         SourceState::Unspecified => SourceState::Readable,
         state => state,
     })

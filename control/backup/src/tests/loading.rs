@@ -20,6 +20,10 @@ fn serve_host(world: &mut World, node: &str, epoch: u64) {
     world.set("Volume", "v", json!({"spec": {"nodeID": node}, "status": status}));
 }
 
+fn unreachable_source() -> JobUpdate {
+    JobUpdate { source_state: SourceState::Unreachable.into(), ..JobUpdate::default() }
+}
+
 #[test]
 fn the_job_follows_the_engine_without_a_backoff_and_the_ticket_yields_to_hosts() {
     let mut world = World::new(json!({"fromBackup": {"volume": "v", "backup": "b1"}, "instantRestore": true}));
@@ -35,7 +39,7 @@ fn the_job_follows_the_engine_without_a_backoff_and_the_ticket_yields_to_hosts()
     assert!(second.node == "n2" && second.task == first.task && !has_ticket(&world));
 
     let failed_ranges = vec![ByteRange { offset: 0, length: 4096 }];
-    report(&mut world, &second, JobUpdate { failed_ranges, done_bytes: MIB / 2, ..JobUpdate::default() });
+    report(&mut world, &second, JobUpdate { failed_ranges, done_bytes: MIB / 2, ..unreachable_source() });
     assert_eq!((world.restore().progress, world.restore().failed_ranges.len()), (50, 1));
     for _ in 0..2 {
         world.fail(&second, &Status::data_loss("the block map is corrupt"));
@@ -77,7 +81,7 @@ fn a_bad_block_marks_the_backup_even_if_the_store_does_not_record_it() {
         assert!(!world.backup("b1").is_corrupt());
         if is_instant {
             let failed_ranges = vec![ByteRange { offset: 0, length: 4096 }];
-            report(&mut world, &job, JobUpdate { failed_ranges, ..JobUpdate::default() });
+            report(&mut world, &job, JobUpdate { failed_ranges, ..unreachable_source() });
         } else {
             world.fail(&job, &Status::data_loss("bad block"));
         }
@@ -107,7 +111,7 @@ fn an_import_takes_the_size_of_its_source_and_runs_on_the_node_of_its_file() {
     world.set("Volume", "v", json!({"spec": {"abandonSource": "v"}}));
     world.assert_idle();
     assert_eq!(world.volume().source_node(), Some("n2"));
-    report(&mut world, &job, JobUpdate { source_error: "the disk is gone".to_owned(), ..JobUpdate::default() });
+    report(&mut world, &job, JobUpdate { source_error: "the disk is gone".to_owned(), ..unreachable_source() });
     world.second += 15;
     assert_eq!(world.started().task, Task::AbandonSource("v".to_owned()));
     assert_eq!(world.volume().source_node(), None);

@@ -14,7 +14,7 @@ use pb::data_planes_client::DataPlanesClient;
 use pb::disks_client::DisksClient;
 use pb::engines_client::EnginesClient;
 use pb::replicas_client::ReplicasClient;
-use tonic::{Code, Request, Status};
+use tonic::{Request, Status};
 
 use super::view;
 use crate::datastore::{AgentChange, Datastore};
@@ -90,16 +90,6 @@ async fn send(
             $client::new(channel.clone()).$method(request($message, deadline)).await?.into_inner()
         };
     }
-    // Returns `None` if the agent has version 0.1, and therefore needs the calls that ConfigureEngine has replaced.
-    async fn configure(
-        channel: &Channel,
-        request: Request<pb::ConfigureEngineRequest>,
-    ) -> Result<Option<pb::Engine>, Status> {
-        match EnginesClient::new(channel.clone()).configure_engine(request).await {
-            Err(status) if status.code() == Code::Unimplemented => Ok(None),
-            result => Ok(Some(result?.into_inner())),
-        }
-    }
     Ok(match call.clone() {
         AgentCall::PutDisk { disk, desired } => {
             Some(view::disk_change(ask!(DisksClient.put_disk, view::put_disk(disk, desired))))
@@ -154,30 +144,12 @@ async fn send(
         }
         AgentCall::SetAllowedHosts { volume, allowed_hosts, access_policy } => {
             let access_policy = Some(with_keys(store, access_policy));
-            let hosts = Some(pb::AllowedHosts { nqns: allowed_hosts.clone(), access_policy: access_policy.clone() });
-            let message = pb::ConfigureEngineRequest { volume: volume.clone(), settings: None, hosts };
-            if let Some(configured) = configure(&channel, request(message, deadline)).await? {
-                return Ok(engine(configured));
-            }
-            let message = pb::SetAllowedHostsRequest { volume, allowed_hosts, access_policy };
-            engine(ask!(EnginesClient.set_allowed_hosts, message))
+            let hosts = Some(pb::AllowedHosts { nqns: allowed_hosts, access_policy });
+            engine(ask!(EnginesClient.configure_engine, pb::ConfigureEngineRequest { volume, settings: None, hosts }))
         }
         AgentCall::ConfigureEngine { volume, settings } => {
-            let message = pb::ConfigureEngineRequest { volume: volume.clone(), settings: Some(settings), hosts: None };
-            if let Some(configured) = configure(&channel, request(message, deadline)).await? {
-                return Ok(engine(configured));
-            }
-            let pb::EngineSettings { replica_count: count, keep_slow, movable, min_in_sync } = settings;
-            let message = pb::SetMovableRequest { volume: volume.clone(), movable };
-            let _: pb::Engine = ask!(EnginesClient.set_movable, message);
-            let message = pb::SetReplicaCountRequest { volume, count, keep_slow };
-            let configured = ask!(EnginesClient.set_replica_count, message);
-            if min_in_sync > 0 {
-                return Err(Status::unimplemented(
-                    "an agent of version 0.1 cannot change minInSync; finish the upgrade",
-                ));
-            }
-            engine(configured)
+            let message = pb::ConfigureEngineRequest { volume, settings: Some(settings), hosts: None };
+            engine(ask!(EnginesClient.configure_engine, message))
         }
         AgentCall::SetVerdict(message) => engine(ask!(EnginesClient.set_verdict, message)),
         AgentCall::TrimVolume { volume, id } => {

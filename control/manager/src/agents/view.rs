@@ -185,12 +185,6 @@ fn copying(copy: pb::SnapshotCopy) -> SnapshotProgress {
 
 /// Converts the reported state of an engine.
 pub(crate) fn engine_change(engine: pb::Engine, now: Timestamp) -> AgentChange {
-    let settings_of_0_1 = engine.replica_count.map(|replica_count| pb::EngineSettings {
-        replica_count,
-        keep_slow: engine.keep_slow(),
-        movable: engine.movable(),
-        ..Default::default()
-    });
     let seen = AgentEngine {
         state: state(engine.state()),
         address: engine.address.and_then(address),
@@ -201,7 +195,7 @@ pub(crate) fn engine_change(engine: pb::Engine, now: Timestamp) -> AgentChange {
         facts: VolumeFacts::parse(&engine.facts).map(|facts| Box::new(facts.summary())),
         unsupported: engine.unsupported,
         rollbacks: engine.rollbacks.into_iter().map(|(replica, found)| (replica, rollback(found))).collect(),
-        settings: engine.settings.or(settings_of_0_1),
+        settings: engine.settings,
         verdict_wait: engine.verdict_wait.map(|wait| verdict_wait(wait, now)),
         replicas: engine.replicas.into_iter().map(|replica| member(replica, now)).collect(),
         agents: engine.agents.into_iter().collect(),
@@ -293,8 +287,6 @@ fn replica_integrity(report: pb::ReplicaIntegrity) -> Box<ReplicaIntegrity> {
 
 fn integrity(told: pb::Integrity) -> AgentIntegrity {
     AgentIntegrity {
-        checksums: told.checksums,
-        without_checksums: told.without_checksums,
         pass: told.scrub_id,
         finished: told.finished,
         position: bytes(told.position),

@@ -449,10 +449,6 @@ pub struct AgentAccess {
 /// A volume's data integrity as reported by its engine. Sizes are in bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AgentIntegrity {
-    /// Checksums are kept.
-    pub checksums: bool,
-    /// Replicas that have no space for checksums.
-    pub without_checksums: Vec<String>,
     /// ID of the latest verification run; empty if there has been none.
     pub pass: String,
     /// Whether that run has reached the end of the volume.

@@ -3,27 +3,23 @@
 //! The image of a sole voter needs no quorum, so it must never have the identity of a control plane with several voters. Each
 //! control node derives the same next identity from etcd's committed membership, and one that was down catches up.
 //!
-//! *Invariants.* A server presents the certificate of an identity before it stores or publishes that identity. The first identity
-//! stays while any node runs version 0.1, because the agents would reject the control nodes of that version.
+//! *Invariants.* A server presents the certificate of an identity before it stores or publishes that identity.
 //!
 //! *Failures.* Every step is repeated until it succeeds. Clients use the other API servers in the meantime.
 
 use std::time::Duration;
 
 use addax_agent::state::system_disk;
-use addax_api::Node;
-use addax_api::node::format_upgrade_obstacle;
 use addax_apiserver::store::Scope;
 use addax_apiserver::{Etcd, Server};
 use addax_credentials::ControlPlaneId;
 use anyhow::Result;
 use kube::Client;
-use serde::Deserialize;
 use tokio::time::timeout;
 
 use super::{register, superseded, upkeep};
 use crate::layout::Layout;
-use crate::{access, member, pki};
+use crate::{member, pki};
 
 /// Time between two checks while no Member changes.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -62,13 +58,6 @@ async fn step(layout: &Layout, etcd: &Etcd, server: &Server, client: &Client) ->
     let identity = target(cluster.control_plane(), &published, has_several_voters);
     if identity == cluster.control_plane() || cluster.etcd.is_none() {
         return Ok(());
-    }
-    if cluster.control_plane().is_first() && published.is_empty() {
-        let nodes = store.list(&Scope::resource(access::key::<Node>("").resource, None), None, None)?.entries;
-        let nodes = nodes.iter().map(|(_, node)| Node::deserialize(&*node.value)).collect::<Result<Vec<_>, _>>()?;
-        if format_upgrade_obstacle(nodes.iter()).is_some() {
-            return Ok(());
-        }
     }
     cluster.advance_control_plane(identity);
     let address = cluster.api_address().ip();

@@ -194,24 +194,6 @@ impl Agent {
         self.engine(&volume, |engine| engine.replicas.retain(|member| member.replica != replica))
     }
 
-    pub(super) async fn set_allowed_hosts(self, request: pb::SetAllowedHostsRequest) -> RpcResult<pb::Engine> {
-        self.engine(&request.volume, |engine| {
-            engine.allowed_hosts = request.allowed_hosts;
-            engine.access_policy = request.access_policy;
-        })
-    }
-
-    pub(super) async fn set_movable(self, request: pb::SetMovableRequest) -> RpcResult<pb::Engine> {
-        self.engine(&request.volume, |engine| engine.movable = Some(request.movable))
-    }
-
-    pub(super) async fn set_replica_count(self, request: pb::SetReplicaCountRequest) -> RpcResult<pb::Engine> {
-        self.engine(&request.volume, |engine| {
-            engine.replica_count = Some(request.count);
-            engine.keep_slow = Some(request.keep_slow);
-        })
-    }
-
     pub(super) async fn configure_engine(self, request: pb::ConfigureEngineRequest) -> RpcResult<pb::Engine> {
         self.engine(&request.volume, |engine| {
             engine.settings = request.settings.or(engine.settings);

@@ -102,7 +102,6 @@ service! {
         stop_engine(StopEngineRequest) -> Engine;
         add_replica(AddReplicaRequest) -> Engine;
         remove_replica(RemoveReplicaRequest) -> Engine;
-        set_allowed_hosts(SetAllowedHostsRequest) -> Engine;
         create_snapshot(CreateSnapshotRequest) -> Snapshot;
         revert_snapshot(RevertSnapshotRequest) -> RevertedVolume;
         expand_volume(ExpandVolumeRequest) -> ExpandedVolume;
@@ -113,8 +112,6 @@ service! {
         set_path(SetPathRequest) -> Path;
         remove_path(RemovePathRequest) -> RemovePathResponse;
         configure_engine(ConfigureEngineRequest) -> Engine;
-        set_replica_count(SetReplicaCountRequest) -> Engine;
-        set_movable(SetMovableRequest) -> Engine;
         set_verdict(SetVerdictRequest) -> Engine;
     } not modelled {
         get_engine(GetEngineRequest) -> Engine;

@@ -132,23 +132,6 @@ fn hosts_of_the_volume_and_of_its_tickets_are_let_in_and_shut_out(c: &mut Cluste
     c.status(E, json!({"allowedHosts": [HOST]}));
 }
 
-fn an_agent_of_version_0_1_gets_its_own_calls(c: &mut Cluster) {
-    c.serve("1");
-    c.refuse("configure_engine", Code::Unimplemented);
-    c.fleet.change("n1", |machine| {
-        let engine = machine.engines.get_mut("v").unwrap();
-        engine.settings = None;
-        engine.replica_count = Some(2);
-        engine.movable = Some(true);
-        engine.message = "version 0.1".to_owned();
-    });
-    c.status(E, json!({"message": "version 0.1"}));
-    c.edit(V, json!({"allowedHosts": ["nqn.2020-01.x:other"]}));
-    c.status(E, json!({"allowedHosts": [HOST, "nqn.2020-01.x:other"]}));
-    let engine = c.fleet.look("n1", |machine| machine.engines["v"].clone());
-    assert_eq!((engine.replica_count, engine.movable), (Some(1), Some(false)));
-}
-
 fn without_a_frontend_no_host_is_let_in(c: &mut Cluster) {
     c.make("v", "1", json!({"frontend": "none"}));
     c.attach("v", "n1");
@@ -387,7 +370,6 @@ scenarios![
     two_tickets_for_one_node_share_the_engine,
     a_ticket_for_an_unknown_node_says_so,
     hosts_of_the_volume_and_of_its_tickets_are_let_in_and_shut_out,
-    an_agent_of_version_0_1_gets_its_own_calls,
     without_a_frontend_no_host_is_let_in,
     the_keys_of_a_host_follow_its_secret,
     limits_change_while_it_serves,

@@ -43,8 +43,7 @@ impl EngineOwner {
                 let result = self.set_hosts(hosts, access_policy).await;
                 let _ = reply.send(result.map(|()| self.describe()));
             }
-            Command::Configure { change, reply } => {
-                let settings = change.applied_to(self.desired.settings);
+            Command::Configure { settings, reply } => {
                 let result = self.keep(DesiredEngine { settings, ..self.desired.clone() }).await;
                 self.settle_settings().await;
                 self.refresh(true).await;

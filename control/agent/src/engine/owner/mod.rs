@@ -66,8 +66,8 @@ use super::device::Device;
 use super::log::EngineLog;
 use super::open::{OpenFailure, Opened, Progress};
 use super::{
-    BegunRestore, DesiredStore, EngineContext, FailedDeletions, Fill, LoadChange, RevertRequest, SettingsChange,
-    SettledReplicas, Signals,
+    BegunRestore, DesiredStore, EngineContext, FailedDeletions, Fill, LoadChange, RevertRequest, SettledReplicas,
+    Signals,
 };
 use crate::error::AgentError;
 use crate::job_export::JobExport;
@@ -95,7 +95,7 @@ pub(super) enum Command {
     AddReplica { member: DesiredMember, reply: Reply<pb::Engine> },
     RemoveReplica { replica: String, reply: Reply<pb::Engine> },
     SetHosts { hosts: Vec<String>, access_policy: AccessPolicy, reply: Reply<pb::Engine> },
-    Configure { change: SettingsChange, reply: Reply<pb::Engine> },
+    Configure { settings: pb::EngineSettings, reply: Reply<pb::Engine> },
     SetVerdict { round: u64, verdict: Verdict, reply: Reply<pb::Engine> },
     Snapshot { snapshot: Uuid, reply: Reply<pb::Snapshot> },
     Revert { request: RevertRequest, reply: Reply<pb::RevertedVolume> },

@@ -105,9 +105,6 @@ impl EngineOwner {
                 .map(|(replica, found)| (replica.clone(), describe_rollback(*found)))
                 .collect(),
             settings: Some(self.desired.settings),
-            replica_count: Some(self.desired.settings.replica_count),
-            keep_slow: Some(self.desired.settings.keep_slow),
-            movable: Some(self.desired.settings.movable),
             verdict_wait: open.and_then(|open| open.verdicts.describe()),
             image_state: self.desired.own_port.map(|_| {
                 let reported = self.context.plane.borrow().program.clone().unwrap_or_default();
@@ -164,8 +161,6 @@ fn describe_integrity(found: &MirrorIntegrity) -> pb::Integrity {
         outcome: outcome(place).into(),
     };
     pb::Integrity {
-        checksums: found.checksums,
-        without_checksums: found.without_checksums.clone(),
         scrub_id: found.scrub.clone(),
         finished: found.finished,
         position: found.position,

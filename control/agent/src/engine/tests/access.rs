@@ -25,7 +25,7 @@ async fn a_ublk_device_outlives_its_data_plane_and_not_its_attachment() {
         .unwrap();
     let node = &cluster.nodes[0];
     node.running().await;
-    assert_eq!(engines.set_hosts(allow(Vec::new())).await.unwrap().path, "");
+    assert_eq!(engines.set_hosts("v", allow(Vec::new())).await.unwrap().path, "");
     assert_eq!(called(node).last().unwrap(), "addax_ublk_detach_disk");
 }
 
@@ -128,9 +128,9 @@ async fn a_new_host_is_admitted_only_after_the_sessions_of_a_removed_host_have_e
     assert!(node.plane.connect(&nqn, HOST));
     node.plane.state.lock().unwrap().lingering = true;
     let engines = node.services.engines.clone();
-    engines.set_hosts(allow(Vec::new())).await.unwrap();
+    engines.set_hosts("v", allow(Vec::new())).await.unwrap();
     let polls = node.plane.state.lock().unwrap().called("get_controllers").len();
-    let takeover = tokio::spawn(async move { engines.set_hosts(allow(vec![successor.to_owned()])).await });
+    let takeover = tokio::spawn(async move { engines.set_hosts("v", allow(vec![successor.to_owned()])).await });
     node.plane
         .wait_until("polled for the old session", |state| state.called("get_controllers").len() >= polls + 6)
         .await;

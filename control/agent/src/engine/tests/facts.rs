@@ -24,7 +24,7 @@ async fn rule_30_a_volume_that_admitted_a_host_refuses_its_source_and_older_requ
     let mut cluster = cluster(2).await;
     let engines = cluster.open_without_hosts(0).await;
     assert!(!cluster.facts(1).sealed);
-    engines.set_hosts(allow(vec![HOST.to_owned()])).await.unwrap();
+    engines.set_hosts("v", allow(vec![HOST.to_owned()])).await.unwrap();
     assert!(cluster.facts(0).sealed && cluster.facts(1).sealed);
     engines.stop("v").await.unwrap();
 
@@ -140,7 +140,7 @@ async fn rule_30_a_host_waits_until_a_replica_without_an_agent_has_been_removed(
     let cluster = cluster(2).await;
     let engines = cluster.open_without_hosts(0).await;
     cluster.nodes[1].shutdown.cancel();
-    engines.set_hosts(allow(vec![HOST.to_owned()])).await.unwrap_err();
+    engines.set_hosts("v", allow(vec![HOST.to_owned()])).await.unwrap_err();
     assert!(cluster.nodes[0].admitted().is_empty());
     cluster.nodes[0].plane.wait_until("removed", |state| !state.called("remove_leg").is_empty()).await;
     cluster.nodes[0].running().await;
@@ -163,7 +163,7 @@ async fn rule_30_a_replaced_host_is_outdated_until_the_target_reports_a_new_devi
     for last in [json!({HOST: "replaced"}), Value::Null] {
         report(json!({}));
         for host in [HOST, "nqn.2014-08.org.example:host-2", HOST] {
-            engines.set_hosts(allow(vec![host.to_owned()])).await.unwrap();
+            engines.set_hosts("v", allow(vec![host.to_owned()])).await.unwrap();
         }
         assert_eq!(node.admitted(), [HOST]);
         report(json!({HOST: "refused"}));
@@ -180,7 +180,7 @@ async fn rule_30_a_host_is_recorded_as_current_before_a_target_of_version_0_1_ad
     let engines = cluster.open_without_hosts(0).await;
     let other = "nqn.2014-08.org.example:host-2";
     for host in [HOST, other, HOST] {
-        engines.set_hosts(allow(vec![host.to_owned()])).await.unwrap();
+        engines.set_hosts("v", allow(vec![host.to_owned()])).await.unwrap();
     }
     assert_eq!(cluster.facts(0).undeclared_devices.current, [HOST]);
     // The agent passes the recorded list to the target just before it admits a host.

@@ -298,8 +298,8 @@ fn in_sync(membership_store: &MemoryStore) -> Vec<String> {
     membership_store.get("v").unwrap().in_sync.iter().map(|replica| replica.as_str().to_owned()).collect()
 }
 
-fn allow(allowed_hosts: Vec<String>) -> pb::SetAllowedHostsRequest {
-    pb::SetAllowedHostsRequest { volume: "v".to_owned(), allowed_hosts, access_policy: None }
+fn allow(nqns: Vec<String>) -> pb::AllowedHosts {
+    pb::AllowedHosts { nqns, access_policy: None }
 }
 
 #[tokio::test]
@@ -474,7 +474,7 @@ async fn rule_01_when_all_machines_lost_power_hosts_are_refused_until_they_have_
     // A host that stays on the allow-list has not detached. The other host was never attached.
     let other = "nqn.2014-08.org.example:host-2";
     let engines = cluster.nodes[0].services.engines.clone();
-    engines.set_hosts(allow(vec![HOST.to_owned(), other.to_owned()])).await.unwrap();
+    engines.set_hosts("v", allow(vec![HOST.to_owned(), other.to_owned()])).await.unwrap();
     assert_eq!(cluster.nodes[0].admitted(), [other]);
     // The replicas pass the denial on to an engine on another node, even through one that allows no host.
     engines.stop("v").await.unwrap();
@@ -485,7 +485,7 @@ async fn rule_01_when_all_machines_lost_power_hosts_are_refused_until_they_have_
     assert_eq!(cluster.open(1).await.denied_hosts, [HOST]);
     assert!(cluster.nodes[1].admitted().is_empty());
     // A detach ends the denial for later engines too.
-    engines.set_hosts(allow(Vec::new())).await.unwrap();
+    engines.set_hosts("v", allow(Vec::new())).await.unwrap();
     engines.stop("v").await.unwrap();
     let engine = cluster.open(0).await;
     assert_eq!(cluster.nodes[0].admitted(), [HOST]);
@@ -861,7 +861,7 @@ async fn hosts_are_replaced() {
     let cluster = cluster(1).await;
     cluster.open(0).await;
     let hosts = vec!["nqn.2014-08.org.example:host-2".to_owned()];
-    let engine = cluster.nodes[0].services.engines.set_hosts(allow(hosts.clone())).await.unwrap();
+    let engine = cluster.nodes[0].services.engines.set_hosts("v", allow(hosts.clone())).await.unwrap();
     assert_eq!(engine.allowed_hosts, hosts);
     let state = cluster.nodes[0].plane.state.lock().unwrap();
     let subsystem = &state.subsystems["nqn.2026-11.io.addax:volume:v"];
@@ -990,19 +990,18 @@ async fn a_stop_whose_caller_is_gone_still_removes_the_engine() {
 }
 
 #[tokio::test]
-async fn a_data_plane_of_version_0_1_gets_changed_settings_through_its_own_calls() {
+async fn changed_settings_are_passed_to_the_mirror_once() {
     let cluster = cluster(1).await;
     cluster.open(0).await;
     let node = &cluster.nodes[0];
-    let unknown = (engine_rpc::code::METHOD_NOT_FOUND, "Method not found".to_owned());
-    node.plane.state.lock().unwrap().failing.insert("addax_mirror_configure".to_owned(), unknown);
+    let calls = || node.plane.state.lock().unwrap().called("addax_mirror_configure").len();
+    let before = calls();
     let settings = Some(pb::EngineSettings { replica_count: 3, movable: true, ..Default::default() });
     for _ in 0..2 {
         let request = pb::ConfigureEngineRequest { volume: "v".to_owned(), settings, hosts: None };
         assert_eq!(node.services.engines.configure(request).await.unwrap().settings, settings);
     }
-    let called = node.plane.state.lock().unwrap().called("addax_mirror_set_");
-    assert_eq!(called, ["addax_mirror_set_replica_count", "addax_mirror_set_movable"]);
+    assert_eq!(calls(), before + 1);
 }
 
 #[tokio::test]

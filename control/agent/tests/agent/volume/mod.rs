@@ -509,8 +509,9 @@ async fn rule_01_power_lost_at_all_replicas_keeps_hosts_out_and_at_some_makes_th
         node.wait_replica("the denial for the next engine", is_recorded).await;
     }
     for hosts in [Vec::new(), vec![HOST.to_owned()]] {
-        let request = pb::SetAllowedHostsRequest { volume: "v".to_owned(), allowed_hosts: hosts, access_policy: None };
-        cluster.nodes[0].engines().set_allowed_hosts(request).await.unwrap();
+        let hosts = Some(pb::AllowedHosts { nqns: hosts, access_policy: None });
+        let request = pb::ConfigureEngineRequest { volume: "v".to_owned(), settings: None, hosts };
+        cluster.nodes[0].engines().configure_engine(request).await.unwrap();
     }
     cluster.nodes[0].wait_engine("serving", |e| e.state() == pb::State::Running && e.denied_hosts.is_empty()).await;
     assert!(cluster.write(0).await, "it has detached, and comes anew");

@@ -74,8 +74,9 @@ async fn rule_34_an_idle_engine_ejects_most_of_its_replicas_after_the_verdict() 
     start_log();
     let cluster = Cluster::start(engine()).await;
     cluster.open(0).await;
-    let request = pb::SetMovableRequest { volume: "v".to_owned(), movable: true };
-    cluster.nodes[0].engines().set_movable(request).await.unwrap();
+    let settings = Some(pb::EngineSettings { movable: true, ..Default::default() });
+    let request = pb::ConfigureEngineRequest { volume: "v".to_owned(), settings, hosts: None };
+    cluster.nodes[0].engines().configure_engine(request).await.unwrap();
     for node in &cluster.nodes[1..] {
         node.shutdown.cancel();
     }

@@ -34,9 +34,10 @@ async fn revert(cluster: &Cluster, snapshot: Uuid, holders: &[String], head: Uui
 }
 
 async fn allow(cluster: &Cluster, hosts: &[&str]) {
-    let allowed_hosts = hosts.iter().map(|host| (*host).to_owned()).collect();
-    let request = pb::SetAllowedHostsRequest { volume: "v".to_owned(), allowed_hosts, access_policy: None };
-    cluster.nodes[0].engines().set_allowed_hosts(request).await.unwrap();
+    let nqns = hosts.iter().map(|host| (*host).to_owned()).collect();
+    let hosts = Some(pb::AllowedHosts { nqns, access_policy: None });
+    let request = pb::ConfigureEngineRequest { volume: "v".to_owned(), settings: None, hosts };
+    cluster.nodes[0].engines().configure_engine(request).await.unwrap();
 }
 
 /// Writes to the volume for a while, continuing the existing log.

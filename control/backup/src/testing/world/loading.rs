@@ -159,7 +159,9 @@ impl World {
                 disk.expected.is_torn = true;
             }
             Some(_) if !reaches_source => {
-                return Ok(pb::JobUpdate { source_error: "the source is not found".to_owned(), ..disk.update() });
+                let source_error = "the source is not found".to_owned();
+                let source_state = pb::SourceState::Unreachable.into();
+                return Ok(pb::JobUpdate { source_error, source_state, ..disk.update() });
             }
             Some(index) if !cluster.is_source_stalled && !cluster.is_disk_full => {
                 assert_eq!(disk.blocks[*index], source[*index], "rule 29: a load continues from another source");

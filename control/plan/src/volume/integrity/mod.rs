@@ -46,8 +46,9 @@ pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     let mut status = before.clone().unwrap_or_default();
     let seen = seen(pass);
     if let Some(seen) = &seen {
-        status.checksums = seen.checksums;
-        status.without_checksums.clone_from(&seen.without_checksums);
+        // An open volume has no checksums unless its replicas report them.
+        status.checksums = false;
+        status.without_checksums.clear();
         remember(&mut status.corruptions, &seen.corruptions);
     }
     replicas::report_checksums(pass, config, &mut status);

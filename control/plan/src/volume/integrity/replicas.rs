@@ -78,7 +78,7 @@ pub(super) fn totals(pass: &Pass<'_>, verify: &VerifyStatus) -> SnapshotTotals {
     })
 }
 
-/// Reports which in-sync replicas lack checksums. The engine's report stays while no agent reports a replica's.
+/// Reports which in-sync replicas lack checksums. Does nothing while no replica has a report.
 pub(super) fn report_checksums(pass: &mut Pass<'_>, config: &VolumeConfig, status: &mut IntegrityStatus) {
     let reports: Vec<_> =
         pass.in_sync(config).filter_map(|replica| Some((replica.name_any(), integrity_of(replica)?))).collect();

@@ -56,18 +56,17 @@ fn call(position: i64) -> AgentCall {
 #[test]
 fn a_verification_runs_once_and_resumes_on_another_engine() {
     let mut seen = attached();
-    tell(&mut seen, AgentIntegrity { checksums: true, ..AgentIntegrity::default() });
+    tell(&mut seen, AgentIntegrity::default());
     change(&mut seen, |v| v.spec.verify = Some(VerifyRequest { id: "x".to_owned(), bytes_per_second: 7 }));
     let (mut seen, asked) = step_at(&seen, 0);
     assert_eq!(asked, [call(0)]);
     let size = seen.volumes.get("v").unwrap().status.as_ref().unwrap().config.as_ref().unwrap().size;
-    let going =
-        AgentIntegrity { checksums: true, pass: "x".to_owned(), position: size / 2, ..AgentIntegrity::default() };
+    let going = AgentIntegrity { pass: "x".to_owned(), position: size / 2, ..AgentIntegrity::default() };
     tell(&mut seen, going.clone());
     let (mut seen, asked) = step_at(&seen, 1);
     assert_eq!((asked, verify(&seen).position), (vec![], size / 2));
     // A new engine does not know the run.
-    tell(&mut seen, AgentIntegrity { checksums: true, ..AgentIntegrity::default() });
+    tell(&mut seen, AgentIntegrity::default());
     let refused = seen.clone().with(failure("n1", CallTarget::Verify("v".to_owned(), "x".to_owned()), "no", 9));
     let (refused, none) = step_at(&refused, 2);
     assert_eq!((none, verify(&refused).message.as_str()), (vec![], "no"));

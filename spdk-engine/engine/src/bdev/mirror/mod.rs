@@ -34,8 +34,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use engine_rpc::MirrorStatus;
 use engine_rpc::request::{
-    AddLeg, CompleteUpdate, Configure, CreateMirror, Get, LegParams, Name, RemoveLeg, SetBootId, SetMovable,
-    SetRebuildLimit, SetReplicaCount, SetVerdict, Settings, UpdateLogged, UpdateOutcome,
+    AddLeg, CompleteUpdate, Configure, CreateMirror, Get, LegParams, Name, RemoveLeg, SetBootId, SetRebuildLimit,
+    SetVerdict, UpdateLogged, UpdateOutcome,
 };
 use mirror_core::format::{Geometry, RegionBits};
 use mirror_core::{Epoch, LegId, LegInit, MetaInit, OpenParams, ReplicaId, VolumeId};
@@ -69,9 +69,7 @@ pub fn register(m: &mut Methods) {
     m.add("addax_mirror_hosts_detached", When::Runtime, |app, p| async move { hosts_detached(&app, p).await });
     m.add("addax_mirror_complete_update", When::Runtime, |app, p| async move { update_answer(&app, p).await });
     m.add("addax_mirror_configure", When::Runtime, |app, p| async move { configure(&app, p).await });
-    m.add("addax_mirror_set_replica_count", When::Runtime, |app, p| async move { set_replica_count(&app, p).await });
     m.add("addax_mirror_update_logged", When::Runtime, |app, p| async move { update_logged(&app, p).await });
-    m.add("addax_mirror_set_movable", When::Runtime, |app, p| async move { set_movable(&app, p).await });
     m.add("addax_mirror_set_verdict", When::Runtime, |app, p| async move { set_verdict(&app, p).await });
     m.add("addax_mirror_read_metadata", When::Runtime, |app, p| async move { legs::read_meta(&app, p).await });
     m.add("addax_mirror_snapshot_begin", When::Runtime, |app, p| async move { snapshot::begin(&app, p).await });
@@ -466,33 +464,8 @@ async fn hosts_detached(app: &App, params: Option<Value>) -> RpcResult {
 /// `addax_mirror_configure`: replaces the mirror's settings.
 async fn configure(app: &App, params: Option<Value>) -> RpcResult {
     let Configure { name, settings } = decode(params, invalid_parameters)?;
-    change_settings(app, name, move |_| settings).await
-}
-
-/// `addax_mirror_set_replica_count`, which only agents of version 0.1 call.
-async fn set_replica_count(app: &App, params: Option<Value>) -> RpcResult {
-    let SetReplicaCount { name, count, keep_slow } = decode(params, invalid_parameters)?;
-    let change = move |old: Settings| Settings {
-        replica_count: count.get(),
-        keep_slow: keep_slow.unwrap_or(old.keep_slow),
-        ..old
-    };
-    change_settings(app, name, change).await
-}
-
-/// `addax_mirror_set_movable`, which only agents of version 0.1 call.
-async fn set_movable(app: &App, params: Option<Value>) -> RpcResult {
-    let SetMovable { name, movable } = decode(params, invalid_parameters)?;
-    change_settings(app, name, move |old| Settings { movable, ..old }).await
-}
-
-async fn change_settings(
-    app: &App,
-    name: String,
-    change: impl FnOnce(Settings) -> Settings + Send + 'static,
-) -> RpcResult {
     let home = Mirrors::find(app, &name)?.home;
-    let set = move |core: &Core| Table::find(core, &name).map(|device| device.configure(core, change));
+    let set = move |core: &Core| Table::find(core, &name).map(|device| device.configure(core, settings));
     app.core().call(home, set).await.flatten().map(|()| json!(true)).ok_or_else(|| RpcError::errno(libc::ENODEV))
 }
 

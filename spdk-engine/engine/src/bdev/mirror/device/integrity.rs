@@ -186,7 +186,6 @@ impl Device {
         let findings = self.findings.borrow();
         MirrorIntegrity {
             checksums: false,
-            without_checksums: Vec::new(),
             scrubbing: scrub.running,
             position: scrub.next * block,
             scrub: findings.scrub.clone(),

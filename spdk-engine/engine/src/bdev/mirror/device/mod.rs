@@ -381,9 +381,8 @@ impl Device {
     }
 
     /// Replaces the settings with the result of `change`.
-    pub fn configure(self: &Rc<Self>, core: &Core, change: impl FnOnce(Settings) -> Settings) {
-        let settings = self.machine.borrow().status().settings;
-        self.input(core, Input::Configure(change(settings)));
+    pub fn configure(self: &Rc<Self>, core: &Core, settings: Settings) {
+        self.input(core, Input::Configure(settings));
     }
 
     /// Removes a replica gracefully, including a rebuild target that has no leg. Returns false if the replica is
@@ -506,9 +505,6 @@ impl Device {
             held_reads: status.held_reads,
             hosts_must_detach: status.hosts_must_detach,
             integrity: Some(self.describe_integrity(&status)),
-            replica_count: Some(status.settings.replica_count),
-            keep_slow: Some(status.settings.keep_slow),
-            movable: Some(status.settings.movable),
             verdict_wait: status.verdict_wait.as_ref().map(|wait| self.describe_wait(core, wait)),
             departures: self.departures.borrow().describe(),
             inherited_regions: status.inherited_regions,
