@@ -1,5 +1,5 @@
 #!/bin/bash
-# Upgrades three plain hosts from version 0.1 under verified I/O, by the steps of docs/guide/upgrade.md.
+# Upgrades three plain hosts from version 0.2 under verified I/O, by the steps of docs/guide/upgrade.md.
 # OLD_DIR and NEW_DIR contain `addax` and `addax-engine`, and NEW_DIR also `addax-perf`. See CONTRIBUTING.md.
 set -Eeuo pipefail
 shopt -s inherit_errexit
@@ -34,6 +34,7 @@ declare -A loads
 step() { printf '\n== %d s: %s\n' $SECONDS "$*"; }
 on() { ip netns exec "node-$1" "$work/$1.bin/addax" --dir "$work/$1" "${@:2}"; }
 addax() { on 1 "$@"; }
+pre_upgrade() { ip netns exec node-1 "$new/addax" --dir "$work/1" pre-upgrade; }
 has_status() { addax volume show "$1" -o json | jq -e ".[0].status | $2"; }
 
 eventually() {
@@ -127,7 +128,7 @@ done
 mkdir store
 addax -q backup-target create default "vfs://$work/store" --poll-interval 10s
 addax -q backup create idle --name old
-addax -q volume create standby --from-backup old --standby --replicas 3 --frontend nbd
+addax -q volume create standby --from-backup old --standby --replicas 3 --frontend nbd --checksums
 node=1
 for volume in checked plain; do
     addax -q volume set $volume --frontend nvmf
@@ -137,8 +138,15 @@ for volume in checked plain; do
     loads[$volume]=$!
     eventually has_status $volume '.robustness == "healthy"'
 done
-# Only the checksums of the old version can expose this corruption.
+# Only a checksum that the old version has stored can expose this corruption.
 flip 3 checked 23
+
+step "find and change a volume that uses a removed feature"
+addax -q volume create removed --size 4MiB --replicas 1 --frontend vhost
+if pre_upgrade >blocked.log 2>&1; then fail "addax pre-upgrade has accepted the frontend vhost"; fi
+grep 'addax volume set removed' blocked.log || fail "addax pre-upgrade has not stated the remedy: $(cat blocked.log)"
+addax -q volume set removed --frontend nvmf
+eventually pre_upgrade
 
 step "upgrade to $("$new/addax" --version)"
 install_package "$new"
@@ -149,10 +157,9 @@ outdated=$(find /proc/[0-9]*/exe -lname '*(deleted)' 2>/dev/null || true)
 write idle upgraded 4
 back_up upgraded
 
-step "enable the new protections"
-for node in 1 2 3; do addax disk upgrade node-$node disk-1; done
+step "enable the remaining checksums"
 addax disk ls -o json | jq -e 'map(.status.format) == ["redundant", "redundant", "redundant"]'
-for volume in plain standby; do addax volume set $volume --checksums; done
+addax volume set plain --checksums
 for volume in $VOLUMES standby; do eventually has_status "$volume" .integrity.checksums; done
 
 step "activate the standby volume"

@@ -26,7 +26,7 @@ pub enum EngineImageCommand {
     #[command(after_help = "Example: addax engine-image ls")]
     Ls,
     /// Deploy an addax-engine executable to every node as an engine image, without running it.
-    #[command(after_help = "Example: addax engine-image add v0.2 --binary /opt/addax-0.2/addax-engine")]
+    #[command(after_help = "Example: addax engine-image add v0.3 --binary /opt/addax-0.3/addax-engine")]
     Add {
         /// Name of the image.
         name: String,
@@ -39,7 +39,7 @@ pub enum EngineImageCommand {
     },
     /// Roll out an engine image to all nodes, one at a time. Hosts see short I/O pauses, but no errors.
     #[command(
-        after_help = "Example: addax engine-image use v0.2\n\nExits with 0 when all running nodes use the image, and with 1 \
+        after_help = "Example: addax engine-image use v0.3\n\nExits with 0 when all running nodes use the image, and with 1 \
      if a node rolled back or the timeout expired."
     )]
     Use {
@@ -50,7 +50,7 @@ pub enum EngineImageCommand {
         timeout: u32,
     },
     /// Delete an unused engine image.
-    #[command(after_help = "Example: addax engine-image remove v0.1")]
+    #[command(after_help = "Example: addax engine-image remove v0.2")]
     Remove {
         /// Name of the image.
         name: String,
