@@ -8,7 +8,7 @@
 //!
 //! *Failures.* A missing field, or one of another type, counts as unset.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
@@ -44,6 +44,9 @@ struct Removal {
 const REMOVALS: &[Removal] = &[
     Removal { requirement: "no data plane has version 0.1", find: data_planes_of_version_0_1 },
     Removal { requirement: "the checksums of version 0.1 are imported", find: pending_checksum_imports },
+    Removal { requirement: "no volume uses vhost-user", find: vhost_user_volumes },
+    Removal { requirement: "no volume has a socket owner", find: socket_owners },
+    Removal { requirement: "only the CSI driver shares volumes", find: shares_outside_kubernetes },
 ];
 
 /// Runs one check for each removed feature. A failed check has one line for each affected object.
@@ -112,6 +115,67 @@ fn pending_checksum_imports(stored: &StoredObjects) -> Vec<String> {
     findings
 }
 
+/// Returns the volumes in which `is_set` holds for the spec, or for the settings of the current attachment. A change of the
+/// spec takes effect only at the next attachment.
+fn volumes_with_setting(stored: &StoredObjects, is_set: fn(&Value) -> bool) -> BTreeSet<&str> {
+    let mut names = BTreeSet::new();
+    for (name, volume) in stored.of_kind("Volume") {
+        if is_set(&volume["spec"]) || is_set(&volume["status"]["attachedWith"]) {
+            names.insert(name);
+        }
+    }
+    for (_, engine) in stored.of_kind("Engine") {
+        if is_set(&engine["spec"]) || is_set(&engine["spec"]["accessPolicy"]) {
+            names.extend(engine["spec"]["volumeName"].as_str());
+        }
+    }
+    names
+}
+
+/// Finds the volumes with the frontend `vhost`.
+fn vhost_user_volumes(stored: &StoredObjects) -> Vec<String> {
+    let finding = |name: &str| {
+        format!(
+            "volume {name} has the frontend vhost; shut down its virtual machine, run `addax volume detach {name}` and `addax \
+             volume set {name} --frontend nvmf`, and give the machine the device of `addax connect {name}`"
+        )
+    };
+    volumes_with_setting(stored, |settings| settings["frontend"] == "vhost").into_iter().map(finding).collect()
+}
+
+/// Finds the volumes with a socket owner.
+fn socket_owners(stored: &StoredObjects) -> Vec<String> {
+    let has_owner = |settings: &Value| settings["socketOwner"].as_str().is_some_and(|owner| !owner.is_empty());
+    let finding = |name: &str| {
+        format!(
+            "volume {name} has a socket owner; stop its client, run `addax volume detach {name}` and `addax volume set {name} \
+             --socket-owner ''`, and add `--frontend nvmf` if a virtual machine uses the volume"
+        )
+    };
+    volumes_with_setting(stored, has_owner).into_iter().map(finding).collect()
+}
+
+/// Finds the shares that `addax volume share` has created, or to which it has added clients.
+fn shares_outside_kubernetes(stored: &StoredObjects) -> Vec<String> {
+    const CLIENT_PREFIX: &str = "cli:";
+    let mut findings = Vec::new();
+    for (name, share) in stored.of_kind("ShareManager") {
+        let mut clients = share["spec"]["clients"].as_object().into_iter().flatten();
+        let problem = if share["spec"]["floating"] == true {
+            "at a floating address"
+        } else if clients.any(|(client, _)| client.starts_with(CLIENT_PREFIX)) {
+            "with hosts outside Kubernetes"
+        } else {
+            continue;
+        };
+        findings.push(format!(
+            "volume {name} is shared {problem}; stop its pods, unmount it on all other clients, and run `addax volume unshare \
+             {name}` of version 0.2, which keeps its files"
+        ));
+    }
+    findings
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -162,5 +226,46 @@ mod tests {
         assert_eq!(found.len(), 2, "{found:#?}");
         assert!(found[0].contains("Replica r1 of volume v") && found[0].contains("wait until"), "{found:#?}");
         assert!(found[1].contains("Replica r2") && found[1].contains("attach the volume"), "{found:#?}");
+    }
+
+    #[test]
+    fn volumes_that_use_vhost_user_now_or_at_their_next_attachment_are_named() {
+        let attached = json!({"spec": {"frontend": "nvmf"}, "status": {"attachedWith": {"frontend": "vhost"}}});
+        let found = findings(&[
+            ("Volume", "a", json!({"spec": {"frontend": "vhost"}})),
+            ("Engine", "a-e", json!({"spec": {"volumeName": "a", "frontend": "vhost"}})),
+            ("Volume", "b", attached),
+            ("Engine", "c-e", json!({"spec": {"volumeName": "c", "frontend": "vhost"}})),
+            ("Volume", "d", json!({"spec": {"frontend": "nbd"}})),
+        ]);
+        assert_eq!(found.len(), 3, "{found:#?}");
+        for (line, name) in found.iter().zip(["a", "b", "c"]) {
+            assert!(line.contains(&format!("`addax volume set {name} --frontend nvmf`")), "{line}");
+        }
+    }
+
+    #[test]
+    fn volumes_with_a_socket_owner_are_named() {
+        let found = findings(&[
+            ("Volume", "a", json!({"spec": {"frontend": "nbd", "socketOwner": "qemu"}})),
+            ("Engine", "b-e", json!({"spec": {"volumeName": "b", "accessPolicy": {"socketOwner": "qemu"}}})),
+            ("Volume", "c", json!({"spec": {"frontend": "nbd", "socketOwner": ""}})),
+        ]);
+        assert_eq!(found.len(), 2, "{found:#?}");
+        for (line, name) in found.iter().zip(["a", "b"]) {
+            assert!(line.contains(&format!("`addax volume set {name} --socket-owner ''`")), "{line}");
+        }
+    }
+
+    #[test]
+    fn shares_that_the_command_line_created_or_extended_are_named() {
+        let found = findings(&[
+            ("ShareManager", "a", json!({"spec": {"floating": true}})),
+            ("ShareManager", "b", json!({"spec": {"clients": {"n1": {}, "cli:rw:192.0.2.1": {}}}})),
+            ("ShareManager", "c", json!({"spec": {"clients": {"n1": {}}}})),
+        ]);
+        assert_eq!(found.len(), 2, "{found:#?}");
+        assert!(found[0].contains("floating address") && found[0].contains("`addax volume unshare a`"), "{found:#?}");
+        assert!(found[1].contains("outside Kubernetes") && found[1].contains("`addax volume unshare b`"), "{found:#?}");
     }
 }
