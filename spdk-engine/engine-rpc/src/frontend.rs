@@ -21,28 +21,6 @@ pub struct NbdExport {
     /// mirror whose gate is closed. A write that overlaps a writable range fails with `EPERM`; reads are never held.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fill: bool,
-    /// Maximum size in MiB to which clients may expand the bdev, which must be a logical volume.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub max_size_in_mib: Option<u64>,
-    /// TLS configuration. It must be the same for all exports at an address.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub tls: Option<NbdTls>,
-}
-
-/// The TLS configuration of an NBD address. Files are identified by their keyring names.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct NbdTls {
-    /// PSK file with lines of the form `user:hexadecimal key`.
-    pub psk: Option<String>,
-    /// Certificate chain. This file and the next two are in PEM format.
-    pub certificate: Option<String>,
-    pub key: Option<String>,
-    /// Certificate authorities for client certificates. If unset, clients need no certificate.
-    pub authorities: Option<String>,
-    /// Whether clients may connect without TLS.
-    #[serde(default)]
-    pub optional: bool,
 }
 
 /// An entry in the result of `addax_nbd_get_exports`.
@@ -51,13 +29,6 @@ pub struct NbdExportStatus {
     #[serde(flatten)]
     pub export: NbdExport,
     pub connections: usize,
-}
-
-/// Parameters of `addax_nbd_reload_tls`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct NbdAddress {
-    pub address: String,
 }
 
 /// Parameters of `addax_nbd_remove_export`.

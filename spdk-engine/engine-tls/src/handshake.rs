@@ -5,12 +5,10 @@
 use std::sync::LazyLock;
 
 use openssl::error::ErrorStack;
-use openssl::pkey::PKey;
 use openssl::ssl::{
     ErrorCode, Ssl, SslContext, SslContextBuilder, SslMethod, SslOptions, SslSessionCacheMode, SslStream,
     SslVerifyMode, SslVersion,
 };
-use openssl::x509::X509;
 
 use crate::{Error, Key, Pipes, Session, psk};
 
@@ -21,14 +19,14 @@ pub(crate) const ACCESS_DENIED: u8 = 49;
 const HANDSHAKE_FAILURE: u8 = 40;
 
 static BY_KEYS: LazyLock<Result<SslContext, ErrorStack>> = LazyLock::new(|| {
-    let mut context = context(SslVersion::TLS1_3)?;
+    let mut context = context()?;
     psk::enable(&mut context);
     Ok(context.build())
 });
 
-fn context(oldest: SslVersion) -> Result<SslContextBuilder, ErrorStack> {
+fn context() -> Result<SslContextBuilder, ErrorStack> {
     let mut context = SslContext::builder(SslMethod::tls())?;
-    context.set_min_proto_version(Some(oldest))?;
+    context.set_min_proto_version(Some(SslVersion::TLS1_3))?;
     // NVMe/TCP requires the last group. Larger groups would let a client drive up the server's CPU cost.
     context.set_groups_list("X25519:P-256:P-384:ffdhe3072")?;
     // Linux ends an NVMe connection on any record that is not application data.
@@ -38,51 +36,12 @@ fn context(oldest: SslVersion) -> Result<SslContextBuilder, ErrorStack> {
     Ok(context)
 }
 
-/// A server's certificate, and the CAs that it trusts.
-#[derive(Debug, Clone)]
-pub struct Certificates(SslContext);
-
-impl Certificates {
-    /// Loads the server's certificate chain and its unencrypted key from PEM. If `authorities` is set, clients must
-    /// present a certificate that one of those CAs has issued.
-    ///
-    /// # Errors
-    /// If one of the three inputs is invalid. The message names the input and the problem.
-    pub fn new(chain: &[u8], key: &[u8], authorities: Option<&[u8]>) -> Result<Self, Error> {
-        let of =
-            |what: &'static str| move |stack: ErrorStack| Error::Protocol(format!("{what}: {}", Error::from(stack)));
-        let read = |what: &'static str, pem| match X509::stack_from_pem(pem).map_err(of(what))? {
-            none if none.is_empty() => Err(Error::Protocol(format!("{what}: there is no certificate in PEM"))),
-            all => Ok(all),
-        };
-        let mut context = context(SslVersion::TLS1_2)?;
-        context.set_cipher_list("ECDHE+AESGCM:ECDHE+CHACHA20")?;
-        let mut chain = read("certificate", chain)?;
-        context.set_certificate(&chain.remove(0)).map_err(of("certificate"))?;
-        chain.into_iter().try_for_each(|link| context.add_extra_chain_cert(link)).map_err(of("certificate"))?;
-        // Without a passphrase argument, OpenSSL would prompt on the terminal.
-        let key = PKey::private_key_from_pem_passphrase(key, b"").map_err(of("key"))?;
-        context.set_private_key(&key).and_then(|()| context.check_private_key()).map_err(of("key"))?;
-        if let Some(authorities) = authorities {
-            for authority in read("authorities", authorities)? {
-                context.add_client_ca(&authority)?;
-                context.cert_store_mut().add_cert(authority)?;
-            }
-            // Without a session ID context, a client that tries to resume would fail instead of starting a full
-            // handshake.
-            context.set_session_id_context(b"addax")?;
-            context.set_verify(SslVerifyMode::PEER | SslVerifyMode::FAIL_IF_NO_PEER_CERT);
-        }
-        Ok(Self(context.build()))
-    }
-}
-
 /// The state of a handshake after one step.
 #[derive(Debug)]
 pub enum Step {
     /// Send the handshake's output and receive more input.
     Wait(Handshake),
-    /// The server must supply the keys or certificates for this client.
+    /// The server must supply the keys for this client.
     NeedsCredentials(ClientHello),
     /// The handshake is complete. The session may have output left to send.
     Done(Session),
@@ -106,7 +65,6 @@ enum By {
     /// A server that has not chosen its credentials yet.
     Nothing,
     Key,
-    Certificate,
 }
 
 /// A handshake that waits for its peer.
@@ -199,24 +157,18 @@ impl ClientHello {
         &self.identities
     }
 
-    /// Continues with the first of `keys` that the client has. The certificates are used only if `keys` is empty.
+    /// Continues with the first of `keys` that the client has.
     #[must_use]
-    pub fn answer(self, keys: Vec<Key>, certificates: Option<&Certificates>) -> Step {
-        let hear = |ssl: Result<Ssl, Error>, by| {
-            Step::first(ssl.and_then(|ssl| Handshake::accept(ssl, by, self.hello.replay())))
-        };
+    pub fn answer(self, keys: Vec<Key>) -> Step {
         let mut failed = None;
         for key in keys {
-            match hear(keyed(Some(key)), By::Key) {
+            let replayed = keyed(Some(key)).and_then(|ssl| Handshake::accept(ssl, By::Key, self.hello.replay()));
+            match Step::first(replayed) {
                 step @ Step::Failed(..) => failed = Some(step),
                 step => return step,
             }
         }
-        match (failed, certificates) {
-            (Some(failed), _) => failed,
-            (None, Some(Certificates(context))) => hear(Ssl::new(context).map_err(Error::from), By::Certificate),
-            (None, None) => Step::refuse(self.unknown(), HANDSHAKE_FAILURE),
-        }
+        failed.unwrap_or_else(|| Step::refuse(self.unknown(), HANDSHAKE_FAILURE))
     }
 
     /// Denies the client access regardless of its key. The client fails with [`Error::Denied`].

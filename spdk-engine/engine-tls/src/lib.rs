@@ -6,8 +6,8 @@
 //! Handshake::server ─▶ Wait ⇄ advance ─▶ Asks ─▶ answer ─▶ Wait ⇄ advance ─▶ Done(Session)
 //! ```
 //!
-//! A pre-shared [`Key`] is used with TLS 1.3 and an ephemeral key exchange. [`Certificates`], which only servers have,
-//! also allow TLS 1.2. There are no tickets, no resumption and no early data.
+//! A pre-shared [`Key`] is used with TLS 1.3 and an ephemeral key exchange. There are no certificates, no tickets, no
+//! resumption and no early data.
 //!
 //! *Invariants.* A handshake with a pre-shared key yields a [`Session`] only if the peer has that key. A peer may send
 //! at most [`QUIET_BYTES_MAX`] for its handshake, and as many between any two bytes of application data. No input
@@ -27,7 +27,7 @@ mod session;
 use openssl::error::ErrorStack;
 use zeroize::Zeroizing;
 
-pub use handshake::{Certificates, ClientHello, Handshake, Step};
+pub use handshake::{ClientHello, Handshake, Step};
 pub use pipes::{Pipes, QUIET_BYTES_MAX};
 pub use session::{RECORD_BYTES, Session};
 

@@ -282,7 +282,7 @@ pub fn tls_key(TlsKey { identity, hash, bytes }: TlsKey) -> engine_tls::Key {
 ///
 /// # Errors
 /// Returns an invalid-parameters error that names the field and the reason.
-pub fn parsed<T, E: std::fmt::Display>(
+fn parsed<T, E: std::fmt::Display>(
     app: &App,
     field: &str,
     name: &str,

@@ -27,7 +27,6 @@ use uuid::Uuid;
 use crate::app::App;
 use crate::bdev::registry::{Access, BdevEvent, Desc, UNREGISTER_DEADLINE_NS};
 use crate::bdev::{BdevError, BdevInfo};
-use crate::cpus::parse_cpus;
 use crate::reactor::{Core, CoreId};
 use crate::rpc::RpcError;
 pub use port::{Client, Port, PortId, Request};
@@ -212,26 +211,6 @@ pub async fn pause_all(app: &App) {
     let all = app.module(DeviceHandles::default).all.take();
     let paused = all.iter().filter_map(Weak::upgrade).map(|device_handle| device_handle.pause());
     app.core().timeout(UNREGISTER_DEADLINE_NS, join_all(paused)).await;
-}
-
-/// Returns the data cores that `cpumask` selects, or all of them if it is `None`.
-pub fn cores(app: &App, cpumask: Option<&str>) -> Result<Vec<CoreId>, RpcError> {
-    let all = app.core().data_cores();
-    let cpus = &app.options().cpus;
-    let Some(text) = cpumask else { return Ok(all) };
-    let wanted = parse_cpus(text).map_err(|error| refusal(libc::EINVAL, format!("cpumask {error}")))?;
-    let core_of = |cpu: &u32| all.get(cpus.iter().position(|ours| ours == cpu)?).copied();
-    let chosen: Option<Vec<_>> = wanted.0.iter().map(core_of).collect();
-    chosen.ok_or_else(|| refusal(libc::EINVAL, format!("cpumask {text:?}: only the CPUs {cpus:?} are allowed")))
-}
-
-/// Formats the CPUs of the given data cores as a hexadecimal mask.
-pub fn cpumask(app: &App, cores: &[CoreId]) -> String {
-    let all = app.core().data_cores();
-    let cpus: Vec<_> = all.iter().zip(&app.options().cpus).filter(|(core, _)| cores.contains(core)).collect();
-    let digit = |place| cpus.iter().filter(|(_, cpu)| *cpu / 4 == place).map(|(_, cpu)| 1 << (*cpu % 4)).sum::<u32>();
-    let last = cpus.iter().map(|(_, cpu)| *cpu / 4).max().unwrap_or(0);
-    (0..=last).rev().fold("0x".to_owned(), |text, place| format!("{text}{:x}", digit(place)))
 }
 
 /// Returns an RPC error with an errno code and a custom message.

@@ -221,11 +221,3 @@ fn write_limit_is_enforced_and_does_not_delay_reads() {
     assert!(order[..3].contains(&300));
     assert_eq!((rig.world.core(1).now() + NANOS_PER_S / 20) * 10 / NANOS_PER_S, 30);
 }
-
-#[test]
-fn masks_name_cores() {
-    let world = World::new(6, |_| {});
-    let chosen = cores(&world.app, Some("0x21")).unwrap();
-    assert_eq!((cpumask(&world.app, &chosen), chosen), ("0x21".to_owned(), vec![CoreId(1), CoreId(6)]));
-    assert!(cores(&world.app, Some("0x41")).is_err());
-}

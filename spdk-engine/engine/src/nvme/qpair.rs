@@ -157,11 +157,6 @@ impl Qpair {
         &self.slots
     }
 
-    /// Returns the command slots mutably, for extending deadlines.
-    pub fn slots_mut(&mut self) -> &mut Slots {
-        &mut self.slots
-    }
-
     /// Returns the pending output.
     pub fn output(&mut self) -> &mut Output {
         &mut self.output

@@ -353,7 +353,6 @@ impl PendingConn {
         let adoption = Adoption {
             key: queue.key,
             subsystem: subsystem.id,
-            host_nqn: controller.host().to_owned(),
             keys: keys.clone(),
             channel_mode: *channel_mode,
             namespaces: subsystem.namespace_uses(),

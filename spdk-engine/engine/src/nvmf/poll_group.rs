@@ -60,7 +60,6 @@ pub struct Adoption {
     pub subsystem: u64,
     pub keys: HostKeys,
     pub channel_mode: ChannelMode,
-    pub host_nqn: String,
     pub namespaces: Vec<NamespaceUse>,
     pub ana: Option<Arc<AnaStates>>,
     pub stream: Box<dyn Stream>,
@@ -153,7 +152,6 @@ pub fn adopt(core: &Core, adoption: Adoption) {
         key: adoption.key,
         qid: adoption.qid,
         errors: adoption.errors,
-        host_nqn: adoption.host_nqn,
         gate: Gate::open(&conn, adoption.keys, adoption.channel_mode),
         conn: Rc::clone(&conn),
         table,
@@ -188,11 +186,6 @@ pub fn add_namespace(core: &Core, subsystem: u64, namespace: &NamespaceUse) {
     if let Some(table) = table {
         table.add(core, namespace);
     }
-}
-
-/// The queues of a subsystem on this core, including closed queues that still have I/O in flight.
-pub fn queues_of(core: &Core, subsystem: u64) -> Vec<Rc<IoQueue>> {
-    group(core).queues.borrow().values().filter(|queue| queue.table.subsystem == subsystem).cloned().collect()
 }
 
 /// Returns the newest queue on this core whose socket has these addresses.
@@ -295,7 +288,6 @@ pub struct IoQueue {
     pub key: QueueKey,
     qid: u16,
     errors: ErrorLog,
-    pub host_nqn: String,
     pub conn: Rc<Conn>,
     pub gate: Rc<Gate>,
     pub table: Rc<NamespaceTable>,
@@ -417,7 +409,7 @@ impl IoQueue {
     fn settle(self: &Rc<Self>, core: &Core) -> LocalBoxFuture<'static, ()> {
         self.conn.pump_all(core);
         self.withdraw_delayed(core);
-        self.when_drained(core, |_| true)
+        self.when_drained(core)
     }
 
     /// Whether a namespace of the queue is loading.
@@ -426,8 +418,8 @@ impl IoQueue {
     }
 
     /// Like [`Self::when_ended`], but the commands that a gate holds fail meanwhile, as in [`Self::withdraw_delayed`].
-    fn when_drained(self: &Rc<Self>, core: &Core, which: impl Fn(&Sqe) -> bool) -> LocalBoxFuture<'static, ()> {
-        let Some(ended) = self.when_ended(which) else { return async {}.boxed_local() };
+    fn when_drained(self: &Rc<Self>, core: &Core) -> LocalBoxFuture<'static, ()> {
+        let Some(ended) = self.when_ended(|_| true) else { return async {}.boxed_local() };
         if !self.is_loading() {
             return ended.map(drop).boxed_local();
         }
@@ -444,7 +436,7 @@ impl IoQueue {
     /// Ensures that a closing queue does not wait for a gate.
     fn keep_withdrawing(self: &Rc<Self>, core: &Core) {
         if self.is_loading() {
-            core.spawn(self.when_drained(core, |_| true));
+            core.spawn(self.when_drained(core));
         }
     }
 

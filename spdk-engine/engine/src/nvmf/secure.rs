@@ -70,7 +70,7 @@ pub async fn open(socket: Socket, target: &Weak<Target>, on_probe: impl Fn()) ->
         channel = proven;
         Some(keys)
     };
-    let stream = tls::accept(socket, first.into(), None, keys).await?;
+    let stream = tls::accept(socket, first.into(), keys).await?;
     Ok(Some(Opened { stream, channel, first_byte: None }))
 }
 

@@ -13,7 +13,7 @@ use std::net::SocketAddr;
 use std::os::fd::RawFd;
 
 use addax_hugepages::Memory;
-use engine_tls::{Certificates, Handshake, Key, Pipes, RECORD_BYTES, Session, Step};
+use engine_tls::{Handshake, Key, Pipes, RECORD_BYTES, Session, Step};
 
 use super::fair::{self, Class};
 use super::net::{Piece, Stream};
@@ -30,7 +30,7 @@ const BATCH_BYTES: usize = 8 * RECORD_BYTES;
 pub async fn connect(socket: Socket, key: Key) -> io::Result<Box<dyn Stream>> {
     socket.connected().await?;
     let compute = async |_, step: Computation| HANDSHAKES.run(step).await;
-    run_handshake(socket, Box::new(move || Handshake::client(key)), None, |_| None, compute).await
+    run_handshake(socket, Box::new(move || Handshake::client(key)), |_| None, compute).await
 }
 
 /// Performs a server handshake. `first` holds the bytes already received from the client. `keys` returns the candidate
@@ -41,14 +41,12 @@ pub async fn connect(socket: Socket, key: Key) -> io::Result<Box<dyn Stream>> {
 pub async fn accept(
     socket: Socket,
     first: Vec<u8>,
-    certificates: Option<Certificates>,
     keys: impl FnMut(&[Vec<u8>]) -> Option<Vec<Key>>,
 ) -> io::Result<Box<dyn Stream>> {
     let core = socket.core().clone();
     let class = Class { source: socket.source(), cost: 1, is_known: false };
     let compute = async |is_continuation, step: Computation| fair::run(&core, class, is_continuation, step).await;
-    let stream =
-        run_handshake(socket, Box::new(move || Handshake::server(&first)), certificates, keys, compute).await?;
+    let stream = run_handshake(socket, Box::new(move || Handshake::server(&first)), keys, compute).await?;
     fair::succeeded(&core, class);
     Ok(stream)
 }
@@ -59,7 +57,6 @@ type Computation = Box<dyn FnOnce() -> Step + Send>;
 async fn run_handshake(
     socket: Socket,
     first: Computation,
-    mut certificates: Option<Certificates>,
     mut keys: impl FnMut(&[Vec<u8>]) -> Option<Vec<Key>>,
     compute: impl AsyncFn(bool, Computation) -> Option<Step>,
 ) -> io::Result<Box<dyn Stream>> {
@@ -78,12 +75,12 @@ async fn run_handshake(
                 handshake.pipes().received(count);
                 compute(has_hello, Box::new(move || handshake.advance())).await?
             }
-            Step::NeedsCredentials(question) => match (keys(question.identities()), certificates.take()) {
-                (Some(keys), certificates) => {
+            Step::NeedsCredentials(question) => match keys(question.identities()) {
+                Some(keys) => {
                     has_hello = true;
-                    compute(true, Box::new(move || question.answer(keys, certificates.as_ref()))).await?
+                    compute(true, Box::new(move || question.answer(keys))).await?
                 }
-                (None, _) => question.deny(),
+                None => question.deny(),
             },
             Step::Done(mut session) => break send(session.pipes()).await.map(|()| session)?,
             Step::Failed(error, alert) => {

@@ -170,121 +170,24 @@ fn error_of(stream: &mut TcpStream, frame: &[u8]) -> u8 {
 
 #[test]
 #[ignore = "needs ADDAX_BIN_DIR"]
-fn devices_grow_under_connections_and_by_them_within_a_limit() {
+fn open_connections_can_use_an_expanded_device() {
     let (engine, address) = served();
     let write = |at| [request(1, at, 4096), vec![7; 4096]].concat();
     let mut early = connect(&address);
-    assert_eq!([write(64 * MIB), request(8, 70 * MIB, 0)].map(|frame| error_of(&mut early, &frame)), [28, 1]);
+    assert_eq!([write(64 * MIB), request(8, 70 * MIB, 0)].map(|frame| error_of(&mut early, &frame)), [28, 22]);
     engine.rpc("bdev_lvol_resize", json!({"name": "s/v", "size_in_mib": 70})).unwrap();
     assert_eq!([write(64 * MIB), write(70 * MIB)].map(|frame| error_of(&mut early, &frame)), [0, 28]);
 
-    engine.rpc("addax_nbd_remove_export", json!({"address": address})).unwrap();
-    let growing = |bdev| json!({"address": address, "bdev_name": bdev, "max_size_in_mib": 2000});
-    engine.rpc("addax_nbd_add_export", growing("s/v")).unwrap();
-    let mut one = connect(&address);
-    let mut other = connect(&address);
-    for (size, error) in
-        [(69 * MIB, 1), (2001 * MIB, 28), (80 * MIB + 1, 22), (80 * MIB + 4096, 0), (80 * MIB + 8192, 0)]
-    {
-        assert_eq!(error_of(&mut one, &request(8, size, 0)), error, "{size}");
-    }
-    assert_eq!(error_of(&mut other, &write(80 * MIB)), 0);
-    // Resize concurrently. The smaller size must not truncate the device.
-    one.write_all(&request(8, 100 * MIB, 0)).unwrap();
-    assert_eq!([error_of(&mut other, &request(8, 90 * MIB, 0)), error_of(&mut one, &[])], [0, 0]);
-    let script = format!(
-        "qemu-io -r -f raw -c 'read -P 7 64M 4k' -c 'read -P 7 80M 4k' nbd://{address} >&2; nbdinfo --size nbd://{address}"
-    );
-    assert_eq!(shell(&engine, &script).trim(), (100 * MIB).to_string());
-
-    engine.rpc("addax_nbd_remove_export", json!({"address": address})).unwrap();
-    engine.rpc("bdev_lvol_create", json!({"lvs_name": "s", "lvol_name": "thick", "size_in_mib": 1})).unwrap();
-    engine.rpc("addax_nbd_add_export", growing("s/thick")).unwrap();
-    assert_eq!(error_of(&mut connect(&address), &request(8, 2000 * MIB, 0)), 28, "more than the disk has");
-    engine.rpc("bdev_malloc_create", json!({"name": "M", "num_blocks": 256, "block_size": 4096})).unwrap();
-    assert!(engine.rpc("addax_nbd_add_export", growing("M")).unwrap_err().to_string().contains("logical volume"));
+    let script = format!("qemu-io -r -f raw -c 'read -P 7 64M 4k' nbd://{address} >&2; nbdinfo --size nbd://{address}");
+    assert_eq!(shell(&engine, &script).trim(), (70 * MIB).to_string());
 }
 
 #[test]
 #[ignore = "needs ADDAX_BIN_DIR"]
-fn tls_by_keys_and_certificates_with_libnbd_and_qemu() {
-    let (engine, plain) = served();
-    engine.rpc("addax_nbd_remove_export", json!({"address": plain})).unwrap();
-    // Credential directories as the clients expect them: with a certificate from the CA, with one from another CA, and
-    // without any.
-    shell(
-        &engine,
-        "umask 077; mkdir good foreign anonymous
-        new='openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2'
-        for folder in good foreign; do
-            $new -subj /CN=$folder -keyout $folder/ca-key.pem -out $folder/ca-cert.pem
-            for who in server client; do
-                $new -subj /CN=$who -CA $folder/ca-cert.pem -CAkey $folder/ca-key.pem -addext basicConstraints=CA:FALSE \
-                    -addext subjectAltName=IP:127.0.0.1 -keyout $folder/$who-key.pem -out $folder/$who-cert.pem
-            done
-        done
-        cp good/ca-cert.pem foreign; cp good/ca-cert.pem anonymous
-        for folder in good foreign; do echo alice:$(openssl rand -hex 32) >$folder/keys.psk; done; cp good/keys.psk users
-        dd if=/dev/urandom of=image bs=1M count=24; truncate -s 64M image",
-    );
-    for (name, file) in [
-        ("users", "users"),
-        ("cert", "good/server-cert.pem"),
-        ("key", "good/server-key.pem"),
-        ("ca", "good/ca-cert.pem"),
-        ("odd", "good/ca-key.pem"),
-    ] {
-        engine.rpc("keyring_file_add_key", json!({"name": name, "path": engine.directory().join(file)})).unwrap();
-    }
-    let port = free_port().unwrap();
-    let address = format!("127.0.0.1:{port}");
-    let export = |name: &str, tls: Value| {
-        let params =
-            json!({"address": address, "name": name, "bdev_name": "s/v", "read_only": !name.is_empty(), "tls": tls});
-        engine.rpc("addax_nbd_add_export", params).map_err(|error| error.to_string())
-    };
-    let run = |script: &str| {
-        let words = format!(
-            "fails() {{ if \"$@\"; then return 1; fi; }}
-            by_key() {{ echo nbds://alice@{address}/?tls-psk-file=$1/keys.psk; }}
-            by_certificate() {{ echo nbds://{address}/?tls-certificates=$1; }}
-            key='--object tls-creds-psk,id=t,endpoint=client,username=alice,dir=good'
-            certificate='--object tls-creds-x509,id=t,endpoint=client,dir=good'
-            image=driver=nbd,host=127.0.0.1,port={port},tls-creds=t plain=nbd://{address} at='-b 127.0.0.1 -p {port}'"
-        );
-        shell(&engine, &format!("{words}\n{script}"))
-    };
-
-    export("", json!({"psk": "users", "certificate": "cert", "key": "key", "authorities": "ca"})).unwrap();
-    run("qemu-img convert $key -n -f raw --target-image-opts image $image
-        qemu-img convert $certificate -O raw --image-opts $image back; cmp image back
-        nbdcopy --connections=4 --request-size=8388608 --queue-size=33554432 $(by_key good) copy; cmp image copy
-        head -c 8M /dev/urandom >part; nbdcopy part $(by_certificate good); nbdcopy $(by_key good) copy; cmp -n 8M part copy
-        qemu-nbd --list $at $key --tls-creds t | grep 'size: *67108864'; fails qemu-nbd --list $at
-        fails nbdinfo $plain; fails nbdinfo $(by_key foreign); fails nbdinfo $(by_key good | sed s/alice/bob/)
-        fails nbdinfo $(by_certificate foreign); fails nbdinfo $(by_certificate anonymous)
-        cp foreign/keys.psk users; nbdinfo --size $(by_key good)");
-    engine.rpc("addax_nbd_reload_tls", json!({"address": address})).unwrap();
-    run("fails nbdinfo $(by_key good); nbdinfo --size $(by_key foreign)");
-    assert!(export("beside", Value::Null).unwrap_err().contains("that of the other exports"));
-    let saved = engine.rpc("framework_get_config", json!({"name": "nbd"})).unwrap();
-    engine.rpc("addax_nbd_remove_export", json!({"address": address})).unwrap();
-
-    for (tls, says) in [
-        (json!({"key": "key"}), "certificate with key"),
-        (json!({"certificate": "cert", "key": "odd"}), "tls: key:"),
-        (json!({"certificate": "key", "key": "key"}), "tls: certificate:"),
-        (json!({"psk": "cert"}), "psk \"cert\": line 1"),
-    ] {
-        let error = export("", tls).unwrap_err();
-        assert!(error.contains(says), "{error}");
-    }
-    export("", json!({"certificate": "cert", "key": "key", "optional": true})).unwrap();
-    run(
-        "nbdinfo --size $plain; nbdinfo $(by_certificate anonymous) | grep 'with TLS'; fails nbdinfo $(by_key foreign)",
-    );
-    engine.rpc("addax_nbd_remove_export", json!({"address": address})).unwrap();
-    engine.rpc("addax_nbd_add_export", saved[0]["params"].clone()).unwrap();
-    run("fails nbdinfo $plain; nbdinfo --size $(by_key foreign)");
-    assert!(engine.log().contains("TLS handshake of an NBD client failed"), "{}", engine.log());
+fn an_export_that_requires_tls_is_rejected() {
+    let (engine, address) = served();
+    let export =
+        json!({"address": address, "name": "secure", "bdev_name": "s/v", "read_only": true, "tls": {"psk": "users"}});
+    let error = engine.rpc("addax_nbd_add_export", export).unwrap_err().to_string();
+    assert!(error.contains("unknown field `tls`"), "{error}");
 }

@@ -253,13 +253,12 @@ fn ublk_disks_outlive_their_engine_and_are_never_taken_for_others() {
     guest.check("modprobe ublk_drv", STEP).unwrap();
 
     let numbered = |name: &str, id: u32| json!({"bdev_name": name, "ublk_id": id});
-    served.rpc("ublk_create_target", json!({"cpumask": "0x1"})).unwrap();
-    assert_eq!(served.rpc("ublk_start_disk", numbered("s/files", 0)).unwrap(), 0);
-    assert_refused(served.rpc("ublk_start_disk", numbered("s/other", 0)), "-17");
-    assert_refused(served.rpc("ublk_start_disk", numbered("s/files", 0)), "-16");
+    assert_eq!(served.rpc("addax_ublk_attach_disk", numbered("s/files", 0)).unwrap()["id"], 0);
+    assert_refused(served.rpc("addax_ublk_attach_disk", numbered("s/other", 0)), "-17");
+    assert_refused(served.rpc("addax_ublk_attach_disk", numbered("s/files", 5)), "-17");
     served.attach();
     let disks = served.rpc("ublk_get_disks", json!({})).unwrap();
-    assert_eq!(served.rpc("framework_get_config", json!({"name": "ublk"})).unwrap().as_array().unwrap().len(), 3);
+    assert_eq!(served.rpc("framework_get_config", json!({"name": "ublk"})).unwrap().as_array().unwrap().len(), 2);
     let files =
         "mkfs.ext4 -q /dev/ublkb0 && mount -t ext4 /dev/ublkb0 /mnt && cp /sbin/fio /mnt && ls /sys/block/ublkb1/mq";
     assert_eq!(guest.check(files, STEP).unwrap(), "0\n1\n");
@@ -283,8 +282,7 @@ fn ublk_disks_outlive_their_engine_and_are_never_taken_for_others() {
     // A disk left by a crashed engine can only be recovered by its own device, or be removed with its pending I/O.
     served.restart(false);
     served.make_devices();
-    served.rpc("ublk_create_target", json!({})).unwrap();
-    assert_refused(served.rpc("ublk_recover_disk", numbered("s/other", 0)), "-19");
+    assert_refused(served.rpc("addax_ublk_attach_disk", numbered("s/other", 0)), "-17");
     assert_refused(
         served.rpc("addax_ublk_attach_disk", json!({"bdev_name": "s/files", "read_only": true})),
         "read_only",
@@ -293,7 +291,7 @@ fn ublk_disks_outlive_their_engine_and_are_never_taken_for_others() {
         served.rpc("addax_ublk_attach_disk", json!({"bdev_name": "s/other", "read_only": true})).unwrap()["id"],
         2
     );
-    assert_eq!(served.rpc("ublk_recover_disk", numbered("s/files", 0)).unwrap(), 0);
+    assert_eq!(served.rpc("addax_ublk_attach_disk", numbered("s/files", 0)).unwrap()["id"], 0);
     guest.check("e2fsck -fn /dev/ublkb0 && [ $(cat /sys/block/ublkb2/ro) = 1 ]", STEP).unwrap();
     let waiting = |id: u32| {
         let job = guest.spawn(&format!("dd if=/dev/ublkb{id} iflag=direct of=/dev/null bs=4k count=1")).unwrap();
@@ -307,9 +305,10 @@ fn ublk_disks_outlive_their_engine_and_are_never_taken_for_others() {
     assert_ne!(job.wait(STEP).unwrap().code, 0);
     served.remove_devices();
     let job = waiting(0);
-    served.rpc("ublk_stop_disk", json!({"ublk_id": 0})).unwrap();
+    served.rpc("addax_ublk_detach_disk", json!({"uuid": disks[0]["uuid"]})).unwrap();
     assert_ne!(job.wait(STEP).unwrap().code, 0);
-    served.rpc("ublk_destroy_target", Value::Null).unwrap();
+    let other = served.rpc("ublk_get_disks", json!({"ublk_id": 2})).unwrap();
+    served.rpc("addax_ublk_detach_disk", json!({"uuid": other[0]["uuid"]})).unwrap();
     assert_eq!(guest.check("ls /dev/ublk*; dmesg | grep WARNING: || true", STEP).unwrap(), "/dev/ublk-control\n");
 }
 

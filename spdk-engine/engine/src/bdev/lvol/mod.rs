@@ -49,19 +49,12 @@ mod tests;
 use crate::app::App;
 use crate::bdev::registry::Entry;
 use crate::rpc::Methods;
-pub use rpc::grow;
 use stores::Lvols;
 
 /// Registers this module's RPC methods and its examiner.
 pub fn register(m: &mut Methods) {
     rpc::register(m);
     m.add_examiner(stores::MODULE, examine::examine);
-}
-
-/// Whether a device is a logical volume.
-#[must_use]
-pub fn is_volume(app: &App, name: &str) -> bool {
-    Lvols::of(app).volume_named(name).is_some()
 }
 
 /// Tells the lvstore on a remote bdev, if there is one, that the bdev has a new connection (rule 1).

@@ -1,20 +1,15 @@
 //! The fixed newstyle handshake: option haggling until the client selects an export. [`Haggling`] is the state machine,
 //! and performs no I/O.
 //!
-//! *Invariants.* Everything negotiated before TLS starts is discarded. If TLS is required, the server reveals nothing
-//! without it.
-//!
 //! *Bounds.* The number and size of options are limited. The connection is closed if a limit is exceeded or an option
 //! is malformed.
 
 use std::io;
 
-use super::tls::Tls;
 use super::wire::{ALLOCATION_ID, Negotiated, Offer, PAYLOAD_BYTES_MAX, Reader, fields};
-use crate::nvmf::log_limit::LogLimit;
+use crate::reactor::Core;
 use crate::reactor::net::Stream;
 use crate::reactor::socket::Socket;
-use crate::reactor::{Core, tls};
 
 /// Maximum number of options per connection. A client that lists exports sends two per export.
 const OPTIONS_MAX: usize = 4096;
@@ -30,7 +25,6 @@ mod option {
     pub const EXPORT_NAME: u32 = 1;
     pub const ABORT: u32 = 2;
     pub const LIST: u32 = 3;
-    pub const START_TLS: u32 = 5;
     pub const INFO: u32 = 6;
     pub const GO: u32 = 7;
     pub const STRUCTURED: u32 = 8;
@@ -45,7 +39,6 @@ mod reply {
     pub const CONTEXT: u32 = 4;
     pub const UNSUPPORTED: u32 = 0x8000_0001;
     pub const INVALID: u32 = 0x8000_0003;
-    pub const TLS_REQUIRED: u32 = 0x8000_0005;
     pub const UNKNOWN: u32 = 0x8000_0006;
 }
 
@@ -54,10 +47,9 @@ pub async fn run(
     core: &Core,
     stream: Box<dyn Stream>,
     offers: &[Offer],
-    tls: Option<&Tls>,
     pause: impl AsyncFn(),
 ) -> io::Result<Option<(Negotiated, Box<dyn Stream>)>> {
-    let mut socket = Socket::new(core, stream);
+    let socket = Socket::new(core, stream);
     socket.send(&fields!(u64::from_be_bytes(*b"NBDMAGIC"), OPTION_MAGIC, FIXED_NEWSTYLE | NO_ZEROES), None).await?;
     let mut flags = [0; 4];
     socket.receive(&mut flags).await?;
@@ -65,9 +57,7 @@ pub async fn run(
     if flags & !u32::from(FIXED_NEWSTYLE | NO_ZEROES) != 0 {
         return Err(io::Error::other(format!("client flags {flags:#x}: 0 to 3 are allowed")));
     }
-    let security =
-        tls.map_or(Security::None, |tls| if tls.is_required() { Security::Required } else { Security::Offered });
-    let mut haggling = Haggling::new(flags & u32::from(NO_ZEROES) == 0, security);
+    let mut haggling = Haggling::new(flags & u32::from(NO_ZEROES) == 0);
     for _ in 0..OPTIONS_MAX {
         let mut head = [0; 16];
         socket.receive(&mut head).await?;
@@ -79,12 +69,8 @@ pub async fn run(
         };
         let mut data = vec![0; length as usize];
         socket.receive(&mut data).await?;
-        let before = haggling.security;
         let answer = haggling.answer(option, &data, offers);
         socket.send(&answer, None).await?;
-        if let Some(tls) = tls.filter(|_| haggling.security != before) {
-            socket = Socket::new(core, secure(core, socket, tls).await?);
-        }
         if haggling.agreed.is_some() || matches!(option, option::ABORT | option::EXPORT_NAME) {
             break;
         }
@@ -93,30 +79,10 @@ pub async fn run(
     Ok(haggling.agreed.map(|agreed| (agreed, socket.into_stream())))
 }
 
-async fn secure(core: &Core, socket: Socket, own: &Tls) -> io::Result<Box<dyn Stream>> {
-    let keys = |identities: &[Vec<u8>]| Some(own.key_of(identities).into_iter().collect());
-    tls::accept(socket, Vec::new(), own.certificates.clone(), keys).await.inspect_err(|error| {
-        if let Some(left_out) = core.local(LogLimit::default).allow(core.now()) {
-            tracing::warn!(%error, left_out, "TLS handshake of an NBD client failed");
-        }
-    })
-}
-
-/// TLS state of a connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Security {
-    None,
-    Offered,
-    Required,
-    /// TLS is in use, starting after the reply to STARTTLS.
-    Started,
-}
-
 /// State of the option haggling.
 #[derive(Debug)]
 pub struct Haggling {
     pads: bool,
-    pub security: Security,
     structured: bool,
     /// The export for which the client selected the `base:allocation` context.
     allocation: Option<String>,
@@ -125,14 +91,14 @@ pub struct Haggling {
 
 impl Haggling {
     /// Creates the initial state. With `pads`, the reply to the legacy EXPORT_NAME option is padded with zeroes.
-    pub fn new(pads: bool, security: Security) -> Self {
-        Self { pads, security, structured: false, allocation: None, agreed: None }
+    pub fn new(pads: bool) -> Self {
+        Self { pads, structured: false, allocation: None, agreed: None }
     }
 
     /// Returns the encoded replies to an option.
     pub fn answer(&mut self, option: u32, data: &[u8], offers: &[Offer]) -> Vec<u8> {
         if option == option::EXPORT_NAME {
-            let (Ok(offer), false) = (find(offers, Some(data)), self.security == Security::Required) else {
+            let Ok(offer) = find(offers, Some(data)) else {
                 return Vec::new();
             };
             self.choose(offer);
@@ -151,13 +117,6 @@ impl Haggling {
         const INFO_BLOCK_SIZE: u16 = 3;
         match option {
             option::ABORT => Ok(Vec::new()),
-            option::START_TLS if self.security == Security::None => Err(reply::UNSUPPORTED),
-            option::START_TLS if self.security == Security::Started || !data.0.is_empty() => Err(reply::INVALID),
-            option::START_TLS => {
-                *self = Self::new(self.pads, Security::Started);
-                Ok(Vec::new())
-            }
-            _ if self.security == Security::Required => Err(reply::TLS_REQUIRED),
             option::LIST | option::STRUCTURED if !data.0.is_empty() => Err(reply::INVALID),
             option::STRUCTURED => {
                 self.structured = true;
@@ -210,9 +169,7 @@ impl Haggling {
         const TRIM: u16 = 1 << 5;
         const WRITE_ZEROES: u16 = 1 << 6;
         const DONT_FRAGMENT: u16 = 1 << 7;
-        const RESIZE: u16 = 1 << 9;
-        let writes =
-            WRITE_ZEROES | if offer.trims { TRIM } else { 0 } | if offer.bytes_max.is_some() { RESIZE } else { 0 };
+        let writes = WRITE_ZEROES | if offer.trims { TRIM } else { 0 };
         ALWAYS | if offer.read_only { READ_ONLY } else { writes } | if self.structured { DONT_FRAGMENT } else { 0 }
     }
 }

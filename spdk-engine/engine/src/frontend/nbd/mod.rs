@@ -1,13 +1,13 @@
 //! NBD server for QEMU, fio, libnbd and other clients without NVMe, and its RPC methods. It follows the NBD protocol
-//! specification and supports the fixed newstyle handshake, structured replies, `base:allocation`, TLS, resize,
-//! multiple connections per export, and Unix and TCP sockets.
+//! specification and supports the fixed newstyle handshake, structured replies, `base:allocation`, multiple
+//! connections per export, and Unix and TCP sockets.
 //!
 //! *Flow.* `server` accepts → `handshake` → `transmission` on a data core, using the frames defined in `wire`.
 //!
-//! *Invariants.* Any client that can reach a socket and complete its TLS handshake may use all its exports. A writable
+//! *Invariants.* Any client that can reach a socket may use all its exports. A writable
 //! export is the only writer of its bdev. Removing an export completes only after all its I/O has completed, and an
 //! export is removed with its bdev. A connection may access the bdev's current size, regardless of the size announced
-//! to it. Clients cannot shrink a bdev.
+//! to it.
 //!
 //! *Temporary exports.* A temporary export accepts one connection, and is removed when that connection ends or if no
 //! client connects in time. It therefore never outlives the process that uses it. It does not claim its bdev, so the
@@ -17,7 +17,6 @@ mod handshake;
 mod server;
 #[cfg(test)]
 mod tests;
-mod tls;
 mod transmission;
 mod wire;
 
@@ -27,17 +26,16 @@ use std::collections::btree_map::Entry;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use engine_rpc::frontend::{NbdAddress, NbdExport, NbdExportName, NbdExportStatus};
+use engine_rpc::frontend::{NbdExport, NbdExportName, NbdExportStatus};
 use futures::FutureExt;
 use serde_json::json;
 
 use crate::app::App;
+use crate::bdev::mirror;
 use crate::bdev::registry::{Access, BdevEvent, UNREGISTER_DEADLINE_NS};
-use crate::bdev::{lvol, mirror};
 use crate::rpc::params::{decode, decode_failed};
 use crate::rpc::{Methods, RpcError, RpcResult, When};
 use server::{Export, Server};
-use tls::Tls;
 
 const NAME_BYTES_MAX: usize = 256;
 
@@ -47,13 +45,15 @@ struct Servers(RefCell<BTreeMap<String, Server>>);
 
 /// Registers this module's RPC methods.
 pub fn register(m: &mut Methods) {
-    m.add("addax_nbd_add_export", When::Runtime, |app, p| async move { add(&app, decode(p, decode_failed)?) });
+    m.add("addax_nbd_add_export", When::Runtime, |app, p| async move {
+        let config = serde_json::from_value(p.unwrap_or_default());
+        add(&app, config.map_err(|error| RpcError::invalid_params(error.to_string()))?)
+    });
     m.add(
         "addax_nbd_remove_export",
         When::Runtime,
         |app, p| async move { remove(app, decode(p, decode_failed)?).await },
     );
-    m.add("addax_nbd_reload_tls", When::Runtime, |app, p| async move { reload(&app, &decode(p, decode_failed)?) });
     m.add("addax_nbd_get_exports", When::Runtime, |app, _| async move {
         let status = |export: &Rc<Export>| {
             json!(NbdExportStatus { export: export.config.clone(), connections: export.connections.get() })
@@ -96,23 +96,10 @@ fn add(app: &App, config: NbdExport) -> RpcResult {
         return Err(RpcError::invalid_params("fill is set without temporary; a fill export must be temporary"));
     }
     let entry = if config.fill { mirror::fill_entry(app, &config.bdev_name)? } else { Arc::clone(desc.entry()) };
-    if let Some(mib) = config.max_size_in_mib.filter(|_| config.read_only || !lvol::is_volume(app, &config.bdev_name)) {
-        return Err(RpcError::invalid_params(format!(
-            "max_size_in_mib {mib}: allowed only for a logical volume that is written"
-        )));
-    }
     let refused = |error| RpcError::invalid_params(format!("address {address:?}: {error}"));
     let exports = match app.module(Servers::default).0.borrow_mut().entry(address.clone()) {
-        Entry::Occupied(server) if server.get().tls.as_ref().map(|tls| tls.borrow().config.clone()) != config.tls => {
-            return Err(RpcError::invalid_params(format!(
-                "tls: only that of the other exports at {address} is allowed"
-            )));
-        }
         Entry::Occupied(server) => Rc::clone(&server.get().exports),
-        Entry::Vacant(place) => {
-            let tls = config.tls.as_ref().map(|tls| Tls::load(app, tls)).transpose()?;
-            Rc::clone(&place.insert(Server::start(app, address, tls).map_err(refused)?).exports)
-        }
+        Entry::Vacant(place) => Rc::clone(&place.insert(Server::start(app, address).map_err(refused)?).exports),
     };
     if exports.borrow().contains_key(name) {
         return Err(RpcError::new((-libc::EEXIST).into(), format!("name {name:?} is taken at {address}")));
@@ -130,14 +117,6 @@ fn add(app: &App, config: NbdExport) -> RpcResult {
             }
         });
     }
-    Ok(json!(true))
-}
-
-fn reload(app: &App, NbdAddress { address }: &NbdAddress) -> RpcResult {
-    let tls = app.module(Servers::default).0.borrow().get(address).and_then(|server| server.tls.clone());
-    let tls = tls.ok_or_else(|| RpcError::new((-libc::ENODEV).into(), format!("no export with TLS at {address}")))?;
-    let loaded = Tls::load(app, &tls.borrow().config)?;
-    tls.replace(Rc::new(loaded));
     Ok(json!(true))
 }
 

@@ -7,17 +7,13 @@ use std::path::Path;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
-use engine_rpc::code;
 use engine_rpc::frontend::NbdExport;
-use futures::StreamExt;
-use futures::channel::{mpsc, oneshot};
-use futures::future::{FutureExt, RemoteHandle, Shared, join, join_all};
+use futures::channel::oneshot;
+use futures::future::{FutureExt, RemoteHandle, Shared, join_all};
 
-use super::tls::Tls;
-use super::wire::{Error, Offer};
+use super::wire::Offer;
 use super::{handshake, transmission};
 use crate::app::App;
-use crate::bdev::lvol;
 use crate::bdev::registry::{Desc, Entry};
 use crate::listener::{self, HANDSHAKE_NS, Pool, listen_at_path};
 use crate::reactor::Core;
@@ -96,16 +92,7 @@ impl Export {
             block_size: info.block_size,
             read_only: self.config.read_only || !info.io_types.write,
             trims: info.io_types.unmap,
-            bytes_max: self.config.max_size_in_mib.map(|mib| mib.saturating_mul(1 << 20)),
         }
-    }
-
-    async fn grow(&self, app: &App, bytes: u64) -> Result<(), Error> {
-        let name = self.desc.entry().bdev.info().name;
-        lvol::grow(app, &name, bytes).await.map_err(|error| {
-            tracing::debug!(name, bytes, error.message, "cannot expand the bdev for an NBD client");
-            if error.code == code::NO_SPACE { Error::NoSpace } else { Error::Io }
-        })
     }
 }
 
@@ -114,25 +101,22 @@ type Exports = RefCell<BTreeMap<String, Rc<Export>>>;
 /// An NBD server. It listens until it is dropped.
 pub struct Server {
     pub exports: Rc<Exports>,
-    /// TLS configuration for new connections.
-    pub tls: Option<Rc<RefCell<Rc<Tls>>>>,
     address: String,
     _accepting: RemoteHandle<()>,
 }
 
 impl Server {
     /// Listens on an IP address and port, or on the absolute path of a Unix socket.
-    pub fn start(app: &App, address: &str, tls: Option<Tls>) -> io::Result<Self> {
+    pub fn start(app: &App, address: &str) -> io::Result<Self> {
         let listener = match address.parse() {
             Ok(address) => app.net().listen(address)?,
             Err(_) if address.starts_with('/') => Box::new(listen_at_path(Path::new(address))?),
             Err(_) => return Err(io::Error::other("an IP address with a port, or an absolute path, is allowed")),
         };
         let exports = Rc::default();
-        let tls = tls.map(|tls| Rc::new(RefCell::new(Rc::new(tls))));
-        let (task, handle) = accept(app.clone(), listener, Rc::clone(&exports), tls.clone()).remote_handle();
+        let (task, handle) = accept(app.clone(), listener, Rc::clone(&exports)).remote_handle();
         app.core().spawn(task);
-        Ok(Self { exports, tls, address: address.to_owned(), _accepting: handle })
+        Ok(Self { exports, address: address.to_owned(), _accepting: handle })
     }
 }
 
@@ -144,7 +128,7 @@ impl Drop for Server {
     }
 }
 
-async fn accept(app: App, mut listener: Box<dyn Listener>, exports: Rc<Exports>, tls: Option<Rc<RefCell<Rc<Tls>>>>) {
+async fn accept(app: App, mut listener: Box<dyn Listener>, exports: Rc<Exports>) {
     let core = app.core().clone();
     let watched = Watched::new(&core, listener.raw());
     for number in 0.. {
@@ -152,8 +136,7 @@ async fn accept(app: App, mut listener: Box<dyn Listener>, exports: Rc<Exports>,
         // Capture the exports now. If an export is replaced during the handshake, the client must not get a different
         // bdev than the one that was announced to it.
         let known = exports.borrow().values().map(|export| (export.offer(), Rc::downgrade(export))).unzip();
-        let tls = tls.as_ref().map(|tls| Rc::clone(&tls.borrow()));
-        let served = connection(app.clone(), stream, known, tls, number);
+        let served = connection(app.clone(), stream, known, number);
         core.spawn(served.map(|outcome| tracing::debug!(?outcome, "NBD connection closed")));
     }
 }
@@ -162,20 +145,18 @@ async fn connection(
     app: App,
     stream: Box<dyn Stream>,
     (offers, exports): (Vec<Offer>, Vec<Weak<Export>>),
-    tls: Option<Rc<Tls>>,
     number: usize,
 ) -> io::Result<()> {
     let core = app.core();
     let pending = app.module(|| Pending(Pool::new(KIND, PENDING_MAX)));
     let source = stream.source();
-    let haggle = handshake::run(core, stream, &offers, tls.as_deref(), async || core.sleep(OPTION_PAUSE_NS).await);
+    let haggle = handshake::run(core, stream, &offers, async || core.sleep(OPTION_PAUSE_NS).await);
     let agreed = pending.0.guard(core, source, haggle).await;
     let Some((agreed, stream)) = agreed.ok_or(ErrorKind::TimedOut)?? else { return Ok(()) };
     let export = exports.iter().filter_map(Weak::upgrade).find(|export| export.config.name == agreed.offer.name);
     let export = export.filter(|export| export.accepts_connection()).ok_or(ErrorKind::ConnectionRefused)?;
     let entry = Arc::clone(&export.entry);
     let end = export.end.clone();
-    let (growths, asked) = mpsc::channel(0);
     let cores = core.data_cores();
     let to = entry.bdev.home().unwrap_or(cores[number % cores.len()]);
     let serve = async move |core: Core| {
@@ -187,15 +168,12 @@ async fn connection(
         // reconnected client.
         core.timeout(HANDSHAKE_NS, join_all(cores.into_iter().map(settle))).await.ok_or(ErrorKind::TimedOut)?;
         let chan = entry.open(&core).map_err(io::Error::other)?;
-        transmission::serve(core.clone(), Socket::new(&core, stream), chan, agreed, growths, end).await
+        transmission::serve(core.clone(), Socket::new(&core, stream), chan, agreed, end).await
     };
     export.connections.update(|count| count + 1);
     crate::events::connections_changed(core, &export.config.bdev_name);
     export.was_connected.set(true);
-    let grow = asked.for_each(|(bytes, answer): (u64, oneshot::Sender<_>)| {
-        export.grow(&app, bytes).map(|outcome| answer.send(outcome).unwrap_or(()))
-    });
-    let (outcome, ()) = join(core.call_async(to, move |core| serve(core.clone())), grow).await;
+    let outcome = core.call_async(to, move |core| serve(core.clone())).await;
     export.connections.update(|count| count - 1);
     crate::events::connections_changed(core, &export.config.bdev_name);
     export.left.wake();

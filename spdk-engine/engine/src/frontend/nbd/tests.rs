@@ -3,45 +3,20 @@
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use super::handshake::{Haggling, Security};
-use super::tls::parse_keys;
+use super::handshake::Haggling;
 use super::wire::{Command, Negotiated, Offer, Reader, Request, fields};
 use crate::bdev::IoOp;
 
 fn offer(read_only: bool) -> Offer {
-    Offer { name: String::new(), bytes: 8 * 512, block_size: 512, read_only, trims: true, bytes_max: None }
+    Offer { name: String::new(), bytes: 8 * 512, block_size: 512, read_only, trims: true }
 }
 
 #[test]
-fn required_tls_hides_exports_and_discards_earlier_options() {
-    let offers = [offer(false)];
-    let go = fields!(0_u32, 0_u16);
-    let kind = |haggling: &mut Haggling, option, data: &[u8]| {
-        haggling.answer(option, data, &offers).get(12..16).map(|kind| Reader(kind).u32().unwrap())
-    };
-    let mut required = Haggling::new(false, Security::Required);
-    for option in [3, 6, 7, 8, 9, 10, 99] {
-        assert_eq!(kind(&mut required, option, &go), Some(0x8000_0005), "{option}");
-    }
-    assert_eq!((kind(&mut required, 1, &[]), &required.agreed), (None, &None));
-    assert_eq!(kind(&mut Haggling::new(false, Security::None), 5, &[]), Some(0x8000_0001));
-
-    let mut offered = Haggling::new(false, Security::Offered);
-    assert_eq!([8, 5, 5].map(|option| kind(&mut offered, option, &[])), [Some(1), Some(1), Some(0x8000_0003)]);
-    kind(&mut offered, 7, &go);
-    assert!(!offered.agreed.unwrap().structured);
-}
-
-#[test]
-fn key_files_are_validated_and_never_echoed() {
-    let digits = "0123456789abcdef".repeat(2);
-    let keys = parse_keys(format!("alice:{digits}\n\na:b:{}\r\n", digits.to_uppercase()).as_bytes()).unwrap();
-    assert_eq!(format!("{keys:?}"), "[Key(alice), Key(a:b)]");
-    assert!(keys.iter().all(|key| key.secret[6..10] == [0xCD, 0xEF, 0x01, 0x23]));
-    for wrong in [String::new(), format!(":{digits}"), format!("a:{digits}0"), format!("a:{digits}xx"), "a:0123".into()]
-    {
-        assert!(parse_keys(wrong.as_bytes()).is_err_and(|error| !error.contains("0123")), "{wrong}");
-    }
+fn a_request_for_tls_is_unsupported() {
+    const START_TLS: u32 = 5;
+    const UNSUPPORTED: u32 = 0x8000_0001;
+    let reply = Haggling::new(false).answer(START_TLS, &[], &[offer(false)]);
+    assert_eq!(Reader(&reply[12..16]).u32(), Some(UNSUPPORTED));
 }
 
 proptest! {
@@ -49,7 +24,7 @@ proptest! {
     fn every_option_gets_whole_replies_with_one_end(
         options in vec((2..12_u32, vec(prop_oneof![9 => Just(0), 1 => any::<u8>()], 0..14)), 0..20),
     ) {
-        let mut haggling = Haggling::new(false, Security::Offered);
+        let mut haggling = Haggling::new(false);
         for (option, data) in options {
             let answer = haggling.answer(option, &data, &[offer(false)]);
             let mut reader = Reader(&answer);

@@ -16,7 +16,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use addax_hugepages::{Buf, BufSlice};
-use futures::channel::{mpsc, oneshot};
 use futures::future::{Either, join_all, select};
 
 use super::wire::{Command, Error, Negotiated, PAYLOAD_BYTES_MAX, Request};
@@ -36,10 +35,6 @@ const CLEAR_BYTES: u64 = 32 << 20;
 /// Maximum number of extent lookups for one block status request.
 const EXTENT_LOOKUPS_MAX: usize = 1024;
 
-/// Channel for requesting that the control core expand the bdev to a size in bytes. A connection's outstanding requests
-/// bound its length.
-pub type ResizeSender = mpsc::Sender<(u64, oneshot::Sender<Result<(), Error>>)>;
-
 struct Reply {
     head: Vec<u8>,
     data: Option<BufSlice>,
@@ -51,9 +46,6 @@ struct Connection {
     core: Core,
     chan: Chan,
     agreed: Negotiated,
-    growths: ResizeSender,
-    /// The size known to the client. The bdev is larger if its size was rounded up or another user expanded it.
-    known_bytes: Cell<u64>,
     /// Number and total buffer size of the requests whose reply has not been sent.
     unanswered: Cell<(u32, u32)>,
     /// Replies to send. `None` closes the connection, so that the client reconnects and resends its outstanding
@@ -83,21 +75,12 @@ pub async fn settle(core: Core, bdev: Arc<dyn Bdev>) {
 }
 
 /// Serves a client until it disconnects or `end` resolves.
-pub async fn serve(
-    core: Core,
-    socket: Socket,
-    chan: Chan,
-    agreed: Negotiated,
-    growths: ResizeSender,
-    end: impl Future,
-) -> io::Result<()> {
+pub async fn serve(core: Core, socket: Socket, chan: Chan, agreed: Negotiated, end: impl Future) -> io::Result<()> {
     let unanswered = Default::default();
     let replies = Default::default();
     let executing = Default::default();
     let changed = Default::default();
-    let known_bytes = Cell::new(agreed.offer.bytes);
-    let connection =
-        Rc::new(Connection { core, chan, agreed, growths, known_bytes, unanswered, replies, executing, changed });
+    let connection = Rc::new(Connection { core, chan, agreed, unanswered, replies, executing, changed });
     let all = connection.core.local(Connections::default);
     let key = all.0.borrow_mut().insert(Rc::clone(&connection));
     let outcome =
@@ -180,7 +163,6 @@ impl Connection {
         let run = |op, range, bufs: Bufs| try_run(&self.core, &self.chan, op, range, bufs);
         match (request.command, data) {
             (Command::BlockStatus { one }, _) => return Ok(self.extents(range, one)),
-            (Command::Resize { bytes }, _) => self.resize(bytes).await?,
             (Command::Io(IoOp::Flush), _) => run(IoOp::Flush, range, Bufs::new()).await?,
             (Command::Io(op), Some(data)) => {
                 let mut rest = data.clone();
@@ -200,18 +182,6 @@ impl Connection {
             (Command::Disconnect | Command::Unknown, _) => return Err(Error::Invalid),
         }
         Ok(Vec::new())
-    }
-
-    async fn resize(&self, bytes: u64) -> Result<(), Error> {
-        if bytes < self.known_bytes.get() {
-            return Err(Error::Permission);
-        }
-        let (answer, answered) = oneshot::channel();
-        // Each clone of the sender has its own guaranteed slot in the channel.
-        self.growths.clone().try_send((bytes, answer)).map_err(|_| Error::Io)?;
-        self.core.timeout(TRANSFER_NS, answered).await.and_then(Result::ok).ok_or(Error::Io)??;
-        self.known_bytes.update(|known| known.max(bytes));
-        Ok(())
     }
 
     fn extents(&self, (mut lba, mut left): (u64, u64), one: bool) -> Vec<(u32, bool)> {

@@ -60,8 +60,6 @@ pub struct Offer {
     pub block_size: u32,
     pub read_only: bool,
     pub trims: bool,
-    /// Maximum size to which a client may expand the export, or `None` if resizing is disabled.
-    pub bytes_max: Option<u64>,
 }
 
 /// Result of a handshake.
@@ -98,7 +96,6 @@ impl From<Status> for Error {
 pub enum Command {
     Io(IoOp),
     BlockStatus { one: bool },
-    Resize { bytes: u64 },
     Disconnect,
     Unknown,
 }
@@ -134,7 +131,6 @@ impl Request {
             4 => Command::Io(IoOp::Unmap),
             6 => Command::Io(IoOp::WriteZeroes),
             7 => Command::BlockStatus { one: flags & ONE_EXTENT != 0 },
-            8 => Command::Resize { bytes: offset },
             _ => Command::Unknown,
         };
         Some(Self { command, flags, cookie, offset, length })
@@ -152,13 +148,6 @@ impl Request {
         let block = u64::from(offer.block_size);
         let (flags, beyond) = match self.command {
             Command::Io(IoOp::Flush) => return Ok((0, blocks)),
-            Command::Resize { bytes } => {
-                let most = offer.bytes_max.filter(|_| !offer.read_only).ok_or(Error::Permission)?;
-                if self.flags & !FUA != 0 || length != 0 || !bytes.is_multiple_of(block) {
-                    return Err(Error::Invalid);
-                }
-                return if bytes > most { Err(Error::NoSpace) } else { Ok((0, bytes / block)) };
-            }
             Command::Io(IoOp::Read) if self.length <= PAYLOAD_BYTES_MAX => (DONT_FRAGMENT, Error::Invalid),
             Command::BlockStatus { .. } if *allocation => (ONE_EXTENT, Error::Invalid),
             Command::Io(op) if op != IoOp::Read && offer.read_only => return Err(Error::Permission),

@@ -60,57 +60,12 @@ struct Disk {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct CreateTarget {
-    cpumask: Option<String>,
-    /// Disables ublk's user copy feature in SPDK. Ignored, because this engine always uses that feature.
-    #[serde(default, rename = "disable_user_copy")]
-    _disable_user_copy: bool,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
 struct Numbered {
     ublk_id: Option<u32>,
 }
 
-/// The operation that an attach call requests.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum AttachMode {
-    /// Create a device, or recover the one that an earlier process created with the same call.
-    New,
-    Recovered,
-    Served,
-}
-
 /// Adds this module's methods.
 pub fn register(m: &mut Methods) {
-    m.add("ublk_create_target", When::Runtime, |app, p| async move {
-        let CreateTarget { cpumask, .. } = decode(p, decode_failed)?;
-        if target(&app).is_ok() {
-            return Err(RpcError::internal("Device or resource busy"));
-        }
-        let made = get_or_create_target(&app, cpumask.as_deref()).await;
-        made.map(|_| json!(true)).map_err(|error| RpcError::internal(error.message))
-    });
-    m.add("ublk_destroy_target", When::Runtime, |app, _| async move {
-        target(&app).map_err(|_| RpcError::internal("No such file or directory"))?;
-        for disk in disks(&app) {
-            detach(&app, disk.device_handle.shape.uuid).await?;
-        }
-        app.module(Ublk::default).target.take();
-        Ok(json!(true))
-    });
-    for (name, wanted) in [("ublk_start_disk", AttachMode::New), ("ublk_recover_disk", AttachMode::Recovered)] {
-        m.add(name, When::Runtime, move |app, p| async move {
-            let start: UblkAttach = decode(p, decode_failed)?;
-            start.ublk_id.ok_or_else(decode_failed)?;
-            Ok(json!(attach(&app, target(&app)?, &start, wanted).await?.info.id))
-        });
-    }
-    m.add("ublk_stop_disk", When::Runtime, |app, p| async move {
-        let id = decode::<Numbered>(p, decode_failed)?.ublk_id.ok_or_else(decode_failed)?;
-        detach(&app, numbered(&app, id)?.device_handle.shape.uuid).await
-    });
     m.add("ublk_get_disks", When::Runtime, |app, p| async move {
         // As in SPDK, 0 selects all disks.
         let id = decode::<Numbered>(p, decode_failed)?.ublk_id.filter(|id| *id != 0);
@@ -119,29 +74,21 @@ pub fn register(m: &mut Methods) {
     });
     m.add("addax_ublk_attach_disk", When::Runtime, |app, p| async move {
         let start: UblkAttach = decode(p, decode_failed)?;
-        Ok(attach(&app, get_or_create_target(&app, None).await?, &start, AttachMode::Served).await?.describe())
+        Ok(attach(&app, get_or_create_target(&app).await?, &start).await?.describe())
     });
     m.add("addax_ublk_detach_disk", When::Runtime, |app, p| async move {
         detach(&app, decode::<UblkDetach>(p, decode_failed)?.uuid).await
     });
-    m.add_config("ublk", |app| {
-        let Ok(target) = target(app) else { return Vec::new() };
-        let create = ("ublk_create_target".to_owned(), json!({ "cpumask": frontend::cpumask(app, &target.cores) }));
-        std::iter::once(create).chain(disks(app).iter().filter_map(|disk| disk.saved())).collect()
-    });
-}
-
-fn target(app: &App) -> Result<Rc<Target>, RpcError> {
-    let target = app.module(Ublk::default).target.borrow().clone();
-    target.ok_or_else(|| refusal(libc::ENODEV, "there is no ublk target: create it with ublk_create_target"))
+    m.add_config("ublk", |app| disks(app).iter().filter_map(|disk| disk.saved()).collect());
 }
 
 /// Returns the target, creating it if necessary.
-async fn get_or_create_target(app: &App, cpumask: Option<&str>) -> Result<Rc<Target>, RpcError> {
-    if let Ok(target) = target(app) {
+async fn get_or_create_target(app: &App) -> Result<Rc<Target>, RpcError> {
+    let existing = app.module(Ublk::default).target.borrow().clone();
+    if let Some(target) = existing {
         return Ok(target);
     }
-    let made = Target { cores: frontend::cores(app, cpumask)?, kernel: Kernel::open(app.core()).await? };
+    let made = Target { cores: app.core().data_cores(), kernel: Kernel::open(app.core()).await? };
     Ok(Rc::clone(app.module(Ublk::default).target.borrow_mut().get_or_insert(Rc::new(made))))
 }
 
@@ -179,35 +126,27 @@ fn validate_queues(start: &UblkAttach) -> Result<(u16, u16), RpcError> {
 }
 
 /// Checks that the UUID's existing kernel device, if any, is the one that the call refers to.
-fn check_device(start: &UblkAttach, has: Option<u32>, wanted: AttachMode) -> Result<(), RpcError> {
-    let name = &start.bdev_name;
-    match has {
-        Some(id) if start.ublk_id.is_some_and(|asked| asked != id) => {
-            Err(refusal(libc::EEXIST, format!("the UUID of {name:?} has ublk device {id}")))
-        }
-        None if wanted == AttachMode::Recovered => {
-            Err(refusal(libc::ENODEV, format!("no ublk device was started with the UUID of {name:?}")))
+fn check_device(start: &UblkAttach, existing: Option<u32>) -> Result<(), RpcError> {
+    match existing {
+        Some(id) if start.ublk_id.is_some_and(|wanted| wanted != id) => {
+            Err(refusal(libc::EEXIST, format!("the UUID of {:?} has ublk device {id}", start.bdev_name)))
         }
         _ => Ok(()),
     }
 }
 
-async fn attach(app: &App, target: Rc<Target>, start: &UblkAttach, wanted: AttachMode) -> Result<Rc<Disk>, RpcError> {
+async fn attach(app: &App, target: Rc<Target>, start: &UblkAttach) -> Result<Rc<Disk>, RpcError> {
     let name = &start.bdev_name;
     let queues = validate_queues(start)?;
     let uuid = app.registry().find(name).ok_or_else(|| frontend::missing(name))?.bdev.info().uuid;
     let attached = with_disk_locked(app, uuid, async |disk| {
         if let Some(disk) = disk {
-            check_device(start, Some(disk.info.id), wanted)?;
+            check_device(start, Some(disk.info.id))?;
             let Disk { device_handle, info, .. } = &*disk;
-            let is_other = start.read_only != device_handle.is_read_only();
-            if is_other
-                || wanted == AttachMode::New
-                || (wanted == AttachMode::Recovered && device_handle.bdev_name().is_some())
-            {
+            if start.read_only != device_handle.is_read_only() {
                 let text =
                     format!("{name:?} is ublk device {} with read_only {}", info.id, device_handle.is_read_only());
-                return Err(refusal(if is_other { libc::EINVAL } else { libc::EBUSY }, text));
+                return Err(refusal(libc::EINVAL, text));
             }
             return device_handle.resume(name).await.map(|()| disk.clone());
         }
@@ -215,7 +154,7 @@ async fn attach(app: &App, target: Rc<Target>, start: &UblkAttach, wanted: Attac
         if let Some(never_started) = found.take_if(|info| info.state == abi::DEAD) {
             target.kernel.remove_orphan(never_started.id).await?;
         }
-        check_device(start, found.map(|info| info.id), wanted)?;
+        check_device(start, found.map(|info| info.id))?;
         // Open by UUID, because the name may refer to another device by now.
         let device_handle = DeviceHandle::new(app, "ublk", &uuid.to_string(), start.read_only, &target.cores).await?;
         let served = match found {
@@ -349,6 +288,6 @@ impl Disk {
         if device_handle.is_read_only() {
             params["read_only"] = json!(true);
         }
-        Some(("ublk_start_disk".to_owned(), params))
+        Some(("addax_ublk_attach_disk".to_owned(), params))
     }
 }

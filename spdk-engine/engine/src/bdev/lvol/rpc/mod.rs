@@ -19,7 +19,6 @@ use lvol_core::{ClearMethod, Error};
 use serde::Deserialize;
 use uuid::Uuid;
 
-pub use self::volume_calls::grow;
 use super::stores::{LvolStore, Lvols, Volume};
 use crate::rpc::{Methods, RpcError};
 

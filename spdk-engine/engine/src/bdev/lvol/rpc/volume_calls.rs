@@ -198,15 +198,7 @@ struct Resize {
 async fn resize(app: &App, params: Option<Value>) -> RpcResult {
     let request: Resize = decode(params, decode_failed)?;
     find_volume(&Lvols::of(app), &request.name)?;
-    resize_serialized(app, &request.name, bytes_of(request.size_in_mib).map_err(late)?, true).await
-}
-
-/// Expands a volume to at least `bytes`.
-///
-/// # Errors
-/// Fails in the same cases as `bdev_lvol_resize`, but the code is always the negated errno.
-pub async fn grow(app: &App, name: &str, bytes: u64) -> Result<(), RpcError> {
-    resize_serialized(app, name, bytes, false).await.map(drop)
+    resize_serialized(app, &request.name, bytes_of(request.size_in_mib).map_err(late)?).await
 }
 
 /// bdev names of the volumes that are being resized.
@@ -216,27 +208,24 @@ struct Resizing {
     ended: Waiters,
 }
 
-/// Serializes the resizes of a volume. Otherwise an expansion could shrink the volume after a concurrent, larger one.
-async fn resize_serialized(app: &App, name: &str, size_bytes: u64, may_shrink: bool) -> RpcResult {
+/// Serializes the resizes of a volume, so that each one knows whether it shrinks the volume.
+async fn resize_serialized(app: &App, name: &str, size_bytes: u64) -> RpcResult {
     let name = app.registry().find(name).ok_or_else(|| RpcError::errno(libc::ENODEV))?.bdev.info().name;
     let resizing = app.module(Resizing::default);
     resizing.ended.until(|| !resizing.names.borrow().contains(&name)).await;
     resizing.names.borrow_mut().insert(name.clone());
-    let outcome = resize_now(app, &name, size_bytes, may_shrink).await;
+    let outcome = resize_now(app, &name, size_bytes).await;
     resizing.names.borrow_mut().remove(&name);
     resizing.ended.wake();
     outcome
 }
 
-async fn resize_now(app: &App, name: &str, size_bytes: u64, may_shrink: bool) -> RpcResult {
+async fn resize_now(app: &App, name: &str, size_bytes: u64) -> RpcResult {
     let lvols = Lvols::of(app);
     let (store, volume) = find_volume(&lvols, name)?;
     let bdev = volume.bdev().ok_or_else(|| RpcError::errno(libc::ENODEV))?;
     let clusters = size_bytes.div_ceil(store.shared.cluster_blocks * u64::from(store.shared.block_size));
     let shrinks = clusters < volume.report().info.num_clusters;
-    if shrinks && !may_shrink {
-        return Ok(json!(true));
-    }
     if shrinks && app.registry().is_open(&bdev.name) {
         // SPDK returns the same error, but only after it has already shrunk the volume.
         return Err(late(libc::EBUSY));
@@ -246,8 +235,7 @@ async fn resize_now(app: &App, name: &str, size_bytes: u64, may_shrink: bool) ->
         owned.lvol(blob)?.resize(size_bytes).await?;
         Ok(describe(&owned, &[Some(blob)]))
     });
-    // Only `bdev_lvol_resize` may shrink a volume, and only its errors must have SPDK's format.
-    let volumes = resized.await.map_err(|e| if may_shrink { failed(&e) } else { failed_with_errno(&e) })?;
+    let volumes = resized.await.map_err(|e| failed(&e))?;
     apply_volumes(&lvols, &store, volumes);
     Ok(json!(true))
 }

@@ -219,7 +219,7 @@ fn a_stream_gives_what_it_took_however_full_its_socket_is() {
         let core = engine.app.core();
         let (near, far) = pair().unwrap();
         let key = tls_key(psk("sha256").offer(HOST, NQN).unwrap());
-        let accepting = tls::accept(Socket::new(core, far), Vec::new(), None, |_| Some(vec![key.clone()]));
+        let accepting = tls::accept(Socket::new(core, far), Vec::new(), |_| Some(vec![key.clone()]));
         let (mut near, mut far) =
             futures::try_join!(tls::connect(Socket::new(core, near), key.clone()), accepting).unwrap();
         let data = super::pattern(1, 3 << 20);
