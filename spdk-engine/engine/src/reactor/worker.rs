@@ -19,8 +19,6 @@ pub static HANDSHAKES: Worker = Worker::new("handshakes", 0);
 pub(super) static PENDING: Worker = Worker::new("pending", 0);
 /// The same for peers whose recent handshakes have not succeeded.
 pub(super) static SUSPECT: Worker = Worker::new("suspect", LOW_PRIORITY);
-/// For small files that have to be durable.
-pub static FILES: Worker = Worker::new("files", 0);
 
 pub(super) type Job = Box<dyn FnOnce() + Send>;
 
