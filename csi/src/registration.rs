@@ -19,7 +19,7 @@ use crate::objects::Objects;
 const ENTRY: &str = "capabilities";
 /// The entry that holds the IP address from which the node connects to Services. It is empty outside Kubernetes.
 const SOURCE_ENTRY: &str = "serviceSourceAddress";
-/// The entry that holds the [`Features`] of the node's kernel as JSON. Version 0.1 does not write it.
+/// The entry that holds the [`Features`] of the node's kernel as JSON.
 const KERNEL_ENTRY: &str = "kernel";
 
 /// Creates or updates the ConfigMap.

@@ -177,7 +177,7 @@ pub fn reserved_bytes(size: i64, cluster: i64) -> i64 {
     if cluster <= 0 {
         return size;
     }
-    // The metadata area has a header, a few bytes for each MiB, and space for the checksum pages of version 0.1.
+    // The metadata area has a header, a few bytes for each MiB, and one unused page for each region.
     let metadata = size / 250 + 128 * 1024;
     whole_clusters(size, cluster).saturating_add(whole_clusters(metadata, cluster))
 }

@@ -32,7 +32,7 @@ fn lock() -> MutexGuard<'static, Option<ControlPlaneId>> {
 }
 
 impl ControlPlaneId {
-    /// The identity of a new cluster, and of every cluster of version 0.1.
+    /// The identity of a new cluster.
     pub const FIRST: Self = Self(0);
 
     /// Whether this is [`Self::FIRST`].

@@ -82,7 +82,7 @@ pub struct Abilities {
     pub multipath: bool,
     /// Whether the node authenticates with DH-HMAC-CHAP.
     pub keys: bool,
-    /// Whether the node can connect with TLS, provided that `tlshd` runs. Version 0.1 does not register this.
+    /// Whether the node can connect with TLS, provided that `tlshd` runs.
     #[serde(default)]
     pub tls: bool,
     /// Maximum number of attached volumes; 0 means unlimited.

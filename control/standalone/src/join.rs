@@ -279,7 +279,7 @@ async fn admit(layout: &Layout, client: &Client, enrollment: Enrollment) -> Resu
         let lacks_identity = enrollment.control_plane.as_ref().is_some_and(|(plane, _)| plane.identity.is_first());
         ensure!(
             !lacks_identity || cluster.control_plane().is_first(),
-            "this machine runs version 0.1, or its token is outdated; upgrade Addax, and create a new token"
+            "the token of this machine is outdated; create a new token"
         );
         let name = member.short_name().to_owned();
         let (certificate, key) =

@@ -73,7 +73,7 @@ fn is_allowed(caller: &Identity, node: &str, path: &str) -> bool {
 
 /// Whether a caller that has `stated` its control plane belongs to another one than `own`.
 ///
-/// Commands and nodes of version 0.1 state none. Such a node can be a control node only of the first control plane.
+/// A control node that states none can belong only to the first control plane.
 fn is_foreign(own: ControlPlaneId, stated: Option<ControlPlaneId>, is_control_node: bool) -> bool {
     stated.or(is_control_node.then_some(ControlPlaneId::FIRST)).is_some_and(|other| other != own)
 }
@@ -121,7 +121,7 @@ mod tests {
         for other in [first, first.successor(2), own.successor(1)] {
             assert!(is_foreign(own, Some(other), false) && is_foreign(other, Some(own), false));
         }
-        // These callers have version 0.1.
+        // These callers state no control plane.
         assert!(!is_foreign(first, None, true) && !is_foreign(own, None, false));
         assert!(is_foreign(own, None, true));
     }

@@ -351,7 +351,7 @@ pub struct AgentReplica {
     pub corrupt_source: bool,
     /// Whether it has no consistent contents until its rebuild completes.
     pub inconsistent: bool,
-    /// The state of its checksums; `None` while unknown, and from an agent of version 0.1.
+    /// The state of its checksums; `None` while unknown.
     pub integrity: Option<Box<addax_api::integrity::ReplicaIntegrity>>,
     /// The ranges that it has failed to read.
     pub unreadable: Vec<Corruption>,
