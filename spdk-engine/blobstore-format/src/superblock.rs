@@ -68,6 +68,23 @@ pub enum SuperError {
     },
 }
 
+/// A format in which Addax does not open a disk. The message states what to do with such a disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+pub enum UnsupportedFormat {
+    /// The format that SPDK, Longhorn v2 and Mayastor write.
+    #[error(
+        "the lvstore has SPDK's format, which Addax does not open as a disk; copy each lvol into a new volume with \
+         `addax volume create NAME --import 'lvol:///DEVICE?name=LVOL' --import-node NODE`"
+    )]
+    Spdk,
+    /// The format that Addax 0.1 wrote.
+    #[error(
+        "the lvstore has the journaled format of Addax 0.1, which this version does not open; add the disk to a node \
+         of version 0.2, and run `addax disk upgrade NODE DISK` with that version"
+    )]
+    Journaled,
+}
+
 /// A run of metadata pages, counted from the start of the device.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Region {
@@ -229,6 +246,15 @@ impl SuperBlock {
             retired,
             reserved,
         })
+    }
+
+    /// Fails unless the store has the redundant format.
+    pub fn require_redundant(&self) -> Result<(), UnsupportedFormat> {
+        match self.version {
+            REDUNDANT_VERSION => Ok(()),
+            JOURNALED_VERSION => Err(UnsupportedFormat::Journaled),
+            _ => Err(UnsupportedFormat::Spdk),
+        }
     }
 
     /// The super block that counts among the first [`HEAD`] bytes of a device. That is the second copy of a redundant

@@ -24,7 +24,7 @@ struct Command {
 /// Offline tools.
 #[derive(Subcommand, Debug)]
 enum Tool {
-    /// Inspect or convert a blobstore on a device or in a file.
+    /// Inspect or repair a blobstore on a device or in a file.
     #[command(subcommand)]
     Blob(BlobTool),
 }

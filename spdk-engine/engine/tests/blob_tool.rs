@@ -1,4 +1,4 @@
-//! Black-box tests of the blob tool: exit codes, both output formats, and that only a conversion or a repair modifies the image.
+//! Black-box tests of the blob tool: exit codes, both output formats, and that only a repair modifies the image.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
@@ -114,7 +114,7 @@ fn read_errors_are_distinguished_from_corruption() {
 
 #[test]
 fn help_has_an_example() {
-    for tool in ["check", "dump", "convert"] {
+    for tool in ["check", "dump", "repair"] {
         let help = Command::new(env!("CARGO_BIN_EXE_addax-engine")).args(["blob", tool, "--help"]).output().unwrap();
         assert!(help.status.success());
         assert!(String::from_utf8_lossy(&help.stdout).contains(&format!("Example: addax-engine blob {tool}")));
@@ -126,13 +126,13 @@ const CLUSTER: usize = 128 << 10;
 /// The content of lvols, by name.
 type Lvols = BTreeMap<String, Vec<u8>>;
 
-/// Returns a journaled disk after a crash, and its lvols: a volume with two snapshots, each written and trimmed in part.
-async fn journaled_disk(redundant: bool) -> (Vec<u8>, Lvols) {
+/// Returns a disk after a crash, and its lvols: a volume with two snapshots, each written and trimmed in part.
+async fn crashed_disk() -> (Vec<u8>, Lvols) {
     let size = 64 * CLUSTER;
     let device = Rc::new(MemoryDevice::new(size as u64).with_write_cache().without_unmap());
     device.fill(0, size as u64, 0xee);
-    let spdk = FormatOptions::new("store", Uuid::from_u128(1));
-    let options = FormatOptions { cluster_size: CLUSTER as u32, journal_pages: 8, redundant, ..spdk };
+    let defaults = FormatOptions::new("store", Uuid::from_u128(1));
+    let options = FormatOptions { cluster_size: CLUSTER as u32, journal_pages: 8, ..defaults };
     let store = Store::format(device.clone(), Rc::new(NoHooks), options).await.unwrap();
     let mut content = vec![0; 8 * CLUSTER];
     let options = CreateOptions {
@@ -184,38 +184,20 @@ fn unused_file(directory: &Path, name: &str, bytes: &[u8]) -> PathBuf {
 }
 
 #[test]
-fn a_conversion_keeps_the_content_of_every_lvol() {
-    [false, true].into_iter().for_each(convert_and_compare);
-}
-
-fn convert_and_compare(redundant: bool) {
+fn the_journal_of_a_crashed_disk_is_read() {
     let directory = tempfile::tempdir().unwrap();
-    let (disk, expected) = block_on(journaled_disk(redundant));
-    assert!(lvols(&disk) == expected, "before the conversion");
+    let (disk, expected) = block_on(crashed_disk());
+    assert!(lvols(&disk) == expected);
     let path = unused_file(directory.path(), "disk", &disk);
     assert_ne!(json(&blob(&["dump", "-o", "json"], &path))["journal"]["records"], 0);
-
-    let converted = blob(&["convert", "-o", "json"], &path);
-    assert_eq!(converted.status.code(), Some(0), "{converted:?}");
-    assert_eq!(json(&converted)["converted"], true);
-    let filled = &json(&converted)["filled_clusters"];
-    assert!(String::from_utf8_lossy(&converted.stderr).contains(&format!("{filled} of {filled}")), "{converted:?}");
-    let again = blob(&["convert"], &path);
-    assert!(again.status.success() && String::from_utf8_lossy(&again.stdout).contains("already"), "{again:?}");
-
-    let checked = blob(&["check"], &path);
-    assert_eq!(checked.status.code(), Some(0), "{checked:?}");
-    let super_block = &json(&blob(&["dump", "-o", "json"], &path))["super_block"];
-    assert!(super_block["version"] == 3 && super_block["clean"] == true, "{super_block}");
-    assert!(lvols(&std::fs::read(&path).unwrap()) == expected, "after the conversion");
 }
 
 #[test]
-fn a_disk_that_is_in_use_or_damaged_is_not_converted() {
+fn a_disk_that_is_in_use_or_has_spdks_format_is_not_repaired() {
     let directory = tempfile::tempdir().unwrap();
-    let (mut disk, _) = block_on(journaled_disk(false));
+    let (disk, _) = block_on(crashed_disk());
     let assert_rejected = |path: &Path, before: &[u8], reason: &str| {
-        let output = blob(&["convert"], path);
+        let output = blob(&["repair", "--yes"], path);
         assert_eq!(output.status.code(), Some(2), "{output:?}");
         assert!(String::from_utf8_lossy(&output.stderr).contains(reason), "{output:?}");
         assert!(std::fs::read(path).unwrap() == before, "{reason}: the disk was changed");
@@ -226,16 +208,14 @@ fn a_disk_that_is_in_use_or_damaged_is_not_converted() {
     open.lock().unwrap();
     assert_rejected(&path, &disk, "locked");
 
-    let image = Image::open(&disk[..], Mode::AsMarked).unwrap();
-    let root = image.geometry.page_offset(image.find("first").unwrap().id.page().unwrap());
-    disk[root as usize + 100] ^= 1;
-    assert_rejected(&unused_file(directory.path(), "disk", &disk), &disk, "cannot convert a damaged lvstore");
+    let foreign = std::fs::read(image(directory.path(), "crafted-base", 0)).unwrap();
+    assert_rejected(&unused_file(directory.path(), "disk", &foreign), &foreign, "SPDK's format");
 }
 
 #[test]
 fn a_repair_names_the_flag_that_it_needs_and_lists_the_damage_before_it_drops_it() {
     let directory = tempfile::tempdir().unwrap();
-    let (mut disk, mut expected) = block_on(journaled_disk(true));
+    let (mut disk, mut expected) = block_on(crashed_disk());
     let scan = Scan::read(&disk[..], None).unwrap();
     let second = Image::open(&disk[..], Mode::AsMarked).unwrap().find("second").unwrap().id;
     for page in [0, Blob::examine(&scan, second).extent_pages[0]] {

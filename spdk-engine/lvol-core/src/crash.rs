@@ -15,22 +15,18 @@
 //! * A completed flush makes durable all writes that completed before it was submitted. Without a volatile cache
 //!   ([`crate::Device::write_cache`]), completed writes are durable and no flush is sent.
 //! * Any subset of later writes may survive, in any order.
-//! * A redundant store needs only atomic sectors. **The other formats need atomic metadata pages.**
-//!   Root pages, extent pages and the super block are rewritten in place. A page
-//!   torn within its 4096 bytes fails its CRC, and the format has no backup of a root page. SPDK makes the same
-//!   assumption. It is true for devices with 4096-byte physical blocks; on devices with larger blocks, metadata pages
-//!   have the block size. A batch of pages may be torn between pages.
+//! * A sector is written atomically. A write may be torn between any two sectors.
 //!
 //! # The five rules
-//! 1. The super block is durably marked "in use" before any metadata changes. It is marked "clean" only after masks and
-//!    metadata are durable.
+//! 1. The super block is durably marked "in use" before any metadata changes. It is marked "clean" only after all
+//!    metadata is durable, and the journal is empty.
 //! 2. Everything that a page references is durable before the page is written: a copied or zeroed cluster before its
-//!    extent page, and a new extent page and the rest of a chain before the root page.
+//!    record, and a new extent page and the rest of a chain before the root page.
 //! 3. A cluster or page is reused only after the removal of its last reference is durable: write the root or extent
 //!    page, flush, then clear and free. In-flight I/O to it has completed by then (grace period).
 //! 4. A structural change commits with a single write of one root page. An extent page whose entry count or owner
 //!    changes is written to a new location, which that root page references. Extent pages are rewritten in place only
-//!    to fill or punch holes, where the entries are independent of each other, and under a removal mark.
+//!    by a checkpoint, where the entries are independent of each other, and under a removal mark.
 //! 5. When two blobs change (creating or deleting a snapshot), the snapshot carries a durable mark with the ID of the
 //!    other blob for as long as both reference the same clusters. Recovery checks whether that blob has the snapshot as
 //!    its parent.
@@ -40,37 +36,37 @@
 //! locations, F, write the root page, F. For a single-page chain it is the root page and F. Each sequence is preceded
 //! by "super block: in use, F", once per load.
 //!
+//! Every replacement of a page is "one copy, F; the other copy", which makes it atomic. A load makes the two copies equal
+//! before it writes anything else. The module `store::segments` gives the sequence that adds metadata pages.
+//!
 //! | Operation | Sequence | After a crash |
 //! |---|---|---|
-//! | format | super block zeroed, F; metadata zeroed, data cleared, F; super blob, F; super block, F | no store, or an empty one |
+//! | format | super block zeroed, F; journal zeroed, data cleared, F; first segment zeroed, F; super blob, F; super block, F | no store, or an empty one |
 //! | create | (thick: clusters zeroed where unknown, F; extent pages); F; chain | without the root page, the rest is unreferenced |
-//! | first write to a cluster | fill, F if anything was filled; extent page | hole or cluster with the same content |
-//! | … without extent page | fill, F; extent page, F; chain | the same |
-//! | unmap of whole clusters, thin without parent | hole in the map; grace; extent page, F; clear; free | old data or zeroes |
+//! | write to a part of a subcluster | fill the cluster, F if anything was filled; record | hole or cluster with the same content |
 //! | rename, attribute | chain | old or new |
-//! | expand a volume | (thick: clusters zeroed, F); new boundary extent page; F; chain; old page zeroed | old or new size |
+//! | expand a volume | (thick: clusters zeroed, F); new boundary extent page; F; chain | old or new size |
 //! | shrink | pause I/O; new boundary extent page; F; chain; resume I/O; grace; clear, free | old or new size |
 //! | snapshot | pause I/O; snapshot chain with SNAPTMP and all clusters; volume chain with its parent and no clusters; resume I/O; snapshot chain without mark, read-only | before the second chain: the snapshot is not the volume's parent, so its root is zeroed. After it: snapshot kept, mark removed |
 //! | clone | chain | exists or not |
-//! | delete without clone | root page zeroed, F; grace; clear, free; pages zeroed | intact or deleted |
+//! | delete without clone | root page zeroed, F; grace; clear, free | intact or deleted |
 //! | delete with a clone | snapshot chain with SNAPRM; pause the clone's I/O; new merged extent pages; F; clone chain with inherited clusters and new parent; resume I/O; snapshot root page zeroed, F; grace; clear and free the rest | before the second chain: mark removed. After it: the snapshot is not the clone's parent, so its root is zeroed |
 //! | flatten | like first writes, cluster by cluster; then F, chain without parent | content unchanged |
 //! | rebase | like first writes, cluster by cluster; then F, chain with the new parent | content unchanged |
-//! | deduplicate | block writes to a batch; grace; compare with the parent; extent page; allow writes; grace; F; clear; free | content unchanged |
+//! | deduplicate | block writes to a batch; grace; compare with the parent; record; allow writes; grace; F; clear; free | content unchanged |
 //! | expand the store | super block with the new size, F | old or new size |
-//! | unload | masks, F; super block "clean", F | recovered, or clean |
+//! | unload | checkpoint; super block "clean", F | recovered, or clean |
 //!
 //! Repairs after a crash use the same writes (root page zeroed, F; extent page in place, F; chain). They are planned
 //! from the on-disk state, so a second crash only causes them to be repeated. They run before anything is allocated.
 //! A recovery flushes before it writes, because a crash of the process can leave the metadata that it has read in the cache.
 //!
-//! An extent entry needs no flush of its own, even though the write that caused it has completed. Until the user
-//! flushes, both may be lost, and the hole then reads as before. The user's flush covers the extent page, which
+//! A record needs no flush of its own, even though the write that caused it has completed. Until the user
+//! flushes, both may be lost, and the hole then reads as before. The user's flush covers the record, which
 //! completed before the data was submitted. Likewise, the zeroes of a released cluster are durable only after a flush.
 //!
-//! # Journaled stores
-//! A store with subclusters appends every change of an entry to its journal, and rewrites extent pages only in a
-//! checkpoint. "Extent page" in the table then means a record, and these sequences are added:
+//! # The journal
+//! The store appends a record for every change of an entry to its journal, and rewrites extent pages in a checkpoint.
 //!
 //! | Operation | Sequence | After a crash |
 //! |---|---|---|
@@ -81,16 +77,10 @@
 //! | exchange with an abandoned snapshot | block writes to a batch; settle; copy into the snapshot's clusters, F; records of the clone; records of the snapshot; settle | the clone's content is unchanged, and it owns the clusters that both list |
 //! | checkpoint | journal, F; extent pages, and chains for new ones; F; new tail, F | the records are applied again |
 //! | snapshot, resize, delete | pause I/O; checkpoint; then as above | no record refers to a map that has moved |
-//! | conversion to SPDK's format | like an inflate of every partial entry; checkpoint; super block, F | either format, with the same content |
 //!
 //! The first write is the only exception to rule 2, and the checksum replaces its flush. The user's flush covers both the
-//! data and the record. A crash of the process loses nothing that was acknowledged. Journal pages are rewritten in place
-//! and must be atomic, like metadata pages.
-//!
-//! # Redundant stores
-//! Every replacement of a page in the tables becomes "one copy, F; the other copy", which makes it atomic. A load makes
-//! the two copies equal before it writes anything else. Each sector of the journal is valid by itself. The modules
-//! `store::segments` and `store::upgrade` give the sequences that add metadata pages and change the format.
+//! data and the record. A crash of the process loses nothing that was acknowledged. Journal pages are rewritten in place,
+//! and each of their sectors is valid by itself.
 //!
 //! # When a write fails
 //! If a metadata write or the following flush fails, the on-disk state is unknown, so the previous version of the page

@@ -2,8 +2,8 @@
 //!
 //! Offsets and lengths are in bytes and are multiples of [`Device::block_size`]. Several requests may be in flight, and
 //! the device does not order them. If [`Device::write_cache`] is true, a completed write is durable only after a later
-//! [`Device::flush`] completes, and a power loss may drop any subset of unflushed writes. Writes of a metadata page
-//! (4096 bytes or more) must be atomic unless the store is redundant (see [`crate::crash`]).
+//! [`Device::flush`] completes, and a power loss may drop any subset of unflushed writes. Only the write of a
+//! single block must be atomic (see [`crate::crash`]).
 
 use std::{future::Future, pin::Pin};
 

@@ -1,6 +1,7 @@
 //! Store errors and the corresponding SPDK errno values.
 
 use crate::device::DeviceError;
+use blobstore_format::superblock::UnsupportedFormat;
 
 /// Error of a store operation.
 ///
@@ -29,6 +30,9 @@ pub enum Error {
     /// The device has no lvstore.
     #[error("the device holds no lvolstore: {0}")]
     NotAStore(String),
+    /// The device has an lvstore in a format that this crate does not open.
+    #[error(transparent)]
+    Unsupported(#[from] UnsupportedFormat),
     /// On-disk metadata is corrupt.
     #[error("damaged metadata: {0}")]
     Damaged(String),
@@ -62,6 +66,7 @@ impl Error {
             Self::Busy(_) => 16,
             Self::NoSpace(_) | Self::Device(DeviceError::NoSpace) => 28,
             Self::NotAStore(_) => 6,
+            Self::Unsupported(_) => 95,
             Self::Damaged(_) => 84,
             Self::Unreadable(_) => 61,
             Self::ExternalSnapshot | Self::Unloaded | Self::Device(DeviceError::Gone) => 19,

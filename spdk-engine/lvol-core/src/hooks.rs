@@ -8,7 +8,7 @@ use crate::{device::LocalFuture, types::BlobId};
 /// I/O pauses and barriers requested by the store.
 pub trait Hooks {
     /// Pauses new I/O to one volume and waits for its in-flight I/O to complete, including requests to the store (such
-    /// as [`crate::Lvol::ensure_allocated`]). While waiting, the store holds no lock that these requests need. New I/O
+    /// as [`crate::Lvol::write`]). While waiting, the store holds no lock that these requests need. New I/O
     /// is queued until [`Hooks::resume`].
     fn quiesce(&self, lvol: BlobId) -> LocalFuture<'_, ()>;
 

@@ -5,7 +5,7 @@
 /// A step that is skipped or performed too early.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
-    /// An extent page references a copied or zeroed cluster before it is durable.
+    /// A record references a copied or zeroed cluster before it is durable.
     ExtentBeforeData,
     /// The root page is written before the chain pages that it names are durable.
     RootBeforeChain,
@@ -58,7 +58,7 @@ pub enum Bug {
 }
 
 impl Bug {
-    /// The bugs that affect only journaled stores.
+    /// The bugs of the journal, which only short operation sequences reveal.
     pub const OF_JOURNAL: [Self; 4] =
         [Self::NoChecksum, Self::NoVerification, Self::OverwriteTentative, Self::CheckpointBeforeData];
 

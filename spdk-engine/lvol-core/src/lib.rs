@@ -1,9 +1,8 @@
-//! Logical volumes on SPDK's blobstore format.
+//! Logical volumes in the redundant format, an extension of SPDK's blobstore format.
 //!
-//! A [`Store`] is an lvstore on one [`Device`]; its [`Lvol`]s are thin or thick volumes, snapshots and clones. The
-//! on-disk format is SPDK's, so disks are interchangeable. A *journaled* store extends it with subclusters, which make
-//! copy-on-write 32 times finer, and must be [converted](Store::convert_to_spdk) before SPDK opens it. A
-//! *redundant* store also keeps two copies of its metadata. This crate does not depend on the engine: the
+//! A [`Store`] is an lvstore on one [`Device`]; its [`Lvol`]s are thin or thick volumes, snapshots and clones. The format
+//! has subclusters, which make copy-on-write 32 times finer, a journal, and two copies of all metadata. A device in any
+//! other format is rejected without a write. This crate does not depend on the engine: the
 //! device is a trait, [`Hooks`] pause I/O where necessary, and [`Map`] shares a volume's cluster map with the reactors.
 //!
 //! | Module | Contents |

@@ -117,9 +117,11 @@ impl Lvol {
         self.inner.read(&self.blob, offset, len).await
     }
 
-    /// Writes `data`. Unallocated clusters are first allocated and filled with the parent's data. A journaled store fills
-    /// nothing if the write is aligned to subclusters. As with [`Self::ensure_allocated`], the call proceeds while
-    /// [`crate::Hooks::quiesce`] is waiting.
+    /// Writes `data`. Unless the write is aligned to subclusters, the clusters are first filled with the parent's data.
+    ///
+    /// The calling I/O counts as in flight, so this call proceeds even while [`crate::Hooks::quiesce`] is waiting. A
+    /// request that arrives after the hook has returned waits for the operation. It could otherwise replace a cluster
+    /// that the volume inherits from a deleted snapshot, and lose the writes to that cluster.
     ///
     /// Errors: [`Error::NoSpace`]; [`Error::NotPermitted`] when read-only; [`Error::Invalid`] beyond the end.
     pub async fn write(&self, offset: u64, data: &[u8]) -> Result<(), Error> {
@@ -139,7 +141,7 @@ impl Lvol {
     }
 
     /// Deallocates a range. It then reads as zeroes, even on a clone whose parent has data there. A thin volume frees
-    /// whole clusters, and allocates none for whole subclusters. In SPDK's format, that holds only without a parent.
+    /// whole clusters, and allocates none for whole subclusters.
     pub async fn unmap(&self, offset: u64, len: u64) -> Result<(), Error> {
         self.zero(offset, len, true).await
     }
@@ -157,7 +159,7 @@ impl Lvol {
     /// Durably makes reads of a range fail with [`Error::Unreadable`] until it is written, zeroed or deallocated. Snapshots,
     /// clones and copies of the volume inherit the error.
     ///
-    /// Errors: [`Error::NotPermitted`] unless the store is redundant; [`Error::Unreadable`] if it has too many lost ranges.
+    /// Errors: [`Error::Unreadable`] if the store has too many lost ranges.
     pub async fn write_uncorrectable(&self, offset: u64, len: u64) -> Result<(), Error> {
         let _inside = self.enter(true).await?;
         self.inner.write_uncorrectable(&self.blob, offset, len).await
@@ -195,22 +197,6 @@ impl Lvol {
             return Ok(());
         }
         self.inner.flush().await
-    }
-
-    /// Allocates a range of clusters, preserving their visible content. Concurrent calls share metadata writes.
-    ///
-    /// Intended for the fast path of a store without a journal: on return, the clusters are in the map and writes may go directly to the disk. A
-    /// concurrent unmap may have released one again, so repeat the map lookup. A write that must be durable needs a
-    /// subsequent flush.
-    ///
-    /// The calling I/O counts as in flight, so this call proceeds even while [`crate::Hooks::quiesce`] is waiting. A
-    /// request that arrives after the hook has returned waits for the operation. It could otherwise replace a cluster
-    /// that the volume inherits from a deleted snapshot, and lose the writes to that cluster.
-    ///
-    /// Errors: [`Error::NoSpace`] (clusters allocated so far are kept), [`Error::NotPermitted`] on a read-only volume.
-    pub async fn ensure_allocated(&self, clusters: Range<u64>) -> Result<(), Error> {
-        let _inside = self.enter(true).await?;
-        self.inner.allocate(&self.blob, clusters, Fill::Shown).await
     }
 
     // ---- operations ----
@@ -269,7 +255,7 @@ impl Lvol {
     }
 
     /// Durably gives up the content of a snapshot, which may then only be deleted. Its clones keep their content.
-    /// [`Self::prepare_delete`] then copies only what the clone has overwritten. Only a redundant store is affected.
+    /// [`Self::prepare_delete`] then copies only what the clone has overwritten.
     ///
     /// Errors: [`Error::Invalid`] when it is not read-only, [`Error::Busy`].
     pub async fn abandon(&self) -> Result<(), Error> {
@@ -278,7 +264,7 @@ impl Lvol {
     }
 
     /// Copies one batch of the data that [`Self::delete`] would have to copy before the volume's clone can inherit its
-    /// clusters. Returns the cluster at which to continue, or `None` when done. Only a journaled store copies anything.
+    /// clusters. Returns the cluster at which to continue, or `None` when done.
     /// Until its parent changes, the clone then fills whole clusters at their first write.
     ///
     /// Errors: as for [`Self::delete`].

@@ -426,7 +426,7 @@ impl MapView {
     }
 
     /// Returns the location from which a subcluster is read, and how many subclusters from it on are known to share that
-    /// location. In a store without a journal, that is always the rest of the cluster.
+    /// location.
     pub fn locate(&mut self, cluster: u64, subcluster: u32) -> (Place, u32) {
         debug_assert!(subcluster < SUBCLUSTERS);
         let mut count = SUBCLUSTERS - subcluster;

@@ -11,17 +11,6 @@ pub const NAME_MAX: usize = blobstore_format::lvs::MAX_NAME;
 /// How space is cleared when it is freed or when a store is created. `Default` means unmap.
 pub use blobstore_format::descriptor::ClearMethod;
 
-/// The on-disk format of a store.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Format {
-    /// SPDK's own format.
-    Spdk,
-    /// Subclusters and a journal, with one copy of a fixed number of metadata pages.
-    Journaled,
-    /// Subclusters and a journal, with two copies of all metadata, which grows as needed.
-    Redundant,
-}
-
 /// Options for creating a store.
 #[derive(Clone, Debug)]
 pub struct FormatOptions {
@@ -29,26 +18,22 @@ pub struct FormatOptions {
     pub name: String,
     /// UUID of the store. The caller generates it, which keeps the store deterministic.
     pub uuid: Uuid,
-    /// Cluster size in bytes: a multiple of 4096 and of the metadata page size.
+    /// Cluster size in bytes: a multiple of 32 blocks of the device, and of the metadata page size.
     pub cluster_size: u32,
     /// How the device is cleared first; `Default` means unmap.
     pub clear_method: ClearMethod,
-    /// Metadata pages per cluster, in percent.
+    /// Pages of the metadata region per cluster, in percent. Further pages are taken from free clusters.
     pub md_pages_per_cluster_ratio: u32,
     /// Minimum metadata page size in bytes: a power of two from 4096 to 65536, or 0 to derive it from the device.
     pub md_page_size: u32,
     /// Size in bytes to which the store must be expandable; 0 for the layout that SPDK writes.
     pub max_size: u64,
-    /// Length of the journal in metadata pages, 4 to 4096, or 0 for SPDK's format. A store with a journal has subclusters,
-    /// and its cluster size must be a multiple of 32 blocks.
+    /// Length of the journal in metadata pages, 8 to 4096. Each page of records takes two of them.
     pub journal_pages: u32,
-    /// Whether the store keeps two copies of its metadata, and takes metadata pages from free clusters. It needs a journal
-    /// of at least 8 pages.
-    pub redundant: bool,
 }
 
 impl FormatOptions {
-    /// SPDK's defaults: clusters of 4 MiB, one metadata page per cluster, unmap.
+    /// The defaults: clusters of 4 MiB, one metadata page per cluster, a journal of 16 pages, and unmap.
     pub fn new(name: impl Into<String>, uuid: Uuid) -> Self {
         Self {
             name: name.into(),
@@ -58,8 +43,7 @@ impl FormatOptions {
             md_pages_per_cluster_ratio: 100,
             md_page_size: 0,
             max_size: 0,
-            journal_pages: 0,
-            redundant: false,
+            journal_pages: 16,
         }
     }
 }
@@ -67,8 +51,6 @@ impl FormatOptions {
 /// How to load a store.
 #[derive(Clone, Debug, Default)]
 pub struct LoadOptions {
-    /// Rebuild the masks from the metadata even if the store was unloaded cleanly.
-    pub force_recovery: bool,
     /// Opens a store that a normal load rejects, and deletes its damaged blobs.
     pub salvage: Option<Salvage>,
     /// Memory that outlives this process. Without it, a crash affects checksums as a power loss does.
@@ -88,7 +70,7 @@ pub struct Salvage {
 /// Stage of a load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LoadStage {
-    /// Scanning the metadata region for root pages, after an unclean shutdown.
+    /// Scanning the metadata pages for root pages.
     Scan,
     /// Reading root and chain pages.
     Blobs,
@@ -125,7 +107,7 @@ pub struct DamagedBlob {
 /// Result of a load.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LoadReport {
-    /// The allocation masks were rebuilt, because the store was not unloaded cleanly or recovery was requested.
+    /// The store was not unloaded cleanly, so its journal was replayed.
     pub recovered: bool,
     /// Blobs that were excluded because they could not be loaded.
     pub damaged: Vec<DamagedBlob>,
@@ -154,16 +136,12 @@ pub struct StoreInfo {
     pub total_data_clusters: u64,
     /// Clusters free.
     pub free_clusters: u64,
-    /// Pages of the metadata region. A redundant store is not limited to them.
+    /// Pages of the metadata region. The store is not limited to them.
     pub total_md_pages: u32,
-    /// Metadata pages free. In a store with a journal, the next checkpoint or load may take or free some of them.
+    /// Metadata pages free. The next checkpoint or load may take or free some of them.
     pub free_md_pages: u32,
     /// Maximum device size in bytes that the store can use in full.
     pub max_growable_size: u64,
-    /// Whether the store has subclusters and a journal, instead of SPDK's format.
-    pub journaled: bool,
-    /// The on-disk format.
-    pub format: Format,
 }
 
 /// Options for creating a volume.

@@ -1,11 +1,10 @@
-//! `addax-engine blob`: offline inspection, repair and conversion of a blobstore on a device or in a file.
+//! `addax-engine blob`: offline inspection and repair of a blobstore on a device or in a file.
 //!
 //! `check` exits with 0 if the blobstore is consistent, 1 if it is not, and 2 if the image is unreadable or contains no
-//! blobstore. The other commands exit with 0 or 2. Only `convert` and `repair` write. The results of the others are unreliable if an
+//! blobstore. The other commands exit with 0 or 2. Only `repair` writes. The results of the others are unreliable if an
 //! engine has the blobstore open, because it can change while it is being read. Every command first waits for the
 //! writes of an engine that has exited.
 
-mod convert;
 mod device;
 mod repair;
 
@@ -39,10 +38,6 @@ pub enum BlobTool {
     /// Print the superblock, the allocation masks and all blobs. Exits with 0, or 2 if the image cannot be read.
     #[command(after_help = "Example: addax-engine blob dump disk.img")]
     Dump(Input),
-    /// Convert an lvstore with subclusters and a journal to SPDK's format, in place. Release the disk from its node first.
-    /// An interrupted conversion can be repeated. Exits with 0, or 2 if the conversion fails.
-    #[command(after_help = "Example: addax-engine blob convert /dev/disk/by-id/nvme-SSD_S1")]
-    Convert(Input),
     /// List the damaged blobs of an lvstore that does not open, and drop them. Release the disk from its node first. Exits
     /// with 0, or 2 if the lvstore cannot be repaired.
     #[command(after_help = "Example: addax-engine blob repair /dev/disk/by-id/nvme-SSD_S1 --yes")]
@@ -70,14 +65,10 @@ enum Output {
 
 /// Runs the tool.
 pub fn run(tool: &BlobTool) -> ExitCode {
-    let (BlobTool::Check(input)
-    | BlobTool::Dump(input)
-    | BlobTool::Convert(input)
-    | BlobTool::Repair(Repair { input, .. })) = tool;
+    let (BlobTool::Check(input) | BlobTool::Dump(input) | BlobTool::Repair(Repair { input, .. })) = tool;
     let done = match tool {
         BlobTool::Check(_) => run_check(input),
         BlobTool::Dump(_) => run_dump(input),
-        BlobTool::Convert(_) => run_convert(input),
         BlobTool::Repair(repair) => {
             repair.run().and_then(|outcome| print(input.output, &outcome)).map(|()| ExitCode::SUCCESS)
         }
@@ -97,11 +88,6 @@ fn run_check(input: &Input) -> Result<ExitCode, String> {
 fn run_dump(input: &Input) -> Result<ExitCode, String> {
     let contents = dump(&Image::open(&input.image, input.offset)?).map_err(|e| e.to_string())?;
     print(input.output, &contents)?;
-    Ok(ExitCode::SUCCESS)
-}
-
-fn run_convert(input: &Input) -> Result<ExitCode, String> {
-    print(input.output, &convert::convert(&input.image, input.offset)?)?;
     Ok(ExitCode::SUCCESS)
 }
 

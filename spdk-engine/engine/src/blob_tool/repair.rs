@@ -75,6 +75,7 @@ impl Repair {
         let error = match self.attempt(salvage.clone(), self.yes)? {
             Ok(outcome) => return Ok(outcome),
             Err(error @ Error::Damaged(_)) => error,
+            Err(error @ Error::Unsupported(_)) => return Err(format!("cannot repair the disk: {error}")),
             Err(error) => return Err(format!("cannot repair the lvstore: {error}; check the path and the device")),
         };
         // Dry runs determine which further flags would open the disk.
@@ -97,7 +98,7 @@ impl Repair {
         let image = Image::of(open_unused(&self.input.image)?, self.input.offset)?;
         let device = Rc::new(FileDevice::new(image, !applied));
         let distrusts_replicas = salvage.truncate_journal;
-        let options = LoadOptions { force_recovery: true, salvage: Some(salvage), retained: None };
+        let options = LoadOptions { salvage: Some(salvage), retained: None };
         let reported = Cell::new(0);
         let progress = |LoadProgress { done, total, .. }| {
             let step = done >> 16;

@@ -2,7 +2,7 @@
 //!
 //! Sequence: mark the super block in use (once per load) → write the non-root pages to unused locations → flush, if
 //! there were any or if the caller wrote pages or data that the new root references → write the root page in place →
-//! flush → zero and free the old chain pages.
+//! flush → free the old chain pages.
 //!
 //! The disk has the complete old chain until the root is durable, and the new chain afterwards. Pages are reused only
 //! after the second flush, so nothing that the old root references is overwritten early.
@@ -20,7 +20,7 @@ use crate::{
 };
 use blobstore_format::{
     MdPage, Metadata,
-    extent::{ExtentTable, Run, push_run},
+    extent::ExtentTable,
     metadata::{self, Extents},
 };
 
@@ -64,26 +64,8 @@ impl From<crate::DeviceError> for Failed {
 }
 
 /// Builds the extent descriptors for the chain.
-fn extents(table_mode: bool, table: &Table, extent_pages: &[u32]) -> Extents {
-    if table_mode {
-        return Extents::Table(ExtentTable::from_pages(table.clusters(), extent_pages.iter().copied()));
-    }
-    let mut runs = Vec::new();
-    let mut at = 0;
-    let hole = |runs: &mut Vec<Run>, mut len: u64| {
-        while len > 0 {
-            let piece = len.min(u64::from(u32::MAX)) as u32;
-            push_run(runs, Run { cluster: 0, length: piece });
-            len -= u64::from(piece);
-        }
-    };
-    for (n, cluster) in table.allocated() {
-        hole(&mut runs, n - at);
-        push_run(&mut runs, Run { cluster, length: 1 });
-        at = n + 1;
-    }
-    hole(&mut runs, table.clusters() - at);
-    Extents::Runs(runs)
+fn extents(table: &Table, extent_pages: &[u32]) -> Extents {
+    Extents::Table(ExtentTable::from_pages(table.clusters(), extent_pages.iter().copied()))
 }
 
 impl Blob {
@@ -94,7 +76,7 @@ impl Blob {
             return Ok(None);
         }
         let mut md = state.md.clone();
-        md.extents = extents(state.table_mode, &self.map.table(), &state.extent_pages);
+        md.extents = extents(&self.map.table(), &state.extent_pages);
         let mut pages = md.emit().map_err(|e| Error::Invalid(e.to_string()))?;
         metadata::chain(&mut pages, &state.chain).map_err(|e| Error::Damaged(e.to_string()))?;
         Ok(Some(pages.swap_remove(0)))
@@ -128,7 +110,7 @@ impl Inner {
         let mut pages = md.emit().map_err(|e| Error::Invalid(e.to_string()))?;
         if pages.len() > 1 && !old.is_some_and(|blob| blob.in_checkpoint.get()) {
             // A pending checkpoint needs as many pages again, to replace this chain.
-            let is_pending = self.journal.as_ref().is_some_and(|journal| self.pages_set_aside(journal) > 0);
+            let is_pending = self.pages_set_aside() > 0;
             let count = if is_pending { 2 * pages.len() } else { pages.len() - 1 };
             self.ensure_pages(count, Purpose::Replacement).await?;
         }
@@ -188,8 +170,7 @@ impl Inner {
     /// blob's `md` mutex and must replace the map (and dependent state) immediately after this returns.
     pub(crate) async fn commit(&self, blob: &Blob, next: Next<'_>) -> Result<(), Failed> {
         let Next { mut md, table, extent_pages, flush_first } = next;
-        let table_mode = blob.state.borrow().table_mode;
-        md.extents = extents(table_mode, table, &extent_pages);
+        md.extents = extents(table, &extent_pages);
         let chain = self.write_chain(&md, flush_first, Some(blob)).await?;
         md.extents = Extents::Table(ExtentTable::default());
         let old = {
@@ -198,7 +179,7 @@ impl Inner {
             state.extent_pages = extent_pages;
             std::mem::replace(&mut state.chain, chain)
         };
-        self.retire_pages(old.into_iter().skip(1).collect()).await;
+        self.retire_pages(old.into_iter().skip(1).collect());
         Ok(())
     }
 

@@ -34,14 +34,12 @@ impl Inner {
         let own = table.entries(part.first).filter(|(_, entry)| entry.cluster() != 0);
         let mut batch: Vec<u64> = own.map(|(n, _)| n).take(most).collect();
         let next = batch.last().filter(|_| batch.len() == most).map(|last| last + 1);
-        if let Some(journal) = &self.journal {
-            // The journal removes its guards at any time, so their entries cannot be guarded here. On an idle volume,
-            // nothing else would settle them.
-            if let Some(position) = batch.iter().filter_map(|n| Some(journal.guard(blob, *n)?.settled_at)).max() {
-                self.settle(journal, position).await?;
-            }
-            batch.retain(|n| journal.guard(blob, *n).is_none());
+        // The journal removes its guards at any time, so their entries cannot be guarded here. On an idle volume,
+        // nothing else would settle them.
+        if let Some(position) = batch.iter().filter_map(|n| Some(self.journal.guard(blob, *n)?.settled_at)).max() {
+            self.settle(position).await?;
         }
+        batch.retain(|n| self.journal.guard(blob, *n).is_none());
         // What a host is changing right now is unlikely to equal the parent.
         batch.retain(|n| !blob.is_busy(*n) && table.get(*n) != 0);
         if !batch.is_empty() {
@@ -98,17 +96,11 @@ impl Inner {
     /// Turns the entries of busy clusters into holes, and adds their disk clusters to `released`.
     async fn punch(&self, blob: &Blob, clusters: &[u64], released: &mut Vec<u32>) -> Result<(), Error> {
         let table = blob.map.table();
-        let Some(journal) = &self.journal else {
-            released.extend(clusters.iter().map(|n| table.set(*n, Entry::HOLE).cluster()));
-            blob.state.borrow_mut().allocated -= clusters.len() as u64;
-            let holes: Vec<_> = clusters.iter().map(|n| (*n, Entry::HOLE)).collect();
-            return self.write_entries(blob, &holes).await.map_err(|failed| failed.error);
-        };
         for n in clusters {
-            self.prepare_entry(journal, blob, *n).await?;
+            self.prepare_entry(blob, *n).await?;
             released.push(table.get(*n));
-            self.publish(journal, blob, *n, Entry::HOLE);
+            self.publish(blob, *n, Entry::HOLE);
         }
-        self.sync_journal(journal).await
+        self.sync_journal().await
     }
 }

@@ -17,14 +17,7 @@
 //! that of its clone, the store fails.
 
 use super::{Blob, Inner};
-use crate::{
-    error::Error,
-    journal::{Journal, Written},
-    lost::Span,
-    store::IN_FLIGHT,
-    sync::all,
-    types::CopyPart,
-};
+use crate::{error::Error, journal::Written, lost::Span, store::IN_FLIGHT, sync::all, types::CopyPart};
 use blobstore_format::{
     Entry,
     descriptor::Flags,
@@ -69,7 +62,7 @@ impl Inner {
         if !blob.data_read_only() {
             return Err(Error::Invalid(format!("{:?} is not read-only", blob.name())));
         }
-        if blob.is_abandoned() || !self.geometry().is_redundant() {
+        if blob.is_abandoned() {
             return Ok(());
         }
         self.commit_md(blob, |md| {
@@ -90,7 +83,9 @@ impl Inner {
 
     /// Exchanges one batch of clusters between two locked blobs. Returns the cluster at which to continue.
     pub(crate) async fn exchange(&self, snapshot: &Blob, clone: &Blob, part: CopyPart) -> Result<Option<u64>, Error> {
-        let Some(journal) = self.journal.as_ref().filter(|_| snapshot.is_abandoned()) else { return Ok(None) };
+        if !snapshot.is_abandoned() {
+            return Ok(None);
+        }
         let mine = clone.map.table();
         let theirs = snapshot.map.table();
         let plan = |n: u64| self.plan_exchange(n, mine.entry(n), theirs.entry(n));
@@ -114,26 +109,26 @@ impl Inner {
         clone.absorbs_parent.set(false);
         let mut released = Vec::new();
         let exchanged = async {
-            self.copy_to_snapshot(journal, clone, &batch).await?;
-            self.publish_exchanges(journal, snapshot, clone, &batch, &mut released).await
+            self.copy_to_snapshot(clone, &batch).await?;
+            self.publish_exchanges(snapshot, clone, &batch, &mut released).await
         }
         .await;
         let clusters = batch.iter().map(|exchange| exchange.cluster);
-        clusters.filter(|n| journal.guard(clone, *n).is_none()).for_each(|n| mine.unguard(n));
+        clusters.filter(|n| self.journal.guard(clone, *n).is_none()).for_each(|n| mine.unguard(n));
         drop(busy);
         self.free_released(clone, released, Ok(())).await.and(exchanged).map(|()| next)
     }
 
     /// Guards the clone's entries, and durably copies their subclusters into the snapshot's clusters.
-    async fn copy_to_snapshot(&self, journal: &Journal, clone: &Blob, batch: &[Exchange]) -> Result<(), Error> {
+    async fn copy_to_snapshot(&self, clone: &Blob, batch: &[Exchange]) -> Result<(), Error> {
         let stored = || batch.iter().filter(|exchange| exchange.old.cluster() != 0);
         if stored().next().is_none() {
             return Ok(());
         }
         // This also ends the journal's own guards, whose release would otherwise remove the following ones.
-        self.settle(journal, journal.head()).await?;
+        self.settle(self.journal.head()).await?;
         for exchange in stored() {
-            debug_assert!(journal.guard(clone, exchange.cluster).is_none());
+            debug_assert!(self.journal.guard(clone, exchange.cluster).is_none());
             clone.map.table().set_guarded(exchange.cluster, exchange.old);
         }
         self.grace().await;
@@ -151,7 +146,6 @@ impl Inner {
     /// Changes both maps, and adds the disk clusters that have durably left them to `released`.
     async fn publish_exchanges(
         &self,
-        journal: &Journal,
         snapshot: &Blob,
         clone: &Blob,
         batch: &[Exchange],
@@ -160,10 +154,10 @@ impl Inner {
         let mut count = 0;
         let published = async {
             for Exchange { cluster, new, .. } in batch.iter().copied() {
-                self.prepare_entry(journal, clone, cluster).await?;
-                let position = journal.append(clone, cluster, new, Written::default());
+                self.prepare_entry(clone, cluster).await?;
+                let position = self.journal.append(clone, cluster, new, Written::default());
                 // Writes to tentative subclusters wait until the record is durable, even if this batch fails.
-                self.set_entry(journal, clone, cluster, new, new.valid(), position);
+                self.set_entry(clone, cluster, new, new.valid(), position);
                 count += 1;
             }
             Ok::<_, Error>(())
@@ -172,10 +166,10 @@ impl Inner {
         // A lookup that has seen the clone's old entry may be about to read the snapshot's.
         self.grace().await;
         for Exchange { cluster, .. } in batch[..count].iter().copied() {
-            self.prepare_entry(journal, snapshot, cluster).await.inspect_err(|_| self.has_failed.set(true))?;
-            self.publish(journal, snapshot, cluster, Entry::HOLE);
+            self.prepare_entry(snapshot, cluster).await.inspect_err(|_| self.has_failed.set(true))?;
+            self.publish(snapshot, cluster, Entry::HOLE);
         }
-        self.settle(journal, journal.head()).await.inspect_err(|_| self.set_uncertain())?;
+        self.settle(self.journal.head()).await.inspect_err(|_| self.set_uncertain())?;
         released.extend(batch[..count].iter().map(|exchange| exchange.old.cluster()).filter(|at| *at != 0));
         published
     }

@@ -20,7 +20,7 @@ use blobstore_format::{
 };
 use std::cell::Cell;
 
-/// What an entry must store. Without a journal, the result is always a plain entry.
+/// What an entry must store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fill {
     /// All subclusters, with the content that they have now.
@@ -31,7 +31,7 @@ pub(crate) enum Fill {
     Detached,
     /// Enough to be [merged](Entry::over) with the parent's entry. An entry without a cluster is left alone.
     Mergeable,
-    /// These subclusters, for a write that cannot wait for the repair of a bad sector. Only for a redundant store.
+    /// These subclusters, for a write that cannot wait for the repair of a bad sector.
     Urgent(u32),
 }
 
@@ -72,7 +72,7 @@ impl Inner {
         let old = view.entry(cluster);
         let subclusters = match fill {
             Fill::Detached if old.inherited() == 0 => return None,
-            Fill::Detached if self.journal.is_some() => view.data(cluster),
+            Fill::Detached => view.data(cluster),
             Fill::Mergeable => {
                 let Backing::Parent(parent) = blob.map.table().backing().clone() else { return None };
                 let below = parent.table().entry(cluster);

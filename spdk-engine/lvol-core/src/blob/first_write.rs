@@ -1,4 +1,4 @@
-//! Writes to subclusters that a blob does not store yet, and trims that only change entries. Both need a journal.
+//! Writes to subclusters that a blob does not store yet, and trims that only change entries.
 //!
 //! First write: reserve a cluster if the entry has none → append a record with a checksum → write the data and the journal
 //! concurrently. The entry is published when the data is written. Nothing is copied, zeroed or flushed. First writes to
@@ -17,7 +17,7 @@ use super::{Blob, Fill, Inner, io::Piece, runs};
 use crate::{
     error::Error,
     injected::{self, Bug},
-    journal::{Journal, Written},
+    journal::Written,
     store::IN_FLIGHT,
     sync::{all, yield_now},
 };
@@ -128,14 +128,7 @@ impl Blob {
 impl Inner {
     /// Writes a piece that includes the `missing` subclusters. Its cluster must not be busy, and no other first write may
     /// be in flight to them.
-    pub(super) async fn first_write(
-        &self,
-        journal: &Journal,
-        blob: &Blob,
-        piece: Piece,
-        missing: u32,
-        data: &[u8],
-    ) -> Result<(), Error> {
+    pub(super) async fn first_write(&self, blob: &Blob, piece: Piece, missing: u32, data: &[u8]) -> Result<(), Error> {
         let cluster = piece.cluster;
         let writer = self.begin_first_write(blob, cluster, missing)?;
         self.unmark(self.span_of(writer.own.at, piece)).await?;
@@ -144,23 +137,22 @@ impl Inner {
             let size = self.subcluster_size() as usize;
             let span = &data[missing.trailing_zeros() as usize * size - piece.at as usize..];
             let written = Written { subclusters: missing, checksum: checksum(missing, size, span) };
-            self.write_with_record(journal, writer, written, offset, data).await?;
+            self.write_with_record(writer, written, offset, data).await?;
         } else {
             // Data that is durable before its record is written needs neither a checksum nor settling.
             self.write_data(blob, offset, data).await?;
-            self.prepare_entry(journal, blob, cluster).await?;
-            self.publish(journal, blob, cluster, writer.entry_with(missing));
+            self.prepare_entry(blob, cluster).await?;
+            self.publish(blob, cluster, writer.entry_with(missing));
             drop(writer);
-            self.sync_journal(journal).await?;
+            self.sync_journal().await?;
         }
-        self.release_guard(journal, blob, cluster);
+        self.release_guard(blob, cluster);
         Ok(())
     }
 
     /// Writes data and its record concurrently.
     async fn write_with_record(
         &self,
-        journal: &Journal,
         writer: Writer<'_>,
         written: Written,
         offset: u64,
@@ -170,23 +162,23 @@ impl Inner {
         let own = written.subclusters;
         // The record alone completes a write whose data the disk happens to hold already, so the intent must precede it.
         let announced = self.announce(blob, offset, data).await?;
-        if let Err(error) = self.prepare_entry(journal, blob, cluster).await {
+        if let Err(error) = self.prepare_entry(blob, cluster).await {
             return announced.end(Err(error));
         }
         // Recovery uses the last record of a cluster, so that must include the pending ones.
-        let position = journal.append(blob, cluster, writer.entry_with(writer.set_pending(true)), written);
-        journal.begin_data(position);
+        let position = self.journal.append(blob, cluster, writer.entry_with(writer.set_pending(true)), written);
+        self.journal.begin_data(position);
         let write_data = async {
             let result = announced.end(self.device.write(offset, data).await);
             let others = writer.set_pending(false);
             if result.is_ok() {
-                self.set_entry(journal, blob, cluster, writer.entry_with(own), own, position);
-                journal.end_data(position, true);
+                self.set_entry(blob, cluster, writer.entry_with(own), own, position);
+                self.journal.end_data(position, true);
             } else {
-                journal.append(blob, cluster, writer.entry_with(others), Written::default());
-                journal.end_data(position, false);
+                self.journal.append(blob, cluster, writer.entry_with(others), Written::default());
+                self.journal.end_data(position, false);
                 // The writer keeps its disk cluster until the journal no longer names it.
-                self.sync_journal(journal).await?;
+                self.sync_journal().await?;
             }
             drop(writer);
             result
@@ -194,7 +186,7 @@ impl Inner {
         let write_record = async {
             // The first writes that have arrived together share one write of the journal.
             yield_now().await;
-            self.write_records(journal, position).await
+            self.write_records(position).await
         };
         let (data, record) = join(write_data, write_record).await;
         data.and(record).inspect(|()| self.add_receipt(blob, position, written.checksum))
@@ -210,8 +202,8 @@ impl Inner {
     }
 
     /// Preallocates at least one free cluster, and at most an eighth as many as are in use.
-    pub(super) async fn preallocate(&self, journal: &Journal) -> Result<(), Error> {
-        let _one_at_a_time = journal.preallocating.lock().await;
+    pub(super) async fn preallocate(&self) -> Result<(), Error> {
+        let _one_at_a_time = self.journal.preallocating.lock().await;
         let count = {
             let state = self.state.borrow();
             if state.clusters.has_preallocated() {
@@ -267,17 +259,12 @@ impl Inner {
 
     /// Makes whole subclusters of a thin blob read as zeroes wherever a change of the entry achieves that. Each item is a
     /// cluster and its subclusters.
-    pub(super) async fn trim(
-        &self,
-        journal: &Journal,
-        blob: &Blob,
-        clusters: impl Iterator<Item = (u64, u32)>,
-    ) -> Result<(), Error> {
+    pub(super) async fn trim(&self, blob: &Blob, clusters: impl Iterator<Item = (u64, u32)>) -> Result<(), Error> {
         let mut released = Vec::new();
         let mut guarded = Vec::new();
-        let published = self.publish_trims(journal, blob, clusters, &mut released, &mut guarded).await;
-        let removed = self.sync_journal(journal).await;
-        guarded.into_iter().for_each(|cluster| self.release_guard(journal, blob, cluster));
+        let published = self.publish_trims(blob, clusters, &mut released, &mut guarded).await;
+        let removed = self.sync_journal().await;
+        guarded.into_iter().for_each(|cluster| self.release_guard(blob, cluster));
         published.and(self.free_released(blob, released, removed).await)
     }
 
@@ -305,7 +292,6 @@ impl Inner {
 
     async fn publish_trims(
         &self,
-        journal: &Journal,
         blob: &Blob,
         clusters: impl Iterator<Item = (u64, u32)>,
         released: &mut Vec<u32>,
@@ -316,7 +302,7 @@ impl Inner {
             // The next step depends on state that can change at every await.
             let mut next_step = || {
                 let old = view.entry(cluster);
-                let tentative = journal.guard(blob, cluster).filter(|guard| guard.tentative != 0);
+                let tentative = self.journal.guard(blob, cluster).filter(|guard| guard.tentative != 0);
                 match (trimmed(old, subclusters, view.data_below(cluster), blob.keep_clusters.get()), tentative) {
                     (new, _) if new == Some(old) || !blob.thin() => TrimStep::Done,
                     (None, _) => TrimStep::Detach,
@@ -333,11 +319,11 @@ impl Inner {
                         Err(Error::Unreadable(_)) => break,
                         detached => detached?,
                     },
-                    TrimStep::Settle(position) => self.settle(journal, position).await?,
+                    TrimStep::Settle(position) => self.settle(position).await?,
                     step @ TrimStep::Publish { old, new } => {
-                        self.prepare_entry(journal, blob, cluster).await?;
+                        self.prepare_entry(blob, cluster).await?;
                         if !blob.is_busy(cluster) && next_step() == step {
-                            self.publish(journal, blob, cluster, new);
+                            self.publish(blob, cluster, new);
                             released.extend(Some(old.cluster()).filter(|at| *at != new.cluster()));
                             guarded.extend((new.cluster() != 0).then_some(cluster));
                             break;

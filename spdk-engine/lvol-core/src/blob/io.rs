@@ -48,7 +48,7 @@ enum Payload<'a> {
     },
 }
 
-/// Number of clusters that a trim of a journaled store releases with one flush.
+/// Number of clusters that a trim releases with one flush.
 const TRIM_CLUSTERS: u64 = 8 * CHUNK;
 
 #[cfg(test)]
@@ -135,9 +135,6 @@ impl Inner {
         self.check_range(blob, offset, data.len() as u64)?;
         let clusters = self.clusters_of(offset, data.len() as u64);
         let is_single = clusters.end - clusters.start == 1;
-        if self.journal.is_none() {
-            self.allocate(blob, clusters, Fill::Shown).await?;
-        }
         let mut jobs = pieces(offset, data.len() as u64, self.cluster_size()).map(|piece| {
             let data = &data[piece.from as usize..(piece.from + piece.len) as usize];
             self.write_piece(blob, piece, Payload::Data(data))
@@ -156,9 +153,6 @@ impl Inner {
     /// Marks a range as lost, in clusters of the blob's own.
     pub(crate) async fn write_uncorrectable(&self, blob: &Blob, offset: u64, len: u64) -> Result<(), Error> {
         self.check_range(blob, offset, len)?;
-        if !self.geometry().is_redundant() {
-            return Err(Error::NotPermitted("only the redundant format can record lost blocks".into()));
-        }
         for piece in pieces(offset, len, self.cluster_size()) {
             while blob.is_busy(piece.cluster) || !blob.map.table().entry(piece.cluster).is_plain() {
                 self.allocate(blob, [piece.cluster], Fill::Urgent(ALL)).await?;
@@ -183,47 +177,45 @@ impl Inner {
             blob.busy_ended.until(|| (!must_wait()).then_some(())).await;
             let entry = blob.map.table().entry(cluster);
             let missing = touched & !entry.valid();
-            let guard = self.journal.as_ref().and_then(|journal| Some((journal, journal.guard(blob, cluster)?)));
-            if let Some((journal, guard)) = guard.filter(|(_, guard)| guard.tentative & touched != 0) {
+            let guard = self.journal.guard(blob, cluster);
+            if let Some(guard) = guard.filter(|guard| guard.tentative & touched != 0) {
                 // A log that is appended to in small steps would otherwise wait for two flushes in every subcluster.
                 match Box::pin(self.allocate(blob, [cluster], Fill::Shown)).await {
                     // The write itself does not need the rest of the cluster.
                     Ok(()) | Err(Error::Unreadable(_)) => {}
                     Err(error) => return Err(error),
                 }
-                Box::pin(self.settle(journal, guard.settled_at)).await?;
+                Box::pin(self.settle(guard.settled_at)).await?;
             } else if missing == 0 {
                 Box::pin(self.overwrite(blob, entry.cluster(), piece, payload)).await?;
-                let Some((journal, _)) = guard else { return Ok(()) };
-                journal.note_detour();
-                self.sync_journal(journal).await?;
-                self.release_guard(journal, blob, cluster);
+                if guard.is_none() {
+                    return Ok(());
+                }
+                self.journal.note_detour();
+                self.sync_journal().await?;
+                self.release_guard(blob, cluster);
                 return Ok(());
             } else if is_zeroing && blob.map.view().data(cluster) & touched == 0 {
                 // A concurrent unmap has released the cluster. Its record must be written too.
-                return match &self.journal {
-                    Some(journal) => self.sync_journal(journal).await,
-                    None => Ok(()),
-                };
-            } else if let Some(journal) = &self.journal
-                && blob.takes_first_write(entry, missing, piece.covered(size))
+                return self.sync_journal().await;
+            } else if blob.takes_first_write(entry, missing, piece.covered(size))
                 // A first write removes marks before it writes, which is safe only for subclusters that are not valid.
                 && !self.lost.is_marked(self.span_of(entry.cluster(), piece))
             {
                 if self.must_preallocate(blob, cluster, entry, missing) {
-                    Box::pin(self.preallocate(journal)).await?;
+                    Box::pin(self.preallocate()).await?;
                     continue;
                 }
                 let data = match payload {
                     Payload::Data(data) => Cow::Borrowed(data),
                     Payload::Zeroes { .. } => Cow::Owned(vec![0; piece.len as usize]),
                 };
-                return self.first_write(journal, blob, piece, missing, &data).await;
+                return self.first_write(blob, piece, missing, &data).await;
             } else {
                 let fill = if is_zeroing && piece.len == self.cluster_size() { Fill::Zeroes } else { Fill::Shown };
                 match Box::pin(self.allocate(blob, [cluster], fill)).await {
                     // The rest of the cluster stays shared, so that a repair of the snapshot still reaches this volume.
-                    Err(Error::Unreadable(_)) if self.geometry().is_redundant() => {
+                    Err(Error::Unreadable(_)) => {
                         Box::pin(self.allocate(blob, [cluster], Fill::Urgent(touched))).await?;
                     }
                     allocated => allocated?,
@@ -249,21 +241,17 @@ impl Inner {
         self.check_range(blob, offset, len)?;
         let size = self.cluster_size();
         let subcluster = self.subcluster_size();
-        let step = if self.journal.is_some() { TRIM_CLUSTERS } else { CHUNK };
         let mut left = self.clusters_of(offset, len);
         let mut view = blob.map.view();
         loop {
             // A cluster that is being released is a hole in the map before it is one on the disk, so it has to be waited for.
             let busy = blob.busy.borrow().range(left.clone()).next().copied();
             let Some(first) = view.first_data(left.start..busy.unwrap_or(left.end)).or(busy) else { break };
-            left.start = (first + 1).next_multiple_of(step).min(left.end);
+            left.start = (first + 1).next_multiple_of(TRIM_CLUSTERS).min(left.end);
             let from = offset.max(first * size);
             let to = (offset + len).min(left.start * size);
             let pieces = || pieces(from, to - from, size);
-            match &self.journal {
-                Some(journal) => self.trim(journal, blob, pieces().map(|p| (p.cluster, p.covered(subcluster)))).await?,
-                None => self.release(blob, pieces().filter(|p| p.len == size).map(|p| p.cluster).collect()).await?,
-            }
+            self.trim(blob, pieces().map(|p| (p.cluster, p.covered(subcluster)))).await?;
             let with_data = pieces().flat_map(|piece| {
                 runs_of(view.data(piece.cluster) & piece.touched(subcluster)).map(move |run| {
                     let at = piece.at.max(u64::from(run.start) * subcluster);
@@ -273,11 +261,8 @@ impl Inner {
             });
             all(IN_FLIGHT, with_data.map(|piece| self.write_piece(blob, piece, Payload::Zeroes { unmap }))).await?;
         }
-        match &self.journal {
-            // A concurrent trim may have published the zeroes that this one has found.
-            Some(journal) => self.sync_journal(journal).await,
-            None => Ok(()),
-        }
+        // A concurrent trim may have published the zeroes that this one has found.
+        self.sync_journal().await
     }
 }
 

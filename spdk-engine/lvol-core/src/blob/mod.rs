@@ -9,7 +9,6 @@ mod fill;
 mod first_write;
 mod io;
 
-pub(crate) use clear::runs;
 pub(crate) use commit::{Failed, Fresh, Next};
 pub(crate) use extents::extent_page;
 pub(crate) use fill::Fill;
@@ -30,7 +29,6 @@ use blobstore_format::{
     lvs,
     metadata::Parent,
 };
-use extents::Queue;
 use first_write::Writing;
 use std::{
     cell::{Cell, RefCell},
@@ -67,16 +65,12 @@ pub(crate) struct Blob {
     pub(crate) absorbs_parent: Cell<bool>,
     /// A checkpoint is committing the chain, and may use the pages that are set aside for it.
     pub(crate) in_checkpoint: Cell<bool>,
-    /// Extent entries that wait to be written.
-    queue: Queue,
 }
 
 /// A blob's state other than its map.
 pub(crate) struct BlobState {
     /// Flags and attributes; its `extents` are not kept up to date.
     pub(crate) md: Metadata,
-    /// Whether clusters are listed in extent pages, rather than in the chain.
-    pub(crate) table_mode: bool,
     /// The extent page index of each chunk, or 0 if the chunk has no extent page.
     pub(crate) extent_pages: Vec<u32>,
     /// The pages of its chain, root first.
@@ -92,14 +86,7 @@ pub(crate) struct BlobState {
 
 impl Blob {
     /// Creates a blob from its on-disk state.
-    pub(crate) fn new(
-        md: Metadata,
-        table: Table,
-        table_mode: bool,
-        extent_pages: Vec<u32>,
-        chain: Vec<u32>,
-        parent: Parent,
-    ) -> Self {
+    pub(crate) fn new(md: Metadata, table: Table, extent_pages: Vec<u32>, chain: Vec<u32>, parent: Parent) -> Self {
         let name = md.xattr(lvs::NAME).map(lvs::name_text).unwrap_or_default();
         let uuid = md.xattr(lvs::UUID).and_then(lvs::parse_uuid).filter(|uuid| !uuid.is_nil());
         let allocated = table.allocated().count() as u64;
@@ -112,7 +99,6 @@ impl Blob {
             map,
             state: RefCell::new(BlobState {
                 md,
-                table_mode,
                 extent_pages,
                 chain,
                 allocated,
@@ -132,7 +118,6 @@ impl Blob {
             busy_ended: WaitList::default(),
             absorbs_parent: Cell::new(false),
             in_checkpoint: Cell::new(false),
-            queue: Queue::default(),
         }
     }
 
@@ -235,9 +220,6 @@ impl Inner {
     /// Begins an operation on some blobs.
     pub(crate) fn begin(&self, blobs: &[&Rc<Blob>]) -> Result<Operation<'_>, Error> {
         self.check_loaded()?;
-        if self.is_upgrading.get() {
-            return Err(Error::Busy("the lvstore's format is being upgraded".into()));
-        }
         let mut operation = Operation { blobs: Vec::new(), _running: self.operations.enter_now() };
         blobs.iter().try_for_each(|blob| operation.add(blob))?;
         Ok(operation)

@@ -57,14 +57,14 @@ impl Store {
     /// Adds checksums to the store, or extends them after it has grown. I/O continues meanwhile. The checksums of existing
     /// data are unknown. `uuid` must never have been used on this device.
     ///
-    /// Errors: [`Error::NoSpace`]; [`Error::NotPermitted`] unless the store is redundant and has clusters of 128 KiB, or if it
+    /// Errors: [`Error::NoSpace`]; [`Error::NotPermitted`] unless the store has clusters of 128 KiB, or if it
     /// has abandoned its checksums since the load.
     pub async fn enable_checksums(&self, uuid: Uuid) -> Result<(), Error> {
         let inner = &*self.inner;
         let _operation = inner.begin(&[])?;
         let _enabling = inner.checksums.enabling.lock().await;
         if !inner.supports_checksums() {
-            return Err(Error::NotPermitted("checksums need the redundant format with clusters of 128 KiB".into()));
+            return Err(Error::NotPermitted("checksums need clusters of 128 KiB".into()));
         }
         if inner.checksums.is_abandoned.get() {
             return Err(Error::NotPermitted("the device has rejected the writes of checksums".into()));
@@ -105,7 +105,7 @@ impl Inner {
     }
 
     pub(crate) fn supports_checksums(&self) -> bool {
-        self.geometry().is_redundant() && self.cluster_size() == CLUSTER
+        self.cluster_size() == CLUSTER
     }
 
     pub(crate) fn checksum_blob(&self) -> Option<Rc<Blob>> {

@@ -129,32 +129,30 @@ fn chain_pages(blob: &Blob) -> usize {
 
 impl Inner {
     /// Number of free metadata pages that the next checkpoint may need.
-    pub(crate) fn pages_set_aside(&self, journal: &Journal) -> usize {
-        let dirty = journal.dirty.borrow();
+    pub(crate) fn pages_set_aside(&self) -> usize {
+        let dirty = self.journal.dirty.borrow();
         let needed = |(id, chunks): (&BlobId, &BTreeSet<usize>)| Some(chunks.len() + chain_pages(&*self.blob(*id)?));
         dirty.unplaced.iter().filter_map(needed).sum()
     }
 
     /// Returns the number of pages that should be free, if scattered first writes are about to use up the free ones. They
     /// would otherwise all wait for the flushes of a growth of the metadata.
-    pub(super) fn pages_wanted_ahead(&self, journal: &Journal) -> Option<usize> {
-        let geometry = self.geometry();
-        let recent: usize = journal.dirty.borrow().unplaced.values().map(BTreeSet::len).sum();
+    pub(super) fn pages_wanted_ahead(&self) -> Option<usize> {
+        let recent: usize = self.journal.dirty.borrow().unplaced.values().map(BTreeSet::len).sum();
         // The write that uses a page also needs a cluster, so a disk that is almost full needs few pages.
         let wanted = recent.min(*PAGES_AHEAD.end()).min(self.state.borrow().clusters.free() as usize / 16);
-        (geometry.is_redundant() && PAGES_AHEAD.contains(&wanted) && !self.has_pages(wanted / 2, Purpose::Growth))
-            .then_some(wanted)
+        (PAGES_AHEAD.contains(&wanted) && !self.has_pages(wanted / 2, Purpose::Growth)).then_some(wanted)
     }
 
     /// Waits for the running checkpoint, and makes another one only if the journal is still full.
-    pub(super) async fn make_room(&self, journal: &Journal) -> Result<(), Error> {
-        drop(journal.checkpointing.lock().await);
-        if journal.is_full() { self.checkpoint().await } else { Ok(()) }
+    pub(super) async fn make_room(&self) -> Result<(), Error> {
+        drop(self.journal.checkpointing.lock().await);
+        if self.journal.is_full() { self.checkpoint().await } else { Ok(()) }
     }
 
     /// Makes a checkpoint if the journal has records of this blob.
     pub(crate) async fn checkpoint_of(&self, blob: &Blob) -> Result<(), Error> {
-        let has_records = self.journal.as_ref().is_some_and(|journal| journal.dirty.borrow().has(blob.id));
+        let has_records = self.journal.dirty.borrow().has(blob.id);
         if has_records { self.checkpoint().await } else { Ok(()) }
     }
 
@@ -165,15 +163,14 @@ impl Inner {
 
     /// Like [`Self::checkpoint`], with batches of at most `batch_pages` pages.
     pub(crate) async fn checkpoint_in_batches(&self, batch_pages: usize) -> Result<(), Error> {
-        let Some(journal) = &self.journal else { return Ok(()) };
-        let wanted = journal.log.borrow().head();
-        let _one_at_a_time = journal.checkpointing.lock().await;
-        if journal.log.borrow().durable.tail < wanted {
-            journal.resolve(wanted).await;
-            self.write_checkpoint(journal, batch_pages).await?;
+        let wanted = self.journal.log.borrow().head();
+        let _one_at_a_time = self.journal.checkpointing.lock().await;
+        if self.journal.log.borrow().durable.tail < wanted {
+            self.journal.resolve(wanted).await;
+            self.write_checkpoint(batch_pages).await?;
         }
-        let tail = journal.log.borrow().durable.tail;
-        let Dirty { chunks, placed, .. } = &mut *journal.dirty.borrow_mut();
+        let tail = self.journal.log.borrow().durable.tail;
+        let Dirty { chunks, placed, .. } = &mut *self.journal.dirty.borrow_mut();
         chunks.retain(|_, head| *head > tail);
         *placed = Runs::default();
         let pages = chunks.keys().filter_map(|(id, chunk)| Some(self.blob(*id)?.extent_page_of(*chunk)));
@@ -181,35 +178,35 @@ impl Inner {
         Ok(())
     }
 
-    async fn write_checkpoint(&self, journal: &Journal, batch_pages: usize) -> Result<(), Error> {
+    async fn write_checkpoint(&self, batch_pages: usize) -> Result<(), Error> {
         // The map lacks the changes of pending records.
-        let tail = journal.log.borrow().first_pending();
-        let mut chunks: Vec<(BlobId, usize)> = journal.dirty.borrow().chunks.keys().copied().collect();
+        let tail = self.journal.log.borrow().first_pending();
+        let mut chunks: Vec<(BlobId, usize)> = self.journal.dirty.borrow().chunks.keys().copied().collect();
         // Pages that are adjacent on the disk share a write if they are in the same batch.
         chunks.sort_by_cached_key(|(id, chunk)| (*id, self.blob(*id).map(|blob| blob.extent_page_of(*chunk))));
         for batch in chunks.chunks(batch_pages) {
-            self.write_batch(journal, batch).await?;
+            self.write_batch(batch).await?;
         }
         self.flush().await?;
-        journal.log.borrow_mut().advance_tail(tail);
-        self.write_journal(journal, |written| written.tail >= tail).await?;
+        self.journal.log.borrow_mut().advance_tail(tail);
+        self.write_journal(|written| written.tail >= tail).await?;
         self.flush().await
     }
 
-    async fn write_batch(&self, journal: &Journal, chunks: &[(BlobId, usize)]) -> Result<(), Error> {
+    async fn write_batch(&self, chunks: &[(BlobId, usize)]) -> Result<(), Error> {
         let mut pages: BTreeMap<BlobId, Vec<(usize, MdPage)>> = BTreeMap::new();
         for (id, chunk) in chunks {
             let blob = self.blob(*id).ok_or_else(|| Error::NotFound(format!("the blob {id} of the journal")))?;
             pages.entry(*id).or_default().push((*chunk, extent_page(*id, &blob.map.table(), *chunk)));
         }
-        self.sync_journal(journal).await?;
+        self.sync_journal().await?;
         if !injected::is(Bug::CheckpointBeforeData) {
             self.flush().await?;
         }
-        all(IN_FLIGHT, pages.into_iter().map(|(id, pages)| self.write_dirty_pages(journal, id, pages))).await
+        all(IN_FLIGHT, pages.into_iter().map(|(id, pages)| self.write_dirty_pages(id, pages))).await
     }
 
-    async fn write_dirty_pages(&self, journal: &Journal, id: BlobId, pages: Vec<(usize, MdPage)>) -> Result<(), Error> {
+    async fn write_dirty_pages(&self, id: BlobId, pages: Vec<(usize, MdPage)>) -> Result<(), Error> {
         let Some(blob) = self.blob(id) else { return Ok(()) };
         let _md = blob.md.lock().await;
         let (known, new): (Vec<_>, Vec<_>) = pages.into_iter().partition(|(chunk, _)| blob.extent_page_of(*chunk) != 0);
@@ -219,7 +216,7 @@ impl Inner {
         let placed = self.place_pages(&blob, new).await;
         blob.in_checkpoint.set(false);
         placed.map_err(|failed| failed.error)?;
-        let unplaced = &mut journal.dirty.borrow_mut().unplaced;
+        let unplaced = &mut self.journal.dirty.borrow_mut().unplaced;
         if let Some(chunks) = unplaced.get_mut(&id) {
             chunks.retain(|chunk| blob.extent_page_of(*chunk) == 0);
         }

@@ -22,7 +22,7 @@ pub(super) struct Marks {
 /// See the module documentation.
 #[derive(Debug)]
 pub(super) struct Log {
-    pub(super) layout: Layout,
+    layout: Layout,
     /// Length of the ring in pages.
     pages: u64,
     /// The records of the pages that may have to be written again. `first` is the number of the first one.

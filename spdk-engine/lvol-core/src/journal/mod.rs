@@ -1,4 +1,4 @@
-//! The journal of a store with subclusters. [`blobstore_format::journal`] describes it on disk.
+//! The journal of a store. [`blobstore_format::journal`] describes it on disk.
 //!
 //! A change of a map entry is appended to the journal and published in the map at the same moment, so the journal has the
 //! order of the map. Only a first write with a checksum appends its record earlier, so that the record and the data are
@@ -82,16 +82,12 @@ pub(crate) struct Journal {
     pages_wanted: Cell<Option<usize>>,
 }
 
-fn log_of(geometry: &Geometry, next_page: u64, tail: u64) -> Log {
-    let layout = Layout::of(geometry);
-    Log::new(layout, geometry.journal.len / layout.copies(), next_page, tail)
-}
-
 impl Journal {
-    /// Creates the journal of a store, if it has one. See [`Log::new`].
-    pub(crate) fn of(geometry: &Geometry, next_page: u64, tail: u64) -> Option<Self> {
-        geometry.is_journaled().then(|| Self {
-            log: RefCell::new(log_of(geometry, next_page, tail)),
+    /// Creates the journal of a store. See [`Log::new`].
+    pub(crate) fn new(geometry: &Geometry, next_page: u64, tail: u64) -> Self {
+        let layout = Layout::of(geometry);
+        Self {
+            log: RefCell::new(Log::new(layout, geometry.journal.len / layout.copies(), next_page, tail)),
             guards: RefCell::default(),
             dirty: RefCell::default(),
             is_writing: Cell::new(false),
@@ -101,9 +97,9 @@ impl Journal {
             preallocating: LocalMutex::default(),
             is_maintained: Cell::new(false),
             pressure: Cell::new(0),
-            sampled_head: Cell::new(next_page * Layout::of(geometry).records()),
+            sampled_head: Cell::new(next_page * layout.records()),
             pages_wanted: Cell::new(None),
-        })
+        }
     }
 
     /// The position after the last record.
@@ -151,7 +147,6 @@ impl Journal {
 
 /// What was written to the journal when a flush began.
 pub(crate) struct Flushing {
-    layout: Layout,
     marks: Marks,
     flushable: u64,
 }
@@ -160,18 +155,18 @@ impl Inner {
     /// Waits until [`Self::publish`] may change an entry. That holds until the caller's next await.
     ///
     /// Errors: [`Error::NoSpace`] if the entry needs an extent page and none is free.
-    pub(crate) async fn prepare_entry(&self, journal: &Journal, blob: &Blob, cluster: u64) -> Result<(), Error> {
+    pub(crate) async fn prepare_entry(&self, blob: &Blob, cluster: u64) -> Result<(), Error> {
         self.mark_dirty().await?;
         let mut has_retried = false;
         loop {
-            if journal.is_full() {
-                Box::pin(self.make_room(journal)).await?;
+            if self.journal.is_full() {
+                Box::pin(self.make_room()).await?;
                 continue;
             }
-            let needed = journal.pages_to_place(blob, (cluster / CHUNK) as usize);
+            let needed = self.journal.pages_to_place(blob, (cluster / CHUNK) as usize);
             if self.has_pages(needed, Purpose::Growth) {
                 if needed > 0 {
-                    journal.pages_wanted.set(self.pages_wanted_ahead(journal));
+                    self.journal.pages_wanted.set(self.pages_wanted_ahead());
                 }
                 return Ok(());
             }
@@ -185,35 +180,19 @@ impl Inner {
         }
     }
 
-    /// Continues with a zeroed journal of another layout. A checkpoint must have removed all records.
-    pub(crate) fn restart_journal(&self, journal: &Journal, geometry: &Geometry) {
-        journal.log.replace(log_of(geometry, 0, 0));
-        for (id, cluster) in journal.guards.take().into_keys() {
-            self.blob(id).inspect(|blob| blob.map.table().unguard(cluster));
-        }
-    }
-
     /// Appends a change of an entry to the log, and makes it visible. The caller must then [sync](Self::sync_journal).
-    pub(crate) fn publish(&self, journal: &Journal, blob: &Blob, cluster: u64, entry: Entry) {
-        let position = journal.append(blob, cluster, entry, Written::default());
-        self.set_entry(journal, blob, cluster, entry, 0, position);
+    pub(crate) fn publish(&self, blob: &Blob, cluster: u64, entry: Entry) {
+        let position = self.journal.append(blob, cluster, entry, Written::default());
+        self.set_entry(blob, cluster, entry, 0, position);
     }
 
     /// Makes an entry visible whose record ends at `position`, and has a checksum of the `subclusters`.
-    pub(crate) fn set_entry(
-        &self,
-        journal: &Journal,
-        blob: &Blob,
-        cluster: u64,
-        entry: Entry,
-        subclusters: u32,
-        position: u64,
-    ) {
+    pub(crate) fn set_entry(&self, blob: &Blob, cluster: u64, entry: Entry, subclusters: u32, position: u64) {
         let table = blob.map.table();
         let old = if entry.cluster() == 0 { table.set(cluster, entry) } else { table.set_guarded(cluster, entry) };
         let mut state = blob.state.borrow_mut();
         state.allocated = state.allocated + u64::from(entry.cluster() != 0) - u64::from(old.cluster() != 0);
-        let mut guards = journal.guards.borrow_mut();
+        let mut guards = self.journal.guards.borrow_mut();
         if entry.cluster() == 0 {
             guards.remove(&(blob.id, cluster));
             return;
@@ -224,71 +203,64 @@ impl Inner {
             guard.tentative |= subclusters;
             guard.settled_at = guard.settled_at.max(position);
             let bytes = u64::from(subclusters.count_ones()) * u64::from(self.geometry().subcluster_size());
-            journal.pressure.set(journal.pressure.get() + 1 + bytes / BYTES_PER_PRESSURE);
+            self.journal.pressure.set(self.journal.pressure.get() + 1 + bytes / BYTES_PER_PRESSURE);
         }
     }
 
     /// Publishes entries whose data is durable, and writes the journal. After an error, some of them may be in the map.
-    pub(crate) async fn log_entries(
-        &self,
-        journal: &Journal,
-        blob: &Blob,
-        entries: &[(u64, Entry)],
-    ) -> Result<(), Error> {
+    pub(crate) async fn log_entries(&self, blob: &Blob, entries: &[(u64, Entry)]) -> Result<(), Error> {
         for (cluster, entry) in entries {
-            self.prepare_entry(journal, blob, *cluster).await?;
-            self.publish(journal, blob, *cluster, *entry);
+            self.prepare_entry(blob, *cluster).await?;
+            self.publish(blob, *cluster, *entry);
         }
-        self.sync_journal(journal).await?;
-        entries.iter().for_each(|(cluster, _)| self.release_guard(journal, blob, *cluster));
+        self.sync_journal().await?;
+        entries.iter().for_each(|(cluster, _)| self.release_guard(blob, *cluster));
         Ok(())
     }
 
     /// Writes all records that have been appended.
-    pub(crate) async fn sync_journal(&self, journal: &Journal) -> Result<(), Error> {
-        self.write_records(journal, journal.head()).await
+    pub(crate) async fn sync_journal(&self) -> Result<(), Error> {
+        self.write_records(self.journal.head()).await
     }
 
     /// Writes the records up to `position`.
-    pub(crate) async fn write_records(&self, journal: &Journal, position: u64) -> Result<(), Error> {
-        self.write_journal(journal, |written| written.head >= position).await
+    pub(crate) async fn write_records(&self, position: u64) -> Result<(), Error> {
+        self.write_journal(|written| written.head >= position).await
     }
 
     /// Makes it durable that the data of the records up to `position` is durable.
-    pub(crate) async fn settle(&self, journal: &Journal, position: u64) -> Result<(), Error> {
-        if journal.log.borrow().durable.settled >= position {
+    pub(crate) async fn settle(&self, position: u64) -> Result<(), Error> {
+        if self.journal.log.borrow().durable.settled >= position {
             return Ok(());
         }
-        if journal.log.borrow().flushed < position {
-            journal.resolve(position).await;
-            self.sync_journal(journal).await?;
+        if self.journal.log.borrow().flushed < position {
+            self.journal.resolve(position).await;
+            self.sync_journal().await?;
             self.flush().await?;
         }
-        self.write_journal(journal, |written| written.settled >= position).await?;
+        self.write_journal(|written| written.settled >= position).await?;
         self.flush().await
     }
 
     /// See [`crate::Store::record_flush`].
     pub(crate) async fn record_flush(&self) -> Result<(), Error> {
-        let Some(journal) = &self.journal else { return Ok(()) };
         let _operation = self.begin(&[])?;
-        let flushed = journal.log.borrow().flushed;
-        // An upgrade can restart the journal while this waits for another write.
-        self.write_journal(journal, |written| written.settled >= flushed.min(journal.log.borrow().flushed)).await
+        let flushed = self.journal.log.borrow().flushed;
+        self.write_journal(|written| written.settled >= flushed).await
     }
 
     /// Writes the journal until `is_enough` holds. One write of the current state must achieve that.
-    async fn write_journal(&self, journal: &Journal, is_enough: impl Fn(Marks) -> bool) -> Result<(), Error> {
-        let must_write = journal.written.until(|| match is_enough(journal.log.borrow().written) {
+    async fn write_journal(&self, is_enough: impl Fn(Marks) -> bool) -> Result<(), Error> {
+        let must_write = self.journal.written.until(|| match is_enough(self.journal.log.borrow().written) {
             true => Some(false),
-            false => (!journal.is_writing.replace(true)).then_some(true),
+            false => (!self.journal.is_writing.replace(true)).then_some(true),
         });
         if !must_write.await {
             return Ok(());
         }
         let geometry = self.geometry();
         let (start, _) = geometry.region_bytes(geometry.journal);
-        let (pages, marks) = journal.log.borrow().unwritten();
+        let (pages, marks) = self.journal.log.borrow().unwritten();
         let writes = pages.iter().map(|(slot, page)| async move {
             self.check_not_failed()?;
             let layout = Layout::of(&geometry);
@@ -296,9 +268,6 @@ impl Inner {
             bytes.resize(geometry.md_page_size as usize, 0);
             let size = bytes.len() as u64;
             let first = start + slot * size * u64::from(layout.copies());
-            if layout == Layout::Single {
-                return Ok(self.device.write(first, &bytes).await?);
-            }
             bytes.extend_from_within(..);
             let offsets = [first, first + size];
             if !offsets.iter().any(|at| self.copies.is_retired(*at)) && self.device.write(first, &bytes).await.is_ok() {
@@ -309,17 +278,17 @@ impl Inner {
         let result = all(IN_FLIGHT, writes).await;
         if result.is_ok() {
             debug_assert!(is_enough(marks));
-            journal.log.borrow_mut().wrote(marks);
+            self.journal.log.borrow_mut().wrote(marks);
         }
-        journal.is_writing.set(false);
-        journal.written.wake_all();
+        self.journal.is_writing.set(false);
+        self.journal.written.wake_all();
         result
     }
 
     /// Lets writes bypass this crate again, if the entry's guard has no reason left.
-    pub(crate) fn release_guard(&self, journal: &Journal, blob: &Blob, cluster: u64) {
-        let written = journal.log.borrow().written.head;
-        if let btree_map::Entry::Occupied(guard) = journal.guards.borrow_mut().entry((blob.id, cluster))
+    pub(crate) fn release_guard(&self, blob: &Blob, cluster: u64) {
+        let written = self.journal.log.borrow().written.head;
+        if let btree_map::Entry::Occupied(guard) = self.journal.guards.borrow_mut().entry((blob.id, cluster))
             && guard.get().tentative == 0
             && guard.get().written_at <= written
         {
@@ -329,25 +298,21 @@ impl Inner {
     }
 
     /// Must be called right before a flush is submitted.
-    pub(crate) fn journal_flush_begins(&self) -> Option<Flushing> {
-        let log = self.journal.as_ref()?.log.borrow();
-        Some(Flushing { layout: log.layout, marks: log.written, flushable: log.flushable() })
+    pub(crate) fn journal_flush_begins(&self) -> Flushing {
+        let log = self.journal.log.borrow();
+        Flushing { marks: log.written, flushable: log.flushable() }
     }
 
     /// Records a successful flush, and releases the guards of the entries that it has settled.
-    pub(crate) fn journal_flush_succeeded(&self, flushing: Option<Flushing>) {
-        let (Some(journal), Some(Flushing { layout, marks, flushable })) = (&self.journal, flushing) else { return };
-        if layout != journal.log.borrow().layout {
-            // An upgrade has restarted the journal during the flush.
-            return;
-        }
-        journal.log.borrow_mut().flushed = flushable;
-        let before = std::mem::replace(&mut journal.log.borrow_mut().durable, marks);
+    pub(crate) fn journal_flush_succeeded(&self, flushing: Flushing) {
+        let Flushing { marks, flushable } = flushing;
+        self.journal.log.borrow_mut().flushed = flushable;
+        let before = std::mem::replace(&mut self.journal.log.borrow_mut().durable, marks);
         if before.settled == marks.settled {
             return;
         }
-        journal.pressure.set(0);
-        journal.guards.borrow_mut().retain(|(blob, cluster), guard| {
+        self.journal.pressure.set(0);
+        self.journal.guards.borrow_mut().retain(|(blob, cluster), guard| {
             if guard.settled_at <= marks.settled {
                 guard.tentative = 0;
             }
@@ -361,44 +326,43 @@ impl Inner {
 
     /// Settles all records, if any of them has tentative data. Also makes a checkpoint that is no longer worth deferring.
     pub(crate) async fn settle_all(&self) -> Result<(), Error> {
-        let Some(journal) = &self.journal else { return Ok(()) };
         let _operation = self.begin(&[])?;
-        let position = journal.guards.borrow().values().map(|guard| guard.settled_at).max();
-        self.settle(journal, position.unwrap_or(0)).await?;
-        if !journal.has_slowed_down() || journal.is_maintained.replace(true) {
+        let position = self.journal.guards.borrow().values().map(|guard| guard.settled_at).max();
+        self.settle(position.unwrap_or(0)).await?;
+        if !self.journal.has_slowed_down() || self.journal.is_maintained.replace(true) {
             return Ok(());
         }
         let result = self.checkpoint().await;
-        journal.is_maintained.set(false);
+        self.journal.is_maintained.set(false);
         result
     }
 
     /// Whether [`Self::maintain`] has work and is not running.
     pub(crate) fn needs_maintenance(&self) -> bool {
-        self.journal.as_ref().is_some_and(|journal| {
-            !journal.is_maintained.get()
-                && (journal.wants_checkpoint()
-                    || journal.pressure.get() >= PRESSURE_MAX
-                    || journal.pages_wanted.get().is_some())
-        })
+        !self.journal.is_maintained.get()
+            && (self.journal.wants_checkpoint()
+                || self.journal.pressure.get() >= PRESSURE_MAX
+                || self.journal.pages_wanted.get().is_some())
     }
 
     /// Makes a checkpoint, settles the records or adds metadata pages, before a request has to wait for that.
     pub(crate) async fn maintain(&self) -> Result<(), Error> {
-        let Some(journal) = self.journal.as_ref().filter(|_| self.needs_maintenance()) else { return Ok(()) };
+        if !self.needs_maintenance() {
+            return Ok(());
+        }
         let _operation = self.begin(&[])?;
-        journal.is_maintained.set(true);
-        let result = if journal.wants_checkpoint() {
-            journal.pressure.set(0);
+        self.journal.is_maintained.set(true);
+        let result = if self.journal.wants_checkpoint() {
+            self.journal.pressure.set(0);
             self.checkpoint().await
-        } else if journal.pressure.get() >= PRESSURE_MAX {
-            journal.pressure.set(0);
-            self.settle(journal, journal.head()).await
+        } else if self.journal.pressure.get() >= PRESSURE_MAX {
+            self.journal.pressure.set(0);
+            self.settle(self.journal.head()).await
         } else {
-            self.grow_metadata(journal.pages_wanted.get().unwrap_or(0), Purpose::Growth).await
+            self.grow_metadata(self.journal.pages_wanted.get().unwrap_or(0), Purpose::Growth).await
         };
-        journal.pages_wanted.set(None);
-        journal.is_maintained.set(false);
+        self.journal.pages_wanted.set(None);
+        self.journal.is_maintained.set(false);
         result
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{Loader, Loading, repair::Repair};
 use crate::{
-    alloc::{Clusters, Pages},
+    alloc::Clusters,
     blob::Blob,
     checksums::Retained,
     error::Error,
@@ -23,33 +23,27 @@ impl Loader<'_> {
     pub(super) async fn finish(
         mut self,
         hooks: Rc<dyn Hooks>,
-        journal: Option<Journal>,
+        journal: Journal,
         mut repairs: Vec<Repair>,
     ) -> Result<(Inner, LoadReport), Error> {
         let report = LoadReport {
-            recovered: self.options.force_recovery || self.super_block.clean == 0,
+            recovered: self.super_block.clean == 0,
             damaged: self.damaged.values().map(|blob| blob.report.clone()).collect(),
             repaired: self.repaired.clone(),
             repaired_pages: self.repaired_pages,
             discarded: std::mem::take(&mut self.discarded),
         };
-        let Self { progress, geometry, clean, resets_journal, cut_directory, .. } = self;
+        let Self { progress, resets_journal, cut_directory, .. } = self;
         let rewrites = std::mem::take(&mut self.rewrites);
         let unverified = std::mem::take(&mut self.unverified);
-        let lost_pages = if clean { BTreeMap::new() } else { std::mem::take(&mut self.lost_pages) };
+        let lost_pages = std::mem::take(&mut self.lost_pages);
         let has_lost_memory = self.options.retained.as_ref().is_none_or(Retained::is_blank);
         let inner = self.build(hooks, journal)?;
-        if !clean {
-            // After a crash of the process, the metadata may be only in the device's cache.
-            inner.flush().await?;
-        }
+        // After a crash of the process, the metadata may be only in the device's cache.
+        inner.flush().await?;
         inner.rewrite_copies(&rewrites).await?;
         if resets_journal {
             inner.zero_journal().await?;
-        }
-        if !clean && !geometry.is_redundant() {
-            // The on-disk masks are stale, whatever triggered the recovery.
-            inner.mark_dirty().await?;
         }
         if !lost_pages.is_empty() {
             all(IN_FLIGHT, lost_pages.keys().map(|page| inner.zero_page(*page))).await?;
@@ -78,13 +72,13 @@ impl Loader<'_> {
         Ok((inner, report))
     }
 
-    fn build(self, hooks: Rc<dyn Hooks>, journal: Option<Journal>) -> Result<Inner, Error> {
+    fn build(self, hooks: Rc<dyn Hooks>, journal: Journal) -> Result<Inner, Error> {
         let Self { device, super_block, geometry, masks, blobs, damaged, replayed, directory, .. } = self;
         let mut all = BTreeMap::new();
         let mut parents = Vec::new();
         for (id, loading) in blobs.into_iter().filter(|(id, _)| !damaged.contains_key(id)) {
-            let Loading { md, table, table_mode, extent_pages, chain, parent, .. } = loading;
-            all.insert(id, Rc::new(Blob::new(md, table, table_mode, extent_pages, chain, Parent::None)));
+            let Loading { md, table, extent_pages, chain, parent, .. } = loading;
+            all.insert(id, Rc::new(Blob::new(md, table, extent_pages, chain, Parent::None)));
             parents.push((id, parent));
         }
         let Some(super_blob) = all.remove(&super_block.super_blob) else {
@@ -97,10 +91,7 @@ impl Loader<'_> {
             super_block,
             uncertain: false,
             clusters: Clusters::from_used(masks.clusters),
-            pages: match geometry.is_redundant() {
-                true => existing_pages(&directory, &geometry, &masks.pages),
-                false => Pages::from_used(masks.pages),
-            },
+            pages: existing_pages(&directory, &geometry, &masks.pages),
             segments: Segments::new(directory),
             excluded: damaged,
             super_blob,
@@ -126,8 +117,8 @@ impl Loader<'_> {
         let inner = Inner::new(device, hooks, state, journal);
         inner.copies.loaded(&inner.state.borrow().super_block);
         for (id, chunk) in replayed {
-            if let (Some(journal), Some(blob)) = (&inner.journal, inner.blob(id)) {
-                journal.mark_replayed(&blob, chunk);
+            if let Some(blob) = inner.blob(id) {
+                inner.journal.mark_replayed(&blob, chunk);
             }
         }
         for (id, parent) in parents {

@@ -36,9 +36,6 @@ impl Loader<'_> {
             if self.directory.holds(at) {
                 return Some(format!("its cluster {n} is at {at}, which holds metadata"));
             }
-            if self.clean && !self.masks.clusters.get(at) {
-                return Some(format!("its cluster {n}, at {at}, is not marked used"));
-            }
         }
         let holes = blob.table.clusters() != blob.table.entries(0).filter(|(_, entry)| entry.is_plain()).count() as u64;
         (holes && !blob.md.flags.thin()).then(|| "it is thick, but does not have all its clusters".into())
@@ -71,7 +68,7 @@ impl Loader<'_> {
         }
     }
 
-    /// Excludes blobs that share a cluster or page. The claims of a damaged blob do not count in a journaled store, because
+    /// Excludes blobs that share a cluster or page. The claims of a damaged blob do not count, because
     /// its extent pages lack the journal's records, and may list clusters that it has released.
     pub(super) fn check_claims(&mut self) {
         let mut pages = Bits::new(self.masks.pages.len());
@@ -79,9 +76,7 @@ impl Loader<'_> {
         let mut twice_pages = HashSet::new();
         let mut twice_clusters = HashSet::new();
         let total = self.blobs.len() as u64;
-        for (n, blob) in
-            self.blobs.values().filter(|blob| self.usable(blob.id) || !self.geometry.is_journaled()).enumerate()
-        {
+        for (n, blob) in self.blobs.values().filter(|blob| self.usable(blob.id)).enumerate() {
             if n.is_multiple_of(1024) {
                 self.report(LoadStage::Claims, n as u64, total);
             }
@@ -103,18 +98,13 @@ impl Loader<'_> {
     }
 
     /// Adds all claims to the masks, and determines what the deletion of each damaged blob frees.
-    pub(super) fn compute_masks(&mut self) -> Result<(), Error> {
+    pub(super) fn compute_masks(&mut self) {
         let mut pages = Bits::new(self.masks.pages.len());
         let mut clusters = Bits::new(self.geometry.total_clusters);
         mark(&mut clusters, (0..self.geometry.md_clusters()).chain(self.directory.clusters()));
         for blob in self.blobs.values().filter(|blob| self.usable(blob.id)) {
             mark(&mut pages, pages_of(blob));
             mark(&mut clusters, blob.table.allocated().map(|(_, at)| at));
-        }
-        // Masks have no checksum, so a flipped bit could hide a blob.
-        let are_exact = || self.damaged.is_empty() && pages == self.masks.pages && clusters == self.masks.clusters;
-        if self.clean && self.geometry.is_journaled() && !are_exact() {
-            return Err(Error::Damaged("the masks do not match the blobs".into()));
         }
         for (id, excluded) in &mut self.damaged {
             if let Some(blob) = self.blobs.get(id) {
@@ -134,7 +124,6 @@ impl Loader<'_> {
         }
         mark(&mut self.masks.pages, pages.iter());
         mark(&mut self.masks.clusters, clusters.iter());
-        Ok(())
     }
 
     fn exclude_conflicting(&mut self, pages: &HashSet<u32>, clusters: &HashSet<u32>) {
@@ -174,11 +163,11 @@ impl Loader<'_> {
         StoreNames::of(&blob.md).map_err(|e| Error::Damaged(format!("super blob: {e}")))?;
         for blob in self.blobs.values().filter(|blob| blob.id != super_blob && !self.damaged.contains_key(&blob.id)) {
             let LvolNames { name, uuid } = match LvolNames::of(&blob.md) {
-                Err(error) if self.contains_damage() => {
+                Ok(found) => found,
+                Err(error) => {
                     doubles.insert(blob.id, error.to_string());
                     continue;
                 }
-                found => found.map_err(|e| Error::Damaged(e.to_string()))?,
             };
             if !names.insert(name.clone()) {
                 doubles.insert(blob.id, format!("another lvol has its name, {name:?}"));

@@ -35,9 +35,6 @@ impl Loader<'_> {
             self.report(LoadStage::Extents, done, places.len() as u64);
         }
         for (id, reason) in problems {
-            if !self.clean && !self.contains_damage() {
-                return Err(Error::Damaged(format!("blob {id}: {reason}")));
-            }
             self.exclude_blob(id, reason);
         }
         Ok(())
@@ -46,13 +43,9 @@ impl Loader<'_> {
     /// Puts an extent page into a blob's map.
     fn take_extents(&mut self, id: BlobId, chunk: usize, page: &MdPage) -> Result<(), String> {
         let page = ExtentPage::parse_at(page, chunk as u64).map_err(|e| e.to_string())?;
-        if !self.geometry.is_journaled() && !page.entries.iter().all(|entry| entry.fits_spdk()) {
-            return Err("it has subclusters, but the store has SPDK's format".to_owned());
-        }
         let Some(blob) = self.blobs.get_mut(&id) else { return Ok(()) };
         let expected = blob.table.chunk_len(chunk);
         if page.entries.len() != expected {
-            // Possible if SPDK crashed during a resize, because it rewrites the page before changing the size.
             blob.mismatched_chunks.push(chunk);
         }
         blob.table.load_chunk(chunk, &page.entries);

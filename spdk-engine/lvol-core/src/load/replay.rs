@@ -26,11 +26,8 @@ fn written_ranges(geometry: &Geometry, record: &Record) -> impl Iterator<Item = 
 }
 
 impl Loader<'_> {
-    /// Returns the store's journal, if it has one.
-    pub(super) async fn replay_journal(&mut self) -> Result<Option<Journal>, Error> {
-        if !self.geometry.is_journaled() {
-            return Ok(None);
-        }
+    /// Returns the store's journal.
+    pub(super) async fn replay_journal(&mut self) -> Result<Journal, Error> {
         let (offset, len) = self.geometry.region_bytes(self.geometry.journal);
         let size = self.geometry.md_page_size as usize;
         let layout = Layout::of(&self.geometry);
@@ -48,7 +45,7 @@ impl Loader<'_> {
                 !contents.corrupt.is_empty() || !contents.records.is_empty() || contents.damage.is_some();
             self.repaired_pages += region.chunks_exact(size).filter(|page| is_unreadable(page)).count() as u64;
             let next_page = if self.resets_journal { 0 } else { contents.next_page };
-            return Ok(Journal::of(&self.geometry, next_page, next_page * layout.records()));
+            return Ok(Journal::new(&self.geometry, next_page, next_page * layout.records()));
         }
         if let Some(damage) = &contents.damage {
             self.accept_journal_loss(damage.to_string())?;
@@ -66,7 +63,6 @@ impl Loader<'_> {
             self.discarded.entry(record.blob).or_default().extend(written_ranges(&self.geometry, record));
         }
         for ((id, cluster), entry) in contents.replay(|index| lost.contains(&index)) {
-            self.traces.extend(id.page());
             // A blob without a usable root page has been reported, and its clusters are free.
             let Some(blob) = self.blobs.get(&id) else { continue };
             let cluster = u64::from(cluster);
@@ -78,7 +74,7 @@ impl Loader<'_> {
             blob.table.set(cluster, entry);
             self.replayed.insert((id, (cluster / CHUNK) as usize));
         }
-        Ok(Journal::of(&self.geometry, contents.next_page, contents.tail))
+        Ok(Journal::new(&self.geometry, contents.next_page, contents.tail))
     }
 
     fn accept_journal_loss(&mut self, damage: String) -> Result<(), Error> {
@@ -111,19 +107,13 @@ impl Loader<'_> {
         };
         let unsettled = contents.unsettled().filter(|_| !injected::is(Bug::NoVerification));
         all(IN_FLIGHT, unsettled.map(|(index, _)| check(index))).await?;
-        let mut lost = lost.into_inner();
         for index in unreadable.into_inner() {
             // The write may have been flushed, or may never have replaced another volume's data. Only an error is safe.
             let record = &contents.records[index];
             let at = record.entry.cluster();
-            if geometry.is_redundant() {
-                let ranges = written_ranges(&geometry, record);
-                self.unverified.extend(ranges.map(|Range { start, end }| Span { at, start, end }));
-            } else {
-                self.accept_journal_loss(format!("the journal's data in cluster {at} is unreadable"))?;
-                lost.insert(index);
-            }
+            let ranges = written_ranges(&geometry, record);
+            self.unverified.extend(ranges.map(|Range { start, end }| Span { at, start, end }));
         }
-        Ok(lost)
+        Ok(lost.into_inner())
     }
 }

@@ -11,7 +11,7 @@ use blobstore_format::{
     descriptor::{self, Xattr, kind},
     extent::{CLUSTERS_PER_PAGE, ExtentTable, MAX_CLUSTERS},
     lvs,
-    metadata::{Extents, MetadataError, Parent, Reading},
+    metadata::{Extents, Parent, Reading},
     page::NO_PAGE,
 };
 use std::collections::{BTreeMap, HashSet};
@@ -32,37 +32,19 @@ impl Chain {
 impl Loader<'_> {
     /// Reads every blob's metadata, but not its extent pages.
     pub(super) async fn read_blobs(&mut self) -> Result<(), Error> {
-        let roots = if self.clean { self.read_roots().await? } else { self.scan().await? };
+        let roots = self.scan().await?;
         let mut open: BTreeMap<_, _> = roots.into_iter().map(|(index, page)| (page.id, root(index, page))).collect();
         let total = open.len() as u64;
         while !open.is_empty() {
             let (complete, rest): (Vec<_>, Vec<_>) = open.into_iter().partition(|(_, chain)| chain.next().is_none());
             for (id, chain) in complete {
-                self.parse_chain(id, chain)?;
+                self.parse_chain(id, chain);
             }
             open = rest.into_iter().collect();
             self.report(LoadStage::Blobs, total - open.len() as u64, total);
             open = self.follow(open).await?;
         }
         Ok(())
-    }
-
-    /// Reads the root pages that are set in the blob ID mask.
-    async fn read_roots(&mut self) -> Result<Vec<(u32, MdPage)>, Error> {
-        let marked: Vec<u32> = self.masks.blobids.iter().collect();
-        let mut roots = Vec::new();
-        for batch in marked.chunks(1024) {
-            for (index, page) in self.read_pages(batch).await? {
-                let id = BlobId::from_page(index);
-                match page {
-                    Ok(page) if page.is_root_at(index) => roots.push((index, page)),
-                    Ok(page) => self
-                        .exclude_blob(id, format!("its root page belongs to {} as number {}", page.id, page.sequence)),
-                    Err(error) => self.exclude_blob(id, format!("root page: {error}")),
-                }
-            }
-        }
-        Ok(roots)
     }
 
     /// Reads the next page of every open chain.
@@ -76,9 +58,6 @@ impl Loader<'_> {
                 self.break_chain(id, &chain, reason);
             } else if !chain.seen.insert(next) {
                 let reason = format!("its chain returns to page {next}");
-                if !self.clean && !self.contains_damage() {
-                    return Err(Error::Damaged(format!("blob {id}: {reason}")));
-                }
                 self.break_chain(id, &chain, reason);
             } else {
                 wanted.entry(next).or_default().push(id);
@@ -125,18 +104,11 @@ impl Loader<'_> {
     }
 
     /// Parses a complete chain.
-    fn parse_chain(&mut self, id: BlobId, chain: Chain) -> Result<(), Error> {
-        let reading = if self.clean { Reading::Load } else { Reading::Replay };
-        match Metadata::parse(id, &chain.pages, reading) {
+    fn parse_chain(&mut self, id: BlobId, chain: Chain) {
+        match Metadata::parse(id, &chain.pages, Reading::Replay) {
             Ok(md) => self.add(md, chain.places),
-            Err(error) => {
-                if !self.clean && !self.contains_damage() && matches!(error, MetadataError::Descriptor { .. }) {
-                    return Err(Error::Damaged(format!("blob {id}: {error}")));
-                }
-                self.break_chain(id, &chain, error.to_string());
-            }
+            Err(error) => self.break_chain(id, &chain, error.to_string()),
         }
-        Ok(())
     }
 
     pub(super) fn add(&mut self, mut md: Metadata, chain: Vec<u32>) {
@@ -155,31 +127,15 @@ impl Loader<'_> {
         });
         let table = Table::new(if clusters > MAX_CLUSTERS { 0 } else { clusters }, Backing::Zeroes);
         let none = Extents::Table(ExtentTable::default());
-        let table_mode = match std::mem::replace(&mut md.extents, none) {
-            Extents::Table(extents) => {
-                pages.extend(extents.pages().take(table.chunk_count()));
-                true
+        match std::mem::replace(&mut md.extents, none) {
+            Extents::Table(extents) => pages.extend(extents.pages().take(table.chunk_count())),
+            Extents::Runs(_) => {
+                problem.get_or_insert_with(|| "it has no extent table".to_owned());
             }
-            Extents::Runs(runs) => {
-                let mut n = 0u64;
-                for run in runs {
-                    if run.cluster != 0 {
-                        (0..run.length).for_each(|i| {
-                            table.set(n + u64::from(i), run.cluster.saturating_add(i));
-                        });
-                    }
-                    n += u64::from(run.length);
-                }
-                false
-            }
-        };
-        if !table_mode && self.geometry.is_journaled() && id != self.super_block.super_blob {
-            problem.get_or_insert_with(|| "it has no extent table, which a store with a journal requires".to_owned());
         }
         pages.resize(table.chunk_count(), 0);
         debug_assert_eq!(crate::map::CHUNK, u64::from(CLUSTERS_PER_PAGE));
-        let blob =
-            Loading { id, md, table, table_mode, extent_pages: pages, chain, parent, mismatched_chunks: Vec::new() };
+        let blob = Loading { id, md, table, extent_pages: pages, chain, parent, mismatched_chunks: Vec::new() };
         self.blobs.insert(id, blob);
         if let Some(problem) = problem {
             self.exclude_blob(id, problem);

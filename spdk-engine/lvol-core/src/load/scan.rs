@@ -1,10 +1,9 @@
-//! Finds the root pages without a mask, and the copies that must be rewritten. Nothing is written.
+//! Finds the root pages, and the copies that must be rewritten. Nothing is written.
 
 use super::Loader;
 use crate::{
     error::Error,
     injected::{self, Bug},
-    store::{READ_PIECE, READS},
     types::*,
 };
 use blobstore_format::{
@@ -23,16 +22,8 @@ type Roots = Vec<(u32, MdPage)>;
 impl Loader<'_> {
     /// Returns the root pages. Corrupt ones are reported and skipped.
     pub(super) async fn scan(&mut self) -> Result<Roots, Error> {
-        if self.geometry.is_redundant() {
-            self.read_directory().await?;
-            return self.scan_segments().await;
-        }
-        // An interrupted upgrade or conversion leaves a second super block, which must not outlive the metadata it describes.
-        let size = u64::from(self.geometry.md_page_size);
-        if self.super_block.clean == 0 && SuperBlock::parse(&self.read_range(size, size).await?).is_ok() {
-            self.rewrites.insert(size, Vec::new());
-        }
-        self.scan_region().await
+        self.read_directory().await?;
+        self.scan_segments().await
     }
 
     async fn read_directory(&mut self) -> Result<(), Error> {
@@ -110,41 +101,9 @@ impl Loader<'_> {
         Ok(roots)
     }
 
-    async fn scan_region(&mut self) -> Result<Roots, Error> {
-        let size = u64::from(self.geometry.md_page_size);
-        let start = self.geometry.page_offset(0);
-        let end = self.geometry.page_offset(self.geometry.md_len);
-        let mut roots = Vec::new();
-        let mut at = start;
-        let device = self.device.clone();
-        while at < end {
-            let mut pieces = Vec::new();
-            while pieces.len() < READS && at < end {
-                let data = device.next_data(at, end).await?.clamp(at, end);
-                at = start + (data - start) / size * size;
-                if at < end {
-                    let len = READ_PIECE.min(end - at);
-                    pieces.push((at, len));
-                    at += len;
-                }
-            }
-            let reads = join_all(pieces.iter().map(|(at, len)| self.read_range(*at, *len))).await;
-            for ((at, _), bytes) in pieces.into_iter().zip(reads) {
-                let first = ((at - start) / size) as u32;
-                for (index, bytes) in (first..).zip(bytes?.chunks_exact(size as usize)) {
-                    self.scan_page(index, bytes, &mut roots);
-                }
-            }
-            self.report(LoadStage::Scan, (at - start) / size, self.geometry.md_len.into());
-        }
-        Ok(roots)
-    }
-
     fn scan_page(&mut self, index: u32, bytes: &[u8], roots: &mut Roots) {
-        match Condition::of(bytes) {
-            Condition::Intact => self.traces.push(index),
-            Condition::Empty => {}
-            Condition::Corrupt => self.lost_pages.extend([(index, is_unreadable(bytes))]),
+        if Condition::of(bytes) == Condition::Corrupt {
+            self.lost_pages.insert(index, is_unreadable(bytes));
         }
         let id = BlobId::from_page(index);
         // Only a root page at this index has this ID and sequence number 0.

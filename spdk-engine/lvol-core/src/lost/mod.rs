@@ -1,7 +1,7 @@
 //! Blocks whose data is lost, and blocks that the device has failed to read (rule 35).
 //!
 //! A *mark* makes blocks of the disk fail reads until they are overwritten. Marks belong to disk clusters, so snapshots,
-//! clones and merges inherit them. Only a redundant store has marks, which it keeps in attributes of the super blob.
+//! clones and merges inherit them. The store keeps the marks in attributes of the super blob.
 //!
 //! A *suspect* is a range in which a read has failed. Suspects exist only in memory and do not affect reads. They tell the
 //! store's user where a repair may be needed. That user can [make copies wait](Store::defer_losses) for the repair.
@@ -45,7 +45,7 @@ const ATTRIBUTE_PREFIX: &str = "addax.lost.";
 /// Bytes per attribute. An attribute cannot span pages.
 const ATTRIBUTE_BYTES: usize = 3072;
 /// Number of spans beyond which no mark or suspect is added. An overwrite may still split a span.
-const SPANS_MAX: usize = 4096;
+pub(crate) const SPANS_MAX: usize = 4096;
 
 /// The marks and suspects of a store, which any thread may use.
 #[derive(Debug)]
@@ -127,8 +127,7 @@ impl Lost {
         let cluster_size = state.geometry.cluster_size.into();
         let blob = state.super_blob.state.borrow();
         let attributes = (0_u32..).map_while(|index| blob.md.xattr(&format!("{ATTRIBUTE_PREFIX}{index}")));
-        // A conversion to SPDK's format may have left marks that no volume read.
-        let bytes: Vec<u8> = attributes.filter(|_| state.geometry.is_redundant()).flatten().copied().collect();
+        let bytes: Vec<u8> = attributes.flatten().copied().collect();
         let shared = LostBlocks {
             cluster_size,
             has_marks: AtomicBool::new(!bytes.is_empty()),
@@ -186,7 +185,7 @@ impl Inner {
         let _changing = self.lost.changing.lock().await;
         let mut marks = self.lost.shared.marks().clone();
         spans.iter().for_each(|span| marks.insert(*span));
-        if !self.geometry().is_redundant() || marks.all().len() > SPANS_MAX {
+        if marks.all().len() > SPANS_MAX {
             return Err(Error::Unreadable(first.start));
         }
         // A commit that fails may still have reached the disk.
@@ -232,9 +231,7 @@ impl Inner {
     async fn commit_marks(&self, mut marks: SpanSet) -> Result<(), Error> {
         // A crash or a failed copy can leave marks in free clusters.
         marks.retain_clusters(|at| self.state.borrow().clusters.used().get(at));
-        if let Some(journal) = &self.journal {
-            self.sync_journal(journal).await?;
-        }
+        self.sync_journal().await?;
         self.flush().await?;
         let blob = self.state.borrow().super_blob.clone();
         let committed = self.commit_md(&blob, |md| {
@@ -246,16 +243,5 @@ impl Inner {
         committed.await?;
         self.lost.shared.publish(marks);
         Ok(())
-    }
-
-    /// Fails if a volume has a mark, which SPDK's format cannot express.
-    pub(crate) fn require_no_marks(&self, blob: &Blob) -> Result<(), Error> {
-        let marked = self.lost.shared.marks().read_by(&mut blob.map.view(), 0..u64::MAX);
-        let Some(Range { start, end }) = marked.first() else { return Ok(()) };
-        Err(Error::NotPermitted(format!(
-            "{:?} has lost {} bytes at offset {start}, which SPDK's format cannot record; overwrite them, or delete the lvol",
-            blob.name(),
-            end - start
-        )))
     }
 }

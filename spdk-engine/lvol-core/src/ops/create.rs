@@ -73,7 +73,7 @@ impl Inner {
             }
         };
         md.extents = Extents::Table(ExtentTable::default());
-        let blob = draft.finish(Blob::new(md, table, true, pages, chain, Parent::None));
+        let blob = draft.finish(Blob::new(md, table, pages, chain, Parent::None));
         self.link(&blob, parent);
         Ok(blob)
     }

@@ -1,6 +1,6 @@
 //! Deleting a volume anywhere in a chain.
 //!
-//! In a journaled store, a snapshot and its clone can each store a part of the same cluster. One of them must then copy
+//! A snapshot and its clone can each store a part of the same cluster. One of them must then copy
 //! the other's part before their entries can be merged. That changes no content and needs no free cluster, and most of it
 //! happens before the clone is paused.
 //!
@@ -61,9 +61,6 @@ impl Inner {
     }
 
     async fn prepare_merge(&self, snapshot: &Blob, clone: &Blob, part: CopyPart) -> Result<Option<u64>, Error> {
-        if self.journal.is_none() {
-            return Ok(None);
-        }
         let mine = clone.map.table();
         let theirs = snapshot.map.table();
         let conflicts = theirs.entries(part.first).filter(|(n, below)| mine.entry(*n).over(*below).is_none());
@@ -134,7 +131,7 @@ impl Inner {
         if clone.is_none() || !injected::is(Bug::LeakClusters) {
             self.retire_clusters(left.clusters, blob.clear_method()).await;
         }
-        self.retire_pages(left.pages).await;
+        self.retire_pages(left.pages);
         self.release_segments().await;
         Ok(())
     }
@@ -176,7 +173,7 @@ impl Inner {
             let snapshot = snapshot.state.borrow();
             let mine = Side { table: &table, pages: &state.extent_pages };
             let theirs = Side { table: &theirs, pages: &snapshot.extent_pages };
-            merge(mine, theirs, backing.clone(), if state.table_mode { target } else { Target::Chain })
+            merge(mine, theirs, backing.clone(), target)
                 .ok_or_else(|| Error::Busy(format!("{:?} changed while its parent was being deleted", clone.name())))
         };
         let mut merged = plan(Target::NewPages)?;

@@ -67,9 +67,7 @@ impl Inner {
     pub(super) async fn repoint(&self, blob: &Rc<Blob>, parent: Parent) -> Result<(), Error> {
         let backing = self.backing_of(&parent)?;
         // The record of a concurrent write may be the reason why a cluster no longer needs the old parent.
-        if let Some(journal) = &self.journal {
-            self.sync_journal(journal).await?;
-        }
+        self.sync_journal().await?;
         let _md = blob.md.lock().await;
         let (mut md, extent_pages) = {
             let state = blob.state.borrow();

@@ -23,8 +23,6 @@ pub(super) struct Merge {
 /// Where the merged entries are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Target {
-    /// The chain, because the clone has no extent table.
-    Chain,
     /// New extent pages.
     NewPages,
     /// The clone's extent pages. They must also be correct while the snapshot is still the parent.
@@ -35,7 +33,7 @@ pub(super) enum Target {
 #[derive(Clone, Copy)]
 pub(super) struct Side<'a> {
     pub(super) table: &'a Table,
-    /// The extent page index of each chunk, or 0. All are 0 for a blob that lists its clusters in the chain.
+    /// The extent page index of each chunk, or 0.
     pub(super) pages: &'a [u32],
 }
 
@@ -63,7 +61,7 @@ pub(super) fn merge(clone: Side<'_>, snapshot: Side<'_>, backing: Backing, targe
     let mut moved = vec![false; snapshot.pages.len()];
     let mut chunks: Vec<usize> = inherited.iter().map(|(n, _)| (n / CHUNK) as usize).collect();
     chunks.dedup();
-    for chunk in chunks.into_iter().filter(|_| target != Target::Chain) {
+    for chunk in chunks {
         if target == Target::OwnPages && pages[chunk] != 0 {
             in_place.push(chunk);
             continue;

@@ -26,7 +26,7 @@ impl Inner {
 
     /// Expands a blob. Existing clusters do not move, so I/O is paused only to keep the journal free of the blob's records.
     async fn extend(&self, blob: &Rc<Blob>, clusters: u64) -> Result<(), Error> {
-        let _quiet = if self.journal.is_some() && blob.thin() { Some(self.quiet(blob).await?) } else { None };
+        let _quiet = if blob.thin() { Some(self.quiet(blob).await?) } else { None };
         // A thick blob gets no new records, but may have some from an inflate by an earlier version.
         self.checkpoint_of(blob).await?;
         let _md = blob.md.lock().await;
@@ -59,7 +59,7 @@ impl Inner {
         let cut = old.allocated().filter(|(n, _)| *n >= clusters).map(|(_, at)| at).collect();
         self.grace().await;
         self.retire_clusters(cut, blob.clear_method()).await;
-        self.retire_pages(pages).await;
+        self.retire_pages(pages);
         Ok(())
     }
 
@@ -72,20 +72,18 @@ impl Inner {
         chunks: Vec<usize>,
         mut fresh: Fresh,
     ) -> Result<Vec<u32>, Error> {
-        let (md, old_pages, table_mode) = {
+        let (md, old_pages) = {
             let state = blob.state.borrow();
-            (state.md.clone(), state.extent_pages.clone(), state.table_mode)
+            (state.md.clone(), state.extent_pages.clone())
         };
         let mut pages = vec![0; table.chunk_count()];
         let border = blob.num_clusters().min(table.clusters()) / CHUNK;
         let kept = pages.len().min(old_pages.len()).min(border as usize);
         pages[..kept].copy_from_slice(&old_pages[..kept]);
-        if table_mode {
-            let purpose = if chunks.len() > 1 { Purpose::Growth } else { Purpose::Replacement };
-            let written = self.write_extent_pages(blob.id, &table, chunks, purpose, &mut pages, &mut fresh).await;
-            if let Err(error) = written {
-                return Err(self.undo(fresh, error.into()));
-            }
+        let purpose = if chunks.len() > 1 { Purpose::Growth } else { Purpose::Replacement };
+        let written = self.write_extent_pages(blob.id, &table, chunks, purpose, &mut pages, &mut fresh).await;
+        if let Err(error) = written {
+            return Err(self.undo(fresh, error.into()));
         }
         let next = Next { md, table: &table, extent_pages: pages, flush_first: true };
         if let Err(failed) = self.commit(blob, next).await {
@@ -102,7 +100,7 @@ impl Inner {
         let grown = table.clusters() > old_size;
         let replaced: Vec<u32> = old_pages[kept..].iter().copied().filter(|page| *page != 0).collect();
         if grown {
-            self.retire_pages(replaced).await;
+            self.retire_pages(replaced);
             return Ok(Vec::new());
         }
         Ok(replaced)

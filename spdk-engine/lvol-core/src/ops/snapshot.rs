@@ -28,7 +28,6 @@ impl Inner {
         self.mark_dirty().await?;
         // The pages that are set aside for the blob's records are only an upper bound.
         self.checkpoint_of(blob).await?;
-        self.check_pages_for_snapshot(blob)?;
         let quiet = self.quiet(blob).await?;
         self.flush_checksums(blob).await?;
         let snapshot = self.split(draft, blob).await?;
@@ -45,10 +44,10 @@ impl Inner {
     async fn split(&self, mut draft: Draft<'_>, blob: &Rc<Blob>) -> Result<Rc<Blob>, Error> {
         let _md = blob.md.lock().await;
         let table = blob.map.table();
-        let (mut md, origin, table_mode, extent_pages, parent) = {
+        let (mut md, origin, extent_pages, parent) = {
             let state = blob.state.borrow();
             let md = draft.metadata(true)?;
-            (md, state.md.clone(), state.table_mode, state.extent_pages.clone(), state.parent.clone())
+            (md, state.md.clone(), state.extent_pages.clone(), state.parent.clone())
         };
         blob.pass_on_checksums(&mut md);
         md.flags.invalid = origin.flags.invalid;
@@ -57,8 +56,7 @@ impl Inner {
             md.set_internal_id(internal::SNAPSHOT_IN_PROGRESS, blob.id);
         }
         set_parent(&mut md, &parent);
-        let snapshot =
-            Blob::new(md.clone(), table.packed(), table_mode, vec![0; extent_pages.len()], Vec::new(), Parent::None);
+        let snapshot = Blob::new(md.clone(), table.packed(), vec![0; extent_pages.len()], Vec::new(), Parent::None);
         let next = Next { md, table: &table, extent_pages: extent_pages.clone(), flush_first: false };
         if let Err(failed) = self.commit(&snapshot, next).await {
             return Err(draft.failed(failed));
@@ -88,7 +86,7 @@ impl Inner {
             .await
             .is_ok();
         if removed {
-            self.retire_pages(pages).await;
+            self.retire_pages(pages);
         } else {
             draft.keep_root = true;
             self.set_uncertain();

@@ -1,4 +1,4 @@
-//! Writes the two copies of a page. In the formats with one copy, both offsets are equal.
+//! Writes the two copies of a page.
 //!
 //! A page is replaced in two steps: one copy → flush → the other copy. The caller must flush before it relies on the new
 //! version or replaces it again. One copy is therefore intact and durable at every moment.
@@ -13,10 +13,7 @@ use crate::{
     injected::{self, Bug},
     sync::{Closed, Gate, LocalGuard, LocalMutex, all},
 };
-use blobstore_format::{
-    SuperBlock,
-    superblock::{REDUNDANT_VERSION, RETIRED_MAX},
-};
+use blobstore_format::{SuperBlock, superblock::RETIRED_MAX};
 use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
@@ -71,13 +68,6 @@ impl Copies {
     fn in_order(&self, [first, second]: [u64; 2]) -> [u64; 2] {
         if self.is_usable(second) { [first, second] } else { [second, first] }
     }
-
-    pub(super) fn require_none_retired(&self) -> Result<(), Error> {
-        let Some(offset) = self.retired.borrow().first().copied() else { return Ok(()) };
-        Err(Error::NotPermitted(format!(
-            "the device cannot write the metadata at byte {offset}; copy it to another device"
-        )))
-    }
 }
 
 impl Inner {
@@ -86,7 +76,7 @@ impl Inner {
         let mut padded = bytes.to_vec();
         padded.resize(self.geometry().md_page_size as usize, 0);
         let mut written = FAILED;
-        for _ in 0..if self.geometry().is_redundant() { ATTEMPTS } else { 1 } {
+        for _ in 0..ATTEMPTS {
             self.check_not_failed()?;
             written = self.device.write(offset, &padded).await.map_err(Error::from);
             if written != FAILED {
@@ -121,9 +111,6 @@ impl Inner {
 
     /// Replaces the super block.
     pub(crate) async fn write_super(&self, super_block: &SuperBlock) -> Result<(), Error> {
-        if super_block.version != REDUNDANT_VERSION {
-            return self.write_copy(0, &super_block.emit()).await;
-        }
         let _writing = self.copies.writing.lock().await;
         self.copies.super_block.replace(Some(super_block.clone()));
         let retired = self.copies.retired.borrow().clone();
@@ -160,8 +147,7 @@ impl Inner {
     /// if it fails. A page without a second copy is written alone, because it depends on an atomic write.
     async fn write_one_copy_of_each(&self, pages: &[Replacement], copy: usize) -> Result<(), Error> {
         let size = self.geometry().md_page_size as usize;
-        let has_two =
-            |offsets: &[u64; 2]| offsets[0] != offsets[1] && offsets.iter().all(|at| self.copies.is_usable(*at));
+        let has_two = |offsets: &[u64; 2]| offsets.iter().all(|at| self.copies.is_usable(*at));
         let runs = pages.chunk_by(|(a, _), (b, _)| a[copy] + size as u64 == b[copy] && has_two(a) && has_two(b));
         let writes = runs.flat_map(|run| run.chunks(RUN_PAGES_MAX)).map(|run| async move {
             if let [(offsets, _), _, ..] = run {
@@ -186,7 +172,6 @@ impl Inner {
         let _writing = self.copies.page_writes.enter().await;
         pages.iter_mut().for_each(|(offsets, _)| *offsets = self.copies.in_order(*offsets));
         self.write_one_copy_of_each(&pages, 0).await?;
-        pages.retain(|([first, second], _)| first != second);
         self.write_one_copy_of_each(&pages, 1).await
     }
 
@@ -196,7 +181,6 @@ impl Inner {
         self.repeat_failed_flush().await?;
         pages.iter_mut().for_each(|(offsets, _)| *offsets = self.copies.in_order(*offsets));
         self.write_one_copy_of_each(&pages, 0).await?;
-        pages.retain(|([first, second], _)| first != second);
         if pages.is_empty() {
             return Ok(());
         }
@@ -215,7 +199,7 @@ impl Inner {
     pub(crate) async fn write_unordered(&self, offsets: [u64; 2], bytes: &[u8]) -> Result<(), Error> {
         let [first, second] = self.copies.in_order(offsets);
         self.write_or_retire(first, second, bytes).await?;
-        if first == second { Ok(()) } else { self.write_or_retire(second, first, bytes).await }
+        self.write_or_retire(second, first, bytes).await
     }
 
     /// Zeroes both copies of `len` bytes of unused pages.
@@ -236,7 +220,7 @@ impl Inner {
         let size = u64::from(geometry.md_page_size);
         let (offset, len) = geometry.region_bytes(geometry.journal);
         let mut zeroed = write_zero_bytes(&*self.device, offset, len).await;
-        if zeroed == FAILED && geometry.is_redundant() {
+        if zeroed == FAILED {
             let slots = (0..len / size / 2).map(|slot| offset + 2 * slot * size);
             zeroed = all(IN_FLIGHT, slots.map(|at| self.write_unordered([at, at + size], &[]))).await;
         }
@@ -249,12 +233,10 @@ impl Inner {
         if copies.is_empty() && self.copies.retired.borrow().is_empty() {
             return Ok(());
         }
-        let written = all(IN_FLIGHT, copies.iter().map(|(offset, bytes)| self.write_copy(*offset, bytes))).await;
+        // A copy that fails becomes suspect, and is retired below.
+        let _ = all(IN_FLIGHT, copies.iter().map(|(offset, bytes)| self.write_copy(*offset, bytes))).await;
         self.flush().await?;
         let failed: Vec<u64> = self.copies.suspect.borrow().iter().copied().collect();
-        if !self.geometry().is_redundant() {
-            return written;
-        }
         if failed == *self.copies.retired.borrow() { Ok(()) } else { self.store_super(failed).await }
     }
 }

@@ -1,14 +1,13 @@
-//! Writes the store's own structures: super block, masks, metadata pages.
+//! Writes the store's own structures: the super block and the metadata pages.
 
 use super::copies::Replacement;
 use crate::{
     device::Device,
     error::Error,
     injected::{self, Bug},
-    store::{IN_FLIGHT, Inner, read_label},
-    sync::all,
+    store::{Inner, read_label},
 };
-use blobstore_format::{Bits, Geometry, MaskKind, MdPage, SuperBlock, entry::CLUSTER_LIMIT, mask};
+use blobstore_format::{Geometry, MdPage, SuperBlock};
 use std::rc::Rc;
 
 /// Maximum bytes per write of [`write_zero_bytes`].
@@ -52,11 +51,8 @@ impl Inner {
         self.replace_copies(vec![self.locate(index, Vec::new())?]).await
     }
 
-    /// Frees pages that are durably unreferenced. As in SPDK, a single copy is zeroed first, although nothing depends on that.
-    pub(crate) async fn retire_pages(&self, pages: Vec<u32>) {
-        if !self.geometry().is_redundant() {
-            let _ = all(IN_FLIGHT, pages.iter().map(|page| self.zero_page(*page))).await;
-        }
+    /// Frees pages that are durably unreferenced.
+    pub(crate) fn retire_pages(&self, pages: Vec<u32>) {
         if injected::is(Bug::LeakPages) {
             return;
         }
@@ -75,9 +71,6 @@ impl Inner {
         }
         let mut super_block = self.state.borrow().super_block.clone();
         super_block.clean = 0;
-        if super_block.size == 0 {
-            super_block.size = self.geometry().size;
-        }
         if !injected::is(Bug::StaysClean) {
             self.write_super(&super_block).await?;
             self.flush().await?;
@@ -88,11 +81,10 @@ impl Inner {
         Ok(())
     }
 
-    /// Writes the masks, if the format has them, and then the super block with the clean mark.
+    /// Writes the super block with the clean mark.
     pub(crate) async fn write_clean(&self) -> Result<(), Error> {
         let _guard = self.super_lock.lock().await;
-        let geometry = self.geometry();
-        // As in SPDK, a device that was overwritten while in use must not get this store's masks and super block.
+        // As in SPDK, a device that was overwritten while in use must not get this store's super block.
         let found = match read_label(&*self.device).await {
             Err(error @ Error::Device(_)) => return Err(error),
             found => found.ok(),
@@ -100,31 +92,6 @@ impl Inner {
         let layout = |block: &SuperBlock| (block.cluster_size, block.md_start, block.md_len);
         if found.as_ref().map(layout) != Some(layout(&self.state.borrow().super_block)) {
             return Err(Error::Damaged("the super block was overwritten while the store was loaded".to_owned()));
-        }
-        let mut blobids = Bits::new(geometry.md_len);
-        {
-            let state = self.state.borrow();
-            for root in
-                state.blobs.keys().chain(state.excluded.keys()).chain([&state.super_blob.id]).filter_map(|id| id.page())
-            {
-                blobids.set(root);
-            }
-        }
-        for kind in [MaskKind::Pages, MaskKind::BlobIds, MaskKind::Clusters] {
-            let (offset, room) = geometry.region_bytes(geometry.mask(kind));
-            if room == 0 || geometry.is_redundant() {
-                continue;
-            }
-            let bytes = {
-                let state = self.state.borrow();
-                let bits = match kind {
-                    MaskKind::Pages => state.pages.used(),
-                    MaskKind::BlobIds => &blobids,
-                    MaskKind::Clusters => state.clusters.used(),
-                };
-                mask::emit(kind, bits, room as usize).map_err(|e| Error::Damaged(e.to_string()))?
-            };
-            self.device.write(offset, &bytes).await?;
         }
         self.flush().await?;
         let mut super_block = self.state.borrow().super_block.clone();
@@ -138,14 +105,8 @@ impl Inner {
     }
 }
 
-/// Checks that the device's block size is compatible with the store, and that a map can address its clusters.
+/// Checks that the device's block size is compatible with the store.
 pub(crate) fn check_blocks(device: &Rc<dyn Device>, geometry: &Geometry) -> Result<(), Error> {
-    if geometry.total_clusters >= CLUSTER_LIMIT {
-        let clusters = geometry.total_clusters;
-        return Err(Error::Invalid(format!(
-            "the store has {clusters} clusters; fewer than {CLUSTER_LIMIT} are allowed"
-        )));
-    }
     let block = device.block_size();
     if block == 0 || !geometry.md_page_size.is_multiple_of(block) || !geometry.io_unit_size.is_multiple_of(block) {
         return Err(Error::Invalid(format!(

@@ -21,8 +21,7 @@ impl Store {
         self.inner.state.borrow().excluded.values().map(|blob| blob.report.clone()).collect()
     }
 
-    /// Deletes one of [`Self::damaged`] and frees its space. Any order is allowed. In SPDK's format, the space that only its
-    /// lost pages have listed is freed by the next load.
+    /// Deletes one of [`Self::damaged`] and frees its space. Any order is allowed.
     ///
     /// Errors: [`Error::NotFound`].
     pub async fn delete_damaged(&self, id: BlobId) -> Result<(), Error> {
@@ -45,12 +44,11 @@ impl Store {
             blob.pages.retain(|page| !pages.contains(page));
             blob.clusters.retain(|at| state.excluded.values().all(|other| other.clusters.binary_search(at).is_err()));
             state.names.retain(|_, owner| *owner != id);
-            state.uncertain |= inner.journal.is_none();
             blob
         };
         drop(one_at_a_time);
         inner.retire_clusters(blob.clusters, ClearMethod::Default).await;
-        inner.retire_pages(blob.pages).await;
+        inner.retire_pages(blob.pages);
         inner.release_segments().await;
         Ok(())
     }

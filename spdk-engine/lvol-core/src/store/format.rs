@@ -1,8 +1,8 @@
 //! Formats and wipes a store.
 //!
-//! Sequence: zero the super block → flush (any previous store is now gone) → zero the metadata region → clear the rest
-//! as requested → flush → write the super blob with name and UUID → flush → write the super block → flush. The store
-//! exists only after the last write. A redundant store zeroes only its journal and its first segment of metadata pages.
+//! Sequence: zero the super block → flush (any previous store is now gone) → zero the journal → clear the data as
+//! requested → flush → zero the first segment of metadata pages → write the super blob with name and UUID → flush →
+//! write the super block → flush. The store exists only after the last write.
 
 use super::{Inner, Segments, State, Store, check_blocks, write_zero_bytes};
 use crate::{
@@ -52,25 +52,21 @@ impl Store {
         wipe_head(&*device, HEAD.min(device.size_bytes() / block * block)).await?;
         let zeroed = clear(&*device, &geometry, options.clear_method).await?;
         let root = md.emit().map_err(|e| Error::Invalid(e.to_string()))?.swap_remove(0);
-        let (directory, pages) = match geometry.is_redundant() {
-            true => {
-                (Directory::new(DirectoryPage::default(), &geometry).map_err(|e| Error::Invalid(e.to_string()))?, 0)
-            }
-            false => (Directory::default(), geometry.md_len),
-        };
+        let directory =
+            Directory::new(DirectoryPage::default(), &geometry).map_err(|e| Error::Invalid(e.to_string()))?;
         let mut clusters = Clusters::new(geometry.total_clusters, geometry.md_clusters());
         if zeroed {
             clusters.all_free_are_zeroed();
         }
         md.extents = Extents::Table(ExtentTable::default());
-        let super_blob = Blob::new(md, Table::new(0, Backing::Zeroes), true, Vec::new(), vec![0], Parent::None);
+        let super_blob = Blob::new(md, Table::new(0, Backing::Zeroes), Vec::new(), vec![0], Parent::None);
         let state = State {
             geometry,
-            super_block: super_block.clone(),
+            super_block,
             dirty: true,
             uncertain: false,
             clusters,
-            pages: Pages::from_used(Bits::new(pages)),
+            pages: Pages::from_used(Bits::new(0)),
             segments: Segments::new(directory),
             excluded: BTreeMap::new(),
             super_blob: Rc::new(super_blob),
@@ -81,19 +77,12 @@ impl Store {
             name: options.name,
             uuid: options.uuid,
         };
-        let inner = Inner::new(device, hooks, state, Journal::of(&geometry, 0, 0));
+        let inner = Inner::new(device, hooks, state, Journal::new(&geometry, 0, 0));
         inner.flush().await?;
-        if geometry.is_redundant() {
-            inner.add_segments(1).await?;
-        }
+        inner.add_segments(1).await?;
         inner.write_new_pages(&[(0, root)]).await?;
         inner.flush().await?;
-        if geometry.is_redundant() {
-            inner.write_directory().await?;
-        } else {
-            inner.write_super(&super_block).await?;
-            inner.flush().await?;
-        }
+        inner.write_directory().await?;
         let first = inner.state.borrow_mut().pages.take();
         debug_assert_eq!(first, Some(0));
         Ok(Self { inner: Rc::new(inner) })
@@ -115,13 +104,10 @@ fn plan(device: &Rc<dyn Device>, options: &FormatOptions) -> Result<Geometry, Er
         md_page_size: options.md_page_size,
         md_pages: lvs::md_pages(options.md_pages_per_cluster_ratio, total),
     };
-    let with_journal = |geometry: Geometry| match options.journal_pages {
-        pages if options.redundant => geometry.with_journal(pages)?.with_redundancy(),
-        0 => Ok(geometry),
-        pages => geometry.with_journal(pages),
-    };
-    let planned =
-        Geometry::plan(&plan).and_then(|geometry| geometry.growable_to(options.max_size)).and_then(with_journal);
+    let planned = Geometry::plan(&plan)
+        .and_then(|geometry| geometry.growable_to(options.max_size))
+        .and_then(|geometry| geometry.with_journal(options.journal_pages))
+        .and_then(Geometry::with_redundancy);
     let geometry = planned.map_err(|error| match error {
         GeometryError::Metadata { .. } => Error::NoSpace("metadata takes the whole device"),
         error => Error::Invalid(error.to_string()),
@@ -135,10 +121,6 @@ async fn clear(device: &dyn Device, geometry: &Geometry, method: ClearMethod) ->
     let metadata = geometry.page_offset(0) + u64::from(geometry.md_len) * u64::from(geometry.md_page_size);
     let block = u64::from(device.block_size());
     let end = device.size_bytes() / block * block;
-    let zeroed_end = if geometry.is_redundant() { 0 } else { metadata };
-    for (offset, len) in split(0, zeroed_end) {
-        device.write_zeroes(offset, len).await?;
-    }
     // A thin device allocates the journal now, so that writing it needs neither time nor space for that.
     let (offset, len) = geometry.region_bytes(geometry.journal);
     write_zero_bytes(device, offset, len).await?;

@@ -1,7 +1,7 @@
 //! Expands a loaded store after its device has grown.
 //!
 //! The super block is written once, with the new size and cluster mask length and without the clean flag, and then
-//! flushed. The new clusters are free from then on. The mask need not be written, because the store is not clean.
+//! flushed. The new clusters are free from then on.
 
 use super::{Store, check_blocks};
 use crate::error::Error;

@@ -82,8 +82,6 @@ pub(crate) struct Inner {
     pub(crate) phase: Cell<Phase>,
     /// The disk may lack writes that the state in memory relies on, so nothing may be written until the next load.
     pub(crate) has_failed: Cell<bool>,
-    /// The format is being changed, which excludes all other operations.
-    pub(crate) is_upgrading: Cell<bool>,
     /// Operations in progress.
     pub(crate) operations: Gate,
     /// In-flight disk accesses of this crate's data path that are based on a map lookup.
@@ -94,13 +92,12 @@ pub(crate) struct Inner {
     pub(crate) copies: Copies,
     /// Held while a volume's parent changes, so that concurrent changes cannot form a cycle.
     pub(crate) relink: LocalMutex,
-    /// `None` in SPDK's format.
-    pub(crate) journal: Option<Journal>,
+    pub(crate) journal: Journal,
     flushes: Flushes,
 }
 
 impl Inner {
-    pub(crate) fn new(device: Rc<dyn Device>, hooks: Rc<dyn Hooks>, state: State, journal: Option<Journal>) -> Self {
+    pub(crate) fn new(device: Rc<dyn Device>, hooks: Rc<dyn Hooks>, state: State, journal: Journal) -> Self {
         Self {
             device,
             hooks,
@@ -109,7 +106,6 @@ impl Inner {
             state: RefCell::new(state),
             phase: Cell::new(Phase::Loaded),
             has_failed: Cell::new(false),
-            is_upgrading: Cell::new(false),
             operations: Gate::default(),
             accesses: Epochs::default(),
             copies: Copies::default(),
@@ -203,7 +199,7 @@ impl Inner {
     /// Repeats a flush that has failed for lack of space. The copy that it should have made durable can otherwise tear
     /// together with the one that is written next.
     pub(super) async fn repeat_failed_flush(&self) -> Result<(), Error> {
-        if self.flushes.last_has_failed.get() && self.geometry().is_redundant() { self.flush().await } else { Ok(()) }
+        if self.flushes.last_has_failed.get() { self.flush().await } else { Ok(()) }
     }
 
     /// Waits until no I/O uses a map lookup made before this call.

@@ -4,7 +4,6 @@
 //! [`Store::format`], and closed by [`Store::unload`] or [`Store::destroy`], after which methods return
 //! [`Error::Unloaded`]. Dropping the last handle is equivalent to a crash: the next load runs recovery.
 
-mod convert;
 mod copies;
 mod disk;
 mod excluded;
@@ -14,14 +13,11 @@ mod inner;
 mod read;
 mod scrub;
 mod segments;
-mod upgrade;
 
 pub(crate) use disk::{check_blocks, write_zero_bytes};
 pub(crate) use excluded::Excluded;
 pub(crate) use inner::{IN_FLIGHT, Inner, Phase, State};
-pub(crate) use read::{
-    READ_PIECE, READS, read_if_readable, read_label, read_pages, read_tolerantly, require_responsive,
-};
+pub(crate) use read::{read_if_readable, read_label, read_pages, read_tolerantly, require_responsive};
 pub use scrub::Scrubbed;
 pub(crate) use segments::{Purpose, Segments, existing_pages};
 
@@ -43,13 +39,13 @@ pub struct Label {
     pub clean: bool,
     /// Cluster size in bytes.
     pub cluster_size: u32,
-    /// Recorded device size in bytes (0 in old stores).
+    /// Recorded device size in bytes.
     pub size: u64,
 }
 
 impl Store {
-    /// Reads the super block to detect an lvstore. Returns `Ok(None)` if the device contains something else, and
-    /// [`Error::Damaged`] if it is a blobstore with a corrupt super block.
+    /// Reads the super block to detect an lvstore. Returns `Ok(None)` if the device contains something else,
+    /// [`Error::Unsupported`] if the lvstore has another format, and [`Error::Damaged`] if its super block is corrupt.
     pub async fn probe(device: &Rc<dyn Device>) -> Result<Option<Label>, Error> {
         match read_label(&**device).await {
             Ok(sb) => Ok(Some(Label { clean: sb.clean != 0, cluster_size: sb.cluster_size, size: sb.size })),
@@ -62,7 +58,7 @@ impl Store {
     ///
     /// Volumes that depend on an external snapshot of SPDK are [degraded](LvolInfo::is_degraded).
     ///
-    /// Errors: [`Error::NotAStore`], [`Error::Damaged`] (nothing is written in either case).
+    /// Errors: [`Error::NotAStore`], [`Error::Unsupported`], [`Error::Damaged`] (nothing is written in these cases).
     pub async fn load(
         device: Rc<dyn Device>,
         hooks: Rc<dyn Hooks>,
@@ -85,17 +81,12 @@ impl Store {
         Ok((store, report))
     }
 
-    /// Unloads the store cleanly: waits for in-flight operations and I/O, writes the masks and marks the store clean.
+    /// Unloads the store cleanly: waits for in-flight operations and I/O, empties the journal and marks the store clean.
     /// If the outcome of an earlier write is unknown, the store is left dirty for the next load to recover.
     ///
     /// The store is unloaded even if this fails, and the next load recovers it.
     pub async fn unload(&self) -> Result<(), Error> {
         self.stop().await?;
-        self.close().await
-    }
-
-    /// Unloads a store that has been stopped.
-    async fn close(&self) -> Result<(), Error> {
         let result = async {
             self.inner.checkpoint().await?;
             self.inner.close_checksums().await?;
@@ -178,12 +169,6 @@ impl Store {
             total_md_pages: geometry.md_len,
             free_md_pages: state.pages.free(),
             max_growable_size: geometry.max_growable_size(),
-            journaled: geometry.is_journaled(),
-            format: match (geometry.is_redundant(), geometry.is_journaled()) {
-                (true, _) => Format::Redundant,
-                (false, true) => Format::Journaled,
-                (false, false) => Format::Spdk,
-            },
         }
     }
 

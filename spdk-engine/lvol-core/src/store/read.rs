@@ -18,9 +18,9 @@ use blobstore_format::{
 use futures::StreamExt;
 
 /// Reads in flight while metadata is loaded.
-pub(crate) const READS: usize = 4;
+const READS: usize = 4;
 /// Maximum bytes per read.
-pub(crate) const READ_PIECE: u64 = 1 << 20;
+const READ_PIECE: u64 = 1 << 20;
 /// Pages at most this many bytes apart are read in one request.
 const READ_GAP: u64 = 64 << 10;
 /// Number of reads of a single page after a larger read has failed.
@@ -97,6 +97,7 @@ pub(crate) async fn read_label(device: &dyn Device) -> Result<SuperBlock, Error>
     if super_block.bstype != BsType::LVOLSTORE {
         return Err(Error::NotAStore(format!("it is a blobstore of the type {:?}", super_block.bstype)));
     }
+    super_block.require_redundant()?;
     Ok(super_block)
 }
 
@@ -120,7 +121,7 @@ pub(crate) async fn read_pages(
         for ([first, second], page) in group {
             let mut copy = bytes[(first - start) as usize..][..PAGE_SIZE].to_vec();
             super_block.hide_retired(*first, &mut copy);
-            if first != second && Condition::of(&copy) != Condition::Intact && !injected::is(Bug::NoSecondCopy) {
+            if Condition::of(&copy) != Condition::Intact && !injected::is(Bug::NoSecondCopy) {
                 copy = read_tolerantly(device, *second, size).await?;
                 super_block.hide_retired(*second, &mut copy);
             }

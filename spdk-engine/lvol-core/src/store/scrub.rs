@@ -44,14 +44,10 @@ fn repair_source(copies: [&[u8]; 2], is_used: bool) -> Option<usize> {
 
 impl Store {
     /// Reads both copies of the metadata, one request at a time, and repairs each from the other. I/O continues meanwhile.
-    /// Does nothing unless the store is redundant.
     pub async fn scrub_metadata(&self) -> Result<Scrubbed, Error> {
         let inner = &*self.inner;
         let geometry = inner.geometry();
         let mut report = Scrubbed::default();
-        if !geometry.is_redundant() {
-            return Ok(report);
-        }
         let directory = inner.state.borrow().segments.directory.clone();
         for page in 0..directory.pages().len() {
             inner.scrub_run(&[Page::Directory(page)], &mut report).await?;

@@ -1,9 +1,9 @@
-//! Space for metadata: who may take a free page, and the growth of a redundant store's metadata.
+//! Space for metadata: who may take a free page, and the growth of the metadata.
 //!
 //! Growth: take clusters → zero both copies of the new segments → flush → write the directory → flush → the pages are free.
 //! Release: withdraw the pages of an unused segment → write the directory → flush → the clusters are free.
 //!
-//! *Invariants.* A store with a journal keeps enough pages free for the next checkpoint and for a deletion. The directory
+//! *Invariants.* The store keeps enough pages free for the next checkpoint and for a deletion. The directory
 //! changes only under `super_lock`. Spare clusters come from the end of the device, far from the metadata region.
 //!
 //! *Failures.* If the directory cannot be written, the pages and clusters of the change stay unavailable until its next write.
@@ -11,7 +11,6 @@
 use super::{IN_FLIGHT, Inner, State};
 use crate::{
     alloc::Pages,
-    blob::Blob,
     error::Error,
     injected::{self, Bug},
     sync::all,
@@ -22,11 +21,10 @@ use blobstore_format::{
 };
 use std::collections::BTreeSet;
 
-const NO_PAGE: Error = Error::NoSpace("no metadata page is free");
 /// Maximum number of segments that a growth adds ahead of need, and that stay after a deletion.
 const AHEAD_MAX: usize = 16;
 
-/// The directory, and its changes that are not durable yet. All are empty unless the store is redundant.
+/// The directory, and its changes that are not durable yet.
 #[derive(Default)]
 pub(crate) struct Segments {
     pub(crate) directory: Directory,
@@ -43,7 +41,7 @@ impl Segments {
         Self { directory, ..Self::default() }
     }
 
-    pub(super) fn set(&mut self, segment: usize, pair: Pair) -> Pair {
+    fn set(&mut self, segment: usize, pair: Pair) -> Pair {
         self.changed.insert(segment / SEGMENTS_PER_PAGE);
         self.directory.set(segment, pair)
     }
@@ -62,7 +60,7 @@ pub(crate) enum Purpose {
     Replacement,
 }
 
-/// Returns the allocator of a redundant store in which these pages are used.
+/// Returns the allocator of a store in which these pages are used.
 pub(crate) fn existing_pages(directory: &Directory, geometry: &Geometry, used: &Bits) -> Pages {
     let mut pages = Pages::from_used(Bits::new(0));
     directory.segments().for_each(|segment| pages.add(pages_of(segment, geometry)));
@@ -89,7 +87,7 @@ impl State {
     }
 
     /// Takes the clusters for a segment, and extends the directory so that it can list the segment.
-    pub(super) fn take_segment(&mut self, segment: usize, geometry: &Geometry) -> Option<Pair> {
+    fn take_segment(&mut self, segment: usize, geometry: &Geometry) -> Option<Pair> {
         while segment >= self.segments.directory.capacity() {
             let pair = self.segments.directory.can_extend(geometry).then(|| self.take_pair(true))??;
             let next = self.segments.directory.pages().len();
@@ -98,22 +96,15 @@ impl State {
         }
         self.take_pair(!is_fixed(segment, geometry))
     }
-
-    /// Frees all clusters of the directory and the spare ones. The disk must not have a redundant super block.
-    pub(super) fn drop_segments(&mut self) {
-        let Segments { directory, spare, released, .. } = std::mem::take(&mut self.segments);
-        directory.clusters().chain(spare).chain(released).for_each(|cluster| self.clusters.give_back(cluster));
-    }
 }
 
 impl Inner {
     /// Number of free pages that taking `count` pages requires.
     fn pages_required(&self, count: usize, purpose: Purpose) -> usize {
-        let Some(journal) = &self.journal else { return count };
         let longest = || self.state.borrow().blobs.values().map(|blob| blob.state.borrow().chain.len()).max();
         // A merged chain is as long as two chains, and must itself be replaceable.
         let for_deletion = if purpose == Purpose::Growth { 4 * longest().unwrap_or(0) } else { 0 };
-        count + self.pages_set_aside(journal) + for_deletion
+        count + self.pages_set_aside() + for_deletion
     }
 
     /// Whether `count` pages may be taken now.
@@ -134,9 +125,6 @@ impl Inner {
     /// Grows the metadata once, unless `count` pages may be taken. Concurrent requests may take the new pages.
     pub(crate) async fn grow_metadata(&self, count: usize, purpose: Purpose) -> Result<(), Error> {
         let geometry = self.geometry();
-        if !geometry.is_redundant() {
-            return Err(NO_PAGE);
-        }
         self.mark_dirty().await?;
         let _guard = self.super_lock.lock().await;
         let missing = self.pages_required(count, purpose).saturating_sub(self.state.borrow().pages.free() as usize);
@@ -183,7 +171,7 @@ impl Inner {
     }
 
     /// Makes the changed pages of the directory durable, except for the one in the super block.
-    pub(super) async fn write_directory_tail(&self) -> Result<(), Error> {
+    async fn write_directory_tail(&self) -> Result<(), Error> {
         // A page is written before the one that names it.
         let changed: Vec<usize> = self.state.borrow().segments.changed.range(1..).rev().copied().collect();
         for page in changed {
@@ -234,26 +222,5 @@ impl Inner {
         if let Err(error) = self.write_directory().await {
             tracing::warn!(%error, "failed to free unused metadata pages; the next deletion will free them");
         }
-    }
-
-    /// Fails if the fixed pages of a journaled store could run out before its clusters after a snapshot of `origin`.
-    pub(crate) fn check_pages_for_snapshot(&self, origin: &Blob) -> Result<(), Error> {
-        let state = self.state.borrow();
-        if self.journal.is_none() || state.geometry.is_redundant() {
-            return Ok(());
-        }
-        let missing = |blob: &Blob| {
-            blob.state.borrow().extent_pages.iter().filter(|page| **page == 0 || blob.id == origin.id).count()
-        };
-        let writable = state.blobs.values().filter(|blob| !blob.data_read_only());
-        // A write that needs a page also needs a cluster.
-        let pages = writable.map(|blob| missing(blob)).sum::<usize>().min(state.clusters.free() as usize);
-        // The chains that list the pages grow too, and with them the reserves for checkpoints and deletions.
-        if self.has_pages(pages + pages / 32 + 3, Purpose::Growth) {
-            return Ok(());
-        }
-        Err(Error::NoSpace(
-            "too few metadata pages would remain for writes; delete snapshots or upgrade the disk's format",
-        ))
     }
 }

@@ -35,80 +35,42 @@ pub struct Setup {
     pub layout: Layout,
 }
 
-/// Generates a random setup: block, cluster and page sizes, unmap behavior, initial content and write cache. Some
-/// stores are too small, and some are large enough for lvols with several extent pages.
+/// Generates a random setup: block, cluster and page sizes, unmap behavior, initial content and write cache. The store has
+/// the smallest journal, and subclusters of one to three blocks. Its metadata is torn between any two sectors.
+///
+/// Some stores are too small, some outgrow their metadata region, and some are large enough for lvols with several extent
+/// pages. Some operation sequences fill the journal.
 pub fn setup(seed: u64) -> Setup {
     let mut rng = Rng::new(mix(seed ^ 0x5E7));
-    let wide = rng.percent(15);
-    let small = !wide && rng.percent(20);
-    let md_page_size = if !wide && rng.percent(15) { 8192 } else { 0 };
-    let cluster_size: u32 = if wide { 4096 } else { [8192, 16384, 32768][rng.index(3)] };
-    let clusters = match (wide, small) {
-        (true, _) => 1600,
-        (_, true) => 60,
-        _ => 150 + rng.below(100),
+    let workload = if rng.percent(30) { Workload::Lvols } else { Workload::Mixed };
+    let usual = Shape { clusters: 8, workload, ..Shape::default() };
+    let any_size = [16384, 32768, 32768, 49152][rng.index(4)];
+    let (shape, clusters, cluster_size): (Shape, u64, u32) = match rng.below(20) {
+        0..2 => (Shape { ops: 24, clusters: 1100, ..usual }, 1616, 16384),
+        2..5 => (Shape { ops: 40, beside: 40, clusters: 60, workload: Workload::FirstWrites }, 166, 16384),
+        5 => (Shape { clusters: 3, ..usual }, 116, 128 << 10),
+        6..10 => (usual, 48, any_size),
+        _ => (usual, 216, any_size),
     };
-    let shape = Shape { clusters: if wide { 1100 } else { 24 }, ..Shape::default() };
-    // An odd tail that belongs to no cluster.
-    let size = clusters * u64::from(cluster_size) + 4096 * rng.below(2);
-    let block_size = if rng.percent(50) { 512 } else { 4096 };
+    let md_page_size = if rng.percent(15) { 8192 } else { 0 };
+    let block_size = if cluster_size == 128 << 10 { 4096 } else { 512 };
     let disk = PowerOptions {
-        size,
+        // An odd tail belongs to no cluster.
+        size: clusters * u64::from(cluster_size) + 4096 * rng.below(2),
         block_size,
         write_cache: rng.percent(85),
         unmapped: [Unmapped::Zeroes, Unmapped::Old, Unmapped::Junk, Unmapped::Unsupported][rng.index(4)],
         fill: if rng.percent(50) { Fill::Zeroes } else { Fill::Junk(seed) },
-        tear: Tear { coarse: 4096.max(u64::from(md_page_size)), coarse_until: 0, fine: u64::from(block_size) },
+        tear: Tear { coarse: 4096, coarse_until: 0, fine: u64::from(block_size) },
         seed,
     };
     let layout = Layout {
         cluster_size,
         md_page_size,
-        // Else metadata takes the whole device.
-        md_pages_per_cluster_ratio: if cluster_size < 16384 { 25 } else { 100 },
-        journal_pages: 0,
-        redundant: false,
-        is_maintained: false,
+        md_pages_per_cluster_ratio: if shape.clusters > 100 || rng.percent(40) { 5 } else { 50 },
+        is_maintained: rng.percent(50),
         shape,
     };
-    Setup { disk, layout }
-}
-
-/// Like [`setup`], but for a store with the smallest journal. Its subclusters have one to three blocks. Some operation
-/// sequences fill the journal.
-pub fn journaled_setup(seed: u64) -> Setup {
-    let Setup { mut disk, mut layout } = setup(seed);
-    let mut rng = Rng::new(mix(seed ^ 0x10C));
-    let usual = Shape { clusters: 8, workload: Workload::Journaled, ..Shape::default() };
-    let any_size = [16384, 32768, 32768, 49152][rng.index(4)];
-    let (shape, clusters, cluster_size) = match rng.below(20) {
-        0 => (Shape { ops: 24, clusters: 1100, ..usual }, 1600, 16384),
-        1..4 => (Shape { ops: 40, beside: 40, clusters: 60, workload: Workload::FirstWrites }, 150, 16384),
-        4 => (Shape { clusters: 3, ..usual }, 100, 128 << 10),
-        5..9 => (usual, 32, any_size),
-        _ => (usual, 200, any_size),
-    };
-    disk.block_size = if cluster_size == 128 << 10 { 4096 } else { 512 };
-    disk.tear.fine = disk.block_size.into();
-    disk.size = clusters * u64::from(cluster_size) + 4096 * rng.below(2);
-    layout.cluster_size = cluster_size;
-    layout.md_pages_per_cluster_ratio = if clusters > 200 { 10 } else { 50 };
-    layout.journal_pages = 4;
-    layout.is_maintained = rng.percent(50);
-    layout.shape = shape;
-    Setup { disk, layout }
-}
-
-/// Like [`journaled_setup`], but for a redundant store, whose metadata is torn between any two sectors. Some stores outgrow
-/// their metadata region.
-pub fn redundant_setup(seed: u64) -> Setup {
-    let Setup { mut disk, mut layout } = journaled_setup(seed);
-    disk.size += 16 * u64::from(layout.cluster_size);
-    layout.journal_pages = 8;
-    layout.redundant = true;
-    if Rng::new(mix(seed ^ 0x2ED)).percent(40) {
-        layout.md_pages_per_cluster_ratio = 5;
-    }
     Setup { disk, layout }
 }
 
@@ -192,7 +154,6 @@ impl Crash<'_> {
         let main = async {
             // There is nothing to verify before the store is formatted.
             world.format().await?;
-            world.limit_tearing()?;
             ready.set(true);
             world.run(program).await?;
             world.check_contents().await?;
@@ -348,7 +309,7 @@ impl Cut<'_> {
     async fn run_after_recovery(&self, world: &Rc<World>, disk: &PowerDisk) -> Result<(), String> {
         let mut shape = Shape { ops: 6, ..self.crash.setup.layout.shape };
         if shape.workload == Workload::FirstWrites {
-            shape = Shape { beside: Shape::default().beside, workload: Workload::Journaled, ..shape };
+            shape = Shape { beside: Shape::default().beside, workload: Workload::Mixed, ..shape };
         }
         world.run(&generate(self.seed, shape)).await?;
         world.check_contents().await?;

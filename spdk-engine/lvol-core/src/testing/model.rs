@@ -1,7 +1,7 @@
 //! Reference model of an lvstore.
 //!
 //! Each lvol has a parent and a map of unit -> (block -> tag of the last write). A *unit* is the granularity of
-//! copy-on-write: a cluster in SPDK's format, and a subcluster in a journaled store. The model has no pages, masks,
+//! copy-on-write: a subcluster, or a whole cluster in the model's own tests. The model has no pages,
 //! caches or ordering. Each block also records the values that it may have after a power loss: the last flushed one and
 //! all later ones.
 //!

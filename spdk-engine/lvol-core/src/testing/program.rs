@@ -53,7 +53,6 @@ pub enum Kind {
     PrepareDelete,
     Deduplicate,
     Maintain,
-    Convert,
 }
 
 use Kind::*;
@@ -87,7 +86,7 @@ const WEIGHTS: [(Kind, u64); 21] = [
 const CONCURRENT_WEIGHTS: [(Kind, u64); 7] =
     [(Write, 10), (WriteCluster, 3), (Zero, 1), (UnmapCluster, 2), (ZeroCluster, 1), (Flush, 2), (Read, 4)];
 
-/// Weights that are added for a journaled store.
+/// Weights that [`Workload::Mixed`] adds.
 const JOURNAL_WEIGHTS: [(Kind, u64); 7] = [
     (WriteSubclusters, 30),
     (UnmapSubclusters, 8),
@@ -98,7 +97,7 @@ const JOURNAL_WEIGHTS: [(Kind, u64); 7] = [
     (Maintain, 2),
 ];
 
-/// Weights that are added to the concurrent I/O of a journaled store.
+/// Weights that [`Workload::Mixed`] adds to the concurrent I/O.
 const JOURNAL_CONCURRENT_WEIGHTS: [(Kind, u64); 4] =
     [(WriteSubclusters, 16), (UnmapSubclusters, 4), (Flush, 1), (Maintain, 3)];
 
@@ -136,10 +135,10 @@ impl Op {
 /// The mix of operations in a sequence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Workload {
-    /// All operations of SPDK's format.
-    Spdk,
-    /// All operations of a journaled store.
-    Journaled,
+    /// Mostly operations on lvols, and I/O that is not aligned to subclusters.
+    Lvols,
+    /// All operations, with many first writes and trims of subclusters.
+    Mixed,
     /// Mostly first writes to a clone, without operations that make a checkpoint, so that the journal fills and wraps.
     FirstWrites,
 }
@@ -159,7 +158,7 @@ pub struct Shape {
 
 impl Default for Shape {
     fn default() -> Self {
-        Self { ops: 60, beside: 4, clusters: 24, workload: Workload::Spdk }
+        Self { ops: 60, beside: 4, clusters: 24, workload: Workload::Lvols }
     }
 }
 
@@ -168,8 +167,8 @@ pub fn generate(seed: u64, shape: Shape) -> Vec<Op> {
     let mut rng = Rng::new(seed);
     let mut program = vec![Op { kind: CreateThin, ..Op::drawn(&mut rng, &WEIGHTS) }];
     let (weights, concurrent) = match shape.workload {
-        Workload::Spdk => (WEIGHTS.to_vec(), CONCURRENT_WEIGHTS.to_vec()),
-        Workload::Journaled => {
+        Workload::Lvols => (WEIGHTS.to_vec(), CONCURRENT_WEIGHTS.to_vec()),
+        Workload::Mixed => {
             ([&WEIGHTS[..], &JOURNAL_WEIGHTS].concat(), [&CONCURRENT_WEIGHTS[..], &JOURNAL_CONCURRENT_WEIGHTS].concat())
         }
         Workload::FirstWrites => {
@@ -185,8 +184,7 @@ pub fn generate(seed: u64, shape: Shape) -> Vec<Op> {
             op.beside = (0..beside).map(|_| Op::drawn(&mut rng, &concurrent)).collect();
         }
         // Return to a recent write, whose record is probably not settled.
-        if shape.workload != Workload::Spdk
-            && op.kind.changes_blocks()
+        if op.kind.changes_blocks()
             && rng.percent(30)
             && let Some(recent) = program.iter().rfind(|op| op.kind == WriteSubclusters)
         {
@@ -194,9 +192,6 @@ pub fn generate(seed: u64, shape: Shape) -> Vec<Op> {
             op.place = recent.place;
         }
         program.push(op);
-    }
-    if shape.workload != Workload::Spdk && rng.percent(30) {
-        program.push(Op { kind: Convert, ..Op::drawn(&mut rng, &WEIGHTS) });
     }
     program
 }

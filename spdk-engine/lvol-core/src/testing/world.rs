@@ -19,7 +19,7 @@ use super::program::{Kind, Numbers, Op, Shape};
 use crate::device::{Device, LocalFuture};
 use crate::entry::{SUBCLUSTERS, mask_of, runs_of};
 use crate::map::Place;
-use crate::{ClearMethod, CopyPart, CreateOptions, Error, Format, FormatOptions, LoadOptions, LoadReport, Lvol, Store};
+use crate::{ClearMethod, CopyPart, CreateOptions, Error, FormatOptions, LoadOptions, LoadReport, Lvol, Store};
 
 /// Parameters of the store and of its operation sequences.
 #[derive(Debug, Clone)]
@@ -30,10 +30,6 @@ pub struct Layout {
     pub md_page_size: u32,
     /// Metadata pages for each 100 clusters.
     pub md_pages_per_cluster_ratio: u32,
-    /// Length of the journal in pages; 0 for SPDK's format.
-    pub journal_pages: u32,
-    /// Whether the store has two copies of its metadata.
-    pub redundant: bool,
     /// Whether the store is maintained after each I/O, as in the engine. Otherwise its journal fills up.
     pub is_maintained: bool,
     /// The programs.
@@ -80,9 +76,7 @@ impl World {
     pub fn new(layout: Layout, disk: PowerDisk) -> Rc<Self> {
         let blocks = u64::from(layout.cluster_size / disk.options().block_size);
         let mut model = Model::new(blocks, Rules { clone_unmap: CloneUnmap::Zeroes });
-        if layout.journal_pages != 0 {
-            model.use_subclusters();
-        }
+        model.use_subclusters();
         Self::with_model(layout, disk, model, Numbers::default())
     }
 
@@ -133,20 +127,6 @@ impl World {
         self.store.borrow().clone().ok_or_else(|| "the store is not loaded".to_owned())
     }
 
-    /// Makes the disk write metadata pages atomically if the store's format requires that.
-    ///
-    /// # Errors
-    /// When the store is not loaded.
-    pub fn limit_tearing(&self) -> Result<(), String> {
-        let geometry = self.store()?.inner.geometry();
-        self.disk.set_tear_border(if geometry.is_redundant() {
-            0
-        } else {
-            geometry.cluster_offset(geometry.md_clusters())
-        });
-        Ok(())
-    }
-
     fn block_size(&self) -> usize {
         usize::try_from(self.disk.options().block_size).unwrap_or(usize::MAX)
     }
@@ -160,8 +140,7 @@ impl World {
         options.cluster_size = self.layout.cluster_size;
         options.md_page_size = self.layout.md_page_size;
         options.md_pages_per_cluster_ratio = self.layout.md_pages_per_cluster_ratio;
-        options.journal_pages = self.layout.journal_pages;
-        options.redundant = self.layout.redundant;
+        options.journal_pages = JOURNAL_PAGES;
         let store = Store::format(Rc::new(self.disk.clone()), self.gates.clone(), options).await;
         *self.store.borrow_mut() = Some(store.map_err(|error| format!("the store is not made: {error}"))?);
         Ok(())
@@ -221,7 +200,6 @@ impl World {
                 self.drop_store();
                 self.load_again(true).await?;
             }
-            Kind::Convert => self.convert().await?,
             _ => {
                 let call = self.resolve(op);
                 let beside = self.beside(op, call.as_ref());
@@ -245,39 +223,11 @@ impl World {
         self.check_tree()
     }
 
-    /// Converts the store to SPDK's format and loads it again.
-    async fn convert(&self) -> Result<(), String> {
-        let (free, _) = self.free()?;
-        let needed: u64 = self.ledger.borrow().model().volumes.values().map(|volume| volume.clusters).sum();
-        let inner = self.store()?.inner;
-        let geometry = inner.geometry();
-        let exceeds_region = inner
-            .state
-            .borrow()
-            .blobs
-            .values()
-            .flat_map(|blob| blob.pages())
-            .any(|page| page + FEW_PAGES >= geometry.md_len);
-        // The clean mark is written in SPDK's format, which needs atomic pages.
-        self.disk.set_tear_border(geometry.cluster_offset(geometry.md_clusters()));
-        let result = self.store()?.convert_to_spdk(&|_| {}).await;
-        self.load_again(false).await?;
-        match (result, self.store()?.info().journaled) {
-            (Ok(()), false) => Ok(()),
-            (Err(Error::NoSpace(_)), true) if needed > free => Ok(()),
-            (Err(Error::NoSpace(_) | Error::NotPermitted(_)), true) if geometry.is_redundant() && exceeds_region => {
-                Ok(())
-            }
-            (result, journaled) => Err(format!("the conversion ends with {result:?} (journaled: {journaled})")),
-        }
-    }
-
     /// Makes a checkpoint or settles the records, although neither may be due.
     async fn maintain(&self, op: &Op) -> Result<(), String> {
         let inner = self.store()?.inner;
-        let Some(journal) = &inner.journal else { return Ok(()) };
         let result = match op.len % 3 {
-            0 => inner.settle(journal, journal.head()).await,
+            0 => inner.settle(inner.journal.head()).await,
             1 => inner.checkpoint_in_batches(1).await,
             _ => inner.checkpoint().await,
         };
@@ -385,9 +335,9 @@ impl World {
     fn free(&self) -> Result<(u64, u32), String> {
         let info = self.store()?.info();
         let volumes = self.ledger.borrow().model().volumes.len() as u32;
-        let set_aside = if info.journaled { volumes * PAGES_SET_ASIDE } else { 0 };
-        // A redundant store turns any two free clusters into a segment.
-        let segments = if info.format == Format::Redundant { info.free_clusters as u32 / 2 } else { 0 };
+        let set_aside = volumes * PAGES_SET_ASIDE;
+        // The store turns any two free clusters into a segment.
+        let segments = info.free_clusters as u32 / 2;
         let pages = info.free_md_pages + segments * (info.cluster_size / info.md_page_size);
         Ok((info.free_clusters, pages.saturating_sub(set_aside)))
     }
@@ -416,7 +366,7 @@ impl World {
             Call::Delete { vol } => {
                 let lvol = lvol(vol)?;
                 let has_one_clone = self.ledger.borrow().model().clones(*vol).len() == 1;
-                if self.layout.redundant && has_one_clone && vol % 2 == 0 {
+                if has_one_clone && vol % 2 == 0 {
                     lvol.abandon().await?;
                     delete_in_steps(&lvol).await
                 } else {
@@ -439,7 +389,7 @@ impl World {
         }
     }
 
-    /// Runs an I/O without concurrent ones, and checks which clusters it allocates and frees in a journaled store.
+    /// Runs an I/O without concurrent ones, and checks which clusters it allocates and frees.
     async fn io_with_exact_space(&self, call: &Call) -> Result<(), String> {
         let Some((vol, first, count, tag)) = call.blocks() else { return self.io(call.clone()).await };
         let lvol = self.lvol(vol)?;
@@ -452,7 +402,7 @@ impl World {
         let (free, pages) = self.free()?;
         self.io(call.clone()).await?;
         let info = lvol.info();
-        if !self.store()?.info().journaled || info.read_only || pages < FEW_PAGES {
+        if info.read_only || pages < FEW_PAGES {
             return Ok(());
         }
         let end = first + count;
@@ -549,8 +499,6 @@ impl World {
                 self.turn.set(self.turn.get() + 1);
                 if !self.turn.get().is_multiple_of(2) || lvol.info().read_only {
                     lvol.write(first * size, &bytes).await
-                } else if lvol.store().info().journaled {
-                    self.fast_write_subclusters(lvol, first * size, &bytes).await
                 } else {
                     self.fast_write(lvol, first * size, &bytes).await
                 }
@@ -561,8 +509,8 @@ impl World {
         }
     }
 
-    /// Writes through the map of a journaled store, as a reactor does: directly if all of the range allows that.
-    async fn fast_write_subclusters(&self, lvol: &Lvol, offset: u64, bytes: &[u8]) -> Result<(), Error> {
+    /// Writes through the map, as a reactor does: directly if all of the range allows that.
+    async fn fast_write(&self, lvol: &Lvol, offset: u64, bytes: &[u8]) -> Result<(), Error> {
         let cluster_size = u64::from(self.layout.cluster_size);
         let size = cluster_size / u64::from(SUBCLUSTERS);
         let mut view = lvol.map().view();
@@ -582,32 +530,6 @@ impl World {
             done += len as usize;
         }
         Ok(join_all(pieces).await.into_iter().collect::<Result<(), _>>()?)
-    }
-
-    /// Writes through the map, as a reactor does.
-    async fn fast_write(&self, lvol: &Lvol, offset: u64, bytes: &[u8]) -> Result<(), Error> {
-        let cluster_size = u64::from(self.layout.cluster_size);
-        let mut at = offset;
-        let mut rest = bytes;
-        let mut view = lvol.map().view();
-        while !rest.is_empty() {
-            let cluster = at / cluster_size;
-            let within = at % cluster_size;
-            let len = (cluster_size - within).min(rest.len() as u64);
-            let guard = self.gates.look_up();
-            let Some(own) = view.plain(cluster) else {
-                drop(guard);
-                let last = (at + rest.len() as u64).div_ceil(cluster_size);
-                lvol.ensure_allocated(cluster..last).await?;
-                continue;
-            };
-            let (head, tail) = rest.split_at(usize::try_from(len).unwrap_or(rest.len()));
-            self.disk.write(u64::from(own) * cluster_size + within, head).await?;
-            drop(guard);
-            at += len;
-            rest = tail;
-        }
-        Ok(())
     }
 
     /// Reads and compares.
@@ -722,6 +644,9 @@ impl World {
     }
 }
 
+/// Length of the smallest journal, in pages.
+const JOURNAL_PAGES: u32 = 8;
+
 /// Below this many free metadata pages, any call may run out of space.
 const FEW_PAGES: u32 = 8;
 
@@ -735,11 +660,11 @@ const WIDE: u64 = 100;
 fn conflicts_with_io(model: &Model, call: Option<&Call>, vol: VolId) -> bool {
     match call {
         Some(call) if model.changes_inherited(call, vol) => true,
-        // An expansion of a journaled store's lvol has to pause its I/O.
-        Some(Call::Resize { vol: of, clusters }) if model.units_per_cluster > 1 => {
+        // An expansion has to pause its I/O.
+        Some(Call::Resize { vol: of, clusters }) => {
             *of == vol && model.volumes.get(of).is_some_and(|volume| *clusters < volume.clusters)
         }
-        Some(Call::Delete { vol: of } | Call::Resize { vol: of, .. } | Call::ReadOnly { vol: of }) => *of == vol,
+        Some(Call::Delete { vol: of } | Call::ReadOnly { vol: of }) => *of == vol,
         _ => false,
     }
 }

@@ -1,6 +1,7 @@
 //! Bad sectors and lost blocks (rule 35).
 
 use super::*;
+use crate::lost::{SPANS_MAX, Span};
 use std::ops::Range;
 
 const BLOCK: u64 = 512;
@@ -16,20 +17,24 @@ struct Scene {
 }
 
 /// Creates a volume whose snapshot has two clusters of ones, with a bad sector at [`BAD`].
-async fn scene(format: Format) -> Scene {
+async fn scene() -> Scene {
     let device = Rc::new(MemoryDevice::new(SIZE).with_write_cache().with_waits());
-    let options = FormatOptions {
-        cluster_size: BYTES as u32,
-        journal_pages: if format == Format::Spdk { 0 } else { 16 },
-        redundant: format == Format::Redundant,
-        ..format_options()
-    };
-    let store = Store::format(device.clone(), Rc::new(NoHooks), options).await.unwrap();
+    let store = format(&device).await;
     let head = create(&store, "head", 2 * BYTES / CLUSTER, true).await;
     head.write(0, &[1; 2 * BYTES as usize]).await.unwrap();
     let snapshot = head.snapshot("snapshot", uuid(1)).await.unwrap();
     device.break_block(u64::from(snapshot.map().table().get(1)) * BYTES + BAD % BYTES);
     Scene { device, store, head, snapshot }
+}
+
+/// Marks every second block of another lvol as lost, until the store has no room for a further mark.
+async fn exhaust_marks(store: &Store) {
+    let bytes = SPANS_MAX as u64 * 2 * BLOCK;
+    let other = create(store, "other", bytes / CLUSTER, false).await;
+    let table = other.map().table();
+    let starts = (0..bytes).step_by(2 * BLOCK as usize);
+    let spans: Vec<Span> = starts.map(|start| Span::new(table.get(start / CLUSTER), start, BLOCK)).collect();
+    store.inner.mark_lost(&spans).await.unwrap();
 }
 
 fn blocks(ranges: Vec<Range<u64>>) -> Vec<u64> {
@@ -47,36 +52,33 @@ async fn after_crash(device: &MemoryDevice, name: &str) -> Lvol {
 #[test]
 fn a_repair_rewrites_only_the_unreadable_blocks_of_a_snapshot() {
     run(async {
-        for format in [Format::Spdk, Format::Journaled, Format::Redundant] {
-            let Scene { store, head, snapshot, .. } = scene(format).await;
-            assert_eq!(unreadable(&head).await, [BAD]);
-            assert_eq!(blocks(store.lost_blocks().suspected(&mut snapshot.map().view(), 8)), [BAD]);
-            assert!(matches!(head.repair(BAD, &[7; 512]).await, Err(Error::NotPermitted(_))));
-            snapshot.repair(BAD, &[7; 1024]).await.unwrap();
-            assert_eq!(head.read(BAD, 1024).await.unwrap(), [[7; 512], [1; 512]].concat());
-            assert!(store.lost_blocks().suspected(&mut snapshot.map().view(), 8).is_empty());
-        }
+        let Scene { store, head, snapshot, .. } = scene().await;
+        assert_eq!(unreadable(&head).await, [BAD]);
+        assert_eq!(blocks(store.lost_blocks().suspected(&mut snapshot.map().view(), 8)), [BAD]);
+        assert!(matches!(head.repair(BAD, &[7; 512]).await, Err(Error::NotPermitted(_))));
+        snapshot.repair(BAD, &[7; 1024]).await.unwrap();
+        assert_eq!(head.read(BAD, 1024).await.unwrap(), [[7; 512], [1; 512]].concat());
+        assert!(store.lost_blocks().suspected(&mut snapshot.map().view(), 8).is_empty());
     });
 }
 
 #[test]
-fn an_older_format_refuses_to_copy_a_bad_sector_but_lets_it_be_overwritten() {
+fn a_store_with_too_many_marks_refuses_to_copy_a_bad_sector_but_lets_it_be_overwritten() {
     run(async {
-        for format in [Format::Spdk, Format::Journaled] {
-            let Scene { head, snapshot, .. } = scene(format).await;
-            assert_eq!(head.flatten(ALL).await, Err(Error::Unreadable(BAD)));
-            assert!(matches!(head.write_uncorrectable(0, BLOCK).await, Err(Error::NotPermitted(_))));
-            head.write(BAD, &[2; 512]).await.unwrap();
-            snapshot.delete().await.unwrap();
-            assert_eq!(head.read(BAD, 1024).await.unwrap(), [[2; 512], [1; 512]].concat());
-        }
+        let Scene { store, head, snapshot, .. } = scene().await;
+        exhaust_marks(&store).await;
+        assert_eq!(head.flatten(ALL).await, Err(Error::Unreadable(BAD)));
+        assert!(matches!(head.write_uncorrectable(0, BLOCK).await, Err(Error::Unreadable(_))));
+        head.write(BAD, &[2; 512]).await.unwrap();
+        snapshot.delete().await.unwrap();
+        assert_eq!(head.read(BAD, 1024).await.unwrap(), [[2; 512], [1; 512]].concat());
     });
 }
 
 #[test]
 fn the_neighbor_of_a_bad_sector_can_be_rewritten_and_trimmed() {
     run(async {
-        let Scene { head, .. } = scene(Format::Journaled).await;
+        let Scene { head, .. } = scene().await;
         for byte in [2, 3] {
             head.write(BAD + BLOCK, &[byte; 512]).await.unwrap();
         }
@@ -89,7 +91,7 @@ fn the_neighbor_of_a_bad_sector_can_be_rewritten_and_trimmed() {
 #[test]
 fn a_target_that_cannot_record_a_lost_block_keeps_its_data_there() {
     run(async {
-        let Scene { snapshot, .. } = scene(Format::Journaled).await;
+        let Scene { snapshot, .. } = scene().await;
         let target: Rc<dyn Device> = Rc::new(MemoryDevice::new(SIZE));
         target.write(BAD, &[9; 512]).await.unwrap();
         assert_eq!(snapshot.copy_difference(None, &target, ALL).await.unwrap_err(), Error::Unreadable(BAD));
@@ -100,7 +102,7 @@ fn a_target_that_cannot_record_a_lost_block_keeps_its_data_there() {
 #[test]
 fn a_device_that_fails_every_read_loses_no_blocks() {
     run(async {
-        let Scene { device, store, head, .. } = scene(Format::Redundant).await;
+        let Scene { device, store, head, .. } = scene().await;
         (0..SIZE).step_by(BLOCK as usize).for_each(|offset| device.break_block(offset));
         assert_eq!(head.flatten(ALL).await, Err(crate::DeviceError::Io.into()));
         assert!(!store.lost_blocks().has_marks());
@@ -110,7 +112,7 @@ fn a_device_that_fails_every_read_loses_no_blocks() {
 #[test]
 fn a_lost_block_survives_merges_clones_and_crashes_until_it_is_repaired() {
     run(async {
-        let Scene { device, store, head, snapshot } = scene(Format::Redundant).await;
+        let Scene { device, store, head, snapshot } = scene().await;
         head.write(BAD + BLOCK, &[2; 512]).await.unwrap();
         snapshot.delete().await.unwrap();
         assert_eq!(head.read(BAD, 512).await, Err(Error::Unreadable(BAD)));
@@ -122,7 +124,6 @@ fn a_lost_block_survives_merges_clones_and_crashes_until_it_is_repaired() {
         assert_eq!(after_crash(&device, "head").await.read(BAD, 512).await.unwrap(), [1; 512]);
         let recovered = after_crash(&device, "clone").await;
         assert_eq!(unreadable(&recovered).await, [BAD]);
-        assert!(matches!(recovered.store().convert_to_spdk(&|_| ()).await, Err(Error::NotPermitted(_))));
         clone.delete().await.unwrap();
         assert!(!store.lost_blocks().has_marks());
     });
@@ -131,7 +132,7 @@ fn a_lost_block_survives_merges_clones_and_crashes_until_it_is_repaired() {
 #[test]
 fn a_mark_ends_when_its_block_is_written_zeroed_or_trimmed() {
     run(async {
-        let Scene { device, store, head, snapshot } = scene(Format::Redundant).await;
+        let Scene { device, store, head, snapshot } = scene().await;
         head.write_uncorrectable(0, 4 * BLOCK).await.unwrap();
         head.deduplicate(ALL).await.unwrap();
         assert_eq!(unreadable(&snapshot).await, [BAD]);
@@ -152,7 +153,7 @@ fn a_mark_ends_when_its_block_is_written_zeroed_or_trimmed() {
 fn deferred_copies_wait_until_a_block_is_repaired_or_its_loss_is_accepted() {
     run(async {
         for is_repaired in [true, false] {
-            let Scene { store, head, snapshot, .. } = scene(Format::Redundant).await;
+            let Scene { store, head, snapshot, .. } = scene().await;
             store.defer_losses(|| true);
             for byte in [2, 3] {
                 head.write(BAD + BLOCK, &[byte; 512]).await.unwrap();

@@ -15,8 +15,8 @@ use futures::executor::block_on;
 use std::rc::Rc;
 use uuid::Uuid;
 
-pub(super) const CLUSTER: u64 = 8 << 10;
-pub(super) const SIZE: u64 = 32 << 20;
+pub(super) const CLUSTER: u64 = 16 << 10;
+pub(super) const SIZE: u64 = 64 << 20;
 
 pub(super) fn uuid(n: u128) -> Uuid {
     Uuid::from_u128(n + 1)

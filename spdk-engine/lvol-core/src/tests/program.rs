@@ -22,7 +22,7 @@ enum Step {
 }
 
 const UNIT: u64 = 512;
-/// Clusters of 4 KiB, so that programs cross extent pages and fill their store. Those of a journaled store are larger.
+/// The unit of the sizes of lvols in bytes. It is a quarter of a cluster, so most sizes are rounded up.
 const SMALL: u64 = 4096;
 
 fn step() -> impl Strategy<Value = Step> {
@@ -55,7 +55,6 @@ struct Model {
 struct Program {
     device: Rc<MemoryDevice>,
     store: Store,
-    cluster_size: u64,
     lvols: BTreeMap<String, Model>,
     next: u32,
 }
@@ -163,8 +162,8 @@ impl Program {
     }
 
     /// The size in bytes of a volume that was asked to have `clusters` clusters of [`SMALL`] bytes.
-    fn size(&self, clusters: u64) -> usize {
-        (clusters * SMALL).next_multiple_of(self.cluster_size) as usize
+    fn size(clusters: u64) -> usize {
+        (clusters * SMALL).next_multiple_of(CLUSTER) as usize
     }
 
     async fn create(&mut self, clusters: u64, thin: bool) {
@@ -180,7 +179,7 @@ impl Program {
             clear_method: [ClearMethod::Default, ClearMethod::None, ClearMethod::WriteZeroes][clusters as usize % 3],
         };
         let made = self.store.create(options).await;
-        self.made(name, Model { content: vec![0; self.size(clusters)], read_only: false }, made);
+        self.made(name, Model { content: vec![0; Self::size(clusters)], read_only: false }, made);
     }
 
     fn made(&mut self, name: String, model: Model, made: Result<Lvol, Error>) {
@@ -197,8 +196,8 @@ impl Program {
                 assert!(!model.read_only);
                 model.content[at as usize..at as usize + len].fill(byte);
             }
-            // In a journaled store, the clusters of a request succeed or fail independently.
-            Err(Error::NoSpace(_)) if self.store.info().journaled => {
+            // The clusters of a request succeed or fail independently.
+            Err(Error::NoSpace(_)) => {
                 let found = self.store.lvol_by_name(name).unwrap().read(at, len).await.unwrap();
                 let expected = &mut model.content[at as usize..at as usize + len];
                 assert!(found.iter().zip(&*expected).all(|(new, old)| new == old || *new == byte));
@@ -211,7 +210,7 @@ impl Program {
 
     /// After a resize, the model adopts the actual content of the range that a clone reads from its parent.
     async fn resized(&mut self, name: &str, lvol: &Lvol, clusters: u64) {
-        let new = self.size(clusters);
+        let new = Self::size(clusters);
         let model = self.lvols.get_mut(name).unwrap();
         let old = model.content.len();
         model.content.resize(new, 0);
@@ -235,7 +234,7 @@ impl Program {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
     #[test]
-    fn like_the_model(steps in prop::collection::vec(step(), 1..60), kind in 0..3, journaled: bool) {
+    fn like_the_model(steps in prop::collection::vec(step(), 1..60), kind in 0..3) {
         run(async {
             let device = match kind {
                 0 => MemoryDevice::new(8 << 20),
@@ -244,16 +243,9 @@ proptest! {
             };
             device.fill(0, 8 << 20, 0xaa);
             let device = Rc::new(device);
-            let scale = if journaled { 4 } else { 1 };
-            let cluster_size = SMALL * u64::from(scale);
-            let options = FormatOptions {
-                cluster_size: cluster_size as u32,
-                md_pages_per_cluster_ratio: 5 * scale,
-                journal_pages: if journaled { 4 } else { 0 },
-                ..format_options()
-            };
+            let options = FormatOptions { md_pages_per_cluster_ratio: 20, journal_pages: 8, ..format_options() };
             let store = Store::format(device.clone(), Rc::new(NoHooks), options).await.unwrap();
-            let mut program = Program { device, store, cluster_size, lvols: BTreeMap::new(), next: 0 };
+            let mut program = Program { device, store, lvols: BTreeMap::new(), next: 0 };
             for step in steps {
                 let reopened = matches!(step, Step::Unload | Step::Crash);
                 program.step(step).await;

@@ -43,7 +43,7 @@ fn memory() -> Arc<Vec<AtomicU64>> {
 /// Creates a store with checksums and the volume `v`.
 async fn create(disk: &PowerDisk, memory: &Arc<Vec<AtomicU64>>) -> Lvol {
     let format = FormatOptions::new("store", Uuid::from_u128(7));
-    let format = FormatOptions { cluster_size: CLUSTER as u32, journal_pages: 16, redundant: true, ..format };
+    let format = FormatOptions { cluster_size: CLUSTER as u32, journal_pages: 16, ..format };
     let store = Store::format(Rc::new(disk.clone()), Rc::new(NoHooks), format).await.unwrap();
     store.retain(Retained::new(memory.clone()).unwrap());
     store.enable_checksums(Uuid::from_u128(8 << 64)).await.unwrap();
@@ -113,7 +113,7 @@ fn corruption_stays_detectable_in_snapshots_clones_and_merges() {
         assert_eq!(failing(&v).await, [5].into(), "nothing is accepted without a power loss");
         v.write(5 * BLOCK, &[1; BLOCK as usize]).await.unwrap();
         assert_eq!(verify(&v).await, (0, 0));
-        v.store().convert_to_spdk(&|_| {}).await.unwrap();
+        v.store().unload().await.unwrap();
         assert_eq!(load(&disk).await.lvols().len(), 1);
     });
 }

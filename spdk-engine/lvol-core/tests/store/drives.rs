@@ -1,4 +1,4 @@
-//! Drives that fail in parts (rule 35), the growth of metadata, and the changes between formats.
+//! Drives that fail in parts (rule 35), and the growth of metadata.
 
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
@@ -7,7 +7,7 @@ use std::rc::Rc;
 use blobstore_format::image::{Blob, Scan};
 use lvol_core::injected::{Bug, plant};
 use lvol_core::testing::{DiskFailure, DiskOp, Exec, Fill, Image, PowerDisk, PowerOptions, Tear, Unmapped};
-use lvol_core::{CreateOptions, Error, Format, FormatOptions, LoadOptions, LoadReport, Lvol, NoHooks, Salvage, Store};
+use lvol_core::{CreateOptions, Error, FormatOptions, LoadOptions, LoadReport, Lvol, NoHooks, Salvage, Store};
 use uuid::Uuid;
 
 use crate::space::options;
@@ -40,19 +40,14 @@ fn copy_of(disk: &PowerDisk, image: Image) -> PowerDisk {
 }
 
 /// Creates a store whose metadata region has `ratio` pages for every hundred clusters.
-async fn format(disk: &PowerDisk, format: Format, ratio: u32) -> Store {
+async fn format(disk: &PowerDisk, ratio: u32) -> Store {
     let options = FormatOptions {
         cluster_size: CLUSTER as u32,
         md_pages_per_cluster_ratio: ratio,
-        journal_pages: if format == Format::Spdk { 0 } else { 8 },
-        redundant: format == Format::Redundant,
+        journal_pages: 8,
         ..FormatOptions::new("store", STORE)
     };
-    let store = Store::format(Rc::new(disk.clone()), Rc::new(NoHooks), options).await.unwrap();
-    if format != Format::Redundant {
-        disk.set_tear_border(disk.options().size - store.info().total_data_clusters * CLUSTER);
-    }
-    store
+    Store::format(Rc::new(disk.clone()), Rc::new(NoHooks), options).await.unwrap()
 }
 
 async fn try_load(disk: &PowerDisk, salvage: Option<Salvage>) -> Result<(Store, LoadReport), Error> {
@@ -114,10 +109,10 @@ async fn populate(store: &Store) -> Contents {
     contents(store).await
 }
 
-fn populated(kind: Format, ratio: u32, is_clean: bool) -> (PowerDisk, Contents) {
+fn populated(ratio: u32, is_clean: bool) -> (PowerDisk, Contents) {
     let disk = drive(100);
     let expected = on(&disk, async {
-        let store = format(&disk, kind, ratio).await;
+        let store = format(&disk, ratio).await;
         let expected = populate(&store).await;
         if is_clean {
             store.unload().await.unwrap();
@@ -186,7 +181,7 @@ fn sectors(range: Range<u64>) -> impl Iterator<Item = u64> {
 fn damage_to_any_metadata_sector_loses_nothing_and_is_repaired() {
     for is_clean in [true, false] {
         // Some pages are in the metadata region, and others beyond it.
-        let (intact, expected) = populated(Format::Redundant, 6, is_clean);
+        let (intact, expected) = populated(6, is_clean);
         let found = scan(&intact);
         let clusters = (0..found.geometry.md_clusters()).chain(found.directory.clusters()).map(u64::from);
         let in_use: Vec<u64> = found.metadata_ranges().into_iter().flatten().flat_map(sectors).collect();
@@ -214,7 +209,7 @@ fn damage_to_any_metadata_sector_loses_nothing_and_is_repaired() {
 #[ignore = "slow simulation"]
 fn a_metadata_write_that_is_torn_at_any_sector_loses_nothing_that_was_flushed() {
     let disk = drive(100);
-    let store = on(&disk, format(&disk, Format::Redundant, 6));
+    let store = on(&disk, format(&disk, 6));
     let expected = on(&disk, populate(&store));
     let work = async {
         let other = create(&store, "other", 3).await.unwrap();
@@ -249,23 +244,13 @@ fn a_lost_page_costs_only_the_lvols_that_depend_on_it() {
         (|scan| blob(scan, "b").chain[1], &["b"], &["a", "s"]),
         (|scan| blob(scan, "b").extent_pages[0], &["b"], &["a", "s"]),
     ];
-    for (kind, is_clean) in
-        [Format::Journaled, Format::Redundant].into_iter().flat_map(|kind| [(kind, true), (kind, false)])
-    {
+    for is_clean in [true, false] {
         for (pick, damaged, intact) in cases {
-            let (disk, mut expected) = populated(kind, 60, is_clean);
+            let (disk, mut expected) = populated(60, is_clean);
             expected.retain(|name, _| intact.contains(&name.as_str()));
             let found = scan(&disk);
             let offsets = found.directory.offsets(pick(&found), &found.geometry).unwrap();
-            if kind == Format::Journaled {
-                // An only copy that is merely unreadable is kept for a later attempt.
-                let weak = with_fault(&disk, Fault::Unreadable, offsets[0]);
-                assert!(matches!(on(&weak, try_load(&weak, None)), Err(Error::Damaged(_))));
-                assert_eq!(weak.counts().changes, 0);
-                disk.flip_bit(offsets[0] + 100);
-            } else {
-                offsets.into_iter().for_each(|at| disk.add_bad_sector(at));
-            }
+            offsets.into_iter().for_each(|at| disk.add_bad_sector(at));
             on(&disk, async {
                 let store = load(&disk).await;
                 assert!(matches!(create(&store, damaged[0], 1).await, Err(Error::Exists(_))));
@@ -280,7 +265,7 @@ fn a_lost_page_costs_only_the_lvols_that_depend_on_it() {
                 for blob in store.damaged() {
                     store.delete_damaged(blob.id).await.unwrap();
                 }
-                assert!(contents(&store).await == expected, "{kind:?}, {damaged:?}");
+                assert!(contents(&store).await == expected, "{damaged:?}");
                 let free = store.info().free_clusters;
                 store.unload().await.unwrap();
                 assert_eq!(check_image(&disk.current()), Ok(()));
@@ -292,45 +277,22 @@ fn a_lost_page_costs_only_the_lvols_that_depend_on_it() {
 
 #[test]
 #[ignore = "slow simulation"]
-fn a_journaled_store_survives_damaged_masks_and_unused_pages() {
-    for is_clean in [true, false] {
-        let (intact, expected) = populated(Format::Journaled, 60, is_clean);
-        let unused = scan(&intact).geometry.page_offset(50);
-        for (sector, fault) in
-            [4096, 8192, 12288, unused].into_iter().flat_map(|at| [(at, Fault::Torn), (at, Fault::Unreadable)])
-        {
-            let disk = with_fault(&intact, fault, sector);
-            assert!(on(&disk, async { contents(&load(&disk).await).await }) == expected, "{fault:?} at byte {sector}");
-        }
-    }
-}
-
-#[test]
-#[ignore = "slow simulation"]
 fn a_salvage_opens_a_store_that_has_lost_more() {
     type Pick = fn(&Scan) -> [u64; 2];
-    let cases: [(Format, Pick, Salvage, &[&str]); 3] = [
+    let cases: [(Pick, Salvage, &[&str]); 2] = [
         (
-            Format::Spdk,
-            |scan| [scan.geometry.page_offset(blob(scan, "b").extent_pages[0]); 2],
-            Salvage::default(),
-            &["a", "s"],
-        ),
-        (
-            Format::Redundant,
             |scan| scan.directory.offsets(0, &scan.geometry).unwrap(),
             Salvage { uuid: Some(STORE), ..Salvage::default() },
             &["a", "b", "s"],
         ),
         (
-            Format::Redundant,
             |scan| scan.metadata_ranges()[2].clone().map(|range| range.start),
             Salvage { truncate_journal: true, uuid: None },
             &["a", "s"],
         ),
     ];
-    for (kind, pick, salvage, intact) in cases {
-        let (disk, expected) = populated(kind, 60, false);
+    for (pick, salvage, intact) in cases {
+        let (disk, expected) = populated(60, false);
         pick(&scan(&disk)).into_iter().for_each(|at| disk.add_bad_sector(at));
         on(&disk, async {
             let before = disk.counts().changes;
@@ -350,7 +312,7 @@ fn a_salvage_opens_a_store_that_has_lost_more() {
 fn a_directory_of_several_pages_survives_damage_and_shrinks() {
     let disk = drive(3600);
     let (small, large) = on(&disk, async {
-        let store = format(&disk, Format::Redundant, 1).await;
+        let store = format(&disk, 1).await;
         let small = populate(&store).await;
         let lvol = create(&store, "large", 2000).await.unwrap();
         scatter(&lvol, 1).await.unwrap();
@@ -381,7 +343,7 @@ fn a_directory_of_several_pages_survives_damage_and_shrinks() {
 #[test]
 #[ignore = "slow simulation"]
 fn a_failed_flush_stops_the_store_until_it_is_loaded_again() {
-    let (disk, expected) = populated(Format::Redundant, 6, true);
+    let (disk, expected) = populated(6, true);
     on(&disk, async {
         let store = load(&disk).await;
         let other = create(&store, "other", 4).await.unwrap();
@@ -400,10 +362,10 @@ fn a_failed_flush_stops_the_store_until_it_is_loaded_again() {
 
 #[test]
 #[ignore = "slow simulation"]
-fn a_redundant_store_runs_out_of_clusters_first_and_can_then_trim_and_delete() {
+fn a_store_runs_out_of_clusters_first_and_can_then_trim_and_delete() {
     let disk = drive(60);
     on(&disk, async {
-        let store = format(&disk, Format::Redundant, 10).await;
+        let store = format(&disk, 10).await;
         disk.set_size(400 * CLUSTER);
         store.grow().await.unwrap();
         let lvol = create(&store, "a", 16).await.unwrap();
@@ -421,107 +383,44 @@ fn a_redundant_store_runs_out_of_clusters_first_and_can_then_trim_and_delete() {
         }
         assert!(content(&lvol).await == expected && store.info().free_clusters > 80, "{:?}", store.info());
         lvol.unmap(CHUNK, 15 * CHUNK).await.unwrap();
-        assert!(matches!(store.convert_to_spdk(&|_| {}).await, Err(Error::NoSpace(_))));
-        assert_eq!(load(&disk).await.info().format, Format::Redundant);
-    });
-}
-
-#[test]
-#[ignore = "slow simulation"]
-fn a_journaled_store_refuses_a_snapshot_before_a_write_can_fail() {
-    let disk = drive(400);
-    on(&disk, async {
-        let store = format(&disk, Format::Journaled, 25).await;
-        let lvol = create(&store, "a", 16).await.unwrap();
-        let neighbor = create(&store, "b", 16).await.unwrap();
-        for round in 1..10 {
-            scatter(&lvol, round).await.unwrap();
-            let result = snapshot(&lvol, &format!("s{round}")).await;
-            assert_eq!(matches!(result, Err(Error::NoSpace(_))), round > 3, "{round}: {result:?}");
-        }
-        scatter(&neighbor, 1).await.unwrap();
     });
 }
 
 #[test]
 #[ignore = "slow simulation"]
 fn a_snapshot_is_deleted_without_free_metadata_pages_despite_power_losses() {
-    for kind in [Format::Spdk, Format::Journaled, Format::Redundant] {
-        let disk = drive(100);
-        let (first, expected) = on(&disk, async {
-            let store = format(&disk, kind, 50).await;
-            let lvol = create(&store, "a", 10).await.unwrap();
-            scatter(&lvol, 1).await.unwrap();
-            lvol.write(5 * CLUSTER, &[5; 2 * CLUSTER as usize]).await.unwrap();
-            let first = snapshot(&lvol, "s").await.unwrap();
-            scatter(&lvol, 2).await.unwrap();
-            lvol.unmap(5 * CLUSTER + SECTOR, 2 * CLUSTER).await.unwrap();
-            while create(&store, &format!("filler{}", store.lvols().len()), 0).await.is_ok() {}
-            store.unload().await.unwrap();
-            let store = load(&disk).await;
-            while create(&store, &format!("filler{}", store.lvols().len()), 0).await.is_ok() {}
-            (store.lvol(first.id()).unwrap(), contents(&store).await)
-        });
-        let check = async |cut: &PowerDisk| {
-            let image = cut.current().clone();
-            assert!(blobstore_format::image::Image::open(&image, Default::default()).unwrap().lost.is_empty());
-            let found = contents(&load(cut).await).await;
-            assert!(found["a"] == expected["a"] && found.get("s").is_none_or(|s| *s == expected["s"]), "{kind:?}");
-        };
-        with_cuts(&disk, first.delete(), check).unwrap();
-    }
-}
-
-#[test]
-#[ignore = "slow simulation"]
-fn an_upgrade_under_io_and_a_conversion_survive_power_losses() {
     let disk = drive(100);
-    let store = on(&disk, format(&disk, Format::Journaled, 41));
-    let expected = on(&disk, populate(&store));
-    let other = on(&disk, create(&store, "other", 4)).unwrap();
-    let check = async |cut: &PowerDisk| {
-        for _ in 0..2 {
-            let store = load(cut).await;
-            create(&store, "c", 1).await.unwrap().delete().await.unwrap();
-            let found = contents(&store).await;
-            assert!(expected.iter().all(|(name, content)| found[name] == *content));
-        }
-    };
-    let flushes = async {
-        for _ in 0..30 {
-            other.flush().await.unwrap();
-        }
-    };
-    let work = async { futures::join!(scatter(&other, 1), store.upgrade(), flushes) };
-    assert_eq!(with_cuts(&disk, work, check), (Ok(()), Ok(()), ()));
-    let store = on(&disk, load(&disk));
-    assert_eq!((store.info().format, on(&disk, contents(&store))["other"].len()), (Format::Redundant, 4));
-    // This leaves extent pages beyond the metadata region.
-    let all = on(&disk, async {
-        let late = create(&store, "late", 3).await.unwrap();
-        let filler = create(&store, "filler", 30).await.unwrap();
-        scatter(&filler, 1).await.unwrap();
-        filler.set_read_only().await.unwrap();
-        scatter(&late, 2).await.unwrap();
-        late.set_read_only().await.unwrap();
-        filler.delete().await.unwrap();
-        contents(&store).await
+    let (first, expected) = on(&disk, async {
+        let store = format(&disk, 50).await;
+        let lvol = create(&store, "a", 10).await.unwrap();
+        scatter(&lvol, 1).await.unwrap();
+        lvol.write(5 * CLUSTER, &[5; 2 * CLUSTER as usize]).await.unwrap();
+        let first = snapshot(&lvol, "s").await.unwrap();
+        scatter(&lvol, 2).await.unwrap();
+        lvol.unmap(5 * CLUSTER + SECTOR, 2 * CLUSTER).await.unwrap();
+        while create(&store, &format!("filler{}", store.lvols().len()), 0).await.is_ok() {}
+        store.unload().await.unwrap();
+        let store = load(&disk).await;
+        while create(&store, &format!("filler{}", store.lvols().len()), 0).await.is_ok() {}
+        (store.lvol(first.id()).unwrap(), contents(&store).await)
     });
-    assert!(blob(&scan(&disk), "late").extent_pages[0] >= 41);
-    with_cuts(&disk, store.convert_to_spdk(&|_| {}), check).unwrap();
-    assert_eq!(check_image(&disk.current()), Ok(()));
-    let store = on(&disk, load(&disk));
-    assert!(store.info().format == Format::Spdk && on(&disk, contents(&store)) == all);
+    let check = async |cut: &PowerDisk| {
+        let image = cut.current().clone();
+        assert!(blobstore_format::image::Image::open(&image, Default::default()).unwrap().lost.is_empty());
+        let found = contents(&load(cut).await).await;
+        assert!(found["a"] == expected["a"] && found.get("s").is_none_or(|s| *s == expected["s"]));
+    };
+    with_cuts(&disk, first.delete(), check).unwrap();
 }
 
 #[test]
 #[ignore = "slow simulation"]
 fn the_metadata_of_an_earlier_store_is_never_accepted() {
     for bug in [None, Some(Bug::StaleMetadata)] {
-        let (disk, _) = populated(Format::Redundant, 60, false);
+        let (disk, _) = populated(60, false);
         plant(bug);
         let found = on(&disk, async {
-            create(&format(&disk, Format::Redundant, 60).await, "new", 1).await.unwrap();
+            create(&format(&disk, 60).await, "new", 1).await.unwrap();
             let store = load(&disk).await;
             store.lvols().len() + store.damaged().len()
         });
@@ -536,7 +435,7 @@ fn formatting_and_recovering_eight_tebibytes_cost_little() {
     let disk = drive((8 << 40) / CLUSTER);
     disk.keep_log();
     on(&disk, async {
-        let base = FormatOptions { redundant: true, journal_pages: 4096, ..FormatOptions::new("store", STORE) };
+        let base = FormatOptions { journal_pages: 4096, ..FormatOptions::new("store", STORE) };
         let options = FormatOptions { cluster_size: 128 << 10, md_pages_per_cluster_ratio: 2, ..base };
         let store = Store::format(Rc::new(disk.clone()), Rc::new(NoHooks), options).await.unwrap();
         scatter(&create(&store, "a", 64).await.unwrap(), 8).await.unwrap();
@@ -549,23 +448,21 @@ fn formatting_and_recovering_eight_tebibytes_cost_little() {
 #[test]
 #[ignore = "slow simulation"]
 fn small_trims_add_up() {
-    for kind in [Format::Journaled, Format::Redundant] {
-        let disk = drive(100);
-        on(&disk, async {
-            let lvol = create(&format(&disk, kind, 50).await, "a", 1).await.unwrap();
-            lvol.write(0, &[1; 2 * CLUSTER as usize]).await.unwrap();
-            snapshot(&lvol, "s").await.unwrap();
-            // The first and the last cluster are stored in part, with and without data below them.
-            lvol.write(CLUSTER / 2, &[2; 3 * CLUSTER as usize]).await.unwrap();
-            let mut expected = lvol.read(0, 4 * CLUSTER as usize).await.unwrap();
-            for sector in (0..128).map(|n| n * 37 % 128) {
-                lvol.unmap(sector * SECTOR, SECTOR).await.unwrap();
-                expected[(sector * SECTOR) as usize..][..SECTOR as usize].fill(0);
-                assert!(lvol.read(0, expected.len()).await.unwrap() == expected);
-            }
-            assert_eq!(lvol.info().allocated_clusters, 0);
-        });
-    }
+    let disk = drive(100);
+    on(&disk, async {
+        let lvol = create(&format(&disk, 50).await, "a", 1).await.unwrap();
+        lvol.write(0, &[1; 2 * CLUSTER as usize]).await.unwrap();
+        snapshot(&lvol, "s").await.unwrap();
+        // The first and the last cluster are stored in part, with and without data below them.
+        lvol.write(CLUSTER / 2, &[2; 3 * CLUSTER as usize]).await.unwrap();
+        let mut expected = lvol.read(0, 4 * CLUSTER as usize).await.unwrap();
+        for sector in (0..128).map(|n| n * 37 % 128) {
+            lvol.unmap(sector * SECTOR, SECTOR).await.unwrap();
+            expected[(sector * SECTOR) as usize..][..SECTOR as usize].fill(0);
+            assert!(lvol.read(0, expected.len()).await.unwrap() == expected);
+        }
+        assert_eq!(lvol.info().allocated_clusters, 0);
+    });
 }
 
 #[test]
@@ -573,7 +470,7 @@ fn small_trims_add_up() {
 fn a_recent_write_that_recovery_cannot_read_stays_an_error() {
     let disk = drive(100);
     on(&disk, async {
-        let lvol = create(&format(&disk, Format::Redundant, 50).await, "a", 1).await.unwrap();
+        let lvol = create(&format(&disk, 50).await, "a", 1).await.unwrap();
         lvol.write(3 * CLUSTER, &[1; 1024]).await.unwrap();
         lvol.flush().await.unwrap();
         disk.add_bad_sector(u64::from(lvol.map().view().entry(3).cluster()) * CLUSTER);
@@ -587,47 +484,24 @@ fn a_recent_write_that_recovery_cannot_read_stays_an_error() {
 
 #[test]
 #[ignore = "slow simulation"]
-fn an_upgrade_rewrites_the_pages_that_were_damaged_while_the_store_was_open() {
-    let (intact, expected) = populated(Format::Journaled, 60, true);
-    let geometry = scan(&intact).geometry;
-    for (page, is_flipped) in (0..14).flat_map(|page| [(page, true), (page, false)]) {
-        let disk = copy_of(&intact, intact.current().clone());
-        on(&disk, async {
-            let store = load(&disk).await;
-            let at = geometry.page_offset(page);
-            if is_flipped {
-                disk.flip_bit(at)
-            } else {
-                disk.add_bad_sector(at)
-            }
-            store.upgrade().await.unwrap();
-            assert!(contents(&load(&disk).await).await == expected, "page {page}");
-        });
-    }
-}
-
-#[test]
-#[ignore = "slow simulation"]
 fn intermittent_read_errors_destroy_nothing() {
-    for kind in [Format::Journaled, Format::Redundant] {
-        let (disk, _) = populated(kind, 60, false);
-        let expected = on(&disk, async {
-            let store = load(&disk).await;
-            // The deletion must copy the rest of this cluster.
-            store.lvol_by_name("a").unwrap().write(CLUSTER + SECTOR, &[6; SECTOR as usize]).await.unwrap();
-            contents(&store).await
-        });
-        for percent in (5..60).rev().flat_map(|percent| [percent; 4]) {
-            disk.fail_reads(percent);
-            let loaded = on(&disk, try_load(&disk, None));
-            if let Some(snapshot) = loaded.ok().and_then(|(store, _)| store.lvol_by_name("s")) {
-                let _ = on(&disk, snapshot.delete());
-            }
+    let (disk, _) = populated(60, false);
+    let expected = on(&disk, async {
+        let store = load(&disk).await;
+        // The deletion must copy the rest of this cluster.
+        store.lvol_by_name("a").unwrap().write(CLUSTER + SECTOR, &[6; SECTOR as usize]).await.unwrap();
+        contents(&store).await
+    });
+    for percent in (5..60).rev().flat_map(|percent| [percent; 4]) {
+        disk.fail_reads(percent);
+        let loaded = on(&disk, try_load(&disk, None));
+        if let Some(snapshot) = loaded.ok().and_then(|(store, _)| store.lvol_by_name("s")) {
+            let _ = on(&disk, snapshot.delete());
         }
-        disk.fail_reads(0);
-        let found = on(&disk, async { contents(&load(&disk).await).await });
-        assert!(["a", "b"].iter().all(|name| found[*name] == expected[*name]), "{kind:?}");
     }
+    disk.fail_reads(0);
+    let found = on(&disk, async { contents(&load(&disk).await).await });
+    assert!(["a", "b"].iter().all(|name| found[*name] == expected[*name]));
 }
 
 /// In the end, the sector works again and still has its old content.
@@ -635,7 +509,7 @@ fn intermittent_read_errors_destroy_nothing() {
 #[ignore = "slow simulation"]
 fn a_metadata_sector_that_cannot_be_written_costs_nothing() {
     for (is_clean, is_readable) in [(true, true), (true, false), (false, true), (false, false)] {
-        let (intact, before) = populated(Format::Redundant, 30, is_clean);
+        let (intact, before) = populated(30, is_clean);
         let found = scan(&intact);
         let unused = found.geometry.page_offset(29);
         for sector in found.metadata_ranges().into_iter().flatten().map(|range| range.start).chain([unused]) {
@@ -664,7 +538,7 @@ fn a_metadata_sector_that_cannot_be_written_costs_nothing() {
 #[test]
 #[ignore = "slow simulation"]
 fn a_rollback_after_a_flush_without_space_keeps_one_copy_durable() {
-    let (intact, expected) = populated(Format::Redundant, 60, true);
+    let (intact, expected) = populated(60, true);
     for failing in 0..10 {
         let disk = copy_of(&intact, intact.current().clone());
         let lvol = on(&disk, load(&disk)).lvol_by_name("a").unwrap();

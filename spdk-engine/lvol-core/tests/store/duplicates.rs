@@ -18,8 +18,6 @@ const CLUSTER: u64 = BLOCK * BLOCKS_PER_CLUSTER;
 const CLUSTERS: u64 = 12;
 /// Clusters per step.
 const STEP: u64 = 2;
-/// The length of the journal that selects the redundant format.
-const REDUNDANT: u32 = 8;
 /// The byte that fills the parent, and initially the head.
 const SHARED: u8 = 1;
 
@@ -60,7 +58,7 @@ struct Scene {
 }
 
 impl Scene {
-    fn new(seed: u64, journal_pages: u32) -> Self {
+    fn new(seed: u64) -> Self {
         let disk = PowerDisk::new(PowerOptions {
             size: 2 << 20,
             block_size: BLOCK as u32,
@@ -75,8 +73,7 @@ impl Scene {
             let options = FormatOptions {
                 cluster_size: CLUSTER as u32,
                 md_pages_per_cluster_ratio: 25,
-                journal_pages,
-                redundant: journal_pages == REDUNDANT,
+                journal_pages: 8,
                 ..FormatOptions::new("lvs", Uuid::from_u128(9))
             };
             let store = Store::format(Rc::new(disk.clone()), gates.clone(), options).await.unwrap();
@@ -102,7 +99,7 @@ impl Scene {
 
     /// A head that has overwritten a few blocks in most clusters of its abandoned parent.
     fn with_abandoned_parent(seed: u64) -> Self {
-        let scene = Self::new(seed, REDUNDANT);
+        let scene = Self::new(seed);
         let setup = async {
             let parent = scene.head.snapshot("abandoned", Uuid::from_u128(3)).await.unwrap();
             for cluster in (0..CLUSTERS).filter(|cluster| cluster % 4 != 3) {
@@ -197,8 +194,8 @@ impl Scene {
 #[test]
 #[ignore = "slow simulation"]
 fn only_clusters_that_equal_the_parent_are_freed_also_in_a_snapshot() {
-    for (journal_pages, in_snapshot) in [(0, false), (0, true), (4, false), (4, true)] {
-        let scene = Scene::new(1, journal_pages);
+    for in_snapshot in [false, true] {
+        let scene = Scene::new(1);
         let test = async {
             let last = 4 * BLOCKS_PER_CLUSTER - 1;
             scene.write(last, 7, 0).await;
@@ -224,22 +221,20 @@ fn only_clusters_that_equal_the_parent_are_freed_also_in_a_snapshot() {
 #[test]
 #[ignore = "slow simulation"]
 fn no_concurrent_write_is_lost() {
-    for journal_pages in [0, 4] {
-        let mut freed = 0;
-        for seed in 0..30 {
-            let scene = Scene::new(seed, journal_pages);
-            scene.race(seed, || ());
-            freed += CLUSTERS - scene.head.info().allocated_clusters;
-        }
-        assert!(freed > 30, "only {freed} clusters were freed");
+    let mut freed = 0;
+    for seed in 0..60 {
+        let scene = Scene::new(seed);
+        scene.race(seed, || ());
+        freed += CLUSTERS - scene.head.info().allocated_clusters;
     }
+    assert!(freed > 60, "only {freed} clusters were freed");
 }
 
 #[test]
 #[ignore = "slow simulation"]
 fn a_power_cut_after_any_operation_loses_nothing_that_was_flushed() {
-    for (journal_pages, seed) in [(0, 1), (0, 2), (4, 1), (4, 2)] {
-        let scene = Scene::new(seed, journal_pages);
+    for seed in 1..=4 {
+        let scene = Scene::new(seed);
         let mut cuts = Vec::new();
         scene.race(seed, || cuts.push((scene.disk.cut(cuts.len() as u64), scene.allowed.borrow().clone())));
         cuts.into_iter().for_each(|(image, allowed)| scene.assert_recovers(image, &allowed));

@@ -1,7 +1,7 @@
 //! Verifies the crash tests: each injected bug is detected at some crash point of some operation sequence.
 
 use lvol_core::injected::{Bug, plant};
-use lvol_core::testing::crash::{Setup, journaled_setup, redundant_setup, setup};
+use lvol_core::testing::crash::{Setup, setup};
 use lvol_core::testing::program::Workload;
 use lvol_core::testing::{Kind, Op, Shape};
 
@@ -67,8 +67,8 @@ fn every_injected_bug_is_found() {
 /// A short program of writes, flushes and checkpoints. The window of a bug in a checkpoint is a single write, which
 /// samples of long programs rarely hit.
 fn writes_and_checkpoints(seed: u64) -> (Setup, Vec<Op>) {
-    let mut setup = journaled_setup(seed);
-    setup.layout.shape = Shape { ops: 120, beside: 0, clusters: 2, workload: Workload::Journaled };
+    let mut setup = setup(seed);
+    setup.layout.shape = Shape { ops: 120, beside: 0, clusters: 2, workload: Workload::Mixed };
     let (setup, long) = with_program(seed, setup);
     let mut program = vec![long[0].clone()];
     let io = long.into_iter().filter(|op| matches!(op.kind, Kind::WriteSubclusters | Kind::Flush));
@@ -89,16 +89,10 @@ fn every_injected_bug_of_the_journal_is_found() {
 
 #[test]
 #[ignore = "slow simulation"]
-fn every_injected_bug_of_the_redundant_format_is_found() {
-    let draw = |seed| {
-        let (journaled, program) = writes_and_checkpoints(seed);
-        let mut setup = redundant_setup(seed);
-        setup.layout.shape = journaled.layout.shape;
-        (setup, program)
-    };
+fn every_injected_bug_of_the_metadata_copies_is_found() {
     assert_all_found(
         &[Bug::BothCopiesAtOnce, Bug::NoSecondCopy, Bug::AtomicJournalPage, Bug::NoMetadataGrowth],
-        draw,
+        writes_and_checkpoints,
         1,
     );
 }

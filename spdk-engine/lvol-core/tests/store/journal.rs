@@ -1,4 +1,4 @@
-//! Journaled stores: what a first write, a trim and a snapshot cost, and what errors and exhaustion do.
+//! The journal: what a first write, a trim and a snapshot cost, and what errors and exhaustion do.
 //!
 //! Costs are counted in device requests, clusters and bytes of memory, never in time.
 
@@ -29,16 +29,12 @@ fn disk(clusters: u64, seed: u64) -> PowerDisk {
     })
 }
 
-/// From this length of the journal on, [`format`] creates a redundant store.
-const REDUNDANT: u32 = 32;
+/// Length of the smallest journal, in pages.
+const SMALLEST: u32 = 8;
 
 async fn format(disk: &PowerDisk, journal_pages: u32) -> Store {
-    let options = FormatOptions {
-        cluster_size: CLUSTER as u32,
-        journal_pages,
-        redundant: journal_pages >= REDUNDANT,
-        ..FormatOptions::new("store", uuid("store"))
-    };
+    let options =
+        FormatOptions { cluster_size: CLUSTER as u32, journal_pages, ..FormatOptions::new("store", uuid("store")) };
     Store::format(Rc::new(disk.clone()), Rc::new(NoHooks), options).await.unwrap()
 }
 
@@ -88,8 +84,10 @@ fn a_first_write_costs_two_device_writes() {
                 disk.keep_log();
                 lvol.write((block * BLOCK) as u64, &[2; BLOCK]).await.unwrap();
                 let log = disk.take_log();
-                let is_one_block = |op: &DiskOp| matches!(op, DiskOp::Write { bytes, .. } if bytes.len() == BLOCK);
-                assert!(log.len() == 2 && log.iter().all(is_one_block), "{lvol:?}: {} requests", log.len());
+                let mut lengths: Vec<_> = log.iter().map(|op| op.changes().map(|(_, len)| len as usize)).collect();
+                lengths.sort_unstable();
+                // One write holds both copies of the journal's page.
+                assert_eq!(lengths, [Some(BLOCK), Some(2 * BLOCK)], "{lvol:?}");
             }
             assert_eq!(used_clusters(&store), used + 1);
             let found = lvol.read(4 * BLOCK as u64, 5 * BLOCK).await.unwrap();
@@ -161,7 +159,7 @@ fn a_record_never_exposes_a_subcluster_whose_data_is_pending_or_has_failed() {
     const BLOCKS: [usize; 6] = [0, 1, 2, 33, 34, 35];
     for seed in 0..100 {
         let disk = disk(20, seed);
-        let store = on(&disk, format(&disk, if seed < 75 { 4 } else { REDUNDANT }));
+        let store = on(&disk, format(&disk, if seed < 75 { SMALLEST } else { 32 }));
         let (lvol, _) = on(&disk, filled_with_snapshot(&store, 2));
         let flushed = Cell::new(0_u64);
         let write = async |block: usize| {
@@ -201,7 +199,7 @@ fn a_record_never_exposes_a_subcluster_whose_data_is_pending_or_has_failed() {
 fn repeated_snapshots_and_trims_take_no_clusters() {
     let disk = disk(100, 1);
     on(&disk, async {
-        let store = format(&disk, 4).await;
+        let store = format(&disk, SMALLEST).await;
         let (lvol, first) = filled_with_snapshot(&store, 8).await;
         for round in 0..10 {
             // The range starts and ends within a cluster, and grows in every round.
@@ -223,7 +221,7 @@ fn the_memory_of_sparse_snapshots_is_bounded() {
     const CLUSTERS: u64 = (1 << 40) / CLUSTER;
     let disk = disk(4096, 1);
     let live = on(&disk, async {
-        let store = format(&disk, REDUNDANT).await;
+        let store = format(&disk, 32).await;
         let lvol = create(&store, "a", CLUSTERS).await.unwrap();
         for round in 0..SNAPSHOTS {
             for n in 0..WRITES {
@@ -247,7 +245,7 @@ fn the_memory_of_sparse_snapshots_is_bounded() {
 fn the_parent_is_removed_only_after_concurrent_writes_are_recorded() {
     for seed in 0..12 {
         let disk = disk(40, seed);
-        let (lvol, _) = on(&disk, async { filled_with_snapshot(&format(&disk, 4).await, 1).await });
+        let (lvol, _) = on(&disk, async { filled_with_snapshot(&format(&disk, SMALLEST).await, 1).await });
         let data = vec![2; CLUSTER as usize];
         let work = async { futures::join!(lvol.write(0, &data), lvol.flatten(CopyPart { first: 0, most: 1 })) };
         let mut cuts = seed * 1000;
@@ -267,19 +265,19 @@ fn the_parent_is_removed_only_after_concurrent_writes_are_recorded() {
 fn a_flattened_lvol_survives_a_power_loss() {
     let disk = disk(40, 1);
     on(&disk, async {
-        let (lvol, _) = filled_with_snapshot(&format(&disk, 4).await, 2).await;
+        let (lvol, _) = filled_with_snapshot(&format(&disk, SMALLEST).await, 2).await;
         lvol.flatten(lvol_core::CopyPart { first: 0, most: u64::MAX }).await.unwrap();
     });
     assert!(after_power_loss(&disk, 1, BLOCK) == [1; BLOCK]);
 }
 
-/// The journal holds 378 records, so it fills up and wraps, and writes wait for checkpoints.
+/// The journal holds 336 records, so it fills up and wraps, and writes wait for checkpoints.
 #[test]
 #[ignore = "slow simulation"]
 fn flushed_writes_survive_while_an_unmaintained_journal_wraps() {
     const BLOCKS: usize = 640;
     let disk = disk(40, 1);
-    let lvol = on(&disk, async { create(&format(&disk, 4).await, "a", BLOCKS as u64 / 32).await.unwrap() });
+    let lvol = on(&disk, async { create(&format(&disk, SMALLEST).await, "a", BLOCKS as u64 / 32).await.unwrap() });
     let flushed = Cell::new(0);
     let work = async {
         for first in (0..BLOCKS).step_by(40) {
@@ -305,7 +303,7 @@ fn flushed_writes_survive_while_an_unmaintained_journal_wraps() {
 #[test]
 #[ignore = "slow simulation"]
 fn a_recovery_makes_what_it_has_read_durable() {
-    for journal_pages in [0, 4, REDUNDANT] {
+    for journal_pages in [SMALLEST, 32] {
         let disk = disk(40, 1);
         on(&disk, async {
             let lvol = create(&format(&disk, journal_pages).await, "a", 2).await.unwrap();
@@ -318,28 +316,25 @@ fn a_recovery_makes_what_it_has_read_durable() {
 
 #[test]
 #[ignore = "slow simulation"]
-fn a_store_without_free_metadata_pages_recovers_and_frees_space() {
+fn a_store_without_space_for_metadata_recovers_and_frees_space() {
     let disk = disk(40, 1);
     on(&disk, async {
-        let store = format(&disk, 4).await;
+        let store = format(&disk, SMALLEST).await;
         let lvol = create(&store, "a", 64 * 512).await.unwrap();
-        for n in 0..12 {
-            create(&store, &format!("other{n}"), 1).await.unwrap();
+        for cluster in [0, 1, 512] {
+            lvol.write(cluster * CLUSTER, &[1; BLOCK]).await.unwrap();
         }
-        let mut written = 0;
-        while lvol.write(written * 512 * CLUSTER, &[1; BLOCK]).await.is_ok() {
-            written += 1;
-        }
-        assert!(written > 0 && store.info().free_clusters > 0, "{written} writes, {:?}", store.info());
-        assert_eq!(used_clusters(&store), written);
-        lvol.write(CLUSTER, &[2; BLOCK]).await.unwrap();
+        while create(&store, &format!("other{}", store.lvols().len()), 1).await.is_ok() {}
+        lvol.write(CLUSTER + BLOCK as u64, &[2; BLOCK]).await.unwrap();
         let store = load(&disk).await;
         let lvol = store.lvol_by_name("a").unwrap();
-        assert_eq!(lvol.info().allocated_clusters, written + 1);
+        assert_eq!(lvol.info().allocated_clusters, 3);
         lvol.unmap(0, 512 * CLUSTER).await.unwrap();
-        assert_eq!(used_clusters(&store), written - 1);
-        lvol.delete().await.unwrap();
-        assert_eq!(used_clusters(&store), 0);
+        assert_eq!(lvol.info().allocated_clusters, 1);
+        for lvol in store.lvols() {
+            lvol.delete().await.unwrap();
+        }
+        assert!(store.info().free_clusters > store.info().total_data_clusters / 2, "{:?}", store.info());
     });
 }
 
@@ -348,7 +343,7 @@ fn a_store_without_free_metadata_pages_recovers_and_frees_space() {
 fn a_full_store_trims_and_deletes_snapshots() {
     let disk = disk(20, 1);
     on(&disk, async {
-        let store = format(&disk, 4).await;
+        let store = format(&disk, SMALLEST).await;
         let clusters = store.info().free_clusters - 2;
         let (lvol, snapshot) = filled_with_snapshot(&store, clusters).await;
         lvol.write(0, &[2; BLOCK]).await.unwrap();
@@ -404,8 +399,8 @@ async fn change_everything(store: &Store) -> Vec<u8> {
 #[test]
 #[ignore = "slow simulation"]
 fn a_failed_device_request_loses_no_data_and_no_space() {
-    fail_each_request(4);
-    fail_each_request(REDUNDANT);
+    fail_each_request(SMALLEST);
+    fail_each_request(32);
 }
 
 fn fail_each_request(journal_pages: u32) {

@@ -1,7 +1,7 @@
 //! The store as a whole, on disks whose power can be cut.
 //!
 //! By default a share of it runs, in less than a minute; `LVOL_TESTS=full` runs all of it.
-//! `LVOL_SEEDS=17` or `LVOL_SEEDS=0..100` chooses the programs. The seeds take turns among the three formats.
+//! `LVOL_SEEDS=17` or `LVOL_SEEDS=0..100` chooses the programs.
 #![allow(clippy::unwrap_used)]
 
 mod checksums;

@@ -43,7 +43,7 @@ impl Reported {
     /// records. The number of free pages is therefore comparable only if the journal was empty.
     fn compare(&self, after: &Self, is_journal_empty: bool) -> Result<(), String> {
         let mut store = self.store.clone();
-        if store.journaled && !is_journal_empty {
+        if !is_journal_empty {
             store.free_md_pages = after.store.free_md_pages;
         }
         if store != after.store {

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use blobstore_format::check::{Finding, Kind, Severity};
-use lvol_core::testing::crash::{Setup, journaled_setup, redundant_setup, setup};
+use lvol_core::testing::crash::{Setup, setup};
 use lvol_core::testing::program::{self, shrink};
 use lvol_core::testing::{Exec, Image, Op, PowerDisk};
 use lvol_core::{LoadOptions, NoHooks, Store};
@@ -34,9 +34,9 @@ pub fn check_image(image: &Image) -> Result<(), String> {
     if wrong.is_empty() { Ok(()) } else { Err(wrong.join("; ")) }
 }
 
-/// The setup and the program of a seed. The seeds take turns among the three formats.
+/// The setup and the program of a seed.
 pub fn drawn(seed: u64) -> (Setup, Vec<Op>) {
-    with_program(seed, [setup, journaled_setup, redundant_setup][(seed % 3) as usize](seed))
+    with_program(seed, setup(seed))
 }
 
 /// Adds the program of a seed to its setup.

@@ -1,14 +1,13 @@
 //! Per-core I/O channel of a logical volume.
 //!
 //! *Flow.* [`Inner::submit`] looks up the clusters in the shared map. An I/O that is contiguous on disk is forwarded
-//! with a translated LBA, without an allocation or a message. Other I/O is split (`split.rs`). Writes to unallocated
-//! clusters and operations that release clusters need a request to the lvstore's owner core (`requests.rs`), after
-//! which a write restarts from the lookup. In a journaled lvstore, the owner core performs such a write itself.
+//! with a translated LBA, without an allocation or a message. Other I/O is split (`split.rs`). First writes to
+//! subclusters and operations that release clusters are performed by the lvstore's owner core (`requests.rs`).
 //!
 //! *Invariants.* All in-flight disk I/O is tracked in the lvstore's
 //! [`InFlightCounter`](super::inflight::InFlightCounter) and in this channel, so that the lvstore can wait for it. A
 //! stopped channel queues new I/O and submits nothing. An I/O that waits for the owner core is not in flight on the
-//! disk: it does not delay a stop, and its lookup is repeated when the response arrives.
+//! disk, so it does not delay a stop.
 //!
 //! *Failures.* Disk statuses pass through [`Disk`]. A write fails with Capacity Exceeded if no cluster can be
 //! allocated, and with Namespace is Write Protected if the volume is read-only. A read of a lost block fails
@@ -57,7 +56,7 @@ impl LvolChannel {
             id: cores.next_channel(),
             volume: Arc::clone(volume),
             disk: Arc::clone(&volume.store.disk),
-            clusters: Clusters::new(volume.store.cluster_blocks, volume.store.journaled),
+            clusters: Clusters::new(volume.store.cluster_blocks),
             view: RefCell::new(volume.map.view()),
             running: RefCell::default(),
             splits: RefCell::default(),
@@ -128,13 +127,13 @@ impl Drop for LvolChannel {
 pub struct Clusters {
     pub blocks: u64,
     shift: Option<u32>,
-    /// Blocks per subcluster. Without a journal, the first subcluster stands for the whole cluster.
+    /// Blocks per subcluster.
     subcluster_blocks: u64,
 }
 
 impl Clusters {
-    fn new(blocks: u64, journaled: bool) -> Self {
-        let subcluster_blocks = if journaled { blocks / u64::from(SUBCLUSTERS) } else { blocks };
+    fn new(blocks: u64) -> Self {
+        let subcluster_blocks = blocks / u64::from(SUBCLUSTERS);
         Self { blocks, shift: blocks.is_power_of_two().then(|| blocks.trailing_zeros()), subcluster_blocks }
     }
 
@@ -215,10 +214,8 @@ impl Inner {
                 core.complete(io, Status::NAMESPACE_WRITE_PROTECTED.with_dnr());
             }
             IoOp::Write { .. } if self.is_marked(&io) => self.request_write(core, io),
-            IoOp::Unmap | IoOp::WriteZeroes if self.is_marked(&io) => self.delegate(core, io),
-            IoOp::WriteUncorrectable => self.delegate(core, io),
             IoOp::Write { .. } => self.write(core, io),
-            IoOp::Unmap | IoOp::WriteZeroes => self.clear(core, io),
+            IoOp::Unmap | IoOp::WriteZeroes | IoOp::WriteUncorrectable => self.delegate(core, io),
             IoOp::Flush if self.is_checked() && self.volume.store.checksums.has_unwritten() => self.delegate(core, io),
             IoOp::Flush => self.flush(core, io),
             IoOp::ComputeChecksums { .. } if self.is_checked() && self.volume.map.verifies_checksums() => {
@@ -286,32 +283,7 @@ impl Inner {
         if last >= self.view.borrow_mut().clusters() {
             return core.complete(io, Status::LBA_OUT_OF_RANGE);
         }
-        if self.volume.store.journaled {
-            self.request_write(core, io)
-        } else {
-            self.request_clusters(core, first, last, io)
-        }
-    }
-
-    /// Whether the volume owns all clusters from `first` to `last`.
-    pub(super) fn owns(&self, first: u64, last: u64) -> bool {
-        let mut view = self.view.borrow_mut();
-        (first..=last).all(|cluster| view.plain(cluster).is_some())
-    }
-
-    /// Handles unmap and write-zeroes. Part of a single owned cluster is zeroed directly on disk in SPDK's format. Any
-    /// other range may change the map, so it goes to the owner core.
-    fn clear(self: &Rc<Self>, core: &Core, mut io: Io) {
-        let (cluster, within) = self.clusters.locate(io.lba);
-        let is_part = io.blocks < self.clusters.blocks && within + io.blocks <= self.clusters.blocks;
-        let own = if is_part && !self.volume.store.journaled { self.view.borrow_mut().plain(cluster) } else { None };
-        match own {
-            Some(at) => {
-                io.op = IoOp::WriteZeroes;
-                self.pass(core, io, self.block_of(at) + within);
-            }
-            None => self.delegate(core, io),
-        }
+        self.request_write(core, io);
     }
 
     fn flush(self: &Rc<Self>, core: &Core, io: Io) {
@@ -371,11 +343,6 @@ impl Inner {
             self.submit(core, io);
         }
         self.unregister_if_idle(core);
-    }
-
-    /// Whether the channel is stopped.
-    pub(super) fn is_stopped(&self) -> bool {
-        self.stopped.get()
     }
 
     /// Unregisters the channel if it is closed and idle. Called after completions.

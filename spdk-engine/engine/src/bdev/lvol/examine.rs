@@ -1,7 +1,7 @@
 //! Examines new bdevs for lvstores and loads them.
 //!
-//! *Failures.* A bdev without an lvstore is ignored silently. A bdev with a corrupt or foreign lvstore is left
-//! unchanged, and the reason is logged. Probing an unresponsive bdev times out after [`PROBE_NS`].
+//! *Failures.* A bdev without an lvstore is ignored silently. A bdev with a corrupt lvstore, or one in another format,
+//! is left unchanged, and the reason is logged. Probing an unresponsive bdev times out after [`PROBE_NS`].
 
 use std::sync::Arc;
 

@@ -318,7 +318,6 @@ impl Owned {
             OwnerOp::Checksums { offset, len, mode } => {
                 Box::pin(lvol.compute_checksums(*offset..offset + len, *mode == Mode::Replace)).await
             }
-            OwnerOp::Clusters { first, last } => Box::pin(lvol.ensure_allocated(*first..last + 1)).await,
             OwnerOp::Zeroes { offset, len } => Box::pin(lvol.write_zeroes(*offset, *len)).await,
             OwnerOp::Uncorrectable { offset, len } => Box::pin(lvol.write_uncorrectable(*offset, *len)).await,
             OwnerOp::Unmapped { offset, len } => Box::pin(lvol.unmap(*offset, *len)).await,
@@ -340,7 +339,6 @@ impl Owned {
                 let has_lost_path = self.device.path_errors.get() != path_errors;
                 if has_lost_path { Status::INTERNAL_PATH_ERROR } else { Status::UNRECOVERED_READ_ERROR }
             }
-            Err(Error::Unreadable(_)) if matches!(want, OwnerOp::Clusters { .. }) => Status::UNRECOVERED_READ_ERROR,
             Err(error) => {
                 self.propagate_failure();
                 tracing::debug!(store = self.shared.id.0, blob = ?lvol.id(), %error, "volume request failed");
@@ -456,7 +454,7 @@ pub fn serve(core: &Core, key: LvolKey, asks: Vec<OwnerRequest>) {
             owned.serving.end(key.blob);
             answer(&core_in_task, from, status, read);
             maintain_checksums(&core_in_task, &owned.shared);
-            if changes_map && owned.shared.journaled && !owned.will_settle.replace(true) {
+            if changes_map && !owned.will_settle.replace(true) {
                 core_in_task.spawn(settle_later(core_in_task.clone(), key.store));
             }
             if flushes && owned.will_settle.get() && !owned.will_record_flush.replace(true) {

@@ -1,14 +1,11 @@
-//! Requests from a channel to the lvstore's owner core, to allocate clusters for writes or to release clusters.
+//! Requests from a channel to the lvstore's owner core, which performs the I/O that changes a map or needs metadata.
 //!
 //! *Flow.* Requests from one poll iteration are sent in one message, and the lvstore batches concurrent requests into
-//! shared metadata writes. Each request gets its own response. Writes that need the same clusters share one request.
-//! In a journaled lvstore, the owner core performs such a write itself, from a copy of its data.
+//! shared metadata writes. Each request gets its own response. The owner core performs a write from a copy of its data.
 //!
-//! *Invariants.* An I/O that waits for a response is not in flight on a disk. After an allocation, a write restarts from
-//! the map lookup, so changes made in the meantime do not matter.
+//! *Invariants.* An I/O that waits for a response is not in flight on the channel's disk.
 
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
 use std::rc::Rc;
 
 use nvme_wire::Status;
@@ -27,8 +24,6 @@ use crate::reactor::{Core, CoreId};
 pub enum OwnerOp {
     /// Write data at a byte offset, and make it durable if `fua` is set.
     Write { offset: u64, data: Payload, fua: bool },
-    /// Allocate the clusters from `first` to `last`, inclusive, for the volume.
-    Clusters { first: u64, last: u64 },
     /// Read and verify a byte range.
     Read { offset: u64, len: u64 },
     /// Make all completed writes and their checksums durable.
@@ -71,22 +66,11 @@ pub struct Requester {
     slot: usize,
 }
 
-/// State kept while a request is outstanding.
-enum PendingRequest {
-    Clusters {
-        first: u64,
-        last: u64,
-    },
-    /// The owner core performs the whole I/O.
-    Delegated(Io),
-}
-
 /// Outstanding requests of one channel.
 #[derive(Default)]
 pub struct OwnerRequests {
-    asked: RefCell<Slab<PendingRequest>>,
-    /// Waiting writes, by the cluster range that they need.
-    writes: RefCell<HashMap<(u64, u64), Vec<Io>>>,
+    /// The I/Os that the owner core is performing.
+    asked: RefCell<Slab<Io>>,
     unsent: RefCell<Vec<OwnerRequest>>,
     will_send: Cell<bool>,
 }
@@ -99,24 +83,13 @@ impl OwnerRequests {
 }
 
 impl Inner {
-    /// Requests clusters. `io` is resubmitted once they are allocated.
-    pub(super) fn request_clusters(self: &Rc<Self>, core: &Core, first: u64, last: u64, io: Io) {
-        let mut writes = self.asks.writes.borrow_mut();
-        let waiting = writes.entry((first, last)).or_default();
-        waiting.push(io);
-        if waiting.len() == 1 {
-            drop(writes);
-            self.ask(core, PendingRequest::Clusters { first, last }, OwnerOp::Clusters { first, last });
-        }
-    }
-
     /// Has the owner core perform a write.
     pub(super) fn request_write(self: &Rc<Self>, core: &Core, io: Io) {
         let block_size = u64::from(self.volume.store.block_size);
         let len = (io.blocks * block_size) as usize;
         let data = Payload::new(core.pool(), &io.bufs, len);
         let want = OwnerOp::Write { offset: io.lba * block_size, data, fua: io.op == IoOp::Write { fua: true } };
-        self.ask(core, PendingRequest::Delegated(io), want);
+        self.ask(core, io, want);
     }
 
     /// Has the owner core perform any I/O other than a write.
@@ -132,11 +105,11 @@ impl Inner {
             IoOp::WriteUncorrectable => OwnerOp::Uncorrectable { offset, len },
             _ => OwnerOp::Zeroes { offset, len },
         };
-        self.ask(core, PendingRequest::Delegated(io), want);
+        self.ask(core, io, want);
     }
 
-    fn ask(self: &Rc<Self>, core: &Core, asked: PendingRequest, want: OwnerOp) {
-        let slot = self.asks.asked.borrow_mut().insert(asked);
+    fn ask(self: &Rc<Self>, core: &Core, io: Io, want: OwnerOp) {
+        let slot = self.asks.asked.borrow_mut().insert(io);
         let ask = OwnerRequest { from: Requester { core: core.id(), channel: self.id, slot }, want };
         self.asks.unsent.borrow_mut().push(ask);
         if !self.asks.will_send.replace(true) {
@@ -163,35 +136,14 @@ impl Inner {
     fn on_response(self: &Rc<Self>, core: &Core, slot: usize, status: IoStatus, data: &[u8]) {
         let status = self.disk.unless_failed(status);
         let asked = self.asks.asked.borrow_mut().try_remove(slot);
-        match asked {
-            Some(PendingRequest::Clusters { first, last }) => {
-                let ios = self.asks.writes.borrow_mut().remove(&(first, last)).unwrap_or_default();
-                for io in ios {
-                    self.write_again(core, first, last, io, status);
-                }
+        if let Some(io) = asked {
+            let mut rest = data;
+            for buf in io.bufs.iter().filter(|_| !data.is_empty()) {
+                buf.copy_from(rest.split_off(..buf.len().min(rest.len())).unwrap_or_default(), 0);
             }
-            Some(PendingRequest::Delegated(io)) => {
-                let mut rest = data;
-                for buf in io.bufs.iter().filter(|_| !data.is_empty()) {
-                    buf.copy_from(rest.split_off(..buf.len().min(rest.len())).unwrap_or_default(), 0);
-                }
-                core.complete(io, status);
-            }
-            None => {}
+            core.complete(io, status);
         }
         self.unregister_if_idle(core);
-    }
-
-    fn write_again(self: &Rc<Self>, core: &Core, first: u64, last: u64, io: Io, status: IoStatus) {
-        // Some clusters may have been allocated even though the request ran out of space.
-        if status.is_success() || self.is_stopped() || self.owns(first, last) {
-            return self.submit(core, io);
-        }
-        // Copy-on-write has met a bad sector, which the data of this write may replace.
-        if status.is(Status::UNRECOVERED_READ_ERROR) {
-            return self.request_write(core, io);
-        }
-        core.complete(io, status);
     }
 }
 

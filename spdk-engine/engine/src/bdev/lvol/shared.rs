@@ -50,8 +50,6 @@ pub struct StoreShared {
     pub block_size: u32,
     /// Blocks per cluster.
     pub cluster_blocks: u64,
-    /// Whether the lvstore has subclusters and a journal.
-    pub journaled: bool,
     /// Whether the base bdev has a volatile write cache.
     pub write_cache: bool,
     pub durability: Durability,
@@ -73,7 +71,6 @@ impl StoreShared {
             disk,
             block_size: info.io_unit_size,
             cluster_blocks: u64::from(info.cluster_size / info.io_unit_size),
-            journaled: info.journaled,
             write_cache,
             durability: Durability::default(),
             lost: store.lost_blocks(),
@@ -196,10 +193,9 @@ impl Bdev for LvolBdev {
                 write: writable,
                 unmap: writable,
                 write_zeroes: writable,
-                // The format can change while channels are open, so an older format rejects each command instead.
                 write_uncorrectable: writable,
                 // Unlike SPDK, pass flushes on, because data, metadata and checksums may be volatile.
-                flush: base.io_types.flush || self.volume.store.journaled,
+                flush: true,
                 reset: true,
                 seek_hole: true,
                 seek_data: true,

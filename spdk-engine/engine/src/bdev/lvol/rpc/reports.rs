@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use engine_rpc::lvol::{Activity, DamagedLvol, GetActivity, GetSpace, LvstoreName, Space};
-use lvol_core::{DamagedBlob, Format, StoreInfo};
+use lvol_core::{DamagedBlob, StoreInfo};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -68,14 +68,8 @@ fn store_object(store: &LvolStore, info: &StoreInfo, damaged: Vec<DamagedBlob>) 
         "total_data_clusters": info.total_data_clusters, "free_clusters": info.free_clusters,
         "block_size": info.io_unit_size, "cluster_size": info.cluster_size,
         "max_growable_size": info.max_growable_size });
-    // The object of an lvstore in SPDK's format has only SPDK's members.
-    match info.format {
-        Format::Spdk => {}
-        Format::Journaled => {
-            object["addax_md_pages"] = json!({ "total": info.total_md_pages, "free": info.free_md_pages });
-        }
-        Format::Redundant => object["addax_redundant"] = json!(true),
-    }
+    // A data plane of version 0.2 also opens other formats, so agents rely on this member.
+    object["addax_redundant"] = json!(true);
     if store.shared.checksums.is_active() {
         object["addax_checksums"] = json!(true);
         object["addax_checksum_mismatches"] = json!(store.shared.checksums.mismatches());

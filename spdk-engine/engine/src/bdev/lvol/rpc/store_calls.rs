@@ -1,6 +1,7 @@
-//! RPC methods that create, grow and upgrade lvstores, and that delete their damaged lvols.
+//! RPC methods that create and grow lvstores, and that delete their damaged lvols.
 
 use engine_rpc::lvol::{DeleteDamaged, LvstoreName, Operation};
+use lvol_core::entry::SUBCLUSTERS;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -16,13 +17,14 @@ use crate::rpc::{Methods, RpcError, RpcResult, When};
 const CLUSTER_BYTES: u32 = 4 << 20;
 /// Default number of metadata pages per cluster, in percent.
 const MD_RATIO: u32 = 100;
+/// Default length of the journal in metadata pages.
+const JOURNAL_PAGES: u32 = 16;
 
 /// Registers the RPC methods.
 pub fn register(m: &mut Methods) {
     m.add("bdev_lvol_create_lvstore", When::Runtime, |app, p| async move { create(&app, p).await });
     m.add("bdev_lvol_grow_lvstore", When::Runtime, |app, p| async move { grow(&app, p, false).await });
     m.add("addax_lvol_grow_lvstore_to_limit", When::Runtime, |app, p| async move { grow(&app, p, true).await });
-    m.add("addax_lvol_upgrade_lvstore", When::Runtime, |app, p| async move { upgrade(&app, p).await });
     m.add("addax_lvol_delete_damaged", When::Runtime, |app, p| async move { delete_damaged(&app, p).await });
 }
 
@@ -42,12 +44,11 @@ struct Create {
     /// Size in bytes to which the lvstore must be able to grow.
     #[serde(default)]
     addax_max_size: u64,
-    /// Length of the journal in metadata pages, for an lvstore with subclusters. With 0, the lvstore has SPDK's format.
+    /// Length of the journal in metadata pages.
     #[serde(default)]
     addax_journal_pages: u32,
-    /// Selects the redundant format.
-    #[serde(default)]
-    addax_redundant: bool,
+    /// Must not be false. Agents set it, because a data plane of version 0.2 would otherwise create another format.
+    addax_redundant: Option<bool>,
 }
 
 fn or_default(value: u32, default: u32) -> u32 {
@@ -56,6 +57,10 @@ fn or_default(value: u32, default: u32) -> u32 {
 
 async fn create(app: &App, params: Option<Value>) -> RpcResult {
     let request: Create = decode(params, decode_failed)?;
+    if request.addax_redundant == Some(false) {
+        let message = "addax_redundant is false, but only the redundant format is supported; omit the parameter";
+        return Err(RpcError::new(-i64::from(libc::EINVAL), message));
+    }
     let page = request.md_page_size;
     check_name(&request.lvs_name).map_err(RpcError::errno)?;
     if page != 0 && !(page.is_power_of_two() && (4096..=65536).contains(&page)) {
@@ -67,8 +72,11 @@ async fn create(app: &App, params: Option<Value>) -> RpcResult {
         return Err(RpcError::errno(libc::EPERM));
     }
     let cluster_size = or_default(request.cluster_sz, CLUSTER_BYTES);
-    if cluster_size < info.block_size || !cluster_size.is_multiple_of(info.block_size) {
-        return Err(RpcError::errno(libc::EINVAL));
+    let unit = info.block_size.saturating_mul(SUBCLUSTERS);
+    if !cluster_size.is_multiple_of(unit) {
+        let message =
+            format!("Invalid argument: cluster_sz is {cluster_size}; it must be a multiple of {unit} on this bdev");
+        return Err(RpcError::new(-i64::from(libc::EINVAL), message));
     }
     let lvols = Lvols::of(app);
     let _reserved = lvols.reserve(&request.lvs_name).map_err(|e| RpcError::errno(e.errno()))?;
@@ -80,8 +88,7 @@ async fn create(app: &App, params: Option<Value>) -> RpcResult {
         md_pages_per_cluster_ratio: or_default(request.num_md_pages_per_cluster_ratio, MD_RATIO),
         md_page_size: page,
         max_size: request.addax_max_size,
-        journal_pages: request.addax_journal_pages,
-        redundant: request.addax_redundant,
+        journal_pages: or_default(request.addax_journal_pages, JOURNAL_PAGES),
     };
     match lvols.open(&entry, Open::Format(options)).await {
         Ok(store) => Ok(json!(store.shared.uuid.to_string())),
@@ -102,19 +109,6 @@ async fn grow(app: &App, params: Option<Value>, to_limit: bool) -> RpcResult {
         if to_limit { owned.store.grow_to_limit().await } else { owned.store.grow().await }
     });
     grown.await.map_err(|e| if to_limit { failed_with_errno(&e) } else { failed(&e) })?;
-    Ok(json!(true))
-}
-
-async fn upgrade(app: &App, params: Option<Value>) -> RpcResult {
-    let request: LvstoreName = decode(params, decode_failed)?;
-    let lvols = Lvols::of(app);
-    let store = find_store(&lvols, request.uuid.as_deref(), request.lvs_name.as_deref())?;
-    let _running = store.begin(Operation::Upgrading);
-    let upgraded = lvols.on_owner(&store, |_, owned| async move {
-        let _change = owned.shared.durability.change();
-        owned.store.upgrade().await
-    });
-    upgraded.await.map_err(|error| RpcError::new(-i64::from(error.errno()), error.to_string()))?;
     Ok(json!(true))
 }
 

@@ -22,6 +22,8 @@ fn lvstores_are_created_and_listed() {
         e.refused(method, create("M0", "", json!({})), -22, "Invalid argument").await;
         e.refused(method, create("M0", &"n".repeat(64), json!({})), -22, "Invalid argument").await;
         e.refused(method, create("M0", "a", json!({ "cluster_sz": 100 })), -22, "Invalid argument").await;
+        e.refused(method, create("M0", "a", json!({ "addax_redundant": false })), -22, "only the redundant format")
+            .await;
         e.refused(method, create("M0", "a", json!({ "md_page_size": 5000 })), -22, "Invalid argument").await;
         e.refused(method, create("M0", "a", json!({ "colour": 1 })), -32603, "spdk_json_decode_object failed").await;
         e.refused(method, create("M0", "a", json!({ "clear_method": "burn" })), -32603, "spdk_json_decode").await;
@@ -46,7 +48,8 @@ fn lvstores_are_created_and_listed() {
                 "free_clusters",
                 "block_size",
                 "cluster_size",
-                "max_growable_size"
+                "max_growable_size",
+                "addax_redundant"
             ]
         );
         assert_eq!((&stores[0]["name"], &stores[0]["base_bdev"]), (&json!("a"), &json!("M0")));

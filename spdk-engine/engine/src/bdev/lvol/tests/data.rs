@@ -7,7 +7,7 @@ use super::*;
 
 #[test]
 fn a_thin_volume_takes_clusters_as_it_is_written() {
-    in_both_formats(|e| async move {
+    engine(|e| async move {
         e.store(16).await;
         e.create("v", 4, true).await;
         assert_eq!(e.read(DATA[0], "v", 0, 3 * CLUSTER).await, vec![0; 3 * CLUSTER]);
@@ -31,7 +31,7 @@ fn a_thin_volume_takes_clusters_as_it_is_written() {
 
 #[test]
 fn a_thick_volume_has_its_clusters_and_reads_as_zeroes() {
-    in_both_formats(|e| async move {
+    engine(|e| async move {
         e.store(16).await;
         e.create("v", 4, false).await;
         assert_eq!(e.lvol("v").await["num_allocated_clusters"], 64);
@@ -47,7 +47,7 @@ fn a_thick_volume_has_its_clusters_and_reads_as_zeroes() {
 
 #[test]
 fn snapshots_and_clones_keep_what_they_show() {
-    in_both_formats(|e| async move {
+    engine(|e| async move {
         e.store(32).await;
         e.create("v", 4, true).await;
         let one = pattern(1, MIB);
@@ -90,7 +90,7 @@ fn snapshots_and_clones_keep_what_they_show() {
 
 #[test]
 fn unmapped_and_zeroed_ranges_read_as_zeroes_and_give_clusters_back() {
-    in_both_formats(|e| async move {
+    engine(|e| async move {
         e.store(16).await;
         e.create("v", 2, true).await;
         for op in [IoOp::Unmap, IoOp::WriteZeroes] {
@@ -117,7 +117,7 @@ fn unmapped_and_zeroed_ranges_read_as_zeroes_and_give_clusters_back() {
 
 #[test]
 fn unmapping_a_clone_hides_its_parent() {
-    in_both_formats(|e| async move {
+    engine(|e| async move {
         e.store(16).await;
         e.create("v", 1, true).await;
         let bytes = pattern(6, MIB);
@@ -133,7 +133,7 @@ fn unmapping_a_clone_hides_its_parent() {
 
 #[test]
 fn full_lvstore_reports_no_space_and_recovers_when_space_is_freed() {
-    in_both_formats(|e| async move {
+    engine(|e| async move {
         e.store(8).await;
         e.create("full", 64, true).await;
         e.create("other", 1, true).await;
@@ -159,7 +159,7 @@ fn full_lvstore_reports_no_space_and_recovers_when_space_is_freed() {
 
 #[test]
 fn forced_unit_access_and_flush_are_served() {
-    in_both_formats(|e| async move {
+    engine(|e| async move {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("disk");
         std::fs::File::create(&path).unwrap().set_len(16 << 20).unwrap();

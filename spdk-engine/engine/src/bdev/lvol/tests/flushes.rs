@@ -41,7 +41,7 @@ async fn read_error(e: &Engine) -> Option<IoStatus> {
 
 #[test]
 fn rule_35_any_failed_flush_fails_the_lvstore_until_it_is_loaded_again() {
-    in_both_formats(|e| async move {
+    engine(|e| async move {
         let file = populate(&e).await;
         let cache = tempfile::NamedTempFile::new().unwrap();
         e.ok("addax_lvol_watch_disk", json!({ "bdev_name": "EE_F", "cache_file": cache.path() })).await;

@@ -126,7 +126,8 @@ fn a_store_grows_with_its_device() {
         std::fs::remove_file(&path).unwrap();
         e.ok("bdev_uring_rescan", json!({ "name": "F" })).await;
         e.ok("addax_lvol_grow_lvstore_to_limit", json!({ "lvs_name": "lvs" })).await;
-        assert_eq!(e.lvstore().await["total_data_clusters"].as_u64().unwrap(), before + 32_728 - 256);
+        // The clusters that are reserved for metadata grow from 4 to 31.
+        assert_eq!(e.lvstore().await["total_data_clusters"].as_u64().unwrap(), before + 32_728 - 256 - 27);
     });
 }
 
@@ -146,6 +147,5 @@ fn the_activity_of_a_disk_is_found_by_each_name_and_excludes_other_disks() {
             assert!(requests(name).await > before, "{name}");
         }
         assert_eq!(requests("M1").await, other);
-        e.refused("addax_lvol_upgrade_lvstore", json!({ "lvs_name": "lvs" }), -22, "").await;
     });
 }

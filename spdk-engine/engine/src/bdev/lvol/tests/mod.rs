@@ -42,15 +42,6 @@ const WRITE: IoOp = IoOp::Write { fua: false };
 struct Engine {
     app: App,
     methods: Rc<Methods>,
-    /// The length of the journal of new lvstores; 0 for SPDK's format.
-    journal_pages: u32,
-}
-
-/// Runs `body` once with lvstores in SPDK's format, and once with journaled ones.
-fn in_both_formats<F: Future<Output = ()> + 'static>(body: fn(Engine) -> F) {
-    for journal_pages in [0, 4] {
-        engine(move |e| body(Engine { journal_pages, ..e }));
-    }
 }
 
 /// Runs `body` on the control core.
@@ -75,7 +66,7 @@ fn engine<F: Future<Output = ()> + 'static>(body: impl FnOnce(Engine) -> F + 'st
         super::register(&mut methods);
         examine::start(&app, methods.examiners.clone());
         app.set_phase(Phase::Runtime);
-        let engine = Engine { app: app.clone(), methods: Rc::new(methods), journal_pages: 0 };
+        let engine = Engine { app: app.clone(), methods: Rc::new(methods) };
         app.core().clone().spawn(async move {
             let core = app.core().clone();
             *inside.borrow_mut() = core.timeout(TEST_TIMEOUT_NS, body(engine)).await.is_some();
@@ -120,9 +111,7 @@ impl Engine {
 
     /// Creates the lvstore `lvs` on a device.
     async fn format(&self, bdev: &str) {
-        let pages = self.journal_pages;
-        let params =
-            json!({ "bdev_name": bdev, "lvs_name": "lvs", "cluster_sz": CLUSTER, "addax_journal_pages": pages });
+        let params = json!({ "bdev_name": bdev, "lvs_name": "lvs", "cluster_sz": CLUSTER, "addax_journal_pages": 8 });
         self.ok("bdev_lvol_create_lvstore", params).await;
     }
 

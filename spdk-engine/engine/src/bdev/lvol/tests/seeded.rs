@@ -16,10 +16,8 @@ use crate::testing::io::bufs;
 use crate::testing::{Handle, Pending, World, uuid};
 
 const BLOCK: u32 = 4096;
-/// Cluster size in bytes: four blocks.
-const CLUSTER: u64 = 4 * BLOCK as u64;
-/// Cluster size of a journaled lvstore in bytes: one block for each subcluster.
-const JOURNALED_CLUSTER: u64 = 32 * BLOCK as u64;
+/// Cluster size in bytes: one block for each subcluster.
+const CLUSTER: u64 = 32 * BLOCK as u64;
 const FUA: IoOp = IoOp::Write { fua: true };
 const DISK_BLOCKS: u64 = 8192;
 /// Size in blocks of the volume under test.
@@ -69,7 +67,6 @@ type Call = Rc<Cell<Option<Result<Value, RpcError>>>>;
 
 struct Scenario {
     seed: u64,
-    is_journaled: bool,
     random: Random,
     world: World,
     handles: Vec<Handle>,
@@ -85,14 +82,10 @@ struct Scenario {
 }
 
 impl Scenario {
-    fn new(seed: u64, medium: &std::sync::Arc<Medium>, thin: bool, is_journaled: bool) -> Self {
+    fn new(seed: u64, medium: &std::sync::Arc<Medium>, thin: bool) -> Self {
         let mut world = world();
         world.add_disk("D", medium);
-        let mut store = json!({ "bdev_name": "D", "lvs_name": "s", "cluster_sz": CLUSTER });
-        if is_journaled {
-            store["cluster_sz"] = json!(JOURNALED_CLUSTER);
-            store["addax_journal_pages"] = json!(4);
-        }
+        let store = json!({ "bdev_name": "D", "lvs_name": "s", "cluster_sz": CLUSTER, "addax_journal_pages": 8 });
         world.ok("bdev_lvol_create_lvstore", store);
         let params = json!({ "lvs_name": "s", "lvol_name": "v", "size_in_mib": 1, "thin_provision": thin });
         world.ok("bdev_lvol_create", params);
@@ -101,7 +94,6 @@ impl Scenario {
         let model = vec![0; BLOCKS as usize];
         Self {
             seed,
-            is_journaled,
             random: Random(seed),
             world,
             handles,
@@ -131,7 +123,7 @@ impl Scenario {
             _ if is_read => (None, handle.read(lba, blocks)),
             0 => (Some(0), handle.begin(IoOp::Unmap, lba, blocks, Bufs::new())),
             1 => (Some(0), handle.begin(IoOp::WriteZeroes, lba, blocks, Bufs::new())),
-            2 if self.is_journaled => {
+            2 => {
                 let byte = (self.count % 251 + 1) as u8;
                 (Some(byte), handle.begin(FUA, lba, blocks, bufs(&vec![byte; blocks as usize * BLOCK as usize])))
             }
@@ -268,22 +260,16 @@ fn everything_is_as_written(program: &mut Scenario) {
 
 #[test]
 fn reads_return_written_data_under_concurrent_operations() {
-    let calls = run_seeds(20, false);
-    assert!(calls > 100, "{calls} calls in all runs: too few to meet I/O");
-}
-
-#[test]
-fn reads_of_a_journaled_lvstore_return_written_data_under_concurrent_operations() {
-    let calls = run_seeds(12, true);
-    assert!(calls > 24, "{calls} calls in all runs: too few to meet I/O");
+    let calls = run_seeds(32);
+    assert!(calls > 64, "{calls} calls in all runs: too few to meet I/O");
 }
 
 /// Runs scenarios that end with a crash, and returns the number of successful calls.
-fn run_seeds(seeds: u64, is_journaled: bool) -> u64 {
+fn run_seeds(seeds: u64) -> u64 {
     let mut calls = 0;
     for seed in 1..=seeds {
         let medium = Medium::new(uuid(seed.into()), BLOCK, DISK_BLOCKS);
-        let mut program = Scenario::new(seed, &medium, seed % 3 != 0, is_journaled);
+        let mut program = Scenario::new(seed, &medium, seed % 3 != 0);
         for _ in 0..4 {
             program.run(120);
         }
@@ -328,30 +314,22 @@ fn disk_requests(program: &mut Scenario, medium: &Medium, op: IoOp, lba: u64, bl
 
 #[test]
 fn forced_unit_access_flushes_the_metadata_that_it_depends_on() {
-    for is_journaled in [false, true] {
-        let medium = Medium::new(uuid(7), BLOCK, DISK_BLOCKS);
-        let mut program = Scenario::new(7, &medium, true, is_journaled);
-        disk_requests(&mut program, &medium, FUA, 0, 64);
-        program.world.ok("bdev_lvol_snapshot", json!({ "lvol_name": "s/v", "snapshot_name": "t" }));
-        if is_journaled {
-            assert_eq!(disk_requests(&mut program, &medium, FUA, 100, 1), 3, "data, record and flush");
-        }
-        disk_requests(&mut program, &medium, IoOp::Flush, 0, 0);
-        // The copy of the first cluster is in the map, but its entry is not durable.
-        program.world.ok("addax_lvol_flatten", json!({ "lvol_name": "s/v", "first_cluster": 0, "max_clusters": 1 }));
-        assert_eq!(disk_requests(&mut program, &medium, FUA, 0, 1), 2, "data and flush");
-        assert_eq!(disk_requests(&mut program, &medium, FUA, 0, 1), 1, "only data");
-    }
+    let medium = Medium::new(uuid(7), BLOCK, DISK_BLOCKS);
+    let mut program = Scenario::new(7, &medium, true);
+    disk_requests(&mut program, &medium, FUA, 0, 64);
+    program.world.ok("bdev_lvol_snapshot", json!({ "lvol_name": "s/v", "snapshot_name": "t" }));
+    assert_eq!(disk_requests(&mut program, &medium, FUA, 100, 1), 3, "data, record and flush");
+    disk_requests(&mut program, &medium, IoOp::Flush, 0, 0);
+    // The copy of the first cluster is in the map, but its entry is not durable.
+    program.world.ok("addax_lvol_flatten", json!({ "lvol_name": "s/v", "first_cluster": 0, "max_clusters": 1 }));
+    assert_eq!(disk_requests(&mut program, &medium, FUA, 0, 1), 2, "data and flush");
+    assert_eq!(disk_requests(&mut program, &medium, FUA, 0, 1), 1, "only data");
 }
 
 #[test]
 fn a_disk_that_fails_fails_io_and_nothing_hangs() {
-    [false, true].into_iter().for_each(fail_disk);
-}
-
-fn fail_disk(is_journaled: bool) {
     let medium = Medium::new(uuid(7), BLOCK, DISK_BLOCKS);
-    let mut program = Scenario::new(7, &medium, true, is_journaled);
+    let mut program = Scenario::new(7, &medium, true);
     program.run(60);
     medium.fail_writes();
     let write = program.handles[0].write(0, 64, 9);

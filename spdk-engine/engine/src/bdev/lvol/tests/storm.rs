@@ -109,7 +109,7 @@ async fn operate(e: &Engine, rounds: u32) {
 
 #[test]
 fn operations_concurrent_with_io_lose_no_data() {
-    in_both_formats(|e| async move {
+    engine(|e| async move {
         e.store(96).await;
         e.create("v", 4, true).await;
         let clusters = 4 * MIB as u64 / CLUSTER as u64;

@@ -52,7 +52,7 @@ impl Departures {
                 let length = u64::from(range.blocks) * u64::from(block_size);
                 let message = format!(
                     "{length} bytes at offset {offset} are unreadable on every in-sync replica, and this replica's disk \
-                     cannot record lost blocks; overwrite the range, or upgrade the disk with `addax disk upgrade`"
+                     cannot record more lost blocks; overwrite the range"
                 );
                 (FailureCause::NoSource, message)
             }
