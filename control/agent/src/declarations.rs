@@ -85,7 +85,6 @@ impl Declarations {
         let pb::PutDiskRequest { name, path, create, erase, .. } = request;
         self.require(&self.node, &format!("disk {name:?} as requested"), |node: &Node| {
             let disk = node.spec.disks.get(name).filter(|disk| disk.path == *path);
-            let disk = disk.filter(|disk| !request.upgrade || !disk.upgrade_to.is_empty());
             let disk = disk.filter(|disk| request.delete_damaged.iter().all(|id| disk.delete_damaged.contains(id)));
             disk.is_some_and(|disk| (disk.create || !create) && (erase.is_empty() || disk.erase == *erase))
         })

@@ -50,29 +50,8 @@ pub const CONDITION_RELEASE_BLOCKED: &str = "ReleaseBlocked";
 pub const CONDITION_IO_ERRORS: &str = "IOErrors";
 /// Condition of a disk, present only while it is true: some lvols could not be loaded, or a replica has lost one.
 pub const CONDITION_METADATA_DAMAGED: &str = "MetadataDamaged";
-/// Condition of a disk, present only while it is true: the disk's format has limits that the redundant format lacks.
-pub const CONDITION_FORMAT_LIMITED: &str = "FormatLimited";
-/// SPDK's own disk format.
-pub const FORMAT_SPDK: &str = "spdk";
-/// The disk format of version 0.1.
-pub const FORMAT_JOURNALED: &str = "journaled";
-/// The disk format with two copies of all metadata.
+/// The disk format, which has two copies of all metadata.
 pub const FORMAT_REDUNDANT: &str = "redundant";
-
-/// Explains why no disk of a cluster with these nodes may be upgraded to the redundant format yet.
-pub fn format_upgrade_obstacle<'a>(mut nodes: impl Iterator<Item = &'a Node>) -> Option<String> {
-    let is_old = |text: &str| text.split(' ').any(|word| word.starts_with("0.1."));
-    nodes.find_map(|node| {
-        let state = match &node.status {
-            Some(status) if is_old(&status.version) => format!("runs Addax {}", status.version),
-            Some(status) if is_old(&status.data_plane) => format!("runs {}", status.data_plane),
-            Some(status) if !status.version.is_empty() => return None,
-            _ => "has not reported its version".to_owned(),
-        };
-        let name = node.metadata.name.as_deref().unwrap_or_default();
-        Some(format!("node {name} {state}; upgrade all nodes and their data planes to 0.2 or later first"))
-    })
-}
 
 /// Whether a disk with this `Ready` condition is not ready, and is expected to become ready without an operator's action.
 pub fn is_transient(ready: &Condition) -> bool {
@@ -297,12 +276,6 @@ pub struct DiskSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     pub released: bool,
 
-    /// Set it to `redundant` to upgrade a disk in the `journaled` format while it stays in use. The upgrade waits until all
-    /// nodes run version 0.2 or later, and cannot be undone.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    #[schemars(extend("enum" = ["redundant"]))]
-    pub upgrade_to: String,
-
     /// Set it to a new value to reset the `errors` in the disk's status, which makes a failing disk schedulable again.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 64))]
@@ -344,7 +317,6 @@ impl DiskSpec {
             eviction_requested: false,
             storage_reserved: 0,
             released: false,
-            upgrade_to: String::new(),
             clear_errors: String::new(),
             delete_damaged: Vec::new(),
             tags: Vec::new(),
@@ -491,7 +463,7 @@ pub struct DiskStatus {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub lvstore: String,
 
-    /// On-disk format of the lvstore: `redundant`, `journaled` or `spdk`.
+    /// On-disk format of the lvstore: `redundant`. Version 0.2 also reports `journaled` and `spdk`, which later versions reject.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub format: String,
 

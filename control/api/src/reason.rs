@@ -66,20 +66,6 @@ reasons! {
         Evicting,
     }
 
-    /// Reason of a disk's `FormatLimited` condition.
-    enum FormatReason {
-        /// The disk has SPDK's format, which cannot be upgraded in place.
-        SpdkFormat,
-        /// The disk has the journaled format, and no upgrade was requested.
-        JournaledFormat,
-        /// The upgrade waits for a node that runs an earlier version.
-        UpgradeBlocked,
-        /// The agent is upgrading the disk.
-        Upgrading,
-        /// The last attempt failed and will be retried.
-        UpgradeFailed,
-    }
-
     /// Reason of a disk's conditions. The agent reports most of these; the manager copies them to the Node.
     enum DiskReason {
         /// The disk can be used.
@@ -100,7 +86,7 @@ reasons! {
         ContentUnknown,
         /// The device holds a blobstore that cannot be opened as an lvstore.
         Corrupted,
-        /// The data plane is too old for the format of the disk.
+        /// The lvstore has SPDK's format or that of version 0.1, or the device is too large to be formatted.
         UnsupportedFormat,
         /// Replicas cannot use the block size of the device or its lvstore.
         UnsupportedBlockSize,

@@ -5,8 +5,8 @@
 use std::collections::BTreeSet;
 
 use addax_api::name::engine_name;
-use addax_api::node::{CONDITION_FORMAT_LIMITED, CONDITION_READY};
-use addax_api::reason::{DiskReason, FormatReason};
+use addax_api::node::CONDITION_READY;
+use addax_api::reason::DiskReason;
 use addax_api::setting::{DEFAULT_ENGINE_IMAGE, SETTINGS};
 use addax_api::{Node, Replica, Volume, VolumeAttachment, condition};
 
@@ -233,14 +233,12 @@ fn waiting_for_snapshot<'a>(observed: &'a Observed, snapshot: &str) -> impl Iter
     observed.volumes.iter().filter(waits).map(|volume| Key::new(Kind::Volume, &volume.reference().name))
 }
 
-/// The nodes with a disk that waits for another node to give up its lvstore, or to be upgraded.
+/// The nodes with a disk that waits for another node to give up its lvstore.
 fn waiting_for_disks(observed: &Observed) -> impl Iterator<Item = Key> {
     let waits = |node: &&Node| {
         let mut disks = node.status.iter().flat_map(|status| status.disk_status.values());
         disks.any(|disk| {
             condition::get(&disk.conditions, CONDITION_READY).is_some_and(|c| c.reason == DiskReason::DuplicateDisk)
-                || condition::get(&disk.conditions, CONDITION_FORMAT_LIMITED)
-                    .is_some_and(|c| c.reason == FormatReason::UpgradeBlocked)
         })
     };
     observed.nodes.iter().filter(waits).map(|node| Key::new(Kind::Node, &node.reference().name))

@@ -108,7 +108,7 @@ pub struct Preallocate {
     pub bytes: u64,
 }
 
-/// Parameters of `addax_lvol_grow_lvstore_to_limit`, `addax_lvol_upgrade_lvstore`, and SPDK's methods on an lvstore.
+/// Parameters of `addax_lvol_grow_lvstore_to_limit` and SPDK's methods on an lvstore.
 /// Exactly one field must be set.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -285,7 +285,6 @@ pub struct GetActivity {
 pub enum Operation {
     Formatting,
     Loading,
-    Upgrading,
     Growing,
     Deleting,
     Unloading,

@@ -9,6 +9,7 @@
 //! - [`Step::Form`] is returned only for a disk that has no recorded identity and may be formatted. Its device must be
 //!   empty, match the fingerprint in the erase permission, or hold the unnamed lvstore left by this agent's interrupted
 //!   format.
+//! - An lvstore in another format than the redundant one is neither used nor written to (ADR 100).
 //! - A local device is probed again immediately before it is written.
 //! - An lvstore that was created elsewhere on a local device is opened only if the spec names its UUID, which confirms
 //!   that no other node uses it.
@@ -23,8 +24,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use addax_api::reason::DiskReason;
-use blobstore_format::{Geometry, PAGE_SIZE, SuperBlock};
-use engine_rpc::lvstore::LvstoreFormat;
+use blobstore_format::{PAGE_SIZE, SuperBlock};
+use engine_rpc::lvstore::{DISK_BYTES_LIMIT, LvstoreFormat};
 use uuid::Uuid;
 
 use super::cache::CacheFile;
@@ -162,6 +163,9 @@ fn decide_use(record: &DiskRecord, device: &str, seen: Seen) -> UseDecision {
             format!("the device holds {what}; only an empty device is formatted"),
             fingerprint,
         ),
+        Seen::Local(Content::Blobstore { store: Store::Unsupported(format), fingerprint }) => {
+            refuse(DiskReason::UnsupportedFormat, format.to_string(), fingerprint)
+        }
         Seen::Local(Content::Blobstore { store: Store::Named(names), fingerprint }) => {
             match decide_lvstore_use(record, device, names.uuid, &names.name, fingerprint) {
                 UseDecision::Open { uuid, name } if pending_format(record, device) != Some(name.as_str()) => {
@@ -211,6 +215,35 @@ fn decide_lvstore_use(record: &DiskRecord, device: &str, uuid: Uuid, name: &str,
     })
 }
 
+/// Rejects an lvstore in another format that a data plane of version 0.2 has opened.
+fn require_redundant(step: Step) -> Result<Step, Refusal> {
+    match &step {
+        Step::Use(store) if !store.is_redundant => {
+            let text = format!(
+                "the lvstore '{}' does not have the redundant format; return this node to version 0.2, and follow the \
+                 advice of `addax pre-upgrade`",
+                store.name
+            );
+            Err(NotReady::lasting(DiskReason::UnsupportedFormat, text).into())
+        }
+        _ => Ok(step),
+    }
+}
+
+/// Rejects a device that is too large to be formatted.
+fn require_size(bytes: u64) -> Result<(), Refusal> {
+    if bytes < DISK_BYTES_LIMIT {
+        return Ok(());
+    }
+    let text = format!(
+        "the device has {} TiB, but a disk must be smaller than {} TiB, so it was not formatted; divide it into \
+         partitions or logical volumes, and add each as a disk",
+        bytes >> 40,
+        DISK_BYTES_LIMIT >> 40
+    );
+    Err(NotReady::lasting(DiskReason::UnsupportedFormat, text).into())
+}
+
 /// Returns the name of the lvstore whose creation was started on this device, if any.
 fn pending_format<'a>(record: &'a DiskRecord, device: &str) -> Option<&'a str> {
     record.forming.as_ref().filter(|forming| forming.device == device).map(|forming| forming.lvstore.as_str())
@@ -248,6 +281,11 @@ async fn hold(path: &Path) -> Result<Arc<File>, Refusal> {
 impl Attach<'_> {
     /// Returns the identity of the device, if it could be read, and the next step.
     pub(super) async fn look(&self, held: &mut Option<Arc<File>>) -> (String, Result<Step, Refusal>) {
+        let (device, step) = self.next_step(held).await;
+        (device, step.and_then(require_redundant))
+    }
+
+    async fn next_step(&self, held: &mut Option<Arc<File>>) -> (String, Result<Step, Refusal>) {
         if let Some(open) = self.open_already().await {
             let recorded = self.record.identity.as_ref().map(|identity| identity.device.clone());
             let device = match recorded {
@@ -444,6 +482,9 @@ impl Attach<'_> {
                 Content::Blobstore { store: Store::Named(names), .. } => {
                     return changed(format!("the lvstore '{}' ({})", names.name, names.uuid), Some(names.uuid));
                 }
+                Content::Blobstore { store: Store::Unsupported(format), .. } => {
+                    return Err(NotReady::lasting(DiskReason::UnsupportedFormat, format).into());
+                }
                 Content::Blobstore { store: Store::Unknown, .. } => {
                     let text =
                         format!("cannot identify the lvstore {expected}: its super block or its name is damaged");
@@ -487,16 +528,8 @@ impl Attach<'_> {
         let client = &self.plane.client;
         let super_block = SuperBlock::find(&self.read_super_blocks().await.unwrap_or_default()).ok();
         let has_blobstore = super_block.is_some();
-        let is_supported = match super_block.and_then(|found| Geometry::of(&found, found.size).ok()) {
-            Some(geometry) if geometry.is_redundant() => client.supports_redundancy().await?,
-            _ => true,
-        };
-        if !is_supported {
-            let version = &self.plane.version;
-            let text = format!(
-                "{text}: {version} is too old for its format; upgrade the data plane, and do not erase the disk"
-            );
-            return Ok(NotReady::lasting(DiskReason::UnsupportedFormat, text));
+        if let Some(Err(format)) = super_block.as_ref().map(SuperBlock::require_redundant) {
+            return Ok(NotReady::lasting(DiskReason::UnsupportedFormat, format));
         }
         let activity = client.addax_lvol_get_activity(Some(&base_bdev(self.record))).await.unwrap_or_default();
         Ok(match activity.load_error {
@@ -727,8 +760,10 @@ impl Attach<'_> {
     }
 
     async fn format(&self, wipe: bool) -> Result<Lvstore, Refusal> {
-        if let Some((path, _)) = self.local() {
+        if let Some((path, block)) = self.local() {
             self.close().await?;
+            let measured = path.clone();
+            require_size(blocking(move || probe::probe(&measured, block)).await??.size)?;
             self.require_permission(wipe).await?;
             if wipe {
                 blocking(move || probe::wipe(&path)).await??;
@@ -747,11 +782,8 @@ impl Attach<'_> {
             return Err(NotReady::lasting(DiskReason::UnsupportedBlockSize, text).into());
         }
         let bytes = self.size().await?;
-        let format = if client.supports_redundancy().await? {
-            LvstoreFormat::for_new_disk(bytes)
-        } else {
-            LvstoreFormat::journaled(bytes)
-        };
+        require_size(bytes)?;
+        let format = LvstoreFormat::for_new_disk(bytes);
         let made = client.bdev_lvol_create_lvstore(&base, name, &format).await;
         made.map_err(|error| {
             NotReady::transient(DiskReason::FormatFailed, format!("cannot format the device: {error}"))
@@ -844,6 +876,7 @@ mod tests {
     use super::*;
     use crate::state::{DesiredDisk, PendingFormat};
     use blobstore_format::lvs::StoreNames;
+    use blobstore_format::superblock::UnsupportedFormat;
 
     /// `forming` is the device on which a format was started.
     fn record(create: bool, erase: &str, forming: Option<&str>) -> DiskRecord {
@@ -856,7 +889,6 @@ mod tests {
             device: String::new(),
             reserved: 0,
             over_provisioning: None,
-            upgrade: false,
             clear_errors: String::new(),
             delete_damaged: Vec::new(),
         };
@@ -878,8 +910,7 @@ mod tests {
             total_data_clusters: 1,
             free_clusters: 1,
             cluster_size: 1 << 20,
-            md_pages: None,
-            is_redundant: false,
+            is_redundant: true,
             damaged: Vec::new(),
             faults: Default::default(),
         })
@@ -893,6 +924,15 @@ mod tests {
             UseDecision::Open { .. } => "open".to_owned(),
             UseDecision::Refuse(refusal) => refusal.away.reason.to_string(),
         }
+    }
+
+    #[test]
+    fn a_device_of_128_tib_and_an_open_lvstore_in_another_format_are_rejected() {
+        assert_eq!(require_size((128 << 40) - 1), Ok(()));
+        assert_eq!(require_size(128 << 40).unwrap_err().away.reason, DiskReason::UnsupportedFormat);
+        let store = remote("mine").unwrap();
+        assert!(require_redundant(Step::Use(store.clone())).is_ok());
+        assert!(require_redundant(Step::Use(Lvstore { is_redundant: false, ..store })).is_err());
     }
 
     #[test]
@@ -928,6 +968,10 @@ mod tests {
             (&forming, named("mine"), "open"),
             (&no_more, named("mine"), "open"),
             (&elsewhere, named("mine"), "NotEmpty"),
+            (&make, blobstore(Store::Unsupported(UnsupportedFormat::Spdk)), "UnsupportedFormat"),
+            (&import, blobstore(Store::Unsupported(UnsupportedFormat::Journaled)), "UnsupportedFormat"),
+            (&forming, blobstore(Store::Unsupported(UnsupportedFormat::Journaled)), "UnsupportedFormat"),
+            (&erase, blobstore(Store::Unsupported(UnsupportedFormat::Spdk)), "wipe"),
             // An unreadable blobstore is never assumed to be this agent's.
             (&make, blobstore(Store::Unknown), "Corrupted"),
             (&forming, blobstore(Store::Unknown), "Corrupted"),

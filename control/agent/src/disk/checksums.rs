@@ -1,11 +1,10 @@
-//! Adds the checksum table to a disk in the redundant format (ADR 80).
+//! Adds the checksum table to a disk (ADR 80).
 //!
 //! *Invariant.* No metadata area has checksums. A mirror overwrites it without a flush, and must read it after a power
 //! loss. Existing areas are excluded before the table is added, and new ones when they are created.
 //!
 //! *Failures.* A disk without a table stays usable, and its replicas report why they have no checksums.
 
-use addax_api::node::{FORMAT_JOURNALED, FORMAT_REDUNDANT};
 use addax_api::quantity::format_rounded;
 
 use super::ReadyDisk;
@@ -31,16 +30,14 @@ pub enum ChecksumTable {
 impl ChecksumTable {
     /// Describes an lvstore. `error` is the reason why [`add`] has last failed.
     pub(super) fn of(store: &Lvstore, node: &str, disk: &str, error: Option<&str>) -> Self {
-        let why = match (store.format(), error) {
-            (FORMAT_REDUNDANT, None) if store.has_checksums => return Self::Present,
-            (FORMAT_REDUNDANT, None) => "has no checksum table yet".to_owned(),
-            (FORMAT_REDUNDANT, Some(error)) => {
+        let why = match error {
+            None if store.has_checksums => return Self::Present,
+            None => "has no checksum table yet".to_owned(),
+            Some(error) => {
                 format!(
                     "cannot allocate its checksum table ({error}); delete snapshots if it is full, or else evict it"
                 )
             }
-            (FORMAT_JOURNALED, _) => format!("has the journaled format; run `addax disk upgrade {node} {disk}`"),
-            _ => format!("has SPDK's format; add another disk, and run `addax disk evict {node} {disk}`"),
         };
         Self::Missing(format!("disk {node}/{disk} {why}"))
     }
@@ -54,7 +51,7 @@ pub(super) fn shortage(bytes: u64, file_system: Option<FileSystem>) -> Option<St
     Some(format!("the file system of the disk file needs {} of free space", format_rounded(needed.cast_signed())))
 }
 
-/// Adds the table to a redundant lvstore, or extends it after an expansion.
+/// Adds the table to an lvstore, or extends it after an expansion.
 pub(super) async fn add(disk: &ReadyDisk, store: &Lvstore) -> Result<(), RpcError> {
     let client = &disk.plane.client;
     if !store.has_checksums {

@@ -198,7 +198,7 @@ impl Checker {
         }
         let Some(offset) = heartbeat_offset(&geometry) else { return Ok(Health::Healthy) };
         let found = device.read_page(offset).unwrap_or_else(|_| vec![probe::UNREADABLE; PAGE_SIZE]);
-        if found == page(CONDEMNED, self.lvstore, Uuid::nil()) || self.is_earlier_image(&found, &geometry) {
+        if found == page(CONDEMNED, self.lvstore, Uuid::nil()) || self.is_earlier_image(&found) {
             return lost();
         }
         let token = page(HEARTBEAT, self.lvstore, Uuid::new_v4())[..SECTOR_BYTES].repeat(PAGE_SIZE / SECTOR_BYTES);
@@ -218,15 +218,13 @@ impl Checker {
     }
 
     /// Whether the heartbeat page has contents from before the previous check, rather than a damaged sector.
-    fn is_earlier_image(&self, found: &[u8], geometry: &Geometry) -> bool {
+    fn is_earlier_image(&self, found: &[u8]) -> bool {
         let shares_sector = |token: &Vec<u8>| {
             token.chunks(SECTOR_BYTES).zip(found.chunks(SECTOR_BYTES)).any(|(a, b)| a == b && a.starts_with(HEARTBEAT))
         };
         let is_current =
             self.tokens.is_empty() || self.tokens.iter().any(|token| token == found || shares_sector(token));
-        // An imported lvstore has held data before its first heartbeat.
-        let predates_import = !geometry.is_journaled() && found.iter().all(|byte| *byte == 0);
-        !is_current && (found.starts_with(HEARTBEAT) || predates_import)
+        !is_current && found.starts_with(HEARTBEAT)
     }
 
     fn condemn(&self) -> io::Result<()> {

@@ -7,8 +7,6 @@
 //! target is charged only what the head can have overwritten, because its owner deletes it when space runs low.
 //! A replica in the trash reserves only its metadata area and what its head has allocated.
 //!
-//! On a journaled disk, snapshots must also leave enough metadata pages for every replica to be written in full.
-//!
 //! *Invariant.* Concurrent operations never exceed the limit together. [`Ledger::admit`] first lists the lvols. Then,
 //! under the lock, it adds the bytes of every [`Grant`] that was outstanding when the listing started or has been
 //! issued since. Space allocated under a grant is therefore counted at least once: in the listing, as a grant, or both.
@@ -23,7 +21,6 @@ use std::time::Duration;
 use addax_api::node::reservation_limit;
 use addax_api::replica::{reserved_bytes, scheduled_size, whole_clusters};
 use addax_proto::engine_v1 as pb;
-use engine_rpc::lvstore::CLUSTERS_PER_EXTENT_PAGE;
 
 use super::{MIB, ReadyDisk, Usage};
 use crate::error::AgentError;
@@ -49,8 +46,6 @@ struct State {
     limit: Option<i64>,
     /// Capacity of the disk, or 0 until it has been measured.
     size: i64,
-    /// Number of free metadata pages at the last measurement, if the disk is journaled and has a limit.
-    free_pages: Option<i64>,
     /// Names of the unmanaged lvols. They are not charged, because their space was already subtracted from the limit.
     unmanaged: BTreeSet<String>,
     /// The reservations, by the name of the replica.
@@ -131,7 +126,6 @@ impl Ledger {
         state.place = format!("{node}/{}", disk.name);
         state.limit = limit;
         state.size = signed(disk.size_bytes);
-        state.free_pages = limit.and(usage.md_pages).map(|pages| signed(pages.free));
         state.unmanaged = usage.unmanaged.iter().map(|lvol| lvol.name.clone()).collect();
     }
 
@@ -237,24 +231,8 @@ impl State {
             has.standby |= is_standby_claim;
             return Ok(0);
         }
-        self.require_pages(what, replicas, cluster)?;
         self.granted = self.granted.wrapping_add(need);
         Ok(need)
-    }
-
-    /// Fails unless the free metadata pages could describe the `reserved` bytes of all replicas once more.
-    fn require_pages(&self, what: &str, reserved: i64, cluster: i64) -> Result<(), AgentError> {
-        let extents = reserved.min(self.size) / cluster / signed(CLUSTERS_PER_EXTENT_PAGE);
-        // Each replica has two lvols, each of which may need a partial extent page and a longer chain.
-        let needed = extents + 4 * signed(self.replicas.len() as u64);
-        match self.free_pages.filter(|free| *free <= needed) {
-            None => Ok(()),
-            Some(free) => Err(AgentError::NoSpace(format!(
-                "{what} needs metadata pages on disk {}, but only {free} are free, and replicas reserve {needed}; \
-                 `addax disk upgrade` removes this limit, which more space does not raise",
-                self.place
-            ))),
-        }
     }
 }
 
@@ -269,18 +247,5 @@ mod tests {
         assert!(state.admit(&[], 1 << 20, 0, Claim::Size("new", 3 << 30)).is_err());
         state.replicas.values_mut().for_each(|has| has.trashed = true);
         assert!(state.admit(&[], 1 << 20, 0, Claim::Size("new", 3 << 30)).is_ok());
-    }
-
-    #[test]
-    fn rule_27_snapshots_leave_the_metadata_pages_that_heads_need() {
-        let cluster = 128 << 10;
-        let mut state = State { limit: Some(4 << 30), size: 4 << 30, free_pages: Some(21), ..State::default() };
-        assert!(state.admit(&[], cluster, 0, Claim::Size("r", 1 << 30)).is_ok());
-        assert!(state.admit(&[], cluster, 0, Claim::Snapshot("r")).is_ok());
-        assert_eq!(state.admit(&[], cluster, 0, Claim::Copy(1)).ok(), Some(1 << 20));
-        state.free_pages = Some(20);
-        for claim in [Claim::Snapshot("r"), Claim::Copy(1)] {
-            assert!(matches!(state.admit(&[], cluster, 0, claim), Err(AgentError::NoSpace(_))));
-        }
     }
 }

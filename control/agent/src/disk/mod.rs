@@ -566,7 +566,6 @@ fn parse(request: pb::PutDiskRequest) -> Result<DesiredDisk, AgentError> {
         device: request.device,
         reserved: request.reserved_bytes,
         over_provisioning: request.over_provisioning_percent,
-        upgrade: request.upgrade,
         clear_errors: request.clear_errors,
         delete_damaged: request.delete_damaged,
     })

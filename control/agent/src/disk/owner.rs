@@ -19,7 +19,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use addax_api::node::FORMAT_JOURNALED;
+use addax_api::node::FORMAT_REDUNDANT;
 use addax_api::nqn::replica_nqn;
 use addax_api::reason::DiskReason;
 use addax_proto::engine_v1 as pb;
@@ -140,8 +140,6 @@ pub(super) struct DiskOwner {
     grown_for: u64,
     /// Why the lvstore does not use all of its device; empty if it does.
     expansion_error: String,
-    /// Why the last attempt to upgrade the format failed.
-    upgrade_error: String,
     /// Why the last attempt to add or extend the checksum table failed.
     table_error: Option<String>,
     /// The error counts that are known to be durable.
@@ -199,7 +197,6 @@ impl DiskOwner {
             smart: None,
             grown_for: 0,
             expansion_error: String::new(),
-            upgrade_error: String::new(),
             table_error: None,
             checked: Instant::now(),
             looked: Instant::now(),
@@ -661,15 +658,13 @@ impl DiskOwner {
         if !self.check_device(ready).await {
             return;
         }
-        // An upgrade may have been waiting for space.
         if thorough || self.grown_for != grown_for {
-            self.apply_requests(ready, store).await;
+            self.delete_damaged(ready).await;
             if !store.has_checksums || self.table_error.is_some() || self.grown_for != grown_for {
                 self.add_checksum_table(ready).await;
             }
         }
         let has_changed = used_bytes(store) != self.usage.used
-            || store.md_pages != self.usage.md_pages
             || store.failed_reads() != self.usage.read_errors
             || self.settled_file_system() != self.usage.file_system;
         if thorough || self.grown_for != grown_for || (has_changed && self.measured.elapsed() >= REPORT) {
@@ -688,28 +683,18 @@ impl DiskOwner {
         }
     }
 
-    /// Deletes the damaged lvols that the spec names, and upgrades the format if the spec says so.
-    async fn apply_requests(&mut self, ready: &ReadyDisk, store: &Lvstore) {
+    /// Deletes the damaged lvols that the spec names.
+    async fn delete_damaged(&mut self, ready: &ReadyDisk) {
         let desired = &self.record.desired;
         if let Err(error) = ready.delete_damaged(|lvol| desired.delete_damaged.contains(&damage::id(lvol))).await {
             tracing::warn!(disk = %self.name(), %error, "cannot delete a damaged lvol yet");
         }
-        self.upgrade_error = match &self.fault {
-            _ if !desired.upgrade || store.format() != FORMAT_JOURNALED => String::new(),
-            Some(fault) => fault.message.clone(),
-            None => match ready.plane.client.addax_lvol_upgrade_lvstore(&ready.store).await {
-                Err(error) if error.is_out_of_space() => format!("{error}; delete snapshots or move replicas first"),
-                // An lvstore that is busy with another operation is upgraded at a later check.
-                Err(error) if !error.is_busy() => error.to_string(),
-                _ => String::new(),
-            },
-        };
     }
 
-    /// Adds or extends the checksum table, if the disk is healthy and has the redundant format by now.
+    /// Adds or extends the checksum table, if the disk is healthy.
     async fn add_checksum_table(&mut self, ready: &ReadyDisk) {
         let result = match self.attach(&ready.plane).store().await {
-            Ok(Some(store)) if store.is_redundant && self.fault.is_none() => {
+            Ok(Some(store)) if self.fault.is_none() => {
                 let is_missing = !store.has_checksums || self.table_error.is_some();
                 let bytes = store.total_data_clusters * store.cluster_size;
                 if let Some(error) = checksums::shortage(bytes, self.file_system).filter(|_| is_missing) {
@@ -943,14 +928,13 @@ impl DiskOwner {
         Ok(Usage {
             size,
             used,
-            md_pages: store.md_pages,
             file_system,
             allocated,
             snapshots,
             suspected,
             read_errors: store.failed_reads(),
             unmanaged: unmanaged.collect(),
-            format: store.format(),
+            format: FORMAT_REDUNDANT,
             checksums: ChecksumTable::of(&store, &self.context.node, self.name(), self.table_error.as_deref()),
             damaged: store.damaged,
         })
@@ -981,7 +965,6 @@ impl DiskOwner {
                 disk.lvstore = ready.store_name.clone();
                 disk.expansion_error = self.expansion_error.clone();
                 disk.format = self.usage.format.to_owned();
-                disk.upgrade_error = self.upgrade_error.clone();
                 disk.smart = self.smart.clone();
                 if let Some(fault) = &self.fault {
                     disk.reason = fault.reason.to_string();

@@ -20,7 +20,7 @@ use blobstore_format::directory::Directory;
 use blobstore_format::lvs::StoreNames;
 use blobstore_format::metadata::Reading;
 use blobstore_format::page::NO_PAGE;
-use blobstore_format::superblock::BsType;
+use blobstore_format::superblock::{BsType, UnsupportedFormat};
 use blobstore_format::{BlobId, Geometry, MdPage, Metadata, PAGE_SIZE, SuperBlock};
 use sha2::{Digest, Sha256};
 
@@ -78,6 +78,8 @@ const NAME_PAGES_MAX: usize = 16;
 pub enum Store {
     /// An lvstore.
     Named(StoreNames),
+    /// An lvstore in a format that this version does not open.
+    Unsupported(UnsupportedFormat),
     /// An lvstore whose creation was interrupted. It has no name yet, and therefore no lvols.
     Unfinished,
     /// Another kind of blobstore, or one that cannot be read.
@@ -299,6 +301,9 @@ pub fn lvstore(
     if super_block.super_blob == BlobId::INVALID {
         return Ok(Store::Unfinished);
     }
+    if let Err(format) = super_block.require_redundant() {
+        return Ok(Store::Unsupported(format));
+    }
     let Ok(geometry) = Geometry::of(super_block, size) else { return Ok(Store::Unknown) };
     let Ok(directory) = Directory::new(super_block.directory.clone(), &geometry) else { return Ok(Store::Unknown) };
     let mut pages = Vec::new();
@@ -452,6 +457,8 @@ fn has_block_cache(sys: &Path, device: u64) -> bool {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::testing::data_plane::FakeStore;
+    use blobstore_format::superblock::{JOURNALED_VERSION, VERSION};
 
     fn file(size: u64, writes: &[(u64, &[u8])]) -> (tempfile::TempDir, PathBuf) {
         let dir = tempfile::tempdir().unwrap();
@@ -535,8 +542,8 @@ mod tests {
         let size = 64 << 20;
         let (_dir, path) = file(size, &[]);
         let names = StoreNames { name: "lvs".to_owned(), uuid: uuid::Uuid::from_u128(7) };
-        let geometry = crate::testing::data_plane::FakeStore::geometry(size);
-        let mut super_block = geometry.super_block(BsType::LVOLSTORE);
+        let geometry = FakeStore::geometry(size);
+        let mut super_block = FakeStore::super_block(&geometry);
         let write = |at, bytes: &[u8]| {
             File::options().write(true).open(&path).unwrap().write_all_at(bytes, at).unwrap();
         };
@@ -553,6 +560,12 @@ mod tests {
         blob.xattrs = names.xattrs().unwrap();
         write(geometry.page_offset(0), &blob.emit().unwrap()[0].emit());
         assert_eq!(seen(), Store::Named(names));
+        for (version, format) in [(VERSION, UnsupportedFormat::Spdk), (JOURNALED_VERSION, UnsupportedFormat::Journaled)]
+        {
+            super_block.version = version;
+            write(0, &super_block.emit());
+            assert_eq!(seen(), Store::Unsupported(format));
+        }
         super_block.bstype = BsType(*b"BLOBFS\0\0\0\0\0\0\0\0\0\0");
         write(0, &super_block.emit());
         assert_eq!(seen(), Store::Unknown);

@@ -11,7 +11,6 @@ use engine_rpc::lvol::DamagedLvol;
 use uuid::Uuid;
 
 use super::MIB;
-use crate::rpc::MdPages;
 
 /// The space of a disk as last measured. All sizes are in bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -20,8 +19,6 @@ pub struct Usage {
     pub size: u64,
     /// Space allocated to all lvols.
     pub used: u64,
-    /// The metadata pages of a journaled lvstore.
-    pub md_pages: Option<MdPages>,
     /// The file system under a disk file.
     pub file_system: Option<FileSystem>,
     /// Space allocated to each lvol that belongs to a replica, keyed by the lvol's name.
@@ -44,12 +41,9 @@ pub struct Usage {
 
 impl Usage {
     /// Returns the number of bytes that can still be written. For a sparse file, the free space of its file system also
-    /// limits the result. So do the metadata pages of the journaled format: once half of them are used,
-    /// the limit falls from the capacity to 0.
+    /// limits the result.
     pub fn available(&self) -> u64 {
         let free = self.size.saturating_sub(self.used);
-        let by_pages = |pages: MdPages| (self.size / pages.total.max(1)).saturating_mul(2 * pages.free);
-        let free = self.md_pages.map_or(free, |pages| free.min(by_pages(pages)));
         self.file_system.map_or(free, |file_system| free.min(file_system.available))
     }
 }
@@ -98,15 +92,6 @@ impl FileSystem {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_disk_that_runs_out_of_metadata_pages_has_no_space_available() {
-        for (free, mib) in [(100, 900), (50, 900), (5, 100), (0, 0)] {
-            let md_pages = Some(MdPages { total: 100, free });
-            let usage = Usage { size: 1000 * MIB, used: 100 * MIB, md_pages, ..Usage::default() };
-            assert_eq!(usage.available(), mib * MIB, "{free}");
-        }
-    }
 
     #[test]
     fn small_changes_of_a_file_system_are_reported_only_when_it_is_nearly_full() {

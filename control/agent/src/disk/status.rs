@@ -19,7 +19,6 @@ pub(super) fn desired(desired: &DesiredDisk) -> pb::PutDiskRequest {
         device: desired.device.clone(),
         reserved_bytes: desired.reserved,
         over_provisioning_percent: desired.over_provisioning,
-        upgrade: desired.upgrade,
         clear_errors: desired.clear_errors.clone(),
         delete_damaged: desired.delete_damaged.clone(),
         ..pb::PutDiskRequest::default()

@@ -130,10 +130,10 @@ impl Node {
 }
 
 #[tokio::test]
-async fn a_disk_gets_an_older_format_from_an_older_data_plane() {
+async fn a_new_disk_gets_the_layout_for_its_size() {
     use engine_rpc::lvstore::LvstoreFormat;
     let node = node().await;
-    let format = LvstoreFormat::journaled(64 << 20);
+    let format = LvstoreFormat::for_new_disk(64 << 20);
     node.disks.put(node.desired("d", true)).await.unwrap();
     let disk = node.until("d", "").await;
     let calls = node.with_plane(|plane| plane.calls.clone());

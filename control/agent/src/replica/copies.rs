@@ -28,7 +28,6 @@ use std::time::Duration;
 use addax_api::nqn::{copy_host_nqn, copy_nqn};
 use addax_proto::engine_v1 as pb;
 use engine_rpc::lvol::CopyDifference;
-use engine_rpc::lvstore::JOURNALED_CLUSTER_BYTES;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -225,12 +224,10 @@ impl Copy {
         progress: &watch::Sender<Progress>,
     ) -> Result<(), AgentError> {
         let mut most = PART_MIN;
-        // The source may have smaller clusters than this disk, and each of them can take a whole cluster here.
-        let spread = (self.disk.cluster_bytes / JOURNALED_CLUSTER_BYTES).max(1);
         loop {
             require_free_space(&self.disk, &self.replica).await?;
             let grant = match &self.ledger {
-                Some(ledger) => Some(ledger.admit(&self.disk, Claim::Copy((most * spread).min(PART_MAX))).await?),
+                Some(ledger) => Some(ledger.admit(&self.disk, Claim::Copy(most)).await?),
                 None => None,
             };
             let request = PartRequest {
@@ -241,7 +238,7 @@ impl Copy {
                 host: host.to_owned(),
                 keys: keys.clone(),
                 first: self.done,
-                most: grant.as_ref().map_or(most, |grant| grant.bytes() / spread),
+                most: grant.as_ref().map_or(most, |grant| grant.bytes()),
             };
             let began = Instant::now();
             let asked = timeout(PART_DEADLINE + PART_SLACK, peers.send_snapshot(holder, request));

@@ -1,4 +1,5 @@
-//! Converts an lvol that another system wrote (SPDK, Longhorn v2, Mayastor) into the data of a replica.
+//! Converts an unmanaged lvol into the data of a replica. This recovers the head of a replica that has lost its label
+//! (there is always a way out, rule 37). The lvols of other systems are copied in instead (ADR 100).
 //!
 //! No data is copied or changed: the lvol and its snapshots are renamed. A snapshot is taken over if the adopted lvol
 //! is the only writable lvol that depends on it. Any other snapshot stays unmanaged and continues to back the replica.
@@ -16,8 +17,8 @@ use crate::error::AgentError;
 use crate::rpc::Lvol;
 use crate::state::{ForeignLvol, ReplicaRecord, snapshot_lvol_name};
 
-/// Longhorn v2 names a snapshot lvol `<replica>-snap-<name>`.
-const LONGHORN_INFIX: &str = "-snap-";
+/// The lvol of a replica's snapshot is named `<replica>-snap-<UUID>`.
+const SNAPSHOT_INFIX: &str = "-snap-";
 
 /// Completes the record of a new replica that adopts the lvol `name`, or rejects the lvol. The disk is not changed.
 pub(super) async fn plan(disk: &ReadyDisk, mut record: ReplicaRecord, name: &str) -> Result<ReplicaRecord, AgentError> {
@@ -54,7 +55,7 @@ pub(super) async fn plan(disk: &ReadyDisk, mut record: ReplicaRecord, name: &str
     describe_tree(&mut description, &tree, head.base_snapshot.as_deref(), &record);
     for (lvol, (id, _)) in &tree {
         if let Some(snapshot) = description.snapshots.get_mut(&id.to_string()) {
-            snapshot.name = lvol.rsplit(LONGHORN_INFIX).next().unwrap_or(lvol).to_owned();
+            snapshot.name = lvol.rsplit(SNAPSHOT_INFIX).next().unwrap_or(lvol).to_owned();
             snapshot.description = format!("Adopted from lvol {lvol}");
         }
     }

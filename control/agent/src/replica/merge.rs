@@ -1,6 +1,6 @@
 //! Deletes snapshots in steps.
 //!
-//! On a journaled disk, deleting a snapshot copies the data of the clusters that it and its child both store in part
+//! Deleting a snapshot copies the data of the clusters that it and its child both store in part
 //! (ADR 66). The data plane locks both lvols while it copies, so the owner requests one batch at a time between its other
 //! commands.
 //!
@@ -47,7 +47,7 @@ pub(super) async fn delete_step(disk: &ReadyDisk, lvol: &str, first: u64) -> Res
         Err(error) if error.is_unreadable() => {
             return Err(AgentError::Unavailable(format!(
                 "lvol {lvol} has unreadable blocks, which `addax events --warnings` names; the deletion continues \
-                 after their repair; if no replica can read them and the disk has an older format, run `addax disk upgrade`"
+                 after their repair"
             )));
         }
         // For an lvol that is missing or has several children, the deletion decides.

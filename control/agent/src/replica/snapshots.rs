@@ -100,13 +100,14 @@ impl ReplicaOwner {
         let grant = self.ledger().admit(&disk, Claim::Snapshot(&self.name)).await?;
         let taken = disk.plane.client.bdev_lvol_snapshot(&lvol.to_string(), &name).await;
         let uuid = taken.map_err(|error| match error {
-_ if error.is_already_exists() => AgentError::Exists(conflict()),
-_ if error.is_out_of_space() => AgentError::NoSpace(format!(
-                "disk {node}/{disk} has too little space for the metadata of another snapshot; delete snapshots, or run \
-                 `addax disk upgrade {node} {disk}` if the disk has the journaled format",
-node = self.context.node, disk = self.disk)),
-_ => error.into(),
-})?;
+            _ if error.is_already_exists() => AgentError::Exists(conflict()),
+            _ if error.is_out_of_space() => AgentError::NoSpace(format!(
+                "disk {node}/{disk} has too little space for the metadata of another snapshot; delete snapshots",
+                node = self.context.node,
+                disk = self.disk
+            )),
+            _ => error.into(),
+        })?;
         drop(grant);
         tracing::info!(replica = %self.name, snapshot = %request.snapshot, %uuid, "taken");
         Ok(pb::ReplicaSnapshot { snapshot: request.snapshot.to_string(), ..pb::ReplicaSnapshot::default() })

@@ -8,7 +8,7 @@ use super::lvol::{BAD_SECTOR_DEADLINE, SLOW_DEADLINE, ignore_not_found};
 use super::{Client, RpcError};
 
 impl Client {
-    /// Adds the checksum table to a redundant lvstore, or extends it to the size of the lvstore.
+    /// Adds the checksum table to an lvstore, or extends it to the size of the lvstore.
     pub(crate) async fn addax_lvol_enable_checksums(&self, store: &Uuid) -> Result<(), RpcError> {
         let params = json!(EnableChecksums { lvs_name: store.to_string() });
         self.call_long::<Value>("addax_lvol_enable_checksums", params, Some(&store.to_string()), SLOW_DEADLINE)

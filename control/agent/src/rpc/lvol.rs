@@ -12,7 +12,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use addax_api::node::{FORMAT_JOURNALED, FORMAT_REDUNDANT, FORMAT_SPDK};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use engine_rpc::bdev::ShareClaim;
@@ -37,8 +36,6 @@ pub(super) const SLOW_DEADLINE: Duration = Duration::from_secs(60);
 const FLUSH_DEADLINE: Duration = Duration::from_secs(24 * 3600);
 /// Time for which a call that reads bad sectors may make no progress. A drive may retry each for many seconds.
 pub(super) const BAD_SECTOR_DEADLINE: Duration = Duration::from_secs(300);
-/// This method was added together with redundant lvstores.
-const UPGRADE: &str = "addax_lvol_upgrade_lvstore";
 
 /// An lvstore.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -55,10 +52,7 @@ pub struct Lvstore {
     pub free_clusters: u64,
     /// Cluster size in bytes.
     pub cluster_size: u64,
-    /// The metadata pages of a journaled lvstore. `None` in the other formats, where they do not limit the space.
-    #[serde(default, rename = "addax_md_pages")]
-    pub md_pages: Option<MdPages>,
-    /// Whether it has two copies of its metadata.
+    /// Whether it has the redundant format. Only a data plane of version 0.2 opens other formats.
     #[serde(default, rename = "addax_redundant")]
     pub is_redundant: bool,
     /// Whether it has a checksum table.
@@ -80,24 +74,6 @@ impl Lvstore {
     pub fn failed_reads(&self) -> u64 {
         self.faults.read_errors.saturating_add(self.checksum_mismatches)
     }
-
-    /// Returns the name of its format.
-    pub fn format(&self) -> &'static str {
-        match self.md_pages {
-            _ if self.is_redundant => FORMAT_REDUNDANT,
-            Some(_) => FORMAT_JOURNALED,
-            None => FORMAT_SPDK,
-        }
-    }
-}
-
-/// The metadata pages of an lvstore.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-pub struct MdPages {
-    /// Number of pages.
-    pub total: u64,
-    /// Number of unallocated pages.
-    pub free: u64,
 }
 
 /// The lvstore of an lvol.
@@ -236,23 +212,6 @@ impl Client {
         self.call_long::<Flattened>("addax_lvol_prepare_delete", params, Some(lvol), SLOW_DEADLINE)
             .await
             .map(|next| next.next_cluster)
-    }
-
-    /// Returns whether the data plane can create and open redundant lvstores. Version 0.1 cannot.
-    ///
-    /// # Errors
-    /// See [`RpcError`].
-    pub async fn supports_redundancy(&self) -> Result<bool, RpcError> {
-        Ok(self.rpc_get_methods().await?.contains(UPGRADE))
-    }
-
-    /// Changes a journaled lvstore to the redundant format.
-    ///
-    /// # Errors
-    /// See [`RpcError`].
-    pub async fn addax_lvol_upgrade_lvstore(&self, store: &Uuid) -> Result<(), RpcError> {
-        let params = json!(LvstoreName { uuid: Some(store.to_string()), lvs_name: None });
-        self.call_long::<Value>(UPGRADE, params, Some(&store.to_string()), SLOW_DEADLINE).await.map(drop)
     }
 
     /// Deletes a damaged lvol, if it exists.

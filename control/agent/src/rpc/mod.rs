@@ -29,7 +29,7 @@ pub use engine_rpc::{
     MirrorIntegrity, MirrorState, MirrorStatus, PendingUpdate, UpdateReason,
 };
 pub use framing::{Framer, FramingError, VALUE_BYTES_MAX};
-pub use lvol::{Lvol, LvolRelatives, Lvstore, MdPages};
+pub use lvol::{Lvol, LvolRelatives, Lvstore};
 pub use spdk::{AnaState, AttachParams, Bdev, Controller, Listener, Namespace, NewSubsystem, Subsystem};
 
 use std::collections::HashMap;

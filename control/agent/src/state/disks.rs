@@ -77,9 +77,6 @@ pub struct DesiredDisk {
     /// Percentage of the remaining capacity that replicas and snapshots may reserve; `None` for no limit.
     #[serde(default)]
     pub over_provisioning: Option<u32>,
-    /// Whether to change a journaled lvstore to the redundant format.
-    #[serde(default)]
-    pub upgrade: bool,
     /// ID of a request to reset the error counts.
     #[serde(default)]
     pub clear_errors: String,
@@ -166,7 +163,6 @@ mod tests {
                 device: String::new(),
                 reserved: 0,
                 over_provisioning: None,
-                upgrade: false,
                 clear_errors: String::new(),
                 delete_damaged: Vec::new(),
             },

@@ -27,9 +27,6 @@ pub(super) struct ImageChoice {
     pub(super) running: String,
     /// Whether the running process is `addax-spdk`, which no image can replace.
     pub(super) ignores_images: bool,
-    /// Whether the previous process had a redundant disk open, which an image on trial must be able to open too.
-    #[serde(default)]
-    pub(super) needs_redundancy: bool,
 }
 
 impl ImageChoice {

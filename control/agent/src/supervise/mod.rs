@@ -297,9 +297,6 @@ pub enum SuperviseError {
         /// Its pid.
         pid: i32,
     },
-    /// The image on trial predates the format of a disk.
-    #[error("the engine image cannot open the {0} disks of this node; select a newer image")]
-    ImageTooOld(&'static str),
     /// An RPC failed during initialization.
     #[error(transparent)]
     Rpc(#[from] RpcError),
@@ -437,10 +434,6 @@ impl Supervisor {
                 Ok(()) = wanted.changed() => self.choice.want(&wanted.borrow_and_update()),
             }
         }
-        if let Ok(stores) = plane.client.bdev_lvol_get_lvstores().await {
-            self.choice.needs_redundancy = stores.iter().any(|store| store.is_redundant);
-            self.choice.keep(&self.config.runtime_dir).await;
-        }
         // A graceful shutdown would close disks under in-flight commands, and hosts would see errors. A kill only
         // pauses I/O (ADR 23).
         self.kill(&plane.process).await;
@@ -469,9 +462,6 @@ impl Supervisor {
         let plane = self.initialize(client, process).await?;
         if plane.is_version_0_1() {
             return Err(SuperviseError::VersionTooOld { pid: process.pid });
-        }
-        if self.choice.needs_redundancy && self.choice.is_on_trial() && !plane.client.supports_redundancy().await? {
-            return Err(SuperviseError::ImageTooOld(addax_api::node::FORMAT_REDUNDANT));
         }
         Ok(plane)
     }

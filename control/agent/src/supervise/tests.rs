@@ -190,7 +190,7 @@ async fn external_data_plane_is_used_but_never_started_or_stopped() {
 }
 
 #[tokio::test]
-async fn an_image_that_cannot_open_the_disks_fails_its_trial() {
+async fn an_image_of_version_0_1_fails_its_trial() {
     let dir = tempfile::tempdir().unwrap();
     let plane = FakePlane::serve(dir.path(), Fabric::default());
     let (status, _) = watch::channel(PlaneStatus::default());
@@ -199,8 +199,6 @@ async fn an_image_that_cannot_open_the_disks_fails_its_trial() {
         Supervisor { config, status, child: None, last: None, starts: 0, choice: ImageChoice::default() };
     supervisor.choice.want("other");
     supervisor.bring_up().await.unwrap();
-    supervisor.choice.needs_redundancy = true;
-    assert!(matches!(supervisor.bring_up().await, Err(SuperviseError::ImageTooOld("redundant"))));
     plane.state.lock().unwrap().is_version_0_1 = true;
     assert!(matches!(supervisor.bring_up().await, Err(SuperviseError::VersionTooOld { .. })));
 }

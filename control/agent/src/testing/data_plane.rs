@@ -14,6 +14,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use addax_proto::engine_v1 as pb;
+use blobstore_format::SuperBlock;
+use blobstore_format::directory::{Directory, DirectoryPage};
 use blobstore_format::geometry::{Geometry, Plan};
 use blobstore_format::lvs::StoreNames;
 use blobstore_format::superblock::BsType;
@@ -88,7 +90,16 @@ impl FakeStore {
             md_page_size: 0,
             md_pages: 64,
         };
-        Geometry::plan(&plan).unwrap()
+        Geometry::plan(&plan).and_then(|geometry| geometry.with_journal(8)?.with_redundancy()).unwrap()
+    }
+
+    /// Returns a super block whose directory lists the first segment of metadata pages.
+    pub(crate) fn super_block(geometry: &Geometry) -> SuperBlock {
+        let mut directory = Directory::new(DirectoryPage::default(), geometry).unwrap();
+        directory.set(0, [1, 2]);
+        let mut super_block = geometry.super_block(BsType::LVOLSTORE);
+        super_block.directory = directory.pages()[0].clone();
+        super_block
     }
 
     /// Writes the metadata that identifies the lvstore to a file.
@@ -99,7 +110,7 @@ impl FakeStore {
         let names = StoreNames { name: self.name.clone(), uuid: self.uuid.parse().unwrap() };
         let mut blob = Metadata::new(BlobId::from_page(0), false);
         blob.xattrs = names.xattrs().unwrap();
-        let mut super_block = geometry.super_block(BsType::LVOLSTORE);
+        let mut super_block = Self::super_block(&geometry);
         super_block.super_blob = blob.id;
         file.write_all_at(&blob.emit().unwrap()[0].emit(), geometry.page_offset(0)).unwrap();
         file.write_all_at(&super_block.emit(), 0).unwrap();
@@ -156,8 +167,8 @@ pub(crate) struct FakeState {
     pub(crate) starting: bool,
     /// Whether it behaves like SPDK's target, which lacks the `addax_*` methods.
     pub(crate) is_spdk: bool,
-    /// Whether its lvstores have the redundant format, and whether they have a checksum table.
-    pub(crate) is_redundant: bool,
+    /// Whether its lvstores have space for a checksum table, and whether they have the table.
+    pub(crate) fits_checksums: bool,
     pub(crate) has_checksums: bool,
     /// Whether it reports version 0.1.0.
     pub(crate) is_version_0_1: bool,
@@ -556,6 +567,7 @@ impl FakeState {
                 let next = (self.unmerged > 0).then(|| params["first_cluster"].as_u64().unwrap() + most);
                 Ok(json!({"next_cluster": next}))
             }
+            "addax_lvol_enable_checksums" if !self.fits_checksums => Err((-28, "No space left on device".to_owned())),
             "addax_lvol_enable_checksums" => {
                 self.has_checksums = true;
                 yes
@@ -692,7 +704,7 @@ impl FakeState {
                     let taken: u64 = store.lvols.values().map(|lvol| lvol.clusters).sum();
                     Some(json!({"uuid": store.uuid, "name": store.name, "base_bdev": base, "block_size": 4096,
                         "total_data_clusters": store.clusters, "free_clusters": store.clusters - taken,
-                        "addax_redundant": self.is_redundant, "addax_checksums": self.has_checksums,
+                        "addax_redundant": true, "addax_checksums": self.has_checksums,
                         "addax_damaged": self.damaged, "cluster_size": 1 << 20}))
                 };
                 Ok(self.bases.iter().filter_map(entry).collect())

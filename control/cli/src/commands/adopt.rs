@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use addax_api::instance_manager::InstanceKind;
-use addax_api::node::{BLOCK_SIZE, CONDITION_READY};
+use addax_api::node::CONDITION_READY;
 use addax_api::recovery::{RecoveryAction, RecoveryOutcome};
 use addax_api::volume::{Adoption, CONDITION_RECOVERY_HOLD, LvolReference, VolumeState};
 use addax_api::{InstanceManager, Node, Orphan, Replica, Volume, VolumeSpec, condition, name};
@@ -55,7 +55,7 @@ pub struct AdoptArgs {
     /// Confirm in a script, by repeating the volume's name for --lost, or the comma-separated nodes for --lost-node.
     #[arg(long, requires = "exclusion", value_name = "NAME")]
     yes_i_lose_writes: Option<String>,
-    /// Unmanaged lvol that becomes the volume, as listed by `addax disk show`. It is renamed, and so are its snapshots.
+    /// Head of a replica that has lost its label, as listed by `addax disk show`. It is renamed, and so are its snapshots.
     #[arg(long, requires = "name", conflicts_with_all = ["uuid", "lost", "lost_node"], value_name = "NODE/DISK/LVOL", value_parser = parse_lvol)]
     lvol: Option<LvolReference>,
     /// Number of replicas of a volume that is adopted from an lvol, 1 to 20. Defaults to 1.
@@ -277,22 +277,12 @@ async fn adopt_lvol(
         condition::is_true(&status.conditions, CONDITION_READY),
         "disk {node}/{disk} is not ready; `addax disk show {node} {disk}` shows why"
     );
-    ensure!(
-        addax_api::volume::SECTOR_SIZES.contains(&status.block_size),
-        "cannot adopt lvol {lvol_name}: the lvols of disk {node}/{disk} have blocks of {} bytes, and volumes need 512 or {BLOCK_SIZE}; \
-         copy the data into a new volume with the system that wrote it",
-        status.block_size
-    );
     if is_replica_head(lvol_name) {
         eprintln!(
             "warning: lvol {lvol_name} has the name of a replica, but no label that shows whether it is complete. If an \
              import, a restore or a rebuild was in progress, the data that was not copied reads as zeroes; check the \
              volume before you use it"
         );
-    }
-    // Mayastor names a replica by a UUID.
-    if lvol_name.len() == 36 && lvol_name.matches('-').count() == 4 {
-        eprintln!("note: if Mayastor wrote lvol {lvol_name}, the data of its volume begins at an offset of 5 MiB");
     }
     let adoption = Some(Adoption { lvol: Some(lvol), ..Adoption::default() });
     let sector_size = sector_size.unwrap_or(status.block_size);

@@ -393,7 +393,7 @@ pub enum VolumeCommand {
     /// objects. It never deletes data. Without a name and without --all, it only lists them. Import the disks first.
     #[command(
         after_help = "Example: addax volume adopt\n         addax volume adopt --all\n         addax volume adopt --all --lost-node node-1\n         addax volume adopt data \
-     --lost data-r-1a2b3c4d\n         addax volume adopt legacy --lvol node-1/old/pvc-1234-r-5678\n\nExits \
+     --lost data-r-1a2b3c4d\n         addax volume adopt recovered --lvol node-1/ssd/data-r-1a2b3c4d\n\nExits \
      with 0 when all requested volumes can be attached. Otherwise exits with 1 and prints the reason."
     )]
     Adopt(adopt::AdoptArgs),

@@ -319,7 +319,6 @@ pub(crate) fn disk_change(disk: pb::Disk) -> AgentChange {
             .map(|space| FileSystemSpace { size: bytes(space.size_bytes), available: bytes(space.available_bytes) }),
         expansion_error: disk.expansion_error,
         format: disk.format,
-        upgrade_error: disk.upgrade_error,
         errors: disk.errors.map(|errors| DiskErrors {
             reads: bytes(errors.reads),
             writes: bytes(errors.writes),
@@ -383,7 +382,6 @@ fn desired(request: pb::PutDiskRequest) -> DesiredDisk {
         device: request.device,
         reserved: bytes(request.reserved_bytes),
         over_provisioning: request.over_provisioning_percent,
-        upgrade: request.upgrade,
         clear_errors: request.clear_errors,
         delete_damaged: request.delete_damaged,
     }
@@ -414,7 +412,6 @@ pub(super) fn put_disk(name: String, desired: DesiredDisk) -> pb::PutDiskRequest
         device: desired.device,
         reserved_bytes: u64::try_from(desired.reserved).unwrap_or(0),
         over_provisioning_percent: desired.over_provisioning,
-        upgrade: desired.upgrade,
         clear_errors: desired.clear_errors,
         delete_damaged: desired.delete_damaged,
     }

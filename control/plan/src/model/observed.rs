@@ -255,8 +255,6 @@ pub struct DesiredDisk {
     pub reserved: i64,
     /// Over-provisioning limit, in percent, that the agent enforces for new replicas and snapshots.
     pub over_provisioning: Option<u32>,
-    /// Whether to change a journaled lvstore to the redundant format.
-    pub upgrade: bool,
     /// ID of a request to reset the error counts.
     pub clear_errors: String,
     /// IDs of the damaged lvols to delete.
@@ -296,8 +294,6 @@ pub struct AgentDisk {
     pub expansion_error: String,
     /// On-disk format; empty while the disk is not open.
     pub format: String,
-    /// Why the last attempt to upgrade the format failed.
-    pub upgrade_error: String,
     /// Error counts. An agent of version 0.1 reports none.
     pub errors: Option<DiskErrors>,
     /// Damaged lvols by ID. The list may be truncated.

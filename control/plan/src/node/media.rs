@@ -1,14 +1,10 @@
-//! The I/O errors, the damaged lvols and the format of a disk (drives fail in parts, rule 35).
+//! The I/O errors and the damaged lvols of a disk (drives fail in parts, rule 35).
 //!
-//! *Invariants.* None of these makes a disk unready, so its intact replicas keep running and are rebuilt in place. An agent
-//! is asked to upgrade a disk only while all nodes can open the new format. A request to delete a damaged lvol does not
-//! outlive the lvol, whose ID can be reused.
+//! *Invariants.* None of these makes a disk unready, so its intact replicas keep running and are rebuilt in place. A request
+//! to delete a damaged lvol does not outlive the lvol, whose ID can be reused.
 
-use addax_api::node::{
-    CONDITION_FORMAT_LIMITED, CONDITION_IO_ERRORS, CONDITION_METADATA_DAMAGED, DiskErrors, DiskSpec, DiskStatus,
-    FORMAT_JOURNALED, FORMAT_REDUNDANT, FORMAT_SPDK, format_upgrade_obstacle,
-};
-use addax_api::reason::{DiskReason, FormatReason};
+use addax_api::node::{CONDITION_IO_ERRORS, CONDITION_METADATA_DAMAGED, DiskErrors, DiskSpec, DiskStatus};
+use addax_api::reason::DiskReason;
 use addax_api::{Node, ResourceExt, condition};
 use jiff::Timestamp;
 
@@ -21,22 +17,8 @@ pub(super) const FAILING: &str = "Failing";
 const NAMED_MAX: usize = 4;
 
 /// Adds the requests of the spec to `desired`.
-pub(super) fn with_requests(
-    observed: &Observed,
-    spec: &DiskSpec,
-    seen: Option<&AgentDisk>,
-    desired: DesiredDisk,
-) -> DesiredDisk {
-    // An agent of version 0.1 does not report the requests back, so they would be sent forever.
-    if seen.is_none_or(|seen| seen.errors.is_none()) {
-        return desired;
-    }
-    DesiredDisk {
-        upgrade: spec.upgrade_to == FORMAT_REDUNDANT && format_upgrade_obstacle(observed.nodes.iter()).is_none(),
-        clear_errors: spec.clear_errors.clone(),
-        delete_damaged: spec.delete_damaged.clone(),
-        ..desired
-    }
+pub(super) fn with_requests(spec: &DiskSpec, desired: DesiredDisk) -> DesiredDisk {
+    DesiredDisk { clear_errors: spec.clear_errors.clone(), delete_damaged: spec.delete_damaged.clone(), ..desired }
 }
 
 /// Removes the IDs of lvols that are gone from `deleteDamaged`.
@@ -61,7 +43,6 @@ pub(super) fn is_loading(seen: &AgentDisk) -> bool {
 pub(super) fn report(
     observed: &Observed,
     (node, disk): (&str, &str),
-    spec: &DiskSpec,
     seen: &AgentDisk,
     status: &mut DiskStatus,
     now: Timestamp,
@@ -75,7 +56,6 @@ pub(super) fn report(
     for (type_, found) in [
         (CONDITION_IO_ERRORS, errors(status, &arguments)),
         (CONDITION_METADATA_DAMAGED, damage(status, &arguments).or_else(|| missing(observed, node, disk))),
-        (CONDITION_FORMAT_LIMITED, limits(observed, spec, seen, &status.format, &arguments)),
     ] {
         match found {
             Some((reason, message)) => condition::set(&mut status.conditions, type_, true, reason, &message, now),
@@ -133,50 +113,20 @@ fn missing(observed: &Observed, node: &str, disk: &str) -> Option<(&'static str,
     Some(("MissingLvols", message))
 }
 
-fn limits(
-    observed: &Observed,
-    spec: &DiskSpec,
-    seen: &AgentDisk,
-    format: &str,
-    arguments: &str,
-) -> Option<(&'static str, String)> {
-    let (reason, next) = match format {
-        FORMAT_SPDK => (
-            FormatReason::SpdkFormat,
-            format!("to change the format, run `addax disk evict {arguments}`, remove the disk and create it again"),
-        ),
-        _ if format != FORMAT_JOURNALED => return None,
-        _ if spec.upgrade_to != FORMAT_REDUNDANT => (
-            FormatReason::JournaledFormat,
-            format!("when all nodes run 0.2 or later, run `addax disk upgrade {arguments}`"),
-        ),
-        _ if let Some(obstacle) = format_upgrade_obstacle(observed.nodes.iter()) => {
-            (FormatReason::UpgradeBlocked, format!("the upgrade waits because {obstacle}"))
-        }
-        _ if seen.upgrade_error.is_empty() => (FormatReason::Upgrading, "the disk is being upgraded".to_owned()),
-        _ => (FormatReason::UpgradeFailed, format!("the upgrade failed: {}", seen.upgrade_error)),
-    };
-    let message = format!(
-        "the {format} format keeps a single copy of its metadata, needs atomic 4 KiB writes, has a fixed number of \
-         metadata pages, and cannot record lost blocks; {next}"
-    );
-    Some((reason.as_str(), message))
-}
-
 #[cfg(test)]
 mod tests {
-    use addax_api::node::{CONDITION_READY, CONDITION_SCHEDULABLE, DamagedLvol};
+    use addax_api::node::{CONDITION_READY, CONDITION_SCHEDULABLE, DamagedLvol, FORMAT_REDUNDANT};
 
     use super::*;
-    use crate::model::action::{Action, AgentCall};
+    use crate::model::action::Action;
     use crate::node::plan;
-    use crate::testing::builders::{agent, at, calls, node, observed};
+    use crate::testing::builders::{agent, at, node, observed};
 
     fn cluster() -> Observed {
         let mut seen = observed().with(node("n1").disk("d", 1 << 30)).with(agent("n1").known_disk("d", 1 << 30));
         step(&mut seen, |disk| {
             disk.errors = Some(DiskErrors::default());
-            disk.format = FORMAT_JOURNALED.to_owned();
+            disk.format = FORMAT_REDUNDANT.to_owned();
         });
         seen
     }
@@ -209,34 +159,6 @@ mod tests {
             let types = [CONDITION_READY, CONDITION_IO_ERRORS, CONDITION_SCHEDULABLE];
             assert_eq!(types.map(|type_| reason(&seen, type_)), ["Ready", errors, schedulable]);
         }
-    }
-
-    #[test]
-    fn an_upgrade_needs_a_request_and_waits_for_all_nodes() {
-        let mut seen = cluster().with(node("n2"));
-        seen.agents.get_mut("n1").unwrap().data_plane = "addax-engine 0.2.0".to_owned();
-        assert_eq!(reason(&seen, CONDITION_FORMAT_LIMITED), "JournaledFormat");
-        seen.edit::<Node>("n1", |node| node.spec.disks.get_mut("d").unwrap().upgrade_to = FORMAT_REDUNDANT.to_owned());
-        for (manager, plane, is_allowed) in
-            [("0.1.0", "0.2.0", false), ("0.2.0", "0.1.3", false), ("0.10.0", "0.2.0", true)]
-        {
-            seen.edit::<Node>("n2", |node| {
-                let status = node.status.get_or_insert_default();
-                status.version = manager.to_owned();
-                status.data_plane = format!("addax-engine {plane}");
-            });
-            step(&mut seen, |_| {});
-            let upgrades = |call: &AgentCall| matches!(call, AgentCall::PutDisk { desired, .. } if desired.upgrade);
-            assert_eq!(calls(&plan(&seen, "n1", at(0))).iter().any(upgrades), is_allowed);
-            assert_eq!(
-                reason(&seen, CONDITION_FORMAT_LIMITED),
-                if is_allowed { "Upgrading" } else { "UpgradeBlocked" }
-            );
-        }
-        step(&mut seen, |disk| disk.errors = None);
-        assert_eq!(calls(&plan(&seen, "n1", at(0))), [], "an earlier agent is not asked");
-        step(&mut seen, |disk| disk.format = FORMAT_REDUNDANT.to_owned());
-        assert_eq!(reason(&seen, CONDITION_FORMAT_LIMITED), "");
     }
 
     #[test]

@@ -172,7 +172,7 @@ fn ask(observed: &Observed, agent: &AgentView, (old, new): (&Node, &Node), ready
         // lvstore.
         let uuid = if known(old, disk) == uuid { uuid } else { String::new() };
         let desired = DesiredDisk { over_provisioning, ..desired(spec, uuid) };
-        let desired = media::with_requests(observed, spec, seen, desired);
+        let desired = media::with_requests(spec, desired);
         seen.is_none_or(|seen| seen.desired != desired).then(|| AgentCall::PutDisk { disk: disk.clone(), desired })
     });
     let unwanted = agent.disks.keys().filter(|disk| ready && !new.spec.disks.contains_key(*disk));
@@ -330,7 +330,7 @@ fn disk_plan(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, statu
         status.device = seen.device.clone();
         status.fingerprint = seen.fingerprint.clone();
         status.smart = seen.smart.clone();
-        media::report(observed, (node, disk), spec, seen, status, now);
+        media::report(observed, (node, disk), seen, status, now);
         if refused.is_none() {
             measure(status, seen, now);
             let trash = space::Disk::new(observed, node, disk);

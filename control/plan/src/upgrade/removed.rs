@@ -47,6 +47,7 @@ const REMOVALS: &[Removal] = &[
     Removal { requirement: "no volume uses vhost-user", find: vhost_user_volumes },
     Removal { requirement: "no volume has a socket owner", find: socket_owners },
     Removal { requirement: "only the CSI driver shares volumes", find: shares_outside_kubernetes },
+    Removal { requirement: "all disks have the redundant format", find: disks_in_other_formats },
 ];
 
 /// Runs one check for each removed feature. A failed check has one line for each affected object.
@@ -176,6 +177,32 @@ fn shares_outside_kubernetes(stored: &StoredObjects) -> Vec<String> {
     findings
 }
 
+/// Finds the disks that version 0.3 does not open (ADR 100), and those with an lvstore whose format is unknown.
+fn disks_in_other_formats(stored: &StoredObjects) -> Vec<String> {
+    let mut findings = Vec::new();
+    for (node, object) in stored.of_kind("Node") {
+        for (disk, status) in object["status"]["diskStatus"].as_object().into_iter().flatten() {
+            let problem = match status["format"].as_str() {
+                Some(addax_api::node::FORMAT_REDUNDANT) => continue,
+                Some("journaled") => {
+                    format!("has the journaled format; run `addax disk upgrade {node} {disk}` with version 0.2")
+                }
+                Some(format) => format!(
+                    "has the format {format}, which cannot be changed in place; run `addax disk evict {node} {disk}`, and \
+                     remove the disk. To use its device again, create a new disk on it, of less than 128 TiB"
+                ),
+                None if status["lvstore"].is_null() => continue,
+                None => format!(
+                    "has not reported its format; make it ready or remove it, after you have checked `addax disk show \
+                     {node} {disk}`"
+                ),
+            };
+            findings.push(format!("disk {node}/{disk} {problem}"));
+        }
+    }
+    findings
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -209,6 +236,22 @@ mod tests {
         assert_eq!(found.len(), 2, "{found:#?}");
         assert!(found[0].contains("node n1") && found[0].contains("addax engine-image use"), "{found:#?}");
         assert!(found[1].contains("`addax engine-image remove old`"), "{found:#?}");
+    }
+
+    #[test]
+    fn disks_that_are_not_in_the_redundant_format_are_named() {
+        let disks = json!({
+            "a": {"lvstore": "s", "format": "journaled"},
+            "b": {"lvstore": "s", "format": "spdk"},
+            "c": {"lvstore": "s"},
+            "current": {"lvstore": "s", "format": "redundant"},
+            "unformatted": {},
+        });
+        let found = findings(&[("Node", "n1", json!({"status": {"diskStatus": disks}}))]);
+        assert_eq!(found.len(), 3, "{found:#?}");
+        assert!(found[0].contains("disk n1/a") && found[0].contains("`addax disk upgrade n1 a`"), "{found:#?}");
+        assert!(found[1].contains("disk n1/b") && found[1].contains("`addax disk evict n1 b`"), "{found:#?}");
+        assert!(found[2].contains("disk n1/c has not reported"), "{found:#?}");
     }
 
     #[test]

@@ -35,8 +35,7 @@ fn disk_with_head_of(sparse: &Sparse, block_size: u32) -> PowerDisk {
 fn rejection(disk: &PowerDisk) -> Error {
     let load = |salvage| {
         let options = LoadOptions { salvage, ..LoadOptions::default() };
-        let loading =
-            Store::load(Rc::new(disk.clone()), Rc::new(NoHooks), options, &|_| {});
+        let loading = Store::load(Rc::new(disk.clone()), Rc::new(NoHooks), options, &|_| {});
         on(disk, loading).map(drop).unwrap_err()
     };
     let error = load(None);

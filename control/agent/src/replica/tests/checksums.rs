@@ -39,10 +39,10 @@ fn take_calls(node: &Node) -> Vec<String> {
 async fn checksums_follow_the_disk_and_the_description() {
     let node = node().await;
     node.replicas.start(request(true)).await.unwrap();
-    assert!(wait_for(&node, ChecksumState::Unavailable).await.contains("addax disk evict n d"));
+    assert!(wait_for(&node, ChecksumState::Unavailable).await.contains("checksum table"));
     take_calls(&node);
 
-    node.plane.state.lock().unwrap().is_redundant = true;
+    node.plane.state.lock().unwrap().fits_checksums = true;
     node.status.send_modify(|_| {});
     wait_for(&node, ChecksumState::Active).await;
     assert_eq!(take_calls(&node)[..4], ["meta false", "table", "head true", "scan head"]);

@@ -141,6 +141,6 @@ async fn rule_27_a_snapshot_for_which_the_lvstore_lacks_metadata_pages_is_refuse
     node.plane.state.lock().unwrap().failing.insert("bdev_lvol_snapshot".to_owned(), refusal);
     let request = SnapshotRequest { snapshot: Uuid::new_v4(), epoch: 1, instance: "e1".to_owned() };
     let error = node.replicas.snapshot("v-r-1", request).await.unwrap_err();
-    assert!(matches!(&error, AgentError::NoSpace(text) if text.contains("addax disk upgrade n d")), "{error:?}");
+    assert!(matches!(&error, AgentError::NoSpace(text) if text.contains("disk n/d has too little space")), "{error:?}");
     assert_eq!(node.hub.replica("v-r-1").unwrap().state(), pb::State::Running);
 }

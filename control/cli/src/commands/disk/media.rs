@@ -1,20 +1,17 @@
-//! `addax disk upgrade|clear-errors|delete-damaged`: the format of a disk, its I/O errors and its damaged lvols.
+//! `addax disk clear-errors|delete-damaged`: the I/O errors of a disk and its damaged lvols.
 //!
 //! *Failures.* A rejected command changes nothing. After a timeout, the request stays in the disk's spec.
 
 use std::time::Duration;
 
-use addax_api::node::{
-    CONDITION_FORMAT_LIMITED, CONDITION_READY, DiskStatus, FORMAT_REDUNDANT, FORMAT_SPDK, format_upgrade_obstacle,
-};
-use addax_api::reason::FormatReason;
-use addax_api::{Node, condition};
-use anyhow::{Result, bail, ensure};
+use addax_api::Node;
+use addax_api::node::{CONDITION_READY, DiskStatus};
+use anyhow::{Result, ensure};
 use serde_json::json;
 
 use super::{DiskName, disk_of, find_declared, patch, print_one};
 use crate::commands::limit::Limit;
-use crate::commands::{api, list, prompt, reason_and_message, wait_until, with_reason};
+use crate::commands::{api, prompt, reason_and_message, wait_until, with_reason};
 use crate::context::Context;
 use crate::output;
 
@@ -39,40 +36,6 @@ async fn wait(
     waited.map_err(|error| {
         with_reason(error, Some(&why)).context(format!("the request for disk {} is pending", disk.name))
     })
-}
-
-pub(super) async fn upgrade(cx: &Context, disk: &DiskName, limit: Limit<'_>) -> Result<()> {
-    let DiskName { node, name } = disk;
-    let status = find_declared(&cx.client, disk).await?.status;
-    if status.format == FORMAT_REDUNDANT {
-        return print_one(cx, disk).await;
-    }
-    let refusal = format!("cannot upgrade disk {node}/{name}");
-    if let Some(obstacle) = format_upgrade_obstacle(list::<Node>(&cx.client).await?.iter()) {
-        bail!("{refusal}: {obstacle}");
-    }
-    ensure!(
-        status.format != FORMAT_SPDK,
-        "{refusal}: SPDK's format cannot be changed in place; run `addax disk evict {node} {name}`, remove the disk and \
-         create it again"
-    );
-    ensure!(
-        condition::is_true(&status.conditions, CONDITION_READY),
-        "{refusal}: the disk is not ready; `addax disk show {node} {name}` shows why"
-    );
-    patch(&cx.client, disk, json!({ "upgradeTo": FORMAT_REDUNDANT })).await?;
-    let bar = disk.spinner(cx, "upgrading");
-    let limited = |status: &DiskStatus| reason_and_message(&status.conditions, CONDITION_FORMAT_LIMITED);
-    let has_ended =
-        |status: &DiskStatus| status.format == FORMAT_REDUNDANT || limited(status).0 == FormatReason::UpgradeFailed;
-    let status = wait(cx, disk, limit, "upgraded", has_ended).await?;
-    bar.finish_and_clear();
-    ensure!(
-        status.format == FORMAT_REDUNDANT,
-        "{refusal} yet; the node retries about every 30 seconds, and its last attempt failed: {}",
-        limited(&status).1
-    );
-    print_one(cx, disk).await
 }
 
 pub(super) async fn clear_errors(cx: &Context, disk: &DiskName) -> Result<()> {

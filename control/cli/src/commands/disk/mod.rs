@@ -107,17 +107,6 @@ pub enum DiskCommand {
         #[arg(long)]
         timeout: Option<u64>,
     },
-    /// Upgrade a disk from the journaled format to the redundant one, which survives damaged metadata pages.
-    ///
-    /// The disk stays in use. All nodes must run version 0.2 or later, and version 0.1 cannot open the disk afterwards.
-    #[command(after_help = "Example: addax disk upgrade node-1 ssd")]
-    Upgrade {
-        #[command(flatten)]
-        disk: DiskName,
-        /// Maximum time to wait, in seconds. By default, the command fails only after 120 seconds without progress.
-        #[arg(long)]
-        timeout: Option<u64>,
-    },
     /// Reset the I/O error counts of a disk. A failing disk then gets new replicas again.
     #[command(after_help = "Example: addax disk clear-errors node-1 ssd")]
     ClearErrors {
@@ -336,7 +325,6 @@ pub async fn run(cx: &Context, command: DiskCommand) -> Result<()> {
             bar.finish_and_clear();
             print_one(cx, &disk).await
         }
-        DiskCommand::Upgrade { disk, timeout } => media::upgrade(cx, &disk, disk.work().limit(timeout, 120)).await,
         DiskCommand::ClearErrors { disk } => media::clear_errors(cx, &disk).await,
         DiskCommand::DeleteDamaged { disk, yes, timeout } => {
             media::delete_damaged(cx, &disk, yes, disk.work().limit(timeout, 60)).await
