@@ -35,6 +35,7 @@ pub fn url(url: &str) -> String {
     let public: &[&str] = match scheme {
         "s3://" | "azblob://" | "nfs://" | "vfs://" => &["backup", "volume", "nfsOptions"],
         "nbd+unix://" => &["socket"],
+        "lvol://" => &["name"],
         _ => &[],
     };
     let is_public = |parameter: &str| parameter.split_once('=').is_some_and(|(name, _)| public.contains(&name));
@@ -127,6 +128,7 @@ mod tests {
             "s3://bucket@region/path?backup=b&volume=v",
             "nfs://host:/export@2?nfsOptions=soft,timeo=330",
             "nbd+unix:///data?socket=/run/data.sock",
+            "lvol:///dev/sdb?name=data",
             "vfs:///mnt/my backups",
             "",
         ] {

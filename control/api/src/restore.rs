@@ -54,15 +54,15 @@ pub struct BackupReference {
 /// A disk outside Addax that is copied into a new volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[x_kube(
-    validation = Rule::new("self.url.matches('^(nbd://[^/]|nbd[+]unix:///|file:///.)')").message("url must be nbd://HOST[:PORT][/EXPORT], nbd+unix:///[EXPORT]?socket=PATH or file:///PATH"),
+    validation = Rule::new("self.url.matches('^(nbd://[^/]|nbd[+]unix:///|file:///.|lvol:///.)')").message("url must be nbd://HOST[:PORT][/EXPORT], nbd+unix:///[EXPORT]?socket=PATH, file:///PATH or lvol:///PATH?name=LVOL"),
     validation = Rule::new("self.url.matches('^nbd://') != has(self.nodeID)").message("nodeID must be set for a file or a Unix socket, and only for those")
 )]
 #[serde(rename_all = "camelCase")]
 pub struct ImportSource {
-    /// Location of the raw data: `nbd://HOST[:PORT][/EXPORT]`, `nbd+unix:///[EXPORT]?socket=PATH`, or `file:///PATH` for
-    /// a file or a block device. The directory `import-sources` in the state directory of the node's agent must contain a
-    /// symbolic link to the file, device or socket, or to a directory above it. For a loopback address, it must contain the
-    /// file `allow-local-addresses`.
+    /// Location of the raw data: `nbd://HOST[:PORT][/EXPORT]`, `nbd+unix:///[EXPORT]?socket=PATH`, `file:///PATH` for a file
+    /// or a block device, or `lvol:///PATH?name=LVOL` for an lvol on a disk of SPDK, Longhorn v2 or Mayastor. The directory
+    /// `import-sources` in the state directory of the node's agent must contain a symbolic link to the file, device or
+    /// socket, or to a directory above it. For a loopback address, it must contain the file `allow-local-addresses`.
     #[schemars(length(min = 1, max = 1024))]
     pub url: String,
 

@@ -8,12 +8,12 @@
 //! degraded volume fails with [`Error::ExternalSnapshot`].
 
 use crate::{
-    blob::{Blob, Fill},
+    blob::Blob,
     device::Device,
     error::Error,
     injected::{self, Bug},
     map::Map,
-    store::{Inner, Store},
+    store::{LoadedStore, Store},
     sync::GateGuard,
     types::*,
 };
@@ -23,7 +23,7 @@ use uuid::Uuid;
 /// A volume: an lvol, snapshot or clone.
 #[derive(Clone)]
 pub struct Lvol {
-    inner: Rc<Inner>,
+    inner: Rc<LoadedStore>,
     blob: Rc<Blob>,
 }
 
@@ -40,12 +40,12 @@ impl std::fmt::Debug for Lvol {
 }
 
 impl Lvol {
-    pub(crate) fn new(inner: &Rc<Inner>, blob: &Rc<Blob>) -> Self {
+    pub(crate) fn new(inner: &Rc<LoadedStore>, blob: &Rc<Blob>) -> Self {
         Self { inner: inner.clone(), blob: blob.clone() }
     }
 
     /// Returns the store and the blob, or an error if the store was unloaded or the blob was deleted.
-    pub(crate) fn parts(&self) -> Result<(&Inner, &Rc<Blob>), Error> {
+    pub(crate) fn parts(&self) -> Result<(&LoadedStore, &Rc<Blob>), Error> {
         self.inner.check_loaded()?;
         self.blob.check()?;
         Ok((&self.inner, &self.blob))

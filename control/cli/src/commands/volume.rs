@@ -60,7 +60,8 @@ pub enum VolumeCommand {
                             addax volume create apart --from-snapshot before-upgrade --full --timeout 3600\n         \
                             addax volume create restored --from-backup nightly-1 --instant\n         \
                             addax volume create moved --import nbd://192.0.2.7/disk\n         \
-                            addax volume create moved --import file:///dev/vg0/data --import-node node-1")]
+                            addax volume create moved --import file:///dev/vg0/data --import-node node-1\n         \
+                            addax volume create moved --import 'lvol:///dev/sdb?name=pvc-1234' --import-node node-1")]
     Create {
         /// Name of the volume: up to 52 lower-case letters, digits and '-'.
         name: String,
@@ -96,7 +97,8 @@ pub enum VolumeCommand {
         #[arg(long, requires = "from_backup", conflicts_with = "standby")]
         instant: bool,
         /// Copy a raw disk in while hosts use the volume: nbd://HOST[:PORT][/EXPORT], nbd+unix:///[EXPORT]?socket=PATH,
-        /// or file:///PATH for a file or a block device. Nothing may write to the source until the load ends.
+        /// file:///PATH for a file or a block device, or lvol:///PATH?name=LVOL for an lvol on a disk of SPDK, Longhorn v2 or
+        /// Mayastor. Nothing may write to the source until the load ends.
         #[arg(long, value_name = "URL", conflicts_with_all = ["from_snapshot", "from_backup", "backing_image"])]
         import: Option<String>,
         /// The node that has the file or the socket of --import. Only this node can serve the volume until the load ends.
@@ -113,8 +115,8 @@ pub enum VolumeCommand {
         /// Acknowledge a write only when it is durable on all replicas. Cannot be changed later.
         #[arg(long, help_heading = "Data protection")]
         write_through: bool,
-        /// Logical sector size: 512 or 4096. Defaults to that of the snapshot, backup or backing image, to 512 with
-        /// --import, or else to 4096. Cannot be changed later.
+        /// Logical sector size: 512 or 4096. Defaults to that of the snapshot, backup, backing image or lvol, to 512 with
+        /// another --import, or else to 4096. Cannot be changed later.
         #[arg(long, value_name = "BYTES", value_parser = parse_sector_size)]
         sector_size: Option<u32>,
         /// Create the volume even if there is not enough space yet, and do not wait for its replicas.

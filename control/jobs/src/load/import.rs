@@ -1,4 +1,4 @@
-//! Reads the source of a live import: an NBD export, a raw file or a block device.
+//! Reads the source of a live import: an NBD export, a raw file, a block device, or an lvol on a disk of SPDK.
 //!
 //! *Invariants.*
 //! - A file, device or socket is used only if the node permits it. So are the addresses that only the node itself can
@@ -6,7 +6,7 @@
 //! - A load begins only from a raw disk. It continues only from a source that matches its evidence, or that an operator
 //!   has accepted (ADR 94).
 //!
-//! *Failures.* A source that is not permitted or not recognized yields `FAILED_PRECONDITION`, one that is not a raw disk
+//! *Failures.* A source that is not permitted or not recognized yields `FAILED_PRECONDITION`, one that is not a raw disk or a usable lvol
 //! `INVALID_ARGUMENT`, and one that cannot be read `UNAVAILABLE`.
 
 use std::fs::File;
@@ -18,6 +18,7 @@ use addax_api::facts::{Loading, SourceEvidence};
 use addax_api::shell::quote;
 use addax_backup_store::{Source, nbd};
 use addax_proto::backup_v1 as pb;
+use blobstore_format::image::{ImageError, OpenError};
 use reqwest::Url;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
@@ -26,6 +27,7 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use super::local::RawFile;
+use super::lvol::LvolSource;
 use super::permit::{self, PERMITS, path_of};
 use super::source::Origin;
 use super::{BLOCK_BYTES, evidence};
@@ -37,6 +39,8 @@ const LOCAL_ADDRESSES: &str = "allow-local-addresses";
 const NBD_PORT: u16 = 10809;
 /// Deadline of opening a source, and of reading from a file.
 pub(super) const DEADLINE: Duration = Duration::from_secs(60);
+/// Deadline of opening an lvol. That reads the metadata region of its disk, which can be 0.4 % of the disk.
+const LVOL_DEADLINE: Duration = Duration::from_secs(1800);
 /// Time for which the first read may wait for the list of holes. A longer listing is repeated during the load.
 const LISTING_DEADLINE: Duration = Duration::from_secs(1);
 /// Number and size of the samples in the ID of a source. They are spread evenly from its start to its end.
@@ -55,6 +59,8 @@ pub(super) struct Import {
     address: Address,
     /// The name of the NBD export.
     export: String,
+    /// The name or the UUID of the lvol, if the file or the device holds an lvstore.
+    lvol: Option<String>,
     permits: PathBuf,
     /// The fingerprint that an operator has accepted, or an empty string.
     pub accepted: String,
@@ -67,6 +73,17 @@ enum Address {
     File(PathBuf),
 }
 
+/// An open source.
+struct Connection {
+    reader: Box<dyn Source>,
+    /// The metadata that is part of the source's ID.
+    identity: Vec<u8>,
+    /// The value of [`Origin::object`].
+    object: String,
+    /// The sector size in bytes, if the source records one.
+    sector_size: Option<u32>,
+}
+
 impl Import {
     /// Parses the URL of a source for the agent with this state directory.
     pub fn new(url: &str, state_directory: &Path) -> Result<Self, Status> {
@@ -75,7 +92,7 @@ impl Import {
             let path =
                 Url::parse(&format!("file:///{}", url.path().trim_start_matches('/'))).ok()?.to_file_path().ok()?;
             let address = match (url.scheme(), url.host_str().unwrap_or_default()) {
-                ("file", "") => Address::File(path.clone()),
+                ("file" | "lvol", "") => Address::File(path.clone()),
                 ("nbd+unix", "") => {
                     let socket = url.query_pairs().find(|(name, path)| name == "socket" && path.starts_with('/'))?;
                     Address::Socket(socket.1.as_ref().into())
@@ -85,18 +102,22 @@ impl Import {
             };
             // Only the first slash separates the name of an export.
             let export = &path.to_str()?[usize::from(!url.path().starts_with("//"))..];
+            // Without a name, the error lists the lvols.
+            let name = url.query_pairs().find(|(key, _)| key == "name").map(|(_, name)| name.into_owned());
+            let lvol = (url.scheme() == "lvol").then(|| name.unwrap_or_default());
             Some(Self {
                 location: evidence::digest(url.as_str().as_bytes()),
                 address,
                 export: export.to_owned(),
+                lvol,
                 permits: state_directory.join(PERMITS),
                 accepted: String::new(),
             })
         };
         parse().ok_or_else(|| {
             Status::invalid_argument(format!(
-                "importFrom.url is {:?}: nbd://HOST[:PORT][/EXPORT], nbd+unix:///[EXPORT]?socket=PATH and file:///PATH \
-                 are allowed, with an absolute PATH",
+                "importFrom.url is {:?}: nbd://HOST[:PORT][/EXPORT], nbd+unix:///[EXPORT]?socket=PATH, file:///PATH \
+                 and lvol:///PATH?name=LVOL are allowed, with an absolute PATH",
                 addax_api::redact::url(url)
             ))
         })
@@ -109,7 +130,7 @@ impl Import {
     /// Calls `on_data` as soon as the source has returned any data.
     pub async fn open_and_notify(&self, on_data: impl FnOnce() + Send) -> Result<Origin, Status> {
         let open = async {
-            let (reader, mut identity, object) = self.connect().await?;
+            let Connection { reader, mut identity, object, .. } = self.connect().await?;
             if !evidence::responds(&*reader).await {
                 return Err(self.failed("all reads fail"));
             }
@@ -124,17 +145,22 @@ impl Import {
             let id = evidence::digest(&identity);
             Ok(Origin { id, object, size, extents, blank_from: 0, reader })
         };
-        timeout(DEADLINE, open).await.map_err(|_| self.failed(format!("no response within {DEADLINE:?}")))?
+        self.before_deadline(open).await
+    }
+
+    /// Limits the time for which a source is being opened.
+    async fn before_deadline<T>(&self, open: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+        let deadline = if self.lvol.is_some() { LVOL_DEADLINE } else { DEADLINE };
+        timeout(deadline, open).await.map_err(|_| self.failed(format!("no response within {deadline:?}")))?
     }
 
     /// Checks the format of the source, and returns its geometry.
     pub async fn probe(&self) -> Result<pb::ImportedImage, Status> {
-        let found = timeout(DEADLINE, self.connect()).await;
-        let (reader, ..) = found.map_err(|_| self.failed(format!("no response within {DEADLINE:?}")))??;
+        let Connection { reader, sector_size, .. } = self.before_deadline(self.connect()).await?;
         if !evidence::responds(&*reader).await {
             return Err(self.failed("all reads fail"));
         }
-        let sector_size = self.require_raw(&*reader).await?.sector_size().unwrap_or_default();
+        let sector_size = self.require_raw(&*reader).await?.sector_size().or(sector_size).unwrap_or_default();
         Ok(pb::ImportedImage { size_bytes: reader.size(), sector_size, ..Default::default() })
     }
 
@@ -242,13 +268,15 @@ impl Import {
         matches!(timeout(DEADLINE, check).await, Ok(Some(true)))
     }
 
-    /// Returns the source, the metadata that is part of its ID, and the value of [`Origin::object`].
-    async fn connect(&self) -> Result<(Box<dyn Source>, Vec<u8>, String), Status> {
+    async fn connect(&self) -> Result<Connection, Status> {
         if let Address::File(path) = &self.address {
             let file = self.open_file(path).await?;
-            let modified = file.modified.to_be_bytes().to_vec();
+            let identity = file.modified.to_be_bytes().to_vec();
             let object = evidence::digest(file.identity.as_bytes());
-            return Ok((Box::new(file), modified, object));
+            return match &self.lvol {
+                Some(name) => self.open_lvol(file, name).await,
+                None => Ok(Connection { reader: Box::new(file), identity, object, sector_size: None }),
+            };
         }
         // Another connection may lead to another disk, so the one that reads the data also lists the holes.
         let mut client = nbd::Client::start_with_allocation(self.stream().await?, &self.export, BLOCK_BYTES).await;
@@ -256,7 +284,22 @@ impl Import {
             client = nbd::Client::start(self.stream().await?, &self.export).await;
         }
         let client = client.map_err(|error| self.failed(error))?;
-        Ok((Box::new(client), Vec::new(), String::new()))
+        Ok(Connection { reader: Box::new(client), identity: Vec::new(), object: String::new(), sector_size: None })
+    }
+
+    async fn open_lvol(&self, disk: RawFile, name: &str) -> Result<Connection, Status> {
+        // Two lvols of one disk are different sources, even if their samples match.
+        let identity = [&disk.modified.to_be_bytes()[..], name.as_bytes()].concat();
+        let object = evidence::digest(format!("{}/{name}", disk.identity).as_bytes());
+        let name = name.to_owned();
+        match spawn_blocking(move || LvolSource::open(disk, &name)).await.map_err(|error| self.failed(error))? {
+            Ok(lvol) => {
+                let sector_size = Some(lvol.sector_size());
+                Ok(Connection { reader: Box::new(lvol), identity, object, sector_size })
+            }
+            Err(OpenError::Image(error @ ImageError::Io { .. })) => Err(self.failed(error)),
+            Err(error) => Err(Status::invalid_argument(error.to_string())),
+        }
     }
 
     async fn stream(&self) -> Result<Box<dyn Stream>, Status> {
@@ -404,6 +447,31 @@ mod tests {
             resume(&other, fingerprint).await.unwrap();
             resume(&third, fingerprint).await.unwrap_err();
         }
+    }
+
+    #[tokio::test]
+    async fn an_lvol_is_read_through_its_snapshots_and_its_disk_is_not_changed() {
+        let root = tempfile::tempdir().unwrap();
+        let case = blobstore_golden::case("crafted-base");
+        let sparse = case.image();
+        let mut disk = vec![0; case.device_size as usize];
+        blobstore_format::ReadAt::read_at(&sparse, 0, &mut disk).unwrap();
+        import_of(root.path(), "disk", &disk);
+        let path = root.path().join(PERMITS).join("disk");
+        let import = |query: &str| Import::new(&format!("lvol://{}{query}", path.display()), root.path()).unwrap();
+
+        let error = import("").probe().await.unwrap_err();
+        assert!(error.code() == Code::InvalidArgument && error.message().contains(r#""alpha", "beta""#), "{error}");
+
+        let expected = blobstore_format::image::LvolReader::open(&sparse, "alpha").unwrap();
+        let probed = import("?name=alpha").probe().await.unwrap();
+        assert_eq!((probed.size_bytes, probed.sector_size), (expected.size(), expected.block_size()));
+        let origin = import("?name=alpha").open().await.unwrap();
+        let mut content = vec![0; expected.size() as usize];
+        expected.read(0, &mut content).unwrap();
+        assert!(origin.reader.fetch(0..expected.size()).await.unwrap().0 == content);
+        assert_ne!(import("?name=alpha-snap").open().await.unwrap().id, origin.id);
+        assert!(fs::read(&path).unwrap() == disk);
     }
 
     #[tokio::test]

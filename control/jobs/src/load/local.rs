@@ -117,6 +117,24 @@ impl RawFile {
     }
 }
 
+/// Runs a blocking read. A read that is late fails with [`ErrorKind::ResourceBusy`], which leaves the source usable.
+pub(super) async fn read_with_deadline(
+    read: impl FnOnce() -> io::Result<Vec<u8>> + Send + 'static,
+) -> io::Result<Vec<u8>> {
+    let late = |_| io::Error::new(ErrorKind::ResourceBusy, format!("no response within {DEADLINE:?}"));
+    timeout(DEADLINE, spawn_blocking(read)).await.map_err(late)?.map_err(io::Error::other)?
+}
+
+impl blobstore_format::ReadAt for RawFile {
+    fn size(&self) -> u64 {
+        self.size
+    }
+
+    fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
+        self.read_direct(offset, buf)
+    }
+}
+
 #[tonic::async_trait]
 impl Source for RawFile {
     fn size(&self) -> u64 {
@@ -125,9 +143,7 @@ impl Source for RawFile {
 
     async fn read(&self, offset: u64, mut buffer: Vec<u8>) -> io::Result<Vec<u8>> {
         let raw = self.clone();
-        let read = spawn_blocking(move || raw.read_direct(offset, &mut buffer).map(|()| buffer));
-        let late = |_| io::Error::new(ErrorKind::ResourceBusy, format!("no response within {DEADLINE:?}"));
-        timeout(DEADLINE, read).await.map_err(late)?.map_err(io::Error::other)?
+        read_with_deadline(move || raw.read_direct(offset, &mut buffer).map(|()| buffer)).await
     }
 
     async fn extents(&self, _base: Option<&str>) -> io::Result<Option<Vec<Range<u64>>>> {

@@ -17,6 +17,7 @@ mod evidence;
 mod import;
 mod loader;
 mod local;
+mod lvol;
 mod permit;
 mod ranges;
 mod schedule;

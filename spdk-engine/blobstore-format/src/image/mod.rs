@@ -22,6 +22,7 @@ mod claims;
 pub(crate) mod load;
 mod map;
 mod problem;
+mod reader;
 mod replay;
 mod scan;
 
@@ -29,6 +30,7 @@ pub use blob::Blob;
 pub use claims::{Blobs, Claims, Conflict};
 pub use map::ClusterMap;
 pub use problem::{PageProblem, Problem};
+pub use reader::{LvolReader, OpenError};
 pub use replay::Replay;
 pub use scan::{Damaged, Scan, read_super};
 

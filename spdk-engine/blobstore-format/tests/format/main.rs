@@ -7,3 +7,4 @@ mod fuzzed;
 mod golden;
 mod identity;
 mod journaled;
+mod reader;

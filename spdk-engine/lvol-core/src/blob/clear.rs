@@ -1,6 +1,6 @@
 //! Clearing and freeing unreferenced clusters.
 
-use super::Inner;
+use super::LoadedStore;
 use crate::{error::Error, store::IN_FLIGHT, sync::all};
 use blobstore_format::descriptor::ClearMethod;
 use std::cell::RefCell;
@@ -21,7 +21,7 @@ pub(crate) fn runs(clusters: &mut [u32]) -> Vec<(u32, u32)> {
     runs
 }
 
-impl Inner {
+impl LoadedStore {
     /// Clears clusters with the blob's clear method and frees them. The removal of their references must be durable,
     /// and no I/O may still use them. An error only leaves their content unknown, which allocation handles.
     pub(crate) async fn retire_clusters(&self, mut clusters: Vec<u32>, method: ClearMethod) {

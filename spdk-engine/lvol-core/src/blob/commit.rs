@@ -11,7 +11,7 @@
 //! succeeds, the commit has no effect. Otherwise everything that either version references stays reserved and the store
 //! is not marked clean, so the next load runs recovery.
 
-use super::{Blob, Inner};
+use super::{Blob, LoadedStore};
 use crate::{
     error::Error,
     injected::{self, Bug},
@@ -83,7 +83,7 @@ impl Blob {
     }
 }
 
-impl Inner {
+impl LoadedStore {
     /// Frees the allocations of a failed change, or keeps them reserved if the change may be on disk.
     pub(crate) fn undo(&self, fresh: Fresh, failed: Failed) -> Error {
         if failed.certain {

@@ -9,7 +9,7 @@
 //!
 //! *Failures.* If a hole cannot be written, it stays in the map, and its cluster stays reserved until the next recovery.
 
-use super::{Blob, Inner};
+use super::{Blob, LoadedStore};
 use crate::{error::Error, store::IN_FLIGHT, sync::all, types::CopyPart};
 use blobstore_format::{Entry, metadata::Parent};
 use std::{cell::RefCell, rc::Rc};
@@ -17,7 +17,7 @@ use std::{cell::RefCell, rc::Rc};
 /// Bytes per read.
 const PIECE: u64 = 1 << 20;
 
-impl Inner {
+impl LoadedStore {
     /// Examines one batch of a blob's own clusters. Returns the cluster at which to continue.
     pub(crate) async fn deduplicate(&self, blob: &Rc<Blob>, part: CopyPart) -> Result<Option<u64>, Error> {
         let _operation = self.begin(&[blob])?;

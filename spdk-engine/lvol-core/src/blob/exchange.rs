@@ -16,7 +16,7 @@
 //! *Failures.* A batch that fails leaves its remaining clusters to the ordinary merge. If a snapshot's record cannot follow
 //! that of its clone, the store fails.
 
-use super::{Blob, Inner};
+use super::{Blob, LoadedStore};
 use crate::{error::Error, journal::Written, lost::Span, store::IN_FLIGHT, sync::all, types::CopyPart};
 use blobstore_format::{
     Entry,
@@ -53,7 +53,7 @@ impl Blob {
     }
 }
 
-impl Inner {
+impl LoadedStore {
     /// See [`crate::Lvol::abandon`].
     pub(crate) async fn abandon(&self, blob: &Rc<Blob>) -> Result<(), Error> {
         // A repair that is writing to the blob holds this lock.

@@ -11,7 +11,7 @@
 //! A cluster is in `busy` while it is being allocated or released, and other requests for it wait. Most writes and all
 //! trims take the paths of [`super::first_write`] instead.
 
-use super::{Blob, Failed, Fill, Fresh, Inner, Next, fill::Filling};
+use super::{Blob, Failed, Fill, Fresh, LoadedStore, Next, fill::Filling};
 use crate::{
     error::Error,
     injected::{self, Bug},
@@ -68,7 +68,7 @@ impl Blob {
     }
 }
 
-impl Inner {
+impl LoadedStore {
     /// Makes the clusters in `wanted` store what `fill` asks for, and allocates them where necessary. On error, clusters
     /// filled so far are kept.
     pub(crate) async fn allocate(

@@ -3,7 +3,7 @@
 //! Zeroing is skipped for a cluster that was durably cleared after its last use. This is true of all clusters of a new
 //! store on a device whose unmap yields zeroes.
 
-use super::{Blob, Inner};
+use super::{Blob, LoadedStore};
 use crate::{
     alloc::Clusters,
     error::Error,
@@ -66,7 +66,7 @@ impl Filling {
     }
 }
 
-impl Inner {
+impl LoadedStore {
     /// Returns what `fill` requires of a cluster, or `None` if its entry is sufficient. `view` is of the blob's map.
     pub(super) fn plan_fill(&self, blob: &Blob, view: &mut MapView, cluster: u64, fill: Fill) -> Option<Filling> {
         let old = view.entry(cluster);

@@ -13,7 +13,7 @@
 //! *Invariants.* A cluster is never both busy and the target of a first write. A subcluster is valid only after all of it
 //! was written, so the previous content of a disk cluster is never visible.
 
-use super::{Blob, Fill, Inner, io::Piece, runs};
+use super::{Blob, Fill, LoadedStore, io::Piece, runs};
 use crate::{
     error::Error,
     injected::{self, Bug},
@@ -40,7 +40,7 @@ pub(crate) struct Writing {
 
 /// One first write. It excludes others from its subclusters until it is dropped.
 struct Writer<'a> {
-    inner: &'a Inner,
+    inner: &'a LoadedStore,
     blob: &'a Blob,
     cluster: u64,
     own: Writing,
@@ -125,7 +125,7 @@ impl Blob {
     }
 }
 
-impl Inner {
+impl LoadedStore {
     /// Writes a piece that includes the `missing` subclusters. Its cluster must not be busy, and no other first write may
     /// be in flight to them.
     pub(super) async fn first_write(&self, blob: &Blob, piece: Piece, missing: u32, data: &[u8]) -> Result<(), Error> {

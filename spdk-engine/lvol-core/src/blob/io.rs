@@ -1,9 +1,9 @@
 //! The crate's data path: splits byte ranges of a blob into per-cluster I/O.
 //!
-//! Each disk access based on a map lookup is counted in a store epoch ([`Inner::grace`]), and each request in the
+//! Each disk access based on a map lookup is counted in a store epoch ([`LoadedStore::grace`]), and each request in the
 //! blob's gate. This prevents a release or a map change from freeing a cluster that is in use.
 
-use super::{Blob, Fill, Inner};
+use super::{Blob, Fill, LoadedStore};
 use crate::{
     error::Error,
     lost::Span,
@@ -74,7 +74,7 @@ fn pieces(offset: u64, len: u64, cluster_size: u64) -> impl Iterator<Item = Piec
     })
 }
 
-impl Inner {
+impl LoadedStore {
     /// Checks that a request lies within the blob and is aligned to the I/O unit.
     pub(crate) fn check_range(&self, blob: &Blob, offset: u64, len: u64) -> Result<(), Error> {
         let unit = u64::from(self.geometry().io_unit_size);

@@ -9,6 +9,7 @@ mod fill;
 mod first_write;
 mod io;
 
+pub(crate) use clear::runs;
 pub(crate) use commit::{Failed, Fresh, Next};
 pub(crate) use extents::extent_page;
 pub(crate) use fill::Fill;
@@ -18,7 +19,7 @@ pub(crate) use io::PIECES;
 use crate::{
     error::Error,
     map::{Backing, Map, Table},
-    store::Inner,
+    store::LoadedStore,
     sync::{Closed, Gate, GateGuard, LocalMutex, WaitList},
     types::*,
 };
@@ -204,7 +205,7 @@ impl Drop for Operation<'_> {
 
 /// Keeps a blob's I/O paused until dropped.
 pub(crate) struct QuiesceGuard<'a> {
-    inner: &'a Inner,
+    inner: &'a LoadedStore,
     blob: &'a Blob,
     closed: Option<Closed<'a>>,
 }
@@ -216,7 +217,7 @@ impl Drop for QuiesceGuard<'_> {
     }
 }
 
-impl Inner {
+impl LoadedStore {
     /// Begins an operation on some blobs.
     pub(crate) fn begin(&self, blobs: &[&Rc<Blob>]) -> Result<Operation<'_>, Error> {
         self.check_loaded()?;

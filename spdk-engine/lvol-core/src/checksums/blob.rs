@@ -10,7 +10,7 @@ use super::{
 use crate::{
     blob::{Blob, Fresh, runs},
     error::Error,
-    store::{IN_FLIGHT, Inner, Store, read_if_readable, read_tolerantly},
+    store::{IN_FLIGHT, LoadedStore, Store, read_if_readable, read_tolerantly},
     sync::all,
 };
 use blobstore_format::{
@@ -94,7 +94,7 @@ impl Store {
     }
 }
 
-impl Inner {
+impl LoadedStore {
     /// Removes the checksums and frees their space.
     pub(crate) async fn delete_checksums(&self) -> Result<(), Error> {
         self.advance_tail(Header::ABANDONED).await?;

@@ -8,7 +8,7 @@ use crate::{
     blob::Blob,
     device::DeviceError,
     error::Error,
-    store::{Inner, read_tolerantly},
+    store::{LoadedStore, read_tolerantly},
 };
 use blobstore_format::{
     PAGE_SIZE,
@@ -33,7 +33,7 @@ fn sums_after(offset: u64, len: u64, whole: impl Fn(usize) -> Sum) -> Vec<Sum> {
 /// A write in flight.
 #[must_use = "a write holds its intents until it ends"]
 pub(crate) struct Announced<'a> {
-    inner: &'a Inner,
+    inner: &'a LoadedStore,
     blocks: Range<u64>,
 }
 
@@ -48,7 +48,7 @@ impl Announced<'_> {
     }
 }
 
-impl Inner {
+impl LoadedStore {
     /// Whether the writes to a blob record checksums.
     pub(crate) fn records(&self, blob: &Blob) -> bool {
         self.checksums.shared.is_active() && blob.map.records_checksums()

@@ -7,7 +7,7 @@
 
 use crate::{
     error::Error,
-    store::{Inner, Store},
+    store::{LoadedStore, Store},
     types::BlobId,
 };
 use blobstore_format::Metadata;
@@ -30,7 +30,7 @@ impl Store {
     }
 }
 
-impl Inner {
+impl LoadedStore {
     /// Gives the volumes the ranges that earlier loads have stored.
     pub(crate) fn restore_discarded(&self) {
         if self.checksum_blob().is_none() {

@@ -9,7 +9,7 @@ use super::table::{Shortage, Sweep, Table};
 use crate::{
     device::DeviceError,
     error::Error,
-    store::{Inner, Phase, Store, read_tolerantly},
+    store::{LoadedStore, Phase, Store, read_tolerantly},
     sync::all,
 };
 use blobstore_format::{
@@ -33,7 +33,7 @@ impl Store {
     }
 }
 
-impl Inner {
+impl LoadedStore {
     pub(super) fn table<T>(&self, access: impl FnOnce(&mut Table) -> T) -> Option<T> {
         self.checksums.shared.with(access)
     }

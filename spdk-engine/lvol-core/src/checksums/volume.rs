@@ -8,7 +8,7 @@ use crate::{
     error::Error,
     lost::{Span, spans},
     lvol::Lvol,
-    store::{Inner, require_responsive},
+    store::{LoadedStore, require_responsive},
 };
 use blobstore_format::{
     Metadata,
@@ -192,7 +192,7 @@ impl Lvol {
     }
 }
 
-impl Inner {
+impl LoadedStore {
     fn blocks_in(&self, span: Span) -> Range<u64> {
         blocks_of(self.disk_offset(span), span.end - span.start)
     }

@@ -17,7 +17,7 @@ use crate::{
     blob::{Blob, extent_page},
     error::Error,
     injected::{self, Bug},
-    store::{IN_FLIGHT, Inner, Purpose},
+    store::{IN_FLIGHT, LoadedStore, Purpose},
     sync::all,
     types::BlobId,
 };
@@ -127,7 +127,7 @@ fn chain_pages(blob: &Blob) -> usize {
     state.chain.len().saturating_sub(1) + 2 * growth
 }
 
-impl Inner {
+impl LoadedStore {
     /// Number of free metadata pages that the next checkpoint may need.
     pub(crate) fn pages_set_aside(&self) -> usize {
         let dirty = self.journal.dirty.borrow();

@@ -3,7 +3,7 @@
 //! A change of a map entry is appended to the journal and published in the map at the same moment, so the journal has the
 //! order of the map. Only a first write with a checksum appends its record earlier, so that the record and the data are
 //! written concurrently. Such a record is *pending* until its data is written. The request that made the change completes once the journal is written. Concurrent requests
-//! share that write. Extent pages are written later, by a [checkpoint](Inner::checkpoint).
+//! share that write. Extent pages are written later, by a [checkpoint](LoadedStore::checkpoint).
 //!
 //! *Guards.* A published entry is guarded, which sends all writes to its cluster through this crate, for two reasons:
 //! * Until its record is written, a crash of the process would lose the entry, and the writes that relied on it.
@@ -11,7 +11,7 @@
 //!   checksum. Overwriting them would make recovery discard data that may have been flushed.
 //!
 //! *Invariants.* A record without a checksum references only durable data. An operation that moves, resizes or deletes
-//! a blob's map first removes the blob's records from the journal ([`Inner::quiet`]). Enough metadata pages stay free for
+//! a blob's map first removes the blob's records from the journal ([`LoadedStore::quiet`]). Enough metadata pages stay free for
 //! a checkpoint.
 //!
 //! *Failures.* If the journal cannot be written, the request fails, and its change stays in the map and in the log. The
@@ -25,7 +25,7 @@ use crate::{
     error::Error,
     injected::{self, Bug},
     map::CHUNK,
-    store::{IN_FLIGHT, Inner, Purpose},
+    store::{IN_FLIGHT, LoadedStore, Purpose},
     sync::{LocalMutex, WaitList, all},
     types::BlobId,
 };
@@ -76,7 +76,7 @@ pub(crate) struct Journal {
     is_maintained: Cell<bool>,
     /// Grows with the unsettled records, and with the writes that their guards have slowed down.
     pressure: Cell<u64>,
-    /// The head at the last call of [`Inner::settle_all`].
+    /// The head at the last call of [`LoadedStore::settle_all`].
     sampled_head: Cell<u64>,
     /// The number of metadata pages that maintenance should make free.
     pages_wanted: Cell<Option<usize>>,
@@ -151,7 +151,7 @@ pub(crate) struct Flushing {
     flushable: u64,
 }
 
-impl Inner {
+impl LoadedStore {
     /// Waits until [`Self::publish`] may change an entry. That holds until the caller's next await.
     ///
     /// Errors: [`Error::NoSpace`] if the entry needs an extent page and none is free.

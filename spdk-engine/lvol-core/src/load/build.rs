@@ -8,7 +8,7 @@ use crate::{
     error::Error,
     hooks::Hooks,
     journal::Journal,
-    store::{IN_FLIGHT, Inner, Purpose, Segments, State, existing_pages},
+    store::{IN_FLIGHT, LoadedStore, Purpose, Segments, State, existing_pages},
     sync::all,
     types::*,
 };
@@ -25,7 +25,7 @@ impl Loader<'_> {
         hooks: Rc<dyn Hooks>,
         journal: Journal,
         mut repairs: Vec<Repair>,
-    ) -> Result<(Inner, LoadReport), Error> {
+    ) -> Result<(LoadedStore, LoadReport), Error> {
         let report = LoadReport {
             recovered: self.super_block.clean == 0,
             damaged: self.damaged.values().map(|blob| blob.report.clone()).collect(),
@@ -72,7 +72,7 @@ impl Loader<'_> {
         Ok((inner, report))
     }
 
-    fn build(self, hooks: Rc<dyn Hooks>, journal: Journal) -> Result<Inner, Error> {
+    fn build(self, hooks: Rc<dyn Hooks>, journal: Journal) -> Result<LoadedStore, Error> {
         let Self { device, super_block, geometry, masks, blobs, damaged, replayed, directory, .. } = self;
         let mut all = BTreeMap::new();
         let mut parents = Vec::new();
@@ -114,7 +114,7 @@ impl Loader<'_> {
         }
         state.blobs = all;
         state.refill_spare_clusters();
-        let inner = Inner::new(device, hooks, state, journal);
+        let inner = LoadedStore::new(device, hooks, state, journal);
         inner.copies.loaded(&inner.state.borrow().super_block);
         for (id, chunk) in replayed {
             if let Some(blob) = inner.blob(id) {
@@ -131,7 +131,7 @@ impl Loader<'_> {
     }
 }
 
-impl Inner {
+impl LoadedStore {
     /// Ends the directory on disk at `page`. The damaged blobs go first, because they reference pages that can then be reused.
     async fn cut_directory(&self, page: usize) -> Result<(), Error> {
         let roots: Vec<u32> = self.state.borrow().excluded.keys().filter_map(|id| id.page()).collect();

@@ -29,7 +29,7 @@ use crate::{
     journal::Journal,
     lost::Span,
     map::Table,
-    store::{Excluded, Inner, check_blocks, read_label, read_pages, read_tolerantly},
+    store::{Excluded, LoadedStore, check_blocks, read_label, read_pages, read_tolerantly},
     types::*,
 };
 use blobstore_format::{
@@ -99,7 +99,7 @@ pub(crate) async fn load(
     hooks: Rc<dyn Hooks>,
     options: &LoadOptions,
     progress: &dyn Fn(LoadProgress),
-) -> Result<(Inner, LoadReport), Error> {
+) -> Result<(LoadedStore, LoadReport), Error> {
     let super_block = read_label(&*device).await?;
     let geometry =
         Geometry::of(&super_block, device.size_bytes()).map_err(|e| Error::Damaged(format!("super block: {e}")))?;

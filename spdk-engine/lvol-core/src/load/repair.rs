@@ -5,7 +5,7 @@
 //! Otherwise the volume still owns the clusters or has inherited them, and the snapshot is removed. Repairs are planned
 //! before anything is written, so ownership is computed only for the blobs that remain and nothing leaks.
 
-use super::{Loader, Loading, check::pages_of, name_of};
+use super::{Loader, Loading, name_of};
 use crate::{
     error::Error,
     injected::{self, Bug},
@@ -54,11 +54,9 @@ impl Loader<'_> {
         for (id, mark, other) in marked {
             self.repair_snapshot(id, mark, other, &mut repairs);
         }
-        if !self.clean {
-            self.complete_exchanges(&mut repairs);
-            for blob in self.blobs.values().filter(|blob| !blob.mismatched_chunks.is_empty()) {
-                repairs.push(Repair::Rewrite(blob.id, blob.mismatched_chunks.clone()));
-            }
+        self.complete_exchanges(&mut repairs);
+        for blob in self.blobs.values().filter(|blob| !blob.mismatched_chunks.is_empty()) {
+            repairs.push(Repair::Rewrite(blob.id, blob.mismatched_chunks.clone()));
         }
         repairs.sort_unstable();
         repairs
@@ -91,9 +89,7 @@ impl Loader<'_> {
         let needed = self.blobs.values().any(|blob| blob.id != id && blob.parent == Parent::Snapshot(id));
         if !needed {
             self.repaired.push(format!("the snapshot {name:?} ({mark}) was removed"));
-            if let Some(blob) = self.blobs.remove(&id) {
-                self.unmark(&blob);
-            }
+            self.blobs.remove(&id);
             repairs.push(Repair::Remove(id));
             return;
         }
@@ -107,18 +103,8 @@ impl Loader<'_> {
         self.revert_partial_merge(id, other, repairs);
     }
 
-    /// Clears a removed blob's pages and clusters in the masks. Those shared with other blobs are set again later.
-    fn unmark(&mut self, blob: &Loading) {
-        pages_of(blob).for_each(|page| {
-            self.masks.pages.clear(page);
-        });
-        blob.table.allocated().for_each(|(_, at)| {
-            self.masks.clusters.clear(at);
-        });
-    }
-
-    /// Reverts a partial merge into the clone of a snapshot that is kept. SPDK merges extent pages in place before it
-    /// commits the clone, and so does a store that has few free pages.
+    /// Reverts a partial merge into the clone of a snapshot that is kept. A store that has few free pages
+    /// merges extent pages in place before it commits the clone.
     fn revert_partial_merge(&mut self, snapshot: BlobId, clone: BlobId, repairs: &mut Vec<Repair>) {
         let (Some(parent), Some(child)) = (self.blobs.get(&snapshot), self.blobs.get(&clone)) else { return };
         repairs.push(remove_shared(child, parent));

@@ -24,7 +24,7 @@ use crate::{
     blob::Blob,
     error::Error,
     map::MapView,
-    store::{Inner, State, Store},
+    store::{LoadedStore, State, Store},
     sync::LocalMutex,
 };
 use salvage::Replacement;
@@ -178,7 +178,7 @@ impl Store {
     }
 }
 
-impl Inner {
+impl LoadedStore {
     /// Durably marks spans of disk clusters that are in use.
     pub(crate) async fn mark_lost(&self, spans: &[Span]) -> Result<(), Error> {
         let Some(first) = spans.first() else { return Ok(()) };

@@ -12,7 +12,7 @@ use crate::{
     device::{Device, DeviceError},
     error::Error,
     injected::{self, Bug},
-    store::{Inner, require_responsive},
+    store::{LoadedStore, require_responsive},
     types::BlobId,
 };
 use std::{
@@ -68,7 +68,7 @@ impl Salvaged {
     }
 }
 
-impl Inner {
+impl LoadedStore {
     pub(crate) fn disk_offset(&self, span: Span) -> u64 {
         self.geometry().cluster_offset(span.at) + span.start % self.cluster_size()
     }

@@ -1,6 +1,6 @@
 //! Names, attributes, the label and the read-only mark.
 
-use crate::{blob::Blob, error::Error, store::Inner, types::BlobId};
+use crate::{blob::Blob, error::Error, store::LoadedStore, types::BlobId};
 use blobstore_format::{
     checksums::{BLOB_NAME, OFF_ATTRIBUTE},
     descriptor::Flags,
@@ -21,7 +21,7 @@ impl Blob {
     }
 }
 
-impl Inner {
+impl LoadedStore {
     fn check_writable(&self, blob: &Blob) -> Result<(), Error> {
         if blob.md_read_only() {
             return Err(Error::NotPermitted(format!("{:?} is read-only", blob.name())));

@@ -1,12 +1,12 @@
 //! Clones of read-only volumes.
 
 use super::set_parent;
-use crate::{blob::Blob, error::Error, store::Inner};
+use crate::{blob::Blob, error::Error, store::LoadedStore};
 use blobstore_format::metadata::Parent;
 use std::rc::Rc;
 use uuid::Uuid;
 
-impl Inner {
+impl LoadedStore {
     /// Creates a thin, writable clone of a read-only blob.
     pub(crate) async fn clone_blob(&self, blob: &Rc<Blob>, name: &str, uuid: Uuid) -> Result<Rc<Blob>, Error> {
         let draft = self.draft(name, uuid).await?;

@@ -6,7 +6,7 @@ use crate::{
     error::Error,
     lvol::Lvol,
     map::Table,
-    store::{Inner, Purpose, Store},
+    store::{LoadedStore, Purpose, Store},
     types::*,
 };
 use blobstore_format::{
@@ -32,7 +32,7 @@ impl Store {
     }
 }
 
-impl Inner {
+impl LoadedStore {
     /// Writes a new blob and registers it in the store. A thick blob is fully allocated.
     pub(crate) async fn create_blob(
         &self,

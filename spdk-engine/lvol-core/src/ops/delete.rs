@@ -16,7 +16,7 @@ use crate::{
     error::Error,
     injected::{self, Bug},
     map::Table,
-    store::{Inner, Purpose},
+    store::{LoadedStore, Purpose},
     types::CopyPart,
 };
 use blobstore_format::metadata::{Parent, internal};
@@ -31,7 +31,7 @@ struct Left {
     pages: Vec<u32>,
 }
 
-impl Inner {
+impl LoadedStore {
     /// Returns the clone of a blob that is to be deleted.
     fn heir(&self, blob: &Blob) -> Result<Option<Rc<Blob>>, Error> {
         match blob.state.borrow().clones[..] {

@@ -13,7 +13,7 @@ use crate::{
     device::Device,
     error::Error,
     lost::Salvaged,
-    store::{IN_FLIGHT, Inner},
+    store::{IN_FLIGHT, LoadedStore},
     sync::all,
     types::{CopiedPart, CopyPart, Difference},
 };
@@ -26,7 +26,7 @@ const MAX_SKIPPED_CLUSTERS: u64 = 1 << 21;
 /// Bytes per read.
 const PIECE: u64 = 1 << 20;
 
-impl Inner {
+impl LoadedStore {
     pub(crate) fn difference(&self, blob: &Blob, base: Option<&Rc<Blob>>, part: CopyPart) -> Result<Difference, Error> {
         self.check_loaded()?;
         for one in base.map(Rc::as_ref).into_iter().chain([blob]) {

@@ -5,13 +5,13 @@ use crate::{
     blob::{Blob, Fill, Next},
     error::Error,
     map::{CHUNK, MapView, Place},
-    store::Inner,
+    store::LoadedStore,
     types::CopyPart,
 };
 use blobstore_format::metadata::Parent;
 use std::{ops::Range, rc::Rc};
 
-impl Inner {
+impl LoadedStore {
     /// Copies one batch of the clusters that a blob reads from its ancestors. Returns the next such cluster, or removes
     /// the parent if there is none.
     pub(crate) async fn flatten(&self, blob: &Rc<Blob>, part: CopyPart) -> Result<Option<u64>, Error> {

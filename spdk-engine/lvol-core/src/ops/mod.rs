@@ -17,7 +17,7 @@ use crate::{
     blob::{Blob, Failed, Fresh, extent_page, runs},
     error::Error,
     map::{Backing, Table},
-    store::{IN_FLIGHT, Inner, Purpose},
+    store::{IN_FLIGHT, LoadedStore, Purpose},
     sync::all,
     types::*,
 };
@@ -34,7 +34,7 @@ use uuid::Uuid;
 
 /// A volume being created. Its name, UUID and root page are reserved until it is finished or dropped.
 pub(crate) struct Draft<'a> {
-    inner: &'a Inner,
+    inner: &'a LoadedStore,
     id: BlobId,
     root: u32,
     names: LvolNames,
@@ -82,7 +82,7 @@ impl Drop for Draft<'_> {
     }
 }
 
-impl Inner {
+impl LoadedStore {
     /// Reserves the name, UUID and root page of a new volume.
     pub(crate) async fn draft(&self, name: &str, uuid: Uuid) -> Result<Draft<'_>, Error> {
         if name == BLOB_NAME { Err(Error::Exists(name.to_owned())) } else { self.draft_any(name, uuid).await }

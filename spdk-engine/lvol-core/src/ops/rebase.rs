@@ -8,7 +8,7 @@ use crate::{
     blob::{Blob, Fill},
     error::Error,
     map::{Backing, CHUNK, Map},
-    store::Inner,
+    store::LoadedStore,
 };
 use blobstore_format::metadata::Parent;
 use std::{rc::Rc, sync::Arc};
@@ -29,7 +29,7 @@ impl Drop for Keep<'_> {
     }
 }
 
-impl Inner {
+impl LoadedStore {
     /// Makes a snapshot the parent of a thin blob, preserving its content, if that requires copying at most `most`
     /// clusters. Otherwise copies `most` clusters and returns the number remaining.
     pub(crate) async fn rebase(&self, blob: &Rc<Blob>, snapshot: &Rc<Blob>, mut most: u64) -> Result<u64, Error> {

@@ -7,11 +7,11 @@ use crate::{
     blob::{Blob, Fresh, Next},
     error::Error,
     map::{CHUNK, Table},
-    store::{Inner, Purpose},
+    store::{LoadedStore, Purpose},
 };
 use std::rc::Rc;
 
-impl Inner {
+impl LoadedStore {
     /// Resizes a blob to `clusters` clusters.
     pub(crate) async fn resize(&self, blob: &Rc<Blob>, clusters: u64) -> Result<(), Error> {
         if blob.md_read_only() {

@@ -6,7 +6,7 @@ use crate::{
     error::Error,
     injected::{self, Bug},
     map::{Backing, Table},
-    store::Inner,
+    store::LoadedStore,
 };
 use blobstore_format::{
     Metadata,
@@ -17,7 +17,7 @@ use blobstore_format::{
 use std::rc::Rc;
 use uuid::Uuid;
 
-impl Inner {
+impl LoadedStore {
     /// Takes a snapshot of a writable blob. Its I/O is paused while the two chains are written.
     pub(crate) async fn snapshot(&self, blob: &Rc<Blob>, name: &str, uuid: Uuid) -> Result<Rc<Blob>, Error> {
         let draft = self.draft(name, uuid).await?;

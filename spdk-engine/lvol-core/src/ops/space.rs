@@ -3,12 +3,12 @@
 use crate::{
     blob::Blob,
     error::Error,
-    store::Inner,
+    store::LoadedStore,
     types::{LvolInfo, SpaceUse},
 };
 use blobstore_format::metadata::Parent;
 
-impl Inner {
+impl LoadedStore {
     pub(crate) fn info(&self, blob: &Blob) -> LvolInfo {
         let state = blob.state.borrow();
         let parent = match &state.parent {

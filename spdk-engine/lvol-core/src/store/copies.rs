@@ -6,7 +6,7 @@
 //! *Failures.* A copy that the drive keeps failing to write is *retired*: the super block lists it, so that no load trusts
 //! its old content, and the page continues with one copy. Each load tries to write it again.
 
-use super::{IN_FLIGHT, Inner, write_zero_bytes};
+use super::{IN_FLIGHT, LoadedStore, write_zero_bytes};
 use crate::{
     device::DeviceError,
     error::Error,
@@ -70,7 +70,7 @@ impl Copies {
     }
 }
 
-impl Inner {
+impl LoadedStore {
     /// Writes one copy of a page, padded to the page size.
     pub(super) async fn write_copy(&self, offset: u64, bytes: &[u8]) -> Result<(), Error> {
         let mut padded = bytes.to_vec();

@@ -5,7 +5,7 @@ use crate::{
     device::Device,
     error::Error,
     injected::{self, Bug},
-    store::{Inner, read_label},
+    store::{LoadedStore, read_label},
 };
 use blobstore_format::{Geometry, MdPage, SuperBlock};
 use std::rc::Rc;
@@ -22,7 +22,7 @@ pub(crate) async fn write_zero_bytes(device: &dyn Device, offset: u64, len: u64)
     Ok(())
 }
 
-impl Inner {
+impl LoadedStore {
     fn locate(&self, index: u32, bytes: Vec<u8>) -> Result<Replacement, Error> {
         let state = self.state.borrow();
         let offsets = state.segments.directory.offsets(index, &state.geometry);

@@ -4,7 +4,7 @@
 //! requested → flush → zero the first segment of metadata pages → write the super blob with name and UUID → flush →
 //! write the super block → flush. The store exists only after the last write.
 
-use super::{Inner, Segments, State, Store, check_blocks, write_zero_bytes};
+use super::{LoadedStore, Segments, State, Store, check_blocks, write_zero_bytes};
 use crate::{
     alloc::{Clusters, Pages},
     blob::Blob,
@@ -77,7 +77,7 @@ impl Store {
             name: options.name,
             uuid: options.uuid,
         };
-        let inner = Inner::new(device, hooks, state, Journal::new(&geometry, 0, 0));
+        let inner = LoadedStore::new(device, hooks, state, Journal::new(&geometry, 0, 0));
         inner.flush().await?;
         inner.add_segments(1).await?;
         inner.write_new_pages(&[(0, root)]).await?;

@@ -2,7 +2,7 @@
 //!
 //! # Locks
 //! [`State`] is never borrowed across an await. Operations exclude each other by locking the blobs that they change
-//! ([`Inner::begin`]). A blob's metadata is written under its `md` mutex, and the super block under `super_lock`. An
+//! ([`LoadedStore::begin`]). A blob's metadata is written under its `md` mutex, and the super block under `super_lock`. An
 //! operation must quiesce a blob before taking its `md` mutex, because in-flight I/O may need the mutex. Only an
 //! operation that has locked two blobs may hold both of their mutexes. A checkpoint takes `md` mutexes, so their holders
 //! must not change entries through the journal.
@@ -75,7 +75,7 @@ struct Flushes {
 }
 
 /// The store behind its handles.
-pub(crate) struct Inner {
+pub(crate) struct LoadedStore {
     pub(crate) device: Rc<dyn Device>,
     pub(crate) hooks: Rc<dyn Hooks>,
     pub(crate) state: RefCell<State>,
@@ -96,7 +96,7 @@ pub(crate) struct Inner {
     flushes: Flushes,
 }
 
-impl Inner {
+impl LoadedStore {
     pub(crate) fn new(device: Rc<dyn Device>, hooks: Rc<dyn Hooks>, state: State, journal: Journal) -> Self {
         Self {
             device,

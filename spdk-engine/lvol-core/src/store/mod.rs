@@ -16,7 +16,7 @@ mod segments;
 
 pub(crate) use disk::{check_blocks, write_zero_bytes};
 pub(crate) use excluded::Excluded;
-pub(crate) use inner::{IN_FLIGHT, Inner, Phase, State};
+pub(crate) use inner::{IN_FLIGHT, LoadedStore, Phase, State};
 pub(crate) use read::{read_if_readable, read_label, read_pages, read_tolerantly, require_responsive};
 pub use scrub::Scrubbed;
 pub(crate) use segments::{Purpose, Segments, existing_pages};
@@ -29,7 +29,7 @@ use uuid::Uuid;
 /// A loaded lvstore.
 #[derive(Clone)]
 pub struct Store {
-    pub(crate) inner: Rc<Inner>,
+    pub(crate) inner: Rc<LoadedStore>,
 }
 
 /// The result of probing a device.

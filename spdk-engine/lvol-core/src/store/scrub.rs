@@ -7,7 +7,7 @@
 //!
 //! *Failures.* A page that cannot be repaired is counted and left as it is.
 
-use super::{Inner, Store, read_tolerantly};
+use super::{LoadedStore, Store, read_tolerantly};
 use crate::error::Error;
 use blobstore_format::{
     PAGE_SIZE,
@@ -60,7 +60,7 @@ impl Store {
     }
 }
 
-impl Inner {
+impl LoadedStore {
     /// Returns the byte offsets of a page's copies, or `None` if the disk may not have the page.
     fn scrub_offsets(&self, page: Page) -> Option<[u64; 2]> {
         let state = self.state.borrow();

@@ -8,7 +8,7 @@
 //!
 //! *Failures.* If the directory cannot be written, the pages and clusters of the change stay unavailable until its next write.
 
-use super::{IN_FLIGHT, Inner, State};
+use super::{IN_FLIGHT, LoadedStore, State};
 use crate::{
     alloc::Pages,
     error::Error,
@@ -98,7 +98,7 @@ impl State {
     }
 }
 
-impl Inner {
+impl LoadedStore {
     /// Number of free pages that taking `count` pages requires.
     fn pages_required(&self, count: usize, purpose: Purpose) -> usize {
         let longest = || self.state.borrow().blobs.values().map(|blob| blob.state.borrow().chain.len()).max();

@@ -74,12 +74,13 @@ impl ImportArgs {
 }
 
 fn check_source(url: &str, has_node: bool) -> Result<()> {
-    let is_local = ["file:///", "nbd+unix:///"].iter().any(|scheme| url.starts_with(scheme));
+    let is_local = ["file:///", "lvol:///", "nbd+unix:///"].iter().any(|scheme| url.starts_with(scheme));
     match (url.starts_with("nbd://"), is_local, has_node) {
         (true, _, true) => bail!("--import-node applies only to a file or a Unix socket; every node connects to {url}"),
         (_, true, false) => bail!("--import {url} requires --import-node, the node that has the file or the socket"),
         (false, false, _) => bail!(
-            "--import {url}: must be nbd://HOST[:PORT][/EXPORT], nbd+unix:///[EXPORT]?socket=PATH or file:///PATH"
+            "--import {url}: must be nbd://HOST[:PORT][/EXPORT], nbd+unix:///[EXPORT]?socket=PATH, file:///PATH or \
+             lvol:///PATH?name=LVOL"
         ),
         _ => Ok(()),
     }
@@ -163,8 +164,12 @@ mod tests {
 
     #[test]
     fn exactly_the_local_sources_need_a_node() {
-        for (url, needs_node) in [("nbd://host/disk", false), ("file:///disk", true), ("nbd+unix:///?socket=/s", true)]
-        {
+        for (url, needs_node) in [
+            ("nbd://host/disk", false),
+            ("file:///disk", true),
+            ("lvol:///disk?name=a", true),
+            ("nbd+unix:///?socket=/s", true),
+        ] {
             assert!(check_source(url, needs_node).is_ok() && check_source(url, !needs_node).is_err(), "{url}");
         }
         assert!(check_source("/dev/sda", true).is_err() && check_source("http://host/disk", false).is_err());
