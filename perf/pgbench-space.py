@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Reports the space that each snapshot takes under pgbench, in the journaled format and in SPDK's format.
+"""Reports the space that each snapshot takes under pgbench.
 
 PostgreSQL runs on ext4, over a loop device, nbdfuse and one lvol of addax-engine. Every snapshot follows the same number of
 transactions and a checkpoint. Needs root, nbdfuse and Debian's postgresql.
@@ -17,7 +17,7 @@ import time
 import zlib
 from pathlib import Path
 
-FORMATS = {"journaled": {"cluster_sz": 128 << 10, "addax_journal_pages": 256}, "spdk": {"cluster_sz": 1 << 20}}
+LAYOUT = {"cluster_sz": 128 << 10, "addax_journal_pages": 512}
 VOLUME_MIB = 1024
 BLOCK_BYTES = 4096
 TIMEOUT_S = 600
@@ -61,7 +61,7 @@ def checksums(image):
         return [zlib.crc32(block) for block in iter(lambda: file.read(BLOCK_BYTES), b"")]
 
 
-def measure(args, name, cleanup):
+def measure(args, cleanup):
     """Prints a row for each snapshot. `cleanup` undoes the setup."""
     directory = Path(tempfile.mkdtemp(prefix="addax-pgbench-", dir=args.dir))
     cleanup.callback(shutil.rmtree, directory)
@@ -80,7 +80,7 @@ def measure(args, name, cleanup):
     start(cleanup, rpc, args.engine, "-m", "0x1", "-r", rpc, "--no-huge", "--log-level", "ERROR")
     call(rpc, "framework_wait_init")
     call(rpc, "bdev_uring_create", name="disk", filename=str(disk), block_size=BLOCK_BYTES)
-    call(rpc, "bdev_lvol_create_lvstore", bdev_name="disk", lvs_name="store", **FORMATS[name])
+    call(rpc, "bdev_lvol_create_lvstore", bdev_name="disk", lvs_name="store", **LAYOUT)
     call(rpc, "bdev_lvol_create", lvs_name="store", lvol_name="data", size_in_mib=VOLUME_MIB, thin_provision=True)
     call(rpc, "addax_nbd_add_export", address=str(nbd), bdev_name="store/data")
     start(cleanup, directory / "pid", "nbdfuse", "--pidfile", directory / "pid", image, "--unix", nbd)
@@ -111,7 +111,7 @@ def measure(args, name, cleanup):
             run("fsfreeze", "--unfreeze", mount)
 
     postgres("initdb", "--auth=trust", "--no-locale", "--no-sync")
-    # Autovacuum depends on timing, so it would give the formats different writes.
+    # Autovacuum depends on timing, so it would give two runs different writes.
     settings = f"-h '' -k {mount} -c max_wal_size=128MB -c autovacuum=off"
     postgres("pg_ctl", "start", "--log", mount / "log", "--options", settings)
     cleanup.callback(postgres, "pg_ctl", "stop", "--mode=immediate")
@@ -124,7 +124,7 @@ def measure(args, name, cleanup):
         allocated, blocks = snapshot(number)
         changed = sum(old != new for old, new in zip(old_blocks, blocks)) * BLOCK_BYTES / 2**20
         space = (allocated - old_allocated) / 2**20
-        print(f"| {name} | {number} | {changed:.1f} | {space:.1f} | {space / changed:.1f} |", flush=True)
+        print(f"| {number} | {changed:.1f} | {space:.1f} | {space / changed:.1f} |", flush=True)
 
 
 def main():
@@ -138,10 +138,9 @@ def main():
     args.programs = max(Path("/usr/lib/postgresql").glob("*/bin"), default=None)
     if os.geteuid() != 0 or not args.programs or not shutil.which("nbdfuse"):
         parser.error("run this script as root, and install Debian's postgresql and libnbd-bin")
-    print("| Format | Snapshot | Changed (MiB) | Space (MiB) | Space per changed byte |\n|---|--:|--:|--:|--:|")
-    for name in FORMATS:
-        with contextlib.ExitStack() as cleanup:
-            measure(args, name, cleanup)
+    print("| Snapshot | Changed (MiB) | Space (MiB) | Space per changed byte |\n|--:|--:|--:|--:|")
+    with contextlib.ExitStack() as cleanup:
+        measure(args, cleanup)
 
 
 if __name__ == "__main__":

@@ -154,7 +154,8 @@ fn start_upstream(tree: &Path, directory: &Path, span: u64, subset: u64) -> anyh
         let file = directory.join(&name);
         File::create(&file)?.set_len(2 * span + GIB)?;
         call("bdev_aio_create", json!({"name": name, "filename": file, "block_size": 4096}))?;
-        let lvstore = json!({"bdev_name": name, "lvs_name": name, "cluster_sz": MIB, "clear_method": "none"});
+        let lvstore = json!({"bdev_name": name, "lvs_name": name, "cluster_sz": MIB / 8, "clear_method": "none",
+            "num_md_pages_per_cluster_ratio": 13, "addax_journal_pages": 512});
         call("bdev_lvol_create_lvstore", lvstore)?;
         let lvol = json!({"lvs_name": name, "lvol_name": "data", "size_in_mib": span / MIB, "thin_provision": true});
         call("bdev_lvol_create", lvol)?;

@@ -186,7 +186,7 @@ impl Replica {
             let disk =
                 json!({ "name": name, "block_size": BLOCK_BYTES, "num_blocks": IDLE_BYTES / BLOCK_BYTES as u64 });
             self.call(core, site, "bdev_null_create", disk).await?;
-            let store = json!({ "bdev_name": name, "lvs_name": name, "clear_method": "none" });
+            let store = json!({ "bdev_name": name, "lvs_name": name, "cluster_sz": 128 << 10, "clear_method": "none" });
             self.call(core, site, "bdev_lvol_create_lvstore", store).await?;
         }
         // A mirror runs on the reactor of its volume's placeholder.

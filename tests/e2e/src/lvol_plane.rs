@@ -1,15 +1,14 @@
-//! One lvstore in an image file, served alternately by `addax-engine` and upstream SPDK.
+//! One lvstore in an image file, served by `addax-engine` or by upstream SPDK.
 //!
-//! Both are driven by the same RPCs and accessed over NVMe/TCP. An operation sequence can therefore start on one data
-//! plane, be interrupted by a clean shutdown or a kill at any point, and continue on the other.
+//! Both are driven by the same RPCs and accessed over NVMe/TCP. Neither opens an lvstore that the other has created.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
-use lvol_core::testing::model::{Call, CloneUnmap, Model, Parent, Rules, VolId};
-use lvol_core::testing::pattern::{self, Found};
+use lvol_core::testing::model::{Call, Model, Parent, VolId};
+use lvol_core::testing::pattern;
 use serde_json::{Value, json};
 
 use crate::engine::{Engine, rpc_at};
@@ -30,17 +29,6 @@ pub enum Kind {
     Addax,
     /// Upstream SPDK.
     Spdk,
-}
-
-impl Kind {
-    /// The model rules in which the two data planes differ.
-    pub fn rules(self) -> Rules {
-        let clone_unmap = match self {
-            Self::Addax => CloneUnmap::Zeroes,
-            Self::Spdk => CloneUnmap::KeepsParent,
-        };
-        Rules { clone_unmap }
-    }
 }
 
 /// The files and geometry of an lvstore.
@@ -121,7 +109,7 @@ impl Plane {
         Ok(plane)
     }
 
-    /// Creates the lvstore.
+    /// Creates an lvstore with clusters of 1 MiB.
     ///
     /// # Errors
     /// The RPC fails.
@@ -278,26 +266,6 @@ impl Plane {
         let used: u64 = allocated.values().sum();
         ensure!(used + free == total, "{used} clusters are in lvols and {free} are free of {total}");
         Ok((allocated, free))
-    }
-
-    /// Reads every lvol in full and compares.
-    ///
-    /// # Errors
-    /// The first difference.
-    pub fn check_contents(&self, model: &Model, uuids: &Uuids) -> Result<()> {
-        for (vol, volume) in &model.volumes {
-            let blocks = volume.clusters * model.blocks_per_cluster;
-            let bytes = self.with_namespace(uuid(uuids, *vol)?, |namespace| {
-                ensure!(namespace.blocks() == blocks, "lvol {vol} has {} blocks", namespace.blocks());
-                namespace.read(0, blocks)
-            })?;
-            for (block, bytes) in (0..).zip(bytes.chunks(self.block_size)) {
-                let found = pattern::read(bytes, block);
-                let expected = model.cell(*vol, block).latest();
-                ensure!(found == Found::Tag(expected), "lvol {vol} block {block}: {found:?} in place of {expected}");
-            }
-        }
-        Ok(())
     }
 }
 

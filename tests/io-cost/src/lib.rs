@@ -200,7 +200,8 @@ impl Step {
             // The first lvstore of a node gets the reactor that also gets the first mirror and the first I/O queue.
             let idle = json!({ "name": "idle", "num_blocks": DEVICE_BLOCKS, "block_size": BLOCK_BYTES });
             self.rpc(node, "bdev_null_create", idle)?;
-            let store = json!({ "bdev_name": "idle", "lvs_name": "idle", "clear_method": "none" });
+            let store =
+                json!({ "bdev_name": "idle", "lvs_name": "idle", "cluster_sz": 128 << 10, "clear_method": "none" });
             self.rpc(node, "bdev_lvol_create_lvstore", store)?;
         }
         let params = FileParams { name: "disk".into(), path: "disk".into(), block_size: Some(BLOCK_BYTES), uuid: None };

@@ -74,7 +74,7 @@ struct Flushes {
     waiting: WaitList,
 }
 
-/// The store behind its handles.
+/// An lvstore that is open on a device. [`Store`](super::Store) and the handles of its lvols share it.
 pub(crate) struct LoadedStore {
     pub(crate) device: Rc<dyn Device>,
     pub(crate) hooks: Rc<dyn Hooks>,

@@ -319,11 +319,6 @@ impl Model {
         self.volumes.get(&vol).map_or(0, |v| v.clusters * self.units_per_cluster)
     }
 
-    /// Switches to the rules of another implementation.
-    pub fn set_rules(&mut self, rules: Rules) {
-        self.clone_unmap_zeroes = rules.clone_unmap == CloneUnmap::Zeroes;
-    }
-
     /// The values that a block may have.
     pub fn cell(&self, vol: VolId, block: u64) -> Cell {
         let cluster = block / self.blocks_per_cluster;

@@ -35,8 +35,6 @@ pub enum Unmapped {
 }
 
 /// Atomic write units: `coarse` bytes below offset `coarse_until`, and `fine` bytes above it.
-///
-/// The formats with one copy need atomic metadata pages; data may be torn between any two blocks.
 #[derive(Debug, Clone, Copy)]
 pub struct Tear {
     /// Size of the pieces in the metadata, in bytes.
@@ -311,11 +309,6 @@ impl PowerDisk {
         state.options.size = size;
         state.current.set_size(size);
         state.durable.set_size(size);
-    }
-
-    /// Sets the end of the metadata, for [`Tear`].
-    pub fn set_tear_border(&self, offset: u64) {
-        self.0.borrow_mut().options.tear.coarse_until = offset;
     }
 
     /// Injects a failure into the next modifying operation. Each call injects one more.

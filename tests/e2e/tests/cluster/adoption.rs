@@ -1,4 +1,4 @@
-//! Volumes that are adopted from disks alone: after the loss of all other state, and from lvols that another system wrote.
+//! Volumes that are adopted from disks alone: after the loss of all other state, and from lvols without a label.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,6 +8,7 @@ use e2e::cluster::{LocalCluster, Target};
 use e2e::disks::show;
 use e2e::engine::{Engine, rpc_at};
 use e2e::objects::wait;
+use engine_rpc::lvstore::LvstoreFormat;
 use serde_json::{Value, json};
 
 use crate::disks::refused;
@@ -181,14 +182,14 @@ fn rule_25_volumes_and_snapshots_are_adopted_from_shuffled_disks_alone() {
     assert_eq!(cluster.json(&["orphan", "ls"]).unwrap(), json!([]));
 }
 
-/// Writes a disk with an lvol and two snapshots that are named as Longhorn v2 names them.
-fn write_foreign_disk(path: &Path, lvol: &str, block_size: u32, logs: &Logs) {
-    const NQN: &str = "nqn.2026-11.io.example:foreign";
+/// Writes a disk with an lvol and two snapshots, none of which has a label.
+fn write_unlabeled_disk(path: &Path, lvol: &str, block_size: u32, logs: &Logs) {
+    const NQN: &str = "nqn.2026-11.io.example:unlabeled";
     let mut engine = Engine::start(&["-s", "256"]).unwrap();
     fs::File::create(path).unwrap().set_len(1 << 30).unwrap();
     let call = |method: &str, params: Value| engine.rpc(method, params).unwrap();
     call("bdev_uring_create", json!({"name": "disk", "filename": path, "block_size": block_size}));
-    call("bdev_lvol_create_lvstore", json!({"bdev_name": "disk", "lvs_name": "s", "cluster_sz": 1 << 20}));
+    call("bdev_lvol_create_lvstore", LvstoreFormat::for_new_disk(1 << 30).create_params("disk", "s"));
     call("bdev_lvol_create", json!({"lvs_name": "s", "lvol_name": lvol, "size_in_mib": 16, "thin_provision": true}));
     let alias = format!("s/{lvol}");
     let address = engine.export(&alias, NQN, e2e::spdk::free_port().unwrap()).unwrap().to_string();
@@ -204,12 +205,12 @@ fn write_foreign_disk(path: &Path, lvol: &str, block_size: u32, logs: &Logs) {
 
 #[test]
 #[ignore = "needs ADDAX_BIN_DIR"]
-fn a_foreign_lvol_becomes_a_replicated_volume_with_its_snapshots() {
+fn an_lvol_without_a_label_becomes_a_replicated_volume_with_its_snapshots() {
     const LVOL: &str = "pvc-1234-r-0a1b2c3d";
     let cluster = LocalCluster::up(2).unwrap();
     let logs = Logs::new();
-    let path = logs.of("foreign-disk");
-    write_foreign_disk(&path, LVOL, 4096, &logs);
+    let path = logs.of("unlabeled-disk");
+    write_unlabeled_disk(&path, LVOL, 4096, &logs);
     cluster.cli(&["disk", "import", "node-1", "old", "--file", path.to_str().unwrap()]).unwrap();
 
     for (lvol, why) in [
@@ -249,8 +250,8 @@ fn a_foreign_lvol_becomes_a_replicated_volume_with_its_snapshots() {
 fn an_lvol_with_512_byte_blocks_is_adopted_and_moved_to_a_disk_with_4096_byte_blocks() {
     let cluster = LocalCluster::up(2).unwrap();
     let logs = Logs::new();
-    let path = logs.of("foreign-disk");
-    write_foreign_disk(&path, "small", 512, &logs);
+    let path = logs.of("unlabeled-disk");
+    write_unlabeled_disk(&path, "small", 512, &logs);
     cluster.cli(&["disk", "import", "node-2", "old", "--file", path.to_str().unwrap()]).unwrap();
     cluster.cli(&["volume", "adopt", "data", "--lvol", "node-2/old/small"]).unwrap();
     let target = attach(&cluster, "data", "data");
@@ -268,6 +269,9 @@ fn replace_cluster(cluster: &LocalCluster, node: &str) {
     keep_only_disks(cluster, &[(node, cluster.disk_file(node))]);
     cluster.up_again().unwrap();
 }
+
+/// The end of the name of the snapshot that `spdk_tgt` takes.
+const SNAPSHOT_ID: &str = "6d1c0c5e6b6a4d578f0a2f6f2cbb7a10";
 
 /// Lets `spdk_tgt` write a replica with one snapshot, as it did under an agent: without a label or a superblock.
 fn write_spdk_tgt_disk(path: &Path, replica: &str, logs: &Logs) {
@@ -291,7 +295,7 @@ fn write_spdk_tgt_disk(path: &Path, replica: &str, logs: &Logs) {
     let address = format!("127.0.0.1:{port}");
     let target = Target { address, nqn: NQN.to_owned(), volume: "data".to_owned(), namespace: None, cluster_dir: None };
     logs.write(&target, "data");
-    let snapshot = format!("{replica}-snap-6d1c0c5e6b6a4d578f0a2f6f2cbb7a10");
+    let snapshot = format!("{replica}-snap-{SNAPSHOT_ID}");
     call("bdev_lvol_snapshot", json!({"lvol_name": alias, "snapshot_name": snapshot}));
     logs.copy("data", "kept");
     logs.write(&target, "data");
@@ -300,7 +304,7 @@ fn write_spdk_tgt_disk(path: &Path, replica: &str, logs: &Logs) {
 
 #[test]
 #[ignore = "needs SPDK_DIR"]
-fn spdk_tgt_is_rejected_and_its_replicas_open_on_either_data_plane() {
+fn spdk_tgt_is_rejected_and_its_replicas_are_imported_on_either_data_plane() {
     const REPLICA: &str = "data-r-0a1b2c3d";
     let spdk_tgt = e2e::spdk::tree().join("build/bin/spdk_tgt");
     for plane in ["builtin", "spdk"] {
@@ -312,15 +316,15 @@ fn spdk_tgt_is_rejected_and_its_replicas_open_on_either_data_plane() {
         assert!(why.contains("spdk_tgt is not supported") && why.contains("--data-plane builtin"), "{why}");
 
         cluster.up_again().unwrap();
-        cluster.cli(&["disk", "import", "node-1", "old", "--file", path.to_str().unwrap()]).unwrap();
-        // Without the Volume object, only a superblock could prove that the replica is current.
-        let why = refused(&cluster, &["volume", "adopt", "data"]);
-        assert!(why.contains("no superblock"), "{why}");
-        cluster.cli(&["volume", "force-open", "data", "--replica", REPLICA, "--yes-i-lose-writes", "data"]).unwrap();
-        attach(&cluster, "data", "data").check(&logs.of("data"), &[]).unwrap();
-        let snapshots = cluster.json(&["snapshot", "list", "data"]).unwrap();
-        let name = snapshots[0]["metadata"]["name"].as_str().unwrap();
-        logs.copy("kept", name);
-        logs.check_snapshot(&cluster, name, "data");
+        let why = refused(&cluster, &["disk", "import", "node-1", "old", "--file", path.to_str().unwrap()]);
+        assert!(why.contains("SPDK's format"), "{why}");
+        let disk = crate::formats::permit_import(&cluster, &path);
+        for (volume, lvol) in [("data", REPLICA.to_owned()), ("kept", format!("{REPLICA}-snap-{SNAPSHOT_ID}"))] {
+            let url = format!("{disk}?name={lvol}");
+            let options = ["--import", &url, "--import-node", "node-1", "--replicas", "1"];
+            cluster.cli(&[&["volume", "create", volume], &options[..]].concat()).unwrap();
+            cluster.wait(volume, "loaded", |found| found["status"]["restore"]["phase"] == "restored").unwrap();
+            attach(&cluster, volume, "data").check(&logs.of(volume), &[]).unwrap();
+        }
     }
 }

@@ -19,6 +19,8 @@ use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::disks::refused;
+
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../compatibility");
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
@@ -58,6 +60,16 @@ fn releases() -> Vec<(PathBuf, Manifest)> {
         (directory, manifest)
     };
     directories.map(with_manifest).collect()
+}
+
+/// Returns the archive of a release's cluster directory. That of version 0.1 opens only after version 0.2 has upgraded its
+/// disks in place.
+fn cluster_archive(release: &Path) -> PathBuf {
+    if release.ends_with("0.1.0") {
+        Path::new(FIXTURES).join("0.2.0/upgraded.tar.zst")
+    } else {
+        release.join("cluster.tar.zst")
+    }
 }
 
 fn text(path: &Path) -> &str {
@@ -141,16 +153,21 @@ fn pack(directory: &Path, archive: &Path) {
     run("tar", &[&create[..], &neutral, &contents].concat());
 }
 
-/// Starts a cluster directory that was unpacked at another path than it was recorded at.
-fn start_moved(cluster: &LocalCluster) {
-    // Other programs may use the recorded ports.
+/// Replaces the recorded ports of an unpacked cluster directory, which other programs may use.
+fn assign_free_ports(cluster: &LocalCluster) {
     let layout = Layout::new(Some(cluster.dir())).unwrap();
     let recorded = layout.load().unwrap().unwrap();
     let nodes = u32::try_from(recorded.nodes.len()).unwrap();
     let Cluster { api_port, agent_port, data_port, metrics_port, .. } =
         Cluster::plan(Ipv4Addr::LOCALHOST.into(), nodes, recorded.data_port, recorded.disk_size).unwrap();
     layout.save(&Cluster { api_port, agent_port, data_port, metrics_port, ..recorded }).unwrap();
+}
+
+/// Starts a cluster directory that was unpacked at another path than it was recorded at.
+fn start_moved(cluster: &LocalCluster) {
+    assign_free_ports(cluster);
     cluster.up_again().unwrap();
+    let nodes = Layout::new(Some(cluster.dir())).unwrap().load().unwrap().unwrap().nodes.len();
     concurrently((1..=nodes).map(|number| format!("node-{number}")), |node| {
         cli(cluster, &format!("disk set-path {node} disk-1 --file {}", text(&cluster.disk_file(&node))));
     });
@@ -165,7 +182,7 @@ fn the_cluster_of_every_release_serves_its_data_and_continues_its_backups() {
         let stores = stores.path();
         let cluster = &LocalCluster::plan(NODES, &[]).unwrap();
         unpack(&release.join("stores.tar.zst"), stores);
-        unpack(&release.join("cluster.tar.zst"), &cluster.dir());
+        unpack(&cluster_archive(&release), &cluster.dir());
         start_moved(cluster);
         cli(cluster, &format!("backup-target set default --url vfs://{}/default", text(stores)));
         cli(cluster, "post-upgrade");
@@ -214,31 +231,24 @@ fn the_cluster_of_every_release_serves_its_data_and_continues_its_backups() {
 
 #[test]
 #[ignore = "needs ADDAX_BIN_DIR"]
-fn the_checksums_of_the_first_release_detect_corruption_from_before_the_disk_upgrade() {
-    let (release, manifest) = releases().into_iter().find(|(path, _)| path.ends_with("0.1.0")).unwrap();
+fn the_disks_of_the_first_release_are_rejected_and_not_changed() {
     let cluster = &LocalCluster::plan(NODES, &[]).unwrap();
-    unpack(&release.join("cluster.tar.zst"), &cluster.dir());
-    let disk = cluster.disk_file("node-1");
-    let names = || e2e::disk_image::lvols(&disk).unwrap().into_keys().filter(|name| name.starts_with("sectors-"));
-    // The head and the first snapshot each store their own version of this block.
-    let place = |name: String| e2e::disk_image::place(&disk, &name, 33 * KIB as u64).unwrap();
-    let file = fs::OpenOptions::new().write(true).open(&disk).unwrap();
-    for at in names().filter(|name| !name.contains("-meta")).filter_map(place) {
-        file.write_all_at(b"!", at).unwrap();
+    unpack(&Path::new(FIXTURES).join("0.1.0/cluster.tar.zst"), &cluster.dir());
+    let disks = Vec::from_iter((1..=NODES).map(|number| cluster.disk_file(&format!("node-{number}"))));
+    let digests = || Vec::from_iter(disks.iter().map(|disk| digest(&fs::read(disk).unwrap())));
+    let before = digests();
+    assign_free_ports(cluster);
+    // The start itself may report the version. The disks must be rejected in either case.
+    if let Err(error) = cluster.up_again() {
+        println!("{error:#}");
     }
-    file.sync_all().unwrap();
-    start_moved(cluster);
-    cli(cluster, "post-upgrade");
-    let is_named =
-        |found: &Value| found["status"]["conditions"].to_string().contains("addax disk upgrade node-1 disk-1");
-    cluster.wait("sectors", "named by a condition", is_named).unwrap();
-    concurrently(1..=NODES, |number| drop(cli(cluster, &format!("disk upgrade node-{number} disk-1"))));
-    cluster.wait("sectors", "with checksums", |found| found["status"]["integrity"]["checksums"] == true).unwrap();
-    assert!(names().all(|name| !name.contains("-meta-")));
-    cli(cluster, "volume verify sectors --timeout 120");
-    assert_eq!(volume_digest(cluster, "sectors").unwrap(), manifest.volumes["sectors"]);
-    let lvols = e2e::disk_image::lvols(&disk).unwrap();
-    assert!(names().all(|name| name.contains("-meta") || lvols[&name][33 * KIB] != b'!'));
+    for (number, disk) in (1..).zip(&disks) {
+        let node = format!("node-{number}");
+        let why = refused(cluster, &["disk", "set-path", &node, "disk-1", "--file", text(disk)]);
+        assert!(why.contains("`addax disk upgrade NODE DISK`") && why.contains("version 0.2"), "{why}");
+    }
+    cli(cluster, "down");
+    assert_eq!(digests(), before);
 }
 
 /// Changes a byte of the block [`CORRUPT`] in the one head or snapshot of a volume that stores it.

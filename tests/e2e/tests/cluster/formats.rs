@@ -1,16 +1,19 @@
-//! The space that writes and trims take after a snapshot on a journaled disk, volumes on disks of different formats (ADR 66),
-//! the upgrade of a disk, and damaged metadata (rule 35).
+//! The disk format: the space that writes and trims take after a snapshot (ADR 66), damaged metadata (rule 35), and disks
+//! in SPDK's format (ADR 100).
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
+use std::path::Path;
 
+use blobstore_format::ReadAt;
+use e2e::backups::{digest, with_endpoint};
 use e2e::cluster::LocalCluster;
 use e2e::disk_image;
 use e2e::disks::{MIB, allocated, connect, fill, show, until_status};
-use e2e::engine::Engine;
 use e2e::nvme_tcp::Namespace;
-use serde_json::json;
+
+use crate::disks::refused;
 
 const BLOCK_BYTES: usize = 4096;
 const VOLUME_MIB: u64 = 16;
@@ -100,18 +103,11 @@ fn trims_after_snapshots_take_no_space() {
 
 #[test]
 #[ignore = "needs ADDAX_BIN_DIR"]
-fn a_replica_moves_with_its_snapshots_between_disks_of_both_formats() {
+fn a_replica_moves_with_its_snapshots_to_another_disk_and_back() {
     let cluster = LocalCluster::up_with(1, &["--disk-size", "256MiB"]).unwrap();
     let directory = tempfile::tempdir().unwrap();
     let old = directory.path().join("old");
-    File::create(&old).unwrap().set_len(256 << 20).unwrap();
-    let mut engine = Engine::start(&["-s", "256"]).unwrap();
-    engine.rpc("bdev_uring_create", json!({"name": "disk", "filename": old, "block_size": BLOCK_BYTES})).unwrap();
-    engine
-        .rpc("bdev_lvol_create_lvstore", json!({"bdev_name": "disk", "lvs_name": "s", "cluster_sz": 1 << 20}))
-        .unwrap();
-    assert!(engine.terminate().unwrap());
-    cluster.cli(&["disk", "import", "node-1", "old", "--file", old.to_str().unwrap()]).unwrap();
+    run(&cluster, &format!("disk create node-1 old --file {} --size 256MiB", old.display()));
     run(&cluster, "disk disable node-1 disk-1");
 
     let mut host = Host::create(&cluster, 4);
@@ -141,35 +137,15 @@ fn a_replica_moves_with_its_snapshots_between_disks_of_both_formats() {
     assert!(heads.len() == 1 && heads[0].1 == expected, "the head has other contents");
 }
 
-/// Replaces the disk of `node-1` with one in the journaled format, named `old`.
-fn use_journaled_disk(cluster: &LocalCluster) -> PathBuf {
-    let path = cluster.dir().join("old");
-    File::create(&path).unwrap().set_len(256 << 20).unwrap();
-    let mut engine = Engine::start(&["-s", "256"]).unwrap();
-    engine.rpc("bdev_uring_create", json!({"name": "disk", "filename": path, "block_size": BLOCK_BYTES})).unwrap();
-    let format = json!({"bdev_name": "disk", "lvs_name": "s", "cluster_sz": 128 << 10,
-        "num_md_pages_per_cluster_ratio": 25, "addax_journal_pages": 32});
-    engine.rpc("bdev_lvol_create_lvstore", format).unwrap();
-    assert!(engine.terminate().unwrap());
-    run(cluster, "disk remove node-1 disk-1");
-    cluster.cli(&["disk", "import", "node-1", "old", "--file", path.to_str().unwrap()]).unwrap();
-    path
-}
-
 #[test]
 #[ignore = "needs ADDAX_BIN_DIR"]
-fn a_disk_is_upgraded_while_in_use_and_then_survives_a_zeroed_first_sector() {
+fn a_disk_survives_a_zeroed_first_sector() {
     let cluster = LocalCluster::up_with(1, &["--disk-size", "256MiB"]).unwrap();
     assert_eq!(show(&cluster, "node-1", "disk-1")["status"]["format"], "redundant");
-    let path = use_journaled_disk(&cluster);
+    let path = cluster.disk_file("node-1");
     let mut host = Host::create(&cluster, 4);
     run(&cluster, "snapshot create data");
     host.scatter(1, 48, 2);
-    let advises = || cluster.cli(&["disk", "show", "node-1", "old"]).unwrap().contains("addax disk upgrade node-1 old");
-    assert!(advises());
-    run(&cluster, "disk upgrade node-1 old");
-    assert!(!advises());
-    host.scatter(2, 48, 3);
     host.check();
 
     run(&cluster, "volume detach data --yes");
@@ -178,7 +154,7 @@ fn a_disk_is_upgraded_while_in_use_and_then_survives_a_zeroed_first_sector() {
     cluster.up_again().unwrap();
     host.namespace = connect(&cluster, "data");
     host.check();
-    until_status(&cluster, "node-1", "old", |status| status["errors"]["repairedPages"].as_u64() >= Some(1));
+    until_status(&cluster, "node-1", "disk-1", |status| status["errors"]["repairedPages"].as_u64() >= Some(1));
 }
 
 #[test]
@@ -211,4 +187,51 @@ fn a_replica_with_a_damaged_lvol_is_replaced_on_the_same_disk() {
     until_status(&cluster, "node-1", "disk-1", |status| {
         !is_damaged(status) && status["storageUsed"].as_u64() < Some(8 << 20)
     });
+}
+
+#[test]
+#[ignore = "needs ADDAX_BIN_DIR"]
+fn a_disk_of_spdk_is_rejected_and_its_lvol_is_copied_into_a_volume() {
+    let cluster = LocalCluster::up_with(1, &["--disk-size", "256MiB"]).unwrap();
+    let case = blobstore_golden::case("crafted-base");
+    let mut original = vec![0; case.device_size as usize];
+    case.image().read_at(0, &mut original).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("spdk");
+    fs::write(&path, &original).unwrap();
+
+    let why = refused(&cluster, &["disk", "import", "node-1", "spdk", "--file", path.to_str().unwrap()]);
+    assert!(why.contains("SPDK's format") && why.contains("--import 'lvol:///"), "{why}");
+
+    let url = permit_import(&cluster, &path);
+    let typo = format!("{url}?name=typo");
+    let why = refused(&cluster, &["volume", "create", "typo", "--import", &typo, "--import-node", "node-1"]);
+    assert!(why.contains(r#"its lvols are "alpha", "beta""#), "{why}");
+
+    // This lvol inherits a part of its content from a snapshot.
+    let lvol = case.expected().unwrap().1.iter().find(|lvol| lvol.name == "alpha").unwrap();
+    run(
+        &cluster,
+        &format!("volume create data --import {url}?name=alpha --import-node node-1 --replicas 1 --frontend nbd"),
+    );
+    cluster.wait("data", "loaded", |found| found["status"]["restore"]["phase"] == "restored").unwrap();
+    assert!(fs::read(&path).unwrap() == original, "the disk was changed");
+    fs::remove_file(&path).unwrap();
+
+    let endpoints = cluster.json(&["volume", "attach", "data", "--node", "node-1"]).unwrap();
+    let content = with_endpoint(&endpoints, async |connection| {
+        Ok(connection.read(0, vec![0; usize::try_from(connection.size())?]).await?)
+    })
+    .unwrap();
+    assert_eq!(Some(content.len() as u64), lvol.size);
+    let with_data = (0..).zip(content.chunks(1 << 20)).filter(|(_, chunk)| chunk.iter().any(|byte| *byte != 0));
+    assert_eq!(BTreeMap::from_iter(with_data.map(|(mib, chunk)| (mib, digest(chunk)))), lvol.chunks);
+}
+
+/// Permits `node-1` to import lvols from a disk file, and returns the URL of the disk.
+pub fn permit_import(cluster: &LocalCluster, disk: &Path) -> String {
+    let permits = cluster.dir().join("nodes/node-1/agent/import-sources");
+    fs::create_dir_all(&permits).unwrap();
+    std::os::unix::fs::symlink(disk, permits.join("disk")).unwrap();
+    format!("lvol://{}", disk.display())
 }

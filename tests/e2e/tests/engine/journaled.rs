@@ -1,4 +1,4 @@
-//! The journaled disk format, checked with software that Addax did not write: upstream SPDK reads a converted disk, and
+//! The journal of an lvstore, checked with software that Addax did not write: upstream SPDK leaves the disk alone, and
 //! QEMU records every write and flush that the engine sends to its disk.
 
 use std::collections::BTreeMap;
@@ -13,7 +13,6 @@ use anyhow::{Context, Result, ensure};
 use blobstore_format::check::{Kind as Finding, Severity, check};
 use blobstore_format::image::{Image, Mode};
 use e2e::lvol_plane::{Disk, Kind, Plane, STORE};
-use e2e::programs::program;
 use e2e::spdk::tree;
 use futures::executor::block_on;
 use lvol_core::testing::Rng;
@@ -35,7 +34,7 @@ type Volumes = BTreeMap<String, Vec<Tag>>;
 
 /// Formats the disk with a journal so short that it wraps around, and creates the head.
 fn format(plane: &Plane) -> Result<Volumes> {
-    plane.format_journaled(4)?;
+    plane.format_journaled(8)?;
     let head = json!({"lvs_name": STORE, "lvol_name": HEAD, "size_in_mib": VOLUME_MIB, "thin_provision": true});
     plane.rpc("bdev_lvol_create", head)?;
     Ok([(HEAD.to_owned(), vec![0; VOLUME_BLOCKS as usize])].into())
@@ -98,7 +97,7 @@ fn check_lvol(name: &str, bytes: &[u8], states: &[&Volumes]) -> Result<()> {
 
 #[test]
 #[ignore = "needs SPDK_DIR"]
-fn upstream_spdk_opens_a_journaled_disk_only_after_its_conversion() {
+fn upstream_spdk_neither_opens_nor_changes_a_disk() {
     let disk = Disk::new(&tree(), BLOCK, DISK_MIB).unwrap();
     let plane = Plane::open(Kind::Addax, &disk).unwrap();
     let mut volumes = format(&plane).unwrap();
@@ -111,18 +110,13 @@ fn upstream_spdk_opens_a_journaled_disk_only_after_its_conversion() {
     spdk.close().unwrap();
     assert!(fs::read(disk.image()).unwrap() == before, "SPDK has changed the disk");
 
-    let mut convert = Command::new(program("addax-engine").unwrap());
-    let converted = convert.args(["blob", "convert"]).arg(disk.image()).output().unwrap();
-    assert!(converted.status.success(), "{converted:?}");
-    for kind in [Kind::Spdk, Kind::Addax] {
-        let plane = Plane::open(kind, &disk).unwrap();
-        assert_eq!(plane.rpc("bdev_lvol_get_lvols", Value::Null).unwrap().as_array().unwrap().len(), volumes.len());
-        for name in volumes.keys() {
-            let bytes = plane.with_namespace(&format!("{STORE}/{name}"), |host| host.read(0, VOLUME_BLOCKS)).unwrap();
-            check_lvol(name, &bytes, &[&volumes]).unwrap_or_else(|error| panic!("{kind:?}: {error}"));
-        }
-        plane.close().unwrap();
+    let plane = Plane::open(Kind::Addax, &disk).unwrap();
+    assert_eq!(plane.rpc("bdev_lvol_get_lvols", Value::Null).unwrap().as_array().unwrap().len(), volumes.len());
+    for name in volumes.keys() {
+        let bytes = plane.with_namespace(&format!("{STORE}/{name}"), |host| host.read(0, VOLUME_BLOCKS)).unwrap();
+        check_lvol(name, &bytes, &[&volumes]).unwrap();
     }
+    plane.close().unwrap();
 }
 
 /// One request in the log of QEMU's `blklogwrites`, which has the format of Linux's `dm-log-writes`.

@@ -14,10 +14,14 @@ answers = []
 known = {}
 UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
 
+# The two disk formats have different amounts of metadata.
+FORMAT_FIELDS = ("total_data_clusters", "free_clusters", "addax_redundant")
+
 
 def plain(value):
-    """Normalizes a value by numbering its UUIDs in order of appearance."""
-    text = json.dumps(value)
+    """Normalizes a value: drops the fields that depend on the disk format, and numbers UUIDs in order of appearance."""
+    common = json.loads(json.dumps(value), object_hook=lambda o: {k: v for k, v in o.items() if k not in FORMAT_FIELDS})
+    text = json.dumps(common)
     return json.loads(UUID.sub(lambda m: known.setdefault(m.group(), f"uuid{len(known)}"), text))
 
 
@@ -76,8 +80,10 @@ def stores():
     refused("bdev_lvol_create_lvstore", **{**create, "bdev_name": "nothing"})
     refused("bdev_lvol_create_lvstore", **{**create, "lvs_name": ""})
     refused("bdev_lvol_create_lvstore", **{**create, "lvs_name": "n" * 64})
-    refused("bdev_lvol_create_lvstore", **{**create, "cluster_sz": 100})
-    refused("bdev_lvol_create_lvstore", **{**create, "cluster_sz": 512})
+    for size in (100, 512):
+        refused("bdev_lvol_create_lvstore", **{**create, "cluster_sz": size})
+        # The messages differ, because the two formats permit different cluster sizes.
+        answers.pop()
     refused("bdev_lvol_create_lvstore", **{**create, "md_page_size": 5000})
     refused("bdev_lvol_create_lvstore", **{**create, "clear_method": "burn"})
     refused("bdev_lvol_create_lvstore", **{**create, "colour": "red"})

@@ -60,12 +60,6 @@ fn the_lvol_family_answers_as_spdk_does() {
         compare(ours, theirs);
     }
     target.stop();
-    // Each data plane opens the disks that the other created.
-    let mut engine = Engine::start(&["-m", "0x3"]).unwrap();
-    compare(&run("reopened", &engine.socket(), directory.path()), &theirs[1]);
-    assert!(engine.terminate().unwrap(), "{}", engine.log());
-    let target = Target::start(&tree, directory.path());
-    compare(&run("reopened", &target.socket, directory.path()), &theirs[1]);
 }
 
 fn compare(ours: &Value, theirs: &Value) {

@@ -1,9 +1,8 @@
-//! Disks are portable between `addax-engine` and upstream SPDK: random operation sequences start on one and continue on
-//! the other.
+//! Upstream SPDK runs random sequences of operations, and the reader that imports lvols must find the content of every
+//! lvol on its disk, both after a clean shutdown and after a kill (ADR 100).
 //!
 //! Needs a built SPDK tree at `$SPDK_DIR`. A few sequences run by default. `LVOL_TESTS=full` runs 50, and
-//! `LVOL_SEEDS=17` or `LVOL_SEEDS=0..9` selects seeds. `LVOL_PLANES=spdk` runs them on SPDK alone, where a failure
-//! indicates an error in the model.
+//! `LVOL_SEEDS=17` or `LVOL_SEEDS=0..9` selects seeds.
 
 use std::fs::File;
 use std::ops::Range;
@@ -12,15 +11,17 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use blobstore_format::check::{Severity, check};
+use blobstore_format::image::LvolReader;
 use blobstore_format::read::ReadFn;
 use e2e::lvol_plane::{Disk, Kind, Plane, Uuids};
 use e2e::spdk::tree;
 use lvol_core::testing::Rng;
-use lvol_core::testing::model::{Call, Model, Refusal, Verdict, VolId};
+use lvol_core::testing::model::{Call, CloneUnmap, Model, Refusal, Rules, Verdict, VolId};
+use lvol_core::testing::pattern::{self, Found};
 use lvol_core::testing::program::{self, Kind as OpKind, Numbers, Op, Shape};
 
 const SIZE_MIB: u64 = 320;
-/// Operations between two hand-overs.
+/// Operations between two comparisons.
 const LEG: usize = 12;
 /// Operations per sequence.
 const OPERATIONS: usize = 60;
@@ -37,27 +38,15 @@ fn seeds() -> Range<u64> {
     }
 }
 
-/// The two data planes, in the order in which they run.
-fn planes(seed: u64) -> (Kind, Kind) {
-    match std::env::var("LVOL_PLANES").as_deref() {
-        Ok("spdk") => (Kind::Spdk, Kind::Spdk),
-        Ok("addax") => (Kind::Addax, Kind::Addax),
-        _ if seed.is_multiple_of(2) => (Kind::Addax, Kind::Spdk),
-        _ => (Kind::Spdk, Kind::Addax),
-    }
-}
-
 struct Run {
     disk: Disk,
     plane: Option<Plane>,
-    kind: Kind,
-    other: Kind,
     model: Model,
     numbers: Numbers,
     uuids: Uuids,
     shape: Shape,
     rng: Rng,
-    /// The calls so far, each with the data plane that executed it.
+    /// The calls so far.
     calls: Vec<String>,
 }
 
@@ -66,25 +55,20 @@ impl Run {
         let mut rng = Rng::new(seed ^ 0x5EED);
         let block_size = if rng.percent(50) { 512 } else { 4096 };
         let disk = Disk::new(tree, block_size, SIZE_MIB)?;
-        let (kind, other) = planes(seed);
-        let model = Model::new((1 << 20) / block_size as u64, kind.rules());
+        let model = Model::new((1 << 20) / block_size as u64, Rules { clone_unmap: CloneUnmap::KeepsParent });
         let shape = Shape { ops: DRAWN, beside: 0, clusters: 10, ..Shape::default() };
-        let plane = Plane::open(kind, &disk)?;
+        let plane = Plane::open(Kind::Spdk, &disk)?;
         plane.format()?;
         let numbers = Numbers::default();
         let uuids = Uuids::new();
-        Ok(Self { disk, plane: Some(plane), kind, other, model, numbers, uuids, shape, rng, calls: Vec::new() })
-    }
-
-    fn plane(&self) -> Result<&Plane> {
-        self.plane.as_ref().context("no data plane runs")
+        Ok(Self { disk, plane: Some(plane), model, numbers, uuids, shape, rng, calls: Vec::new() })
     }
 
     /// Executes one operation. Returns false if it has no object to act on.
     fn step(&mut self, op: &Op) -> Result<bool> {
         match op.kind {
-            OpKind::ReopenClean => return self.reopen(self.kind, true).map(|()| true),
-            OpKind::ReopenDirty => return self.reopen(self.kind, false).map(|()| true),
+            OpKind::ReopenClean => return self.reopen(true).map(|()| true),
+            OpKind::ReopenDirty => return self.reopen(false).map(|()| true),
             _ => {}
         }
         let Some(call) = op.resolve(&self.model, &mut self.numbers, self.shape) else { return Ok(false) };
@@ -95,7 +79,7 @@ impl Run {
         let plane = self.plane.as_ref().context("no data plane runs")?;
         let result = plane.call(&call, &mut self.uuids);
         let refused = if result.is_err() { ", refused" } else { "" };
-        self.calls.push(format!("{:?}: {call:?}{refused}", self.kind));
+        self.calls.push(format!("{call:?}{refused}"));
         match (verdict, &result) {
             (Verdict::Refused(_), Err(_)) | (Verdict::Open, Err(_)) => Ok(true),
             (Verdict::Refused(why), Ok(())) => Err(anyhow::anyhow!("{call:?} is not refused, although {why:?}")),
@@ -123,63 +107,68 @@ impl Run {
     fn is_beyond_spdk(&self, call: &Call) -> bool {
         let clusters = |vol: &VolId| self.model.volumes.get(vol).map_or(0, |v| v.clusters);
         match call {
-            Call::Delete { vol } if self.kind == Kind::Spdk => {
-                self.model.clones(*vol).iter().any(|clone| clusters(clone) < clusters(vol))
-            }
+            Call::Delete { vol } => self.model.clones(*vol).iter().any(|clone| clusters(clone) < clusters(vol)),
             Call::Attribute { .. } | Call::Rebase { .. } | Call::Flatten { .. } | Call::ReadOnly { .. } => true,
             _ => false,
         }
     }
 
-    fn reopen(&mut self, kind: Kind, orderly: bool) -> Result<()> {
-        self.calls.push(format!("{kind:?} goes on (orderly: {orderly})"));
+    /// Stops SPDK, compares the disk with the model, and starts SPDK again.
+    fn reopen(&mut self, orderly: bool) -> Result<()> {
+        self.calls.push(format!("reopen (orderly: {orderly})"));
         let plane = self.plane.take().context("no data plane runs")?;
-        let before = plane.check_tree(&self.model, &self.uuids).context("before the end")?;
+        plane.check_tree(&self.model, &self.uuids).context("before the end")?;
         if orderly {
             plane.close()?;
             check_image(&self.disk)?;
         } else {
             plane.kill();
         }
-        self.kind = kind;
-        self.model.set_rules(kind.rules());
-        let plane = Plane::open(kind, &self.disk)?;
-        let after = plane.check_tree(&self.model, &self.uuids).with_context(|| format!("opened by {kind:?}"))?;
-        ensure!(before == after, "allocated and free clusters: {before:?} before, {after:?} in {kind:?}");
-        self.plane = Some(plane);
+        self.check_contents()?;
+        self.plane = Some(Plane::open(Kind::Spdk, &self.disk)?);
         Ok(())
     }
 
-    /// Hands the disk to the other data plane, and compares every block.
-    fn hand_over(&mut self) -> Result<()> {
-        let orderly = self.rng.percent(75);
-        let before = self.kind;
-        self.reopen(self.other, orderly)?;
-        self.other = before;
-        let handed = format!("handed over to {:?} (orderly: {orderly})", self.kind);
-        self.plane()?.check_contents(&self.model, &self.uuids).context(handed)
+    /// Reads every lvol as an import does, and compares every block.
+    fn check_contents(&self) -> Result<()> {
+        let file = File::open(self.disk.image())?;
+        for (vol, volume) in &self.model.volumes {
+            let disk = ReadFn { size: SIZE_MIB << 20, read: |at, buf: &mut [u8]| file.read_exact_at(buf, at) };
+            let reader = LvolReader::open(disk, &volume.name)?;
+            ensure!(reader.size() == volume.clusters << 20, "lvol {vol} has {} bytes", reader.size());
+            let mut bytes = vec![0; reader.size() as usize];
+            for extent in reader.extents(1 << 20) {
+                reader.read(extent.start, &mut bytes[extent.start as usize..extent.end as usize])?;
+            }
+            for (block, bytes) in (0..).zip(bytes.chunks(self.disk.block_size)) {
+                let found = pattern::read(bytes, block);
+                let expected = self.model.cell(*vol, block).latest();
+                ensure!(found == Found::Tag(expected), "lvol {vol} block {block}: {found:?} in place of {expected}");
+            }
+        }
+        Ok(())
     }
 
     fn program(&mut self, ops: &[Op]) -> Result<()> {
         let mut done = 0;
         for op in ops {
-            if self.step(op).with_context(|| format!("operation {done} on {:?}", self.kind))? {
+            if self.step(op).with_context(|| format!("operation {done}"))? {
                 done += 1;
                 if done == OPERATIONS {
                     break;
                 }
                 if done % LEG == 0 {
-                    self.hand_over().with_context(|| format!("after operation {done}"))?;
+                    let orderly = self.rng.percent(75);
+                    self.reopen(orderly).with_context(|| format!("after operation {done}"))?;
                 }
             }
         }
         ensure!(done == OPERATIONS, "only {done} of {DRAWN} drawn operations could be done");
-        self.hand_over().context("at the end")?;
-        self.hand_over().context("and back")
+        self.reopen(true).context("at the end")
     }
 }
 
-/// Runs the checker, which shares no code with either data plane: no data may be at risk, and every lvol must open.
+/// Runs the checker, which shares no code with SPDK: no data may be at risk, and every lvol must open.
 /// Warnings are allowed because SPDK leaks.
 fn check_image(disk: &Disk) -> Result<()> {
     let file = File::open(disk.image())?;
@@ -191,7 +180,7 @@ fn check_image(disk: &Disk) -> Result<()> {
 
 #[test]
 #[ignore = "needs SPDK_DIR"]
-fn programs_go_on_on_the_other_data_plane_and_back() {
+fn the_import_reads_every_lvol_that_spdk_has_written() {
     let tree = tree();
     for seed in seeds() {
         let mut run = Run::new(&tree, seed).unwrap();
