@@ -46,27 +46,30 @@ pub const STOP_NS: Nanos = 20 * NANOS_PER_S;
 pub struct Lvols {
     app: App,
     stores: RefCell<Vec<Rc<LvolStore>>>,
-    next: Cell<u64>,
+    /// The number in the [`StoreId`] of the next lvstore.
+    next_store_number: Cell<u64>,
     /// Names of lvstores that are being created.
-    reserved: RefCell<BTreeSet<String>>,
-    /// By the name of the base bdev.
+    reserved_names: RefCell<BTreeSet<String>>,
+    /// What is known about each disk across loads, by the name of its base bdev.
     histories: RefCell<HashMap<String, Arc<Mutex<History>>>>,
 }
 
-/// One store.
+/// An open lvstore.
 pub struct LvolStore {
     pub shared: Arc<StoreShared>,
     name: String,
     base: RefCell<Option<Desc>>,
+    /// The volumes by a number that ascends in the order of their registration.
     volumes: RefCell<BTreeMap<u64, Rc<Volume>>>,
-    by_blob: RefCell<HashMap<BlobId, u64>>,
-    next: Cell<u64>,
+    volume_numbers: RefCell<HashMap<BlobId, u64>>,
+    next_volume_number: Cell<u64>,
     closing: Cell<bool>,
 }
 
-/// One volume.
+/// A logical volume and its bdev.
 pub struct Volume {
-    new: NewVolume,
+    /// The volume as its owner core first reported it.
+    initial: NewVolume,
     report: RefCell<Report>,
     bdev: RefCell<Option<Arc<LvolBdev>>>,
 }
@@ -130,7 +133,7 @@ impl LvolStore {
     /// Looks up a volume by blob ID.
     #[must_use]
     pub fn volume(&self, blob: BlobId) -> Option<Rc<Volume>> {
-        let number = *self.by_blob.borrow().get(&blob)?;
+        let number = *self.volume_numbers.borrow().get(&blob)?;
         self.volumes.borrow().get(&number).cloned()
     }
 
@@ -139,14 +142,14 @@ impl LvolStore {
     }
 
     fn insert(&self, volume: Rc<Volume>) {
-        let number = self.next.get();
-        self.next.set(number + 1);
-        self.by_blob.borrow_mut().insert(volume.blob(), number);
+        let number = self.next_volume_number.get();
+        self.next_volume_number.set(number + 1);
+        self.volume_numbers.borrow_mut().insert(volume.blob(), number);
         self.volumes.borrow_mut().insert(number, volume);
     }
 
     fn forget(&self, blob: BlobId) {
-        if let Some(number) = self.by_blob.borrow_mut().remove(&blob) {
+        if let Some(number) = self.volume_numbers.borrow_mut().remove(&blob) {
             self.volumes.borrow_mut().remove(&number);
         }
     }
@@ -156,13 +159,13 @@ impl Volume {
     /// Returns a view of the volume's cluster map.
     #[must_use]
     pub fn view(&self) -> lvol_core::MapView {
-        self.new.map.view()
+        self.initial.map.view()
     }
 
     /// Returns the volume's blob ID.
     #[must_use]
     pub fn blob(&self) -> BlobId {
-        self.new.report.info.id
+        self.initial.report.info.id
     }
 
     /// Returns the cached report.
@@ -195,8 +198,8 @@ impl Lvols {
             Rc::new(Self {
                 app: app.clone(),
                 stores: RefCell::default(),
-                next: Cell::new(1),
-                reserved: RefCell::default(),
+                next_store_number: Cell::new(1),
+                reserved_names: RefCell::default(),
                 histories: RefCell::default(),
             })
         });
@@ -283,7 +286,7 @@ impl Lvols {
     /// # Errors
     /// Returns [`OpenError::Exists`] if the name is in use.
     pub fn reserve(self: &Rc<Self>, name: &str) -> Result<Reserved, OpenError> {
-        let taken = self.store_named(name).is_some() || !self.reserved.borrow_mut().insert(name.to_owned());
+        let taken = self.store_named(name).is_some() || !self.reserved_names.borrow_mut().insert(name.to_owned());
         if taken { Err(OpenError::Exists(name.to_owned())) } else { Ok(Reserved(Rc::clone(self), name.to_owned())) }
     }
 
@@ -300,8 +303,8 @@ impl Lvols {
     pub async fn open(self: &Rc<Self>, entry: &Arc<Entry>, how: Open) -> Result<Rc<LvolStore>, OpenError> {
         entry.bdev.exclude_earlier_writers()?;
         let base_name = entry.bdev.info().name;
-        let id = StoreId(self.next.get());
-        self.next.set(id.0 + 1);
+        let id = StoreId(self.next_store_number.get());
+        self.next_store_number.set(id.0 + 1);
         let owner = self.choose_owner();
         let desc = self.claim_base(&base_name, id, owner)?;
         let is_new = matches!(how, Open::Format(_));
@@ -314,7 +317,7 @@ impl Lvols {
         let call = self.app.core().call_async(owner, move |core| owner::open(core.clone(), id, base, disk, how));
         let opened = call.await.unwrap_or(Err(Error::Unloaded))?;
         let name = opened.info.name.clone();
-        let clashes = !is_new && (self.store_named(&name).is_some() || self.reserved.borrow().contains(&name));
+        let clashes = !is_new && (self.store_named(&name).is_some() || self.reserved_names.borrow().contains(&name));
         if clashes || self.store_with_uuid(opened.info.uuid).is_some() {
             let give_up = move |core: &Core| owner::end(core.clone(), id, End::Abandon);
             let _ = self.app.core().call_async(owner, give_up).await;
@@ -327,8 +330,8 @@ impl Lvols {
             name: name.clone(),
             base: RefCell::new(Some(desc)),
             volumes: RefCell::default(),
-            by_blob: RefCell::default(),
-            next: Cell::new(0),
+            volume_numbers: RefCell::default(),
+            next_volume_number: Cell::new(0),
             closing: Cell::new(false),
         });
         self.stores.borrow_mut().push(Rc::clone(&store));
@@ -382,7 +385,7 @@ impl Lvols {
             return volume;
         }
         let report = RefCell::new(new.report.clone());
-        let volume = Rc::new(Volume { new, report, bdev: RefCell::default() });
+        let volume = Rc::new(Volume { initial: new, report, bdev: RefCell::default() });
         store.insert(Rc::clone(&volume));
         self.register(store, &volume);
         volume
@@ -402,7 +405,7 @@ impl Lvols {
             return;
         }
         let alias = store.alias(&report.info.name);
-        let map = Arc::clone(&volume.new.map);
+        let map = Arc::clone(&volume.initial.map);
         let bdev = Arc::new(LvolBdev::new(Arc::clone(&store.shared), map, report));
         *volume.bdev.borrow_mut() = Some(Arc::clone(&bdev));
         if let Err(error) = self.app.registry().register(bdev, vec![alias.clone()], MODULE) {
@@ -516,7 +519,7 @@ pub struct Reserved(Rc<Lvols>, String);
 
 impl Drop for Reserved {
     fn drop(&mut self) {
-        self.0.reserved.borrow_mut().remove(&self.1);
+        self.0.reserved_names.borrow_mut().remove(&self.1);
     }
 }
 
