@@ -129,6 +129,9 @@ pub struct Case {
     /// Lvols without a device as long as the external device is absent.
     #[serde(default)]
     pub without_external: Option<Vec<String>>,
+    /// Crafted only: the name of the image that was changed.
+    #[serde(default)]
+    pub made_from: Option<String>,
     /// Crafted only: what was changed.
     #[serde(default)]
     pub change: Option<String>,

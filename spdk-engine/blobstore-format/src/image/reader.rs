@@ -31,12 +31,14 @@ pub enum OpenError {
     #[error("{}", UnsupportedFormat::Journaled)]
     Journaled,
     /// No lvol has the name or the UUID.
-    #[error("the lvstore has no lvol {name:?}; {}", listing(.available))]
+    #[error("the lvstore has no lvol {name:?}{}; {}", unless_damaged(*.nameless), listing(.available))]
     NotFound {
         /// The requested name.
         name: String,
         /// The names of the usable lvols, with the writable ones first.
         available: Vec<String>,
+        /// The number of lvols whose name is lost because of damage.
+        nameless: usize,
     },
     /// The metadata of the lvol or of an ancestor is damaged.
     #[error("lvol {name:?} is damaged: {problem}; copy another replica, or an intact snapshot of the lvol")]
@@ -56,6 +58,10 @@ pub enum OpenError {
         /// The identity of the external snapshot.
         external: String,
     },
+}
+
+fn unless_damaged(nameless: usize) -> &'static str {
+    if nameless == 0 { "" } else { ", unless its name is lost in damaged metadata" }
 }
 
 fn listing(names: &[String]) -> String {
@@ -149,5 +155,6 @@ fn explain_absence<S: ReadAt>(image: &Image<S>, name: &str) -> OpenError {
     let mut lvols: Vec<&Lvol> = image.lvols().collect();
     lvols.sort_by_key(|lvol| (lvol.read_only, &lvol.names.name));
     let available = lvols.into_iter().map(|lvol| lvol.names.name.clone()).collect();
-    OpenError::NotFound { name: name.to_owned(), available }
+    let nameless = image.lost.iter().filter(|lost| lost.name.is_none()).count();
+    OpenError::NotFound { name: name.to_owned(), available, nameless }
 }

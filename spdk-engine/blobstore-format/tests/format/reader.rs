@@ -53,10 +53,10 @@ fn every_lvol_of_an_undamaged_image_is_copied_unless_it_has_an_external_snapshot
 /// `rejections.txt` has the reasons. Each corresponds to the `change` of its image in the manifest.
 #[test]
 fn an_lvol_of_a_damaged_image_is_copied_intact_or_rejected_for_its_damage() {
-    let (_, originals) = case("crafted-base").expected().unwrap();
     let mut rejections = String::new();
     for case in cases().iter().filter(|case| case.is_damaged()) {
         let sparse = case.image();
+        let (_, originals) = blobstore_golden::case(case.made_from.as_deref().unwrap()).expected().unwrap();
         for original in originals {
             match LvolReader::open(&sparse, &original.name) {
                 Ok(reader) => assert_copied(case, &reader, original),

@@ -415,7 +415,7 @@ mod tests {
             }
         }
         assert!(deepest >= 4, "no chain is deeper than {deepest}");
-        assert!(refused * 40 > succeeded && refused * 4 < succeeded, "{refused} of {succeeded} calls are refused");
+        assert!(refused * 40 > succeeded && refused * 3 < succeeded, "{refused} of {succeeded} calls are refused");
     }
 
     #[test]

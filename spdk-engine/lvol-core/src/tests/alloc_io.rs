@@ -65,14 +65,14 @@ fn unmap_on_a_clone_hides_its_parent() {
         a.unmap(0, CLUSTER).await.unwrap();
         a.write_zeroes(CLUSTER + 512, 512).await.unwrap();
         a.unmap(5 * CLUSTER, CLUSTER).await.unwrap();
-        assert_eq!(a.info().allocated_clusters, 2);
+        assert_eq!(a.info().allocated_clusters, 0);
         let mut expected = vec![5; 3 * CLUSTER as usize];
         expected[..CLUSTER as usize].fill(0);
         expected[CLUSTER as usize + 512..CLUSTER as usize + 1024].fill(0);
         assert_eq!(a.read(0, expected.len()).await.unwrap(), expected);
         assert_eq!(snapshot.read(0, expected.len()).await.unwrap(), vec![5; expected.len()]);
-        assert_eq!(a.space(), SpaceUse { allocated: 2, shared: 1, exclusive: 2 });
-        assert_eq!(snapshot.space(), SpaceUse { allocated: 3, shared: 0, exclusive: 2 });
+        assert_eq!(a.space(), SpaceUse { allocated: 0, shared: 2, exclusive: 0 });
+        assert_eq!(snapshot.space(), SpaceUse { allocated: 3, shared: 0, exclusive: 1 });
     });
 }
 
@@ -147,7 +147,7 @@ fn zeroing_visits_only_the_extent_pages_that_have_data() {
         let a = create(&store, "a", CLUSTERS, true).await;
         let written = [3, 100_000, CLUSTERS - 1];
         // The volume is empty, has data, is empty again, and then has a parent with data.
-        for (writes, snapshot, allocated) in [(0, false, 0), (3, false, 0), (0, false, 0), (3, true, 3)] {
+        for (writes, snapshot) in [(0, false), (3, false), (0, false), (3, true)] {
             for cluster in &written[..writes] {
                 a.write(cluster * CLUSTER, &[1; 512]).await.unwrap();
             }
@@ -156,8 +156,9 @@ fn zeroing_visits_only_the_extent_pages_that_have_data() {
             }
             PIECES.set(0);
             a.unmap(512, CLUSTERS * CLUSTER - 512).await.unwrap();
-            assert!(PIECES.get() <= 2 * CHUNK * writes as u64, "{} pieces for {writes} clusters", PIECES.get());
-            assert_eq!(a.info().allocated_clusters, allocated);
+            // A batch of eight extent pages is visited twice.
+            assert!(PIECES.get() <= 16 * CHUNK * writes as u64, "{} pieces for {writes} clusters", PIECES.get());
+            assert_eq!(a.info().allocated_clusters, 0);
             for cluster in written {
                 assert_eq!(a.read(cluster * CLUSTER, 512).await.unwrap(), [0; 512]);
             }

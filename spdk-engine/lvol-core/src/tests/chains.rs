@@ -39,7 +39,7 @@ fn snapshots_keep_their_content_and_can_be_deleted_in_any_order() {
             assert_eq!(a.info().allocated_clusters, 5);
             a.delete().await.unwrap();
             assert_eq!(store.info().free_clusters, store.info().total_data_clusters);
-            assert_eq!(store.info().free_md_pages, store.info().total_md_pages - 1);
+            assert_no_leak(&device, &store).await;
         });
     }
 }

@@ -177,9 +177,9 @@ fn flattening_the_oldest_snapshot_of_a_clone_copies_only_shared_clusters() {
         source.write(19 * CLUSTER, &[2; 512]).await.unwrap();
         let s2 = source.snapshot("s2", uuid(2)).await.unwrap();
         let clone = s2.clone_to("c", uuid(3)).await.unwrap();
-        clone.write(CLUSTER, &[3; 512]).await.unwrap();
+        clone.write(CLUSTER, &[3; CLUSTER as usize]).await.unwrap();
         let own = clone.snapshot("own", uuid(4)).await.unwrap();
-        clone.write(0, &[4; 512]).await.unwrap();
+        clone.write(0, &[4; CLUSTER as usize]).await.unwrap();
         let before = (content(&own).await, content(&clone).await);
 
         assert_eq!(own.shared_clusters().unwrap(), 3);

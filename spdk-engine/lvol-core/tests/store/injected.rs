@@ -61,7 +61,19 @@ fn small_lvols(seed: u64) -> (Setup, Vec<Op>) {
 #[test]
 #[ignore = "slow simulation"]
 fn every_injected_bug_is_found() {
-    assert_all_found(&Bug::ALL, small_lvols, 5);
+    let bugs = Vec::from_iter(Bug::ALL.into_iter().filter(|bug| *bug != Bug::LeakPages));
+    assert_all_found(&bugs, small_lvols, 5);
+}
+
+/// Every load computes the used pages, so a leak of pages leaves no trace at a crash point.
+#[test]
+fn leaked_pages_are_found_by_the_comparison_with_a_load() {
+    let _injected = Injected::new(Bug::LeakPages);
+    let is_found = |seed| {
+        let (setup, program) = small_lvols(seed);
+        crate::reload::run(seed, &setup, &program).is_err_and(|error| error.contains("free_md_pages"))
+    };
+    assert!((0..10).any(is_found));
 }
 
 /// A short program of writes, flushes and checkpoints. The window of a bug in a checkpoint is a single write, which

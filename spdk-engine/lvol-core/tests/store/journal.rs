@@ -103,9 +103,13 @@ fn concurrent_first_writes_share_writes_of_the_journal() {
     on(&disk, async {
         let store = format(&disk, 16).await;
         let lvol = create(&store, "a", 32 * 512).await.unwrap();
+        // New extent pages would need more segments of metadata, which cost flushes.
+        for n in 0..32 {
+            lvol.write(n * 512 * CLUSTER, &[1; BLOCK]).await.unwrap();
+        }
         let before = disk.counts();
         // Each write belongs to another extent page.
-        let writes = (0..32).map(|n| lvol.write(n * 512 * CLUSTER, &[2; BLOCK]));
+        let writes = (0..32).map(|n| lvol.write((n * 512 + 1) * CLUSTER, &[2; BLOCK]));
         join_all(writes).await.into_iter().for_each(Result::unwrap);
         let after = disk.counts();
         assert_eq!((after.reads, after.flushes), (before.reads, before.flushes));

@@ -40,11 +40,14 @@ impl Reported {
     }
 
     /// Compares with the report after a load. A load makes a checkpoint, which writes the extent pages of the journal's
-    /// records. The number of free pages is therefore comparable only if the journal was empty.
+    /// records. The number of free pages is therefore comparable only if the journal was empty. Otherwise, these pages may
+    /// also take the two clusters of a new segment.
     fn compare(&self, after: &Self, is_journal_empty: bool) -> Result<(), String> {
         let mut store = self.store.clone();
         if !is_journal_empty {
             store.free_md_pages = after.store.free_md_pages;
+            store.free_clusters =
+                after.store.free_clusters.clamp(store.free_clusters.saturating_sub(2), store.free_clusters);
         }
         if store != after.store {
             return Err(format!("a load changes\n{store:?} to\n{:?}", after.store));
@@ -62,7 +65,7 @@ fn alone(kind: Kind, len: u64) -> [Op; 1] {
 
 /// After each operation, compares the running store with a copy of its disk after a crash, and with that copy after a
 /// clean restart. The running store restarts only when its program says so, and at the end.
-fn run(seed: u64, setup: &Setup, program: &[Op]) -> Result<(), String> {
+pub fn run(seed: u64, setup: &Setup, program: &[Op]) -> Result<(), String> {
     let open = |disk: &PowerDisk| {
         let world = World::new(setup.layout.clone(), disk.clone());
         (world, Exec::new(seed, &[disk]))
