@@ -368,7 +368,7 @@ impl Lvol {
         self.blob.label()
     }
 
-    /// Replaces the label atomically and durably. The label is stored in user attributes, which SPDK preserves and ignores.
+    /// Replaces the label atomically and durably. The label is stored in user attributes.
     pub async fn set_label(&self, label: &[u8]) -> Result<(), Error> {
         let (inner, blob) = self.parts()?;
         inner.set_label(blob, label).await

@@ -80,7 +80,7 @@ pub enum Claim<'a> {
     /// dropped.
     Snapshot(&'a str),
     /// At most the given number of bytes is copied into a snapshot. The grant may be smaller. It is a positive multiple
-    /// of the cluster size and of 1 MiB, because a source in SPDK's format sends no less.
+    /// of the cluster size and of 1 MiB, because a source of version 0.2 with clusters of that size sends no less.
     Copy(u64),
 }
 

@@ -274,7 +274,7 @@ fn a_replica_object_that_the_record_names_is_recreated() {
 }
 
 #[test]
-fn a_foreign_lvol_becomes_the_only_replica_with_its_own_size() {
+fn an_lvol_without_a_label_becomes_the_only_replica_with_its_own_size() {
     let lvol = Some(LvolReference { node: "n1".to_owned(), disk: "d".to_owned(), name: "theirs".to_owned() });
     let mut seen = observed()
         .with(node("n1").disk("d", GIB))

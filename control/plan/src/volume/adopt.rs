@@ -427,7 +427,7 @@ fn lost_hint(pass: &Pass<'_>, replica: &str) -> String {
     format!("if a replica is lost, run `addax volume recover {} --lost {replica}`", pass.name)
 }
 
-/// The replicas that the volume adopts. For a foreign lvol, that is the replica which has taken it over.
+/// The replicas that the volume adopts. For an lvol without a label, that is the replica which has taken it over.
 fn find<'a>(pass: &mut Pass<'a>) -> Result<FoundVolume<'a>, Stop> {
     let adoption = pass.old.spec.adoption.as_ref();
     let orphans = || pass.observed.orphans.of_volume(pass.name).filter(|orphan| orphan.trash().is_none());
@@ -451,7 +451,7 @@ fn find<'a>(pass: &mut Pass<'a>) -> Result<FoundVolume<'a>, Stop> {
     Ok(found)
 }
 
-/// Creates the replica that takes over a foreign lvol, and waits for it.
+/// Creates the replica that takes over an lvol without a label, and waits for it.
 fn take_over(pass: &mut Pass<'_>, replica: &str, lvol: &LvolReference) -> Result<(), Stop> {
     if !pass.replicas.contains_key(replica) {
         let LvolReference { node, disk, name } = lvol.clone();

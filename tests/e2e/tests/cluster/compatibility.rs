@@ -238,10 +238,7 @@ fn the_disks_of_the_first_release_are_rejected_and_not_changed() {
     let digests = || Vec::from_iter(disks.iter().map(|disk| digest(&fs::read(disk).unwrap())));
     let before = digests();
     assign_free_ports(cluster);
-    // The start itself may report the version. The disks must be rejected in either case.
-    if let Err(error) = cluster.up_again() {
-        println!("{error:#}");
-    }
+    cluster.up_again().unwrap();
     for (number, disk) in (1..).zip(&disks) {
         let node = format!("node-{number}");
         let why = refused(cluster, &["disk", "set-path", &node, "disk-1", "--file", text(disk)]);
