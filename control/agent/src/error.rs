@@ -1,59 +1,9 @@
-//! Errors returned by the agent.
-//!
-//! All services share one enum. Each variant corresponds to one way in which a caller can react. Only `server`
-//! maps variants to gRPC codes.
-//!
-//! *Invariants.* Messages name the field or object, the value, and the allowed values.
+//! Conversions to [`AgentError`], the error that all services of the agent return.
+
+pub use addax_owner::error::AgentError;
+use addax_owner::replica::{CallError, Reason};
 
 use crate::rpc::RpcError;
-
-/// Why a call failed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum AgentError {
-    /// The request is invalid, and retrying will not help.
-    #[error("{field} is '{value}': {allowed}")]
-    Invalid {
-        /// The field.
-        field: &'static str,
-        /// Its value.
-        value: String,
-        /// Description of the allowed values.
-        allowed: String,
-    },
-    /// The object is not on this node.
-    #[error("{kind} '{name}' is not on this node")]
-    NotFound {
-        /// Kind of the object.
-        kind: &'static str,
-        /// Its name.
-        name: String,
-    },
-    /// An object with that name exists but differs from the requested one.
-    #[error("{0}")]
-    Exists(String),
-    /// The current state does not permit the operation.
-    #[error("{0}")]
-    Forbidden(String),
-    /// The facts on the replicas forbid the operation (irreversible facts, rule 30).
-    #[error(transparent)]
-    Refused(#[from] addax_api::facts::Refusal),
-    /// A disk has too little unreserved space; nothing was changed.
-    #[error("{0}")]
-    NoSpace(String),
-    /// The operation is temporarily unavailable. A retry may succeed.
-    #[error("{0}")]
-    Unavailable(String),
-    /// The caller has been superseded by a newer epoch.
-    #[error("{0}")]
-    Superseded(String),
-    /// Data or state is corrupted.
-    #[error("{0}")]
-    Damaged(String),
-    /// Unexpected failure of the data plane or the operating system.
-    #[error("{0}")]
-    Internal(String),
-}
 
 impl From<RpcError> for AgentError {
     fn from(error: RpcError) -> Self {
@@ -63,6 +13,21 @@ impl From<RpcError> for AgentError {
             }
             _ => Self::Internal(error.to_string()),
         }
+    }
+}
+
+impl From<RpcError> for CallError {
+    fn from(error: RpcError) -> Self {
+        let reason = match &error {
+            error if error.is_not_found() => Reason::NotFound,
+            error if error.is_already_exists() => Reason::Exists,
+            error if error.is_busy() => Reason::Busy,
+            error if error.is_out_of_space() => Reason::NoSpace,
+            error if error.is_unreadable() => Reason::Unreadable,
+            RpcError::Method { .. } => Reason::Rejected,
+            _ => Reason::Unknown,
+        };
+        Self { reason, error: error.into() }
     }
 }
 

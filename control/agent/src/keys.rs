@@ -9,12 +9,6 @@ use zeroize::Zeroizing;
 
 use crate::error::AgentError;
 
-impl From<nvme_auth::RandomError> for AgentError {
-    fn from(error: nvme_auth::RandomError) -> Self {
-        Self::Internal(error.to_string())
-    }
-}
-
 /// Keys shared by one host and one subsystem. The default has no keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -36,8 +30,11 @@ impl Keys {
     /// # Errors
     /// Fails if the system's random number generator fails.
     pub fn generate(encrypted: bool) -> Result<Self, AgentError> {
-        let psk = encrypted.then(Key::new_psk).transpose()?;
-        Ok(Self { dhchap: Some(Key::new_dhchap()?), dhchap_ctrlr: Some(Key::new_dhchap()?), psk, is_seed: false })
+        let failed = |error: nvme_auth::RandomError| AgentError::Internal(error.to_string());
+        let psk = encrypted.then(Key::new_psk).transpose().map_err(failed)?;
+        let dhchap = Some(Key::new_dhchap().map_err(failed)?);
+        let dhchap_ctrlr = Some(Key::new_dhchap().map_err(failed)?);
+        Ok(Self { dhchap, dhchap_ctrlr, psk, is_seed: false })
     }
 
     /// Generates the keys from which an engine derives those of its replicas.

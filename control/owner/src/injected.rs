@@ -15,6 +15,12 @@ pub enum Bug {
     HostsNotDenied,
     /// The facts count as recorded once one replica has them.
     FactsOnOneReplica,
+    /// The lvol of a snapshot copy is not expanded to the size of the source's lvol.
+    CopyNotExpanded,
+    /// A replica admits a new engine while the previous one keeps its session.
+    FenceWithoutDrain,
+    /// A restored record admits an engine without a comparison with the membership record.
+    StaleRecordTrusted,
 }
 
 thread_local! {

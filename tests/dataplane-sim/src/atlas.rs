@@ -5,11 +5,13 @@
 
 use std::ops::Range;
 
+use addax_owner::replica::record::meta_lvol_name;
 use blobstore_format::image::{Image, Mode, Scan};
 use mirror_sim::Rng;
 
 use crate::disk::{BLOCK_BYTES, DISK_BLOCKS, Damage};
 use crate::pattern::Owner;
+use crate::replica::name;
 use crate::run::REPLICAS;
 use crate::site::Site;
 
@@ -67,7 +69,8 @@ pub fn damage_blocks(site: &Site, machine: usize, kind: Damage, mut selects: imp
 /// Makes a block of a replica's metadata area unreadable, which may cost that replica its membership.
 pub fn damage_metadata_area(site: &Site, machine: usize, rng: &mut Rng) {
     let Ok(image) = Image::open(site.disk_image(machine).clone(), Mode::Recover) else { return };
-    if let Some(cluster) = image.find("meta").map(|lvol| lvol.map.entry(0).cluster()).filter(|cluster| *cluster != 0) {
+    let meta = meta_lvol_name(&name(machine));
+    if let Some(cluster) = image.find(&meta).map(|lvol| lvol.map.entry(0).cluster()).filter(|cluster| *cluster != 0) {
         let first = image.geometry.cluster_offset(cluster) / BLOCK_BYTES as u64;
         damage(site, machine, first + rng.below(METADATA_AREA_BLOCKS), Damage::Unreadable, None);
     }

@@ -3,8 +3,8 @@
 //! *What it is.* `mirror-sim` runs the mirror state machine against a model of its environment, at many thousands of
 //! operations per second. Here the environment is the product's own code: the reactor, the NVMe/TCP target and
 //! initiator, lvstores, and the mirror device. Only the operating system's part is simulated: clock,
-//! threads, network, disks and power (`scheduler`, [`net`], [`disk`]). The agent of the engine's machine runs the product's
-//! state machines ([`addax_owner`]). The agents of the replicas ([`replica`]) and the manager are simulated.
+//! threads, network, disks and power (`scheduler`, [`net`], [`disk`]). The agents run the product's engine owner
+//! and replica owner ([`addax_owner`]). The loading of disks ([`replica`]) and the manager are simulated.
 //!
 //! *Invariants.* The simulator uses one thread and no real time. The seed determines all delays, losses and faults, and
 //! the number and the interleaving of the reactors.
@@ -29,6 +29,7 @@ pub mod power_cuts;
 pub mod replica;
 pub mod run;
 mod scheduler;
+mod scripted_engine;
 pub mod site;
 pub mod volume;
 

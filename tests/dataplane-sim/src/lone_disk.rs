@@ -77,12 +77,12 @@ impl Machine {
     async fn with_new_lvstore(&self, work: impl AsyncFnOnce(&Replica) -> Result<(), String>) -> Result<(), String> {
         let replica = Replica::new(MACHINE, 1, self.seed, None);
         let work = async {
-            while replica.incarnation(&self.site).is_none() {
+            while !replica.is_created() {
                 self.core.sleep(NANOS_PER_MS).await;
             }
             work(&replica).await
         };
-        match select(Box::pin(work), Box::pin(replica.supervise(&self.core, &self.site))).await {
+        match select(Box::pin(work), Box::pin(replica.supervise(&self.core, &self.site, None))).await {
             Either::Left((result, _)) => result,
             Either::Right(_) => Err("the agent has ended".to_owned()),
         }

@@ -36,6 +36,11 @@ impl MembershipStore {
         self.record.borrow().clone()
     }
 
+    /// Replaces the record without going through the network.
+    pub(crate) fn replace(&self, record: Config) {
+        self.record.replace(record);
+    }
+
     async fn network_delay(&self, core: &Core) {
         let takes = self.rng.borrow_mut().range(NANOS_PER_MS / 2, 5 * NANOS_PER_MS);
         core.sleep(takes).await;

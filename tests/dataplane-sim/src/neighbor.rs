@@ -67,7 +67,7 @@ impl<'a> Neighbor<'a> {
             self.instance = instance;
             self.blocks.values_mut().for_each(|block| block.oldest = 0);
         }
-        self.replica.incarnation(self.site).is_some()
+        self.replica.is_loaded()
     }
 
     /// Performs a random request, and returns whether it succeeded.

@@ -1,16 +1,18 @@
 //! The environment of an agent's process: its state files, its crashes, and its interface to the manager.
 //!
-//! *Invariants.* The files behave as [`addax_owner::stores`] describes. Both survive a crash of the agent. A reboot
-//! invalidates the engine log, and may leave any earlier version of the `engines` table.
+//! *Invariants.* The files behave as [`addax_owner::stores`] describes. All survive a crash of the agent. A reboot
+//! invalidates the engine log and the admission file, and may leave any earlier version of the `engines` table.
 //!
 //! *Failures.* Writes fail or hang while a [`FileFault`] lasts, and the agent can crash before or after each of them.
 
 use std::cell::{Cell, RefCell};
+use std::pin::pin;
 
 use addax_engine::reactor::Core;
 use addax_engine::reactor::driver::{NANOS_PER_MS, Nanos};
 use addax_facts::VolumeFacts;
-use futures::future::{AbortHandle, abortable};
+use futures::channel::oneshot;
+use futures::future::{AbortHandle, Either, FutureExt, Shared, abortable, select};
 
 use crate::volume::Serving;
 
@@ -62,6 +64,13 @@ pub(crate) struct Node {
     /// All versions of the row, newest last.
     pub(crate) rows: RefCell<Vec<Row>>,
     pub(crate) log: RefCell<Option<Logged>>,
+    /// The cached record of the machine's replica.
+    pub(crate) label_cache: RefCell<Option<String>>,
+    pub(crate) admission: RefCell<Option<String>>,
+    /// Number of times that the agent has crashed.
+    pub(crate) crashes: Cell<u64>,
+    /// A channel that the next crash closes.
+    alive: RefCell<Option<(oneshot::Sender<()>, Shared<oneshot::Receiver<()>>)>>,
     pub(crate) file_fault: Cell<Option<FileFault>>,
     /// Number of crash points that the agent passes before it crashes.
     pub(crate) crash_after: Cell<Option<u64>>,
@@ -81,6 +90,8 @@ impl Node {
     /// Kills the agent. Its data plane keeps running.
     pub(crate) fn crash(&self, restart_at: Nanos) {
         self.agent.take();
+        self.alive.take();
+        self.crashes.set(self.crashes.get() + 1);
         self.restart_at.set(restart_at);
         self.must_open.set(false);
         self.is_idle.set(false);
@@ -91,6 +102,20 @@ impl Node {
     pub(crate) fn lose_power(&self, restart_at: Nanos) {
         self.crash(restart_at);
         self.log.take();
+        self.admission.take();
+    }
+
+    /// Runs `work` until the agent crashes.
+    pub(crate) async fn until_crash<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let channel = || {
+            let (alive, crashed) = oneshot::channel();
+            (alive, crashed.shared())
+        };
+        let crashed = self.alive.borrow_mut().get_or_insert_with(channel).1.clone();
+        match select(crashed, pin!(work)).await {
+            Either::Left(_) => None,
+            Either::Right((result, _)) => Some(result),
+        }
     }
 
     pub(crate) fn is_running(&self) -> bool {
@@ -123,6 +148,28 @@ impl Node {
         self.rows.borrow_mut().push(row.clone());
         self.crash_point().await;
         Ok(())
+    }
+
+    /// Replaces or deletes a file of the replica owner.
+    pub(crate) async fn put(
+        &self,
+        core: &Core,
+        file: &RefCell<Option<String>>,
+        text: Option<String>,
+    ) -> Result<(), String> {
+        match self.begin_write(core).await {
+            Some(FileFault::Full) if text.is_none() => {}
+            Some(fault) => return Err(format!("cannot write a state file: {fault:?}")),
+            None => {}
+        }
+        file.replace(text);
+        self.crash_point().await;
+        Ok(())
+    }
+
+    pub(crate) fn read_admission(&self) -> Option<String> {
+        // A file that cannot be written may have missed a change.
+        self.admission.borrow().clone().filter(|_| self.file_fault.get().is_none())
     }
 
     pub(crate) fn load_log(&self) -> Log {

@@ -97,8 +97,7 @@ fn cut_once(
     volume.options = json!({ "sector_size": SECTOR_BYTES });
     let host = Rc::new(Host { volume: Rc::new(volume), allowed: RefCell::new(vec![vec![0]; CHECKED.end]) });
     for machine in machines {
-        let volume = Rc::clone(&host.volume);
-        core.spawn(async move { volume.replicas[&machine].supervise(&volume.core, &volume.site).await });
+        core.spawn(Rc::clone(&host.volume).supervise_replica(machine));
     }
     core.spawn(crate::agent::supervise(Rc::clone(&host.volume)));
     fleet.drive(Rc::clone(&host).prepare(), || false)?;

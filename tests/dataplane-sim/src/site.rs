@@ -164,16 +164,24 @@ impl Site {
     /// # Errors
     /// Fails if the engine does not respond or returns an error.
     pub async fn call(&self, from: &Core, machine: usize, method: &str, params: Value) -> Result<Value, CallError> {
-        let process = self.process(machine).ok_or(CallError::Away)?;
-        let found = process.methods.table.get(method).ok_or_else(|| CallError::Refused(format!("no {method}")))?;
+        let response = self.request(from, machine, method, params).await.ok_or(CallError::Away)?;
+        response.map_err(|error| CallError::Refused(format!("{method}: {}", error.message)))
+    }
+
+    /// Like [`Self::call`], but returns the engine's own response, or `None` if there is none.
+    pub(crate) async fn request(
+        &self,
+        from: &Core,
+        machine: usize,
+        method: &str,
+        params: Value,
+    ) -> Option<Result<Value, rpc::RpcError>> {
+        let process = self.process(machine)?;
+        let found = process.methods.table.get(method).unwrap_or_else(|| panic!("the engine has no method {method}"));
         let handler = Rc::clone(&found.handler);
         let app = process.app.clone();
         let call = async move { handler(app, Some(params).filter(|p| !p.is_null())).await };
-        let answered = process.perform(process.app.core(), call);
-        match from.timeout(CALL_NS, answered).await {
-            Some(Some(result)) => result.map_err(|e| CallError::Refused(format!("{method}: {}", e.message))),
-            _ => Err(CallError::Away),
-        }
+        from.timeout(CALL_NS, process.perform(process.app.core(), call)).await?
     }
 
     /// Performs one I/O on a bdev from any data reactor of a machine, and returns the contents of its buffer. Only a
@@ -361,11 +369,21 @@ impl Fleet {
         task: impl Future<Output = Result<(), String>> + 'static,
         interrupt: impl Fn() -> bool,
     ) -> Result<(), String> {
+        self.drive_for(RECOVERY_TIMEOUT_NS, task, interrupt)
+    }
+
+    /// Like [`Self::drive`], with another timeout.
+    pub(crate) fn drive_for(
+        &mut self,
+        timeout: Nanos,
+        task: impl Future<Output = Result<(), String>> + 'static,
+        interrupt: impl Fn() -> bool,
+    ) -> Result<(), String> {
         let result = Rc::new(RefCell::new(None));
         let (handle, registration) = AbortHandle::new_pair();
         let output = Rc::clone(&result);
         self.agents().spawn(async move { drop(output.replace(Abortable::new(task, registration).await.ok())) });
-        self.run(self.site().network.now() + RECOVERY_TIMEOUT_NS, || result.borrow().is_some() || interrupt())?;
+        self.run(self.site().network.now() + timeout, || result.borrow().is_some() || interrupt())?;
         handle.abort();
         result.take().unwrap_or(Ok(()))
     }

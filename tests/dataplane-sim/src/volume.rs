@@ -11,6 +11,9 @@ use std::rc::Rc;
 
 use addax_engine::reactor::Core;
 use addax_engine::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
+use addax_facts::VolumeFacts;
+use addax_owner::recorder::Outcome;
+use addax_owner::replica::Activation;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use engine_rpc::{CorruptionOutcome, MirrorConfig, MirrorState, MirrorStatus, UpdateLog};
@@ -61,9 +64,9 @@ pub struct Serving {
 pub struct Volume {
     pub core: Core,
     pub site: Rc<Site>,
-    pub membership_store: MembershipStore,
+    pub membership_store: Rc<MembershipStore>,
     pub replicas: BTreeMap<usize, Replica>,
-    pub(crate) nodes: BTreeMap<usize, Node>,
+    pub(crate) nodes: BTreeMap<usize, Rc<Node>>,
     pub(crate) checks: Checks,
     /// The `options` of `addax_mirror_create`.
     pub options: Value,
@@ -90,18 +93,24 @@ impl Volume {
         membership_store: MembershipStore,
         replicas: BTreeMap<usize, Replica>,
     ) -> Self {
+        let node = |machine| replicas.get(&machine).map(|replica| Rc::clone(&replica.node)).unwrap_or_default();
         Self {
             core,
             site,
-            membership_store,
+            membership_store: Rc::new(membership_store),
+            nodes: REPLICAS.map(|machine| (machine, node(machine))).collect(),
             replicas,
-            nodes: REPLICAS.map(|machine| (machine, Node::default())).collect(),
             checks: Checks::default(),
             options: json!({}),
             host: Cell::new(0),
             instances: Cell::new(0),
             expects_corruption: Cell::new(false),
         }
+    }
+
+    /// Runs the agent of a machine's replica.
+    pub(crate) async fn supervise_replica(self: Rc<Self>, machine: usize) {
+        self.replicas[&machine].supervise(&self.core, &self.site, Some(&self.membership_store)).await;
     }
 
     /// Sleeps until the next multiple of `period`. Tasks that poll together cost fewer steps of the clock.
@@ -154,16 +163,27 @@ impl Volume {
         self.send(request).await.unwrap_or(UpdateOutcome::Unknown)
     }
 
-    pub(crate) async fn fence(self: &Rc<Self>, engine: &Engine, there: usize) -> Result<ReplicaFacts, PromoteError> {
+    /// Fences a replica, if it has the `expected` boot ID or none is given.
+    pub(crate) async fn fence(
+        self: &Rc<Self>,
+        engine: &Engine,
+        there: usize,
+        expected: Option<String>,
+    ) -> Result<ReplicaFacts, PromoteError> {
         if !self.nodes[&there].is_running() {
             return Err(PromoteError::Unreachable);
         }
         let this = Rc::clone(self);
-        let Engine { machine, epoch, instance, .. } = engine.clone();
-        let request = async move {
-            this.replicas[&there].promote(&this.core, &this.site, (machine, epoch, instance.as_str())).await
-        };
+        let from = engine.machine;
+        let activation = Activation { expected, ..Replica::activation(engine.epoch, &engine.instance) };
+        let request = async move { this.replicas[&there].promote(&this.core, &this.site, from, activation).await };
         self.send(request).await.unwrap_or(Err(PromoteError::Unreachable))
+    }
+
+    pub(crate) async fn record_facts(self: &Rc<Self>, there: usize, instance: String, facts: VolumeFacts) -> Outcome {
+        let this = Rc::clone(self);
+        let request = async move { this.replicas[&there].record_facts(&instance, &facts).await };
+        self.send(request).await.unwrap_or(Outcome::Failed)
     }
 
     /// Fences and connects a replica, and adds its [`Replica::incarnation`] to `fenced`.
@@ -171,11 +191,11 @@ impl Volume {
         self: &Rc<Self>,
         engine: &Engine,
         there: usize,
-        fenced: &RefCell<BTreeMap<usize, u64>>,
+        fenced: &RefCell<BTreeMap<usize, Uuid>>,
     ) -> Result<ReplicaFacts, PromoteError> {
         let replica = &self.replicas[&there];
-        let facts = self.fence(engine, there).await?;
-        let run = replica.incarnation(&self.site).unwrap_or(0);
+        let facts = self.fence(engine, there, None).await?;
+        let run = replica.incarnation().unwrap_or_default();
         let old = json!({ "name": controller(there, engine.epoch) });
         let _ = self.call(engine.machine, "bdev_nvme_detach_controller", old).await;
         let params = replica.attach_params(engine.epoch, &engine.instance);

@@ -20,12 +20,13 @@ use std::time::Duration;
 
 use addax_api::node::reservation_limit;
 use addax_api::replica::{reserved_bytes, scheduled_size, whole_clusters};
+pub use addax_owner::replica::Claim;
 use addax_proto::engine_v1 as pb;
 
 use super::{MIB, ReadyDisk, Usage};
 use crate::error::AgentError;
 use crate::rpc::Lvol;
-use crate::state::{ReplicaRecord, lvol_prefixes, meta_lvol_name, snapshot_lvol_name};
+use crate::state::{Described, ReplicaRecord, lvol_prefixes, meta_lvol_name, snapshot_lvol_name};
 
 /// Maximum number of admission attempts while other grants are outstanding. Their space may be counted twice (as a
 /// grant and in the lvol listing), so a rejected claim may fit on a retry.
@@ -66,22 +67,6 @@ struct Reservation {
     size: i64,
     standby: bool,
     trashed: bool,
-}
-
-/// The space that an operation requests.
-#[derive(Clone, Copy, Debug)]
-pub enum Claim<'a> {
-    /// The replica is created with, or expanded to, the given size in bytes. The space stays reserved after the grant
-    /// is dropped.
-    Size(&'a str, u64),
-    /// Like [`Self::Size`], for a new replica of a standby volume, which also reserves space for its restore point.
-    Standby(&'a str, u64),
-    /// A snapshot of the replica takes over the clusters of its head. The head must not be written until the grant is
-    /// dropped.
-    Snapshot(&'a str),
-    /// At most the given number of bytes is copied into a snapshot. The grant may be smaller. It is a positive multiple
-    /// of the cluster size and of 1 MiB, because a source of version 0.2 with clusters of that size sends no less.
-    Copy(u64),
 }
 
 /// Space that an operation may allocate until the grant is dropped.

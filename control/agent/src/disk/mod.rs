@@ -74,8 +74,7 @@ const CALL_DEADLINE: Duration = Duration::from_secs(10);
 const REMOVE_DEADLINE: Duration = Duration::from_secs(50);
 /// Maximum number of disks per node.
 const DISKS_MAX: usize = 128;
-/// One mebibyte in bytes: the unit of volume sizes, and of lvol sizes in calls to the data plane.
-pub const MIB: u64 = 1 << 20;
+pub use addax_owner::replica::record::MIB;
 
 /// An open lvstore.
 #[derive(Clone, Debug)]

@@ -9,10 +9,9 @@
 //! *Failures.* [`AgentError::Damaged`] means that the caller should use another replica. Every other error is temporary.
 //! A holder that fails is skipped.
 
-use std::collections::HashMap;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use addax_api::backing_image::image_of_copy;
@@ -21,8 +20,13 @@ use addax_proto::engine_v1 as pb;
 use tokio::time::Instant;
 use uuid::Uuid;
 
+use super::commands::{Command, Located, call_owner};
+use super::copies;
+use super::description::are_requested;
+use super::peers::Peers;
+use super::registry::{Comparison, Replicas, locked};
 use super::repair::{BLOCK_BYTES, unreadable};
-use super::{Holder, Peers, Replicas, checksums, invalid, locked, not_found};
+use super::requests::{PartRequest, invalid, not_found};
 use crate::error::AgentError;
 use crate::extents::{CHUNK_BYTES, append_clusters, chunks, collect_extents};
 
@@ -30,18 +34,6 @@ use crate::extents::{CHUNK_BYTES, append_clusters, chunks, collect_extents};
 const REUSE_TIME: Duration = Duration::from_secs(60);
 /// Time after which a part of a snapshot copy compares no further chunks, so that it meets its deadline.
 const PART_TIME: Duration = Duration::from_secs(2);
-
-/// The comparisons of recent snapshot copies by replica and snapshot, with their creation times.
-pub(super) type Recent = Mutex<HashMap<(String, Uuid), (Instant, Arc<Comparison>)>>;
-
-/// Compares one snapshot of one replica with its other holders.
-#[derive(Debug)]
-pub(super) struct Comparison {
-    replica: String,
-    snapshot: Uuid,
-    /// The other holders, each with whether it has failed to list its clusters.
-    holders: Vec<(Holder, AtomicBool)>,
-}
 
 /// Returns the first block within `suspect` whose checksums differ, in a chunk that starts at `offset`.
 fn first_difference(offset: u64, own: &[u32], theirs: &[u32], suspect: &[Range<u64>]) -> Option<u64> {
@@ -118,12 +110,48 @@ impl Comparison {
 }
 
 impl Replicas {
+    /// Verifies a part of a replica's snapshot, and copies it onto another data plane's namespace.
+    ///
+    /// # Errors
+    /// See [`AgentError`].
+    pub async fn send_snapshot(
+        &self,
+        name: &str,
+        mut request: PartRequest,
+    ) -> Result<pb::SendSnapshotResponse, AgentError> {
+        let handle = self.owner(name)?;
+        let snapshot = request.snapshot;
+        let base = request.base;
+        // Copy outside the owner task, so that it stays responsive.
+        let located = call_owner(&handle, |reply| Command::Locate { snapshot, base, reply }).await?;
+        let Located { disk, lvol, base } = &located;
+        if !self.compares_allocations(name) {
+            return self.repairer(name, snapshot).send(&located, request).await;
+        }
+        // Compare first, because the next source may not overwrite the same clusters of the target.
+        let cluster = disk.cluster_bytes.max(1);
+        let first = request.first / cluster;
+        let mut batch = disk.plane.client.addax_lvol_get_difference(lvol, base.as_deref(), first).await?;
+        let most = request.most.min(copies::PART_MAX).div_ceil(cluster).max(1) as usize;
+        let end = batch.differing_clusters.get(most).copied().unwrap_or(batch.next_cluster);
+        let mut extents = Vec::new();
+        append_clusters(&mut extents, &batch.differing_clusters, cluster, end * cluster);
+        let window = first * cluster..end * cluster;
+        let end = self.check_part(name, (snapshot, request.base), &extents, window).await?.div_ceil(cluster);
+        batch.differing_clusters.retain(|index| *index < end);
+        if batch.differing_clusters.is_empty() {
+            let size_bytes = batch.clusters * cluster;
+            return Ok(pb::SendSnapshotResponse { next_byte: end * cluster, size_bytes, copied_bytes: 0 });
+        }
+        request.most = batch.differing_clusters.len() as u64 * cluster;
+        let sent = self.repairer(name, snapshot).send(&located, request).await?;
+        Ok(pb::SendSnapshotResponse { next_byte: sent.next_byte.min(end * cluster), ..sent })
+    }
+
     /// Returns whether the snapshots of a replica are compared before they are copied.
     pub(super) fn compares_allocations(&self, name: &str) -> bool {
         let description = self.context.hub.replica(name).and_then(|replica| replica.description);
-        self.cluster.get().is_some()
-            && image_of_copy(name).is_none()
-            && checksums::are_requested(description.as_deref())
+        self.cluster.get().is_some() && image_of_copy(name).is_none() && are_requested(description.as_deref())
     }
 
     async fn comparison(&self, name: &str, snapshot: Uuid) -> Result<Comparison, AgentError> {

@@ -17,8 +17,8 @@ use addax_proto::engine_v1 as pb;
 use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
 
-use super::owner::ReplicaOwner;
-use super::{check_name, invalid};
+use super::registry::Replicas;
+use super::requests::{check_name, invalid};
 use crate::disk::ReadyDisk;
 use crate::error::AgentError;
 use crate::state::{ReplicaSource, non_empty, snapshot_lvol_name};
@@ -53,32 +53,24 @@ fn alias(disk: &ReadyDisk, replica: &str, snapshot: &Uuid) -> String {
     disk.lvol_alias(&snapshot_lvol_name(replica, snapshot))
 }
 
-impl ReplicaOwner {
-    /// Fails if the source snapshot does not exist.
-    pub(super) async fn check_source(&self, disk: &ReadyDisk, source: &ReplicaSource) -> Result<(), AgentError> {
-        let ReplicaSource { replica: Some(replica), snapshot } = source else {
-            // The snapshot is copied from another disk.
-            return Ok(());
-        };
-        if disk.plane.client.find_bdev(&alias(disk, replica, snapshot)).await?.is_some() {
-            return Ok(());
-        }
-        let text = format!("replica '{replica}' has no snapshot {snapshot} on the disk of replica '{}'", self.name);
-        Err(AgentError::Forbidden(text))
-    }
-
+impl SourceCheck {
     /// Compares the snapshot's allocations in the background, and fails until they are known to be intact (rule 31).
-    pub(super) async fn verify_source(&mut self, disk: &ReadyDisk, source: &ReplicaSource) -> Result<(), AgentError> {
+    pub(super) async fn verify(
+        &mut self,
+        replicas: &Replicas,
+        disk: &ReadyDisk,
+        source: &ReplicaSource,
+    ) -> Result<(), AgentError> {
         let ReplicaSource { replica: Some(replica), snapshot } = source else { return Ok(()) };
         // `clone_lvol` reports a missing snapshot.
-        if matches!(self.source_check, SourceCheck::NotStarted)
-            && self.replicas.compares_allocations(replica)
+        if matches!(self, SourceCheck::NotStarted)
+            && replicas.compares_allocations(replica)
             && disk.plane.client.find_bdev(&alias(disk, replica, snapshot)).await?.is_some()
         {
-            let task = tokio::spawn(self.replicas.clone().check_clone_source(replica.clone(), *snapshot));
-            self.source_check = SourceCheck::Running(AbortOnDropHandle::new(task));
+            let task = tokio::spawn(replicas.clone().check_clone_source(replica.clone(), *snapshot));
+            *self = SourceCheck::Running(AbortOnDropHandle::new(task));
         }
-        let task = match &mut self.source_check {
+        let task = match self {
             SourceCheck::NotStarted | SourceCheck::Intact => return Ok(()),
             SourceCheck::Corrupt(error) => return Err(error.clone()),
             SourceCheck::Running(task) => task,
@@ -86,41 +78,35 @@ impl ReplicaOwner {
         let running = |_| AgentError::Unavailable(format!("verifying snapshot {snapshot} of replica '{replica}'"));
         let result = tokio::time::timeout(VERIFY_WAIT, task).await.map_err(running)?;
         let result = result.unwrap_or_else(|error| Err(AgentError::Internal(error.to_string())));
-        self.source_check = match &result {
+        *self = match &result {
             Ok(()) => SourceCheck::Intact,
             Err(error @ AgentError::Damaged(_)) => SourceCheck::Corrupt(error.clone()),
             Err(_) => SourceCheck::NotStarted,
         };
         result
     }
+}
 
-    /// Creates the lvol of a replica whose record does not name one yet.
-    pub(super) async fn clone_lvol(
-        &self,
-        disk: &ReadyDisk,
-        source: &ReplicaSource,
-        size: u64,
-    ) -> Result<Uuid, AgentError> {
-        let client = &disk.plane.client;
-        let replica = source.replica.as_deref().unwrap_or_default();
-        let snapshot = alias(disk, replica, &source.snapshot);
-        if client.find_bdev(&snapshot).await?.is_none() {
-            let text = format!("lvol {snapshot}, the clone source of replica '{}', is gone", self.name);
-            return Err(AgentError::Damaged(text));
-        }
-        client.bdev_lvol_delete(&disk.lvol_alias(&self.name)).await?;
-        // A snapshot is busy while it is being cloned, and many replicas may be waiting for the same backing image.
-        let deadline = tokio::time::Instant::now() + BUSY_DEADLINE;
-        let lvol = loop {
-            match client.bdev_lvol_clone(&snapshot, &self.name).await {
-                Err(error) if error.is_busy() && tokio::time::Instant::now() < deadline => {
-                    tokio::time::sleep(BUSY_PAUSE).await
-                }
-                outcome => break outcome?,
-            }
-        };
-        self.fit(disk, lvol, size).await?;
-        tracing::info!(replica = %self.name, of = replica, snapshot = %source.snapshot, "cloned from a snapshot");
-        Ok(lvol)
+/// Creates the lvol of a replica whose record does not name one yet.
+pub(super) async fn clone_lvol(name: &str, disk: &ReadyDisk, source: &ReplicaSource) -> Result<Uuid, AgentError> {
+    let client = &disk.plane.client;
+    let replica = source.replica.as_deref().unwrap_or_default();
+    let snapshot = alias(disk, replica, &source.snapshot);
+    if client.find_bdev(&snapshot).await?.is_none() {
+        let text = format!("lvol {snapshot}, the clone source of replica '{name}', is gone");
+        return Err(AgentError::Damaged(text));
     }
+    client.bdev_lvol_delete(&disk.lvol_alias(name)).await?;
+    // A snapshot is busy while it is being cloned, and many replicas may be waiting for the same backing image.
+    let deadline = tokio::time::Instant::now() + BUSY_DEADLINE;
+    let lvol = loop {
+        match client.bdev_lvol_clone(&snapshot, name).await {
+            Err(error) if error.is_busy() && tokio::time::Instant::now() < deadline => {
+                tokio::time::sleep(BUSY_PAUSE).await
+            }
+            outcome => break outcome?,
+        }
+    };
+    tracing::info!(replica = name, of = replica, snapshot = %source.snapshot, "cloned from a snapshot");
+    Ok(lvol)
 }

@@ -1,20 +1,15 @@
 //! Copies a snapshot from other replicas into an lvol on this node.
 //!
 //! This module has the copy task and the source agent's side of a copy. The task exports the lvol only to the source's
-//! data plane, requests one part after another from the source's agent, and reports progress. Nothing else uses the
-//! lvol.
+//! data plane, requests one part after another from the source's agent, and reports progress. [`Destination`] orders these
+//! steps, and sizes the lvol.
 //!
 //! *Invariants.*
 //! - A part is complete once it is durable on this node. The copy can then continue from any source, because all
 //!   sources have the same data.
-//! - A snapshot has its own size, which is that of its volume when it was taken. A source's lvol can be larger, because
-//!   replicas are expanded before their volume (rule 20), and the excess reads as zeroes. A source needs a target as large as
-//!   its own lvol, so the task expands the lvol for each source, and shrinks it when the copy is complete. A larger copy
-//!   could not become the parent of the replica's head.
-//! - The export is removed before completion is reported, so that nothing can write the lvol afterwards.
 //! - One copy runs per node at a time. Host I/O has priority: the task pauses after each part for as long as the part
 //!   took, and sources obey their node's rebuild rate limit.
-//! - A source verifies each part before it copies it (see `verify`), and repairs what it cannot read (see `repair`).
+//! - A source verifies each part before it copies it (see `allocations`), and repairs what it cannot read (see `repair`).
 //! - A source needs no state between parts. It connects and disconnects for each one.
 //! - Nothing is copied while less than [`FREE_PERCENT`] of the disk is free, which leaves space for host writes. The
 //!   disk's [`Ledger`] admits each part.
@@ -22,21 +17,23 @@
 //! *Failures.* The task tries the next source. If all fail, it reports the failure after [`PAUSE`].
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use addax_api::nqn::{copy_host_nqn, copy_nqn};
+use addax_owner::replica::{CopyStatus, Copying, Destination, Source};
 use addax_proto::engine_v1 as pb;
 use engine_rpc::lvol::CopyDifference;
-use tokio::sync::{Semaphore, watch};
-use tokio::task::JoinHandle;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
 
-use super::chains::Located;
+use super::commands::Located;
 use super::export::serial;
-use super::{Holder, Peers};
-use crate::disk::{Claim, Ledger, MIB, ReadyDisk};
+use super::peers::Peers;
+use super::requests::{CopyRequest, PartRequest};
+use crate::declarations::Holder;
+use crate::disk::{Claim, Ledger, ReadyDisk};
 use crate::error::AgentError;
 use crate::keys::Keys;
 use crate::rpc::{AttachParams, Listener, NewSubsystem};
@@ -52,43 +49,9 @@ pub(super) const PART_MAX: u64 = 64 << 20;
 const PART_TIME: Duration = Duration::from_millis(100);
 /// Percentage of a disk's clusters that copies leave free.
 const FREE_PERCENT: u64 = 10;
+/// A transfer's reported progress is rounded down to a multiple of `1 / STEPS` of its total size.
+const STEPS: u64 = 20;
 const ATTACH_DEADLINE: Duration = Duration::from_secs(5);
-
-/// A request to copy a snapshot to a replica.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CopyRequest {
-    /// The snapshot.
-    pub snapshot: Uuid,
-    /// A base snapshot that the replica and all sources have. Only the difference from it is copied.
-    pub base: Option<Uuid>,
-    /// Size of the volume when the snapshot was taken.
-    pub size: u64,
-    /// Replicas that have the snapshot.
-    pub holders: Vec<Holder>,
-    /// Whether the transfer uses TLS.
-    pub encrypted: bool,
-}
-
-/// Another agent's request for one part of a snapshot.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PartRequest {
-    /// The snapshot.
-    pub snapshot: Uuid,
-    /// The base snapshot that the target already has.
-    pub base: Option<Uuid>,
-    /// Listen address of the target.
-    pub target: SocketAddr,
-    /// NQN of the target's subsystem.
-    pub nqn: String,
-    /// Host NQN with which to connect.
-    pub host: String,
-    /// Keys with which to connect.
-    pub keys: Keys,
-    /// Byte offset of the part.
-    pub first: u64,
-    /// Maximum number of bytes to copy.
-    pub most: u64,
-}
 
 /// Progress of a copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -99,74 +62,78 @@ pub(super) struct Progress {
     pub(super) total: u64,
     /// Why the copy is not making progress.
     pub(super) message: String,
-    /// Whether the copy succeeded, or `None` while it runs.
-    pub(super) ended: Option<bool>,
-}
-
-/// Resources that a copy needs.
-#[derive(Clone, Debug)]
-pub struct Copier {
-    /// The agents of the sources.
-    pub peers: Peers,
-    /// Permit held by the running copy.
-    pub turn: Arc<Semaphore>,
+    /// The result, or `None` while the copy runs.
+    pub(super) ended: Option<CopyStatus>,
 }
 
 /// A copy in progress. Dropping it aborts the copy.
 #[derive(Debug)]
-pub(super) struct Copying {
-    pub(super) snapshot: Uuid,
-    pub(super) progress: watch::Receiver<Progress>,
-    task: JoinHandle<()>,
-}
-
-impl Drop for Copying {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
+pub(super) struct Transfer {
+    progress: watch::Receiver<Progress>,
+    _task: AbortOnDropHandle<()>,
 }
 
 /// Waits for the next progress report of a copy, or forever if there is no copy.
-pub(super) async fn next_progress(copying: &mut Option<Copying>) {
-    match copying {
-        // A closed channel means that the task failed, which the caller detects.
-        Some(copying) => drop(copying.progress.changed().await),
-        None => std::future::pending().await,
+pub(super) async fn next_progress(copying: &mut Option<Copying<Transfer>>) -> CopyStatus {
+    let Some(copying) = copying else { return std::future::pending().await };
+    let progress = &mut copying.transfer.progress;
+    let has_exited = progress.changed().await.is_err();
+    let Progress { done, ended, .. } = *progress.borrow();
+    match ended {
+        Some(status) => status,
+        None if has_exited => CopyStatus::Failed { done },
+        None => CopyStatus::Running { done },
     }
+}
+
+/// Returns the progress of a copy.
+pub(super) fn describe(copying: &Copying<Transfer>) -> pb::SnapshotCopy {
+    let now = copying.transfer.progress.borrow();
+    let snapshot = copying.snapshot.to_string();
+    let message = now.message.clone();
+    // Round the progress, because the manager writes every change to the API.
+    let step = (now.total / STEPS).max(1);
+    pb::SnapshotCopy { snapshot, done_bytes: now.done / step * step, total_bytes: now.total, message }
 }
 
 /// State of the copy task.
 pub(super) struct Copy {
-    pub(super) replica: String,
-    pub(super) disk: Arc<ReadyDisk>,
-    /// `None` if the copy goes into the replica's head, whose space is reserved already.
+    pub(super) destination: Destination<ReadyDisk>,
+    /// `None` if the space is reserved already.
     pub(super) ledger: Option<Ledger>,
-    pub(super) lvol: Uuid,
-    /// Size of the lvol when the copy is complete, in bytes.
-    pub(super) size: u64,
     pub(super) address: SocketAddr,
     pub(super) request: CopyRequest,
-    pub(super) done: u64,
+    /// The agents of the sources.
+    pub(super) peers: Peers,
+}
+
+/// An attempt to copy from one source.
+struct Attempt<'a> {
+    copy: &'a Copy,
+    holder: &'a Holder,
+    /// The host NQN and the keys with which the source connects.
+    host: String,
+    keys: Keys,
+    progress: &'a watch::Sender<Progress>,
 }
 
 impl Copy {
-    pub(super) fn start(self, copier: Copier) -> Copying {
-        let (progress, receiver) = watch::channel(Progress { done: self.done, ..Progress::default() });
-        let snapshot = self.request.snapshot;
-        Copying { snapshot, progress: receiver, task: tokio::spawn(self.run(copier, progress)) }
+    pub(super) fn start(self) -> Transfer {
+        let (progress, receiver) = watch::channel(Progress { done: self.destination.done, ..Progress::default() });
+        Transfer { progress: receiver, _task: AbortOnDropHandle::new(tokio::spawn(self.run(progress))) }
     }
 
-    async fn run(mut self, copier: Copier, progress: watch::Sender<Progress>) {
+    async fn run(self, progress: watch::Sender<Progress>) {
         let wait = |message: &str| progress.send_modify(|now| now.message = message.to_owned());
         wait("waiting for other copies on this node");
-        let Ok(_turn) = copier.turn.clone().acquire_owned().await else { return };
+        let Ok(_turn) = self.peers.local.copy_permit.acquire().await else { return };
         wait("");
         let mut failures = Vec::new();
-        for holder in std::mem::take(&mut self.request.holders) {
-            match self.copy_from(&holder, &copier.peers, &progress).await {
-                Ok(()) => return progress.send_modify(|now| now.ended = Some(true)),
+        for holder in &self.request.holders {
+            match self.copy_from(holder, &progress).await {
+                Ok(()) => return progress.send_modify(|now| now.ended = Some(CopyStatus::Complete)),
                 Err(error) => {
-                    tracing::warn!(replica = %self.replica, snapshot = %self.request.snapshot, from = holder.replica, %error,
+                    tracing::warn!(replica = %self.destination.replica, snapshot = %self.request.snapshot, from = holder.replica, %error,
                         "copying a snapshot has failed");
                     failures.push(format!("{}: {error}", holder.replica));
                 }
@@ -174,82 +141,68 @@ impl Copy {
         }
         wait(&format!("no replica could provide the snapshot: {}", failures.join("; ")));
         sleep(PAUSE).await;
-        progress.send_modify(|now| now.ended = Some(false));
+        progress.send_modify(|now| now.ended = Some(CopyStatus::Failed { done: now.done }));
     }
 
-    async fn copy_from(
-        &mut self,
-        holder: &Holder,
-        peers: &Peers,
-        progress: &watch::Sender<Progress>,
-    ) -> Result<(), AgentError> {
+    async fn copy_from(&self, holder: &Holder, progress: &watch::Sender<Progress>) -> Result<(), AgentError> {
         let host = copy_host_nqn(&Uuid::new_v4().to_string());
-        let keys = Keys::generate(self.request.encrypted)?.towards(peers.is_local(&holder.replica));
+        let keys = Keys::generate(self.request.encrypted)?.towards(self.peers.is_local(&holder.replica));
+        self.destination.receive(&mut Attempt { copy: self, holder, host, keys, progress }).await
+    }
+}
+
+impl Source for Attempt<'_> {
+    async fn size(&mut self) -> Result<u64, AgentError> {
+        let Copy { peers, request, .. } = self.copy;
         // Only the size in the response is needed, so the comparison starts at the end of the snapshot.
-        let source = peers.compare_snapshots(holder, (self.request.snapshot, None), self.request.size).await?;
-        // Remove the export of an earlier attempt, whose source may still be writing.
-        self.disk.plane.client.nvmf_delete_subsystem(&copy_nqn(&self.replica)).await?;
-        self.resize(self.size.max(source.size_bytes)).await?;
-        self.export(&host, &keys).await?;
-        let copied = self.copy_parts(holder, peers, (&host, &keys), progress).await;
-        self.disk.plane.client.nvmf_delete_subsystem(&copy_nqn(&self.replica)).await?;
-        copied?;
-        self.resize(self.size).await
+        Ok(peers.compare_snapshots(self.holder, (request.snapshot, None), request.size).await?.size_bytes)
     }
 
-    /// Expands or shrinks the lvol.
-    async fn resize(&self, size: u64) -> Result<(), AgentError> {
-        Ok(self.disk.plane.client.bdev_lvol_resize(&self.lvol.to_string(), size.div_ceil(MIB)).await?)
-    }
-
-    /// Exports the lvol to only the given host.
-    async fn export(&self, host: &str, keys: &Keys) -> Result<(), AgentError> {
-        let client = &self.disk.plane.client;
-        let nqn = copy_nqn(&self.replica);
-        let serial = serial(&self.lvol);
+    async fn export(&mut self) -> Result<(), AgentError> {
+        let Destination { replica, disk, lvol, .. } = &self.copy.destination;
+        let client = &disk.plane.client;
+        let nqn = copy_nqn(replica);
+        let serial = serial(lvol);
         let model = "Addax Copy";
         let new = NewSubsystem { nqn: &nqn, serial: &serial, model, max_namespaces: 1, path: None };
         client.nvmf_create_subsystem(&new).await?;
-        let uuid = Uuid::new_v5(&self.lvol, b"copy");
-        client.nvmf_subsystem_add_ns(&nqn, 1, &self.lvol.to_string(), uuid).await?;
-        client.nvmf_subsystem_add_listener(&nqn, &Listener::tcp(self.address)).await?;
-        self.disk.plane.add_host(&nqn, host, keys).await
+        let uuid = Uuid::new_v5(lvol, b"copy");
+        client.nvmf_subsystem_add_ns(&nqn, 1, &lvol.to_string(), uuid).await?;
+        client.nvmf_subsystem_add_listener(&nqn, &Listener::tcp(self.copy.address)).await?;
+        disk.plane.add_host(&nqn, &self.host, &self.keys).await
     }
 
-    async fn copy_parts(
-        &mut self,
-        holder: &Holder,
-        peers: &Peers,
-        (host, keys): (&str, &Keys),
-        progress: &watch::Sender<Progress>,
-    ) -> Result<(), AgentError> {
+    async fn send(&mut self) -> Result<(), AgentError> {
+        let Self { copy, holder, host, keys, progress } = &*self;
+        let Destination { replica, disk, base, .. } = &copy.destination;
+        let mut done = progress.borrow().done;
         let mut most = PART_MIN;
         loop {
-            require_free_space(&self.disk, &self.replica).await?;
-            let grant = match &self.ledger {
-                Some(ledger) => Some(ledger.admit(&self.disk, Claim::Copy(most)).await?),
+            require_free_space(disk, replica).await?;
+            let grant = match &copy.ledger {
+                Some(ledger) => Some(ledger.admit(disk, Claim::Copy(most)).await?),
                 None => None,
             };
             let request = PartRequest {
-                snapshot: self.request.snapshot,
-                base: self.request.base,
-                target: self.address,
-                nqn: copy_nqn(&self.replica),
-                host: host.to_owned(),
+                snapshot: copy.request.snapshot,
+                base: *base,
+                target: copy.address,
+                nqn: copy_nqn(replica),
+                host: host.clone(),
                 keys: keys.clone(),
-                first: self.done,
+                first: done,
                 most: grant.as_ref().map_or(most, |grant| grant.bytes()),
             };
             let began = Instant::now();
-            let asked = timeout(PART_DEADLINE + PART_SLACK, peers.send_snapshot(holder, request));
+            let asked = timeout(PART_DEADLINE + PART_SLACK, copy.peers.send_snapshot(holder, request));
             let late = || AgentError::Unavailable("the source did not respond in time".to_owned());
             let sent = asked.await.map_err(|_| late())??;
             drop(grant);
             let took = began.elapsed();
-            if sent.next_byte <= self.done && sent.next_byte < sent.size_bytes {
-                return Err(AgentError::Internal(format!("no progress at byte {}", self.done)));
+            if sent.next_byte <= done && sent.next_byte < sent.size_bytes {
+                return Err(AgentError::Internal(format!("no progress at byte {done}")));
             }
-            self.done = sent.next_byte;
+            done = sent.next_byte;
             progress.send_modify(|now| {
                 now.done = sent.next_byte;
                 now.total = sent.size_bytes;

@@ -12,16 +12,15 @@
 //!
 //! *Failures.* The progress reports the error of a step, which is retried after [`PAUSE`].
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use addax_owner::replica::belongs_to;
 use addax_proto::engine_v1 as pb;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::OwnedSemaphorePermit;
 use uuid::Uuid;
 
 use super::copies::{PAUSE, require_free_space};
-use super::owner::ReplicaOwner;
-use super::restore::belongs_to;
+use super::driver::ReplicaOwner;
 use crate::disk::{Claim, MIB, ReadyDisk};
 use crate::error::AgentError;
 
@@ -38,7 +37,6 @@ pub(super) struct Flattening {
     opening: Uuid,
     /// `None` once the replica is independent.
     root: Option<Root>,
-    copy_permit: Arc<Semaphore>,
     held: Option<OwnedSemaphorePermit>,
     pause: Duration,
     reported: pb::FlattenProgress,
@@ -65,137 +63,139 @@ fn progress(root: Option<&Root>, message: String) -> pb::FlattenProgress {
     pb::FlattenProgress { complete: root.is_none(), remaining_bytes, message }
 }
 
-impl ReplicaOwner {
-    /// Starts or cancels flattening.
-    pub(super) async fn flatten(&mut self, cancel: bool, copy_permit: Arc<Semaphore>) -> Result<(), AgentError> {
-        if cancel {
-            self.flattening.take_if(|flattening| flattening.root.is_some());
-        } else if self.flatten_progress().is_none() {
-            let disk = self.require_disk()?;
-            if self.opening() != Some(disk.opening) {
-                return Err(AgentError::Unavailable(format!("replica '{}' is not running", self.name)));
+/// Reports the progress, and the space that the snapshots now occupy.
+async fn report(owner: &mut ReplicaOwner, flattening: Option<&Flattening>) {
+    owner.driver.flatten = flattening.map(|flattening| (flattening.opening, flattening.reported.clone()));
+    owner.refresh_snapshots().await;
+}
+
+/// Starts or cancels flattening.
+pub(super) async fn request(
+    owner: &mut ReplicaOwner,
+    flattening: &mut Option<Flattening>,
+    cancel: bool,
+) -> Result<(), AgentError> {
+    if cancel {
+        flattening.take_if(|flattening| flattening.root.is_some());
+    } else if flattening.as_ref().is_none_or(|known| Some(known.opening) != owner.state.opening()) {
+        let disk = owner.require_disk()?;
+        if owner.state.opening() != Some(disk.opening) {
+            return Err(AgentError::Unavailable(format!("replica '{}' is not running", owner.name())));
+        }
+        let root = find_root(owner, &disk).await?;
+        *flattening = Some(Flattening {
+            opening: disk.opening,
+            reported: progress(root.as_ref(), String::new()),
+            reported_at: Instant::now(),
+            root,
+            held: None,
+            pause: Duration::ZERO,
+        });
+    }
+    report(owner, flattening.as_ref()).await;
+    Ok(())
+}
+
+/// Copies one batch and schedules the next step.
+pub(super) async fn step(owner: &mut ReplicaOwner, flattening: &mut Option<Flattening>) {
+    let current = flattening.take().filter(|flattening| Some(flattening.opening) == owner.state.opening());
+    let Some(mut state) = current else { return };
+    // Releasing the permit passes it to a waiting snapshot copy, which has priority because it restores redundancy.
+    drop(state.held.take());
+    let began = Instant::now();
+    let (pause, message) = match (owner.driver.replicas.copy_permit.clone().try_acquire_owned(), state.root.clone()) {
+        (Ok(permit), Some(root)) => match flatten_batch(owner, root).await {
+            Ok(root) => {
+                state.held = root.is_some().then_some(permit);
+                state.root = root;
+                (began.elapsed(), String::new())
             }
-            let root = self.find_root(&disk).await?;
-            self.flattening = Some(Flattening {
-                opening: disk.opening,
-                reported: progress(root.as_ref(), String::new()),
-                reported_at: Instant::now(),
-                root,
-                copy_permit,
-                held: None,
-                pause: Duration::ZERO,
-            });
-        }
-        self.refresh_snapshots().await;
-        Ok(())
+            Err(error) => (PAUSE, error.to_string()),
+        },
+        _ => (PERMIT_RETRY, "waiting for other copies on this node".to_owned()),
+    };
+    let now = progress(state.root.as_ref(), message);
+    let is_urgent = now.complete || now.message != state.reported.message;
+    let is_due = is_urgent || (now != state.reported && state.reported_at.elapsed() >= REPORT_INTERVAL);
+    if is_due {
+        state.reported = now;
+        state.reported_at = Instant::now();
     }
+    *flattening = Some(Flattening { pause, ..state });
+    if is_due {
+        report(owner, flattening.as_ref()).await;
+    }
+}
 
-    pub(super) fn flatten_progress(&self) -> Option<pb::FlattenProgress> {
-        let current = self.flattening.as_ref().filter(|flattening| Some(flattening.opening) == self.opening());
-        current.map(|flattening| flattening.reported.clone())
+/// Returns the root with which to continue.
+async fn flatten_batch(owner: &ReplicaOwner, root: Root) -> Result<Option<Root>, AgentError> {
+    let disk = owner.require_disk()?;
+    // Taking or deleting a snapshot may have made another lvol the root.
+    if !is_root(owner, &disk, &root.lvol).await? {
+        return find_root(owner, &disk).await;
     }
+    let cluster = disk.cluster_bytes.max(1);
+    let mut bytes = root.remaining_bytes.min(BATCH_BYTES.next_multiple_of(cluster));
+    if bytes > 0 {
+        require_free_space(&disk, owner.name()).await?;
+    }
+    let mut grant = None;
+    if bytes > 0 && root.lvol != owner.known_record()?.data_name() {
+        if root.next.is_none() {
+            require_unreserved(owner, &disk, root.remaining_bytes).await?;
+        }
+        bytes = grant.insert(owner.driver.ledger().admit(&disk, Claim::Copy(bytes)).await?).bytes();
+    }
+    let lvol = disk.lvol_alias(&root.lvol);
+    let first = root.next.unwrap_or(0);
+    let next = disk.plane.client.addax_lvol_flatten(&lvol, first, bytes / cluster).await?;
+    drop(grant);
+    let remaining_bytes = root.remaining_bytes.saturating_sub(bytes);
+    if next.is_some() && remaining_bytes > 0 {
+        return Ok(Some(Root { next, remaining_bytes, ..root }));
+    }
+    find_root(owner, &disk).await
+}
 
-    /// Copies one batch and schedules the next step.
-    pub(super) async fn flatten_step(&mut self) {
-        let current = self.flattening.take().filter(|flattening| Some(flattening.opening) == self.opening());
-        let Some(mut state) = current else { return };
-        // Releasing the permit passes it to a waiting snapshot copy, which has priority because it restores redundancy.
-        drop(state.held.take());
-        let began = Instant::now();
-        let (pause, message) = match (state.copy_permit.clone().try_acquire_owned(), state.root.clone()) {
-            (Ok(permit), Some(root)) => match self.flatten_batch(root).await {
-                Ok(root) => {
-                    state.held = root.is_some().then_some(permit);
-                    state.root = root;
-                    (began.elapsed(), String::new())
-                }
-                Err(error) => (PAUSE, error.to_string()),
-            },
-            _ => (PERMIT_RETRY, "waiting for other copies on this node".to_owned()),
-        };
-        let now = progress(state.root.as_ref(), message);
-        let is_urgent = now.complete || now.message != state.reported.message;
-        let is_due = is_urgent || (now != state.reported && state.reported_at.elapsed() >= REPORT_INTERVAL);
-        if is_due {
-            state.reported = now;
-            state.reported_at = Instant::now();
-        }
-        self.flattening = Some(Flattening { pause, ..state });
-        if is_due {
-            self.refresh_snapshots().await;
-        }
-    }
+/// Fails unless all the data fits. A partial copy would use up the disk's unreserved space without freeing any.
+async fn require_unreserved(owner: &ReplicaOwner, disk: &ReadyDisk, bytes: u64) -> Result<(), AgentError> {
+    let unreserved = match owner.driver.ledger().admit(disk, Claim::Copy(bytes)).await {
+        Ok(grant) if grant.bytes() >= bytes => return Ok(()),
+        Ok(grant) => grant.bytes(),
+        Err(AgentError::NoSpace(_)) => 0,
+        Err(error) => return Err(error),
+    };
+    Err(AgentError::NoSpace(format!(
+        "the oldest snapshot needs {} MiB more on disk '{}', but only {} MiB are unreserved; free space on the \
+         disk, or delete the volume's own snapshots",
+        bytes.div_ceil(MIB),
+        owner.driver.disk,
+        unreserved >> 20
+    )))
+}
 
-    /// Returns the root with which to continue.
-    async fn flatten_batch(&self, root: Root) -> Result<Option<Root>, AgentError> {
-        let disk = self.require_disk()?;
-        // Taking or deleting a snapshot may have made another lvol the root.
-        if !self.is_root(&disk, &root.lvol).await? {
-            return self.find_root(&disk).await;
-        }
-        let cluster = disk.cluster_bytes.max(1);
-        let mut bytes = root.remaining_bytes.min(BATCH_BYTES.next_multiple_of(cluster));
-        if bytes > 0 {
-            require_free_space(&disk, &self.name).await?;
-        }
-        let mut grant = None;
-        if bytes > 0 && root.lvol != self.known_record()?.data_name() {
-            if root.next.is_none() {
-                self.require_unreserved(&disk, root.remaining_bytes).await?;
-            }
-            bytes = grant.insert(self.ledger().admit(&disk, Claim::Copy(bytes)).await?).bytes();
-        }
-        let lvol = disk.lvol_alias(&root.lvol);
-        let first = root.next.unwrap_or(0);
-        let next = disk.plane.client.addax_lvol_flatten(&lvol, first, bytes / cluster).await?;
-        drop(grant);
-        let remaining_bytes = root.remaining_bytes.saturating_sub(bytes);
-        if next.is_some() && remaining_bytes > 0 {
-            return Ok(Some(Root { next, remaining_bytes, ..root }));
-        }
-        self.find_root(&disk).await
+async fn is_root(owner: &ReplicaOwner, disk: &ReadyDisk, lvol: &str) -> Result<bool, AgentError> {
+    match disk.plane.client.relatives_of(&disk.lvol_alias(lvol)).await {
+        Ok(relatives) => Ok(relatives.base_snapshot.is_some_and(|parent| !belongs_to(owner.name())(&parent))),
+        Err(error) if error.is_not_found() => Ok(false),
+        Err(error) => Err(error.into()),
     }
+}
 
-    /// Fails unless all the data fits. A partial copy would use up the disk's unreserved space without freeing any.
-    async fn require_unreserved(&self, disk: &ReadyDisk, bytes: u64) -> Result<(), AgentError> {
-        let unreserved = match self.ledger().admit(disk, Claim::Copy(bytes)).await {
-            Ok(grant) if grant.bytes() >= bytes => return Ok(()),
-            Ok(grant) => grant.bytes(),
-            Err(AgentError::NoSpace(_)) => 0,
-            Err(error) => return Err(error),
-        };
-        Err(AgentError::NoSpace(format!(
-            "the oldest snapshot needs {} MiB more on disk '{}', but only {} MiB are unreserved; free space on the \
-             disk, or delete the volume's own snapshots",
-            bytes.div_ceil(MIB),
-            self.disk,
-            unreserved >> 20
-        )))
-    }
-
-    async fn is_root(&self, disk: &ReadyDisk, lvol: &str) -> Result<bool, AgentError> {
-        match disk.plane.client.relatives_of(&disk.lvol_alias(lvol)).await {
-            Ok(relatives) => Ok(relatives.base_snapshot.is_some_and(|parent| !belongs_to(&self.name)(&parent))),
-            Err(error) if error.is_not_found() => Ok(false),
-            Err(error) => Err(error.into()),
+async fn find_root(owner: &ReplicaOwner, disk: &ReadyDisk) -> Result<Option<Root>, AgentError> {
+    let client = &disk.plane.client;
+    let mut lvols = client.lvols_of(&disk.store).await?;
+    let is_own = belongs_to(owner.name());
+    lvols.retain(|lvol| is_own(&lvol.name));
+    for lvol in lvols {
+        if !is_root(owner, disk, &lvol.name).await? {
+            continue;
         }
+        let shared = client.addax_lvol_get_shared_clusters(&disk.lvol_alias(&lvol.name)).await?;
+        let remaining_bytes = shared.saturating_mul(disk.cluster_bytes);
+        return Ok(Some(Root { lvol: lvol.name, next: None, remaining_bytes }));
     }
-
-    async fn find_root(&self, disk: &ReadyDisk) -> Result<Option<Root>, AgentError> {
-        let client = &disk.plane.client;
-        let mut lvols = client.lvols_of(&disk.store).await?;
-        let is_own = belongs_to(&self.name);
-        lvols.retain(|lvol| is_own(&lvol.name));
-        for lvol in lvols {
-            if !self.is_root(disk, &lvol.name).await? {
-                continue;
-            }
-            let shared = client.addax_lvol_get_shared_clusters(&disk.lvol_alias(&lvol.name)).await?;
-            let remaining_bytes = shared.saturating_mul(disk.cluster_bytes);
-            return Ok(Some(Root { lvol: lvol.name, next: None, remaining_bytes }));
-        }
-        // A disk that has just been closed shows no root either, so confirm that the head still exists.
-        client.relatives_of(&disk.lvol_alias(self.known_record()?.data_name())).await?;
-        Ok(None)
-    }
+    // A disk that has just been closed shows no root either, so confirm that the head still exists.
+    client.relatives_of(&disk.lvol_alias(owner.known_record()?.data_name())).await?;
+    Ok(None)
 }

@@ -9,13 +9,15 @@
 //! can take it over.
 
 use addax_api::description::VolumeDescription;
+use addax_api::name::volume_of_replica;
+use addax_owner::replica::{belongs_to, replica_names};
 
-use super::check_size;
-use super::restore::{SnapshotTree, belongs_to, describe_tree, replica_names};
+use super::description::{SnapshotTree, describe_tree};
+use super::requests::check_size;
 use crate::disk::{MIB, ReadyDisk};
 use crate::error::AgentError;
 use crate::rpc::Lvol;
-use crate::state::{ForeignLvol, ReplicaRecord, snapshot_lvol_name};
+use crate::state::{Described, ForeignLvol, ReplicaRecord, snapshot_lvol_name};
 
 /// The lvol of a replica's snapshot is named `<replica>-snap-<UUID>`.
 const SNAPSHOT_INFIX: &str = "-snap-";
@@ -26,7 +28,7 @@ pub(super) async fn plan(disk: &ReadyDisk, mut record: ReplicaRecord, name: &str
     let reject =
         |why: &str| AgentError::Forbidden(format!("cannot adopt lvol '{name}' of disk '{}': {why}", record.disk));
     let lvols = client.lvols_of(&disk.store).await?;
-    let replicas = replica_names(&lvols);
+    let replicas = replica_names(&lvols, volume_of_replica);
     let managed_by = |lvol: &str| replicas.iter().find(|replica| belongs_to(replica)(lvol));
     let lvol = lvols.iter().find(|lvol| lvol.name == name);
     let lvol = lvol.ok_or_else(|| reject("the disk has no such lvol; `addax disk show` lists its lvols"))?;

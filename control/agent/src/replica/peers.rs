@@ -2,31 +2,28 @@
 //!
 //! It fences replicas and queries their state, directly on this node and through gRPC on other nodes.
 //!
-//! *Invariants.* Connections and calls have short deadlines ([`CONNECT_DEADLINE`], [`CALL_DEADLINE`]). Channels are
-//! cached per address, so fencing needs no handshake. This module never retries.
+//! *Invariants.* Connections and calls have short deadlines, such as [`CALL_DEADLINE`]. This module never retries.
 //!
 //! *Failures.* [`PromoteError::Unreachable`] for transient errors, `Newer` if the replica has seen a newer epoch, and
 //! `Unusable` if it cannot hold this volume's data without intervention.
 
-use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use addax_api::facts::VolumeFacts;
-use addax_credentials::control_plane::Channel;
-use addax_credentials::tls::{self, TlsFiles};
+use addax_credentials::tls::TlsFiles;
+use addax_owner::replica::{HeadRequest, SnapshotRequest};
 use addax_proto::engine_v1 as pb;
 use mirror_core::PromoteError;
-use pb::replicas_client::ReplicasClient;
 use tonic::Code;
 use uuid::Uuid;
 
-use super::{HeadRequest, Holder, PartRequest, Promotion, Replicas, SnapshotRequest};
+use super::channels::Channels;
+use super::registry::Replicas;
+use super::requests::{PartRequest, Promotion};
+use crate::declarations::Holder;
 use crate::error::AgentError;
 use crate::state::DesiredMember;
 
-/// Deadline of connecting to another agent.
-pub const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
 /// Deadline of a call to another agent. A longer drain continues on that agent, and the next fence request finds it
 /// complete.
 pub const CALL_DEADLINE: Duration = Duration::from_secs(5);
@@ -36,9 +33,8 @@ const BLOCK_DEADLINE: Duration = Duration::from_secs(15);
 /// The agents of the replicas; cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Peers {
-    local: Replicas,
-    tls: Option<TlsFiles>,
-    channels: Arc<Mutex<HashMap<String, Channel>>>,
+    pub(super) local: Replicas,
+    pub(super) channels: Channels,
 }
 
 /// Awaits a read-only call to another agent. Every failure other than corruption is temporary.
@@ -61,7 +57,7 @@ async fn query_within<T>(
 impl Peers {
     /// Creates a client from this node's replicas and the certificates for other agents.
     pub fn new(local: Replicas, tls: Option<TlsFiles>) -> Self {
-        Self { local, tls, channels: Arc::default() }
+        Self { local, channels: Channels::new(tls) }
     }
 
     /// Whether a replica is on this node.
@@ -92,7 +88,7 @@ impl Peers {
             in_sync: promotion.head.as_ref().is_some_and(|desired| desired.member),
             keys: Some(promotion.keys.to_message()),
         };
-        let mut client = self.client(&member.agent)?;
+        let mut client = self.channels.client(&member.agent)?;
         let call = tokio::time::timeout(CALL_DEADLINE, client.activate_replica(request));
         match call.await {
             Ok(Ok(reply)) => Ok(reply.into_inner()),
@@ -109,7 +105,7 @@ impl Peers {
         if self.is_local(&member.replica) {
             return Ok(self.local.list().into_iter().find(|replica| replica.name == member.replica));
         }
-        let mut client = self.client(&member.agent)?;
+        let mut client = self.channels.client(&member.agent)?;
         let call = tokio::time::timeout(CALL_DEADLINE, client.list_replicas(pb::ListReplicasRequest {}));
         match call.await {
             Ok(Ok(reply)) => Ok(reply.into_inner().replicas.into_iter().find(|found| found.name == member.replica)),
@@ -134,7 +130,8 @@ impl Peers {
             return self.local.record_facts(&member.replica, engine_incarnation, &facts).await;
         }
         let request = pb::RecordFactsRequest { name: member.replica.clone(), engine_incarnation, facts };
-        let mut client = self.client(&member.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
+        let mut client =
+            self.channels.client(&member.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
         call_result(tokio::time::timeout(CALL_DEADLINE, client.record_facts(request)).await)
     }
 
@@ -152,7 +149,8 @@ impl Peers {
             epoch: request.epoch,
             engine_incarnation: request.instance,
         };
-        let mut client = self.client(&member.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
+        let mut client =
+            self.channels.client(&member.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
         call_result(tokio::time::timeout(CALL_DEADLINE, client.snapshot_replica(request)).await)
     }
 
@@ -171,7 +169,8 @@ impl Peers {
             epoch: request.epoch,
             engine_incarnation: request.instance,
         };
-        let mut client = self.client(&member.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
+        let mut client =
+            self.channels.client(&member.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
         call_result(tokio::time::timeout(CALL_DEADLINE, client.prepare_head(request)).await)
     }
 
@@ -192,7 +191,8 @@ impl Peers {
             let late = |_| AgentError::Unavailable(format!("no response within {CALL_DEADLINE:?}"));
             return tokio::time::timeout(CALL_DEADLINE, self.local.prepare_fallback(request)).await.map_err(late)?;
         }
-        let mut client = self.client(&member.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
+        let mut client =
+            self.channels.client(&member.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
         query(client.prepare_fallback(request)).await
     }
 
@@ -205,7 +205,8 @@ impl Peers {
             return self.local.discard_head(&member.replica, head).await;
         }
         let request = pb::DiscardHeadRequest { name: member.replica.clone(), head: head.to_string() };
-        let mut client = self.client(&member.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
+        let mut client =
+            self.channels.client(&member.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
         call_result(tokio::time::timeout(CALL_DEADLINE, client.discard_head(request)).await)
     }
 
@@ -220,7 +221,8 @@ impl Peers {
         let name = member.replica.clone();
         let snapshot = snapshot.to_string();
         let request = pb::DeleteReplicaSnapshotRequest { name, snapshot };
-        let mut client = self.client(&member.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
+        let mut client =
+            self.channels.client(&member.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
         call_result(tokio::time::timeout(CALL_DEADLINE, client.delete_replica_snapshot(request)).await)
     }
 
@@ -248,7 +250,8 @@ impl Peers {
             max_bytes: request.most,
             keys: Some(request.keys.to_message()),
         };
-        let mut client = self.client(&holder.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
+        let mut client =
+            self.channels.client(&holder.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
         // The caller enforces the deadline.
         let sent = client.send_snapshot(request).await;
         sent.map(tonic::Response::into_inner).map_err(|status| AgentError::Unavailable(status.message().to_owned()))
@@ -267,7 +270,8 @@ impl Peers {
         }
         let name = holder.replica.clone();
         let request = pb::HashSnapshotRequest { name, snapshot: snapshot.to_string(), offset, length: length as u32 };
-        let mut client = self.client(&holder.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
+        let mut client =
+            self.channels.client(&holder.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
         query(client.hash_snapshot(request)).await
     }
 
@@ -283,7 +287,8 @@ impl Peers {
         }
         let request =
             pb::ReadSnapshotBlockRequest { name: holder.replica.clone(), snapshot: snapshot.to_string(), offset };
-        let mut client = self.client(&holder.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
+        let mut client =
+            self.channels.client(&holder.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
         Ok(query_within(BLOCK_DEADLINE, client.read_snapshot_block(request)).await?.data)
     }
 
@@ -302,7 +307,8 @@ impl Peers {
         let base = base.map(|base| base.to_string()).unwrap_or_default();
         let request =
             pb::CompareSnapshotsRequest { name, snapshot: snapshot.to_string(), base, first_byte, heads_at_epoch: 0 };
-        let mut client = self.client(&holder.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
+        let mut client =
+            self.channels.client(&holder.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
         query(client.compare_snapshots(request)).await
     }
 
@@ -319,28 +325,9 @@ impl Peers {
         }
         let name = member.replica.clone();
         let request = pb::CompareSnapshotsRequest { name, first_byte, heads_at_epoch: epoch, ..Default::default() };
-        let mut client = self.client(&member.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
+        let mut client =
+            self.channels.client(&member.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
         query(client.compare_snapshots(request)).await
-    }
-
-    fn client(&self, agent: &str) -> Result<ReplicasClient<Channel>, PromoteError> {
-        let known = self.lock().get(agent).cloned();
-        let channel = match known {
-            Some(channel) => channel,
-            None => {
-                let channel = tls::channel(agent, self.tls.as_ref(), CONNECT_DEADLINE).inspect_err(|error| {
-                    tracing::error!(agent, %error, "cannot create a channel to the agent");
-                });
-                let channel = channel.map_err(|_| PromoteError::Unreachable)?;
-                self.lock().insert(agent.to_owned(), channel.clone());
-                channel
-            }
-        };
-        Ok(ReplicasClient::new(channel))
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<String, Channel>> {
-        self.channels.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -12,16 +12,14 @@ use std::collections::BTreeSet;
 
 use addax_api::VolumeConfig;
 use addax_proto::engine_v1 as pb;
-use mirror_core::format::{SUPERBLOCK_SLOTS, Superblock, newest_superblock};
+use mirror_core::format::Superblock;
 use mirror_core::opener::recover::{ReplicaView, Report, may_delete};
 use mirror_core::{Config, ConfigNumber, Epoch, Lineage, ReplicaId};
-use uuid::Uuid;
 
-use super::invalid;
-use crate::disk::ReadyDisk;
+use super::requests::invalid;
 use crate::error::AgentError;
 use crate::membership_store::record_to_config;
-use crate::state::{BLOCK_SIZE, ReplicaRecord, meta_lvol_name};
+use crate::state::{BLOCK_SIZE, ReplicaRecord};
 
 /// A membership record, and the lineages that it is known to supersede.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -102,27 +100,6 @@ impl Permit {
         }
         Ok(view)
     }
-}
-
-/// Reads the superblock in a replica's metadata area through the local data plane. Returns `None` if there is none.
-pub(super) async fn read_superblock(
-    disk: &ReadyDisk,
-    replica: &ReplicaRecord,
-) -> Result<Option<Superblock>, AgentError> {
-    let plane = &disk.plane;
-    let Some(lvol) = replica.meta_lvol() else { return Ok(None) };
-    let found = plane.client.find_bdev(&disk.lvol_alias(&meta_lvol_name(&replica.replica))).await?;
-    if found.is_none_or(|bdev| bdev.uuid != lvol.to_string()) {
-        return Ok(None);
-    }
-    let own = |s: &Superblock| s.replica.as_str() == replica.replica && s.volume.as_str() == replica.volume;
-    Ok(superblock_of(disk, lvol).await?.filter(own))
-}
-
-/// The newest superblock in a meta lvol.
-pub(super) async fn superblock_of(disk: &ReadyDisk, meta: Uuid) -> Result<Option<Superblock>, AgentError> {
-    let slots = u32::try_from(SUPERBLOCK_SLOTS).unwrap_or(u32::MAX);
-    Ok(newest_superblock(&disk.plane.client.addax_mirror_read_metadata(&meta.to_string(), 0, slots).await?))
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use addax_owner::replica::{Lvol, LvolRelatives};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use engine_rpc::bdev::ShareClaim;
@@ -74,46 +75,6 @@ impl Lvstore {
     pub fn failed_reads(&self) -> u64 {
         self.faults.read_errors.saturating_add(self.checksum_mismatches)
     }
-}
-
-/// The lvstore of an lvol.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-struct LvolStore {
-    uuid: Uuid,
-}
-
-/// An lvol.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct Lvol {
-    /// Its UUID, which is the name of its device too.
-    pub uuid: Uuid,
-    /// Its name within its lvstore.
-    pub name: String,
-    /// Whether it is a snapshot.
-    #[serde(default)]
-    pub is_snapshot: bool,
-    /// Number of clusters allocated to this lvol.
-    #[serde(default)]
-    pub num_allocated_clusters: u64,
-    /// The first byte ranges that are marked as lost, or in which a read has failed.
-    #[serde(default, rename = "addax_suspected")]
-    pub suspected: Vec<Range<u64>>,
-    lvs: LvolStore,
-}
-
-/// The parent and children of an lvol, by name.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(default)]
-pub struct LvolRelatives {
-    /// The parent snapshot.
-    pub base_snapshot: Option<String>,
-    /// The children.
-    pub clones: Vec<String>,
-    /// Whether its parent is a device outside the lvstore.
-    pub esnap_clone: bool,
-    /// Its own size in bytes.
-    #[serde(skip)]
-    pub size: u64,
 }
 
 impl Client {

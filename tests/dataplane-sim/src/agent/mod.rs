@@ -22,6 +22,7 @@ use addax_owner::stores::{self, ReportedFacts, StatusFacts};
 use engine_rpc::{MirrorState, MirrorStatus};
 use mirror_core::{Config, RecordError};
 use serde_json::json;
+use uuid::Uuid;
 
 use crate::disk::BLOCK_BYTES;
 use crate::node::{Log, Logged, Node, Row, Task};
@@ -90,7 +91,7 @@ struct Agent<'a> {
     updater: Option<Task>,
     recorder: Recorder,
     /// The [`crate::replica::Replica::incarnation`] of each replica when the replica was fenced.
-    fenced: RefCell<BTreeMap<usize, u64>>,
+    fenced: RefCell<BTreeMap<usize, Uuid>>,
     repair_at: Nanos,
     /// The two possible justifications for a new epoch.
     was_requested: bool,

@@ -165,7 +165,7 @@ impl Agent<'_> {
         if !self.volume.reaches_agent(self.engine.machine, there) {
             return Outcome::Failed;
         }
-        self.volume.replicas[&there].record_facts(&self.volume.site, &self.row.facts)
+        self.volume.record_facts(there, self.engine.instance.clone(), self.row.facts.clone()).await
     }
 
     async fn add_leg(&self, there: usize) -> Result<(), String> {
@@ -184,13 +184,14 @@ impl Agent<'_> {
         let volume = self.volume;
         let Engine { machine, epoch, .. } = self.engine;
         let replica = &volume.replicas[&there];
-        let run = replica.incarnation(&volume.site);
+        let run = replica.incarnation();
         let Some(run) = run.filter(|run| self.fenced.borrow().get(&there) != Some(run)) else { return Ok(()) };
         // The replica was exported again and admits no engine. The mirror must learn the new boot ID before the
         // replica is fenced (rule 1).
-        let boot = json!({ "name": MIRROR, "replica": name(there), "boot_id": replica.instance(&volume.site) });
+        let boot_id = replica.instance(&volume.site);
+        let boot = json!({ "name": MIRROR, "replica": name(there), "boot_id": boot_id });
         volume.call(machine, "addax_mirror_set_boot_id", boot).await?;
-        volume.fence(&self.engine, there).await.map_err(|error| error.to_string())?;
+        volume.fence(&self.engine, there, Some(boot_id)).await.map_err(|error| error.to_string())?;
         self.fenced.borrow_mut().insert(there, run);
         // The controller's reconnects were rejected until now. Without a reset it would wait for its full reconnect
         // delay, which exceeds the mirror's grace window.

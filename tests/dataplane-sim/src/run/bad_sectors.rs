@@ -16,7 +16,7 @@ use super::{REPLICAS, Run, draw};
 use crate::atlas;
 use crate::disk::{BLOCK_BYTES, Damage};
 use crate::pattern::Owner;
-use crate::replica::{DATA, name};
+use crate::replica::{data, name};
 use crate::site::Order;
 use crate::volume::{MIRROR, RECOVERY_TIMEOUT_NS};
 
@@ -72,7 +72,7 @@ impl Run {
             self.expect_spare((engine, MIRROR), 1, None).await?;
         }
         self.core.sleep(NANOS_PER_S).await;
-        self.expect_spare((engine, DATA), 1, None).await.map_err(|error| format!("not repaired: {error}"))?;
+        self.expect_spare((engine, &data(engine)), 1, None).await.map_err(|error| format!("not repaired: {error}"))?;
         let reports = self.integrity().await?["corruptions"].take();
         let offset = block * BLOCK_BYTES as u64;
         let report = json!({ "replica": name(engine), "offset": offset, "length": BLOCK_BYTES, "outcome": "repaired" });
@@ -111,8 +111,8 @@ impl Run {
             self.core.sleep(2 * NANOS_PER_MS).await;
         }
         self.wait_until_in_sync().await?;
-        for device in REPLICAS.map(|machine| (machine, DATA)).chain([(engine, MIRROR)]) {
-            self.expect_spare(device, 2, Some(lost)).await?;
+        for (machine, bdev) in REPLICAS.map(|machine| (machine, data(machine))).chain([(engine, MIRROR.to_owned())]) {
+            self.expect_spare((machine, &bdev), 2, Some(lost)).await?;
         }
         self.write(SPARE, 3).await?;
         self.expect_spare((engine, MIRROR), 3, None).await
@@ -124,7 +124,9 @@ impl Run {
 
     /// Moves a replica's data into a snapshot. The mirror does not need to know.
     async fn take_snapshot(&self, machine: usize) -> Result<Value, String> {
-        self.volume.call(machine, "bdev_lvol_snapshot", json!({ "lvol_name": DATA, "snapshot_name": "parent" })).await
+        self.volume
+            .call(machine, "bdev_lvol_snapshot", json!({ "lvol_name": data(machine), "snapshot_name": "parent" }))
+            .await
     }
 
     /// Like an agent that finds no other holder, this accepts the loss of each bad sector that stops the merge.

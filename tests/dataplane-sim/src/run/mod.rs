@@ -107,6 +107,8 @@ impl std::ops::AddAssign for Outcome {
 pub enum Part {
     /// Drive faults and crashes under one busy lvstore.
     LoneDisk,
+    /// Snapshots, copies, reverts, expansions and restores on two replica owners, without a mirror.
+    Replicas,
     /// The volume with unreadable sectors, but without the random faults before them.
     BadSectors,
     /// One scenario of the engine owner, without the random faults after it.
@@ -222,9 +224,10 @@ pub enum Broken {
 /// Returns a description of the violation.
 pub fn run(setup: &Setup, only: Option<Part>) -> Result<Outcome, String> {
     let mut outcome = Outcome::default();
-    for part in only.map_or(vec![Part::LoneDisk, Part::Volume], |part| vec![part]) {
+    for part in only.map_or(vec![Part::LoneDisk, Part::Replicas, Part::Volume], |part| vec![part]) {
         outcome += match part {
             Part::LoneDisk => crate::lone_disk::run(setup)?,
+            Part::Replicas => crate::scripted_engine::run(setup)?,
             Part::BadSectors | Part::Owner | Part::Volume => run_volume(setup, part)?,
         };
     }
@@ -261,8 +264,7 @@ fn run_volume(setup: &Setup, part: Part) -> Result<Outcome, String> {
         site.order(machine, Order::Start);
     }
     for machine in REPLICAS {
-        let volume = Rc::clone(&run.volume);
-        core.spawn(async move { volume.replicas[&machine].supervise(&volume.core, &volume.site).await });
+        core.spawn(Rc::clone(&run.volume).supervise_replica(machine));
         // The hosts have to detect a broken environment without the neighbors.
         if broken.is_none() {
             core.spawn(Rc::clone(&run).run_neighbor(machine, seed));
@@ -310,7 +312,7 @@ impl Run {
     /// Requests the volume on the wanted machine, and connects the hosts to its exports. Other agents are not notified.
     async fn manage(self: Rc<Self>) {
         let volume = &self.volume;
-        while !volume.replicas.values().all(Replica::is_formatted) {
+        while !volume.replicas.values().all(Replica::is_created) {
             self.core.sleep(10 * NANOS_PER_MS).await;
         }
         let mut restarted: BTreeSet<String> = BTreeSet::new();
@@ -545,7 +547,7 @@ impl Run {
                 let node = &self.volume.nodes[machine];
                 is_stable &= (node.is_idle.get() || *machine == self.wanted.get())
                     && !node.must_open.get()
-                    && replica.incarnation(&self.site).is_some()
+                    && replica.incarnation().is_some()
                     && !replica.has_lost_cache(&self.core, &self.site).await;
             }
             if equal && is_stable && record.in_sync.len() == 3 && record.rebuilding.is_empty() {

@@ -1,5 +1,5 @@
 //! The simulator finds an injected bug for each clause of rule 35 that the data plane implements, the
-//! injected bugs of the engine owner, and the effect of a late write on a disk without a lock (rule 40).
+//! injected bugs of both owners, and the effect of a late write on a disk without a lock (rule 40).
 //!
 //! A release build has no injected bugs, so these tests run the short parts of a seed in their own process.
 
@@ -68,4 +68,7 @@ found! {
     the_owner_loses_the_count_of_reopens: Owner, OwnerBug::ReopensLostWithLog.plant();
     the_owner_admits_hosts_after_a_power_loss: Owner, OwnerBug::HostsNotDenied.plant();
     the_owner_records_facts_on_one_replica: Owner, OwnerBug::FactsOnOneReplica.plant();
+    a_snapshot_of_a_pending_expansion_is_never_copied: Replicas, OwnerBug::CopyNotExpanded.plant();
+    a_replica_admits_an_engine_without_draining_the_previous_one: Replicas, OwnerBug::FenceWithoutDrain.plant();
+    a_derived_record_admits_a_superseded_engine: Replicas, OwnerBug::StaleRecordTrusted.plant();
 }

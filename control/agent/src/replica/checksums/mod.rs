@@ -13,22 +13,17 @@
 
 mod scan;
 
-use addax_api::description::VolumeDescription;
+use addax_owner::replica::Driver;
 use addax_proto::engine_v1::{self as pb, ChecksumState};
 use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
 
-pub(super) use self::scan::Permits;
 use self::scan::Scan;
-use super::owner::ReplicaOwner;
+use super::description::are_requested;
+use super::driver::ReplicaOwner;
 use crate::disk::ChecksumTable;
 use crate::error::AgentError;
-use crate::state::{ReplicaRecord, ReplicaSource};
-
-/// Returns whether a volume description requests checksums.
-pub(super) fn are_requested(description: Option<&str>) -> bool {
-    description.and_then(|text| VolumeDescription::parse(text).spec).is_none_or(|spec| spec.checksums)
-}
+use crate::state::ReplicaRecord;
 
 /// Everything that determines the flag of the head and the reported state.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,13 +66,14 @@ impl Checksums {
     }
 
     /// Records the progress of a verification, unless another one has replaced it.
-    pub(super) fn record(&mut self, progress: pb::SnapshotVerification) {
+    pub(super) fn record(&mut self, owner: &mut ReplicaOwner, progress: pb::SnapshotVerification) {
         if let Some((known, _)) = self.verification.as_mut().filter(|(known, _)| known.id == progress.id) {
             *known = progress;
         }
+        self.publish(owner);
     }
 
-    pub(super) fn describe(&self) -> Option<pb::ReplicaIntegrity> {
+    fn describe(&self) -> Option<pb::ReplicaIntegrity> {
         let (state, message) = match &self.error {
             Some(error) => (ChecksumState::Unavailable, format!("cannot configure its checksums (retrying): {error}")),
             None => self.applied.as_ref().map(Inputs::state).map(|(state, why)| (state, why.to_owned()))?,
@@ -85,84 +81,78 @@ impl Checksums {
         let verification = self.verification.as_ref().map(|(progress, _)| progress.clone());
         Some(pb::ReplicaIntegrity { checksums: state.into(), message, verification })
     }
-}
 
-impl ReplicaOwner {
-    /// Returns whether all data of a new replica with this source has checksums.
-    pub(super) fn starts_with_checksums(&self, source: Option<&ReplicaSource>) -> bool {
-        let inherits = |source: &ReplicaSource| {
-            let Some(holder) = &source.replica else { return true };
-            let report = self.context.hub.replica(holder).and_then(|replica| replica.integrity);
-            report.is_some_and(|report| report.checksums() == ChecksumState::Active)
-        };
-        self.checksum_table() == ChecksumTable::Present && source.is_none_or(inherits)
-    }
-
-    fn checksum_inputs(&self) -> Option<Inputs> {
-        let record = self.known_record().ok()?;
-        // Enabling the checksums of a linked clone also affects its source, so that waits for a request.
-        let is_linked = record.source.as_ref().is_some_and(|source| source.replica.is_some());
-        if is_linked && record.description.is_none() && !record.checksums_complete {
-            return None;
-        }
-        Some(Inputs {
-            opening: self.opening()?,
-            head: record.lvol?,
-            table: Some(self.checksum_table()).filter(|table| *table != ChecksumTable::Unknown)?,
-            is_requested: are_requested(record.description.as_deref()),
-            is_complete: record.checksums_complete,
-        })
+    fn publish(&self, owner: &mut ReplicaOwner) {
+        owner.driver.integrity = self.describe();
+        owner.publish();
     }
 
     /// Brings the flag of the head and the scan up to date. Does nothing if their inputs have not changed.
-    pub(super) async fn reconcile_checksums(&mut self) {
-        let inputs = self.checksum_inputs();
-        if inputs == self.checksums.applied && self.checksums.error.is_none() {
+    pub(super) async fn reconcile(&mut self, owner: &mut ReplicaOwner) {
+        let inputs = checksum_inputs(owner);
+        if inputs == self.applied && self.error.is_none() {
             return;
         }
-        self.checksums.computing = None;
-        self.checksums.error = match &inputs {
-            Some(inputs) => self.apply_checksums(inputs).await.err(),
+        self.computing = None;
+        self.error = match &inputs {
+            Some(inputs) => self.apply(owner, inputs).await.err(),
             None => None,
         };
-        self.checksums.applied = inputs;
-        self.tell();
+        self.applied = inputs;
+        self.publish(owner);
     }
 
-    async fn apply_checksums(&mut self, inputs: &Inputs) -> Result<(), AgentError> {
-        let disk = self.require_disk()?;
+    async fn apply(&mut self, owner: &mut ReplicaOwner, inputs: &Inputs) -> Result<(), AgentError> {
+        let disk = owner.require_disk()?;
         let (state, _) = inputs.state();
         if inputs.is_complete && state != ChecksumState::Active {
-            self.save_completeness(false).await?;
+            save_completeness(owner, false).await?;
         }
         if !inputs.is_requested {
             disk.plane.client.addax_lvol_set_checksums(&inputs.head, false).await?;
         }
         if state == ChecksumState::Computing {
-            let scan = Scan::new(self, 0).compute();
-            self.checksums.computing = Some(AbortOnDropHandle::new(tokio::spawn(scan)));
+            let scan = Scan::new(&owner.driver, 0).compute();
+            self.computing = Some(AbortOnDropHandle::new(tokio::spawn(scan)));
         }
         Ok(())
     }
 
-    async fn save_completeness(&mut self, checksums_complete: bool) -> Result<(), AgentError> {
-        let record = self.known_record()?.clone();
-        self.save(ReplicaRecord { checksums_complete, ..record }).await
-    }
-
     /// Records that all checksums have been computed.
-    pub(super) async fn finish_computing(&mut self) {
-        self.checksums.error = self.save_completeness(true).await.err();
-        self.measure_disk();
+    pub(super) async fn finish_computing(&mut self, owner: &mut ReplicaOwner) {
+        self.error = save_completeness(owner, true).await.err();
+        owner.driver.integrity = self.describe();
+        owner.driver.measure_disk();
     }
 
     /// Starts verifying the snapshots, unless the verification with this ID has already started.
-    pub(super) fn verify_snapshots(&mut self, id: String, bytes_per_second: u64) {
-        if self.checksums.verification.as_ref().is_none_or(|(known, _)| known.id != id) {
-            let task = tokio::spawn(Scan::new(self, bytes_per_second).verify(id.clone()));
+    pub(super) fn verify_snapshots(&mut self, owner: &mut ReplicaOwner, id: String, bytes_per_second: u64) {
+        if self.verification.as_ref().is_none_or(|(known, _)| known.id != id) {
+            let task = tokio::spawn(Scan::new(&owner.driver, bytes_per_second).verify(id.clone()));
             let progress = pb::SnapshotVerification { id, ..pb::SnapshotVerification::default() };
-            self.checksums.verification = Some((progress, AbortOnDropHandle::new(task)));
-            self.tell();
+            self.verification = Some((progress, AbortOnDropHandle::new(task)));
+            self.publish(owner);
         }
     }
+}
+
+fn checksum_inputs(owner: &ReplicaOwner) -> Option<Inputs> {
+    let record = owner.known_record().ok()?;
+    // Enabling the checksums of a linked clone also affects its source, so that waits for a request.
+    let is_linked = record.source.as_ref().is_some_and(|source| source.replica.is_some());
+    if is_linked && record.description.is_none() && !record.checksums_complete {
+        return None;
+    }
+    Some(Inputs {
+        opening: owner.state.opening()?,
+        head: record.lvol?,
+        table: Some(owner.driver.checksum_table()).filter(|table| *table != ChecksumTable::Unknown)?,
+        is_requested: are_requested(record.description.as_deref()),
+        is_complete: record.checksums_complete,
+    })
+}
+
+async fn save_completeness(owner: &mut ReplicaOwner, checksums_complete: bool) -> Result<(), AgentError> {
+    let record = owner.known_record()?.clone();
+    owner.save(ReplicaRecord { checksums_complete, ..record }).await
 }

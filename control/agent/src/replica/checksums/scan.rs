@@ -7,11 +7,12 @@
 //!
 //! *Failures.* A failed batch is retried after [`RETRY`]. An lvol that is deleted meanwhile is skipped.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use addax_owner::replica::{belongs_to, parents_first};
 use addax_proto::engine_v1 as pb;
 use engine_rpc::checksums::Pass;
 use tokio::sync::Semaphore;
@@ -20,10 +21,9 @@ use uuid::Uuid;
 
 use crate::disk::ReadyDisk;
 use crate::error::AgentError;
-use crate::replica::owner::{Command, ReplicaOwner};
-use crate::replica::restore::belongs_to;
-use crate::replica::snapshots::parents_first;
-use crate::replica::{Replicas, call_owner, locked};
+use crate::replica::commands::{Command, call_owner};
+use crate::replica::driver::AgentDriver;
+use crate::replica::registry::{Replicas, locked};
 use crate::rpc::Lvol;
 use crate::state::{BLOCK_SIZE, is_meta_lvol, is_snapshot_lvol, snapshot_of_lvol};
 
@@ -35,9 +35,6 @@ const ROUNDS_MAX: usize = 8;
 const RETRY: Duration = Duration::from_secs(5);
 /// Minimum interval between reports of progress, each of which the manager writes to the API.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
-
-/// The permit to read one batch, by disk.
-pub(in crate::replica) type Permits = Mutex<HashMap<String, Arc<Semaphore>>>;
 
 /// A scan of one replica.
 pub(super) struct Scan {
@@ -54,12 +51,12 @@ pub(super) struct Scan {
 }
 
 impl Scan {
-    pub(super) fn new(owner: &ReplicaOwner, bytes_per_second: u64) -> Self {
-        let mut permits = locked(&owner.replicas.scan_permits);
+    pub(super) fn new(driver: &AgentDriver, bytes_per_second: u64) -> Self {
+        let mut permits = locked(&driver.replicas.scan_permits);
         Self {
-            replicas: owner.replicas.clone(),
-            replica: owner.name.clone(),
-            permit: permits.entry(owner.disk.clone()).or_insert_with(|| Arc::new(Semaphore::new(1))).clone(),
+            replicas: driver.replicas.clone(),
+            replica: driver.name.clone(),
+            permit: permits.entry(driver.disk.clone()).or_insert_with(|| Arc::new(Semaphore::new(1))).clone(),
             bytes_per_second,
             offset: 0,
             progress: pb::SnapshotVerification::default(),

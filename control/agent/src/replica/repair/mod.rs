@@ -12,9 +12,7 @@
 
 pub(super) mod monitor;
 
-use std::collections::HashMap;
 use std::ops::Range;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use addax_api::integrity::describe_ranges;
@@ -24,9 +22,11 @@ use addax_proto::engine_v1 as pb;
 use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
-use super::chains::Located;
-use super::owner::Command;
-use super::{PartRequest, Peers, Replicas, call_owner, copies, invalid, locked, not_found};
+use super::commands::{Command, Located, call_owner};
+use super::copies;
+use super::peers::Peers;
+use super::registry::{Replicas, locked};
+use super::requests::{PartRequest, invalid, not_found};
 use crate::error::AgentError;
 use crate::extents::{CHUNK_BYTES, chunks};
 use crate::state::snapshot_of_lvol;
@@ -39,9 +39,6 @@ const HOLDER_TIMEOUT: Duration = Duration::from_secs(60);
 const WAIT_MEMORY: Duration = Duration::from_secs(3600);
 /// Time for which a failed backup or export searches for further lost blocks to name.
 const SEARCH_TIME: Duration = Duration::from_secs(10);
-
-/// The times since which copies have been waiting for holders, by replica and snapshot.
-pub(super) type Waits = Mutex<HashMap<(String, Uuid), Instant>>;
 
 /// The result of an attempt to repair a range of a snapshot.
 #[derive(Debug, Default)]
@@ -67,16 +64,14 @@ fn whole_blocks(ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
     normalize(ranges.into_iter().map(|range| range.start / BLOCK * BLOCK..range.end.next_multiple_of(BLOCK)).collect())
 }
 
-impl Located {
-    /// Reads a byte range, and returns the ranges of whole blocks that are unreadable now.
-    async fn find_unreadable(&self, range: Range<u64>) -> Result<Vec<Range<u64>>, AgentError> {
-        let mut found = Vec::new();
-        for offset in range.clone().step_by(CHUNK_BYTES as usize) {
-            let length = CHUNK_BYTES.min(range.end - offset);
-            found.extend(self.disk.plane.client.addax_lvol_find_unreadable(&self.lvol, offset, length).await?);
-        }
-        Ok(whole_blocks(found))
+/// Reads a byte range, and returns the ranges of whole blocks that are unreadable now.
+async fn find_unreadable(located: &Located, range: Range<u64>) -> Result<Vec<Range<u64>>, AgentError> {
+    let mut found = Vec::new();
+    for offset in range.clone().step_by(CHUNK_BYTES as usize) {
+        let length = CHUNK_BYTES.min(range.end - offset);
+        found.extend(located.disk.plane.client.addax_lvol_find_unreadable(&located.lvol, offset, length).await?);
     }
+    Ok(whole_blocks(found))
 }
 
 /// A snapshot of a replica on this node, which is repaired where it cannot be read.
@@ -120,7 +115,7 @@ impl Repairer<'_> {
             Ok(data) => data,
             Err(error) => {
                 let error = unreadable(replica, &error);
-                let is_readable = self.locate().await?.find_unreadable(offset..offset + BLOCK).await?.is_empty();
+                let is_readable = find_unreadable(&self.locate().await?, offset..offset + BLOCK).await?.is_empty();
                 return Err(if is_readable { error } else { AgentError::Damaged(error.to_string()) });
             }
         };
@@ -131,7 +126,7 @@ impl Repairer<'_> {
     async fn attempt(self, range: Range<u64>) -> Result<Attempt, AgentError> {
         let Self { replicas, replica, snapshot } = self;
         let located = self.locate().await?;
-        let bad = located.find_unreadable(range).await?;
+        let bad = find_unreadable(&located, range).await?;
         let Some((declarations, tls)) = replicas.cluster.get().filter(|_| !bad.is_empty()) else {
             return Ok(Attempt { missing: bad, ..Attempt::default() });
         };
@@ -195,7 +190,7 @@ impl Repairer<'_> {
         }
         // Only a read shows whether a repaired block was shared.
         for range in std::mem::take(&mut attempt.missing) {
-            attempt.missing.extend(located.find_unreadable(range).await?);
+            attempt.missing.extend(find_unreadable(&located, range).await?);
         }
         attempt.unanswered.take_if(|_| attempt.missing.is_empty());
         Ok(())

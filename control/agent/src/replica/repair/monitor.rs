@@ -1,4 +1,4 @@
-//! The task that repairs a replica's snapshots in the background, and the findings that the replica reports.
+//! The task that repairs a replica's snapshots in the background.
 //!
 //! The data plane lists the ranges of each lvol that are marked as lost or in which a read has failed. The task examines
 //! them whenever that list changes. Hosts change the head, so only the mirror can repair it. The task reports the head's
@@ -18,20 +18,19 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use addax_api::integrity::DAMAGED_RANGES_MAX;
 use addax_backup_store::ranges::{normalize, subtract};
-use addax_proto::engine_v1::{Corruption, CorruptionOutcome, ListReplicaSnapshotsResponse};
+use addax_owner::replica::belongs_to;
+use addax_proto::engine_v1::CorruptionOutcome;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{BLOCK, HOLDER_TIMEOUT, Repairer};
+use super::{BLOCK, HOLDER_TIMEOUT, Repairer, find_unreadable};
 use crate::disk::Usage;
 use crate::error::AgentError;
 use crate::extents::CHUNK_BYTES;
-use crate::replica::owner::{Command, ReplicaOwner};
-use crate::replica::restore::belongs_to;
-use crate::replica::{Replicas, call_owner};
-use crate::state::{ReplicaRecord, Unrepaired, snapshot_of_lvol};
+use crate::replica::commands::{Command, call_owner};
+use crate::replica::registry::Replicas;
+use crate::state::{Unrepaired, snapshot_of_lvol};
 
 /// The shortest and the longest interval between passes over the same ranges.
 const RETRY_MIN: Duration = Duration::from_secs(10);
@@ -40,80 +39,9 @@ const RETRY_MAX: Duration = Duration::from_secs(6 * 3600);
 const RETRY_UNREPAIRED: Duration = Duration::from_secs(30);
 /// Ratio of the pause after a pass to its duration. A drive serves little else while it retries a bad sector.
 const PAUSE_FACTOR: u32 = 4;
-/// Maximum number of ranges that are reported for the head, and for the snapshots.
-const REPORTED_MAX: usize = DAMAGED_RANGES_MAX / 2;
-/// Number of unrepaired ranges that the snapshots of a replica share. Each snapshot keeps at least one.
-const UNREPAIRED_MAX: usize = 256;
 
 /// Byte ranges by lvol name.
 type Suspected = BTreeMap<String, Vec<Range<u64>>>;
-
-/// The unreadable ranges that a replica reports.
-#[derive(Debug, Default)]
-pub(in crate::replica) struct Findings {
-    /// The latest ranges of snapshots that were repaired or are lost.
-    decided: Vec<Corruption>,
-    /// Takes precedence over the replica record, which a failing disk may not be able to store.
-    unrepaired: Option<Unrepaired>,
-}
-
-fn describe(replica: &str, outcome: CorruptionOutcome, ranges: &[Range<u64>]) -> Vec<Corruption> {
-    let describe = |range: &Range<u64>| Corruption {
-        replica: replica.to_owned(),
-        offset: range.start,
-        length: range.end - range.start,
-        outcome: outcome.into(),
-    };
-    ranges.iter().take(REPORTED_MAX).map(describe).collect()
-}
-
-impl Findings {
-    /// Adds ranges of a snapshot that were repaired or are lost.
-    pub(in crate::replica) fn record(&mut self, replica: &str, outcome: CorruptionOutcome, ranges: &[Range<u64>]) {
-        for new in describe(replica, outcome, ranges) {
-            match self.decided.iter_mut().find(|old| old.offset == new.offset) {
-                Some(old) => *old = new,
-                None => self.decided.push(new),
-            }
-        }
-        self.decided.drain(..self.decided.len().saturating_sub(REPORTED_MAX));
-    }
-}
-
-impl ReplicaOwner {
-    pub(in crate::replica) fn unrepaired(&self) -> Option<&Unrepaired> {
-        self.unreadable.unrepaired.as_ref().or(self.record.as_ref().and_then(|record| record.unrepaired.as_deref()))
-    }
-
-    /// Reports and stores the first ranges of the head, and of each snapshot that still exists.
-    pub(in crate::replica) async fn record_unrepaired(&mut self, mut found: Unrepaired) -> Result<(), AgentError> {
-        let listed = self.listing.told.as_ref().map(|told| &told.snapshots);
-        let exists = |uuid: String| listed.is_none_or(|listed| listed.iter().any(|one| one.snapshot == uuid));
-        found.snapshots.retain(|uuid, ranges| !ranges.is_empty() && exists(uuid.to_string()));
-        let most = (UNREPAIRED_MAX / found.snapshots.len().max(1)).clamp(1, REPORTED_MAX);
-        found.snapshots.values_mut().for_each(|ranges| ranges.truncate(most));
-        found.head.truncate(REPORTED_MAX);
-        let unrepaired = (found != Unrepaired::default()).then(|| Box::new(found.clone()));
-        self.unreadable.unrepaired = Some(found);
-        self.tell();
-        let record = self.known_record()?.clone();
-        if record.unrepaired == unrepaired { Ok(()) } else { self.save(ReplicaRecord { unrepaired, ..record }).await }
-    }
-
-    pub(in crate::replica) fn describe_unreadable(&self) -> Vec<Corruption> {
-        let head = self.unrepaired().map(|found| describe(&self.name, CorruptionOutcome::Undecided, &found.head));
-        self.unreadable.decided.iter().cloned().chain(head.unwrap_or_default()).collect()
-    }
-
-    pub(in crate::replica) fn describe_snapshots(&self) -> Option<ListReplicaSnapshotsResponse> {
-        let mut listing = self.listing.told.clone()?;
-        for snapshot in &mut listing.snapshots {
-            let ranges = self.unrepaired().and_then(|found| found.snapshots.get(&snapshot.snapshot.parse().ok()?));
-            snapshot.unrepaired = describe(&self.name, CorruptionOutcome::Undecided, ranges.map_or(&[], Vec::as_slice));
-        }
-        Some(listing)
-    }
-}
 
 /// Runs until the disk is removed, or the task is aborted.
 pub(in crate::replica) async fn run(replicas: Replicas, replica: String, mut usage: watch::Receiver<Arc<Usage>>) {
@@ -234,7 +162,7 @@ async fn examine_head(replicas: &Replicas, replica: &str, known: &[Range<u64>]) 
     let suspected = lvols.into_iter().find(|lvol| lvol.uuid.to_string() == head.lvol).map(|lvol| lvol.suspected);
     let mut ranges = Vec::new();
     for range in normalize([&suspected.unwrap_or_default(), known].concat()) {
-        ranges.extend(head.find_unreadable(range).await?);
+        ranges.extend(find_unreadable(&head, range).await?);
     }
     // The data plane lists only the first ranges of an lvol, so a repair can reveal more.
     replicas.disks.look(&handle.disk);

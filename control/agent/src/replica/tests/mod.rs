@@ -1,16 +1,19 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
 use crate::disk::{DiskContext, DiskState};
+use crate::hub::Hub;
 use crate::state::DiskStore;
-use crate::supervise::{self, Plane};
+use crate::supervise::{self, Plane, PlaneStatus};
 use crate::testing::data_plane::{Fabric, FakeLvol, FakePlane, FakeStore, ready_disk};
 use crate::testing::membership_store::MemoryStore;
+use addax_api::nqn::engine_host_nqn as host_nqn;
 use addax_api::reason::DiskReason;
 use mirror_core::format::{ReplicaState, Superblock};
 use mirror_core::{
     Config, ConfigNumber, EngineIncarnation, Epoch, Head, HeadId, Lineage, ReplicaId, SnapshotId, VolumeId,
 };
 use std::path::Path;
+use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 mod checksums;

@@ -1,6 +1,7 @@
 //! Replicas whose agent has lost, damaged or outdated state, or whose disk has moved (rule 25).
 
 use std::fs;
+use std::path::PathBuf;
 
 use addax_api::description::VolumeDescription;
 

@@ -16,16 +16,16 @@ mod plan;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use addax_owner::replica::read_superblock;
 use uuid::Uuid;
 
 use self::plan::{Parents, Task, Tree};
 use super::copies::PAUSE;
-use super::owner::ReplicaOwner;
-use super::permit::read_superblock;
+use super::driver::ReplicaOwner;
 use crate::disk::{Claim, Grant, ReadyDisk};
 use crate::error::AgentError;
 use crate::rpc::RpcError;
-use crate::state::{Rebase, ReplicaRecord, snapshot_of_lvol};
+use crate::state::{Described, Rebase, ReplicaRecord, snapshot_of_lvol};
 
 /// Size of a step. It is small because a snapshot request waits for the step while host I/O is paused.
 const STEP_BYTES: u64 = 8 << 20;
@@ -35,91 +35,72 @@ const STEP_PAUSE: Duration = Duration::from_millis(20);
 /// The progress of the work on a replica's tree.
 #[derive(Debug, Default)]
 pub(super) struct Reshaping {
-    /// Whether the lvols or the record have changed since the task was chosen.
-    is_outdated: bool,
     task: Option<Task>,
     /// The cluster at which a deduplication continues.
     next: u64,
     pause: Duration,
-    /// The lvols that may contain duplicates although they need no rebase.
-    unchecked: BTreeSet<String>,
     /// The lvols whose tasks the data plane has rejected under this [`ReadyDisk::opening`].
     rejected: BTreeSet<String>,
     opening: Option<Uuid>,
 }
 
 impl Reshaping {
-    /// Notes that the lvols or the record may have changed.
-    pub(super) fn invalidate(&mut self) {
-        self.is_outdated = true;
-    }
-
-    /// Schedules the deduplication of a snapshot that was copied on top of a base, or of a head that missed a revert.
-    pub(super) fn check(&mut self, lvol: String) {
-        self.unchecked.insert(lvol);
-    }
-
     /// Returns the delay before the next step, or `None` if there is nothing to do.
-    pub(super) fn pause(&self) -> Option<Duration> {
-        (self.is_outdated || self.task.is_some()).then(|| self.pause.max(STEP_PAUSE))
+    pub(super) fn pause(&self, owner: &ReplicaOwner) -> Option<Duration> {
+        (owner.state.tree.is_outdated || self.task.is_some()).then(|| self.pause.max(STEP_PAUSE))
     }
 
-    fn end_task(&mut self) {
+    fn end_task(&mut self, owner: &mut ReplicaOwner) {
         self.task = None;
-        self.is_outdated = true;
+        owner.state.tree.is_outdated = true;
     }
-}
 
-/// Whether repeating the call is pointless.
-fn is_rejection(error: &RpcError) -> bool {
-    error.code().is_some() && !error.is_busy() && !error.is_out_of_space() && !error.is_not_found()
-}
-
-impl ReplicaOwner {
     /// Performs one step and schedules the next.
-    pub(super) async fn reshape_step(&mut self) {
+    pub(super) async fn step(&mut self, owner: &mut ReplicaOwner) {
         let began = Instant::now();
-        self.reshaping.pause = match self.try_reshape_step().await {
+        self.pause = match self.try_step(owner).await {
             Ok(()) => began.elapsed().min(PAUSE),
             Err(error) => {
-                tracing::debug!(replica = %self.name, %error, "cannot rebase or deduplicate an lvol yet");
-                self.reshaping.invalidate();
+                tracing::debug!(replica = owner.name(), %error, "cannot rebase or deduplicate an lvol yet");
+                owner.state.tree.is_outdated = true;
                 PAUSE
             }
         };
     }
 
-    async fn try_reshape_step(&mut self) -> Result<(), AgentError> {
-        let disk = self.require_disk()?;
-        if self.reshaping.opening.replace(disk.opening) != Some(disk.opening) {
-            self.reshaping.rejected.clear();
-            self.reshaping.end_task();
+    async fn try_step(&mut self, owner: &mut ReplicaOwner) -> Result<(), AgentError> {
+        let disk = owner.require_disk()?;
+        if self.opening.replace(disk.opening) != Some(disk.opening) {
+            self.rejected.clear();
+            self.end_task(owner);
         }
-        if self.reshaping.is_outdated {
-            let task = self.choose_task(&disk).await?;
-            if task != self.reshaping.task {
-                self.reshaping.task = task;
-                self.reshaping.next = 0;
+        if owner.state.tree.is_outdated {
+            let task = self.choose_task(owner, &disk).await?;
+            if task != self.task {
+                self.task = task;
+                self.next = 0;
             }
-            self.reshaping.is_outdated = false;
+            owner.state.tree.is_outdated = false;
             return Ok(());
         }
-        match self.reshaping.task.clone() {
-            Some(Task::Rebase(rebase)) => self.rebase_step(&disk, rebase).await,
-            Some(Task::Deduplicate { lvol, ends_rebase }) => self.deduplicate_step(&disk, lvol, ends_rebase).await,
+        match self.task.clone() {
+            Some(Task::Rebase(rebase)) => self.rebase_step(owner, &disk, rebase).await,
+            Some(Task::Deduplicate { lvol, ends_rebase }) => {
+                self.deduplicate_step(owner, &disk, lvol, ends_rebase).await
+            }
             None => Ok(()),
         }
     }
 
-    async fn choose_task(&mut self, disk: &ReadyDisk) -> Result<Option<Task>, AgentError> {
+    async fn choose_task(&mut self, owner: &mut ReplicaOwner, disk: &ReadyDisk) -> Result<Option<Task>, AgentError> {
         // Unless a snapshot was copied or the volume was reverted, the lvols have the right shape by construction.
         let may_differ =
             |record: &&ReplicaRecord| !record.copied.is_empty() || record.head.is_some() || record.rebase.is_some();
-        let Some(record) = self.record.as_ref().filter(|record| !record.deleted).filter(may_differ) else {
+        let Some(record) = owner.state.record().filter(|record| !record.deleted).filter(may_differ) else {
             return Ok(None);
         };
         // The head must be compared with its proper parent, not with a snapshot that is about to be merged into it.
-        if record.fallback_snapshot().is_some() || !self.merges.is_empty() {
+        if record.fallback_snapshot().is_some() || owner.state.is_merging() {
             return Ok(None);
         }
         let description = record.volume_description();
@@ -129,26 +110,32 @@ impl ReplicaOwner {
         let client = &disk.plane.client;
         let mut parents = Parents::new();
         for lvol in client.lvols_of(&disk.store).await? {
-            if lvol.name == record.data_name() || snapshot_of_lvol(&self.name, &lvol.name).is_some() {
+            if lvol.name == record.data_name() || snapshot_of_lvol(owner.name(), &lvol.name).is_some() {
                 let relatives = client.relatives_of(&disk.lvol_alias(&lvol.name)).await?;
                 parents.insert(lvol.name, relatives.base_snapshot);
             }
         }
-        self.reshaping.unchecked.retain(|lvol| parents.contains_key(lvol));
-        let tree = Tree::new(record, &description, &parents);
-        Ok(tree.next_task(&self.reshaping.unchecked, &self.reshaping.rejected))
+        let record = record.clone();
+        owner.state.tree.unchecked.retain(|lvol| parents.contains_key(lvol));
+        let tree = Tree::new(&record, &description, &parents);
+        Ok(tree.next_task(&owner.state.tree.unchecked, &self.rejected))
     }
 
-    async fn rebase_step(&mut self, disk: &ReadyDisk, rebase: Rebase) -> Result<(), AgentError> {
-        let record = self.known_record()?.clone();
+    async fn rebase_step(
+        &mut self,
+        owner: &mut ReplicaOwner,
+        disk: &ReadyDisk,
+        rebase: Rebase,
+    ) -> Result<(), AgentError> {
+        let record = owner.known_record()?.clone();
         if record.rebase.as_ref() != Some(&rebase) {
             require_rebuilt(disk, &record).await?;
-            self.save(ReplicaRecord { rebase: Some(rebase.clone()), ..record }).await?;
+            owner.save(ReplicaRecord { rebase: Some(rebase.clone()), ..record }).await?;
         }
         // The head's full size is reserved already. A snapshot needs a grant for the clusters that it copies, but often
         // copies none, and its rebase frees space.
-        let grant = match snapshot_of_lvol(&self.name, &rebase.lvol) {
-            Some(_) => Some(self.ledger().admit(disk, Claim::Copy(STEP_BYTES)).await),
+        let grant = match snapshot_of_lvol(owner.name(), &rebase.lvol) {
+            Some(_) => Some(owner.driver.ledger().admit(disk, Claim::Copy(STEP_BYTES)).await),
             None => None,
         };
         let bytes = grant.as_ref().map_or(STEP_BYTES, |grant| grant.as_ref().map_or(0, Grant::bytes));
@@ -156,51 +143,62 @@ impl ReplicaOwner {
         let parent = disk.lvol_alias(&rebase.parent);
         match disk.plane.client.addax_lvol_rebase(&lvol, &parent, bytes.div_ceil(disk.cluster_bytes.max(1))).await {
             Ok(0) => {
-                tracing::info!(replica = %self.name, lvol, parent, "rebased");
-                self.reshaping.end_task();
-                self.free_retained().await;
+                tracing::info!(replica = owner.name(), lvol, parent, "rebased");
+                self.end_task(owner);
+                owner.free_retained().await;
                 Ok(())
             }
             Ok(_) => grant.transpose().map(drop),
-            Err(error) => self.task_failed(rebase.lvol, error),
+            Err(error) => self.task_failed(owner, rebase.lvol, error),
         }
     }
 
-    async fn deduplicate_step(&mut self, disk: &ReadyDisk, lvol: String, ends_rebase: bool) -> Result<(), AgentError> {
-        let record = self.known_record()?;
-        if !ends_rebase && self.reshaping.next == 0 && lvol == record.data_name() {
+    async fn deduplicate_step(
+        &mut self,
+        owner: &mut ReplicaOwner,
+        disk: &ReadyDisk,
+        lvol: String,
+        ends_rebase: bool,
+    ) -> Result<(), AgentError> {
+        let record = owner.known_record()?;
+        if !ends_rebase && self.next == 0 && lvol == record.data_name() {
             require_rebuilt(disk, record).await?;
         }
         let clusters = STEP_BYTES.div_ceil(disk.cluster_bytes.max(1));
-        match disk.plane.client.addax_lvol_deduplicate(&disk.lvol_alias(&lvol), self.reshaping.next, clusters).await {
-            Ok(Some(next)) => self.reshaping.next = next,
+        match disk.plane.client.addax_lvol_deduplicate(&disk.lvol_alias(&lvol), self.next, clusters).await {
+            Ok(Some(next)) => self.next = next,
             Ok(None) => {
                 if ends_rebase {
-                    let record = self.known_record()?.clone();
-                    self.save(ReplicaRecord { rebase: None, ..record }).await?;
+                    let record = owner.known_record()?.clone();
+                    owner.save(ReplicaRecord { rebase: None, ..record }).await?;
                 }
-                tracing::debug!(replica = %self.name, lvol, "freed the clusters that equal the parent's");
-                self.reshaping.unchecked.remove(&lvol);
-                self.reshaping.end_task();
-                self.refresh_snapshots().await;
+                tracing::debug!(replica = owner.name(), lvol, "freed the clusters that equal the parent's");
+                owner.state.tree.unchecked.remove(&lvol);
+                self.end_task(owner);
+                owner.refresh_snapshots().await;
             }
-            Err(error) => return self.task_failed(lvol, error),
+            Err(error) => return self.task_failed(owner, lvol, error),
         }
         Ok(())
     }
 
-    fn task_failed(&mut self, lvol: String, error: RpcError) -> Result<(), AgentError> {
+    fn task_failed(&mut self, owner: &mut ReplicaOwner, lvol: String, error: RpcError) -> Result<(), AgentError> {
         if error.is_busy() {
             return Ok(());
         }
         if !is_rejection(&error) {
             return Err(error.into());
         }
-        tracing::warn!(replica = %self.name, lvol, %error, "cannot store the lvol's shared blocks only once");
-        self.reshaping.rejected.insert(lvol);
-        self.reshaping.end_task();
+        tracing::warn!(replica = owner.name(), lvol, %error, "cannot store the lvol's shared blocks only once");
+        self.rejected.insert(lvol);
+        self.end_task(owner);
         Ok(())
     }
+}
+
+/// Whether repeating the call is pointless.
+fn is_rejection(error: &RpcError) -> bool {
+    error.code().is_some() && !error.is_busy() && !error.is_out_of_space() && !error.is_not_found()
 }
 
 /// Fails while a replica that missed a revert is being rebuilt. Its head does not have the content to compare yet.

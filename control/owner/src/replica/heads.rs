@@ -21,12 +21,12 @@ use mirror_core::{ConfigError, Epoch, HeadId};
 use uuid::Uuid;
 
 use super::chains::Located;
-use super::owner::ReplicaOwner;
-use super::permit::read_superblock;
-use super::{DesiredHead, HeadRequest};
-use crate::disk::{MIB, ReadyDisk};
+use super::driver::{Disk, Driver};
+use super::lvols::{fit, read_superblock};
+use super::owner::Owner;
+use super::record::{ReplicaRecord, SpareHead, head_lvol_name, head_of_lvol, non_empty, snapshot_lvol_name};
+use super::requests::{DesiredHead, HeadRequest};
 use crate::error::AgentError;
-use crate::state::{ReplicaRecord, SpareHead, head_lvol_name, head_of_lvol, non_empty, snapshot_lvol_name};
 
 /// Interval between attempts to delete obsolete heads.
 pub(super) const HEAD_CLEANUP_INTERVAL: Duration = Duration::from_secs(2);
@@ -86,22 +86,22 @@ pub(super) fn promoted_to(record: &mut ReplicaRecord, desired: &DesiredHead, epo
 
 /// Returns the head that the replica's superblock names, or `None` if there is no superblock. The original head is
 /// `Some(None)`.
-async fn stored_head(disk: &ReadyDisk, record: &ReplicaRecord) -> Result<Option<Option<String>>, AgentError> {
+async fn stored_head(disk: &impl Disk, record: &ReplicaRecord) -> Result<Option<Option<String>>, AgentError> {
     let superblock = read_superblock(disk, record).await?;
     Ok(superblock.map(|s| s.record.tree.head.map(|head| head.id.to_string())))
 }
 
-impl ReplicaOwner {
+impl<D: Driver> Owner<D> {
     /// Locates the served head, and as its base the former head that the superblock names. The region generations
     /// describe that head.
-    pub(super) async fn locate_heads(&mut self, epoch: u64) -> Result<Located, AgentError> {
+    pub async fn locate_heads(&mut self, epoch: u64) -> Result<Located<D::Disk>, AgentError> {
         let served = self.locate_head()?;
         let record = self.known_record()?.clone();
         if record.activated_epoch != epoch {
             let text = format!("replica '{}' has admitted epoch {}, not {epoch}", self.name, record.activated_epoch);
             return Err(AgentError::Superseded(text));
         }
-        let stored = stored_head(&served.disk, &record).await?;
+        let stored = stored_head(&*served.disk, &record).await?;
         let former = record.heads.iter().find(|spare| spare.left && Some(&spare.head) == stored.as_ref());
         let Some(former) = former.and_then(|spare| spare.lvol) else {
             let text = format!("the superblock of replica '{}' names none of its former heads", self.name);
@@ -111,7 +111,7 @@ impl ReplicaOwner {
     }
 
     /// Creates a head from a snapshot.
-    pub(super) async fn prepare_head(&mut self, request: &HeadRequest) -> Result<(), AgentError> {
+    pub async fn prepare_head(&mut self, request: &HeadRequest) -> Result<(), AgentError> {
         let record = self.known_record()?.clone();
         self.check_owner(&record, request.epoch, &request.instance)?;
         let disk = self.require_disk()?;
@@ -128,9 +128,8 @@ impl ReplicaOwner {
         if spare.is_some_and(|spare| spare.lvol.is_some() && spare.epoch == request.epoch) {
             return Ok(());
         }
-        let client = &disk.plane.client;
         let snapshot = disk.lvol_alias(&snapshot_lvol_name(&self.name, &request.snapshot));
-        if client.find_bdev(&snapshot).await?.is_none() {
+        if disk.find_bdev(&snapshot).await?.is_none() {
             let text = format!("replica '{}' does not have snapshot {}", self.name, request.snapshot);
             return Err(AgentError::Forbidden(text));
         }
@@ -138,26 +137,17 @@ impl ReplicaOwner {
         let mut spare = SpareHead { head, lvol: None, lvol_name: name, epoch: request.epoch, left: false };
         self.keep_spare(spare.clone()).await?;
         // Delete any lvol left by an interrupted call.
-        client.bdev_lvol_delete(&disk.lvol_alias(&spare.lvol_name)).await?;
-        let lvol = client.bdev_lvol_clone(&snapshot, &spare.lvol_name).await?;
-        self.fit(&disk, lvol, record.size).await?;
+        disk.delete_lvol(&disk.lvol_alias(&spare.lvol_name)).await?;
+        let lvol = disk.clone_lvol(&snapshot, &spare.lvol_name).await?;
+        fit(&*disk, lvol, record.size).await?;
         spare.lvol = Some(lvol);
         self.keep_spare(spare).await?;
         tracing::info!(replica = %self.name, head = %request.head, snapshot = %request.snapshot, "prepared");
         Ok(())
     }
 
-    /// Resizes an lvol to at least `size`. The new space reads as zeroes. A missing lvol is ignored.
-    pub(super) async fn fit(&self, disk: &ReadyDisk, lvol: Uuid, size: u64) -> Result<(), AgentError> {
-        let client = &disk.plane.client;
-        if client.find_bdev(&lvol.to_string()).await?.is_some_and(|bdev| bdev.size() < size) {
-            client.bdev_lvol_resize(&lvol.to_string(), size.div_ceil(MIB)).await?;
-        }
-        Ok(())
-    }
-
     /// Deletes a prepared head, if it exists. Call this only after the revert has definitely failed.
-    pub(super) async fn discard_head(&mut self, head: &Uuid) -> Result<(), AgentError> {
+    pub async fn discard_head(&mut self, head: &Uuid) -> Result<(), AgentError> {
         let id = Some(head.to_string());
         let spare = self.known_record()?.heads.iter().find(|spare| spare.head == id).cloned();
         match spare {
@@ -186,7 +176,7 @@ impl ReplicaOwner {
         let is_head_confirmed = match &record.meta {
             Some(_) => {
                 // An unreadable superblock does not confirm the head.
-                let head = stored_head(&disk, &record).await.unwrap_or_default();
+                let head = stored_head(&*disk, &record).await.unwrap_or_default();
                 Some(head.as_ref() == Some(&record.head))
             }
             None => None,
@@ -203,11 +193,11 @@ impl ReplicaOwner {
     pub(super) async fn delete_head(&mut self, spare: &SpareHead) -> Result<(), AgentError> {
         let disk = self.require_disk()?;
         tracing::info!(replica = %self.name, head = spare.head.as_deref(), lvol = spare.lvol_name, "deleting a head");
-        disk.plane.client.bdev_lvol_delete(&disk.lvol_alias(&spare.lvol_name)).await?;
+        disk.delete_lvol(&disk.lvol_alias(&spare.lvol_name)).await?;
         let mut record = self.known_record()?.clone();
         record.heads.retain(|other| other.head != spare.head);
         self.save(record).await?;
-        self.measure_disk();
+        self.driver.measure_disk();
         Ok(())
     }
 
@@ -219,16 +209,16 @@ impl ReplicaOwner {
     }
 
     /// Deletes all heads of a replica that is being deleted.
-    pub(super) async fn destroy_heads(&self, disk: &ReadyDisk) -> Result<(), AgentError> {
-        let client = &disk.plane.client;
-        let left = self.record.iter().flat_map(|record| &record.heads).map(|spare| disk.lvol_alias(&spare.lvol_name));
+    pub(super) async fn destroy_heads(&self, disk: &D::Disk) -> Result<(), AgentError> {
+        let left =
+            self.state.record.iter().flat_map(|record| &record.heads).map(|spare| disk.lvol_alias(&spare.lvol_name));
         for alias in left {
-            client.bdev_lvol_delete(&alias).await?;
+            disk.delete_lvol(&alias).await?;
         }
         // An interrupted revert may have left a head that the record does not name.
-        for lvol in client.lvols_of(&disk.store).await? {
+        for lvol in disk.lvols().await? {
             if head_of_lvol(&self.name, &lvol.name).is_some() {
-                client.bdev_lvol_delete(&lvol.uuid.to_string()).await?;
+                disk.delete_lvol(&lvol.uuid.to_string()).await?;
             }
         }
         Ok(())
@@ -237,11 +227,10 @@ impl ReplicaOwner {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn record() -> ReplicaRecord {
-        let mut record = crate::state::tests::record("r");
+        let mut record = ReplicaRecord { replica: "r".to_owned(), ..ReplicaRecord::default() };
         record.lvol = Some(Uuid::from_u128(1));
         let lvol = Some(Uuid::from_u128(2));
         let lvol_name = "r-head-x".to_owned();

@@ -9,31 +9,25 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use addax_api::description::{SnapshotDescription, VolumeDescription};
-use addax_api::name;
-use uuid::Uuid;
-
-use super::permit::superblock_of;
-use crate::disk::{MIB, ReadyDisk};
-use crate::error::AgentError;
-use crate::rpc::{Lvol, LvolRelatives};
-use crate::state::{
-    META_SUFFIX, MetaArea, ReplicaRecord, ReplicaSource, SpareHead, head_of_lvol, is_snapshot_lvol, lvol_prefixes,
+use super::driver::{Disk, Driver, Lvol};
+use super::lvols::superblock_of;
+use super::record::{
+    META_SUFFIX, MIB, MetaArea, ReplicaRecord, ReplicaSource, SpareHead, head_of_lvol, is_snapshot_lvol, lvol_prefixes,
     meta_lvol_name, snapshot_of_lvol,
 };
+use crate::error::AgentError;
 
 /// The names of the replicas that have a meta lvol among these lvols.
-pub(super) fn replica_names(lvols: &[Lvol]) -> BTreeSet<String> {
+pub fn replica_names(lvols: &[Lvol], volume_of: fn(&str) -> Option<&str>) -> BTreeSet<String> {
     let names: BTreeSet<&str> = lvols.iter().map(|lvol| lvol.name.as_str()).collect();
     // The meta lvol of a replica with a very long name is named by a hash, so data lvols are candidates too.
     let candidates = names.iter().map(|name| name.strip_suffix(META_SUFFIX).unwrap_or(name));
-    let is_replica =
-        |name: &&str| name::volume_of_replica(name).is_some() && names.contains(meta_lvol_name(name).as_str());
+    let is_replica = |name: &&str| volume_of(name).is_some() && names.contains(meta_lvol_name(name).as_str());
     candidates.filter(is_replica).map(str::to_owned).collect()
 }
 
 /// Whether an lvol is the data, the metadata area, a head, a snapshot or a metadata snapshot of a replica.
-pub(super) fn belongs_to(replica: &str) -> impl Fn(&str) -> bool {
+pub fn belongs_to(replica: &str) -> impl Fn(&str) -> bool {
     let meta = meta_lvol_name(replica);
     let prefixes = lvol_prefixes(replica);
     move |lvol| lvol == replica || lvol == meta || prefixes.iter().any(|prefix| lvol.starts_with(prefix))
@@ -74,7 +68,7 @@ fn is_outdated(record: &ReplicaRecord, lvols: &[Lvol], was_opened: bool) -> bool
 ///
 /// # Errors
 /// Fails if the meta lvol cannot be read.
-pub(super) async fn was_opened(disk: &ReadyDisk, meta: &Lvol) -> Result<bool, AgentError> {
+pub(super) async fn was_opened(disk: &impl Disk, meta: &Lvol) -> Result<bool, AgentError> {
     // A meta lvol is usually preallocated, so only a superblock shows that an engine has written to it.
     if meta.num_allocated_clusters == 0 {
         return Ok(false);
@@ -91,7 +85,7 @@ pub(super) fn choose<'a>(
 ) -> Option<&'a ReplicaRecord> {
     let version = |record: &ReplicaRecord| (record.activated_epoch, record.sequence);
     let is_ahead = |cached: &&ReplicaRecord| {
-        addax_owner::stores::cache_precedes_label(version(cached), cached.labeled, label.map(version))
+        crate::stores::cache_precedes_label(version(cached), cached.labeled, label.map(version))
     };
     [cached.filter(is_ahead), label, cached]
         .into_iter()
@@ -115,8 +109,9 @@ pub(super) fn merge(record: &mut ReplicaRecord, cached: Option<&ReplicaRecord>, 
 
 /// Derives a record from the lvols. The UUID, activated epoch, description, facts, retained snapshots and sequence
 /// number are taken from the `outdated` record, if there is one. Returns `None` if the lvols do not form a replica.
-pub(super) async fn derive(
-    disk: &ReadyDisk,
+pub(super) async fn derive<D: Driver>(
+    driver: &D,
+    disk: &D::Disk,
     replica: &str,
     outdated: Option<&ReplicaRecord>,
     lvols: &[Lvol],
@@ -125,28 +120,21 @@ pub(super) async fn derive(
     let meta_name = meta_lvol_name(replica);
     let meta = lvols.iter().find(|lvol| lvol.name == meta_name);
     let mut heads = heads(replica, lvols);
-    let (Some(volume), Some(meta), Some((head, data))) = (name::volume_of_replica(replica), meta, heads.pop_first())
-    else {
+    let (Some(volume), Some(meta), Some((head, data))) = (D::volume_of(replica), meta, heads.pop_first()) else {
         return Ok(None);
     };
     let is_own = belongs_to(replica);
-    let mut root = disk.plane.client.relatives_of(&data.uuid.to_string()).await?;
+    let mut root = disk.relatives_of(&data.uuid.to_string()).await?;
     let size = root.size / MIB * MIB;
     while let Some(parent) = root.base_snapshot.as_ref().filter(|parent| is_own(parent)) {
-        root = disk.plane.client.relatives_of(&disk.lvol_alias(parent)).await?;
+        root = disk.relatives_of(&disk.lvol_alias(parent)).await?;
     }
     let source = root.base_snapshot.and_then(|base| {
         let of = |replica: String| {
             Some(ReplicaSource { snapshot: snapshot_of_lvol(&replica, &base)?, replica: Some(replica) })
         };
-        replica_names(lvols).into_iter().find_map(of)
+        replica_names(lvols, D::volume_of).into_iter().find_map(of)
     });
-    let mut description = outdated.map(ReplicaRecord::volume_description).unwrap_or_default();
-    if let Some(ReplicaSource { replica: Some(replica), snapshot }) =
-        source.clone().filter(|_| description.sources.is_empty())
-    {
-        description.sources.push(addax_api::replica::ReplicaSource { replica, snapshot: snapshot.to_string() });
-    }
     let spare = |(head, lvol): (Option<String>, &Lvol)| SpareHead {
         head,
         lvol: Some(lvol.uuid),
@@ -156,7 +144,7 @@ pub(super) async fn derive(
     };
     let mut own = lvols.iter().filter(|lvol| is_own(&lvol.name) && lvol.uuid != meta.uuid);
     let was_used = was_opened || own.any(|lvol| lvol.num_allocated_clusters > 0 || is_snapshot_lvol(&lvol.name));
-    Ok(Some(ReplicaRecord {
+    let mut record = ReplicaRecord {
         replica: replica.to_owned(),
         volume: volume.to_owned(),
         size,
@@ -164,7 +152,7 @@ pub(super) async fn derive(
         lvol_name: Some(data.name.clone()).filter(|name| name != replica),
         source,
         meta: Some(MetaArea { lvol: Some(meta.uuid) }),
-        uuid: outdated.map_or_else(Uuid::new_v4, |old| old.uuid),
+        uuid: outdated.map_or_else(|| driver.new_uuid(), |old| old.uuid),
         activated_epoch: outdated.map_or(0, |old| old.activated_epoch).max(was_used.into()),
         // The lvols do not show the snapshot to which the volume was reverted. A recorded head needs a parent, so use
         // the head's own ID as a placeholder.
@@ -172,71 +160,13 @@ pub(super) async fn derive(
         head,
         heads: heads.into_iter().map(spare).collect(),
         head_unconfirmed: true,
-        description: Some(description.to_json()),
+        description: outdated.and_then(|old| old.description.clone()),
         // Empty facts tell the next engine that facts were lost, which differs from never having had any.
         facts: outdated.and_then(|old| old.facts.clone()).or_else(|| was_used.then(|| Box::new(serde_json::json!({})))),
         retained: outdated.map(|old| old.retained.clone()).unwrap_or_default(),
         sequence: outdated.map_or(0, |old| old.sequence),
         ..ReplicaRecord::default()
-    }))
-}
-
-/// Adds any unlisted snapshot lvols to the volume description, so that adoption finds them.
-pub(super) async fn describe_unknown_snapshots(
-    disk: &ReadyDisk,
-    record: &mut ReplicaRecord,
-    lvols: &[Lvol],
-) -> Result<(), AgentError> {
-    let own: Vec<_> =
-        lvols.iter().filter_map(|lvol| Some((snapshot_of_lvol(&record.replica, &lvol.name)?, lvol))).collect();
-    let mut description = record.volume_description();
-    let data = record.lvol.filter(|data| lvols.iter().any(|lvol| lvol.uuid == *data));
-    let is_unknown = |id: &Uuid| !record.retained.contains(id) && !description.snapshots.contains_key(&id.to_string());
-    let Some(data) = data.filter(|_| own.iter().any(|(id, _)| is_unknown(id))) else {
-        return Ok(());
     };
-    let mut tree = SnapshotTree::new();
-    for (id, lvol) in own {
-        tree.insert(lvol.name.clone(), (id, disk.plane.client.relatives_of(&lvol.uuid.to_string()).await?));
-    }
-    let newest = disk.plane.client.relatives_of(&data.to_string()).await?.base_snapshot;
-    describe_tree(&mut description, &tree, newest.as_deref(), record);
-    for deleted in &record.retained {
-        description.snapshots.remove(&deleted.to_string());
-    }
-    record.description = Some(description.to_json());
-    record.labeled = false;
-    Ok(())
-}
-
-/// Snapshot lvols by name, each with the UUID of its snapshot.
-pub(super) type SnapshotTree = BTreeMap<String, (Uuid, LvolRelatives)>;
-
-/// Adds an entry for each snapshot of `tree` that has none. `newest` is the parent of the record's head.
-pub(super) fn describe_tree(
-    description: &mut VolumeDescription,
-    tree: &SnapshotTree,
-    newest: Option<&str>,
-    record: &ReplicaRecord,
-) {
-    let parent = |name: &str| tree.get(name)?.1.base_snapshot.as_deref().filter(|parent| tree.contains_key(*parent));
-    let under_head: BTreeSet<&str> = std::iter::successors(newest, |name| parent(name)).collect();
-    let mut names: Vec<&str> = tree.keys().map(String::as_str).collect();
-    names.sort_by_cached_key(|name| std::iter::successors(Some(*name), |name| parent(name)).count());
-    let mut tree_version = description.snapshots.values().map(|known| known.tree_version).max().unwrap_or(0);
-    for name in names {
-        let (id, relatives) = &tree[name];
-        // These entries leave `parent` empty, because a snapshot's parent is derived from the head on which it was
-        // taken. A snapshot that is not an ancestor of the served head therefore gets a placeholder head, whose parent
-        // is the snapshot's parent.
-        let (head, head_parent) = match under_head.contains(name) {
-            true => (record.head.clone().unwrap_or_default(), record.head_parent.clone().unwrap_or_default()),
-            false => (id.to_string(), parent(name).map(|parent| tree[parent].0.to_string()).unwrap_or_default()),
-        };
-        description.snapshots.entry(id.to_string()).or_insert_with(|| {
-            tree_version += 1;
-            let size = i64::try_from(relatives.size.next_multiple_of(MIB)).unwrap_or(i64::MAX);
-            SnapshotDescription { tree_version, head, head_parent, size, ..SnapshotDescription::default() }
-        });
-    }
+    D::describe_derived(&mut record);
+    Ok(Some(record))
 }

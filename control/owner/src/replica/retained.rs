@@ -14,15 +14,15 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::owner::ReplicaOwner;
-use crate::disk::ReadyDisk;
+use super::driver::{Disk, Driver, Reason};
+use super::owner::Owner;
+use super::record::snapshot_lvol_name;
 use crate::error::AgentError;
-use crate::state::snapshot_lvol_name;
 
 /// Interval between checks of the retained snapshots. They are also checked after a snapshot or a head is deleted.
 pub(super) const RETAINED_CHECK_INTERVAL: Duration = Duration::from_secs(20);
 
-impl ReplicaOwner {
+impl<D: Driver> Owner<D> {
     pub(super) fn has_retained(&self) -> bool {
         self.known_record().is_ok_and(|record| !record.retained.is_empty())
     }
@@ -35,16 +35,16 @@ impl ReplicaOwner {
         Ok(())
     }
 
-    async fn is_shared(&self, disk: &ReadyDisk, snapshot: &Uuid) -> Result<bool, AgentError> {
-        match disk.plane.client.relatives_of(&disk.lvol_alias(&snapshot_lvol_name(&self.name, snapshot))).await {
+    async fn is_shared(&self, disk: &D::Disk, snapshot: &Uuid) -> Result<bool, AgentError> {
+        match disk.relatives_of(&disk.lvol_alias(&snapshot_lvol_name(&self.name, snapshot))).await {
             Ok(relatives) => Ok(relatives.clones.len() > 1),
-            Err(error) if error.is_not_found() => Ok(false),
+            Err(error) if error.reason == Reason::NotFound => Ok(false),
             Err(error) => Err(error.into()),
         }
     }
 
     /// Retains a snapshot that is being deleted if it has several children. Returns whether it has.
-    pub(super) async fn retain_if_shared(&mut self, disk: &ReadyDisk, snapshot: &Uuid) -> Result<bool, AgentError> {
+    pub(super) async fn retain_if_shared(&mut self, disk: &D::Disk, snapshot: &Uuid) -> Result<bool, AgentError> {
         if !self.is_shared(disk, snapshot).await? {
             return Ok(false);
         }
@@ -57,7 +57,7 @@ impl ReplicaOwner {
     }
 
     /// Deletes the retained snapshots that no longer have several children.
-    pub(super) async fn free_retained(&mut self) {
+    pub async fn free_retained(&mut self) {
         if let Err(error) = self.try_free_retained().await {
             tracing::warn!(replica = %self.name, %error, "cannot free the space of deleted snapshots yet");
         }
@@ -90,7 +90,7 @@ impl ReplicaOwner {
         }
         let disk = self.require_disk()?;
         let alias = disk.lvol_alias(&snapshot_lvol_name(&self.name, snapshot));
-        match disk.plane.client.find_bdev(&alias).await? {
+        match disk.find_bdev(&alias).await? {
             Some(_) => record.copied.insert(*snapshot),
             None => record.copied.remove(snapshot),
         };
@@ -109,6 +109,6 @@ impl ReplicaOwner {
         let mut found = self.find_snapshots(&disk).await?;
         found.retain(|(snapshot, _)| retained.contains(snapshot));
         let clusters: u64 = found.iter().map(|(_, lvol)| lvol.num_allocated_clusters).sum();
-        Ok(clusters.saturating_mul(disk.cluster_bytes))
+        Ok(clusters.saturating_mul(disk.info().cluster_bytes))
     }
 }

@@ -13,60 +13,28 @@
 //!
 //! *Failures.* [`AgentError`]. An lvol left by a failed call is found by name and can be deleted.
 
-use std::collections::BTreeMap;
-
-use addax_api::nqn::copy_nqn;
-use addax_proto::engine_v1 as pb;
 use uuid::Uuid;
 
-use super::SnapshotRequest;
-use super::merge::{delete_now, delete_step};
-use super::owner::ReplicaOwner;
-use crate::disk::{Claim, ReadyDisk};
-use crate::error::AgentError;
-use crate::rpc::Lvol;
-use crate::state::{
-    ReplicaRecord, meta_snapshot_lvol_name, meta_snapshot_of_lvol, part_of_lvol, snapshot_lvol_name, snapshot_of_lvol,
+use super::driver::{Claim, Disk, Driver, Lvol, Reason};
+use super::lvols::{delete_now, delete_step, parents_first};
+use super::owner::Owner;
+use super::record::{
+    meta_snapshot_lvol_name, meta_snapshot_of_lvol, part_of_lvol, snapshot_lvol_name, snapshot_of_lvol,
 };
+use super::requests::SnapshotRequest;
+use super::state::{ListedSnapshot, Listing};
+use crate::error::AgentError;
 
-/// The snapshot list that the owner reports.
-#[derive(Debug, Default)]
-pub(super) struct Listing {
-    /// The last result, or `None` before the first listing.
-    pub(super) told: Option<pb::ListReplicaSnapshotsResponse>,
-    /// The value of [`ReadyDisk::opening`] when the snapshots were listed, or `None` if the list is outdated.
-    pub(super) of: Option<Uuid>,
-    /// Space of the deleted snapshots that the list omits (see `retained`).
-    pub(super) retained_bytes: u64,
-}
-
-/// Sorts lvols so that each precedes its children.
-pub(super) async fn parents_first(disk: &ReadyDisk, mut lvols: Vec<Lvol>) -> Result<Vec<Lvol>, AgentError> {
-    let mut parents = BTreeMap::new();
-    for lvol in &lvols {
-        match disk.plane.client.relatives_of(&lvol.uuid.to_string()).await {
-            Ok(relatives) => parents.extend(relatives.base_snapshot.map(|parent| (lvol.name.clone(), parent))),
-            // An lvol that cannot be opened has no bdev.
-            Err(error) if error.is_not_found() => {}
-            Err(error) => return Err(error.into()),
-        }
-    }
-    // A rebase between the calls can make the parents appear to form a cycle.
-    let ancestors = |lvol: &Lvol| std::iter::successors(parents.get(&lvol.name), |name| parents.get(*name));
-    lvols.sort_by_cached_key(|lvol| ancestors(lvol).take(parents.len()).count());
-    Ok(lvols)
-}
-
-impl ReplicaOwner {
+impl<D: Driver> Owner<D> {
     /// Returns whether the reported list may be outdated.
     pub(super) fn must_list(&self) -> bool {
-        self.opening().is_some_and(|opening| self.listing.of != Some(opening))
+        self.state.opening().is_some_and(|opening| self.state.listing.of != Some(opening))
     }
 
     /// Refreshes the snapshot list while the replica is exported. A failure is retried soon.
     pub(super) async fn list(&mut self) {
-        let Some(opening) = self.opening() else { return };
-        self.reshaping.invalidate();
+        let Some(opening) = self.state.opening() else { return };
+        self.state.tree.is_outdated = true;
         if let Ok(disk) = self.require_disk()
             && let Err(error) = self.finish_interrupted_copies(&disk).await
         {
@@ -76,15 +44,23 @@ impl ReplicaOwner {
         let retained = self.retained_bytes().await;
         match listed.and_then(|snapshots| Ok((snapshots, retained?))) {
             Ok((mut snapshots, retained_bytes)) => {
-                snapshots.sort_by(|a, b| a.snapshot.cmp(&b.snapshot));
-                let told = Some(pb::ListReplicaSnapshotsResponse { snapshots });
-                self.listing = Listing { told, of: Some(opening), retained_bytes };
+                snapshots.sort_by_key(|listed| listed.snapshot);
+                self.state.listing = Listing { snapshots: Some(snapshots), of: Some(opening), retained_bytes };
             }
             Err(error) => tracing::debug!(replica = %self.name, %error, "its snapshots cannot be listed now"),
         }
     }
 
-    pub(super) async fn take_snapshot(&self, request: &SnapshotRequest) -> Result<pb::ReplicaSnapshot, AgentError> {
+    /// Lists the snapshots again after they have changed, and reports them.
+    pub async fn refresh_snapshots(&mut self) {
+        self.state.listing.of = None;
+        self.driver.measure_disk();
+        self.list().await;
+        self.publish();
+    }
+
+    /// Takes a snapshot for the admitted engine. Call [`Self::refresh_snapshots`] after replying to the engine.
+    pub async fn take_snapshot(&self, request: &SnapshotRequest) -> Result<(), AgentError> {
         let record = self.known_record()?;
         self.check_owner(record, request.epoch, &request.instance)?;
         let disk = self.require_disk()?;
@@ -97,29 +73,28 @@ impl ReplicaOwner {
             return Err(AgentError::Exists(conflict()));
         }
         let name = snapshot_lvol_name(&self.name, &request.snapshot);
-        let grant = self.ledger().admit(&disk, Claim::Snapshot(&self.name)).await?;
-        let taken = disk.plane.client.bdev_lvol_snapshot(&lvol.to_string(), &name).await;
-        let uuid = taken.map_err(|error| match error {
-            _ if error.is_already_exists() => AgentError::Exists(conflict()),
-            _ if error.is_out_of_space() => AgentError::NoSpace(format!(
-                "disk {node}/{disk} has too little space for the metadata of another snapshot; delete snapshots",
-                node = self.context.node,
-                disk = self.disk
+        let grant = self.driver.admit(&disk, Claim::Snapshot(&self.name)).await?;
+        let taken = disk.snapshot_lvol(&lvol.to_string(), &name).await;
+        let uuid = taken.map_err(|error| match error.reason {
+            Reason::Exists => AgentError::Exists(conflict()),
+            Reason::NoSpace => AgentError::NoSpace(format!(
+                "disk {}/{} has too little space for the metadata of another snapshot; delete snapshots",
+                self.node, self.disk
             )),
             _ => error.into(),
         })?;
         drop(grant);
         tracing::info!(replica = %self.name, snapshot = %request.snapshot, %uuid, "taken");
-        Ok(pb::ReplicaSnapshot { snapshot: request.snapshot.to_string(), ..pb::ReplicaSnapshot::default() })
+        Ok(())
     }
 
     /// Returns the alias of the metadata snapshot that version 0.1 may have taken with a snapshot.
-    pub(super) fn metadata_snapshot(&self, disk: &ReadyDisk, snapshot: &Uuid) -> String {
+    pub(super) fn metadata_snapshot(&self, disk: &D::Disk, snapshot: &Uuid) -> String {
         disk.lvol_alias(&meta_snapshot_lvol_name(&self.name, snapshot))
     }
 
     /// Performs one step of a deletion; see [`delete_step`].
-    pub(super) async fn delete_snapshot(&mut self, snapshot: &Uuid, mut first: u64) -> Result<Option<u64>, AgentError> {
+    pub(super) async fn deletion_step(&mut self, snapshot: &Uuid, mut first: u64) -> Result<Option<u64>, AgentError> {
         let disk = self.require_disk()?;
         let record = self.known_record()?.clone();
         self.data_lvol(&record)?;
@@ -128,8 +103,8 @@ impl ReplicaOwner {
             self.discard_part(&disk).await?;
         }
         let checksums = self.metadata_snapshot(&disk, snapshot);
-        if disk.plane.client.find_bdev(&checksums).await?.is_some() {
-            if let Some(next) = delete_step(&disk, &checksums, first).await? {
+        if disk.find_bdev(&checksums).await?.is_some() {
+            if let Some(next) = delete_step(&*disk, &checksums, first).await? {
                 return Ok(Some(next));
             }
             first = 0;
@@ -138,7 +113,7 @@ impl ReplicaOwner {
             return Ok(None);
         }
         let alias = disk.lvol_alias(&snapshot_lvol_name(&self.name, snapshot));
-        if let Some(next) = delete_step(&disk, &alias, first).await? {
+        if let Some(next) = delete_step(&*disk, &alias, first).await? {
             return Ok(Some(next));
         }
         let mut record = self.known_record()?.clone();
@@ -149,35 +124,34 @@ impl ReplicaOwner {
         Ok(None)
     }
 
-    pub(super) async fn list_snapshots(&self) -> Result<Vec<pb::ReplicaSnapshot>, AgentError> {
+    /// Lists the snapshots that are not deleted, including one that is being copied.
+    pub async fn list_snapshots(&self) -> Result<Vec<ListedSnapshot>, AgentError> {
         let disk = self.require_disk()?;
         let record = self.known_record()?;
         self.data_lvol(record)?;
         let mut found = self.find_snapshots(&disk).await?;
         found.retain(|(snapshot, _)| !record.retained.contains(snapshot));
-        let describe = |(snapshot, lvol): (Uuid, Lvol)| pb::ReplicaSnapshot {
-            snapshot: snapshot.to_string(),
-            allocated_bytes: lvol.num_allocated_clusters.saturating_mul(disk.cluster_bytes),
+        let describe = |(snapshot, lvol): (Uuid, Lvol)| ListedSnapshot {
+            snapshot,
+            allocated_bytes: lvol.num_allocated_clusters.saturating_mul(disk.info().cluster_bytes),
             copied: record.copied.contains(&snapshot),
-            unrepaired: Vec::new(),
         };
-        let mut snapshots: Vec<pb::ReplicaSnapshot> = found.into_iter().map(describe).collect();
+        let mut snapshots: Vec<ListedSnapshot> = found.into_iter().map(describe).collect();
         // Report a partial copy too, so that it can be deleted.
-        let part = record.part.as_ref().map(|part| part.snapshot.to_string());
+        let part = record.part.as_ref().map(|part| part.snapshot);
         if let Some(snapshot) = part.filter(|part| snapshots.iter().all(|one| one.snapshot != *part)) {
-            snapshots.push(pb::ReplicaSnapshot { snapshot, ..pb::ReplicaSnapshot::default() });
+            snapshots.push(ListedSnapshot { snapshot, allocated_bytes: 0, copied: false });
         }
         Ok(snapshots)
     }
 
     /// Deletes all snapshots, after the data lvol has been deleted. A snapshot can be deleted only when it has at most
     /// one child, so this may take several rounds.
-    pub(super) async fn destroy_snapshots(&self, disk: &ReadyDisk) -> Result<(), AgentError> {
-        let client = &disk.plane.client;
-        client.nvmf_delete_subsystem(&copy_nqn(&self.name)).await?;
-        for lvol in client.lvols_of(&disk.store).await? {
+    pub(super) async fn destroy_snapshots(&self, disk: &D::Disk) -> Result<(), AgentError> {
+        disk.delete_copy_export(&self.name).await?;
+        for lvol in disk.lvols().await? {
             if part_of_lvol(&self.name, &lvol.name).is_some() {
-                client.bdev_lvol_delete(&lvol.uuid.to_string()).await?;
+                disk.delete_lvol(&lvol.uuid.to_string()).await?;
             } else if meta_snapshot_of_lvol(&self.name, &lvol.name).is_some() {
                 delete_now(disk, &lvol.uuid.to_string()).await?;
             }
@@ -201,33 +175,9 @@ impl ReplicaOwner {
         Ok(())
     }
 
-    pub(super) async fn find_snapshots(&self, disk: &ReadyDisk) -> Result<Vec<(Uuid, Lvol)>, AgentError> {
-        let lvols = disk.plane.client.lvols_of(&disk.store).await?;
+    pub(super) async fn find_snapshots(&self, disk: &D::Disk) -> Result<Vec<(Uuid, Lvol)>, AgentError> {
+        let lvols = disk.lvols().await?;
         let named = |lvol: Lvol| Some((snapshot_of_lvol(&self.name, &lvol.name)?, lvol));
         Ok(lvols.into_iter().filter_map(named).collect())
-    }
-
-    /// Rejects a request from any engine other than the admitted one.
-    pub(super) fn check_owner(&self, record: &ReplicaRecord, epoch: u64, instance: &str) -> Result<(), AgentError> {
-        if record.activated_epoch == epoch && record.incarnation() == instance {
-            return Ok(());
-        }
-        Err(AgentError::Superseded(format!(
-            "replica '{}' has admitted epoch {} of engine '{}'; epoch {epoch} of '{instance}' may not take \
-             snapshots, prepare heads or record facts",
-            self.name,
-            record.activated_epoch,
-            record.incarnation()
-        )))
-    }
-
-    pub(super) fn known_record(&self) -> Result<&ReplicaRecord, AgentError> {
-        let record = self.record.as_ref().filter(|record| !record.deleted);
-        record.ok_or_else(|| AgentError::NotFound { kind: "replica", name: self.name.clone() })
-    }
-
-    /// The replica's data lvol.
-    pub(super) fn data_lvol(&self, record: &ReplicaRecord) -> Result<Uuid, AgentError> {
-        record.lvol.ok_or_else(|| AgentError::Unavailable(format!("replica '{}' has no lvol yet", self.name)))
     }
 }

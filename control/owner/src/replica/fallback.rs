@@ -21,24 +21,23 @@
 //!
 //! *Failures.* A temporary error fails the activation. If the lvstore rejects the snapshot, the rebuild runs without one.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use addax_api::facts::VolumeFacts;
-use addax_proto::engine_v1 as pb;
+use addax_facts::VolumeFacts;
 use mirror_core::Checkpoint;
 use mirror_core::format::{ReplicaState, Superblock};
 use serde::Deserialize;
 use serde_json::Value;
-use uuid::Uuid;
 
+use super::driver::{Claim, Disk, Driver, Lvol, Reason};
+use super::export;
 use super::heads::promoted_to;
-use super::owner::ReplicaOwner;
-use super::permit::read_superblock;
-use super::{DesiredHead, HeadRequest, Promotion, export};
-use crate::disk::{Claim, ReadyDisk};
+use super::lvols::read_superblock;
+use super::owner::Owner;
+use super::record::{Fallback, FallbackContents, ReplicaRecord, snapshot_lvol_name};
+use super::requests::{Activation, DesiredHead, HeadRequest};
+use super::state::WriteCount;
 use crate::error::AgentError;
-use crate::rpc::Lvol;
-use crate::state::{Fallback, FallbackContents, ReplicaRecord, snapshot_lvol_name};
 
 /// Bounds of the interval between checks. It grows with the age of the rebuild, and so with the data written.
 const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(100);
@@ -48,29 +47,17 @@ const FREE_BYTES_MIN: u64 = 64 << 20;
 /// Percentage of the disk that must stay free and unreserved, unless the whole snapshot is smaller.
 const HEADROOM_PERCENT: u64 = 10;
 
-/// The progress of the latest rebuild that this process has admitted.
-#[derive(Debug, Default)]
-pub(super) struct RebuildWatch {
-    began: Option<Instant>,
-    /// Bytes allocated to the head at the last check.
-    head_bytes: Option<u64>,
-    /// The writes that the head had received before a rebuild without a snapshot.
-    writes_before: Option<WriteCount>,
-}
-
-/// The number of commands that may have changed an lvol under one [`ReadyDisk::opening`].
+/// Whether a forced open can use the last consistent contents of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct WriteCount {
-    opening: Uuid,
-    lvol: Uuid,
-    commands: u64,
-}
-
-impl RebuildWatch {
-    pub(super) fn interval(&self) -> Duration {
-        self.began
-            .map_or(CHECK_INTERVAL_MAX, |began| (began.elapsed() / 8).clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX))
-    }
+pub enum FallbackState {
+    /// The replica has no unfinished rebuild.
+    Unneeded,
+    /// The contents are preserved.
+    Kept,
+    /// The replica has no fallback snapshot, and the rebuild may have written to its head.
+    Unknown,
+    /// The contents may have been overwritten.
+    Lost,
 }
 
 fn checkpoint_of(superblock: Option<&Superblock>) -> (u64, u64) {
@@ -98,22 +85,14 @@ fn restored_facts(preserved: Option<&Value>, latest: Option<&Value>) -> Option<B
     Some(Box::new(serde_json::json!(facts)))
 }
 
-fn allocated_bytes(disk: &ReadyDisk, lvols: &[Lvol], name: &str) -> u64 {
+fn allocated_bytes(disk: &impl Disk, lvols: &[Lvol], name: &str) -> u64 {
     let lvol = lvols.iter().find(|lvol| lvol.name == name);
-    lvol.map_or(0, |lvol| lvol.num_allocated_clusters.saturating_mul(disk.cluster_bytes))
+    lvol.map_or(0, |lvol| lvol.num_allocated_clusters.saturating_mul(disk.info().cluster_bytes))
 }
 
-impl ReplicaOwner {
-    pub(super) fn fallback(&self) -> Option<&Fallback> {
-        self.record.as_ref().filter(|record| !record.deleted)?.fallback.as_deref()
-    }
-
-    pub(super) fn is_inconsistent(&self) -> bool {
-        self.fallback().is_some_and(|fallback| fallback.contents == FallbackContents::Lost)
-    }
-
+impl<D: Driver> Owner<D> {
     fn is_forced_in(&self, lineage: &str) -> bool {
-        self.fallback().is_some_and(|fallback| fallback.forced_lineage.as_deref() == Some(lineage))
+        self.state.fallback().is_some_and(|fallback| fallback.forced_lineage.as_deref() == Some(lineage))
     }
 
     /// Fails if a forced open has chosen the fallback snapshot, but the head still has the partly rebuilt data.
@@ -129,57 +108,56 @@ impl ReplicaOwner {
     }
 
     /// Preserves or restores the contents as a validated activation requires.
-    pub(super) async fn settle_fallback(&mut self, promotion: &Promotion) -> Result<(), AgentError> {
-        let Some(head) = &promotion.head else { return Ok(()) };
-        if head.member && !self.is_forced_in(&promotion.lineage) {
+    pub(super) async fn settle_fallback(&mut self, activation: &Activation) -> Result<(), AgentError> {
+        let Some(head) = &activation.head else { return Ok(()) };
+        if head.member && !self.is_forced_in(&activation.lineage) {
             return Ok(());
         }
         let disk = self.require_disk()?;
-        export::drain_all(&disk.plane, &self.name).await?;
+        export::drain_all(&*disk, &self.name, self.driver.data_address()).await?;
         self.follow_superblock(&disk).await?;
         if head.member { self.restore_fallback().await } else { self.keep_fallback(&disk).await }
     }
 
-    /// See `PrepareFallback` in `engine.proto`.
-    pub(super) async fn prepare_fallback(
+    /// Returns the interval between checks of an unfinished rebuild.
+    pub(super) fn fallback_check_interval(&self) -> Duration {
+        let Some(began) = self.state.rebuild_watch.began else { return CHECK_INTERVAL_MAX };
+        (self.driver.now().saturating_sub(began) / 8).clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX)
+    }
+
+    /// Preserves the contents for the admitted engine's rebuild. With `restore`, chooses them for its forced open instead.
+    pub async fn prepare_fallback(
         &mut self,
-        request: &pb::PrepareFallbackRequest,
-    ) -> Result<pb::PrepareFallbackResponse, AgentError> {
+        epoch: u64,
+        instance: &str,
+        restore: bool,
+    ) -> Result<FallbackState, AgentError> {
         let disk = self.require_disk()?;
-        self.check_owner(self.known_record()?, request.epoch, &request.engine_incarnation)?;
+        self.check_owner(self.known_record()?, epoch, instance)?;
         self.follow_superblock(&disk).await?;
-        if !request.restore {
+        if !restore {
             self.keep_fallback(&disk).await?;
         }
         // A forced open has drained all earlier engines, so the counters are final.
         let is_unchanged = self.is_unchanged_in_place(&disk).await?;
-        let state = match self.fallback().map(|fallback| fallback.contents) {
-            None => pb::FallbackState::Unneeded,
-            Some(FallbackContents::Snapshot(_) | FallbackContents::Restored) => pb::FallbackState::Kept,
-            Some(FallbackContents::InPlace) if is_unchanged => pb::FallbackState::Kept,
-            Some(FallbackContents::InPlace) => pb::FallbackState::Unspecified,
-            Some(FallbackContents::Lost) => pb::FallbackState::Lost,
+        let state = match self.state.fallback().map(|fallback| fallback.contents) {
+            None => FallbackState::Unneeded,
+            Some(FallbackContents::Snapshot(_) | FallbackContents::Restored) => FallbackState::Kept,
+            Some(FallbackContents::InPlace) if is_unchanged => FallbackState::Kept,
+            Some(FallbackContents::InPlace) => FallbackState::Unknown,
+            Some(FallbackContents::Lost) => FallbackState::Lost,
         };
         let mut record = self.known_record()?.clone();
-        if request.restore
-            && let Some(fallback) = &mut record.fallback
-        {
-            fallback.forced_lineage = record.lineage.clone().filter(|_| state != pb::FallbackState::Unspecified);
+        if restore && let Some(fallback) = &mut record.fallback {
+            fallback.forced_lineage = record.lineage.clone().filter(|_| state != FallbackState::Unknown);
             self.save(record).await?;
         }
-        let fallback = self.fallback();
-        Ok(pb::PrepareFallbackResponse {
-            state: state.into(),
-            head: fallback.and_then(|fallback| fallback.head.clone()).unwrap_or_default(),
-            head_parent: fallback.and_then(|fallback| fallback.head_parent.clone()).unwrap_or_default(),
-            facts: fallback.and_then(|fallback| fallback.facts.as_deref()).map(ToString::to_string).unwrap_or_default(),
-            tree_version: fallback.and_then(|fallback| fallback.tree_version),
-        })
+        Ok(state)
     }
 
-    async fn keep_fallback(&mut self, disk: &ReadyDisk) -> Result<(), AgentError> {
-        self.rebuild_watch.began = Some(Instant::now());
-        match self.fallback().map(|fallback| fallback.contents) {
+    async fn keep_fallback(&mut self, disk: &D::Disk) -> Result<(), AgentError> {
+        self.state.rebuild_watch.began = Some(self.driver.now());
+        match self.state.fallback().map(|fallback| fallback.contents) {
             None => {}
             Some(FallbackContents::Restored) => {
                 return Err(AgentError::Forbidden(format!(
@@ -193,7 +171,7 @@ impl ReplicaOwner {
         let is_consistent = !self.known_record()?.is_fresh() && !is_rebuilding(superblock.as_ref());
         let contents = if is_consistent { self.take_fallback_snapshot(disk).await? } else { FallbackContents::Lost };
         if contents == FallbackContents::InPlace {
-            self.rebuild_watch.writes_before = Some(self.write_count(disk).await?);
+            self.state.rebuild_watch.writes_before = Some(self.write_count(disk).await?);
         }
         let mut record = self.known_record()?.clone();
         record.fallback = Some(Box::new(Fallback {
@@ -208,39 +186,38 @@ impl ReplicaOwner {
         }));
         self.save(record).await?;
         tracing::info!(replica = %self.name, fallback = ?contents, "prepared for a rebuild");
-        self.rebuild_watch.head_bytes = Some(0);
+        self.state.rebuild_watch.head_bytes = Some(0);
         self.refresh_snapshots().await;
         Ok(())
     }
 
-    async fn write_count(&self, disk: &ReadyDisk) -> Result<WriteCount, AgentError> {
+    async fn write_count(&self, disk: &D::Disk) -> Result<WriteCount, AgentError> {
         let lvol = self.data_lvol(self.known_record()?)?;
-        let commands = disk.plane.client.bdev_write_count(&lvol.to_string()).await?;
-        Ok(WriteCount { opening: disk.opening, lvol, commands })
+        let commands = disk.write_count(&lvol).await?;
+        Ok(WriteCount { opening: disk.info().opening, lvol, commands })
     }
 
     /// Whether the replica has no fallback snapshot, and its head is known to have completed no write of the rebuild.
-    async fn is_unchanged_in_place(&self, disk: &ReadyDisk) -> Result<bool, AgentError> {
-        let is_in_place = self.fallback().is_some_and(|fallback| fallback.contents == FallbackContents::InPlace);
-        Ok(is_in_place && self.rebuild_watch.writes_before == Some(self.write_count(disk).await?))
+    async fn is_unchanged_in_place(&self, disk: &D::Disk) -> Result<bool, AgentError> {
+        let is_in_place = self.state.fallback().is_some_and(|fallback| fallback.contents == FallbackContents::InPlace);
+        Ok(is_in_place && self.state.rebuild_watch.writes_before == Some(self.write_count(disk).await?))
     }
 
-    async fn take_fallback_snapshot(&mut self, disk: &ReadyDisk) -> Result<FallbackContents, AgentError> {
-        let client = &disk.plane.client;
+    async fn take_fallback_snapshot(&mut self, disk: &D::Disk) -> Result<FallbackContents, AgentError> {
         let mut record = self.known_record()?.clone();
         let head = self.data_lvol(&record)?.to_string();
-        let lvols = client.lvols_of(&disk.store).await?;
-        let (free, _) = self.free_and_total_bytes(disk).await?;
+        let lvols = disk.lvols().await?;
+        let (free, _) = self.driver.free_and_total_bytes(disk).await?;
         if free < allocated_bytes(disk, &lvols, record.data_name()).min(FREE_BYTES_MIN) {
             return Ok(FallbackContents::InPlace);
         }
         // The snapshot is retained first, so that it is deleted if the agent crashes or the call completes late.
-        let snapshot = Uuid::new_v4();
+        let snapshot = self.driver.new_uuid();
         record.retained.insert(snapshot);
         self.save(record).await?;
-        match client.bdev_lvol_snapshot(&head, &snapshot_lvol_name(&self.name, &snapshot)).await {
+        match disk.snapshot_lvol(&head, &snapshot_lvol_name(&self.name, &snapshot)).await {
             Ok(_) => Ok(FallbackContents::Snapshot(snapshot)),
-            Err(error) if error.code().is_none() || error.is_busy() => Err(error.into()),
+            Err(error) if matches!(error.reason, Reason::Unknown | Reason::Busy) => Err(error.into()),
             Err(error) => {
                 tracing::warn!(replica = %self.name, %error, "rebuilding without a fallback snapshot");
                 Ok(FallbackContents::InPlace)
@@ -250,7 +227,7 @@ impl ReplicaOwner {
 
     /// Returns the replica to the state that a forced open has chosen. Can resume an interrupted attempt.
     async fn restore_fallback(&mut self) -> Result<(), AgentError> {
-        let Some(fallback) = self.fallback().cloned() else { return Ok(()) };
+        let Some(fallback) = self.state.fallback().cloned() else { return Ok(()) };
         let mut record = self.known_record()?.clone();
         let snapshot = record.fallback_snapshot();
         if let Some(snapshot) = snapshot {
@@ -300,10 +277,11 @@ impl ReplicaOwner {
         let disk = self.require_disk()?;
         self.follow_superblock(&disk).await?;
         let Some(snapshot) = self.known_record()?.fallback_snapshot() else { return Ok(()) };
-        let lvols = disk.plane.client.lvols_of(&disk.store).await?;
-        let head_bytes = allocated_bytes(&disk, &lvols, self.known_record()?.data_name());
-        let snapshot_bytes = allocated_bytes(&disk, &lvols, &snapshot_lvol_name(&self.name, &snapshot));
-        let has_grown = self.rebuild_watch.head_bytes.replace(head_bytes).is_some_and(|before| before < head_bytes);
+        let lvols = disk.lvols().await?;
+        let head_bytes = allocated_bytes(&*disk, &lvols, self.known_record()?.data_name());
+        let snapshot_bytes = allocated_bytes(&*disk, &lvols, &snapshot_lvol_name(&self.name, &snapshot));
+        let has_grown =
+            self.state.rebuild_watch.head_bytes.replace(head_bytes).is_some_and(|before| before < head_bytes);
         if has_grown && snapshot_bytes > 0 && !self.has_headroom(&disk, snapshot_bytes).await? {
             tracing::warn!(replica = %self.name, disk = %self.disk, "deleting the fallback snapshot, because the disk is low on space");
             self.set_fallback_contents(Some(FallbackContents::Lost)).await?;
@@ -311,37 +289,26 @@ impl ReplicaOwner {
         Ok(())
     }
 
-    async fn has_headroom(&self, disk: &ReadyDisk, snapshot_bytes: u64) -> Result<bool, AgentError> {
-        let (free, total) = self.free_and_total_bytes(disk).await?;
+    async fn has_headroom(&self, disk: &D::Disk, snapshot_bytes: u64) -> Result<bool, AgentError> {
+        let (free, total) = self.driver.free_and_total_bytes(disk).await?;
         let needed = snapshot_bytes.min(total / 100 * HEADROOM_PERCENT);
-        let unreserved = match self.ledger().admit(disk, Claim::Copy(needed)).await {
-            Ok(grant) => grant.bytes(),
+        let unreserved = match self.driver.admit(disk, Claim::Copy(needed)).await {
+            Ok(grant) => D::granted_bytes(&grant),
             Err(AgentError::NoSpace(_)) => 0,
             Err(error) => return Err(error),
         };
         Ok(free.min(unreserved) >= needed)
     }
 
-    /// Measures the lvstore. The file system under a disk file limits both values.
-    async fn free_and_total_bytes(&self, disk: &ReadyDisk) -> Result<(u64, u64), AgentError> {
-        let stores = disk.plane.client.bdev_lvol_get_lvstores().await?;
-        let store = stores.iter().find(|store| store.uuid == disk.store);
-        let store = store.ok_or_else(|| AgentError::Unavailable(format!("disk '{}' was closed", self.disk)))?;
-        let free = store.free_clusters.saturating_mul(disk.cluster_bytes);
-        let total = store.total_data_clusters.saturating_mul(disk.cluster_bytes);
-        let file_system = self.disk_usage.borrow().file_system;
-        Ok(file_system.map_or((free, total), |limit| (free.min(limit.available), total.min(limit.size))))
-    }
-
-    async fn follow_superblock(&mut self, disk: &ReadyDisk) -> Result<(), AgentError> {
-        let Some(fallback) = self.fallback() else { return Ok(()) };
+    async fn follow_superblock(&mut self, disk: &D::Disk) -> Result<(), AgentError> {
+        let Some(fallback) = self.state.fallback() else { return Ok(()) };
         let superblock = read_superblock(disk, self.known_record()?).await?;
         let next = next_contents(fallback, superblock.as_ref(), self.is_unchanged_in_place(disk).await?);
         if next == Some(fallback.contents) { Ok(()) } else { self.set_fallback_contents(next).await }
     }
 
     async fn set_fallback_contents(&mut self, contents: Option<FallbackContents>) -> Result<(), AgentError> {
-        let changed = self.fallback().cloned().zip(contents);
+        let changed = self.state.fallback().cloned().zip(contents);
         let fallback = changed.map(|(fallback, contents)| Box::new(Fallback { contents, ..fallback }));
         let record = self.known_record()?.clone();
         let snapshot = record.fallback_snapshot();
@@ -351,12 +318,12 @@ impl ReplicaOwner {
             && let Ok(disk) = self.require_disk()
         {
             let lvol = disk.lvol_alias(&snapshot_lvol_name(&self.name, &snapshot));
-            if let Err(error) = disk.plane.client.addax_lvol_abandon(&lvol).await {
+            if let Err(error) = disk.abandon(&lvol).await {
                 tracing::warn!(replica = %self.name, %error, "the merge of the fallback snapshot will copy whole clusters");
             }
         }
         self.free_retained().await;
-        self.tell();
+        self.publish();
         Ok(())
     }
 }

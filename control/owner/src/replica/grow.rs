@@ -11,31 +11,32 @@
 //! *Failures.* [`AgentError`]. The replica keeps serving at its old size, and lvols that were already resized stay so.
 //! While the disk is unavailable, nothing is done; the caller sees the current size and retries.
 
-use super::owner::ReplicaOwner;
-use crate::disk::Claim;
+use super::driver::{Claim, Driver};
+use super::lvols::fit;
+use super::owner::Owner;
+use super::record::{MetaArea, ReplicaRecord};
 use crate::error::AgentError;
-use crate::state::{MetaArea, ReplicaRecord};
 
-impl ReplicaOwner {
+impl<D: Driver> Owner<D> {
     pub(super) async fn grow(&mut self, size: u64) -> Result<(), AgentError> {
         let record = self.known_record()?.clone();
-        if size <= record.size || self.opening().is_none() {
+        if size <= record.size || self.state.opening().is_none() {
             return Ok(());
         }
         let disk = self.require_disk()?;
         let served = self.data_lvol(&record)?;
-        let _reserved = self.ledger().admit(&disk, Claim::Size(&self.name, size)).await?;
+        let _reserved = self.driver.admit(&disk, Claim::Size(&self.name, size)).await?;
         if let Some(meta) = record.meta_lvol() {
             let bytes = MetaArea::bytes_for(size).map_err(|error| AgentError::Internal(error.to_string()))?;
-            self.fit(&disk, meta, bytes).await?;
+            fit(&*disk, meta, bytes).await?;
         }
         for lvol in record.heads.iter().filter_map(|head| head.lvol).chain([served]) {
-            self.fit(&disk, lvol, size).await?;
+            fit(&*disk, lvol, size).await?;
         }
         tracing::info!(replica = %self.name, from = record.size, to = size, "larger");
         self.save(ReplicaRecord { size, ..record }).await?;
-        self.measure_disk();
-        self.tell();
+        self.driver.measure_disk();
+        self.publish();
         Ok(())
     }
 }
