@@ -48,6 +48,7 @@ pub mod conversion;
 pub mod description;
 pub mod engine;
 pub mod engine_image;
+pub mod event;
 pub mod facts;
 pub mod history;
 pub mod instance_manager;

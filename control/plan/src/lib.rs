@@ -24,7 +24,6 @@ mod chain;
 pub mod description;
 pub mod engine;
 mod engine_image;
-pub mod event_recorder;
 pub mod failover;
 pub mod health;
 pub mod image;

@@ -1,4 +1,4 @@
-//! Writes Events (`events.k8s.io/v1`) as [`addax_plan::event_recorder`] decides: it creates a new Event or updates the
+//! Writes Events (`events.k8s.io/v1`) as [`crate::event_recorder`] decides: it creates a new Event or updates the
 //! count of a repeated one.
 //!
 //! *Failures.* An event that cannot be written is logged and dropped. It never fails a reconcile.
@@ -7,8 +7,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use addax_api::NAMESPACE;
-use addax_plan::event_recorder::{EventDecision, EventKey, EventRecorder};
-use addax_plan::model::action::Severity;
+use addax_api::event::Severity;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::api::events::v1::Event;
@@ -17,6 +16,8 @@ use kube::api::{ObjectMeta, Patch, PatchParams, PostParams};
 use kube::{Api, Client};
 use serde_json::json;
 use tokio::time::timeout;
+
+use crate::event_recorder::{EventDecision, EventKey, EventRecorder};
 
 /// Maximum length of an event's message in bytes, as limited by the API.
 pub const NOTE_MAX: usize = 1024;

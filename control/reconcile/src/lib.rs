@@ -17,6 +17,7 @@
 
 mod api;
 mod cache;
+pub mod event_recorder;
 pub mod events;
 pub mod metrics;
 pub mod queue;

@@ -14,6 +14,7 @@
 
 use addax_api::ResourceExt;
 use addax_api::access::AccessPolicy;
+pub use addax_api::event::Severity;
 use addax_api::recovery::RecoveryAction;
 use addax_api::replica::ReplicaSource;
 use addax_api::{
@@ -245,15 +246,6 @@ pub enum Action {
     },
     /// Reconcile again at this time at the latest. If a plan has several, the earliest applies.
     RequeueAt(Timestamp),
-}
-
-/// Type of a Kubernetes event.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Severity {
-    /// Normal operation.
-    Normal,
-    /// A problem that may need an operator's attention.
-    Warning,
 }
 
 /// A call to a node's agent. All calls are idempotent. Sizes are in bytes.

@@ -13,9 +13,8 @@
 
 use std::collections::BTreeMap;
 
+use addax_api::event::Severity;
 use jiff::Timestamp;
-
-use crate::model::action::Severity;
 
 /// Idle time in seconds after which an identical event starts a new series.
 pub const SERIES_SECONDS: i64 = 360;
@@ -153,40 +152,43 @@ fn seconds(from: Timestamp, to: Timestamp) -> i64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::builders::at;
     use proptest::prelude::*;
 
-    fn words(uid: &str, message: &str) -> EventKey {
+    fn at(seconds: i64) -> Timestamp {
+        Timestamp::from_second(seconds).unwrap()
+    }
+
+    fn key(uid: &str, message: &str) -> EventKey {
         EventKey::new(uid, Severity::Warning, "Degraded", message)
     }
 
     #[test]
     fn repeated_events_are_counted_and_start_a_new_series_when_idle() {
-        let mut teller = EventRecorder::default();
-        let again = words("v", "2 of 3");
-        assert_eq!(teller.record(&again, "a", at(0)), EventDecision::New { dropped: 0 });
-        assert_eq!(teller.record(&again, "b", at(1)), EventDecision::Silent);
-        assert_eq!(teller.record(&again, "c", at(11)), EventDecision::Again { name: "a".to_owned(), count: 3 });
-        assert_eq!(teller.record(&again, "d", at(12 + SERIES_SECONDS)), EventDecision::New { dropped: 0 });
-        teller.lost(&again);
-        assert_eq!(teller.record(&again, "e", at(13 + SERIES_SECONDS)), EventDecision::New { dropped: 0 });
+        let mut recorder = EventRecorder::default();
+        let again = key("v", "2 of 3");
+        assert_eq!(recorder.record(&again, "a", at(0)), EventDecision::New { dropped: 0 });
+        assert_eq!(recorder.record(&again, "b", at(1)), EventDecision::Silent);
+        assert_eq!(recorder.record(&again, "c", at(11)), EventDecision::Again { name: "a".to_owned(), count: 3 });
+        assert_eq!(recorder.record(&again, "d", at(12 + SERIES_SECONDS)), EventDecision::New { dropped: 0 });
+        recorder.lost(&again);
+        assert_eq!(recorder.record(&again, "e", at(13 + SERIES_SECONDS)), EventDecision::New { dropped: 0 });
     }
 
     proptest! {
         /// An object never exceeds its rate limit or suppresses the events of others, and memory use is bounded.
         #[test]
         fn no_object_crowds_out_the_others(steps in prop::collection::vec((0..3_i64, 0..400_u32), 1..600)) {
-            let mut teller = EventRecorder::default();
+            let mut recorder = EventRecorder::default();
             let mut second = 0;
             let mut written = 0;
             for (pause, message) in steps {
                 second += pause;
-                let telling = teller.record(&words("noisy", &message.to_string()), "n", at(second));
-                written += i64::from(matches!(telling, EventDecision::New { .. }));
+                let decision = recorder.record(&key("noisy", &message.to_string()), "n", at(second));
+                written += i64::from(matches!(decision, EventDecision::New { .. }));
                 prop_assert!(written <= i64::from(BURST) + second / REFILL_SECONDS + 1, "{} in {} s", written, second);
-                prop_assert!(teller.series.len() <= SERIES_MAX);
+                prop_assert!(recorder.series.len() <= SERIES_MAX);
             }
-            prop_assert_eq!(teller.record(&words("quiet", "x"), "n", at(second)), EventDecision::New { dropped: 0 });
+            prop_assert_eq!(recorder.record(&key("quiet", "x"), "n", at(second)), EventDecision::New { dropped: 0 });
         }
     }
 }
