@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use addax_engine::keyring::HostKeys;
 use addax_engine::nvme::ControllerParams;
+use addax_engine::transport::keys::HostKeys;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use uuid::Uuid;
 

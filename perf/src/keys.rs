@@ -7,8 +7,8 @@ use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use addax_engine::keyring::{HostKeys, KeyNames};
 use addax_engine::nvme::HostError;
+use addax_engine::transport::keys::{HostKeys, KeyNames};
 use clap::Args;
 use nvme_auth::psk::Psk;
 use nvme_auth::{Algorithms, Concatenation, Secret, Terms};

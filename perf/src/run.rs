@@ -12,11 +12,11 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
 use addax_engine::app::{App, Options};
-use addax_engine::keyring::HostKeys;
 use addax_engine::nvme::NamespaceInfo;
 use addax_engine::reactor::CoreId;
 use addax_engine::reactor::net::KernelNet;
 use addax_engine::start::{self, StartConfig};
+use addax_engine::transport::keys::HostKeys;
 use addax_hugepages::{BufPool, ClassConfig, Hugepages, MapPolicy, PoolConfig};
 use nix::sys::signal::{SigSet, Signal};
 use uuid::Uuid;

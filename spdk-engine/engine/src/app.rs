@@ -10,11 +10,11 @@ use std::sync::Arc;
 
 use uuid::Uuid;
 
-use crate::bdev::mirror::device::limit::RebuildLimit;
 use crate::bdev::registry::Registry;
 use crate::events::EventRing;
 use crate::reactor::Core;
 use crate::reactor::net::Net;
+use crate::rebuild_limit::RebuildLimit;
 
 /// Startup phase, corresponding to SPDK's two RPC states.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -26,13 +26,16 @@ pub mod keyring;
 pub mod listener;
 mod liveness;
 mod log_escape;
+mod log_limit;
 pub mod nvme;
 pub mod nvmf;
 pub mod process;
 pub mod reactor;
+pub mod rebuild_limit;
 pub mod rpc;
 pub mod start;
 #[cfg(test)]
 pub mod testing;
+pub mod transport;
 
 pub use engine_rpc::cpus;

@@ -16,11 +16,11 @@ use nix::sys::stat::{Mode, umask};
 use tracing_subscriber::reload;
 
 use crate::app::{App, Options, Phase};
-use crate::bdev::mirror::device::limit::RebuildLimit;
 use crate::bdev::{mirror, nvme};
 use crate::cpus::{Cpus, REACTOR_MEMORY_MIB, parse_cpus};
 use crate::frontend::{nbd, ublk};
 use crate::log_escape::Escaped;
+use crate::rebuild_limit::RebuildLimit;
 use crate::rpc::config::Config;
 use crate::rpc::framework::{InitGate, LOG_FLAGS, LOG_LEVELS, Logging, matching_log_flags};
 use crate::rpc::server::Server;

@@ -10,14 +10,8 @@
 //! *Failures.* None. A mirror whose rebuild is stalled keeps its share.
 
 use std::cell::Cell;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-
-use mirror_core::Input;
-
-use super::Device;
-use crate::reactor::Core;
 
 /// The process-wide rebuild rate limit. See the module documentation.
 #[derive(Debug, Default)]
@@ -66,18 +60,20 @@ impl RebuildLimit {
 
 /// One mirror's share of the limit.
 #[derive(Debug)]
-pub(super) struct Share {
+pub struct Share {
     limit: Arc<RebuildLimit>,
     counted: Cell<bool>,
     requested: Cell<u64>,
 }
 
 impl Share {
-    pub(super) fn new(limit: Arc<RebuildLimit>) -> Self {
+    /// Creates a share that does not count as rebuilding yet.
+    pub fn new(limit: Arc<RebuildLimit>) -> Self {
         Self { limit, counted: Cell::new(false), requested: Cell::new(0) }
     }
 
-    pub(super) fn set_rebuilding(&self, rebuilds: bool) {
+    /// Sets whether the mirror counts toward the division of the limit.
+    pub fn set_rebuilding(&self, rebuilds: bool) {
         match (self.counted.replace(rebuilds), rebuilds) {
             (false, true) => self.limit.rebuilding.fetch_add(1, Ordering::Relaxed),
             (true, false) => self.limit.rebuilding.fetch_sub(1, Ordering::Relaxed),
@@ -86,7 +82,7 @@ impl Share {
     }
 
     /// Returns the share if it has changed since it was last passed to the state machine.
-    fn changed_share(&self) -> Option<u64> {
+    pub fn changed_share(&self) -> Option<u64> {
         let part = self.limit.part();
         (self.requested.replace(part) != part).then_some(part)
     }
@@ -95,23 +91,6 @@ impl Share {
 impl Drop for Share {
     fn drop(&mut self) {
         self.set_rebuilding(false);
-    }
-}
-
-impl Device {
-    /// Updates the share for each copy window, because other rebuilds may have started or ended since the previous one.
-    pub(super) fn update_share(self: &Rc<Self>, core: &Core) {
-        if let Some(bytes_per_s) = self.share.changed_share() {
-            let device = Rc::clone(self);
-            core.defer(move |core| device.input(core, Input::CopyLimit { bytes_per_s }));
-        }
-    }
-
-    /// Updates whether this mirror counts as rebuilding. Called when a rebuild or a scrub starts or ends.
-    pub(super) fn count_rebuilds(&self) {
-        let rebuilds = self.legs.borrow().values().any(|leg| leg.state == engine_rpc::LegState::Rebuilding);
-        let rebuilds = rebuilds || self.machine.borrow().is_scrubbing();
-        self.share.set_rebuilding(rebuilds);
     }
 }
 

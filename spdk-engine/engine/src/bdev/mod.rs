@@ -47,6 +47,8 @@ use nvme_wire::Status;
 use serde_json::Value;
 use uuid::Uuid;
 
+use crate::reactor::completion::Completable;
+pub use crate::reactor::completion::{CommandId, IoSink, IoStatus};
 pub use crate::reactor::disk::Bufs;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::reactor::{Core, CoreId};
@@ -88,9 +90,6 @@ pub(crate) fn gather(core: &Core, bufs: &Bufs) -> BufSlice {
 pub fn can_spare(pool: &BufPool, bytes: usize) -> bool {
     pool.free(bytes) > pool.count(bytes) / 2
 }
-
-/// Completion status of an I/O, as an NVMe status.
-pub type IoStatus = Status;
 
 /// I/O operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -139,28 +138,6 @@ impl TableCommand {
         size_of::<u64>() * if self == Self::Take { TABLE_WORDS } else { SEAL_WORDS }
     }
 }
-
-/// Receiver of I/O completions.
-pub trait IoSink {
-    /// Called once per I/O, from the core's loop.
-    fn io_done(self: Rc<Self>, core: &Core, tag: u64, status: IoStatus);
-    /// Offers the data of an entire read by reference, to avoid copying it into the read's buffers. Returns false if
-    /// the data must be copied. Lent data is immutable. [`Self::io_done`] is called in either case.
-    fn lend(&self, _tag: u64, _data: &BufSlice) -> bool {
-        false
-    }
-    /// Like [`Self::lend`], but the buffer replaces those of the read, and its new owner may overwrite it.
-    fn exchange(&self, _tag: u64, _data: &BufSlice) -> bool {
-        false
-    }
-    /// Returns the command that an I/O belongs to, if the submitter may abort it with [`Chan::withdraw`].
-    fn command(&self, _tag: u64) -> Option<CommandId> {
-        None
-    }
-}
-
-/// Identifies a frontend command by its queue and its slot in that queue.
-pub type CommandId = (u64, u16);
 
 /// Selects the I/O to abort and the status to complete it with.
 #[derive(Debug, Clone, Copy)]
@@ -318,9 +295,11 @@ impl Io {
             self.bufs.iter().for_each(|buf| buf.copy_from_memory(&rest.split_to(buf.len()), 0));
         }
     }
+}
 
-    /// Records the I/O's statistics and returns the sink and tag to notify. Called by the core's loop.
-    pub(crate) fn finish(self, now: Nanos, status: IoStatus) -> (Rc<dyn IoSink>, u64) {
+impl Completable for Io {
+    #[inline]
+    fn finish(self, now: Nanos, status: IoStatus) -> (Rc<dyn IoSink>, u64) {
         if let Some(IoAccounting { stats, start, block_size }) = &self.accounting {
             stats.0.record_io(self.op, self.blocks * u64::from(*block_size), now.saturating_sub(*start), status);
         }

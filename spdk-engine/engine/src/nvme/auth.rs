@@ -12,10 +12,10 @@ use smallvec::smallvec;
 
 use super::admin::Admin;
 use super::{Command, ControllerParams, Data, HostError};
-use crate::keyring::tls_key;
 use crate::reactor::net::Stream;
 use crate::reactor::socket::Socket;
 use crate::reactor::{Core, tls, worker};
+use crate::transport::keys::tls_key;
 
 /// Performs the TLS handshake on a new socket if there is a PSK, and otherwise returns the socket unchanged.
 pub(super) async fn secure(

@@ -35,7 +35,6 @@ use super::identify::NamespaceInfo;
 use super::qpair::{ADMIN_IN_CAPSULE_BYTES, Command, Params};
 use super::slots::MAX_SLOTS;
 use super::{HostError, Loss};
-use crate::keyring::HostKeys;
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::reactor::net::{Net, Stream};

@@ -3,7 +3,7 @@
 use addax_hugepages::BufSlice;
 use nvme_wire::pdu::DataDigest;
 
-use crate::reactor::disk::Bufs;
+use crate::reactor::disk::{Bufs, each_part};
 
 /// Data of a command and its direction.
 #[derive(Debug, Default)]
@@ -76,24 +76,5 @@ impl Data {
             part.copy_from(now, 0);
             rest = later;
         });
-    }
-}
-
-/// The parts of `bufs` that make up `len` bytes from `offset`.
-pub fn each_part(bufs: &[BufSlice], offset: usize, len: usize, mut visit: impl FnMut(BufSlice)) {
-    let mut skip = offset;
-    let mut left = len;
-    for buf in bufs {
-        if left == 0 {
-            return;
-        }
-        if skip >= buf.len() {
-            skip -= buf.len();
-            continue;
-        }
-        let count = left.min(buf.len() - skip);
-        visit(buf.slice(skip..skip + count));
-        skip = 0;
-        left -= count;
     }
 }

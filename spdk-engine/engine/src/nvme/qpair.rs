@@ -20,8 +20,9 @@ use nvme_wire::{Cqe, Decoded, Layout, Link, Pdu, Role, Sgl, Sqe, Status, TermErr
 
 use super::data::Data;
 use super::slots::{Busy, Slots};
-use crate::nvmf::session::{Input, Output};
 use crate::reactor::driver::Nanos;
+use crate::transport::rx::Input;
+use crate::transport::tx::Output;
 
 /// Minimum remaining payload size for receiving directly into the command's buffers.
 const DIRECT_BYTES_MIN: u32 = 4096;

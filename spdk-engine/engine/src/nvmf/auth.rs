@@ -20,12 +20,12 @@ use nvme_wire::fabrics::{AuthTransfer, FabricsCommand, fctype};
 use nvme_wire::{Sqe, Status};
 
 use super::conn::Conn;
-use super::log_limit::LogLimit;
-use crate::keyring::HostKeys;
+use crate::log_limit::LogLimit;
 use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use crate::reactor::fair::{self, Class};
 use crate::reactor::net::Source;
 use crate::reactor::{Core, worker};
+use crate::transport::keys::HostKeys;
 
 /// Time limit for a queue to authenticate after its Connect.
 pub const AUTH_TIMEOUT_NS: Nanos = 60 * NANOS_PER_S;

@@ -18,8 +18,8 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::rc::Rc;
 
-use super::log_limit::LogLimit;
 use super::session::{Completion, Fault, Reason, Session, Target};
+use crate::log_limit::LogLimit;
 use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use crate::reactor::net::Stream;
 use crate::reactor::{Core, OnReady, Polled, WatchId};

@@ -36,12 +36,12 @@ use super::secure::{self, Channel, Opened};
 use super::session::{Completion, Session};
 use super::subsystem::Subsystem;
 use super::target::Target;
-use crate::keyring::HostKeys;
 use crate::listener::{HANDSHAKE_NS, Pool, Ticket};
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::reactor::net::{Source, Stream};
 use crate::reactor::socket::Socket;
+use crate::transport::keys::HostKeys;
 
 /// Time limit for a Connect to wait for in-flight commands on the host's older connections.
 const SETTLE_NS: Nanos = 8_000 * NANOS_PER_MS;

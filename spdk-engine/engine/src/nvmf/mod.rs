@@ -45,7 +45,6 @@ pub(crate) mod hash;
 pub mod identify;
 pub mod io;
 pub mod limits;
-pub mod log_limit;
 pub mod logs;
 pub mod options;
 pub mod outdated;

@@ -33,11 +33,11 @@ use super::sequences::VerifyLimiter;
 use super::session::{Abort, Completion, Session};
 use crate::bdev::registry::Entry;
 use crate::bdev::{Chan, CommandId, IoSink, IoStatus, Withdrawal, withdrawing_gated};
-use crate::keyring::HostKeys;
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::reactor::net::Stream;
 use crate::reactor::wait::Waiters;
+use crate::transport::keys::HostKeys;
 
 /// Grace period for in-flight commands to complete when the target closes a queue. The socket is closed afterwards in
 /// any case.

@@ -24,10 +24,10 @@ use super::auth::ChannelMode;
 use super::connect::hides_existence;
 use super::subsystem::Subsystem;
 use super::target::Target;
-use crate::keyring::tls_key;
 use crate::reactor::net::Stream;
 use crate::reactor::socket::Socket;
 use crate::reactor::tls;
+use crate::transport::keys::tls_key;
 
 /// The identity that a connection has authenticated with TLS, if any.
 #[derive(Debug, Default, PartialEq, Eq)]

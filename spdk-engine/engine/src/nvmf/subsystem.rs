@@ -31,10 +31,10 @@ use super::poll_group::{self, NamespaceUse};
 use crate::bdev::placeholder::is_placeholder;
 use crate::bdev::registry::{Access, BdevEvent, Desc, Registry};
 use crate::bdev::{Bdev, BdevError, BdevInfo};
-use crate::keyring::HostKeys;
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::reactor::wait::Waiters;
+use crate::transport::keys::HostKeys;
 
 /// The claim name for the devices of namespaces.
 pub const CLAIM: &str = "NVMe-oF Target";

@@ -25,6 +25,25 @@ use super::worker::Worker;
 /// Buffers of one I/O, in order.
 pub type Bufs = SmallVec<[BufSlice; 2]>;
 
+/// Visits the parts of `bufs` that make up `len` bytes from `offset`.
+pub fn each_part(bufs: &[BufSlice], offset: usize, len: usize, mut visit: impl FnMut(BufSlice)) {
+    let mut skip = offset;
+    let mut left = len;
+    for buf in bufs {
+        if left == 0 {
+            return;
+        }
+        if skip >= buf.len() {
+            skip -= buf.len();
+            continue;
+        }
+        let count = left.min(buf.len() - skip);
+        visit(buf.slice(skip..skip + count));
+        skip = 0;
+        left -= count;
+    }
+}
+
 /// An open file or block device.
 #[derive(Debug)]
 pub struct DiskFile {

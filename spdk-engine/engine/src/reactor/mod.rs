@@ -19,6 +19,7 @@
 //!
 //! *Failures.* A panic on any core ends the process, because a partly working data plane is worse than a restart.
 
+pub mod completion;
 mod contention;
 mod cpu_yield;
 pub mod descriptors;
@@ -51,7 +52,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use addax_hugepages::BufPool;
 use slab::Slab;
 
-use crate::bdev::{Io, IoSink, IoStatus};
+use completion::{Completable, IoSink, IoStatus};
 use contention::{Contention, WaitTime};
 use cpu_yield::YieldTimer;
 use disk::DiskOp;
@@ -386,7 +387,7 @@ impl Core {
     }
 
     /// Completes an I/O. Its submitter is notified from the loop.
-    pub fn complete(&self, io: Io, status: IoStatus) {
+    pub fn complete(&self, io: impl Completable, status: IoStatus) {
         let (sink, tag) = io.finish(self.now(), status);
         self.0.done.borrow_mut().push_back(Done { sink, tag, status });
     }

@@ -1,8 +1,10 @@
 //! Methods about block devices in general: list, statistics, and the options.
 
+use std::cell::RefCell;
 use std::sync::Arc;
 
 use engine_rpc::bdev::{BdevLatencies, Histogram, Latencies};
+use futures::future::LocalBoxFuture;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -89,16 +91,34 @@ struct GetBdevs {
     timeout: u64,
 }
 
+/// Updates the cached description of one bdev, or of all bdevs of a module.
+pub type Refresher = for<'a> fn(&'a App, Option<&'a Entry>) -> LocalBoxFuture<'a, ()>;
+
+#[derive(Default)]
+struct Refreshers(RefCell<Vec<Refresher>>);
+
+/// Makes `bdev_get_bdevs` call `refresher` before it describes bdevs.
+pub fn add_refresher(app: &App, refresher: Refresher) {
+    app.module(Refreshers::default).0.borrow_mut().push(refresher);
+}
+
+async fn refresh(app: &App, entry: Option<&Entry>) {
+    let refreshers = app.module(Refreshers::default).0.borrow().clone();
+    for refresher in refreshers {
+        refresher(app, entry).await;
+    }
+}
+
 async fn get_bdevs(app: &App, params: Option<Value>) -> RpcResult {
     let request: GetBdevs = params::decode(params, params::decode_failed)?;
     let Some(name) = request.name else {
-        crate::bdev::lvol::refresh(app, None).await;
+        refresh(app, None).await;
         return Ok(Value::Array(app.registry().list().iter().map(|e| bdev_object(app, e)).collect()));
     };
     let deadline = app.core().now().saturating_add(request.timeout.saturating_mul(NANOS_PER_MS));
     loop {
         if let Some(entry) = app.registry().find(&name) {
-            crate::bdev::lvol::refresh(app, Some(&entry)).await;
+            refresh(app, Some(&entry)).await;
             return Ok(json!([bdev_object(app, &entry)]));
         }
         if app.core().now() >= deadline {

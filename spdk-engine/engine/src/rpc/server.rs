@@ -32,7 +32,7 @@ use serde_json::{Value, json};
 use super::{Methods, RpcError, RpcResult};
 use crate::app::App;
 use crate::listener::{HANDSHAKE_NS, Pool, Ticket, accept_failed, bind_private};
-use crate::nvmf::log_limit::LogLimit;
+use crate::log_limit::LogLimit;
 use crate::reactor::net::{Listener, Piece, Stream};
 use crate::reactor::{Core, OnReady, WatchId};
 

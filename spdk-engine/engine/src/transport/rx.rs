@@ -7,10 +7,12 @@
 
 use addax_hugepages::{Buf, BufPool, BufSlice, Intake};
 use engine_rpc::nvme::IN_CAPSULE_BYTES;
+use nvme_wire::pdu::MAX_HEADER_SIZE;
 
-use super::CAPSULE_OVERHEAD_MAX;
 use crate::bdev::buffer_for_copy;
 
+/// Maximum bytes of a capsule in addition to its data: header, padding to the largest alignment, digests.
+pub const CAPSULE_OVERHEAD_MAX: usize = MAX_HEADER_SIZE + 4 + 128 + 4;
 /// Bytes of a buffer: four of the largest command capsules.
 pub const INPUT_BYTES: usize = 66 << 10;
 /// Minimum free space: the largest capsule.

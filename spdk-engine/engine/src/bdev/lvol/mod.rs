@@ -65,7 +65,7 @@ pub fn base_reconnected(app: &App, base: &str) {
 }
 
 /// Refreshes the cached volume reports for `entry`, or for all volumes, before bdevs are described.
-pub async fn refresh(app: &App, entry: Option<&Entry>) {
+async fn refresh(app: &App, entry: Option<&Entry>) {
     if entry.is_some_and(|e| e.module != stores::MODULE) {
         return;
     }

@@ -195,6 +195,7 @@ impl Lvols {
     pub fn of(app: &App) -> Rc<Self> {
         let place = app.module(LvolsCell::default);
         let made = place.0.get_or_init(|| {
+            crate::rpc::bdev::add_refresher(app, |app, entry| Box::pin(super::refresh(app, entry)));
             Rc::new(Self {
                 app: app.clone(),
                 stores: RefCell::default(),

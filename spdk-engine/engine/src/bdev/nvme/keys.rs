@@ -4,8 +4,9 @@ use nvme_auth::Algorithms;
 
 use super::options::{Attach, Options};
 use crate::app::App;
-use crate::keyring::{self, HostKeys, KeyNames};
+use crate::keyring;
 use crate::rpc::RpcError;
+use crate::transport::keys::{HostKeys, KeyNames};
 
 /// Loads the keys that an attach request names, for a pair of host and subsystem.
 pub fn of_attach(app: &App, request: &Attach, options: &Options, between: (&str, &str)) -> Result<HostKeys, RpcError> {

@@ -27,8 +27,8 @@ use nvme_wire::holes::MapHoles;
 use nvme_wire::{IoCommand, Sgl, Sqe, Status, write_table};
 
 use crate::bdev::{Bufs, Io, IoOp, TableCommand};
-use crate::nvme::data::each_part;
 use crate::nvme::{Command, Data, NsLimits};
+use crate::reactor::disk::each_part;
 use crate::reactor::driver::Nanos;
 
 /// Number of Write Zeroes commands in each batch after the first.

@@ -6,12 +6,13 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::{named_subsystem, named_target, subsystem_or_enodev};
-use crate::keyring::{self, KeyNames, dhchap_params};
+use crate::keyring::{self, dhchap_params};
 use crate::nvmf::outdated;
 use crate::nvmf::subsystem::SubsystemError;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::rpc::params::{decode, decode_relaxed, invalid_parameters};
 use crate::rpc::{Methods, RpcError, When};
+use crate::transport::keys::KeyNames;
 
 #[derive(Deserialize)]
 struct Add {

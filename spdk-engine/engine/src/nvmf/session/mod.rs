@@ -19,11 +19,9 @@
 //! queue depth, or a termination request from the host, ends the connection immediately ([`Fault::Broken`]).
 
 mod buffer_quota;
-mod rx;
 mod slots;
 #[cfg(test)]
 pub(super) mod tests;
-mod tx;
 
 use std::collections::VecDeque;
 
@@ -34,12 +32,12 @@ use nvme_wire::{Cqe, Decoded, Layout, Link, Pdu, Role, Sgl, Sqe, Status, TermErr
 
 pub use buffer_quota::BufferQuota;
 use buffer_quota::QuotaUsage;
-pub use rx::Input;
 pub use slots::HeldBuffers;
 use slots::{Slots, Stage};
-pub use tx::{Output, Pieces};
 
 use crate::bdev::can_spare;
+use crate::transport::rx::{CAPSULE_OVERHEAD_MAX, Input};
+use crate::transport::tx::Output;
 
 /// Output beyond which no further command is taken from the input.
 pub const OUTPUT_BYTES_MAX: usize = 4 << 20;
@@ -48,8 +46,6 @@ const LOADING_UNPOOLED_MAX: usize = 16;
 /// Minimum remaining payload that is received directly into the command's buffer.
 const DIRECT_BYTES_MIN: u32 = 4096;
 
-/// Maximum bytes of a capsule in addition to its data: header, padding to the largest alignment, digests.
-const CAPSULE_OVERHEAD_MAX: usize = MAX_HEADER_SIZE + 4 + 128 + 4;
 /// Maximum bytes per receive into the input buffer while R2T data is outstanding.
 const INPUT_BYTES_DURING_R2T: usize = 1 << 10;
 

@@ -15,8 +15,8 @@ use nvme_wire::{DataDigest, crc32c};
 
 use crate::bdev::registry::Entry;
 use crate::bdev::{Io, IoOp, awaited};
-use crate::nvme::data::each_part;
 use crate::reactor::Core;
+use crate::reactor::disk::each_part;
 use crate::reactor::driver::{NANOS_PER_S, Nanos};
 
 /// Number of entries in the ring, which must also hold the writes in flight.

@@ -25,7 +25,7 @@ mod expand;
 mod fast_path;
 pub(super) mod hash;
 mod integrity;
-pub mod limit;
+mod limit;
 mod meta;
 mod revert;
 mod snapshot;
@@ -52,17 +52,17 @@ use slab::Slab;
 
 use self::fast_path::{Port, QueuedCommand, leg_op};
 use self::integrity::Then;
-use self::limit::{RebuildLimit, Share};
 pub use self::meta::LegChans;
 use super::convert::{host_status, leg_result};
 use super::gate::Gate;
 use super::sectors::Sectors;
 use crate::bdev::{Bufs, Chan, Io, IoOp, IoSink, IoStatus, PathState, share};
 use crate::events::EventRing;
-use crate::nvme::data::each_part;
+use crate::reactor::disk::each_part;
 use crate::reactor::driver::{NANOS_PER_S, Nanos};
 use crate::reactor::timer::TimerId;
 use crate::reactor::{CONTROL, Core};
+use crate::rebuild_limit::{RebuildLimit, Share};
 
 /// Time that the agent has to respond to a membership update before its outcome counts as unknown.
 pub const UPDATE_DEADLINE_NS: Nanos = 15 * NANOS_PER_S;

@@ -12,12 +12,13 @@ use tempfile::NamedTempFile;
 
 use super::{Engine, HOST, NQN, engine, exercise};
 use crate::bdev::nvme::ctrl::Controllers;
-use crate::keyring::{self, HostKeys, KeyNames, tls_key};
+use crate::keyring;
 use crate::nvme::{Controller, ControllerParams, HostError};
 use crate::nvmf::target::target;
 use crate::reactor::net::{Listener, Net, Piece, Stream, pair};
 use crate::reactor::socket::Socket;
 use crate::reactor::tls;
+use crate::transport::keys::{HostKeys, KeyNames, tls_key};
 
 const OTHER: &str = "nqn.2026-11.io.addax:host:other";
 
