@@ -36,10 +36,10 @@ help: ## List the targets
 	@grep -E '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 15
 
 prerequisites: ## Check that this machine can build and run the demo and the fast tests
-	@CARGO='$(CARGO)' tests/prerequisites.sh
+	@CARGO='$(CARGO)' tests/support/scripts/prerequisites.sh
 
 setup: ## Install the tools that the slower test tiers need (Debian; needs root)
-	tests/setup.sh
+	tests/support/scripts/setup.sh
 
 build: ## Build the three binaries into target/release (PROFILE=profiling keeps debug information; STATIC=1 links statically, for ARCH=amd64 or arm64)
 ifdef STATIC
@@ -126,10 +126,10 @@ k8s: setup ## Run the tests on a real kube-apiserver
 	$(MAKE) test TIER=kubernetes
 
 cluster-up: setup $(if $(ADDAX_BIN_DIR),,programs) ## Start Kubernetes with NODES=3 on this machine, install the chart, and leave it running (needs root; HELM_OPTIONS='--set ...')
-	tests/kubelet/cluster.sh up $(HELM_OPTIONS)
+	tests/interop/kubelet/cluster.sh up $(HELM_OPTIONS)
 
 cluster-down: ## Stop that cluster, and delete its volumes
-	tests/kubelet/cluster.sh down
+	tests/interop/kubelet/cluster.sh down
 
 csi-sanity: setup ## Run the CSI conformance suite on simulated machines and on a real Linux kernel
 	$(MAKE) test TIER='kubernetes guest' FILTER=sanity_passes
@@ -155,18 +155,18 @@ ifeq ($(FUZZER),mutation)
 	ADDAX_FUZZ_PDUS=$(or $(FUZZ_PDUS),500000) $(CARGO) test --workspace --lib nvmf::tests::fuzz:: -- --nocapture
 	ADDAX_FUZZ_INPUTS=$(or $(FUZZ_KEYS),1000000) $(CARGO) test --workspace --test auth fuzz:: -- --nocapture
 else
-	cd spdk-engine/nvme-wire && for target in pdu sqe connect identify; do \
+	cd spdk-engine/nvme/wire && for target in pdu sqe connect identify; do \
 		$(CARGO) +nightly fuzz run $$target -- -max_total_time=$(SECONDS) || exit 1; done
-	cd spdk-engine/blobstore-format && for target in super_block page image; do mkdir -p fuzz/corpus/$$target && \
+	cd spdk-engine/lvstore/format && for target in super_block page image; do mkdir -p fuzz/corpus/$$target && \
 		$(CARGO) +nightly fuzz run $$target fuzz/corpus/$$target fuzz/seeds/$$target -- \
 			-max_total_time=$(SECONDS) || exit 1; done
-	cd spdk-engine/nvme-auth && for target in keys identity chap hello records; do mkdir -p fuzz/corpus/$$target && \
+	cd spdk-engine/nvme/auth && for target in keys identity chap hello records; do mkdir -p fuzz/corpus/$$target && \
 		$(CARGO) +nightly fuzz run $$target fuzz/corpus/$$target fuzz/seeds/$$target -- \
 			-max_total_time=$(SECONDS) || exit 1; done
 endif
 
 coverage: ## Measure the planner's line coverage, and fail below 95 % (LLVM_BIN: directory of llvm-cov and llvm-profdata)
-	tests/coverage.py
+	tests/support/scripts/coverage.py
 
 soak: setup programs ## Overlap operations and faults on a cluster, and check every replica (SOAK_MINUTES=30, SOAK_VOLUMES=6, SOAK_LARGE_GIB=0, SOAK_SEED, SOAK=--help)
 	ADDAX_BIN_DIR=$(or $(ADDAX_BIN_DIR),$(TARGET)/debug) $(TARGET)/debug/soak $(SOAK_MINUTES:%=--minutes %) $(SOAK_VOLUMES:%=--volumes %) $(SOAK_LARGE_GIB:%=--large-gib %) $(SOAK_SEED:%=--seed %) $(SOAK)
@@ -181,13 +181,13 @@ bench-control: build ## Benchmark three managers with 100 nodes and up to 10000 
 bench-backup: ## Compare backup and restore with Longhorn's library in target/bench (needs Go and 5 GiB; RUNS=5)
 	$(RELEASE) --bin bench-backup
 	mkdir -p $(TARGET)/bench
-	cd tests/longhorn && go build -mod=readonly -buildvcs=false -o $(TARGET)/bench/longhorn .
+	cd tests/interop/longhorn && go build -mod=readonly -buildvcs=false -o $(TARGET)/bench/longhorn .
 	$(OPTIMIZED)/bench-backup $(TARGET)/bench/longhorn $(TARGET)/bench $(or $(RUNS),5)
 
 lint: ## Check formatting, code guidelines, Clippy, licenses, dependency sources and the generated CRDs
 	$(CARGO) fmt --all -- --check
-	tests/typed-errors.sh
-	tests/bindings.py
+	tests/support/scripts/typed-errors.sh
+	tests/support/scripts/bindings.py
 	$(CARGO) clippy --workspace --all-targets --target-dir $(TARGET)/clippy -- -D warnings
 	$(if $(SPDK_DIR),$(CARGO) clippy --package addax-spdk --features link --target-dir $(TARGET)/clippy -- -D warnings)
 	$(CARGO) deny --log-level error check bans licenses sources

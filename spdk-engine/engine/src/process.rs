@@ -300,15 +300,15 @@ mod tests {
     #[test]
     fn every_addax_method_is_named_on_a_type_in_engine_rpc() {
         let sources = [
-            include_str!("../../engine-rpc/src/bdev.rs"),
-            include_str!("../../engine-rpc/src/checksums.rs"),
-            include_str!("../../engine-rpc/src/frontend.rs"),
-            include_str!("../../engine-rpc/src/gate.rs"),
-            include_str!("../../engine-rpc/src/lvol.rs"),
-            include_str!("../../engine-rpc/src/nvme.rs"),
-            include_str!("../../engine-rpc/src/probe.rs"),
-            include_str!("../../engine-rpc/src/request.rs"),
-            include_str!("../../engine-rpc/src/response.rs"),
+            include_str!("../../rpc/src/bdev.rs"),
+            include_str!("../../rpc/src/checksums.rs"),
+            include_str!("../../rpc/src/frontend.rs"),
+            include_str!("../../rpc/src/gate.rs"),
+            include_str!("../../rpc/src/lvol.rs"),
+            include_str!("../../rpc/src/nvme.rs"),
+            include_str!("../../rpc/src/probe.rs"),
+            include_str!("../../rpc/src/request.rs"),
+            include_str!("../../rpc/src/response.rs"),
         ];
         let methods = super::common_methods(&std::rc::Rc::default());
         for name in methods.table.keys().filter(|name| name.starts_with("addax_")) {

@@ -88,7 +88,7 @@ impl Source for Changed {
     }
 }
 
-/// Runs one operation with the arguments of `tests/longhorn`.
+/// Runs one operation with the arguments of `tests/interop/longhorn`.
 #[tokio::main]
 async fn addax(options: Options, is_encrypted: bool, args: &[&str]) -> Result {
     let key: EncryptionKey = "5a".repeat(32).parse()?;

@@ -8,12 +8,12 @@ use sha2::{Digest, Sha256};
 
 use crate::guest::image::cached;
 
-/// Returns the executable of `package` in the Go module `tests/MODULE`.
+/// Returns the executable of `package` in the Go module `tests/interop/MODULE`.
 ///
 /// # Errors
 /// Go is not installed, or the build fails.
 pub fn build(module: &str, package: &str) -> Result<PathBuf> {
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(module);
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../interop").join(module);
     // A module that only names a tool has no source file.
     let sources = ["go.mod", "go.sum", "main.go"].map(|file| std::fs::read(directory.join(file)).unwrap_or_default());
     let key: String = Sha256::digest(sources.concat()).iter().take(8).map(|byte| format!("{byte:02x}")).collect();

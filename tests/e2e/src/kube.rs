@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::guest::image::cached;
 
 /// The Go module that builds the binaries.
-const MODULE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../realapi");
+const MODULE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../interop/realapi");
 /// Its files, in the order in which they are hashed.
 const MODULE_FILES: &[&str] =
     &["go.mod", "go.sum", "etcd/main.go", "kube-apiserver/main.go", "kube-controller-manager/main.go"];
@@ -402,7 +402,7 @@ fn make_key(path: &Path) -> Result<()> {
         .arg(path)
         .stdin(Stdio::null())
         .output()
-        .context("openssl is not installed; run tests/setup.sh")?;
+        .context("openssl is not installed; run tests/support/scripts/setup.sh")?;
     ensure!(output.status.success(), "openssl: {}", String::from_utf8_lossy(&output.stderr));
     Ok(())
 }

@@ -216,7 +216,7 @@ fn tool(name: &str, args: &[&str]) -> Result<()> {
 /// A shell that runs a cleanup script when this process exits or this value is dropped.
 ///
 /// The script can outlive this process, so the shell holds a shared lock on the temporary directory until the script has
-/// finished. `tests/apart.sh` waits for that lock before it removes the directory.
+/// finished. `tests/support/scripts/apart.sh` waits for that lock before it removes the directory.
 #[derive(Debug)]
 pub struct Reaper {
     shell: Child,

@@ -1,4 +1,4 @@
-//! Histories of reads and writes, and their check by Porcupine (`tests/linearizability`), which shares no code with Addax.
+//! Histories of reads and writes, and their check by Porcupine (`tests/interop/linearizability`), which shares no code with Addax.
 
 use std::fs::{self, File};
 use std::io::{BufWriter, Write};

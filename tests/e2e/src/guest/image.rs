@@ -111,7 +111,7 @@ pub fn cached(name: &str, build: impl FnOnce(&Path) -> Result<()> + Send) -> Res
     Ok(entry)
 }
 
-/// Runs `download` in the network namespace that `tests/apart.sh` was started in, because a test's own has only loopback.
+/// Runs `download` in the network namespace that `tests/support/scripts/apart.sh` was started in, because a test's own has only loopback.
 fn on_host_network(download: impl FnOnce() -> Result<()> + Send) -> Result<()> {
     let Some(namespace) = std::env::var_os("ADDAX_HOST_NETNS") else { return download() };
     // A network namespace belongs to a thread and to the processes that the thread starts.
@@ -125,7 +125,7 @@ fn on_host_network(download: impl FnOnce() -> Result<()> + Send) -> Result<()> {
 /// Builds the image with the host binaries `extra_tools` in addition to the default ones.
 ///
 /// # Errors
-/// A tool is not installed (`tests/setup.sh` installs them), or the kernel package is unavailable.
+/// A tool is not installed (`tests/support/scripts/setup.sh` installs them), or the kernel package is unavailable.
 pub fn build(extra_tools: &[String]) -> Result<Image> {
     let kernel = kernel::build()?;
     let tools = find_tools(extra_tools)?;
@@ -159,7 +159,7 @@ fn find_tools(extra: &[String]) -> Result<Vec<PathBuf>> {
                 .iter()
                 .map(|directory| Path::new(directory).join(name))
                 .find(|path| path.is_file())
-                .with_context(|| format!("`{name}` is not installed; run tests/setup.sh"))
+                .with_context(|| format!("`{name}` is not installed; run tests/support/scripts/setup.sh"))
         })
         .collect()
 }

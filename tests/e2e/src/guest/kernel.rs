@@ -88,7 +88,7 @@ fn unpack_elf(vmlinuz: &Path, target: &Path) -> Result<()> {
                 .stdin(File::open(&packed)?)
                 .stdout(File::create(target)?)
                 .status()
-                .context("cannot start zstd; run tests/setup.sh")?;
+                .context("cannot start zstd; run tests/support/scripts/setup.sh")?;
             fs::remove_file(&packed)?;
             ensure!(status.success(), "zstd failed with {status}");
         }

@@ -267,7 +267,7 @@ impl Machine {
             .stdout(errors.try_clone()?)
             .stderr(errors)
             .spawn()
-            .context("cannot start qemu-system-x86_64; run tests/setup.sh")?;
+            .context("cannot start qemu-system-x86_64; run tests/support/scripts/setup.sh")?;
         Ok(Self { qemu, control, data, directory })
     }
 

@@ -15,7 +15,7 @@ use test_servers::Minio;
 
 /// Unpacks a store that Longhorn wrote. Returns its directory, its URL and its backups according to the manifest.
 fn longhorn_store(name: &str) -> (TempDir, String, Vec<Value>) {
-    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../backup-stores");
+    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fixtures/backup-stores");
     let file = format!("{name}.tar.zst");
     let directory = tempfile::tempdir().unwrap();
     let mut tar = Command::new("tar");

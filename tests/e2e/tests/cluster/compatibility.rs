@@ -1,4 +1,4 @@
-//! Opens the cluster directory and the backup stores of every release in `tests/compatibility`, and compares the API
+//! Opens the cluster directory and the backup stores of every release in `tests/fixtures/compatibility`, and compares the API
 //! with theirs (ADR 74). With `ADDAX_RECORD=1`, one test records the fixtures of the current version.
 //!
 //! The manifest of a release describes its contents, so a later release may record more without a change to the checks.
@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 
 use crate::disks::refused;
 
-const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../compatibility");
+const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/compatibility");
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
 const NODES: u32 = 3;
@@ -30,7 +30,7 @@ const CORRUPT: Range<usize> = 32 * KIB..36 * KIB;
 
 /// The parts of the API that version 0.3 has removed (ADR 99), as lines of `api.txt`. A field and each of its values and
 /// subfields have a line of their own.
-const REMOVED_IN_0_3: &str = include_str!("../../../compatibility/removed-in-0.3.txt");
+const REMOVED_IN_0_3: &str = include_str!("../../../fixtures/compatibility/removed-in-0.3.txt");
 
 /// SHA-256 digests of the expected contents, by name.
 type Digests = BTreeMap<String, String>;
@@ -524,5 +524,5 @@ fn this_version_has_fixtures() {
     // The formats of a version can change until it is released.
     let is_unreleased = include_str!("../../../../CHANGELOG.md").contains(&format!("## {version} (unreleased)"));
     let has_fixtures = release.join("manifest.json").exists();
-    assert!(has_fixtures || is_unreleased, "{version} has no fixtures: see tests/compatibility/README.md");
+    assert!(has_fixtures || is_unreleased, "{version} has no fixtures: see tests/fixtures/compatibility/README.md");
 }

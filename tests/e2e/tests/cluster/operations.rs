@@ -111,7 +111,7 @@ fn a_support_bundle_holds_what_answers_and_no_secret() {
 
 fn promtool(args: &[&str]) {
     let output = std::process::Command::new("promtool").current_dir("../../deploy/monitoring").args(args).output();
-    let output = output.expect("promtool is not installed; run tests/setup.sh");
+    let output = output.expect("promtool is not installed; run tests/support/scripts/setup.sh");
     assert!(output.status.success(), "{output:?}");
 }
 

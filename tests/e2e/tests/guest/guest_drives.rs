@@ -189,7 +189,7 @@ impl Node {
             ldd $@ | grep -o '/[^ :]*\\.so[^ :]*' | sort -u | xargs -r cp --parents -t root; tar -C root -cf root.tar .";
         let binaries = ["addax", "addax-engine"].map(|name| program(name).unwrap());
         let packed = Command::new("sh").args(["-ec", pack, "pack"]).args(binaries).current_dir(&directory).status();
-        assert!(packed.unwrap().success(), "cannot pack the guest's binaries; run tests/setup.sh");
+        assert!(packed.unwrap().success(), "cannot pack the guest's binaries; run tests/support/scripts/setup.sh");
         let path = directory.path().join("medium");
         let medium = File::create_new(&path).unwrap();
         medium.set_len(SECTORS * SECTOR_BYTES).unwrap();

@@ -1,5 +1,5 @@
 //! A shared volume with Linux NFS clients. The cluster runs on this machine. Two share servers and their clients run in
-//! network namespaces of one guest, as set up by `tests/share/guest.sh`. The test takes the place of the CSI controller
+//! network namespaces of one guest, as set up by `tests/interop/share/guest.sh`. The test takes the place of the CSI controller
 //! plugin and of the Service, which the tests with real kubelets cover.
 
 use std::path::Path;
@@ -37,8 +37,8 @@ impl Drop for Scene {
 }
 
 fn host(arguments: &[&Path]) -> anyhow::Result<()> {
-    let status = Command::new("sh").arg("tests/share/host.sh").args(arguments).current_dir(ROOT).status()?;
-    anyhow::ensure!(status.success(), "tests/share/host.sh {arguments:?} failed");
+    let status = Command::new("sh").arg("tests/interop/share/host.sh").args(arguments).current_dir(ROOT).status()?;
+    anyhow::ensure!(status.success(), "tests/interop/share/host.sh {arguments:?} failed");
     Ok(())
 }
 

@@ -4,7 +4,7 @@
 //! These tests cover what needs a kernel of its own. All others belong in the test binary `native`, which is much faster.
 //!
 //! Everything runs in an isolated network with a tap device to each guest, so its services need no authentication. The
-//! script gets `$KUBECONFIG`, `$SIDECARS` (the build of `tests/sidecars`), the binaries in its `$PATH`, and a shell on
+//! script gets `$KUBECONFIG`, `$SIDECARS` (the build of `tests/interop/sidecars`), the binaries in its `$PATH`, and a shell on
 //! each node at port 23. A node has no power while the file `$WORK/NODE.off` exists.
 //!
 //! The script finds the number of nodes in `$NODES`. `$ADDAX_KUBELET_FAMILY` is the family of the cluster's addresses,
@@ -81,7 +81,7 @@ fn boot(directory: &Path, number: usize, family: &str) -> Guest {
 #[test]
 #[ignore = "needs minutes in QEMU"]
 fn the_chart_serves_pods_on_a_real_kubelet() {
-    run_on_cluster(1, "tests/kubelet/flow.sh");
+    run_on_cluster(1, "tests/interop/kubelet/flow.sh");
 }
 
 /// Starts a cluster of `count` nodes, runs the script, and uninstalls Addax.
@@ -91,7 +91,7 @@ pub(crate) fn run_on_cluster(count: usize, script: &str) {
     let initrd = image::build(&[]).unwrap().initrd;
     let sidecars = cache.join("sidecars");
     let places = [("CACHE", cache.as_path()), ("SIDECARS", &sidecars), ("INITRD", &initrd), ("WORK", directory.path())];
-    run("tests/kubelet/disk.sh", &places);
+    run("tests/interop/kubelet/disk.sh", &places);
     kube::programs().unwrap();
 
     // This applies to the current thread and everything that it starts.
@@ -145,5 +145,5 @@ pub(crate) fn run_on_cluster(count: usize, script: &str) {
     // Check before the uninstall, during which pods outlive their permissions.
     let refused = api.refusals().unwrap();
     assert_eq!(Vec::from_iter(refused.iter().filter(|what| what.contains("addax-system:"))), Vec::<&String>::new());
-    passes("tests/kubelet/flow.sh removal");
+    passes("tests/interop/kubelet/flow.sh removal");
 }

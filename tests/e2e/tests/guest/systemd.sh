@@ -41,7 +41,7 @@ pack() {
 	echo next | tee -a next/usr/bin/addax next/usr/bin/addax-engine
 	rm -f next/DEBIAN/md5sums
 	dpkg-deb --root-owner-group --build next test/next
-	cp "$0" "$repository"/{tests/follow.sh,docs/guide/{install,mounts}.md} test
+	cp "$0" "$repository"/{tests/support/scripts/follow.sh,docs/guide/{install,mounts}.md} test
 	kubectl -n addax-system create token addax-host-store-1 >test/api-token
 	kubectl -n addax-system create token addax-host-store-1 --audience addax.io >test/token
 	kubectl config view --flatten >test/admin.kubeconfig

@@ -3,5 +3,5 @@
 #[test]
 #[ignore = "needs minutes in QEMU"]
 fn pods_keep_their_data_through_an_upgrade_a_drain_and_the_loss_of_a_node() {
-    crate::kubelet::run_on_cluster(2, "tests/kubelet/two-nodes.sh");
+    crate::kubelet::run_on_cluster(2, "tests/interop/kubelet/two-nodes.sh");
 }

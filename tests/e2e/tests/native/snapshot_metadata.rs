@@ -10,5 +10,5 @@ fn a_backup_application_lists_changed_blocks() {
         std::env::var_os("CSI_PROGRAMS").is_some(),
         "this test needs CSI_PROGRAMS to name a directory with external-snapshot-metadata"
     );
-    crate::run_on_cluster(1, "tests/kubelet/flow.sh install metadata");
+    crate::run_on_cluster(1, "tests/interop/kubelet/flow.sh install metadata");
 }

@@ -152,7 +152,7 @@ fn a_mirror_runs_on_several_reactors_in_interrupt_mode() {
 #[test]
 #[ignore = "needs SPDK_DIR"]
 fn the_adapters_make_no_invalid_memory_access() {
-    // `tests/setup.sh` installs this valgrind. It cannot see that io_uring initializes buffers.
+    // `tests/support/scripts/setup.sh` installs this valgrind. It cannot see that io_uring initializes buffers.
     let valgrind = concat!(
         "env PATH=/opt/addax-valgrind/bin:\"$PATH\" valgrind -q --error-exitcode=9 --fair-sched=yes ",
         "--undef-value-errors=no --suppressions='",

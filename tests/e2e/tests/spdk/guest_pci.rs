@@ -231,7 +231,7 @@ impl Node {
         let binaries = ["addax", "addax-spdk"].map(|name| program(name).unwrap());
         let packed =
             Command::new("sh").args(["-ec", pack, fio_rigs::DIRECTORY]).args(binaries).current_dir(&directory).status();
-        assert!(packed.unwrap().success(), "cannot pack the guest's binaries; run tests/setup.sh");
+        assert!(packed.unwrap().success(), "cannot pack the guest's binaries; run tests/support/scripts/setup.sh");
 
         let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
         let csi_ports = listeners.map(|listener| listener.local_addr().unwrap().port());
