@@ -6,9 +6,10 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use addax_engine::nvme::ControllerParams;
-use addax_engine::transport::keys::HostKeys;
 use clap::{Args, Parser, Subcommand, ValueEnum};
+use engine_rpc::cpus::{Cpus, parse_cpus};
+use nvme_initiator::ControllerParams;
+use nvme_transport::keys::HostKeys;
 use uuid::Uuid;
 
 use crate::access::Pattern;
@@ -16,7 +17,6 @@ use crate::keys::KeyArgs;
 use crate::load::Limit;
 use crate::session::SessionParams;
 use crate::units::{parse_size, parse_target, parse_time};
-use addax_engine::cpus::{Cpus, parse_cpus};
 
 const EXAMPLES: &str = "Examples:
   Random 4 KiB reads for ten seconds, with the keys that `addax volume attach` saved on this machine:

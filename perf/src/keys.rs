@@ -7,11 +7,11 @@ use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use addax_engine::nvme::HostError;
-use addax_engine::transport::keys::{HostKeys, KeyNames};
 use clap::Args;
 use nvme_auth::psk::Psk;
 use nvme_auth::{Algorithms, Concatenation, Secret, Terms};
+use nvme_initiator::HostError;
+use nvme_transport::keys::{HostKeys, KeyNames};
 use nvme_wire::Status;
 use zeroize::Zeroizing;
 

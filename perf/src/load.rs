@@ -2,7 +2,7 @@
 //!
 //! *Data.* Each buffer is filled once with random bytes, so that devices cannot compress it. Read data is not verified.
 
-use addax_engine::reactor::driver::Nanos;
+use engine_reactor::driver::Nanos;
 
 use crate::access::{Access, Rng};
 use crate::session::IoError;

@@ -3,7 +3,7 @@
 //! *What it is.* Issue times at a fixed interval. A worker that falls behind may catch up by at most `MAX_CATCH_UP_NS`, so
 //! that a target stall is not followed by a large burst.
 
-use addax_engine::reactor::driver::{NANOS_PER_MS, Nanos};
+use engine_reactor::driver::{NANOS_PER_MS, Nanos};
 
 /// Maximum backlog that a worker may catch up on.
 const MAX_CATCH_UP_NS: Nanos = 50 * NANOS_PER_MS;

@@ -8,8 +8,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use addax_engine::reactor::Core;
-use addax_engine::reactor::driver::NANOS_PER_S;
+use engine_reactor::Core;
+use engine_reactor::driver::NANOS_PER_S;
 
 use crate::units::Bytes;
 use crate::worker::Live;

@@ -11,14 +11,14 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
-use addax_engine::app::{App, Options};
-use addax_engine::nvme::NamespaceInfo;
-use addax_engine::reactor::CoreId;
-use addax_engine::reactor::net::KernelNet;
-use addax_engine::start::{self, StartConfig};
-use addax_engine::transport::keys::HostKeys;
 use addax_hugepages::{BufPool, ClassConfig, Hugepages, MapPolicy, PoolConfig};
+use engine_app::start::StartConfig;
+use engine_app::{App, Options, start};
+use engine_reactor::CoreId;
+use engine_reactor::net::KernelNet;
 use nix::sys::signal::{SigSet, Signal};
+use nvme_initiator::NamespaceInfo;
+use nvme_transport::keys::HostKeys;
 use uuid::Uuid;
 
 use crate::access::{Access, Pattern, Subset};

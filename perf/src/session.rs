@@ -21,15 +21,15 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::rc::Rc;
 
-use addax_engine::nvme::controller::connect_socket;
-use addax_engine::nvme::{
+use addax_hugepages::BufSlice;
+use engine_reactor::Core;
+use engine_reactor::driver::{NANOS_PER_MS, Nanos};
+use engine_reactor::net::Net;
+use nvme_initiator::controller::connect_socket;
+use nvme_initiator::{
     Command, Conn, Controller, ControllerEvents, ControllerParams, Data, HostError, Loss, NamespaceInfo, Owner,
     open_queue,
 };
-use addax_engine::reactor::Core;
-use addax_engine::reactor::driver::{NANOS_PER_MS, Nanos};
-use addax_engine::reactor::net::Net;
-use addax_hugepages::BufSlice;
 use nvme_wire::command::{BlockRange, IoCommand};
 use nvme_wire::features::AsyncEvent;
 use nvme_wire::{Cqe, Sgl, Status};

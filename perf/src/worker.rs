@@ -16,13 +16,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::UNIX_EPOCH;
 
-use addax_engine::nvme::HostError;
-use addax_engine::reactor::Core;
-use addax_engine::reactor::driver::{NANOS_PER_MS, Nanos};
-use addax_engine::reactor::net::KernelNet;
 use addax_hugepages::{Buf, BufSlice};
+use engine_reactor::Core;
+use engine_reactor::driver::{NANOS_PER_MS, Nanos};
+use engine_reactor::net::KernelNet;
 use futures::channel::oneshot;
 use hdrhistogram::Histogram;
+use nvme_initiator::HostError;
 use serde::Serialize;
 
 use crate::pace::RateLimiter;

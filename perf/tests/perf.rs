@@ -11,11 +11,10 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use addax_engine::app::{App, Options, Phase};
-use addax_engine::rpc::Methods;
-use addax_engine::start::{StartConfig, run};
-use addax_engine::{bdev, nvmf};
 use addax_hugepages::{BufPool, ClassConfig, Hugepages, MapPolicy, PoolConfig};
+use engine_app::rpc::Methods;
+use engine_app::start::{StartConfig, run};
+use engine_app::{App, Options, Phase};
 use serde_json::{Value, json};
 
 const NQN: &str = "nqn.2026-11.io.addax:volume:perf-test";
@@ -33,8 +32,8 @@ struct Target(Child);
 
 async fn serve(app: &App, image: &Path, port: u16) -> Result<(), String> {
     let mut methods = Methods::default();
-    bdev::rpc::register(&mut methods);
-    nvmf::register(&mut methods);
+    engine_app::rpc::devices::register(&mut methods);
+    nvme_target::register(&mut methods);
     app.set_phase(Phase::Runtime);
     let calls = [
         ("bdev_uring_create", json!({ "filename": image, "name": "U0", "block_size": 4096, "uuid": UUID })),

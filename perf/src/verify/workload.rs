@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use addax_engine::reactor::driver::Nanos;
+use engine_reactor::driver::Nanos;
 use serde::Serialize;
 
 use super::judge::Class;

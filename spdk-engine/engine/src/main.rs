@@ -5,9 +5,9 @@ mod blob_tool;
 use std::process::ExitCode;
 
 use addax_engine::process;
-use addax_engine::start::Threads;
 use blob_tool::BlobTool;
 use clap::{Parser, Subcommand};
+use engine_app::start::Threads;
 
 /// The Addax data plane. Serves disks and replicated volumes over NVMe/TCP and is controlled through JSON-RPC.
 #[derive(Parser, Debug)]

@@ -11,22 +11,22 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use addax_hugepages::{BufPool, ClassConfig, Hugepages, MapPolicy, PoolConfig};
+use engine_app::rebuild_limit::RebuildLimit;
+use engine_app::rpc::Methods;
+use engine_app::rpc::config::Config;
+use engine_app::rpc::framework::{InitGate, LOG_FLAGS, LOG_LEVELS, Logging, matching_log_flags};
+use engine_app::rpc::server::Server;
+use engine_app::start::{Platform, StartConfig, run_on};
+use engine_app::{App, Options, Phase, keyring, rpc};
+use engine_rpc::cpus::{Cpus, REACTOR_MEMORY_MIB, parse_cpus};
 use engine_rpc::log_writer::LogWriter;
 use nix::sys::stat::{Mode, umask};
 use tracing_subscriber::reload;
 
-use crate::app::{App, Options, Phase};
 use crate::bdev::{mirror, nvme};
-use crate::cpus::{Cpus, REACTOR_MEMORY_MIB, parse_cpus};
+use crate::frontend;
 use crate::frontend::{nbd, ublk};
 use crate::log_escape::Escaped;
-use crate::rebuild_limit::RebuildLimit;
-use crate::rpc::config::Config;
-use crate::rpc::framework::{InitGate, LOG_FLAGS, LOG_LEVELS, Logging, matching_log_flags};
-use crate::rpc::server::Server;
-use crate::rpc::{self, Methods};
-use crate::start::{Platform, StartConfig, run_on};
-use crate::{bdev, frontend, keyring, nvmf};
 
 /// Command-line options of a data plane.
 #[derive(clap::Args, Debug)]
@@ -106,7 +106,7 @@ fn filter(level: &str, flags: &BTreeSet<String>) -> String {
     let mut text = level.to_owned();
     for flag in flags {
         let module = LOG_FLAGS.iter().find(|(name, _)| name == flag).map_or(flag.as_str(), |(_, module)| module);
-        text.push_str(&format!(",addax_engine::{module}=debug"));
+        text.push_str(&format!(",{module}=debug"));
     }
     text
 }
@@ -146,16 +146,16 @@ fn common_methods(cell: &Rc<OnceCell<Rc<Methods>>>) -> Methods {
     rpc::framework::register(&mut methods, Rc::clone(cell));
     rpc::config::register(&mut methods, Rc::clone(cell));
     rpc::bdev::register(&mut methods);
-    bdev::examine::register(&mut methods);
-    bdev::rpc::register(&mut methods);
+    engine_app::examine::register(&mut methods);
+    engine_app::rpc::devices::register(&mut methods);
     keyring::register(&mut methods);
     nvme::register(&mut methods);
-    bdev::lvol::register(&mut methods);
+    crate::bdev::lvol::register(&mut methods);
     mirror::register(&mut methods);
-    bdev::placeholder::register(&mut methods);
+    engine_app::placeholder::register(&mut methods);
     rpc::bdev::register_examine_entry(&mut methods);
-    bdev::qos::register(&mut methods);
-    nvmf::register(&mut methods);
+    engine_app::rpc::qos::register(&mut methods);
+    nvme_target::register(&mut methods);
     nbd::register(&mut methods);
     ublk::register(&mut methods);
     methods
@@ -198,7 +198,7 @@ fn start(args: Args, platform: Rc<dyn Platform>) -> Result<ExitCode, String> {
     // Every thread inherits the signal mask, including the log thread.
     block_signals()?;
     let reload = start_logging(&args)?;
-    let config = args.config.as_deref().map(Config::read).transpose()?;
+    let config = args.config.as_deref().map(Config::read).transpose().map_err(|error| error.to_string())?;
     let pool = pool(&args)?;
     let options = Options {
         rpc_socket: args.rpc_socket.clone(),
@@ -226,7 +226,7 @@ fn block_signals() -> Result<(), String> {
 }
 
 fn init(app: &App, args: Args, config: Option<Config>, reload: Reload, process: Rc<Process>) {
-    bdev::lvol::retained::Source::Directory("/dev/shm".into()).install(app);
+    crate::bdev::lvol::retained::Source::Directory("/dev/shm".into()).install(app);
     let control = app.core().peers()[0].mail.clone();
     *app.module(OnSignal::default).0.borrow_mut() = Some((app.clone(), Rc::clone(&process.platform)));
     let waiter = std::thread::Builder::new().name("signals".into()).spawn(move || {
@@ -262,33 +262,33 @@ struct OnSignal(RefCell<Option<(App, Rc<dyn Platform>)>>);
 
 /// The first signal starts a graceful shutdown, which leaves the disks clean. A second signal stops the process
 /// immediately.
-fn stop_by_signal(core: &crate::reactor::Core) {
+fn stop_by_signal(core: &engine_reactor::Core) {
     let Some((app, platform)) = core.local(OnSignal::default).0.borrow_mut().take() else { return core.stop() };
     core.spawn(async move {
         // Pause the frontends first, so that they submit no I/O to lvstores that are being unloaded.
         frontend::pause_all(&app).await;
         platform.pause_frontends(&app).await;
-        bdev::lvol::stop_all(&app).await;
+        crate::bdev::lvol::stop_all(&app).await;
         app.core().stop();
     });
 }
 
 async fn bring_up(app: &App, args: &Args, config: Option<Config>, process: &Process) -> Result<(), String> {
     let methods = all_methods(app, &*process.platform);
-    bdev::examine::start(app, methods.examiners.clone());
+    engine_app::examine::start(app, methods.examiners.clone());
     let server = Server::start(app.clone(), Rc::clone(&methods), &args.rpc_socket)
         .map_err(|e| format!("RPC socket {}: {e}", args.rpc_socket.display()))?;
     *process.server.borrow_mut() = Some(server);
     let gate = app.module(InitGate::default);
     if let Some(config) = &config {
-        config.replay(app, &methods, args.json_ignore_init_errors).await?;
+        config.replay(app, &methods, args.json_ignore_init_errors).await.map_err(|error| error.to_string())?;
     }
     if args.wait_for_rpc {
         let _ = gate.wait_for_start().await;
     }
     app.set_phase(Phase::Runtime);
     if let Some(config) = &config {
-        config.replay(app, &methods, args.json_ignore_init_errors).await?;
+        config.replay(app, &methods, args.json_ignore_init_errors).await.map_err(|error| error.to_string())?;
     }
     gate.finished();
     tracing::info!(instance = %app.instance(), "ready");

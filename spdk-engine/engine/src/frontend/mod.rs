@@ -21,15 +21,14 @@ use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
+use engine_app::App;
+use engine_app::rpc::RpcError;
+use engine_bdev::registry::{Access, BdevEvent, Desc, UNREGISTER_DEADLINE_NS};
+use engine_bdev::{BdevError, BdevInfo};
+use engine_reactor::{Core, CoreId};
 use futures::future::{FutureExt, join_all};
-use uuid::Uuid;
-
-use crate::app::App;
-use crate::bdev::registry::{Access, BdevEvent, Desc, UNREGISTER_DEADLINE_NS};
-use crate::bdev::{BdevError, BdevInfo};
-use crate::reactor::{Core, CoreId};
-use crate::rpc::RpcError;
 pub use port::{Client, Port, PortId, Request};
+use uuid::Uuid;
 
 /// Sector size in bytes. ublk uses it regardless of the block size.
 pub const SECTOR_BYTES: u64 = 512;

@@ -16,15 +16,15 @@ use std::collections::{HashMap, VecDeque};
 use std::rc::Rc;
 
 use addax_hugepages::{Buf, BufSlice};
+use engine_bdev::awaited::PIECE_BYTES;
+use engine_bdev::{Chan, Io, IoOp, IoSink, IoStatus, can_spare};
+use engine_reactor::Core;
+use engine_reactor::driver::{NANOS_PER_MS, Nanos};
+use engine_reactor::wait::Waiters;
 use nvme_wire::Status;
 use slab::Slab;
 
 use super::{SECTOR_BYTES, Shape};
-use crate::bdev::awaited::PIECE_BYTES;
-use crate::bdev::{Chan, Io, IoOp, IoSink, IoStatus, can_spare};
-use crate::reactor::Core;
-use crate::reactor::driver::{NANOS_PER_MS, Nanos};
-use crate::reactor::wait::Waiters;
 
 const PIECES_MAX: usize = 128;
 /// Maximum bytes that one child I/O zeroes or discards, equal to the largest NVMe command.

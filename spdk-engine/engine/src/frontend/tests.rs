@@ -3,15 +3,15 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use addax_hugepages::BufSlice;
+use engine_app::testing::disk::Medium;
+use engine_app::testing::{World, uuid};
+use engine_bdev::{IoOp, IoStatus};
+use engine_reactor::driver::NANOS_PER_S;
 use nvme_wire::Status;
 use serde_json::json;
 
 use super::*;
 use crate::bdev::mirror::gate::tests::{mirror_on_a, update};
-use crate::bdev::{IoOp, IoStatus};
-use crate::reactor::driver::NANOS_PER_S;
-use crate::testing::disk::Medium;
-use crate::testing::{World, uuid};
 
 const BLOCK: u64 = 4096;
 const WRITE: IoOp = IoOp::Write { fua: false };
@@ -46,7 +46,7 @@ struct Rig {
 
 impl Rig {
     fn new(read_only: bool) -> Self {
-        let mut world = World::new(1, crate::bdev::qos::register);
+        let mut world = World::new(1, engine_app::rpc::qos::register);
         let medium = Medium::new(uuid(1), 4096, 8192);
         world.add_disk("D", &medium);
         let app = world.app.clone();

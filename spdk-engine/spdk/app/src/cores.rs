@@ -15,12 +15,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use addax_engine::reactor::driver::{Driver, Nanos, Waker};
-use addax_engine::reactor::hosted::Spin;
-use addax_engine::reactor::idle::Policy;
-use addax_engine::reactor::uring::UringDriver;
-use addax_engine::reactor::{Core, CoreId, Peer, Reactor};
-use addax_engine::start::{StartConfig, data_core};
+use engine_app::start::{StartConfig, data_core};
+use engine_reactor::driver::{Driver, Nanos, Waker};
+use engine_reactor::hosted::Spin;
+use engine_reactor::idle::Policy;
+use engine_reactor::uring::UringDriver;
+use engine_reactor::{Core, CoreId, Peer, Reactor};
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
 
 use crate::spdk::thread::{Registration, Thread};

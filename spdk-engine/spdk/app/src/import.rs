@@ -15,11 +15,11 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use addax_engine::app::App;
-use addax_engine::bdev::registry::UNREGISTER_DEADLINE_NS;
-use addax_engine::bdev::{Bdev, BdevError, BdevInfo, Channel, Io, IoOp, IoTypes, remote};
-use addax_engine::reactor::driver::NANOS_PER_MS;
-use addax_engine::reactor::{CONTROL, Core, CoreId};
+use engine_app::App;
+use engine_bdev::registry::UNREGISTER_DEADLINE_NS;
+use engine_bdev::{Bdev, BdevError, BdevInfo, Channel, Io, IoOp, IoTypes, remote};
+use engine_reactor::driver::NANOS_PER_MS;
+use engine_reactor::{CONTROL, Core, CoreId};
 use futures::StreamExt;
 use futures::channel::{mpsc, oneshot};
 use futures::future::{FutureExt, Shared};
@@ -128,7 +128,7 @@ pub async fn import(app: &App, name: &str, spdk_name: String) -> io::Result<()> 
 }
 
 fn find(app: &App, name: &str) -> Option<Imported> {
-    app.registry().find(name)?.bdev.as_any().downcast_ref().cloned()
+    app.registry().find(name)?.bdev.downcast_ref().cloned()
 }
 
 /// Unregisters an imported bdev, and waits until SPDK's bdev is closed.
@@ -181,10 +181,6 @@ impl Bdev for Imported {
 
     fn config(&self) -> Option<(&'static str, Value)> {
         None
-    }
-
-    fn as_any(&self) -> &dyn std::any::Any {
-        self
     }
 }
 

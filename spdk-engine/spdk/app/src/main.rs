@@ -20,14 +20,14 @@ use std::sync::mpsc;
 use std::time::Duration;
 use std::{fs, io};
 
-use addax_engine::app::App;
 use addax_engine::frontend::refusal;
 use addax_engine::process;
-use addax_engine::reactor::{CoreId, Peer};
-use addax_engine::rpc::{Methods, RpcResult, When, params};
-use addax_engine::start::{Platform, StartConfig};
 use addax_hugepages::{Hugepages, MapPolicy, Region};
 use clap::Parser;
+use engine_app::App;
+use engine_app::rpc::{Methods, RpcResult, When, params};
+use engine_app::start::{Platform, StartConfig};
+use engine_reactor::{CoreId, Peer};
 use engine_rpc::bdev::{Export, Import};
 use engine_rpc::request::Name;
 use engine_rpc::{Capability, DataPlane};

@@ -18,19 +18,17 @@ use std::num::NonZeroUsize;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use addax_engine::app::{App, Options, Phase};
-use addax_engine::bdev::uring::{FileBdev, FileParams, Flavour};
 use addax_engine::bdev::{lvol, mirror, nvme};
-use addax_engine::reactor::disk::DiskFile;
-use addax_engine::reactor::driver;
-use addax_engine::reactor::stepped::SteppedReactor;
-use addax_engine::rpc::Methods;
-use addax_engine::{bdev, nvmf};
 use addax_hugepages::{BufPool, ClassConfig, MapPolicy, PoolConfig};
+use engine_app::rpc::Methods;
+use engine_app::{App, Options, Phase};
+use engine_bdev::uring::{FileBdev, FileParams, Flavour};
+use engine_reactor::disk::DiskFile;
+use engine_reactor::driver;
+use engine_reactor::stepped::SteppedReactor;
 use engine_rpc::lvstore::LvstoreFormat;
-use serde_json::{Value, json};
-
 use host::{Host, Op};
+use serde_json::{Value, json};
 use wire::{Driver, World};
 
 /// The subsystem that the host attaches to.
@@ -119,7 +117,13 @@ impl Step {
     /// If an RPC call of the setup fails.
     pub fn new(setup: Setup) -> Result<Self, Failed> {
         let mut methods = Methods::default();
-        for register in [bdev::rpc::register, lvol::register, mirror::register, nvme::register, nvmf::register] {
+        for register in [
+            engine_app::rpc::devices::register,
+            lvol::register,
+            mirror::register,
+            nvme::register,
+            nvme_target::register,
+        ] {
             register(&mut methods);
         }
         let mut step = Self { setup, nodes: Vec::new(), world: World::default(), methods };

@@ -11,10 +11,11 @@ use std::os::fd::RawFd;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use addax_engine::reactor::disk::{DiskOp, DiskOpKind};
-use addax_engine::reactor::driver::{self, Event, Nanos, Waker};
-use addax_engine::reactor::net::{self, Piece};
 use addax_hugepages::Memory;
+use engine_reactor::disk::{DiskOp, DiskOpKind};
+use engine_reactor::driver::{Event, Nanos, Waker};
+use engine_reactor::net::Piece;
+use engine_reactor::{driver, net};
 
 /// Size of each node's disk.
 pub const DISK_BYTES: usize = 64 << 20;

@@ -49,7 +49,10 @@ fn the_quick_start_is_private_and_requires_keys() {
     let readme = tempfile::NamedTempFile::new().unwrap();
     let text = fs::read_to_string(format!("{ROOT}/README.md")).unwrap();
     fs::write(&readme, text.replace(":4420 ", &format!(":{port} "))).unwrap();
-    let printed = run(&cluster, &format!("{ROOT}/tests/support/scripts/follow.sh {} 'A volume without root'", readme.path().display()));
+    let printed = run(
+        &cluster,
+        &format!("{ROOT}/tests/support/scripts/follow.sh {} 'A volume without root'", readme.path().display()),
+    );
     assert!(printed.contains(&format!("host {ME} authenticates")) && !printed.contains("warning"), "{printed}");
 
     let port = cluster.volume("data").unwrap()["status"]["endpoint"]["trsvcid"].take();

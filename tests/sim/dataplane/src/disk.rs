@@ -20,10 +20,10 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use addax_engine::bdev::{Bdev, BdevError, BdevInfo, Channel, Io, IoOp, IoTypes};
-use addax_engine::reactor::driver::Nanos;
-use addax_engine::reactor::{Core, CoreId};
 use blobstore_format::ReadAt;
+use engine_bdev::{Bdev, BdevError, BdevInfo, Channel, Io, IoOp, IoTypes};
+use engine_reactor::driver::Nanos;
+use engine_reactor::{Core, CoreId};
 use mirror_sim::Rng;
 use nvme_wire::Status;
 use serde_json::Value;

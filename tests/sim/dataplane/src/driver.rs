@@ -8,8 +8,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use addax_engine::reactor::disk::DiskOp;
-use addax_engine::reactor::driver::{self, Event, Nanos, Waker};
+use engine_reactor::disk::DiskOp;
+use engine_reactor::driver;
+use engine_reactor::driver::{Event, Nanos, Waker};
 
 use crate::net::Network;
 

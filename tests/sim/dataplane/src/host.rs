@@ -15,12 +15,11 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use addax_engine::bdev::awaited;
-use addax_engine::bdev::registry::Entry;
-use addax_engine::bdev::{Bufs, Chan, IoOp};
-use addax_engine::reactor::Core;
-use addax_engine::reactor::driver::{NANOS_PER_MS, Nanos};
 use addax_hugepages::Buf;
+use engine_bdev::registry::Entry;
+use engine_bdev::{Bufs, Chan, IoOp, awaited};
+use engine_reactor::Core;
+use engine_reactor::driver::{NANOS_PER_MS, Nanos};
 use mirror_sim::Rng;
 use mirror_sim::history::{FIRST_STAMP, History};
 use nvme_wire::Status;

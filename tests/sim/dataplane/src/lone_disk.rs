@@ -9,9 +9,9 @@
 
 use std::rc::Rc;
 
-use addax_engine::reactor::Core;
-use addax_engine::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use blobstore_format::image::Scan;
+use engine_reactor::Core;
+use engine_reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use futures::future::{Either, join, select};
 use mirror_sim::Rng;
 use serde_json::json;

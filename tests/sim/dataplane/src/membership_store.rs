@@ -3,9 +3,9 @@
 
 use std::cell::{Cell, RefCell};
 
-use addax_engine::reactor::Core;
-use addax_engine::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use addax_owner::stores::{UpdateDecision, decide_checkpoints, decide_update};
+use engine_reactor::Core;
+use engine_reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use mirror_core::{Config, ConfigVersion, RecordError, UpdateOutcome};
 use mirror_sim::Rng;
 

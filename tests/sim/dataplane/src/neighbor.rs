@@ -11,8 +11,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
-use addax_engine::bdev::IoOp;
-use addax_engine::reactor::Core;
+use engine_bdev::IoOp;
+use engine_reactor::Core;
 use mirror_sim::Rng;
 use nvme_wire::Status;
 use serde_json::json;

@@ -17,9 +17,10 @@ use std::os::fd::RawFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use addax_engine::reactor::driver::Nanos;
-use addax_engine::reactor::net::{self, Piece};
 use addax_hugepages::Memory;
+use engine_reactor::driver::Nanos;
+use engine_reactor::net;
+use engine_reactor::net::Piece;
 use mirror_sim::Rng;
 
 /// Maximum number of bytes in flight per direction, which models the socket buffers.

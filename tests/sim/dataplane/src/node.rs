@@ -8,9 +8,9 @@
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
 
-use addax_engine::reactor::Core;
-use addax_engine::reactor::driver::{NANOS_PER_MS, Nanos};
 use addax_facts::VolumeFacts;
+use engine_reactor::Core;
+use engine_reactor::driver::{NANOS_PER_MS, Nanos};
 use futures::channel::oneshot;
 use futures::future::{AbortHandle, Either, FutureExt, Shared, abortable, select};
 

@@ -11,8 +11,8 @@ use std::cell::RefCell;
 use std::ops::{Range, RangeInclusive};
 use std::rc::Rc;
 
-use addax_engine::bdev::IoOp;
-use addax_engine::reactor::driver::{NANOS_PER_MS, Nanos};
+use engine_bdev::IoOp;
+use engine_reactor::driver::{NANOS_PER_MS, Nanos};
 use serde_json::json;
 
 use crate::disk::{BLOCK_BYTES, SECTOR_BYTES};

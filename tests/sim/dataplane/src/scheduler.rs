@@ -9,10 +9,10 @@
 
 use std::num::NonZeroUsize;
 
-use addax_engine::reactor::Core;
-use addax_engine::reactor::driver::{self, NANOS_PER_MS, Nanos};
-use addax_engine::reactor::stepped::SteppedReactor;
 use addax_hugepages::{BufPool, ClassConfig, MapPolicy, PoolConfig};
+use engine_reactor::driver::{NANOS_PER_MS, Nanos};
+use engine_reactor::stepped::SteppedReactor;
+use engine_reactor::{Core, driver};
 use mirror_sim::Rng;
 
 use crate::driver::Driver;

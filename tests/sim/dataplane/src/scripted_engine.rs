@@ -11,12 +11,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::rc::Rc;
 
-use addax_engine::bdev::IoOp;
-use addax_engine::reactor::Core;
-use addax_engine::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use addax_owner::error::AgentError;
 use addax_owner::replica::record::{MIB, snapshot_lvol_name};
 use addax_owner::replica::{Activation, DesiredHead, Disk, HeadRequest, MissedSnapshot, SnapshotRequest};
+use engine_bdev::IoOp;
+use engine_reactor::Core;
+use engine_reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use futures::channel::oneshot;
 use futures::future::join;
 use mirror_core::format::{ReplicaState, Superblock};

@@ -14,16 +14,15 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use addax_engine::app::{App, Options, Phase};
 use addax_engine::bdev::lvol::retained::{self, Source, Words};
-use addax_engine::bdev::registry::Access;
-use addax_engine::bdev::{self, Bufs, IoOp, awaited, examine};
 use addax_engine::bdev::{mirror, nvme};
-use addax_engine::nvmf;
-use addax_engine::reactor::Core;
-use addax_engine::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
-use addax_engine::rpc::{self, Methods, When};
 use addax_hugepages::Buf;
+use engine_app::rpc::{Methods, When};
+use engine_app::{App, Options, Phase, examine, rpc};
+use engine_bdev::registry::Access;
+use engine_bdev::{Bufs, IoOp, awaited};
+use engine_reactor::Core;
+use engine_reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use futures::channel::oneshot;
 use futures::future::{AbortHandle, Abortable, Either, FutureExt, Shared, select};
 use mirror_sim::Rng;
@@ -237,12 +236,12 @@ fn methods() -> Methods {
     let mut methods = Methods::default();
     rpc::bdev::register(&mut methods);
     examine::register(&mut methods);
-    bdev::rpc::register(&mut methods);
+    engine_app::rpc::devices::register(&mut methods);
     nvme::register(&mut methods);
-    bdev::lvol::register(&mut methods);
+    addax_engine::bdev::lvol::register(&mut methods);
     mirror::register(&mut methods);
-    bdev::placeholder::register(&mut methods);
-    nvmf::register(&mut methods);
+    engine_app::placeholder::register(&mut methods);
+    nvme_target::register(&mut methods);
     methods.add(DELETE_DISK, When::Runtime, |app, _| async move {
         app.registry().unregister(app.core(), "disk").await?;
         Ok(Value::Null)

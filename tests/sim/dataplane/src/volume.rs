@@ -9,13 +9,13 @@ use std::collections::BTreeMap;
 use std::pin::pin;
 use std::rc::Rc;
 
-use addax_engine::reactor::Core;
-use addax_engine::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use addax_facts::VolumeFacts;
 use addax_owner::recorder::Outcome;
 use addax_owner::replica::Activation;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use engine_reactor::Core;
+use engine_reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use engine_rpc::{CorruptionOutcome, MirrorConfig, MirrorState, MirrorStatus, UpdateLog};
 use futures::channel::oneshot;
 use futures::future::{Either, select};

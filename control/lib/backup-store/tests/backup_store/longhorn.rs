@@ -24,7 +24,8 @@ type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
 const MIB: usize = 1 << 20;
 const VOLUME: &str = "data";
 
-static PROGRAM: LazyLock<PathBuf> = LazyLock::new(|| build().expect("cannot build tests/interop/longhorn with Go 1.26"));
+static PROGRAM: LazyLock<PathBuf> =
+    LazyLock::new(|| build().expect("cannot build tests/interop/longhorn with Go 1.26"));
 
 fn build() -> Result<PathBuf> {
     let module = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/interop/longhorn");

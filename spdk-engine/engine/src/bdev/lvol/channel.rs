@@ -19,6 +19,8 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use engine_bdev::{BdevError, Channel, Io, IoOp, IoSink, IoStatus, Origin};
+use engine_reactor::Core;
 use futures::channel::oneshot;
 use lvol_core::entry::{SUBCLUSTERS, mask_of};
 use lvol_core::{MapView, Place};
@@ -34,8 +36,6 @@ use super::retained::tables::Handle;
 use super::shared::Volume;
 use super::split::Split;
 use crate::bdev::lvol::inflight::Period;
-use crate::bdev::{BdevError, Channel, Io, IoOp, IoSink, IoStatus, Origin};
-use crate::reactor::Core;
 
 /// The channel handle returned to the opener.
 pub struct LvolChannel {
@@ -376,7 +376,7 @@ impl Inner {
                 let running = Running::Whole { origin, request, period, then: FollowUp::Durable(mark) };
                 let tag = self.running.borrow_mut().insert(running) as u64;
                 let sink = Rc::clone(self) as Rc<dyn IoSink>;
-                let flush = Io::new(IoOp::Flush, 0, blocks, crate::bdev::Bufs::new(), sink, tag);
+                let flush = Io::new(IoOp::Flush, 0, blocks, engine_bdev::Bufs::new(), sink, tag);
                 return self.disk.submit(core, &self.store.base, flush);
             }
             FollowUp::Done { lba, blocks } => self.note_status(lba, blocks, status),

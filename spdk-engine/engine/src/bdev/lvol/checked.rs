@@ -10,14 +10,14 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use addax_hugepages::BufSlice;
+use engine_bdev::{Bufs, Io, IoOp, IoStatus};
+use engine_reactor::Core;
 use lvol_core::checksums::{BLOCK, Fetch, Sum};
 use nvme_wire::Status;
 use smallvec::SmallVec;
 
 use super::channel::Inner;
 use super::owner;
-use crate::bdev::{Bufs, Io, IoOp, IoStatus};
-use crate::reactor::Core;
 
 /// A part of an I/O that is contiguous on the base device.
 pub(super) struct Part {
@@ -88,7 +88,7 @@ impl Inner {
         if io.op == IoOp::Read {
             for fetch in check.parts.iter().flat_map(|part| checksums.missing(part.blocks())).flatten() {
                 if check.fetches.iter().all(|(other, _)| *other != fetch) {
-                    check.fetches.push((fetch, crate::bdev::buffer_for_copy(core.pool(), BLOCK as usize).into_slice()));
+                    check.fetches.push((fetch, engine_bdev::buffer_for_copy(core.pool(), BLOCK as usize).into_slice()));
                 }
             }
             return Some(check);

@@ -14,6 +14,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use addax_hugepages::{Buf, BufSlice};
+use engine_bdev::activity::Tracker;
+use engine_bdev::registry::Entry;
+use engine_bdev::{BdevError, Bufs, Chan, Io, IoOp, IoSink, IoStatus};
+use engine_reactor::Core;
+use engine_reactor::driver::{NANOS_PER_MS, Nanos};
 use engine_rpc::lvol::Operation;
 use futures::channel::oneshot;
 use futures::future::join_all;
@@ -23,11 +28,6 @@ use nvme_wire::Status;
 
 use super::disk::{Disk, Request};
 use super::payload::Payloads;
-use crate::bdev::activity::Tracker;
-use crate::bdev::registry::Entry;
-use crate::bdev::{BdevError, Bufs, Chan, Io, IoOp, IoSink, IoStatus};
-use crate::reactor::Core;
-use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 
 /// Maximum size of one request in bytes. Every device accepts it, and it fits in a pool buffer.
 const PIECE_BYTES: u64 = 128 << 10;
@@ -156,7 +156,7 @@ impl BaseDevice {
     }
 
     fn buffer(&self, len: usize) -> Buf {
-        crate::bdev::buffer_for_copy(self.core.pool(), len)
+        engine_bdev::buffer_for_copy(self.core.pool(), len)
     }
 
     async fn read_piece(&self, offset: u64, len: u64) -> Result<BufSlice, DeviceError> {

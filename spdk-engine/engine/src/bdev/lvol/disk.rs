@@ -22,6 +22,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
 use addax_hugepages::Buf;
+use engine_bdev::{BdevInfo, Chan, Io, IoOp, IoSink, IoStatus, Origin, awaited};
+use engine_reactor::Core;
 use engine_rpc::lvol::{CacheId, DiskFaults};
 use futures::channel::oneshot;
 use lvol_core::injected::{self, Bug};
@@ -32,8 +34,6 @@ use nvme_wire::status::StatusCodeType;
 use super::retained::{self, Retained, Words};
 use super::shared::lock;
 use super::slow_blocks::SlowBlocks;
-use crate::bdev::{BdevInfo, Chan, Io, IoOp, IoSink, IoStatus, Origin, awaited};
-use crate::reactor::Core;
 
 /// Maximum length of [`DiskFaults::failed_ranges`].
 const RANGES_MAX: usize = 64;

@@ -5,16 +5,16 @@
 
 use std::sync::Arc;
 
+use engine_app::App;
+use engine_bdev::BdevError;
+use engine_bdev::activity::unless_stalled;
+use engine_bdev::registry::{Access, Entry};
+use engine_reactor::driver::{NANOS_PER_S, Nanos};
 use lvol_core::Error;
 use serde_json::json;
 
 use super::owner::{self, Open};
 use super::stores::{Lvols, OpenError};
-use crate::app::App;
-use crate::bdev::BdevError;
-use crate::bdev::activity::unless_stalled;
-use crate::bdev::registry::{Access, Entry};
-use crate::reactor::driver::{NANOS_PER_S, Nanos};
 
 /// Timeout for reading the first page of a bdev.
 const PROBE_NS: Nanos = 30 * NANOS_PER_S;
@@ -41,7 +41,7 @@ async fn probe(app: &App, entry: &Arc<Entry>) -> Result<bool, Error> {
     let base = entry.bdev.info().name;
     // Keep the bdev open so that it is not removed during the read.
     let Ok(_open) = app.registry().open(&base, Access::ReadOnly, |_| {}) else { return Ok(false) };
-    let on = app.core().data_cores().first().copied().unwrap_or(crate::reactor::CONTROL);
+    let on = app.core().data_cores().first().copied().unwrap_or(engine_reactor::CONTROL);
     let probed = Arc::clone(entry);
     let call = app.core().call_async(on, move |core| owner::probe(core.clone(), probed));
     match unless_stalled(app.core(), PROBE_NS, || entry.activity.requests(), call).await {

@@ -10,14 +10,14 @@ use std::collections::HashMap;
 use std::future::Future;
 use std::rc::Rc;
 
+use engine_reactor::Core;
+use engine_reactor::driver::{NANOS_PER_S, Nanos};
 use futures::channel::oneshot;
 use futures::future::join_all;
 use lvol_core::{BlobId, Hooks, LocalFuture};
 
 use super::percore;
 use super::shared::{LvolKey, StoreId};
-use crate::reactor::Core;
-use crate::reactor::driver::{NANOS_PER_S, Nanos};
 
 /// Interval between warnings during a long wait.
 const WARN_INTERVAL_NS: Nanos = 10 * NANOS_PER_S;

@@ -46,9 +46,9 @@ mod stores;
 #[cfg(test)]
 mod tests;
 
-use crate::app::App;
-use crate::bdev::registry::Entry;
-use crate::rpc::Methods;
+use engine_app::App;
+use engine_app::rpc::Methods;
+use engine_bdev::registry::Entry;
 use stores::Lvols;
 
 /// Registers this module's RPC methods and its examiner.
@@ -70,7 +70,7 @@ async fn refresh(app: &App, entry: Option<&Entry>) {
         return;
     }
     let lvols = Lvols::of(app);
-    let volume = entry.and_then(|e| e.bdev.as_any().downcast_ref::<shared::LvolBdev>()).map(|b| b.volume.key());
+    let volume = entry.and_then(|e| e.bdev.downcast_ref::<shared::LvolBdev>()).map(|b| b.volume.key());
     for store in lvols.stores() {
         let is_wanted = volume.is_none_or(|key| key.store == store.shared.id);
         if is_wanted && let Err(error) = lvols.refresh(&store, volume.map(|key| key.blob)).await {

@@ -10,6 +10,10 @@ use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use engine_bdev::IoStatus;
+use engine_bdev::registry::Entry;
+use engine_reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
+use engine_reactor::{CONTROL, Core};
 use engine_rpc::lvol::Operation;
 use lvol_core::checksums::Retained;
 use lvol_core::device::Device;
@@ -25,10 +29,6 @@ use super::hooks::{EngineHooks, Serving};
 use super::requests::{OwnerOp, OwnerRequest, answer, status_of};
 use super::shared::{LvolKey, Report, StoreId, StoreShared, Volume};
 use super::stores;
-use crate::bdev::IoStatus;
-use crate::bdev::registry::Entry;
-use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
-use crate::reactor::{CONTROL, Core};
 
 /// Interval between progress reports within one load stage.
 const PROGRESS_INTERVAL_NS: Nanos = NANOS_PER_S;

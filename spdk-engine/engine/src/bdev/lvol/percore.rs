@@ -14,13 +14,13 @@ use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
+use engine_bdev::{BdevError, Chan};
+use engine_reactor::Core;
 use futures::channel::oneshot;
 
 use super::channel::Inner;
 use super::inflight::InFlightCounter;
 use super::shared::{LvolKey, StoreId, StoreShared};
-use crate::bdev::{BdevError, Chan};
-use crate::reactor::Core;
 
 /// All stores on this core.
 #[derive(Default)]

@@ -8,6 +8,8 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
+use engine_bdev::{Io, IoOp, IoStatus};
+use engine_reactor::{Core, CoreId};
 use nvme_wire::Status;
 use nvme_wire::checksums::Mode;
 use slab::Slab;
@@ -16,8 +18,6 @@ use super::channel::Inner;
 use super::owner;
 use super::payload::Payload;
 use super::percore::CoreLvolState;
-use crate::bdev::{Io, IoOp, IoStatus};
-use crate::reactor::{Core, CoreId};
 
 /// Operation requested from the owner core.
 #[derive(Debug)]

@@ -3,11 +3,13 @@
 //! *Invariants.* State that changes during I/O is atomic. Report data is protected by mutexes that only control calls
 //! lock. The cluster map is the lvstore's own [`lvol_core::Map`], which is read without locks.
 
-use std::any::Any;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use engine_bdev::registry::Entry;
+use engine_bdev::{Bdev, BdevError, BdevInfo, Channel, IoTypes};
+use engine_reactor::{Core, CoreId};
 use lvol_core::checksums::Checksums;
 use lvol_core::{BlobId, LostBlocks, LvolInfo, Map, Store};
 use serde_json::{Value, json};
@@ -16,9 +18,6 @@ use uuid::Uuid;
 use super::channel::LvolChannel;
 use super::disk::Disk;
 use super::durability::Durability;
-use crate::bdev::registry::Entry;
-use crate::bdev::{Bdev, BdevError, BdevInfo, Channel, IoTypes};
-use crate::reactor::{Core, CoreId};
 
 /// Identifies a loaded lvstore within the process. IDs are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -249,9 +248,5 @@ impl Bdev for LvolBdev {
     /// Returns `None`, because examination finds the volume on its disk.
     fn config(&self) -> Option<(&'static str, Value)> {
         None
-    }
-
-    fn as_any(&self) -> &dyn Any {
-        self
     }
 }

@@ -6,6 +6,8 @@
 
 use std::rc::Rc;
 
+use engine_bdev::{Bufs, Io, IoOp, IoSink, IoStatus};
+use engine_reactor::Core;
 use lvol_core::Place;
 use nvme_wire::Status;
 use smallvec::SmallVec;
@@ -14,8 +16,6 @@ use super::channel::{Inner, Running};
 use super::checked::Check;
 use super::disk::Request;
 use super::durability::Mark;
-use crate::bdev::{Bufs, Io, IoOp, IoSink, IoStatus};
-use crate::reactor::Core;
 
 /// A parent I/O whose children are in flight.
 pub struct Split {

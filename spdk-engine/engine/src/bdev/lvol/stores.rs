@@ -15,6 +15,12 @@ use std::future::Future;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 
+use engine_app::App;
+use engine_bdev::BdevError;
+use engine_bdev::activity::{Running, unless_stalled};
+use engine_bdev::registry::{Access, BdevEvent, Desc, Entry};
+use engine_reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
+use engine_reactor::{Core, CoreId};
 use engine_rpc::lvol::Operation;
 use futures::future::join_all;
 use lvol_core::{BlobId, Error, LoadProgress};
@@ -26,12 +32,6 @@ use super::owner::{self, End, NewVolume, Open, Owned};
 use super::percore;
 use super::retained::Retained;
 use super::shared::{LvolBdev, Report, StoreId, StoreShared, lock};
-use crate::app::App;
-use crate::bdev::BdevError;
-use crate::bdev::activity::{Running, unless_stalled};
-use crate::bdev::registry::{Access, BdevEvent, Desc, Entry};
-use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
-use crate::reactor::{Core, CoreId};
 
 /// The module's name in the registry.
 pub const MODULE: &str = "lvol";
@@ -195,7 +195,7 @@ impl Lvols {
     pub fn of(app: &App) -> Rc<Self> {
         let place = app.module(LvolsCell::default);
         let made = place.0.get_or_init(|| {
-            crate::rpc::bdev::add_refresher(app, |app, entry| Box::pin(super::refresh(app, entry)));
+            engine_app::rpc::bdev::add_refresher(app, |app, entry| Box::pin(super::refresh(app, entry)));
             Rc::new(Self {
                 app: app.clone(),
                 stores: RefCell::default(),
@@ -239,7 +239,7 @@ impl Lvols {
     #[must_use]
     pub fn volume_named(&self, name: &str) -> Option<(Rc<LvolStore>, Rc<Volume>)> {
         let entry = self.app.registry().find(name)?;
-        let key = entry.bdev.as_any().downcast_ref::<LvolBdev>()?.volume.key();
+        let key = entry.bdev.downcast_ref::<LvolBdev>()?.volume.key();
         let store = self.store(key.store)?;
         let volume = store.volume(key.blob)?;
         Some((store, volume))
@@ -279,7 +279,7 @@ impl Lvols {
     fn choose_owner(&self) -> CoreId {
         let stores = self.stores.borrow();
         let load = |core: &CoreId| stores.iter().filter(|s| s.shared.owner == *core).count();
-        self.app.core().data_cores().into_iter().min_by_key(load).unwrap_or(crate::reactor::CONTROL)
+        self.app.core().data_cores().into_iter().min_by_key(load).unwrap_or(engine_reactor::CONTROL)
     }
 
     /// Reserves a name for an lvstore that is being created.

@@ -4,13 +4,13 @@
 use std::collections::BTreeSet;
 use std::fmt::Display;
 
+use engine_app::rpc::RpcError;
+use engine_reactor::driver::{NANOS_PER_MS, Nanos};
 use futures::channel::oneshot;
 use mirror_core::ReplicaId;
 use serde_json::{Value, json};
 
 use super::refuse;
-use crate::reactor::driver::{NANOS_PER_MS, Nanos};
-use crate::rpc::RpcError;
 
 /// Maximum time to hold host I/O or to wait for a membership update. Hosts time out their commands somewhat later.
 pub(super) const WAIT_MS_MAX: u64 = 20_000;

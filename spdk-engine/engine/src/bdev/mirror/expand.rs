@@ -9,6 +9,9 @@
 
 use std::collections::BTreeSet;
 
+use engine_app::App;
+use engine_app::rpc::params::{decode, invalid_parameters};
+use engine_app::rpc::{RpcError, RpcResult};
 use engine_rpc::request::Expand;
 use mirror_core::ReplicaId;
 use mirror_core::format::{Geometry, META_BLOCK_BYTES};
@@ -18,9 +21,6 @@ use super::calls::{answer, replica_set, to_rpc_result, wait_ns};
 use super::device::Table;
 use super::legs::bytes_of;
 use super::{Mirror, Mirrors, refuse};
-use crate::app::App;
-use crate::rpc::params::{decode, invalid_parameters};
-use crate::rpc::{RpcError, RpcResult};
 
 pub(super) async fn expand(app: &App, params: Option<Value>) -> RpcResult {
     let request: Expand = decode(params, invalid_parameters)?;

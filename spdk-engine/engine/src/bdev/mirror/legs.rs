@@ -14,6 +14,13 @@ use std::sync::Arc;
 use addax_hugepages::Buf;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use engine_app::App;
+use engine_app::rpc::params::{decode, invalid_parameters};
+use engine_app::rpc::{RpcError, RpcResult};
+use engine_bdev::registry::{Access, BdevEvent, Desc, Entry};
+use engine_bdev::{BdevError, BdevInfo, Chan, IoOp, awaited};
+use engine_reactor::Core;
+use engine_reactor::driver::{NANOS_PER_S, Nanos};
 use engine_rpc::MetadataBlocks;
 use engine_rpc::request::{LegParams, ReadMetadata};
 use mirror_core::format::{Geometry, META_BLOCK_BYTES};
@@ -23,14 +30,6 @@ use serde_json::{Value, json};
 use super::device::LegChans;
 use super::device::unreadable::reread_meta;
 use super::{drop_leg, refuse};
-use crate::app::App;
-use crate::bdev::awaited;
-use crate::bdev::registry::{Access, BdevEvent, Desc, Entry};
-use crate::bdev::{BdevError, BdevInfo, Chan, IoOp};
-use crate::reactor::Core;
-use crate::reactor::driver::{NANOS_PER_S, Nanos};
-use crate::rpc::params::{decode, invalid_parameters};
-use crate::rpc::{RpcError, RpcResult};
 
 /// Maximum number of metadata blocks per read. The superblocks and the write-intent bitmap of the largest volume occupy
 /// 35 blocks.

@@ -23,7 +23,6 @@ mod sectors;
 mod snapshot;
 mod write_through;
 
-use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
@@ -32,27 +31,26 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use device::{Device, Table};
+use engine_app::App;
+use engine_app::rpc::params::{decode, invalid_parameters};
+use engine_app::rpc::{Methods, RpcError, RpcResult, When};
+use engine_bdev::registry::Entry;
+use engine_bdev::{Bdev, BdevError, BdevInfo, Channel, Io, IoTypes};
+use engine_reactor::driver::{NANOS_PER_MS, Nanos};
+use engine_reactor::{CONTROL, Core, CoreId};
 use engine_rpc::MirrorStatus;
 use engine_rpc::request::{
     AddLeg, CompleteUpdate, Configure, CreateMirror, Get, LegParams, Name, RemoveLeg, SetBootId, SetRebuildLimit,
     SetVerdict, UpdateLogged, UpdateOutcome,
 };
-use mirror_core::format::{Geometry, RegionBits};
-use mirror_core::{Epoch, LegId, LegInit, MetaInit, OpenParams, ReplicaId, VolumeId};
-use serde_json::{Value, json};
-
-use crate::app::App;
-use crate::bdev::registry::Entry;
-use crate::bdev::{Bdev, BdevError, BdevInfo, Channel, Io, IoTypes};
-use crate::reactor::driver::{NANOS_PER_MS, Nanos};
-use crate::reactor::{CONTROL, Core, CoreId};
-use crate::rpc::params::{decode, invalid_parameters};
-use crate::rpc::{Methods, RpcError, RpcResult, When};
-use device::{Device, Table};
 use gate::Opener;
 pub use gate::rpc::fill_entry;
 use gate::rpc::{FillBdev, gate_size};
 use legs::{Claims, claim};
+use mirror_core::format::{Geometry, RegionBits};
+use mirror_core::{Epoch, LegId, LegInit, MetaInit, OpenParams, ReplicaId, VolumeId};
+use serde_json::{Value, json};
 use write_through::WriteThrough;
 
 /// Default grace period for a lost connection (rule 12). I/O may stall for at most one second, which must also cover
@@ -134,9 +132,6 @@ impl Bdev for MirrorBdev {
     fn config(&self) -> Option<(&'static str, Value)> {
         // A mirror is opened by its agent with a new epoch, never from a saved file.
         None
-    }
-    fn as_any(&self) -> &dyn Any {
-        self
     }
 }
 
@@ -229,7 +224,7 @@ async fn create(app: &App, params: Option<Value>) -> RpcResult {
     let load = |core: &CoreId| mirrors.homes.borrow().iter().filter(|(home, _)| home == core).count();
     mirrors.homes.borrow_mut().retain(|(_, mirror)| mirror.strong_count() > 0);
     let least_loaded = || app.core().data_cores().into_iter().min_by_key(load);
-    let home = super::placeholder::home_of(app, &request.volume).or_else(least_loaded).unwrap_or(CONTROL);
+    let home = engine_app::placeholder::home_of(app, &request.volume).or_else(least_loaded).unwrap_or(CONTROL);
     let info = BdevInfo {
         name: request.name.clone(),
         product_name: "Addax Mirror",
@@ -295,7 +290,7 @@ async fn create(app: &App, params: Option<Value>) -> RpcResult {
 }
 
 fn open_params(request: &CreateMirror) -> Result<OpenParams, RpcError> {
-    crate::bdev::malloc::check_geometry(request.block_size, request.size_bytes / u64::from(request.block_size.max(1)))?;
+    engine_bdev::malloc::check_geometry(request.block_size, request.size_bytes / u64::from(request.block_size.max(1)))?;
     if !request.size_bytes.is_multiple_of(u64::from(request.block_size)) || request.size_bytes != request.config.0.size
     {
         return Err(refuse(format!(

@@ -8,6 +8,9 @@
 //! *Failures.* Returns `EBUSY` with a reason if the volume was not reverted, which ends the attempt. Returns `ENODEV`
 //! if the mirror does not exist or was deleted during the call, in which case the membership record has the outcome.
 
+use engine_app::App;
+use engine_app::rpc::params::{decode, invalid_parameters};
+use engine_app::rpc::{RpcError, RpcResult};
 use engine_rpc::Committed;
 use engine_rpc::request::{RevertAbort, RevertBegin, RevertCommit};
 use mirror_core::{Head, HeadId, RevertError, SnapshotId};
@@ -16,9 +19,6 @@ use serde_json::{Value, json};
 use super::calls::{answer, members, replica_set, wait_ns};
 use super::device::Table;
 use super::{Mirrors, calls, refuse};
-use crate::app::App;
-use crate::rpc::params::{decode, invalid_parameters};
-use crate::rpc::{RpcError, RpcResult};
 
 fn head_id(name: &str) -> Result<HeadId, RpcError> {
     HeadId::new(name).map_err(|error| refuse(error.to_string()))

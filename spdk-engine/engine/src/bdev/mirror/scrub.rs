@@ -5,15 +5,15 @@
 //!
 //! *Failures.* Returns `ENODEV` if the mirror does not exist.
 
+use engine_app::App;
+use engine_app::rpc::params::{decode, invalid_parameters};
+use engine_app::rpc::{RpcError, RpcResult};
+use engine_reactor::Core;
 use engine_rpc::request::{Name, ScrubBegin};
 use serde_json::{Value, json};
 
 use super::device::{Device, Table};
 use super::{Mirrors, refuse};
-use crate::app::App;
-use crate::reactor::Core;
-use crate::rpc::params::{decode, invalid_parameters};
-use crate::rpc::{RpcError, RpcResult};
 
 pub(super) async fn begin(app: &App, params: Option<Value>) -> RpcResult {
     let request: ScrubBegin = decode(params, invalid_parameters)?;

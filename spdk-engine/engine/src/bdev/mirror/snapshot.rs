@@ -9,6 +9,9 @@
 //! mirror does not exist or was deleted during the call, in which case the membership record shows whether the snapshot
 //! is valid.
 
+use engine_app::App;
+use engine_app::rpc::params::{decode, invalid_parameters};
+use engine_app::rpc::{RpcError, RpcResult};
 use engine_rpc::Committed;
 use engine_rpc::request::{SnapshotAbort, SnapshotBegin, SnapshotCommit};
 use mirror_core::SnapshotId;
@@ -17,9 +20,6 @@ use serde_json::{Value, json};
 use super::calls::{answer, members, replica_set, to_rpc_result, wait_ns};
 use super::device::Table;
 use super::{Mirrors, refuse};
-use crate::app::App;
-use crate::rpc::params::{decode, invalid_parameters};
-use crate::rpc::{RpcError, RpcResult};
 
 fn snapshot_id(name: &str) -> Result<SnapshotId, RpcError> {
     SnapshotId::new(name).map_err(|error| refuse(error.to_string()))

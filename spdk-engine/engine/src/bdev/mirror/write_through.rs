@@ -8,8 +8,8 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use crate::bdev::{Bufs, Channel, Io, IoOp, IoSink, IoStatus};
-use crate::reactor::Core;
+use engine_bdev::{Bufs, Channel, Io, IoOp, IoSink, IoStatus};
+use engine_reactor::Core;
 
 /// Tags of the two steps.
 const CHANGE: u64 = 0;
@@ -67,10 +67,10 @@ impl<C: Channel + 'static> IoSink for ThenFlush<C> {
 mod tests {
     use std::cell::RefCell;
 
+    use engine_app::testing::World;
     use nvme_wire::Status;
 
     use super::*;
-    use crate::testing::World;
 
     struct Noting {
         seen: RefCell<Vec<IoOp>>,

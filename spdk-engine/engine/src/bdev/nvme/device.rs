@@ -7,20 +7,19 @@
 //! a no-op flush would falsely promise durability. Raw NVMe commands are not passed through and, unlike in SPDK, are
 //! not advertised.
 
-use std::any::Any;
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use engine_bdev::{Bdev, BdevError, BdevInfo, Channel, Io, IoTypes, PathWatcher};
+use engine_reactor::{Core, CoreId};
+use nvme_initiator::{NamespaceInfo, NsLimits};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::queue::PathQueue;
 use super::shared::Shared;
-use crate::bdev::{Bdev, BdevError, BdevInfo, Channel, Io, IoTypes, PathWatcher};
-use crate::nvme::{NamespaceInfo, NsLimits};
-use crate::reactor::{Core, CoreId};
 
 /// A namespace as a block device.
 #[derive(Debug)]
@@ -124,10 +123,6 @@ impl Bdev for NvmeBdev {
     /// Returns `None`, because the controller's configuration entry recreates the bdev.
     fn config(&self) -> Option<(&'static str, Value)> {
         None
-    }
-
-    fn as_any(&self) -> &dyn Any {
-        self
     }
 }
 

@@ -1,12 +1,11 @@
 //! The DH-HMAC-CHAP keys and the TLS key of an attached controller. They are loaded once, when it is attached.
 
+use engine_app::rpc::RpcError;
+use engine_app::{App, keyring};
 use nvme_auth::Algorithms;
+use nvme_transport::keys::{HostKeys, KeyNames};
 
 use super::options::{Attach, Options};
-use crate::app::App;
-use crate::keyring;
-use crate::rpc::RpcError;
-use crate::transport::keys::{HostKeys, KeyNames};
 
 /// Loads the keys that an attach request names, for a pair of host and subsystem.
 pub fn of_attach(app: &App, request: &Attach, options: &Options, between: (&str, &str)) -> Result<HostKeys, RpcError> {

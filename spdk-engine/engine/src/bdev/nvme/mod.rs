@@ -2,7 +2,7 @@
 //!
 //! | Module | Purpose | Core |
 //! |---|---|---|
-//! | [`crate::nvme`] | NVMe host: connections, controllers, queues | any |
+//! | [`nvme_initiator`] | NVMe host: connections, controllers, queues | any |
 //! | [`ctrl`], [`scan`] | An attached controller, its sessions and its namespaces | control |
 //! | [`queue`], [`task`] | A controller's per-core I/O queue and its I/O | data |
 //! | [`device`], [`shared`] | The bdev; controller state shared by all cores | both |
@@ -12,7 +12,7 @@
 //! after the old connection has been closed, or completed with a path error. Exactly one of the two happens. Every
 //! command has a deadline.
 //!
-//! *Failures.* See [`ctrl`] for lost controllers and [`crate::nvme::connection`] for broken connections.
+//! *Failures.* See [`ctrl`] for lost controllers and [`nvme_initiator::connection`] for broken connections.
 
 pub mod ctrl;
 pub mod device;

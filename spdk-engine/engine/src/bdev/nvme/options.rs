@@ -4,14 +4,14 @@
 //! change the behavior are rejected. Where SPDK disables a timeout, a default applies here, because every command has a
 //! deadline.
 
+use engine_app::rpc::RpcError;
+use engine_app::rpc::params::{decode_failed, unsupported};
+use engine_reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::task::Retries;
-use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
-use crate::rpc::RpcError;
-use crate::rpc::params::{decode_failed, unsupported};
 
 /// Default command timeout.
 pub const DEFAULT_DEADLINE_NS: Nanos = 30 * NANOS_PER_S;

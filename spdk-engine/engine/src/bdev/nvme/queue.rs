@@ -22,18 +22,18 @@ use std::collections::{HashMap, VecDeque};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
+use engine_bdev::{Bufs, Io, IoOp, IoSink, IoStatus, PathState, PathWatcher};
+use engine_reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
+use engine_reactor::net::Stream;
+use engine_reactor::{CONTROL, Core};
+use nvme_initiator::{Conn, HostError, Loss, NsLimits, Owner, QueueSpec, open_queue};
+use nvme_target::direct::DirectQueue;
 use nvme_wire::{Cqe, Status};
 use slab::Slab;
 
 use super::ctrl;
 use super::shared::Shared;
 use super::task::Task;
-use crate::bdev::{Bufs, Io, IoOp, IoSink, IoStatus, PathState, PathWatcher};
-use crate::nvme::{Conn, HostError, Loss, NsLimits, Owner, QueueSpec, open_queue};
-use crate::nvmf::direct::DirectQueue;
-use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
-use crate::reactor::net::Stream;
-use crate::reactor::{CONTROL, Core};
 
 /// Retry delay if the controller specifies none.
 const RETRY_NS: Nanos = 10 * NANOS_PER_MS;

@@ -2,6 +2,10 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use engine_app::App;
+use engine_app::rpc::params::{decode, decode_failed};
+use engine_app::rpc::{Methods, RpcError, RpcResult, When};
+use nvme_initiator::ControllerParams;
 use nvme_wire::Nqn;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -10,10 +14,6 @@ use uuid::Uuid;
 use super::ctrl::{Controllers, Ctrl, Plan, State};
 use super::options::{Attach, Options};
 use super::task::Retries;
-use crate::app::App;
-use crate::nvme::ControllerParams;
-use crate::rpc::params::{decode, decode_failed};
-use crate::rpc::{Methods, RpcError, RpcResult, When};
 
 /// I/O queue size, the same as SPDK's initiator requests.
 const QUEUE_ENTRIES: u16 = 128;
@@ -163,7 +163,7 @@ async fn attach(app: &App, params: Option<Value>) -> RpcResult {
     })?;
     // Without replay the bdevs are not examined automatically, so there is no need to wait for examination.
     if !ctrl.attach.addax_no_replay {
-        crate::bdev::examine::settled(app).await;
+        engine_app::examine::settled(app).await;
     }
     Ok(json!(ctrl.device_names()))
 }

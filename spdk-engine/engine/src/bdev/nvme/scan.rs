@@ -11,12 +11,12 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use engine_reactor::CoreId;
+use nvme_initiator::{Controller, HostError, NamespaceInfo};
 use uuid::Uuid;
 
 use super::ctrl::{Ctrl, State};
 use super::device::NvmeBdev;
-use crate::nvme::{Controller, HostError, NamespaceInfo};
-use crate::reactor::CoreId;
 
 /// UUID namespace for derived identifiers.
 const DERIVED: Uuid = Uuid::from_u128(0x6a1f_7f0c_8d0b_4a55_9b1e_3f5d_2c70_9e41);

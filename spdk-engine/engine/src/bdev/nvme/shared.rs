@@ -3,12 +3,12 @@
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use engine_reactor::driver::{NANOS_PER_S, Nanos};
+use nvme_initiator::Controller;
 use nvme_wire::identify::ControllerData;
 use serde_json::{Map, Value, json};
 
 use super::task::Retries;
-use crate::nvme::Controller;
-use crate::reactor::driver::{NANOS_PER_S, Nanos};
 
 /// One attached controller.
 #[derive(Debug)]

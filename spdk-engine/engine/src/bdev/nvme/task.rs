@@ -20,16 +20,15 @@
 //! | The delay ends, and the queue rewinds the task. | 0 | `Sending`, with a batch of 1 |
 
 use addax_hugepages::Buf;
+use engine_bdev::{Bufs, Io, IoOp, TableCommand};
+use engine_reactor::disk::each_part;
+use engine_reactor::driver::Nanos;
+use nvme_initiator::{Command, Data, NsLimits};
 use nvme_wire::checksums::ComputeChecksums;
 use nvme_wire::command::{BlockRange, DsmRange};
 use nvme_wire::hash::{HASH_SIZE, HashBlocks, KEY_SIZE, hashes};
 use nvme_wire::holes::MapHoles;
 use nvme_wire::{IoCommand, Sgl, Sqe, Status, write_table};
-
-use crate::bdev::{Bufs, Io, IoOp, TableCommand};
-use crate::nvme::{Command, Data, NsLimits};
-use crate::reactor::disk::each_part;
-use crate::reactor::driver::Nanos;
 
 /// Number of Write Zeroes commands in each batch after the first.
 const BATCH: u32 = 64;
@@ -256,11 +255,11 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use std::rc::Rc;
 
+    use engine_bdev::{IoSink, IoStatus};
+    use engine_reactor::Core;
     use proptest::prelude::*;
 
     use super::*;
-    use crate::bdev::{IoSink, IoStatus};
-    use crate::reactor::Core;
 
     struct Nobody;
     impl IoSink for Nobody {

@@ -7,9 +7,9 @@
 use std::io;
 
 use super::wire::{ALLOCATION_ID, Negotiated, Offer, PAYLOAD_BYTES_MAX, Reader, fields};
-use crate::reactor::Core;
-use crate::reactor::net::Stream;
-use crate::reactor::socket::Socket;
+use engine_reactor::Core;
+use engine_reactor::net::Stream;
+use engine_reactor::socket::Socket;
 
 /// Maximum number of options per connection. A client that lists exports sends two per export.
 const OPTIONS_MAX: usize = 4096;

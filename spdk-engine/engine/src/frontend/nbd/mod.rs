@@ -30,11 +30,11 @@ use engine_rpc::frontend::{NbdExport, NbdExportName, NbdExportStatus};
 use futures::FutureExt;
 use serde_json::json;
 
-use crate::app::App;
 use crate::bdev::mirror;
-use crate::bdev::registry::{Access, BdevEvent, UNREGISTER_DEADLINE_NS};
-use crate::rpc::params::{decode, decode_failed};
-use crate::rpc::{Methods, RpcError, RpcResult, When};
+use engine_app::App;
+use engine_app::rpc::params::{decode, decode_failed};
+use engine_app::rpc::{Methods, RpcError, RpcResult, When};
+use engine_bdev::registry::{Access, BdevEvent, UNREGISTER_DEADLINE_NS};
 use server::{Export, Server};
 
 const NAME_BYTES_MAX: usize = 256;

@@ -13,14 +13,14 @@ use futures::future::{FutureExt, RemoteHandle, Shared, join_all};
 
 use super::wire::Offer;
 use super::{handshake, transmission};
-use crate::app::App;
-use crate::bdev::registry::{Desc, Entry};
-use crate::listener::{self, HANDSHAKE_NS, Pool, listen_at_path};
-use crate::reactor::Core;
-use crate::reactor::driver::{NANOS_PER_MS, Nanos};
-use crate::reactor::net::{Listener, Stream};
-use crate::reactor::socket::{Socket, Watched};
-use crate::reactor::wait::Waiters;
+use engine_app::App;
+use engine_bdev::registry::{Desc, Entry};
+use engine_reactor::Core;
+use engine_reactor::driver::{NANOS_PER_MS, Nanos};
+use engine_reactor::listener::{self, HANDSHAKE_NS, Pool, listen_at_path};
+use engine_reactor::net::{Listener, Stream};
+use engine_reactor::socket::{Socket, Watched};
+use engine_reactor::wait::Waiters;
 
 /// Name of these listeners in the log.
 const KIND: &str = "NBD";
@@ -171,11 +171,11 @@ async fn connection(
         transmission::serve(core.clone(), Socket::new(&core, stream), chan, agreed, end).await
     };
     export.connections.update(|count| count + 1);
-    crate::events::connections_changed(core, &export.config.bdev_name);
+    engine_app::events::connections_changed(core, &export.config.bdev_name);
     export.was_connected.set(true);
     let outcome = core.call_async(to, move |core| serve(core.clone())).await;
     export.connections.update(|count| count - 1);
-    crate::events::connections_changed(core, &export.config.bdev_name);
+    engine_app::events::connections_changed(core, &export.config.bdev_name);
     export.left.wake();
     outcome.unwrap_or(Ok(()))
 }

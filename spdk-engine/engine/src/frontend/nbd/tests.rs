@@ -1,11 +1,11 @@
 //! Tests of the parsers with almost valid input. The integration tests cover real clients.
 
+use engine_bdev::IoOp;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::handshake::Haggling;
 use super::wire::{Command, Negotiated, Offer, Reader, Request, fields};
-use crate::bdev::IoOp;
 
 fn offer(read_only: bool) -> Offer {
     Offer { name: String::new(), bytes: 8 * 512, block_size: 512, read_only, trims: true }

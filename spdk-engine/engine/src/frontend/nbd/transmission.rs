@@ -16,15 +16,15 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use addax_hugepages::{Buf, BufSlice};
+use engine_bdev::awaited::{PIECE_BYTES, pieces, try_run};
+use engine_bdev::{Bdev, Bufs, Chan, IoOp};
+use engine_reactor::Core;
+use engine_reactor::driver::{NANOS_PER_S, Nanos};
+use engine_reactor::socket::Socket;
+use engine_reactor::wait::Waiters;
 use futures::future::{Either, join_all, select};
 
 use super::wire::{Command, Error, Negotiated, PAYLOAD_BYTES_MAX, Request};
-use crate::bdev::awaited::{PIECE_BYTES, pieces, try_run};
-use crate::bdev::{Bdev, Bufs, Chan, IoOp};
-use crate::reactor::Core;
-use crate::reactor::driver::{NANOS_PER_S, Nanos};
-use crate::reactor::socket::Socket;
-use crate::reactor::wait::Waiters;
 
 const REQUESTS_MAX: u32 = 128;
 const TRANSFER_NS: Nanos = 30 * NANOS_PER_S;

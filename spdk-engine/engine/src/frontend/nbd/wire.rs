@@ -1,9 +1,8 @@
 //! Big-endian fields, and the requests and replies of the transmission phase. This module performs no I/O and does not
 //! panic on any input.
 
+use engine_bdev::IoOp;
 use nvme_wire::Status;
-
-use crate::bdev::IoOp;
 
 /// Maximum payload of one request in bytes.
 pub const PAYLOAD_BYTES_MAX: u32 = 32 << 20;

@@ -1,11 +1,11 @@
 //! The structures and constants of Linux's `ublk_cmd.h`, and their conversions. No I/O.
 
+use engine_bdev::awaited::PIECE_BYTES;
+use engine_bdev::{IoOp, IoStatus};
 use nvme_wire::Status;
 use uuid::Uuid;
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
-use crate::bdev::awaited::PIECE_BYTES;
-use crate::bdev::{IoOp, IoStatus};
 use crate::frontend::{CLEAR_SECTORS_MAX, Request, SECTOR_BYTES, Shape};
 
 /// Commands are encoded like ioctls, including the size of their structure.

@@ -3,14 +3,14 @@
 use std::io;
 use std::path::Path;
 
+use engine_app::rpc::RpcError;
+use engine_reactor::Core;
+use engine_reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use uuid::Uuid;
 
 use super::abi::{self, Info, Params};
 use super::sys::Control;
 use crate::frontend::refusal;
-use crate::reactor::Core;
-use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
-use crate::rpc::RpcError;
 
 /// Has an entry `ublkcN` for each device.
 const DEVICES: &str = "/sys/class/ublk-char";

@@ -19,19 +19,19 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use abi::{Info, Params};
+use engine_app::App;
+use engine_app::rpc::params::{decode, decode_failed};
+use engine_app::rpc::{Methods, RpcError, RpcResult, When};
+use engine_reactor::CoreId;
+use engine_reactor::wait::Waiters;
 use engine_rpc::frontend::{UblkAttach, UblkDetach, UblkDisk};
+use kernel::Kernel;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use crate::app::App;
 use crate::frontend::{self, DeviceHandle, SECTOR_BYTES, refusal};
-use crate::reactor::CoreId;
-use crate::reactor::wait::Waiters;
-use crate::rpc::params::{decode, decode_failed};
-use crate::rpc::{Methods, RpcError, RpcResult, When};
-use abi::{Info, Params};
-use kernel::Kernel;
 
 const QUEUES_MAX: u16 = 32;
 const DEPTH_MAX: u16 = 1024;

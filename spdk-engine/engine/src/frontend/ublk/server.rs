@@ -14,13 +14,13 @@ use std::io;
 use std::rc::Rc;
 
 use addax_hugepages::BufSlice;
+use engine_bdev::IoStatus;
+use engine_reactor::{Core, OnReady, Polled, WatchId};
 use nvme_wire::Status;
 
 use super::abi::{Descriptor, Info};
 use super::sys::{self, Queues};
-use crate::bdev::IoStatus;
 use crate::frontend::{Client, Port, PortId};
-use crate::reactor::{Core, OnReady, Polled, WatchId};
 
 /// Maximum number of requests taken before other work on the core runs.
 const BATCH: usize = 64;

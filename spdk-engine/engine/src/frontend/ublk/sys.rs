@@ -8,15 +8,15 @@ use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::fs::FileExt;
 
 use addax_hugepages::BufSlice;
+use engine_reactor::Core;
+use engine_reactor::driver::Nanos;
+use engine_reactor::socket::Watched;
 use io_uring::types::Fd;
 use io_uring::{IoUring, opcode, squeue};
 use vm_memory::{Bytes, FileOffset, MmapRegion, VolatileMemory};
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::abi::{self, ControlCommand, Descriptor, IoCommand};
-use crate::reactor::Core;
-use crate::reactor::driver::Nanos;
-use crate::reactor::socket::Watched;
 
 /// `/dev/ublk-control`.
 pub struct Control {

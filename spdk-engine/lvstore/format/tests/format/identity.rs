@@ -8,7 +8,6 @@ use blobstore_format::metadata::{Extents, Reading, UnknownDescriptor, chain};
 use blobstore_format::superblock::{BsType, JOURNALED_VERSION, Region};
 use blobstore_format::{Bits, BlobId, Entry, MaskKind, MdPage, Metadata, SuperBlock, mask};
 use proptest::prelude::*;
-use uuid::Uuid;
 
 fn xattrs() -> impl Strategy<Value = Vec<Xattr>> {
     let name = prop::collection::vec(1u8..=255, 0..40);

@@ -166,7 +166,7 @@ impl End {
                 let of =
                     |identity: &Vec<u8>| psks().iter().flat_map(|psk| psk.candidates(identity)).collect::<Vec<_>>();
                 let keys = question.identities().iter().flat_map(of).map(for_tls).collect();
-                self.step = Some(question.answer(keys, None));
+                self.step = Some(question.answer(keys));
             }
             let mut data = [0; 5000];
             while let Some(count @ 1..) = self.session().map(|session| session.open(&mut data)) {

@@ -7,7 +7,7 @@
 
 use std::ffi::c_int;
 
-use addax_engine::nvmf::logs::health;
+use nvme_target::logs::health;
 use nvme_wire::admin::{AdminCommand, NSID_ALL, cns};
 use nvme_wire::command::Sqe;
 use nvme_wire::command::opcode::admin;

@@ -9,7 +9,7 @@ use std::ptr::{NonNull, null_mut};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use addax_engine::bdev::{Io, IoOp};
+use engine_bdev::{Io, IoOp};
 use nvme_wire::Status;
 use smallvec::SmallVec;
 use spdk_sys as sys;

@@ -8,9 +8,9 @@ use std::io;
 use std::ptr::NonNull;
 use std::sync::Arc;
 
-use addax_engine::bdev::registry::Entry;
-use addax_engine::bdev::{BdevInfo, Bufs, IoOp};
 use addax_hugepages::Loan;
+use engine_bdev::registry::Entry;
+use engine_bdev::{BdevInfo, Bufs, IoOp};
 use futures::channel::oneshot;
 use nvme_wire::Status;
 use spdk_sys as sys;

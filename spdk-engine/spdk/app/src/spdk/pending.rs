@@ -9,8 +9,8 @@
 
 use std::ffi::{CStr, c_int, c_void};
 
-use addax_engine::listener::choose_eviction;
-use addax_engine::reactor::net::Source;
+use engine_reactor::listener::choose_eviction;
+use engine_reactor::net::Source;
 use spdk_sys as sys;
 
 use super::guards::field;

@@ -7,12 +7,12 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-use addax_engine::reactor::driver::Nanos;
 use addax_owner::attempt::Plan;
 use addax_owner::hosts;
 use addax_owner::lifecycle::{Failure, Input};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use engine_reactor::driver::Nanos;
 use futures::future::LocalBoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use mirror_core::{

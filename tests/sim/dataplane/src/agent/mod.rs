@@ -12,13 +12,13 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use addax_engine::reactor::driver::{NANOS_PER_MS, Nanos};
 use addax_facts::VolumeFacts;
 use addax_owner::attempt::FailedAttempts;
 use addax_owner::hosts;
 use addax_owner::lifecycle::{Action, Input, Inspection, Lifecycle, Running};
 use addax_owner::recorder::Recorder;
 use addax_owner::stores::{self, ReportedFacts, StatusFacts};
+use engine_reactor::driver::{NANOS_PER_MS, Nanos};
 use engine_rpc::{MirrorState, MirrorStatus};
 use mirror_core::{Config, RecordError};
 use serde_json::json;

@@ -8,10 +8,10 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use addax_engine::reactor::driver::{NANOS_PER_MS, Nanos};
 use addax_facts::VolumeFacts;
 use addax_owner::recorder::{Action, Input, Outcome, Recorder, Response, Urgency};
 use addax_owner::{hosts, lifecycle};
+use engine_reactor::driver::{NANOS_PER_MS, Nanos};
 use engine_rpc::{LegState, MirrorConfig, MirrorState, MirrorStatus, PendingUpdate};
 use mirror_core::{ConfigNumber, UpdateOutcome};
 use serde_json::json;

@@ -9,11 +9,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use addax_engine::reactor::Core;
-use addax_engine::reactor::driver::Nanos;
 use addax_owner::error::AgentError;
 use addax_owner::replica::record::{ForeignLvol, ReplicaRecord, ReplicaSource};
 use addax_owner::replica::{Claim, CopyStatus, Disk, DiskState, Driver, Lvol, Membership, Outage, State};
+use engine_reactor::Core;
+use engine_reactor::driver::Nanos;
 use mirror_core::RecordError;
 use mirror_core::format::Superblock;
 use uuid::Uuid;

@@ -6,13 +6,13 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::rc::Rc;
 
-use addax_engine::reactor::Core;
-use addax_engine::reactor::driver::NANOS_PER_MS;
-use addax_engine::rpc::RpcError;
 use addax_owner::error::AgentError;
 use addax_owner::replica::{Bdev, CallError, Disk, DiskInfo, Lvol, LvolRelatives, Reason, Subsystem};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use engine_app::rpc::RpcError;
+use engine_reactor::Core;
+use engine_reactor::driver::NANOS_PER_MS;
 use engine_rpc::code;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};

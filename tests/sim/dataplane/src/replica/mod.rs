@@ -19,14 +19,14 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use addax_engine::bdev::IoOp;
-use addax_engine::reactor::Core;
-use addax_engine::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use addax_facts::VolumeFacts;
 use addax_owner::error::AgentError;
 use addax_owner::recorder::Outcome;
 use addax_owner::replica::record::{MIB, ReplicaRecord, meta_lvol_name};
 use addax_owner::replica::{Activation, Chore, CopyStatus, DesiredReplica, DiskInfo, Driver, MissedSnapshot, Owner};
+use engine_bdev::IoOp;
+use engine_reactor::Core;
+use engine_reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use engine_rpc::lvstore::LvstoreFormat;
 use futures::future::join;
 use futures::lock::Mutex;

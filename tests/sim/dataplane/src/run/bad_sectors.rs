@@ -6,8 +6,8 @@
 use std::ops::Range;
 use std::rc::Rc;
 
-use addax_engine::bdev::IoOp;
-use addax_engine::reactor::driver::{NANOS_PER_MS, NANOS_PER_S};
+use engine_bdev::IoOp;
+use engine_reactor::driver::{NANOS_PER_MS, NANOS_PER_S};
 use mirror_sim::Rng;
 use nvme_wire::Status;
 use serde_json::{Value, json};

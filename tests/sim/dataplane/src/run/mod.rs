@@ -18,9 +18,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::rc::Rc;
 
-use addax_engine::bdev::IoOp;
-use addax_engine::reactor::Core;
-use addax_engine::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
+use engine_bdev::IoOp;
+use engine_reactor::Core;
+use engine_reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use engine_rpc::LegState;
 use mirror_core::{Config, ConfigNumber, EngineIncarnation, Epoch, Lineage, ReplicaId};
 use mirror_sim::Rng;

@@ -4,7 +4,7 @@
 
 use std::rc::Rc;
 
-use addax_engine::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
+use engine_reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use futures::future::join_all;
 use mirror_sim::Rng;
 

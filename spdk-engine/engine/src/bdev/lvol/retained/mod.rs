@@ -18,14 +18,14 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Acquire, Release};
 use std::sync::{Arc, Mutex};
 
+use engine_app::App;
+use engine_bdev::registry::Entry;
+use engine_reactor::Core;
 use lvol_core::checksums::RETAINED_WORDS;
 use mirror_core::write_table::TABLE_WORDS;
 
 use self::recent::{Comparison, RecentWrites};
 use super::shared::lock;
-use crate::app::App;
-use crate::bdev::registry::Entry;
-use crate::reactor::Core;
 
 /// Memory that all cores share.
 pub type Words = Arc<dyn AsRef<[AtomicU64]> + Send + Sync>;

@@ -10,14 +10,13 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
 
 use addax_hugepages::Buf;
+use engine_bdev::registry::Entry;
+use engine_bdev::{Io, IoOp, awaited};
+use engine_reactor::Core;
+use engine_reactor::disk::each_part;
+use engine_reactor::driver::{NANOS_PER_S, Nanos};
 use futures::future::join_all;
 use nvme_wire::{DataDigest, crc32c};
-
-use crate::bdev::registry::Entry;
-use crate::bdev::{Io, IoOp, awaited};
-use crate::reactor::Core;
-use crate::reactor::disk::each_part;
-use crate::reactor::driver::{NANOS_PER_S, Nanos};
 
 /// Number of entries in the ring, which must also hold the writes in flight.
 const ENTRIES: usize = 2048;

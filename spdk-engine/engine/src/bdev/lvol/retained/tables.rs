@@ -12,13 +12,13 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Acquire, Release};
 use std::sync::{Arc, OnceLock, Weak};
 
+use engine_bdev::{Io, IoStatus, TableCommand};
 use mirror_core::write_table::{Note, TABLE_WORDS, WriteTable};
 use nvme_wire::Status;
 use uuid::Uuid;
 
 use super::{OWNERS_AT, Retained, TABLES_AT};
 use crate::bdev::lvol::shared::lock;
-use crate::bdev::{Io, IoStatus, TableCommand};
 
 /// The volumes that have channels.
 #[derive(Default)]

@@ -1,5 +1,8 @@
 //! Addax extensions that manage the checksums of an lvstore (ADR 80). [`engine_rpc::checksums`] describes them.
 
+use engine_app::App;
+use engine_app::rpc::params::{decode, decode_failed};
+use engine_app::rpc::{Methods, RpcError, RpcResult, When};
 use engine_rpc::checksums::{EnableChecksums, SetChecksums, VERIFY_BYTES_MAX, Verified, Verify};
 use lvol_core::checksums::Pass;
 use lvol_core::{Error, Lvol};
@@ -7,10 +10,7 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::{failed_with_errno, find_store, find_volume};
-use crate::app::App;
 use crate::bdev::lvol::stores::Lvols;
-use crate::rpc::params::{decode, decode_failed};
-use crate::rpc::{Methods, RpcError, RpcResult, When};
 
 /// Registers the RPC methods.
 pub fn register(m: &mut Methods) {

@@ -23,6 +23,10 @@
 
 use std::rc::Rc;
 
+use engine_app::App;
+use engine_app::rpc::params::{decode, decode_failed};
+use engine_app::rpc::{Methods, RpcError, RpcResult, When};
+use engine_bdev::registry::Access;
 use engine_rpc::lvol::{
     CopiedPart, CopyDifference, Difference, Flatten, Flattened, GetDifference, LvolName, Rebase, Rebased,
 };
@@ -31,11 +35,7 @@ use serde_json::{Value, json};
 
 use super::volume_calls::{apply_volumes, describe};
 use super::{failed_with_errno, find_volume};
-use crate::app::App;
 use crate::bdev::lvol::stores::{LvolStore, Lvols, MODULE};
-use crate::bdev::registry::Access;
-use crate::rpc::params::{decode, decode_failed};
-use crate::rpc::{Methods, RpcError, RpcResult, When};
 
 /// Registers the RPC methods.
 pub fn register(m: &mut Methods) {

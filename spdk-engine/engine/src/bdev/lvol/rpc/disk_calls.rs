@@ -1,14 +1,14 @@
 //! RPC methods through which an agent learns of failed flushes (drives fail in parts, rule 35).
 
+use engine_app::App;
+use engine_app::rpc::params::{decode, decode_failed};
+use engine_app::rpc::{Methods, RpcResult, When};
 use engine_rpc::lvol::{LvstoreName, WatchDisk};
 use serde_json::{Value, json};
 
 use super::{failed_with_errno, find_store};
-use crate::app::App;
 use crate::bdev::lvol::shared::lock;
 use crate::bdev::lvol::stores::Lvols;
-use crate::rpc::params::{decode, decode_failed};
-use crate::rpc::{Methods, RpcResult, When};
 
 /// Registers the RPC methods.
 pub fn register(m: &mut Methods) {

@@ -3,14 +3,14 @@
 //! The label takes no cluster, is replaced atomically, and is durable when the call returns. The data plane does not interpret it.
 //! An lvol without a label has the empty one.
 
+use engine_app::App;
+use engine_app::rpc::params::{decode, decode_failed};
+use engine_app::rpc::{Methods, RpcResult, When};
 use engine_rpc::lvol::{LvolName, SetLabel};
 use serde_json::{Value, json};
 
 use super::{failed_with_errno, find_volume};
-use crate::app::App;
 use crate::bdev::lvol::stores::Lvols;
-use crate::rpc::params::{decode, decode_failed};
-use crate::rpc::{Methods, RpcResult, When};
 
 /// Registers the RPC methods.
 pub fn register(m: &mut Methods) {

@@ -15,12 +15,12 @@ mod volume_calls;
 
 use std::rc::Rc;
 
+use engine_app::rpc::{Methods, RpcError};
 use lvol_core::{ClearMethod, Error};
 use serde::Deserialize;
 use uuid::Uuid;
 
 use super::stores::{LvolStore, Lvols, Volume};
-use crate::rpc::{Methods, RpcError};
 
 /// Maximum length of an lvstore or volume name, in bytes.
 const NAME_BYTES_MAX: usize = lvol_core::NAME_MAX;

@@ -10,14 +10,14 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use engine_app::App;
+use engine_app::rpc::params::{decode, decode_failed};
+use engine_app::rpc::{Methods, RpcError, RpcResult, When};
 use engine_rpc::lvol::{FIND_BYTES_MAX, FindUnreadable, Repair};
 use serde_json::{Value, json};
 
 use super::{failed_with_errno, find_volume};
-use crate::app::App;
 use crate::bdev::lvol::stores::Lvols;
-use crate::rpc::params::{decode, decode_failed};
-use crate::rpc::{Methods, RpcError, RpcResult, When};
 
 /// Registers the RPC methods.
 pub fn register(m: &mut Methods) {

@@ -3,6 +3,9 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use engine_app::rpc::params::{decode, decode_failed};
+use engine_app::rpc::{Methods, RpcError, RpcResult, When};
+use engine_app::{App, examine};
 use engine_rpc::lvol::{Activity, DamagedLvol, GetActivity, GetSpace, LvstoreName, Space};
 use lvol_core::{DamagedBlob, StoreInfo};
 use serde::Deserialize;
@@ -10,12 +13,8 @@ use serde_json::{Value, json};
 
 use super::find_store;
 use super::volume_calls::find_any;
-use crate::app::App;
-use crate::bdev::examine;
 use crate::bdev::lvol::retained::Retained;
 use crate::bdev::lvol::stores::{LvolStore, Lvols};
-use crate::rpc::params::{decode, decode_failed};
-use crate::rpc::{Methods, RpcError, RpcResult, When};
 
 /// Maximum number of possibly unreadable ranges that are listed for one lvol.
 const SUSPECTED_MAX: usize = 64;

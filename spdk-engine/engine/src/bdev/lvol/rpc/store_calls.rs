@@ -1,5 +1,8 @@
 //! RPC methods that create and grow lvstores, and that delete their damaged lvols.
 
+use engine_app::App;
+use engine_app::rpc::params::{decode, decode_failed};
+use engine_app::rpc::{Methods, RpcError, RpcResult, When};
 use engine_rpc::lvol::{DeleteDamaged, LvstoreName, Operation};
 use lvol_core::entry::SUBCLUSTERS;
 use serde::Deserialize;
@@ -7,11 +10,8 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::{StoreClear, check_name, failed, failed_with_errno, find_store, late};
-use crate::app::App;
 use crate::bdev::lvol::owner::Open;
 use crate::bdev::lvol::stores::{Lvols, OpenError};
-use crate::rpc::params::{decode, decode_failed};
-use crate::rpc::{Methods, RpcError, RpcResult, When};
 
 /// Default cluster size in bytes.
 const CLUSTER_BYTES: u32 = 4 << 20;
@@ -33,13 +33,13 @@ pub fn register(m: &mut Methods) {
 struct Create {
     bdev_name: String,
     lvs_name: String,
-    #[serde(default, deserialize_with = "crate::rpc::params::whole")]
+    #[serde(default, deserialize_with = "engine_app::rpc::params::whole")]
     cluster_sz: u32,
     #[serde(default)]
     clear_method: StoreClear,
-    #[serde(default, deserialize_with = "crate::rpc::params::whole")]
+    #[serde(default, deserialize_with = "engine_app::rpc::params::whole")]
     num_md_pages_per_cluster_ratio: u32,
-    #[serde(default, deserialize_with = "crate::rpc::params::whole")]
+    #[serde(default, deserialize_with = "engine_app::rpc::params::whole")]
     md_page_size: u32,
     /// Size in bytes to which the lvstore must be able to grow.
     #[serde(default)]

@@ -4,6 +4,11 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use engine_app::App;
+use engine_app::rpc::params::{decode, decode_failed};
+use engine_app::rpc::{Methods, RpcError, RpcResult, When};
+use engine_bdev::awaited;
+use engine_reactor::wait::Waiters;
 use engine_rpc::lvol::{Preallocate, Rename};
 use engine_rpc::request::Name;
 use lvol_core::{BlobId, Error};
@@ -12,14 +17,9 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::{VolumeClear, check_name, failed, failed_with_errno, find_store, find_volume, late};
-use crate::app::App;
-use crate::bdev::awaited;
 use crate::bdev::lvol::owner::{NewVolume, Owned};
 use crate::bdev::lvol::shared::unique_id;
 use crate::bdev::lvol::stores::{LvolStore, Lvols, Volume};
-use crate::reactor::wait::Waiters;
-use crate::rpc::params::{decode, decode_failed};
-use crate::rpc::{Methods, RpcError, RpcResult, When};
 
 const MIB: u64 = 1 << 20;
 
@@ -84,7 +84,7 @@ pub(super) fn describe(owned: &Owned, blobs: &[Option<BlobId>]) -> Vec<NewVolume
 #[serde(deny_unknown_fields)]
 struct Create {
     lvol_name: String,
-    #[serde(deserialize_with = "crate::rpc::params::whole")]
+    #[serde(deserialize_with = "engine_app::rpc::params::whole")]
     size_in_mib: u64,
     #[serde(default)]
     thin_provision: bool,
@@ -191,7 +191,7 @@ async fn rename(app: &App, params: Option<Value>, snapshot: bool) -> RpcResult {
 #[serde(deny_unknown_fields)]
 struct Resize {
     name: String,
-    #[serde(deserialize_with = "crate::rpc::params::whole")]
+    #[serde(deserialize_with = "engine_app::rpc::params::whole")]
     size_in_mib: u64,
 }
 

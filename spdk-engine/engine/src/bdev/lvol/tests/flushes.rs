@@ -84,7 +84,7 @@ fn rule_35_io_that_overlaps_a_failed_flush_fails() {
         });
         assert_eq!(statuses.await, [Ok(Status::INTERNAL_ERROR); 4]);
         let lvol = e.app.registry().find("lvs/b").unwrap();
-        assert!(crate::nvmf::hash::supports_hash_blocks(lvol.bdev.as_ref()), "a host that attaches now needs hashes");
+        assert!(nvme_target::hash::supports_hash_blocks(lvol.bdev.as_ref()), "a host that attaches now needs hashes");
     });
 }
 

@@ -16,16 +16,15 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use addax_hugepages::{BufPool, ClassConfig, Hugepages, MapPolicy, PoolConfig};
+use engine_app::rpc::{Methods, RpcResult};
+use engine_app::start::{StartConfig, run};
+use engine_app::testing::io::{bufs, start};
+use engine_app::{App, Options, Phase, examine};
+use engine_bdev::registry::Entry;
+use engine_bdev::{Bufs, Chan, IoOp, IoStatus};
+use engine_reactor::driver::NANOS_PER_S;
+use engine_reactor::{Core, CoreId};
 use serde_json::{Value, json};
-
-use crate::app::{App, Options, Phase};
-use crate::bdev::registry::Entry;
-use crate::bdev::{Bufs, Chan, IoOp, IoStatus, examine};
-use crate::reactor::driver::NANOS_PER_S;
-use crate::reactor::{Core, CoreId};
-use crate::rpc::{Methods, RpcResult};
-use crate::start::{StartConfig, run};
-use crate::testing::io::{bufs, start};
 
 /// Generous timeout that only serves to end a hung test.
 const TEST_TIMEOUT_NS: u64 = 120 * NANOS_PER_S;
@@ -60,9 +59,9 @@ fn engine<F: Future<Output = ()> + 'static>(body: impl FnOnce(Engine) -> F + 'st
     let inside = Rc::clone(&finished);
     run(StartConfig { cpus: vec![0, 1], pool, options, pin: false }, move |app| {
         let mut methods = Methods::default();
-        crate::rpc::bdev::register(&mut methods);
+        engine_app::rpc::bdev::register(&mut methods);
         examine::register(&mut methods);
-        crate::bdev::rpc::register(&mut methods);
+        engine_app::rpc::devices::register(&mut methods);
         super::register(&mut methods);
         examine::start(&app, methods.examiners.clone());
         app.set_phase(Phase::Runtime);

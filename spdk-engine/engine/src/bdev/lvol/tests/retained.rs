@@ -2,10 +2,11 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
+use engine_bdev::{Io, awaited};
+
 use super::*;
 use crate::bdev::lvol::disk::{Disk, Request};
 use crate::bdev::lvol::retained::{Retained, Source, empty};
-use crate::bdev::{Io, awaited};
 
 /// Starts to use the memory as a new process would. Returns whether its checksums have survived.
 async fn load(e: &Engine) -> (Arc<Disk>, bool) {

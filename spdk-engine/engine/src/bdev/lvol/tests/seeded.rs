@@ -6,14 +6,14 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
+use engine_app::examine;
+use engine_app::rpc::RpcError;
+use engine_app::testing::disk::Medium;
+use engine_app::testing::io::bufs;
+use engine_app::testing::{Handle, Pending, World, uuid};
+use engine_bdev::{Bufs, IoOp};
 use nvme_wire::Status;
 use serde_json::{Value, json};
-
-use crate::bdev::{Bufs, IoOp, examine};
-use crate::rpc::RpcError;
-use crate::testing::disk::Medium;
-use crate::testing::io::bufs;
-use crate::testing::{Handle, Pending, World, uuid};
 
 const BLOCK: u32 = 4096;
 /// Cluster size in bytes: one block for each subcluster.
@@ -35,7 +35,7 @@ impl Random {
 
 fn world() -> World {
     World::new(CORES, |m| {
-        crate::rpc::bdev::register(m);
+        engine_app::rpc::bdev::register(m);
         examine::register(m);
         crate::bdev::lvol::register(m);
     })

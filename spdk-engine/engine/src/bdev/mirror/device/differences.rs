@@ -11,14 +11,14 @@
 use std::rc::Rc;
 
 use addax_hugepages::{Buf, BufSlice};
+use engine_bdev::{Bufs, IoOp, IoStatus, awaited};
+use engine_reactor::Core;
 use futures::future::join_all;
 use mirror_core::LegIo;
 use nvme_wire::Status;
 use nvme_wire::checksums::Mode;
 
 use super::{Device, LegRun, Part};
-use crate::bdev::{Bufs, IoOp, IoStatus, awaited};
-use crate::reactor::Core;
 
 impl Device {
     /// Repeats the copy of `data` to `lba`, and completes `run` with the outcome.

@@ -8,12 +8,12 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use engine_reactor::Core;
+use engine_reactor::driver::Nanos;
 use futures::channel::oneshot;
 use mirror_core::{ExpandError, Input, ReplicaId};
 
 use super::Device;
-use crate::reactor::Core;
-use crate::reactor::driver::Nanos;
 
 /// Result of an expansion.
 type Answer = Result<(), ExpandError>;

@@ -15,13 +15,13 @@
 use std::rc::Rc;
 
 use addax_hugepages::BufSlice;
+use engine_bdev::{Bufs, Chan, Io, IoOp, IoSink, IoStatus, share};
+use engine_reactor::Core;
 use mirror_core::{Answered, BlockRange, HostId, Input, IoId, LegError, LegId, LegIo, Op, Sent};
 use nvme_wire::Status;
 use nvme_wire::checksums::Mode;
 
 use super::{Device, LATE_NS, LegRun, Part, SEND_DECIDED};
-use crate::bdev::{Bufs, Chan, Io, IoOp, IoSink, IoStatus, share};
-use crate::reactor::Core;
 
 /// A leg's data channel.
 pub(super) struct Port {

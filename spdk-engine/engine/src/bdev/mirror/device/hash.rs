@@ -1,7 +1,7 @@
 //! Block hashes of a mirror's legs, which rebuilds, resyncs and scrubs use to find the blocks that differ.
 //!
 //! Hash requests use the leg's data channel. A remote replica computes the hashes itself (`nvme_wire::hash`). A local
-//! one is read and hashed here (`crate::bdev::hash`).
+//! one is read and hashed here (`engine_bdev::hash`).
 //!
 //! *Invariants.* All legs use the same key, which is regenerated when a rebuild starts. Requests in flight at that
 //! point use the old key, so their hashes mismatch and the blocks are copied. This wastes work but is never incorrect.
@@ -11,14 +11,14 @@
 use std::rc::Rc;
 
 use addax_hugepages::{Buf, BufSlice};
+use engine_bdev::IoOp;
+use engine_reactor::Core;
 use mirror_core::{BlockRange, HASH_BYTES, LegError, LegIo};
 use nvme_wire::hash::{HASH_SIZE, HASH_UNIT, KEY_SIZE, hashes};
 use nvme_wire::holes::{MAP_BYTES, MAP_UNITS};
 use uuid::Uuid;
 
 use super::{Device, LegRun, Part, Then};
-use crate::bdev::IoOp;
-use crate::reactor::Core;
 
 const _: () = assert!(HASH_BYTES == HASH_SIZE, "replicas and the mirror state machine must use the same hash size");
 const _: () = assert!(mirror_core::HOLE_MAP_UNITS == MAP_UNITS, "one command must return a whole map of holes");

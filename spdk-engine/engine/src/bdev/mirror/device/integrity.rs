@@ -7,6 +7,8 @@
 use std::collections::VecDeque;
 use std::rc::Rc;
 
+use engine_bdev::{Bufs, IoOp};
+use engine_reactor::Core;
 use engine_rpc::{CorruptedRange, Event, MirrorIntegrity, ScrubResults, ScrubState};
 use mirror_core::{BlockRange, CorruptionOutcome, Input, LegError, LegId, LegIo, Op, Payload};
 use nvme_wire::Status;
@@ -14,8 +16,6 @@ use nvme_wire::checksums::Mode;
 
 use super::{Device, LegRun, Part};
 use crate::bdev::mirror::convert::leg_result;
-use crate::bdev::{Bufs, IoOp};
-use crate::reactor::Core;
 
 /// Maximum number of corrupt ranges that are remembered.
 const CORRUPT_RANGES_MAX: usize = 32;

@@ -2,10 +2,10 @@
 
 use std::rc::Rc;
 
+use engine_reactor::Core;
 use mirror_core::Input;
 
 use super::Device;
-use crate::reactor::Core;
 
 impl Device {
     /// Updates the share for each copy window, because other rebuilds may have started or ended since the previous one.

@@ -8,13 +8,13 @@
 use std::rc::Rc;
 
 use addax_hugepages::Buf;
+use engine_bdev::{Chan, IoOp, TableCommand};
+use engine_reactor::Core;
 use mirror_core::format::META_BLOCK_BYTES;
 use mirror_core::write_table::TableOp;
 use mirror_core::{BlockRange, LegError, LegIo, MetaOp};
 
 use super::{Device, LegRun, Part};
-use crate::bdev::{Chan, IoOp, TableCommand};
-use crate::reactor::Core;
 
 /// The channels to a replica.
 #[derive(Clone)]

@@ -39,6 +39,13 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use addax_hugepages::{Buf, BufSlice};
+use engine_app::events::EventRing;
+use engine_app::rebuild_limit::{RebuildLimit, Share};
+use engine_bdev::{Bufs, Chan, Io, IoOp, IoSink, IoStatus, PathState, share};
+use engine_reactor::disk::each_part;
+use engine_reactor::driver::{NANOS_PER_S, Nanos};
+use engine_reactor::timer::TimerId;
+use engine_reactor::{CONTROL, Core};
 use engine_rpc::{
     Event as RpcEvent, LegState, LegStatus, MirrorConfig, MirrorState, MirrorStatus, PendingUpdate, RebuildTotals,
     Rollback, StateReason,
@@ -56,13 +63,6 @@ pub use self::meta::LegChans;
 use super::convert::{host_status, leg_result};
 use super::gate::Gate;
 use super::sectors::Sectors;
-use crate::bdev::{Bufs, Chan, Io, IoOp, IoSink, IoStatus, PathState, share};
-use crate::events::EventRing;
-use crate::reactor::disk::each_part;
-use crate::reactor::driver::{NANOS_PER_S, Nanos};
-use crate::reactor::timer::TimerId;
-use crate::reactor::{CONTROL, Core};
-use crate::rebuild_limit::{RebuildLimit, Share};
 
 /// Time that the agent has to respond to a membership update before its outcome counts as unknown.
 pub const UPDATE_DEADLINE_NS: Nanos = 15 * NANOS_PER_S;
@@ -164,7 +164,7 @@ impl LegRun {
 pub struct Device {
     name: String,
     block_size: u32,
-    /// See [`crate::app::Options::check_invariants`].
+    /// See [`engine_app::Options::check_invariants`].
     checks_invariants: bool,
     machine: RefCell<mirror_core::Mirror>,
     hosts: RefCell<Slab<Io>>,

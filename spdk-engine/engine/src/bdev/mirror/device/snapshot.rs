@@ -7,13 +7,13 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use engine_reactor::Core;
+use engine_reactor::driver::Nanos;
 use futures::channel::oneshot;
 use mirror_core::{Input, ReplicaId, SnapshotError, SnapshotId, TreeVersion};
 
 use super::Device;
 use super::calls::Calls;
-use crate::reactor::Core;
-use crate::reactor::driver::Nanos;
 
 /// Result of a snapshot call.
 type Answer<T> = Result<T, SnapshotError>;

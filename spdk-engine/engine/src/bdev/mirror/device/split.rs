@@ -12,12 +12,12 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
+use engine_bdev::{Bufs, Io, IoSink, IoStatus};
+use engine_reactor::Core;
 use mirror_core::format::Geometry;
 use nvme_wire::Status;
 
 use super::Device;
-use crate::bdev::{Bufs, Io, IoSink, IoStatus};
-use crate::reactor::Core;
 
 /// Maximum number of regions of a child. Each child may cost a flush and a checkpoint, so smaller ones make a command slower.
 const REGIONS_MAX: u64 = 16 << 10;

@@ -12,13 +12,13 @@
 use std::rc::Rc;
 
 use addax_hugepages::{Buf, BufSlice};
+use engine_bdev::{Chan, IoOp, IoStatus, awaited};
+use engine_reactor::Core;
 use mirror_core::format::{META_BLOCK_BYTES, SUPERBLOCK_SLOTS, UNREADABLE_BLOCK};
 use mirror_core::{Input, LegError};
 use nvme_wire::Status;
 
 use super::{Device, LegRun, Part};
-use crate::bdev::{Chan, IoOp, IoStatus, awaited};
-use crate::reactor::Core;
 
 /// Returns the channel to a metadata area, unless it has been closed in the meantime.
 type Area<'a> = &'a dyn Fn() -> Option<Chan>;
@@ -98,11 +98,11 @@ impl Device {
 #[cfg(test)]
 mod tests {
     use base64::Engine as _;
+    use engine_app::testing::disk::Medium;
+    use engine_app::testing::{World, uuid};
     use serde_json::json;
 
     use super::*;
-    use crate::testing::disk::Medium;
-    use crate::testing::{World, uuid};
 
     #[test]
     fn unreadable_metadata_blocks_are_replaced_unless_the_whole_disk_fails() {

@@ -2,11 +2,11 @@
 
 use std::rc::Rc;
 
+use engine_reactor::Core;
+use engine_reactor::driver::NANOS_PER_MS;
 use mirror_core::{Input, Verdict};
 
 use super::Device;
-use crate::reactor::Core;
-use crate::reactor::driver::NANOS_PER_MS;
 
 impl Device {
     /// Delivers the verdict for a round. A round that is over ignores it.

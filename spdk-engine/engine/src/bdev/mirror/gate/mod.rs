@@ -11,7 +11,7 @@
 //!   channel is reset or closed, or if the mirror stops serving.
 //!
 //! *Bounds.* Held I/O has no deadline. The queue depths of the frontends bound its amount, and they leave half of the
-//! buffer pool to other volumes ([`Bdev::is_loading`](crate::bdev::Bdev::is_loading)).
+//! buffer pool to other volumes ([`Bdev::is_loading`](engine_bdev::Bdev::is_loading)).
 
 mod ledger;
 mod ranges;
@@ -23,14 +23,13 @@ use std::cell::{Cell, RefCell};
 use std::ops::Range;
 use std::rc::Rc;
 
+use engine_bdev::{Channel, Io, IoOp, IoSink, IoStatus, Origin, Withdrawal};
+use engine_reactor::Core;
+use engine_reactor::wait::Waiters;
 use engine_rpc::gate::{DemandKind, GateStatus};
+use ledger::{Ledger, Verdict};
 use nvme_wire::Status;
 use slab::Slab;
-
-use crate::bdev::{Channel, Io, IoOp, IoSink, IoStatus, Origin, Withdrawal};
-use crate::reactor::Core;
-use crate::reactor::wait::Waiters;
-use ledger::{Ledger, Verdict};
 
 /// The gate of one mirror. It lets everything pass until it is closed.
 #[derive(Default)]

@@ -2,12 +2,18 @@
 //!
 //! *Failures.* An update with an invalid range changes nothing.
 
-use std::any::Any;
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use engine_app::App;
+use engine_app::rpc::params::{decode, invalid_parameters};
+use engine_app::rpc::{Methods, RpcError, RpcResult, When};
+use engine_bdev::registry::Entry;
+use engine_bdev::{Bdev, BdevError, BdevInfo, Channel};
+use engine_reactor::driver::NANOS_PER_MS;
+use engine_reactor::{Core, CoreId};
 use engine_rpc::code;
 use engine_rpc::gate::{
     ByteRange, CloseGate, Demands, GateState, UPDATE_RANGES_MAX, UpdateGate, WAIT_MS_MAX, WaitDemands,
@@ -17,15 +23,8 @@ use serde_json::{Value, json};
 
 use super::ledger::{Full, Mark, RANGES_MAX};
 use super::{Gate, Opener};
-use crate::app::App;
 use crate::bdev::mirror::device::Table;
 use crate::bdev::mirror::{MirrorBdev, Mirrors, refuse};
-use crate::bdev::registry::Entry;
-use crate::bdev::{Bdev, BdevError, BdevInfo, Channel};
-use crate::reactor::driver::NANOS_PER_MS;
-use crate::reactor::{Core, CoreId};
-use crate::rpc::params::{decode, invalid_parameters};
-use crate::rpc::{Methods, RpcError, RpcResult, When};
 
 /// Registers the methods.
 pub fn register(m: &mut Methods) {
@@ -186,9 +185,6 @@ impl Bdev for FillBdev {
     }
     fn config(&self) -> Option<(&'static str, Value)> {
         None
-    }
-    fn as_any(&self) -> &dyn Any {
-        self
     }
 }
 

@@ -3,15 +3,16 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use engine_app::testing::disk::Medium;
+use engine_app::testing::{Handle, Pending, World, uuid};
+use engine_bdev::Bufs;
+use engine_bdev::awaited::Once;
 use engine_rpc::{MirrorConfig, code};
 use mirror_core::{Config, ConfigNumber, EngineIncarnation, Epoch, Lineage, ReplicaId};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::bdev::awaited::Once;
-use crate::bdev::{Bufs, mirror};
-use crate::testing::disk::Medium;
-use crate::testing::{Handle, Pending, World, uuid};
+use crate::bdev::mirror;
 
 const BLOCK: u64 = 4096;
 /// The size of the volume in blocks.

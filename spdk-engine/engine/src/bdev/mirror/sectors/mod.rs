@@ -21,14 +21,13 @@ use std::ops::Range;
 use std::rc::{Rc, Weak};
 
 use addax_hugepages::{Buf, BufSlice};
+use engine_bdev::awaited::Once;
+use engine_bdev::{Bufs, Channel, Io, IoOp, IoSink, IoStatus, Origin, gather};
+use engine_reactor::Core;
 use futures::future::try_join;
 use nvme_wire::Status;
 use slab::Slab;
 use smallvec::smallvec;
-
-use crate::bdev::awaited::Once;
-use crate::bdev::{Bufs, Channel, Io, IoOp, IoSink, IoStatus, Origin, gather};
-use crate::reactor::Core;
 
 pub(super) const SECTOR_BYTES: u32 = 512;
 pub(super) const BLOCK_BYTES: u32 = 4096;

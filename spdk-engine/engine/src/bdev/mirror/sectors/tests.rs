@@ -1,13 +1,13 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use engine_app::testing::disk::Medium;
+use engine_app::testing::{Pending, World, uuid};
 use engine_rpc::MirrorConfig;
 use mirror_core::{Config, ConfigNumber, EngineIncarnation, Epoch, Lineage, ReplicaId};
 use serde_json::json;
 
 use super::*;
-use crate::testing::disk::Medium;
-use crate::testing::{Pending, World, uuid};
 
 const SECTORS: u64 = 128;
 

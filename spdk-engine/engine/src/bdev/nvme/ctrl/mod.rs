@@ -24,8 +24,13 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use engine_app::App;
+use engine_reactor::driver::{NANOS_PER_S, Nanos};
+use engine_reactor::{Core, CoreId};
 use futures::channel::oneshot;
 use futures::future::join_all;
+use nvme_initiator::{Controller, ControllerParams, HostError};
+use nvme_target::address::socket_json;
 use serde_json::{Value, json};
 
 pub use self::table::{Controllers, State};
@@ -34,11 +39,6 @@ use super::options::{Attach, Timeouts};
 use super::queue::{self, Down};
 use super::shared::Shared;
 use super::task::Retries;
-use crate::app::App;
-use crate::nvme::{Controller, ControllerParams, HostError};
-use crate::nvmf::address::socket_json;
-use crate::reactor::driver::{NANOS_PER_S, Nanos};
-use crate::reactor::{Core, CoreId};
 
 /// Timeout of the liveness probe that is sent when I/O makes no progress.
 const LIVENESS_PROBE_NS: Nanos = NANOS_PER_S;

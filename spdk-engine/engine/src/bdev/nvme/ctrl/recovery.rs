@@ -2,11 +2,11 @@
 
 use std::rc::Rc;
 
+use engine_reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use futures::channel::oneshot;
 
 use super::{Ctrl, State};
 use crate::bdev::nvme::queue::Down;
-use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 
 /// Initial reconnect backoff for a caller that replays I/O itself and so needs a quick result. It doubles up to the
 /// reconnect delay.

@@ -2,17 +2,17 @@
 
 use std::rc::{Rc, Weak};
 
+use engine_reactor::driver::{NANOS_PER_S, Nanos};
+use engine_reactor::{CONTROL, Core, CoreId};
 use futures::future::join_all;
+use nvme_initiator::controller::connect_socket;
+use nvme_initiator::{Controller, ControllerEvents, HostError, Loss};
+use nvme_target::direct::Placement;
 use nvme_wire::features::AsyncEvent;
 
 use super::{CoreQueue, Ctrl, State};
 use crate::bdev::lvol;
 use crate::bdev::nvme::queue::{self, Down};
-use crate::nvme::controller::connect_socket;
-use crate::nvme::{Controller, ControllerEvents, HostError, Loss};
-use crate::nvmf::direct::Placement;
-use crate::reactor::driver::{NANOS_PER_S, Nanos};
-use crate::reactor::{CONTROL, Core, CoreId};
 
 /// Interval after which an error is logged if a core has not closed its connection.
 const CLOSE_NS: Nanos = 5 * NANOS_PER_S;

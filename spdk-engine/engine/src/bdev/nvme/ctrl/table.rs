@@ -4,9 +4,10 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use engine_reactor::Core;
+
 use super::Ctrl;
 use crate::bdev::nvme::options::Options;
-use crate::reactor::Core;
 
 /// All attached controllers, and the module's options.
 #[derive(Default)]

@@ -3,6 +3,9 @@
 use std::rc::Rc;
 
 use addax_hugepages::BufSlice;
+use engine_bdev::{Bufs, Chan, Io, IoOp, IoSink, IoStatus};
+use engine_reactor::driver::NANOS_PER_MS;
+use engine_reactor::{Core, CoreId};
 use futures::FutureExt;
 use futures::channel::oneshot;
 use futures::future::{Either, select};
@@ -11,9 +14,6 @@ use serde_json::{Value, json};
 
 use super::{Engine, HOST, NQN, WRITE, bufs, engine, exercise, get, put, start};
 use crate::bdev::nvme::queue::NO_PATH;
-use crate::bdev::{Bufs, Chan, Io, IoOp, IoSink, IoStatus};
-use crate::reactor::driver::NANOS_PER_MS;
-use crate::reactor::{Core, CoreId};
 
 const BLOCK: usize = 4096;
 

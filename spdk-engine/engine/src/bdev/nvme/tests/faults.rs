@@ -7,17 +7,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use engine_bdev::IoOp;
+use engine_reactor::driver::NANOS_PER_MS;
+use engine_reactor::{Core, CoreId};
 use nvme_wire::Status;
 use serde_json::json;
 
 use super::{DATA, WRITE, bufs, engine, get, pattern, put, start};
-use crate::bdev::IoOp;
 use crate::bdev::nvme::options::DEFAULT_DEADLINE_NS;
-use crate::reactor::driver::NANOS_PER_MS;
-use crate::reactor::{Core, CoreId};
 
 /// Repeatedly writes blocks and checks that they hold the latest data. Each write uses a different seed.
-async fn hammer(core: Core, chan: crate::bdev::Chan, first: u64, rounds: u64) {
+async fn hammer(core: Core, chan: engine_bdev::Chan, first: u64, rounds: u64) {
     const BLOCKS: u64 = 48;
     for round in 0..rounds {
         let writes: Vec<_> = (0..BLOCKS)
@@ -282,7 +282,7 @@ fn io_that_is_slow_keeps_its_session() {
         engine.ok("bdev_delay_update_latency", slow).await;
         engine.attach(json!({ "ctrlr_loss_timeout_sec": -1, "reconnect_delay_sec": 1, "addax_no_replay": true })).await;
         let slow_write =
-            |core: Core, chan: crate::bdev::Chan| async move { put(&core, &chan, 0, &pattern(1, 512), 512).await };
+            |core: Core, chan: engine_bdev::Chan| async move { put(&core, &chan, 0, &pattern(1, 512), 512).await };
         assert_eq!(engine.on_channel("Nn1", slow_write).await, Status::SUCCESS);
     });
 }

@@ -17,17 +17,16 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use addax_hugepages::{BufPool, ClassConfig, Hugepages, MapPolicy, PoolConfig};
+use engine_app::rpc::{Methods, RpcResult};
+use engine_app::start::{StartConfig, run};
+use engine_app::testing::io::{bufs, start};
+use engine_app::{App, Options, Phase};
+use engine_bdev::registry::Entry;
+use engine_bdev::{Bufs, Chan, IoOp, IoStatus};
+use engine_reactor::driver::{NANOS_PER_MS, NANOS_PER_S};
+use engine_reactor::{Core, CoreId};
 use nvme_wire::Status;
 use serde_json::{Value, json};
-
-use crate::app::{App, Options, Phase};
-use crate::bdev::registry::Entry;
-use crate::bdev::{Bufs, Chan, IoOp, IoStatus};
-use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S};
-use crate::reactor::{Core, CoreId};
-use crate::rpc::{Methods, RpcResult};
-use crate::start::{StartConfig, run};
-use crate::testing::io::{bufs, start};
 
 const NQN: &str = "nqn.2016-06.io.spdk:cnode1";
 const HOST: &str = "nqn.2026-11.io.addax:engine:v1:1:e1";
@@ -59,12 +58,12 @@ fn engine<F: Future<Output = ()> + 'static>(body: impl FnOnce(Engine) -> F + 'st
     let inside = Rc::clone(&finished);
     run(StartConfig { cpus: vec![0, 1], pool, options, pin: false }, move |app| {
         let mut methods = Methods::default();
-        crate::rpc::bdev::register(&mut methods);
-        crate::bdev::rpc::register(&mut methods);
+        engine_app::rpc::bdev::register(&mut methods);
+        engine_app::rpc::devices::register(&mut methods);
         crate::bdev::lvol::register(&mut methods);
-        crate::keyring::register(&mut methods);
+        engine_app::keyring::register(&mut methods);
         super::register(&mut methods);
-        crate::nvmf::register(&mut methods);
+        nvme_target::register(&mut methods);
         app.set_phase(Phase::Runtime);
         let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         let engine = Engine { app: app.clone(), methods: Rc::new(methods), port };

@@ -4,15 +4,15 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 
+use engine_app::rpc::RpcResult;
+use engine_bdev::registry::BdevEvent;
+use engine_bdev::{IoOp, PathState};
+use engine_reactor::driver::NANOS_PER_MS;
 use futures::channel::oneshot;
 use nvme_wire::Status;
 use serde_json::{Value, json};
 
 use super::{DATA, HOST, NQN, WRITE, bufs, engine, exercise, get, pattern, put, start};
-use crate::bdev::registry::BdevEvent;
-use crate::bdev::{IoOp, PathState};
-use crate::reactor::driver::NANOS_PER_MS;
-use crate::rpc::RpcResult;
 
 #[test]
 fn every_kind_of_io_reaches_the_target() {
@@ -285,7 +285,7 @@ fn devices_follow_the_namespaces() {
         engine.until(move || there.find("Nn2").is_some()).await;
         let heard: Rc<RefCell<Vec<BdevEvent>>> = Rc::default();
         let hears = Rc::clone(&heard);
-        let access = crate::bdev::registry::Access::Shared;
+        let access = engine_bdev::registry::Access::Shared;
         let desc = registry.open("Nn2", access, move |event| hears.borrow_mut().push(event)).unwrap();
         engine.ok("bdev_null_resize", json!({ "name": "Z0", "new_size": 2 })).await;
         let resized = Rc::clone(&heard);
@@ -322,12 +322,12 @@ fn hashes_are_the_targets() {
     engine(|engine| async move {
         engine.serve(512).await;
         engine.attach(json!({})).await;
-        let hash = |core: &crate::reactor::Core, chan: &crate::bdev::Chan, blocks: u64| {
+        let hash = |core: &engine_reactor::Core, chan: &engine_bdev::Chan, blocks: u64| {
             let out = bufs(&vec![0xEE; blocks.div_ceil(8) as usize * 16]).remove(0);
             let key = bufs(b"0123456789abcdef").remove(0);
             (start(core, chan, IoOp::Hash, 0, blocks, [out.clone(), key].into_iter().collect()), out)
         };
-        let work = move |core: crate::reactor::Core, chan: crate::bdev::Chan| async move {
+        let work = move |core: engine_reactor::Core, chan: engine_bdev::Chan| async move {
             let mut answers = Vec::new();
             put(&core, &chan, 3, &pattern(4, 128 << 10), 512).await;
             for blocks in [8, 2048, 4104] {

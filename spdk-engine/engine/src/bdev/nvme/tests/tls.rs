@@ -4,21 +4,21 @@ use std::cell::RefCell;
 use std::io;
 use std::net::SocketAddr;
 
+use engine_app::keyring;
+use engine_reactor::net::{Listener, Net, Piece, Stream, pair};
+use engine_reactor::socket::Socket;
+use engine_reactor::tls;
 use engine_tls::Key;
 use nvme_auth::Algorithms;
 use nvme_auth::psk::Psk;
+use nvme_initiator::{Controller, ControllerParams, HostError};
+use nvme_target::target::target;
+use nvme_transport::keys::{HostKeys, KeyNames, tls_key};
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
 use super::{Engine, HOST, NQN, engine, exercise};
 use crate::bdev::nvme::ctrl::Controllers;
-use crate::keyring;
-use crate::nvme::{Controller, ControllerParams, HostError};
-use crate::nvmf::target::target;
-use crate::reactor::net::{Listener, Net, Piece, Stream, pair};
-use crate::reactor::socket::Socket;
-use crate::reactor::tls;
-use crate::transport::keys::{HostKeys, KeyNames, tls_key};
 
 const OTHER: &str = "nqn.2026-11.io.addax:host:other";
 

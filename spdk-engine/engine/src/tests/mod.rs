@@ -1,0 +1,3 @@
+//! Tests that need several layers of the data plane together.
+
+mod nvmf;

@@ -1,5 +1,0 @@
-//! The parts of NVMe/TCP that the initiator and the target share: the buffers of a connection, and the keys of a host.
-
-pub mod keys;
-pub mod rx;
-pub mod tx;
