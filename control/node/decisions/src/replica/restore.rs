@@ -2,7 +2,7 @@
 //!
 //! A replica is recognized by its meta lvol, `<volume>-r-<suffix>-meta`. Its record is, in order of preference, the
 //! label, the cached record, or one that is derived from the names of its lvols. The last two are used for replicas
-//! without a label, such as those that `spdk_tgt` wrote (ADR 59).
+//! without a label.
 //!
 //! *Invariants.* Nothing here changes the disk. A record that the lvols show to be outdated is never used, because the
 //! owner would recreate or delete lvols based on it. The activated epoch never falls below the cached one.
