@@ -110,8 +110,9 @@ test-all: setup ## Run every tier except the manual one
 	$(MAKE) test TIER=all
 
 # The emulator has no io_uring. The other skipped modules search thousands of crash points, which takes too long under emulation.
-ARM64_CRATES = addax-engine addax-hugepages blobstore-format engine-rpc engine-tls lvol-core mirror-core nvme-auth nvme-wire
-ARM64_NEEDS_RING = reactor::uring:: nvmf::tests:: bdev::nvme::tests:: $(addprefix bdev::lvol::tests::,calls:: data:: life:: storm::)
+ARM64_CRATES = addax-engine addax-hugepages blobstore-format engine-app engine-bdev engine-reactor engine-rpc engine-tls lvol-core mirror-core \
+	nvme-auth nvme-initiator nvme-target nvme-transport nvme-wire
+ARM64_NEEDS_RING = uring::tests::on_old_kernels tests::nvmf:: bdev::nvme::tests:: $(addprefix bdev::lvol::tests::,calls:: data:: life:: storm::)
 ARM64_TOO_SLOW = bdev::lvol::tests::seeded::
 test-arm64: ## Run the data plane's unit tests for arm64 under qemu-aarch64-static (needs the packages of `make release`)
 	$(CROSS_arm64) CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER=qemu-aarch64-static \
@@ -152,7 +153,7 @@ endif
 fuzz: ## Run every fuzzer for SECONDS=60 (needs cargo-fuzz and nightly Rust); FUZZER=mutation runs seeded mutations on stable Rust
 ifeq ($(FUZZER),mutation)
 	ADDAX_FUZZ_INPUTS=$(or $(FUZZ_INPUTS),5000000) $(CARGO) test --workspace --test wire fuzzed:: -- --nocapture
-	ADDAX_FUZZ_PDUS=$(or $(FUZZ_PDUS),500000) $(CARGO) test --workspace --lib nvmf::tests::fuzz:: -- --nocapture
+	ADDAX_FUZZ_PDUS=$(or $(FUZZ_PDUS),500000) $(CARGO) test --workspace --lib tests::nvmf::fuzz:: -- --nocapture
 	ADDAX_FUZZ_INPUTS=$(or $(FUZZ_KEYS),1000000) $(CARGO) test --workspace --test auth fuzz:: -- --nocapture
 else
 	cd spdk-engine/nvme/wire && for target in pdu sqe connect identify; do \

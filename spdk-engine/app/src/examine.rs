@@ -5,7 +5,7 @@
 //! separate tasks.
 //!
 //! *Scope.* Automatic examination (the default) covers every bdev except those that hold guest data
-//! ([`super::Bdev::holds_guest_data`]), because guest data must never be mistaken for one of our lvstores.
+//! ([`engine_bdev::Bdev::holds_guest_data`]), because guest data must never be mistaken for one of our lvstores.
 //! Those bdevs, and all bdevs if automatic examination is off, are examined only if `bdev_examine` names them, either
 //! immediately or when they appear.
 //!

@@ -500,7 +500,7 @@ pub trait Channel {
 
     /// Registers `watcher` for changes of the path to the device. Local devices have no path.
     fn watch_path(&self, _core: &Core, _watcher: PathWatcher) {}
-    /// Lets I/O bypass the network whenever this process is also the target (see [`nvme_target::direct`]).
+    /// Lets I/O bypass the network whenever this process is also the target (see `nvme_target::direct`).
     fn allow_direct_io(&self) {}
 }
 

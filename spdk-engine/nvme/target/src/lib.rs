@@ -13,7 +13,7 @@
 //! | [`session`] | the sans-I/O PDU state machine | both |
 //! | [`auth`] | DH-HMAC-CHAP on every queue | both |
 //! | [`conn`] | a socket and its session | both |
-//! | [`queues`], [`ana`], [`errors`], [`log_limit`] | state shared by control and data cores | both |
+//! | [`queues`], [`ana`], [`errors`] | state shared by control and data cores | both |
 //! | `rpc` | `nvmf_*` methods, saved configuration | control |
 //!
 //! *Flow.* A connection is accepted on the control core and stays there until its Connect and authentication are

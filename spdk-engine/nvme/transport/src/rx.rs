@@ -2,7 +2,7 @@
 //! a copy.
 //!
 //! *Invariants.* The unread bytes are contiguous, and after [`Input::space`] there is always space for the rest of the
-//! largest capsule. At most [`SPARES`] + 1 buffers exist. When shared slices pin all the other buffers, the next slice
+//! largest capsule. At most `SPARES` + 1 buffers exist. When shared slices pin all the other buffers, the next slice
 //! is copied instead ([`Input::part`]). So a slow device pins a bounded amount of memory, whatever the host sends.
 
 use addax_hugepages::{Buf, BufPool, BufSlice, Intake};

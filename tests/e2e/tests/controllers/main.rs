@@ -1,5 +1,5 @@
 //! The controller suite: every scenario runs on the embedded API server, on three of them that share etcd, and on a real
-//! kube-apiserver with its controller manager, with real managers and modelled agents (`control/sim`).
+//! kube-apiserver with its controller manager, with real managers and modelled agents (`tests/sim/control`).
 //!
 //! A server is slow to start, so the scenarios of each server run sequentially on one cluster, which is
 //! [reset](Cluster::tidy) after each scenario and recreated after a failure. That takes minutes, so all scenarios are

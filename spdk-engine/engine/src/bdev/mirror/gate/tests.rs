@@ -1,4 +1,4 @@
-//! Tests of the gate on a mirror in simulated time. `nvmf::tests::loading` tests it with real frontends.
+//! Tests of the gate on a mirror in simulated time. `tests::nvmf::loading` tests it with real frontends.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
