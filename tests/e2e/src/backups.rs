@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use addax_backup_store::nbd;
 use anyhow::{Context, Result, ensure};
 use sha2::{Digest, Sha256};
 
@@ -102,7 +101,7 @@ pub fn backup_digest(
 fn with_connection<T>(
     cluster: &LocalCluster,
     volume: &str,
-    work: impl AsyncFnOnce(&nbd::Client) -> Result<T>,
+    work: impl AsyncFnOnce(&addax_nbd::Client) -> Result<T>,
 ) -> Result<T> {
     let endpoints = cluster.json(&["volume", "attach", volume, "--node", "node-1"])?;
     let outcome = with_endpoint(&endpoints, work);
@@ -114,9 +113,12 @@ fn with_connection<T>(
 ///
 /// # Errors
 /// The volume has no NBD socket, or the connection or `work` fails.
-pub fn with_endpoint<T>(endpoints: &serde_json::Value, work: impl AsyncFnOnce(&nbd::Client) -> Result<T>) -> Result<T> {
+pub fn with_endpoint<T>(
+    endpoints: &serde_json::Value,
+    work: impl AsyncFnOnce(&addax_nbd::Client) -> Result<T>,
+) -> Result<T> {
     let socket = endpoints[0]["path"].as_str().and_then(|uri| uri.strip_prefix("nbd+unix:///?socket="));
     let socket = Path::new(socket.with_context(|| format!("the volume has no NBD socket: {endpoints}"))?);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(async { work(&nbd::Client::connect(socket, "").await?).await })
+    runtime.block_on(async { work(&addax_nbd::Client::connect(socket, "").await?).await })
 }

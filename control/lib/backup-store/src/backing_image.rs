@@ -14,6 +14,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::Mutex;
 
+use addax_nbd::ranges;
 use async_trait::async_trait;
 use bytes::Bytes;
 use jiff::Timestamp;
@@ -29,7 +30,7 @@ use crate::lock::{Kind, Lock};
 use crate::restore::write_block;
 use crate::store::METADATA_LIMIT;
 use crate::transfer::{Meter, Pool, compute, concurrently, locked};
-use crate::{Error, Image, Result, Sink, Source, Store, Transfer, ranges};
+use crate::{Error, Image, Result, Sink, Source, Store, Transfer};
 
 /// The largest image in bytes. Its block map stays below [`METADATA_LIMIT`].
 const SIZE_MAX: u64 = 1 << 40;

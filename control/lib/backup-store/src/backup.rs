@@ -25,6 +25,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::io;
 use std::sync::Mutex;
 
+use addax_nbd::ranges;
 use bytes::Bytes;
 use jiff::Timestamp;
 
@@ -36,7 +37,7 @@ use crate::layout::{self, VolumeDir, check_name};
 use crate::lock::{Kind, Lock};
 use crate::store::Fetched;
 use crate::transfer::{Meter, Pool, compute, concurrently, locked};
-use crate::{BackingImageReference, BackupInfo, Error, KnownBackup, Result, Source, Store, Transfer, ranges};
+use crate::{BackingImageReference, BackupInfo, Error, KnownBackup, Result, Source, Store, Transfer};
 
 /// The number of recent backups that are considered as the base.
 const BASE_CANDIDATES: usize = 32;

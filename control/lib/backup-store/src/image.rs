@@ -9,13 +9,14 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use addax_nbd::ranges;
 use tokio::sync::{OnceCell, Semaphore};
 
 use crate::block::Checksum;
 use crate::format::BackupCfg;
 use crate::layout::VolumeDir;
 use crate::transfer::{Pool, locked};
-use crate::{BackupInfo, Error, Result, Store, ranges};
+use crate::{BackupInfo, Error, Result, Store};
 
 /// The bytes of recently read blocks that an image keeps.
 const CACHE_SIZE: u64 = 32 << 20;

@@ -6,7 +6,9 @@
 use std::io;
 use std::ops::Range;
 
-use crate::{BackingImageFile, Image, Source, ranges};
+use addax_nbd::ranges;
+
+use crate::{BackingImageFile, Image, Source};
 
 /// A backup on top of its backing image, as a [`Source`].
 pub struct Overlay {

@@ -11,12 +11,13 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Mutex;
 
+use addax_nbd::ranges;
 use bytes::Bytes;
 
 use crate::block::{Checksum, is_zero};
 use crate::lock::{Kind, Lock};
 use crate::transfer::{Meter, Pool, compute, concurrently, locked};
-use crate::{Error, FileSink, Image, Result, SECTOR_SIZE, Sink, Source, Store, Transfer, ranges};
+use crate::{Error, FileSink, Image, Result, SECTOR_SIZE, Sink, Source, Store, Transfer};
 
 /// The unit in bytes in which zeroes within a block are skipped, so that an empty sink stays sparse.
 const HOLE_SIZE: usize = 64 << 10;

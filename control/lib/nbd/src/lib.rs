@@ -1,17 +1,21 @@
 //! The Network Block Device (NBD) protocol, with the fixed newstyle handshake.
 //!
 //! The [`Client`] reads snapshots from the engine and writes restored data to it. [`serve`] exports a stored backup
-//! read-only to clients such as `nbdcopy`, QEMU and the Linux kernel.
+//! read-only to clients such as `nbdcopy`, QEMU and the Linux kernel. [`ranges`] combines the lists of
+//! extents that a [`Source`] reports.
 
 mod allocation;
 mod client;
+pub mod ranges;
 mod server;
+mod source;
 #[cfg(test)]
 mod tests;
 
 pub use allocation::allocated_extents;
 pub use client::Client;
 pub use server::serve;
+pub use source::Source;
 
 /// The maximum size of a read or write in bytes. The protocol lets clients assume this limit.
 pub const REQUEST_BYTES_MAX: u32 = 32 << 20;

@@ -37,12 +37,12 @@ pub fn subtract(ranges: &[Range<u64>], removed: &[Range<u64>]) -> Vec<Range<u64>
 }
 
 /// Returns whether a normalized set overlaps `range`.
-pub(crate) fn overlaps(ranges: &[Range<u64>], range: &Range<u64>) -> bool {
+pub fn overlaps(ranges: &[Range<u64>], range: &Range<u64>) -> bool {
     ranges.get(ranges.partition_point(|other| other.end <= range.start)).is_some_and(|other| other.start < range.end)
 }
 
 /// Returns the ascending offsets of the blocks that the ranges touch within `size`.
-pub(crate) fn blocks(ranges: Vec<Range<u64>>, block_size: u64, size: u64) -> Vec<u64> {
+pub fn blocks(ranges: Vec<Range<u64>>, block_size: u64, size: u64) -> Vec<u64> {
     let clipped = ranges.into_iter().map(|range| range.start..range.end.min(size)).filter(|range| !range.is_empty());
     let aligned = clipped.map(|range| range.start / block_size * block_size..range.end.next_multiple_of(block_size));
     normalize(aligned.collect()).into_iter().flat_map(|range| range.step_by(block_size as usize)).collect()

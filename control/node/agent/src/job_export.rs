@@ -9,8 +9,6 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
-use addax_backup_store::nbd;
-
 use crate::error::AgentError;
 use crate::supervise::Plane;
 
@@ -51,13 +49,13 @@ impl JobExport {
     }
 
     /// Connects to the export.
-    pub async fn connect(self) -> Result<nbd::Client, AgentError> {
-        nbd::Client::connect(Path::new(&self.socket), &self.name).await.map_err(|error| self.failed(&error))
+    pub async fn connect(self) -> Result<addax_nbd::Client, AgentError> {
+        addax_nbd::Client::connect(Path::new(&self.socket), &self.name).await.map_err(|error| self.failed(&error))
     }
 
     /// Returns the byte ranges of the export that may differ from zeroes.
     pub async fn allocated_extents(self) -> Result<Vec<Range<u64>>, AgentError> {
-        nbd::allocated_extents(Path::new(&self.socket), &self.name).await.map_err(|error| self.failed(&error))
+        addax_nbd::allocated_extents(Path::new(&self.socket), &self.name).await.map_err(|error| self.failed(&error))
     }
 
     fn failed(&self, error: &io::Error) -> AgentError {

@@ -14,7 +14,7 @@ use addax_agent::error::AgentError;
 use addax_agent::steps;
 use addax_api::facts::PartialRestore;
 use addax_api::restore::RestoreStatus;
-use addax_backup_store::{Error, Image, Mode, Sink, Source, Store, nbd};
+use addax_backup_store::{Error, Image, Mode, Sink, Source, Store};
 use addax_proto::backup_v1 as pb;
 use bytes::Bytes;
 use pb::restore_task::Contents;
@@ -26,7 +26,7 @@ use super::{Job, local_error, store_error};
 
 /// The mirror of a volume.
 pub(crate) struct VolumeSink<'a> {
-    connection: &'a nbd::Client,
+    connection: &'a addax_nbd::Client,
     /// The kind of job, which prefixes the names of its steps.
     job: &'static str,
     /// The ranges that may differ from zeroes before the restore. They are needed only to compare the contents.
@@ -34,7 +34,7 @@ pub(crate) struct VolumeSink<'a> {
 }
 
 impl<'a> VolumeSink<'a> {
-    pub fn new(connection: &'a nbd::Client, job: &'static str) -> Self {
+    pub fn new(connection: &'a addax_nbd::Client, job: &'static str) -> Self {
         Self { connection, job, allocated: Vec::new() }
     }
 }
@@ -156,7 +156,7 @@ impl Job<'_> {
         }
     }
 
-    async fn connect(&self, task: &pb::RestoreTask) -> Result<(nbd::Client, BegunRestore), AgentError> {
+    async fn connect(&self, task: &pb::RestoreTask) -> Result<(addax_nbd::Client, BegunRestore), AgentError> {
         let check = async || match &self.services.declarations {
             Some(declarations) => declarations.require_restore(&task.volume, &task.backup).await,
             None => Ok(RestoreStatus::default()),

@@ -16,7 +16,7 @@ use addax_agent::extents::collect_extents;
 use addax_agent::server::Services;
 use addax_agent::steps;
 use addax_agent::supervise::Plane;
-use addax_backup_store::{Ancestor, BackingImageReference, BackupInfo, BackupRequest, BackupState, Error, Source, nbd};
+use addax_backup_store::{Ancestor, BackingImageReference, BackupInfo, BackupRequest, BackupState, Error, Source};
 use addax_proto::backup_v1 as pb;
 use tonic::Status;
 use uuid::Uuid;
@@ -40,7 +40,7 @@ pub(super) struct ReplicaSource<'a> {
     /// Size in bytes. The lvol may be larger.
     size: u64,
     plane: Arc<Plane>,
-    connection: nbd::Client,
+    connection: addax_nbd::Client,
     /// Set for backups. Restores and repairs are not throttled.
     throttle: Option<Throttle>,
     /// Whether blocks that no replica can read are returned as zeroes.

@@ -6,7 +6,6 @@
 //! *Invariants.* The environment never affects a connection to Addax's own API servers. A `proxy-url` in the kubeconfig
 //! always applies.
 
-use addax_backup_store::proxy;
 use anyhow::{Context, Result};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use kube::Config;
@@ -25,7 +24,7 @@ pub async fn config_of(source: Kubeconfig) -> Result<Config> {
     };
     let explicit = current(&source).and_then(|(_, cluster)| cluster.proxy_url.clone()).filter(|url| !url.is_empty());
     let is_foreign = kubeconfig::servers(&source).is_empty();
-    let proxy = explicit.or_else(|| proxy::for_url(&config.cluster_url.to_string()).filter(|_| is_foreign));
+    let proxy = explicit.or_else(|| addax_proxy::for_url(&config.cluster_url.to_string()).filter(|_| is_foreign));
     let proxy = proxy.map(|url| url.parse::<http::Uri>()).transpose();
     config.proxy_url = proxy.context("the proxy for the API server must be a URL such as http://proxy:3128")?;
     Ok(config)

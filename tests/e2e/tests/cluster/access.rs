@@ -315,13 +315,13 @@ fn a_connected_host_is_shown_and_loses_its_access_only_after_confirmation() {
     let endpoints = cluster.json(&["volume", "attach", "v", "--node", "node-1"]).unwrap();
     let socket = endpoints[0]["path"].as_str().unwrap().trim_start_matches("nbd+unix:///?socket=");
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let _client = runtime.block_on(addax_backup_store::nbd::Client::connect(Path::new(socket), "")).unwrap();
+    let _client = runtime.block_on(addax_nbd::Client::connect(Path::new(socket), "")).unwrap();
     wait_connected("nqn.2026-11.io.addax:host:local");
     cli("volume detach v --yes");
     assert!(cluster.volume("v").unwrap()["status"]["connectedHosts"].is_null());
 
     cli("volume attach v --node node-1");
-    let _client = runtime.block_on(addax_backup_store::nbd::Client::connect(Path::new(socket), "")).unwrap();
+    let _client = runtime.block_on(addax_nbd::Client::connect(Path::new(socket), "")).unwrap();
     wait_connected("nqn.2026-11.io.addax:host:local");
     for command in ["pre-upgrade", "down"] {
         let output = cluster.command(&[command]).unwrap().output().unwrap();

@@ -13,7 +13,7 @@ use std::time::Duration;
 use addax_api::backup_target::ENCRYPTION_KEY;
 use addax_backup_store::target::join_backup_url;
 use addax_backup_store::{
-    BackingImageFile, BackupState, Error, Image, Options, OtherStore, Overlay, Source, Store, Transfer, nbd,
+    BackingImageFile, BackupState, Error, Image, Options, OtherStore, Overlay, Source, Store, Transfer,
 };
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Args;
@@ -386,7 +386,7 @@ async fn accept<S: AsyncRead + AsyncWrite + Send + 'static>(
         match accepted {
             Ok(stream) if connections.len() < CONNECTIONS_MAX => {
                 let served = served.clone();
-                connections.spawn(async move { nbd::serve(stream, &*served).await });
+                connections.spawn(async move { addax_nbd::serve(stream, &*served).await });
             }
             Ok(_) => eprintln!("warning: a client was refused, because {CONNECTIONS_MAX} clients are connected"),
             Err(error) => {

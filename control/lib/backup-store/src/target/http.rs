@@ -19,7 +19,6 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, DigitallySignedStruct, SignatureScheme};
 
 use super::{Credentials, credential};
-use crate::proxy;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const SYSTEM_CERTIFICATES: &str = "/etc/ssl/certs/ca-certificates.crt";
@@ -50,7 +49,7 @@ impl Client {
         if ["HTTP_PROXY", "HTTPS_PROXY"].iter().all(|key| credential(credentials, key).is_none()) {
             let direct = credential(credentials, "NO_PROXY").unwrap_or_default().to_owned();
             builder = builder.proxy(Proxy::custom(move |url| {
-                proxy::for_url(url.as_str()).filter(|_| !proxy::is_listed(&direct, url))
+                addax_proxy::for_url(url.as_str()).filter(|_| !addax_proxy::is_listed(&direct, url))
             }));
         }
         builder = match credential(credentials, certificate_key) {

@@ -7,7 +7,7 @@
 //! *Failures.* An entry of `NO_PROXY` that cannot be parsed matches no server.
 
 use hyper_util::client::proxy::matcher::Matcher;
-use reqwest::Url;
+use url::Url;
 
 /// The servers that a proxy on another machine cannot reach, in the syntax of `NO_PROXY`.
 const DIRECT: &str = "localhost,127.0.0.0/8,::1,169.254.0.0/16,fe80::/10,svc,cluster.local";
@@ -31,7 +31,7 @@ fn select(url: &str, environment: impl Fn(&str) -> Option<String>) -> Option<Str
 }
 
 /// Whether a list in the syntax of `NO_PROXY` contains the server of `url`.
-pub(crate) fn is_listed(list: &str, url: &Url) -> bool {
+pub fn is_listed(list: &str, url: &Url) -> bool {
     let host = url.host_str().unwrap_or_default().trim_end_matches('.');
     let Ok(server) = format!("http://{host}").parse() else { return false };
     let port = format!(":{}", url.port_or_known_default().unwrap_or_default());

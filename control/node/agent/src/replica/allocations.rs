@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use addax_api::backing_image::image_of_copy;
-use addax_backup_store::ranges::subtract;
+use addax_nbd::ranges::subtract;
 use addax_proto::engine_v1 as pb;
 use tokio::time::Instant;
 use uuid::Uuid;

@@ -11,7 +11,7 @@ use std::error::Error;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use addax_backup_store::{Progress, proxy};
+use addax_backup_store::Progress;
 use reqwest::header::{CONTENT_RANGE, ETAG, HeaderName, IF_RANGE, LAST_MODIFIED, LOCATION, RANGE};
 use reqwest::{Proxy, Response, StatusCode, Url};
 use rustls::CertificateError;
@@ -152,7 +152,7 @@ fn explain(problem: &CertificateError) -> String {
 async fn get(mut url: Url, is_denied: fn(IpAddr) -> bool, resume: Option<(u64, &str)>) -> Result<Response, Status> {
     for _ in 0..=REDIRECTS_MAX {
         let server = origin(&url);
-        let mut request = client(&url, proxy::for_url(url.as_str()), is_denied).await?.get(url.clone());
+        let mut request = client(&url, addax_proxy::for_url(url.as_str()), is_denied).await?.get(url.clone());
         if let Some((offset, validator)) = resume {
             request = request.header(RANGE, format!("bytes={offset}-")).header(IF_RANGE, validator);
         }

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use addax_api::facts::{Loading, SourceEvidence};
 use addax_api::shell::quote;
-use addax_backup_store::{Source, nbd};
+use addax_backup_store::Source;
 use addax_proto::backup_v1 as pb;
 use blobstore_format::image::{ImageError, OpenError};
 use reqwest::Url;
@@ -279,9 +279,10 @@ impl Import {
             };
         }
         // Another connection may lead to another disk, so the one that reads the data also lists the holes.
-        let mut client = nbd::Client::start_with_allocation(self.stream().await?, &self.export, BLOCK_BYTES).await;
+        let mut client =
+            addax_nbd::Client::start_with_allocation(self.stream().await?, &self.export, BLOCK_BYTES).await;
         if client.is_err() {
-            client = nbd::Client::start(self.stream().await?, &self.export).await;
+            client = addax_nbd::Client::start(self.stream().await?, &self.export).await;
         }
         let client = client.map_err(|error| self.failed(error))?;
         Ok(Connection { reader: Box::new(client), identity: Vec::new(), object: String::new(), sector_size: None })

@@ -15,7 +15,7 @@ use addax_agent::error::AgentError;
 use addax_agent::steps;
 use addax_api::facts::{Loading, Refusal, VolumeFacts};
 use addax_api::restore::FAILED_RANGES_MAX;
-use addax_backup_store::{LoadLock, nbd, write_block};
+use addax_backup_store::{LoadLock, write_block};
 use addax_proto::backup_v1 as pb;
 use engine_rpc::gate::Demands;
 use futures::future::BoxFuture;
@@ -408,7 +408,7 @@ impl Loader {
     async fn perform(
         &self,
         action: Action,
-        connection: &nbd::Client,
+        connection: &addax_nbd::Client,
         gate: &Gate,
         source: Option<Arc<OpenSource>>,
         salvages: bool,
@@ -450,7 +450,7 @@ impl Loader {
 
     async fn fill_block(
         &self,
-        connection: &nbd::Client,
+        connection: &addax_nbd::Client,
         source: Option<Arc<OpenSource>>,
         fill: BlockFill,
         salvages: bool,

@@ -16,8 +16,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use addax_api::integrity::describe_ranges;
-use addax_backup_store::nbd;
-use addax_backup_store::ranges::{normalize, subtract};
+use addax_nbd::ranges::{normalize, subtract};
 use addax_proto::engine_v1 as pb;
 use tokio::time::{Instant, timeout};
 use uuid::Uuid;
@@ -232,7 +231,7 @@ impl Repairer<'_> {
     /// the data has zeroes.
     pub async fn read(
         self,
-        connection: &nbd::Client,
+        connection: &addax_nbd::Client,
         offset: u64,
         buffer: Vec<u8>,
     ) -> Result<(Vec<u8>, Vec<Range<u64>>), AgentError> {

@@ -18,7 +18,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use addax_backup_store::ranges::{normalize, subtract};
+use addax_nbd::ranges::{normalize, subtract};
 use addax_owner::replica::belongs_to;
 use addax_proto::engine_v1::CorruptionOutcome;
 use tokio::sync::watch;
