@@ -23,7 +23,7 @@ mod objects;
 pub mod parameters;
 mod registration;
 mod server;
-pub mod trash;
+mod trash;
 
 pub use server::{InvalidEndpoint, parse_endpoint};
 

@@ -4,25 +4,17 @@
 //! requested name.
 
 use addax_api::name::{MAX_VOLUME_NAME, validate_label};
+pub use addax_plan::trash::csi::{BINDING, PART_OF, RELEASED, RETIRED};
 use uuid::Uuid;
 
 /// Topology key of a node.
 pub const TOPOLOGY_NODE: &str = "topology.addax.io/node";
 /// Annotation of a Volume: the parameters and source of its CreateVolume request, as JSON.
 pub const ORIGIN: &str = addax_api::volume::ANNOTATION_CSI_ORIGIN;
-/// Label of a Volume that was deleted through CSI, but is kept for its snapshots. A Snapshot with this label was
-/// deleted through CSI too, and waits to enter the trash with its volume.
-pub const RETIRED: &str = "addax.io/csi-retired";
-/// Annotation of a Volume that was deleted through CSI: its [`Binding`](crate::trash::Binding) and released snapshots, as JSON.
-pub const BINDING: &str = "addax.io/csi-persistent-volume";
-/// Label of a Snapshot that was restored from the trash, and has no VolumeSnapshot.
-pub const RELEASED: &str = "addax.io/csi-released";
 /// Annotation of a VolumeAttachment: the access mode of each node to which the volume is published, as JSON.
 pub const TERMS: &str = "addax.io/csi-publish-options";
 /// Label of a Snapshot that the driver created: its purpose.
 pub const PURPOSE: &str = addax_plan::recurring::LABEL_CSI_PURPOSE;
-/// Label of a Snapshot: the group to which it belongs, or the clone for which it was taken.
-pub const PART_OF: &str = "addax.io/csi-part-of";
 /// Annotation of a Snapshot: it was taken with the requested consistency.
 pub const CONFIRMED: &str = "addax.io/csi-confirmed";
 

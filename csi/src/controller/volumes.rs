@@ -253,7 +253,7 @@ impl Controller {
                 self.forget(&clone_snapshot(id)).await?;
             }
             if !is_retired(&volume) {
-                let binding = Binding::read(&self.objects, &volume).await?;
+                let binding = trash::read_binding(&self.objects, &volume).await?;
                 let annotations = trash::record(binding, &trash::released(&volume));
                 let metadata = json!({"labels": {names::RETIRED: "true"}, "annotations": annotations});
                 self.objects.patch::<Volume>(id, json!({"metadata": metadata})).await?;

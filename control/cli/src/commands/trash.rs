@@ -13,7 +13,7 @@ use std::time::Duration;
 use addax_api::orphan::CONDITION_RETAINED;
 use addax_api::volume::{CONDITION_RECOVERY_HOLD, VolumeState};
 use addax_api::{Orphan, Snapshot, Time, Volume};
-use addax_csi::trash::{self as csi, Binding, Claim};
+use addax_plan::trash::csi::{self, Binding, Claim};
 use addax_plan::trash::{Entry, entries};
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Subcommand;

@@ -12,6 +12,7 @@
 //!
 //! *Failures.* The Orphan is created before the Replica is released, and every step can be repeated.
 
+pub mod csi;
 pub(crate) mod shared;
 pub(crate) mod space;
 #[cfg(test)]
