@@ -29,14 +29,17 @@ TRIPLE = $(if $(ARCH),$(or $(TRIPLE_$(ARCH)),$(error ARCH=$(ARCH) is not support
 CROSS_arm64 = $(if $(filter aarch64,$(shell uname -m)),,CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc \
 	AARCH64_UNKNOWN_LINUX_GNU_OPENSSL_LIB_DIR=/usr/lib/aarch64-linux-gnu AARCH64_UNKNOWN_LINUX_GNU_OPENSSL_INCLUDE_DIR=/usr/include)
 
-.PHONY: help prerequisites setup build static ui spdk programs images images-spdk deb deb-spdk release generated demo test test-all test-arm64 guest k8s csi-sanity \
+.PHONY: help prerequisites demo-prerequisites setup build static ui spdk programs images images-spdk deb deb-spdk release generated demo test test-all test-arm64 guest k8s csi-sanity \
 	cluster-up cluster-down sim fuzz coverage soak bench bench-control bench-backup lint fmt docs
 
 help: ## List the targets
 	@grep -E '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 15
 
-prerequisites: ## Check that this machine can build and run the demo and the fast tests
+prerequisites: ## Check that this machine can build Addax and run the fast tests
 	@CARGO='$(CARGO)' tests/support/scripts/prerequisites.sh
+
+demo-prerequisites:
+	@CARGO='$(CARGO)' tests/support/scripts/prerequisites.sh --demo
 
 setup: ## Install the tools that the slower test tiers need (Debian; needs root)
 	tests/support/scripts/setup.sh
@@ -87,10 +90,10 @@ release: ## Build all files of a release into target/dist (ARCHES='amd64 arm64';
 generated: programs ## Regenerate docs/reference and the generated parts of deploy/
 	ADDAX_RECORD=1 ADDAX_BIN_DIR=$(TARGET)/debug $(CARGO) test --workspace $(CONFIG:%=--config %) --test release generated:: -- --ignored
 
-# The demo optimizes only the data plane and the load generator, and omits the dependencies and features of the tests.
+# The demo optimizes only the data plane and the load generator, and omits the feature `full` and the dependencies of the tests.
 # The programs find each other in the directory of their executable, so symbolic links would not do.
-demo: prerequisites $(if $(filter spdk,$(subst $(COMMA), ,$(DATA_PLANE))),spdk) ## Run a replicated volume through failures on a temporary local cluster (DATA_PLANE=spdk or spdk,builtin,spdk)
-	$(CARGO) build --locked --config .cargo/demo.toml $(foreach name,addax addax-engine addax-perf,--package $(name) --bin $(name))
+demo: demo-prerequisites $(if $(filter spdk,$(subst $(COMMA), ,$(DATA_PLANE))),spdk) ## Run a replicated volume through failures on a temporary local cluster (DATA_PLANE=spdk or spdk,builtin,spdk)
+	$(CARGO) build --locked --no-default-features --config .cargo/demo.toml $(foreach name,addax addax-engine addax-perf,--package $(name) --bin $(name))
 	mkdir -p $(TARGET)/demo
 	ln -f $(addprefix $(TARGET)/debug/,addax addax-engine addax-perf) $(if $(filter spdk,$^),$(OPTIMIZED)/addax-spdk) $(TARGET)/demo
 	$(TARGET)/demo/addax demo $(DATA_PLANE:%=--data-plane %)
@@ -190,6 +193,7 @@ lint: ## Check formatting, code guidelines, Clippy, licenses, dependency sources
 	tests/support/scripts/typed-errors.sh
 	tests/support/scripts/bindings.py
 	$(CARGO) clippy --workspace --all-targets --target-dir $(TARGET)/clippy -- -D warnings
+	$(CARGO) clippy --package addax --no-default-features --target-dir $(TARGET)/clippy -- -D warnings
 	$(if $(SPDK_DIR),$(CARGO) clippy --package addax-spdk --features link --target-dir $(TARGET)/clippy -- -D warnings)
 	$(CARGO) deny --log-level error check bans licenses sources
 	$(CARGO) test --workspace $(CONFIG:%=--config %) --test schema

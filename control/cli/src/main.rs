@@ -1,14 +1,18 @@
 //! `addax`: the control-plane daemons and the command-line client in one binary.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
+#![cfg_attr(not(feature = "full"), allow(dead_code))]
 
 mod address;
 mod commands;
 mod completion;
 mod context;
+#[cfg(feature = "full")]
 mod csi;
 mod demo;
 mod doctor;
+#[cfg_attr(not(feature = "full"), path = "full_omitted.rs")]
+mod full;
 mod help;
 mod output;
 mod repeats;
@@ -192,30 +196,10 @@ enum Command {
         #[command(subcommand)]
         command: Box<commands::volume::VolumeCommand>,
     },
-    /// Manage backing images: disk images from which volumes are created as thin clones.
-    BackingImage {
-        #[command(subcommand)]
-        command: commands::backing_image::BackingImageCommand,
-    },
     /// Manage volume snapshots.
     Snapshot {
         #[command(subcommand)]
         command: commands::snapshot::SnapshotCommand,
-    },
-    /// Manage backups of volumes, and read backups without a cluster.
-    Backup {
-        #[command(subcommand)]
-        command: commands::backup::BackupCommand,
-    },
-    /// Manage backup targets: the servers and directories that hold backups.
-    BackupTarget {
-        #[command(subcommand)]
-        command: commands::backup::target::TargetCommand,
-    },
-    /// Back up and restore all volumes together with the objects of the cluster.
-    SystemBackup {
-        #[command(subcommand)]
-        command: commands::backup::system::SystemBackupCommand,
     },
     /// Manage recurring jobs.
     RecurringJob {
@@ -263,28 +247,6 @@ enum Command {
     /// Show live I/O statistics of attached volumes, busiest first.
     #[command(after_help = "Example: addax top --replicas")]
     Top(commands::top::TopArgs),
-    /// Restart all nodes of a cluster without Kubernetes from their installed package, one at a time. Hosts see short I/O
-    /// pauses, but no errors.
-    ///
-    /// First install the new package on every node. The command includes pre-upgrade and post-upgrade. If it fails or is
-    /// interrupted, run it again to continue.
-    #[command(
-        after_help = "Example: addax upgrade --dry-run\n\nExits with 0 when all nodes run their installed package, and with 1 \
-     if a check or a restart failed or the timeout expired."
-    )]
-    Upgrade(commands::rolling_upgrade::UpgradeArgs),
-    /// Check whether the cluster can be upgraded to this release. Makes no changes.
-    #[command(
-        after_help = "Example: addax pre-upgrade\n\nExits with 0 if the upgrade can proceed, and with 1 if a check failed."
-    )]
-    PreUpgrade,
-    /// Wait until all nodes run this release, then migrate stored objects to its storage version.
-    #[command(after_help = "Example: addax post-upgrade --timeout 1200")]
-    PostUpgrade {
-        /// Maximum time to wait, in seconds.
-        #[arg(long, default_value_t = 600)]
-        timeout: u32,
-    },
     /// Delete all volumes, including their data, and all other Addax API objects.
     #[command(after_help = "Example: addax uninstall --delete-all-data")]
     Uninstall(commands::uninstall::UninstallArgs),
@@ -325,11 +287,6 @@ enum Command {
     /// Run a node's agent.
     #[command(after_help = "Example: addax agent --node node-1")]
     Agent(AgentArgs),
-    /// Run a plugin of the CSI driver.
-    Csi {
-        #[command(subcommand)]
-        command: csi::CsiCommand,
-    },
     /// Run a node's manager.
     #[command(after_help = "Example: addax manager --node node-1")]
     Manager {
@@ -341,10 +298,8 @@ enum Command {
         #[arg(long, value_parser = output::parse_size, requires = "address")]
         disk_size: Option<i64>,
     },
-    /// Run the cluster controller, which delivers certificates and host keys to nodes and serves the webhooks.
-    #[command(after_help = "Example: addax cluster-controller --listen 192.0.2.1:7452 --webhook 192.0.2.1:9443")]
-    #[command(alias = "steward")]
-    ClusterController(serve::ClusterControllerArgs),
+    #[command(flatten)]
+    Full(full::Command),
 }
 
 /// The options of a machine's nodes.
@@ -418,11 +373,10 @@ fn main() -> ExitCode {
         Command::Apiserver => Some("addax-apiserver"),
         Command::Agent(_) => Some("addax-agent"),
         Command::Manager { .. } => Some("addax-manager"),
-        Command::Csi { .. } => Some("addax-csi"),
-        Command::ClusterController(_) => Some("addax-cluster-controller"),
         Command::Connect(ref args) if args.follow => Some("addax-connect"),
         Command::VolumePlugin(_) => Some("addax-volume-plugin"),
         Command::Ui(ref args) if args.is_server() => Some("addax-ui"),
+        Command::Full(ref command) => command.service(),
         _ => None,
     };
     if service.is_none() {
@@ -540,11 +494,7 @@ async fn run(cli: Cli) -> Result<()> {
         Command::Ui(args) => ui::run(options, args).await,
         Command::Status => commands::status::run(options).await,
         Command::Volume { command } => commands::volume::run(&cx.await?, *command).await,
-        Command::BackingImage { command } => commands::backing_image::run(&cx.await?, command).await,
         Command::Snapshot { command } => commands::snapshot::run(&cx.await?, command).await,
-        Command::Backup { command } => commands::backup::run(options, command).await,
-        Command::BackupTarget { command } => commands::backup::target::run(&cx.await?, command).await,
-        Command::SystemBackup { command } => commands::backup::system::run(&cx.await?, command).await,
         Command::RecurringJob { command } => commands::recurring_job::run(&cx.await?, command).await,
         Command::HostSecret { command } => commands::host_secret::run(&cx.await?, command).await,
         Command::Setting { command } => commands::setting::run(&cx.await?, command).await,
@@ -555,18 +505,14 @@ async fn run(cli: Cli) -> Result<()> {
         Command::Trash { command } => commands::trash::run(&cx.await?, command).await,
         Command::Orphan { command } => commands::orphan::run(&cx.await?, command).await,
         Command::Top(args) => commands::top::run(&cx.await?, &args).await,
-        Command::Upgrade(args) => commands::rolling_upgrade::run(options, &args).await,
-        Command::PreUpgrade => commands::upgrade::before(&cx.await?).await,
-        Command::PostUpgrade { timeout } => commands::upgrade::after(&cx.await?, timeout).await,
         Command::Uninstall(args) => commands::uninstall::run(&cx.await?, &args).await,
         Command::Hugepages { command } => commands::hugepages::run(command, options.output),
         Command::Doctor(args) => doctor::run(&args, options.output),
         Command::SupportBundle { file } => support_bundle::run(options, file).await,
         Command::Demo(args) => demo::run(args).await,
         Command::Completions { shell } => completion::print_script(shell),
-        Command::Csi { command } => csi::run(command, layout.ok(), kubeconfig).await,
+        Command::Full(command) => full::run(options, command).await,
         Command::Apiserver => serve::apiserver(&layout?).await,
-        Command::ClusterController(args) => serve::cluster_controller(args, kubeconfig).await,
         Command::Agent(AgentArgs { supervise: true, .. }) => restart::supervise_agent().await,
         Command::Agent(args) => serve::agent(&layout?, &args.node, kubeconfig, args.data_plane).await,
         Command::Manager { node, metrics, disk_size } => {

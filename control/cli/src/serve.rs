@@ -4,7 +4,6 @@
 //! gracefully. When the files in `--tls-dir` change, the manager and the agent shut down gracefully and restart in the
 //! same process.
 
-use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -14,14 +13,12 @@ use addax_credentials::tls::TlsFiles;
 use addax_manager::metrics::MetricsConfig;
 use addax_standalone::data_plane::AgentOptions;
 use addax_standalone::layout::{Cluster, Layout};
-use addax_standalone::member;
 use anyhow::{Context, Result, anyhow};
-use futures::StreamExt;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use crate::address;
 use crate::restart::Renewal;
+use crate::{address, full};
 
 /// Address on which a manager serves metrics, or `None` if they are disabled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,20 +73,6 @@ pub fn certificate_files(directory: &Path, controller: Option<ControllerClient>)
     let directory = directory.to_owned();
     tokio::spawn(async move { controller.keep_certificate(&directory).await });
     files
-}
-
-/// The options of the cluster controller.
-#[derive(Debug, clap::Args)]
-pub struct ClusterControllerArgs {
-    /// Address on which certificates and host keys are served. It is published to the nodes, which must be able to reach it.
-    #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:7452", value_parser = address::parse)]
-    listen: SocketAddr,
-    /// Address on which the webhooks are served.
-    #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:9443", value_parser = address::parse)]
-    webhook: SocketAddr,
-    /// Additional DNS name or IP address for the webhooks' certificate. May be repeated.
-    #[arg(long, value_name = "NAME")]
-    webhook_name: Vec<String>,
 }
 
 /// Options that identify a daemon's node. With `--address`, the node is not part of a local cluster.
@@ -185,26 +168,6 @@ pub async fn client_of_pod(kubeconfig: Option<&Path>) -> Result<kube::Client> {
     }
 }
 
-/// Runs the cluster controller.
-pub async fn cluster_controller(args: ClusterControllerArgs, kubeconfig: Option<&Path>) -> Result<()> {
-    use addax_cluster_controller::{Addresses, run};
-    let client = client_of_pod(kubeconfig).await?;
-    let addresses = Addresses { credentials: args.listen, webhook: args.webhook, webhook_names: args.webhook_name };
-    let (client_tls, mut tls) = tokio::sync::watch::channel(None);
-    let backups = async {
-        if tls.wait_for(Option::is_some).await.is_ok() {
-            let instance = addax_credentials::CONTROLLER_DNS_NAME.to_owned();
-            addax_backup::run(addax_backup::Config { client: client.clone(), tls, instance }).await;
-        }
-    };
-    let shutdown = on_signals()?;
-    tokio::select! {
-        result = run(&client, &addresses, &client_tls) => result.map_err(|error| anyhow!(error)),
-        () = backups => Ok(()),
-        () = shutdown.cancelled() => Ok(()),
-    }
-}
-
 /// Returns a token that is cancelled by SIGTERM or SIGINT.
 pub fn on_signals() -> Result<CancellationToken> {
     let token = CancellationToken::new();
@@ -229,7 +192,7 @@ pub async fn apiserver(layout: &Layout) -> Result<()> {
     {
         tracing::warn!("cannot serve the web UI: {error:#}");
     }
-    addax_standalone::control_plane::serve(layout, addax_cluster_controller::webhook::hooks(), shutdown).await
+    addax_standalone::control_plane::serve(layout, shutdown).await
 }
 
 /// Runs a node's agent.
@@ -261,9 +224,7 @@ pub async fn agent(
         shared.map(|cluster| addax_standalone::access::agents::follow(layout, &cluster, &client)).transpose()?;
     renewal
         .run(async |shutdown| {
-            addax_agent::Agent::run(config, client, callers, addax_jobs::Backups::routes, shutdown)
-                .await
-                .context("agent")
+            addax_agent::Agent::run(config, client, callers, full::job_routes, shutdown).await.context("agent")
         })
         .await
 }
@@ -307,27 +268,9 @@ pub async fn manager(
         Some(_) => Some(addax_standalone::client(layout).await?),
         None => config.controller.is_none().then(|| config.client.clone()),
     };
-    let singleton = privileged.map(|client| {
-        let candidates = control_nodes(cluster.filter(Cluster::is_shared).map(|_| &client));
-        let tls = tokio::sync::watch::channel(config.tls.clone()).1;
-        let backups = addax_backup::Config { client, tls, instance: args.node.clone() };
-        let start = Box::new(move |metrics| addax_backup::run_without_cluster_controller(backups.clone(), metrics));
-        addax_manager::Singleton { start, candidates }
-    });
+    let is_shared = cluster.as_ref().is_some_and(Cluster::is_shared);
+    let singleton = privileged.and_then(|client| full::backup_controller(client, &config, is_shared));
     renewal
         .run(async |shutdown| addax_manager::Manager::run_with(config, shutdown, singleton).await.context("manager"))
         .await
-}
-
-/// Follows the names of the working control nodes. Without a client, the value is `None`, which stands for all nodes.
-fn control_nodes(client: Option<&kube::Client>) -> tokio::sync::watch::Receiver<Option<BTreeSet<String>>> {
-    let (sender, receiver) = tokio::sync::watch::channel(client.map(|_| BTreeSet::new()));
-    if let Some(client) = client {
-        tokio::spawn(member::watch_nodes(client).for_each(move |nodes| {
-            let working = nodes.iter().filter(|node| node.is_control_node());
-            sender.send_replace(Some(working.map(|node| node.short_name().to_owned()).collect()));
-            std::future::ready(())
-        }));
-    }
-    receiver
 }

@@ -1,5 +1,6 @@
 #!/bin/sh
-# Checks what the demo and the fast tests need, so that a build does not fail after many minutes.
+# Checks what a build and the fast tests need, so that the build does not fail after many minutes. With --demo, it checks
+# only what the demo needs.
 # The script changes nothing. It prints the commands that provide whatever is missing.
 set -u
 cd "$(dirname "$0")/../../.." || exit
@@ -38,8 +39,9 @@ lacks() {
 echo '#include <stdlib.h>' | ${CC:-cc} -E - >/dev/null 2>&1 || lacks 'a C compiler' 'gcc libc6-dev' gcc
 [ -n "${OPENSSL_DIR:-}${OPENSSL_LIB_DIR:-}" ] || pkg-config --atleast-version 3 openssl 2>/dev/null ||
 	lacks 'the OpenSSL 3 headers with pkg-config' 'libssl-dev pkg-config' 'openssl-devel pkgconf-pkg-config'
-# The etcd-client crate compiles its protocol definitions, which import the standard ones.
-"${PROTOC:-protoc}" ${PROTOC_INCLUDE:+-I"$PROTOC_INCLUDE"} -o /dev/null google/protobuf/descriptor.proto 2>/dev/null ||
+# The etcd-client crate compiles its protocol definitions, which import the standard ones. The demo omits that crate.
+[ "${1:-}" = --demo ] ||
+	"${PROTOC:-protoc}" ${PROTOC_INCLUDE:+-I"$PROTOC_INCLUDE"} -o /dev/null google/protobuf/descriptor.proto 2>/dev/null ||
 	lacks 'protoc with its standard definitions' 'protobuf-compiler libprotobuf-dev' 'protobuf-compiler protobuf-devel'
 if [ -n "$missing" ] && command -v dnf >/dev/null; then
 	problem "the build needs $missing. Run:" "sudo dnf install$fedora"

@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use addax_api::Node;
-use addax_cluster_controller::admin_tls;
 use addax_credentials::tls::TlsFiles;
 use addax_proto::backup_v1::backups_client::BackupsClient;
 use anyhow::{Context as _, Result, anyhow};
@@ -21,8 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Connects to the agent of a node.
 pub async fn connect(cx: &Context, node: &str) -> Result<BackupsClient<Channel>> {
-    let issued =
-        admin_tls(&cx.client).await.map_err(|error| anyhow!("cannot obtain a certificate for agents: {error}"))?;
+    let issued = crate::full::admin_tls(&cx.client).await?;
     let tls = match issued {
         Some(tls) => tls.client(node),
         None => (TlsFiles::named(&cx.pki, addax_standalone::pki::ADMIN).client())

@@ -15,7 +15,7 @@ use serde_json::{Map, Value};
 use tokio::fs::File;
 use tokio::io::AsyncReadExt;
 
-use super::backup::wait::{STALL_SECONDS, Step, WaitArgs, bar, follow};
+use super::wait::{STALL_SECONDS, Step, WaitArgs, bar, follow};
 use super::{agent, api, api_error, existing, given, list, patch_spec, prompt, tags, wait_until, with_reason};
 use crate::context::Context;
 use crate::output;

@@ -20,7 +20,7 @@ use tempfile::NamedTempFile;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-use super::backup::wait::bar;
+use super::wait::bar;
 use super::{agent, api, api_error, list, names, snapshot};
 use crate::context::Context;
 

@@ -21,6 +21,7 @@ use crate::output;
 /// # Errors
 /// Fails if the URL is not supported, or if the node is missing, unknown or not needed.
 pub async fn import_source(client: &Client, url: String, node: Option<String>) -> Result<ImportSource> {
+    crate::full::require("importing a disk")?;
     check_source(&url, node.is_some())?;
     if let Some(node) = &node {
         existing::<Node>(client, node).await?;

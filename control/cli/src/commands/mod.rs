@@ -4,6 +4,7 @@
 mod adopt;
 mod agent;
 pub mod backing_image;
+#[cfg(feature = "full")]
 pub mod backup;
 mod capacity;
 mod clone;
@@ -26,6 +27,7 @@ pub mod hugepages;
 pub mod instructions;
 mod libvirt;
 pub mod limit;
+mod loading;
 mod lost_nodes;
 pub mod members;
 mod min_in_sync;
@@ -36,20 +38,25 @@ pub mod orphan;
 mod recovery;
 pub mod recurring_job;
 mod removal;
+mod restore;
+#[cfg(feature = "full")]
 pub mod rolling_upgrade;
 pub mod setting;
 mod share;
 pub mod snapshot;
 pub mod status;
+mod targets;
 pub mod tickets;
 pub mod top;
 pub mod trash;
 mod trim;
 pub mod uninstall;
+#[cfg(feature = "full")]
 pub mod upgrade;
 mod verify;
 pub mod volume;
 mod volume_options;
+mod wait;
 
 use std::fmt::Debug;
 use std::io::Write;

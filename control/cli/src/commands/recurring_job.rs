@@ -16,7 +16,7 @@ use kube::{Client, ResourceExt};
 use serde::Serialize;
 use serde_json::json;
 
-use super::{api, api_error, backup, existing, given, list, merge_spec, patch_spec, request_id, tags, wait_until};
+use super::{api, api_error, existing, given, list, merge_spec, patch_spec, request_id, tags, targets, wait_until};
 use crate::context::Context;
 use crate::output::{self, Format};
 
@@ -247,7 +247,7 @@ async fn create(client: &Client, args: CreateArgs) -> Result<RecurringJob> {
     schedule::validate(&args.schedule, &args.time_zone)?;
     if Task::from(args.task).is_backup() {
         let target = args.target.as_deref().unwrap_or(addax_api::backup_target::DEFAULT);
-        backup::target::require_writable(client, target).await?;
+        targets::require_writable(client, target).await?;
     }
     let spec = RecurringJobSpec {
         backup_target: args.target.unwrap_or_default(),
@@ -269,7 +269,7 @@ async fn set(client: &Client, args: &SetArgs) -> Result<RecurringJob> {
     let time_zone = args.time_zone.as_ref().unwrap_or(&old.time_zone);
     schedule::validate(args.schedule.as_ref().unwrap_or(&old.schedule), time_zone)?;
     if let Some(target) = &args.backup_target {
-        backup::target::require_writable(client, target).await?;
+        targets::require_writable(client, target).await?;
     }
     patch_spec(client, &args.name, given(args)?).await
 }

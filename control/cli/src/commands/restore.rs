@@ -13,7 +13,6 @@ use addax_api::scoped_name::Scoped;
 use addax_api::volume::VolumeState;
 use addax_api::volume_attachment::TicketType;
 use addax_api::{Backup, BackupTarget, MIB, Time, Volume};
-use addax_backup_store::target::{BackupUrl, split_backup_url};
 use addax_plan::model::predicates::{loading_obstacle, restore_obstacle};
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
@@ -21,10 +20,11 @@ use jiff::Timestamp;
 use kube::{Client, ResourceExt};
 use serde_json::json;
 
-use super::wait::{STALL_SECONDS, Step, WaitArgs, follow};
-use super::{loading, location, problem, target};
+use super::wait::{STALL_SECONDS, Step, WaitArgs, follow, problem};
+use super::{loading, targets};
 use crate::commands::{api, existing, list, merge_spec, names, prompt, request_id, volume, wait_until};
 use crate::context::Context;
+use crate::full;
 use crate::output::{self, time};
 
 #[derive(Debug, Args)]
@@ -64,12 +64,13 @@ impl Source {
     /// # Errors
     /// Fails if the backup is unknown or cannot be restored to a volume.
     pub async fn find(cx: &Context, backup: &str, within: Option<&str>) -> Result<Self> {
+        full::require("restoring a backup")?;
         // A slash alone does not make a URL, because VOLUME/NAME has one.
         let found = match backup.starts_with('/') || backup.contains([':', '?']) {
             true => find_by_url(cx, backup).await?,
             false => names::find::<Backup>(&cx.client, backup, within).await?.0,
         };
-        target::warn_of_hidden_backups(&target::require(&cx.client, &found.spec.backup_target).await?);
+        targets::warn_of_hidden_backups(&targets::require(&cx.client, &found.spec.backup_target).await?);
         let name = found.name_any();
         if let Some(why) = found.ambiguity() {
             ensure!(
@@ -120,13 +121,13 @@ impl Source {
 /// unencrypted store, whatever they hold now, because a forger can also delete the original.
 fn targets_of(url: &str, mut targets: Vec<BackupTarget>) -> Result<Vec<String>> {
     let store = addax_api::shell::quote(url.split('?').next().unwrap_or_default());
-    targets.retain(|target| location::is_same_store(&target.spec.url, url));
+    targets.retain(|target| targets::is_same_store(&target.spec.url, url));
     ensure!(
         !targets.is_empty(),
         "no backup target has the URL {store}; register it with `addax backup-target create NAME {store}`"
     );
     let is_encrypted = |found: &BackupTarget| found.spec.is_encrypted();
-    let has_encrypted_store = targets.iter().any(|found| is_encrypted(found) || target::has_hidden_backups(found));
+    let has_encrypted_store = targets.iter().any(|found| is_encrypted(found) || targets::has_hidden_backups(found));
     ensure!(
         !has_encrypted_store || targets.iter().all(is_encrypted),
         "the backup URL is ambiguous, because {store} is used for both encrypted and unencrypted backups; name the backup \
@@ -136,7 +137,7 @@ fn targets_of(url: &str, mut targets: Vec<BackupTarget>) -> Result<Vec<String>> 
 }
 
 async fn find_by_url(cx: &Context, url: &str) -> Result<Backup> {
-    let BackupUrl { volume, backup, .. } = split_backup_url(url)?;
+    let (volume, backup) = full::volume_and_backup_of(url)?;
     let find = async || {
         let mut matching = list::<Backup>(&cx.client).await?;
         let targets = targets_of(url, list::<BackupTarget>(&cx.client).await?)?;
@@ -162,7 +163,7 @@ async fn find_by_url(cx: &Context, url: &str) -> Result<Backup> {
     };
     // The backup may be newer than the latest listing.
     let first = &targets[0];
-    target::sync(cx, first, Duration::from_secs(STALL_SECONDS)).await?;
+    targets::sync(cx, first, Duration::from_secs(STALL_SECONDS)).await?;
     find().await?.0.with_context(|| format!("backup target {first} has no backup {backup:?} of volume {volume:?}"))
 }
 
@@ -318,9 +319,9 @@ pub async fn activate(cx: &Context, name: &str, force: bool, wait: &WaitArgs) ->
         "volume {name} cannot be activated with --force, because no backup has been applied completely"
     );
     if let Some(from) = &found.spec.from_backup
-        && let Ok(source) = target::require(&cx.client, &from.backup_target).await
+        && let Ok(source) = targets::require(&cx.client, &from.backup_target).await
     {
-        target::warn_of_hidden_backups(&source);
+        targets::warn_of_hidden_backups(&source);
     }
     let standby = if force { Standby::ForceActivate } else { Standby::Activate };
     merge_spec::<Volume>(&cx.client, name, json!({ "standby": standby })).await?;
@@ -355,7 +356,7 @@ pub async fn choose_source(cx: &Context, name: &str, backup: &str, wait: &WaitAr
     let found = existing::<Volume>(&cx.client, name).await?;
     let own = found.spec.from_backup.as_ref().filter(|_| found.is_standby());
     let own = own.with_context(|| format!("volume {name} is not a standby volume"))?;
-    target::sync(cx, &own.backup_target, Duration::from_secs(wait.timeout)).await?;
+    targets::sync(cx, &own.backup_target, Duration::from_secs(wait.timeout)).await?;
     let chosen = Source::find(cx, backup, Some(&own.volume)).await?.from;
     ensure!(
         chosen.backup_target == own.backup_target && chosen.volume == own.volume && !chosen.volume_uid.is_empty(),

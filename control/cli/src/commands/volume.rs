@@ -1,5 +1,5 @@
 //! `addax volume create|set|ls|show|attach|detach|expand|verify|rm`: updates API objects and waits for the result. The
-//! modules `recovery`, `expand`, `verify`, `clone` and `backup::restore` implement the corresponding subcommands.
+//! modules `recovery`, `expand`, `verify`, `clone` and `restore` implement the corresponding subcommands.
 
 use std::time::Duration;
 
@@ -15,14 +15,14 @@ use clap::Subcommand;
 use kube::api::{ListParams, PostParams};
 use kube::{Client, ResourceExt};
 
-use super::backup::loading;
-use super::backup::restore::{self, RestoreArgs, Source};
-use super::backup::wait::{STALL_SECONDS, WaitArgs};
 use super::instructions::{self, Host, KeyStore};
 use super::limit::{Limit, Work};
+use super::loading;
 use super::recovery::{self, RecoveryParams};
+use super::restore::{self, RestoreArgs, Source};
 use super::tickets::{self, HostArgs};
 use super::volume_options::VolumeOptions;
+use super::wait::{STALL_SECONDS, WaitArgs};
 use super::{
     adopt, api, api_error, capacity, clone, events, existing, expand, list, setting, verify, wait_until, with_reason,
 };
@@ -615,7 +615,10 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
             }
             print_one(cx, &name).await
         }
-        VolumeCommand::Export(args) => super::export::run(cx, &args).await,
+        VolumeCommand::Export(args) => {
+            crate::full::require("exporting a volume")?;
+            super::export::run(cx, &args).await
+        }
         VolumeCommand::LibvirtXml(args) => super::libvirt::run(cx, &args).await,
         VolumeCommand::Ls => cx.print(&HEADER, &list::<Volume>(client).await?, row),
         VolumeCommand::Events { name, args } => events::run(cx, Some(&name), &args).await,
@@ -639,9 +642,7 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
                 if !yes {
                     super::hosts::confirm_loss(client, &name, |_| true, "").await?;
                 }
-                if let Err(status) = addax_csi::controller::force_detach::run(client, &name).await {
-                    bail!("cannot detach volume {name} from its pods: {}; run this command again", status.message());
-                }
+                crate::full::detach_from_pods(client, &name).await?;
             } else if !yes && let Some(found) = api::<Volume>(client).get_opt(&name).await.map_err(api_error)? {
                 super::hosts::confirm_removal(client, &found, None).await?;
             }
@@ -794,7 +795,7 @@ pub async fn wait_attached(
 }
 
 /// Whether the volume has a ticket whose type matches `by`. Tickets for internal operations are removed automatically.
-pub(super) async fn is_held(client: &Client, volume: &str, by: fn(TicketType) -> bool) -> Result<bool> {
+pub async fn is_held(client: &Client, volume: &str, by: fn(TicketType) -> bool) -> Result<bool> {
     let found = api::<VolumeAttachment>(client).get_opt(volume).await.map_err(api_error)?;
     Ok(found.is_some_and(|found| found.spec.tickets.values().any(|ticket| by(ticket.type_))))
 }

@@ -5,12 +5,13 @@
 
 use std::time::Duration;
 
+use addax_api::{Condition, condition};
 use anyhow::{Result, anyhow};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::commands::{Object, api, api_error, with_reason};
+use crate::commands::{Object, api, api_error, reason_and_message, with_reason};
 use crate::context::Context;
 use crate::output;
 
@@ -134,5 +135,14 @@ impl<'a> Tracker<'a> {
             return Err(with_reason(error, Some(&note)));
         }
         Ok(())
+    }
+}
+
+/// Returns the message of a condition unless the condition is true.
+pub fn problem(conditions: &[Condition], type_: &str) -> String {
+    if condition::is_true(conditions, type_) {
+        String::new()
+    } else {
+        output::printable(&reason_and_message(conditions, type_).1)
     }
 }

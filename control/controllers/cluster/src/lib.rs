@@ -14,7 +14,7 @@
 mod certificate;
 mod credentials;
 mod rollout;
-pub mod webhook;
+mod webhook;
 
 use std::net::SocketAddr;
 use std::pin::pin;

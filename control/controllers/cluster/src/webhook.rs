@@ -2,7 +2,7 @@
 //!
 //! *Invariants.* No component depends on them. The installation creates their configurations (`deploy/webhooks.yaml`),
 //! and the cluster controller only sets `caBundle`, so a deleted configuration stays deleted. The embedded API server
-//! calls the same functions through [`hooks`].
+//! calls the same functions directly.
 //!
 //! *Failures.* A referenced object that cannot be read is treated as absent, which never causes a rejection. If the API
 //! server cannot reach the webhooks, it admits everything that the schemas allow.
@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use addax_api::conversion::convert;
 use addax_api::{GROUP, NAMESPACE, VERSION};
-use addax_apiserver::hooks::{Hooks, Review};
 use addax_plan::admission::Request;
 use axum::extract::{DefaultBodyLimit, State};
 use axum::http::StatusCode;
@@ -35,24 +34,6 @@ const BODY_MAX: usize = 3 << 20;
 /// Maximum number of concurrent reviews. Callers are not authenticated, so this bounds the memory that they can
 /// consume.
 const REVIEWS_MAX: usize = 4;
-
-/// Admission and conversion for the embedded API server.
-pub fn hooks() -> Hooks {
-    fn decide<T>(review: Review<'_>, decision: impl FnOnce(Request<'_>, &Value) -> Option<T>) -> Option<T> {
-        let Review { api, old, new, field_manager } = review;
-        [old, new].iter().find(|object| object["apiVersion"] == format!("{GROUP}/{VERSION}"))?;
-        let request = Request { old, new, field_manager };
-        let other = request
-            .needs()
-            .and_then(|(plural, name)| api.get(api.registry.get(GROUP, VERSION, plural)?, NAMESPACE, name).ok());
-        decision(request, &other.unwrap_or_default())
-    }
-    Hooks {
-        mutate: |review| decide(review, |request, other| request.mutate(other)),
-        refuse: |review| decide(review, |request, other| request.refusal(other)),
-        convert,
-    }
-}
 
 /// Serves with the current certificate in `tls`, until the future is dropped.
 pub(crate) async fn serve(listener: TcpListener, client: Client, tls: &watch::Sender<Option<TlsAcceptor>>) {

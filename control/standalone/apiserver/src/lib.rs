@@ -12,6 +12,7 @@
 //! calls of webhooks (see [`hooks`]), protobuf. Everything it serves behaves as kube-apiserver does, so that controllers and tests
 //! can move between the two.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
+#![cfg_attr(not(feature = "etcd"), allow(dead_code))]
 
 mod apply;
 pub mod auth;

@@ -36,7 +36,7 @@ const CONNECTIONS_MAX: usize = 1024;
 
 /// A client of the etcd cluster that holds the objects. See [`crate::store::etcd`].
 #[derive(Clone)]
-pub struct Etcd(pub etcd_client::Client);
+pub struct Etcd(pub crate::store::etcd::Client);
 
 impl std::fmt::Debug for Etcd {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

@@ -44,7 +44,7 @@ use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::control_plane::{self, etcd};
+use crate::control_plane::{self, etcd, etcd_calls};
 use crate::layout::{ApiHost, Cluster, Layout, write_durable};
 use crate::member::{self, ControlPlane, EtcdState, Member, MemberSpec, Role};
 use crate::{UpOptions, api, api_error, codes, delete, directory, failover, kubeconfig, pki, process};
@@ -546,7 +546,7 @@ async fn check_others_have_quorum(client: &Client, layout: &Layout, node: &str) 
 /// Takes a control node out of etcd while it is still running, because the others may need its vote for that.
 async fn leave_control_plane(client: &Client, layout: &Layout, cluster: &Cluster, node: &str) -> Result<()> {
     let Some(own) = &cluster.etcd else { return Ok(()) };
-    let mut etcd = own.connect(layout).await?;
+    let etcd = own.connect(layout).await?;
     let members = api::<Member>(client);
     let name = Role::Node.object_name(node);
     let before = members.get(&name).await.map_err(api_error)?.spec.control_plane;
@@ -559,8 +559,8 @@ async fn leave_control_plane(client: &Client, layout: &Layout, cluster: &Cluster
     let deadline = Instant::now() + MEMBERSHIP_DEADLINE;
     while Instant::now() < deadline {
         // A member exits when it learns of its removal. If it has crashed instead, the others may still need its data.
-        let listed = timeout(REQUEST_TIMEOUT, etcd.member_list()).await;
-        let is_listed = matches!(listed, Ok(Ok(list)) if list.members().iter().any(|member| member.name() == own.name));
+        let listed = timeout(REQUEST_TIMEOUT, etcd_calls::members(&etcd)).await;
+        let is_listed = matches!(listed, Ok(Ok(list)) if list.iter().any(|member| member.name == own.name));
         if !is_listed && node_exists(client, node).await.is_ok() {
             return Ok(());
         }

@@ -591,6 +591,14 @@ where
     Api::namespaced(client.clone(), addax_api::NAMESPACE)
 }
 
+/// Returns the error for a function that the build of `make demo` omits.
+pub fn needs_full_build(what: &str) -> anyhow::Error {
+    anyhow::anyhow!(
+        "{what} is not included in the build of `make demo`; run `make build`, use target/release/addax instead, and run \
+         `addax restart` with it if a cluster is running"
+    )
+}
+
 /// Converts an API error to the server's message, without the client's wrapping.
 pub fn api_error(error: kube::Error) -> anyhow::Error {
     match error {

@@ -8,8 +8,9 @@ use clap::Subcommand;
 use kube::ResourceExt;
 use kube::api::PostParams;
 
-use super::wait::{Step, WaitArgs, follow};
-use super::{confirm_deletion, delete_stored, generate_name, problem, target};
+use super::{confirm_deletion, delete_stored, generate_name};
+use crate::commands::targets;
+use crate::commands::wait::{Step, WaitArgs, follow, problem};
 use crate::commands::{api, api_error, list};
 use crate::context::Context;
 use crate::output::{self, time};
@@ -53,7 +54,7 @@ pub async fn run(cx: &Context, command: ImageCommand) -> Result<()> {
         }
         ImageCommand::Ls => cx.print(&HEADER, &list::<BackupBackingImage>(&cx.client).await?, row),
         ImageCommand::Rm { image, target, yes, wait } => {
-            target::require_writable(&cx.client, &target).await?;
+            targets::require_writable(&cx.client, &target).await?;
             let mut objects = list::<BackupBackingImage>(&cx.client).await?;
             objects.retain(|object| object.spec.backup_target == target && image_name(object) == image);
             ensure!(
@@ -77,7 +78,7 @@ pub async fn run(cx: &Context, command: ImageCommand) -> Result<()> {
 async fn create(cx: &Context, image: &str, target: &str, wait: &WaitArgs) -> Result<BackupBackingImage> {
     let found = api::<BackingImage>(&cx.client).get_opt(image).await.map_err(api_error)?;
     ensure!(found.is_some(), "backing image {image:?} does not exist; `addax backing-image ls` lists the images");
-    target::require_writable(&cx.client, target).await?;
+    targets::require_writable(&cx.client, target).await?;
     let backups = api::<BackupBackingImage>(&cx.client);
     let name = generate_name(image);
     let request = BackupBackingImage::new(&name, BackupBackingImageSpec::new(image, target));

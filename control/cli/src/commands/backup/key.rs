@@ -20,8 +20,7 @@ use kube::Client;
 use kube::api::PostParams;
 use serde_json::{Map, json};
 
-use super::target;
-use crate::commands::{api, api_error, patch_spec};
+use crate::commands::{api, api_error, patch_spec, targets};
 use crate::context::Context;
 use crate::output::{self, Format};
 
@@ -121,8 +120,8 @@ pub(super) fn generate(path: &Path, format: Format) -> Result<()> {
 pub(super) async fn rotate(cx: &Context, args: RotateArgs) -> Result<BackupTarget> {
     let RotateArgs { name, key, keep_old_key, timeout } = args;
     let client = &cx.client;
-    target::require_writable(client, &name).await?;
-    let spec = target::require(client, &name).await?.spec;
+    targets::require_writable(client, &name).await?;
+    let spec = targets::require(client, &name).await?.spec;
     ensure!(spec.is_encrypted(), "backup target {name} is not encrypted; create another target with --key-file");
     let secret = key.secret(client).await?.context("name the new key with --key-file or --key-secret")?;
     let new = read_key(client, &secret).await?;
@@ -141,9 +140,9 @@ pub(super) async fn rotate(cx: &Context, args: RotateArgs) -> Result<BackupTarge
     let fields = Map::from_iter([("encryptionSecret".to_owned(), secret.into())]);
     patch_spec::<BackupTarget>(client, &name, fields).await?;
     let unfinished = || format!("backup target {name} still accepts the old key; repeat the command to finish");
-    target::sync(cx, &name, Duration::from_secs(timeout)).await.with_context(unfinished)?;
+    targets::sync(cx, &name, Duration::from_secs(timeout)).await.with_context(unfinished)?;
     if !keep_old_key {
         store.with_key(new).remove_other_keys().await.with_context(unfinished)?;
     }
-    target::require(client, &name).await
+    targets::require(client, &name).await
 }

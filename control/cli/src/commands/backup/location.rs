@@ -4,11 +4,6 @@ use addax_api::backup_target::credential_keys;
 use addax_backup_store::target::{Credentials, check_url};
 use anyhow::{Result, bail, ensure};
 
-/// Whether the value of `--target` is a URL or a path. The name of a BackupTarget contains neither `/` nor `:`.
-pub fn is_url(text: &str) -> bool {
-    text.contains(['/', ':'])
-}
-
 /// Checks the URL of a target.
 ///
 /// # Errors
@@ -22,12 +17,6 @@ pub fn check(url: &str) -> Result<()> {
         Some(path) if path == url => bail!("{url:?} is not the URL of a target: use vfs://{url} for this directory"),
         _ => Ok(check_url(url)?),
     }
-}
-
-/// Whether two URLs name the same store. Options and trailing slashes do not matter.
-pub fn is_same_store(a: &str, b: &str) -> bool {
-    let base = |url: &str| url.split('?').next().unwrap_or_default().trim_end_matches('/').to_owned();
-    base(a) == base(b)
 }
 
 /// Returns the credentials for a target among the variables that `get` returns.
@@ -64,13 +53,6 @@ mod tests {
         }
         assert!(check("/srv/b").unwrap_err().to_string().contains("use vfs:///srv/b"));
         check("s3://bucket@us-east-1/path").unwrap();
-    }
-
-    #[test]
-    fn a_backup_url_belongs_to_its_store() {
-        let url = "s3://bucket@us-east-1/path/?backup=backup-1&volume=pvc-1";
-        assert!(is_same_store(url, "s3://bucket@us-east-1/path"));
-        assert!(!is_same_store(url, "s3://bucket@us-east-1/"));
     }
 
     #[test]

@@ -5,29 +5,26 @@
 
 mod image;
 mod key;
-pub mod loading;
 mod location;
 mod object_lock;
 mod offline;
-pub mod restore;
 pub mod system;
 pub mod target;
 mod verify;
-pub mod wait;
 
 use std::time::Duration;
 
 use addax_api::backup::{BackupState, CONDITION_READY, patch_to_delete_data};
 use addax_api::backup_target::{DEFAULT, LABEL_TARGET};
 use addax_api::scoped_name::{Names, Scoped, spec_name};
-use addax_api::{Backup, BackupSpec, Condition, Snapshot, Volume, condition, name};
+use addax_api::{Backup, BackupSpec, Condition, Snapshot, Volume, name};
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use kube::ResourceExt;
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
 
-use self::wait::{Step, WaitArgs, follow};
-use super::{Object, api, api_error, existing, ignore_not_found, list, names, prompt, reason_and_message};
+use super::wait::{self, Step, WaitArgs, follow, problem};
+use super::{Object, api, api_error, existing, ignore_not_found, list, names, prompt, restore, targets};
 use crate::context::{Context, GlobalOptions};
 use crate::output::{self, Format, time};
 
@@ -173,11 +170,11 @@ pub async fn run(options: &GlobalOptions, command: BackupCommand) -> Result<()> 
         BackupCommand::GenerateKey { file } => key::generate(&file, options.output),
         BackupCommand::Export(args) => offline::export(options, args).await,
         BackupCommand::Serve(args) => offline::serve(args, options.output).await,
-        BackupCommand::Ls(Filter { volume, target: Some(url), as_of }) if location::is_url(&url) => {
+        BackupCommand::Ls(Filter { volume, target: Some(url), as_of }) if targets::is_url(&url) => {
             offline::list(&url, as_of, volume, options.output).await
         }
         BackupCommand::Verify { name, filter: Filter { volume, target: Some(url), as_of }, .. }
-            if location::is_url(&url) =>
+            if targets::is_url(&url) =>
         {
             offline::verify(options, &url, as_of, volume, name).await
         }
@@ -189,7 +186,7 @@ pub async fn run(options: &GlobalOptions, command: BackupCommand) -> Result<()> 
         BackupCommand::Ls(filter) => {
             let cx = options.connect().await?;
             if let Some(name) = &filter.target {
-                target::require(&cx.client, name).await?;
+                targets::require(&cx.client, name).await?;
             }
             let all = list::<Backup>(&cx.client).await?;
             let names = Names::new(&all);
@@ -213,7 +210,7 @@ pub async fn run(options: &GlobalOptions, command: BackupCommand) -> Result<()> 
             let mut backups = Vec::new();
             for name in &names {
                 let backup = known.resolve(name, None)?;
-                target::require_writable(&cx.client, &backup.spec.backup_target).await?;
+                targets::require_writable(&cx.client, &backup.spec.backup_target).await?;
                 if !yes {
                     let line = format!("{} in target {}", known.full_name(backup), backup.spec.backup_target);
                     eprintln!("{}", output::printable(&line));
@@ -252,7 +249,7 @@ async fn create(cx: &Context, args: CreateArgs) -> Result<Backup> {
     let found = existing::<Volume>(&cx.client, &volume).await?;
     ensure!(!found.is_being_erased(), "volume {volume} is being removed");
     restore::require_usable(&found, "back up")?;
-    target::require_writable(&cx.client, &target).await?;
+    targets::require_writable(&cx.client, &target).await?;
     let snapshot = match snapshot {
         Some(text) => names::object_name::<Snapshot>(&cx.client, &text, Some(&volume)).await.context("--snapshot")?,
         None => String::new(),
@@ -342,15 +339,6 @@ async fn delete_stored<K: Object>(
 fn generate_name(prefix: &str) -> String {
     let (high, low) = uuid::Uuid::new_v4().as_u64_pair();
     format!("{prefix}-{:016x}", high ^ low)
-}
-
-/// Returns the message of a condition unless the condition is true.
-fn problem(conditions: &[Condition], type_: &str) -> String {
-    if condition::is_true(conditions, type_) {
-        String::new()
-    } else {
-        output::printable(&reason_and_message(conditions, type_).1)
-    }
 }
 
 const HEADER: [&str; 8] = ["name", "volume", "target", "state", "taken", "volume size", "data", "uploaded"];

@@ -24,7 +24,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::task::JoinSet;
 
-use super::{key, location, object_lock, verify, wait};
+use super::{key, location, object_lock, verify};
+use crate::commands::wait;
 use crate::context::GlobalOptions;
 use crate::output::{self, Format};
 use crate::serve::on_signals;

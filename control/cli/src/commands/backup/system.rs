@@ -16,8 +16,9 @@ use clap::builder::PossibleValuesParser;
 use kube::api::PostParams;
 use kube::{Client, ResourceExt};
 
-use super::wait::{Step, WaitArgs, follow};
-use super::{confirm_deletion, delete_stored, generate_name, problem, target};
+use super::{confirm_deletion, delete_stored, generate_name};
+use crate::commands::targets;
+use crate::commands::wait::{Step, WaitArgs, follow, problem};
 use crate::commands::{api, api_error, list, reason_and_message};
 use crate::context::Context;
 use crate::output::{self, Format, time};
@@ -85,7 +86,7 @@ pub async fn run(cx: &Context, command: SystemBackupCommand) -> Result<()> {
         SystemBackupCommand::Create { name, target, volume_backups, wait } => {
             let name = name.unwrap_or_else(|| generate_name("system"));
             name::validate_label("system backup name", &name, name::MAX_LABEL)?;
-            target::require_writable(client, &target).await?;
+            targets::require_writable(client, &target).await?;
             let volume_backups = serde_json::from_value(volume_backups.into())?;
             let spec = SystemBackupSpec { backup_target: target, volume_backups, ..SystemBackupSpec::default() };
             let object = SystemBackup::new(&name, spec);
@@ -114,7 +115,7 @@ pub async fn run(cx: &Context, command: SystemBackupCommand) -> Result<()> {
             let mut backups = Vec::new();
             for name in &names {
                 let backup = require(client, name).await?;
-                target::require_writable(client, &backup.spec.backup_target).await?;
+                targets::require_writable(client, &backup.spec.backup_target).await?;
                 backups.push(backup);
             }
             confirm_deletion("system backup", &names, yes)?;
@@ -210,7 +211,7 @@ async fn wait_created(cx: &Context, name: &str, limit: Duration) -> Result<Syste
 
 async fn restore(cx: &Context, backup: &str, instant_restore: bool, limit: Option<Duration>) -> Result<()> {
     let found = require(&cx.client, backup).await?;
-    target::warn_of_hidden_backups(&target::require(&cx.client, &found.spec.backup_target).await?);
+    targets::warn_of_hidden_backups(&targets::require(&cx.client, &found.spec.backup_target).await?);
     let stored = found.status.unwrap_or_default();
     ensure!(
         stored.state == BackupState::Completed,

@@ -5,9 +5,7 @@
 
 use std::time::Duration;
 
-use addax_api::backup_target::{
-    CONDITION_AVAILABLE, CONDITION_HIDDEN_BACKUPS, CONDITION_LIMITED, DEFAULT, LABEL_TARGET, suspended_message,
-};
+use addax_api::backup_target::{CONDITION_AVAILABLE, CONDITION_LIMITED, LABEL_TARGET};
 use addax_api::redact;
 use addax_api::{BackupTarget, BackupTargetSpec, BackupVolume, ObjectMeta, Resource, Volume, condition, name};
 use anyhow::{Context as _, Result, bail, ensure};
@@ -23,8 +21,9 @@ use serde_json::{Map, Value, json};
 use super::key::{self, KeyOptions, RotateArgs};
 use super::location;
 use super::object_lock::{self, LockOptions};
-use super::wait::WaitArgs;
-use crate::commands::{api, api_error, given, list, patch_spec, reason_and_message, request_id, wait_until};
+use crate::commands::targets::{require, require_available, sync_request, wait_listed, warn_of_hidden_backups};
+use crate::commands::wait::WaitArgs;
+use crate::commands::{api, api_error, given, list, patch_spec, wait_until};
 use crate::context::Context;
 use crate::output::{self, Format, time};
 
@@ -230,20 +229,6 @@ pub async fn run(cx: &Context, command: TargetCommand) -> Result<()> {
     require_available(&listed)
 }
 
-/// Whether the target's URL is known to have backups that the target does not list.
-pub(super) fn has_hidden_backups(target: &BackupTarget) -> bool {
-    target.status.as_ref().is_some_and(|status| condition::is_true(&status.conditions, CONDITION_HIDDEN_BACKUPS))
-}
-
-/// Prints a warning if the target's URL has or may have such backups.
-pub(super) fn warn_of_hidden_backups(target: &BackupTarget) {
-    if let Some(found) =
-        target.status.as_ref().and_then(|status| condition::get(&status.conditions, CONDITION_HIDDEN_BACKUPS))
-    {
-        eprintln!("warning: {}", output::printable(&found.message));
-    }
-}
-
 impl TargetOptions {
     /// Stores the credentials if that was requested, and returns the fields of the spec to set.
     async fn apply(&self, client: &Client, target: &str, url: &str) -> Result<Map<String, Value>> {
@@ -295,66 +280,6 @@ impl TargetOptions {
 
 fn secret_name(target: &str) -> String {
     format!("{target}-credentials")
-}
-
-fn sync_request() -> Map<String, Value> {
-    Map::from_iter([("sync".to_owned(), request_id().into())])
-}
-
-/// Returns the named target, or an error that explains how to create it.
-pub async fn require(client: &Client, name: &str) -> Result<BackupTarget> {
-    ensure!(
-        !location::is_url(name),
-        "{name:?} is not the name of a backup target; register the URL with `addax backup-target create NAME URL`"
-    );
-    let found = api::<BackupTarget>(client).get_opt(name).await.map_err(api_error)?;
-    let other = if name == DEFAULT { ", or choose another one with --target" } else { "" };
-    found.with_context(|| {
-        format!("backup target {name:?} does not exist; create it with `addax backup-target create {name} URL`{other}")
-    })
-}
-
-/// Fails unless the named target exists and this cluster may change its contents.
-pub async fn require_writable(client: &Client, name: &str) -> Result<()> {
-    let spec = require(client, name).await?.spec;
-    ensure!(!spec.suspend, suspended_message(name));
-    ensure!(
-        !spec.read_only,
-        "backup target {name} is read-only; to allow changes, run `addax backup-target set {name} --read-only=false`"
-    );
-    Ok(())
-}
-
-/// Lists the target now. Fails if the listing fails or takes longer than `limit`.
-pub(super) async fn sync(cx: &Context, name: &str, limit: Duration) -> Result<()> {
-    let changed = patch_spec(&cx.client, name, sync_request()).await?;
-    require_available(&wait_listed(cx, &changed, limit).await?)
-}
-
-/// Waits for the end of a listing that began with this version of the spec or a later one.
-async fn wait_listed(cx: &Context, target: &BackupTarget, limit: Duration) -> Result<BackupTarget> {
-    let name = target.name_any();
-    let generation = target.metadata.generation.unwrap_or(1);
-    let bar = cx.progress(format!("{name}: listing {}", output::printable(&redact::url(&target.spec.url))));
-    let listed = wait_until(&api::<BackupTarget>(&cx.client), &name, limit, "listed", |found| {
-        found.filter(|found| found.status.as_ref().is_some_and(|s| s.observed_generation >= generation)).cloned()
-    })
-    .await;
-    bar.finish_and_clear();
-    listed
-}
-
-fn require_available(target: &BackupTarget) -> Result<()> {
-    let name = target.name_any();
-    let conditions = target.status.clone().unwrap_or_default().conditions;
-    ensure!(!target.spec.suspend, suspended_message(&name));
-    ensure!(
-        condition::is_true(&conditions, CONDITION_AVAILABLE),
-        "backup target {name} is registered, but cannot be listed: {}. Correct the cause and run `addax backup-target \
-         sync {name}`, or change the target with `addax backup-target set {name}`",
-        output::printable(&reason_and_message(&conditions, CONDITION_AVAILABLE).1)
-    );
-    Ok(())
 }
 
 async fn remove(client: &Client, name: &str, force: bool) -> Result<()> {

@@ -11,8 +11,9 @@ use kube::{Client, ResourceExt};
 use serde::Serialize;
 use serde_json::json;
 
-use super::wait::{Step, follow};
-use super::{Filter, target};
+use super::Filter;
+use crate::commands::targets;
+use crate::commands::wait::{Step, follow};
 use crate::commands::{list, merge_spec, names, request_id};
 use crate::context::Context;
 use crate::output::{self, Format};
@@ -59,8 +60,8 @@ pub async fn run(cx: &Context, name: Option<String>, mut filter: Filter, limit: 
     }
     let mut volumes = select(&cx.client, &filter).await?;
     if let Some(name) = filter.target.as_ref().filter(|_| volumes.is_empty()) {
-        target::require(&cx.client, name).await?;
-        target::sync(cx, name, limit).await?;
+        targets::require(&cx.client, name).await?;
+        targets::sync(cx, name, limit).await?;
         volumes = select(&cx.client, &filter).await?;
     }
     let mut reports = Vec::new();

@@ -22,8 +22,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+pub use etcd_client::Client;
 use etcd_client::{
-    Client, Compare, CompareOp, EventType, GetOptions, KeyValue, KvClient, ResponseHeader, Txn, TxnOp, WatchOptions,
+    Compare, CompareOp, EventType, GetOptions, KeyValue, KvClient, ResponseHeader, Txn, TxnOp, WatchOptions,
 };
 use serde_json::Value;
 use tokio::time::{sleep, timeout};

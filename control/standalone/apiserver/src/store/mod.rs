@@ -19,6 +19,7 @@
 //! a failed sync or rollback the file's state is unknown, and all writes are rejected until the store is reopened. A
 //! data file that is corrupt, missing or older than its second copy is salvaged when it is opened: see [`Salvage`].
 
+#[cfg_attr(not(feature = "etcd"), path = "etcd_omitted.rs")]
 pub mod etcd;
 mod file;
 mod key;
@@ -307,7 +308,7 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Unavailable`] if etcd has no quorum, or the import is incomplete.
-    pub async fn on_etcd(client: etcd_client::Client, options: StoreOptions) -> Result<Self, StoreError> {
+    pub async fn on_etcd(client: etcd::Client, options: StoreOptions) -> Result<Self, StoreError> {
         let mut store = Self::in_memory(options);
         store.etcd = Some(etcd::Backend::connect(client, store.shared.clone()).await?);
         Ok(store)

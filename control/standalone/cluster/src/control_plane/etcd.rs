@@ -7,10 +7,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use addax_apiserver::store::etcd::Client;
 use anyhow::{Context, Result};
-use etcd_client::{Certificate, ConnectOptions, Identity, TlsOptions};
 use serde::{Deserialize, Serialize};
 
+use super::etcd_calls;
 use crate::layout::{Cluster, Layout};
 use crate::member::EtcdPeer;
 use crate::pki;
@@ -55,6 +56,9 @@ pub struct EtcdMember {
 
 /// Returns the path of etcd: `ADDAX_ETCD`, or `etcd` on the `PATH`.
 pub fn program() -> Result<PathBuf> {
+    if !cfg!(feature = "etcd") {
+        return Err(crate::needs_full_build("a replicated control plane"));
+    }
     let path = std::env::var_os("PATH").unwrap_or_default();
     let on_path = || std::env::split_paths(&path).map(|directory| directory.join("etcd")).find(|file| file.is_file());
     std::env::var_os("ADDAX_ETCD").map_or_else(on_path, |named| Some(PathBuf::from(named)).filter(|file| file.is_file())).context(
@@ -127,13 +131,8 @@ impl EtcdMember {
     }
 
     /// Returns a client of this member, which connects on demand.
-    pub async fn connect(&self, layout: &Layout) -> Result<etcd_client::Client> {
-        let tls = pki::etcd_files(&layout.pki()).read()?;
-        let tls = TlsOptions::new()
-            .ca_certificate(Certificate::from_pem(tls.ca_pem))
-            .identity(Identity::from_pem(tls.cert_pem, tls.key_pem));
-        let options = ConnectOptions::new().with_tls(tls).with_connect_timeout(Duration::from_secs(2));
-        etcd_client::Client::connect([self.client_url()], Some(options)).await.context("cannot create a client of etcd")
+    pub async fn connect(&self, layout: &Layout) -> Result<Client> {
+        etcd_calls::connect(self.client_url(), pki::etcd_files(&layout.pki()).read()?).await
     }
 }
 

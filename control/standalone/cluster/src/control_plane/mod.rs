@@ -10,7 +10,10 @@
 //!
 //! *Failures.* The API server of a node that has no quorum waits for one before it listens.
 
+pub mod admission;
 pub mod etcd;
+#[cfg_attr(not(feature = "etcd"), path = "etcd_calls_omitted.rs")]
+pub(crate) mod etcd_calls;
 mod handover;
 mod membership;
 mod recover;
@@ -21,7 +24,6 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
-use addax_apiserver::hooks::Hooks;
 use addax_apiserver::store::{Listing, Scope, Store, StoreError};
 use addax_apiserver::{Etcd, Server, ServerConfig, ServerError};
 use anyhow::{Context, Result, bail, ensure};
@@ -51,7 +53,7 @@ const REJOIN: &str =
 const REGISTER_DEADLINE: Duration = Duration::from_secs(30);
 
 /// Runs the API server and the join service of this machine until `shutdown`.
-pub async fn serve(layout: &Layout, hooks: Hooks, shutdown: CancellationToken) -> Result<()> {
+pub async fn serve(layout: &Layout, shutdown: CancellationToken) -> Result<()> {
     let cluster = layout.require()?;
     ensure!(!cluster.is_joined, "this machine is not a control node, so it runs no API server");
     let etcd = match &cluster.etcd {
@@ -66,7 +68,7 @@ pub async fn serve(layout: &Layout, hooks: Hooks, shutdown: CancellationToken) -
         authorizer: Some(Arc::new(Roles { admin_key: pki::key_of(&layout.pki(), pki::ADMIN)? })),
         tls: Some(layout.tls(pki::API_SERVER).read()?),
         crds: addax_api::crds().into_iter().chain([Member::crd()]).collect(),
-        hooks,
+        hooks: admission::hooks(),
         store: salvage::store_options(),
         ..ServerConfig::default()
     };
@@ -134,7 +136,7 @@ async fn start(layout: &Layout, cluster: &Cluster, config: ServerConfig) -> Resu
             upkeep::prepare(etcd).await;
         }
         let imported = match &config.etcd {
-            Some(Etcd(etcd)) if is_converting(layout, cluster) => import(layout, cluster, etcd).await,
+            Some(etcd) if is_converting(layout, cluster) => import(layout, cluster, etcd).await,
             _ => Ok(()),
         };
         let started = match imported.and(superseded::find_at_start(layout, cluster, config.etcd.as_ref()).await) {
@@ -183,7 +185,7 @@ pub(crate) fn check_no_unused_file(layout: &Layout, cluster: &Cluster) -> Result
 }
 
 /// Copies the data file into etcd, and keeps it as the first snapshot.
-async fn import(layout: &Layout, cluster: &Cluster, etcd: &etcd_client::Client) -> Result<(), StoreError> {
+async fn import(layout: &Layout, cluster: &Cluster, Etcd(etcd): &Etcd) -> Result<(), StoreError> {
     let store = Store::open(&layout.api_file(), salvage::store_options())?;
     let objects = with_identity(store.list(&Scope::all(), None, None)?, cluster);
     if !addax_apiserver::store::etcd::import(etcd, &objects).await? {

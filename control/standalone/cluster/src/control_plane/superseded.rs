@@ -95,10 +95,10 @@ pub(super) async fn wait(layout: &Layout, cluster: &Cluster, etcd: Option<&Etcd>
 }
 
 pub(super) async fn is_only_voter(cluster: &Cluster, etcd: Option<&Etcd>) -> Result<bool, StoreError> {
-    let Some(Etcd(mut client)) = etcd.cloned() else { return Ok(cluster.is_shared()) };
-    let listed = timeout(DEADLINE, client.member_list()).await.ok().and_then(Result::ok);
+    let Some(Etcd(client)) = etcd else { return Ok(cluster.is_shared()) };
+    let listed = timeout(DEADLINE, super::etcd_calls::members(client)).await.ok().and_then(Result::ok);
     let listed = listed.ok_or_else(|| StoreError::Unavailable("its member is not a running voter yet".to_owned()))?;
-    Ok(listed.members().iter().filter(|member| !member.is_learner()).count() == 1)
+    Ok(listed.iter().filter(|member| !member.is_learner).count() == 1)
 }
 
 async fn find(layout: &Layout, cluster: &Cluster, store: &Store) -> Option<String> {

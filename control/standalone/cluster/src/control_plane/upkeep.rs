@@ -11,30 +11,28 @@ use std::time::Duration;
 
 use addax_api::node::CONDITION_READY;
 use addax_api::{Node, condition};
-use addax_apiserver::store::{Scope, Store, write_snapshot};
+use addax_apiserver::store::{Scope, Store, etcd, write_snapshot};
 use anyhow::{Context, Result};
-use etcd_client::{AlarmAction, AlarmOptions, AlarmType, CompactionOptions, MemberAddOptions};
 use kube::api::PostParams;
 use kube::{Client, ResourceExt};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::membership::{self, Actual, Change};
+use super::etcd_calls::{self, reclaim};
+use super::membership::{self, Change};
 use crate::layout::Layout;
 use crate::member::{self, EtcdPeer, EtcdState, Member, MemberSpec};
 use crate::{api, api_error};
 
 const MEMBERSHIP_INTERVAL: Duration = Duration::from_secs(1);
 const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(60);
-const SPACE_INTERVAL: Duration = Duration::from_secs(2);
+pub(super) const SPACE_INTERVAL: Duration = Duration::from_secs(2);
 const STEP_DEADLINE: Duration = Duration::from_secs(30);
-/// Size of etcd's database above which space is reclaimed, if the size has also doubled since the last time.
-const DATABASE_BYTES_MAX: i64 = 256 << 20;
 
 /// The state of each desired etcd member by its name, and the time at which this server first saw that state.
 type States = BTreeMap<String, (EtcdState, Instant)>;
 
 /// Runs until the future is dropped.
-pub(super) async fn run(layout: &Layout, own: &EtcdPeer, etcd: etcd_client::Client, store: &Store, client: &Client) {
+pub(super) async fn run(layout: &Layout, own: &EtcdPeer, etcd: etcd::Client, store: &Store, client: &Client) {
     let snapshots = async {
         loop {
             let changes = store.watch(Scope::resource(member::RESOURCE, None), store.revision());
@@ -62,7 +60,7 @@ pub(super) async fn run(layout: &Layout, own: &EtcdPeer, etcd: etcd_client::Clie
 }
 
 /// Clears an alarm that would reject the writes of a starting API server.
-pub(super) async fn prepare(etcd: &etcd_client::Client) {
+pub(super) async fn prepare(etcd: &etcd::Client) {
     attempt("reclaim space in etcd", reclaim(etcd.clone(), &mut 0)).await;
 }
 
@@ -87,21 +85,14 @@ pub(super) async fn save_snapshot(layout: &Layout, store: &Store) {
 /// Makes one change of etcd's membership, or else updates the status of the Members.
 async fn reconcile(
     own: &EtcdPeer,
-    mut etcd: etcd_client::Client,
+    etcd: etcd::Client,
     store: &Store,
     client: &Client,
     states: &mut States,
 ) -> Result<()> {
     // etcd lists its members without asking a quorum.
     store.refresh().await?;
-    let listed = etcd.member_list().await?;
-    let actual = listed.members().iter().map(|member| Actual {
-        id: member.id(),
-        name: member.name().to_owned(),
-        url: member.peer_urls().first().cloned().unwrap_or_default(),
-        is_learner: member.is_learner(),
-    });
-    let actual: Vec<Actual> = actual.collect();
+    let actual = etcd_calls::members(&etcd).await?;
     let nodes = member::control_nodes(client).await?;
     let desired: Vec<_> = nodes.iter().filter_map(Member::etcd_peer).cloned().collect();
     states.retain(|name, _| desired.iter().any(|peer| peer.name == *name));
@@ -121,15 +112,10 @@ async fn reconcile(
     }
     let mut rejection = Ok(());
     for change in membership::changes(own, &actual, &desired) {
-        let result = match change.clone() {
-            Change::Remove(id) => etcd.member_remove(id).await.map(drop),
-            Change::Move(id, url) => etcd.member_update(id, [url]).await.map(drop),
-            Change::Promote(id) if unready.contains(&id) => continue,
-            Change::Promote(id) => etcd.member_promote(id).await.map(drop),
-            Change::AddLearner(url) => {
-                etcd.member_add([url], Some(MemberAddOptions::new().with_is_learner())).await.map(drop)
-            }
-        };
+        if matches!(&change, Change::Promote(id) if unready.contains(id)) {
+            continue;
+        }
+        let result = etcd_calls::change_members(&etcd, change.clone()).await;
         if result.is_ok() {
             tracing::info!(?change, "changed the members of etcd");
             return Ok(());
@@ -160,45 +146,5 @@ async fn cancel_join(client: &Client, mut node: Member) -> Result<()> {
     node.spec = MemberSpec { control_plane: None, admin_key: String::new(), ..node.spec };
     api::<Member>(client).replace(&node.name_any(), &PostParams::default(), &node).await.map_err(api_error)?;
     tracing::warn!(node = node.short_name(), "the node has not completed its join, and is no longer a control node");
-    Ok(())
-}
-
-/// Discards the history and shrinks this member's database if it has grown, or if any member has reached its quota.
-/// `reclaimed_size` is the size in bytes after the last time.
-async fn reclaim(mut etcd: etcd_client::Client, reclaimed_size: &mut i64) -> Result<()> {
-    // The API server already reports a member that is down.
-    let Ok(status) = etcd.status().await else { return Ok(()) };
-    let header = status.header().context("its status has no header")?;
-    if status.leader() == 0 || status.is_learner() {
-        return Ok(());
-    }
-    let mut full = Vec::new();
-    // The list of alarms costs a write to the Raft log.
-    if !status.errors().is_empty() {
-        let listed = etcd.alarm(AlarmAction::Get, AlarmType::Nospace, None).await?;
-        full.extend(listed.alarms().iter().map(|alarm| alarm.member_id()));
-    }
-    if full.is_empty() && status.db_size() <= DATABASE_BYTES_MAX.max(2 * *reclaimed_size) {
-        return Ok(());
-    }
-    // This fails if another server has already compacted the same revision.
-    if let Err(error) = etcd.compact(header.revision(), Some(CompactionOptions::new().with_physical())).await {
-        tracing::info!("etcd has not compacted its history: {error}");
-    }
-    // A defragmentation blocks the member, so one that fails is repeated only for an alarm or after further growth.
-    *reclaimed_size = status.db_size();
-    etcd.defragment().await?;
-    *reclaimed_size = etcd.status().await?.db_size();
-    tracing::info!(before = status.db_size(), after = *reclaimed_size, "reclaimed space in the database of etcd");
-    // The alarm of a lost member also blocks all writes. A running member first gets the time to notice its own alarm, and
-    // raises it again if it is still full.
-    if full.iter().any(|member| *member != header.member_id()) {
-        sleep(2 * SPACE_INTERVAL).await;
-    }
-    for member in full {
-        let mut options = AlarmOptions::new();
-        options.with_member(member);
-        etcd.alarm(AlarmAction::Deactivate, AlarmType::Nospace, Some(options)).await?;
-    }
     Ok(())
 }

@@ -197,7 +197,7 @@ fn webhooks_decide_as_the_table_says_and_kubectl_needs_none_of_them() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let config = ServerConfig {
         crds: addax_api::crds(),
-        hooks: addax_cluster_controller::webhook::hooks(),
+        hooks: addax_standalone::control_plane::admission::hooks(),
         ..ServerConfig::default()
     };
     let server = runtime.block_on(Server::start(config)).unwrap();

@@ -20,10 +20,10 @@ mod model;
 
 /// A member as etcd lists it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(super) struct Actual {
+pub(crate) struct Actual {
     pub(super) id: u64,
     /// Empty until the member has started.
-    pub(super) name: String,
+    pub(crate) name: String,
     pub(super) url: String,
     pub(super) is_learner: bool,
 }
