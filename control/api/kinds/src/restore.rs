@@ -14,6 +14,7 @@ use crate::backup_target::default_name;
 use crate::facts::Binding;
 use crate::history::BackupIdentity;
 use crate::types::is_default;
+use crate::volume::Origin;
 use crate::{Time, Volume};
 
 /// Name of the attachment ticket of a restore.
@@ -286,12 +287,12 @@ impl Volume {
 
     /// Whether the volume's first contents come from a backup or an import.
     pub fn has_restore_source(&self) -> bool {
-        self.spec.from_backup.is_some() || self.spec.import_from.is_some()
+        matches!(self.spec.origin(), Origin::Backup(_) | Origin::Import(_))
     }
 
     /// Whether the spec asks to admit hosts while the source is copied in.
     pub fn loads_source(&self) -> bool {
-        self.spec.instant_restore || self.spec.import_from.is_some()
+        self.spec.instant_restore || matches!(self.spec.origin(), Origin::Import(_))
     }
 
     /// Whether the spec asks for a load, and the status does not show that it has ended successfully.

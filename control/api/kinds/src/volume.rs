@@ -394,7 +394,39 @@ fn default_checksums() -> bool {
     true
 }
 
+/// Where the first contents of a volume come from.
+///
+/// A spec can set several of the fields that name an origin, and the first variant that applies is the origin. For example,
+/// a backup is restored on top of its backing image, and an adopted volume keeps the fields from its description.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Origin<'a> {
+    /// A backup (`fromBackup`).
+    Backup(&'a BackupReference),
+    /// A disk outside of Addax (`importFrom`).
+    Import(&'a ImportSource),
+    /// A snapshot of another volume (`source`).
+    Snapshot,
+    /// A backing image (`backingImage`).
+    BackingImage,
+    /// Data that is already on disks (`adoption`), and whose earlier origin the spec does not name.
+    Adoption,
+    /// Nothing: the volume starts empty.
+    Empty,
+}
+
 impl VolumeSpec {
+    /// Returns where the first contents of the volume come from.
+    pub fn origin(&self) -> Origin<'_> {
+        match self {
+            Self { from_backup: Some(backup), .. } => Origin::Backup(backup),
+            Self { import_from: Some(source), .. } => Origin::Import(source),
+            Self { source: Some(_), .. } => Origin::Snapshot,
+            Self { backing_image, .. } if !backing_image.is_empty() => Origin::BackingImage,
+            Self { adoption: Some(_), .. } => Origin::Adoption,
+            _ => Origin::Empty,
+        }
+    }
+
     /// Returns a spec for a volume of `size` bytes, with default values for all other fields.
     pub fn with_size(size: i64) -> Self {
         Self {

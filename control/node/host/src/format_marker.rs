@@ -10,7 +10,7 @@
 use std::path::Path;
 
 use addax_api::access::Frontend;
-use addax_api::volume::ANNOTATION_FORMATTING;
+use addax_api::volume::{ANNOTATION_FORMATTING, Origin};
 use addax_api::{ResourceExt, Volume};
 use kube::api::{Api, Patch, PatchParams};
 use serde::{Deserialize, Serialize};
@@ -161,12 +161,7 @@ fn reopens(volume: &Volume, epoch: u64) -> Option<u64> {
 /// Whether the volume was created empty, and nothing can have written to it.
 fn is_new(volume: &Volume) -> bool {
     let spec = &volume.spec;
-    let has_source = spec.source.is_some()
-        || !spec.backing_image.is_empty()
-        || spec.adoption.is_some()
-        || spec.from_backup.is_some()
-        || spec.import_from.is_some()
-        || spec.restore.is_some();
+    let has_source = spec.origin() != Origin::Empty || spec.restore.is_some();
     let has_past = volume.uuid() != volume.metadata.uid.as_deref().unwrap_or_default()
         || volume.status.as_ref().is_some_and(|status| status.restore.is_some() || !status.recoveries.is_empty());
     !has_source && !has_past && last_host_epoch(volume) == 0

@@ -16,7 +16,7 @@ use addax_api::backup::instant_restore_rejection;
 use addax_api::backup_target::suspended_message;
 use addax_api::history::sequence;
 use addax_api::restore::{BackupReference, ByteRange, FAILED_RANGES_MAX, ImportSource, RestorePhase};
-use addax_api::volume::{MAX_SIZE_BYTES, SECTOR_SIZES, VolumeState};
+use addax_api::volume::{MAX_SIZE_BYTES, Origin, SECTOR_SIZES, VolumeState};
 use addax_api::{BackupTarget, Volume};
 use addax_plan::model::action::Severity;
 use addax_plan::model::predicates::attachment_obstacle;
@@ -58,8 +58,8 @@ impl<'a> Pass<'_, 'a> {
             // The job may be running while a restarted controller looks for the source again.
             self.node = self.place();
         }
-        match (&spec.from_backup, &spec.import_from) {
-            (Some(source), _) => {
+        match spec.origin() {
+            Origin::Backup(source) => {
                 let wanted = self.current(source).unwrap_or_else(|| source.clone());
                 let (info, began) = self.list(source, "restore")?;
                 let backup = select(info, &wanted);
@@ -82,7 +82,7 @@ impl<'a> Pass<'_, 'a> {
                 }
                 self.run_load(&source.backup_target, self.restore_task(source, backing_image))
             }
-            (None, Some(source)) => {
+            Origin::Import(source) => {
                 let (bytes, sector_size) = self.probe(source)?;
                 let size = self.set_geometry(bytes, sector_size.unwrap_or(IMPORT_SECTOR_SIZE));
                 self.attach_with_size(size)?;
@@ -95,7 +95,7 @@ impl<'a> Pass<'_, 'a> {
                 }
                 self.run_load("", self.import_task(source, false))
             }
-            (None, None) => Err(Obstacle::Failed("instantRestore requires fromBackup".to_owned())),
+            _ => Err(Obstacle::Failed("instantRestore requires fromBackup".to_owned())),
         }
     }
 
@@ -206,8 +206,8 @@ impl<'a> Pass<'_, 'a> {
     fn load_task(&mut self) -> Result<(&'a str, Task), Obstacle> {
         let old = self.old;
         let observed = self.plan.observed;
-        match (&old.spec.from_backup, &old.spec.import_from) {
-            (Some(source), _) if !self.status.backup.is_empty() => {
+        match old.spec.origin() {
+            Origin::Backup(source) if !self.status.backup.is_empty() => {
                 let target = &source.backup_target;
                 let missing = || Obstacle::Waiting(format!("backup target {target} does not exist; create it"));
                 observed.target(target).ok_or_else(missing)?;
@@ -217,7 +217,7 @@ impl<'a> Pass<'_, 'a> {
                 }?;
                 Ok((source.backup_target.as_str(), self.restore_task(source, backing_image)))
             }
-            (_, Some(source)) if self.status.backup.is_empty() => {
+            Origin::Import(source) if self.status.backup.is_empty() => {
                 if let Some(node) = old.source_node().filter(|node| observed.agent(node).is_none()) {
                     return Err(no_source_node(node));
                 }

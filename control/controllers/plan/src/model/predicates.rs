@@ -5,8 +5,8 @@ use addax_api::restore::{RestorePhase, Standby};
 use addax_api::setting::Settings;
 use addax_api::volume::{
     CONDITION_ACCESSIBLE, CONDITION_ENGINE_CURRENT, CONDITION_ENGINE_READY, CONDITION_INITIALIZED, CONDITION_LOCAL,
-    CONDITION_RECOVERY_HOLD, CONDITION_REMOVAL_PENDING, CONDITION_REPLICAS_READY, CONDITION_SCHEDULED, Robustness,
-    VolumeState,
+    CONDITION_RECOVERY_HOLD, CONDITION_REMOVAL_PENDING, CONDITION_REPLICAS_READY, CONDITION_SCHEDULED, Origin,
+    Robustness, VolumeState,
 };
 use addax_api::volume_attachment::{Ticket, TicketType};
 use addax_api::{ConditionStatus, InstanceState, Replica, ResourceExt, Volume, VolumeStatus, condition};
@@ -96,15 +96,16 @@ pub fn restore_obstacle(volume: &Volume) -> Option<String> {
     let error = status.filter(|status| !status.error.is_empty()).map(|status| format!(" ({})", status.error));
     let error = error.unwrap_or_default();
     let is_standby = volume.is_standby() && volume.spec.standby == Some(Standby::Follow);
+    let is_import = matches!(volume.spec.origin(), Origin::Import(_));
     Some(match status.map(|status| status.phase) {
-        Some(RestorePhase::Failed) if volume.spec.import_from.is_some() => {
+        Some(RestorePhase::Failed) if is_import => {
             format!("the import of the volume failed{error}; delete the volume, and import the source again")
         }
         Some(RestorePhase::Failed) => {
             format!("the restore of the volume failed{error}; delete the volume, and restore another backup")
         }
         _ if is_standby => format!("the volume is a standby volume; to use it, run `addax volume activate {name}`"),
-        _ if volume.spec.import_from.is_some() && !status.is_some_and(|status| status.initialized) => {
+        _ if is_import && !status.is_some_and(|status| status.initialized) => {
             format!("the import of the volume has not begun{error}; `addax volume show {name}` shows the progress")
         }
         _ => {

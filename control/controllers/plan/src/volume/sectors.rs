@@ -7,7 +7,7 @@
 //! *Failures.* The `Initialized` condition says which source the volume is waiting for.
 
 use addax_api::description::VolumeDescription;
-use addax_api::volume::{CONDITION_INITIALIZED, CONDITION_SCHEDULED, DEFAULT_SECTOR_SIZE, valid_sector_size};
+use addax_api::volume::{CONDITION_INITIALIZED, CONDITION_SCHEDULED, DEFAULT_SECTOR_SIZE, Origin, valid_sector_size};
 
 use super::Pass;
 use crate::adoption::FoundVolume;
@@ -27,16 +27,14 @@ pub(super) fn inherit(pass: &mut Pass<'_>) -> bool {
         Ok(DEFAULT_SECTOR_SIZE)
     } else if let Some(recorded) = recorded(pass) {
         Ok(recorded)
-    } else if spec.from_backup.is_some() {
-        return wait(pass, "backup");
-    } else if spec.import_from.is_some() {
-        return wait(pass, "source");
-    } else if spec.source.is_some() {
-        source::sector_size(pass.observed, spec)
-    } else if !spec.backing_image.is_empty() {
-        image::sector_size_for(pass.observed, volume)
     } else {
-        Ok(DEFAULT_SECTOR_SIZE)
+        match spec.origin() {
+            Origin::Backup(_) => return wait(pass, "backup"),
+            Origin::Import(_) => return wait(pass, "source"),
+            Origin::Snapshot => source::sector_size(pass.observed, spec),
+            Origin::BackingImage => image::sector_size_for(pass.observed, volume),
+            Origin::Adoption | Origin::Empty => Ok(DEFAULT_SECTOR_SIZE),
+        }
     };
     match inherited {
         Ok(size) => {
