@@ -16,6 +16,7 @@ use addax_api::{
     InstanceState, LABEL_VOLUME, NAMESPACE, Replica, ResourceExt, Snapshot, SnapshotSpec, SnapshotStatus, Time, Volume,
     VolumeSpec, name,
 };
+use addax_proto::engine_v1 as pb;
 use jiff::Timestamp;
 
 use crate::health;
@@ -81,7 +82,8 @@ pub(crate) fn update(observed: &Observed, replica: &Replica, agent: &AgentView, 
         }
         text = description.to_json();
     }
-    let call = (text != *stored).then_some(AgentCall::SetReplicaDescription { name, description: text })?;
+    let call = (text != *stored)
+        .then_some(AgentCall::SetReplicaDescription(pb::SetReplicaDescriptionRequest { name, description: text }))?;
     Some(agent.ask(&replica.spec.node_id, call, now))
 }
 

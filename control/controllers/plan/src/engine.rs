@@ -24,13 +24,14 @@ use addax_api::condition;
 use addax_api::engine::{CONDITION_INSTANCE_READY, FailureCause, Mode, ReplicaMode};
 use addax_api::nqn::LOCAL_HOST;
 use addax_api::volume_attachment::Ticket;
-use addax_api::{DesiredState, Engine, InstanceState};
+use addax_api::{DesiredState, Engine, InstanceState, ReplicaAddress};
 use addax_proto::engine_v1 as pb;
 use jiff::Timestamp;
 
 use crate::failover;
 use crate::failover::verdict::{self, Decision};
-use crate::model::action::{Action, AgentCall, CallTarget, Verdict, endpoint};
+use crate::model::action::{Action, AgentCall, CallTarget, Verdict};
+use crate::model::message::{endpoint, unsigned};
 use crate::model::observed::{AgentEngine, AgentMember, AgentView, CallFailure, MemberMode, Observed, Tabled};
 use crate::model::patch;
 
@@ -247,7 +248,7 @@ impl<'a> Pass<'a> {
             (false, None) => Vec::new(),
             (false, Some(seen)) if seen.state == InstanceState::Stopping => Vec::new(),
             (false, Some(seen)) => {
-                let stop = || AgentCall::StopEngine { volume: self.volume.to_owned() };
+                let stop = || AgentCall::StopEngine(pb::StopEngineRequest { volume: self.volume.to_owned() });
                 vec![self.call(self.remove_detached_hosts(seen).unwrap_or_else(stop))]
             }
             (true, None) if self.engine.spec.replica_addresses.is_empty() => Vec::new(),
@@ -363,8 +364,8 @@ impl<'a> Pass<'a> {
         let settings = self.settings();
         let request = Box::new(pb::StartEngineRequest {
             volume: self.volume.to_owned(),
-            size_bytes: u64::try_from(spec.size).unwrap_or(0),
-            replicas: spec.replica_addresses.iter().map(|(name, at)| endpoint(name.clone(), at.clone())).collect(),
+            size_bytes: unsigned(spec.size),
+            replicas: spec.replica_addresses.iter().map(|(name, at)| endpoint(name, Some(at))).collect(),
             allowed_hosts: spec.allowed_hosts.clone(),
             access_policy: None,
             frontend: frontend.into(),
@@ -415,9 +416,13 @@ impl<'a> Pass<'a> {
             let is_needed = || record.is_some_and(|record| record.in_sync.contains(name));
             seen.agents.get(*name).map_or_else(is_needed, |agent| *agent != address.agent) && !self.is_leaving(name)
         });
-        changed.map(|(name, address)| {
-            let volume = self.volume.to_owned();
-            self.unless_failed(name, AgentCall::AddReplica { volume, replica: name.clone(), address: address.clone() })
+        changed.map(|(name, address)| self.unless_failed(name, self.add(name, address)))
+    }
+
+    fn add(&self, replica: &str, address: &ReplicaAddress) -> AgentCall {
+        AgentCall::AddReplica(pb::AddReplicaRequest {
+            volume: self.volume.to_owned(),
+            replica: Some(endpoint(replica, Some(address))),
         })
     }
 
@@ -427,18 +432,14 @@ impl<'a> Pass<'a> {
             !wanted.contains_key(*name) && (member.mode == MemberMode::Out || self.is_abandoned(name))
         });
         let removals = gone.map(|(name, _)| {
-            let call = AgentCall::RemoveReplica { volume: self.volume.to_owned(), replica: name.clone() };
+            let call = AgentCall::RemoveReplica(pb::RemoveReplicaRequest {
+                volume: self.volume.to_owned(),
+                replica: name.clone(),
+            });
             (name, call)
         });
         let new = wanted.iter().filter(|(name, _)| !seen.replicas.contains_key(*name) && !self.is_leaving(name));
-        let additions = new.map(|(name, address)| {
-            let call = AgentCall::AddReplica {
-                volume: self.volume.to_owned(),
-                replica: name.clone(),
-                address: address.clone(),
-            };
-            (name, call)
-        });
+        let additions = new.map(|(name, address)| (name, self.add(name, address)));
         let joins = seen.replicas.iter().filter_map(|(name, member)| self.joins_until(name, member));
         let calls = removals.chain(additions).map(|(name, call)| self.unless_failed(name, call));
         calls.chain(joins.map(Action::RequeueAt)).collect()
@@ -527,7 +528,10 @@ mod tests {
     #[test]
     fn the_engine_learns_the_new_address_of_an_agent_without_a_restart() {
         let mut observed = running(&[("a", MemberMode::InSync), ("b", MemberMode::InSync)]);
-        let add = AgentCall::AddReplica { volume: "v".to_owned(), replica: "b".to_owned(), address: address("b") };
+        let add = AgentCall::AddReplica(pb::AddReplicaRequest {
+            volume: "v".to_owned(),
+            replica: Some(endpoint("b", Some(&address("b")))),
+        });
         for state in [InstanceState::Running, InstanceState::Starting] {
             let engine = observed.agents.get_mut("n1").unwrap().engines.get_mut("v").unwrap();
             engine.state = state;
@@ -538,7 +542,10 @@ mod tests {
 
     #[test]
     fn a_starting_engine_learns_the_in_sync_replicas_that_it_does_not_know() {
-        let add = AgentCall::AddReplica { volume: "v".to_owned(), replica: "b".to_owned(), address: address("b") };
+        let add = AgentCall::AddReplica(pb::AddReplicaRequest {
+            volume: "v".to_owned(),
+            replica: Some(endpoint("b", Some(&address("b")))),
+        });
         for (in_sync, expected) in [(&["a", "b"][..], vec![add]), (&["a"], vec![])] {
             let mut observed = running(&[]).with(volume("v").in_sync(in_sync));
             let engine = observed.agents.get_mut("n1").unwrap().engines.get_mut("v").unwrap();
@@ -647,7 +654,7 @@ mod tests {
             allowed_hosts: Vec::new(),
             access_policy: AccessPolicy::default(),
         };
-        let stop = AgentCall::StopEngine { volume: "v".to_owned() };
+        let stop = AgentCall::StopEngine(pb::StopEngineRequest { volume: "v".to_owned() });
         let mut seen = closing(running(&BOTH)).with(volume("v"));
         assert_eq!(calls(&plan(&seen, "v-e", at(0))), std::slice::from_ref(&detach));
         let restore = crate::testing::builders::attachment("v").ticket("restore", TicketType::Restore, "n1");
@@ -681,14 +688,18 @@ mod tests {
                     allowed_hosts: vec!["nqn.h".to_owned()],
                     access_policy: AccessPolicy::default()
                 },
-                AgentCall::AddReplica { volume: "v".to_owned(), replica: "b".to_owned(), address: address("b") },
+                AgentCall::AddReplica(pb::AddReplicaRequest {
+                    volume: "v".to_owned(),
+                    replica: Some(endpoint("b", Some(&address("b"))))
+                }),
             ]
         );
     }
 
     #[test]
     fn a_replica_leaves_the_record_only_if_its_object_failed_or_is_deleted() {
-        let remove = AgentCall::RemoveReplica { volume: "v".to_owned(), replica: "b".to_owned() };
+        let remove =
+            AgentCall::RemoveReplica(pb::RemoveReplicaRequest { volume: "v".to_owned(), replica: "b".to_owned() });
         let without_b = |seen: Observed| seen.with(engine("v").on("n1").replicas(&["a"]));
         // The replica is in sync and its object is healthy, so a missing address does not remove it.
         assert!(calls(&plan(&without_b(running(&BOTH)), "v-e", at(0))).is_empty());
@@ -762,7 +773,10 @@ mod tests {
             |seen: &Observed| plan(seen, "v-e", at(0)).iter().any(|action| matches!(action, Action::PatchSpec { .. }));
         let leaving = || engine("v").on("n1").replicas(&["a"]).deleting();
         let up = running(&BOTH).with(leaving());
-        assert_eq!(calls(&plan(&up, "v-e", at(0))), [AgentCall::StopEngine { volume: "v".to_owned() }]);
+        assert_eq!(
+            calls(&plan(&up, "v-e", at(0))),
+            [AgentCall::StopEngine(pb::StopEngineRequest { volume: "v".to_owned() })]
+        );
         assert!(!releases(&up));
         let stopped = seen().with(agent("n1")).with(leaving());
         assert!(releases(&stopped) && calls(&plan(&stopped, "v-e", at(0))).is_empty());

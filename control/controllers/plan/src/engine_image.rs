@@ -7,6 +7,7 @@ use addax_api::engine_image::{CONDITION_DEPLOYED, CONDITION_IN_USE};
 use addax_api::instance_manager::ImageStatus;
 use addax_api::reason::DeploymentReason;
 use addax_api::{EngineImage, InstanceState, condition};
+use addax_proto::engine_v1 as pb;
 use jiff::Timestamp;
 
 use crate::model::action::{Action, AgentCall, CallTarget};
@@ -32,10 +33,12 @@ pub(crate) fn on_node(observed: &Observed, agent: &AgentView) -> BTreeMap<String
 /// Returns the calls that deploy missing images to an agent and remove deleted ones.
 pub(crate) fn deploy(observed: &Observed, node: &str, agent: &AgentView, now: Timestamp) -> Vec<Action> {
     let lacking = observed.engine_images.entries().filter(|(name, image)| version(agent, name, image).is_none());
-    let put = lacking.map(|(name, image)| AgentCall::PutImage {
-        name: name.to_owned(),
-        program: image.spec.binary.clone(),
-        sha256: image.spec.sha256.clone(),
+    let put = lacking.map(|(name, image)| {
+        AgentCall::PutImage(pb::PutImageRequest {
+            name: name.to_owned(),
+            binary: image.spec.binary.clone(),
+            sha256: image.spec.sha256.clone(),
+        })
     });
     let surplus = agent.software.images.keys().filter(|name| observed.engine_images.get(name).is_none());
     put.chain(surplus.cloned().map(AgentCall::RemoveImage)).map(|call| agent.ask(node, call, now)).collect()

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use addax_api::instance_manager::{Instance, InstanceKind};
 use addax_api::{InstanceManager, InstanceManagerSpec, InstanceState, LABEL_NODE, NAMESPACE, name};
+use addax_proto::engine_v1 as pb;
 use jiff::Timestamp;
 
 use crate::model::action::{Action, AgentCall, Object};
@@ -103,7 +104,8 @@ fn stop_old_engines(observed: &Observed, node: &str, now: Timestamp) -> Vec<Acti
         let wanted = observed.engine_of(volume).is_some_and(|object| object.spec.node_id == node);
         !stopped && !wanted
     });
-    old.map(|(volume, _)| agent.ask(node, AgentCall::StopEngine { volume: volume.clone() }, now)).collect()
+    old.map(|(volume, _)| agent.ask(node, AgentCall::StopEngine(pb::StopEngineRequest { volume: volume.clone() }), now))
+        .collect()
 }
 
 #[cfg(test)]
@@ -121,7 +123,7 @@ mod tests {
             .with(engine("w").on("n2"));
         let calls: Vec<Action> =
             plan(&seen, "n1", at(0)).into_iter().filter(|action| matches!(action, Action::Agent { .. })).collect();
-        let call = AgentCall::StopEngine { volume: "w".to_owned() };
+        let call = AgentCall::StopEngine(pb::StopEngineRequest { volume: "w".to_owned() });
         assert_eq!(calls, [Action::Agent { node: "n1".to_owned(), call }]);
     }
 

@@ -11,10 +11,11 @@ use addax_api::backing_image::image_of_copy;
 use addax_api::description::VolumeDescription;
 use addax_api::orphan::{CONDITION_RETAINED, ReplicaLabel};
 use addax_api::{InstanceState, NAMESPACE, Orphan, OrphanSpec, Replica, ResourceExt, Volume, condition};
+use addax_proto::engine_v1 as pb;
 use jiff::Timestamp;
 
 use crate::adoption::FoundVolume;
-use crate::model::action::{Action, AgentCall, CallTarget, DeleteBy, Object};
+use crate::model::action::{Action, AgentCall, CallTarget, Object};
 use crate::model::observed::{AgentReplica, AgentView, Observed, Tabled};
 use crate::model::patch;
 use crate::model::predicates::{held, record_names};
@@ -197,7 +198,11 @@ pub(crate) fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Actio
             ("GracePeriod", format!("the orphan will be deleted at {due:.0}"))
         }
         Some((agent, seen, Retention::DeleteNow(record))) => {
-            let call = AgentCall::DeleteReplica { name: name.to_owned(), disk: seen.disk.clone(), record };
+            let call = AgentCall::DeleteReplica(pb::DeleteReplicaRequest {
+                name: name.to_owned(),
+                disk: seen.disk.clone(),
+                record,
+            });
             let asked = agent.ask(node, call, now);
             if matches!(asked, Action::Agent { .. }) {
                 let volume = observed.volumes.get(&seen.volume).map(Tabled::reference);
@@ -235,7 +240,7 @@ enum Retention {
     Keep(&'static str, String),
     DeleteAt(Timestamp),
     /// Deletion is authorized by this membership record, or by an operator if `None`.
-    DeleteNow(Option<Box<DeleteBy>>),
+    DeleteNow(Option<pb::MembershipRecord>),
 }
 
 fn snapshot_copies<'a>(observed: &'a Observed, name: &str, seen: &AgentReplica, now: Timestamp) -> loss::Copies<'a> {
@@ -304,12 +309,12 @@ fn decide(observed: &Observed, orphan: &Orphan, seen: &AgentReplica, now: Timest
     }
     // The membership record of a detached volume also names lost replicas.
     let lives = |copy: &&Replica| health::fault(observed, copy, now).is_none();
-    if by.record.in_sync.iter().filter_map(|name| observed.replicas.get(name)).filter(lives).count()
+    if by.in_sync.iter().filter_map(|name| observed.replicas.get(name)).filter(lives).count()
         < volume.spec.number_of_replicas as usize
     {
         return Retention::Keep("VolumeDegraded", format!("volume {of} has too few healthy replicas; {by_hand}"));
     }
     let found_at = orphan.creation_timestamp().map_or(now, |time| time.0);
     let due = patch::after(found_at, settings.orphan_auto_deletion_grace_seconds);
-    if now < due { Retention::DeleteAt(due) } else { Retention::DeleteNow(Some(Box::new(by))) }
+    if now < due { Retention::DeleteAt(due) } else { Retention::DeleteNow(Some(by)) }
 }

@@ -21,6 +21,7 @@ use addax_api::access::{AccessPolicy, Frontend};
 use addax_api::paths::{CONTROLLER_ID_RANGES, HostListener, PathReport, PathState, PathWithdrawal, VolumePath};
 use addax_api::volume::VolumeState;
 use addax_api::{Engine, ResourceExt, Volume};
+use addax_proto::engine_v1 as pb;
 use jiff::Timestamp;
 
 use crate::model::action::{Action, AgentCall, Key, Kind};
@@ -228,7 +229,7 @@ fn call(observed: &Observed, node: &str, agent: &AgentView, name: &str) -> Optio
     let seen = agent.paths.get(name);
     let volume = observed.volumes.get(name).filter(|volume| needs_paths(observed, volume));
     let Some((volume, path)) = volume.and_then(|volume| Some((volume, volume.path_on(node)?))) else {
-        return seen.map(|_| AgentCall::RemovePath { volume: name.to_owned() });
+        return seen.map(|_| AgentCall::RemovePath(pb::RemovePathRequest { volume: name.to_owned() }));
     };
     // The path is offered only once it is reported, so that an expansion cannot overlook it.
     if seen.is_none() && !observed.instance_managers.get(node)?.status.as_ref()?.paths.contains_key(name) {

@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 
 use addax_api::engine::Mode;
 use addax_api::{Engine, InstanceState, Replica};
+use addax_proto::engine_v1 as pb;
 use jiff::Timestamp;
 
 use crate::model::action::{Action, AgentCall, Key, Kind};
@@ -73,7 +74,7 @@ pub(crate) fn limit(observed: &Observed, node: &str, now: Timestamp) -> Vec<Acti
     });
     let bytes_per_second = part.into_iter().chain(bytes(settings.rebuild_bandwidth_per_node_limit)).min().unwrap_or(0);
     if bytes_per_second != agent.rebuild_limit {
-        actions.push(agent.ask(node, AgentCall::SetRebuildLimit { bytes_per_second }, now));
+        actions.push(agent.ask(node, AgentCall::SetRebuildLimit(pb::SetRebuildLimitRequest { bytes_per_second }), now));
     }
     actions
 }

@@ -25,13 +25,15 @@ use addax_api::description::VolumeDescription;
 use addax_api::integrity::{CorruptionOutcome, describe_ranges};
 use addax_api::replica::{
     CONDITION_DELETION_BLOCKED, CONDITION_INSTANCE_READY, REASON_CORRUPT_SOURCE, REASON_DAMAGED, REASON_NO_SPACE,
-    ReplicaSource, SnapshotCopy, SnapshotProgress,
+    SnapshotCopy, SnapshotProgress,
 };
 use addax_api::volume::{Rollback, VolumeState};
 use addax_api::{DesiredState, InstanceState, Orphan, Replica, Volume};
+use addax_proto::engine_v1 as pb;
 use jiff::Timestamp;
 
-use crate::model::action::{Action, AgentCall, CallTarget, DeleteBy, Object, Severity};
+use crate::model::action::{Action, AgentCall, CallTarget, Object, Severity};
+use crate::model::message::{membership_record, unsigned};
 use crate::model::observed::{AgentReplica, AgentView, Observed, Tabled};
 use crate::model::patch;
 use crate::model::predicates::record_names;
@@ -314,13 +316,13 @@ impl Pass<'_> {
                     later.push(Action::RequeueAt(patch::after(self.now, REPAIR_POLL_SECONDS)));
                 }
                 None => {
-                    let replica = self.name.to_owned();
-                    let uuid = uuid.clone();
                     // The cache may still hold the object that was deleted together with the volume before its adoption.
-                    let object = description::find_snapshot(self.observed, &self.replica.spec.volume_name, &uuid);
+                    let object = description::find_snapshot(self.observed, &self.replica.spec.volume_name, uuid);
                     let object = object.filter(|_| self.volume().is_some_and(|volume| volume.spec.adoption.is_some()));
                     asked.extend(object.map(|object| Action::Confirm { object: object.reference() }));
-                    asked.push(self.call(AgentCall::DeleteReplicaSnapshot { replica, uuid }));
+                    let request =
+                        pb::DeleteReplicaSnapshotRequest { name: self.name.to_owned(), snapshot: uuid.clone() };
+                    asked.push(self.call(AgentCall::DeleteReplicaSnapshot(request)));
                 }
             }
         }
@@ -345,7 +347,7 @@ impl Pass<'_> {
             }
             (DesiredState::Stopped, InstanceState::Running | InstanceState::Error) => {
                 let name = self.name.to_owned();
-                vec![self.call(AgentCall::StopReplica { name })]
+                vec![self.call(AgentCall::StopReplica(pb::StopReplicaRequest { name }))]
             }
             _ => Vec::new(),
         }
@@ -364,20 +366,20 @@ impl Pass<'_> {
             self.volume().is_some_and(|volume| !record_names(volume, self.name) && !is_discarded(volume, self.name));
         // An adopted replica has data, even if its agent has not reported it yet.
         let is_new = !self.volume().is_some_and(Volume::is_adopting) || !spec.adopt_lvol.is_empty();
-        self.call(AgentCall::StartReplica {
+        self.call(AgentCall::StartReplica(pb::StartReplicaRequest {
             adopt_lvol: spec.adopt_lvol.clone(),
             name: self.name.to_owned(),
             volume: spec.volume_name.clone(),
             disk: spec.disk_id.clone(),
-            size_bytes: spec.size,
+            size_bytes: unsigned(spec.size),
             standby: spec.standby,
             create: !reported && (unnamed || spec.image_copy.is_some()) && is_new,
-            source: source::first(self.replica).map(|snapshot| ReplicaSource {
+            source: source::first(self.replica).map(|snapshot| pb::ReplicaSource {
                 // If no source replica is named, the snapshot is copied from any holder.
                 replica: spec.sources.first().map(|source| source.replica.clone()).unwrap_or_default(),
                 snapshot: snapshot.to_owned(),
             }),
-        })
+        }))
     }
 
     /// Deletes the data if it is not needed, then removes the finalizer. Returns `None` while the data must be kept.
@@ -411,10 +413,10 @@ impl Pass<'_> {
                 if failure.is_none() {
                     condition::remove(conditions, CONDITION_DELETION_BLOCKED);
                 }
-                let record = volume.and_then(|volume| authorizing_record(volume, self.name)).map(Box::new);
+                let record = volume.and_then(|volume| authorizing_record(volume, self.name));
                 let name = self.name.to_owned();
                 let disk = self.replica.spec.disk_id.clone();
-                let call = AgentCall::DeleteReplica { name, disk, record };
+                let call = AgentCall::DeleteReplica(pb::DeleteReplicaRequest { name, disk, record });
                 // Deleting data is irreversible, so confirm the cached objects first. The finalizer is removed only
                 // after the call succeeds.
                 let mut actions = confirmations;
@@ -567,7 +569,7 @@ enum Removal<'a> {
 }
 
 /// The membership record against which the agent checks the deletion again; `None` if the deletion is unconditional.
-pub(crate) fn authorizing_record(volume: &Volume, replica: &str) -> Option<DeleteBy> {
+pub(crate) fn authorizing_record(volume: &Volume, replica: &str) -> Option<pb::MembershipRecord> {
     if is_permanently_deleting(volume) || is_purged(volume, replica) {
         return None;
     }
@@ -576,7 +578,7 @@ pub(crate) fn authorizing_record(volume: &Volume, replica: &str) -> Option<Delet
     let before = status.recoveries.iter().filter_map(|entry| entry.from.as_ref());
     let over: BTreeSet<String> =
         before.map(|from| from.lineage.clone()).filter(|lineage| *lineage != record.lineage).collect();
-    Some(DeleteBy { record, over: over.into_iter().collect() })
+    Some(membership_record(record, over.into_iter().collect()))
 }
 
 /// Whether the replica is quarantined.
@@ -603,7 +605,7 @@ mod tests {
     };
 
     fn start(create: bool) -> AgentCall {
-        AgentCall::StartReplica {
+        AgentCall::StartReplica(pb::StartReplicaRequest {
             name: "a".to_owned(),
             volume: "v".to_owned(),
             disk: "d".to_owned(),
@@ -612,19 +614,19 @@ mod tests {
             source: None,
             adopt_lvol: String::new(),
             standby: false,
-        }
+        })
     }
 
     fn delete() -> AgentCall {
-        AgentCall::DeleteReplica { name: "a".to_owned(), disk: "d".to_owned(), record: None }
+        AgentCall::DeleteReplica(pb::DeleteReplicaRequest { name: "a".to_owned(), disk: "d".to_owned(), record: None })
     }
 
     /// The deletion call that carries the membership record of volume `v`.
     fn delete_by(seen: &Observed, over: &[&str]) -> AgentCall {
         let record = seen.volumes.get("v").unwrap().status.as_ref().unwrap().config.clone().unwrap();
         let over = over.iter().map(|lineage| (*lineage).to_owned()).collect();
-        let record = Some(Box::new(DeleteBy { record, over }));
-        AgentCall::DeleteReplica { name: "a".to_owned(), disk: "d".to_owned(), record }
+        let record = Some(membership_record(record, over));
+        AgentCall::DeleteReplica(pb::DeleteReplicaRequest { name: "a".to_owned(), disk: "d".to_owned(), record })
     }
 
     fn seen() -> Observed {
@@ -662,7 +664,10 @@ mod tests {
         let mut seen = seen().with(volume("v")).with(replica("a", "v").on("n1", "d"));
         seen.edit::<Replica>("a", |replica| replica.spec.standby = true);
         let actions = plan(&seen, "a", at(0));
-        assert!(matches!(&calls(&actions)[..], [AgentCall::StartReplica { create: true, standby: true, .. }]));
+        assert!(matches!(
+            &calls(&actions)[..],
+            [AgentCall::StartReplica(pb::StartReplicaRequest { create: true, standby: true, .. })]
+        ));
     }
 
     #[test]

@@ -120,11 +120,11 @@ impl Actor {
 
     async fn call_agent(&self, node: &str, call: &AgentCall) -> Result<(), ActError> {
         match call {
-            AgentCall::DeleteReplica { .. } => {
+            AgentCall::DeleteReplica(_) => {
                 self.require_installed(Kind::Volume).await?;
                 self.require_installed(Kind::Replica).await?;
             }
-            AgentCall::DeleteReplicaSnapshot { .. } => self.require_installed(Kind::Snapshot).await?,
+            AgentCall::DeleteReplicaSnapshot(_) => self.require_installed(Kind::Snapshot).await?,
             _ => {}
         }
         self.check_alive()?;

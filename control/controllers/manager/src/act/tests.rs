@@ -6,6 +6,7 @@ use addax_apiserver::fault::{Fault, FaultHook, Outcome};
 use addax_apiserver::{Embedded, ServerConfig};
 use addax_plan::model::action::{Object, Severity};
 use addax_plan::model::observed::{Tabled, ThisNode};
+use addax_proto::engine_v1 as pb;
 use k8s_openapi::api::events::v1::Event;
 use kube::Api;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
@@ -242,7 +243,7 @@ async fn events_are_emitted_and_their_failures_are_ignored() {
 #[tokio::test]
 async fn without_a_lease_no_agent_is_asked() {
     let world = world().await;
-    let call = AgentCall::StopEngine { volume: "v".to_owned() };
+    let call = AgentCall::StopEngine(pb::StopEngineRequest { volume: "v".to_owned() });
     let result = world.act(vec![Action::Agent { node: "n1".to_owned(), call }]).await;
     assert!(matches!(result, Err(ActError::NotAlive)));
 }
@@ -264,8 +265,11 @@ async fn nothing_is_erased_while_the_namespace_is_being_deleted() {
     namespaces.create(&PostParams::default(), &serde_json::from_value(namespace).unwrap()).await.unwrap();
     let actor = Actor::new(world.store.clone(), &[], world.actor.agents.clone(), client, "other".to_owned());
     let calls = [
-        AgentCall::DeleteReplica { name: "r".to_owned(), disk: "d".to_owned(), record: None },
-        AgentCall::DeleteReplicaSnapshot { replica: "r".to_owned(), uuid: "u".to_owned() },
+        AgentCall::DeleteReplica(pb::DeleteReplicaRequest { name: "r".to_owned(), disk: "d".to_owned(), record: None }),
+        AgentCall::DeleteReplicaSnapshot(pb::DeleteReplicaSnapshotRequest {
+            name: "r".to_owned(),
+            snapshot: "u".to_owned(),
+        }),
     ];
     // The lease is checked next, and this manager has none.
     for call in &calls {

@@ -1,13 +1,12 @@
-//! Translates an agent call from a plan to gRPC, applies a deadline, and converts the response for the cache.
+//! Sends an agent call from a plan with a deadline, and converts the response for the cache.
 
 use std::time::Duration;
 
+use addax_api::InstanceState;
 use addax_api::access::{AccessPolicy, Qos};
-use addax_api::recovery::RecoveryAction;
-use addax_api::replica::ReplicaSource;
-use addax_api::{InstanceState, ReplicaAddress};
 use addax_credentials::control_plane::Channel;
-use addax_plan::model::action::{AgentCall, DeleteBy, Recovery, SnapshotCopying, endpoint};
+use addax_plan::model::action::AgentCall;
+use addax_plan::model::message::unsigned;
 use addax_proto::engine_v1 as pb;
 use jiff::Timestamp;
 use pb::data_planes_client::DataPlanesClient;
@@ -38,37 +37,36 @@ pub(super) async fn call(
 
 fn deadline(call: &AgentCall) -> Duration {
     match call {
-        AgentCall::StopEngine { .. }
-        | AgentCall::RemoveReplica { .. }
+        AgentCall::StopEngine(_)
+        | AgentCall::RemoveReplica(_)
         | AgentCall::SetAllowedHosts { .. }
-        | AgentCall::StopReplica { .. }
-        | AgentCall::DeleteReplica { .. }
-        | AgentCall::RemoveDisk { .. }
-        | AgentCall::ReleaseDisk { .. }
-        | AgentCall::PutImage { .. }
+        | AgentCall::StopReplica(_)
+        | AgentCall::DeleteReplica(_)
+        | AgentCall::RemoveDisk(_)
+        | AgentCall::PutImage(_)
         | AgentCall::RecoverVolume(_)
         | AgentCall::CreateSnapshot { .. }
         | AgentCall::RevertVolume(_)
-        | AgentCall::ExpandVolume { .. }
-        | AgentCall::VerifyVolume { .. }
-        | AgentCall::DeleteReplicaSnapshot { .. } => LONG_DEADLINE,
-        AgentCall::PutDisk { .. }
-        | AgentCall::StartReplica { .. }
-        | AgentCall::SetReplicaDescription { .. }
-        | AgentCall::FlattenReplica { .. }
-        | AgentCall::VerifyReplica { .. }
+        | AgentCall::ExpandVolume(_)
+        | AgentCall::VerifyVolume(_)
+        | AgentCall::DeleteReplicaSnapshot(_) => LONG_DEADLINE,
+        AgentCall::PutDisk(_)
+        | AgentCall::StartReplica(_)
+        | AgentCall::SetReplicaDescription(_)
+        | AgentCall::FlattenReplica(_)
+        | AgentCall::VerifyReplica(_)
         | AgentCall::StartEngine { .. }
-        | AgentCall::SetRebuildLimit { .. }
+        | AgentCall::SetRebuildLimit(_)
         | AgentCall::SetProbes(_)
         | AgentCall::ConfigureEngine { .. }
         | AgentCall::SetVerdict(_)
         | AgentCall::SetPath { .. }
-        | AgentCall::RemovePath { .. }
+        | AgentCall::RemovePath(_)
         | AgentCall::RemoveImage(_)
         | AgentCall::UseImage(_)
-        | AgentCall::TrimVolume { .. }
+        | AgentCall::TrimVolume(_)
         | AgentCall::CopySnapshot(_)
-        | AgentCall::AddReplica { .. } => SHORT_DEADLINE,
+        | AgentCall::AddReplica(_) => SHORT_DEADLINE,
     }
 }
 
@@ -90,58 +88,38 @@ async fn send(
             $client::new(channel.clone()).$method(request($message, deadline)).await?.into_inner()
         };
     }
+    // The result of such a call appears on the agent's event stream, or in the status of the volume.
+    macro_rules! tell {
+        ($client:ident . $method:ident, $message:expr) => {{
+            ask!($client.$method, $message);
+            None
+        }};
+    }
     Ok(match call.clone() {
-        AgentCall::PutDisk { disk, desired } => {
-            Some(view::disk_change(ask!(DisksClient.put_disk, view::put_disk(disk, desired))))
+        AgentCall::PutDisk(message) => Some(view::disk_change(ask!(DisksClient.put_disk, message))),
+        AgentCall::RemoveDisk(message) => {
+            ask!(DisksClient.remove_disk, message.clone());
+            Some(AgentChange::Disk(message.name, None))
         }
-        AgentCall::RemoveDisk { disk } | AgentCall::ReleaseDisk { disk } => {
-            let message =
-                pb::RemoveDiskRequest { name: disk.clone(), release: matches!(call, AgentCall::ReleaseDisk { .. }) };
-            let _: pb::RemoveDiskResponse = ask!(DisksClient.remove_disk, message);
-            Some(AgentChange::Disk(disk, None))
+        AgentCall::StartReplica(message) => replica(ask!(ReplicasClient.start_replica, message)),
+        AgentCall::SetReplicaDescription(message) => replica(ask!(ReplicasClient.set_replica_description, message)),
+        AgentCall::FlattenReplica(message) => replica(ask!(ReplicasClient.flatten_replica, message)),
+        AgentCall::VerifyReplica(message) => replica(ask!(ReplicasClient.verify_replica, message)),
+        AgentCall::StopReplica(message) => {
+            ask!(ReplicasClient.stop_replica, message.clone());
+            stopped_replica(store, node, &message.name)
         }
-        AgentCall::StartReplica { name, volume, disk, size_bytes, create, source, adopt_lvol, standby } => {
-            let size_bytes = bytes(size_bytes);
-            let source = source.map(|ReplicaSource { replica, snapshot }| pb::ReplicaSource { replica, snapshot });
-            let message =
-                pb::StartReplicaRequest { name, volume, disk, size_bytes, create, source, adopt_lvol, standby };
-            Some(view::replica_change(ask!(ReplicasClient.start_replica, message), Timestamp::now()))
-        }
-        AgentCall::SetReplicaDescription { name, description } => {
-            let message = pb::SetReplicaDescriptionRequest { name, description };
-            Some(view::replica_change(ask!(ReplicasClient.set_replica_description, message), Timestamp::now()))
-        }
-        AgentCall::FlattenReplica { name, cancel } => {
-            let message = pb::FlattenReplicaRequest { name, cancel };
-            Some(view::replica_change(ask!(ReplicasClient.flatten_replica, message), Timestamp::now()))
-        }
-        AgentCall::VerifyReplica { name, id, bytes_per_second } => {
-            let message = pb::VerifyReplicaRequest { name, id, bytes_per_second: bytes_per_second.unsigned_abs() };
-            Some(view::replica_change(ask!(ReplicasClient.verify_replica, message), Timestamp::now()))
-        }
-        AgentCall::StopReplica { name } => {
-            let _: pb::StopReplicaResponse =
-                ask!(ReplicasClient.stop_replica, pb::StopReplicaRequest { name: name.clone() });
-            stopped_replica(store, node, &name)
-        }
-        AgentCall::DeleteReplica { name, disk, record } => {
-            let record = record.map(|by| delete_by(*by));
-            let message = pb::DeleteReplicaRequest { name: name.clone(), disk, record };
-            let _: pb::DeleteReplicaResponse = ask!(ReplicasClient.delete_replica, message);
-            Some(AgentChange::Replica(name, None))
+        AgentCall::DeleteReplica(message) => {
+            ask!(ReplicasClient.delete_replica, message.clone());
+            Some(AgentChange::Replica(message.name, None))
         }
         AgentCall::StartEngine { request: start, access_policy } => {
             let message = pb::StartEngineRequest { access_policy: Some(with_keys(store, access_policy)), ..*start };
             engine(ask!(EnginesClient.start_engine, message))
         }
-        AgentCall::StopEngine { volume } => engine(ask!(EnginesClient.stop_engine, pb::StopEngineRequest { volume })),
-        AgentCall::AddReplica { volume, replica, address } => {
-            let message = pb::AddReplicaRequest { volume, replica: Some(endpoint(replica, address)) };
-            engine(ask!(EnginesClient.add_replica, message))
-        }
-        AgentCall::RemoveReplica { volume, replica } => {
-            engine(ask!(EnginesClient.remove_replica, pb::RemoveReplicaRequest { volume, replica }))
-        }
+        AgentCall::StopEngine(message) => engine(ask!(EnginesClient.stop_engine, message)),
+        AgentCall::AddReplica(message) => engine(ask!(EnginesClient.add_replica, message)),
+        AgentCall::RemoveReplica(message) => engine(ask!(EnginesClient.remove_replica, message)),
         AgentCall::SetAllowedHosts { volume, allowed_hosts, access_policy } => {
             let access_policy = Some(with_keys(store, access_policy));
             let hosts = Some(pb::AllowedHosts { nqns: allowed_hosts, access_policy });
@@ -152,88 +130,34 @@ async fn send(
             engine(ask!(EnginesClient.configure_engine, message))
         }
         AgentCall::SetVerdict(message) => engine(ask!(EnginesClient.set_verdict, message)),
-        AgentCall::TrimVolume { volume, id } => {
-            engine(ask!(EnginesClient.trim_volume, pb::TrimVolumeRequest { volume, id }))
-        }
+        AgentCall::TrimVolume(message) => engine(ask!(EnginesClient.trim_volume, message)),
+        AgentCall::VerifyVolume(message) => engine(ask!(EnginesClient.verify_volume, message)),
         AgentCall::SetPath { volume, desired } => {
             let message = pb::SetPathRequest { volume, spec: Some(path_spec(store, *desired)) };
             Some(view::path_change(ask!(EnginesClient.set_path, message)))
         }
-        AgentCall::RemovePath { volume } => {
-            let _: pb::RemovePathResponse =
-                ask!(EnginesClient.remove_path, pb::RemovePathRequest { volume: volume.clone() });
-            Some(AgentChange::Path(volume, None))
+        AgentCall::RemovePath(message) => {
+            ask!(EnginesClient.remove_path, message.clone());
+            Some(AgentChange::Path(message.volume, None))
         }
-        AgentCall::PutImage { name, program, sha256 } => {
-            let _: pb::ImageResponse =
-                ask!(DataPlanesClient.put_image, pb::PutImageRequest { name, binary: program, sha256 });
-            None
-        }
-        AgentCall::RemoveImage(name) => {
-            let _: pb::ImageResponse = ask!(DataPlanesClient.remove_image, pb::ImageRequest { name });
-            None
-        }
-        AgentCall::UseImage(name) => {
-            let _: pb::ImageResponse = ask!(DataPlanesClient.use_image, pb::ImageRequest { name });
-            None
-        }
-        AgentCall::SetProbes(probes) => {
-            let _: pb::SetProbesResponse = ask!(DataPlanesClient.set_probes, view::set_probes(probes));
-            None
-        }
-        AgentCall::SetRebuildLimit { bytes_per_second } => {
-            // The agent reports the new limit on its event stream.
-            let message = pb::SetRebuildLimitRequest { bytes_per_second };
-            let _: pb::SetRebuildLimitResponse = ask!(EnginesClient.set_rebuild_limit, message);
-            None
-        }
-        AgentCall::RecoverVolume(recovery) => {
-            // The result appears in the volume's status.
-            let _: pb::RecoverVolumeResponse = ask!(EnginesClient.recover_volume, recover(recovery));
-            None
-        }
+        AgentCall::PutImage(message) => tell!(DataPlanesClient.put_image, message),
+        AgentCall::RemoveImage(name) => tell!(DataPlanesClient.remove_image, pb::ImageRequest { name }),
+        AgentCall::UseImage(name) => tell!(DataPlanesClient.use_image, pb::ImageRequest { name }),
+        AgentCall::SetProbes(probes) => tell!(DataPlanesClient.set_probes, view::set_probes(probes)),
+        AgentCall::SetRebuildLimit(message) => tell!(EnginesClient.set_rebuild_limit, message),
+        AgentCall::RecoverVolume(message) => tell!(EnginesClient.recover_volume, message),
         AgentCall::CreateSnapshot { volume, uuid, .. } => {
-            // The snapshot appears in the membership record.
-            let message = pb::CreateSnapshotRequest { volume, snapshot: uuid };
-            let _: pb::Snapshot = ask!(EnginesClient.create_snapshot, message);
-            None
+            tell!(EnginesClient.create_snapshot, pb::CreateSnapshotRequest { volume, snapshot: uuid })
         }
-        AgentCall::ExpandVolume { volume, size_bytes } => {
-            // The new size appears in the membership record.
-            let message = pb::ExpandVolumeRequest { volume, size_bytes: bytes(size_bytes) };
-            let _: pb::ExpandedVolume = ask!(EnginesClient.expand_volume, message);
-            None
-        }
-        AgentCall::VerifyVolume { volume, id, position, bytes_per_second } => {
-            let position = bytes(position);
-            let bytes_per_second = bytes(bytes_per_second);
-            engine(ask!(
-                EnginesClient.verify_volume,
-                pb::VerifyVolumeRequest { volume, id, position, bytes_per_second }
-            ))
-        }
-        AgentCall::RevertVolume(message) => {
-            // The new head appears in the membership record.
-            let _: pb::RevertedVolume = ask!(EnginesClient.revert_snapshot, message);
-            None
-        }
-        AgentCall::CopySnapshot(copy) => {
-            // The replica reports the progress on the event stream.
-            let SnapshotCopying { replica: name, snapshot, base, size_bytes, holders, encrypted } = copy;
-            let holder = |(replica, agent)| pb::SnapshotHolder { replica, agent };
-            let holders = holders.into_iter().map(holder).collect();
-            let size_bytes = bytes(size_bytes);
-            let message = pb::CopySnapshotRequest { name, snapshot, base, size_bytes, holders, encrypted };
-            let _: pb::CopySnapshotResponse = ask!(ReplicasClient.copy_snapshot, message);
-            None
-        }
-        AgentCall::DeleteReplicaSnapshot { replica, uuid } => {
-            // The replica reports its remaining snapshots on the event stream.
-            let message = pb::DeleteReplicaSnapshotRequest { name: replica, snapshot: uuid };
-            let _: pb::DeleteReplicaSnapshotResponse = ask!(ReplicasClient.delete_replica_snapshot, message);
-            None
-        }
+        AgentCall::ExpandVolume(message) => tell!(EnginesClient.expand_volume, message),
+        AgentCall::RevertVolume(message) => tell!(EnginesClient.revert_snapshot, message),
+        AgentCall::CopySnapshot(message) => tell!(ReplicasClient.copy_snapshot, message),
+        AgentCall::DeleteReplicaSnapshot(message) => tell!(ReplicasClient.delete_replica_snapshot, message),
     })
+}
+
+fn replica(replica: pb::Replica) -> Option<AgentChange> {
+    Some(view::replica_change(replica, Timestamp::now()))
 }
 
 fn engine(engine: pb::Engine) -> Option<AgentChange> {
@@ -262,7 +186,7 @@ fn path_spec(store: &Datastore, desired: addax_plan::paths::DesiredPath) -> pb::
     let addresses = desired.addresses.into_iter();
     pb::PathSpec {
         uuid: desired.uuid,
-        size_bytes: bytes(desired.size_bytes),
+        size_bytes: unsigned(desired.size_bytes),
         sector_size: desired.sector_size,
         controller_id_range: desired.controller_id_range,
         allowed_hosts: desired.allowed_hosts,
@@ -279,47 +203,4 @@ fn stopped_replica(store: &Datastore, node: &str, name: &str) -> Option<AgentCha
     replica.message = String::new();
     replica.changed_at = Timestamp::now();
     Some(AgentChange::Replica(name.to_owned(), Some(Box::new(replica))))
-}
-
-fn recover(recovery: Recovery) -> pb::RecoverVolumeRequest {
-    let action = match recovery.action {
-        RecoveryAction::ForceOpen => pb::RecoverAction::ForceOpen,
-        RecoveryAction::Recover => pb::RecoverAction::Recover,
-        // The plan handles a purge itself and never sends it to the agent.
-        RecoveryAction::Purge => pb::RecoverAction::Unspecified,
-    };
-    let known = |(replica, place): (String, Option<ReplicaAddress>)| match place {
-        Some(address) => endpoint(replica, address),
-        None => pb::ReplicaEndpoint { replica, ..pb::ReplicaEndpoint::default() },
-    };
-    pb::RecoverVolumeRequest {
-        volume: recovery.volume,
-        id: recovery.id,
-        action: action.into(),
-        replica: recovery.replica,
-        replicas: recovery.replicas.into_iter().map(known).collect(),
-        lost: recovery.lost,
-        allow_inconsistent: recovery.allow_inconsistent,
-        rolled_back: recovery.rolled_back,
-        requested_by: recovery.requested_by,
-        generation: recovery.generation,
-        not_after_unix_ms: recovery.not_after.map_or(0, |time| time.as_millisecond()),
-    }
-}
-
-fn delete_by(by: DeleteBy) -> pb::MembershipRecord {
-    let DeleteBy { record, over } = by;
-    pb::MembershipRecord {
-        lineage: record.lineage,
-        epoch: record.epoch,
-        config_number: record.config_number,
-        in_sync: record.in_sync,
-        rebuilding: record.rebuilding,
-        former_lineages: over,
-    }
-}
-
-/// The schema rejects negative sizes.
-fn bytes(bytes: i64) -> u64 {
-    u64::try_from(bytes).unwrap_or(0)
 }

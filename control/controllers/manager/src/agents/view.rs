@@ -2,24 +2,19 @@
 
 use std::collections::BTreeMap;
 
+use addax_api::InstanceState;
 use addax_api::access::{AccessPolicy, Qos};
 use addax_api::engine::FailureCause;
 use addax_api::facts::VolumeFacts;
-use addax_api::integrity::{
-    ChecksumState, Corruption, CorruptionOutcome, ReplicaIntegrity, SnapshotTotals, SnapshotVerification,
-};
-use addax_api::node::{
-    DamagedLvol, DiskErrors, DiskProgress, DiskType, FileSystemSpace, RemoteNamespace, SmartHealth, UnmanagedLvol,
-};
+use addax_api::integrity::{ChecksumState, Corruption, ReplicaIntegrity, SnapshotTotals, SnapshotVerification};
 use addax_api::orphan::ReplicaLabel;
 use addax_api::paths::{HostListener, PathReport};
 use addax_api::reach::{Link, StorageNetwork};
 use addax_api::replica::SnapshotProgress;
 use addax_api::volume::{Checkpoint, Rollback};
-use addax_api::{Address, InstanceState};
+use addax_plan::model::message::{address, corruption, signed};
 use addax_plan::model::observed::{
-    AgentAccess, AgentDisk, AgentEngine, AgentIntegrity, AgentMember, AgentReplica, AgentTrim, DesiredDisk, MemberMode,
-    Program, Software, SystemDisk, VerdictWait,
+    AgentAccess, AgentEngine, AgentMember, AgentReplica, MemberMode, Program, Software, SystemDisk, VerdictWait,
 };
 use addax_plan::model::reach::{AgentReach, Peer, Probes};
 use addax_plan::paths::{AgentPath, DesiredPath};
@@ -102,22 +97,22 @@ pub(crate) fn replica_change(replica: pb::Replica, now: Timestamp) -> AgentChang
         message: replica.message,
         volume: replica.volume,
         disk: replica.disk,
-        size_bytes: bytes(replica.size_bytes),
-        allocated_bytes: bytes(replica.allocated_bytes),
-        retained_bytes: bytes(replica.retained_bytes),
+        size_bytes: signed(replica.size_bytes),
+        allocated_bytes: signed(replica.allocated_bytes),
+        retained_bytes: signed(replica.retained_bytes),
         fresh: replica.fresh,
         source: replica.source_snapshot,
         integrity: replica.integrity.map(replica_integrity),
         corrupt_source: replica.corrupt_source,
         inconsistent: replica.inconsistent,
-        unreadable: replica.unreadable.into_iter().map(corruption).collect(),
+        unreadable: replica.unreadable.iter().map(corruption).collect(),
         unrepaired: replica.snapshots.iter().flat_map(unrepaired).collect(),
         copied: replica.snapshots.iter().flat_map(copied).collect(),
         snapshots: replica.snapshots.map(snapshots),
         copying: replica.copying.map(copying),
         flatten: replica.flatten.map(|progress| addax_api::replica::FlattenProgress {
             complete: progress.complete,
-            remaining_bytes: bytes(progress.remaining_bytes),
+            remaining_bytes: signed(progress.remaining_bytes),
             message: progress.message,
         }),
         label: replica.description.map(|description| ReplicaLabel {
@@ -146,7 +141,7 @@ pub(crate) fn path_change(pb::Path { volume, spec, ready, message }: pb::Path) -
     let AgentAccess { access_policy, versions, .. } = access(access_policy, String::new(), String::new());
     let desired = spec.map(|spec| DesiredPath {
         uuid: spec.uuid,
-        size_bytes: bytes(spec.size_bytes),
+        size_bytes: signed(spec.size_bytes),
         sector_size: spec.sector_size,
         controller_id_range: spec.controller_id_range,
         allowed_hosts: spec.allowed_hosts,
@@ -165,7 +160,7 @@ fn rollback(told: pb::Rollback) -> Rollback {
 }
 
 fn snapshots(told: pb::ListReplicaSnapshotsResponse) -> BTreeMap<String, i64> {
-    told.snapshots.into_iter().map(|snapshot| (snapshot.snapshot, bytes(snapshot.allocated_bytes))).collect()
+    told.snapshots.into_iter().map(|snapshot| (snapshot.snapshot, signed(snapshot.allocated_bytes))).collect()
 }
 
 fn copied(told: &pb::ListReplicaSnapshotsResponse) -> impl Iterator<Item = String> {
@@ -174,7 +169,7 @@ fn copied(told: &pb::ListReplicaSnapshotsResponse) -> impl Iterator<Item = Strin
 
 fn unrepaired(told: &pb::ListReplicaSnapshotsResponse) -> impl Iterator<Item = (String, Vec<Corruption>)> {
     let affected = told.snapshots.iter().filter(|snapshot| !snapshot.unrepaired.is_empty());
-    affected.map(|snapshot| (snapshot.snapshot.clone(), snapshot.unrepaired.iter().cloned().map(corruption).collect()))
+    affected.map(|snapshot| (snapshot.snapshot.clone(), snapshot.unrepaired.iter().map(corruption).collect()))
 }
 
 fn copying(copy: pb::SnapshotCopy) -> SnapshotProgress {
@@ -205,9 +200,9 @@ pub(crate) fn engine_change(engine: pb::Engine, now: Timestamp) -> AgentChange {
             denied: engine.denied_hosts,
             ..access(engine.access_policy.unwrap_or_default(), engine.access_error, engine.path)
         },
-        integrity: engine.integrity.map(integrity),
+        integrity: engine.integrity,
         program: engine.image_state.map(program),
-        trim: engine.trim.map(trim),
+        trim: engine.trim,
         changed_at: now,
     };
     AgentChange::Engine(engine.volume, Some(Box::new(seen)))
@@ -245,26 +240,6 @@ fn program(pb::ImageState { desired: wanted, running, error, last_known_good: pr
     Program { wanted, running, error, proven }
 }
 
-fn trim(told: pb::Trim) -> AgentTrim {
-    AgentTrim {
-        id: told.id,
-        finished: told.finished,
-        file_systems: told.file_systems,
-        bytes: bytes(told.bytes),
-        error: told.error,
-    }
-}
-
-fn corruption(place: pb::Corruption) -> Corruption {
-    let outcome = match place.outcome() {
-        pb::CorruptionOutcome::Repaired => CorruptionOutcome::Repaired,
-        pb::CorruptionOutcome::Undecided => CorruptionOutcome::Undecided,
-        pb::CorruptionOutcome::Accepted => CorruptionOutcome::Accepted,
-        pb::CorruptionOutcome::Lost | pb::CorruptionOutcome::Unspecified => CorruptionOutcome::Lost,
-    };
-    Corruption { outcome, replica: place.replica, offset: bytes(place.offset), length: bytes(place.length) }
-}
-
 fn replica_integrity(report: pb::ReplicaIntegrity) -> Box<ReplicaIntegrity> {
     let checksums = match report.checksums() {
         pb::ChecksumState::Unavailable => ChecksumState::Unavailable,
@@ -274,9 +249,9 @@ fn replica_integrity(report: pb::ReplicaIntegrity) -> Box<ReplicaIntegrity> {
     };
     let verification = report.verification.map(|run| SnapshotVerification {
         totals: SnapshotTotals {
-            read: bytes(run.read_bytes),
-            repaired: bytes(run.repaired_bytes),
-            lost: bytes(run.lost_bytes),
+            read: signed(run.read_bytes),
+            repaired: signed(run.repaired_bytes),
+            lost: signed(run.lost_bytes),
         },
         id: run.id,
         finished: run.finished,
@@ -285,136 +260,9 @@ fn replica_integrity(report: pb::ReplicaIntegrity) -> Box<ReplicaIntegrity> {
     Box::new(ReplicaIntegrity { checksums, message: report.message, verification })
 }
 
-fn integrity(told: pb::Integrity) -> AgentIntegrity {
-    AgentIntegrity {
-        pass: told.scrub_id,
-        finished: told.finished,
-        position: bytes(told.position),
-        repaired: bytes(told.repaired),
-        lost: bytes(told.lost),
-        undecided: bytes(told.undecided),
-        damaged: told.corrupted,
-        corruptions: told.corruptions.into_iter().map(corruption).collect(),
-    }
-}
-
-/// Converts the reported state of a disk.
+/// Wraps the reported state of a disk.
 pub(crate) fn disk_change(disk: pb::Disk) -> AgentChange {
-    let lvol = |lvol: pb::Lvol| (lvol.name, UnmanagedLvol { uuid: lvol.uuid, size: bytes(lvol.size_bytes) });
-    let damaged = |lvol: pb::DamagedLvol| (lvol.id, DamagedLvol { name: lvol.name, reason: lvol.reason });
-    let seen = AgentDisk {
-        desired: disk.spec.map(desired).unwrap_or_default(),
-        uuid: disk.uuid,
-        found_uuid: disk.found_uuid,
-        lvstore: disk.lvstore,
-        device: disk.device,
-        fingerprint: disk.fingerprint,
-        cluster_bytes: bytes(disk.cluster_bytes),
-        block_bytes: disk.block_bytes,
-        size_bytes: bytes(disk.size_bytes),
-        available_bytes: bytes(disk.available_bytes),
-        used_bytes: bytes(disk.used_bytes),
-        file_system: disk
-            .file_system
-            .map(|space| FileSystemSpace { size: bytes(space.size_bytes), available: bytes(space.available_bytes) }),
-        expansion_error: disk.expansion_error,
-        format: disk.format,
-        errors: disk.errors.map(|errors| DiskErrors {
-            reads: bytes(errors.reads),
-            writes: bytes(errors.writes),
-            flushes: bytes(errors.flushes),
-            repaired_pages: bytes(errors.repaired_pages),
-            failing: errors.failing,
-            cleared: errors.cleared,
-        }),
-        damaged: disk.damaged.into_iter().map(damaged).collect(),
-        progress: disk.progress.map(|progress| DiskProgress {
-            operation: progress.operation,
-            percent: progress.percent,
-            requests: bytes(progress.requests),
-        }),
-        smart: disk.smart.map(|smart| SmartHealth {
-            model: smart.model,
-            firmware: smart.firmware,
-            critical_warnings: smart.critical_warnings,
-            temperature_celsius: smart.temperature_celsius,
-            available_spare: smart.available_spare_percent.into(),
-            percentage_used: smart.percentage_used.into(),
-            media_errors: bytes(smart.media_errors),
-            unsafe_shutdowns: bytes(smart.unsafe_shutdowns),
-        }),
-        unmanaged_bytes: bytes(disk.unmanaged_bytes),
-        unmanaged_count: disk.unmanaged_count,
-        snapshot_bytes: bytes(disk.snapshot_bytes),
-        unmanaged: disk.unmanaged.into_iter().map(lvol).collect(),
-        reason: disk.reason,
-        message: disk.message,
-    };
-    AgentChange::Disk(disk.name, Some(Box::new(seen)))
-}
-
-fn bytes(bytes: u64) -> i64 {
-    i64::try_from(bytes).unwrap_or(i64::MAX)
-}
-
-/// The inverse of [`put_disk`], so that the reported configuration can be compared with the desired one.
-fn desired(request: pb::PutDiskRequest) -> DesiredDisk {
-    let type_ = match request.kind() {
-        pb::DiskKind::Block => DiskType::Block,
-        pb::DiskKind::Nvme => DiskType::Nvme,
-        pb::DiskKind::Pci => DiskType::Pci,
-        pb::DiskKind::File | pb::DiskKind::Unspecified => DiskType::File,
-    };
-    let nvme = request.nvme_address.and_then(address).map(|at| RemoteNamespace {
-        traddr: at.traddr,
-        trsvcid: at.trsvcid,
-        nqn: at.nqn,
-        nsid: request.nsid,
-    });
-    DesiredDisk {
-        type_,
-        path: request.path,
-        nvme,
-        size: bytes(request.size_bytes),
-        create: request.create,
-        erase: request.erase,
-        uuid: request.uuid,
-        device: request.device,
-        reserved: bytes(request.reserved_bytes),
-        over_provisioning: request.over_provisioning_percent,
-        clear_errors: request.clear_errors,
-        delete_damaged: request.delete_damaged,
-    }
-}
-
-/// Builds the request that registers a disk.
-pub(super) fn put_disk(name: String, desired: DesiredDisk) -> pb::PutDiskRequest {
-    let kind = match desired.type_ {
-        DiskType::File => pb::DiskKind::File,
-        DiskType::Block => pb::DiskKind::Block,
-        DiskType::Nvme => pb::DiskKind::Nvme,
-        DiskType::Pci => pb::DiskKind::Pci,
-    };
-    let nsid = desired.nvme.as_ref().map_or(0, |at| at.nsid);
-    let nvme_address =
-        desired.nvme.map(|at| pb::Address { traddr: at.traddr, trsvcid: u32::from(at.trsvcid), nqn: at.nqn });
-    pb::PutDiskRequest {
-        name,
-        kind: kind.into(),
-        path: desired.path,
-        nvme_address,
-        nsid,
-        // The schema rejects negative sizes.
-        size_bytes: u64::try_from(desired.size).unwrap_or(0),
-        create: desired.create,
-        erase: desired.erase,
-        uuid: desired.uuid,
-        device: desired.device,
-        reserved_bytes: u64::try_from(desired.reserved).unwrap_or(0),
-        over_provisioning_percent: desired.over_provisioning,
-        clear_errors: desired.clear_errors,
-        delete_damaged: desired.delete_damaged,
-    }
+    AgentChange::Disk(disk.name.clone(), Some(Box::new(disk)))
 }
 
 fn state(state: pb::State) -> InstanceState {
@@ -426,12 +274,6 @@ fn state(state: pb::State) -> InstanceState {
         pb::State::Stopped => InstanceState::Stopped,
         pb::State::Error => InstanceState::Error,
     }
-}
-
-/// Returns `None` for an invalid address.
-fn address(address: pb::Address) -> Option<Address> {
-    let trsvcid = u16::try_from(address.trsvcid).ok().filter(|port| *port != 0)?;
-    Some(Address { traddr: address.traddr, trsvcid, nqn: address.nqn })
 }
 
 fn member(member: pb::ReplicaMode, now: Timestamp) -> (String, AgentMember) {
@@ -461,21 +303,4 @@ fn member(member: pb::ReplicaMode, now: Timestamp) -> (String, AgentMember) {
         changed_at: now,
     };
     (member.replica, seen)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_disk_request_round_trips_through_the_agent() {
-        let file = DesiredDisk { path: "/d".to_owned(), size: 1 << 30, create: true, ..DesiredDisk::default() };
-        let block = DesiredDisk { type_: DiskType::Block, erase: "abc".to_owned(), size: 0, ..file.clone() };
-        let at = RemoteNamespace { traddr: "::1".to_owned(), trsvcid: 4420, nqn: "nqn.x".to_owned(), nsid: 3 };
-        let remote =
-            DesiredDisk { type_: DiskType::Nvme, nvme: Some(at), uuid: "u".to_owned(), ..DesiredDisk::default() };
-        for asked in [file, block, remote] {
-            assert_eq!(desired(put_disk("d".to_owned(), asked.clone())), asked);
-        }
-    }
 }

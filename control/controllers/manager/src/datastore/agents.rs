@@ -7,11 +7,10 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use addax_plan::model::action::{CallTarget, Key, Kind};
-use addax_plan::model::observed::{
-    AgentDisk, AgentEngine, AgentReplica, AgentView, CallFailure, Observed, Software, SystemDisk,
-};
+use addax_plan::model::observed::{AgentEngine, AgentReplica, AgentView, CallFailure, Observed, Software, SystemDisk};
 use addax_plan::model::reach::AgentReach;
 use addax_plan::related;
+use addax_proto::engine_v1 as pb;
 use jiff::{SignedDuration, Timestamp};
 
 use super::{Datastore, State};
@@ -124,7 +123,7 @@ pub(crate) enum AgentChange {
     /// The current state of an engine, by volume name; `None` if it was deleted.
     Engine(String, Option<Box<AgentEngine>>),
     /// The current state of a disk; `None` if it was removed.
-    Disk(String, Option<Box<AgentDisk>>),
+    Disk(String, Option<Box<pb::Disk>>),
     /// The probes of other nodes.
     Reach(AgentReach),
     /// The current state of a standby path, by volume name; `None` if it was removed.

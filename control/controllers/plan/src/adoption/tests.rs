@@ -4,9 +4,10 @@ use addax_api::recovery::{RecoveryAction, RecoveryRequest};
 use addax_api::snapshot::Holder;
 use addax_api::volume::{CONDITION_RECOVERY_HOLD, LvolReference};
 use addax_api::{InstanceState, Snapshot, Time, condition};
+use addax_proto::engine_v1 as pb;
 
 use super::*;
-use crate::model::action::{AgentCall, Recovery};
+use crate::model::action::AgentCall;
 use crate::model::observed::{AgentReplica, Observed};
 use crate::testing::builders::{agent, at, node, observed, replica, setting, snapshot, volume};
 
@@ -21,11 +22,11 @@ fn stored<'a>(seen: &'a mut Observed, replica: &str) -> &'a mut AgentReplica {
 /// Settles, with agents that store the descriptions which they are given. Returns the other calls about replicas and records.
 fn run(seen: &mut Observed) -> Vec<AgentCall> {
     for (_, call) in seen.settle() {
-        if let AgentCall::SetReplicaDescription { name, description } = call {
+        if let AgentCall::SetReplicaDescription(pb::SetReplicaDescriptionRequest { name, description }) = call {
             stored(seen, &name).label.as_mut().unwrap().description = description;
         }
     }
-    seen.settle().into_iter().map(|(_, call)| call).filter(|call| !matches!(call, AgentCall::PutDisk { .. })).collect()
+    seen.settle().into_iter().map(|(_, call)| call).filter(|call| !matches!(call, AgentCall::PutDisk(_))).collect()
 }
 
 /// Three nodes with one replica each, activated at `epoch`, and the snapshot `s` on all of them.
@@ -97,7 +98,7 @@ fn request(seen: &mut Observed, action: RecoveryAction, replica: &str, lost: &[&
     run(seen)
 }
 
-fn recovery(calls: &[AgentCall]) -> &Recovery {
+fn recovery(calls: &[AgentCall]) -> &pb::RecoverVolumeRequest {
     let [AgentCall::RecoverVolume(recovery)] = calls else { panic!("{calls:?}") };
     recovery
 }
@@ -128,7 +129,7 @@ fn rule_25_the_objects_are_recreated_and_the_record_is_left_to_the_superblocks()
     assert_eq!(ALL.map(|name| found.role(found.replica(name).unwrap())), [Role::Stale, Role::InSync, Role::InSync]);
 
     let calls = adopt(&mut seen, ALL[0]);
-    assert!(recovery(&calls).replicas.iter().map(|(name, _)| name).eq(ALL) && recovery(&calls).lost.is_empty());
+    assert!(recovery(&calls).replicas.iter().map(|one| &one.replica).eq(ALL) && recovery(&calls).lost.is_empty());
     let volume = seen.volumes.get("v").unwrap();
     assert!(
         volume.is_adopting()
@@ -221,8 +222,8 @@ fn rule_37_the_agent_decides_a_forced_open_whatever_the_descriptions_say() {
     adopt(&mut seen, ALL[0]);
     let calls = request(&mut seen, RecoveryAction::ForceOpen, ALL[0], &[]);
     let call = recovery(&calls);
-    assert_eq!((call.action, call.replica.as_str()), (RecoveryAction::ForceOpen, ALL[0]));
-    assert!(call.replicas.iter().map(|(name, _)| name).eq(ALL) && status(&seen).config.is_none());
+    assert_eq!((call.action(), call.replica.as_str()), (pb::RecoverAction::ForceOpen, ALL[0]));
+    assert!(call.replicas.iter().map(|one| &one.replica).eq(ALL) && status(&seen).config.is_none());
 }
 
 #[test]
@@ -237,7 +238,7 @@ fn rule_22_deleting_a_volume_before_its_adoption_is_complete_deletes_no_data() {
         {
             let actions = crate::plan(&seen.clone().me(node), key, at(0));
             assert!(
-                crate::testing::builders::calls(&actions).iter().all(|call| matches!(call, AgentCall::PutDisk { .. })),
+                crate::testing::builders::calls(&actions).iter().all(|call| matches!(call, AgentCall::PutDisk(_))),
                 "{actions:?}"
             );
             seen = seen.apply(&actions);
@@ -280,7 +281,10 @@ fn an_lvol_without_a_label_becomes_the_only_replica_with_its_own_size() {
         .with(node("n1").disk("d", GIB))
         .with(agent("n1").known_disk("d", GIB))
         .with(volume("v").replicas(1).change(|spec| spec.adoption = Some(Adoption { lvol, ..Adoption::default() })));
-    let [AgentCall::StartReplica { name, create: true, adopt_lvol, .. }] = &run(&mut seen)[..] else { panic!() };
+    let [AgentCall::StartReplica(pb::StartReplicaRequest { name, create: true, adopt_lvol, .. })] = &run(&mut seen)[..]
+    else {
+        panic!()
+    };
     assert_eq!(adopt_lvol, "theirs");
     seen = seen.with(agent("n1").known_disk("d", GIB).running_replica(name, true));
     let snapshots =
@@ -357,7 +361,7 @@ fn rule_25_a_recovery_reads_a_replica_that_is_newer_than_the_restored_record() {
     backup.status.as_mut().unwrap().stale_record = true;
     seen.volumes.put(std::sync::Arc::new(backup));
     seen.replicas.remove(ALL[2]);
-    assert!(recovery(&run(&mut seen)).replicas.iter().any(|(name, _)| name == ALL[2]));
+    assert!(recovery(&run(&mut seen)).replicas.iter().any(|one| one.replica == ALL[2]));
 }
 
 #[test]
@@ -445,7 +449,11 @@ fn rule_37_the_snapshots_of_a_damaged_orphan_get_their_objects_while_the_volume_
     damaged.state = InstanceState::Error;
     damaged.snapshots = None;
     disaster(&mut seen, &ALL[1..]);
-    assert!(adopt(&mut seen, ALL[0]).iter().all(|call| matches!(call, AgentCall::StartReplica { create: false, .. })));
+    assert!(
+        adopt(&mut seen, ALL[0])
+            .iter()
+            .all(|call| matches!(call, AgentCall::StartReplica(pb::StartReplicaRequest { create: false, .. })))
+    );
     assert!(hold(&seen).contains("`addax volume export v --snapshot") && status(&seen).config.is_none());
     let snapshot = seen.snapshots.get("s").unwrap().status.as_ref().unwrap();
     assert!(snapshot.ready && snapshot.replicas.contains_key(ALL[0]), "{snapshot:?}");
@@ -474,7 +482,7 @@ fn rule_37_a_faulted_volume_is_forced_open_from_its_orphan() {
 
     let mut calls = request(&mut seen, RecoveryAction::ForceOpen, ALL[0], &[]);
     calls.retain(|call| matches!(call, AgentCall::RecoverVolume(_)));
-    assert!(recovery(&calls).replicas.iter().any(|(name, _)| name == ALL[0]));
+    assert!(recovery(&calls).replicas.iter().any(|one| one.replica == ALL[0]));
     assert!(status(&seen).is_discarded(ALL[0]), "a rejected request must not expose the replica to a rebuild");
     complete(&mut seen, &recovery(&calls).id, RecoveryAction::ForceOpen, |config| config.in_sync = vec![ALL[0].into()]);
     assert!(seen.snapshots.get("s").unwrap().status.as_ref().unwrap().replicas.contains_key(ALL[0]));

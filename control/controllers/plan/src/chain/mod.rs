@@ -14,9 +14,11 @@
 
 use addax_api::volume::VolumeConfig;
 use addax_api::{InstanceState, Replica, ResourceExt, Snapshot, SnapshotStatus, Volume};
+use addax_proto::engine_v1 as pb;
 use jiff::Timestamp;
 
-use crate::model::action::{Action, AgentCall, CallTarget, SnapshotCopying};
+use crate::model::action::{Action, AgentCall, CallTarget};
+use crate::model::message::unsigned;
 use crate::model::observed::{AgentReplica, AgentView, Observed, Tabled};
 use crate::{health, source};
 
@@ -34,12 +36,12 @@ pub(crate) fn next(observed: &Observed, replica: &Replica, agent: &AgentView, no
     }
     let Some((base, holders)) = sources(observed, replica, seen, status) else { return Vec::new() };
     let encrypted = observed.settings_in_force().replica_traffic_encryption;
-    let copy = SnapshotCopying {
-        replica: name,
+    let copy = pb::CopySnapshotRequest {
+        name,
         snapshot: status.uuid.clone(),
         base,
-        size_bytes: status.size,
-        holders,
+        size_bytes: unsigned(status.size),
+        holders: holders.into_iter().map(|(replica, agent)| pb::SnapshotHolder { replica, agent }).collect(),
         encrypted,
     };
     let node = replica.spec.node_id.clone();

@@ -37,8 +37,8 @@ fn asked(seen: &Observed, name: &str) -> Option<(String, String, Vec<String>)> {
     match &actions(seen, name)[..] {
         [] => None,
         [Action::Confirm { .. }, Action::Agent { call: AgentCall::CopySnapshot(copy), .. }] => {
-            assert_eq!((copy.replica.as_str(), copy.size_bytes), (name, 1 << 20));
-            let holders = copy.holders.iter().map(|(replica, _)| replica.clone()).collect();
+            assert_eq!((copy.name.as_str(), copy.size_bytes), (name, 1 << 20));
+            let holders = copy.holders.iter().map(|holder| holder.replica.clone()).collect();
             Some((copy.snapshot.clone(), copy.base.clone(), holders))
         }
         other => panic!("{other:?}"),

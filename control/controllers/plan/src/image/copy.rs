@@ -10,10 +10,12 @@ use addax_api::backing_image::{ImageSource, image_of_copy};
 use addax_api::description::{ImageDescription, VolumeDescription};
 use addax_api::replica::ReplicaSource;
 use addax_api::{BackingImage, BackingImageSpec, InstanceState, Replica, ResourceExt};
+use addax_proto::engine_v1 as pb;
 use jiff::Timestamp;
 
 use super::{copies, description_of, source_snapshot, users, uuid_of};
-use crate::model::action::{Action, AgentCall, SnapshotCopying};
+use crate::model::action::{Action, AgentCall};
+use crate::model::message::unsigned;
 use crate::model::observed::{AgentView, Observed, Tabled};
 use crate::model::patch;
 use crate::model::predicates::state_of;
@@ -101,13 +103,14 @@ pub(crate) fn next(observed: &Observed, copy: &Replica, agent: &AgentView, now: 
         let spec = BackingImageSpec { source: ImageSource::default(), ..image.spec.clone() };
         let image = Some(ImageDescription { contents: contents.clone(), spec, import: image.stored()?.import.clone() });
         let description = VolumeDescription { image, ..VolumeDescription::parse(stored) }.to_json();
-        (description != *stored).then_some(AgentCall::SetReplicaDescription { name, description })?
+        (description != *stored)
+            .then_some(AgentCall::SetReplicaDescription(pb::SetReplicaDescriptionRequest { name, description }))?
     } else {
-        AgentCall::CopySnapshot(SnapshotCopying {
-            replica: name,
+        AgentCall::CopySnapshot(pb::CopySnapshotRequest {
+            name,
             snapshot: contents.snapshot.clone(),
             base: String::new(),
-            size_bytes: contents.size,
+            size_bytes: unsigned(contents.size),
             holders: Some(holders(observed, image, copy)).filter(|holders| !holders.is_empty())?,
             encrypted: observed.settings_in_force().replica_traffic_encryption,
         })
@@ -116,7 +119,7 @@ pub(crate) fn next(observed: &Observed, copy: &Replica, agent: &AgentView, now: 
 }
 
 /// Returns the replicas that can send the image to `target`, each with the address of its agent.
-fn holders(observed: &Observed, image: &BackingImage, target: &Replica) -> Vec<(String, String)> {
+fn holders(observed: &Observed, image: &BackingImage, target: &Replica) -> Vec<pb::SnapshotHolder> {
     let uuid = uuid_of(target);
     let snapshot = observed.snapshots.get(&source_snapshot(image)).filter(|snapshot| !snapshot.is_deleting());
     let status = snapshot.and_then(|snapshot| snapshot.status.as_ref()).filter(|status| status.uuid == uuid);
@@ -125,7 +128,10 @@ fn holders(observed: &Observed, image: &BackingImage, target: &Replica) -> Vec<(
         .filter(|copy| copy.holds_image() && uuid_of(copy) == uuid && copy.metadata.name != target.metadata.name)
         .chain(original.filter_map(|name| observed.replicas.get(name)))
         .filter(|holder| state_of(holder) == InstanceState::Running)
-        .filter_map(|holder| Some((holder.name_any(), observed.agent_address(&holder.spec.node_id)?.to_owned())))
+        .filter_map(|holder| {
+            let agent = observed.agent_address(&holder.spec.node_id)?.to_owned();
+            Some(pb::SnapshotHolder { replica: holder.name_any(), agent })
+        })
         .collect()
 }
 

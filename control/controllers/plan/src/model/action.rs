@@ -15,12 +15,7 @@
 use addax_api::ResourceExt;
 use addax_api::access::AccessPolicy;
 pub use addax_api::event::Severity;
-use addax_api::recovery::RecoveryAction;
-use addax_api::replica::ReplicaSource;
-use addax_api::{
-    Engine, InstanceManager, Node, Orphan, Replica, ReplicaAddress, Setting, Snapshot, Volume, VolumeAttachment,
-    VolumeConfig,
-};
+use addax_api::{Engine, InstanceManager, Node, Orphan, Replica, Setting, Snapshot, Volume, VolumeAttachment};
 use addax_proto::engine_v1 as pb;
 pub use addax_proto::engine_v1::Verdict;
 use jiff::Timestamp;
@@ -28,7 +23,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::model::kubernetes::Write;
-use crate::model::observed::DesiredDisk;
+use crate::model::message::signed;
 
 /// The kinds of objects that are reconciled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -248,7 +243,9 @@ pub enum Action {
     RequeueAt(Timestamp),
 }
 
-/// A call to a node's agent. All calls are idempotent. Sizes are in bytes.
+/// A call to a node's agent. All calls are idempotent.
+///
+/// A variant holds its protobuf request, unless the executor has to complete the request, for example with keys.
 ///
 /// The executor records a failed call in [`AgentView::failures`](crate::model::observed::AgentView::failures) under
 /// [`AgentCall::target`], and clears the entry when a later call for the same target succeeds. The plan does not repeat
@@ -256,82 +253,22 @@ pub enum Action {
 #[derive(Clone, Debug, PartialEq)]
 pub enum AgentCall {
     /// Register a disk, or update its desired configuration.
-    PutDisk {
-        /// The disk's name on the node.
-        disk: String,
-        /// Desired configuration of the disk.
-        desired: DesiredDisk,
-    },
-    /// Unregister a disk and keep its contents. The agent rejects the call while the disk has replicas.
-    RemoveDisk {
-        /// The disk's name on the node.
-        disk: String,
-    },
-    /// Unregister a disk and its replicas, and keep their data.
-    ReleaseDisk {
-        /// The disk's name on the node.
-        disk: String,
-    },
-    /// Start a replica, or expand a running one.
-    StartReplica {
-        /// The replica.
-        name: String,
-        /// Its volume.
-        volume: String,
-        /// The disk's name on the node.
-        disk: String,
-        /// Required size of the replica.
-        size_bytes: i64,
-        /// Whether to create the data if it does not exist. False once the replica may hold data, so that a lost
-        /// replica is not recreated empty.
-        create: bool,
-        /// Initial contents. If the source names a replica, the new replica is a clone of that replica's snapshot on
-        /// the same disk. Otherwise, it is a full copy of the snapshot. `None` creates an empty replica.
-        source: Option<ReplicaSource>,
-        /// Name of an unmanaged lvol that the replica takes over as its data; empty for none.
-        adopt_lvol: String,
-        /// Whether a new replica also reserves space for the restore point of a standby volume.
-        standby: bool,
-    },
+    PutDisk(pb::PutDiskRequest),
+    /// Unregister a disk and keep its contents. Without `release`, the agent rejects the call while the disk has replicas.
+    RemoveDisk(pb::RemoveDiskRequest),
+    /// Start a replica, or expand a running one. `create` is false once the replica may hold data, so that a lost replica
+    /// is not recreated empty.
+    StartReplica(pb::StartReplicaRequest),
     /// Store the description of a replica's volume on the replica's disk.
-    SetReplicaDescription {
-        /// The replica.
-        name: String,
-        /// The description as JSON.
-        description: String,
-    },
+    SetReplicaDescription(pb::SetReplicaDescriptionRequest),
     /// Copy the data that a linked clone shares with its source.
-    FlattenReplica {
-        /// The replica.
-        name: String,
-        /// Whether to stop copying instead.
-        cancel: bool,
-    },
+    FlattenReplica(pb::FlattenReplicaRequest),
     /// Verify the snapshots of a replica. The replica reports the progress.
-    VerifyReplica {
-        /// The replica.
-        name: String,
-        /// ID of the volume's verification.
-        id: String,
-        /// Rate limit, or 0 for none.
-        bytes_per_second: i64,
-    },
+    VerifyReplica(pb::VerifyReplicaRequest),
     /// Stop a replica and keep its data.
-    StopReplica {
-        /// The replica.
-        name: String,
-    },
+    StopReplica(pb::StopReplicaRequest),
     /// Delete a replica's data. The plan has verified that no membership record names the replica (deletion, rule 22).
-    DeleteReplica {
-        /// The replica.
-        name: String,
-        /// The disk's name on the node.
-        disk: String,
-        /// The membership record that authorizes the deletion. The agent keeps the replica if the replica's superblock
-        /// is at least as recent as this record. `None` if the volume is being deleted or an operator requested the
-        /// deletion.
-        record: Option<Box<DeleteBy>>,
-    },
+    DeleteReplica(pb::DeleteReplicaRequest),
     /// Open a volume: increment the epoch, fence the replicas, then start the mirror and the frontend.
     StartEngine {
         /// The request, without its access policy.
@@ -340,26 +277,11 @@ pub enum AgentCall {
         access_policy: AccessPolicy,
     },
     /// Close a volume cleanly.
-    StopEngine {
-        /// The volume.
-        volume: String,
-    },
+    StopEngine(pb::StopEngineRequest),
     /// Rebuild a replica into the volume.
-    AddReplica {
-        /// The volume.
-        volume: String,
-        /// The replica.
-        replica: String,
-        /// Address of the replica.
-        address: ReplicaAddress,
-    },
+    AddReplica(pb::AddReplicaRequest),
     /// Remove a replica from the membership record and disconnect it. The engine no longer lists it afterwards.
-    RemoveReplica {
-        /// The volume.
-        volume: String,
-        /// The replica.
-        replica: String,
-    },
+    RemoveReplica(pb::RemoveReplicaRequest),
     /// Replace the hosts that may connect.
     SetAllowedHosts {
         /// The volume.
@@ -386,39 +308,21 @@ pub enum AgentCall {
         desired: Box<crate::paths::DesiredPath>,
     },
     /// Remove a volume's standby path and discovery entries.
-    RemovePath {
-        /// The volume.
-        volume: String,
-    },
+    RemovePath(pb::RemovePathRequest),
     /// Store a copy of a binary as an engine image.
-    PutImage {
-        /// The image.
-        name: String,
-        /// Path of the binary on the node.
-        program: String,
-        /// Its digest.
-        sha256: String,
-    },
+    PutImage(pb::PutImageRequest),
     /// Delete the node's copy of the named image.
     RemoveImage(String),
     /// Switch the node's data-plane process to this image. An empty name selects the installed binary.
     UseImage(String),
     /// Trim the mounted file systems of an open volume. The result appears in the engine's status.
-    TrimVolume {
-        /// The volume.
-        volume: String,
-        /// ID of this run.
-        id: String,
-    },
+    TrimVolume(pb::TrimVolumeRequest),
     /// Limit the combined rebuild bandwidth of the node's engines.
-    SetRebuildLimit {
-        /// 0 for no limit.
-        bytes_per_second: u64,
-    },
+    SetRebuildLimit(pb::SetRebuildLimitRequest),
     /// Replace the nodes that the agent probes on the storage network.
     SetProbes(super::reach::Probes),
     /// Replace a membership record that is missing, is stale, or names only lost replicas.
-    RecoverVolume(Recovery),
+    RecoverVolume(pb::RecoverVolumeRequest),
     /// Take a snapshot of an open volume on all in-sync replicas. The result appears in the membership record.
     CreateSnapshot {
         /// The volume.
@@ -430,94 +334,15 @@ pub enum AgentCall {
     },
     /// Expand an open volume whose in-sync replicas have already been expanded. The result appears in the membership
     /// record.
-    ExpandVolume {
-        /// The volume.
-        volume: String,
-        /// Its new size.
-        size_bytes: i64,
-    },
+    ExpandVolume(pb::ExpandVolumeRequest),
     /// Verify all replicas of an open volume against their checksums. The engine reports the progress.
-    VerifyVolume {
-        /// The volume.
-        volume: String,
-        /// ID of this run.
-        id: String,
-        /// Offset at which to start.
-        position: i64,
-        /// Rate limit in volume bytes per second. 0 runs as fast as possible with little effect on host I/O.
-        bytes_per_second: i64,
-    },
+    VerifyVolume(pb::VerifyVolumeRequest),
     /// Revert an open volume to a snapshot while host access is denied. The result appears in the membership record.
     RevertVolume(pb::RevertSnapshotRequest),
     /// Copy a snapshot to a replica from other replicas. The receiving replica reports the progress.
-    CopySnapshot(SnapshotCopying),
+    CopySnapshot(pb::CopySnapshotRequest),
     /// Delete a snapshot from a replica. Data that its children need is merged into them.
-    DeleteReplicaSnapshot {
-        /// The replica.
-        replica: String,
-        /// UUID of the snapshot, which is that of the attempt that created it.
-        uuid: String,
-    },
-}
-
-/// Converts the address of a replica for a request.
-pub fn endpoint(replica: String, address: ReplicaAddress) -> pb::ReplicaEndpoint {
-    let ReplicaAddress { agent, traddr, trsvcid, nqn } = address;
-    pb::ReplicaEndpoint { replica, agent, address: Some(pb::Address { traddr, trsvcid: trsvcid.into(), nqn }) }
-}
-
-/// Parameters for copying a snapshot to a replica.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SnapshotCopying {
-    /// The replica.
-    pub replica: String,
-    /// UUID of the snapshot.
-    pub snapshot: String,
-    /// UUID of a snapshot that the replica and all holders share, used as the base of a delta copy. Empty for a full
-    /// copy.
-    pub base: String,
-    /// Size of the volume when the snapshot was taken.
-    pub size_bytes: i64,
-    /// The replicas that hold the snapshot, each with its agent's address.
-    pub holders: Vec<(String, String)>,
-    /// Whether the transfer uses TLS.
-    pub encrypted: bool,
-}
-
-/// The membership record that authorizes the deletion of a replica.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DeleteBy {
-    /// The membership record.
-    pub record: VolumeConfig,
-    /// Lineages that are known to precede the record's lineage.
-    pub over: Vec<String>,
-}
-
-/// A request to an agent to recover a volume's membership record.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Recovery {
-    /// The volume.
-    pub volume: String,
-    /// ID of the request. Each request is executed once.
-    pub id: String,
-    /// Whether to force the volume open or to recover its record from the replicas.
-    pub action: RecoveryAction,
-    /// The replica from which a forced open recovers the volume.
-    pub replica: String,
-    /// All known replicas, with their addresses.
-    pub replicas: Vec<(String, Option<ReplicaAddress>)>,
-    /// The replicas that are excluded as permanently lost.
-    pub lost: Vec<String>,
-    /// Whether a forced open accepts a partly rebuilt replica.
-    pub allow_inconsistent: bool,
-    /// The in-sync replicas that were found rolled back (rule 24).
-    pub rolled_back: Vec<String>,
-    /// The requester.
-    pub requested_by: String,
-    /// Generation of the recovery hold that this request ends.
-    pub generation: u32,
-    /// Deadline for starting the recovery.
-    pub not_after: Option<Timestamp>,
+    DeleteReplicaSnapshot(pb::DeleteReplicaSnapshotRequest),
 }
 
 /// The subject of an agent call. Failures are recorded per target.
@@ -573,38 +398,44 @@ impl AgentCall {
     /// Returns the subject of the call.
     pub fn target(&self) -> CallTarget {
         match self {
-            AgentCall::PutDisk { disk, .. } | AgentCall::RemoveDisk { disk } | AgentCall::ReleaseDisk { disk } => {
-                CallTarget::Disk(disk.clone())
-            }
-            AgentCall::SetReplicaDescription { name, .. } => CallTarget::Description(name.clone()),
-            AgentCall::VerifyReplica { name, .. } => CallTarget::VerifyReplica(name.clone()),
-            AgentCall::FlattenReplica { name, .. } => CallTarget::Flatten(name.clone()),
-            AgentCall::StartReplica { name, .. }
-            | AgentCall::StopReplica { name }
-            | AgentCall::DeleteReplica { name, .. } => CallTarget::Replica(name.clone()),
+            AgentCall::PutDisk(request) => CallTarget::Disk(request.name.clone()),
+            AgentCall::RemoveDisk(request) => CallTarget::Disk(request.name.clone()),
+            AgentCall::SetReplicaDescription(request) => CallTarget::Description(request.name.clone()),
+            AgentCall::VerifyReplica(request) => CallTarget::VerifyReplica(request.name.clone()),
+            AgentCall::FlattenReplica(request) => CallTarget::Flatten(request.name.clone()),
+            AgentCall::StartReplica(request) => CallTarget::Replica(request.name.clone()),
+            AgentCall::StopReplica(request) => CallTarget::Replica(request.name.clone()),
+            AgentCall::DeleteReplica(request) => CallTarget::Replica(request.name.clone()),
             AgentCall::StartEngine { request, .. } => CallTarget::Engine(request.volume.clone()),
-            AgentCall::StopEngine { volume } | AgentCall::SetAllowedHosts { volume, .. } => {
-                CallTarget::Engine(volume.clone())
+            AgentCall::StopEngine(request) => CallTarget::Engine(request.volume.clone()),
+            AgentCall::SetAllowedHosts { volume, .. } => CallTarget::Engine(volume.clone()),
+            AgentCall::AddReplica(request) => {
+                let replica = request.replica.as_ref().map(|endpoint| endpoint.replica.clone());
+                CallTarget::Member(request.volume.clone(), replica.unwrap_or_default())
             }
-            AgentCall::AddReplica { volume, replica, .. } | AgentCall::RemoveReplica { volume, replica } => {
-                CallTarget::Member(volume.clone(), replica.clone())
-            }
-            AgentCall::PutImage { name, .. } | AgentCall::RemoveImage(name) => CallTarget::Image(name.clone()),
-            AgentCall::SetPath { volume, .. } | AgentCall::RemovePath { volume } => CallTarget::Path(volume.clone()),
+            AgentCall::RemoveReplica(request) => CallTarget::Member(request.volume.clone(), request.replica.clone()),
+            AgentCall::PutImage(request) => CallTarget::Image(request.name.clone()),
+            AgentCall::RemoveImage(name) => CallTarget::Image(name.clone()),
+            AgentCall::SetPath { volume, .. } => CallTarget::Path(volume.clone()),
+            AgentCall::RemovePath(request) => CallTarget::Path(request.volume.clone()),
             AgentCall::UseImage(_) => CallTarget::Program,
             AgentCall::ConfigureEngine { volume, .. } => CallTarget::Settings(volume.clone()),
             AgentCall::SetVerdict(request) => CallTarget::Verdict(request.volume.clone()),
-            AgentCall::TrimVolume { volume, .. } => CallTarget::Trim(volume.clone()),
+            AgentCall::TrimVolume(request) => CallTarget::Trim(request.volume.clone()),
             AgentCall::SetProbes(_) => CallTarget::Probes,
-            AgentCall::SetRebuildLimit { .. } => CallTarget::RebuildLimit,
-            AgentCall::RecoverVolume(recovery) => CallTarget::Recovery(recovery.volume.clone(), recovery.id.clone()),
+            AgentCall::SetRebuildLimit(_) => CallTarget::RebuildLimit,
+            AgentCall::RecoverVolume(request) => CallTarget::Recovery(request.volume.clone(), request.id.clone()),
             AgentCall::CreateSnapshot { snapshot, uuid, .. } => CallTarget::Snapshot(snapshot.clone(), uuid.clone()),
-            AgentCall::ExpandVolume { volume, size_bytes } => CallTarget::Expansion(volume.clone(), *size_bytes),
-            AgentCall::VerifyVolume { volume, id, .. } => CallTarget::Verify(volume.clone(), id.clone()),
-            AgentCall::RevertVolume(revert) => CallTarget::Revert(revert.volume.clone(), revert.head.clone()),
-            AgentCall::CopySnapshot(copy) => CallTarget::SnapshotCopy(copy.replica.clone(), copy.snapshot.clone()),
-            AgentCall::DeleteReplicaSnapshot { replica, uuid } => {
-                CallTarget::ReplicaSnapshot(replica.clone(), uuid.clone())
+            AgentCall::ExpandVolume(request) => {
+                CallTarget::Expansion(request.volume.clone(), signed(request.size_bytes))
+            }
+            AgentCall::VerifyVolume(request) => CallTarget::Verify(request.volume.clone(), request.id.clone()),
+            AgentCall::RevertVolume(request) => CallTarget::Revert(request.volume.clone(), request.head.clone()),
+            AgentCall::CopySnapshot(request) => {
+                CallTarget::SnapshotCopy(request.name.clone(), request.snapshot.clone())
+            }
+            AgentCall::DeleteReplicaSnapshot(request) => {
+                CallTarget::ReplicaSnapshot(request.name.clone(), request.snapshot.clone())
             }
         }
     }

@@ -3,6 +3,7 @@
 pub mod action;
 pub mod hash;
 pub mod kubernetes;
+pub mod message;
 pub mod observed;
 pub mod patch;
 pub mod predicates;

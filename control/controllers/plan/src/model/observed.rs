@@ -7,6 +7,9 @@
 //! [`Table::remove`] change them. A node's agent is present only while this manager holds a stream to it, which it does
 //! for every InstanceManager object that it owns.
 //!
+//! *Reports of agents.* Plans read the agents' protobuf messages. Only a report that needs parsing, an index or the time
+//! of its last change has a type of its own, such as [`AgentReplica`], so that this work is done once for each event.
+//!
 //! *Failures.* Unknown state is absent, never guessed: without a connected agent a replica is `unknown` rather than
 //! `stopped`, and a node without a lease is dead.
 
@@ -19,10 +22,7 @@ use addax_api::access::AccessPolicy;
 use addax_api::engine::FailureCause;
 use addax_api::engine::Mode;
 use addax_api::integrity::Corruption;
-use addax_api::node::{
-    DamagedLvol, DiskErrors, DiskProgress, DiskSpec, DiskStatus, DiskType, FileSystemSpace, KernelFeatures,
-    RemoteNamespace, SmartHealth, UnmanagedLvol,
-};
+use addax_api::node::{DiskSpec, DiskStatus, KernelFeatures};
 use addax_api::orphan::ReplicaLabel;
 use addax_api::replica::SnapshotProgress;
 use addax_api::setting::Settings;
@@ -30,7 +30,7 @@ use addax_api::{
     Address, BackingImage, Engine, EngineImage, InstanceManager, InstanceState, Node, Orphan, RecurringJob, Replica,
     Setting, Snapshot, SupportBundle, Volume, VolumeAttachment, VolumeConfig, name,
 };
-use addax_proto::engine_v1::EngineSettings;
+use addax_proto::engine_v1 as pb;
 use jiff::{SignedDuration, Timestamp};
 
 use crate::model::action::{Action, AgentCall, CallTarget, Kind, ObjectRef, Verdict};
@@ -137,7 +137,7 @@ pub struct AgentView {
     /// Health of the disk that holds the agent's state.
     pub system_disk: SystemDisk,
     /// Disks, by name.
-    pub disks: BTreeMap<String, AgentDisk>,
+    pub disks: BTreeMap<String, pb::Disk>,
     /// Replicas, by name.
     pub replicas: BTreeMap<String, AgentReplica>,
     /// Engines, by the volumes' names.
@@ -202,21 +202,6 @@ pub struct Program {
     pub error: String,
 }
 
-/// A trim as reported by an agent.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct AgentTrim {
-    /// ID of the run.
-    pub id: String,
-    /// Whether the trim has finished, so that the other fields are valid.
-    pub finished: bool,
-    /// How many file systems were found mounted.
-    pub file_systems: u32,
-    /// Bytes that were trimmed.
-    pub bytes: i64,
-    /// Why a file system could not be trimmed.
-    pub error: String,
-}
-
 /// A call that failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CallFailure {
@@ -230,88 +215,6 @@ pub struct CallFailure {
     pub no_space: bool,
     /// The agent rejected the call because the data that it needs is corrupt.
     pub corrupt: bool,
-}
-
-/// The desired configuration of a disk, as sent to an agent. Sizes are in bytes.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct DesiredDisk {
-    /// Type of the backing device.
-    pub type_: DiskType,
-    /// Path of the file or the block device, or PCI address of the drive.
-    pub path: String,
-    /// Address of the remote namespace.
-    pub nvme: Option<RemoteNamespace>,
-    /// Size of the file, if it has to be created.
-    pub size: i64,
-    /// Whether an empty device may be formatted.
-    pub create: bool,
-    /// Fingerprint of existing contents that may be erased.
-    pub erase: String,
-    /// UUID of the expected lvstore; empty if none was ever seen.
-    pub uuid: String,
-    /// Identity that the device must have.
-    pub device: String,
-    /// Bytes reserved for other uses.
-    pub reserved: i64,
-    /// Over-provisioning limit, in percent, that the agent enforces for new replicas and snapshots.
-    pub over_provisioning: Option<u32>,
-    /// ID of a request to reset the error counts.
-    pub clear_errors: String,
-    /// IDs of the damaged lvols to delete.
-    pub delete_damaged: Vec<String>,
-}
-
-/// A disk as reported by its agent. Sizes are in bytes.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct AgentDisk {
-    /// The configuration that was last requested.
-    pub desired: DesiredDisk,
-    /// UUID of its lvstore; empty when none was ever seen.
-    pub uuid: String,
-    /// UUID of the lvstore that is on the device while the disk is not used; empty if there is none.
-    pub found_uuid: String,
-    /// Name of its lvstore.
-    pub lvstore: String,
-    /// Identity of the device that was found.
-    pub device: String,
-    /// Fingerprint of the device's contents, if they prevent formatting.
-    pub fingerprint: String,
-    /// Cluster size.
-    pub cluster_bytes: i64,
-    /// Block size of its lvols.
-    pub block_bytes: u32,
-    /// Capacity.
-    pub size_bytes: i64,
-    /// Free space.
-    pub available_bytes: i64,
-    /// Allocated to lvols.
-    pub used_bytes: i64,
-    /// The file system under a disk file.
-    pub file_system: Option<FileSystemSpace>,
-    /// SMART health of an open PCIe drive.
-    pub smart: Option<SmartHealth>,
-    /// Why the lvstore does not use all of its device; empty when it does.
-    pub expansion_error: String,
-    /// On-disk format; empty while the disk is not open.
-    pub format: String,
-    /// Error counts. An agent of version 0.1 reports none.
-    pub errors: Option<DiskErrors>,
-    /// Damaged lvols by ID. The list may be truncated.
-    pub damaged: BTreeMap<String, DamagedLvol>,
-    /// The long operation that is running.
-    pub progress: Option<DiskProgress>,
-    /// Space that the snapshots of its replicas occupy.
-    pub snapshot_bytes: i64,
-    /// Space that unmanaged lvols (those that are not replicas) may occupy.
-    pub unmanaged_bytes: i64,
-    /// Number of unmanaged lvols.
-    pub unmanaged_count: u32,
-    /// Unmanaged lvols by name. The list may be truncated.
-    pub unmanaged: BTreeMap<String, UnmanagedLvol>,
-    /// Why it cannot be used, in one word; empty when it can.
-    pub reason: String,
-    /// Why it cannot be used, in one sentence.
-    pub message: String,
 }
 
 /// A replica as reported by its agent.
@@ -370,7 +273,7 @@ pub struct AgentReplica {
 }
 
 /// An engine as reported by its agent.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct AgentEngine {
     /// Current state.
     pub state: InstanceState,
@@ -393,7 +296,7 @@ pub struct AgentEngine {
     /// The replicas that it has found rolled back.
     pub rollbacks: BTreeMap<String, addax_api::volume::Rollback>,
     /// The settings that its agent has stored, if it reports any.
-    pub settings: Option<EngineSettings>,
+    pub settings: Option<pb::EngineSettings>,
     /// Set while it waits for a verdict on its lost replicas.
     pub verdict_wait: Option<VerdictWait>,
     /// The replicas that it uses or has ejected.
@@ -403,11 +306,11 @@ pub struct AgentEngine {
     /// Access policy and frontend state.
     pub access: AgentAccess,
     /// Data integrity state; `None` if the agent does not report it.
-    pub integrity: Option<AgentIntegrity>,
+    pub integrity: Option<pb::Integrity>,
     /// Image state of its dedicated process; `None` if it runs in the node's shared process.
     pub program: Option<Program>,
     /// The latest trim.
-    pub trim: Option<AgentTrim>,
+    pub trim: Option<pb::Trim>,
     /// When this manager saw its state change last (progress of a rebuild does not count).
     pub changed_at: Timestamp,
 }
@@ -440,27 +343,6 @@ pub struct AgentAccess {
     pub connected: Vec<String>,
     /// The allowed hosts that are denied after a power loss until they have detached (rule 1).
     pub denied: Vec<String>,
-}
-
-/// A volume's data integrity as reported by its engine. Sizes are in bytes.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct AgentIntegrity {
-    /// ID of the latest verification run; empty if there has been none.
-    pub pass: String,
-    /// Whether that run has reached the end of the volume.
-    pub finished: bool,
-    /// Offset that the run has reached.
-    pub position: i64,
-    /// Bytes that were repaired.
-    pub repaired: i64,
-    /// Bytes for which no replica has valid data.
-    pub lost: i64,
-    /// Bytes in which replicas differ and the correct data cannot be determined.
-    pub undecided: i64,
-    /// A read or a verification found corruption that could not be repaired.
-    pub damaged: bool,
-    /// Corrupted ranges, newest last.
-    pub corruptions: Vec<Corruption>,
 }
 
 /// A replica as reported by an engine.

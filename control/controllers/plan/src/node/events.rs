@@ -64,7 +64,7 @@ pub(super) fn of(old: &Node, new: &Node) -> Vec<Action> {
 
 #[cfg(test)]
 mod tests {
-    use addax_api::node::FileSystemSpace;
+    use addax_proto::engine_v1::FileSystem;
 
     use crate::model::action::Action;
     use crate::node::plan;
@@ -83,9 +83,9 @@ mod tests {
             (97, 500, Some("enlarge the disk")),
         ] {
             let disk = seen.agents.get_mut("n1").unwrap().disks.get_mut("d").unwrap();
-            disk.used_bytes = used * GIB;
-            disk.available_bytes = (100 - used).min(around) * GIB;
-            disk.file_system = Some(FileSystemSpace { size: 1000 * GIB, available: around * GIB });
+            disk.used_bytes = used << 30;
+            disk.available_bytes = (100 - used).min(around) << 30;
+            disk.file_system = Some(FileSystem { size_bytes: 1000 << 30, available_bytes: around << 30 });
             let actions = plan(&seen, "n1", at(1));
             let event = actions.iter().find_map(|action| match action {
                 Action::Event { reason, message, .. } if reason == "DiskLowSpace" => Some(message),

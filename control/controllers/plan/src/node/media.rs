@@ -3,37 +3,36 @@
 //! *Invariants.* None of these makes a disk unready, so its intact replicas keep running and are rebuilt in place. A request
 //! to delete a damaged lvol does not outlive the lvol, whose ID can be reused.
 
-use addax_api::node::{CONDITION_IO_ERRORS, CONDITION_METADATA_DAMAGED, DiskErrors, DiskSpec, DiskStatus};
+use addax_api::node::{
+    CONDITION_IO_ERRORS, CONDITION_METADATA_DAMAGED, DamagedLvol, DiskErrors, DiskProgress, DiskStatus, SmartHealth,
+};
 use addax_api::reason::DiskReason;
 use addax_api::{Node, ResourceExt, condition};
+use addax_proto::engine_v1 as pb;
 use jiff::Timestamp;
 
 use crate::health;
-use crate::model::observed::{AgentDisk, DesiredDisk, Observed, Tabled};
+use crate::model::message::signed;
+use crate::model::observed::{Observed, Tabled};
 
 /// Reason of the conditions `IOErrors` and `Schedulable` of a failing disk.
 pub(super) const FAILING: &str = "Failing";
 /// Maximum number of damaged lvols that a message names.
 const NAMED_MAX: usize = 4;
 
-/// Adds the requests of the spec to `desired`.
-pub(super) fn with_requests(spec: &DiskSpec, desired: DesiredDisk) -> DesiredDisk {
-    DesiredDisk { clear_errors: spec.clear_errors.clone(), delete_damaged: spec.delete_damaged.clone(), ..desired }
-}
-
 /// Removes the IDs of lvols that are gone from `deleteDamaged`.
 pub(super) fn forget_deleted(observed: &Observed, node: &mut Node) {
     let Some(agent) = observed.agent(&node.name_any()) else { return };
     for (disk, spec) in &mut node.spec.disks {
         if let Some(open) = agent.disks.get(disk).filter(|seen| !seen.format.is_empty()) {
-            spec.delete_damaged.retain(|id| open.damaged.contains_key(id));
+            spec.delete_damaged.retain(|id| open.damaged.iter().any(|lvol| lvol.id == *id));
         }
     }
 }
 
 /// Whether the disk is being loaded, so that the agent still reports the obstacle of an earlier attempt. A failed load
 /// stays the reason while it is retried.
-pub(super) fn is_loading(seen: &AgentDisk) -> bool {
+pub(super) fn is_loading(seen: &pb::Disk) -> bool {
     let reason = DiskReason::parse(&seen.reason);
     !matches!(reason, None | Some(DiskReason::Corrupted | DiskReason::DeviceFailed))
         && seen.progress.as_ref().is_some_and(|progress| progress.operation == "loading")
@@ -43,14 +42,15 @@ pub(super) fn is_loading(seen: &AgentDisk) -> bool {
 pub(super) fn report(
     observed: &Observed,
     (node, disk): (&str, &str),
-    seen: &AgentDisk,
+    seen: &pb::Disk,
     status: &mut DiskStatus,
     now: Timestamp,
 ) {
-    status.errors = seen.errors.clone().filter(|errors| *errors != DiskErrors::default());
+    status.errors = seen.errors.clone().map(error_counts).filter(|errors| *errors != DiskErrors::default());
     if !seen.format.is_empty() {
         status.format.clone_from(&seen.format);
-        status.damaged.clone_from(&seen.damaged);
+        let damaged = |lvol: pb::DamagedLvol| (lvol.id, DamagedLvol { name: lvol.name, reason: lvol.reason });
+        status.damaged = seen.damaged.iter().cloned().map(damaged).collect();
     }
     let arguments = format!("{node} {disk}");
     for (type_, found) in [
@@ -61,6 +61,37 @@ pub(super) fn report(
             Some((reason, message)) => condition::set(&mut status.conditions, type_, true, reason, &message, now),
             None => condition::remove(&mut status.conditions, type_),
         };
+    }
+}
+
+/// Returns the progress of the disk's long operation, if one is running.
+pub(super) fn progress(seen: &pb::Disk) -> Option<DiskProgress> {
+    let pb::DiskProgress { operation, percent, requests } = seen.progress.clone()?;
+    Some(DiskProgress { operation, percent, requests: signed(requests) })
+}
+
+/// Converts the health of a drive for the status.
+pub(super) fn smart_health(smart: pb::SmartHealth) -> SmartHealth {
+    SmartHealth {
+        model: smart.model,
+        firmware: smart.firmware,
+        critical_warnings: smart.critical_warnings,
+        temperature_celsius: smart.temperature_celsius,
+        available_spare: smart.available_spare_percent.into(),
+        percentage_used: smart.percentage_used.into(),
+        media_errors: signed(smart.media_errors),
+        unsafe_shutdowns: signed(smart.unsafe_shutdowns),
+    }
+}
+
+fn error_counts(errors: pb::DiskErrors) -> DiskErrors {
+    DiskErrors {
+        reads: signed(errors.reads),
+        writes: signed(errors.writes),
+        flushes: signed(errors.flushes),
+        repaired_pages: signed(errors.repaired_pages),
+        failing: errors.failing,
+        cleared: errors.cleared,
     }
 }
 
@@ -115,7 +146,7 @@ fn missing(observed: &Observed, node: &str, disk: &str) -> Option<(&'static str,
 
 #[cfg(test)]
 mod tests {
-    use addax_api::node::{CONDITION_READY, CONDITION_SCHEDULABLE, DamagedLvol, FORMAT_REDUNDANT};
+    use addax_api::node::{CONDITION_READY, CONDITION_SCHEDULABLE, FORMAT_REDUNDANT};
 
     use super::*;
     use crate::model::action::Action;
@@ -125,14 +156,14 @@ mod tests {
     fn cluster() -> Observed {
         let mut seen = observed().with(node("n1").disk("d", 1 << 30)).with(agent("n1").known_disk("d", 1 << 30));
         step(&mut seen, |disk| {
-            disk.errors = Some(DiskErrors::default());
+            disk.errors = Some(pb::DiskErrors::default());
             disk.format = FORMAT_REDUNDANT.to_owned();
         });
         seen
     }
 
     /// Changes the agent's report, reconciles the node, and returns the reasons of the events.
-    fn step(seen: &mut Observed, change: impl FnOnce(&mut AgentDisk)) -> Vec<String> {
+    fn step(seen: &mut Observed, change: impl FnOnce(&mut pb::Disk)) -> Vec<String> {
         change(seen.agents.get_mut("n1").unwrap().disks.get_mut("d").unwrap());
         let actions = plan(seen, "n1", at(0));
         *seen = seen.apply(&actions);
@@ -154,7 +185,7 @@ mod tests {
             (910, true, &["DiskIOErrors"], FAILING, FAILING),
             (0, false, &[], "", "Schedulable"),
         ] {
-            let counts = DiskErrors { reads, failing, ..DiskErrors::default() };
+            let counts = pb::DiskErrors { reads, failing, ..Default::default() };
             assert_eq!(step(&mut seen, |disk| disk.errors = Some(counts)), events);
             let types = [CONDITION_READY, CONDITION_IO_ERRORS, CONDITION_SCHEDULABLE];
             assert_eq!(types.map(|type_| reason(&seen, type_)), ["Ready", errors, schedulable]);
@@ -164,11 +195,11 @@ mod tests {
     #[test]
     fn a_request_to_delete_a_damaged_lvol_ends_with_the_lvol() {
         let mut seen = cluster();
-        let damaged = [("0x1".to_owned(), DamagedLvol::default())].into();
+        let damaged = vec![pb::DamagedLvol { id: "0x1".to_owned(), ..Default::default() }];
         assert_eq!(step(&mut seen, |disk| disk.damaged = damaged), ["DiskMetadataDamaged"]);
         seen.edit::<Node>("n1", |node| node.spec.disks.get_mut("d").unwrap().delete_damaged = vec!["0x1".to_owned()]);
         for is_left in [true, false] {
-            assert!(step(&mut seen, |disk| disk.damaged.retain(|_, _| is_left)).is_empty());
+            assert!(step(&mut seen, |disk| disk.damaged.retain(|_| is_left)).is_empty());
             assert_eq!(seen.nodes.get("n1").unwrap().spec.disks["d"].delete_damaged.len(), usize::from(is_left));
         }
     }

@@ -30,17 +30,19 @@ use addax_api::condition;
 use addax_api::node::{
     BLOCK_SIZE, CONDITION_CHANGE_REJECTED, CONDITION_DATA_PLANE_FAULT, CONDITION_EXPANSION_BLOCKED,
     CONDITION_IO_ERRORS, CONDITION_LOW_SPACE, CONDITION_READY, CONDITION_RELEASE_BLOCKED, CONDITION_SCHEDULABLE,
-    DiskSpec, DiskStatus, DiskType,
+    DiskSpec, DiskStatus, FileSystemSpace, UnmanagedLvol,
 };
 use addax_api::reason::{DiskReason, NodeReason, SchedulingReason};
 use addax_api::replica::reserved_bytes;
 use addax_api::setting::Settings;
 use addax_api::{Condition, LABEL_NODE, NAMESPACE, Node, NodeSpec, ResourceExt};
+use addax_proto::engine_v1 as pb;
 use jiff::Timestamp;
 
 use crate::injected::Bug;
 use crate::model::action::{Action, AgentCall, CallTarget, Object};
-use crate::model::observed::{AgentDisk, AgentView, DesiredDisk, Observed};
+use crate::model::message::{disk_request, import_spec, signed};
+use crate::model::observed::{AgentView, Observed};
 use crate::model::patch;
 use crate::scheduler::scheduled_replicas;
 use crate::trash::space;
@@ -114,7 +116,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
         disk_plan(observed, name, disk, spec, disk_status, now);
     }
     for (disk, status) in &mut status.disk_status {
-        status.progress = agent.and_then(|agent| agent.disks.get(disk)?.progress.clone());
+        status.progress = agent.and_then(|agent| media::progress(agent.disks.get(disk)?));
     }
     let in_kubernetes = kubernetes::step(observed, &mut new, now);
     let mut actions = patch::patches(old, &new);
@@ -171,9 +173,13 @@ fn ask(observed: &Observed, agent: &AgentView, (old, new): (&Node, &Node), ready
         // Pass the UUID only after it has been stored in the status. Until then, another node may still claim the
         // lvstore.
         let uuid = if known(old, disk) == uuid { uuid } else { String::new() };
-        let desired = DesiredDisk { over_provisioning, ..desired(spec, uuid) };
-        let desired = media::with_requests(spec, desired);
-        seen.is_none_or(|seen| seen.desired != desired).then(|| AgentCall::PutDisk { disk: disk.clone(), desired })
+        let desired = pb::PutDiskRequest {
+            name: disk.clone(),
+            uuid,
+            over_provisioning_percent: over_provisioning,
+            ..disk_request(spec)
+        };
+        (seen.and_then(|seen| seen.spec.as_ref()) != Some(&desired)).then_some(AgentCall::PutDisk(desired))
     });
     let unwanted = agent.disks.keys().filter(|disk| ready && !new.spec.disks.contains_key(*disk));
     let is_unused = |disk: &str| observed.replicas.promised(&name, disk).next().is_none();
@@ -208,34 +214,17 @@ fn twin<'a>(
 }
 
 /// Whether the agent still has the device of an earlier disk of this name, which was removed from the spec.
-fn is_replaced(spec: &DiskSpec, status: &DiskStatus, held: Option<&AgentDisk>) -> bool {
-    was_leaving(status) && !spec.released && held.is_some_and(|held| !is_same_place(spec, &held.desired))
+fn is_replaced(spec: &DiskSpec, status: &DiskStatus, held: Option<&pb::Disk>) -> bool {
+    was_leaving(status) && !spec.released && held.is_some_and(|held| !is_same_place(spec, held))
 }
 
 fn was_leaving(status: &DiskStatus) -> bool {
     condition::get(&status.conditions, CONDITION_READY).is_some_and(|ready| ready.reason == DiskReason::Removing)
 }
 
-fn desired(spec: &DiskSpec, uuid: String) -> DesiredDisk {
-    let is_remote = spec.type_ == DiskType::Nvme;
-    DesiredDisk {
-        type_: spec.type_,
-        // Set only the fields that apply to the type, because the agent does not store the others.
-        path: if is_remote { String::new() } else { spec.path.clone() },
-        nvme: spec.nvme.clone().filter(|_| is_remote),
-        size: if spec.type_ == DiskType::File { spec.size } else { 0 },
-        create: spec.create,
-        erase: spec.erase.clone(),
-        uuid,
-        device: spec.device.clone(),
-        reserved: spec.storage_reserved,
-        ..DesiredDisk::default()
-    }
-}
-
-fn is_same_place(spec: &DiskSpec, seen: &DesiredDisk) -> bool {
-    let wanted = desired(spec, String::new());
-    (wanted.type_, &wanted.path, &wanted.nvme) == (seen.type_, &seen.path, &seen.nvme)
+fn is_same_place(spec: &DiskSpec, held: &pb::Disk) -> bool {
+    let place = |one: pb::PutDiskRequest| (one.kind, one.path, one.nvme_address, one.nsid);
+    held.spec.clone().map(place) == Some(place(disk_request(spec)))
 }
 
 /// Creates this manager's own Node object, with the default disk from its startup options.
@@ -301,7 +290,11 @@ fn disk_plan(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, statu
         }
         (None, None) => Some((DiskReason::NoDiskInfo.as_str(), "the agent has not reported this disk".to_owned())),
         (None, Some(failure)) => Some((DiskReason::Rejected.as_str(), failure.message.clone())),
-        (Some(seen), _) if seen.reason == DiskReason::NotEmpty && seen.desired.create && !spec.create => {
+        (Some(seen), _)
+            if seen.reason == DiskReason::NotEmpty
+                && seen.spec.as_ref().is_some_and(|held| held.create)
+                && !spec.create =>
+        {
             Some((DiskReason::Starting.as_str(), "the disk is being imported".to_owned()))
         }
         (Some(seen), _) if media::is_loading(seen) => {
@@ -325,11 +318,11 @@ fn disk_plan(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, statu
         (Some(_), _) => None,
     };
     if let Some(seen) = seen {
-        status.location = moves::spec_of(seen).place();
+        status.location = import_spec(seen).place();
         status.found_uuid = seen.found_uuid.clone();
         status.device = seen.device.clone();
         status.fingerprint = seen.fingerprint.clone();
-        status.smart = seen.smart.clone();
+        status.smart = seen.smart.clone().map(media::smart_health);
         media::report(observed, (node, disk), seen, status, now);
         if refused.is_none() {
             measure(status, seen, now);
@@ -337,19 +330,19 @@ fn disk_plan(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, statu
             status.storage_trash = trash.as_ref().map_or(0, space::Disk::reserved);
             status.oldest_trash = trash.as_ref().and_then(space::Disk::oldest);
             status.storage_trash_used = trash.as_ref().map_or(0, space::Disk::used);
-            low_space(observed, (node, disk), seen, status, now);
+            low_space(observed, (node, disk), status, now);
             let replicas = agent.into_iter().flat_map(|agent| &agent.replicas);
             // The restore points of standby volumes are part of the scheduled space.
             let is_standby = |name: &str| observed.replicas.get(name).is_some_and(|replica| replica.spec.standby);
             let standby = replicas.clone().filter(|(name, replica)| replica.disk == disk && is_standby(name));
             let points: i64 =
                 standby.flat_map(|(_, replica)| replica.snapshots.iter().flatten()).map(|(_, bytes)| bytes).sum();
-            status.storage_snapshots = (seen.snapshot_bytes - points).max(0);
+            status.storage_snapshots = (signed(seen.snapshot_bytes) - points).max(0);
             let orphans =
                 replicas.filter(|(name, replica)| replica.disk == disk && observed.replicas.get(name).is_none());
             let reservations = orphans.map(|(name, orphan)| match &trash {
                 Some(trash) => trash.reservation(name, orphan),
-                None => reserved_bytes(orphan.size_bytes, seen.cluster_bytes),
+                None => reserved_bytes(orphan.size_bytes, signed(seen.cluster_bytes)),
             });
             status.storage_orphaned = reservations.sum();
         }
@@ -397,22 +390,18 @@ fn disk_plan(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, statu
     }
 }
 
-/// Sets the condition `LowSpace`. Its message does not contain the free space, which changes with every write.
-fn low_space(
-    observed: &Observed,
-    (node, disk): (&str, &str),
-    seen: &AgentDisk,
-    status: &mut DiskStatus,
-    now: Timestamp,
-) {
+/// Sets the condition `LowSpace` from the sizes in the status. Its message does not contain the free space, which
+/// changes with every write.
+fn low_space(observed: &Observed, (node, disk): (&str, &str), status: &mut DiskStatus, now: Timestamp) {
     let was_low = condition::is_true(&status.conditions, CONDITION_LOW_SPACE);
     let minimal = observed.settings_in_force().storage_minimal_available_percentage.max(1);
     let percent = minimal + if was_low { LOW_SPACE_HYSTERESIS_PERCENT } else { 0 };
-    if seen.available_bytes + status.storage_trash_used >= seen.size_bytes / 100 * percent {
+    if status.storage_available + status.storage_trash_used >= status.storage_maximum / 100 * percent {
         condition::set(&mut status.conditions, CONDITION_LOW_SPACE, false, "EnoughSpace", "", now);
         return;
     }
-    let is_file_system = seen.file_system.is_some_and(|space| space.available < seen.size_bytes - seen.used_bytes);
+    let is_file_system =
+        status.file_system.is_some_and(|space| space.available < status.storage_maximum - status.storage_used);
     let (reason, place, remedy) = match is_file_system {
         true => ("FileSystemNearlyFull", " in the file system under the disk file", "free space in that file system"),
         false => ("DiskNearlyFull", "", "enlarge the disk"),
@@ -424,18 +413,21 @@ fn low_space(
     condition::set(&mut status.conditions, CONDITION_LOW_SPACE, true, reason, &message, now);
 }
 
-fn measure(status: &mut DiskStatus, seen: &AgentDisk, now: Timestamp) {
+fn measure(status: &mut DiskStatus, seen: &pb::Disk, now: Timestamp) {
     status.disk_uuid = seen.uuid.clone();
     status.lvstore = seen.lvstore.clone();
-    status.cluster_size = seen.cluster_bytes;
+    status.cluster_size = signed(seen.cluster_bytes);
     status.block_size = seen.block_bytes;
-    status.storage_maximum = seen.size_bytes;
-    status.storage_available = seen.available_bytes;
-    status.storage_used = seen.used_bytes;
-    status.file_system = seen.file_system;
-    status.storage_unmanaged = seen.unmanaged_bytes;
+    status.storage_maximum = signed(seen.size_bytes);
+    status.storage_available = signed(seen.available_bytes);
+    status.storage_used = signed(seen.used_bytes);
+    status.file_system = seen
+        .file_system
+        .map(|space| FileSystemSpace { size: signed(space.size_bytes), available: signed(space.available_bytes) });
+    status.storage_unmanaged = signed(seen.unmanaged_bytes);
     status.unmanaged_count = seen.unmanaged_count;
-    status.unmanaged = seen.unmanaged.clone();
+    let unmanaged = |lvol: &pb::Lvol| UnmanagedLvol { uuid: lvol.uuid.clone(), size: signed(lvol.size_bytes) };
+    status.unmanaged = seen.unmanaged.iter().map(|lvol| (lvol.name.clone(), unmanaged(lvol))).collect();
     if seen.expansion_error.is_empty() {
         status.conditions.retain(|condition| condition.type_ != CONDITION_EXPANSION_BLOCKED);
     } else {
@@ -456,7 +448,7 @@ mod tests {
     use crate::model::action::{Key, Kind};
     use crate::related;
     use crate::testing::builders::{NodeBuilder, agent, at, calls, failure, node, observed, replica};
-    use addax_api::node::RemoteNamespace;
+    use addax_api::node::{DiskType, RemoteNamespace};
     use serde_json::json;
 
     const GIB: i64 = 1 << 30;
@@ -493,19 +485,24 @@ mod tests {
         let mut observed = observed().with(node("n1").disk("d", GIB)).with(agent("n1").disk("old", GIB));
         observed.edit::<Node>("n1", |node| node.status.get_or_insert_default().data_plane = "reported".to_owned());
         let asked = calls(&plan(&observed, "n1", at(0)));
-        let desired = DesiredDisk {
+        let desired = pb::PutDiskRequest {
+            name: "d".to_owned(),
+            kind: pb::DiskKind::File.into(),
             path: "/disks/d".to_owned(),
             create: true,
-            over_provisioning: Some(100),
-            ..DesiredDisk::default()
+            over_provisioning_percent: Some(100),
+            ..Default::default()
         };
-        let put = AgentCall::PutDisk { disk: "d".to_owned(), desired: desired.clone() };
-        assert_eq!(asked, [put, AgentCall::RemoveDisk { disk: "old".to_owned() }]);
+        let put = AgentCall::PutDisk(desired.clone());
+        assert_eq!(
+            asked,
+            [put, AgentCall::RemoveDisk(pb::RemoveDiskRequest { name: "old".to_owned(), release: false })]
+        );
         // The lvstore that was seen first is requested from then on.
         let observed = observed.with(agent("n1").disk("d", GIB));
         let after = observed.apply(&plan(&observed, "n1", at(0)));
-        let desired = DesiredDisk { uuid: "disk-d".to_owned(), ..desired };
-        assert_eq!(calls(&plan(&after, "n1", at(1))), [AgentCall::PutDisk { disk: "d".to_owned(), desired }]);
+        let desired = pb::PutDiskRequest { uuid: "disk-d".to_owned(), ..desired };
+        assert_eq!(calls(&plan(&after, "n1", at(1))), [AgentCall::PutDisk(desired)]);
         // A rejected call is reported, and retried after its backoff.
         let target = CallTarget::Disk("d".to_owned());
         let refused = observed.with(agent("n1")).with(failure("n1", target, "the same device as disk 'e'", 10));
@@ -545,7 +542,7 @@ mod tests {
         let mut seen = observed.agents.get_mut("n1").unwrap().disks.remove("d").unwrap();
         seen.reason = "Corrupted".to_owned();
         seen.uuid.clear();
-        seen.desired.uuid.clear();
+        seen.spec.as_mut().unwrap().uuid.clear();
         let spec = DiskSpec { create: false, ..far("nqn") };
         for (disk, expected) in [("d", "`--uuid u`"), ("renamed", "status.diskUUID")] {
             let message = moves::with_remedy(&observed, ("n1", disk), &spec, &seen);
@@ -566,7 +563,7 @@ mod tests {
         let mut both = one.with(node("n2").disk("d", GIB)).with(agent("n2").known_disk("d", GIB));
         let seen = both.agents.get_mut("n2").unwrap().disks.get_mut("d").unwrap();
         seen.reason = DiskReason::LvstoreFound.to_string();
-        seen.desired.uuid = String::new();
+        seen.spec.as_mut().unwrap().uuid = String::new();
         let actions = plan(&both, "n2", at(0));
         assert!(calls(&actions).is_empty());
         let after = both.apply(&actions);
@@ -586,7 +583,7 @@ mod tests {
         let claimed = freed.apply(&actions);
         let (reason, _, uuid) = ready(&claimed, "n2", "d");
         assert_eq!((reason.as_str(), uuid.as_str()), (DiskReason::LvstoreFound.as_str(), "disk-d"));
-        let [AgentCall::PutDisk { desired, .. }] = &calls(&plan(&claimed, "n2", at(2)))[..] else { panic!() };
+        let [AgentCall::PutDisk(desired)] = &calls(&plan(&claimed, "n2", at(2)))[..] else { panic!() };
         assert_eq!(desired.uuid, "disk-d");
     }
 
@@ -595,8 +592,11 @@ mod tests {
         let with = |node: NodeBuilder| node.disk("d", GIB).disk_status("d", |d| d.disk_uuid = "u".to_owned());
         let both = observed().with(with(node("n1"))).with(with(node("n2")));
         let both = both.with(agent("n1").known_disk("d", GIB)).with(agent("n2").known_disk("d", GIB));
-        assert_eq!(calls(&plan(&both, "n2", at(0))), [AgentCall::RemoveDisk { disk: "d".to_owned() }]);
-        assert!(!calls(&plan(&both, "n1", at(0))).iter().any(|call| matches!(call, AgentCall::RemoveDisk { .. })));
+        assert_eq!(
+            calls(&plan(&both, "n2", at(0))),
+            [AgentCall::RemoveDisk(pb::RemoveDiskRequest { name: "d".to_owned(), release: false })]
+        );
+        assert!(!calls(&plan(&both, "n1", at(0))).iter().any(|call| matches!(call, AgentCall::RemoveDisk(_))));
     }
 
     #[test]
@@ -617,7 +617,10 @@ mod tests {
         assert_eq!(calls(&plan(&known, "n2", at(0))).len(), 1);
         // A node that registered the disk earlier unregisters it.
         let told = known.with(agent("n1").disk("d", GIB));
-        assert_eq!(calls(&plan(&told, "n1", at(0))), [AgentCall::RemoveDisk { disk: "d".to_owned() }]);
+        assert_eq!(
+            calls(&plan(&told, "n1", at(0))),
+            [AgentCall::RemoveDisk(pb::RemoveDiskRequest { name: "d".to_owned(), release: false })]
+        );
     }
 
     #[test]
@@ -631,7 +634,10 @@ mod tests {
         changed.spec.disks.get_mut("d").unwrap().path = "/disks/other".to_owned();
         new.nodes.put(std::sync::Arc::new(changed));
         let actions = plan(&new, "n1", at(1));
-        assert_eq!(calls(&actions), [AgentCall::RemoveDisk { disk: "d".to_owned() }]);
+        assert_eq!(
+            calls(&actions),
+            [AgentCall::RemoveDisk(pb::RemoveDiskRequest { name: "d".to_owned(), release: false })]
+        );
         let after = new.apply(&actions);
         let (reason, message, uuid) = ready(&after, "n1", "d");
         assert!(
@@ -642,7 +648,7 @@ mod tests {
         let failed = after.clone().with(failure("n1", CallTarget::Disk("d".to_owned()), "it holds replicas", 10));
         assert_eq!(ready(&failed.apply(&plan(&failed, "n1", at(2))), "n1", "d").1, "it holds replicas");
         let forgotten = after.with(agent("n1"));
-        let [AgentCall::PutDisk { desired, .. }] = &calls(&plan(&forgotten, "n1", at(3)))[..] else { panic!() };
+        let [AgentCall::PutDisk(desired)] = &calls(&plan(&forgotten, "n1", at(3)))[..] else { panic!() };
         assert_eq!((desired.path.as_str(), desired.uuid.as_str()), ("/disks/other", ""));
     }
 
@@ -683,11 +689,11 @@ mod tests {
         let mut spec = far("nqn.a");
         spec.path = "/x".to_owned();
         spec.size = 5;
-        let asked = desired(&spec, String::new());
-        assert_eq!((asked.path.as_str(), asked.size, asked.nvme.is_some()), ("", 0, true));
+        let asked = disk_request(&spec);
+        assert_eq!((asked.path.as_str(), asked.size_bytes, asked.nvme_address.is_some()), ("", 0, true));
         spec.type_ = DiskType::Block;
-        let asked = desired(&spec, String::new());
-        assert_eq!((asked.path.as_str(), asked.size, asked.nvme.is_some()), ("/x", 0, false));
+        let asked = disk_request(&spec);
+        assert_eq!((asked.path.as_str(), asked.size_bytes, asked.nvme_address.is_some()), ("/x", 0, false));
     }
 
     fn write_count(actions: &[Action]) -> usize {
@@ -725,7 +731,7 @@ mod tests {
         let mut observed = observed.apply(&plan(&observed, "n1", at(0)));
         for expansion_error in ["the device is too large", ""] {
             let seen = observed.agents.get_mut("n1").unwrap().disks.get_mut("d").unwrap();
-            seen.available_bytes = 50 * GIB + 5;
+            seen.available_bytes = (50 << 30) + 5;
             seen.expansion_error = expansion_error.to_owned();
             observed = observed.apply(&plan(&observed, "n1", at(0)));
             let status = &observed.nodes.get("n1").unwrap().status.as_ref().unwrap().disk_status["d"];

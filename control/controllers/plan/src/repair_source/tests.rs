@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::model::action::{Action, AgentCall};
-use crate::model::observed::{AgentIntegrity, MemberMode};
+use crate::model::observed::MemberMode;
 use crate::testing::builders::{agent, at, attachment, calls, engine, node, observed, replica, snapshot, volume};
 
 const ALL: [&str; 3] = ["a", "b", "c"];
@@ -29,7 +29,7 @@ fn cluster(requested: u32, in_sync: &[&str]) -> Observed {
         .with(engine("v").on("a").replicas(in_sync).modes(&modes))
         .with(snapshot("s", "v").taken(1, &ALL));
     seen.edit::<Volume>("v", |volume| volume.metadata.creation_timestamp = Some(Time(at(-60))));
-    seen.agents.get_mut("a").unwrap().engines.get_mut("v").unwrap().integrity = Some(AgentIntegrity::default());
+    seen.agents.get_mut("a").unwrap().engines.get_mut("v").unwrap().integrity = Some(Default::default());
     seen
 }
 
@@ -83,7 +83,7 @@ fn step(seen: &Observed, second: i64) -> Step {
         Action::Delete { object } => Some(object.name.clone()),
         _ => None,
     });
-    let verifies = calls(&actions).iter().any(|call| matches!(call, AgentCall::VerifyVolume { .. }));
+    let verifies = calls(&actions).iter().any(|call| matches!(call, AgentCall::VerifyVolume(_)));
     let after = seen.apply(&actions);
     let conditions = &after.volumes.get("v").unwrap().status.as_ref().unwrap().conditions;
     let pending = condition::get(conditions, CONDITION_REMOVAL_PENDING).filter(|found| found.reason == REASON);
@@ -186,7 +186,7 @@ fn a_stale_replica_stays_for_a_snapshot_but_not_for_the_head() {
         let after = seen.apply(&actions);
         let status = after.replicas.get("c").and_then(|replica| replica.status.as_ref());
         let blocked = status.and_then(|status| condition::get(&status.conditions, CONDITION_DELETION_BLOCKED));
-        let erases = calls(&actions).iter().any(|call| matches!(call, AgentCall::DeleteReplica { .. }));
+        let erases = calls(&actions).iter().any(|call| matches!(call, AgentCall::DeleteReplica(_)));
         assert_eq!(blocked.is_some_and(|found| found.reason == REASON), !erases);
         erases
     };

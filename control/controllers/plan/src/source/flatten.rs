@@ -11,6 +11,7 @@
 use addax_api::replica::{FlattenProgress, ReplicaSource};
 use addax_api::volume::CONDITION_FLATTENED;
 use addax_api::{InstanceState, Replica, ResourceExt, condition};
+use addax_proto::engine_v1 as pb;
 use jiff::Timestamp;
 
 use crate::health;
@@ -74,7 +75,13 @@ pub(crate) fn step(
         status.flatten = seen.flatten.clone().or(failed);
     }
     let must_call = seen.flatten.as_ref().map_or(is_requested, |progress| !is_requested && !progress.complete);
-    must_call.then(|| agent.ask(&new.spec.node_id, AgentCall::FlattenReplica { name, cancel: !is_requested }, now))
+    must_call.then(|| {
+        agent.ask(
+            &new.spec.node_id,
+            AgentCall::FlattenReplica(pb::FlattenReplicaRequest { name, cancel: !is_requested }),
+            now,
+        )
+    })
 }
 
 /// Sets the volume's `Flattened` condition.

@@ -5,6 +5,7 @@ use addax_api::replica::{CONDITION_DELETION_BLOCKED, FlattenProgress};
 use addax_api::snapshot::CONDITION_DELETION_BLOCKED as SNAPSHOT_BLOCKED;
 use addax_api::volume::{CONDITION_FLATTENED, CONDITION_SCHEDULED, VolumeState};
 use addax_api::{VolumeConfig, VolumeStatus};
+use addax_proto::engine_v1 as pb;
 
 const GIB: i64 = 1 << 30;
 const UUID: &str = "uuid-1";
@@ -69,7 +70,10 @@ fn initial_replicas_use_the_disks_of_the_snapshot_and_the_record_names_the_initi
     let names: Vec<String> = copies.iter().map(ResourceExt::name_any).collect();
     let asked = calls(&crate::replica::plan(&after, &names[0], at(0)));
     let source = copies[0].spec.sources.first().cloned();
-    assert!(matches!(&asked[..], [AgentCall::StartReplica { create: true, source: told, .. }] if *told == source));
+    let source = source.map(|one| pb::ReplicaSource { replica: one.replica, snapshot: one.snapshot });
+    assert!(
+        matches!(&asked[..], [AgentCall::StartReplica(pb::StartReplicaRequest { create: true, source: told, .. })] if *told == source)
+    );
 
     // Both are running and fresh, but one agent does not support clones, so its replica is empty.
     let place = |copy: &Replica| (copy.spec.node_id.clone(), copy.spec.sources[0].replica.clone());
@@ -174,7 +178,7 @@ fn a_replica_is_deleted_when_it_backs_at_most_one_initialized_clone() {
     let leaving = seen().with(volume("v").in_sync(&["b"])).with(replica("a", "v").on("n1", "d").running().deleting());
     let outcome = |seen: &Observed| {
         let actions = crate::replica::plan(seen, "a", at(0));
-        let removes = calls(&actions).iter().any(|call| matches!(call, AgentCall::DeleteReplica { .. }));
+        let removes = calls(&actions).iter().any(|call| matches!(call, AgentCall::DeleteReplica(_)));
         let after = seen.apply(&actions);
         let conditions = after.replicas.get("a").and_then(|copy| copy.status.clone()).unwrap_or_default().conditions;
         let why = condition::get(&conditions, CONDITION_DELETION_BLOCKED).map(|why| why.message.clone());
@@ -216,7 +220,7 @@ fn report_flatten(seen: &mut Observed, progress: Option<(i64, &str)>) -> Option<
     let actions = crate::replica::plan(seen, "c-1", at(0));
     *seen = seen.apply(&actions);
     calls(&actions).into_iter().find_map(|call| match call {
-        AgentCall::FlattenReplica { cancel, .. } => Some(cancel),
+        AgentCall::FlattenReplica(pb::FlattenReplicaRequest { cancel, .. }) => Some(cancel),
         _ => None,
     })
 }

@@ -16,6 +16,7 @@ use addax_api::{
     SnapshotSpec, SnapshotStatus, Time, Volume, VolumeAttachment, VolumeAttachmentSpec, VolumeConfig, VolumeSpec,
     condition, name, nqn,
 };
+use addax_proto::engine_v1 as pb;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use serde::Serialize;
@@ -23,9 +24,9 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::model::action::{Action, AgentCall, CallTarget, Key, Object};
+use crate::model::message::unsigned;
 use crate::model::observed::{
-    AgentDisk, AgentEngine, AgentMember, AgentReplica, AgentView, CallFailure, DesiredDisk, MemberMode, NodeLease,
-    Observed, Table, Tabled,
+    AgentEngine, AgentMember, AgentReplica, AgentView, CallFailure, MemberMode, NodeLease, Observed, Table, Tabled,
 };
 use crate::model::patch;
 
@@ -233,17 +234,21 @@ pub(crate) fn agent(node: &str) -> AgentBuilder {
 
 impl AgentBuilder {
     pub(crate) fn disk(mut self, name: &str, size: i64) -> Self {
-        let disk = AgentDisk {
+        let spec = pb::PutDiskRequest {
+            name: name.to_owned(),
+            kind: pb::DiskKind::File.into(),
+            path: format!("/disks/{name}"),
+            over_provisioning_percent: Some(100),
+            ..Default::default()
+        };
+        let disk = pb::Disk {
+            name: name.to_owned(),
             uuid: format!("disk-{name}"),
-            size_bytes: size,
-            available_bytes: size,
+            size_bytes: unsigned(size),
+            available_bytes: unsigned(size),
             block_bytes: 4096,
-            desired: DesiredDisk {
-                path: format!("/disks/{name}"),
-                over_provisioning: Some(100),
-                ..DesiredDisk::default()
-            },
-            ..AgentDisk::default()
+            spec: Some(spec),
+            ..Default::default()
         };
         self.view.disks.insert(name.to_owned(), disk);
         self
@@ -254,8 +259,9 @@ impl AgentBuilder {
     pub(crate) fn known_disk(self, name: &str, size: i64) -> Self {
         let mut known = self.disk(name, size);
         if let Some(disk) = known.view.disks.get_mut(name) {
-            disk.desired.create = true;
-            disk.desired.uuid = disk.uuid.clone();
+            let spec = disk.spec.get_or_insert_default();
+            spec.create = true;
+            spec.uuid = disk.uuid.clone();
         }
         known
     }

@@ -27,6 +27,7 @@ use addax_api::volume::{Adoption, VolumeState};
 use addax_api::{
     NAMESPACE, Orphan, OrphanSpec, Replica, ReplicaSpec, ResourceExt, Time, Volume, VolumeSpec, VolumeStatus, condition,
 };
+use addax_proto::engine_v1 as pb;
 use jiff::Timestamp;
 
 use crate::adoption::FoundVolume;
@@ -279,7 +280,11 @@ pub(crate) fn mark(agent: &AgentView, node: &str, replica: &str, trashed: bool, 
         return None;
     }
     let description = VolumeDescription { trashed, ..stored }.to_json();
-    Some(agent.ask(node, AgentCall::SetReplicaDescription { name: replica.to_owned(), description }, now))
+    Some(agent.ask(
+        node,
+        AgentCall::SetReplicaDescription(pb::SetReplicaDescriptionRequest { name: replica.to_owned(), description }),
+        now,
+    ))
 }
 
 /// Requests the erasure of a replica. Returns the reason and the message of its condition.
@@ -300,7 +305,8 @@ fn erase(
         return ("Cloned", message.to_owned());
     }
     let failure = agent.failures.get(&CallTarget::Replica(name.clone()));
-    let call = AgentCall::DeleteReplica { name, disk: orphan.spec.disk_id.clone(), record: None };
+    let call =
+        AgentCall::DeleteReplica(pb::DeleteReplicaRequest { name, disk: orphan.spec.disk_id.clone(), record: None });
     actions.extend([Action::Confirm { object: orphan.reference() }, agent.ask(node, call, now)]);
     match failure {
         Some(failure) => ("AgentRejected", format!("{}; {}", failure.message, health::fix_on_node(node))),

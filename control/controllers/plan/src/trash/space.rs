@@ -11,11 +11,13 @@ use addax_api::orphan::CONDITION_RETAINED;
 use addax_api::replica::{reserved_bytes, scheduled_size};
 use addax_api::trash::MicroTime;
 use addax_api::{MIB, Node, Orphan, Replica, ResourceExt, condition};
+use addax_proto::engine_v1 as pb;
 use jiff::Timestamp;
 
 use super::{Clones, ERASED_SECONDS, is_wanted, shared};
 use crate::model::action::{Action, CallTarget, Severity};
-use crate::model::observed::{AgentDisk, AgentReplica, AgentView, Observed, Tabled};
+use crate::model::message::signed;
+use crate::model::observed::{AgentReplica, AgentView, Observed, Tabled};
 use crate::model::patch;
 use crate::scheduler::Scheduler;
 use crate::volume::evict::is_evicting;
@@ -42,7 +44,7 @@ pub(crate) struct Disk<'a> {
     node: &'a str,
     name: &'a str,
     agent: &'a AgentView,
-    seen: &'a AgentDisk,
+    seen: &'a pb::Disk,
     /// Oldest first.
     items: Vec<Item<'a>>,
 }
@@ -119,14 +121,22 @@ impl<'a> Disk<'a> {
         let orphan = self.observed.orphans.get(name).filter(|one| one.trash().is_some() && self.seen.errors.is_some());
         let label = orphan.and_then(|orphan| orphan.status.as_ref()?.label.as_ref());
         if orphan.is_some() && label.is_none_or(|label| !label.volume_uuid.is_empty()) {
-            return reserved_bytes(seen.size_bytes, self.seen.cluster_bytes) - seen.size_bytes + seen.allocated_bytes;
+            return reserved_bytes(seen.size_bytes, self.cluster_size()) - seen.size_bytes + seen.allocated_bytes;
         }
         let standby = match self.observed.replicas.get(name) {
             Some(replica) => replica.spec.standby,
             None => self.observed.orphans.get(name).and_then(Orphan::trash).is_some_and(|trash| trash.standby),
         };
         let restore_points = if standby { snapshot_bytes(seen) } else { 0 };
-        reserved_bytes(scheduled_size(seen.size_bytes, standby), self.seen.cluster_bytes) - restore_points
+        reserved_bytes(scheduled_size(seen.size_bytes, standby), self.cluster_size()) - restore_points
+    }
+
+    fn capacity(&self) -> i64 {
+        signed(self.seen.size_bytes)
+    }
+
+    fn cluster_size(&self) -> i64 {
+        signed(self.seen.cluster_bytes)
     }
 
     fn stored(&self) -> Vec<(&'a String, &'a AgentReplica)> {
@@ -139,7 +149,7 @@ impl<'a> Disk<'a> {
 
     /// Bytes that the creation or the expansion of a replica has yet to reserve.
     pub(crate) fn growth(&self, replica: &Replica) -> i64 {
-        let reserved = |size| reserved_bytes(scheduled_size(size, replica.spec.standby), self.seen.cluster_bytes);
+        let reserved = |size| reserved_bytes(scheduled_size(size, replica.spec.standby), self.cluster_size());
         let had_data = replica.status.as_ref().is_some_and(|status| status.fresh.is_some())
             || self.observed.orphans.get(&replica.name_any()).is_some();
         match self.agent.replicas.get(&replica.name_any()).filter(|seen| seen.size_bytes > 0) {
@@ -157,7 +167,7 @@ impl<'a> Disk<'a> {
             |uuid: &str| seen.is_none_or(|seen| seen.snapshots.as_ref().is_some_and(|all| !all.contains_key(uuid)));
         // The size of a copy is not known exactly, and the disk already counts the part that was transferred.
         let is_copying = replica.status.as_ref().is_some_and(|status| status.copying.is_some());
-        let margin = if is_copying { COPY_MARGIN_BYTES.max(self.seen.size_bytes / 100) } else { 0 };
+        let margin = if is_copying { COPY_MARGIN_BYTES.max(self.capacity() / 100) } else { 0 };
         let image =
             replica.spec.image_copy.iter().filter(|copy| lacks(&copy.snapshot)).map(|copy| copy.allocated_bytes);
         let volume = replica.spec.volume_name.as_str();
@@ -185,9 +195,10 @@ impl<'a> Disk<'a> {
     /// Bytes of the trash's reservations that waiting operations need.
     pub(crate) fn missing_reservation(&self, now: Timestamp) -> i64 {
         let percent = self.observed.settings_in_force().storage_over_provisioning_percentage;
-        let excluded = self.seen.desired.reserved.saturating_add(self.seen.unmanaged_bytes);
+        let reserved = self.seen.spec.as_ref().map_or(0, |spec| spec.reserved_bytes);
+        let excluded = signed(reserved.saturating_add(self.seen.unmanaged_bytes));
         let charged: i64 = self.stored().into_iter().map(|(name, seen)| self.reservation(name, seen)).sum();
-        let free = reservation_limit(self.seen.size_bytes, excluded, percent) - charged - self.seen.snapshot_bytes;
+        let free = reservation_limit(self.capacity(), excluded, percent) - charged - signed(self.seen.snapshot_bytes);
         let most = free + self.reserved();
         let claims =
             self.live().into_iter().flat_map(|one| [self.growth(one), self.copies(one), self.snapshot(one, now)]);
@@ -198,19 +209,19 @@ impl<'a> Disk<'a> {
     /// Allocated bytes to free so that writes do not fill an over-provisioned disk, or the file system under it.
     fn missing_space(&self) -> i64 {
         let mut unwritten = 0;
-        let mut when_full = self.seen.snapshot_bytes + self.seen.unmanaged_bytes;
+        let mut when_full = signed(self.seen.snapshot_bytes) + signed(self.seen.unmanaged_bytes);
         for (name, seen) in self.stored() {
             let is_flattening = seen.flatten.as_ref().is_some_and(|progress| !progress.complete);
             let is_written = self.observed.replicas.get(name).is_some()
                 && (is_flattening || self.observed.engine_of(&seen.volume).is_some());
-            let full = reserved_bytes(seen.size_bytes, self.seen.cluster_bytes);
+            let full = reserved_bytes(seen.size_bytes, self.cluster_size());
             unwritten += if is_written { full - seen.allocated_bytes } else { 0 };
             when_full += if is_written { full } else { full - seen.size_bytes + seen.allocated_bytes };
         }
         // The disk's report can be newer than those of its replicas, which would count recent writes twice.
-        let unwritten = (when_full - self.seen.used_bytes).min(unwritten).max(0);
+        let unwritten = (when_full - signed(self.seen.used_bytes)).min(unwritten).max(0);
         let copies: i64 = self.live().into_iter().map(|replica| self.copies(replica)).sum();
-        (unwritten + copies).min(WRITE_MARGIN_BYTES.max(self.seen.size_bytes / 10)) - self.seen.available_bytes
+        (unwritten + copies).min(WRITE_MARGIN_BYTES.max(self.capacity() / 10)) - signed(self.seen.available_bytes)
     }
 
     /// Whether the replica keeps the copy of a backing image on a disk that is being evicted.

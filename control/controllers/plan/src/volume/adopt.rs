@@ -28,12 +28,14 @@ use addax_api::{
     DesiredState, InstanceState, LABEL_NODE, Orphan, Replica, ReplicaSpec, ResourceExt, Snapshot, Time, VolumeStatus,
     condition, name,
 };
+use addax_proto::engine_v1 as pb;
 
 use super::reserve::{self, Space};
 use super::{Pass, recovery};
 use crate::adoption::{FoundReplica, FoundVolume, Role};
 use crate::description;
-use crate::model::action::{Action, Object, Recovery};
+use crate::model::action::{Action, Object};
+use crate::model::message::endpoint;
 use crate::model::observed::Tabled;
 use crate::model::predicates::record_names;
 use crate::model::predicates::state_of;
@@ -206,10 +208,10 @@ fn advance(pass: &mut Pass<'_>, request: Option<&RecoveryRequest>) -> Result<(),
                 request.replica, pass.name
             )));
         }
-        let mut call = Recovery { lost: Vec::new(), ..recovery::recovery(pass, request) };
+        let mut call = pb::RecoverVolumeRequest { lost: Vec::new(), ..recovery::recovery(pass, request) };
         call.lost.extend(lost.iter().filter(|name| pass.replicas.contains_key(*name)).cloned());
         let unknown = found.missing().into_iter().filter(|name| !pass.replicas.contains_key(*name));
-        call.replicas.extend(unknown.map(|name| (name.to_owned(), None)));
+        call.replicas.extend(unknown.map(|name| endpoint(name, None)));
         return Err(ask(pass, call));
     }
     let missing: Vec<&str> = found.missing().into_iter().filter(|name| !lost.iter().any(|lost| lost == name)).collect();
@@ -563,7 +565,7 @@ fn recover(pass: &mut Pass<'_>, request: Option<&RecoveryRequest>, excluded: &BT
     ask(pass, call)
 }
 
-fn ask(pass: &mut Pass<'_>, call: Recovery) -> Stop {
+fn ask(pass: &mut Pass<'_>, call: pb::RecoverVolumeRequest) -> Stop {
     match pass.observed.agent(&pass.observed.this_node.name) {
         Some(_) => recovery::ask(pass, call),
         None => recovery::poll_agent_later(pass),

@@ -26,13 +26,15 @@ use addax_api::volume::{
     CONDITION_ENGINE_READY, CONDITION_INITIALIZED, CONDITION_REBUILDING, CONDITION_RECOVERY_HOLD, Robustness,
     VolumeState,
 };
-use addax_api::{NAMESPACE, Node, Orphan, Replica, ReplicaAddress, Time, condition};
+use addax_api::{NAMESPACE, Node, Orphan, Replica, Time, condition};
+use addax_proto::engine_v1 as pb;
 
 use super::create::is_fresh;
 use super::reserve::{self, Space};
 use super::{Pass, attach};
 use crate::health;
-use crate::model::action::{Action, AgentCall, CallTarget, Recovery, Severity};
+use crate::model::action::{Action, AgentCall, CallTarget, Severity};
+use crate::model::message::endpoint;
 use crate::model::observed::{CallFailure, Tabled};
 use crate::model::patch;
 use crate::model::predicates::owns;
@@ -61,11 +63,11 @@ enum Hold {
 }
 
 /// The decision about a pending request.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq)]
 enum Verdict {
     Refuse(String),
     Wait,
-    Ask(Recovery),
+    Ask(pb::RecoverVolumeRequest),
 }
 
 /// Runs the recovery step that the module documentation describes.
@@ -175,12 +177,18 @@ fn check(pass: &Pass<'_>, request: &RecoveryRequest) -> Result<(), String> {
     }
 }
 
-pub(super) fn recovery(pass: &Pass<'_>, request: &RecoveryRequest) -> Recovery {
+pub(super) fn recovery(pass: &Pass<'_>, request: &RecoveryRequest) -> pb::RecoverVolumeRequest {
     let rolled_back = pass.replicas.iter().filter(|(_, replica)| health::is_rolled_back(pass.observed, replica));
-    Recovery {
+    let action = match request.action {
+        RecoveryAction::ForceOpen => pb::RecoverAction::ForceOpen,
+        RecoveryAction::Recover => pb::RecoverAction::Recover,
+        // The plan handles a purge itself and never sends it to the agent.
+        RecoveryAction::Purge => pb::RecoverAction::Unspecified,
+    };
+    pb::RecoverVolumeRequest {
         volume: pass.name.to_owned(),
         id: request.id.clone(),
-        action: request.action,
+        action: action.into(),
         replica: request.replica.clone(),
         replicas: replica_addresses(pass),
         lost: request.lost.clone(),
@@ -188,19 +196,19 @@ pub(super) fn recovery(pass: &Pass<'_>, request: &RecoveryRequest) -> Recovery {
         rolled_back: rolled_back.map(|(name, _)| name.clone()).collect(),
         requested_by: request.requested_by.clone(),
         generation: pass.settings.recovery_generation,
-        not_after: Some(request.not_after.0),
+        not_after_unix_ms: request.not_after.0.as_millisecond(),
     }
 }
 
 /// All replicas with their last known addresses. Replicas on nodes with an expired lease are included, because an
 /// expired lease shows only that the node's manager is down. Its agent may still respond.
-fn replica_addresses(pass: &Pass<'_>) -> Vec<(String, Option<ReplicaAddress>)> {
-    pass.replicas.keys().map(|name| (name.clone(), attach::address_of(pass, name))).collect()
+fn replica_addresses(pass: &Pass<'_>) -> Vec<pb::ReplicaEndpoint> {
+    pass.replicas.keys().map(|name| endpoint(name, attach::address_of(pass, name).as_ref())).collect()
 }
 
-pub(super) fn ask(pass: &mut Pass<'_>, mut recovery: Recovery) {
+pub(super) fn ask(pass: &mut Pass<'_>, mut recovery: pb::RecoverVolumeRequest) {
     let unknown = recovery.lost.iter().filter(|name| !pass.replicas.contains_key(*name));
-    recovery.replicas.extend(unknown.map(|name| (name.clone(), None)));
+    recovery.replicas.extend(unknown.map(|name| endpoint(name, None)));
     let node = pass.observed.this_node.name.clone();
     pass.actions.push(Action::Agent { node, call: AgentCall::RecoverVolume(recovery) });
 }
@@ -403,19 +411,15 @@ fn check_record(pass: &mut Pass<'_>) {
 }
 
 /// A recovery that no operator has requested.
-pub(super) fn unrequested(pass: &Pass<'_>, id: String, requested_by: &str) -> Recovery {
-    Recovery {
+pub(super) fn unrequested(pass: &Pass<'_>, id: String, requested_by: &str) -> pb::RecoverVolumeRequest {
+    pb::RecoverVolumeRequest {
         volume: pass.name.to_owned(),
         id,
-        action: RecoveryAction::Recover,
-        replica: String::new(),
+        action: pb::RecoverAction::Recover.into(),
         replicas: replica_addresses(pass),
-        lost: Vec::new(),
-        allow_inconsistent: false,
-        rolled_back: Vec::new(),
         requested_by: requested_by.to_owned(),
         generation: pass.settings.recovery_generation,
-        not_after: None,
+        ..Default::default()
     }
 }
 

@@ -3,9 +3,11 @@
 //! *Failures.* If the agent has lost the request, it is sent again. A second trim is harmless.
 
 use addax_api::volume::{TrimStatus, VolumeState};
+use addax_proto::engine_v1 as pb;
 
 use super::Pass;
 use crate::model::action::{Action, AgentCall};
+use crate::model::message::signed;
 use crate::model::patch;
 
 /// Handles the request in `spec.trim`.
@@ -28,11 +30,12 @@ pub(super) fn step(pass: &mut Pass<'_>) {
                 done.skipped = format!("no file system of the volume is mounted on node {node}");
             }
             Some(trim) if trim.id == *id => {
-                done.bytes = trim.bytes;
+                done.bytes = signed(trim.bytes);
                 done.error = trim.error.clone();
             }
             _ => {
-                let call = AgentCall::TrimVolume { volume: pass.name.to_owned(), id: id.clone() };
+                let call =
+                    AgentCall::TrimVolume(pb::TrimVolumeRequest { volume: pass.name.to_owned(), id: id.clone() });
                 return pass.actions.push(agent.ask(node, call, pass.now));
             }
         }

@@ -12,10 +12,12 @@
 use addax_api::node::{DiskSpec, DiskStatus, DiskType};
 use addax_api::reason::DiskReason;
 use addax_api::{InstanceState, LABEL_NODE, Node, ResourceExt};
+use addax_proto::engine_v1 as pb;
 use serde_json::json;
 
 use crate::model::action::{Action, AgentCall};
-use crate::model::observed::{AgentDisk, AgentView, Observed, Tabled};
+use crate::model::message::import_spec;
+use crate::model::observed::{AgentView, Observed, Tabled};
 
 /// The entries that claim an lvstore, as node and disk.
 pub(super) fn claims<'a>(observed: &'a Observed, uuid: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
@@ -50,7 +52,7 @@ pub(super) fn correct_spec(observed: &Observed, node: &mut Node) {
     // no report of its agent yet takes every formatted disk, because an agent that has just started may not list the replicas.
     let is_new = node.status.as_ref().is_none_or(|status| status.data_plane.is_empty());
     for (disk, seen) in &agent.disks {
-        let spec = spec_of(seen);
+        let spec = import_spec(seen);
         let is_known =
             node.spec.disks.iter().any(|(other, declared)| other == disk || declared.place() == spec.place())
                 || node.status.as_ref().is_some_and(|status| status.disk_status.contains_key(disk));
@@ -61,20 +63,16 @@ pub(super) fn correct_spec(observed: &Observed, node: &mut Node) {
     }
 }
 
-/// Returns a spec that imports the disk from the path or NVMe address at which it is registered with the agent.
-pub(super) fn spec_of(seen: &AgentDisk) -> DiskSpec {
-    DiskSpec { path: seen.desired.path.clone(), nvme: seen.desired.nvme.clone(), ..DiskSpec::of(seen.desired.type_) }
-}
-
 fn has_replicas(agent: &AgentView, disk: &str) -> bool {
     agent.replicas.values().any(|replica| replica.disk == disk)
 }
 
 /// The call that removes a disk from an agent. Without `release`, the agent rejects it while replicas are on the disk.
 pub(super) fn give_up(agent: &AgentView, disk: &str, release: bool) -> AgentCall {
-    let has_replicas = has_replicas(agent, disk);
-    let disk = disk.to_owned();
-    if release && has_replicas { AgentCall::ReleaseDisk { disk } } else { AgentCall::RemoveDisk { disk } }
+    AgentCall::RemoveDisk(pb::RemoveDiskRequest {
+        name: disk.to_owned(),
+        release: release && has_replicas(agent, disk),
+    })
 }
 
 /// Why a disk is not released yet: an attached volume would lose its last in-sync replica.
@@ -132,14 +130,10 @@ pub(super) fn duplicate(node: &str, spec: &DiskSpec, (holder, disk): (&str, &str
 }
 
 /// The agent's message about a disk that is not at its declared location, followed by the command that fixes it.
-pub(super) fn with_remedy(
-    observed: &Observed,
-    (node, disk): (&str, &str),
-    spec: &DiskSpec,
-    seen: &AgentDisk,
-) -> String {
+pub(super) fn with_remedy(observed: &Observed, (node, disk): (&str, &str), spec: &DiskSpec, seen: &pb::Disk) -> String {
     let place = spec.place_option();
     let found = seen.found_uuid.as_str();
+    let requested = seen.spec.as_ref().map_or("", |held| held.uuid.as_str());
     let is_new_file = spec.create && spec.type_ == DiskType::File && seen.uuid.is_empty();
     let remedy = match (DiskReason::parse(&seen.reason), claims(observed, found).next()) {
         (Some(DiskReason::DeviceMissing), _) if is_new_file && spec.size == 0 => {
@@ -167,12 +161,12 @@ pub(super) fn with_remedy(
         (Some(DiskReason::DiskChanged | DiskReason::DeviceChanged), _) if !found.is_empty() => {
             format!("if that disk has moved here, run `addax disk import {node} NEW-NAME {place}`")
         }
-        (Some(DiskReason::Corrupted), _) if !(spec.create && seen.uuid.is_empty() && seen.desired.uuid.is_empty()) => {
+        (Some(DiskReason::Corrupted), _) if !(spec.create && seen.uuid.is_empty() && requested.is_empty()) => {
             // A release removes the UUID from the status of the disk, but not from that of its replicas.
             let replicas = observed.replicas.on_node(node).filter(|replica| replica.spec.disk_id == disk);
             let recorded =
                 replicas.filter_map(|replica| replica.status.as_ref()).map(|status| status.disk_uuid.as_str());
-            let mut known = [seen.uuid.as_str(), seen.desired.uuid.as_str()].into_iter().chain(recorded);
+            let mut known = [seen.uuid.as_str(), requested].into_iter().chain(recorded);
             let option = match known.find(|uuid| !uuid.is_empty()) {
                 Some(uuid) => format!("`--uuid {uuid}`"),
                 None => {

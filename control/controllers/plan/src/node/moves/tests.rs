@@ -32,7 +32,7 @@ fn place(seen: &Observed) -> (&str, &str) {
     (&spec.node_id, &spec.disk_id)
 }
 
-fn disk<'a>(seen: &'a mut Observed, node: &str, disk: &str) -> &'a mut AgentDisk {
+fn disk<'a>(seen: &'a mut Observed, node: &str, disk: &str) -> &'a mut pb::Disk {
     seen.agents.get_mut(node).unwrap().disks.get_mut(disk).unwrap()
 }
 
@@ -44,7 +44,7 @@ fn plug_in(seen: &mut Observed, node: &str, uuid: &str, open: bool) {
     disk.uuid = uuid.to_owned();
     replica.disk = "e".to_owned();
     disk.reason = if open { String::new() } else { DiskReason::LvstoreFound.to_string() };
-    seen.edit::<Node>(node, |node| drop(node.spec.disks.insert("e".to_owned(), spec_of(&disk))));
+    seen.edit::<Node>(node, |node| drop(node.spec.disks.insert("e".to_owned(), import_spec(&disk))));
     let view = seen.agents.get_mut(node).unwrap();
     view.disks.insert("e".to_owned(), disk);
     view.replicas.extend(open.then(|| (R.to_owned(), replica)));
@@ -55,7 +55,10 @@ fn release(seen: &mut Observed) {
 }
 
 fn releases(calls: &[(String, AgentCall)], node: &str, disk: &str) -> bool {
-    calls.contains(&(node.to_owned(), AgentCall::ReleaseDisk { disk: disk.to_owned() }))
+    calls.contains(&(
+        node.to_owned(),
+        AgentCall::RemoveDisk(pb::RemoveDiskRequest { name: disk.to_owned(), release: true }),
+    ))
 }
 
 #[test]
@@ -71,7 +74,7 @@ fn a_replica_remembers_its_lvstore_if_the_agent_reports_the_release_of_the_disk_
 fn a_new_path_is_passed_on_with_the_lvstore_that_must_be_there() {
     let mut seen = cluster();
     seen.edit::<Node>("n1", |node| node.spec.disks.get_mut("d").unwrap().path = "/moved".to_owned());
-    let [(_, AgentCall::PutDisk { desired, .. })] = &seen.settle()[..] else { panic!() };
+    let [(_, AgentCall::PutDisk(desired))] = &seen.settle()[..] else { panic!() };
     assert_eq!((desired.path.as_str(), desired.uuid.as_str()), ("/moved", "disk-d"));
 }
 
@@ -113,11 +116,7 @@ fn rule_25_a_replica_follows_its_disk_only_after_the_release() {
             view.replicas.clear();
         }
         let calls = seen.settle();
-        assert!(
-            calls
-                .iter()
-                .any(|(_, call)| matches!(call, AgentCall::PutDisk { desired, .. } if desired.uuid == "disk-d"))
-        );
+        assert!(calls.iter().any(|(_, call)| matches!(call, AgentCall::PutDisk(desired) if desired.uuid == "disk-d")));
         assert_eq!((ready(&seen, "n1", "d").0.as_str(), place(&seen)), (DiskReason::Released.as_str(), ("n1", "d")));
         assert!(!seen.nodes.get("n1").unwrap().spec.disks["d"].create);
 
@@ -153,9 +152,7 @@ fn the_last_in_sync_replica_of_an_attached_volume_is_not_released() {
 #[test]
 fn a_new_node_object_imports_a_disk_whose_replicas_are_not_listed_yet() {
     let mut seen = observed().with(node("n1")).with(agent("n1").known_disk("d", GIB));
-    assert!(
-        seen.settle().iter().all(|(_, call)| matches!(call, AgentCall::PutDisk { desired, .. } if !desired.create))
-    );
+    assert!(seen.settle().iter().all(|(_, call)| matches!(call, AgentCall::PutDisk(desired) if !desired.create)));
     assert!(seen.nodes.get("n1").unwrap().spec.disks.contains_key("d"));
 }
 
@@ -170,8 +167,6 @@ fn a_recreated_node_object_gets_its_disks_back_without_formatting_them() {
     first.reason = "NotEmpty".to_owned();
     first.found_uuid = "found".to_owned();
     first.uuid = String::new();
-    assert!(
-        seen.settle().iter().all(|(_, call)| matches!(call, AgentCall::PutDisk { desired, .. } if !desired.create))
-    );
+    assert!(seen.settle().iter().all(|(_, call)| matches!(call, AgentCall::PutDisk(desired) if !desired.create)));
     assert!(seen.nodes.get("n1").unwrap().spec.disks.keys().eq(["d", "first"]));
 }

@@ -2,6 +2,7 @@
 
 use addax_api::orphan::ReplicaLabel;
 use addax_api::{ResourceExt, Volume};
+use addax_proto::engine_v1 as pb;
 use proptest::prelude::*;
 
 use super::*;
@@ -135,16 +136,19 @@ impl Model {
         self.seen = self.seen.apply(actions);
         for call in calls(actions) {
             match call {
-                AgentCall::DeleteReplicaSnapshot { replica, uuid } => {
+                AgentCall::DeleteReplicaSnapshot(pb::DeleteReplicaSnapshotRequest {
+                    name: replica,
+                    snapshot: uuid,
+                }) => {
                     assert!(self.live.values().all(|live| *live != uuid), "{uuid} is deleted, but is still needed");
                     self.lvols(&replica).unwrap().remove(&uuid);
                 }
                 AgentCall::CopySnapshot(copy) => {
                     assert!(self.live.values().any(|live| *live == copy.snapshot), "a deleted snapshot is copied");
-                    self.lvols(&copy.replica).unwrap().insert(copy.snapshot.clone(), 1);
-                    self.on_disk(&copy.replica).unwrap().copied.insert(copy.snapshot.clone());
+                    self.lvols(&copy.name).unwrap().insert(copy.snapshot.clone(), 1);
+                    self.on_disk(&copy.name).unwrap().copied.insert(copy.snapshot.clone());
                 }
-                AgentCall::SetReplicaDescription { name, description } => {
+                AgentCall::SetReplicaDescription(pb::SetReplicaDescriptionRequest { name, description }) => {
                     self.on_disk(&name).unwrap().label.as_mut().unwrap().description = description;
                 }
                 other => panic!("{other:?}"),

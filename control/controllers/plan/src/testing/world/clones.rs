@@ -48,8 +48,8 @@ impl World {
     }
 
     /// Creates a clone on the disk.
-    pub(super) fn grow(&mut self, node: &str, replica: &str, source: &ReplicaSource) -> Result<(), &'static str> {
-        let ReplicaSource { replica: holder, snapshot } = source;
+    pub(super) fn grow(&mut self, node: &str, replica: &str, source: &pb::ReplicaSource) -> Result<(), &'static str> {
+        let pb::ReplicaSource { replica: holder, snapshot } = source;
         if holder.is_empty() {
             self.clones.getting.insert(replica.to_owned());
             return Ok(());

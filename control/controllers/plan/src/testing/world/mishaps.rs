@@ -57,19 +57,21 @@ impl World {
         let is_obstructed = self.mishaps.obstructed.contains(node);
         match call {
             AgentCall::StartEngine { .. } if self.mishaps.cannot_open => Err("the superblocks are corrupt"),
-            AgentCall::DeleteReplicaSnapshot { .. } | AgentCall::CopySnapshot(_) if self.has_lost_disk(node) => {
+            AgentCall::DeleteReplicaSnapshot(_) | AgentCall::CopySnapshot(_) if self.has_lost_disk(node) => {
                 Err(MISSING)
             }
-            AgentCall::StartReplica { name, .. } if self.has_lost_disk(node) && !self.data[node].contains_key(name) => {
+            AgentCall::StartReplica(pb::StartReplicaRequest { name, .. })
+                if self.has_lost_disk(node) && !self.data[node].contains_key(name) =>
+            {
                 Err(MISSING)
             }
-            AgentCall::StartReplica { name, size_bytes, .. } if is_obstructed => {
-                if self.sizes.get(name).is_some_and(|has| has >= size_bytes) { Ok(()) } else { Err(ENOSPC) }
+            AgentCall::StartReplica(pb::StartReplicaRequest { name, size_bytes, .. }) if is_obstructed => {
+                if self.sizes.get(name).is_some_and(|has| *has >= signed(*size_bytes)) { Ok(()) } else { Err(ENOSPC) }
             }
-            AgentCall::DeleteReplica { .. }
-            | AgentCall::DeleteReplicaSnapshot { .. }
+            AgentCall::DeleteReplica(_)
+            | AgentCall::DeleteReplicaSnapshot(_)
             | AgentCall::CopySnapshot(_)
-            | AgentCall::ExpandVolume { .. }
+            | AgentCall::ExpandVolume(_)
                 if is_obstructed =>
             {
                 Err(ENOSPC)

@@ -18,7 +18,6 @@ use std::sync::Arc;
 use addax_api::engine::FailureCause;
 use addax_api::node::DiskSpec;
 use addax_api::placement::DataLocality;
-use addax_api::replica::ReplicaSource;
 use addax_api::volume::{Robustness, VolumeState};
 use addax_api::volume_attachment::{Ticket, TicketParameters, TicketType};
 use addax_api::{InstanceState, ResourceExt, VolumeConfig, VolumeStatus};
@@ -27,9 +26,8 @@ use jiff::{SignedDuration, Timestamp};
 use proptest::prelude::*;
 
 use crate::model::action::{Action, AgentCall, Kind};
-use crate::model::observed::{
-    AgentIntegrity, AgentTrim, AgentView, CallFailure, MemberMode, NodeLease, Observed, Program, Tabled,
-};
+use crate::model::message::{signed, unsigned};
+use crate::model::observed::{AgentView, CallFailure, MemberMode, NodeLease, Observed, Program, Tabled};
 use crate::related;
 use crate::testing::builders::{agent, apply, at, member, observed, setting, volume};
 
@@ -244,27 +242,33 @@ impl World {
 
     fn call_agent(&mut self, node: &str, call: &AgentCall) -> Result<(), &'static str> {
         match call {
-            AgentCall::PutDisk { disk, desired } => {
-                self.agent(node).disks.entry(disk.clone()).or_default().desired = desired.clone();
+            AgentCall::PutDisk(request) => {
+                self.agent(node).disks.entry(request.name.clone()).or_default().spec = Some(request.clone());
                 Ok(())
             }
-            AgentCall::RemoveDisk { disk } | AgentCall::ReleaseDisk { disk } => self.remove_disk(node, disk),
-            AgentCall::SetReplicaDescription { name, description } => {
+            AgentCall::RemoveDisk(request) => self.remove_disk(node, &request.name),
+            AgentCall::SetReplicaDescription(pb::SetReplicaDescriptionRequest { name, description }) => {
                 self.store_description(name, description);
                 Ok(())
             }
-            AgentCall::VerifyReplica { .. } => Err("the modeled agent does not verify snapshots"),
-            AgentCall::FlattenReplica { .. } => Err("the modeled agent does not flatten replicas"),
-            AgentCall::StartReplica { name, .. } if self.contents.damaged.contains_key(name) => Err(operator::DAMAGED),
-            AgentCall::StartReplica { name, create, size_bytes, source, .. } => {
-                self.start_replica(node, name, (*create, *size_bytes), source.as_ref())
+            AgentCall::VerifyReplica(_) => Err("the modeled agent does not verify snapshots"),
+            AgentCall::FlattenReplica(_) => Err("the modeled agent does not flatten replicas"),
+            AgentCall::StartReplica(pb::StartReplicaRequest { name, .. })
+                if self.contents.damaged.contains_key(name) =>
+            {
+                Err(operator::DAMAGED)
             }
-            AgentCall::StopReplica { name } => {
+            AgentCall::StartReplica(pb::StartReplicaRequest { name, create, size_bytes, source, .. }) => {
+                self.start_replica(node, name, (*create, signed(*size_bytes)), source.as_ref())
+            }
+            AgentCall::StopReplica(pb::StopReplicaRequest { name }) => {
                 self.agent(node).replicas.remove(name);
                 Ok(())
             }
-            AgentCall::DeleteReplica { name, .. } if !self.data[node].contains_key(name) => Ok(()),
-            AgentCall::DeleteReplica { name, .. } => {
+            AgentCall::DeleteReplica(pb::DeleteReplicaRequest { name, .. }) if !self.data[node].contains_key(name) => {
+                Ok(())
+            }
+            AgentCall::DeleteReplica(pb::DeleteReplicaRequest { name, .. }) => {
                 self.check_removal(name);
                 self.check_snapshots_survive(name);
                 self.check_full_replica_stays(name);
@@ -283,13 +287,19 @@ impl World {
                 engine.program = request.isolated.then(|| upkeep::started(&request.image));
                 Ok(())
             }
-            AgentCall::StopEngine { volume } if self.close_hangs(node, volume) => Err("the close has timed out"),
-            AgentCall::StopEngine { volume } => {
+            AgentCall::StopEngine(pb::StopEngineRequest { volume }) if self.close_hangs(node, volume) => {
+                Err("the close has timed out")
+            }
+            AgentCall::StopEngine(pb::StopEngineRequest { volume }) => {
                 self.close(node, volume);
                 Ok(())
             }
-            AgentCall::AddReplica { volume, replica, .. } => self.add(node, volume, replica),
-            AgentCall::RemoveReplica { volume, replica } => self.remove(node, volume, replica),
+            AgentCall::AddReplica(request) => {
+                self.add(node, &request.volume, &request.replica.as_ref().unwrap().replica)
+            }
+            AgentCall::RemoveReplica(pb::RemoveReplicaRequest { volume, replica }) => {
+                self.remove(node, volume, replica)
+            }
             AgentCall::SetAllowedHosts { volume, allowed_hosts, access_policy } => {
                 let engine = self.agent(node).engines.get_mut(volume).unwrap();
                 engine.allowed_hosts = allowed_hosts.clone();
@@ -315,16 +325,16 @@ impl World {
                 self.set_path(node, volume, desired);
                 Ok(())
             }
-            AgentCall::RemovePath { volume } => {
+            AgentCall::RemovePath(pb::RemovePathRequest { volume }) => {
                 self.agent(node).paths.remove(volume);
                 Ok(())
             }
-            AgentCall::SetRebuildLimit { bytes_per_second } => {
+            AgentCall::SetRebuildLimit(pb::SetRebuildLimitRequest { bytes_per_second }) => {
                 self.agent(node).rebuild_limit = *bytes_per_second;
                 Ok(())
             }
-            AgentCall::PutImage { sha256, .. } if sha256.is_empty() => Err("another digest"),
-            AgentCall::PutImage { name, sha256, .. } => {
+            AgentCall::PutImage(pb::PutImageRequest { sha256, .. }) if sha256.is_empty() => Err("another digest"),
+            AgentCall::PutImage(pb::PutImageRequest { name, sha256, .. }) => {
                 self.agent(node).software.images.insert(name.clone(), (sha256.clone(), "2.0".to_owned()));
                 Ok(())
             }
@@ -335,26 +345,26 @@ impl World {
                 self.use_image(node, name);
                 Ok(())
             }
-            AgentCall::TrimVolume { volume, id } => {
+            AgentCall::TrimVolume(pb::TrimVolumeRequest { volume, id }) => {
                 let done =
-                    AgentTrim { id: id.clone(), finished: true, file_systems: 1, bytes: 4096, error: String::new() };
+                    pb::Trim { id: id.clone(), finished: true, file_systems: 1, bytes: 4096, error: String::new() };
                 self.agent(node).engines.get_mut(volume).unwrap().trim = Some(done);
                 Ok(())
             }
             AgentCall::RecoverVolume(recovery) => self.recover(recovery),
             AgentCall::CreateSnapshot { volume, uuid, .. } => self.take_snapshot(node, volume, uuid),
-            AgentCall::ExpandVolume { volume, size_bytes } => self.expand(node, volume, *size_bytes),
-            AgentCall::VerifyVolume { volume, id, .. } => {
+            AgentCall::ExpandVolume(pb::ExpandVolumeRequest { volume, size_bytes }) => {
+                self.expand(node, volume, signed(*size_bytes))
+            }
+            AgentCall::VerifyVolume(pb::VerifyVolumeRequest { volume, id, .. }) => {
                 let engine = self.agent(node).engines.get_mut(volume).unwrap();
-                let pass = id.clone();
-                let is_over = true;
-                engine.integrity = Some(AgentIntegrity { pass, finished: is_over, ..AgentIntegrity::default() });
+                engine.integrity = Some(pb::Integrity { scrub_id: id.clone(), finished: true, ..Default::default() });
                 Ok(())
             }
             AgentCall::RevertVolume(revert) => self.revert(node, revert),
             AgentCall::CopySnapshot(copy) => self.copy_snapshot(node, copy),
-            AgentCall::DeleteReplicaSnapshot { replica, uuid } => {
-                self.delete_snapshot(node, replica, uuid);
+            AgentCall::DeleteReplicaSnapshot(pb::DeleteReplicaSnapshotRequest { name, snapshot }) => {
+                self.delete_snapshot(node, name, snapshot);
                 Ok(())
             }
         }
@@ -365,7 +375,7 @@ impl World {
         node: &str,
         name: &str,
         (create, size): (bool, i64),
-        source: Option<&ReplicaSource>,
+        source: Option<&pb::ReplicaSource>,
     ) -> Result<(), &'static str> {
         if create || self.data[node].contains_key(name) {
             let has = self.sizes.get(name).filter(|_| self.data[node].contains_key(name));

@@ -3,7 +3,7 @@
 //! *Property.* Every recommended step is accepted and completes. The volume ends up serving the most recent contents that
 //! survive on any replica, and is deleted only if there are none.
 
-use addax_api::node::{DamagedLvol, FORMAT_REDUNDANT};
+use addax_api::node::FORMAT_REDUNDANT;
 use addax_api::recovery::{RecoveryAction, RecoveryOutcome};
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
@@ -79,11 +79,13 @@ impl World {
         }
         for replica in self.data[node].clone().into_keys() {
             let name = if damage == Damage::Head { replica.clone() } else { format!("{replica}-other") };
-            let lvol = DamagedLvol { name: name.clone(), reason: DAMAGED.to_owned() };
+            let lvol = pb::DamagedLvol { id: name.clone(), name, reason: DAMAGED.to_owned() };
             let disk = self.agent(node).disks.get_mut("d").unwrap();
             // The planner reads the damaged lvols only from a disk that reports its format.
             FORMAT_REDUNDANT.clone_into(&mut disk.format);
-            disk.damaged.insert(name, lvol);
+            if !disk.damaged.contains(&lvol) {
+                disk.damaged.push(lvol);
+            }
             self.agent(node).replicas.remove(&replica);
             if self.contents.damaged.get(&replica) != Some(&Damage::Head) {
                 self.contents.damaged.insert(replica, damage);

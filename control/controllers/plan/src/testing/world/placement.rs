@@ -172,11 +172,11 @@ fn replicas_leave_a_full_disk_one_at_a_time_and_only_for_one_with_space() {
         world.attach(name, "n1");
     }
     world.choose("replica-auto-balance-disk-pressure-percentage", "50");
-    NODES.iter().for_each(|node| world.agent(node).disks.get_mut("d").unwrap().available_bytes = 50 * GIB);
+    NODES.iter().for_each(|node| world.agent(node).disks.get_mut("d").unwrap().available_bytes = unsigned(50 * GIB));
     world.settle();
-    world.agent("n1").disks.get_mut("d").unwrap().available_bytes = 30 * GIB;
+    world.agent("n1").disks.get_mut("d").unwrap().available_bytes = unsigned(30 * GIB);
     assert_eq!(world.watch(|world| world.truth.replicas.len()), [2].into());
-    world.agent("n3").disks.get_mut("d").unwrap().available_bytes = 90 * GIB;
+    world.agent("n3").disks.get_mut("d").unwrap().available_bytes = unsigned(90 * GIB);
     assert_eq!(world.watch(|world| world.truth.replicas.len()), [2, 3].into());
     assert_eq!([world.holders("v"), world.holders("w")], [["n3"], ["n3"]]);
 }

@@ -12,11 +12,10 @@ use addax_api::volume::CONDITION_RECOVERY_HOLD;
 use addax_api::{Setting, Time, Volume, condition};
 
 use super::*;
-use crate::model::action::Recovery;
 
 impl World {
     /// Models the agent's recovery.
-    pub(super) fn recover(&mut self, recovery: &Recovery) -> Result<(), &'static str> {
+    pub(super) fn recover(&mut self, recovery: &pb::RecoverVolumeRequest) -> Result<(), &'static str> {
         let volume = recovery.volume.as_str();
         assert!(self.truth.engine_of(volume).is_none(), "a record is replaced while there is an engine: {recovery:?}");
         let status = self.status(volume);
@@ -25,10 +24,10 @@ impl World {
         }
         let used = |name: &String| self.data.values().any(|data| data.get(name) == Some(&true));
         let reachable = |name: &String| self.is_reachable(name) && used(name);
-        let known: Vec<String> = recovery.replicas.iter().map(|(name, _)| name.clone()).collect();
+        let known: Vec<String> = recovery.replicas.iter().map(|one| one.replica.clone()).collect();
         let lineage = format!("l-{}", recovery.id);
-        let (next, quarantined) = match (recovery.action, &status.config) {
-            (RecoveryAction::ForceOpen, Some(config)) => {
+        let (next, quarantined) = match (recovery.action(), &status.config) {
+            (pb::RecoverAction::ForceOpen, Some(config)) => {
                 let members = config.in_sync.iter().filter(|name| reachable(name)).count();
                 let is_minority = !config.clean && 2 * members < config.in_sync.len();
                 if members > 0 && !(is_minority && config.is_in_sync(&recovery.replica)) {
@@ -53,7 +52,7 @@ impl World {
                 };
                 (next, others)
             }
-            (RecoveryAction::Recover, present) => {
+            (pb::RecoverAction::Recover, present) => {
                 let counts = |name: &&String| !status.is_discarded(name) && !recovery.lost.contains(name);
                 if known.iter().filter(counts).any(|name| !self.is_reachable(name)) {
                     return Err("not all copies can be read");
@@ -83,7 +82,13 @@ impl World {
         Ok(())
     }
 
-    fn conclude(&mut self, recovery: &Recovery, from: Option<&VolumeConfig>, next: VolumeConfig, aside: Vec<String>) {
+    fn conclude(
+        &mut self,
+        recovery: &pb::RecoverVolumeRequest,
+        from: Option<&VolumeConfig>,
+        next: VolumeConfig,
+        aside: Vec<String>,
+    ) {
         let now = self.now();
         self.change(&recovery.volume, |object| {
             let status = object.status.get_or_insert_default();
@@ -98,7 +103,10 @@ impl World {
             }
             let account = RecoveryHistoryEntry {
                 id: recovery.id.clone(),
-                action: recovery.action,
+                action: match recovery.action() {
+                    pb::RecoverAction::ForceOpen => RecoveryAction::ForceOpen,
+                    _ => RecoveryAction::Recover,
+                },
                 outcome: RecoveryOutcome::Done,
                 message: "done".to_owned(),
                 requested_by: recovery.requested_by.clone(),

@@ -7,7 +7,6 @@ use addax_api::revert::{RevertPhase, RevertRequest};
 use addax_api::snapshot::CONDITION_COMPLETE;
 
 use super::*;
-use crate::model::action::SnapshotCopying;
 use crate::snapshot::unwanted;
 use crate::testing::builders::snapshot;
 
@@ -72,13 +71,14 @@ impl World {
     }
 
     /// The agent copies a snapshot to a replica instantly.
-    pub(super) fn copy_snapshot(&mut self, node: &str, copy: &SnapshotCopying) -> Result<(), &'static str> {
-        let SnapshotCopying { replica, snapshot, base, holders, .. } = copy;
+    pub(super) fn copy_snapshot(&mut self, node: &str, copy: &pb::CopySnapshotRequest) -> Result<(), &'static str> {
+        let pb::CopySnapshotRequest { name: replica, snapshot, base, holders, .. } = copy;
+        let holders: Vec<_> = holders.iter().map(|holder| &holder.replica).collect();
         let wanted = self.truth.snapshots.iter().find(|object| {
             object.status.as_ref().is_some_and(|status| status.uuid == *snapshot) && !object.is_deleting()
         });
         let is_image = |name: &str| self.truth.replicas.get(name).is_some_and(addax_api::Replica::holds_image);
-        for (holder, _) in holders.iter().filter(|(holder, _)| !is_image(holder)) {
+        for &holder in holders.iter().filter(|holder| !is_image(holder)) {
             let recorded = wanted.and_then(|object| object.status.clone()).expect("a snapshot is copied that is none");
             assert!(
                 recorded.replicas.contains_key(holder) && holder != replica,
@@ -86,7 +86,7 @@ impl World {
             );
             assert!(base.is_empty() || self.snapshots.has(holder, base), "{holder} does not have the base {base}");
         }
-        if !holders.iter().any(|(holder, _)| self.is_reachable(holder) && self.snapshots.has(holder, snapshot)) {
+        if !holders.iter().any(|holder| self.is_reachable(holder) && self.snapshots.has(holder, snapshot)) {
             return Err("no holder can be reached");
         }
         if self.clones.gets(replica) {

@@ -84,17 +84,18 @@ impl World {
             let snapshots = self.snapshot_bytes(node);
             let agent = self.truth.agents.get_mut(node).unwrap();
             let disk = agent.disks.get_mut("d").unwrap();
-            disk.available_bytes = free;
-            disk.snapshot_bytes = snapshots;
+            disk.available_bytes = unsigned(free);
+            disk.snapshot_bytes = unsigned(snapshots);
             agent.replicas.iter_mut().for_each(|(name, replica)| replica.allocated_bytes = self.space.head(name));
         }
     }
 
     /// The agent's check of the limit that it was given.
     pub(super) fn admit(&self, node: &str, need: i64) -> Result<(), &'static str> {
-        let desired = self.truth.agents[node].disks.get("d").map(|disk| &disk.desired);
-        let limit = desired
-            .and_then(|desired| Some(reservation_limit(CAPACITY, desired.reserved, desired.over_provisioning?.into())));
+        let desired = self.truth.agents[node].disks.get("d").and_then(|disk| disk.spec.as_ref());
+        let limit = desired.and_then(|desired| {
+            Some(reservation_limit(CAPACITY, signed(desired.reserved_bytes), desired.over_provisioning_percent?.into()))
+        });
         let charge = |one: &String| if self.is_marked(node, one) { self.space.head(one) } else { self.sizes[one] };
         let reserved = self.data[node].keys().map(charge).sum::<i64>() + self.snapshot_bytes(node);
         if need > 0 && limit.is_some_and(|limit| reserved + need > limit) { Err(NO_SPACE) } else { Ok(()) }

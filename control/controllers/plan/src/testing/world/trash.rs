@@ -80,7 +80,7 @@ impl World {
                     }
                 }
             }
-            Action::Agent { call: AgentCall::DeleteReplica { name, .. }, .. } => {
+            Action::Agent { call: AgentCall::DeleteReplica(pb::DeleteReplicaRequest { name, .. }), .. } => {
                 if let Some(replica) = self.truth.replicas.get(name) {
                     let is_named = self.config(&replica.spec.volume_name).is_some_and(|config| config.names(name));
                     let volume = self.truth.volumes.get(&replica.spec.volume_name).unwrap();
@@ -108,7 +108,7 @@ impl World {
             self.data[node].keys().map(|one| (one.clone(), self.sizes[one])).collect();
         sizes.extend(self.truth.replicas.on_node(node).map(|one| (one.name_any(), one.spec.size)));
         let heads: i64 = self.truth.agents[node].replicas.values().map(|one| one.allocated_bytes).sum();
-        let snapshots = self.truth.agents[node].disks["d"].snapshot_bytes;
+        let snapshots = signed(self.truth.agents[node].disks["d"].snapshot_bytes);
         assert!(sizes.values().sum::<i64>() + heads + snapshots > LIMIT, "{name} is erased without need");
         let restoring = self.truth.volumes.get("v").map(|volume| volume.uuid());
         let mut kept = self.truth.orphans.on_node(node).filter(|one| !one.spec.delete_data).filter_map(Orphan::trash);
@@ -295,7 +295,7 @@ fn a_snapshot_that_is_deleted_right_after_its_volume_enters_the_trash() {
     // The replicas are reconciled before the volume has recorded its deletion.
     for (name, replica) in world.truth.replicas.entries() {
         for action in crate::replica::plan(&world.seen_by(&replica.spec.node_id), name, world.now()) {
-            assert!(!matches!(action, Action::Agent { call: AgentCall::DeleteReplicaSnapshot { .. }, .. }));
+            assert!(!matches!(action, Action::Agent { call: AgentCall::DeleteReplicaSnapshot(_), .. }));
         }
     }
     world.settle();

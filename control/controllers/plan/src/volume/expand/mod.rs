@@ -28,10 +28,12 @@
 use addax_api::paths::PathWithdrawal;
 use addax_api::volume::{CONDITION_EXPANDED, REASON_INSUFFICIENT_SPACE, VolumeConfig};
 use addax_api::{Replica, ResourceExt, Snapshot, condition};
+use addax_proto::engine_v1 as pb;
 
 use super::{Pass, members, revert};
 use crate::health::{self, named};
 use crate::model::action::{Action, AgentCall, CallTarget};
+use crate::model::message::unsigned;
 use crate::model::observed::Tabled;
 use crate::model::patch;
 use crate::model::predicates::attachment_obstacle;
@@ -195,7 +197,10 @@ fn ask(pass: &mut Pass<'_>, config: &VolumeConfig, wanted: i64) -> Pending {
     match failure.filter(|failure| pass.now < failure.retry_at) {
         Some(failure) => pass.actions.push(Action::RequeueAt(failure.retry_at)),
         None => {
-            let call = AgentCall::ExpandVolume { volume: pass.name.to_owned(), size_bytes: wanted };
+            let call = AgentCall::ExpandVolume(pb::ExpandVolumeRequest {
+                volume: pass.name.to_owned(),
+                size_bytes: unsigned(wanted),
+            });
             pass.actions.push(Action::Agent { node: node.clone(), call });
         }
     }

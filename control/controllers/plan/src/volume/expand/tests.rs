@@ -54,7 +54,7 @@ fn sizes(seen: &Observed) -> Vec<i64> {
 }
 
 fn call(mib: i64) -> AgentCall {
-    AgentCall::ExpandVolume { volume: "v".to_owned(), size_bytes: mib * MIB }
+    AgentCall::ExpandVolume(pb::ExpandVolumeRequest { volume: "v".to_owned(), size_bytes: unsigned(mib * MIB) })
 }
 
 #[test]

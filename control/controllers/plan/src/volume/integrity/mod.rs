@@ -19,11 +19,13 @@ use addax_api::integrity::{
 };
 use addax_api::volume::{CONDITION_INTACT, CONDITION_REMOVAL_PENDING, VolumeConfig};
 use addax_api::{ConditionStatus, Replica, ResourceExt, Time, Volume};
+use addax_proto::engine_v1 as pb;
 use jiff::{SignedDuration, Timestamp};
 
 use super::{Pass, members, revert};
 use crate::model::action::{Action, AgentCall, CallTarget, Severity};
-use crate::model::observed::{AgentIntegrity, Tabled};
+use crate::model::message::{corruption, signed, unsigned};
+use crate::model::observed::Tabled;
 use crate::model::{hash, patch};
 use crate::repair_source;
 
@@ -49,7 +51,8 @@ pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
         // An open volume has no checksums unless its replicas report them.
         status.checksums = false;
         status.without_checksums.clear();
-        remember(&mut status.corruptions, &seen.corruptions);
+        let found: Vec<_> = seen.corruptions.iter().map(corruption).collect();
+        remember(&mut status.corruptions, &found);
     }
     replicas::report_checksums(pass, config, &mut status);
     retry_repair(pass, &mut status);
@@ -64,7 +67,7 @@ pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
 }
 
 /// The integrity state that the engine reports.
-fn seen(pass: &Pass<'_>) -> Option<AgentIntegrity> {
+fn seen(pass: &Pass<'_>) -> Option<pb::Integrity> {
     let (_, agent) = revert::engine_agent(pass).filter(|_| members::serving(pass))?;
     agent.engines.get(pass.name)?.integrity.clone()
 }
@@ -223,14 +226,14 @@ fn scheduled(pass: &mut Pass<'_>, latest: Option<&VerifyStatus>, needs_repair: b
     Some(format!("s{}{request}", pass.now.as_second()))
 }
 
-fn resume(pass: &mut Pass<'_>, config: &VolumeConfig, verify: &mut VerifyStatus, seen: Option<&AgentIntegrity>) {
+fn resume(pass: &mut Pass<'_>, config: &VolumeConfig, verify: &mut VerifyStatus, seen: Option<&pb::Integrity>) {
     verify.snapshots = replicas::totals(pass, verify);
     // Snapshots come first, because their repair also repairs the current data that they share. An automatic repair of the
     // current data does not wait for that, because a snapshot that is being deleted may have no other holder.
     let is_requested = pass.old.spec.verify.as_ref().is_some_and(|request| request.id == verify.id);
     let is_repair = !is_requested && !repairable(pass, config).is_empty();
-    if let Some(message) =
-        replicas::awaited(pass, config, verify).filter(|_| !is_repair && seen.is_none_or(|seen| seen.pass != verify.id))
+    if let Some(message) = replicas::awaited(pass, config, verify)
+        .filter(|_| !is_repair && seen.is_none_or(|seen| seen.scrub_id != verify.id))
     {
         verify.message = message;
         return;
@@ -239,14 +242,14 @@ fn resume(pass: &mut Pass<'_>, config: &VolumeConfig, verify: &mut VerifyStatus,
         "waiting for the volume to be attached".clone_into(&mut verify.message);
         return;
     };
-    if seen.pass != verify.id {
+    if seen.scrub_id != verify.id {
         return ask(pass, verify);
     }
     verify.message = String::new();
-    let found = (seen.repaired, seen.lost, seen.undecided);
-    let has_advanced = verify.position.saturating_add(config.size / STEPS) <= seen.position;
+    let found = (signed(seen.repaired), signed(seen.lost), signed(seen.undecided));
+    let has_advanced = verify.position.saturating_add(config.size / STEPS) <= signed(seen.position);
     if seen.finished || has_advanced || found != (verify.repaired, verify.lost, verify.undecided) {
-        verify.position = seen.position;
+        verify.position = signed(seen.position);
         (verify.repaired, verify.lost, verify.undecided) = found;
     }
     if seen.finished {
@@ -264,18 +267,18 @@ fn ask(pass: &mut Pass<'_>, verify: &mut VerifyStatus) {
         pass.actions.push(Action::RequeueAt(failure.retry_at));
         return;
     }
-    let call = AgentCall::VerifyVolume {
+    let call = AgentCall::VerifyVolume(pb::VerifyVolumeRequest {
         volume: pass.name.to_owned(),
         id: verify.id.clone(),
-        position: verify.position,
-        bytes_per_second: verify.bytes_per_second,
-    };
+        position: unsigned(verify.position),
+        bytes_per_second: unsigned(verify.bytes_per_second),
+    });
     pass.actions.push(Action::Agent { node, call });
 }
 
 /// Sets the `Intact` condition from the known findings.
-fn set_intact_condition(pass: &mut Pass<'_>, status: &IntegrityStatus, seen: Option<&AgentIntegrity>) {
-    let damaged = seen.is_some_and(|seen| seen.damaged);
+fn set_intact_condition(pass: &mut Pass<'_>, status: &IntegrityStatus, seen: Option<&pb::Integrity>) {
+    let damaged = seen.is_some_and(|seen| seen.corrupted);
     match &status.verify {
         Some(verify) if verify.lost + verify.undecided > 0 => {
             let lost = verify.lost;

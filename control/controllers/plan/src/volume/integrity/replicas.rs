@@ -9,6 +9,7 @@ use addax_api::integrity::{
 };
 use addax_api::volume::{CONDITION_CHECKSUMS_MISSING, VolumeConfig};
 use addax_api::{InstanceState, Replica, ResourceExt, condition};
+use addax_proto::engine_v1 as pb;
 use jiff::Timestamp;
 
 use super::Pass;
@@ -47,7 +48,8 @@ pub(crate) fn step(observed: &Observed, replica: &mut Replica, agent: &AgentView
     let verify = volume.integrity.as_ref()?.verify.as_ref()?;
     let is_due =
         volume.config.as_ref()?.is_in_sync(&name) && is_pending(replica, verify) && run_of(replica, verify).is_none();
-    let call = AgentCall::VerifyReplica { name, id: verify.id.clone(), bytes_per_second: verify.bytes_per_second };
+    let bytes_per_second = verify.bytes_per_second.unsigned_abs();
+    let call = AgentCall::VerifyReplica(pb::VerifyReplicaRequest { name, id: verify.id.clone(), bytes_per_second });
     is_due.then(|| agent.ask(&replica.spec.node_id, call, now))
 }
 

@@ -33,14 +33,14 @@ fn change(seen: &mut Observed, change: impl FnOnce(&mut Volume)) {
     seen.volumes.put(Arc::new(object));
 }
 
-fn tell(seen: &mut Observed, integrity: AgentIntegrity) {
+fn tell(seen: &mut Observed, integrity: pb::Integrity) {
     let agent = seen.agents.get_mut("n1").unwrap();
     agent.engines.get_mut("v").unwrap().integrity = Some(integrity);
 }
 
 fn step_at(seen: &Observed, second: i64) -> (Observed, Vec<AgentCall>) {
     let actions = plan(seen, "v", at(second));
-    let calls = calls(&actions).into_iter().filter(|call| matches!(call, AgentCall::VerifyVolume { .. })).collect();
+    let calls = calls(&actions).into_iter().filter(|call| matches!(call, AgentCall::VerifyVolume(_))).collect();
     (seen.apply(&actions), calls)
 }
 
@@ -50,35 +50,45 @@ fn verify(seen: &Observed) -> VerifyStatus {
 }
 
 fn call(position: i64) -> AgentCall {
-    AgentCall::VerifyVolume { volume: "v".to_owned(), id: "x".to_owned(), position, bytes_per_second: 7 }
+    AgentCall::VerifyVolume(pb::VerifyVolumeRequest {
+        volume: "v".to_owned(),
+        id: "x".to_owned(),
+        position: unsigned(position),
+        bytes_per_second: 7,
+    })
 }
 
 #[test]
 fn a_verification_runs_once_and_resumes_on_another_engine() {
     let mut seen = attached();
-    tell(&mut seen, AgentIntegrity::default());
+    tell(&mut seen, pb::Integrity::default());
     change(&mut seen, |v| v.spec.verify = Some(VerifyRequest { id: "x".to_owned(), bytes_per_second: 7 }));
     let (mut seen, asked) = step_at(&seen, 0);
     assert_eq!(asked, [call(0)]);
     let size = seen.volumes.get("v").unwrap().status.as_ref().unwrap().config.as_ref().unwrap().size;
-    let going = AgentIntegrity { pass: "x".to_owned(), position: size / 2, ..AgentIntegrity::default() };
+    let going = pb::Integrity { scrub_id: "x".to_owned(), position: unsigned(size / 2), ..pb::Integrity::default() };
     tell(&mut seen, going.clone());
     let (mut seen, asked) = step_at(&seen, 1);
     assert_eq!((asked, verify(&seen).position), (vec![], size / 2));
     // A new engine does not know the run.
-    tell(&mut seen, AgentIntegrity::default());
+    tell(&mut seen, pb::Integrity::default());
     let refused = seen.clone().with(failure("n1", CallTarget::Verify("v".to_owned(), "x".to_owned()), "no", 9));
     let (refused, none) = step_at(&refused, 2);
     assert_eq!((none, verify(&refused).message.as_str()), (vec![], "no"));
     let (mut seen, asked) = step_at(&seen, 2);
     assert_eq!(asked, [call(size / 2)]);
     let place = Corruption { replica: "a".to_owned(), offset: 4096, length: 4096, outcome: CorruptionOutcome::Lost };
-    let over = AgentIntegrity {
+    let over = pb::Integrity {
         finished: true,
-        position: size,
+        position: unsigned(size),
         lost: 4096,
-        damaged: true,
-        corruptions: vec![place.clone()],
+        corrupted: true,
+        corruptions: vec![pb::Corruption {
+            replica: "a".to_owned(),
+            offset: 4096,
+            length: 4096,
+            outcome: pb::CorruptionOutcome::Lost.into(),
+        }],
         ..going
     };
     tell(&mut seen, over);
@@ -96,19 +106,25 @@ fn a_verification_runs_once_and_resumes_on_another_engine() {
 #[test]
 fn attached_volumes_are_verified_when_the_interval_is_over() {
     let mut seen = attached();
-    tell(&mut seen, AgentIntegrity::default());
+    tell(&mut seen, pb::Integrity::default());
     change(&mut seen, |v| v.metadata.creation_timestamp = Some(Time(at(0))));
     let day = 24 * 3600;
     assert_eq!(step_at(&seen, 29 * day).1, []);
     let (_, asked) = step_at(&seen, 30 * day);
-    assert!(matches!(&asked[..], [AgentCall::VerifyVolume { position: 0, bytes_per_second: 0, .. }]), "{asked:?}");
+    assert!(
+        matches!(
+            &asked[..],
+            [AgentCall::VerifyVolume(pb::VerifyVolumeRequest { position: 0, bytes_per_second: 0, .. })]
+        ),
+        "{asked:?}"
+    );
 }
 
 #[test]
 fn a_request_is_not_repeated_after_a_scheduled_run() {
     for length in [1, 52, 53, 64] {
         let mut seen = attached();
-        tell(&mut seen, AgentIntegrity::default());
+        tell(&mut seen, pb::Integrity::default());
         change(&mut seen, |v| v.spec.verify = Some(VerifyRequest { id: "x".repeat(length), bytes_per_second: 7 }));
         let month = 30 * 24 * 3600;
         // The request runs first, and the scheduled run a month later.
@@ -117,7 +133,7 @@ fn a_request_is_not_repeated_after_a_scheduled_run() {
             (seen, asked) = step_at(&seen, second);
             let id = verify(&seen).id;
             assert!(asked.len() == 1 && id.len() <= 64, "{asked:?}");
-            tell(&mut seen, AgentIntegrity { pass: id, finished: true, ..AgentIntegrity::default() });
+            tell(&mut seen, pb::Integrity { scrub_id: id, finished: true, ..pb::Integrity::default() });
             seen = step_at(&seen, second).0;
         }
         assert_eq!(step_at(&seen, month + 1).1, [], "ID of {length} bytes");
@@ -143,7 +159,7 @@ fn an_extended_range_replaces_its_earlier_report() {
 #[test]
 fn an_unreadable_range_of_a_head_starts_one_verification_and_another_after_a_peer_is_repaired() {
     let mut seen = attached();
-    tell(&mut seen, AgentIntegrity::default());
+    tell(&mut seen, pb::Integrity::default());
     change(&mut seen, |v| v.metadata.creation_timestamp = Some(Time(at(-60))));
     let mut replica = seen.replicas.get("b").unwrap().clone();
     let range = Corruption { replica: "b".to_owned(), offset: 0, length: 4096, outcome: CorruptionOutcome::Undecided };
@@ -152,7 +168,7 @@ fn an_unreadable_range_of_a_head_starts_one_verification_and_another_after_a_pee
     let (mut seen, asked) = step_at(&seen, 0);
     assert_eq!(asked.len(), 1);
     let pass = verify(&seen).id;
-    tell(&mut seen, AgentIntegrity { pass, finished: true, ..AgentIntegrity::default() });
+    tell(&mut seen, pb::Integrity { scrub_id: pass, finished: true, ..pb::Integrity::default() });
     let (seen, _) = step_at(&seen, 0);
     assert!(!verify(&step_at(&seen, REPAIR_PAUSE.as_secs()).0).is_under_way());
     let mut seen = seen;
@@ -176,7 +192,7 @@ fn report(seen: &mut Observed, checksums: ChecksumState, verification: Option<Sn
 #[test]
 fn snapshots_are_verified_first_and_a_loss_in_them_fails_the_verification() {
     let mut seen = attached();
-    tell(&mut seen, AgentIntegrity::default());
+    tell(&mut seen, pb::Integrity::default());
     report(&mut seen, ChecksumState::Active, None);
     change(&mut seen, |v| v.spec.verify = Some(VerifyRequest { id: "x".to_owned(), bytes_per_second: 7 }));
     let (mut seen, asked) = step_at(&seen, 0);
@@ -185,7 +201,7 @@ fn snapshots_are_verified_first_and_a_loss_in_them_fails_the_verification() {
     let run = SnapshotVerification { id: "x".to_owned(), finished: true, totals, message: String::new() };
     report(&mut seen, ChecksumState::Active, Some(run));
     assert_eq!(step_at(&seen, 1).1, [call(0)]);
-    tell(&mut seen, AgentIntegrity { pass: "x".to_owned(), finished: true, ..AgentIntegrity::default() });
+    tell(&mut seen, pb::Integrity { scrub_id: "x".to_owned(), finished: true, ..pb::Integrity::default() });
     let done = verify(&step_at(&seen, 2).0);
     assert!(!done.is_under_way() && !done.is_good() && done.snapshots == totals);
 }
@@ -195,7 +211,7 @@ fn a_verification_waits_for_the_snapshots_of_a_replica_that_restarts() {
     use addax_api::{InstanceState, Replica};
     for (state, mode) in [(InstanceState::Unknown, Mode::RW), (InstanceState::Starting, Mode::LOST)] {
         let mut seen = attached().with(engine("v").on("n1").replicas(&["a", "b"]).modes(&[MODES[0], ("b", mode)]));
-        tell(&mut seen, AgentIntegrity::default());
+        tell(&mut seen, pb::Integrity::default());
         report(&mut seen, ChecksumState::Active, None);
         seen.edit::<Replica>("b", |replica| replica.status.as_mut().unwrap().current_state = state);
         change(&mut seen, |v| v.spec.verify = Some(VerifyRequest { id: "x".to_owned(), bytes_per_second: 7 }));
