@@ -192,6 +192,7 @@ lint: ## Check formatting, code guidelines, Clippy, licenses, dependency sources
 	$(CARGO) fmt --all -- --check
 	tests/support/scripts/typed-errors.sh
 	tests/support/scripts/bindings.py
+	tests/support/scripts/layers.py
 	$(CARGO) clippy --workspace --all-targets --target-dir $(TARGET)/clippy -- -D warnings
 	$(CARGO) clippy --package addax --no-default-features --target-dir $(TARGET)/clippy -- -D warnings
 	$(if $(SPDK_DIR),$(CARGO) clippy --package addax-spdk --features link --target-dir $(TARGET)/clippy -- -D warnings)

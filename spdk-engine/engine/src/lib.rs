@@ -10,6 +10,9 @@
 //!
 //! Each lower layer is a crate that cannot import the layers above it: [`engine_reactor`], [`engine_bdev`],
 //! [`engine_app`], and then [`nvme_target`].
+//!
+//! *Layers.* A module imports only those that precede it in this list, which `make lint` enforces: `log_escape`, `bdev`,
+//! `frontend`, `process`, and then `blob_tool` and `main` of the binary.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

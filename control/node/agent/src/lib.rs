@@ -25,10 +25,16 @@
 //! | [`diagnose`] | state and logs of the data planes |
 //! | [`hub`], [`server`] | current objects and their changes; the gRPC services |
 //!
+//! *Layers.* A module imports only those that precede it in this list, which `make lint` enforces.
+//! 1. Foundations: `steps`, `logs`, `machine`, `hub`, `rpc`, `error`, `extents`, `keys`.
+//! 2. Stored state: `state`, `membership_store`, `declarations`.
+//! 3. The data-plane process: `supervise`, `job_export`, `diagnose`, `reach`.
+//! 4. The owners of objects: `disk`, `replica`, `engine`.
+//! 5. The agent: `server`, `run`, and the test doubles in `testing`.
+//!
 //! *Invariants.*
 //! - The data plane outlives the agent. Stopping or restarting the agent does not disturb I/O.
 //! - Every requested change is durable before the response, and is restored after a restart of either process.
-//! - The top-level modules import in one direction. `tests/agent/layers.rs` lists their order.
 //! - Each replica and each engine has one owner task. No lock is held across an await, and every wait has a deadline.
 //!
 //! *Failures.* A crashed data plane is restarted, and its replicas are exported again with empty allow-lists. Its

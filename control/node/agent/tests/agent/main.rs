@@ -2,7 +2,6 @@
 #![allow(clippy::unwrap_used)]
 
 mod grpc;
-mod layers;
 mod programs;
 mod replica_node;
 mod volume;
