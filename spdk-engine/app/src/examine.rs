@@ -22,6 +22,7 @@ use std::sync::Arc;
 use engine_bdev::activity::unless_stalled;
 use engine_bdev::registry::Entry;
 use engine_reactor::driver::{NANOS_PER_S, Nanos};
+use engine_rpc::method;
 use engine_rpc::request::Name;
 use futures::channel::oneshot;
 use futures::future::LocalBoxFuture;
@@ -157,8 +158,8 @@ pub fn set_automatic(app: &App, automatic: bool) {
 
 /// Registers this module's RPC methods.
 pub fn register(m: &mut Methods) {
-    m.add("bdev_examine", When::Runtime, |app, params| async move { examine_named(&app, params) });
-    m.add("bdev_wait_for_examine", When::Runtime, |app, params| async move {
+    m.add(method::bdev_examine.name, When::Runtime, |app, params| async move { examine_named(&app, params) });
+    m.add(method::bdev_wait_for_examine.name, When::Runtime, |app, params| async move {
         params::none(params.as_ref(), "bdev_wait_for_examine")?;
         settled(&app).await;
         Ok(json!(true))

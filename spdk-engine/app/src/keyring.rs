@@ -10,6 +10,7 @@ use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use engine_rpc::method;
 use engine_rpc::request::Name;
 use nvme_auth::psk::Psk;
 use nvme_auth::{Algorithms, Concatenation, Secret, Terms};
@@ -36,9 +37,9 @@ struct FileKey {
 
 /// Registers this module's RPC methods.
 pub fn register(m: &mut Methods) {
-    m.add("keyring_file_add_key", When::Runtime, |app, p| async move { add(&app, p) });
-    m.add("keyring_file_remove_key", When::Runtime, |app, p| async move { remove(&app, p) });
-    m.add("keyring_get_keys", When::Runtime, |app, _| async move { Ok(get(&app)) });
+    m.add(method::keyring_file_add_key.name, When::Runtime, |app, p| async move { add(&app, p) });
+    m.add(method::keyring_file_remove_key.name, When::Runtime, |app, p| async move { remove(&app, p) });
+    m.add(method::keyring_get_keys.name, When::Runtime, |app, _| async move { Ok(get(&app)) });
     m.add_config("keyring", |app| {
         let keyring = app.module(Keyring::default);
         let keys = keyring.0.borrow();

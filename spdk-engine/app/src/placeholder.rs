@@ -14,13 +14,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use engine_bdev::{Bdev, BdevError, BdevInfo, Channel, Io, IoTypes};
 use engine_reactor::{CONTROL, Core, CoreId};
 use engine_rpc::bdev::SetPlaceholder;
+use engine_rpc::method;
 use engine_rpc::request::Name;
 use nvme_wire::Status;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::app::App;
-use crate::rpc::params::{decode, invalid_parameters};
-use crate::rpc::{Methods, RpcError, RpcResult, When};
+use crate::rpc::params::invalid_parameters;
+use crate::rpc::{Methods, RpcError, RpcResult};
 
 #[derive(Debug)]
 struct Placeholder {
@@ -79,20 +80,18 @@ pub fn home_of(app: &App, volume: &str) -> Option<CoreId> {
 
 /// Registers this module's RPC methods.
 pub fn register(methods: &mut Methods) {
-    methods.add("addax_placeholder_set", When::Runtime, |app, params| async move {
-        set(&app, decode(params, invalid_parameters)?)
-    });
-    methods.add("addax_placeholder_delete", When::Runtime, |app, params| async move {
-        let Name { name } = decode(params, invalid_parameters)?;
+    methods.serve(method::addax_placeholder_set, invalid_parameters, set);
+    methods.serve(method::addax_placeholder_delete, invalid_parameters, async |app, request| {
+        let Name { name } = request;
         let found = app.registry().find(&name).filter(|entry| is_placeholder(&*entry.bdev));
         found.ok_or_else(|| RpcError::errno(libc::ENODEV))?;
         app.registry().unregister(app.core(), &name).await?;
-        Ok(json!(true))
+        Ok(())
     });
 }
 
 /// Creates a placeholder, or expands the existing one.
-fn set(app: &App, request: SetPlaceholder) -> RpcResult {
+async fn set(app: &App, request: SetPlaceholder) -> RpcResult<()> {
     let SetPlaceholder { name, volume, uuid, sector_size, size_bytes } = request;
     let num_blocks = size_bytes / u64::from(sector_size.max(1));
     engine_bdev::malloc::check_geometry(sector_size, num_blocks)?;
@@ -103,7 +102,7 @@ fn set(app: &App, request: SetPlaceholder) -> RpcResult {
         if found.num_blocks.fetch_max(num_blocks, Ordering::Relaxed) < num_blocks {
             app.registry().resized(&name);
         }
-        return Ok(json!(true));
+        return Ok(());
     }
     let all = app.registry().list();
     let load = |core: &CoreId| {
@@ -123,5 +122,5 @@ fn set(app: &App, request: SetPlaceholder) -> RpcResult {
     };
     let placeholder = Placeholder { info, num_blocks: AtomicU64::new(num_blocks), volume, home };
     app.registry().register(Arc::new(placeholder), Vec::new(), "placeholder")?;
-    Ok(json!(true))
+    Ok(())
 }

@@ -1,8 +1,7 @@
-//! The JSON-RPC contract between the data plane and the agent: the types and the error codes of all `addax_*` methods.
+//! The JSON-RPC contract between the data plane and the agent: the methods, their types and their error codes.
 //!
-//! [`request`] and the crate root have the types for mirrors and events. Every other family of methods has a module. A
-//! method that is not named on a parameter type takes no parameters. [`writers`] has the locks on a disk, which the
-//! two processes also agree on.
+//! [`method`] declares the methods. [`request`] and the crate root have the types for mirrors and events, and every other
+//! family of methods has a module. [`writers`] has the locks on a disk, which the two processes also agree on.
 //!
 //! Requests are strict: the engine rejects a field or a value that it does not know, so it never ignores part of a
 //! request. Responses and events are lenient, so that an older agent can drive a newer engine: unknown fields are
@@ -23,10 +22,12 @@ pub mod gate;
 pub mod log_writer;
 pub mod lvol;
 pub mod lvstore;
+pub mod method;
 pub mod nvme;
 pub mod probe;
 pub mod request;
 mod response;
+pub mod spdk;
 mod states;
 #[cfg(test)]
 mod tests;

@@ -1,4 +1,4 @@
-//! Parameters and results of the `addax_lvol_*` methods. An lvol is named by its UUID or as `<lvstore>/<name>`.
+//! Parameters and results of the methods for lvols. An lvol is named by its UUID or as `<lvstore>/<name>`.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -7,10 +7,63 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::request::whole;
+use crate::request::{is_default, whole};
 
-/// Parameters of `addax_lvol_abandon`, of `addax_lvol_get_label`, which returns a string, and of
-/// `addax_lvol_get_shared_clusters`, which returns a number.
+/// Parameters of `bdev_lvol_create`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CreateLvol {
+    pub lvol_name: String,
+    #[serde(deserialize_with = "whole")]
+    pub size_in_mib: u64,
+    #[serde(default)]
+    pub thin_provision: bool,
+    /// The UUID of the lvstore. Exactly one of `uuid` and `lvs_name` must be set.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub uuid: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lvs_name: Option<String>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub clear_method: LvolClear,
+}
+
+/// How an lvol clears the clusters that it frees.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum LvolClear {
+    #[default]
+    Default,
+    None,
+    Unmap,
+    WriteZeroes,
+}
+
+/// Parameters of `bdev_lvol_snapshot`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CreateSnapshot {
+    pub lvol_name: String,
+    pub snapshot_name: String,
+}
+
+/// Parameters of `bdev_lvol_clone`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CreateClone {
+    pub snapshot_name: String,
+    pub clone_name: String,
+}
+
+/// Parameters of `bdev_lvol_resize`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Resize {
+    pub name: String,
+    #[serde(deserialize_with = "whole")]
+    pub size_in_mib: u64,
+}
+
+/// Parameters of the methods that take only an lvol.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LvolName {

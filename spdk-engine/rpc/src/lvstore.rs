@@ -3,7 +3,9 @@
 //! Each lvol needs one metadata page for every 512 clusters of its address space in which it stores or hides data. When
 //! the pages of the metadata region are used up, the lvstore takes further pages from free clusters.
 
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
+
+use crate::request::{is_default, whole};
 
 const MIB: u64 = 1 << 20;
 /// Cluster size in bytes.
@@ -14,6 +16,40 @@ const CLUSTERS_PER_EXTENT_PAGE: u64 = 512;
 pub const DISK_BYTES_LIMIT: u64 = 128 << 40;
 /// Number of metadata pages (2 GiB) beyond which the metadata region gets fewer pages per cluster.
 const PAGES_TARGET: u64 = 1 << 19;
+
+/// Parameters of `bdev_lvol_create_lvstore`. A number that is 0 selects its default.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CreateLvstore {
+    pub bdev_name: String,
+    pub lvs_name: String,
+    #[serde(default, deserialize_with = "whole")]
+    pub cluster_sz: u32,
+    #[serde(default)]
+    pub clear_method: StoreClear,
+    #[serde(default, deserialize_with = "whole")]
+    pub num_md_pages_per_cluster_ratio: u32,
+    #[serde(default, deserialize_with = "whole", skip_serializing_if = "is_default")]
+    pub md_page_size: u32,
+    /// Size in bytes to which the lvstore must be able to grow.
+    #[serde(default)]
+    pub addax_max_size: u64,
+    /// Length of the journal in metadata pages.
+    #[serde(default)]
+    pub addax_journal_pages: u32,
+    /// Must not be false. Agents set it, because a data plane of version 0.2 would otherwise create another format.
+    pub addax_redundant: Option<bool>,
+}
+
+/// How a new lvstore clears its data clusters.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum StoreClear {
+    #[default]
+    Unmap,
+    WriteZeroes,
+    None,
+}
 
 /// The layout of a new lvstore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,18 +85,18 @@ impl LvstoreFormat {
 
     /// Returns the parameters that create the lvstore `name` on an empty bdev.
     #[must_use]
-    pub fn create_params(&self, bdev: &str, name: &str) -> Value {
-        json!({
-            "bdev_name": bdev,
-            "lvs_name": name,
-            "cluster_sz": CLUSTER_BYTES,
-            "clear_method": "unmap",
-            "num_md_pages_per_cluster_ratio": self.md_pages_per_100_clusters,
-            "addax_max_size": self.max_bytes,
-            "addax_journal_pages": self.journal_pages,
-            // A data plane of version 0.2 would otherwise create the journaled format.
-            "addax_redundant": true,
-        })
+    pub fn create_params(&self, bdev: &str, name: &str) -> CreateLvstore {
+        CreateLvstore {
+            bdev_name: bdev.to_owned(),
+            lvs_name: name.to_owned(),
+            cluster_sz: CLUSTER_BYTES as u32,
+            clear_method: StoreClear::Unmap,
+            num_md_pages_per_cluster_ratio: self.md_pages_per_100_clusters as u32,
+            md_page_size: 0,
+            addax_max_size: self.max_bytes,
+            addax_journal_pages: self.journal_pages as u32,
+            addax_redundant: Some(true),
+        }
     }
 }
 

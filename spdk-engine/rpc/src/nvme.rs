@@ -71,6 +71,7 @@ pub struct SetHostPsk {
     pub nqn: String,
     pub host: String,
     /// The keyring name of the key. Absent to remove the host's key.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub psk: Option<String>,
 }
 

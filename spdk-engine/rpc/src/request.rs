@@ -110,14 +110,19 @@ pub struct Get {
     pub name: Option<String>,
 }
 
-/// Parameters of `addax_mirror_close`, `addax_mirror_delete`, `addax_mirror_hosts_detached`, `addax_mirror_scrub_end`,
-/// `addax_placeholder_delete`, `addax_spdk_unexport_bdev` and `addax_spdk_release_bdev`, and of SPDK's methods that take
-/// only a name.
+/// Parameters of the methods that take only a name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Name {
     /// The name of the mirror, bdev or other object.
     pub name: String,
+}
+
+impl Name {
+    /// Returns the parameters that select the object `name`.
+    pub fn new(name: impl Into<String>) -> Self {
+        Self { name: name.into() }
+    }
 }
 
 /// Parameters of `addax_mirror_add_leg`.
@@ -224,7 +229,8 @@ pub struct ReadMetadata {
     pub blocks: u32,
 }
 
-/// Parameters of `addax_mirror_snapshot_begin`.
+/// Parameters of `addax_mirror_snapshot_begin`, which pauses host I/O and returns the replicas that must take the
+/// snapshot. An error response means that the snapshot has failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SnapshotBegin {
@@ -236,7 +242,8 @@ pub struct SnapshotBegin {
     pub hold_ms: u64,
 }
 
-/// Parameters of `addax_mirror_snapshot_commit`.
+/// Parameters of `addax_mirror_snapshot_commit`. An error response other than `ENODEV` means that the snapshot has
+/// failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SnapshotCommit {
@@ -258,7 +265,8 @@ pub struct SnapshotAbort {
     pub snapshot: String,
 }
 
-/// Parameters of `addax_mirror_revert_begin`.
+/// Parameters of `addax_mirror_revert_begin`, which returns the replicas that must prepare the head. Until the revert
+/// ends, the mirror serves no host commands and lets no rebuild target join the in-sync set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RevertBegin {
@@ -272,7 +280,8 @@ pub struct RevertBegin {
     pub within_ms: u64,
 }
 
-/// Parameters of `addax_mirror_revert_commit`.
+/// Parameters of `addax_mirror_revert_commit`. An error response other than `ENODEV` means that the volume is not
+/// reverted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RevertCommit {
@@ -294,7 +303,7 @@ pub struct RevertAbort {
     pub head: String,
 }
 
-/// Parameters of `addax_mirror_expand`.
+/// Parameters of `addax_mirror_expand`. An error response other than `ENODEV` means that the volume has its old size.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Expand {
@@ -333,7 +342,7 @@ pub struct SetRebuildLimit {
     pub bytes_per_second: u64,
 }
 
-/// Parameters of `addax_wait_events`.
+/// Parameters of `addax_wait_events`. The call blocks other responses, so it needs a connection of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct WaitEvents {
@@ -353,6 +362,10 @@ pub enum UpdateOutcome {
     Refused,
     /// The record may or may not have been updated.
     Unknown,
+}
+
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 /// Decodes an integer as SPDK does: any JSON number that is whole and in range, including `1.0e3`.

@@ -120,3 +120,23 @@ fn cluster_numbers_may_be_any_whole_json_number() {
     assert_eq!(rebase(json!(1.0e3)).unwrap().max_clusters, 1000);
     assert!(rebase(json!(1.5)).is_err());
 }
+
+#[test]
+fn a_method_without_a_result_responds_with_true() {
+    assert_eq!(method::addax_mirror_delete.name, "addax_mirror_delete");
+    assert_eq!(method::addax_mirror_delete.encode_result(&()), json!(true));
+    method::addax_mirror_delete.decode_result(json!(true)).unwrap();
+    method::addax_mirror_create.without_result().decode_result(json!("m")).unwrap();
+    assert!(method::addax_mirror_create.decode_result(json!(true)).is_err());
+}
+
+#[test]
+fn absent_parameters_of_spdk_methods_are_omitted() {
+    let transport = spdk::Transport { trtype: "rdma".to_owned(), max_srq_depth: Some(8), ..Default::default() };
+    assert_eq!(json!(transport), json!({"trtype": "rdma", "max_srq_depth": 8}));
+    assert_eq!(json!(spdk::AllDisks {}), json!({}));
+    round_trip::<lvol::CreateLvol>(&json!({"lvol_name": "v", "size_in_mib": 1, "thin_provision": true, "uuid": "u"}));
+    round_trip::<lvstore::CreateLvstore>(&json!({"bdev_name": "d", "lvs_name": "s", "cluster_sz": 131_072,
+        "clear_method": "unmap", "num_md_pages_per_cluster_ratio": 13, "addax_max_size": 1, "addax_journal_pages": 32,
+        "addax_redundant": true}));
+}

@@ -9,6 +9,7 @@ use engine_bdev::stats::{Counts, OpCounts, Reset};
 use engine_reactor::CoreId;
 use engine_reactor::driver::NANOS_PER_MS;
 use engine_rpc::bdev::{BdevLatencies, Histogram, Latencies};
+use engine_rpc::method;
 use futures::future::LocalBoxFuture;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -24,9 +25,9 @@ const POLL_NS: u64 = 100 * NANOS_PER_MS;
 
 /// Adds this module's methods.
 pub fn register(m: &mut Methods) {
-    m.add("bdev_get_bdevs", When::Runtime, |app, params| async move { get_bdevs(&app, params).await });
-    m.add("addax_get_latencies", When::Runtime, |app, _| async move { Ok(get_latencies(&app)) });
-    m.add("bdev_get_iostat", When::Runtime, |app, params| async move { get_iostat(&app, params) });
+    m.add(method::bdev_get_bdevs.name, When::Runtime, |app, params| async move { get_bdevs(&app, params).await });
+    m.add(method::addax_get_latencies.name, When::Runtime, |app, _| async move { Ok(get_latencies(&app)) });
+    m.add(method::bdev_get_iostat.name, When::Runtime, |app, params| async move { get_iostat(&app, params) });
     m.add("bdev_reset_iostat", When::Runtime, |app, params| async move { reset_iostat(&app, params) });
     m.add("bdev_set_qd_sampling_period", When::Runtime, |app, params| async move {
         let SetSampling { name, period } = params::decode(params, params::decode_failed)?;

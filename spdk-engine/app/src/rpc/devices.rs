@@ -15,6 +15,7 @@ use engine_bdev::registry::{Access, BdevEvent, Desc, Entry};
 use engine_bdev::uring::{FileBdev, FileParams, Flavour};
 use engine_bdev::{Bdev, BdevError, BdevInfo, IoTypes};
 use engine_rpc::bdev::ShareClaim;
+use engine_rpc::method;
 use engine_rpc::request::Name;
 use nvme_wire::Status;
 use serde::Deserialize;
@@ -40,14 +41,14 @@ pub fn register(m: &mut Methods) {
     });
     m.add("bdev_aio_delete", When::Runtime, |app, p| async move { delete(&app, p, "aio").await });
     m.add("bdev_aio_rescan", When::Runtime, |app, p| async move { rescan(&app, p, "aio") });
-    m.add("bdev_uring_create", When::Runtime, |app, p| async move {
+    m.add(method::bdev_uring_create.name, When::Runtime, |app, p| async move {
         let made = uring_create(&app, p).await?;
         examine::settled(&app).await;
         Ok(made)
     });
-    m.add("bdev_uring_delete", When::Runtime, |app, p| async move { delete(&app, p, "uring").await });
-    m.add("bdev_uring_rescan", When::Runtime, |app, p| async move { rescan(&app, p, "uring") });
-    m.add("addax_share_claim", When::Runtime, |app, p| async move { share_claim(&app, p).await });
+    m.add(method::bdev_uring_delete.name, When::Runtime, |app, p| async move { delete(&app, p, "uring").await });
+    m.add(method::bdev_uring_rescan.name, When::Runtime, |app, p| async move { rescan(&app, p, "uring") });
+    m.serve(method::addax_share_claim, decode_failed, share_claim);
     m.add("bdev_error_create", When::Runtime, |app, p| async move { error_create(&app, p) });
     m.add("bdev_error_delete", When::Runtime, |app, p| async move { delete(&app, p, "error").await });
     m.add("bdev_error_inject_error", When::Runtime, |app, p| async move { error_inject(&app, p) });
@@ -522,12 +523,11 @@ fn delay_update(app: &App, params: Option<Value>) -> RpcResult {
 }
 
 /// `addax_share_claim`.
-async fn share_claim(app: &App, params: Option<Value>) -> RpcResult {
-    let request: ShareClaim = decode(params, decode_failed)?;
+async fn share_claim(app: &App, request: ShareClaim) -> RpcResult<()> {
     let missing = || RpcError::errno(libc::ENODEV);
     let entry = app.registry().find(&request.name).ok_or_else(missing)?;
     let bdev = entry.bdev.downcast_ref::<FileBdev>().ok_or_else(missing)?;
     let exchanged = bdev.claim.exchange(app.core(), &request.socket).await;
     exchanged.map_err(|error| BdevError::io(format!("cannot share the claim on {}", bdev.path().display()), &error))?;
-    Ok(json!(true))
+    Ok(())
 }

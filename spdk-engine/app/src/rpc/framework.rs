@@ -7,8 +7,8 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
 use engine_reactor::{CONTROL, Peer};
-use engine_rpc::EngineInfo;
 use engine_rpc::request::WaitEvents;
+use engine_rpc::{EngineInfo, method};
 use futures::channel::oneshot;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -58,15 +58,15 @@ impl InitGate {
 
 /// Adds this module's methods; `methods` is filled in after all modules have registered.
 pub fn register(m: &mut Methods, methods: Rc<OnceCell<Rc<Methods>>>) {
-    m.add("rpc_get_methods", When::Always, move |app, params| {
+    m.add(method::rpc_get_methods.name, When::Always, move |app, params| {
         let methods = methods.get().cloned();
         async move { get_methods(&app, methods.as_deref(), params) }
     });
-    m.add("spdk_get_version", When::Always, |_, params| async move {
+    m.add(method::spdk_get_version.name, When::Always, |_, params| async move {
         params::none(params.as_ref(), "spdk_get_version method")?;
         Ok(version())
     });
-    m.add("framework_start_init", When::Startup, |app, params| async move {
+    m.add(method::framework_start_init.name, When::Startup, |app, params| async move {
         params::none(params.as_ref(), "framework_start_init")?;
         let gate = app.module(InitGate::default);
         let Some(start) = gate.start.borrow_mut().take() else {
@@ -75,7 +75,7 @@ pub fn register(m: &mut Methods, methods: Rc<OnceCell<Rc<Methods>>>) {
         let _ = start.send(());
         if gate.reached().await { Ok(json!(true)) } else { Err(RpcError::internal("framework_initialization failed")) }
     });
-    m.add("framework_wait_init", When::Always, |app, params| async move {
+    m.add(method::framework_wait_init.name, When::Always, |app, params| async move {
         params::none(params.as_ref(), "framework_wait_init")?;
         let gate = app.module(InitGate::default);
         gate.reached().await;
@@ -107,7 +107,7 @@ pub fn register(m: &mut Methods, methods: Rc<OnceCell<Rc<Methods>>>) {
     });
     m.add("spdk_kill_instance", When::Runtime, |_, params| async move { kill(params) });
     register_logging(m);
-    m.add("addax_get_info", When::Always, |app, params| async move {
+    m.add(method::addax_get_info.name, When::Always, |app, params| async move {
         params::none(params.as_ref(), "addax_get_info")?;
         Ok(json!(EngineInfo {
             engine_incarnation: app.instance().to_string(),
@@ -116,11 +116,11 @@ pub fn register(m: &mut Methods, methods: Rc<OnceCell<Rc<Methods>>>) {
             data_plane: engine_rpc::DataPlane::clone(&app.module(engine_rpc::DataPlane::default)),
         }))
     });
-    m.add("addax_get_liveness", When::Always, |app, params| async move {
+    m.add(method::addax_get_liveness.name, When::Always, |app, params| async move {
         params::none(params.as_ref(), "addax_get_liveness")?;
         Ok(json!(crate::liveness::check(app.core()).await))
     });
-    m.add("addax_wait_events", When::Runtime, |app, params| async move {
+    m.add(method::addax_wait_events.name, When::Runtime, |app, params| async move {
         let request: WaitEvents = params::decode(params, params::invalid_parameters)?;
         Ok(app.events().wait(request.after, request.timeout_ms).await)
     });

@@ -24,8 +24,10 @@ use std::sync::Arc;
 
 use engine_bdev::BdevError;
 use engine_bdev::registry::Entry;
-use engine_rpc::code;
+use engine_rpc::{code, method};
 use futures::future::LocalBoxFuture;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::app::{App, Phase};
@@ -70,7 +72,7 @@ impl From<BdevError> for RpcError {
 }
 
 /// The result of a handler.
-pub type RpcResult = Result<Value, RpcError>;
+pub type RpcResult<T = Value> = Result<T, RpcError>;
 
 /// A method handler. It takes the application and the parameters (`None` if absent or null).
 pub type Handler = Rc<dyn Fn(App, Option<Value>) -> LocalBoxFuture<'static, RpcResult>>;
@@ -132,6 +134,20 @@ impl Methods {
         let handler: Handler = Rc::new(move |app, params| Box::pin(handler(app, params)));
         self.table.insert(name, Method { when, handler });
         self.order.push(name);
+    }
+
+    /// Adds a method of the runtime phase with the types of its declaration. `invalid` returns the error for parameters
+    /// that cannot be decoded, which differs between SPDK's modules.
+    pub fn serve<P: DeserializeOwned + 'static, R: Serialize + 'static>(
+        &mut self,
+        method: method::Method<P, R>,
+        invalid: fn() -> RpcError,
+        handler: impl AsyncFn(&App, P) -> RpcResult<R> + Copy + 'static,
+    ) {
+        self.add(method.name, When::Runtime, move |app, params| async move {
+            let result = handler(&app, params::decode(params, invalid)?).await?;
+            Ok(method.encode_result(&result))
+        });
     }
 
     /// Adds configuration entries to the `save_config` output for `subsystem`.

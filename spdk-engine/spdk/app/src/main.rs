@@ -30,7 +30,7 @@ use engine_app::start::{Platform, StartConfig};
 use engine_reactor::{CoreId, Peer};
 use engine_rpc::bdev::{Export, Import};
 use engine_rpc::request::Name;
-use engine_rpc::{Capability, DataPlane};
+use engine_rpc::{Capability, DataPlane, method};
 use futures::future::LocalBoxFuture;
 use serde_json::{Value, json};
 use spdk::thread::Thread;
@@ -161,19 +161,19 @@ impl Platform for Spdk {
         capabilities.extend(spdk_sys::HAS_RDMA.then_some(Rdma));
         app.module(|| DataPlane { name: self.name().to_owned(), capabilities, embeds_spdk: true });
 
-        methods.add("addax_spdk_import_bdev", When::Runtime, |app, params| async move {
+        methods.add(method::addax_spdk_import_bdev.name, When::Runtime, |app, params| async move {
             let Import { name, spdk_name } = params::decode(params, params::invalid_parameters)?;
             respond("import", &spdk_name, import::import(&app, &name, spdk_name.clone()).await)
         });
-        methods.add("addax_spdk_release_bdev", When::Runtime, |app, params| async move {
+        methods.add(method::addax_spdk_release_bdev.name, When::Runtime, |app, params| async move {
             let Name { name } = params::decode(params, params::invalid_parameters)?;
             respond("release", &name, import::release(&app, &name).await)
         });
-        methods.add("addax_spdk_export_bdev", When::Runtime, |app, params| async move {
+        methods.add(method::addax_spdk_export_bdev.name, When::Runtime, |app, params| async move {
             let Export { name, source } = params::decode(params, params::invalid_parameters)?;
             respond("export", &name, export::export(&app, &name, source.as_ref().unwrap_or(&name)).await)
         });
-        methods.add("addax_spdk_unexport_bdev", When::Runtime, |app, params| async move {
+        methods.add(method::addax_spdk_unexport_bdev.name, When::Runtime, |app, params| async move {
             let Name { name } = params::decode(params, params::invalid_parameters)?;
             respond("unexport", &name, export::unexport(&app, &name).await)
         });

@@ -212,7 +212,7 @@ impl Step {
         FileBdev::over(params, Flavour::Uring, DiskFile::simulated(0, wire::DISK_BYTES as u64))
             .and_then(|disk| self.nodes[node].app.registry().register(Arc::new(disk), Vec::new(), "uring"))
             .map_err(|error| Failed(format!("cannot create the disk of node {node}: {error}")))?;
-        let store = LvstoreFormat::for_new_disk(wire::DISK_BYTES as u64).create_params("disk", "store");
+        let store = json!(LvstoreFormat::for_new_disk(wire::DISK_BYTES as u64).create_params("disk", "store"));
         self.rpc(node, "bdev_lvol_create_lvstore", store)?;
         for (name, mib) in [("data", DEVICE_MIB), ("meta", 4)] {
             let lvol = json!({ "lvs_name": "store", "lvol_name": name, "size_in_mib": mib, "thin_provision": true });

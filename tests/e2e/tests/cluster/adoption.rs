@@ -189,7 +189,7 @@ fn write_unlabeled_disk(path: &Path, lvol: &str, block_size: u32, logs: &Logs) {
     fs::File::create(path).unwrap().set_len(1 << 30).unwrap();
     let call = |method: &str, params: Value| engine.rpc(method, params).unwrap();
     call("bdev_uring_create", json!({"name": "disk", "filename": path, "block_size": block_size}));
-    call("bdev_lvol_create_lvstore", LvstoreFormat::for_new_disk(1 << 30).create_params("disk", "s"));
+    call("bdev_lvol_create_lvstore", json!(LvstoreFormat::for_new_disk(1 << 30).create_params("disk", "s")));
     call("bdev_lvol_create", json!({"lvs_name": "s", "lvol_name": lvol, "size_in_mib": 16, "thin_provision": true}));
     let alias = format!("s/{lvol}");
     let address = engine.export(&alias, NQN, e2e::spdk::free_port().unwrap()).unwrap().to_string();

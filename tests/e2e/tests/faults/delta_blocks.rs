@@ -56,7 +56,7 @@ impl Node {
         let room = size() * 3 / 2 + (512 << 20);
         File::create(node.engine.directory().join("disk")).unwrap().set_len(room).unwrap();
         node.open_disk();
-        let store = engine_rpc::lvstore::LvstoreFormat::for_new_disk(room).create_params("D", name);
+        let store = json!(engine_rpc::lvstore::LvstoreFormat::for_new_disk(room).create_params("D", name));
         node.engine.rpc("bdev_lvol_create_lvstore", store).unwrap();
         for (lvol, mib) in [("data", size() >> 20), ("meta", META_MIB)] {
             let lvol = json!({"lvs_name": name, "lvol_name": lvol, "size_in_mib": mib, "thin_provision": true});

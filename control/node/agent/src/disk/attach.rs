@@ -25,7 +25,10 @@ use std::time::Duration;
 
 use addax_api::reason::DiskReason;
 use blobstore_format::{PAGE_SIZE, SuperBlock};
+use engine_rpc::lvol::GetActivity;
 use engine_rpc::lvstore::{DISK_BYTES_LIMIT, LvstoreFormat};
+use engine_rpc::method;
+use engine_rpc::request::Name;
 use uuid::Uuid;
 
 use super::cache::CacheFile;
@@ -531,7 +534,8 @@ impl Attach<'_> {
         if let Some(Err(format)) = super_block.as_ref().map(SuperBlock::require_redundant) {
             return Ok(NotReady::lasting(DiskReason::UnsupportedFormat, format));
         }
-        let activity = client.addax_lvol_get_activity(Some(&base_bdev(self.record))).await.unwrap_or_default();
+        let disk = GetActivity { name: Some(base_bdev(self.record)) };
+        let activity = client.request(method::addax_lvol_get_activity, &disk).await.unwrap_or_default();
         Ok(match activity.load_error {
             _ if activity.operation.is_some() => NotReady::transient(DiskReason::Starting, "the disk is being opened"),
             Some(error) if activity.device_failed => {
@@ -799,7 +803,7 @@ impl Attach<'_> {
     pub(super) async fn grow(&self, lvstore: &Uuid) -> Result<bool, RpcError> {
         let client = &self.plane.client;
         if self.local().is_some() {
-            client.rescan_base_bdev(&base_bdev(self.record)).await?;
+            client.request(method::bdev_uring_rescan, &Name::new(base_bdev(self.record))).await?;
         }
         match client.bdev_lvol_grow_lvstore(lvstore).await {
             Err(error) if error.is_out_of_space() => {

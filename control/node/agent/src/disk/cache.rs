@@ -13,7 +13,8 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use addax_api::reason::DiskReason;
-use engine_rpc::lvol::CacheId;
+use engine_rpc::lvol::{CacheId, WatchDisk};
+use engine_rpc::method;
 use uuid::Uuid;
 
 use super::{NotReady, ReadyDisk};
@@ -69,7 +70,8 @@ impl CacheFile {
         if let Ok(Err(error)) = blocking(create).await {
             tracing::warn!(path = %path.display(), %error, "cannot create the file that records failed flushes");
         }
-        plane.client.addax_lvol_watch_disk(bdev, path).await
+        let watch = WatchDisk { bdev_name: bdev.to_owned(), cache_file: Some(path) };
+        plane.client.request(method::addax_lvol_watch_disk, &watch).await
     }
 }
 

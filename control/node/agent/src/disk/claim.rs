@@ -13,6 +13,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use engine_rpc::bdev::ShareClaim;
+use engine_rpc::method;
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
 use tokio::io::Interest;
 use tokio::net::UnixListener;
@@ -77,10 +79,11 @@ impl DeviceClaim {
                 self.exchange(listener, plane.process.pid).await?;
                 std::future::pending().await
             };
+            let share = ShareClaim { name: bdev.to_owned(), socket: socket.clone() };
             // The call has a deadline, and succeeds only after the exchange.
             tokio::select! {
                 failed = serve => failed,
-                called = plane.client.addax_share_claim(bdev, &socket) => match called {
+                called = plane.client.request(method::addax_share_claim, &share) => match called {
                     Err(error) if error.is_not_found() => Ok(()),
                     called => called.map_err(io::Error::other),
                 },

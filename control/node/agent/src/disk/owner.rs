@@ -24,6 +24,7 @@ use addax_api::nqn::replica_nqn;
 use addax_api::reason::DiskReason;
 use addax_proto::engine_v1 as pb;
 use blobstore_format::{PAGE_SIZE, SuperBlock};
+use engine_rpc::method;
 use pb::event::Object;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
@@ -515,7 +516,7 @@ impl DiskOwner {
         // An export without namespaces shows that the device was briefly gone: the data plane removes a namespace
         // together with its lvol, and does not restore it when the lvol returns.
         let nqns: Vec<String> = self.table.replicas(self.name()).iter().map(|replica| replica_nqn(replica)).collect();
-        let subsystems = ready.plane.client.nvmf_get_subsystems().await?;
+        let subsystems = ready.plane.client.request(method::nvmf_get_subsystems, &None).await?;
         let is_bare = subsystems.iter().any(|found| found.namespaces.is_empty() && nqns.contains(&found.nqn));
         Ok(if is_bare { LvstoreCheck::Reopened } else { LvstoreCheck::Open(store) })
     }

@@ -7,6 +7,8 @@
 use std::time::Duration;
 
 use addax_proto::engine_v1 as pb;
+use engine_rpc::lvol::GetActivity;
+use engine_rpc::method;
 use pb::event::Object;
 
 use super::{DiskContext, Table, attach};
@@ -29,7 +31,8 @@ pub(super) async fn publish(context: DiskContext, table: Table, name: String) {
 async fn read(context: &DiskContext, table: &Table, name: &str) -> Option<pb::DiskProgress> {
     let plane = context.plane.borrow().plane.clone()?;
     let base = attach::base_bdev_at(name, table.lock().get(name)?.place.as_ref()?);
-    let activity = plane.client.addax_lvol_get_activity(Some(&base)).await.ok()?;
+    let activity =
+        plane.client.request(method::addax_lvol_get_activity, &GetActivity { name: Some(base) }).await.ok()?;
     let operation = serde_json::json!(activity.operation?).as_str()?.to_owned();
     Some(pb::DiskProgress { operation, percent: activity.percent, requests: activity.requests })
 }

@@ -138,7 +138,7 @@ async fn a_new_disk_gets_the_layout_for_its_size() {
     let disk = node.until("d", "").await;
     let calls = node.with_plane(|plane| plane.calls.clone());
     let (_, params) = calls.iter().rfind(|(method, _)| method == "bdev_lvol_create_lvstore").unwrap();
-    assert_eq!(*params, format.create_params(params["bdev_name"].as_str().unwrap(), &disk.lvstore));
+    assert_eq!(*params, json!(format.create_params(params["bdev_name"].as_str().unwrap(), &disk.lvstore)));
 }
 
 #[tokio::test]

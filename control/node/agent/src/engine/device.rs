@@ -3,6 +3,8 @@
 //! *Failures.* [`RpcError`].
 
 use addax_proto::engine_v1 as pb;
+use engine_rpc::method;
+use engine_rpc::request::Configure;
 use mirror_core::Settings;
 
 use super::build::mirror_name;
@@ -24,9 +26,8 @@ impl Device {
     /// Replaces the mirror's settings.
     pub(super) async fn configure(&self, settings: pb::EngineSettings) -> Result<(), RpcError> {
         let pb::EngineSettings { replica_count, keep_slow, movable, min_in_sync } = settings;
-        self.client
-            .addax_mirror_configure(&self.name, Settings { replica_count, keep_slow, movable, min_in_sync })
-            .await
+        let settings = Settings { replica_count, keep_slow, movable, min_in_sync };
+        self.client.request(method::addax_mirror_configure, &Configure { name: self.name.clone(), settings }).await
     }
 
     /// Reads the mirror's state, or returns `None` if the mirror does not exist.

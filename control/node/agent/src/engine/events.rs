@@ -13,12 +13,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use addax_api::nqn::volume_nqn;
+use engine_rpc::method;
+use engine_rpc::request::WaitEvents;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::Engines;
 use super::build::volume_of;
-use crate::rpc::{Client, Event, RpcError};
+use crate::rpc::{CALL_DEADLINE, Client, Event, RpcError, millis};
 use crate::supervise::{Plane, PlaneStatus};
 
 /// Timeout of one long poll. It bounds how late a broken connection is detected, and each poll costs one wake-up.
@@ -59,7 +61,8 @@ async fn pump(engines: &Engines, plane: &Arc<Plane>) {
 async fn poll(engines: &Engines, plane: &Plane, after: &mut u64) -> Result<(), RpcError> {
     let client = Client::connect(&plane.socket).await?;
     loop {
-        let batch = client.addax_wait_events(*after, WAIT).await?;
+        let wait = WaitEvents { after: *after, timeout_ms: millis(WAIT) };
+        let batch = client.request_within(method::addax_wait_events, &wait, WAIT + CALL_DEADLINE).await?;
         *after = batch.next;
         if batch.lost {
             engines.wake_all();

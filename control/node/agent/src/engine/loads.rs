@@ -9,7 +9,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use addax_api::facts::{Loading, SourceEvidence, VolumeFacts};
-use engine_rpc::gate::Demands;
+use engine_rpc::gate::{Demands, WaitDemands};
+use engine_rpc::method;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -18,6 +19,7 @@ use super::owner::Command;
 use super::{Engines, not_found};
 use crate::error::AgentError;
 use crate::job_export::JobExport;
+use crate::rpc::{CALL_DEADLINE, millis};
 
 /// Duration of one long poll for demands.
 const LONG_POLL: Duration = Duration::from_secs(5);
@@ -73,7 +75,9 @@ impl Gate {
     pub async fn demands(&self, after: u64) -> Result<Demands, AgentError> {
         let permit = LONG_POLLS.try_acquire();
         let timeout = if permit.is_ok() { LONG_POLL } else { Duration::ZERO };
-        let found = self.device.client.addax_mirror_gate_wait_demands(&self.device.name, after, timeout).await?;
+        let wait = WaitDemands { name: self.device.name.clone(), after, timeout_ms: millis(timeout) };
+        let deadline = timeout + CALL_DEADLINE;
+        let found = self.device.client.request_within(method::addax_mirror_gate_wait_demands, &wait, deadline).await?;
         drop(permit);
         if found.demands.is_empty() {
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -15,6 +15,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use engine_rpc::request::{CompleteUpdate, UpdateLogged};
+use engine_rpc::{RequestConfig, method};
 use mirror_core::{Config, ConfigNumber, ConfigVersion};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -85,7 +87,8 @@ impl MembershipUpdater {
         let committed = pending.committed.map_or(expect.config_number, ConfigNumber);
         self.log.append(&expect, committed, &next).await.map_err(|error| format!("cannot log it: {error}"))?;
         if pending.committed.is_some() {
-            let told = self.device.client.addax_mirror_update_logged(&self.device.name, update).await;
+            let logged = UpdateLogged { name: self.device.name.clone(), update };
+            let told = self.device.client.request(method::addax_mirror_update_logged, &logged).await;
             told.map_err(|error| error.to_string())?;
         }
         let updater = self.clone();
@@ -112,7 +115,9 @@ impl MembershipUpdater {
             config_number = next.config_number.0, in_sync = ?pending.next.in_sync, rebuilding = ?pending.next.rebuilding,
             "membership update");
         let Device { client, name } = &self.device;
-        let answered = client.addax_mirror_complete_update(name, pending.update, result, config.as_ref()).await;
+        let config = config.map(RequestConfig);
+        let completion = CompleteUpdate { name: name.clone(), update: pending.update, outcome: result, config };
+        let answered = client.request(method::addax_mirror_complete_update, &completion).await;
         self.signals.stale();
         answered?;
         if matches!(outcome, mirror_core::UpdateOutcome::Committed) {

@@ -35,8 +35,8 @@ use addax_owner::{hosts, stores};
 use addax_proto::engine_v1 as pb;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use engine_rpc::RequestConfig;
 use engine_rpc::request::CreateOptions;
+use engine_rpc::{RequestConfig, method};
 use futures::future::{BoxFuture, join_all};
 use futures::stream::{FuturesUnordered, StreamExt};
 use mirror_core::format::SUPERBLOCK_SLOTS;
@@ -576,7 +576,7 @@ async fn create(
             ..CreateOptions::default()
         },
     };
-    let created = attempt.plane.client.addax_mirror_create(&mirror).await;
+    let created = attempt.plane.client.request(method::addax_mirror_create.without_result(), &mirror).await;
     *may_have_mirror = !matches!(&created, Err(error) if error.code().is_some() && !error.is_already_exists());
     created?;
     // Close the connections to replicas that the opener did not select.

@@ -19,7 +19,9 @@ use addax_api::name::validate_volume_name;
 use addax_api::nqn::volume_nqn;
 use addax_api::paths::CONTROLLER_ID_RANGES;
 use addax_proto::engine_v1 as pb;
+use engine_rpc::method;
 use engine_rpc::nvme::{ListedHost, ListedPath, SetPaths};
+use engine_rpc::spdk::Nqn;
 use pb::event::Object;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -270,12 +272,12 @@ pub(crate) async fn run(context: EngineContext) {
 async fn resynchronize(context: &EngineContext, plane: Option<&Plane>) {
     let found = match plane {
         // A data plane of an earlier version has no such method, and no paths.
-        Some(plane) => plane.client.addax_nvmf_get_paths().await.unwrap_or_default(),
+        Some(plane) => plane.client.request(method::addax_nvmf_get_paths, &()).await.unwrap_or_default(),
         None => Vec::new(),
     };
     let prefix = volume_nqn("");
     context.paths.0.send_modify(|state| {
-        for volume in found.iter().filter_map(|nqn| nqn.strip_prefix(&prefix)) {
+        for volume in found.iter().filter_map(|paths| paths.nqn.strip_prefix(&prefix)) {
             state.entries.entry(volume.to_owned()).or_default();
         }
         for (volume, entry) in &mut state.entries {
@@ -341,7 +343,7 @@ async fn offer(
     let listed = hosts.iter().map(|(nqn, keys)| ListedHost { nqn: nqn.clone(), needs_tls: keys.psk.is_some() });
     let listing = SetPaths { nqn: volume_nqn(volume), paths: request.addresses.clone(), hosts: listed.collect() };
     // The listing is created first and removed last, because a restarted agent finds the path through it.
-    plane.client.addax_nvmf_set_paths(&listing).await?;
+    plane.client.request(method::addax_nvmf_set_paths, &listing).await?;
     let address = context.data_address;
     let discovery = context.plane.borrow().replica_address(address);
     standby::serve_discovery(plane, discovery, address).await?;
@@ -364,5 +366,5 @@ async fn remove(plane: &Plane, volume: &str, is_claimed: bool) -> Result<(), Age
     } else {
         standby::withdraw(plane, volume).await?;
     }
-    Ok(plane.client.addax_nvmf_remove_paths(&volume_nqn(volume)).await?)
+    Ok(plane.client.request(method::addax_nvmf_remove_paths, &Nqn { nqn: volume_nqn(volume) }).await?)
 }

@@ -17,7 +17,8 @@ use std::time::{Duration, SystemTime};
 
 use addax_api::reach::Link;
 use addax_proto::engine_v1 as pb;
-use engine_rpc::probe;
+use engine_rpc::probe::Listen;
+use engine_rpc::{method, probe};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -85,7 +86,7 @@ async fn listen(
         let is_overdue = grace == Some(Duration::ZERO);
         let address = status.replica_address(data_address);
         let result = match &status.plane {
-            Some(plane) => Some(plane.client.addax_nvmf_listen_for_probes(address).await),
+            Some(plane) => Some(plane.client.request(method::addax_nvmf_listen_for_probes, &Listen { address }).await),
             None => None,
         };
         published.send_replace((is_overdue || matches!(result, Some(Ok(())))).then_some(address));

@@ -23,6 +23,7 @@ use addax_api::nqn::{copy_host_nqn, copy_nqn};
 use addax_owner::replica::{CopyStatus, Copying, Destination, Source};
 use addax_proto::engine_v1 as pb;
 use engine_rpc::lvol::CopyDifference;
+use engine_rpc::method;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
@@ -275,7 +276,7 @@ pub(super) async fn send(
         mark_unreadable,
     };
     let sent = match disk.plane.attach(&params, &request.keys, ATTACH_DEADLINE).await {
-        Ok(_) => match client.addax_lvol_copy_difference(&part, PART_DEADLINE).await {
+        Ok(_) => match client.request_within(method::addax_lvol_copy_difference, &part, PART_DEADLINE).await {
             Err(error) if error.is_unreadable() => Ok(None),
             copied => copied.map(Some).map_err(AgentError::from),
         },

@@ -16,6 +16,8 @@ use std::time::{Duration, Instant};
 
 use addax_owner::replica::belongs_to;
 use addax_proto::engine_v1 as pb;
+use engine_rpc::lvol::LvolName;
+use engine_rpc::method;
 use tokio::sync::OwnedSemaphorePermit;
 use uuid::Uuid;
 
@@ -191,7 +193,8 @@ async fn find_root(owner: &ReplicaOwner, disk: &ReadyDisk) -> Result<Option<Root
         if !is_root(owner, disk, &lvol.name).await? {
             continue;
         }
-        let shared = client.addax_lvol_get_shared_clusters(&disk.lvol_alias(&lvol.name)).await?;
+        let name = LvolName { lvol_name: disk.lvol_alias(&lvol.name) };
+        let shared = client.request(method::addax_lvol_get_shared_clusters, &name).await?;
         let remaining_bytes = shared.saturating_mul(disk.cluster_bytes);
         return Ok(Some(Root { lvol: lvol.name, next: None, remaining_bytes }));
     }

@@ -5,6 +5,9 @@ use std::net::SocketAddr;
 
 use addax_api::nqn::{copy_nqn, replica_nqn};
 use addax_owner::replica::{Bdev, CallError, Disk, DiskInfo, Lvol, LvolRelatives, Subsystem};
+use engine_rpc::lvol::{LvolName, SetLabel};
+use engine_rpc::method;
+use engine_rpc::nvme::SubsystemName;
 use uuid::Uuid;
 
 use super::export::{drain, serial};
@@ -63,7 +66,7 @@ impl Disk for ReadyDisk {
     }
 
     async fn abandon(&self, lvol: &str) -> Result<(), CallError> {
-        Ok(self.plane.client.addax_lvol_abandon(lvol).await?)
+        Ok(self.plane.client.request(method::addax_lvol_abandon, &LvolName { lvol_name: lvol.to_owned() }).await?)
     }
 
     async fn disable_checksums(&self, lvol: &Uuid) -> Result<(), CallError> {
@@ -75,11 +78,12 @@ impl Disk for ReadyDisk {
     }
 
     async fn label(&self, lvol: &Uuid) -> Result<String, CallError> {
-        Ok(self.plane.client.addax_lvol_get_label(lvol).await?)
+        Ok(self.plane.client.request(method::addax_lvol_get_label, &LvolName { lvol_name: lvol.to_string() }).await?)
     }
 
     async fn set_label(&self, lvol: &Uuid, label: &str) -> Result<(), CallError> {
-        Ok(self.plane.client.addax_lvol_set_label(lvol, label).await?)
+        let params = SetLabel { lvol_name: lvol.to_string(), label: label.to_owned() };
+        Ok(self.plane.client.request(method::addax_lvol_set_label, &params).await?)
     }
 
     async fn read_metadata(&self, lvol: &Uuid, blocks: u32) -> Result<Vec<u8>, CallError> {
@@ -99,7 +103,8 @@ impl Disk for ReadyDisk {
     }
 
     async fn idle_ns(&self, replica: &str) -> Result<u64, CallError> {
-        Ok(self.plane.client.addax_nvmf_get_idle_ns(&replica_nqn(replica)).await?)
+        let subsystem = SubsystemName { nqn: replica_nqn(replica), tgt_name: None };
+        Ok(self.plane.client.request(method::addax_nvmf_get_idle_ns, &subsystem).await?)
     }
 
     async fn delete_export(&self, replica: &str) -> Result<(), CallError> {

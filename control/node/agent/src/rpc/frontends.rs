@@ -1,17 +1,18 @@
-//! Typed RPC methods for QoS limits and node-local frontends. All are idempotent and fail with [`RpcError`].
+//! Typed RPC methods for QoS limits, standby paths and node-local frontends. All are idempotent and fail with [`RpcError`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use addax_proto::engine_v1 as pb;
 use engine_rpc::bdev::{Limits, SetQos};
-use engine_rpc::frontend::{NbdExport, NbdExportName, NbdExportStatus, UblkAttach, UblkDetach, UblkDisk};
-use engine_rpc::nvme::{OutdatedDevice, SetOutdatedHosts};
-use serde_json::{Value, json};
+use engine_rpc::frontend::{NbdExport, NbdExportName, UblkAttach, UblkDetach};
+use engine_rpc::method;
+use engine_rpc::nvme::{OutdatedDevice, ReplacePlaceholder, SetOutdatedHosts};
+use engine_rpc::request::Name;
+use engine_rpc::spdk::{AllDisks, AnaState, Listener, SetListener};
 use uuid::Uuid;
 
-use super::lvol::ignore_not_found;
-use super::{CALL_DEADLINE, Client, RpcError};
+use super::{Client, RpcError, ignore_not_found};
 
 /// Deadline of a call that waits for I/O to drain, or for the kernel to detect that a process has exited.
 const SETTLE_DEADLINE: Duration = Duration::from_secs(60);
@@ -28,7 +29,7 @@ impl Client {
             w_mbytes_per_sec: limits.write_mib_per_second.into(),
             burst_ms: u64::from(limits.burst_seconds) * 1000,
         };
-        self.call("addax_set_qos", json!(SetQos { name: device.to_owned(), limits }), CALL_DEADLINE).await.map(drop)
+        self.request(method::addax_set_qos, &SetQos { name: device.to_owned(), limits }).await
     }
 
     /// Sets the hosts that may not reconnect an old device, and returns their states. A data plane of version 0.1 has no
@@ -37,7 +38,7 @@ impl Client {
         &self,
         params: &SetOutdatedHosts,
     ) -> Result<Option<BTreeMap<String, OutdatedDevice>>, RpcError> {
-        match self.call_as("addax_nvmf_set_outdated_hosts", json!(params), CALL_DEADLINE).await {
+        match self.request(method::addax_nvmf_set_outdated_hosts, params).await {
             Err(error) if error.code() == Some(super::code::METHOD_NOT_FOUND) => Ok(None),
             result => result.map(Some),
         }
@@ -54,24 +55,24 @@ impl Client {
 
     /// Returns whether the NBD export of a socket has a connection.
     pub(crate) async fn has_nbd_client(&self, socket: &str) -> Result<bool, RpcError> {
-        let exports: Vec<NbdExportStatus> = self.call_as("addax_nbd_get_exports", Value::Null, CALL_DEADLINE).await?;
+        let exports = self.request(method::addax_nbd_get_exports, &()).await?;
         Ok(exports.iter().any(|status| status.export.address == socket && status.connections > 0))
     }
 
     /// Returns the path of the ublk device that exposes a device.
     pub(crate) async fn ublk_device(&self, device: &str) -> Result<Option<String>, RpcError> {
-        let disks: Vec<UblkDisk> = self.call_as("ublk_get_disks", json!({}), CALL_DEADLINE).await?;
+        let disks = self.request(method::ublk_get_disks, &AllDisks {}).await?;
         Ok(disks.into_iter().find(|disk| disk.bdev_name.as_deref() == Some(device)).map(|disk| disk.ublk_device))
     }
 
     /// Exports a device as the only NBD export of a socket, unless the export exists.
     pub(crate) async fn ensure_nbd_export(&self, socket: &str, device: &str) -> Result<(), RpcError> {
-        let exports: Vec<NbdExportStatus> = self.call_as("addax_nbd_get_exports", Value::Null, CALL_DEADLINE).await?;
+        let exports = self.request(method::addax_nbd_get_exports, &()).await?;
         if exports.iter().any(|status| status.export.address == socket) {
             return Ok(());
         }
         let export = NbdExport { address: socket.to_owned(), bdev_name: device.to_owned(), ..NbdExport::default() };
-        self.call("addax_nbd_add_export", json!(export), CALL_DEADLINE).await.map(drop)
+        self.request(method::addax_nbd_add_export, &export).await
     }
 
     /// Removes an NBD export and closes its connections.
@@ -95,24 +96,43 @@ impl Client {
             temporary: true,
             ..NbdExport::default()
         };
-        self.call("addax_nbd_add_export", json!(export), CALL_DEADLINE).await.map(drop)
+        self.request(method::addax_nbd_add_export, &export).await
     }
 
     /// Removes a named NBD export, and waits for its I/O to complete.
     pub(crate) async fn remove_named_nbd_export(&self, socket: &str, name: &str) -> Result<(), RpcError> {
-        let params = json!(NbdExportName { address: socket.to_owned(), name: name.to_owned() });
-        ignore_not_found(self.call("addax_nbd_remove_export", params, SETTLE_DEADLINE).await)
+        let params = NbdExportName { address: socket.to_owned(), name: name.to_owned() };
+        ignore_not_found(self.request_within(method::addax_nbd_remove_export, &params, SETTLE_DEADLINE).await)
     }
 
     /// Exposes a device through ublk, reusing a kernel device that is waiting for it. Returns the device path.
     pub(crate) async fn addax_ublk_attach_disk(&self, device: &str) -> Result<String, RpcError> {
-        let params = json!(UblkAttach { bdev_name: device.to_owned(), ..UblkAttach::default() });
-        let disk: UblkDisk = self.call_as("addax_ublk_attach_disk", params, SETTLE_DEADLINE).await?;
+        let params = UblkAttach { bdev_name: device.to_owned(), ..UblkAttach::default() };
+        let disk = self.request_within(method::addax_ublk_attach_disk, &params, SETTLE_DEADLINE).await?;
         Ok(disk.ublk_device)
     }
 
     /// Removes the ublk device of the bdev with that UUID.
     pub(crate) async fn addax_ublk_detach_disk(&self, device: Uuid) -> Result<(), RpcError> {
-        self.call("addax_ublk_detach_disk", json!(UblkDetach { uuid: device }), SETTLE_DEADLINE).await.map(drop)
+        let params = UblkDetach { uuid: device };
+        self.request_within(method::addax_ublk_detach_disk.without_result(), &params, SETTLE_DEADLINE).await
+    }
+
+    /// Deletes a placeholder, if it exists.
+    pub(crate) async fn addax_placeholder_delete(&self, name: &str) -> Result<(), RpcError> {
+        ignore_not_found(self.request(method::addax_placeholder_delete, &Name::new(name)).await)
+    }
+
+    /// Replaces the placeholder behind a subsystem's first namespace with another bdev. Hosts keep the namespace.
+    pub(crate) async fn replace_placeholder(&self, nqn: &str, bdev: &str) -> Result<(), RpcError> {
+        let params = ReplacePlaceholder { nqn: nqn.to_owned(), nsid: 1, bdev_name: bdev.to_owned(), reservations: () };
+        self.request(method::addax_nvmf_replace_placeholder, &params).await
+    }
+
+    /// Opens a listener that is inaccessible from the start.
+    pub(crate) async fn add_inaccessible_listener(&self, nqn: &str, listener: &Listener) -> Result<(), RpcError> {
+        let ana_state = Some(AnaState::Inaccessible);
+        let params = SetListener { nqn: nqn.to_owned(), listen_address: listener.clone(), ana_state };
+        self.request(method::nvmf_subsystem_add_listener, &params).await
     }
 }

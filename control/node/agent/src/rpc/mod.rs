@@ -3,6 +3,9 @@
 //! One connection carries many concurrent calls. Responses are matched by `id`, because asynchronous methods complete
 //! out of order. [`Client`] is a cheap handle, and two tasks own the two halves of the socket.
 //!
+//! [`Client::request`] calls a method that [`engine_rpc::method`] declares. The submodules wrap the methods that need
+//! more than that, such as a special deadline or the handling of a missing object. No call is retried.
+//!
 //! *Invariants.* Every call has a deadline, which restarts while a long operation makes progress. At most [`CALLS_MAX`]
 //! calls on a connection are within their first deadline. A client never
 //! reconnects: once its connection is closed, every call fails with [`RpcError::Disconnected`], and the supervisor
@@ -12,25 +15,24 @@
 //! state before they retry. [`RpcError::Method`] is an error returned by the data plane.
 
 mod addax;
-mod checksums;
 mod coalesce;
 mod framing;
 mod frontends;
 mod gate;
 mod lvol;
-mod paths;
 mod spdk;
 
 pub use addax::MirrorOptions;
 pub use engine_rpc::code;
 pub use engine_rpc::request::{CreateMirror, LegParams, UpdateOutcome};
+pub use engine_rpc::spdk::{AnaState, AttachParams, Bdev, Listener, Lvstore, Subsystem};
 pub use engine_rpc::{
     CorruptedRange, CorruptionOutcome, Departure, Event, FailureCause, LegState, LegStatus, MirrorConfig,
     MirrorIntegrity, MirrorState, MirrorStatus, PendingUpdate, UpdateReason,
 };
 pub use framing::{Framer, FramingError, VALUE_BYTES_MAX};
-pub use lvol::{Lvol, LvolRelatives, Lvstore};
-pub use spdk::{AnaState, AttachParams, Bdev, Controller, Listener, Namespace, NewSubsystem, Subsystem};
+pub use lvol::{Lvol, LvolRelatives};
+pub use spdk::NewSubsystem;
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -38,6 +40,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use engine_rpc::lvol::GetActivity;
+use engine_rpc::method::{self, Method};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -222,6 +227,31 @@ impl Client {
         self.closed.is_cancelled()
     }
 
+    /// Calls a declared method with [`CALL_DEADLINE`].
+    ///
+    /// # Errors
+    /// See [`RpcError`].
+    pub async fn request<P: Serialize, R: DeserializeOwned>(
+        &self,
+        method: Method<P, R>,
+        params: &P,
+    ) -> Result<R, RpcError> {
+        self.request_within(method, params, CALL_DEADLINE).await
+    }
+
+    /// Calls a declared method with a deadline, as [`Self::call`] does.
+    ///
+    /// # Errors
+    /// See [`RpcError`].
+    pub async fn request_within<P: Serialize, R: DeserializeOwned>(
+        &self,
+        method: Method<P, R>,
+        params: &P,
+        deadline: Duration,
+    ) -> Result<R, RpcError> {
+        parse(method, self.call(method.name, json!(params), deadline).await?)
+    }
+
     /// Calls a method and waits at most `deadline` for its result. The deadline starts when the call is sent, after
     /// queuing for up to [`QUEUE_DEADLINE`]. `params` is omitted if it is `Null`.
     ///
@@ -240,24 +270,35 @@ impl Client {
     }
 
     /// Calls a method whose duration grows with the data. The call times out only after a period of `deadline` in which
-    /// the disk has completed no request. `disk` is as in [`Self::addax_lvol_get_activity`].
+    /// the disk has completed no request. `disk` is as in [`GetActivity::name`].
     ///
     /// # Errors
     /// See [`RpcError`].
-    pub async fn call_long<T: DeserializeOwned>(
+    pub async fn request_long<P: Serialize, R: DeserializeOwned>(
+        &self,
+        method: Method<P, R>,
+        params: &P,
+        disk: Option<&str>,
+        deadline: Duration,
+    ) -> Result<R, RpcError> {
+        parse(method, self.call_long(method.name, json!(params), disk, deadline).await?)
+    }
+
+    async fn call_long(
         &self,
         method: &str,
         params: Value,
         disk: Option<&str>,
         deadline: Duration,
-    ) -> Result<T, RpcError> {
+    ) -> Result<Value, RpcError> {
         let permit = self.permit(method).await?;
         let stalled = async {
             // Most calls end before the first sample.
             tokio::time::sleep(deadline / 2).await;
             // Long calls must not keep all others waiting, which include the samples.
             drop(permit);
-            let sample = async || self.addax_lvol_get_activity(disk).await.ok().map(|activity| activity.requests);
+            let disk = GetActivity { name: disk.map(str::to_owned) };
+            let sample = async || Some(self.request(method::addax_lvol_get_activity, &disk).await.ok()?.requests);
             let mut before = sample().await;
             loop {
                 tokio::time::sleep(deadline).await;
@@ -269,22 +310,9 @@ impl Client {
         };
         tokio::select! {
             biased;
-            answer = self.exchange(method, params) => parse(method, answer?),
+            answer = self.exchange(method, params) => answer,
             () = Box::pin(stalled) => Err(RpcError::Timeout { method: method.to_owned(), after: deadline }),
         }
-    }
-
-    /// Calls a method and reads its result as a type.
-    ///
-    /// # Errors
-    /// See [`RpcError`].
-    pub async fn call_as<T: DeserializeOwned>(
-        &self,
-        method: &str,
-        params: Value,
-        deadline: Duration,
-    ) -> Result<T, RpcError> {
-        parse(method, self.call(method, params, deadline).await?)
     }
 
     async fn exchange(&self, method: &str, params: Value) -> Result<Value, RpcError> {
@@ -308,9 +336,21 @@ impl Client {
     }
 }
 
-fn parse<T: DeserializeOwned>(method: &str, value: Value) -> Result<T, RpcError> {
-    serde_json::from_value(value)
-        .map_err(|error| RpcError::Answer { method: method.to_owned(), reason: error.to_string() })
+/// Decodes the result of a method.
+pub(crate) fn parse<P, R: DeserializeOwned>(method: Method<P, R>, result: Value) -> Result<R, RpcError> {
+    method
+        .decode_result(result)
+        .map_err(|error| RpcError::Answer { method: method.name.to_owned(), reason: error.to_string() })
+}
+
+/// Converts a duration for a parameter in milliseconds.
+pub(crate) fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Treats the removal of an object that does not exist as a success.
+pub(crate) fn ignore_not_found(result: Result<(), RpcError>) -> Result<(), RpcError> {
+    result.or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) })
 }
 
 /// Removes a call's waiter on drop, so that cancelled calls leave nothing behind.

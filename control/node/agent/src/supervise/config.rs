@@ -4,6 +4,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use engine_rpc::method;
+use engine_rpc::request::SetRebuildLimit;
 use tokio::sync::watch;
 
 use super::PlaneStatus;
@@ -53,9 +55,9 @@ impl DataPlaneConfig {
 pub(crate) async fn limit_rebuilds(mut plane: watch::Receiver<PlaneStatus>, mut limit: watch::Receiver<u64>) {
     loop {
         let target = plane.borrow_and_update().plane.clone().filter(|plane| !plane.client.is_closed());
-        let bytes_per_second = *limit.borrow_and_update();
+        let rate = SetRebuildLimit { bytes_per_second: *limit.borrow_and_update() };
         if let Some(target) = target
-            && let Err(error) = target.client.addax_set_rebuild_limit(bytes_per_second).await
+            && let Err(error) = target.client.request(method::addax_set_rebuild_limit.without_result(), &rate).await
         {
             tracing::warn!(%error, "cannot set the rebuild rate limit on the data plane");
             tokio::time::sleep(Duration::from_secs(1)).await;

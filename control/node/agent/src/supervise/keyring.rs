@@ -16,14 +16,19 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use serde::Deserialize;
-use serde_json::{Value, json};
+use engine_rpc::method::{self, Method};
+use engine_rpc::nvme::SetHostPsk;
+use engine_rpc::request::Name;
+use engine_rpc::spdk::{AddKey, Host};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::json;
 use uuid::Uuid;
 
 use super::Plane;
 use crate::error::{AgentError, blocking};
 use crate::keys::{Key, Keys};
-use crate::rpc::{AttachParams, CALL_DEADLINE, RpcError};
+use crate::rpc::{AttachParams, CALL_DEADLINE, parse};
 use crate::state::reserve::with_space;
 use crate::state::slots::remove_file;
 use crate::state::{memory, system_disk};
@@ -53,13 +58,6 @@ impl Drop for KeyGuard<'_> {
     }
 }
 
-#[derive(Deserialize)]
-struct KeyringEntry {
-    name: String,
-    /// Reference count, including the keyring's own reference.
-    refcnt: u32,
-}
-
 impl Plane {
     /// Allows a host that authenticates with the given keys.
     ///
@@ -67,8 +65,8 @@ impl Plane {
     /// See [`Self::check_can_enforce`]. Also fails if the RPC fails.
     pub async fn add_host(&self, nqn: &str, host: &str, keys: &Keys) -> Result<(), AgentError> {
         self.check_can_enforce(keys)?;
-        let params = json!({"nqn": nqn, "host": host});
-        self.call_with("nvmf_subsystem_add_host", params, keys, CALL_DEADLINE).await.map(drop)
+        let params = Host { nqn: nqn.to_owned(), host: host.to_owned() };
+        self.call_with(method::nvmf_subsystem_add_host, &params, keys, CALL_DEADLINE).await
     }
 
     /// Replaces the keys with which a host must authenticate. Existing connections stay open.
@@ -77,18 +75,24 @@ impl Plane {
     /// As [`Self::add_host`].
     pub async fn set_keys(&self, nqn: &str, host: &str, keys: &Keys) -> Result<(), AgentError> {
         self.check_can_enforce(keys)?;
-        let params = json!({"nqn": nqn, "host": host});
-        let mut calls = vec![("nvmf_subsystem_set_keys", Keys { psk: None, ..keys.clone() })];
-        if !self.is_embedded_spdk {
-            // Add new requirements before dropping old ones, so that the host NQN alone never grants access between the
-            // two calls.
-            let at = usize::from(keys.psk.is_none());
-            calls.insert(at, ("addax_nvmf_set_psk", Keys { psk: keys.psk.clone(), ..Keys::default() }));
+        let params = Host { nqn: nqn.to_owned(), host: host.to_owned() };
+        let without_psk = Keys { psk: None, ..keys.clone() };
+        let set_dhchap = self.call_with(method::nvmf_subsystem_set_keys, &params, &without_psk, CALL_DEADLINE);
+        if self.is_embedded_spdk {
+            return set_dhchap.await;
         }
-        for (method, keys) in calls {
-            self.call_with(method, params.clone(), &keys, CALL_DEADLINE).await?;
+        let psk_params = SetHostPsk { nqn: nqn.to_owned(), host: host.to_owned(), psk: None };
+        let only_psk = Keys { psk: keys.psk.clone(), ..Keys::default() };
+        let set_psk = self.call_with(method::addax_nvmf_set_psk, &psk_params, &only_psk, CALL_DEADLINE);
+        // Add new requirements before dropping old ones, so that the host NQN alone never grants access between the two
+        // calls.
+        if keys.psk.is_some() {
+            set_psk.await?;
+            set_dhchap.await
+        } else {
+            set_dhchap.await?;
+            set_psk.await
         }
-        Ok(())
     }
 
     /// Connects to a remote subsystem and returns the names of its bdevs.
@@ -101,11 +105,7 @@ impl Plane {
         keys: &Keys,
         deadline: Duration,
     ) -> Result<Vec<String>, AgentError> {
-        let method = "bdev_nvme_attach_controller";
-        let devices = self.call_with(method, json!(params), keys, deadline).await?;
-        let unexpected =
-            |error: serde_json::Error| RpcError::Answer { method: method.to_owned(), reason: error.to_string() };
-        Ok(serde_json::from_value(devices).map_err(unexpected)?)
+        self.call_with(method::bdev_nvme_attach_controller, params, keys, deadline).await
     }
 
     /// Checks that the data plane can require a host to use these keys.
@@ -120,13 +120,15 @@ impl Plane {
         }
     }
 
-    async fn call_with(
+    /// Calls a method with the keyring names of `keys` added to its parameters.
+    async fn call_with<P: Serialize, R: DeserializeOwned>(
         &self,
-        method: &str,
-        mut params: Value,
+        method: Method<P, R>,
+        params: &P,
         keys: &Keys,
         deadline: Duration,
-    ) -> Result<Value, AgentError> {
+    ) -> Result<R, AgentError> {
+        let mut params = json!(params);
         let mut guards = Vec::new();
         let call = async {
             for (parameter, key) in keys.by_parameter() {
@@ -136,7 +138,7 @@ impl Plane {
                 self.add_key(&name, key.clone()).await?;
                 params[parameter] = name.into();
             }
-            Ok(self.client.call(method, params, deadline).await?)
+            Ok(parse(method, self.client.call(method.name, params, deadline).await?)?)
         };
         let answer = call.await;
         if !self.is_embedded_spdk {
@@ -179,14 +181,14 @@ impl Plane {
                 .ok_or_else(|| AgentError::Unavailable(format!("cannot write {}: {error}", on_disk.display())))
         };
         let path = blocking(write).await??;
-        let params = json!({"name": name, "path": path.display().to_string()});
-        Ok(self.client.call("keyring_file_add_key", params, CALL_DEADLINE).await.map(drop)?)
+        let params = AddKey { name: name.to_owned(), path: path.display().to_string() };
+        Ok(self.client.request(method::keyring_file_add_key, &params).await?)
     }
 
     async fn remove_key(&self, name: &str) {
         // Ignore errors: the key may never have been added, or the process may have exited. A keyring entry without its
         // file exposes no secret.
-        let _ = self.client.call("keyring_file_remove_key", json!({"name": name}), CALL_DEADLINE).await;
+        let _ = self.client.request(method::keyring_file_remove_key, &Name::new(name)).await;
         let on_disk = self.key_file(name);
         let in_memory = self.key_file_in_memory(name);
         let runtime_dir = self.runtime_dir.clone();
@@ -216,7 +218,7 @@ impl Plane {
         if names.is_empty() {
             return;
         }
-        let listed = self.client.call_as::<Vec<KeyringEntry>>("keyring_get_keys", Value::Null, CALL_DEADLINE).await;
+        let listed = self.client.request(method::keyring_get_keys, &()).await;
         let Ok(listed) = listed.inspect_err(|error| tracing::warn!(%error, "cannot remove unused keys")) else {
             return;
         };

@@ -44,7 +44,8 @@ use std::time::Duration;
 
 use addax_api::access::Transport;
 use addax_proto::engine_v1 as pb;
-use engine_rpc::Capability;
+use engine_rpc::spdk::GetMethods;
+use engine_rpc::{Capability, method};
 use nix::sys::signal::Signal;
 use tokio::net::UnixStream;
 use tokio::process::Child;
@@ -425,9 +426,13 @@ impl Supervisor {
         while self.config.program.is_none() || self.choice.next() == self.choice.running {
             self.publish(Some(plane.clone()), String::new(), false);
             let is_on_trial = self.choice.is_on_trial();
+            let trial = async {
+                sleep(TRIAL).await;
+                plane.client.request_within(method::spdk_get_version, &(), 6 * TRIAL).await
+            };
             tokio::select! {
                 reason = self.watch(&plane) => return self.count_exit(reason).await,
-                Ok(_) = async { sleep(TRIAL).await; plane.client.spdk_get_version(6 * TRIAL).await }, if is_on_trial => {
+                Ok(_) = trial, if is_on_trial => {
                     self.choice.prove();
                     self.choice.keep(&self.config.runtime_dir).await;
                 }
@@ -545,16 +550,17 @@ impl Supervisor {
     /// Initializes the data plane, queries its capabilities, and creates its transport.
     async fn initialize(&self, client: Client, process: ProcessId) -> Result<Plane, SuperviseError> {
         let setup = async {
-            if !client.rpc_get_methods().await?.contains("addax_get_info") {
+            if !client.request(method::rpc_get_methods, &None).await?.contains(method::addax_get_info.name) {
                 return Ok(None);
             }
-            if client.rpc_get_current_methods().await?.contains("framework_start_init") {
+            let current = client.request(method::rpc_get_methods, &Some(GetMethods { current: true })).await?;
+            if current.contains(method::framework_start_init.name) {
                 client.set_own_options().await?;
                 client.framework_start_init().await?;
             }
-            client.framework_wait_init().await?;
+            client.request(method::framework_wait_init, &()).await?;
             client.ensure_tcp_transport().await?;
-            let info = client.addax_get_info().await?;
+            let info = client.request(method::addax_get_info, &()).await?;
             let mut plane = Plane {
                 client,
                 socket: self.socket(),

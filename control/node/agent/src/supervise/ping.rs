@@ -10,6 +10,7 @@
 
 use std::pin::pin;
 
+use engine_rpc::method;
 use tokio::time::sleep;
 
 use super::Supervision;
@@ -118,7 +119,8 @@ async fn ping(config: &Supervision, connection: &mut Option<Client>) -> Result<O
         Some(client) => client,
         None => Client::connect(&config.socket).await?,
     };
-    let liveness = client.addax_get_liveness(config.ping_deadline * config.ping_misses).await?;
+    let deadline = config.ping_deadline * config.ping_misses;
+    let liveness = client.request_within(method::addax_get_liveness, &(), deadline).await?;
     *connection = Some(client);
     Ok(liveness.stalled_thread)
 }

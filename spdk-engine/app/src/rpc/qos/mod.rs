@@ -5,10 +5,11 @@ mod tests;
 
 use engine_bdev::qos::Limits;
 use engine_rpc::bdev::SetQos;
+use engine_rpc::method;
 use serde_json::{Value, json};
 
-use crate::rpc::params::{decode, decode_failed};
-use crate::rpc::{Methods, RpcError, When};
+use crate::rpc::params::decode_failed;
+use crate::rpc::{Methods, RpcError};
 
 /// Returns the limits that SPDK supports, as JSON.
 #[must_use]
@@ -20,11 +21,11 @@ pub fn spdk_limits(limits: Limits) -> Value {
 /// Registers this module's RPC methods. Call it after registering all modules that create or discover bdevs, because
 /// limits must be replayed after those.
 pub fn register(m: &mut Methods) {
-    m.add("addax_set_qos", When::Runtime, |app, params| async move {
-        let SetQos { name, limits } = decode(params, decode_failed)?;
+    m.serve(method::addax_set_qos, decode_failed, async |app, request| {
+        let SetQos { name, limits } = request;
         let entry = app.registry().find(&name).ok_or_else(|| RpcError::errno(libc::ENODEV))?;
         entry.qos.set(limits, app.core().now());
-        Ok(json!(true))
+        Ok(())
     });
     m.add_config("bdev", |app| {
         let limited = app.registry().list().into_iter().filter(|entry| entry.qos.limits() != Limits::default());

@@ -6,9 +6,9 @@ use std::fmt::Display;
 
 use engine_app::rpc::RpcError;
 use engine_reactor::driver::{NANOS_PER_MS, Nanos};
+use engine_rpc::InSyncReplicas;
 use futures::channel::oneshot;
 use mirror_core::ReplicaId;
-use serde_json::{Value, json};
 
 use super::refuse;
 
@@ -50,7 +50,6 @@ pub(super) fn to_rpc_result<T, E: Display>(answer: Option<Result<T, E>>) -> Resu
 }
 
 /// Formats the replicas that must take part in the operation.
-pub(super) fn members(members: &[ReplicaId]) -> Value {
-    let names: Vec<String> = members.iter().map(ToString::to_string).collect();
-    json!(engine_rpc::InSyncReplicas { in_sync: names })
+pub(super) fn members(members: &[ReplicaId]) -> InSyncReplicas {
+    InSyncReplicas { in_sync: members.iter().map(ToString::to_string).collect() }
 }

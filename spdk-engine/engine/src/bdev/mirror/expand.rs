@@ -10,20 +10,17 @@
 use std::collections::BTreeSet;
 
 use engine_app::App;
-use engine_app::rpc::params::{decode, invalid_parameters};
 use engine_app::rpc::{RpcError, RpcResult};
 use engine_rpc::request::Expand;
 use mirror_core::ReplicaId;
 use mirror_core::format::{Geometry, META_BLOCK_BYTES};
-use serde_json::{Value, json};
 
 use super::calls::{answer, replica_set, to_rpc_result, wait_ns};
 use super::device::Table;
 use super::legs::bytes_of;
 use super::{Mirror, Mirrors, refuse};
 
-pub(super) async fn expand(app: &App, params: Option<Value>) -> RpcResult {
-    let request: Expand = decode(params, invalid_parameters)?;
+pub(super) async fn expand(app: &App, request: Expand) -> RpcResult<()> {
     let mirror = Mirrors::find(app, &request.name)?;
     let block_size = u64::from(mirror.block_size);
     if request.size_bytes == 0 || !request.size_bytes.is_multiple_of(block_size) {
@@ -41,7 +38,7 @@ pub(super) async fn expand(app: &App, params: Option<Value>) -> RpcResult {
     // Publish the size to hosts only after the membership record contains it (rule 20).
     mirror.bdev.resize(request.size_bytes);
     app.registry().resized(&request.name);
-    Ok(json!(true))
+    Ok(())
 }
 
 /// Verifies that this engine also sees the replicas' devices as large enough.

@@ -15,7 +15,6 @@ use addax_hugepages::Buf;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use engine_app::App;
-use engine_app::rpc::params::{decode, invalid_parameters};
 use engine_app::rpc::{RpcError, RpcResult};
 use engine_bdev::registry::{Access, BdevEvent, Desc, Entry};
 use engine_bdev::{BdevError, BdevInfo, Chan, IoOp, awaited};
@@ -25,7 +24,6 @@ use engine_rpc::MetadataBlocks;
 use engine_rpc::request::{LegParams, ReadMetadata};
 use mirror_core::format::{Geometry, META_BLOCK_BYTES};
 use nvme_wire::Status;
-use serde_json::{Value, json};
 
 use super::device::LegChans;
 use super::device::unreadable::reread_meta;
@@ -152,8 +150,7 @@ fn claim_device(app: &App, leg: &LegParams, mirror: &str, device: &str) -> Resul
 
 /// `addax_mirror_read_metadata`: reads blocks of a metadata area that no mirror uses yet, and returns them as base64.
 /// An unreadable block is returned as [`mirror_core::format::UNREADABLE_BLOCK`].
-pub(super) async fn read_meta(app: &App, params: Option<Value>) -> RpcResult {
-    let request: ReadMetadata = decode(params, invalid_parameters)?;
+pub(super) async fn read_meta(app: &App, request: ReadMetadata) -> RpcResult<MetadataBlocks> {
     if !(1..=READ_BLOCKS_MAX).contains(&request.blocks) {
         return Err(refuse(format!("blocks {}: 1 to {READ_BLOCKS_MAX} are allowed", request.blocks)));
     }
@@ -175,7 +172,7 @@ pub(super) async fn read_meta(app: &App, params: Option<Value>) -> RpcResult {
     let read = app.core().timeout(READ_DEADLINE_NS, read).await.flatten();
     drop(desc);
     match read {
-        Some(Ok(data)) => Ok(json!(MetadataBlocks { data: BASE64.encode(data) })),
+        Some(Ok(data)) => Ok(MetadataBlocks { data: BASE64.encode(data) }),
         Some(Err(errno)) => Err(RpcError::errno(errno)),
         None => Err(RpcError::errno(libc::ETIMEDOUT)),
     }

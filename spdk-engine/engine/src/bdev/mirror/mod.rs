@@ -33,17 +33,17 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use device::{Device, Table};
 use engine_app::App;
-use engine_app::rpc::params::{decode, invalid_parameters};
+use engine_app::rpc::params::invalid_parameters;
 use engine_app::rpc::{Methods, RpcError, RpcResult, When};
 use engine_bdev::registry::Entry;
 use engine_bdev::{Bdev, BdevError, BdevInfo, Channel, Io, IoTypes};
 use engine_reactor::driver::{NANOS_PER_MS, Nanos};
 use engine_reactor::{CONTROL, Core, CoreId};
-use engine_rpc::MirrorStatus;
 use engine_rpc::request::{
     AddLeg, CompleteUpdate, Configure, CreateMirror, Get, LegParams, Name, RemoveLeg, SetBootId, SetRebuildLimit,
     SetVerdict, UpdateLogged, UpdateOutcome,
 };
+use engine_rpc::{MirrorStatus, RebuildLimit, method};
 use gate::Opener;
 pub use gate::rpc::fill_entry;
 use gate::rpc::{FillBdev, gate_size};
@@ -59,30 +59,30 @@ const GRACE_NS: Nanos = 800 * NANOS_PER_MS;
 
 /// Registers this module's RPC methods.
 pub fn register(m: &mut Methods) {
-    m.add("addax_mirror_create", When::Runtime, |app, p| async move { create(&app, p).await });
-    m.add("addax_mirror_get", When::Runtime, |app, p| async move { get(&app, p).await });
-    m.add("addax_mirror_add_leg", When::Runtime, |app, p| async move { add_leg(&app, p).await });
-    m.add("addax_mirror_remove_leg", When::Runtime, |app, p| async move { remove_leg(&app, p).await });
-    m.add("addax_mirror_set_boot_id", When::Runtime, |app, p| async move { set_instance(&app, p).await });
-    m.add("addax_mirror_hosts_detached", When::Runtime, |app, p| async move { hosts_detached(&app, p).await });
-    m.add("addax_mirror_complete_update", When::Runtime, |app, p| async move { update_answer(&app, p).await });
-    m.add("addax_mirror_configure", When::Runtime, |app, p| async move { configure(&app, p).await });
-    m.add("addax_mirror_update_logged", When::Runtime, |app, p| async move { update_logged(&app, p).await });
-    m.add("addax_mirror_set_verdict", When::Runtime, |app, p| async move { set_verdict(&app, p).await });
-    m.add("addax_mirror_read_metadata", When::Runtime, |app, p| async move { legs::read_meta(&app, p).await });
-    m.add("addax_mirror_snapshot_begin", When::Runtime, |app, p| async move { snapshot::begin(&app, p).await });
-    m.add("addax_mirror_snapshot_commit", When::Runtime, |app, p| async move { snapshot::commit(&app, p).await });
-    m.add("addax_mirror_revert_begin", When::Runtime, |app, p| async move { revert::begin(&app, p).await });
-    m.add("addax_mirror_revert_commit", When::Runtime, |app, p| async move { revert::commit(&app, p).await });
-    m.add("addax_mirror_revert_abort", When::Runtime, |app, p| async move { revert::abort(&app, p).await });
-    m.add("addax_mirror_snapshot_abort", When::Runtime, |app, p| async move { snapshot::abort(&app, p).await });
-    m.add("addax_mirror_expand", When::Runtime, |app, p| async move { expand::expand(&app, p).await });
-    m.add("addax_mirror_scrub_begin", When::Runtime, |app, p| async move { scrub::begin(&app, p).await });
-    m.add("addax_mirror_scrub_end", When::Runtime, |app, p| async move { scrub::end(&app, p).await });
-    m.add("addax_set_rebuild_limit", When::Runtime, |app, p| async move { set_rebuild_limit(&app, p) });
-    m.add("addax_get_rebuild_limit", When::Runtime, |app, _| async move { Ok(rebuild_limit(&app)) });
-    m.add("addax_mirror_close", When::Runtime, |app, p| async move { close(&app, p).await });
-    m.add("addax_mirror_delete", When::Runtime, |app, p| async move { delete(&app, p).await });
+    m.serve(method::addax_mirror_create, invalid_parameters, create);
+    m.serve(method::addax_mirror_get, invalid_parameters, get);
+    m.serve(method::addax_mirror_add_leg, invalid_parameters, add_leg);
+    m.serve(method::addax_mirror_remove_leg, invalid_parameters, remove_leg);
+    m.serve(method::addax_mirror_set_boot_id, invalid_parameters, set_instance);
+    m.serve(method::addax_mirror_hosts_detached, invalid_parameters, hosts_detached);
+    m.serve(method::addax_mirror_complete_update, invalid_parameters, update_answer);
+    m.serve(method::addax_mirror_configure, invalid_parameters, configure);
+    m.serve(method::addax_mirror_update_logged, invalid_parameters, update_logged);
+    m.serve(method::addax_mirror_set_verdict, invalid_parameters, set_verdict);
+    m.serve(method::addax_mirror_read_metadata, invalid_parameters, legs::read_meta);
+    m.serve(method::addax_mirror_snapshot_begin, invalid_parameters, snapshot::begin);
+    m.serve(method::addax_mirror_snapshot_commit, invalid_parameters, snapshot::commit);
+    m.serve(method::addax_mirror_revert_begin, invalid_parameters, revert::begin);
+    m.serve(method::addax_mirror_revert_commit, invalid_parameters, revert::commit);
+    m.serve(method::addax_mirror_revert_abort, invalid_parameters, revert::abort);
+    m.serve(method::addax_mirror_snapshot_abort, invalid_parameters, snapshot::abort);
+    m.serve(method::addax_mirror_expand, invalid_parameters, expand::expand);
+    m.serve(method::addax_mirror_scrub_begin, invalid_parameters, scrub::begin);
+    m.serve(method::addax_mirror_scrub_end, invalid_parameters, scrub::end);
+    m.serve(method::addax_set_rebuild_limit, invalid_parameters, set_rebuild_limit);
+    m.add("addax_get_rebuild_limit", When::Runtime, |app, _| async move { Ok(json!(rebuild_limit(&app))) });
+    m.serve(method::addax_mirror_close, invalid_parameters, close);
+    m.serve(method::addax_mirror_delete, invalid_parameters, delete);
     gate::rpc::register(m);
 }
 
@@ -205,8 +205,7 @@ fn refuse(text: impl Into<String>) -> RpcError {
     RpcError::invalid_params(text)
 }
 
-async fn create(app: &App, params: Option<Value>) -> RpcResult {
-    let request: CreateMirror = decode(params, invalid_parameters)?;
+async fn create(app: &App, request: CreateMirror) -> RpcResult<String> {
     let mirrors = app.module(Mirrors::default);
     if mirrors.by_name.borrow().contains_key(&request.name) || app.registry().find(&request.name).is_some() {
         return Err(RpcError::errno(libc::EEXIST));
@@ -286,7 +285,7 @@ async fn create(app: &App, params: Option<Value>) -> RpcResult {
         destroy(app, &request.name).await;
         return Err(error.into());
     }
-    Ok(json!(request.name))
+    Ok(request.name)
 }
 
 fn open_params(request: &CreateMirror) -> Result<OpenParams, RpcError> {
@@ -354,8 +353,7 @@ fn meta_init(request: &CreateMirror) -> Result<MetaInit, RpcError> {
     Ok(MetaInit { inherited, served, reverted, reverted_regions, outdated })
 }
 
-async fn get(app: &App, params: Option<Value>) -> RpcResult {
-    let request: Get = decode(params, invalid_parameters)?;
+async fn get(app: &App, request: Get) -> RpcResult<Vec<MirrorStatus>> {
     if let Some(name) = &request.name {
         Mirrors::find(app, name)?;
     }
@@ -373,11 +371,10 @@ async fn get(app: &App, params: Option<Value>) -> RpcResult {
             answer.push(MirrorStatus { volume: mirror.volume.clone(), ..status });
         }
     }
-    Ok(json!(answer))
+    Ok(answer)
 }
 
-async fn add_leg(app: &App, params: Option<Value>) -> RpcResult {
-    let request: AddLeg = decode(params, invalid_parameters)?;
+async fn add_leg(app: &App, request: AddLeg) -> RpcResult<()> {
     let mirror = Mirrors::find(app, &request.name)?;
     let replica = ReplicaId::new(&request.replica).map_err(|e| refuse(e.to_string()))?;
     if mirror.claims.borrow().contains_key(&request.replica) {
@@ -407,7 +404,7 @@ async fn add_leg(app: &App, params: Option<Value>) -> RpcResult {
         added.then_some(()).ok_or_else(|| format!("the mirror has {} legs already", mirror_core::LEGS_MAX))
     });
     match added.await {
-        Some(Ok(())) => Ok(json!(true)),
+        Some(Ok(())) => Ok(()),
         other => {
             mirror.claims.borrow_mut().remove(&request.replica);
             Err(RpcError::internal(other.and_then(Result::err).unwrap_or_else(|| "the core has stopped".into())))
@@ -415,10 +412,9 @@ async fn add_leg(app: &App, params: Option<Value>) -> RpcResult {
     }
 }
 
-async fn remove_leg(app: &App, params: Option<Value>) -> RpcResult {
-    let request: RemoveLeg = decode(params, invalid_parameters)?;
+async fn remove_leg(app: &App, request: RemoveLeg) -> RpcResult<()> {
     drop_leg(app, &request.name, &request.replica).await?;
-    Ok(json!(true))
+    Ok(())
 }
 
 async fn drop_leg(app: &App, name: &str, replica: &str) -> Result<(), RpcError> {
@@ -433,59 +429,50 @@ async fn drop_leg(app: &App, name: &str, replica: &str) -> Result<(), RpcError> 
 
 /// `addax_mirror_set_boot_id`: sets the boot ID that a replica will have when its lost leg reconnects. The agent calls
 /// it before it admits the new session, so that the mirror cannot miss that the replica has lost unflushed writes.
-async fn set_instance(app: &App, params: Option<Value>) -> RpcResult {
-    let request: SetBootId = decode(params, invalid_parameters)?;
+async fn set_instance(app: &App, request: SetBootId) -> RpcResult<()> {
     let mirror = Mirrors::find(app, &request.name)?;
     let SetBootId { name, replica, boot_id: instance } = request;
     let told = app.core().call(mirror.home, move |core| {
         Table::find(core, &name).is_some_and(|device| device.set_instance(core, &replica, &instance))
     });
-    if told.await == Some(true) { Ok(json!(true)) } else { Err(RpcError::errno(libc::ENOENT)) }
+    if told.await == Some(true) { Ok(()) } else { Err(RpcError::errno(libc::ENOENT)) }
 }
 
 /// `addax_mirror_hosts_detached`: reports that all hosts that were attached before the mirror was created have
 /// detached.
-async fn hosts_detached(app: &App, params: Option<Value>) -> RpcResult {
-    let request: Name = decode(params, invalid_parameters)?;
+async fn hosts_detached(app: &App, request: Name) -> RpcResult<()> {
     let mirror = Mirrors::find(app, &request.name)?;
     let name = request.name;
     let told = app.core().call(mirror.home, move |core| Table::find(core, &name).map(|d| d.hosts_detached(core)));
-    match told.await.flatten() {
-        Some(()) => Ok(json!(true)),
-        None => Err(RpcError::errno(libc::ENODEV)),
-    }
+    told.await.flatten().ok_or_else(|| RpcError::errno(libc::ENODEV))
 }
 
 /// `addax_mirror_configure`: replaces the mirror's settings.
-async fn configure(app: &App, params: Option<Value>) -> RpcResult {
-    let Configure { name, settings } = decode(params, invalid_parameters)?;
+async fn configure(app: &App, Configure { name, settings }: Configure) -> RpcResult<()> {
     let home = Mirrors::find(app, &name)?.home;
     let set = move |core: &Core| Table::find(core, &name).map(|device| device.configure(core, settings));
-    app.core().call(home, set).await.flatten().map(|()| json!(true)).ok_or_else(|| RpcError::errno(libc::ENODEV))
+    app.core().call(home, set).await.flatten().ok_or_else(|| RpcError::errno(libc::ENODEV))
 }
 
 /// `addax_mirror_set_verdict`: when the mirror may eject the replicas that it has lost (rule 34).
-async fn set_verdict(app: &App, params: Option<Value>) -> RpcResult {
-    let SetVerdict { name, round, verdict } = decode(params, invalid_parameters)?;
+async fn set_verdict(app: &App, SetVerdict { name, round, verdict }: SetVerdict) -> RpcResult<()> {
     let home = Mirrors::find(app, &name)?.home;
     let set = move |core: &Core| Table::find(core, &name).map(|device| device.set_verdict(core, round, verdict));
-    app.core().call(home, set).await.flatten().map(|()| json!(true)).ok_or_else(|| RpcError::errno(libc::ENODEV))
+    app.core().call(home, set).await.flatten().ok_or_else(|| RpcError::errno(libc::ENODEV))
 }
 
 /// `addax_mirror_update_logged`: the pending membership update may be committed on the replicas (rule 33).
-async fn update_logged(app: &App, params: Option<Value>) -> RpcResult {
-    let UpdateLogged { name, update } = decode(params, invalid_parameters)?;
+async fn update_logged(app: &App, UpdateLogged { name, update }: UpdateLogged) -> RpcResult<()> {
     let home = Mirrors::find(app, &name)?.home;
     let tell = move |core: &Core| Table::find(core, &name).is_some_and(|device| device.update_logged(core, update));
-    if app.core().call(home, tell).await == Some(true) { Ok(json!(true)) } else { Err(not_pending(update)) }
+    if app.core().call(home, tell).await == Some(true) { Ok(()) } else { Err(not_pending(update)) }
 }
 
 fn not_pending(update: u64) -> RpcError {
     RpcError::new(-i64::from(libc::ENOENT), format!("update {update} is not waiting for an answer"))
 }
 
-async fn update_answer(app: &App, params: Option<Value>) -> RpcResult {
-    let request: CompleteUpdate = decode(params, invalid_parameters)?;
+async fn update_answer(app: &App, request: CompleteUpdate) -> RpcResult<()> {
     let mirror = Mirrors::find(app, &request.name)?;
     let outcome = match (request.outcome, request.config) {
         (UpdateOutcome::Committed, _) => mirror_core::UpdateOutcome::Committed,
@@ -502,24 +489,22 @@ async fn update_answer(app: &App, params: Option<Value>) -> RpcResult {
     let taken = app.core().call(mirror.home, move |core| {
         Table::find(core, &name).is_some_and(|device| device.update_answer(core, request.update, outcome))
     });
-    if taken.await == Some(true) { Ok(json!(true)) } else { Err(not_pending(request.update)) }
+    if taken.await == Some(true) { Ok(()) } else { Err(not_pending(request.update)) }
 }
 
 /// `addax_set_rebuild_limit`: sets the combined bandwidth limit of all rebuilds and scrubs in this process. 0 means
 /// unlimited.
-fn set_rebuild_limit(app: &App, params: Option<Value>) -> RpcResult {
-    let request: SetRebuildLimit = decode(params, invalid_parameters)?;
+async fn set_rebuild_limit(app: &App, request: SetRebuildLimit) -> RpcResult<RebuildLimit> {
     app.options().rebuild_limit.set(request.bytes_per_second);
     Ok(rebuild_limit(app))
 }
 
 /// `addax_get_rebuild_limit`: returns the effective limit.
-fn rebuild_limit(app: &App) -> Value {
-    json!(engine_rpc::RebuildLimit { bytes_per_second: app.options().rebuild_limit.bytes_per_s().unwrap_or(0) })
+fn rebuild_limit(app: &App) -> RebuildLimit {
+    RebuildLimit { bytes_per_second: app.options().rebuild_limit.bytes_per_s().unwrap_or(0) }
 }
 
-async fn close(app: &App, params: Option<Value>) -> RpcResult {
-    let request: Name = decode(params, invalid_parameters)?;
+async fn close(app: &App, request: Name) -> RpcResult<()> {
     let mirror = Mirrors::find(app, &request.name)?;
     let name = request.name;
     let closing = app.core().call_async(mirror.home, move |core| {
@@ -532,13 +517,12 @@ async fn close(app: &App, params: Option<Value>) -> RpcResult {
         }
     });
     match closing.await {
-        Some(true) => Ok(json!(true)),
+        Some(true) => Ok(()),
         _ => Err(RpcError::errno(libc::ENODEV)),
     }
 }
 
-async fn delete(app: &App, params: Option<Value>) -> RpcResult {
-    let request: Name = decode(params, invalid_parameters)?;
+async fn delete(app: &App, request: Name) -> RpcResult<()> {
     let mirror = Mirrors::find(app, &request.name)?;
     // Fail host I/O first, because the target cannot release the namespace while I/O is outstanding.
     let name = request.name.clone();
@@ -551,7 +535,7 @@ async fn delete(app: &App, params: Option<Value>) -> RpcResult {
         .await;
     app.registry().unregister(app.core(), &request.name).await?;
     destroy(app, &request.name).await;
-    Ok(json!(true))
+    Ok(())
 }
 
 async fn destroy(app: &App, name: &str) {

@@ -9,12 +9,10 @@
 //! if the mirror does not exist or was deleted during the call, in which case the membership record has the outcome.
 
 use engine_app::App;
-use engine_app::rpc::params::{decode, invalid_parameters};
 use engine_app::rpc::{RpcError, RpcResult};
-use engine_rpc::Committed;
 use engine_rpc::request::{RevertAbort, RevertBegin, RevertCommit};
+use engine_rpc::{Committed, InSyncReplicas};
 use mirror_core::{Head, HeadId, RevertError, SnapshotId};
-use serde_json::{Value, json};
 
 use super::calls::{answer, members, replica_set, wait_ns};
 use super::device::Table;
@@ -30,8 +28,7 @@ fn to_rpc_result<T>(answer: Option<Result<T, RevertError>>) -> Result<T, RpcErro
     calls::to_rpc_result(answer.filter(|answer| !matches!(answer, Err(RevertError::Stopped))))
 }
 
-pub(super) async fn begin(app: &App, params: Option<Value>) -> RpcResult {
-    let request: RevertBegin = decode(params, invalid_parameters)?;
+pub(super) async fn begin(app: &App, request: RevertBegin) -> RpcResult<InSyncReplicas> {
     let mirror = Mirrors::find(app, &request.name)?;
     let of = SnapshotId::new(&request.snapshot).map_err(|error| refuse(error.to_string()))?;
     let head = Head { id: head_id(&request.head)?, of };
@@ -43,8 +40,7 @@ pub(super) async fn begin(app: &App, params: Option<Value>) -> RpcResult {
     Ok(members(&to_rpc_result(ready.await.flatten())?))
 }
 
-pub(super) async fn commit(app: &App, params: Option<Value>) -> RpcResult {
-    let request: RevertCommit = decode(params, invalid_parameters)?;
+pub(super) async fn commit(app: &App, request: RevertCommit) -> RpcResult<Committed> {
     let mirror = Mirrors::find(app, &request.name)?;
     let id = head_id(&request.head)?;
     let replicas = replica_set(&request.replicas)?;
@@ -53,18 +49,14 @@ pub(super) async fn commit(app: &App, params: Option<Value>) -> RpcResult {
         answer(Table::find(core, &name).map(|device| device.revert_commit(core, id, replicas)))
     });
     let version = to_rpc_result(done.await.flatten())?;
-    Ok(json!(Committed { version: version.0 }))
+    Ok(Committed { version: version.0 })
 }
 
-pub(super) async fn abort(app: &App, params: Option<Value>) -> RpcResult {
-    let request: RevertAbort = decode(params, invalid_parameters)?;
+pub(super) async fn abort(app: &App, request: RevertAbort) -> RpcResult<()> {
     let mirror = Mirrors::find(app, &request.name)?;
     let id = head_id(&request.head)?;
     let name = request.name;
     let done =
         app.core().call(mirror.home, move |core| Table::find(core, &name).map(|device| device.revert_abort(core, id)));
-    match done.await.flatten() {
-        Some(()) => Ok(json!(true)),
-        None => Err(RpcError::errno(libc::ENODEV)),
-    }
+    done.await.flatten().ok_or_else(|| RpcError::errno(libc::ENODEV))
 }

@@ -6,17 +6,14 @@
 //! *Failures.* Returns `ENODEV` if the mirror does not exist.
 
 use engine_app::App;
-use engine_app::rpc::params::{decode, invalid_parameters};
 use engine_app::rpc::{RpcError, RpcResult};
 use engine_reactor::Core;
 use engine_rpc::request::{Name, ScrubBegin};
-use serde_json::{Value, json};
 
 use super::device::{Device, Table};
 use super::{Mirrors, refuse};
 
-pub(super) async fn begin(app: &App, params: Option<Value>) -> RpcResult {
-    let request: ScrubBegin = decode(params, invalid_parameters)?;
+pub(super) async fn begin(app: &App, request: ScrubBegin) -> RpcResult<()> {
     let mirror = Mirrors::find(app, &request.name)?;
     let size = mirror.bdev.size_bytes();
     if request.position > size {
@@ -26,8 +23,7 @@ pub(super) async fn begin(app: &App, params: Option<Value>) -> RpcResult {
     on_device(app, &mirror, name, move |core, device| device.scrub_begin(core, scrub, position, bytes_per_s)).await
 }
 
-pub(super) async fn end(app: &App, params: Option<Value>) -> RpcResult {
-    let request: Name = decode(params, invalid_parameters)?;
+pub(super) async fn end(app: &App, request: Name) -> RpcResult<()> {
     let mirror = Mirrors::find(app, &request.name)?;
     on_device(app, &mirror, request.name, |core, device| device.scrub_end(core)).await
 }
@@ -37,10 +33,7 @@ async fn on_device(
     mirror: &super::Mirror,
     name: String,
     does: impl FnOnce(&Core, &std::rc::Rc<Device>) + Send + 'static,
-) -> RpcResult {
+) -> RpcResult<()> {
     let done = app.core().call(mirror.home, move |core| Table::find(core, &name).map(|device| does(core, &device)));
-    match done.await.flatten() {
-        Some(()) => Ok(json!(true)),
-        None => Err(RpcError::errno(libc::ENODEV)),
-    }
+    done.await.flatten().ok_or_else(|| RpcError::errno(libc::ENODEV))
 }

@@ -10,12 +10,10 @@
 //! is valid.
 
 use engine_app::App;
-use engine_app::rpc::params::{decode, invalid_parameters};
 use engine_app::rpc::{RpcError, RpcResult};
-use engine_rpc::Committed;
 use engine_rpc::request::{SnapshotAbort, SnapshotBegin, SnapshotCommit};
+use engine_rpc::{Committed, InSyncReplicas};
 use mirror_core::SnapshotId;
-use serde_json::{Value, json};
 
 use super::calls::{answer, members, replica_set, to_rpc_result, wait_ns};
 use super::device::Table;
@@ -25,8 +23,7 @@ fn snapshot_id(name: &str) -> Result<SnapshotId, RpcError> {
     SnapshotId::new(name).map_err(|error| refuse(error.to_string()))
 }
 
-pub(super) async fn begin(app: &App, params: Option<Value>) -> RpcResult {
-    let request: SnapshotBegin = decode(params, invalid_parameters)?;
+pub(super) async fn begin(app: &App, request: SnapshotBegin) -> RpcResult<InSyncReplicas> {
     let mirror = Mirrors::find(app, &request.name)?;
     let id = snapshot_id(&request.snapshot)?;
     let name = request.name;
@@ -37,8 +34,7 @@ pub(super) async fn begin(app: &App, params: Option<Value>) -> RpcResult {
     Ok(members(&to_rpc_result(held.await.flatten())?))
 }
 
-pub(super) async fn commit(app: &App, params: Option<Value>) -> RpcResult {
-    let request: SnapshotCommit = decode(params, invalid_parameters)?;
+pub(super) async fn commit(app: &App, request: SnapshotCommit) -> RpcResult<Committed> {
     let mirror = Mirrors::find(app, &request.name)?;
     let id = snapshot_id(&request.snapshot)?;
     let replicas = replica_set(&request.replicas)?;
@@ -47,19 +43,15 @@ pub(super) async fn commit(app: &App, params: Option<Value>) -> RpcResult {
         answer(Table::find(core, &name).map(|device| device.snapshot_commit(core, id, replicas)))
     });
     let version = to_rpc_result(done.await.flatten())?;
-    Ok(json!(Committed { version: version.0 }))
+    Ok(Committed { version: version.0 })
 }
 
-pub(super) async fn abort(app: &App, params: Option<Value>) -> RpcResult {
-    let request: SnapshotAbort = decode(params, invalid_parameters)?;
+pub(super) async fn abort(app: &App, request: SnapshotAbort) -> RpcResult<()> {
     let mirror = Mirrors::find(app, &request.name)?;
     let id = snapshot_id(&request.snapshot)?;
     let name = request.name;
     let done = app
         .core()
         .call(mirror.home, move |core| Table::find(core, &name).map(|device| device.snapshot_abort(core, id)));
-    match done.await.flatten() {
-        Some(()) => Ok(json!(true)),
-        None => Err(RpcError::errno(libc::ENODEV)),
-    }
+    done.await.flatten().ok_or_else(|| RpcError::errno(libc::ENODEV))
 }

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use engine_app::App;
 use engine_app::rpc::params::{decode, decode_failed};
 use engine_app::rpc::{Methods, RpcError, RpcResult, When};
+use engine_rpc::method;
 use nvme_initiator::ControllerParams;
 use nvme_wire::Nqn;
 use serde::Deserialize;
@@ -24,11 +25,11 @@ const NQN_BYTES_MAX: usize = 223;
 
 /// Registers this module's RPC methods.
 pub fn register(m: &mut Methods) {
-    m.add("bdev_nvme_set_options", When::Always, |app, p| async move { set_options(&app, p) });
-    m.add("bdev_nvme_attach_controller", When::Runtime, |app, p| async move { attach(&app, p).await });
-    m.add("bdev_nvme_get_controllers", When::Runtime, |app, p| async move { get_controllers(&app, p) });
-    m.add("bdev_nvme_detach_controller", When::Runtime, |app, p| async move { detach(&app, p).await });
-    m.add("bdev_nvme_reset_controller", When::Runtime, |app, p| async move { reset(&app, p).await });
+    m.add(method::bdev_nvme_set_options.name, When::Always, |app, p| async move { set_options(&app, p) });
+    m.add(method::bdev_nvme_attach_controller.name, When::Runtime, |app, p| async move { attach(&app, p).await });
+    m.add(method::bdev_nvme_get_controllers.name, When::Runtime, |app, p| async move { get_controllers(&app, p) });
+    m.add(method::bdev_nvme_detach_controller.name, When::Runtime, |app, p| async move { detach(&app, p).await });
+    m.add(method::bdev_nvme_reset_controller.name, When::Runtime, |app, p| async move { reset(&app, p).await });
     m.add_config("bdev", |app| {
         let table = Controllers::of(app.core());
         let options = serde_json::to_value(&*table.options.borrow()).unwrap_or_default();

@@ -27,12 +27,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use engine_rpc::frontend::{NbdExport, NbdExportName, NbdExportStatus};
+use engine_rpc::method;
 use futures::FutureExt;
 use serde_json::json;
 
 use crate::bdev::mirror;
 use engine_app::App;
-use engine_app::rpc::params::{decode, decode_failed};
+use engine_app::rpc::params::decode_failed;
 use engine_app::rpc::{Methods, RpcError, RpcResult, When};
 use engine_bdev::registry::{Access, BdevEvent, UNREGISTER_DEADLINE_NS};
 use server::{Export, Server};
@@ -45,16 +46,12 @@ struct Servers(RefCell<BTreeMap<String, Server>>);
 
 /// Registers this module's RPC methods.
 pub fn register(m: &mut Methods) {
-    m.add("addax_nbd_add_export", When::Runtime, |app, p| async move {
+    m.add(method::addax_nbd_add_export.name, When::Runtime, |app, p| async move {
         let config = serde_json::from_value(p.unwrap_or_default());
         add(&app, config.map_err(|error| RpcError::invalid_params(error.to_string()))?)
     });
-    m.add(
-        "addax_nbd_remove_export",
-        When::Runtime,
-        |app, p| async move { remove(app, decode(p, decode_failed)?).await },
-    );
-    m.add("addax_nbd_get_exports", When::Runtime, |app, _| async move {
+    m.serve(method::addax_nbd_remove_export, decode_failed, async |app, name| remove(app.clone(), name).await);
+    m.add(method::addax_nbd_get_exports.name, When::Runtime, |app, _| async move {
         let status = |export: &Rc<Export>| {
             json!(NbdExportStatus { export: export.config.clone(), connections: export.connections.get() })
         };
@@ -120,12 +117,12 @@ fn add(app: &App, config: NbdExport) -> RpcResult {
     Ok(json!(true))
 }
 
-async fn remove(app: App, NbdExportName { address, name }: NbdExportName) -> RpcResult {
+async fn remove(app: App, NbdExportName { address, name }: NbdExportName) -> RpcResult<()> {
     let servers = app.module(Servers::default);
     let export = servers.0.borrow().get(&address).and_then(|server| server.exports.borrow_mut().remove(&name));
     let export =
         export.ok_or_else(|| RpcError::new((-libc::ENODEV).into(), format!("no export {name:?} at {address}")))?;
     servers.0.borrow_mut().retain(|_, server| !server.exports.borrow().is_empty());
     app.core().timeout(UNREGISTER_DEADLINE_NS, export.end()).await.ok_or_else(|| RpcError::errno(libc::ETIMEDOUT))?;
-    Ok(json!(true))
+    Ok(())
 }

@@ -26,6 +26,7 @@ use engine_app::rpc::{Methods, RpcError, RpcResult, When};
 use engine_reactor::CoreId;
 use engine_reactor::wait::Waiters;
 use engine_rpc::frontend::{UblkAttach, UblkDetach, UblkDisk};
+use engine_rpc::method;
 use kernel::Kernel;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -66,19 +67,16 @@ struct Numbered {
 
 /// Adds this module's methods.
 pub fn register(m: &mut Methods) {
-    m.add("ublk_get_disks", When::Runtime, |app, p| async move {
+    m.add(method::ublk_get_disks.name, When::Runtime, |app, p| async move {
         // As in SPDK, 0 selects all disks.
         let id = decode::<Numbered>(p, decode_failed)?.ublk_id.filter(|id| *id != 0);
         let chosen = id.map_or_else(|| Ok(disks(&app)), |id| numbered(&app, id).map(|disk| vec![disk]))?;
-        Ok(chosen.iter().map(|disk| disk.describe()).collect())
+        Ok(chosen.iter().map(|disk| json!(disk.describe())).collect())
     });
-    m.add("addax_ublk_attach_disk", When::Runtime, |app, p| async move {
-        let start: UblkAttach = decode(p, decode_failed)?;
-        Ok(attach(&app, get_or_create_target(&app).await?, &start).await?.describe())
+    m.serve(method::addax_ublk_attach_disk, decode_failed, async |app, start| {
+        Ok(attach(app, get_or_create_target(app).await?, &start).await?.describe())
     });
-    m.add("addax_ublk_detach_disk", When::Runtime, |app, p| async move {
-        detach(&app, decode::<UblkDetach>(p, decode_failed)?.uuid).await
-    });
+    m.serve(method::addax_ublk_detach_disk, decode_failed, async |app, UblkDetach { uuid }| detach(app, uuid).await);
     m.add_config("ublk", |app| disks(app).iter().filter_map(|disk| disk.saved()).collect());
 }
 
@@ -233,7 +231,7 @@ async fn remove(app: &App, kernel: &Kernel, device_handle: &DeviceHandle, id: u3
     kernel.delete(id).await.and(closed)
 }
 
-async fn detach(app: &App, uuid: Uuid) -> RpcResult {
+async fn detach(app: &App, uuid: Uuid) -> RpcResult<bool> {
     let detached = with_disk_locked(app, uuid, async |disk| {
         if let Some(disk) = disk {
             // The disk is no longer served even if a step fails. The next call finds any leftover device by its marker.
@@ -245,7 +243,7 @@ async fn detach(app: &App, uuid: Uuid) -> RpcResult {
         let Some(left) = kernel.find(uuid).await? else { return Ok(false) };
         kernel.remove_orphan(left.id).await.map(|()| true)
     });
-    detached.await.map(Value::Bool)
+    detached.await
 }
 
 /// Propagates a new size to the kernel, if it supports resizing.
@@ -266,9 +264,9 @@ async fn follow_size(app: App, uuid: Uuid) {
 }
 
 impl Disk {
-    fn describe(&self) -> Value {
+    fn describe(&self) -> UblkDisk {
         let Self { device_handle, info, .. } = self;
-        let disk = UblkDisk {
+        UblkDisk {
             ublk_device: format!("/dev/ublkb{}", info.id),
             id: info.id,
             queue_depth: info.depth,
@@ -277,8 +275,7 @@ impl Disk {
             uuid: device_handle.shape.uuid,
             size_bytes: self.sectors.get() * SECTOR_BYTES,
             read_only: device_handle.shape.read_only,
-        };
-        json!(disk)
+        }
     }
 
     fn saved(&self) -> Option<(String, Value)> {

@@ -5,6 +5,7 @@ use engine_app::keyring::dhchap_params;
 use engine_app::rpc::params::{decode, decode_relaxed, invalid_parameters};
 use engine_app::rpc::{Methods, RpcError, When};
 use engine_reactor::driver::{NANOS_PER_MS, Nanos};
+use engine_rpc::method;
 use engine_rpc::nvme::{SetHostPsk, SetOutdatedHosts};
 use nvme_transport::keys::KeyNames;
 use nvme_wire::Nqn;
@@ -63,7 +64,7 @@ fn internal_error() -> RpcError {
 }
 
 pub fn register(methods: &mut Methods) {
-    methods.add("nvmf_subsystem_add_host", When::Runtime, |app, params| async move {
+    methods.add(method::nvmf_subsystem_add_host.name, When::Runtime, |app, params| async move {
         let add: Add = decode_relaxed(params, invalid_parameters)?;
         let target = named_target(&app, add.tgt_name.as_deref())?;
         let subsystem = named_subsystem(&target, &add.nqn)?;
@@ -85,24 +86,24 @@ pub fn register(methods: &mut Methods) {
         keys.set_psk(psk);
         Ok(json!(true))
     });
-    methods.add("addax_nvmf_set_psk", When::Runtime, |app, params| async move {
-        let SetHostPsk { nqn, host, psk } = decode(params, invalid_parameters)?;
-        let target = named_target(&app, None)?;
+    methods.serve(method::addax_nvmf_set_psk, invalid_parameters, async |app, request| {
+        let SetHostPsk { nqn, host, psk } = request;
+        let target = named_target(app, None)?;
         let keys = subsystem_or_enodev(&target, &nqn)?.keys_of(&host);
         let keys =
             keys.ok_or_else(|| RpcError::invalid_params(format!("host {host:?} is not on the list of {nqn}")))?;
-        keys.set_psk(keyring::psk(&app, (&host, &nqn), psk.as_deref())?);
+        keys.set_psk(keyring::psk(app, (&host, &nqn), psk.as_deref())?);
         target.discovery_changed(|concerned| concerned == host);
-        Ok(json!(true))
+        Ok(())
     });
-    methods.add("addax_nvmf_set_outdated_hosts", When::Runtime, |app, params| async move {
-        let SetOutdatedHosts { nqn, hosts } = decode(params, invalid_parameters)?;
-        let target = named_target(&app, None)?;
+    methods.serve(method::addax_nvmf_set_outdated_hosts, invalid_parameters, async |app, request| {
+        let SetOutdatedHosts { nqn, hosts } = request;
+        let target = named_target(app, None)?;
         let subsystem = subsystem_or_enodev(&target, &nqn)?;
         let states = outdated::set_hosts(app.core(), &subsystem, hosts).await;
-        Ok(json!(states))
+        Ok(states)
     });
-    methods.add("nvmf_subsystem_set_keys", When::Runtime, |app, params| async move {
+    methods.add(method::nvmf_subsystem_set_keys.name, When::Runtime, |app, params| async move {
         let SetKeys { nqn, host, tgt_name, dhchap_key, dhchap_ctrlr_key } = decode(params, invalid_parameters)?;
         let target = named_target(&app, tgt_name.as_deref())?;
         let keys = named_subsystem(&target, &nqn)?.keys_of(&host).ok_or_else(|| RpcError::errno(libc::EINVAL))?;
@@ -112,7 +113,7 @@ pub fn register(methods: &mut Methods) {
         target.discovery_changed(|concerned| concerned == host);
         Ok(json!(true))
     });
-    methods.add("nvmf_subsystem_remove_host", When::Runtime, |app, params| async move {
+    methods.add(method::nvmf_subsystem_remove_host.name, When::Runtime, |app, params| async move {
         let remove: Remove = decode(params, invalid_parameters)?;
         let target = named_target(&app, remove.tgt_name.as_deref())?;
         let subsystem = named_subsystem(&target, &remove.nqn)?;

@@ -2,6 +2,7 @@
 
 use engine_app::rpc::params::{decode, decode_relaxed, invalid_parameters};
 use engine_app::rpc::{Methods, RpcError, When};
+use engine_rpc::method;
 use engine_rpc::nvme::{SetPaths, SubsystemName};
 use nvme_wire::Nqn;
 use nvme_wire::ana::AnaState;
@@ -78,7 +79,7 @@ fn address(id: &TransportId) -> Result<Address, RpcError> {
 }
 
 pub fn register(methods: &mut Methods) {
-    methods.add("nvmf_subsystem_add_listener", When::Runtime, |app, params| async move {
+    methods.add(method::nvmf_subsystem_add_listener.name, When::Runtime, |app, params| async move {
         let add: Add = decode_relaxed(params, invalid_parameters)?;
         let target = named_target(&app, add.tgt_name.as_deref())?;
         let subsystem = named_subsystem(&target, &add.nqn)?;
@@ -106,7 +107,7 @@ pub fn register(methods: &mut Methods) {
         target.remove_listener(&subsystem, address).await.map_err(|e| refused(&e))?;
         Ok(json!(true))
     });
-    methods.add("nvmf_subsystem_listener_set_ana_state", When::Runtime, |app, params| async move {
+    methods.add(method::nvmf_subsystem_listener_set_ana_state.name, When::Runtime, |app, params| async move {
         let set: SetState = decode(params, invalid_parameters)?;
         let target = named_target(&app, set.tgt_name.as_deref())?;
         let subsystem = named_subsystem(&target, &set.nqn)?;
@@ -133,30 +134,29 @@ pub fn register(methods: &mut Methods) {
         });
         Ok(listeners.collect())
     });
-    methods.add("addax_nvmf_listen_for_probes", When::Runtime, |app, params| async move {
-        let engine_rpc::probe::Listen { address } = decode(params, invalid_parameters)?;
-        let target = named_target(&app, None)?;
+    methods.serve(method::addax_nvmf_listen_for_probes, invalid_parameters, async |app, request| {
+        let engine_rpc::probe::Listen { address } = request;
+        let target = named_target(app, None)?;
         target.listen_for_probes(Address(address)).map_err(|error| RpcError::internal(error.to_string()))?;
-        Ok(json!(true))
+        Ok(())
     });
     register_referrals(methods);
     register_paths(methods);
 }
 
 fn register_paths(methods: &mut Methods) {
-    methods.add("addax_nvmf_set_paths", When::Runtime, |app, params| async move {
-        let paths: SetPaths = decode(params, invalid_parameters)?;
+    methods.serve(method::addax_nvmf_set_paths, invalid_parameters, async |app, paths| {
         let nqn = Nqn::new(&paths.nqn).map_err(|_| invalid_parameters())?;
-        named_target(&app, None)?.set_paths(nqn, Some(paths));
-        Ok(json!(true))
+        named_target(app, None)?.set_paths(nqn, Some(paths));
+        Ok(())
     });
-    methods.add("addax_nvmf_remove_paths", When::Runtime, |app, params| async move {
+    methods.add(method::addax_nvmf_remove_paths.name, When::Runtime, |app, params| async move {
         let SubsystemName { nqn, tgt_name } = decode(params, invalid_parameters)?;
         let nqn = Nqn::new(&nqn).map_err(|_| invalid_parameters())?;
         named_target(&app, tgt_name.as_deref())?.set_paths(nqn, None);
         Ok(json!(true))
     });
-    methods.add("addax_nvmf_get_paths", When::Runtime, |app, _| async move {
+    methods.add(method::addax_nvmf_get_paths.name, When::Runtime, |app, _| async move {
         let target = named_target(&app, None)?;
         let all: Vec<SetPaths> = target.paths.borrow().values().cloned().collect();
         Ok(json!(all))
@@ -164,7 +164,7 @@ fn register_paths(methods: &mut Methods) {
 }
 
 fn register_referrals(methods: &mut Methods) {
-    methods.add("nvmf_discovery_add_referral", When::Runtime, |app, params| async move {
+    methods.add(method::nvmf_discovery_add_referral.name, When::Runtime, |app, params| async move {
         let refer: AddReferral = decode_relaxed(params, invalid_parameters)?;
         let target = named_target(&app, refer.tgt_name.as_deref())?;
         if refer.address.lacks_port() {

@@ -2,6 +2,7 @@
 
 use engine_app::rpc::params::{decode, decode_relaxed, invalid_parameters, unsupported};
 use engine_app::rpc::{Methods, RpcError, When};
+use engine_rpc::method;
 use engine_rpc::nvme::{NamespaceName, ReplacePlaceholder};
 use serde::Deserialize;
 use serde_json::json;
@@ -35,7 +36,7 @@ struct Params {
 }
 
 pub fn register(methods: &mut Methods) {
-    methods.add("nvmf_subsystem_add_ns", When::Runtime, |app, params| async move {
+    methods.add(method::nvmf_subsystem_add_ns.name, When::Runtime, |app, params| async move {
         let Add { nqn, tgt_name, namespace } = decode_relaxed(params, invalid_parameters)?;
         let target = named_target(&app, tgt_name.as_deref())?;
         let subsystem = named_subsystem(&target, &nqn)?;
@@ -56,12 +57,12 @@ pub fn register(methods: &mut Methods) {
         let nsid = subsystem.add_namespace(app.core(), target.registry(), params).await.map_err(|e| refused(&e))?;
         Ok(json!(nsid))
     });
-    methods.add("addax_nvmf_replace_placeholder", When::Runtime, |app, params| async move {
-        let ReplacePlaceholder { nqn, nsid, bdev_name, reservations: () } = decode(params, invalid_parameters)?;
-        let target = named_target(&app, None)?;
+    methods.serve(method::addax_nvmf_replace_placeholder, invalid_parameters, async |app, request| {
+        let ReplacePlaceholder { nqn, nsid, bdev_name, reservations: () } = request;
+        let target = named_target(app, None)?;
         let subsystem = subsystem_or_enodev(&target, &nqn)?;
         let replaced = subsystem.replace_placeholder(app.core(), target.registry(), nsid, bdev_name).await;
-        replaced.map(|()| json!(true)).map_err(|e| refused(&e))
+        replaced.map_err(|e| refused(&e))
     });
     methods.add("nvmf_subsystem_remove_ns", When::Runtime, |app, params| async move {
         let NamespaceName { nqn, tgt_name, nsid } = decode(params, invalid_parameters)?;

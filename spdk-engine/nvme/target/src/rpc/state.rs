@@ -3,6 +3,7 @@
 use engine_app::rpc::params::{decode, invalid_parameters};
 use engine_app::rpc::{Methods, When};
 use engine_reactor::{CONTROL, CoreId};
+use engine_rpc::method;
 use engine_rpc::nvme::SubsystemName;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -31,23 +32,23 @@ fn group_name(core: CoreId) -> String {
 }
 
 pub fn register(methods: &mut Methods) {
-    methods.add("nvmf_subsystem_get_controllers", When::Runtime, |app, params| async move {
+    methods.add(method::nvmf_subsystem_get_controllers.name, When::Runtime, |app, params| async move {
         let SubsystemName { nqn, tgt_name } = decode(params, invalid_parameters)?;
         let target = named_target(&app, tgt_name.as_deref())?;
         let subsystem = named_subsystem(&target, &nqn)?;
         Ok(subsystem.controllers().iter().map(|c| controller_json(c)).collect())
     });
-    methods.add("nvmf_subsystem_get_qpairs", When::Runtime, |app, params| async move {
+    methods.add(method::nvmf_subsystem_get_qpairs.name, When::Runtime, |app, params| async move {
         let SubsystemName { nqn, tgt_name } = decode(params, invalid_parameters)?;
         let target = named_target(&app, tgt_name.as_deref())?;
         let subsystem = named_subsystem(&target, &nqn)?;
         Ok(subsystem.controllers().iter().flat_map(|c| queue_pairs(c)).collect())
     });
-    methods.add("addax_nvmf_get_idle_ns", When::Runtime, |app, params| async move {
-        let SubsystemName { nqn, tgt_name } = decode(params, invalid_parameters)?;
-        let target = named_target(&app, tgt_name.as_deref())?;
+    methods.serve(method::addax_nvmf_get_idle_ns, invalid_parameters, async |app, request| {
+        let SubsystemName { nqn, tgt_name } = request;
+        let target = named_target(app, tgt_name.as_deref())?;
         let subsystem = subsystem_or_enodev(&target, &nqn)?;
-        Ok(json!(subsystem.idle_time(app.core())))
+        Ok(subsystem.idle_time(app.core()))
     });
     methods.add("nvmf_get_stats", When::Runtime, |app, params| async move {
         let TargetOnly { tgt_name } = decode(params, invalid_parameters)?;

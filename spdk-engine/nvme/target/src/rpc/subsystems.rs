@@ -2,6 +2,7 @@
 
 use engine_app::rpc::params::{decode, invalid_parameters};
 use engine_app::rpc::{Methods, RpcError, RpcResult, When};
+use engine_rpc::method;
 use engine_rpc::nvme::SubsystemName;
 use nvme_wire::Nqn;
 use serde::Deserialize;
@@ -73,7 +74,7 @@ struct Get {
 }
 
 pub fn register(methods: &mut Methods) {
-    methods.add("nvmf_create_subsystem", When::Runtime, |app, params| async move {
+    methods.add(method::nvmf_create_subsystem.name, When::Runtime, |app, params| async move {
         let create: Create = decode(params, invalid_parameters)?;
         let target = named_target(&app, create.tgt_name.as_deref())?;
         check(&create)?;
@@ -101,7 +102,7 @@ pub fn register(methods: &mut Methods) {
         target.create_subsystem(config, create.allow_any_host).ok_or_else(refused)?;
         Ok(json!(true))
     });
-    methods.add("nvmf_delete_subsystem", When::Runtime, |app, params| async move {
+    methods.add(method::nvmf_delete_subsystem.name, When::Runtime, |app, params| async move {
         let SubsystemName { nqn, tgt_name } = decode(params, invalid_parameters)?;
         let target = named_target(&app, tgt_name.as_deref())?;
         let subsystem = named_subsystem(&target, &nqn)?;
@@ -111,7 +112,7 @@ pub fn register(methods: &mut Methods) {
         target.delete_subsystem(&subsystem).await.map_err(|error| RpcError::internal(error.to_string()))?;
         Ok(json!(true))
     });
-    methods.add("nvmf_get_subsystems", When::Runtime, |app, params| async move {
+    methods.add(method::nvmf_get_subsystems.name, When::Runtime, |app, params| async move {
         let Get { nqn, tgt_name } = decode(params, invalid_parameters)?;
         let target = named_target(&app, tgt_name.as_deref())?;
         list(&match nqn {

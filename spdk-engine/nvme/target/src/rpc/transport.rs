@@ -2,6 +2,7 @@
 
 use engine_app::rpc::params::{decode, decode_relaxed, invalid_parameters, unsupported};
 use engine_app::rpc::{Methods, RpcError, When};
+use engine_rpc::method;
 use nvme_auth::{Algorithms, Group, Hash};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -55,7 +56,7 @@ fn is_default(value: &Value, default: &str) -> bool {
 }
 
 pub fn register(methods: &mut Methods) {
-    methods.add("nvmf_create_transport", When::Runtime, |app, params| async move {
+    methods.add(method::nvmf_create_transport.name, When::Runtime, |app, params| async move {
         let Create { trtype, tgt_name, options } = decode_relaxed(params, invalid_parameters)?;
         let target = named_target(&app, tgt_name.as_deref())?;
         if !trtype.eq_ignore_ascii_case("tcp") {
@@ -71,7 +72,7 @@ pub fn register(methods: &mut Methods) {
         target.set_transport(options);
         Ok(json!(true))
     });
-    methods.add("nvmf_get_transports", When::Runtime, |app, params| async move {
+    methods.add(method::nvmf_get_transports.name, When::Runtime, |app, params| async move {
         let Get { trtype, tgt_name } = decode(params, invalid_parameters)?;
         let target = named_target(&app, tgt_name.as_deref())?;
         let transport = target.transport();

@@ -391,7 +391,7 @@ impl Replica {
     }
 
     async fn format(&self, core: &Core, site: &Site) -> Result<(), CallError> {
-        let store = LvstoreFormat::for_new_disk(DISK_BYTES).create_params("disk", "store");
+        let store = json!(LvstoreFormat::for_new_disk(DISK_BYTES).create_params("disk", "store"));
         self.call(core, site, "bdev_lvol_create_lvstore", store).await?;
         let lvol = json!({ "lvol_name": "neighbor", "size_in_mib": 1, "thin_provision": true, "lvs_name": STORE });
         self.call(core, site, "bdev_lvol_create", lvol).await?;

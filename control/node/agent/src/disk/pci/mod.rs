@@ -22,15 +22,15 @@ use std::time::Duration;
 use addax_api::reason::DiskReason;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE;
-use engine_rpc::Capability;
 use engine_rpc::bdev::Import;
 use engine_rpc::request::Name;
-use serde_json::json;
+use engine_rpc::spdk::{AttachPci, SendCommand};
+use engine_rpc::{Capability, method};
 
 use super::attach::Refusal;
 use super::{NotReady, probe};
 use crate::error::blocking;
-use crate::rpc::{Client, RpcError};
+use crate::rpc::{Client, RpcError, ignore_not_found};
 use crate::state::BLOCK_SIZE;
 use crate::supervise::Plane;
 use binding::Slot;
@@ -92,20 +92,20 @@ impl Drive<'_> {
                 Slot::new(self.address).error(DiskReason::DriverUnavailable, problem).into()
             }
         };
-        let params = json!({"name": self.controller, "trtype": "pcie", "traddr": self.address});
-        let attached = self.spdk()?.call_as("bdev_nvme_attach_controller", params, RESET_DEADLINE).await;
-        let bdevs: Vec<String> = attached.map_err(failed)?;
+        let params = AttachPci { name: self.controller.clone(), trtype: "pcie", traddr: self.address.to_owned() };
+        let attach = method::bdev_nvme_attach_controller.with_params();
+        let attached = self.spdk()?.request_within(attach, &params, RESET_DEADLINE).await;
+        let bdevs = attached.map_err(failed)?;
         let found = self.info().await.map_err(failed)?.serial;
         let ([bdev], true) = (&bdevs[..], found == serial) else {
             let text = format!("expected drive {serial} with one namespace, but found {found} with {}", bdevs.len());
             return Err(NotReady::lasting(DiskReason::DriverUnavailable, text).into());
         };
-        let params = json!(Import { name: self.bdev.clone(), spdk_name: bdev.clone() });
+        let params = Import { name: self.bdev.clone(), spdk_name: bdev.clone() };
         self.plane
             .client
-            .call_long::<serde_json::Value>("addax_spdk_import_bdev", params, None, RESET_DEADLINE)
+            .request_long(method::addax_spdk_import_bdev, &params, None, RESET_DEADLINE)
             .await
-            .map(drop)
             .map_err(failed)
     }
 
@@ -124,14 +124,10 @@ impl Drive<'_> {
             return Ok(());
         }
         for (client, method, name) in [
-            (&self.plane.client, "addax_spdk_release_bdev", &self.bdev),
-            (spdk, "bdev_nvme_detach_controller", &self.controller),
+            (&self.plane.client, method::addax_spdk_release_bdev, &self.bdev),
+            (spdk, method::bdev_nvme_detach_controller, &self.controller),
         ] {
-            let params = json!(Name { name: name.clone() });
-            match client.call_long::<serde_json::Value>(method, params, Some(&self.bdev), RESET_DEADLINE).await {
-                Err(error) if !error.is_not_found() => return Err(error),
-                _ => {}
-            }
+            ignore_not_found(client.request_long(method, &Name::new(name), Some(&self.bdev), RESET_DEADLINE).await)?;
         }
         Ok(())
     }
@@ -158,22 +154,24 @@ impl Drive<'_> {
 
     /// Sends an admin command that reads `N` bytes.
     async fn admin<const N: usize>(&self, opcode: u32, nsid: u32, cdw10: u32) -> Result<[u8; N], RpcError> {
-        let method = "bdev_nvme_send_cmd";
         let mut command = [0; 16];
         command[0] = opcode;
         command[1] = nsid;
         command[10] = cdw10;
-        let params = json!({
-            "name": self.controller, "cmd_type": "admin", "data_direction": "c2h", "data_len": N,
-            "cmdbuf": URL_SAFE.encode(command.map(u32::to_le_bytes).as_flattened()),
-        });
-        let response = self.spdk()?.call(method, params, ADMIN_DEADLINE).await?;
+        let params = SendCommand {
+            name: self.controller.clone(),
+            cmd_type: "admin",
+            data_direction: "c2h",
+            data_len: N,
+            cmdbuf: URL_SAFE.encode(command.map(u32::to_le_bytes).as_flattened()),
+        };
+        let response = self.spdk()?.request_within(method::bdev_nvme_send_cmd, &params, ADMIN_DEADLINE).await?;
         let bytes = |field: &str| URL_SAFE.decode(response[field].as_str()?).ok();
         // A completion ends with the phase tag, the status code and its type.
         let status = bytes("cpl").and_then(|entry| Some((u16::from_le_bytes(*entry.last_chunk()?) >> 1) & 0x7ff));
         let data = bytes("data").filter(|_| status == Some(0)).and_then(|data| data.try_into().ok());
         data.ok_or_else(|| RpcError::Answer {
-            method: method.to_owned(),
+            method: method::bdev_nvme_send_cmd.name.to_owned(),
             reason: format!("admin command {opcode:#x} returned no data (status {:#x})", status.unwrap_or_default()),
         })
     }

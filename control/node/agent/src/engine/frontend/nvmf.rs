@@ -86,7 +86,7 @@ pub(super) async fn export(
             "cannot listen for NVMe/RDMA at {address}: {error}; check with `addax doctor` that an RDMA device has this address"
         )),
     };
-    let listener = Listener::new(transport, address);
+    let listener = Listener::new(transport.as_str(), address);
     if plane.client.find_bdev(&placeholder_name(&desired.volume)).await?.is_some() {
         standby::take_over(plane, desired, &listener, context).await?;
     }
@@ -117,7 +117,7 @@ pub(super) async fn leave(plane: &Plane, desired: &DesiredEngine, address: Socke
     let client = &plane.host_target().client;
     let volume = &desired.volume;
     let nqn = volume_nqn(volume);
-    let listener = Listener::new(desired.frontend.transport().unwrap_or_default(), address);
+    let listener = Listener::new(desired.frontend.transport().unwrap_or_default().as_str(), address);
     if let Err(error) = client.nvmf_subsystem_listener_set_ana_state(&nqn, &listener, AnaState::Inaccessible).await {
         tracing::warn!(volume, %error, "cannot mark the path as inaccessible");
     }

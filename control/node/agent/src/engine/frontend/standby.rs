@@ -16,6 +16,8 @@ use std::net::SocketAddr;
 use addax_api::access::Transport;
 use addax_api::nqn::volume_nqn;
 use engine_rpc::bdev::SetPlaceholder;
+use engine_rpc::method;
+use engine_rpc::spdk::AddReferral;
 use uuid::Uuid;
 
 use super::nvmf::{create_subsystem, set_hosts, standby_controller_ids};
@@ -56,7 +58,7 @@ pub(in crate::engine) async fn serve_discovery(
     listen_for_discovery(plane, &own).await?;
     if let Some(spdk) = &plane.spdk {
         spdk.client.ensure_host_transport(Transport::Tcp).await?;
-        spdk.client.nvmf_discovery_add_referral(&own).await?;
+        spdk.client.request(method::nvmf_discovery_add_referral, &AddReferral { address: own.clone() }).await?;
         listen_for_discovery(spdk, &Listener::tcp(address)).await?;
     }
     Ok(())
@@ -94,7 +96,7 @@ pub(in crate::engine) async fn offer(plane: &Plane, path: &StandbyPath<'_>) -> R
     if !is_reusable {
         delete(plane, volume).await?;
     }
-    plane.client.addax_placeholder_set(&placeholder).await?;
+    plane.client.request(method::addax_placeholder_set, &placeholder).await?;
     if plane.spdk.is_some()
         && let Err(error) = plane.client.addax_spdk_export_bdev(&mirror, Some(&name)).await
     {

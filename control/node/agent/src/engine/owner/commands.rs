@@ -13,6 +13,8 @@
 use std::time::Duration;
 
 use addax_proto::engine_v1 as pb;
+use engine_rpc::method;
+use engine_rpc::request::{Name, ScrubBegin};
 use tokio::time::Instant;
 
 use super::running::REPLICA_MOVED;
@@ -265,8 +267,9 @@ impl EngineOwner {
         let known = open.integrity.as_ref().is_some_and(|integrity| integrity.scrub == request.id);
         if !known {
             let position = request.position;
-            let limit = request.bytes_per_second;
-            client.addax_mirror_scrub_begin(mirror, &request.id, position, limit).await?;
+            let bytes_per_s = request.bytes_per_second;
+            let begin = ScrubBegin { name: mirror.clone(), scrub: request.id.clone(), position, bytes_per_s };
+            client.request(method::addax_mirror_scrub_begin, &begin).await?;
         }
         self.refresh(true).await;
         Ok(())
@@ -319,7 +322,8 @@ impl EngineOwner {
             }
             Phase::Open(open) => {
                 frontend::leave(&open.plane, &self.desired, self.context.data_address).await;
-                let done = open.device.client.addax_mirror_close(&open.device.name, CLOSE_DEADLINE).await;
+                let mirror = Name::new(&open.device.name);
+                let done = open.device.client.request_within(method::addax_mirror_close, &mirror, CLOSE_DEADLINE).await;
                 let has_begun =
                     |found: Option<MirrorStatus>| found.is_none_or(|found| found.state != MirrorState::Open);
                 let failure = done.err().map(AgentError::from);

@@ -11,6 +11,8 @@
 
 use std::time::Duration;
 
+use engine_rpc::method;
+use engine_rpc::request::Expand;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
@@ -19,7 +21,7 @@ use super::{EngineOwner, Open, Phase};
 use crate::engine::build::{leg_bdev, meta_bdev};
 use crate::engine::device::Device;
 use crate::error::AgentError;
-use crate::rpc::Client;
+use crate::rpc::{Client, millis};
 use crate::state::{BLOCK_SIZE, DesiredMember, MetaArea};
 
 /// Maximum time for which host I/O is paused before the membership update starts. It is well below the hosts' command
@@ -45,7 +47,8 @@ impl EngineOwner {
         let members = open.config.in_sync.clone();
         self.require_grown(&members, size).await?;
         wait_for_resize(client, open, &members, size).await?;
-        client.addax_mirror_expand(mirror, size, &members, HOLD, COMMIT_DEADLINE).await.map_err(none)?;
+        let expand = Expand { name: mirror.clone(), size_bytes: size, replicas: members, hold_ms: millis(HOLD) };
+        client.request_within(method::addax_mirror_expand, &expand, HOLD + COMMIT_DEADLINE).await.map_err(none)?;
         tracing::info!(volume = %self.desired.volume, size, "larger");
         self.refresh(true).await;
         let recorded = self.recorded_size().await?.filter(|has| *has >= size);

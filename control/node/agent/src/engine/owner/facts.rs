@@ -10,7 +10,9 @@
 use addax_api::facts::{Refusal, VolumeFacts};
 use addax_owner::hosts;
 use addax_owner::recorder::{Action, Input, Outcome, Response, Urgency};
+use engine_rpc::method;
 use engine_rpc::nvme::OutdatedDevice;
+use engine_rpc::request::Name;
 use futures::future::join_all;
 
 use super::{EngineOwner, Phase, REMOVE_DEADLINE};
@@ -27,7 +29,7 @@ impl EngineOwner {
             // Until the denial is durable, the superblocks must show the power loss to the next engine (rule 1).
             self.record_facts(|_| Ok(())).await?;
             if let Phase::Open(open) = &mut self.phase {
-                open.device.client.addax_mirror_hosts_detached(&open.device.name).await?;
+                open.device.client.request(method::addax_mirror_hosts_detached, &Name::new(&open.device.name)).await?;
                 open.hosts_must_detach = false;
             }
         }
@@ -52,9 +54,11 @@ impl EngineOwner {
     async fn serves_outdated_hosts(&self) -> Result<bool, AgentError> {
         let Phase::Open(open) = &self.phase else { return Ok(false) };
         let plane = &open.plane;
-        Ok(!self.desired.frontend.is_local()
-            && (plane.spdk.is_some()
-                || !plane.client.rpc_get_methods().await?.contains("addax_nvmf_set_outdated_hosts")))
+        if self.desired.frontend.is_local() {
+            return Ok(false);
+        }
+        let required = method::addax_nvmf_set_outdated_hosts.name;
+        Ok(plane.spdk.is_some() || !plane.client.request(method::rpc_get_methods, &None).await?.contains(required))
     }
 
     /// Records which outdated hosts the target has refused, and which have created a new device (ADR 92).

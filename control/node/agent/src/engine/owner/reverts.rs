@@ -20,6 +20,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use addax_proto::engine_v1 as pb;
+use engine_rpc::request::{RevertAbort, RevertBegin, RevertCommit};
+use engine_rpc::{Committed, method};
 use futures::future::join_all;
 use mirror_core::Config;
 use uuid::Uuid;
@@ -30,6 +32,7 @@ use crate::engine::RevertRequest;
 use crate::engine::device::Device;
 use crate::error::AgentError;
 use crate::replica::HeadRequest;
+use crate::rpc::{CALL_DEADLINE, millis};
 use crate::state::DesiredMember;
 
 /// Maximum time from the start of a revert to the start of its membership update.
@@ -63,7 +66,10 @@ impl EngineOwner {
             self.record_facts(|facts| facts.begin_revert(binding)).await?;
         }
         let of = request.snapshot.to_string();
-        let members = client.addax_mirror_revert_begin(&mirror, &id, &of, WITHIN).await.map_err(none)?;
+        let begin =
+            RevertBegin { name: mirror.clone(), head: id.clone(), snapshot: of.clone(), within_ms: millis(WITHIN) };
+        let begun = client.request_within(method::addax_mirror_revert_begin, &begin, WITHIN + CALL_DEADLINE).await;
+        let members = begun.map_err(none)?.in_sync;
         let holders: Vec<String> = members.into_iter().filter(|member| request.holders.contains(member)).collect();
         let answers = self.prepare_on(&holders, request).await;
         let lost =
@@ -71,15 +77,17 @@ impl EngineOwner {
         let prepared = match check_responses(answers, &lost) {
             Ok(prepared) => prepared,
             Err(reason) => {
-                if let Err(error) = client.addax_mirror_revert_abort(&mirror, &id).await {
+                let abort = RevertAbort { name: mirror, head: id };
+                if let Err(error) = client.request(method::addax_mirror_revert_abort, &abort).await {
                     tracing::warn!(volume, %error, "cannot abort the revert; commands are blocked until it times out");
                 }
                 self.discard_on(&holders, request.head).await;
                 return Err(AgentError::Forbidden(reason));
             }
         };
-        match client.addax_mirror_revert_commit(&mirror, &id, &prepared, COMMIT_DEADLINE).await {
-            Ok(version) => tracing::info!(volume, snapshot = of, head = id, version, "reverted"),
+        let commit = RevertCommit { name: mirror, head: id.clone(), replicas: prepared };
+        match client.request_within(method::addax_mirror_revert_commit, &commit, COMMIT_DEADLINE).await {
+            Ok(Committed { version }) => tracing::info!(volume, snapshot = of, head = id, version, "reverted"),
             Err(error) => {
                 let error = none(error);
                 if matches!(error, AgentError::Forbidden(_)) {

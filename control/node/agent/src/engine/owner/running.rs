@@ -16,6 +16,8 @@ use std::collections::BTreeSet;
 
 use addax_api::volume::Rollback;
 use addax_proto::engine_v1 as pb;
+use engine_rpc::method;
+use engine_rpc::request::{AddLeg, Name, SetBootId};
 use mirror_core::PromoteError;
 use tokio::time::Instant;
 
@@ -26,7 +28,7 @@ use crate::error::AgentError;
 use crate::membership_store::checkpoint_to_api;
 use crate::membership_store::mirror_to_config;
 use crate::replica::Promotion;
-use crate::rpc::{FailureCause, LegParams, LegState, MirrorConfig, MirrorState, MirrorStatus};
+use crate::rpc::{FailureCause, LegState, MirrorConfig, MirrorState, MirrorStatus};
 use crate::state::DesiredMember;
 
 pub(super) const REPLICA_MOVED: &str = "an in-sync replica has a new storage address";
@@ -232,10 +234,9 @@ impl EngineOwner {
         if !running || same {
             return;
         }
-        let instance = boot_id_of(&found);
-        if let Err(error) =
-            open.device.client.addax_mirror_set_boot_id(&open.device.name, &member.replica, &instance).await
-        {
+        let boot_id = boot_id_of(&found);
+        let boot = SetBootId { name: open.device.name.clone(), replica: member.replica.clone(), boot_id };
+        if let Err(error) = open.device.client.request(method::addax_mirror_set_boot_id, &boot).await {
             tracing::warn!(volume = %self.desired.volume, replica = %member.replica, %error, "cannot pass the replica's boot ID to the mirror");
             return;
         }
@@ -253,7 +254,7 @@ impl EngineOwner {
         let name = build::controller_name(&open.identity, &member.replica);
         // Reset the controller. The replica has rejected its connections until now, so the controller would otherwise
         // wait for its full retry delay, which exceeds the mirror's grace period.
-        if let Err(error) = open.plane.client.bdev_nvme_reset_controller(&name).await {
+        if let Err(error) = open.plane.client.request(method::bdev_nvme_reset_controller, &Name { name }).await {
             tracing::warn!(volume = %self.desired.volume, replica = %member.replica, %error, "cannot reconnect to the replica yet");
         }
     }
@@ -308,18 +309,16 @@ impl EngineOwner {
         let replica_boot_id = boot_id_of(&promoted);
         let instance = promoted.data_plane_incarnation;
         build::attach(&open.plane, &open.identity, member, &self.context.peers, self.desired.options.checksums).await?;
-        let leg = LegParams {
+        let leg = AddLeg {
             replica: member.replica.clone(),
             bdev_name: build::leg_bdev(&open.identity, &member.replica),
             meta_bdev_name: build::meta_bdev(&open.identity, &member.replica),
             local: self.context.peers.is_local(&member.replica),
             boot_id: replica_boot_id,
-            changed: false,
-            rolled_back: false,
+            cloned: !promoted.source_snapshot.is_empty(),
+            name: open.device.name.clone(),
         };
-        if let Err(error) =
-            client.addax_mirror_add_leg(&open.device.name, &leg, !promoted.source_snapshot.is_empty()).await
-        {
+        if let Err(error) = client.request(method::addax_mirror_add_leg, &leg).await {
             build::detach(client, &open.identity, &member.replica).await?;
             return Err(error.into());
         }

@@ -18,6 +18,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use addax_proto::engine_v1 as pb;
+use engine_rpc::request::{SnapshotAbort, SnapshotBegin, SnapshotCommit};
+use engine_rpc::{Committed, method};
 use futures::future::join_all;
 use mirror_core::Config;
 use uuid::Uuid;
@@ -26,7 +28,7 @@ use super::{EngineOwner, Phase};
 use crate::engine::device::Device;
 use crate::error::AgentError;
 use crate::replica::SnapshotRequest;
-use crate::rpc::{LegState, RpcError};
+use crate::rpc::{CALL_DEADLINE, LegState, RpcError, millis};
 use crate::state::DesiredMember;
 
 /// Maximum time for which host I/O is paused. It is well below the hosts' command timeout.
@@ -54,7 +56,9 @@ impl EngineOwner {
         self.desired.facts.check_loaded()?;
         let Device { client, name: mirror } = open.device.clone();
         let id = snapshot.to_string();
-        let members = client.addax_mirror_snapshot_begin(&mirror, &id, HOLD).await.map_err(none)?;
+        let begin = SnapshotBegin { name: mirror.clone(), snapshot: id.clone(), hold_ms: millis(HOLD) };
+        let held = client.request_within(method::addax_mirror_snapshot_begin, &begin, HOLD + CALL_DEADLINE).await;
+        let members = held.map_err(none)?.in_sync;
         let answers = self.take_on(&members, snapshot).await;
         // Never delete a snapshot that already existed. It belongs to an earlier attempt, which may have been
         // committed.
@@ -68,15 +72,17 @@ impl EngineOwner {
         let taken = match check_responses(answers, &lost) {
             Ok(taken) => taken,
             Err(reason) => {
-                if let Err(error) = client.addax_mirror_snapshot_abort(&mirror, &id).await {
+                let abort = SnapshotAbort { name: mirror, snapshot: id };
+                if let Err(error) = client.request(method::addax_mirror_snapshot_abort, &abort).await {
                     tracing::warn!(volume = %self.desired.volume, %error, "cannot abort the snapshot; host I/O stays paused until it times out");
                 }
                 self.delete_on(&mine, snapshot).await;
                 return Err(no_space.unwrap_or(AgentError::Forbidden(reason)));
             }
         };
-        match client.addax_mirror_snapshot_commit(&mirror, &id, &taken, COMMIT_DEADLINE).await {
-            Ok(version) => tracing::info!(volume = %self.desired.volume, %snapshot, version, "recorded"),
+        let commit = SnapshotCommit { name: mirror, snapshot: id, replicas: taken };
+        match client.request_within(method::addax_mirror_snapshot_commit, &commit, COMMIT_DEADLINE).await {
+            Ok(Committed { version }) => tracing::info!(volume = %self.desired.volume, %snapshot, version, "recorded"),
             Err(error) => {
                 let error = none(error);
                 if matches!(error, AgentError::Forbidden(_)) {

@@ -6,8 +6,8 @@
 //! *Failures.* Managers repeat a verdict that does not reach the mirror.
 
 use addax_proto::engine_v1 as pb;
-use engine_rpc::VerdictWait;
-use engine_rpc::request::Verdict;
+use engine_rpc::request::{SetVerdict, Verdict};
+use engine_rpc::{VerdictWait, method};
 use uuid::Uuid;
 
 use super::{EngineOwner, Phase};
@@ -54,7 +54,8 @@ impl EngineOwner {
         let Phase::Open(open) = &self.phase else { return Ok(()) };
         let round = round.wrapping_sub(open.verdicts.round_offset);
         tracing::info!(volume = %self.desired.volume, round, ?verdict, "verdict on the lost replicas");
-        open.device.client.addax_mirror_set_verdict(&open.device.name, round, verdict).await?;
+        let params = SetVerdict { name: open.device.name.clone(), round, verdict };
+        open.device.client.request(method::addax_mirror_set_verdict, &params).await?;
         self.refresh(true).await;
         Ok(())
     }

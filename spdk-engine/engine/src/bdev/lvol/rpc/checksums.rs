@@ -1,12 +1,12 @@
 //! Addax extensions that manage the checksums of an lvstore (ADR 80). [`engine_rpc::checksums`] describes them.
 
 use engine_app::App;
-use engine_app::rpc::params::{decode, decode_failed};
-use engine_app::rpc::{Methods, RpcError, RpcResult, When};
+use engine_app::rpc::params::decode_failed;
+use engine_app::rpc::{Methods, RpcError, RpcResult};
 use engine_rpc::checksums::{EnableChecksums, SetChecksums, VERIFY_BYTES_MAX, Verified, Verify};
+use engine_rpc::method;
 use lvol_core::checksums::Pass;
 use lvol_core::{Error, Lvol};
-use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::{failed_with_errno, find_store, find_volume};
@@ -14,18 +14,17 @@ use crate::bdev::lvol::stores::Lvols;
 
 /// Registers the RPC methods.
 pub fn register(m: &mut Methods) {
-    m.add("addax_lvol_enable_checksums", When::Runtime, |app, p| async move { enable(&app, p).await });
-    m.add("addax_lvol_set_checksums", When::Runtime, |app, p| async move { set(&app, p).await });
-    m.add("addax_lvol_verify", When::Runtime, |app, p| async move { verify(&app, p).await });
+    m.serve(method::addax_lvol_enable_checksums, decode_failed, enable);
+    m.serve(method::addax_lvol_set_checksums, decode_failed, set);
+    m.serve(method::addax_lvol_verify, decode_failed, verify);
 }
 
-async fn enable(app: &App, params: Option<Value>) -> RpcResult {
-    let EnableChecksums { lvs_name } = decode(params, decode_failed)?;
+async fn enable(app: &App, EnableChecksums { lvs_name }: EnableChecksums) -> RpcResult<()> {
     let lvols = Lvols::of(app);
     let store = find_store(&lvols, None, Some(&lvs_name)).or_else(|_| find_store(&lvols, Some(&lvs_name), None))?;
     let enabled = lvols.on_owner(&store, |_, owned| async move { owned.store.enable_checksums(Uuid::new_v4()).await });
     enabled.await.map_err(|error| RpcError::new(-i64::from(error.errno()), error.to_string()))?;
-    Ok(json!(true))
+    Ok(())
 }
 
 async fn on_lvol<T: Send + 'static>(
@@ -40,14 +39,12 @@ async fn on_lvol<T: Send + 'static>(
     done.await.map_err(|error| failed_with_errno(&error))
 }
 
-async fn set(app: &App, params: Option<Value>) -> RpcResult {
-    let SetChecksums { name, enabled } = decode(params, decode_failed)?;
+async fn set(app: &App, SetChecksums { name, enabled }: SetChecksums) -> RpcResult<()> {
     on_lvol(app, &name, async move |lvol| lvol.set_checksums(enabled).await).await?;
-    Ok(json!(true))
+    Ok(())
 }
 
-async fn verify(app: &App, params: Option<Value>) -> RpcResult {
-    let Verify { name, offset, length, pass } = decode(params, decode_failed)?;
+async fn verify(app: &App, Verify { name, offset, length, pass }: Verify) -> RpcResult<Verified> {
     if length > VERIFY_BYTES_MAX {
         return Err(RpcError::invalid_params(format!("length is {length}; at most {VERIFY_BYTES_MAX} is allowed")));
     }
@@ -58,5 +55,5 @@ async fn verify(app: &App, params: Option<Value>) -> RpcResult {
     };
     let lvol_core::checksums::Verified { next_offset, read_bytes, failed_blocks, unknown_blocks } =
         on_lvol(app, &name, async move |lvol| lvol.verify(offset, length, pass).await).await?;
-    Ok(json!(Verified { next_offset, read_bytes, failed_blocks, unknown_blocks }))
+    Ok(Verified { next_offset, read_bytes, failed_blocks, unknown_blocks })
 }

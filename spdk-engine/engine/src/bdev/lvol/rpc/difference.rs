@@ -24,14 +24,14 @@
 use std::rc::Rc;
 
 use engine_app::App;
-use engine_app::rpc::params::{decode, decode_failed};
-use engine_app::rpc::{Methods, RpcError, RpcResult, When};
+use engine_app::rpc::params::decode_failed;
+use engine_app::rpc::{Methods, RpcError, RpcResult};
 use engine_bdev::registry::Access;
 use engine_rpc::lvol::{
     CopiedPart, CopyDifference, Difference, Flatten, Flattened, GetDifference, LvolName, Rebase, Rebased,
 };
+use engine_rpc::method;
 use lvol_core::{BlobId, CopyPart};
-use serde_json::{Value, json};
 
 use super::volume_calls::{apply_volumes, describe};
 use super::{failed_with_errno, find_volume};
@@ -39,14 +39,14 @@ use crate::bdev::lvol::stores::{LvolStore, Lvols, MODULE};
 
 /// Registers the RPC methods.
 pub fn register(m: &mut Methods) {
-    m.add("addax_lvol_get_difference", When::Runtime, |app, p| async move { get(&app, p).await });
-    m.add("addax_lvol_copy_difference", When::Runtime, |app, p| async move { copy(&app, p).await });
-    m.add("addax_lvol_rebase", When::Runtime, |app, p| async move { rebase(&app, p).await });
-    m.add("addax_lvol_deduplicate", When::Runtime, |app, p| async move { deduplicate(&app, p).await });
-    m.add("addax_lvol_get_shared_clusters", When::Runtime, |app, p| async move { get_shared(&app, p).await });
-    m.add("addax_lvol_flatten", When::Runtime, |app, p| async move { flatten(&app, p).await });
-    m.add("addax_lvol_abandon", When::Runtime, |app, p| async move { abandon(&app, p).await });
-    m.add("addax_lvol_prepare_delete", When::Runtime, |app, p| async move { prepare_delete(&app, p).await });
+    m.serve(method::addax_lvol_get_difference, decode_failed, get);
+    m.serve(method::addax_lvol_copy_difference, decode_failed, copy);
+    m.serve(method::addax_lvol_rebase, decode_failed, rebase);
+    m.serve(method::addax_lvol_deduplicate, decode_failed, deduplicate);
+    m.serve(method::addax_lvol_get_shared_clusters, decode_failed, get_shared);
+    m.serve(method::addax_lvol_flatten, decode_failed, flatten);
+    m.serve(method::addax_lvol_abandon, decode_failed, abandon);
+    m.serve(method::addax_lvol_prepare_delete, decode_failed, prepare_delete);
 }
 
 /// Looks up a volume that must be in the same lvstore.
@@ -55,8 +55,7 @@ fn find_in_same_store(lvols: &Lvols, store: &Rc<LvolStore>, name: &str) -> Resul
     if Rc::ptr_eq(store, &other) { Ok(volume.blob()) } else { Err(RpcError::errno(libc::EINVAL)) }
 }
 
-async fn get(app: &App, params: Option<Value>) -> RpcResult {
-    let request: GetDifference = decode(params, decode_failed)?;
+async fn get(app: &App, request: GetDifference) -> RpcResult<Difference> {
     let lvols = Lvols::of(app);
     let (store, volume) = find_volume(&lvols, &request.lvol_name)?;
     let base = request.base_name.map(|name| find_in_same_store(&lvols, &store, &name)).transpose()?;
@@ -67,11 +66,10 @@ async fn get(app: &App, params: Option<Value>) -> RpcResult {
         owned.lvol(blob)?.difference(base.as_ref(), part)
     });
     let found = found.await.map_err(|e| failed_with_errno(&e))?;
-    Ok(json!(Difference { next_cluster: found.next, clusters: found.clusters, differing_clusters: found.differing }))
+    Ok(Difference { next_cluster: found.next, clusters: found.clusters, differing_clusters: found.differing })
 }
 
-async fn copy(app: &App, params: Option<Value>) -> RpcResult {
-    let request: CopyDifference = decode(params, decode_failed)?;
+async fn copy(app: &App, request: CopyDifference) -> RpcResult<CopiedPart> {
     let lvols = Lvols::of(app);
     let (store, volume) = find_volume(&lvols, &request.lvol_name)?;
     let base = request.base_name.map(|name| find_in_same_store(&lvols, &store, &name)).transpose()?;
@@ -91,11 +89,10 @@ async fn copy(app: &App, params: Option<Value>) -> RpcResult {
     let bytes = copied.copied * store.shared.cluster_blocks * u64::from(store.shared.block_size);
     let due = began.saturating_add(app.options().rebuild_limit.time_for(bytes));
     app.core().sleep(due.saturating_sub(app.core().now())).await;
-    Ok(json!(CopiedPart { next_cluster: copied.next, clusters: copied.clusters, copied_clusters: copied.copied }))
+    Ok(CopiedPart { next_cluster: copied.next, clusters: copied.clusters, copied_clusters: copied.copied })
 }
 
-async fn rebase(app: &App, params: Option<Value>) -> RpcResult {
-    let request: Rebase = decode(params, decode_failed)?;
+async fn rebase(app: &App, request: Rebase) -> RpcResult<Rebased> {
     let lvols = Lvols::of(app);
     let (store, volume) = find_volume(&lvols, &request.lvol_name)?;
     let blob = volume.blob();
@@ -109,31 +106,27 @@ async fn rebase(app: &App, params: Option<Value>) -> RpcResult {
     });
     let (left, changed) = done.await.map_err(|e| failed_with_errno(&e))?;
     apply_volumes(&lvols, &store, changed);
-    Ok(json!(Rebased { clusters_left: left }))
+    Ok(Rebased { clusters_left: left })
 }
 
-async fn deduplicate(app: &App, params: Option<Value>) -> RpcResult {
-    let request: Flatten = decode(params, decode_failed)?;
+async fn deduplicate(app: &App, request: Flatten) -> RpcResult<Flattened> {
     let lvols = Lvols::of(app);
     let (store, volume) = find_volume(&lvols, &request.lvol_name)?;
     let blob = volume.blob();
     let part = CopyPart { first: request.first_cluster, most: request.max_clusters };
     let next = lvols.on_owner(&store, move |_, owned| async move { owned.lvol(blob)?.deduplicate(part).await });
-    Ok(json!(Flattened { next_cluster: next.await.map_err(|e| failed_with_errno(&e))? }))
+    Ok(Flattened { next_cluster: next.await.map_err(|e| failed_with_errno(&e))? })
 }
 
-async fn get_shared(app: &App, params: Option<Value>) -> RpcResult {
-    let request: LvolName = decode(params, decode_failed)?;
+async fn get_shared(app: &App, request: LvolName) -> RpcResult<u64> {
     let lvols = Lvols::of(app);
     let (store, volume) = find_volume(&lvols, &request.lvol_name)?;
     let blob = volume.blob();
     let shared = lvols.on_owner(&store, move |_, owned| async move { owned.lvol(blob)?.shared_clusters() });
-    let shared = shared.await.map_err(|e| failed_with_errno(&e))?;
-    Ok(json!(shared))
+    shared.await.map_err(|e| failed_with_errno(&e))
 }
 
-async fn flatten(app: &App, params: Option<Value>) -> RpcResult {
-    let request: Flatten = decode(params, decode_failed)?;
+async fn flatten(app: &App, request: Flatten) -> RpcResult<Flattened> {
     let lvols = Lvols::of(app);
     let (store, volume) = find_volume(&lvols, &request.lvol_name)?;
     let blob = volume.blob();
@@ -147,11 +140,10 @@ async fn flatten(app: &App, params: Option<Value>) -> RpcResult {
     });
     let (next, changed) = done.await.map_err(|e| failed_with_errno(&e))?;
     apply_volumes(&lvols, &store, changed);
-    Ok(json!(Flattened { next_cluster: next }))
+    Ok(Flattened { next_cluster: next })
 }
 
-async fn abandon(app: &App, params: Option<Value>) -> RpcResult {
-    let request: LvolName = decode(params, decode_failed)?;
+async fn abandon(app: &App, request: LvolName) -> RpcResult<()> {
     let lvols = Lvols::of(app);
     let (store, volume) = find_volume(&lvols, &request.lvol_name)?;
     let blob = volume.blob();
@@ -160,11 +152,10 @@ async fn abandon(app: &App, params: Option<Value>) -> RpcResult {
         owned.lvol(blob)?.abandon().await
     });
     abandoned.await.map_err(|e| failed_with_errno(&e))?;
-    Ok(json!(true))
+    Ok(())
 }
 
-async fn prepare_delete(app: &App, params: Option<Value>) -> RpcResult {
-    let request: Flatten = decode(params, decode_failed)?;
+async fn prepare_delete(app: &App, request: Flatten) -> RpcResult<Flattened> {
     let lvols = Lvols::of(app);
     let (store, volume) = find_volume(&lvols, &request.lvol_name)?;
     let blob = volume.blob();
@@ -174,5 +165,5 @@ async fn prepare_delete(app: &App, params: Option<Value>) -> RpcResult {
         let _change = owned.shared.durability.change();
         owned.lvol(blob)?.prepare_delete(part).await
     });
-    Ok(json!(Flattened { next_cluster: next.await.map_err(|e| failed_with_errno(&e))? }))
+    Ok(Flattened { next_cluster: next.await.map_err(|e| failed_with_errno(&e))? })
 }

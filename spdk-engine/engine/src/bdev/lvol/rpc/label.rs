@@ -4,36 +4,34 @@
 //! An lvol without a label has the empty one.
 
 use engine_app::App;
-use engine_app::rpc::params::{decode, decode_failed};
-use engine_app::rpc::{Methods, RpcResult, When};
+use engine_app::rpc::params::decode_failed;
+use engine_app::rpc::{Methods, RpcResult};
 use engine_rpc::lvol::{LvolName, SetLabel};
-use serde_json::{Value, json};
+use engine_rpc::method;
 
 use super::{failed_with_errno, find_volume};
 use crate::bdev::lvol::stores::Lvols;
 
 /// Registers the RPC methods.
 pub fn register(m: &mut Methods) {
-    m.add("addax_lvol_get_label", When::Runtime, |app, p| async move { get(&app, p).await });
-    m.add("addax_lvol_set_label", When::Runtime, |app, p| async move { set(&app, p).await });
+    m.serve(method::addax_lvol_get_label, decode_failed, get);
+    m.serve(method::addax_lvol_set_label, decode_failed, set);
 }
 
-async fn get(app: &App, params: Option<Value>) -> RpcResult {
-    let request: LvolName = decode(params, decode_failed)?;
+async fn get(app: &App, request: LvolName) -> RpcResult<String> {
     let lvols = Lvols::of(app);
     let (store, volume) = find_volume(&lvols, &request.lvol_name)?;
     let blob = volume.blob();
     let label = lvols.on_owner(&store, move |_, owned| async move { Ok(owned.lvol(blob)?.label()) });
-    Ok(json!(String::from_utf8_lossy(&label.await.map_err(|e| failed_with_errno(&e))?)))
+    Ok(String::from_utf8_lossy(&label.await.map_err(|e| failed_with_errno(&e))?).into_owned())
 }
 
-async fn set(app: &App, params: Option<Value>) -> RpcResult {
-    let SetLabel { lvol_name, label } = decode(params, decode_failed)?;
+async fn set(app: &App, SetLabel { lvol_name, label }: SetLabel) -> RpcResult<()> {
     let lvols = Lvols::of(app);
     let (store, volume) = find_volume(&lvols, &lvol_name)?;
     let blob = volume.blob();
     let set =
         lvols.on_owner(&store, move |_, owned| async move { owned.lvol(blob)?.set_label(label.as_bytes()).await });
     set.await.map_err(|e| failed_with_errno(&e))?;
-    Ok(json!(true))
+    Ok(())
 }

@@ -16,8 +16,7 @@ mod volume_calls;
 use std::rc::Rc;
 
 use engine_app::rpc::{Methods, RpcError};
-use lvol_core::{ClearMethod, Error};
-use serde::Deserialize;
+use lvol_core::Error;
 use uuid::Uuid;
 
 use super::stores::{LvolStore, Lvols, Volume};
@@ -71,46 +70,4 @@ fn find_store(lvols: &Lvols, uuid: Option<&str>, name: Option<&str>) -> Result<R
 /// Looks up a volume by bdev name.
 fn find_volume(lvols: &Lvols, name: &str) -> Result<(Rc<LvolStore>, Rc<Volume>), RpcError> {
     lvols.volume_named(name).ok_or_else(|| RpcError::errno(libc::ENODEV))
-}
-
-/// Clear methods of a store.
-#[derive(Debug, Clone, Copy, Default, Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum StoreClear {
-    #[default]
-    Unmap,
-    WriteZeroes,
-    None,
-}
-
-impl From<StoreClear> for ClearMethod {
-    fn from(clear: StoreClear) -> Self {
-        match clear {
-            StoreClear::Unmap => Self::Unmap,
-            StoreClear::WriteZeroes => Self::WriteZeroes,
-            StoreClear::None => Self::None,
-        }
-    }
-}
-
-/// Clear methods of a volume.
-#[derive(Debug, Clone, Copy, Default, Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum VolumeClear {
-    #[default]
-    Default,
-    None,
-    Unmap,
-    WriteZeroes,
-}
-
-impl From<VolumeClear> for ClearMethod {
-    fn from(clear: VolumeClear) -> Self {
-        match clear {
-            VolumeClear::Default => Self::Default,
-            VolumeClear::None => Self::None,
-            VolumeClear::Unmap => Self::Unmap,
-            VolumeClear::WriteZeroes => Self::WriteZeroes,
-        }
-    }
 }

@@ -8,26 +8,27 @@
 //! On a disk that an agent watches, a merge, rebase or flattening fails on an unreadable block, so that the agent can repair
 //! it. `addax_lvol_accept_loss` lets them mark the unreadable blocks that a snapshot itself stores in a range.
 
+use std::ops::Range;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use engine_app::App;
-use engine_app::rpc::params::{decode, decode_failed};
-use engine_app::rpc::{Methods, RpcError, RpcResult, When};
+use engine_app::rpc::params::decode_failed;
+use engine_app::rpc::{Methods, RpcError, RpcResult};
 use engine_rpc::lvol::{FIND_BYTES_MAX, FindUnreadable, Repair};
-use serde_json::{Value, json};
+use engine_rpc::method;
 
 use super::{failed_with_errno, find_volume};
 use crate::bdev::lvol::stores::Lvols;
 
 /// Registers the RPC methods.
 pub fn register(m: &mut Methods) {
-    m.add("addax_lvol_find_unreadable", When::Runtime, |app, p| async move { find(&app, p).await });
-    m.add("addax_lvol_repair", When::Runtime, |app, p| async move { repair(&app, p).await });
-    m.add("addax_lvol_accept_loss", When::Runtime, |app, p| async move { accept_loss(&app, p).await });
+    m.serve(method::addax_lvol_find_unreadable, decode_failed, find);
+    m.serve(method::addax_lvol_repair, decode_failed, repair);
+    m.serve(method::addax_lvol_accept_loss, decode_failed, accept_loss);
 }
 
-async fn accept_loss(app: &App, params: Option<Value>) -> RpcResult {
-    let FindUnreadable { lvol_name, offset, length } = decode(params, decode_failed)?;
+async fn accept_loss(app: &App, FindUnreadable { lvol_name, offset, length }: FindUnreadable) -> RpcResult<()> {
     let lvols = Lvols::of(app);
     let (store, volume) = find_volume(&lvols, &lvol_name)?;
     let blob = volume.blob();
@@ -35,11 +36,10 @@ async fn accept_loss(app: &App, params: Option<Value>) -> RpcResult {
         owned.lvol(blob)?.accept_loss(offset..offset.saturating_add(length))
     });
     accepted.await.map_err(|e| failed_with_errno(&e))?;
-    Ok(json!(true))
+    Ok(())
 }
 
-async fn find(app: &App, params: Option<Value>) -> RpcResult {
-    let FindUnreadable { lvol_name, offset, length } = decode(params, decode_failed)?;
+async fn find(app: &App, FindUnreadable { lvol_name, offset, length }: FindUnreadable) -> RpcResult<Vec<Range<u64>>> {
     if length > FIND_BYTES_MAX {
         return Err(RpcError::invalid_params(format!("length is {length}; at most {FIND_BYTES_MAX} is allowed")));
     }
@@ -49,16 +49,15 @@ async fn find(app: &App, params: Option<Value>) -> RpcResult {
     let found = lvols.on_owner(&store, move |_, owned| async move {
         owned.lvol(blob)?.find_unreadable(offset, length as usize).await
     });
-    Ok(json!(found.await.map_err(|e| failed_with_errno(&e))?))
+    found.await.map_err(|e| failed_with_errno(&e))
 }
 
-async fn repair(app: &App, params: Option<Value>) -> RpcResult {
-    let Repair { lvol_name, offset, data } = decode(params, decode_failed)?;
+async fn repair(app: &App, Repair { lvol_name, offset, data }: Repair) -> RpcResult<()> {
     let data = BASE64.decode(data).map_err(|error| RpcError::invalid_params(format!("data is not base64: {error}")))?;
     let lvols = Lvols::of(app);
     let (store, volume) = find_volume(&lvols, &lvol_name)?;
     let blob = volume.blob();
     let repaired = lvols.on_owner(&store, move |_, owned| async move { owned.lvol(blob)?.repair(offset, &data).await });
     repaired.await.map_err(|e| failed_with_errno(&e))?;
-    Ok(json!(true))
+    Ok(())
 }

@@ -7,6 +7,7 @@ use engine_app::rpc::params::{decode, decode_failed};
 use engine_app::rpc::{Methods, RpcError, RpcResult, When};
 use engine_app::{App, examine};
 use engine_rpc::lvol::{Activity, DamagedLvol, GetActivity, GetSpace, LvstoreName, Space};
+use engine_rpc::method;
 use lvol_core::{DamagedBlob, StoreInfo};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -21,10 +22,10 @@ const SUSPECTED_MAX: usize = 64;
 
 /// Registers the RPC methods.
 pub fn register(m: &mut Methods) {
-    m.add("bdev_lvol_get_lvstores", When::Runtime, |app, p| async move { get_stores(&app, p).await });
-    m.add("bdev_lvol_get_lvols", When::Runtime, |app, p| async move { get_volumes(&app, p).await });
+    m.add(method::bdev_lvol_get_lvstores.name, When::Runtime, |app, p| async move { get_stores(&app, p).await });
+    m.add(method::bdev_lvol_get_lvols.name, When::Runtime, |app, p| async move { get_volumes(&app, p).await });
     m.add("addax_lvol_get_space", When::Runtime, |app, p| async move { get_space(&app, p).await });
-    m.add("addax_lvol_get_activity", When::Runtime, |app, p| async move { get_activity(&app, p) });
+    m.serve(method::addax_lvol_get_activity, decode_failed, get_activity);
 }
 
 #[derive(Deserialize)]
@@ -156,15 +157,14 @@ async fn get_space(app: &App, params: Option<Value>) -> RpcResult {
 }
 
 /// Responds without the owner core, which may be busy.
-fn get_activity(app: &App, params: Option<Value>) -> RpcResult {
-    let request: GetActivity = decode(params, decode_failed)?;
+async fn get_activity(app: &App, request: GetActivity) -> RpcResult<Activity> {
     let Some(name) = request.name else {
-        return Ok(json!(Activity { requests: examine::requests(app), ..Activity::default() }));
+        return Ok(Activity { requests: examine::requests(app), ..Activity::default() });
     };
     let lvols = Lvols::of(app);
     let base = app.registry().find(&name).filter(|_| lvols.volume_named(&name).is_none()).or_else(|| {
         let store = name.parse().ok().and_then(|uuid| lvols.store_with_uuid(uuid));
         Some(store.or_else(|| Some(find_any(&lvols, &name)?.0))?.shared.base.clone())
     });
-    Ok(json!(base.ok_or_else(|| RpcError::errno(libc::ENODEV))?.activity.report()))
+    Ok(base.ok_or_else(|| RpcError::errno(libc::ENODEV))?.activity.report())
 }

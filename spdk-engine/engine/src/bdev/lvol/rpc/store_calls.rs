@@ -4,12 +4,14 @@ use engine_app::App;
 use engine_app::rpc::params::{decode, decode_failed};
 use engine_app::rpc::{Methods, RpcError, RpcResult, When};
 use engine_rpc::lvol::{DeleteDamaged, LvstoreName, Operation};
+use engine_rpc::lvstore::{CreateLvstore, StoreClear};
+use engine_rpc::method;
+use lvol_core::ClearMethod;
 use lvol_core::entry::SUBCLUSTERS;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 use uuid::Uuid;
 
-use super::{StoreClear, check_name, failed, failed_with_errno, find_store, late};
+use super::{check_name, failed, failed_with_errno, find_store, late};
 use crate::bdev::lvol::owner::Open;
 use crate::bdev::lvol::stores::{Lvols, OpenError};
 
@@ -22,41 +24,19 @@ const JOURNAL_PAGES: u32 = 16;
 
 /// Registers the RPC methods.
 pub fn register(m: &mut Methods) {
-    m.add("bdev_lvol_create_lvstore", When::Runtime, |app, p| async move { create(&app, p).await });
-    m.add("bdev_lvol_grow_lvstore", When::Runtime, |app, p| async move { grow(&app, p, false).await });
-    m.add("addax_lvol_grow_lvstore_to_limit", When::Runtime, |app, p| async move { grow(&app, p, true).await });
-    m.add("addax_lvol_delete_damaged", When::Runtime, |app, p| async move { delete_damaged(&app, p).await });
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Create {
-    bdev_name: String,
-    lvs_name: String,
-    #[serde(default, deserialize_with = "engine_app::rpc::params::whole")]
-    cluster_sz: u32,
-    #[serde(default)]
-    clear_method: StoreClear,
-    #[serde(default, deserialize_with = "engine_app::rpc::params::whole")]
-    num_md_pages_per_cluster_ratio: u32,
-    #[serde(default, deserialize_with = "engine_app::rpc::params::whole")]
-    md_page_size: u32,
-    /// Size in bytes to which the lvstore must be able to grow.
-    #[serde(default)]
-    addax_max_size: u64,
-    /// Length of the journal in metadata pages.
-    #[serde(default)]
-    addax_journal_pages: u32,
-    /// Must not be false. Agents set it, because a data plane of version 0.2 would otherwise create another format.
-    addax_redundant: Option<bool>,
+    m.serve(method::bdev_lvol_create_lvstore, decode_failed, create);
+    m.add(method::bdev_lvol_grow_lvstore.name, When::Runtime, |app, p| async move {
+        grow(&app, decode(p, decode_failed)?, false).await.map(|()| json!(true))
+    });
+    m.serve(method::addax_lvol_grow_lvstore_to_limit, decode_failed, async |app, name| grow(app, name, true).await);
+    m.serve(method::addax_lvol_delete_damaged, decode_failed, delete_damaged);
 }
 
 fn or_default(value: u32, default: u32) -> u32 {
     if value == 0 { default } else { value }
 }
 
-async fn create(app: &App, params: Option<Value>) -> RpcResult {
-    let request: Create = decode(params, decode_failed)?;
+async fn create(app: &App, request: CreateLvstore) -> RpcResult<Uuid> {
     if request.addax_redundant == Some(false) {
         let message = "addax_redundant is false, but only the redundant format is supported; omit the parameter";
         return Err(RpcError::new(-i64::from(libc::EINVAL), message));
@@ -84,14 +64,18 @@ async fn create(app: &App, params: Option<Value>) -> RpcResult {
         name: request.lvs_name,
         uuid: Uuid::new_v4(),
         cluster_size,
-        clear_method: request.clear_method.into(),
+        clear_method: match request.clear_method {
+            StoreClear::Unmap => ClearMethod::Unmap,
+            StoreClear::WriteZeroes => ClearMethod::WriteZeroes,
+            StoreClear::None => ClearMethod::None,
+        },
         md_pages_per_cluster_ratio: or_default(request.num_md_pages_per_cluster_ratio, MD_RATIO),
         md_page_size: page,
         max_size: request.addax_max_size,
         journal_pages: or_default(request.addax_journal_pages, JOURNAL_PAGES),
     };
     match lvols.open(&entry, Open::Format(options)).await {
-        Ok(store) => Ok(json!(store.shared.uuid.to_string())),
+        Ok(store) => Ok(store.shared.uuid),
         Err(OpenError::Device(error)) => Err(error.into()),
         Err(error) => {
             tracing::warn!(%error, "cannot create the lvstore");
@@ -100,20 +84,17 @@ async fn create(app: &App, params: Option<Value>) -> RpcResult {
     }
 }
 
-async fn grow(app: &App, params: Option<Value>, to_limit: bool) -> RpcResult {
-    let request: LvstoreName = decode(params, decode_failed)?;
+async fn grow(app: &App, request: LvstoreName, to_limit: bool) -> RpcResult<()> {
     let lvols = Lvols::of(app);
     let store = find_store(&lvols, request.uuid.as_deref(), request.lvs_name.as_deref())?;
     let _running = store.begin(Operation::Growing);
     let grown = lvols.on_owner(&store, move |_, owned| async move {
         if to_limit { owned.store.grow_to_limit().await } else { owned.store.grow().await }
     });
-    grown.await.map_err(|e| if to_limit { failed_with_errno(&e) } else { failed(&e) })?;
-    Ok(json!(true))
+    grown.await.map_err(|e| if to_limit { failed_with_errno(&e) } else { failed(&e) })
 }
 
-async fn delete_damaged(app: &App, params: Option<Value>) -> RpcResult {
-    let request: DeleteDamaged = decode(params, decode_failed)?;
+async fn delete_damaged(app: &App, request: DeleteDamaged) -> RpcResult<()> {
     let lvols = Lvols::of(app);
     let store = find_store(&lvols, Some(&request.uuid.to_string()), None)?;
     let _running = store.begin(Operation::Deleting);
@@ -122,5 +103,5 @@ async fn delete_damaged(app: &App, params: Option<Value>) -> RpcResult {
         owned.store.delete_damaged(lvol_core::BlobId(request.blob_id)).await
     });
     deleted.await.map_err(|error| failed_with_errno(&error))?;
-    Ok(json!(true))
+    Ok(())
 }

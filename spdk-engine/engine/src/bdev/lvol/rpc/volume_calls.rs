@@ -5,40 +5,37 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use engine_app::App;
-use engine_app::rpc::params::{decode, decode_failed};
-use engine_app::rpc::{Methods, RpcError, RpcResult, When};
+use engine_app::rpc::params::decode_failed;
+use engine_app::rpc::{Methods, RpcError, RpcResult};
 use engine_bdev::awaited;
 use engine_reactor::wait::Waiters;
-use engine_rpc::lvol::{Preallocate, Rename};
+use engine_rpc::lvol::{CreateClone, CreateLvol, CreateSnapshot, LvolClear, Preallocate, Rename, Resize};
+use engine_rpc::method;
 use engine_rpc::request::Name;
-use lvol_core::{BlobId, Error};
-use serde::Deserialize;
-use serde_json::{Value, json};
+use lvol_core::{BlobId, ClearMethod, Error};
 use uuid::Uuid;
 
-use super::{VolumeClear, check_name, failed, failed_with_errno, find_store, find_volume, late};
+use super::{check_name, failed, failed_with_errno, find_store, find_volume, late};
 use crate::bdev::lvol::owner::{NewVolume, Owned};
-use crate::bdev::lvol::shared::unique_id;
 use crate::bdev::lvol::stores::{LvolStore, Lvols, Volume};
 
 const MIB: u64 = 1 << 20;
 
 /// Registers the RPC methods.
 pub fn register(m: &mut Methods) {
-    m.add("bdev_lvol_create", When::Runtime, |app, p| async move { create(&app, p).await });
-    m.add("bdev_lvol_snapshot", When::Runtime, |app, p| async move { snapshot(&app, p).await });
-    m.add("bdev_lvol_clone", When::Runtime, |app, p| async move { clone(&app, p).await });
-    m.add("bdev_lvol_rename", When::Runtime, |app, p| async move { rename(&app, p, false).await });
-    m.add("addax_lvol_rename_snapshot", When::Runtime, |app, p| async move { rename(&app, p, true).await });
-    m.add("bdev_lvol_resize", When::Runtime, |app, p| async move { resize(&app, p).await });
-    m.add("bdev_lvol_delete", When::Runtime, |app, p| async move { delete(&app, p).await });
-    m.add("addax_lvol_preallocate", When::Runtime, |app, p| async move { preallocate(&app, p).await });
+    m.serve(method::bdev_lvol_create, decode_failed, create);
+    m.serve(method::bdev_lvol_snapshot, decode_failed, snapshot);
+    m.serve(method::bdev_lvol_clone, decode_failed, clone);
+    m.serve(method::bdev_lvol_rename, decode_failed, async |app, names| rename(app, names, false).await);
+    m.serve(method::addax_lvol_rename_snapshot, decode_failed, async |app, names| rename(app, names, true).await);
+    m.serve(method::bdev_lvol_resize, decode_failed, resize);
+    m.serve(method::bdev_lvol_delete, decode_failed, delete);
+    m.serve(method::addax_lvol_preallocate, decode_failed, preallocate);
 }
 
 /// Writes zeroes to the first bytes of a volume that has no clusters yet. Thick provisioning only reserves clusters,
 /// whereas these writes also allocate the blocks of a sparse file or a thin device under the lvstore.
-async fn preallocate(app: &App, params: Option<Value>) -> RpcResult {
-    let Preallocate { name, bytes } = decode(params, decode_failed)?;
+async fn preallocate(app: &App, Preallocate { name, bytes }: Preallocate) -> RpcResult<()> {
     let lvols = Lvols::of(app);
     let (store, volume) = find_volume(&lvols, &name)?;
     let blob = volume.blob();
@@ -55,7 +52,7 @@ async fn preallocate(app: &App, params: Option<Value>) -> RpcResult {
         Ok(())
     });
     written.await.map_err(|e| failed_with_errno(&e))?;
-    Ok(json!(true))
+    Ok(())
 }
 
 /// Converts MiB to bytes.
@@ -63,15 +60,14 @@ fn bytes_of(mib: u64) -> Result<u64, i32> {
     mib.checked_mul(MIB).ok_or(libc::ENOSPC)
 }
 
-/// Registers or updates the bdevs of the volumes that an operation created or changed, and returns the bdev name of the
-/// first as the RPC result.
-pub(super) fn apply_volumes(lvols: &Lvols, store: &Rc<LvolStore>, volumes: Vec<NewVolume>) -> Value {
-    let mut names = Vec::new();
+/// Registers or updates the bdevs of the volumes that an operation created or changed, and returns the UUID of the
+/// first. A volume that was just created always has one, which is also the name of its bdev.
+pub(super) fn apply_volumes(lvols: &Lvols, store: &Rc<LvolStore>, volumes: Vec<NewVolume>) -> Uuid {
+    let first = volumes.first().and_then(|new| new.report.info.uuid);
     for new in volumes {
-        names.push(unique_id(&store.shared, &new.report.info));
         lvols.apply(store, new);
     }
-    json!(names.first())
+    first.unwrap_or_default()
 }
 
 /// Describes those of the given volumes that still exist.
@@ -80,22 +76,7 @@ pub(super) fn describe(owned: &Owned, blobs: &[Option<BlobId>]) -> Vec<NewVolume
     lvols.map(|lvol| owned.describe(&lvol)).collect()
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Create {
-    lvol_name: String,
-    #[serde(deserialize_with = "engine_app::rpc::params::whole")]
-    size_in_mib: u64,
-    #[serde(default)]
-    thin_provision: bool,
-    uuid: Option<String>,
-    lvs_name: Option<String>,
-    #[serde(default)]
-    clear_method: VolumeClear,
-}
-
-async fn create(app: &App, params: Option<Value>) -> RpcResult {
-    let request: Create = decode(params, decode_failed)?;
+async fn create(app: &App, request: CreateLvol) -> RpcResult<Uuid> {
     let lvols = Lvols::of(app);
     let store = find_store(&lvols, request.uuid.as_deref(), request.lvs_name.as_deref())?;
     check_name(&request.lvol_name).map_err(RpcError::errno)?;
@@ -104,7 +85,12 @@ async fn create(app: &App, params: Option<Value>) -> RpcResult {
         uuid: Uuid::new_v4(),
         size_bytes: bytes_of(request.size_in_mib).map_err(late)?,
         thin: request.thin_provision,
-        clear_method: request.clear_method.into(),
+        clear_method: match request.clear_method {
+            LvolClear::Default => ClearMethod::Default,
+            LvolClear::None => ClearMethod::None,
+            LvolClear::Unmap => ClearMethod::Unmap,
+            LvolClear::WriteZeroes => ClearMethod::WriteZeroes,
+        },
     };
     let made = lvols.on_owner(&store, |_, owned| async move {
         let lvol = owned.store.create(options).await?;
@@ -117,15 +103,7 @@ async fn create(app: &App, params: Option<Value>) -> RpcResult {
     }
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Snapshot {
-    lvol_name: String,
-    snapshot_name: String,
-}
-
-async fn snapshot(app: &App, params: Option<Value>) -> RpcResult {
-    let request: Snapshot = decode(params, decode_failed)?;
+async fn snapshot(app: &App, request: CreateSnapshot) -> RpcResult<Uuid> {
     let lvols = Lvols::of(app);
     let (store, volume) = find_volume(&lvols, &request.lvol_name)?;
     check_name(&request.snapshot_name).map_err(late)?;
@@ -138,15 +116,7 @@ async fn snapshot(app: &App, params: Option<Value>) -> RpcResult {
     Ok(apply_volumes(&lvols, &store, made.await.map_err(|e| failed(&e))?))
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Clone {
-    snapshot_name: String,
-    clone_name: String,
-}
-
-async fn clone(app: &App, params: Option<Value>) -> RpcResult {
-    let request: Clone = decode(params, decode_failed)?;
+async fn clone(app: &App, request: CreateClone) -> RpcResult<Uuid> {
     let lvols = Lvols::of(app);
     let (store, volume) = find_volume(&lvols, &request.snapshot_name)?;
     check_name(&request.clone_name).map_err(late)?;
@@ -158,8 +128,7 @@ async fn clone(app: &App, params: Option<Value>) -> RpcResult {
     Ok(apply_volumes(&lvols, &store, made.await.map_err(|e| failed(&e))?))
 }
 
-async fn rename(app: &App, params: Option<Value>, snapshot: bool) -> RpcResult {
-    let request: Rename = decode(params, decode_failed)?;
+async fn rename(app: &App, request: Rename, snapshot: bool) -> RpcResult<()> {
     let lvols = Lvols::of(app);
     let (store, volume) = find_volume(&lvols, &request.old_name)?;
     let reject: fn(i32) -> RpcError = if snapshot { RpcError::errno } else { late };
@@ -184,19 +153,10 @@ async fn rename(app: &App, params: Option<Value>, snapshot: bool) -> RpcResult {
     let volumes = renamed.await.map_err(|e| if snapshot { failed_with_errno(&e) } else { failed(&e) })?;
     app.registry().rename_alias(&from, &to)?;
     apply_volumes(&lvols, &store, volumes);
-    Ok(json!(true))
+    Ok(())
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Resize {
-    name: String,
-    #[serde(deserialize_with = "engine_app::rpc::params::whole")]
-    size_in_mib: u64,
-}
-
-async fn resize(app: &App, params: Option<Value>) -> RpcResult {
-    let request: Resize = decode(params, decode_failed)?;
+async fn resize(app: &App, request: Resize) -> RpcResult<()> {
     find_volume(&Lvols::of(app), &request.name)?;
     resize_serialized(app, &request.name, bytes_of(request.size_in_mib).map_err(late)?).await
 }
@@ -209,7 +169,7 @@ struct Resizing {
 }
 
 /// Serializes the resizes of a volume, so that each one knows whether it shrinks the volume.
-async fn resize_serialized(app: &App, name: &str, size_bytes: u64) -> RpcResult {
+async fn resize_serialized(app: &App, name: &str, size_bytes: u64) -> RpcResult<()> {
     let name = app.registry().find(name).ok_or_else(|| RpcError::errno(libc::ENODEV))?.bdev.info().name;
     let resizing = app.module(Resizing::default);
     resizing.ended.until(|| !resizing.names.borrow().contains(&name)).await;
@@ -220,7 +180,7 @@ async fn resize_serialized(app: &App, name: &str, size_bytes: u64) -> RpcResult 
     outcome
 }
 
-async fn resize_now(app: &App, name: &str, size_bytes: u64) -> RpcResult {
+async fn resize_now(app: &App, name: &str, size_bytes: u64) -> RpcResult<()> {
     let lvols = Lvols::of(app);
     let (store, volume) = find_volume(&lvols, name)?;
     let bdev = volume.bdev().ok_or_else(|| RpcError::errno(libc::ENODEV))?;
@@ -237,7 +197,7 @@ async fn resize_now(app: &App, name: &str, size_bytes: u64) -> RpcResult {
     });
     let volumes = resized.await.map_err(|e| failed(&e))?;
     apply_volumes(&lvols, &store, volumes);
-    Ok(json!(true))
+    Ok(())
 }
 
 /// Looks up a volume by bdev name or, if it is degraded, by UUID or alias.
@@ -257,8 +217,7 @@ pub(super) fn find_any(lvols: &Lvols, name: &str) -> Option<(Rc<LvolStore>, Rc<V
     })
 }
 
-async fn delete(app: &App, params: Option<Value>) -> RpcResult {
-    let request: Name = decode(params, decode_failed)?;
+async fn delete(app: &App, request: Name) -> RpcResult<()> {
     let lvols = Lvols::of(app);
     let (store, volume) = find_any(&lvols, &request.name).ok_or_else(|| RpcError::errno(libc::ENODEV))?;
     let refused = |errno: i32| RpcError::internal(nix::errno::Errno::from_raw(errno).desc());
@@ -285,7 +244,7 @@ async fn delete(app: &App, params: Option<Value>) -> RpcResult {
         Ok(near) => {
             lvols.forget(&store, blob);
             apply_volumes(&lvols, &store, near);
-            Ok(json!(true))
+            Ok(())
         }
         Err(error) => {
             tracing::warn!(%error, "cannot delete the volume; registering its bdev again");

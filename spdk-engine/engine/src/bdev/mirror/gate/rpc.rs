@@ -8,18 +8,18 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use engine_app::App;
-use engine_app::rpc::params::{decode, invalid_parameters};
-use engine_app::rpc::{Methods, RpcError, RpcResult, When};
+use engine_app::rpc::params::invalid_parameters;
+use engine_app::rpc::{Methods, RpcError, RpcResult};
 use engine_bdev::registry::Entry;
 use engine_bdev::{Bdev, BdevError, BdevInfo, Channel};
 use engine_reactor::driver::NANOS_PER_MS;
 use engine_reactor::{Core, CoreId};
-use engine_rpc::code;
 use engine_rpc::gate::{
-    ByteRange, CloseGate, Demands, GateState, UPDATE_RANGES_MAX, UpdateGate, WAIT_MS_MAX, WaitDemands,
+    ByteRange, CloseGate, Demands, GateState, GateStatus, UPDATE_RANGES_MAX, UpdateGate, WAIT_MS_MAX, WaitDemands,
 };
 use engine_rpc::request::Name;
-use serde_json::{Value, json};
+use engine_rpc::{code, method};
+use serde_json::Value;
 
 use super::ledger::{Full, Mark, RANGES_MAX};
 use super::{Gate, Opener};
@@ -28,13 +28,12 @@ use crate::bdev::mirror::{MirrorBdev, Mirrors, refuse};
 
 /// Registers the methods.
 pub fn register(m: &mut Methods) {
-    m.add("addax_mirror_gate_close", When::Runtime, |app, p| async move { close(&app, p).await });
-    m.add("addax_mirror_gate_update", When::Runtime, |app, p| async move { update(&app, p).await });
-    m.add("addax_mirror_gate_wait_demands", When::Runtime, |app, p| async move { wait_demands(&app, p).await });
-    m.add("addax_mirror_gate_open", When::Runtime, |app, p| async move { open(&app, p).await });
-    m.add("addax_mirror_gate_get", When::Runtime, |app, p| async move {
-        let Name { name } = decode(p, invalid_parameters)?;
-        on_gate(&app, name, |_, _| Ok(())).await
+    m.serve(method::addax_mirror_gate_close, invalid_parameters, close);
+    m.serve(method::addax_mirror_gate_update, invalid_parameters, update);
+    m.serve(method::addax_mirror_gate_wait_demands, invalid_parameters, wait_demands);
+    m.serve(method::addax_mirror_gate_open, invalid_parameters, open);
+    m.serve(method::addax_mirror_gate_get, invalid_parameters, async |app, Name { name }| {
+        on_gate(app, name, |_, _| Ok(())).await
     });
 }
 
@@ -51,14 +50,14 @@ async fn on_gate(
     app: &App,
     name: String,
     work: impl FnOnce(&Core, &Gate) -> Result<(), RpcError> + Send + 'static,
-) -> RpcResult {
+) -> RpcResult<GateStatus> {
     let bdev = Arc::clone(&Mirrors::find(app, &name)?.bdev);
     let done = app.core().call(bdev.home, move |core| {
         let device = Table::find(core, &name)?;
         let result = work(core, &device.gate);
         let status = device.gate.status();
         bdev.is_loading.store(status.state == GateState::Closed, Ordering::Relaxed);
-        Some(result.map(|()| json!(status)))
+        Some(result.map(|()| status))
     });
     done.await.flatten().unwrap_or_else(|| Err(RpcError::errno(libc::ENODEV)))
 }
@@ -67,8 +66,7 @@ fn never_gated(name: &str) -> RpcError {
     RpcError::new(code::INVALID, format!("mirror {name:?} has no gate; close one with addax_mirror_gate_close"))
 }
 
-async fn close(app: &App, params: Option<Value>) -> RpcResult {
-    let CloseGate { name, size_bytes } = decode(params, invalid_parameters)?;
+async fn close(app: &App, CloseGate { name, size_bytes }: CloseGate) -> RpcResult<GateStatus> {
     let mirror = Mirrors::find(app, &name)?;
     let size = gate_size("size_bytes", size_bytes, mirror.bdev.size_bytes(), mirror.block_size)?;
     on_gate(app, name.clone(), move |_, gate| {
@@ -101,8 +99,7 @@ fn checked(
     Err(refuse(format!("{field} has {length} bytes at offset {offset}; both must be multiples of {block}")))
 }
 
-async fn update(app: &App, params: Option<Value>) -> RpcResult {
-    let UpdateGate { name, readable, writable, failed } = decode(params, invalid_parameters)?;
+async fn update(app: &App, UpdateGate { name, readable, writable, failed }: UpdateGate) -> RpcResult<GateStatus> {
     let count = readable.len() + writable.len() + failed.len();
     if count > UPDATE_RANGES_MAX {
         return Err(refuse(format!("the update has {count} ranges; at most {UPDATE_RANGES_MAX} are allowed")));
@@ -132,8 +129,7 @@ async fn update(app: &App, params: Option<Value>) -> RpcResult {
     .await
 }
 
-async fn open(app: &App, params: Option<Value>) -> RpcResult {
-    let Name { name } = decode(params, invalid_parameters)?;
+async fn open(app: &App, Name { name }: Name) -> RpcResult<GateStatus> {
     on_gate(app, name, |core, gate| {
         gate.with(|ledger| ledger.open());
         gate.release(core);
@@ -143,8 +139,7 @@ async fn open(app: &App, params: Option<Value>) -> RpcResult {
     .await
 }
 
-async fn wait_demands(app: &App, params: Option<Value>) -> RpcResult {
-    let WaitDemands { name, after, timeout_ms } = decode(params, invalid_parameters)?;
+async fn wait_demands(app: &App, WaitDemands { name, after, timeout_ms }: WaitDemands) -> RpcResult<Demands> {
     let home = Mirrors::find(app, &name)?.home;
     let waiting = app.core().call_async(home, move |core| {
         let gate = Table::find(core, &name).map(|device| Rc::clone(&device.gate));
@@ -163,7 +158,7 @@ async fn wait_demands(app: &App, params: Option<Value>) -> RpcResult {
             (!gate.has_ended.get()).then(demands)
         }
     });
-    waiting.await.flatten().map(|demands| json!(demands)).ok_or_else(|| RpcError::errno(libc::ENODEV))
+    waiting.await.flatten().ok_or_else(|| RpcError::errno(libc::ENODEV))
 }
 
 /// A mirror as its loader sees it. It is not registered, so only [`fill_entry`] leads to it.
