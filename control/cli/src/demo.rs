@@ -18,6 +18,8 @@ use std::time::{Duration, Instant};
 use addax_api::access::{ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR};
 use addax_api::volume::Robustness;
 use addax_api::{Replica, Volume, VolumeSpec};
+use addax_client::tickets::HostArgs;
+use addax_client::volume::{request_attachment, wait_created};
 use addax_standalone::UpOptions;
 use addax_standalone::data_plane::ClusterOptions;
 use addax_standalone::layout::{Cluster, Layout};
@@ -35,7 +37,6 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::commands::instructions::KeyStore;
-use crate::commands::tickets::HostArgs;
 use crate::commands::{api, api_error, volume, wait_until};
 use crate::output::bytes;
 
@@ -129,11 +130,11 @@ async fn run_scenario(layout: &Layout, args: &DemoArgs, timeline: &Timeline) -> 
         timeline.print(format!("{} runs addax-spdk as its data plane", node.name));
     }
     volume::create(&client, VOLUME, VolumeSpec::with_size(args.size)).await?;
-    volume::wait_created(&client, VOLUME, WAIT_TIMEOUT.into()).await?;
+    wait_created(&client, VOLUME, WAIT_TIMEOUT.into()).await?;
     timeline.print(format!("created volume {VOLUME:?} of {} with 3 replicas", bytes(args.size)));
     let node = cluster.nodes[0].name.clone();
     let hosts = HostArgs { host_nqn: vec![HOST.to_owned()], ..HostArgs::default() };
-    volume::request_attachment(&client, VOLUME, &node, &hosts).await?;
+    request_attachment(&client, VOLUME, &node, &hosts).await?;
     let store = KeyStore::local(layout.dir());
     let (endpoint, hosts) = volume::wait_attached(&client, VOLUME, &node, &store, WAIT_TIMEOUT).await?;
     let keys = hosts.first().map(|host| &host.key_files).filter(|files| !files.is_empty());

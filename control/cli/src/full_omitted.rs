@@ -5,6 +5,7 @@
 
 use addax_agent::server::Services;
 use addax_api::volume_attachment::TicketType;
+use addax_client::volume;
 use addax_credentials::tls::AgentTls;
 use addax_manager::{ManagerConfig, Singleton};
 use addax_standalone::needs_full_build;
@@ -13,7 +14,6 @@ use clap::{Args, Subcommand};
 use kube::Client;
 use tonic::service::Routes;
 
-use crate::commands::volume;
 use crate::context::GlobalOptions;
 
 #[derive(Debug, Subcommand)]

@@ -164,7 +164,7 @@ enum Command {
         #[arg(long)]
         force: bool,
         #[command(flatten)]
-        state: commands::connect::State,
+        state: addax_mounts::state::HostState,
     },
     /// Connect a volume, format it if it is blank, and mount it. The mount follows the volume when it fails over, grows with
     /// it, and returns after a reboot. Needs root.
@@ -177,14 +177,14 @@ enum Command {
     #[command(after_help = "Example: addax mounts")]
     Mounts {
         #[command(flatten)]
-        state: commands::connect::State,
+        state: addax_mounts::state::HostState,
     },
     /// Unmount a volume of `addax mount`, disconnect it and detach it.
     #[command(visible_alias = "umount", after_help = "Example: addax unmount /srv/data")]
     Unmount(commands::mount::UnmountArgs),
     /// Serve the volume driver `addax` to Docker and Podman. The service addax-volume-plugin runs this. Needs root.
     #[command(after_help = "Example: addax volume-plugin")]
-    VolumePlugin(commands::mount::plugin::PluginArgs),
+    VolumePlugin(commands::mount::PluginArgs),
     /// Check whether the cluster is healthy. Each problem is listed once, with its consequences and the next step.
     #[command(
         after_help = "Example: addax status\n\nExits with 0 if the cluster is healthy, with 3 if there are warnings, with 4 if \
@@ -261,7 +261,7 @@ enum Command {
         after_help = "Example: addax doctor --disk /dev/disk/by-id/nvme-SSD_S1\n\nExits with 1 if a problem was found, and \
      with 0 otherwise, even if there are warnings."
     )]
-    Doctor(doctor::DoctorArgs),
+    Doctor(addax_diagnostics::doctor::DoctorArgs),
     /// Collect objects, events, logs and data-plane state into an archive. Secrets are not included.
     ///
     /// Components that do not respond are skipped and listed in the output. With --kubeconfig, node data is collected
@@ -440,7 +440,7 @@ async fn run(cli: Cli) -> Result<()> {
                     count => println!("{count} nodes are ready"),
                 }
                 println!("  export KUBECONFIG={}", addax_api::shell::quote(layout.kubeconfig()));
-                if let Ok(url) = ui::local_url(&layout) {
+                if let Ok(url) = addax_ui_server::local_url(&layout) {
                     println!("The web UI is at {url}. To log in, run `addax ui link`.");
                 }
             }
@@ -481,16 +481,14 @@ async fn run(cli: Cli) -> Result<()> {
             }
             Ok(())
         }
-        Command::Connect(args) => {
-            commands::connect::connect(args, layout, options.kubeconfig.clone(), options.output, options.quiet).await
-        }
+        Command::Connect(args) => commands::connect::connect(options, args).await,
         Command::Disconnect { volume, force, state } => {
             commands::connect::disconnect(&volume, state, force, options.quiet).await
         }
         Command::Mount(args) => commands::mount::mount(options, args).await,
-        Command::Mounts { state } => commands::mount::list::run(options, &state),
+        Command::Mounts { state } => commands::mount::list(options, &state),
         Command::Unmount(args) => commands::mount::unmount(options, args).await,
-        Command::VolumePlugin(args) => commands::mount::plugin::run(options, args).await,
+        Command::VolumePlugin(args) => commands::mount::volume_plugin(options, args).await,
         Command::Ui(args) => ui::run(options, args).await,
         Command::Status => commands::status::run(options).await,
         Command::Volume { command } => commands::volume::run(&cx.await?, *command).await,

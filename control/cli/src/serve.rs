@@ -188,7 +188,7 @@ pub fn on_signals() -> Result<CancellationToken> {
 pub async fn apiserver(layout: &Layout) -> Result<()> {
     let shutdown = on_signals()?;
     if !layout.require()?.is_joined
-        && let Err(error) = crate::ui::start_local(layout).await
+        && let Err(error) = addax_ui_server::start_local(layout).await
     {
         tracing::warn!("cannot serve the web UI: {error:#}");
     }

@@ -12,7 +12,7 @@ use anyhow::{Result, anyhow, bail};
 use jiff::Timestamp;
 use kube::Client;
 
-use super::list;
+use crate::list;
 
 /// Rejects a volume whose replicas cannot be scheduled.
 ///
@@ -46,7 +46,7 @@ pub async fn require_growth(client: &Client, volume: &str, size: i64) -> Result<
 }
 
 /// Reads the objects that the scheduler needs.
-pub(super) async fn observe(client: &Client) -> Result<(Observed, Timestamp)> {
+pub async fn observe(client: &Client) -> Result<(Observed, Timestamp)> {
     let nodes = list::<Node>(client).await?;
     let replicas = list::<Replica>(client).await?;
     let snapshots = list::<Snapshot>(client).await?;

@@ -1,8 +1,8 @@
-//! `addax volume allow-format`, and the other commands' updates of a volume's formatting marker (ADR 90).
+//! Updates the formatting marker of a volume (ADR 90).
 
 use std::time::Duration;
 
-pub(super) use addax_host::format_marker::{Event, before_detach};
+pub use addax_host::format_marker::{Event, before_detach};
 use anyhow::{Result, anyhow};
 use kube::Client;
 
@@ -10,17 +10,13 @@ use kube::Client;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Applies an event to the formatting marker of a volume.
-pub(super) async fn record(client: &Client, name: &str, event: Event<'_>) -> Result<()> {
+pub async fn record(client: &Client, name: &str, event: Event<'_>) -> Result<()> {
     addax_host::format_marker::record(client, name, event).await.map_err(|status| anyhow!("{}", status.message()))
 }
 
 /// Runs `removal`, which removes the device of a failed mount. The next mount may still format the volume if no other
 /// program has written to that device.
-pub(super) async fn around_removal(
-    client: &Client,
-    name: &str,
-    removal: impl Future<Output = Result<()>>,
-) -> Result<()> {
+pub async fn around_removal(client: &Client, name: &str, removal: impl Future<Output = Result<()>>) -> Result<()> {
     let marker = tokio::time::timeout(CHECK_TIMEOUT, addax_host::format_marker::vouched(client, name)).await;
     if let Err(error) = removal.await {
         if !matches!(marker, Ok(None)) {
@@ -35,8 +31,8 @@ pub(super) async fn around_removal(
 }
 
 /// Permits the next mount to format a volume, after a confirmation, or withdraws the permission.
-pub(super) async fn allow(client: &Client, name: &str, confirmation: Option<String>, cancel: bool) -> Result<()> {
-    let volume = super::existing::<addax_api::Volume>(client, name).await?;
+pub async fn allow(client: &Client, name: &str, confirmation: Option<String>, cancel: bool) -> Result<()> {
+    let volume = crate::existing::<addax_api::Volume>(client, name).await?;
     if cancel {
         let from = addax_host::format_marker::of(&volume).filter(|marker| marker.requested);
         let event = Event::Replace { from: from.as_ref(), to: None };
@@ -44,6 +40,6 @@ pub(super) async fn allow(client: &Client, name: &str, confirmation: Option<Stri
     }
     let warning =
         format!("The next mount will erase volume {name}, unless it finds an ext4, XFS or Btrfs file system.");
-    super::recovery::confirm(name, &warning, confirmation)?;
+    crate::prompt::confirm(name, &warning, confirmation)?;
     record(client, name, Event::Request).await
 }

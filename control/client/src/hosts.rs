@@ -1,4 +1,4 @@
-//! Shows the hosts that use a volume, and asks for confirmation before a command removes their access.
+//! Finds the hosts that use a volume, and asks for confirmation before a command removes their access.
 //!
 //! A host uses a volume while it is connected. A host that is denied after a power loss (rule 1) counts as well, because
 //! its removal ends the denial although it may still have its device.
@@ -11,7 +11,6 @@ use std::time::Duration;
 use addax_api::access::Frontend;
 use addax_api::name::engine_name;
 use addax_api::nqn::LOCAL_HOST;
-use addax_api::paths::HostListener;
 use addax_api::volume_attachment::TICKET_CLI;
 use addax_api::{Engine, EngineSpec, EngineStatus, InstanceState, Volume, VolumeAttachment};
 use addax_standalone::access::client::host_of;
@@ -19,8 +18,7 @@ use anyhow::{Result, ensure};
 use kube::{Client, ResourceExt};
 use tokio::time::{Instant, sleep};
 
-use super::{api, api_error, list, recovery, tickets};
-use crate::output;
+use crate::{api, api_error, list, prompt, text, tickets};
 
 /// Maximum time to wait for a disconnection to appear in the status before the user is asked.
 const PROMPT_DELAY: Duration = Duration::from_secs(3);
@@ -28,30 +26,9 @@ const PROMPT_DELAY: Duration = Duration::from_secs(3);
 const FAILURE_DELAY: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-fn describe(host: &str) -> String {
+/// Names a host in a message.
+pub fn describe(host: &str) -> String {
     if host == LOCAL_HOST { "a client on the engine's node".to_owned() } else { format!("host {host}") }
-}
-
-/// Prints the paths and the connected hosts of an attached volume.
-pub(super) fn print(volume: &Volume) {
-    for path in volume.paths() {
-        let mut line = format!("path on {} is {}", path.node, path.state.as_str());
-        if let Some(listener) = &path.listener {
-            let HostListener { traddr, trsvcid, discovery_port } = listener;
-            line += &format!(" (address {traddr}, port {trsvcid}, discovery port {discovery_port})");
-        }
-        if !path.message.is_empty() {
-            line += &format!(": {}", path.message);
-        }
-        println!("{}", output::printable(&line));
-    }
-    let Some(status) = volume.status.as_ref().filter(|status| status.endpoint.is_some()) else { return };
-    if status.connected_hosts.is_empty() {
-        println!("no host is connected");
-    }
-    for host in &status.connected_hosts {
-        println!("{} is connected", output::printable(&describe(host)));
-    }
 }
 
 /// Whether `host` stays allowed when the CLI's ticket is replaced by one for the hosts `new`, or is deleted.
@@ -77,7 +54,7 @@ fn interrupted(engine: &EngineStatus, is_removed: impl Fn(&String) -> bool) -> V
 
 /// Asks for confirmation if a host that uses the volume is about to lose its access. `new` is the list of hosts of an
 /// `attach`, or `None` for a `detach`.
-pub(super) async fn confirm_removal(client: &Client, volume: &Volume, new: Option<&[String]>) -> Result<()> {
+pub async fn confirm_removal(client: &Client, volume: &Volume, new: Option<&[String]>) -> Result<()> {
     let name = volume.name_any();
     let attachment = tickets::get(client, &name).await?;
     let repeat = if new.is_some() { "keep the host by repeating its --host-nqn, " } else { "" };
@@ -85,7 +62,7 @@ pub(super) async fn confirm_removal(client: &Client, volume: &Volume, new: Optio
 }
 
 /// Asks for confirmation if a host for which `is_removed` holds uses the volume `name`. `advice` is part of the error.
-pub(super) async fn confirm_loss(
+pub async fn confirm_loss(
     client: &Client,
     name: &str,
     is_removed: impl Fn(&String) -> bool,
@@ -101,7 +78,7 @@ pub(super) async fn confirm_loss(
             return Ok(());
         }
         if Instant::now() >= deadline {
-            break output::printable(&uses.join(", "));
+            break text::printable(&uses.join(", "));
         }
         sleep(POLL_INTERVAL).await;
     };
@@ -114,11 +91,11 @@ pub(super) async fn confirm_loss(
         "Volume {name} is in use: {uses}. If you continue, its I/O fails and writes that it has cached are lost. Unmount \
          and disconnect the volume there first."
     );
-    recovery::confirm(name, &warning, None)
+    prompt::confirm(name, &warning, None)
 }
 
 /// Whether the engine's spec or status allows a host for which `is_removed` holds. A denied host cannot write.
-pub(super) fn admits(engine: &Engine, is_removed: impl Fn(&String) -> bool) -> bool {
+pub fn admits(engine: &Engine, is_removed: impl Fn(&String) -> bool) -> bool {
     let reported = engine.status.iter().flat_map(|status| {
         let allowed = status.allowed_hosts.iter().filter(|host| !status.denied_hosts.contains(host));
         allowed.chain(&status.connected_hosts)
@@ -128,7 +105,7 @@ pub(super) fn admits(engine: &Engine, is_removed: impl Fn(&String) -> bool) -> b
 
 /// Whether the volume's last engine has closed it. The Engine of a node that does not respond is deleted without that,
 /// although its data plane may still serve hosts.
-pub(super) fn was_closed(volume: &Volume) -> bool {
+pub fn was_closed(volume: &Volume) -> bool {
     volume.status.as_ref().and_then(|status| status.config.as_ref()).is_none_or(|config| config.clean)
 }
 
@@ -141,7 +118,7 @@ fn is_fenced(volume: &Volume, engine: Option<&Engine>, is_removed: impl Fn(&Stri
 }
 
 /// Waits until only the hosts that the volume or its tickets allow can write to the volume `name`.
-pub(super) async fn wait_fenced(client: &Client, name: &str, limit: Duration) -> Result<()> {
+pub async fn wait_fenced(client: &Client, name: &str, limit: Duration) -> Result<()> {
     let deadline = Instant::now() + limit;
     loop {
         let engine = api::<Engine>(client).get_opt(&engine_name(name)).await.map_err(api_error)?;
@@ -166,14 +143,14 @@ pub(super) async fn wait_fenced(client: &Client, name: &str, limit: Duration) ->
 
 /// Names the NBD clients of the engines that are about to be stopped or restarted. Unlike the clients of other frontends, most
 /// of them do not reconnect. A caller that cannot list the engines gets no warning.
-pub(super) async fn warn_of_nbd_clients(client: &Client, is_affected: impl Fn(&EngineSpec) -> bool) {
+pub async fn warn_of_nbd_clients(client: &Client, is_affected: impl Fn(&EngineSpec) -> bool) {
     for Engine { spec, status, .. } in list::<Engine>(client).await.unwrap_or_default() {
         let is_connected = status.is_some_and(|status| !status.connected_hosts.is_empty());
         if spec.frontend == Frontend::Nbd && is_connected && is_affected(&spec) {
             eprintln!(
                 "warning: the NBD client of volume {} on node {} will be disconnected; its I/O fails unless it reconnects",
-                output::printable(&spec.volume_name),
-                output::printable(&spec.node_id)
+                text::printable(&spec.volume_name),
+                text::printable(&spec.node_id)
             );
         }
     }

@@ -14,7 +14,7 @@ use anyhow::Result;
 use kube::Client;
 use tokio::time::Instant;
 
-use super::{existing, list};
+use crate::{existing, list};
 
 /// Number of samples within one limit. A sample lists many objects, so a short wait takes none.
 const SAMPLES: u32 = 6;
@@ -35,6 +35,7 @@ pub enum Work<'a> {
 /// How long a command waits.
 #[derive(Clone, Copy, Debug)]
 pub struct Limit<'a> {
+    /// Maximum duration of the wait, or of a period without progress.
     pub time: Duration,
     /// The work whose progress restarts the time.
     pub work: Option<Work<'a>>,
@@ -124,6 +125,7 @@ pub struct Deadline<'a> {
 }
 
 impl<'a> Deadline<'a> {
+    /// Starts the time of a wait.
     pub fn start(limit: Limit<'a>) -> Self {
         Self { limit, advanced_at: Instant::now(), sampled_at: Instant::now(), best: BTreeMap::new() }
     }

@@ -20,8 +20,7 @@ use kube::{Client, ResourceExt};
 use serde_json::{Map, Value, json};
 use uuid::Uuid;
 
-use super::host_identity::Machine;
-use super::{api, api_error, host_secret, ignore_not_found};
+use crate::{api, api_error, host_secret, ignore_not_found};
 
 /// Maximum number of hosts in a ticket.
 const HOSTS_MAX: usize = 64;
@@ -75,19 +74,19 @@ pub async fn get(client: &Client, volume: &str) -> Result<VolumeAttachment> {
 }
 
 /// The hosts that the tickets allow, including those that are being readmitted.
-pub(super) fn hosts(attachment: &VolumeAttachmentSpec) -> Vec<String> {
+pub fn hosts(attachment: &VolumeAttachmentSpec) -> Vec<String> {
     let hosts = attachment.tickets.values().flat_map(|ticket| &ticket.parameters.allowed_hosts);
     hosts.map(|host| host_of(host).to_owned()).collect()
 }
 
 /// The allowed hosts that would lose their device if the volume moved, even if they are disconnected at the moment.
-pub(super) fn single_path_hosts(attachment: &VolumeAttachmentSpec) -> Vec<String> {
+pub fn single_path_hosts(attachment: &VolumeAttachmentSpec) -> Vec<String> {
     let is_single_path = |host: &String| attachment.devices.get(host).is_some_and(|device| device.single_path);
     hosts(attachment).into_iter().filter(is_single_path).collect()
 }
 
 /// Applies the merge patch that `decide` derives from the volume's attachment, as a compare-and-swap.
-pub(super) async fn swap(
+pub async fn swap(
     client: &Client,
     volume: &str,
     mut decide: impl FnMut(&VolumeAttachmentSpec) -> Result<Value>,
@@ -103,27 +102,6 @@ pub(super) async fn swap(
         }
     }
     bail!("the VolumeAttachment of volume {volume} keeps changing; run this command again")
-}
-
-/// Records that `machine` has no device, and deletes this command's ticket if the tickets allow no other host. Returns
-/// whether it did the latter.
-pub(super) async fn leave(client: &Client, volume: &str, machine: &Machine) -> Result<bool> {
-    let host = machine.nqn.as_str();
-    let mut is_alone = false;
-    let decide = |current: &VolumeAttachmentSpec| {
-        ensure!(
-            !machine.is_excluded(current),
-            "another machine with this host's identity has attached volume {volume}"
-        );
-        let mut patch = json!({"spec": {"devices": {host: null}}});
-        is_alone = hosts(current) == [host];
-        if is_alone {
-            patch["spec"]["tickets"] = json!({TICKET_CLI: null});
-        }
-        Ok(patch)
-    };
-    swap(client, volume, decide).await?;
-    Ok(is_alone)
 }
 
 /// The hosts that are allowed while the volume is attached to `node`. The precedence is the manager's: the volume's own Secrets,
@@ -193,7 +171,7 @@ async fn default_secret(client: &Client, volume: &Volume, host: &str, previous: 
 }
 
 /// Returns the host's generated Secret with a key for TLS, which is created if necessary.
-pub(super) async fn tls_secret(client: &Client, volume: &Volume, host: &str) -> Result<String> {
+pub async fn tls_secret(client: &Client, volume: &Volume, host: &str) -> Result<String> {
     let name = format!("{}-tls", generated_name(volume, host));
     host_secret::generate(client, &name, volume, true).await?;
     Ok(name)
@@ -207,7 +185,7 @@ pub async fn put(client: &Client, volume: &Volume, node: &str, args: &HostArgs) 
     if let Some(secret) = &args.host_secret {
         host_secret::find(client, secret).await?;
     }
-    super::share::require_no_clients(client, &name).await?;
+    crate::volume::require_no_clients(client, &name).await?;
     let old = get(client, &name).await?;
     let before = allowed(&volume.spec, &old, node);
     let mut secrets = Secrets::new();
@@ -218,7 +196,7 @@ pub async fn put(client: &Client, volume: &Volume, node: &str, args: &HostArgs) 
                     !args.no_auth && args.host_secret.is_none(),
                     "host {host} is a client, which always uses the keys of its grant; omit --no-auth and --host-secret"
                 );
-                Some(super::members::secret_of_grant(client, volume, host).await?)
+                Some(crate::members::secret_of_grant(client, volume, host).await?)
             }
             Choice::Unauthenticated => None,
             Choice::Named(secret) => {
@@ -258,7 +236,7 @@ pub async fn put(client: &Client, volume: &Volume, node: &str, args: &HostArgs) 
             ensure!(
                 found == *expected,
                 "the hosts of volume {name} have just changed to {}; run this command again",
-                crate::output::list(&found)
+                crate::text::list(&found)
             );
             Ok(patch.clone())
         };
@@ -340,7 +318,7 @@ mod tests {
 
     #[test]
     fn requests_match_the_cases_that_the_web_ui_shares() {
-        let cases: Vec<Value> = serde_json::from_str(include_str!("../../../ui/tests/tickets.json")).unwrap();
+        let cases: Vec<Value> = serde_json::from_str(include_str!("../../ui/tests/tickets.json")).unwrap();
         for case in cases {
             let volume: Volume = serde_json::from_value(case["volume"].clone()).unwrap();
             let old: Option<VolumeAttachment> = serde_json::from_value(case["attachment"].clone()).unwrap();

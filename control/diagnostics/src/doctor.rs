@@ -1,9 +1,10 @@
-//! `addax doctor`: read-only checks of whether this machine can store replicas, serve volumes and attach them.
+//! Read-only checks of whether this machine can store replicas, serve volumes and attach them.
 //!
 //! *Flow.* Each check reads files under a root directory, so that tests can simulate any machine, and returns one
 //! [`Finding`].
 //!
-//! *Failures.* A `problem` prevents a node from running or a requested disk from being used, and results in exit code 1. A `warning` affects only some use cases. An unreadable file is treated as missing.
+//! *Failures.* A `problem` prevents a node from running or a requested disk from being used. A `warning` affects only some use
+//! cases. An unreadable file is treated as missing.
 
 use std::fs;
 use std::net::{Ipv4Addr, TcpListener};
@@ -11,17 +12,15 @@ use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use addax_host::linux::kernel::{Kernel, NoAuthentication};
-use anyhow::{Result, ensure};
 use nix::fcntl::OFlag;
 use serde::Serialize;
-
-use crate::output::{self, Format};
 
 /// Minimum kernel version, required for the io_uring features that the data plane uses.
 const KERNEL_MIN: [u32; 2] = [5, 19];
 /// Open file limit that a node needs for a few hundred volumes.
 const FILES_MIN: u64 = 16_384;
 
+/// The ports and disks to check.
 #[derive(Debug, Default, clap::Args)]
 pub struct DoctorArgs {
     /// Port to check for availability. May be repeated.
@@ -32,9 +31,10 @@ pub struct DoctorArgs {
     disks: Vec<PathBuf>,
 }
 
+/// The severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum Verdict {
+pub enum Verdict {
     Ok,
     Warning,
     Problem,
@@ -43,23 +43,15 @@ enum Verdict {
 /// Result of one check.
 #[derive(Debug, Serialize)]
 pub struct Finding {
-    check: String,
-    verdict: Verdict,
+    /// Name of the check.
+    pub check: String,
+    /// Whether the result needs attention.
+    pub verdict: Verdict,
     /// Observed state and the suggested fix.
-    message: String,
+    pub message: String,
 }
 
 type CheckResult = (Verdict, String);
-
-pub fn run(args: &DoctorArgs, format: Format) -> Result<()> {
-    let findings = examine(Path::new("/"), args);
-    let row = |one: &Finding| vec![one.check.clone(), output::word(&one.verdict), one.message.clone()];
-    output::print(format, &["check", "verdict", "message"], &findings, row)?;
-    let failed: Vec<&str> =
-        findings.iter().filter(|one| one.verdict == Verdict::Problem).map(|one| &*one.check).collect();
-    ensure!(failed.is_empty(), "this machine is not ready: {}", failed.join(", "));
-    Ok(())
-}
 
 /// Runs all checks against the file system under `root`.
 pub fn examine(root: &Path, args: &DoctorArgs) -> Vec<Finding> {

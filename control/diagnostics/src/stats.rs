@@ -1,66 +1,42 @@
-//! `addax top`: periodically samples the I/O counters of every node's manager and shows the rates between samples.
+//! Samples the I/O counters of a node's manager, and computes the rates that `addax top` and the web UI show.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
-use std::io::IsTerminal;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use addax_api::Node;
 use addax_proto::engine_v1 as pb;
 use anyhow::{Context as _, Result, anyhow};
-use kube::{Client, ResourceExt};
+use kube::Client;
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use serde::Serialize;
 use tokio::time::Instant;
-
-use super::list;
-use crate::context::Context;
-use crate::output::{self, Format};
 
 const DEADLINE: Duration = Duration::from_secs(5);
 /// Number of volumes that a [`Total`] names.
 const BUSIEST_MAX: usize = 5;
 /// Stands for the bound of the last bucket of a histogram, which has none.
 const UNBOUNDED: u64 = u64::MAX;
-const HEADER: [&str; 10] =
-    ["name", "engine on", "reads/s", "read/s", "read p99", "writes/s", "written/s", "write p99", "queue", "errors"];
-
-#[derive(Debug, clap::Args)]
-pub struct TopArgs {
-    /// Volumes to show. Defaults to all attached volumes.
-    volumes: Vec<String>,
-    /// Show statistics per replica, as measured by the engine.
-    #[arg(long)]
-    replicas: bool,
-    /// Refresh interval, in seconds.
-    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..=3600))]
-    interval: u64,
-    /// Exit after this many refreshes. By default, runs until interrupted.
-    #[arg(short = 'n', long)]
-    count: Option<u64>,
-    /// Maximum number of table rows.
-    #[arg(long, default_value_t = 30)]
-    lines: usize,
-    /// CA certificate for metrics that are served with TLS. Their certificate must have the name addax-metrics.addax-system.svc.
-    #[arg(long, value_name = "FILE")]
-    metrics_ca: Option<PathBuf>,
-}
 
 /// The rates of one volume or replica.
 #[derive(Debug, Serialize)]
 pub struct Row {
-    name: String,
-    node: String,
-    read: Rate,
-    write: Rate,
+    /// Name of the volume or replica.
+    pub name: String,
+    /// The node of the engine.
+    pub node: String,
+    /// The rates of reads.
+    pub read: Rate,
+    /// The rates of writes.
+    pub write: Rate,
     /// Number of I/O errors since the engine started.
-    errors: u64,
+    pub errors: u64,
 }
 
 impl Row {
     /// Orders the row with the most operations first.
-    fn by_load(&self, other: &Self) -> Ordering {
+    pub fn by_load(&self, other: &Self) -> Ordering {
         let load = |row: &Self| row.read.per_second + row.write.per_second;
         load(other).total_cmp(&load(self)).then_with(|| self.name.cmp(&other.name))
     }
@@ -88,18 +64,21 @@ impl Total {
     }
 }
 
+/// The throughput and the latency of one kind of operation.
 #[derive(Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Rate {
-    per_second: f64,
-    bytes_per_second: f64,
+pub struct Rate {
+    /// Number of operations per second.
+    pub per_second: f64,
+    /// Number of bytes per second.
+    pub bytes_per_second: f64,
     /// Mean number of commands in flight.
-    queue_depth: f64,
+    pub queue_depth: f64,
     /// Upper bound of the histogram bucket that contains the percentile. `None` if there was no I/O or it exceeds the
     /// last bucket.
-    p50_ns: Option<u64>,
-    p99_ns: Option<u64>,
-    p999_ns: Option<u64>,
+    pub p50_ns: Option<u64>,
+    pub p99_ns: Option<u64>,
+    pub p999_ns: Option<u64>,
     /// Number of operations by the upper bound of their bucket. Percentiles cannot be added up without it.
     #[serde(skip)]
     histogram: BTreeMap<u64, u64>,
@@ -150,11 +129,6 @@ impl Rate {
         };
         Self { p50_ns: quantile(500), p99_ns: quantile(990), p999_ns: quantile(999), ..self }
     }
-
-    fn cells(&self) -> Vec<String> {
-        let p99 = self.p99_ns.map_or_else(|| "-".to_owned(), |ns| format!("<{:.1?}", Duration::from_nanos(ns)));
-        vec![format!("{:.0}", self.per_second), output::bytes(self.bytes_per_second as i64), p99]
-    }
 }
 
 /// The counters of one node, and the time at which they were read.
@@ -180,15 +154,6 @@ pub async fn sample(node: &Node, metrics_ca: Option<&Path>) -> Result<Sample> {
     Ok((Instant::now(), stats))
 }
 
-async fn sample_all(client: &Client, args: &TopArgs) -> Result<BTreeMap<String, Result<Sample>>> {
-    let nodes = list::<Node>(client).await?;
-    Ok(nodes
-        .iter()
-        .map(ResourceExt::name_any)
-        .zip(futures::future::join_all(nodes.iter().map(|node| sample(node, args.metrics_ca.as_deref()))).await)
-        .collect())
-}
-
 /// Returns the rates of `volumes`, or of their replicas, between two samples. An empty list selects all volumes.
 pub fn rows(volumes: &[String], replicas: bool, node: &str, (then, old): &Sample, (now, new): &Sample) -> Vec<Row> {
     let old: BTreeMap<_, _> = old.stats.iter().map(|stats| ((&stats.volume, &stats.replica), stats)).collect();
@@ -205,32 +170,6 @@ pub fn rows(volumes: &[String], replicas: bool, node: &str, (then, old): &Sample
             Some(Row { name, node: node.to_owned(), read, write, errors: stats.errors })
         })
         .collect()
-}
-
-pub async fn run(cx: &Context, args: &TopArgs) -> Result<()> {
-    let mut old = sample_all(&cx.client, args).await?;
-    for _ in 0..args.count.unwrap_or(u64::MAX) {
-        tokio::time::sleep(Duration::from_secs(args.interval)).await;
-        let new = sample_all(&cx.client, args).await?;
-        if cx.format == Format::Table && args.count != Some(1) && std::io::stdout().is_terminal() {
-            print!("\x1b[H\x1b[2J");
-        }
-        let both = new.iter().filter_map(|(node, new)| {
-            Some(rows(&args.volumes, args.replicas, node, old.get(node)?.as_ref().ok()?, new.as_ref().ok()?))
-        });
-        let mut all: Vec<Row> = both.flatten().collect();
-        all.sort_by(Row::by_load);
-        all.truncate(if cx.format == Format::Table { args.lines } else { usize::MAX });
-        cx.print(&HEADER, &all, |row| {
-            let rest = vec![format!("{:.1}", row.read.queue_depth + row.write.queue_depth), row.errors.to_string()];
-            [vec![row.name.clone(), row.node.clone()], row.read.cells(), row.write.cells(), rest].concat()
-        })?;
-        for (node, error) in new.iter().filter_map(|(node, sample)| Some((node, sample.as_ref().err()?))) {
-            eprintln!("skipping {node}: {error}");
-        }
-        old = new;
-    }
-    Ok(())
 }
 
 #[cfg(test)]

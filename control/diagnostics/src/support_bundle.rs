@@ -1,4 +1,4 @@
-//! `addax support-bundle`: collects diagnostic data into one archive.
+//! Collects diagnostic data into the archive of `addax support-bundle`.
 //!
 //! ```text
 //! bundle.json                        version, time, and items that could not be collected
@@ -12,7 +12,7 @@
 //! keyrings and saved configurations. Annotations are removed because they can contain arbitrary data, and
 //! URLs are redacted in every file.
 //!
-//! *Failures.* The command must work on a broken cluster. A source that does not respond within [`DEADLINE`] is listed
+//! *Failures.* The command must work on a broken cluster. A source that does not respond within `DEADLINE` is listed
 //! in `bundle.json`, and collection continues. An existing file is never overwritten.
 
 use std::collections::BTreeMap;
@@ -25,7 +25,9 @@ use std::time::Duration;
 use addax_agent::diagnose::{DataPlaneLocation, append, tail};
 use addax_api::support_bundle::{CONDITION_READY, PART_KEY, REASON_PARTIAL};
 use addax_api::{SupportBundle, SupportBundleSpec, condition, redact};
+use addax_client::{all_kinds, api, api_error, ignore_not_found, untyped, wait_until};
 use addax_standalone::layout::Layout;
+use addax_standalone::progress;
 use anyhow::{Context, Result};
 use flate2::{Compression, write::GzEncoder};
 use jiff::Timestamp;
@@ -35,10 +37,7 @@ use kube::{Api, Client, ResourceExt};
 use serde::Serialize;
 use serde_json::json;
 
-use crate::commands::{all_kinds, api, api_error, ignore_not_found, progress, untyped, wait_until};
-use crate::context::GlobalOptions;
 use crate::doctor::{self, DoctorArgs};
-use crate::output;
 
 /// Timeout of each request.
 const DEADLINE: Duration = Duration::from_secs(20);
@@ -50,29 +49,18 @@ const LOG_LINES: i64 = 20_000;
 /// Summary of an archive, printed by the command.
 #[derive(Serialize)]
 pub struct Summary {
-    file: PathBuf,
-    entries: usize,
+    /// Path of the archive.
+    pub file: PathBuf,
+    /// Number of files in the archive.
+    pub entries: usize,
     /// Error message for each item that could not be collected.
-    missing: BTreeMap<String, String>,
+    pub missing: BTreeMap<String, String>,
 }
 
 struct Bundle {
     archive: tar::Builder<GzEncoder<File>>,
     summary: Summary,
     bar: indicatif::ProgressBar,
-}
-
-/// Writes the archive and prints its summary.
-pub async fn run(options: &GlobalOptions, file: Option<PathBuf>) -> Result<()> {
-    let layout = options.layout()?;
-    let now = Timestamp::now();
-    let file = file.unwrap_or_else(|| format!("addax-support-{}.tar.gz", now.strftime("%Y%m%d-%H%M%S")).into());
-    let local = options.kubeconfig.is_none().then_some(&layout);
-    let summary = write(options.client().await, local, file, options.quiet).await?;
-    output::print(options.output, &["file", "entries", "missing"], &[summary], |made| {
-        let missing: Vec<&str> = made.missing.keys().map(String::as_str).collect();
-        vec![made.file.display().to_string(), made.entries.to_string(), missing.join(", ")]
-    })
 }
 
 /// Writes the archive, with data from the API server if `client` is available, and from the local cluster in `local`.

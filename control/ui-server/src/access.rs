@@ -20,7 +20,7 @@ pub fn is_cross_origin(headers: &HeaderMap, authority: Option<&str>) -> bool {
 }
 
 /// Checks a request for the API server. `path` has no query. The error is the reason for the denial.
-pub fn check(method: &Method, path: &str, read_only: bool) -> Result<(), &'static str> {
+pub(crate) fn check(method: &Method, path: &str, read_only: bool) -> Result<(), &'static str> {
     // The API server decodes and normalizes paths, so only a path that is already canonical means the same to both.
     let is_plain = |segment: &&str| {
         !segment.starts_with('.')

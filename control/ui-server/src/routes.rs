@@ -14,13 +14,16 @@
 //! response starts within [`REQUEST_TIMEOUT`] and ends within [`STREAM_TIME_MAX`], which also limits how long a stream
 //! outlives its session.
 
-use addax_standalone::layout::Layout;
 use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use addax_api::{Node, ResourceExt, Volume, condition, node};
+use addax_client::api;
+use addax_diagnostics::health::{self, Observed, Report};
+use addax_diagnostics::stats;
+use addax_standalone::layout::Layout;
 use axum::body::{Body, Bytes};
 use axum::extract::{Path, Query, Request, State};
 use axum::middleware::{self, Next};
@@ -40,8 +43,6 @@ use tokio::time::{sleep, timeout};
 
 use super::access;
 use super::sessions::{Login, Session, Sessions};
-use crate::commands::status::{self, Observed, Report};
-use crate::commands::{api, top};
 
 /// Deadline of a response's header. It allows for a support bundle of a cluster whose nodes do not respond.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(180);
@@ -287,12 +288,12 @@ async fn report(server: &Server, session: &Session, volume: Option<&str>) -> Res
     let mut observed = match &server.sessions.login {
         // The kubeconfig has the same rights as the session's client.
         Login::Link { kubeconfig, .. } => {
-            status::observe_control_plane(kubeconfig, server.local.is_some()).await.map_err(failed)?
+            health::observe_control_plane(kubeconfig, server.local.is_some()).await.map_err(failed)?
         }
         Login::Token(_) => Observed { is_kubernetes: true, ..Observed::default() },
     };
     if observed.has_api() {
-        status::observe_objects(&session.client, volume, &mut observed).await.map_err(failed)?;
+        health::observe_objects(&session.client, volume, &mut observed).await.map_err(failed)?;
     }
     Ok(Report::of(&observed))
 }
@@ -315,20 +316,20 @@ async fn volume_status(
 #[derive(Serialize)]
 struct Stats {
     #[serde(flatten)]
-    total: top::Total,
+    total: stats::Total,
     /// The nodes that are missing from the total, each with the reason.
     skipped: Vec<String>,
 }
 
-async fn sample_all(server: &Server, nodes: &[Node]) -> Vec<anyhow::Result<top::Sample>> {
-    let samples: Vec<_> = nodes.iter().map(|node| top::sample(node, server.metrics_ca.as_deref())).collect();
+async fn sample_all(server: &Server, nodes: &[Node]) -> Vec<anyhow::Result<stats::Sample>> {
+    let samples: Vec<_> = nodes.iter().map(|node| stats::sample(node, server.metrics_ca.as_deref())).collect();
     join_all(samples).await
 }
 
 /// Yields the combined rates of `volumes` on `nodes`, from their managers. An empty list selects all volumes.
 fn rates(server: Arc<Server>, nodes: Vec<Node>, volumes: Vec<String>) -> impl Stream<Item = Stats> + Send + 'static {
     let context = Arc::new((server, nodes, volumes));
-    let measure = move |previous: Option<Vec<anyhow::Result<top::Sample>>>| {
+    let measure = move |previous: Option<Vec<anyhow::Result<stats::Sample>>>| {
         let context = context.clone();
         async move {
             let (server, nodes, volumes) = &*context;
@@ -339,11 +340,11 @@ fn rates(server: Arc<Server>, nodes: Vec<Node>, volumes: Vec<String>) -> impl St
             let mut skipped = Vec::new();
             for (node, samples) in nodes.iter().zip(old.iter().zip(&new)) {
                 match samples {
-                    (Ok(old), Ok(new)) => rows.extend(top::rows(volumes, false, &node.name_any(), old, new)),
+                    (Ok(old), Ok(new)) => rows.extend(stats::rows(volumes, false, &node.name_any(), old, new)),
                     (_, Err(error)) | (Err(error), _) => skipped.push(format!("{}: {error:#}", node.name_any())),
                 }
             }
-            Some((Stats { total: top::Total::of(rows), skipped }, Some(new)))
+            Some((Stats { total: stats::Total::of(rows), skipped }, Some(new)))
         }
     };
     stream::unfold(None, measure).take(STATS_LINES_MAX)
@@ -409,7 +410,8 @@ async fn support_bundle(State(server): Shared, Extension(session): Extension<Ses
         let _permit = permit;
         let directory = tempfile::tempdir()?;
         let file = directory.path().join("bundle");
-        let writing = crate::support_bundle::write(Ok(session.client), server.local.as_ref(), file.clone(), true);
+        let writing =
+            addax_diagnostics::support_bundle::write(Ok(session.client), server.local.as_ref(), file.clone(), true);
         tokio::runtime::Handle::current().block_on(writing)?;
         anyhow::Ok(std::fs::read(file)?)
     };

@@ -170,7 +170,7 @@ pub async fn run(cx: &Context, args: AdoptArgs) -> Result<()> {
     if let Some(name) = args.name.as_ref().filter(|_| !args.lost.is_empty()) {
         let warning =
             format!("Volume {name} is adopted without {}. Writes that only they have are lost.", args.lost.join(", "));
-        recovery::confirm(name, &warning, args.yes_i_lose_writes.clone())?;
+        addax_client::prompt::confirm(name, &warning, args.yes_i_lose_writes.clone())?;
     }
     let exclusions = if args.lost_node.is_empty() {
         found.iter().map(|_| Ok(args.lost.clone())).collect()

@@ -106,7 +106,7 @@ pub async fn run(
         };
         capacity::require(client, new, &spec).await?;
         volume::create(client, new, spec).await?;
-        volume::wait_created(client, new, limit).await?;
+        addax_client::volume::wait_created(client, new, limit).await?;
         if full { snapshot::delete(client, &taken, None).await } else { Ok(()) }
     };
     made.await.with_context(|| format!("snapshot {taken} was kept; remove it with `addax snapshot delete {taken}`"))

@@ -14,10 +14,10 @@ use std::time::Duration;
 use addax_agent::state::{cached_replicas, replica_cache_dir};
 use addax_api::{ResourceExt, Volume, VolumeAttachment};
 use addax_host::linux::plain_mount::find_mount;
+use addax_mounts::mount;
 use addax_standalone::layout::{Cluster, Layout};
 use anyhow::{Result, ensure};
 
-use super::mount;
 use crate::{commands, output};
 
 /// Fails if this machine has mounted a volume of a running cluster that ends with it, and warns about other hosts, which may

@@ -9,37 +9,21 @@
 use std::time::Duration;
 
 use addax_api::scoped_name::{Names, Scoped};
-use addax_api::volume::{ANNOTATION_CONFIRM_DELETION, CONDITION_DELETION_BLOCKED};
+use addax_api::volume::ANNOTATION_CONFIRM_DELETION;
 use addax_api::volume_attachment::{Ticket, TicketType};
-use addax_api::{GROUP, InstanceState, Replica, Snapshot, Volume, VolumeAttachment, condition};
-use anyhow::{Context as _, Result, bail, ensure};
-use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
+use addax_api::{GROUP, InstanceState, Replica, Snapshot, Volume};
+use addax_client::volume::{only, require_detached, wait_gone};
+use addax_mounts::mount;
+use anyhow::{Context as _, Result, ensure};
+use kube::api::{DeleteParams, Patch, PatchParams};
 use kube::{Client, ResourceExt};
 use serde_json::json;
 
 use super::adopt::{self, AdoptArgs};
 use super::limit::Limit;
-use super::{api, api_error, existing, ignore_not_found, list, mount, prompt, tickets, trash, wait_until, with_reason};
+use super::{api, api_error, existing, ignore_not_found, list, prompt, tickets, trash};
 use crate::context::Context;
 use crate::output;
-
-/// Restricts a deletion to this Volume.
-pub(super) fn only(volume: &Volume) -> Preconditions {
-    Preconditions { uid: volume.uid(), resource_version: None }
-}
-
-/// Fails if a ticket for which `holds` is true requests the volume.
-pub(super) async fn require_detached(client: &Client, name: &str, holds: impl Fn(&Ticket) -> bool) -> Result<()> {
-    let attachment = api::<VolumeAttachment>(client).get_opt(name).await.map_err(api_error)?;
-    let tickets = attachment.map(|found| found.spec.tickets).unwrap_or_default();
-    match tickets.iter().find(|(_, ticket)| holds(ticket)) {
-        None => Ok(()),
-        Some((id, ticket)) => {
-            let remedy = addax_plan::attachment::release(name, id, ticket);
-            bail!("volume {name} is attached to {}: detach it first; {remedy}", ticket.node_id)
-        }
-    }
-}
 
 /// Deletes the volume without retention, and confirms the deletion. Returns whether replicas may enter the trash nevertheless.
 pub(super) async fn erase(client: &Client, volume: &Volume) -> Result<bool> {
@@ -60,19 +44,6 @@ pub(super) async fn erase(client: &Client, volume: &Volume) -> Result<bool> {
         ignore_not_found(volumes.patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await)?;
     }
     Ok(!bypasses_trash && !volume.is_adopting())
-}
-
-/// Waits until the Volume no longer exists.
-pub(super) async fn wait_gone(client: &Client, volume: &Volume, limit: Limit<'_>) -> Result<()> {
-    let mut reason = None;
-    let waited = wait_until(&api::<Volume>(client), &volume.name_any(), limit, "gone", |found| {
-        let found = found.filter(|found| found.uid() == volume.uid());
-        let conditions = found.and_then(|found| found.status.as_ref()).map_or(&[][..], |status| &status.conditions);
-        reason = condition::get(conditions, CONDITION_DELETION_BLOCKED).map(|blocked| blocked.message.clone());
-        found.is_none().then_some(())
-    })
-    .await;
-    waited.map_err(|error| with_reason(error, reason.as_deref()))
 }
 
 /// Asks for confirmation unless `yes` is set, erases a detached volume, and waits until it is gone.

@@ -13,6 +13,7 @@ use std::time::Duration;
 use addax_api::volume::VolumeState;
 use addax_api::volume_attachment::VolumeAttachmentSpec;
 use addax_api::{Node, ResourceExt, Volume, VolumeAttachment};
+use addax_client::within;
 use addax_plan::failover::{handover_destination, is_isolated};
 use addax_plan::model::observed::Observed;
 use addax_standalone::layout::Layout;
@@ -24,7 +25,6 @@ use kube::Client;
 use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::connect::within;
 use super::{existing, hosts, list, tickets};
 
 /// Time in which the API must respond to the first request.

@@ -36,7 +36,7 @@ pub enum HugepagesCommand {
 }
 
 fn parse_page_size(text: &str) -> Result<PageSize, String> {
-    let bytes = output::parse_size(text)?;
+    let bytes = output::parse_size(text).map_err(|error| error.to_string())?;
     PageSize::from_bytes(u64::try_from(bytes).unwrap_or(0)).map_err(|e| e.to_string())
 }
 

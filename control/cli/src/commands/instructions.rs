@@ -16,13 +16,14 @@ use addax_api::Volume;
 use addax_api::access::{ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR, ENTRY_PSK, Frontend, Transport};
 use addax_api::volume::Endpoint;
 use addax_api::volume_attachment::TICKET_CLI;
+use addax_client::host_secret;
 use addax_standalone::layout::Layout;
 use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::Secret;
 use kube::{Client, ResourceExt};
 use serde::Serialize;
 
-use super::{api, api_error, host_secret, tickets};
+use super::{api, api_error, tickets};
 use crate::context::Context;
 use crate::output::{self, Format};
 
@@ -113,7 +114,7 @@ fn save(dir: &Path, secrets: &BTreeMap<&str, Secret>) -> Result<BTreeMap<String,
     let mut saved = BTreeMap::new();
     for (host, secret) in secrets {
         let stem = host.replace('%', "%25").replace('/', "%2F");
-        saved.insert((*host).to_owned(), host_secret::export(secret, dir, &stem)?);
+        saved.insert((*host).to_owned(), super::host_secret::export(secret, dir, &stem)?);
     }
     let files = match fs::read_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(saved),

@@ -13,6 +13,9 @@ use addax_api::name::engine_name;
 use addax_api::node::CONDITION_READY;
 use addax_api::volume::Robustness;
 use addax_api::{Engine, Node, Volume, VolumeAttachment, condition};
+use addax_client::host_secret;
+use addax_client::members::{find_client, grant_of};
+use addax_mounts::{identity, state};
 use addax_standalone::access::client::{host_nqn, host_of};
 use addax_standalone::access::grants;
 use addax_standalone::join::{self, Token};
@@ -24,7 +27,7 @@ use kube::{Client, ResourceExt};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use super::{api, api_error, connect, existing, host_secret, hosts, list, wait_until};
+use super::{api, api_error, existing, hosts, list, wait_until};
 use crate::context::{Context, GlobalOptions};
 use crate::output::{self, Format};
 
@@ -142,7 +145,7 @@ pub struct EnrollArgs {
     #[arg(long, value_name = "PATH")]
     file: Option<PathBuf>,
     /// State directory of `addax connect`, in which the kubeconfig of a client is written.
-    #[arg(long, value_name = "DIR", default_value = connect::STATE_DEFAULT, conflicts_with = "file")]
+    #[arg(long, value_name = "DIR", default_value = state::STATE_DEFAULT, conflicts_with = "file")]
     state_dir: PathBuf,
 }
 
@@ -165,12 +168,12 @@ pub async fn enroll(options: &GlobalOptions, args: EnrollArgs) -> Result<()> {
     let token: Token = args.token.parse()?;
     let path = match (args.file, token.role) {
         (Some(file), _) => file,
-        (None, Role::Client | Role::Node) => connect::kubeconfig_in(&args.state_dir),
+        (None, Role::Client | Role::Node) => state::kubeconfig_in(&args.state_dir),
         (None, Role::Admin | Role::Viewer) => bail!("the token is for user {}, so --file is required", token.name),
     };
     token.enroll(&path).await?;
-    if path == connect::kubeconfig_in(&args.state_dir) {
-        super::host_identity::adopt(&args.state_dir);
+    if path == state::kubeconfig_in(&args.state_dir) {
+        identity::adopt(&args.state_dir);
     }
     match options.output {
         Format::Table if options.quiet => {}
@@ -275,28 +278,8 @@ async fn print(cx: &Context, role: Role, name: Option<&str>) -> Result<()> {
     })
 }
 
-/// Returns the Member of the client `name`.
-pub(super) async fn find_client(client: &Client, name: &str) -> Result<Member> {
-    join::check_name(Role::Client, name)?;
-    let found = api::<Member>(client).get_opt(&Role::Client.object_name(name)).await.map_err(api_error)?;
-    found.with_context(|| format!("client {name:?} does not exist; see `addax client ls`"))
-}
-
 async fn replace(client: &Client, member: &Member) -> Result<()> {
     api::<Member>(client).replace(&member.name_any(), &PostParams::default(), member).await.map(drop).map_err(api_error)
-}
-
-fn grant_of<'a>(member: &'a Member, volume: &Volume) -> Option<&'a Grant> {
-    member.spec.volumes.get(&volume.name_any()).filter(|grant| volume.metadata.uid.as_ref() == Some(&grant.uid))
-}
-
-/// Returns the name of the Secret with which the client whose NQN is `host` uses the volume.
-pub(super) async fn secret_of_grant(client: &Client, volume: &Volume, host: &str) -> Result<String> {
-    let members = list::<Member>(client).await?;
-    let grant = members.iter().find(|found| host_nqn(found) == host).and_then(|found| grant_of(found, volume));
-    let name = volume.name_any();
-    let missing = || format!("no client with the NQN {host} has a grant for volume {name}; see `addax client ls`");
-    Ok(grant.with_context(missing)?.secret.clone())
 }
 
 /// Returns the volume `name`, and fails if a client cannot connect to it.
@@ -453,7 +436,9 @@ pub(super) async fn revoke_keys_of_node(client: &Client, node: &str) -> Result<(
             sleep(ROTATION_POLL_INTERVAL).await;
         }
     }
-    for (secret, volumes) in host_secret::users(client).await?.iter().filter(|(secret, _)| !granted.contains(secret)) {
+    for (secret, volumes) in
+        super::host_secret::users(client).await?.iter().filter(|(secret, _)| !granted.contains(secret))
+    {
         eprintln!(
             "node {node} may know the keys in Secret {secret}, which is used by the volumes {}: run `addax host-secret rotate \
              {secret}`, and give the new keys to the hosts that do not use `addax connect`",

@@ -6,7 +6,6 @@ mod agent;
 pub mod backing_image;
 #[cfg(feature = "full")]
 pub mod backup;
-mod capacity;
 mod clone;
 pub mod cluster_deletion;
 pub mod connect;
@@ -18,15 +17,11 @@ pub mod events;
 mod expand;
 mod export;
 mod flatten;
-mod format;
 pub mod handover;
-mod host_identity;
 pub mod host_secret;
-mod hosts;
 pub mod hugepages;
 pub mod instructions;
 mod libvirt;
-pub mod limit;
 mod loading;
 mod lost_nodes;
 pub mod members;
@@ -46,7 +41,6 @@ mod share;
 pub mod snapshot;
 pub mod status;
 mod targets;
-pub mod tickets;
 pub mod top;
 pub mod trash;
 mod trim;
@@ -58,103 +52,21 @@ pub mod volume;
 mod volume_options;
 mod wait;
 
-use std::fmt::Debug;
-use std::io::Write;
-use std::time::Duration;
-
-pub use addax_standalone::{api, api_error, progress};
-use anyhow::{Context as _, Result, bail, ensure};
-use k8s_openapi::NamespaceResourceScope;
-use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams, Patch, PatchParams};
-use kube::{Api, Client, Resource};
-use serde::de::DeserializeOwned;
+use anyhow::{Result, ensure};
+use kube::Client;
+use kube::api::{Patch, PatchParams};
 use serde_json::{Map, Value, json};
 
-/// A kind of API object in the Addax namespace.
-pub trait Object:
-    Resource<Scope = NamespaceResourceScope, DynamicType = ()> + Clone + Debug + DeserializeOwned
-{
-}
-
-impl<K: Resource<Scope = NamespaceResourceScope, DynamicType = ()> + Clone + Debug + DeserializeOwned> Object for K {}
-
-/// Returns an object, or an error that names it if it does not exist.
-async fn existing<K: Object>(client: &Client, name: &str) -> Result<K> {
-    let found = api::<K>(client).get_opt(name).await.map_err(api_error)?;
-    found.with_context(|| format!("{} {name:?} does not exist", K::kind(&()).to_lowercase()))
-}
-
-/// Returns all objects of a kind.
-pub async fn list<K: Object>(client: &Client) -> Result<Vec<K>> {
-    Ok(api::<K>(client).list(&ListParams::default()).await.map_err(api_error)?.items)
-}
+pub use addax_client::prompt::prompt;
+pub use addax_client::{
+    Object, all_kinds, api, api_error, capacity, existing, format, hosts, ignore_not_found, limit, list, tickets,
+    untyped, wait_until, with_reason,
+};
+pub use addax_standalone::progress;
 
 /// Returns a new ID for a request in an object's spec.
 fn request_id() -> String {
     format!("cli-{}", uuid::Uuid::new_v4().simple())
-}
-
-/// Polls an object until `done` returns a value. `what` names the awaited state in the timeout error.
-pub async fn wait_until<'a, K: Object, T>(
-    api: &Api<K>,
-    name: &str,
-    limit: impl Into<limit::Limit<'a>>,
-    what: &str,
-    mut done: impl FnMut(Option<&K>) -> Option<T>,
-) -> Result<T> {
-    let limit = limit.into();
-    let mut deadline = limit::Deadline::start(limit);
-    let client = api.clone().into_client();
-    loop {
-        let object = api.get_opt(name).await.map_err(api_error)?;
-        if let Some(value) = done(object.as_ref()) {
-            return Ok(value);
-        }
-        if deadline.has_passed(&client).await {
-            let since = if limit.work.is_some() { " of the last progress" } else { "" };
-            bail!("{name}: not {what} within {} s{since}", limit.time.as_secs());
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-}
-
-/// Adds the reason for a wait, if one is known, to the error of its timeout.
-fn with_reason(error: anyhow::Error, why: Option<&str>) -> anyhow::Error {
-    match why.filter(|why| !why.is_empty()) {
-        Some(why) => anyhow::anyhow!("{error:#}: {why}"),
-        None => error,
-    }
-}
-
-/// Prompts on standard error, because a script may be reading standard output, and returns the line that the user
-/// types.
-pub(crate) fn prompt(question: &str) -> Result<String> {
-    eprint!("{question}");
-    std::io::stderr().flush()?;
-    let mut line = String::new();
-    std::io::stdin().read_line(&mut line)?;
-    Ok(line.trim().to_owned())
-}
-
-/// Returns the untyped API of a kind in the Addax namespace.
-pub fn untyped(client: &Client, (group, version): (&str, &str), kind: &str, plural: &str) -> Api<DynamicObject> {
-    let resource = ApiResource::from_gvk_with_plural(&GroupVersionKind::gvk(group, version, kind), plural);
-    Api::namespaced_with(client.clone(), addax_api::NAMESPACE, &resource)
-}
-
-/// Returns the plural name and untyped API of each Addax kind.
-pub fn all_kinds(client: &Client) -> impl Iterator<Item = (&'static str, Api<DynamicObject>)> {
-    addax_api::KINDS
-        .iter()
-        .map(|info| (info.plural, untyped(client, (addax_api::GROUP, addax_api::VERSION), info.kind, info.plural)))
-}
-
-/// Maps a 404 response to `None`, whether the object or its kind is missing.
-pub fn ignore_not_found<T>(answer: kube::Result<T>) -> Result<Option<T>> {
-    match answer {
-        Err(kube::Error::Api(status)) if status.code == 404 => Ok(None),
-        answer => answer.map(Some).map_err(api_error),
-    }
 }
 
 /// Returns the reason and message of a condition, or empty strings if it is absent.

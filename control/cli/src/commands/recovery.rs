@@ -13,6 +13,7 @@ use std::time::Duration;
 use addax_api::recovery::{RecoveryAction, RecoveryHistoryEntry, RecoveryOutcome, RecoveryRequest, find};
 use addax_api::setting::RECOVERY_GENERATION;
 use addax_api::{InstanceState, Replica, Setting, Time, Volume, name};
+use addax_client::prompt::confirm;
 use addax_plan::missing::Survey;
 use addax_plan::model::predicates::{held, predates_restore};
 use anyhow::{Context as _, Result, bail, ensure};
@@ -222,20 +223,6 @@ fn warning(ask: &RecoveryParams, volume: &Volume) -> Option<String> {
     }
 }
 
-/// Checks the confirmation in `given`, or prompts the user for the volume name.
-pub(super) fn confirm(volume: &str, warning: &str, given: Option<String>) -> Result<()> {
-    let typed = match given {
-        Some(given) => given,
-        None => {
-            // Use standard error, because a script may be reading standard output.
-            eprintln!("{warning}");
-            crate::commands::prompt("Type the name of the volume to continue: ")?
-        }
-    };
-    ensure!(typed == volume, "{typed:?} does not match the volume name {volume:?}; nothing was done");
-    Ok(())
-}
-
 /// Returns `user@host`, which identifies the requester in the history entry.
 fn requester() -> String {
     let user = nix::unistd::User::from_uid(nix::unistd::getuid()).ok().flatten().map(|user| user.name);
@@ -328,14 +315,5 @@ mod tests {
         assert_eq!(warning(&ask(RecoveryAction::Recover, &[]), &volume), None);
         assert!(warning(&ask(RecoveryAction::Recover, &["a"]), &volume).unwrap().contains("rebuilt without a"));
         assert!(warning(&ask(RecoveryAction::Purge, &[]), &volume).unwrap().contains("deleted permanently"));
-    }
-
-    #[test]
-    fn only_the_volumes_own_name_confirms() {
-        confirm("v", "", Some("v".to_owned())).unwrap();
-        for wrong in ["yes", "", "w"] {
-            let error = confirm("v", "", Some(wrong.to_owned())).unwrap_err().to_string();
-            assert!(error.contains("nothing was done"), "{error}");
-        }
     }
 }

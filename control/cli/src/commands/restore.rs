@@ -13,7 +13,8 @@ use addax_api::scoped_name::Scoped;
 use addax_api::volume::VolumeState;
 use addax_api::volume_attachment::TicketType;
 use addax_api::{Backup, BackupTarget, MIB, Time, Volume};
-use addax_plan::model::predicates::{loading_obstacle, restore_obstacle};
+use addax_client::volume::{is_held, require_no_clients, require_usable};
+use addax_plan::model::predicates::loading_obstacle;
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use jiff::Timestamp;
@@ -22,7 +23,7 @@ use serde_json::json;
 
 use super::wait::{STALL_SECONDS, Step, WaitArgs, follow, problem};
 use super::{loading, targets};
-use crate::commands::{api, existing, list, merge_spec, names, prompt, request_id, volume, wait_until};
+use crate::commands::{api, existing, list, merge_spec, names, prompt, request_id, wait_until};
 use crate::context::Context;
 use crate::full;
 use crate::output::{self, time};
@@ -167,14 +168,6 @@ async fn find_by_url(cx: &Context, url: &str) -> Result<Backup> {
     find().await?.0.with_context(|| format!("backup target {first} has no backup {backup:?} of volume {volume:?}"))
 }
 
-/// Fails with the reason if a restore prevents the `action`, such as `attach`.
-pub fn require_usable(volume: &Volume, action: &str) -> Result<()> {
-    match restore_obstacle(volume) {
-        Some(why) => bail!("cannot {action} volume {}: {}", volume.name_any(), output::printable(&why)),
-        None => Ok(()),
-    }
-}
-
 pub(super) fn status(volume: &Volume) -> Option<&RestoreStatus> {
     volume.status.as_ref()?.restore.as_deref()
 }
@@ -243,9 +236,9 @@ pub async fn run(cx: &Context, args: RestoreArgs) -> Result<()> {
         output::bytes(found.spec.size),
         size / MIB
     );
-    crate::commands::share::require_no_clients(&cx.client, &name).await?;
+    require_no_clients(&cx.client, &name).await?;
     ensure!(
-        !volume::is_held(&cx.client, &name, TicketType::is_for_hosts).await?,
+        !is_held(&cx.client, &name, TicketType::is_for_hosts).await?,
         "volume {name} is attached to {}: detach it first with `addax volume detach {name}`",
         found.spec.node_id
     );

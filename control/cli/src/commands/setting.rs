@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use addax_api::setting::{self, SETTINGS, Settings};
+use addax_api::setting::{self, SETTINGS};
 use addax_api::{Setting, SettingSpec};
 use anyhow::{Result, anyhow};
 use clap::Subcommand;
@@ -105,13 +105,6 @@ async fn wait_applied(client: &Client, chosen: Setting, limit: Duration) -> Resu
     });
     let waited = waited.await;
     waited.map_err(|error| if last.is_empty() { error } else { error.context(last) })
-}
-
-/// Returns the effective settings.
-pub(super) async fn in_force(client: &Client) -> Result<Settings> {
-    let settings = list::<Setting>(client).await?;
-    let values: Vec<(String, String)> = settings.into_iter().map(|s| (s.name_any(), s.spec.value)).collect();
-    Ok(Settings::from_values(values.iter().map(|(name, value)| (name.as_str(), value.as_str()))))
 }
 
 const HEADER: [&str; 5] = ["name", "value", "default", "applied", "message"];

@@ -300,7 +300,7 @@ async fn revert(client: &Client, volume: &str, target: &Snapshot, limit: Duratio
     if let Some(other) = found.status.as_ref().and_then(|status| status.reverting()) {
         bail!("volume {volume} is already being reverted to snapshot {}: {}", other.snapshot, other.message);
     }
-    super::share::require_no_clients(client, volume).await?;
+    addax_client::volume::require_no_clients(client, volume).await?;
     let id = request_id();
     let until = SignedDuration::try_from(limit).unwrap_or(SignedDuration::MAX);
     let not_after = Some(Time(Timestamp::now().checked_add(until).unwrap_or(Timestamp::MAX)));

@@ -71,13 +71,6 @@ pub enum TrashCommand {
     },
 }
 
-/// Parses a retention period into seconds.
-pub(super) fn parse_retention(text: &str) -> Result<u32> {
-    let seconds = output::parse_duration(text).ok().and_then(|seconds| u32::try_from(seconds).ok());
-    let seconds = seconds.filter(|seconds| *seconds <= addax_api::trash::RETENTION_SECONDS_MAX);
-    seconds.context("must be a duration from 0s to 365d, such as 12h")
-}
-
 fn parse_claim(text: &str) -> Result<Claim, String> {
     let parts = text.split_once('/').filter(|(namespace, name)| !namespace.is_empty() && !name.is_empty());
     let (namespace, name) = parts.ok_or_else(|| format!("{text:?} is not NAMESPACE/NAME"))?;
@@ -132,7 +125,7 @@ impl Deleted {
 
     fn matches(&self, name: &str, uuid: Option<&str>) -> bool {
         !name.is_empty()
-            && (self.name == super::mount::plugin::volume_name(name) || self.claim == name)
+            && (self.name == addax_mounts::mount::plugin::volume_name(name) || self.claim == name)
             && uuid.is_none_or(|uuid| uuid == self.uuid)
     }
 
@@ -219,7 +212,7 @@ async fn restore(cx: &Context, chosen: &Deleted, claim: Option<Claim>, limit: Du
     let bar = cx.progress(format!("{name}: restoring the volume"));
     let mut existing = volumes.get_opt(name).await.map_err(api_error)?;
     if let Some(leaving) = existing.take_if(|found| found.is_being_erased()) {
-        super::deletion::wait_gone(client, &leaving, limit.into()).await?;
+        addax_client::volume::wait_gone(client, &leaving, limit.into()).await?;
     }
     match existing {
         Some(found) if found.uuid() != uuid => bail!(

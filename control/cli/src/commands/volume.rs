@@ -4,33 +4,31 @@
 use std::time::Duration;
 
 use addax_api::access::Transport;
+use addax_api::paths::HostListener;
 use addax_api::recovery::{RecoveryAction, RecoveryOutcome};
 use addax_api::restore::{ImportSource, Standby};
 use addax_api::volume::{CONDITION_ENGINE_READY, Endpoint, REASON_UNSUPPORTED, Robustness, VolumeSource, VolumeState};
-use addax_api::volume_attachment::{TICKET_CLI, Ticket, TicketType};
+use addax_api::volume_attachment::{TICKET_CLI, Ticket};
 use addax_api::{Engine, Replica, Volume, VolumeAttachment, VolumeSpec, condition, name, nqn};
-use addax_plan::model::predicates::{attachment_obstacle, source_obstacle};
+use addax_client::settings_in_force;
+use addax_client::volume::{request_attachment, require_node, wait_created};
+use addax_plan::model::predicates::attachment_obstacle;
 use anyhow::{Result, bail};
 use clap::Subcommand;
 use kube::api::{ListParams, PostParams};
 use kube::{Client, ResourceExt};
 
 use super::instructions::{self, Host, KeyStore};
-use super::limit::{Limit, Work};
+use super::limit::Work;
 use super::loading;
 use super::recovery::{self, RecoveryParams};
 use super::restore::{self, RestoreArgs, Source};
 use super::tickets::{self, HostArgs};
 use super::volume_options::VolumeOptions;
 use super::wait::{STALL_SECONDS, WaitArgs};
-use super::{
-    adopt, api, api_error, capacity, clone, events, existing, expand, list, setting, verify, wait_until, with_reason,
-};
+use super::{adopt, api, api_error, capacity, clone, events, existing, expand, list, verify, wait_until, with_reason};
 use crate::context::Context;
 use crate::output::{self, Format};
-
-/// Maximum volume size, in bytes.
-const SIZE_MAX: i64 = 64 << 40;
 
 pub(super) fn parse_sector_size(text: &str) -> Result<u32, &'static str> {
     text.parse().ok().filter(|size| addax_api::volume::SECTOR_SIZES.contains(size)).ok_or("must be 512 or 4096")
@@ -69,7 +67,7 @@ pub enum VolumeCommand {
         /// --import, the size of the source is the default and the minimum.
         #[arg(
             long,
-            value_parser = parse_volume_size,
+            value_parser = addax_client::text::parse_volume_size,
             allow_hyphen_values = true,
             required_unless_present_any = ["from_snapshot", "from_backup", "backing_image", "import"]
         )]
@@ -322,7 +320,7 @@ pub enum VolumeCommand {
         /// Name of the volume.
         name: String,
         /// New size, such as 20GiB: a multiple of 1 MiB, up to 64 TiB.
-        #[arg(value_parser = parse_volume_size, allow_hyphen_values = true)]
+        #[arg(value_parser = addax_client::text::parse_volume_size, allow_hyphen_values = true)]
         size: i64,
         /// Maximum time to wait, in seconds.
         #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..=86400))]
@@ -476,16 +474,6 @@ pub enum VolumeCommand {
     },
 }
 
-/// Parses a size and checks that it is valid for a volume.
-pub(super) fn parse_volume_size(text: &str) -> Result<i64, String> {
-    let size = output::parse_size(text)?;
-    if (addax_api::MIB..=SIZE_MAX).contains(&size) && size % addax_api::MIB == 0 {
-        Ok(size)
-    } else {
-        Err("must be a multiple of 1 MiB, from 1 MiB to 64 TiB".to_owned())
-    }
-}
-
 /// Parser for a replica count.
 fn replica_count_parser() -> clap::builder::RangedI64ValueParser<u32> {
     clap::value_parser!(u32).range(1..=20)
@@ -554,7 +542,7 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
             let source = from_snapshot.map(|snapshot| VolumeSource { snapshot, full });
             let replicas = match replicas.or(original.map(|original| original.spec.number_of_replicas)) {
                 Some(replicas) => replicas,
-                None => setting::in_force(client).await?.default_replica_count,
+                None => settings_in_force(client).await?.default_replica_count,
             };
             let spec = VolumeSpec {
                 source,
@@ -721,25 +709,6 @@ pub async fn create(client: &Client, volume: &str, spec: VolumeSpec) -> Result<(
     Ok(())
 }
 
-/// Waits until the volume can be attached. A timeout error includes the reason, such as a scheduling failure.
-pub async fn wait_created(client: &Client, volume: &str, limit: Limit<'_>) -> Result<()> {
-    let mut reason = String::new();
-    let volumes = api::<Volume>(client);
-    let waited = wait_until(&volumes, volume, limit, "created", |found| {
-        let status = found?.status.clone().unwrap_or_default();
-        let scheduled = addax_api::condition::get(&status.conditions, addax_api::volume::CONDITION_SCHEDULED);
-        // The first condition that is not true explains the wait: the replicas are unschedulable or still being
-        // created.
-        let initialised = addax_api::condition::get(&status.conditions, addax_api::volume::CONDITION_INITIALIZED);
-        let open =
-            [scheduled, initialised].into_iter().flatten().find(|c| c.status != addax_api::ConditionStatus::True);
-        reason = open.map(|c| c.message.clone()).unwrap_or_default();
-        (status.state != VolumeState::Creating && status.config.is_some()).then_some(())
-    });
-    let waited = waited.await;
-    waited.map_err(|e| if reason.is_empty() { e } else { e.context(reason) })
-}
-
 /// Waits briefly for the robustness of a new volume, which is reported slightly later than its state.
 async fn wait_robustness_known(client: &Client, volume: &str) {
     let volumes = api::<Volume>(client);
@@ -748,34 +717,6 @@ async fn wait_robustness_known(client: &Client, volume: &str) {
     });
     // The volume has been created in any case, so a timeout is not an error.
     waited.await.unwrap_or_default();
-}
-
-/// Requests that the volume be attached to the node for these hosts.
-pub async fn request_attachment(client: &Client, volume: &str, node: &str, hosts: &HostArgs) -> Result<()> {
-    let found = existing::<Volume>(client, volume).await?;
-    require_node(client, node, &found).await?;
-    if found.is_being_erased() {
-        bail!("volume {volume} is being removed");
-    }
-    restore::require_usable(&found, "attach")?;
-    if found.frontend().is_local() && !hosts.host_nqn.is_empty() {
-        bail!("--host-nqn requires frontend nvmf or rdma, but volume {volume} has a node-local frontend");
-    }
-    let at = found.spec.node_id.as_str();
-    if !at.is_empty() && at != node && is_held(client, volume, TicketType::is_for_hosts).await? {
-        bail!(
-            "volume {volume} is attached to {at}: use `addax volume move`, detach it first, or attach it to \
-         that node"
-        );
-    }
-    if !hosts.yes {
-        super::hosts::confirm_removal(client, &found, Some(&hosts.host_nqn)).await?;
-    }
-    // `addax connect` and `addax mount` update the formatting marker themselves.
-    if hosts.replaces.is_none() {
-        super::format::record(client, volume, super::format::Event::RawAccess).await?;
-    }
-    tickets::put(client, &found, node, hosts).await
 }
 
 /// Waits until the node serves the volume and the removed hosts are fenced. Returns the endpoint and the allowed hosts.
@@ -792,23 +733,6 @@ pub async fn wait_attached(
     let endpoint = endpoint?;
     super::hosts::wait_fenced(client, volume, limit).await?;
     Ok((endpoint, hosts?))
-}
-
-/// Whether the volume has a ticket whose type matches `by`. Tickets for internal operations are removed automatically.
-pub async fn is_held(client: &Client, volume: &str, by: fn(TicketType) -> bool) -> Result<bool> {
-    let found = api::<VolumeAttachment>(client).get_opt(volume).await.map_err(api_error)?;
-    Ok(found.is_some_and(|found| found.spec.tickets.values().any(|ticket| by(ticket.type_))))
-}
-
-/// Fails unless the node can serve the volume. Otherwise a move would close an engine that cannot be replaced.
-async fn require_node(client: &Client, node: &str, volume: &Volume) -> Result<()> {
-    let found = existing::<addax_api::Node>(client, node).await?;
-    let unsupported =
-        found.frontend_obstacle(volume.frontend()).or_else(|| found.frontend_obstacle(volume.spec.frontend));
-    match unsupported.or_else(|| volume.removed_frontend()).or_else(|| source_obstacle(volume, node)) {
-        Some(why) => bail!("cannot attach volume {}: {why}", volume.name_any()),
-        None => Ok(()),
-    }
 }
 
 /// Waits until `node` serves the volume, and returns the endpoint.
@@ -993,7 +917,7 @@ async fn show(cx: &Context, volume: &str) -> Result<()> {
             None => println!("warning: {}", instructions::unauthenticated(host)),
         }
     }
-    super::hosts::print(&found);
+    print_hosts(&found);
     for account in &status.recoveries {
         let outcome = if account.outcome == RecoveryOutcome::Done { "completed" } else { "was rejected" };
         let action = recovery::subcommand(account.action);
@@ -1049,4 +973,26 @@ async fn show(cx: &Context, volume: &str) -> Result<()> {
 /// Whether all replicas of the volume are healthy.
 pub fn is_healthy(volume: &Volume) -> bool {
     volume.status.as_ref().is_some_and(|s| s.robustness == Robustness::Healthy)
+}
+
+/// Prints the paths and the connected hosts of an attached volume.
+fn print_hosts(volume: &Volume) {
+    for path in volume.paths() {
+        let mut line = format!("path on {} is {}", path.node, path.state.as_str());
+        if let Some(listener) = &path.listener {
+            let HostListener { traddr, trsvcid, discovery_port } = listener;
+            line += &format!(" (address {traddr}, port {trsvcid}, discovery port {discovery_port})");
+        }
+        if !path.message.is_empty() {
+            line += &format!(": {}", path.message);
+        }
+        println!("{}", output::printable(&line));
+    }
+    let Some(status) = volume.status.as_ref().filter(|status| status.endpoint.is_some()) else { return };
+    if status.connected_hosts.is_empty() {
+        println!("no host is connected");
+    }
+    for host in &status.connected_hosts {
+        println!("{} is connected", output::printable(&super::hosts::describe(host)));
+    }
 }

@@ -57,7 +57,7 @@ pub struct VolumeOptions {
     offline_replica_rebuilding: Option<bool>,
     /// Time for which the volume stays in the trash after a deletion, such as 7d. 0s erases it immediately. Defaults to the
     /// setting trash-retention-seconds.
-    #[arg(long = "trash", value_parser = super::trash::parse_retention, value_name = "DURATION", help_heading = "Data protection")]
+    #[arg(long = "trash", value_parser = addax_client::text::parse_retention, value_name = "DURATION", help_heading = "Data protection")]
     trash_retention_seconds: Option<u32>,
     /// Whether the engine runs in the node's shared data-plane process or in a dedicated one. Takes effect at the next
     /// attachment.

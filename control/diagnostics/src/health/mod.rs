@@ -1,6 +1,6 @@
-//! `addax status`: reads the cluster's objects, and prints the [report](report) about them. The web UI shows the same report.
+//! Reads the cluster's objects, and derives the [`Report`] that `addax status` and the web UI show.
 //!
-//! *Invariants.* The command changes nothing, and asks only API servers. Its table fits on one screen.
+//! *Invariants.* The check changes nothing, and asks only API servers. The text of a report fits on one screen.
 //!
 //! *Failures.* If no API server works, writes fail or Addax is not installed, that is the only finding.
 //! A kind that the caller may not list is named as not checked.
@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use addax_api::volume::Robustness;
 use addax_api::{GROUP, LABEL_NODE, LABEL_VOLUME, NAMESPACE, Node, ResourceExt, Volume};
+use addax_client::{Object, api, api_error, text};
 use addax_standalone::{failover, kubeconfig, member};
 use anyhow::{Context, Result};
 use futures::future::join_all;
@@ -28,11 +29,10 @@ use kube::config::Kubeconfig;
 use kube::{Api, Client};
 use tokio::time::timeout;
 
-pub use self::report::{Observed, Report};
-use self::report::{Removed, Severity};
-use super::{Object, api, api_error, control_plane};
-use crate::context::GlobalOptions;
-use crate::output::{self, Format};
+use crate::control_nodes::check_kubeconfig;
+
+pub use self::report::{Affected, Cause, Count, Finding, Observed, Problem, Removed, Report, Severity};
+pub use self::tolerance::SinglePoint;
 
 /// Deadline for checking the API servers. One that does not respond takes less than a third of it.
 const CHECK_DEADLINE: Duration = Duration::from_secs(20);
@@ -45,49 +45,17 @@ const RENEWAL_SECONDS_MAX: i64 = 6;
 /// Number of findings in the table.
 const FINDINGS_MAX: usize = 5;
 
-/// The error with which the command ends after it has printed a report that has problems.
-#[derive(Debug)]
-pub struct Unhealthy {
-    pub exit_code: u8,
-}
-
-impl std::fmt::Display for Unhealthy {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("the cluster is not healthy")
+/// Adds all objects that `client` may list, and the parts of an installation in Kubernetes that are missing.
+pub async fn observe_installation(client: &Client, observed: &mut Observed) -> Result<()> {
+    if let Err(error) = observe_objects(client, None, observed).await {
+        let unlisted = error.downcast::<Removed>()?;
+        let found = timeout(CHECK_DEADLINE, find_removed_definition(client)).await.unwrap_or_default();
+        observed.removed = found.filter(|found| matches!(found, Removed::Replaceable(_))).or(Some(unlisted));
+    } else if observed.is_kubernetes {
+        observed.removed = timeout(CHECK_DEADLINE, find_removed(client)).await.unwrap_or_default();
+        observed.unguarded = timeout(CHECK_DEADLINE, find_unguarded(client)).await.unwrap_or_default();
     }
-}
-
-impl std::error::Error for Unhealthy {}
-
-/// Runs `addax status`.
-pub async fn run(options: &GlobalOptions) -> Result<()> {
-    let report = Report::of(&observe(options).await?);
-    match options.output {
-        Format::Table => println!("{}", render(&report)),
-        format => output::print(format, &[], std::slice::from_ref(&report), |_| Vec::new())?,
-    }
-    match report.health {
-        Severity::Ok => Ok(()),
-        Severity::Warning => Err(Unhealthy { exit_code: 3 }.into()),
-        Severity::Critical => Err(Unhealthy { exit_code: 4 }.into()),
-    }
-}
-
-async fn observe(options: &GlobalOptions) -> Result<Observed> {
-    let path = control_plane::kubeconfig_path(options)?;
-    let mut observed = observe_control_plane(&path, options.kubeconfig.is_none()).await?;
-    if observed.has_api() {
-        let client = options.client().await?;
-        if let Err(error) = observe_objects(&client, None, &mut observed).await {
-            let unlisted = error.downcast::<Removed>()?;
-            let found = timeout(CHECK_DEADLINE, find_removed_definition(&client)).await.unwrap_or_default();
-            observed.removed = found.filter(|found| matches!(found, Removed::Replaceable(_))).or(Some(unlisted));
-        } else if observed.is_kubernetes {
-            observed.removed = timeout(CHECK_DEADLINE, find_removed(&client)).await.unwrap_or_default();
-            observed.unguarded = timeout(CHECK_DEADLINE, find_unguarded(&client)).await.unwrap_or_default();
-        }
-    }
-    Ok(observed)
+    Ok(())
 }
 
 /// Looks for a deletion that the lists of objects do not reveal. Errors are ignored, because the caller need not have
@@ -119,7 +87,7 @@ async fn find_unguarded(client: &Client) -> Vec<String> {
 
 /// Checks the API servers of a kubeconfig file. `is_local` says whether the file belongs to this machine's cluster.
 pub async fn observe_control_plane(path: &Path, is_local: bool) -> Result<Observed> {
-    let checked = timeout(CHECK_DEADLINE, control_plane::check_kubeconfig(path)).await;
+    let checked = timeout(CHECK_DEADLINE, check_kubeconfig(path)).await;
     let control_nodes = checked.context("the API server has stopped responding; try again")??;
     let source = Kubeconfig::read_from(path)?;
     let is_kubernetes = !is_local && kubeconfig::servers(&source).is_empty();
@@ -208,7 +176,8 @@ async fn list<K: Object>(client: &Client, selector: &ListParams, skipped: &mut V
     }
 }
 
-fn render(report: &Report) -> String {
+/// Formats a report as the text that `addax status` prints.
+pub fn render(report: &Report) -> String {
     let verdict = match report.health {
         Severity::Ok if report.not_checked.is_empty() && report.nodes.total == 0 => {
             "The cluster has no nodes, so it cannot store volumes."
@@ -247,5 +216,5 @@ fn render(report: &Report) -> String {
             report.not_checked.join(", ")
         ));
     }
-    lines.iter().map(|line| output::printable(line)).collect::<Vec<_>>().join("\n")
+    lines.iter().map(|line| text::printable(line)).collect::<Vec<_>>().join("\n")
 }

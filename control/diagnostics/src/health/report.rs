@@ -27,7 +27,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 
 use super::tolerance::{self, SinglePoint};
-use crate::commands::control_plane::ControlNode;
+use crate::control_nodes::ControlNode;
 
 /// Number of objects that a finding names.
 pub(super) const EXAMPLES_MAX: usize = 3;

@@ -11,9 +11,8 @@ use addax_api::{
 use addax_standalone::failover::Unusable;
 use addax_standalone::member::EtcdState;
 
-use super::report::{Cause, Count, Problem};
 use super::*;
-use crate::commands::control_plane::ControlNode;
+use crate::control_nodes::ControlNode;
 
 fn set(conditions: &mut Vec<Condition>, type_: &str, holds: bool, reason: &str) {
     condition::set(conditions, type_, holds, reason, "the explanation", Timestamp::UNIX_EPOCH);

@@ -1,11 +1,11 @@
 //! Detects a state directory that was copied from another machine, as in a cloned image. An engine cannot tell two machines
 //! with one NQN apart, so both would mount a volume.
 //!
-//! `<state>/machine` describes the [`Hardware`] that owns the directory. A clone may predate that file, or have identical
+//! `<state>/machine` describes the hardware that owns the directory. A clone may predate that file, or have identical
 //! hardware. It then still lacks the records of the volumes that the original has connected since. For the other volumes, it
 //! differs from a rebooted machine only in that the earlier connection does not time out.
 //!
-//! A [`Machine`] also claims the ticket of a volume by compare-and-swap before it connects, so only one of several clones gets it.
+//! A machine also claims the ticket of a volume by compare-and-swap before it connects, so only one of several clones gets it.
 //!
 //! *Invariant.* These checks never affect a device that exists.
 //!
@@ -16,6 +16,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use addax_api::volume_attachment::{TICKET_CLI, TicketType, VolumeAttachmentSpec};
+use addax_client::{tickets, within};
 use addax_host::plain_host::PlainHost;
 use addax_standalone::access::client::name_in;
 use addax_standalone::layout::write_durable;
@@ -25,12 +26,12 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
-use super::connect::{API_TIMEOUT, POLL_INTERVAL, State, within};
-use super::mount::{boot_id, is_recorded, running_engine};
-use super::tickets;
+use crate::connect::{API_TIMEOUT, POLL_INTERVAL};
+use crate::mount::{boot_id, is_recorded, running_engine};
+use crate::state::HostState;
 
 /// Time within which an engine drops the connection of a host that has lost power.
-pub(super) const CONNECTION_EXPIRY: Duration = Duration::from_secs(90);
+pub(crate) const CONNECTION_EXPIRY: Duration = Duration::from_secs(90);
 const OWNER_FILE: &str = "machine";
 /// Has a file for each volume that this machine has connected during this boot, and has not detached. A connection or a
 /// declared device that lingers is then this machine's own.
@@ -106,10 +107,10 @@ impl Hardware {
 }
 
 /// A running machine that uses a host NQN.
-pub(super) struct Machine {
+pub(crate) struct Machine {
     hardware: String,
     boot: String,
-    pub(super) nqn: String,
+    pub(crate) nqn: String,
 }
 
 /// What a machine does about a ticket before it connects.
@@ -121,12 +122,12 @@ enum Step {
 }
 
 impl Machine {
-    pub(super) fn local(state: &State) -> Result<Self> {
+    pub(crate) fn local(state: &HostState) -> Result<Self> {
         Ok(Self { hardware: Hardware::local().digest(&state.state_dir), boot: boot_id()?, nqn: state.nqn()? })
     }
 
     /// Returns the value of the ticket parameter `machine`.
-    pub(super) fn parameter(&self) -> String {
+    pub(crate) fn parameter(&self) -> String {
         format!("{} {} {}", self.hardware, self.boot, self.nqn)
     }
 
@@ -154,13 +155,13 @@ impl Machine {
     }
 
     /// Whether a machine with other hardware has claimed the ticket for this NQN.
-    pub(super) fn is_excluded(&self, attachment: &VolumeAttachmentSpec) -> bool {
+    pub(crate) fn is_excluded(&self, attachment: &VolumeAttachmentSpec) -> bool {
         self.step(attachment, true) == Step::Refuse
     }
 }
 
 /// Claims the volume's ticket, if it allows this host. Returns `false` if another machine with this host's identity has it.
-pub(super) async fn claim(state: &State, client: &Client, name: &str, has_record: bool) -> Result<bool> {
+pub(crate) async fn claim(state: &HostState, client: &Client, name: &str, has_record: bool) -> Result<bool> {
     let machine = Machine::local(state)?;
     let mut step = machine.step(&within(API_TIMEOUT, tickets::get(client, name)).await?.spec, has_record);
     if step == Step::Claim {
@@ -174,8 +175,29 @@ pub(super) async fn claim(state: &State, client: &Client, name: &str, has_record
     Ok(step != Step::Refuse)
 }
 
+/// Records that `machine` has no device, and deletes the ticket of `addax connect` if the tickets allow no other host. Returns
+/// whether it did the latter.
+pub(crate) async fn leave(client: &Client, volume: &str, machine: &Machine) -> Result<bool> {
+    let host = machine.nqn.as_str();
+    let mut is_alone = false;
+    let decide = |current: &VolumeAttachmentSpec| {
+        ensure!(
+            !machine.is_excluded(current),
+            "another machine with this host's identity has attached volume {volume}"
+        );
+        let mut patch = json!({"spec": {"devices": {host: null}}});
+        is_alone = tickets::hosts(current) == [host];
+        if is_alone {
+            patch["spec"]["tickets"] = json!({TICKET_CLI: null});
+        }
+        Ok(patch)
+    };
+    tickets::swap(client, volume, decide).await?;
+    Ok(is_alone)
+}
+
 /// Returns the error for a volume that this machine could not [`claim`].
-pub(super) fn claimed_elsewhere(state: &State, name: &str) -> anyhow::Error {
+pub(crate) fn claimed_elsewhere(state: &HostState, name: &str) -> anyhow::Error {
     anyhow::anyhow!(
         "volume {name} is attached for another machine with this host's identity; if this machine is a clone, delete {}. If \
          it has new hardware, or no such machine is running, run `addax volume detach {name}`",
@@ -184,12 +206,12 @@ pub(super) fn claimed_elsewhere(state: &State, name: &str) -> anyhow::Error {
 }
 
 /// Records this machine as the owner of a state directory that has none.
-pub(super) fn adopt(directory: &Path) {
+pub fn adopt(directory: &Path) {
     Hardware::local().adopt(directory);
 }
 
 /// Records until the next boot whether the volume's attachment is this machine's. Without the file, the checks are stricter.
-pub(super) fn set_own(name: &str, is_own: bool) {
+pub(crate) fn set_own(name: &str, is_own: bool) {
     let file = Path::new(VERIFIED).join(name);
     let _ =
         if is_own { fs::create_dir_all(VERIFIED).and_then(|()| fs::write(file, "")) } else { fs::remove_file(file) };
@@ -197,18 +219,23 @@ pub(super) fn set_own(name: &str, is_own: bool) {
 
 /// Whether a device that is declared for `nqn` is this machine's own although it has no record, as after a failed detach. That
 /// is never assumed for a client, which keeps its NQN when it enrolls on another machine.
-pub(super) fn owns_unrecorded_device(nqn: &str, name: &str) -> bool {
+pub(crate) fn owns_unrecorded_device(nqn: &str, name: &str) -> bool {
     name_in(nqn).is_none() && Path::new(VERIFIED).join(name).exists()
 }
 
 /// Whether this machine has a device for the volume.
-pub(super) fn has_device(state: &State, name: &str) -> bool {
+pub(crate) fn has_device(state: &HostState, name: &str) -> bool {
     PlainHost::new(String::new(), &state.state_dir).has_device(name).unwrap_or(false)
 }
 
 /// Whether the engine keeps a connection with this host's NQN for longer than `limit`, although this machine has no device.
 /// Returns `None` if the API server does not answer.
-async fn is_connected_elsewhere(state: &State, client: Option<&Client>, name: &str, limit: Duration) -> Option<bool> {
+async fn is_connected_elsewhere(
+    state: &HostState,
+    client: Option<&Client>,
+    name: &str,
+    limit: Duration,
+) -> Option<bool> {
     let nqn = state.nqn().ok();
     let deadline = Instant::now() + limit;
     let mut is_connected = None;
@@ -226,7 +253,7 @@ async fn is_connected_elsewhere(state: &State, client: Option<&Client>, name: &s
 }
 
 /// Whether the attachment for this host's NQN belongs to this machine, which has removed its device.
-pub(super) async fn may_detach(state: &State, client: &Client, name: &str) -> bool {
+pub(crate) async fn may_detach(state: &HostState, client: &Client, name: &str) -> bool {
     let limit = CONNECTION_EXPIRY.min(Duration::from_secs(state.timeout));
     // The detachment repeats this check, and reports any error.
     let attachment = within(API_TIMEOUT, tickets::get(client, name)).await;
@@ -237,13 +264,13 @@ pub(super) async fn may_detach(state: &State, client: &Client, name: &str) -> bo
 }
 
 /// Whether the volume may be connected although [`verify`] is incomplete. A mount needs the API server in any case.
-pub(super) fn may_connect_offline(state: &State, name: &str) -> bool {
+pub(crate) fn may_connect_offline(state: &HostState, name: &str) -> bool {
     !is_recorded(state, name) && Hardware::local().owns(&state.state_dir) == Some(true)
 }
 
 /// Fails if another machine has this host's identity. Waits up to `limit` for an earlier connection to the volume to end.
 /// Returns whether the check is complete, which needs either the API server or an existing device.
-pub(super) async fn verify(state: &State, client: Option<&Client>, name: &str, limit: Duration) -> Result<bool> {
+pub(crate) async fn verify(state: &HostState, client: Option<&Client>, name: &str, limit: Duration) -> Result<bool> {
     let directory = state.state_dir.display();
     ensure!(
         Hardware::local().owns(&state.state_dir) != Some(false) || has_device(state, name),
@@ -349,7 +376,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_directory_without_an_owner_waits_for_the_api_server() {
         let directory = tempfile::tempdir().unwrap();
-        let state = State { state_dir: directory.path().to_owned(), timeout: 1 };
+        let state = HostState { state_dir: directory.path().to_owned(), timeout: 1 };
         assert!(!verify(&state, None, "v", Duration::ZERO).await.unwrap());
         assert!(!may_connect_offline(&state, "v"));
     }

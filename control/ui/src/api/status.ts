@@ -1,6 +1,6 @@
 // The report of `addax status`, which the server derives with the user's rights. The UI has no rules of its own for problems.
 //
-// The types mirror control/cli/src/commands/status/report.rs.
+// The types mirror control/diagnostics/src/health/report.rs.
 import { useDocumentVisibility } from "@mantine/hooks";
 import { useEffect, useState } from "react";
 import { json, messageOf, sleep } from "./http";

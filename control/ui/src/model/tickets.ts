@@ -1,5 +1,5 @@
 // The attachment ticket of `addax volume attach`, and the choice of each host's keys. The UI and the command can each continue
-// the work of the other, and both are tested against tests/tickets.json (see control/cli/src/commands/tickets.rs).
+// the work of the other, and both are tested against tests/tickets.json (see control/client/src/tickets.rs).
 import { v5 } from "uuid";
 import type { Attachment, Volume } from "../api/types";
 import { nameOf } from "./objects";

@@ -24,7 +24,7 @@ use kube::ResourceExt;
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
 
 use super::wait::{self, Step, WaitArgs, follow, problem};
-use super::{Object, api, api_error, existing, ignore_not_found, list, names, prompt, restore, targets};
+use super::{Object, api, api_error, existing, ignore_not_found, list, names, prompt, targets};
 use crate::context::{Context, GlobalOptions};
 use crate::output::{self, Format, time};
 
@@ -248,7 +248,7 @@ async fn create(cx: &Context, args: CreateArgs) -> Result<Backup> {
     name::validate_label("backup name", &name, name::MAX_LABEL)?;
     let found = existing::<Volume>(&cx.client, &volume).await?;
     ensure!(!found.is_being_erased(), "volume {volume} is being removed");
-    restore::require_usable(&found, "back up")?;
+    addax_client::volume::require_usable(&found, "back up")?;
     targets::require_writable(&cx.client, &target).await?;
     let snapshot = match snapshot {
         Some(text) => names::object_name::<Snapshot>(&cx.client, &text, Some(&volume)).await.context("--snapshot")?,

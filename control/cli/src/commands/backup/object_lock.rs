@@ -31,7 +31,7 @@ pub struct LockOptions {
 }
 
 fn parse_period(text: &str) -> Result<u32, String> {
-    let seconds = u32::try_from(output::parse_duration(text)?).ok();
+    let seconds = u32::try_from(output::parse_duration(text).map_err(|error| error.to_string())?).ok();
     seconds.filter(|seconds| PERIOD_SECONDS.contains(seconds)).ok_or_else(|| "must be between 1h and 3650d".to_owned())
 }
 

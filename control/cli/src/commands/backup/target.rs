@@ -150,7 +150,7 @@ pub struct TargetOptions {
 }
 
 fn parse_interval(text: &str) -> Result<i64, String> {
-    let seconds = if text == "0" { 0 } else { output::parse_duration(text)? };
+    let seconds = if text == "0" { 0 } else { output::parse_duration(text).map_err(|error| error.to_string())? };
     if seconds <= 7 * 86400 { Ok(seconds) } else { Err("must be at most 7d".to_owned()) }
 }
 

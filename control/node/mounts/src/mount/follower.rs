@@ -16,10 +16,11 @@ use tokio::time::{Instant, sleep};
 use super::callers::Silence;
 use super::rules::{self, Repair};
 use super::{Mount, Users, is_recorded, observe, others_are_fenced, record_file, recorded};
-use crate::commands::connect::{POLL_INTERVAL, State};
+use crate::connect::POLL_INTERVAL;
+use crate::state::HostState;
 
 /// Maintains every recorded mount, each in its own task, and never returns.
-pub(in crate::commands) async fn follow(state: State) {
+pub(crate) async fn follow(state: HostState) {
     let mut tasks = BTreeMap::<String, tokio::task::JoinHandle<()>>::new();
     loop {
         tasks.retain(|_, task| !task.is_finished());
@@ -32,8 +33,8 @@ pub(in crate::commands) async fn follow(state: State) {
 
 /// Closes the mappings of unmounted volumes before the follower exits. At a shutdown, systemd would otherwise flush them after it
 /// has stopped the network.
-pub(in crate::commands) async fn close_mappings(state: &State) {
-    let brief = State { timeout: 5, ..state.clone() };
+pub(crate) async fn close_mappings(state: &HostState) {
+    let brief = HostState { timeout: 5, ..state.clone() };
     for name in recorded(state) {
         let Ok(Some(record)) = super::load(state, &name) else { continue };
         let close = async { Mount::lock(&brief, &name).await?.close_mapping(&record).await };
@@ -47,7 +48,7 @@ pub(in crate::commands) async fn close_mappings(state: &State) {
 }
 
 /// Maintains one mount until its record is deleted, and logs each change of its state.
-async fn follow_mount(state: State, name: String) {
+async fn follow_mount(state: HostState, name: String) {
     let mut reported = String::new();
     let mut mounted = None;
     let mut silence = Silence::default();

@@ -20,13 +20,14 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Mount, POLL_INTERVAL, Record, Users, load, record_file};
-use crate::commands::connect::{PATIENCE, State, remove_record};
+use crate::connect::PATIENCE;
+use crate::state::{HostState, remove_record};
 
 /// Parent of the state directories that temporarily replace an unreadable one.
 const SUBSTITUTES: &str = "/run/addax-unmount";
 
 /// As [`unmount`], for a volume whose record is unreadable or damaged. The kernel's view of the mount replaces the record.
-pub(super) async fn unmount_without_record(state: &State, name: &str, kubeconfig: PathBuf) -> Result<()> {
+pub(super) async fn unmount_without_record(state: &HostState, name: &str, kubeconfig: PathBuf) -> Result<()> {
     let ((uuid, directory), nqn) = find_mount(name).zip(connected_host(name)).with_context(|| {
         format!(
             "cannot read {}, and volume {name} has no mounted device; remove a remaining mount with `umount`, delete that \
@@ -34,7 +35,7 @@ pub(super) async fn unmount_without_record(state: &State, name: &str, kubeconfig
             record_file(state, name).display()
         )
     })?;
-    let substitute = State { state_dir: Path::new(SUBSTITUTES).join(name), ..state.clone() };
+    let substitute = HostState { state_dir: Path::new(SUBSTITUTES).join(name), ..state.clone() };
     let spec = MountSpec { directory, ..MountSpec::default() };
     Mount::lock(&substitute, name).await?.save(&Record { kubeconfig, uuid, spec, users: Users::Machine })?;
     fs::write(substitute.state_dir.join("hostnqn"), nqn)?;
@@ -50,8 +51,8 @@ pub(super) async fn unmount_without_record(state: &State, name: &str, kubeconfig
 }
 
 /// Unmounts and disconnects a volume, and detaches it if the cluster responds.
-pub(super) async fn unmount(state: &State, name: &str) -> Result<()> {
-    let brief = State { timeout: state.timeout.min(PATIENCE.as_secs()), ..state.clone() };
+pub(super) async fn unmount(state: &HostState, name: &str) -> Result<()> {
+    let brief = HostState { timeout: state.timeout.min(PATIENCE.as_secs()), ..state.clone() };
     let failover_deadline = Instant::now() + Duration::from_secs(brief.timeout);
     // The holder of the lock may itself be waiting for the device.
     let locked = Mount::lock(&brief, name).await;
@@ -92,7 +93,7 @@ pub(super) async fn unmount(state: &State, name: &str) -> Result<()> {
 }
 
 async fn run(
-    state: &State,
+    state: &HostState,
     name: &str,
     record: &Record,
     step: fn(&PlainMount, Duration) -> addax_host::Result<()>,
@@ -103,7 +104,7 @@ async fn run(
 }
 
 /// Tries to unmount the volume without losing writes. Returns `false` if its device must be abandoned.
-async fn unmount_cleanly(state: &State, name: &str, record: &Record, failover_deadline: Instant) -> Result<bool> {
+async fn unmount_cleanly(state: &HostState, name: &str, record: &Record, failover_deadline: Instant) -> Result<bool> {
     let host = PlainHost::new(state.nqn()?, &state.state_dir);
     let device = loop {
         match host.serving_device(name, &record.uuid)? {
@@ -144,13 +145,13 @@ async fn unmount_cleanly(state: &State, name: &str, record: &Record, failover_de
 }
 
 /// Removes the device even if it is in use, and keeps the follower from connecting it again.
-async fn remove_device(state: &State, name: &str) -> Result<()> {
+async fn remove_device(state: &HostState, name: &str) -> Result<()> {
     // The first attempt takes no lock, because the holder may be waiting for this device.
     let host = PlainHost::new(state.nqn()?, &state.state_dir);
     let volume = name.to_owned();
     let _ = timeout(Duration::from_secs(state.timeout), spawn_blocking(move || host.remove_device(&volume))).await;
     let removed = state.locked(name, |state, volume, host| {
-        State::remove_device(volume, &host, "the unmount is forced")?;
+        HostState::remove_device(volume, &host, "the unmount is forced")?;
         remove_record(&state.record_file(volume));
         Ok(())
     });
@@ -166,7 +167,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn rule_37_a_forced_unmount_ends_without_a_cluster() {
         let directory = tempfile::tempdir().unwrap();
-        let state = State { state_dir: directory.path().to_owned(), timeout: 60 };
+        let state = HostState { state_dir: directory.path().to_owned(), timeout: 60 };
         let kubeconfig = directory.path().join("kubeconfig");
         fs::write(&kubeconfig, "damaged").unwrap();
         let spec = json!({"directory": directory.path().join("mounted"), "options": []});

@@ -1,32 +1,35 @@
-//! `addax mounts`, and the descriptions of the mounts that prevent a deletion. Nothing here accesses an unreachable volume.
+//! Lists the mounts of this machine, and describes those that prevent a deletion. Nothing here accesses an unreachable volume.
 
 use std::path::PathBuf;
 
 use addax_api::VolumeAttachmentSpec;
+use addax_client::{text, tickets};
 use addax_host::linux::plain_mount::find_mount;
 use addax_host::plain_host::PlainHost;
 use addax_host::plain_mount::MountState;
 use anyhow::Result;
 use serde::Serialize;
 
-use super::{Users, launch, load, recorded};
-use crate::commands::connect::State;
-use crate::commands::tickets;
-use crate::context::GlobalOptions;
-use crate::output;
+use super::{Users, load, recorded};
+use crate::state::HostState;
 
+/// A recorded mount, as `addax mounts` shows it.
 #[derive(Serialize)]
-struct Row {
-    volume: String,
-    directory: PathBuf,
-    state: &'static str,
-    encrypted: bool,
-    options: Vec<String>,
+pub struct Summary {
+    /// Name of the volume.
+    pub volume: String,
+    /// The mount point.
+    pub directory: PathBuf,
+    /// One of `mounted`, `unreachable`, `failed`, `pending` and `unmounted`.
+    pub state: &'static str,
+    /// Whether the mount has a passphrase file.
+    pub encrypted: bool,
+    /// The mount options.
+    pub options: Vec<String>,
 }
 
-/// Runs `addax mounts`.
-pub fn run(global: &GlobalOptions, state: &State) -> Result<()> {
-    launch::become_root(global)?;
+/// Returns the recorded mounts, sorted by volume. An unreadable record is skipped with a warning.
+pub fn summaries(state: &HostState) -> Result<Vec<Summary>> {
     let mut volumes = recorded(state);
     volumes.sort();
     let mut rows = Vec::new();
@@ -43,28 +46,19 @@ pub fn run(global: &GlobalOptions, state: &State) -> Result<()> {
             _ => "unmounted",
         };
         let encrypted = record.spec.passphrase_file.is_some();
-        rows.push(Row { volume, directory: record.spec.directory, state, encrypted, options: record.spec.options });
+        rows.push(Summary { volume, directory: record.spec.directory, state, encrypted, options: record.spec.options });
     }
-    output::print(global.output, &["volume", "directory", "state", "encrypted", "options"], &rows, |row| {
-        let encrypted = if row.encrypted { "yes" } else { "no" };
-        vec![
-            row.volume.clone(),
-            row.directory.display().to_string(),
-            row.state.to_owned(),
-            encrypted.to_owned(),
-            row.options.join(","),
-        ]
-    })
+    Ok(rows)
 }
 
 /// Describes the mount of a volume on this machine. The UUID excludes another cluster's volume of the same name.
-pub(in crate::commands) fn local(volume: &str, uuid: &str) -> Option<String> {
+pub fn local(volume: &str, uuid: &str) -> Option<String> {
     let (_, directory) = find_mount(volume).filter(|(found, _)| found == uuid)?;
     Some(format!("volume {volume} is mounted at {}; run `addax unmount {volume}` first", directory.display()))
 }
 
 /// Describes the hosts that use a volume through `addax mount` or `addax connect`.
-pub(in crate::commands) fn remote(attachment: &VolumeAttachmentSpec) -> Option<String> {
+pub fn remote(attachment: &VolumeAttachmentSpec) -> Option<String> {
     let volume = &attachment.volume;
     let mut hosts = tickets::hosts(attachment);
     hosts.retain(|host| attachment.devices.get(host).is_some_and(|device| device.handover.is_some()));
@@ -73,7 +67,7 @@ pub(in crate::commands) fn remote(attachment: &VolumeAttachmentSpec) -> Option<S
         format!(
             "volume {volume} is mounted or connected on host {}; run `addax unmount {volume}` or `addax disconnect {volume}` \
              there first",
-            output::printable(&output::list(&hosts))
+            text::printable(&text::list(&hosts))
         )
     })
 }

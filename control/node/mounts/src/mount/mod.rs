@@ -18,7 +18,7 @@
 mod callers;
 mod follower;
 mod force;
-pub(super) mod launch;
+pub mod launch;
 pub mod list;
 pub mod plugin;
 mod rules;
@@ -33,6 +33,8 @@ use std::time::Duration;
 use addax_api::name::{engine_name, validate_volume_name};
 use addax_api::volume::LABEL_ENCRYPTED;
 use addax_api::{Engine, EngineStatus, InstanceState, Volume};
+use addax_client::format::{self, Event};
+use addax_client::{api, api_error, existing, text, tickets, within};
 use addax_host::host::{Device, FileSystem};
 use addax_host::linux::plain_mount::find_opener;
 use addax_host::plain_host::PlainHost;
@@ -45,13 +47,12 @@ use kube::api::{Patch, PatchParams};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
-pub(super) use self::follower::{close_mappings, follow};
 use self::rules::{Claim, GRACE, Holder, Presence, Step};
-use super::connect::{self, API_TIMEOUT, State, within};
-use super::format::{self, Event};
-use super::{api, api_error, existing, progress, tickets};
-use crate::context::GlobalOptions;
-use crate::output::{self, Format};
+use crate::connect::{self, API_TIMEOUT};
+use crate::identity;
+use crate::state::{HostState, open_lock, remove_record};
+
+pub(crate) use self::follower::{close_mappings, follow};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Time for which udev may have a device open after a change.
@@ -59,35 +60,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum duration of a step on this machine. It restarts while a large file system is being checked.
 const STEP_TIMEOUT: Duration = Duration::from_secs(7200);
 
-#[derive(Debug, clap::Args)]
-pub struct MountArgs {
-    /// Name of the volume.
-    volume: String,
-    /// Mount point. It is created if it does not exist, and must be empty otherwise.
-    #[arg(value_name = "DIR", required_unless_present = "wait")]
-    directory: Option<PathBuf>,
-    /// File system: ext4, xfs or btrfs. Defaults to the existing one, or to ext4 for a blank volume.
-    #[arg(long, value_name = "TYPE", value_parser = parse_file_system)]
-    fs_type: Option<FileSystem>,
-    /// Comma-separated mount options, such as noatime,discard.
-    #[arg(long, value_name = "OPTIONS", value_delimiter = ',')]
-    options: Vec<String>,
-    /// File with the passphrase of an encrypted volume, which only root may access. An unused volume is encrypted with LUKS. The
-    /// file is read again after a reboot, and a final newline is part of the passphrase.
-    #[arg(long, value_name = "FILE", conflicts_with = "wait")]
-    passphrase_file: Option<PathBuf>,
-    #[command(flatten)]
-    access: Access,
-    /// Change nothing, and wait until an earlier mount of the volume is back, for example in ExecStartPre of a service.
-    #[arg(long, conflicts_with_all = ["directory", "fs_type", "options", "node", "tls", "no_auth", "force"])]
-    wait: bool,
-    #[command(flatten)]
-    state: State,
-}
-
 /// How a volume is attached.
 #[derive(Debug, Default, clap::Args)]
-struct Access {
+pub struct Access {
     /// Node on which a detached volume's engine starts. Defaults to a ready node with one of its replicas.
     #[arg(long)]
     node: Option<String>,
@@ -98,21 +73,9 @@ struct Access {
     force: bool,
 }
 
-#[derive(Debug, clap::Args)]
-pub struct UnmountArgs {
-    /// Name of the volume, or its mount point.
-    #[arg(value_name = "VOLUME|DIR")]
-    target: String,
-    /// Remove the device if it is unreachable, or if its data is not written within the timeout. Unsynced writes are then lost.
-    /// Also unmount a volume that the volume plugin has mounted for containers.
-    #[arg(long)]
-    force: bool,
-    #[command(flatten)]
-    state: State,
-}
-
-fn parse_file_system(text: &str) -> Result<FileSystem, &'static str> {
-    FileSystem::named(text).ok_or("must be ext4, xfs or btrfs")
+/// Parses the name of a file system with which a volume can be formatted.
+pub fn parse_file_system(text: &str) -> Result<FileSystem> {
+    FileSystem::named(text).context("must be ext4, xfs or btrfs")
 }
 
 /// For whom a volume is mounted.
@@ -148,27 +111,27 @@ struct Record {
     users: Users,
 }
 
-pub(super) fn boot_id() -> Result<String> {
+pub(crate) fn boot_id() -> Result<String> {
     let path = "/proc/sys/kernel/random/boot_id";
     Ok(fs::read_to_string(path).with_context(|| format!("cannot read {path}"))?.trim().to_owned())
 }
 
-fn record_file(state: &State, volume: &str) -> PathBuf {
+fn record_file(state: &HostState, volume: &str) -> PathBuf {
     state.state_dir.join("mounts").join(format!("{volume}.json"))
 }
 
 /// Whether the volume is mounted on this machine, or is meant to be.
-pub(super) fn is_recorded(state: &State, volume: &str) -> bool {
+pub(crate) fn is_recorded(state: &HostState, volume: &str) -> bool {
     record_file(state, volume).exists()
 }
 
 /// The names of the volumes that have a record.
-fn recorded(state: &State) -> Vec<String> {
+fn recorded(state: &HostState) -> Vec<String> {
     let entries = fs::read_dir(state.state_dir.join("mounts")).into_iter().flatten().flatten();
     entries.filter_map(|entry| Some(entry.file_name().to_str()?.strip_suffix(".json")?.to_owned())).collect()
 }
 
-fn load(state: &State, volume: &str) -> Result<Option<Record>> {
+fn load(state: &HostState, volume: &str) -> Result<Option<Record>> {
     let path = record_file(state, volume);
     let text = match fs::read(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -180,14 +143,14 @@ fn load(state: &State, volume: &str) -> Result<Option<Record>> {
 }
 
 /// Returns the volume whose record has this mount point.
-fn volume_at(state: &State, directory: &Path) -> Option<String> {
+fn volume_at(state: &HostState, directory: &Path) -> Option<String> {
     let is_there =
         |volume: &String| matches!(load(state, volume), Ok(Some(record)) if record.spec.directory == directory);
     recorded(state).into_iter().find(is_there)
 }
 
 /// Returns an absolute path without symbolic links. The path need not exist, and may be a dead mount.
-fn resolve(path: &Path) -> Result<PathBuf> {
+pub fn resolve(path: &Path) -> Result<PathBuf> {
     let path = std::path::absolute(path)?;
     let real = |ancestor: &Path| Some(ancestor.canonicalize().ok()?.join(path.strip_prefix(ancestor).ok()?));
     let real = path.ancestors().find_map(real).with_context(|| format!("cannot resolve {}", path.display()))?;
@@ -212,7 +175,7 @@ async fn observe(client: &Client, name: &str, nqn: &str) -> Result<(Volume, Hold
 }
 
 /// Returns the status of the volume's engine, if it is running.
-pub(super) async fn running_engine(client: &Client, name: &str) -> Result<Option<EngineStatus>> {
+pub(crate) async fn running_engine(client: &Client, name: &str) -> Result<Option<EngineStatus>> {
     let engines = api::<Engine>(client);
     let engine = within(API_TIMEOUT, async { engines.get_opt(&engine_name(name)).await.map_err(api_error) }).await?;
     Ok(engine.and_then(|engine| engine.status).filter(|status| status.current_state == InstanceState::Running))
@@ -244,16 +207,16 @@ async fn label_encrypted(client: &Client, name: &str) -> Result<()> {
 
 /// The exclusive right to change the mount of one volume, among all processes of this machine.
 struct Mount {
-    state: State,
+    state: HostState,
     name: String,
     _lock: File,
 }
 
 impl Mount {
-    async fn lock(state: &State, name: &str) -> Result<Self> {
+    async fn lock(state: &HostState, name: &str) -> Result<Self> {
         let directory = state.state_dir.join("mounts");
         fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
-        let file = connect::open_lock(&directory.join(format!("{name}.lock")))?;
+        let file = open_lock(&directory.join(format!("{name}.lock")))?;
         let deadline = Instant::now() + Duration::from_secs(state.timeout);
         loop {
             match file.try_lock() {
@@ -335,7 +298,7 @@ impl Mount {
     /// Removes the device of a volume that this host has lost.
     async fn remove_device(&self) -> Result<()> {
         let reason = "the volume was detached, or another host has taken it over";
-        self.state.locked(&self.name, |_, volume, host| State::remove_device(volume, &host, reason)).await
+        self.state.locked(&self.name, |_, volume, host| HostState::remove_device(volume, &host, reason)).await
     }
 
     /// Removes the remains of a lost mount. A host that cannot mount the volume must not take it from another one.
@@ -456,7 +419,7 @@ impl Mount {
         ensure!(
             volume.spec.frontend.transport().is_some(),
             "volume {name} has frontend {}, but a mount needs nvmf or rdma",
-            output::word(&volume.spec.frontend)
+            text::word(&volume.spec.frontend)
         );
         // A host without the passphrase must not take the volume from another one.
         let needs_label =
@@ -468,7 +431,7 @@ impl Mount {
         let is_new = !is_recorded(state, name) && !state.record_file(name).exists();
         // A clone, or a client that enrolls on another machine, has the same NQN, so the engine could not tell the two apart.
         ensure!(
-            !is_new || holder != Holder::ThisHost || super::host_identity::owns_unrecorded_device(&nqn, name) || {
+            !is_new || holder != Holder::ThisHost || identity::owns_unrecorded_device(&nqn, name) || {
                 !within(API_TIMEOUT, tickets::get(&client, name)).await?.spec.devices.contains_key(&nqn)
             },
             "volume {name} is attached for host {nqn}, but another machine or state directory has its device; unmount it \
@@ -518,11 +481,11 @@ impl Mount {
         if result.is_err()
             && is_new
             && !state.record_file(name).exists()
-            && matches!(super::host_identity::claim(state, &client, name, false).await, Ok(false))
+            && matches!(identity::claim(state, &client, name, false).await, Ok(false))
         {
             // A clone has attached the volume first, and a release would detach it there.
-            connect::remove_record(&record_file(state, name));
-            return Err(super::host_identity::claimed_elsewhere(state, name));
+            remove_record(&record_file(state, name));
+            return Err(identity::claimed_elsewhere(state, name));
         }
         if result.is_err()
             && is_new
@@ -576,7 +539,7 @@ impl Mount {
                 let file = state.record_file(volume);
                 if file.exists() {
                     host.disconnect(volume)?;
-                    connect::remove_record(&file);
+                    remove_record(&file);
                 }
                 Ok(())
             });
@@ -589,7 +552,7 @@ impl Mount {
                  `addax unmount {name} --force` stops waiting"
             )
         })?;
-        connect::remove_record(&record_file(state, name));
+        remove_record(&record_file(state, name));
         Ok(())
     }
 
@@ -607,7 +570,7 @@ impl Mount {
 }
 
 /// Waits until the volume is mounted as its record says, and returns the mount point.
-async fn wait_mounted(state: &State, name: &str) -> Result<PathBuf> {
+pub async fn wait_mounted(state: &HostState, name: &str) -> Result<PathBuf> {
     let deadline = Instant::now() + Duration::from_secs(state.timeout);
     loop {
         let record = load(state, name)?.filter(|record| record.users == Users::Machine);
@@ -621,28 +584,27 @@ async fn wait_mounted(state: &State, name: &str) -> Result<PathBuf> {
     }
 }
 
-/// Runs `addax mount`.
-pub async fn mount(global: &GlobalOptions, args: MountArgs) -> Result<()> {
-    launch::become_root(global)?;
-    let MountArgs { volume: name, directory, fs_type, options, passphrase_file, access, state, .. } = args;
-    validate_volume_name(&name)?;
-    let print = |directory: &Path| output::print_value(global.output, "directory", &directory.to_string_lossy());
-    let Some(directory) = directory else { return print(&wait_mounted(&state, &name).await?) };
-    let directory = resolve(&directory)?;
+/// Attaches, connects and mounts a volume. The mount point in `spec` must come from [`resolve`]. An existing mount of the volume
+/// provides the settings that `spec` omits.
+pub async fn mount(
+    state: &HostState,
+    kubeconfig: PathBuf,
+    name: &str,
+    mut spec: MountSpec,
+    access: &Access,
+) -> Result<()> {
+    let directory = spec.directory.clone();
     let path = directory.display();
-    let kubeconfig = state.kubeconfig(global.layout().ok().as_ref(), global.kubeconfig.clone())?;
-    let bar = progress(global.quiet, format!("{name}: mounting"));
-    let mount = Mount::lock(&state, &name).await?;
-    let passphrase_file = passphrase_file.map(std::path::absolute).transpose()?;
-    let mut spec = MountSpec { directory: directory.clone(), file_system: fs_type, options, passphrase_file };
-    let found = spec.state(&name)?;
+    let fs_type = spec.file_system;
+    let mount = Mount::lock(state, name).await?;
+    let found = spec.state(name)?;
     ensure!(found != MountState::Foreign, "another file system is mounted at {path}; choose another directory");
-    if let Some(other) = volume_at(&state, &directory).filter(|other| *other != name) {
+    if let Some(other) = volume_at(state, &directory).filter(|other| other != name) {
         bail!("{path} is the mount point of volume {other}; choose another directory, or run `addax unmount {other}`");
     }
     // The inner mount would keep a dead outer one busy, and could precede it after a reboot. Existing mounts remain valid.
-    if volume_at(&state, &directory).is_none()
-        && let Some(outer) = directory.ancestors().find_map(|parent| volume_at(&state, parent))
+    if volume_at(state, &directory).is_none()
+        && let Some(outer) = directory.ancestors().find_map(|parent| volume_at(state, parent))
     {
         bail!("{path} is inside the mount of volume {outer}; choose a directory outside it, and add a symbolic link");
     }
@@ -665,7 +627,7 @@ pub async fn mount(global: &GlobalOptions, args: MountArgs) -> Result<()> {
                  differently, run `addax unmount {name}` first",
                 old.spec.directory.display(),
                 old.spec.mounted_file_system().map_or("unknown", |found| found.name()),
-                output::list(&old.spec.options),
+                text::list(&old.spec.options),
                 old.spec.passphrase_file.as_deref().unwrap_or(Path::new("none")).display()
             );
             if found == MountState::Live {
@@ -678,33 +640,28 @@ pub async fn mount(global: &GlobalOptions, args: MountArgs) -> Result<()> {
         ),
     }
     let record = Record { kubeconfig, uuid: String::new(), spec, users: Users::Machine };
-    mount.establish(record, &access).await?;
-    drop(mount);
-    bar.finish_and_clear();
-    if let Err(error) = launch::start_follower(&state) {
-        eprintln!("warning: the mount will not follow volume {name}: {error:#}; run `addax connect --follow`");
-    }
-    print(&directory)
+    mount.establish(record, access).await
 }
 
-/// Runs `addax unmount`.
-pub async fn unmount(global: &GlobalOptions, args: UnmountArgs) -> Result<()> {
-    launch::become_root(global)?;
-    let UnmountArgs { target, force, state } = args;
-    let is_name = validate_volume_name(&target).is_ok() && is_recorded(&state, &target);
-    let name = if is_name { Some(target.clone()) } else { volume_at(&state, &resolve(Path::new(&target))?) };
-    let missing =
-        || format!("{target} is neither a volume nor a directory that `addax mount` has mounted on this machine");
-    let name = name.with_context(missing)?;
-    let bar = progress(global.quiet, format!("{name}: unmounting"));
-    if force && load(&state, &name).is_err() {
+/// Returns the name of the mounted volume that `target` identifies by its name or by its mount point.
+pub fn find(state: &HostState, target: &str) -> Result<String> {
+    if validate_volume_name(target).is_ok() && is_recorded(state, target) {
+        return Ok(target.to_owned());
+    }
+    volume_at(state, &resolve(Path::new(target))?).with_context(|| {
+        format!("{target} is neither a volume nor a directory that `addax mount` has mounted on this machine")
+    })
+}
+
+/// Unmounts, disconnects and detaches a volume. Only a forced unmount of a volume whose record is unreadable uses `kubeconfig`.
+pub async fn unmount(state: &HostState, kubeconfig: Option<PathBuf>, name: &str, force: bool) -> Result<()> {
+    if force && load(state, name).is_err() {
         // Without a kubeconfig, only the detach fails.
-        let kubeconfig = state.kubeconfig(global.layout().ok().as_ref(), global.kubeconfig.clone());
-        force::unmount_without_record(&state, &name, kubeconfig.unwrap_or_default()).await?;
+        force::unmount_without_record(state, name, kubeconfig.unwrap_or_default()).await?;
     } else if force {
-        force::unmount(&state, &name).await?;
+        force::unmount(state, name).await?;
     } else {
-        let mount = Mount::lock(&state, &name).await?;
+        let mount = Mount::lock(state, name).await?;
         if let Some(record) = mount.load()? {
             ensure!(
                 !matches!(record.users, Users::Containers { .. }),
@@ -712,10 +669,6 @@ pub async fn unmount(global: &GlobalOptions, args: UnmountArgs) -> Result<()> {
             );
             mount.release(&record).await?;
         }
-    }
-    bar.finish_and_clear();
-    if global.output == Format::Table && !global.quiet {
-        println!("unmounted volume {name}");
     }
     Ok(())
 }

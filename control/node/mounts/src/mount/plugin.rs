@@ -23,6 +23,9 @@ use std::time::Duration;
 use addax_api::name::{MAX_VOLUME_NAME, validate_volume_name};
 use addax_api::volume::LABEL_ENCRYPTED;
 use addax_api::{Volume, VolumeSpec};
+use addax_client::{
+    api, api_error, capacity, ignore_not_found, list, settings_in_force, text, volume, wait_until, within,
+};
 use addax_host::host::FileSystem;
 use addax_host::plain_mount::{MountSpec, MountState, PlainMount, read_passphrase};
 use addax_standalone::layout::{Layout, write_durable};
@@ -37,13 +40,13 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::callers::Starts;
 use super::{Access, Mount, Record, Users, boot_id, load, parse_file_system};
-use crate::commands::connect::{self, API_TIMEOUT, State, within};
-use crate::commands::{api, api_error, capacity, deletion, ignore_not_found, list, setting, trash, volume, wait_until};
-use crate::context::GlobalOptions;
+use crate::connect::{self, API_TIMEOUT};
+use crate::state::HostState;
 
 /// The directory that contains the plugin's mount points.
 pub(super) const MOUNT_POINTS: &str = addax_host::linux::plain_mount::PLUGIN_MOUNT_POINTS;
@@ -58,18 +61,20 @@ const CLUSTER_TIMEOUT: Duration = Duration::from_secs(90);
 /// Number of hexadecimal digits of the hash in a derived volume name.
 const HASH_DIGITS: usize = 16;
 
-#[derive(Debug, clap::Args)]
-pub struct PluginArgs {
-    /// Unix socket on which to listen. Docker derives the driver's name from the file name.
-    #[arg(long, value_name = "PATH", default_value = "/run/docker/plugins/addax.sock")]
-    socket: PathBuf,
-    /// Directory with a passphrase file for each encrypted volume. A file has the name of its volume, and only root may access it.
-    #[arg(long, value_name = "DIR", default_value = "/etc/addax/passphrases")]
-    passphrase_dir: PathBuf,
-    #[command(flatten)]
-    security: connect::Security,
-    #[command(flatten)]
-    state: State,
+/// The configuration of the plugin.
+pub struct Config {
+    /// Unix socket on which to listen.
+    pub socket: PathBuf,
+    /// Directory with a passphrase file for each encrypted volume.
+    pub passphrase_dir: PathBuf,
+    /// How the connections of new attachments are protected.
+    pub security: connect::Security,
+    /// The state directory, which the follower shares.
+    pub state: HostState,
+    /// The kubeconfig to use. [`HostState::kubeconfig`] selects the default.
+    pub kubeconfig: Option<PathBuf>,
+    /// The paths of the local cluster, which may not exist.
+    pub layout: Option<Layout>,
 }
 
 /// The fields of all requests. Go sends an empty map as `null`.
@@ -98,17 +103,15 @@ impl CreateOptions {
             Self { size: SIZE_DEFAULT, replicas: None, file_system: None, is_encrypted: false, trash_seconds: None };
         for (key, value) in given {
             let invalid = |why: &str| anyhow!("option {key}={value}: {why}");
+            let unparsed = |error: anyhow::Error| invalid(&error.to_string());
             match key.as_str() {
-                "size" => options.size = volume::parse_volume_size(value).map_err(|why| invalid(&why))?,
+                "size" => options.size = text::parse_volume_size(value).map_err(unparsed)?,
                 "replicas" => {
                     let count = value.parse::<u32>().ok().filter(|count| (1..=20).contains(count));
                     options.replicas = Some(count.ok_or_else(|| invalid("must be a number from 1 to 20"))?);
                 }
-                "fs" => options.file_system = Some(parse_file_system(value).map_err(invalid)?),
-                "trash" => {
-                    options.trash_seconds =
-                        Some(trash::parse_retention(value).map_err(|why| invalid(&why.to_string()))?);
-                }
+                "fs" => options.file_system = Some(parse_file_system(value).map_err(unparsed)?),
+                "trash" => options.trash_seconds = Some(text::parse_retention(value).map_err(unparsed)?),
                 "encrypted" => {
                     options.is_encrypted = value.parse::<bool>().context("option encrypted: must be true or false")?
                 }
@@ -120,8 +123,8 @@ impl CreateOptions {
             }
         }
         let least = options.file_system.unwrap_or_default().min_size();
-        let size = crate::output::bytes(options.size);
-        ensure!(options.size >= least, "option size={size}: the file system needs {}", crate::output::bytes(least));
+        let size = text::bytes(options.size);
+        ensure!(options.size >= least, "option size={size}: the file system needs {}", text::bytes(least));
         Ok(options)
     }
 }
@@ -140,7 +143,7 @@ pub fn volume_name(name: &str) -> String {
 struct Plugin {
     access: Access,
     passphrase_dir: PathBuf,
-    state: State,
+    state: HostState,
     layout: Option<Layout>,
     kubeconfig: Option<PathBuf>,
     starts: Mutex<Starts>,
@@ -270,7 +273,7 @@ impl Plugin {
             let create = async {
                 let number_of_replicas = match options.replicas {
                     Some(replicas) => replicas,
-                    None => setting::in_force(&client).await?.default_replica_count,
+                    None => settings_in_force(&client).await?.default_replica_count,
                 };
                 let mut volume = Volume::new(name, VolumeSpec { number_of_replicas, ..VolumeSpec::with_size(size) });
                 volume.spec.trash_retention_seconds = options.trash_seconds;
@@ -329,16 +332,16 @@ impl Plugin {
         let client = self.client().await?;
         let limit = mount.limit();
         let delete = async {
-            let detached = deletion::require_detached(&client, name, |ticket| ticket.type_.is_for_hosts()).await;
+            let detached = volume::require_detached(&client, name, |ticket| ticket.type_.is_for_hosts()).await;
             detached.with_context(|| format!("volume {name} is in use, so it was not removed"))?;
             let volumes = api::<Volume>(&client);
             let is_in_use = |found: &Volume| found.status.as_ref().is_some_and(|status| status.in_use);
             wait_until(&volumes, name, limit, "detached", |found| (!found.is_some_and(is_in_use)).then_some(()))
                 .await?;
             // Without a confirmation, the deletion stays pending if another host attaches the volume at this moment.
-            let params = DeleteParams::default().preconditions(deletion::only(&volume));
+            let params = DeleteParams::default().preconditions(volume::only(&volume));
             ignore_not_found(volumes.delete(name, &params).await)?;
-            deletion::wait_gone(&client, &volume, limit.into()).await
+            volume::wait_gone(&client, &volume, limit.into()).await
         };
         within(limit + API_TIMEOUT, delete).await?;
         self.remember(alias, name, false);
@@ -458,14 +461,12 @@ async fn respond(plugin: Arc<Plugin>, uri: Uri, body: Bytes) -> Response {
     (status, [(header::CONTENT_TYPE, CONTENT_TYPE)], body.to_string()).into_response()
 }
 
-/// Runs `addax volume-plugin` until it is interrupted. Volumes stay mounted when it exits.
-pub async fn run(global: &GlobalOptions, args: PluginArgs) -> Result<()> {
-    connect::require_root()?;
-    let PluginArgs { socket, passphrase_dir, security, state } = args;
+/// Serves requests until `shutdown` is cancelled. Volumes stay mounted when the plugin exits.
+pub async fn serve(config: Config, shutdown: CancellationToken) -> Result<()> {
+    let Config { socket, passphrase_dir, security, state, kubeconfig, layout } = config;
     let passphrase_dir = std::path::absolute(passphrase_dir)?;
     let access = Access { security, ..Access::default() };
     let path = socket.display();
-    let signalled = crate::serve::on_signals()?;
     ensure!(UnixStream::connect(&socket).await.is_err(), "another process is already listening on {path}");
     if socket.symlink_metadata().is_ok_and(|found| found.file_type().is_socket()) {
         fs::remove_file(&socket)?;
@@ -481,12 +482,12 @@ pub async fn run(global: &GlobalOptions, args: PluginArgs) -> Result<()> {
         access,
         passphrase_dir,
         state,
-        layout: global.layout().ok(),
-        kubeconfig: global.kubeconfig.clone(),
+        layout,
+        kubeconfig,
         starts: Mutex::new(Starts::new(Instant::now())),
     });
     let router = Router::new().fallback(move |uri: Uri, body: Bytes| respond(plugin.clone(), uri, body));
-    signalled.run_until_cancelled(addax_listener::http::serve_anonymous(listener, router, || Ok(None))).await;
+    shutdown.run_until_cancelled(addax_listener::http::serve_anonymous(listener, router, || Ok(None))).await;
     Ok(fs::remove_file(&socket)?)
 }
 
@@ -496,7 +497,7 @@ mod tests {
 
     /// Returns a plugin that reaches no API server.
     fn plugin(directory: &Path) -> Plugin {
-        let state = State { state_dir: directory.to_owned(), timeout: 1 };
+        let state = HostState { state_dir: directory.to_owned(), timeout: 1 };
         Plugin {
             access: Access::default(),
             passphrase_dir: directory.to_owned(),
@@ -556,7 +557,7 @@ mod tests {
     #[tokio::test]
     async fn callers_are_counted_across_restarts_and_without_the_api_server() {
         let directory = tempfile::tempdir().unwrap();
-        let state = State { state_dir: directory.path().to_owned(), timeout: 1 };
+        let state = HostState { state_dir: directory.path().to_owned(), timeout: 1 };
         let spec = MountSpec { directory: directory.path().join("v"), ..MountSpec::default() };
         let users = Users::Containers { boot: boot_id().unwrap(), callers: ["a", "b"].map(str::to_owned).into() };
         let record = Record { kubeconfig: directory.path().join("absent"), uuid: "u".to_owned(), spec, users };

@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use addax_api::volume_attachment::TICKET_CLI;
 use addax_api::{VolumeAttachment, VolumeSpec};
+use addax_client::tickets;
 use addax_host::plain_mount::MountState;
-
-use crate::commands::tickets;
 
 /// Time for which a host must be disconnected before it loses its volume. A running host reconnects within seconds.
 pub(super) const GRACE: Duration = Duration::from_secs(30);

@@ -1,0 +1,80 @@
+//! `addax top`: periodically samples the I/O counters of every node's manager and shows the rates between samples.
+
+use std::collections::BTreeMap;
+use std::io::IsTerminal;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use addax_api::Node;
+use addax_diagnostics::stats::{Rate, Row, Sample, rows, sample};
+use anyhow::Result;
+use kube::{Client, ResourceExt};
+
+use super::list;
+use crate::context::Context;
+use crate::output::{self, Format};
+
+const HEADER: [&str; 10] =
+    ["name", "engine on", "reads/s", "read/s", "read p99", "writes/s", "written/s", "write p99", "queue", "errors"];
+
+#[derive(Debug, clap::Args)]
+pub struct TopArgs {
+    /// Volumes to show. Defaults to all attached volumes.
+    volumes: Vec<String>,
+    /// Show statistics per replica, as measured by the engine.
+    #[arg(long)]
+    replicas: bool,
+    /// Refresh interval, in seconds.
+    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    interval: u64,
+    /// Exit after this many refreshes. By default, runs until interrupted.
+    #[arg(short = 'n', long)]
+    count: Option<u64>,
+    /// Maximum number of table rows.
+    #[arg(long, default_value_t = 30)]
+    lines: usize,
+    /// CA certificate for metrics that are served with TLS. Their certificate must have the name addax-metrics.addax-system.svc.
+    #[arg(long, value_name = "FILE")]
+    metrics_ca: Option<PathBuf>,
+}
+
+async fn sample_all(client: &Client, args: &TopArgs) -> Result<BTreeMap<String, Result<Sample>>> {
+    let nodes = list::<Node>(client).await?;
+    Ok(nodes
+        .iter()
+        .map(ResourceExt::name_any)
+        .zip(futures::future::join_all(nodes.iter().map(|node| sample(node, args.metrics_ca.as_deref()))).await)
+        .collect())
+}
+
+fn cells(rate: &Rate) -> Vec<String> {
+    let p99 = rate.p99_ns.map_or_else(|| "-".to_owned(), |ns| format!("<{:.1?}", Duration::from_nanos(ns)));
+    vec![format!("{:.0}", rate.per_second), output::bytes(rate.bytes_per_second as i64), p99]
+}
+
+/// Runs `addax top`.
+pub async fn run(cx: &Context, args: &TopArgs) -> Result<()> {
+    let mut old = sample_all(&cx.client, args).await?;
+    for _ in 0..args.count.unwrap_or(u64::MAX) {
+        tokio::time::sleep(Duration::from_secs(args.interval)).await;
+        let new = sample_all(&cx.client, args).await?;
+        if cx.format == Format::Table && args.count != Some(1) && std::io::stdout().is_terminal() {
+            print!("\x1b[H\x1b[2J");
+        }
+        let both = new.iter().filter_map(|(node, new)| {
+            Some(rows(&args.volumes, args.replicas, node, old.get(node)?.as_ref().ok()?, new.as_ref().ok()?))
+        });
+        let mut all: Vec<Row> = both.flatten().collect();
+        all.sort_by(Row::by_load);
+        all.truncate(if cx.format == Format::Table { args.lines } else { usize::MAX });
+        cx.print(&HEADER, &all, |row| {
+            let rest = vec![format!("{:.1}", row.read.queue_depth + row.write.queue_depth), row.errors.to_string()];
+            [vec![row.name.clone(), row.node.clone()], cells(&row.read), cells(&row.write), rest].concat()
+        })?;
+        for (node, error) in new.iter().filter_map(|(node, sample)| Some((node, sample.as_ref().err()?))) {
+            eprintln!("skipping {node}: {error}");
+        }
+        old = new;
+    }
+    Ok(())
+}
