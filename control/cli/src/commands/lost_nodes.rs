@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use addax_api::node::CONDITION_READY;
 use addax_api::{Node, condition};
-use addax_plan::missing::{self, Survey, Verdict};
+use addax_plan::missing::{self, Survey, ExclusionRisk};
 use anyhow::{Result, bail, ensure};
 use kube::{Client, ResourceExt};
 
@@ -46,7 +46,7 @@ pub(super) async fn decide(
     );
     let at_risk = surveys
         .iter()
-        .filter(|survey| matches!(survey.verdict(nodes), Verdict::AtRisk | Verdict::AtRiskIfOverridden))
+        .filter(|survey| matches!(survey.exclusion_risk(nodes), ExclusionRisk::AtRisk | ExclusionRisk::AtRiskIfOverridden))
         .count();
     let is_asked = at_risk > 0 && given.is_none();
     if is_asked || (!cx.quiet && !surveys.is_empty()) {
@@ -84,12 +84,12 @@ fn missing_replicas(survey: &Survey) -> Vec<String> {
 }
 
 fn row(survey: &Survey, nodes: &[String]) -> Vec<String> {
-    let writes = match survey.verdict(nodes) {
-        Verdict::NothingLost => "kept",
-        Verdict::AtRiskIfOverridden => "at risk after a forced open or a lowered minInSync",
-        Verdict::AtRisk => "AT RISK",
-        Verdict::NotLost => "skipped: a missing replica may return",
-        Verdict::NoInSyncReplica => "skipped: no in-sync replica is left",
+    let writes = match survey.exclusion_risk(nodes) {
+        ExclusionRisk::NothingLost => "kept",
+        ExclusionRisk::AtRiskIfOverridden => "at risk after a forced open or a lowered minInSync",
+        ExclusionRisk::AtRisk => "AT RISK",
+        ExclusionRisk::NotLost => "skipped: a missing replica may return",
+        ExclusionRisk::NoInSyncReplica => "skipped: no in-sync replica is left",
     };
     vec![survey.volume.clone(), survey.in_sync.join("\n"), missing_replicas(survey).join("\n"), writes.to_owned()]
 }
@@ -99,18 +99,18 @@ fn exclusion(subcommand: &str, survey: &Survey, nodes: &[String], is_confirmed: 
     let lost: Vec<String> = survey.missing.keys().cloned().collect();
     let by_name = format!("addax volume {subcommand} {volume} --lost {}", lost.join(" --lost "));
     let missing = missing_replicas(survey).join(", ");
-    match survey.verdict(nodes) {
-        Verdict::NothingLost => Ok(lost),
-        Verdict::AtRisk | Verdict::AtRiskIfOverridden if is_confirmed => Ok(lost),
-        Verdict::AtRisk | Verdict::AtRiskIfOverridden => bail!(
+    match survey.exclusion_risk(nodes) {
+        ExclusionRisk::NothingLost => Ok(lost),
+        ExclusionRisk::AtRisk | ExclusionRisk::AtRiskIfOverridden if is_confirmed => Ok(lost),
+        ExclusionRisk::AtRisk | ExclusionRisk::AtRiskIfOverridden => bail!(
             "its missing replicas may hold newer writes ({missing}); to accept their loss, add --yes-i-lose-writes {}",
             nodes.join(",")
         ),
-        Verdict::NotLost => bail!(
+        ExclusionRisk::NotLost => bail!(
             "not all of its missing replicas are on lost nodes ({missing}); restore or import their disks, or, if they are \
              lost, run `{by_name}`"
         ),
-        Verdict::NoInSyncReplica => bail!(
+        ExclusionRisk::NoInSyncReplica => bail!(
             "none of its in-sync replicas is left; bring one back, or restore a backup. To continue from an out-of-sync \
              replica, run `{by_name}` and then `addax volume force-open {volume} --replica REPLICA`"
         ),

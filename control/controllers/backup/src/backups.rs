@@ -29,7 +29,7 @@ use tonic::Code;
 use crate::catalog::{STORED_LABEL_JOB, describe};
 use crate::history;
 use crate::image_backups::image_below;
-use crate::job::{Job, State};
+use crate::job::{Job, JobState};
 use crate::object_lock;
 use crate::observed::{Observed, is_deleted, name, uid};
 use crate::plan::{Plan, after, hashed_name, is_held};
@@ -219,7 +219,7 @@ impl<'a> Source<'a> {
         let mut new = old.clone();
         let status = new.status.get_or_insert_default();
         match job {
-            Some(job) if job.state == State::Finished => {
+            Some(job) if job.state == JobState::Finished => {
                 let mut stored = job.volumes.values().flat_map(|volume| &volume.backups);
                 let info = stored.find(|info| info.name == old.name_in_store());
                 let info = info.ok_or_else(|| Obstacle::Failed("the agent did not report the backup".to_owned()))?;
@@ -233,7 +233,7 @@ impl<'a> Source<'a> {
                 return Err(Obstacle::Failed(job.error.clone()));
             }
             // An unavailable target must not delay the deletion of a snapshot indefinitely.
-            Some(job) if job.state != State::Running && is_deleted(self.snapshot) => {
+            Some(job) if job.state != JobState::Running && is_deleted(self.snapshot) => {
                 return Err(Obstacle::Failed(format!("snapshot {} was deleted; {}", name(self.snapshot), job.error)));
             }
             _ => {}

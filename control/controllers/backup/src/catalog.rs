@@ -31,7 +31,7 @@ use crate::backups::{self, is_unfinished};
 use crate::history;
 use crate::image_backups::image_below;
 use crate::injected::Bug;
-use crate::job::{Job, State};
+use crate::job::{Job, JobState};
 use crate::observed::{Listing, Observed, is_deleted, name, uid};
 use crate::plan::{Key, Plan, after, hashed_name, is_held, is_label_value, is_legal_name, signed, time_of};
 use crate::restore;
@@ -206,8 +206,8 @@ pub fn verify_status(id: &str, job: Option<&Job>) -> BackupVerifyStatus {
     status.progress = job.percent();
     status.error.clone_from(&job.error);
     status.finished =
-        job.state == State::Finished || job.failed_with(&[Code::NotFound, Code::InvalidArgument, Code::DataLoss]);
-    if job.state == State::Finished {
+        job.state == JobState::Finished || job.failed_with(&[Code::NotFound, Code::InvalidArgument, Code::DataLoss]);
+    if job.state == JobState::Finished {
         let result = job.update.verification.clone().unwrap_or_default();
         status.checked_blocks = signed(result.checked_blocks);
         status.repaired_blocks = signed(result.repaired_blocks);
@@ -394,7 +394,7 @@ impl Catalog<'_> {
         }
         let job = plan.job(&id);
         let is_done = |backup: &Backup| {
-            job.is_some_and(|job| job.state == State::Finished && job.deleting.contains(&backup.location().backup))
+            job.is_some_and(|job| job.state == JobState::Finished && job.deleting.contains(&backup.location().backup))
         };
         let mut batch = BTreeMap::new();
         for backup in deleted {
@@ -416,7 +416,7 @@ impl Catalog<'_> {
             plan.update(backup, &new);
         }
         // A finished job does not cover the objects that were deleted after it began, so those start another one.
-        if !batch.is_empty() && (plan.is_due(&id) || job.is_some_and(|job| job.state == State::Finished)) {
+        if !batch.is_empty() && (plan.is_due(&id) || job.is_some_and(|job| job.state == JobState::Finished)) {
             let task =
                 DeleteTask { volume: self.volume.to_owned(), backups: batch.keys().cloned().collect(), ids: batch };
             plan.start_anywhere(&id, name(self.target), Task::Delete(task));
@@ -452,7 +452,7 @@ impl Catalog<'_> {
             plan.start_anywhere(&id, name(self.target), Task::List(ListTask { volume: self.volume.to_owned() }));
         }
         match plan.job(&id) {
-            Some(job) if job.state == State::Finished => {
+            Some(job) if job.state == JobState::Finished => {
                 let is_own = |info| backup.spec.deletion_policy == DeletionPolicy::Delete && is_same(backup, info);
                 let mut stored = job.volumes.values().flat_map(|volume| &volume.backups);
                 let found = stored.find(|info| {
@@ -540,7 +540,7 @@ impl Catalog<'_> {
         let id = format!("verify/{}/{}", uid(stored), request.id);
         let job = plan.job(&id);
         let mut status = verify_status(&request.id, job);
-        if let Some(job) = job.filter(|job| job.state == State::Finished) {
+        if let Some(job) = job.filter(|job| job.state == JobState::Finished) {
             self.mark_corrupt(plan, &job.update.verification.clone().unwrap_or_default());
         }
         if !status.finished && plan.is_due(&id) {

@@ -24,7 +24,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Status;
 
-use crate::job::{self, Call, Job, State};
+use crate::job::{self, Call, Job, JobState};
 use crate::plan::{Action, Key, plan};
 use crate::store::{Store, backup_caches, everything, import_cache, is_needed, volume_caches};
 use crate::target;
@@ -226,7 +226,7 @@ impl Attempt {
         let job = observed.jobs.get_mut(&self.key).and_then(|jobs| jobs.get_mut(&self.id));
         let Some(job) = job.filter(|_| !self.cancelled.is_cancelled()) else { return };
         edit(job, now);
-        if let (Key::Target(name), State::Finished) = (&self.key, &job.state) {
+        if let (Key::Target(name), JobState::Finished) = (&self.key, &job.state) {
             store.wake(target::record_listing(&mut observed, name, &self.id));
         }
         store.queue.add(self.key.clone());
@@ -244,7 +244,7 @@ impl Attempt {
     fn end(&self, outcome: Result<job::Outcome, Status>) {
         self.edit(|job, now| {
             job.end(outcome, now);
-            if job.state != State::Finished {
+            if job.state != JobState::Finished {
                 tracing::warn!(key = ?self.key, job = self.id, error = job.error, "a job failed");
             }
         });

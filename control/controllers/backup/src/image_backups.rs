@@ -19,7 +19,7 @@ use tonic::Code;
 
 use crate::backups::is_new;
 use crate::catalog::verify_status;
-use crate::job::{Job, State};
+use crate::job::{Job, JobState};
 use crate::object_lock::{self, Locking};
 use crate::observed::{Listing, Observed, is_deleted, name, uid};
 use crate::plan::{Key, Plan, hashed_name, is_held, is_legal_name, signed, time_of};
@@ -158,7 +158,7 @@ fn upload(
     let target = &backup.spec.backup_target;
     let wanted = &backup.spec.backing_image;
     let job = plan.job(id);
-    if let Some(info) = job.filter(|job| job.state == State::Finished).and_then(|job| job.update.image_backups.first())
+    if let Some(info) = job.filter(|job| job.state == JobState::Finished).and_then(|job| job.update.image_backups.first())
     {
         if let Some(setting) = object_lock::setting(observed, target) {
             let image = pb::ImageToLock { name: info.name.clone(), checksum: info.checksum.clone(), lock: None };
@@ -213,7 +213,7 @@ fn choose_copy<'a>(observed: &'a Observed, image: &str, job: Option<&Job>) -> Op
 pub fn refresh(plan: &mut Plan, id: &str, target: &str, image: &BackingImage) -> Option<bool> {
     let job = plan.job(id);
     match job {
-        Some(job) if job.state == State::Finished => return Some(true),
+        Some(job) if job.state == JobState::Finished => return Some(true),
         Some(job) if job.failed_with(&[Code::InvalidArgument]) || job.failures >= REFRESH_FAILURES_MAX => {
             return Some(false);
         }
@@ -242,7 +242,7 @@ fn verify(plan: &mut Plan, old: &BackupBackingImage, stored: &str) {
     let mut result = verify_status(&old.spec.verify, job);
     let mut new = old.clone();
     let status = new.status.get_or_insert_default();
-    if job.is_some_and(|job| job.state == State::Finished) {
+    if job.is_some_and(|job| job.state == JobState::Finished) {
         if result.bad_blocks == 0 {
             set_state(status, BackupState::Completed, "Completed", "", plan.now);
         } else {
@@ -317,7 +317,7 @@ fn mirror(plan: &mut Plan, old: &BackupBackingImage, stored: &str, listing: &Lis
 fn delete(plan: &mut Plan, old: &BackupBackingImage, stored: &str) {
     let id = format!("delete/{}", uid(old));
     let job = plan.job(&id);
-    if job.is_some_and(|job| job.state == State::Finished) {
+    if job.is_some_and(|job| job.state == JobState::Finished) {
         plan.hold(old, false);
         return;
     }

@@ -19,7 +19,7 @@ use addax_proto::backup_v1::job::Task;
 use tonic::Code;
 
 use crate::backups::{new_snapshot, snapshot_obstacle, taken};
-use crate::job::{Job, State};
+use crate::job::{Job, JobState};
 use crate::observed::{name, uid};
 use crate::plan::{Plan, after, hashed_name, signed};
 
@@ -122,7 +122,7 @@ impl<'a> Import<'_, 'a> {
         let mut nodes = observed.ready_nodes();
         nodes.retain(|node| observed.can_transfer_data(node));
         let other = nodes.into_iter().min_by_key(|node| hashed_name("", &[uid(self.image), *node]));
-        let grace = job.map(|job| if job.state == State::Running { self.plan.now } else { job.ended });
+        let grace = job.map(|job| if job.state == JobState::Running { self.plan.now } else { job.ended });
         let grace = grace.map(|since| after(since, NODE_GRACE_SECONDS)).filter(|until| self.plan.now < *until);
         if let Some(until) = grace {
             self.plan.wake_at(until);
@@ -153,7 +153,7 @@ impl<'a> Import<'_, 'a> {
             let task = ImportImageTask { image: name(self.image).to_owned(), uid: uid(self.image).to_owned(), write };
             self.plan.start(id, target, &self.status.node_id, Task::ImportImage(task));
         }
-        job.filter(|job| job.state == State::Finished)
+        job.filter(|job| job.state == JobState::Finished)
     }
 
     fn staging_volume(&self) -> Volume {

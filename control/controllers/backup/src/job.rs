@@ -51,7 +51,7 @@ pub struct Job {
     /// The backups that the job deletes.
     pub deleting: Vec<String>,
     /// State of the latest attempt.
-    pub state: State,
+    pub state: JobState,
     /// Number of failed attempts.
     pub failures: u32,
     /// Number of consecutive attempts, up to the latest failed one, that found missing or corrupt data.
@@ -66,7 +66,7 @@ pub struct Job {
 
 /// State of a job.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub enum State {
+pub enum JobState {
     /// The stream is open.
     #[default]
     Running,
@@ -89,7 +89,7 @@ impl Job {
     /// Progress in percent. It stays below 100 until the job has finished.
     pub fn percent(&self) -> u32 {
         let percent = (u128::from(self.update.done_bytes) * 100).checked_div(self.update.total_bytes.into());
-        if self.state == State::Finished { 100 } else { percent.map_or(0, |percent| percent.min(99) as u32) }
+        if self.state == JobState::Finished { 100 } else { percent.map_or(0, |percent| percent.min(99) as u32) }
     }
 
     /// Why the job is not advancing, or an empty string. A job that waits for a turn on its node is not delayed.
@@ -99,13 +99,13 @@ impl Job {
 
     /// Whether the latest attempt failed with one of the codes.
     pub fn failed_with(&self, codes: &[Code]) -> bool {
-        matches!(&self.state, State::Failed(failure) if codes.contains(&failure.code))
+        matches!(&self.state, JobState::Failed(failure) if codes.contains(&failure.code))
     }
 
     /// Begins an attempt. It inherits the failures of the previous one, unless that has finished or the target has changed.
     pub fn begin(&mut self, target: Option<&BackupTarget>, node: &str, task: &pb::job::Task, now: Timestamp) {
         let access = target.map(access).unwrap_or_default();
-        let is_retry = self.access == access && self.state != State::Finished;
+        let is_retry = self.access == access && self.state != JobState::Finished;
         let earlier = if is_retry { std::mem::take(self) } else { Self::default() };
         *self = Self {
             target: target.map_or("", name).to_owned(),
@@ -124,7 +124,7 @@ impl Job {
     pub fn end(&mut self, outcome: Result<Outcome, Status>, now: Timestamp) {
         match outcome {
             Ok((update, volumes)) => {
-                self.state = State::Finished;
+                self.state = JobState::Finished;
                 self.update = update;
                 self.volumes = volumes;
                 self.ended = now;
@@ -141,7 +141,7 @@ impl Job {
         self.data_losses = if status.code() == Code::DataLoss { self.data_losses.saturating_add(1) } else { 0 };
         self.ended = now;
         self.error = format!("node {}: {}", self.node, addax_api::redact::text(status.message()));
-        self.state = State::Failed(Failure { code: status.code(), retry_at: after(now, backoff) });
+        self.state = JobState::Failed(Failure { code: status.code(), retry_at: after(now, backoff) });
     }
 }
 

@@ -20,7 +20,7 @@ use addax_proto::backup_v1 as pb;
 use pb::job::Task;
 use tonic::Code;
 
-use crate::job::{Job, State};
+use crate::job::{Job, JobState};
 use crate::observed::{Observed, is_deleted, uid};
 use crate::plan::{Plan, after, time_of};
 use crate::system;
@@ -55,7 +55,7 @@ pub fn to_proto(lock: &ObjectLockStatus) -> pb::ObjectLock {
 
 /// The lock that a finished job has applied.
 pub fn applied(job: &Job) -> Option<ObjectLockStatus> {
-    let lock = job.update.object_lock.filter(|_| job.state == State::Finished)?;
+    let lock = job.update.object_lock.filter(|_| job.state == JobState::Finished)?;
     let mode = if lock.compliance { LockMode::Compliance } else { LockMode::Governance };
     Some(ObjectLockStatus { mode, retain_until: time_of(lock.until_unix_ms)? })
 }
@@ -254,7 +254,7 @@ pub fn renew_backups(plan: &mut Plan, volume: &str) {
                 due.push((backup, request));
             }
         }
-        let is_active = |job: &Job| !matches!(job.state, State::Failed(_));
+        let is_active = |job: &Job| !matches!(job.state, JobState::Failed(_));
         let mut is_busy = due.iter().any(|(_, request)| plan.job(&request.id()).is_some_and(is_active));
         for (old, request) in due {
             let task = || pb::LockTask { backups: vec![backup_to_lock(observed, old)], ..Default::default() };

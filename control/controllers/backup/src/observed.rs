@@ -16,7 +16,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::injected::Bug;
-use crate::job::{Job, State};
+use crate::job::{Job, JobState};
 use crate::plan::Key;
 use crate::trash::Handover;
 
@@ -183,7 +183,7 @@ impl Observed {
         for job in self.jobs.values_mut().flat_map(BTreeMap::values_mut) {
             move_back(&mut job.began);
             move_back(&mut job.ended);
-            if let State::Failed(failure) = &mut job.state {
+            if let JobState::Failed(failure) = &mut job.state {
                 move_back(&mut failure.retry_at);
             }
         }

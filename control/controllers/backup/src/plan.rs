@@ -20,7 +20,7 @@ use serde::Serialize;
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::job::{Job, State};
+use crate::job::{Job, JobState};
 use crate::observed::{Observed, uid};
 use crate::{backups, catalog, image_backups, import, recurring, restore, system, target};
 
@@ -119,7 +119,7 @@ pub fn plan<'a>(observed: &'a Observed, key: &Key, now: Timestamp) -> Plan<'a> {
     }
     for (id, job) in observed.jobs.get(key).into_iter().flatten().filter(|(id, _)| !plan.wanted.contains(*id)) {
         // A running job stops before anything else happens. A result is kept until the writes have succeeded.
-        let position = if job.state == State::Running { 0 } else { plan.actions.len() };
+        let position = if job.state == JobState::Running { 0 } else { plan.actions.len() };
         plan.actions.insert(position, Action::CancelJob { id: id.clone() });
     }
     plan
@@ -205,12 +205,12 @@ impl<'a> Plan<'a> {
     pub fn is_due(&mut self, id: &str) -> bool {
         match self.job(id).map(|job| &job.state) {
             None => true,
-            Some(State::Failed(failure)) if failure.retry_at <= self.now => true,
-            Some(State::Failed(failure)) => {
+            Some(JobState::Failed(failure)) if failure.retry_at <= self.now => true,
+            Some(JobState::Failed(failure)) => {
                 self.wake_at(failure.retry_at);
                 false
             }
-            Some(State::Running | State::Finished) => false,
+            Some(JobState::Running | JobState::Finished) => false,
         }
     }
 

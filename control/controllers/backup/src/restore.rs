@@ -42,7 +42,7 @@ use self::select::{Followed, follow, hidden_backups, select, skipped_backups, un
 use crate::backups::{new_snapshot, snapshot_obstacle, taken};
 use crate::history;
 use crate::image_backups::{local_image, restored_spec};
-use crate::job::{Job, State};
+use crate::job::{Job, JobState};
 use crate::observed::{Observed, is_deleted, name, uid};
 use crate::plan::{Plan, after, hashed_name, signed, time_of};
 
@@ -492,7 +492,7 @@ impl<'a> Pass<'_, 'a> {
             self.status.max_age_seconds = Some(standby_max_age(times, target.spec.poll_interval_seconds));
         }
         // A newer backup does not interrupt the one that is being applied, or a slow restore would never end.
-        let is_healthy = job.is_some_and(|job| !matches!(job.state, State::Failed(_)));
+        let is_healthy = job.is_some_and(|job| !matches!(job.state, JobState::Failed(_)));
         let current = self.current(source).filter(|_| is_healthy).and_then(|current| select(info, &current).ok());
         let backup = current.map_or_else(|| self.next(info, source), Ok);
         let broken = job.filter(|job| job.failed_with(&PERMANENT) && job.began > began);
@@ -585,7 +585,7 @@ impl<'a> Pass<'_, 'a> {
             {
                 return Err(Obstacle::Waiting(failed.message.clone()));
             }
-            let job = self.plan.job(&self.list_id(source, mode.as_str())).filter(|job| job.state == State::Finished);
+            let job = self.plan.job(&self.list_id(source, mode.as_str())).filter(|job| job.state == JobState::Finished);
             job.map(|job| (job.volumes.get(&source.volume), job.began))
         } else {
             Some(self.list(source, mode.as_str())?)
@@ -610,7 +610,7 @@ impl<'a> Pass<'_, 'a> {
             return Err(Obstacle::Waiting("no node is ready".to_owned()));
         }
         match self.plan.job(&id) {
-            Some(job) if job.state == State::Finished => Ok((job.volumes.get(&source.volume), job.began)),
+            Some(job) if job.state == JobState::Finished => Ok((job.volumes.get(&source.volume), job.began)),
             Some(job) if !job.error.is_empty() => Err(Obstacle::Waiting(job.error.clone())),
             _ => Err(Obstacle::Busy),
         }
@@ -619,7 +619,7 @@ impl<'a> Pass<'_, 'a> {
     fn list_again(&mut self, source: &BackupReference, purpose: &str, began: Timestamp) {
         let id = self.list_id(source, purpose);
         let due = after(began, RETRY_SECONDS);
-        if self.plan.job(&id).is_some_and(|job| job.state != State::Finished) && !self.plan.is_due(&id) {
+        if self.plan.job(&id).is_some_and(|job| job.state != JobState::Finished) && !self.plan.is_due(&id) {
             return;
         }
         if due <= self.plan.now {
@@ -649,7 +649,7 @@ impl<'a> Pass<'_, 'a> {
         let job = self.plan.job(&self.job_id(source))?;
         // Each failure is reported once, because a verification may have repaired the backup since.
         self.has_found_corruption |= job.failed_with(&[Code::DataLoss]) && job.error != self.status.error;
-        if job.state == State::Running {
+        if job.state == JobState::Running {
             self.node = Some(job.node.clone()).filter(|node| self.plan.observed.can_transfer_data(node));
         }
         Some(job)
@@ -720,7 +720,7 @@ impl<'a> Pass<'_, 'a> {
                 self.status.progress = job.percent();
                 self.status.downloaded_bytes = signed(job.update.transferred_bytes);
             }
-            if job.state == State::Finished {
+            if job.state == JobState::Finished {
                 return Ok(job);
             }
         }

@@ -18,7 +18,7 @@ use jiff::Timestamp;
 use kube::api::ApiResource;
 use tokio::sync::Notify;
 
-use crate::job::State;
+use crate::job::JobState;
 use crate::observed::{Observed, Watched, is_deleted, name};
 use crate::plan::{Key, access, is_held};
 use crate::{image_backups, import, recurring, restore, system, trash};
@@ -147,7 +147,7 @@ impl Wakes for Backup {
         if is_news && new.is_some_and(Backup::was_found_corrupt) {
             let target = Key::Target(backup.spec.backup_target.clone());
             if let Some(jobs) = observed.jobs.get_mut(&target) {
-                jobs.retain(|_, job| job.state != State::Finished);
+                jobs.retain(|_, job| job.state != JobState::Finished);
             }
             keys.push(target);
         }

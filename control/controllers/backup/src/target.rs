@@ -13,7 +13,7 @@ use addax_plan::model::action::Severity;
 use addax_proto::backup_v1::ListTask;
 use addax_proto::backup_v1::job::Task;
 
-use crate::job::{Job, State};
+use crate::job::{Job, JobState};
 use crate::observed::{ABSENT_LISTINGS, Listing, Observed, name};
 use crate::plan::{Key, Plan, after};
 use crate::store::everything;
@@ -30,7 +30,7 @@ pub fn plan(plan: &mut Plan, target: &str) {
     let job = plan.job(&id);
     let mut is_due = plan.is_due(&id);
     let outcome = match job.map(|job| (job, &job.state)) {
-        Some((job, State::Finished)) => {
+        Some((job, JobState::Finished)) => {
             if old.spec.poll_interval_seconds > 0 {
                 let next = after(job.ended, old.spec.poll_interval_seconds.into());
                 is_due = next <= plan.now;
@@ -39,11 +39,11 @@ pub fn plan(plan: &mut Plan, target: &str) {
             Some(Ok(job))
         }
         // One agent that cannot reach the store does not make the target unavailable.
-        Some((job, State::Failed(_))) if (job.failures as usize) < plan.observed.ready_nodes().len().min(2) => {
+        Some((job, JobState::Failed(_))) if (job.failures as usize) < plan.observed.ready_nodes().len().min(2) => {
             is_due = true;
             None
         }
-        Some((job, State::Failed(_))) => Some(Err(job.error.as_str())),
+        Some((job, JobState::Failed(_))) => Some(Err(job.error.as_str())),
         _ => None,
     };
     let has_no_agent = is_due && plan.observed.ready_nodes().is_empty();

@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 use tonic::Status;
 
-use crate::job::{Job, State};
+use crate::job::{Job, JobState};
 use crate::observed::{Observed, Watched};
 use crate::plan::{Action, Key, access, is_held, plan};
 use crate::store::everything;
@@ -185,7 +185,7 @@ impl World {
     fn finish(&mut self, started: &Started, backups: &[BackupInfo]) {
         let now = self.now();
         let job = self.job(started).unwrap();
-        job.state = State::Finished;
+        job.state = JobState::Finished;
         job.ended = now;
         if let Some(last) = backups.last() {
             let name = "v".to_owned();

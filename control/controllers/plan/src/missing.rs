@@ -5,7 +5,7 @@
 //! `minInSync` replicas (rule 6), so if fewer are missing, a remaining replica has it, unless an operator has forced the volume
 //! open or lowered `minInSync` while all remaining replicas were unavailable. Only the operator can rule that out.
 //!
-//! *Invariants.* Only a replica on a node that the operator has named is excluded. A [`Verdict`] never selects a replica:
+//! *Invariants.* Only a replica on a node that the operator has named is excluded. An [`ExclusionRisk`] never selects a replica:
 //! the recovery does that from the superblocks, and is rejected if they name a replica that was neither read nor excluded.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,7 +30,7 @@ pub struct Survey {
 
 /// What excluding the missing replicas of a volume means.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum ExclusionRisk {
     /// The available replicas have every acknowledged write.
     NothingLost,
     /// The missing replicas can have continued alone only after a forced open or with a lower `minInSync`.
@@ -79,17 +79,17 @@ impl Survey {
     }
 
     /// Judges the exclusion of all missing replicas, given the nodes that the operator has declared lost.
-    pub fn verdict(&self, lost_nodes: &[String]) -> Verdict {
+    pub fn exclusion_risk(&self, lost_nodes: &[String]) -> ExclusionRisk {
         if !self.missing.values().all(|node| node.as_ref().is_some_and(|node| lost_nodes.contains(node))) {
-            Verdict::NotLost
+            ExclusionRisk::NotLost
         } else if self.missing.is_empty() {
-            Verdict::NothingLost
+            ExclusionRisk::NothingLost
         } else if self.in_sync.is_empty() {
-            Verdict::NoInSyncReplica
+            ExclusionRisk::NoInSyncReplica
         } else if self.missing.len() < self.min_in_sync as usize {
-            Verdict::AtRiskIfOverridden
+            ExclusionRisk::AtRiskIfOverridden
         } else {
-            Verdict::AtRisk
+            ExclusionRisk::AtRisk
         }
     }
 }
@@ -125,11 +125,11 @@ mod tests {
     fn rule_33_writes_are_at_risk_if_a_possible_in_sync_set_avoids_the_available_replicas() {
         for (missing, min_in_sync) in (0..16).flat_map(|missing| (1..=4).map(move |min| (missing, min))) {
             let can_lose = (1..16_u32).any(|set| set.count_ones() >= min_in_sync && set & !missing == 0);
-            let verdict = survey(missing, min_in_sync).verdict(&members(missing));
-            let is_at_risk = matches!(verdict, Verdict::AtRisk | Verdict::NoInSyncReplica);
+            let risk = survey(missing, min_in_sync).exclusion_risk(&members(missing));
+            let is_at_risk = matches!(risk, ExclusionRisk::AtRisk | ExclusionRisk::NoInSyncReplica);
             assert_eq!(is_at_risk, can_lose, "{missing:04b} {min_in_sync}");
-            assert_eq!(verdict == Verdict::NothingLost, missing == 0, "the minimum may have been lowered to 1");
-            assert_eq!(verdict == Verdict::NoInSyncReplica, missing == 0b1111);
+            assert_eq!(risk == ExclusionRisk::NothingLost, missing == 0, "the minimum may have been lowered to 1");
+            assert_eq!(risk == ExclusionRisk::NoInSyncReplica, missing == 0b1111);
         }
     }
 
@@ -138,11 +138,11 @@ mod tests {
         for (missing, named) in (0..16).flat_map(|missing| (0..16).map(move |named| (missing, named))) {
             let surveys = [survey(missing, 4)];
             let forgotten = members(missing & !named);
-            assert_eq!(surveys[0].verdict(&members(named)) == Verdict::NotLost, !forgotten.is_empty());
+            assert_eq!(surveys[0].exclusion_risk(&members(named)) == ExclusionRisk::NotLost, !forgotten.is_empty());
             assert!(awaited_nodes(&surveys, &members(named), |_| false).into_iter().eq(&forgotten));
             assert!(awaited_nodes(&surveys, &members(named), |_| true).is_empty());
         }
         let unlocated = Survey { missing: [("a".to_owned(), None)].into(), ..survey(1, 2) };
-        assert_eq!(unlocated.verdict(&members(1)), Verdict::NotLost);
+        assert_eq!(unlocated.exclusion_risk(&members(1)), ExclusionRisk::NotLost);
     }
 }

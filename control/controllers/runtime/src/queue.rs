@@ -40,12 +40,12 @@ pub enum Outcome {
 /// The queue.
 #[derive(Debug)]
 pub struct Queue<K> {
-    state: Mutex<State<K>>,
+    state: Mutex<Schedule<K>>,
     wake: Notify,
 }
 
 #[derive(Debug)]
-struct State<K> {
+struct Schedule<K> {
     ready: VecDeque<K>,
     timers: BTreeSet<(Instant, K)>,
     entries: HashMap<K, Entry>,
@@ -71,7 +71,7 @@ enum Phase {
 
 impl<K> Default for Queue<K> {
     fn default() -> Self {
-        let state = State { ready: VecDeque::new(), timers: BTreeSet::new(), entries: HashMap::new() };
+        let state = Schedule { ready: VecDeque::new(), timers: BTreeSet::new(), entries: HashMap::new() };
         Self { state: Mutex::new(state), wake: Notify::new() }
     }
 }
@@ -136,12 +136,12 @@ impl<K: Clone + Ord + Hash> Queue<K> {
         self.lock().entries.is_empty()
     }
 
-    fn lock(&self) -> MutexGuard<'_, State<K>> {
+    fn lock(&self) -> MutexGuard<'_, Schedule<K>> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl<K: Clone + Ord + Hash> State<K> {
+impl<K: Clone + Ord + Hash> Schedule<K> {
     /// Returns whether the consumer must be woken.
     fn make_ready(&mut self, key: K) -> bool {
         let entry = self.entries.entry(key.clone()).or_default();

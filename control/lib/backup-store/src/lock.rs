@@ -75,7 +75,7 @@ impl Contender {
 }
 
 #[derive(Clone)]
-enum State {
+enum LockState {
     Starting,
     /// The file is written, and no conflicting lock is visible.
     Settling,
@@ -161,7 +161,7 @@ impl LoadLock {
 pub(crate) struct Lock {
     pub key: String,
     volume: String,
-    state: watch::Receiver<State>,
+    state: watch::Receiver<LockState>,
     stop: DropGuard,
     task: JoinHandle<()>,
 }
@@ -170,7 +170,7 @@ impl Lock {
     /// Starts to acquire a lock in the background.
     pub fn request(store: &Store, dir: &VolumeDir, kind: Kind) -> Self {
         let key = format!("{}/lock-{:016x}.lck", dir.locks(), fastrand::u64(..));
-        let (sender, state) = watch::channel(State::Starting);
+        let (sender, state) = watch::channel(LockState::Starting);
         let stop = CancellationToken::new();
         let owner = Owner {
             store: store.clone(),
@@ -186,11 +186,11 @@ impl Lock {
 
     /// Waits until the lock is acquired or no conflicting lock is visible.
     pub async fn uncontended(&self) -> Result<()> {
-        self.wait(|state| !matches!(state, State::Starting | State::Queued)).await
+        self.wait(|state| !matches!(state, LockState::Starting | LockState::Queued)).await
     }
 
     pub async fn acquired(&self) -> Result<()> {
-        self.wait(|state| !matches!(state, State::Starting | State::Queued | State::Settling)).await
+        self.wait(|state| !matches!(state, LockState::Starting | LockState::Queued | LockState::Settling)).await
     }
 
     pub fn is_held(&self) -> bool {
@@ -199,7 +199,7 @@ impl Lock {
 
     fn held_until(&self) -> Option<Instant> {
         match *self.state.borrow() {
-            State::HeldUntil(until) if Instant::now() < until => Some(until),
+            LockState::HeldUntil(until) if Instant::now() < until => Some(until),
             _ => None,
         }
     }
@@ -225,12 +225,12 @@ impl Lock {
         let _ = self.task.await;
     }
 
-    async fn wait(&self, ready: fn(&State) -> bool) -> Result<()> {
-        let state = self.state.clone().wait_for(ready).await.map_or(State::Lost, |state| state.clone());
+    async fn wait(&self, ready: fn(&LockState) -> bool) -> Result<()> {
+        let state = self.state.clone().wait_for(ready).await.map_or(LockState::Lost, |state| state.clone());
         match state {
-            State::Failed(error) => Err(error.into()),
-            State::TimedOut(reason) => Err(Error::Locked { volume: self.volume.clone(), reason }),
-            State::Lost => Err(Error::LockLost { volume: self.volume.clone() }),
+            LockState::Failed(error) => Err(error.into()),
+            LockState::TimedOut(reason) => Err(Error::Locked { volume: self.volume.clone(), reason }),
+            LockState::Lost => Err(Error::LockLost { volume: self.volume.clone() }),
             _ => Ok(()),
         }
     }
@@ -241,7 +241,7 @@ struct Owner {
     directory: String,
     key: String,
     kind: Kind,
-    state: watch::Sender<State>,
+    state: watch::Sender<LockState>,
     is_writing: watch::Sender<bool>,
 }
 
@@ -268,12 +268,12 @@ impl Owner {
         };
         let end = tokio::select! {
             biased;
-            () = stopped => Ok(State::Lost),
+            () = stopped => Ok(LockState::Lost),
             end = self.acquire_and_hold() => end,
         };
         self.state.send_replace(end.unwrap_or_else(|error| match error {
-            Error::Target(error) => State::Failed(error),
-            error => State::TimedOut(error.to_string()),
+            Error::Target(error) => LockState::Failed(error),
+            error => LockState::TimedOut(error.to_string()),
         }));
         if !matches!(timeout(RELEASE_TIMEOUT, self.remove()).await, Ok(Ok(()))) {
             tracing::debug!(key = self.key, "the lock file was not removed");
@@ -296,7 +296,7 @@ impl Owner {
     }
 
     /// Returns the state in which the lock ends.
-    async fn acquire_and_hold(&self) -> Result<State> {
+    async fn acquire_and_hold(&self) -> Result<LockState> {
         let acquired = if self.kind == Kind::Shared && self.store.object_lock.is_some() {
             match timeout(self.store.options.lock_expiry, self.acquire()).await {
                 Ok(Ok(Err(_)) | Err(Error::Target(TargetError::TooManyEntries(_)))) | Err(_) => {
@@ -310,7 +310,7 @@ impl Owner {
         };
         Ok(match acquired {
             Ok(written) => self.hold(written).await,
-            Err(reason) => State::TimedOut(reason),
+            Err(reason) => LockState::TimedOut(reason),
         })
     }
 
@@ -326,7 +326,7 @@ impl Owner {
             let mut survey = self.survey(written, false).await?;
             if matches!(survey, Survey::Free) {
                 if !is_settled {
-                    self.state.send_replace(State::Settling);
+                    self.state.send_replace(LockState::Settling);
                     sleep_until(settled).await;
                     continue;
                 }
@@ -343,7 +343,7 @@ impl Owner {
             {
                 return Ok(Err(format!("a volume is still loading one of its backups, and holds {key}")));
             }
-            self.state.send_replace(State::Queued);
+            self.state.send_replace(LockState::Queued);
             blind = if matches!(survey, Survey::Blind) { blind + 1 } else { 0 };
             if blind >= BLIND_LISTINGS || Instant::now() >= give_up {
                 return Ok(Err(match survey {
@@ -359,13 +359,13 @@ impl Owner {
         }
     }
 
-    async fn hold(&self, written: Written) -> State {
+    async fn hold(&self, written: Written) -> LockState {
         let options = &self.store.options;
         // The margin covers requests in flight and the clock skew of Longhorn's clients.
         let validity = options.lock_expiry.mul_f64(0.8);
         let mut until = written.started + validity;
         while Instant::now() < until {
-            self.state.send_replace(State::HeldUntil(until));
+            self.state.send_replace(LockState::HeldUntil(until));
             sleep(options.lock_refresh).await;
             if Instant::now() >= until {
                 break;
@@ -376,7 +376,7 @@ impl Owner {
                 _ => break,
             }
         }
-        State::Lost
+        LockState::Lost
     }
 
     async fn write(&self, acquired: bool) -> Result<Written> {

@@ -56,7 +56,7 @@ fn add_usage(usages: &mut HashMap<Checksum, Usage>, entry: &Entry, block_size: u
 }
 
 #[derive(PartialEq)]
-enum Verdict {
+enum BlockHealth {
     Intact,
     Repaired,
     Bad,
@@ -133,13 +133,13 @@ impl Store {
         let meter = Meter::new(transfer);
         let verification = Verification { store: self, dir, source, transfer, meter, pool: Pool::default() };
         let mut report = VerifyReport::default();
-        let verdicts = verification.check_all(usages, &mut report).await?;
+        let results = verification.check_all(usages, &mut report).await?;
         let mut bad = BTreeSet::new();
-        for entry in file.blocks.iter().filter(|entry| verdicts.get(&entry.checksum) == Some(&Verdict::Bad)) {
+        for entry in file.blocks.iter().filter(|entry| results.get(&entry.checksum) == Some(&BlockHealth::Bad)) {
             bad.insert(entry.checksum);
             report.damaged.entry(file.info().name.clone()).or_default().push(entry.offset);
         }
-        verification.record(&verdicts, bad, &mut report).await?;
+        verification.record(&results, bad, &mut report).await?;
         Ok(report)
     }
 }
@@ -185,23 +185,23 @@ impl Verification<'_> {
             }
             report.checked.insert(name);
         }
-        let verdicts = self.check_all(usages, &mut report).await?;
+        let results = self.check_all(usages, &mut report).await?;
 
         // The maps are read again, which also leaves out the blocks of backups that were deleted meanwhile.
         let mut bad = BTreeSet::new();
-        if verdicts.values().any(|verdict| *verdict == Verdict::Bad) {
+        if results.values().any(|health| *health == BlockHealth::Bad) {
             for name in std::mem::take(&mut report.checked) {
                 let Some(cfg) = self.store.backup_cfg(&self.dir, &name).await? else { continue };
                 report.checked.insert(name.clone());
                 for entry in cfg.blocks {
-                    if verdicts.get(&entry.checksum) == Some(&Verdict::Bad) {
+                    if results.get(&entry.checksum) == Some(&BlockHealth::Bad) {
                         bad.insert(entry.checksum);
                         report.damaged.entry(name.clone()).or_default().push(entry.offset);
                     }
                 }
             }
         }
-        self.record(&verdicts, bad, &mut report).await?;
+        self.record(&results, bad, &mut report).await?;
         for (name, backups) in dependents {
             self.check_backing_image(&name, backups, &mut report).await?;
         }
@@ -243,30 +243,30 @@ impl Verification<'_> {
         &self,
         usages: HashMap<Checksum, Usage>,
         report: &mut VerifyReport,
-    ) -> Result<HashMap<Checksum, Verdict>> {
+    ) -> Result<HashMap<Checksum, BlockHealth>> {
         self.transfer.progress.start(usages.values().map(|usage| usage.block_size).sum());
         let width = self.store.width(usages.values().map(|usage| usage.block_size).max().unwrap_or(1));
         let check = |(checksum, usage): (Checksum, Usage)| async move {
-            let verdict = self.check(checksum, &usage).await?;
+            let health = self.check(checksum, &usage).await?;
             self.transfer.progress.advance(usage.block_size);
-            Ok((checksum, verdict))
+            Ok((checksum, health))
         };
-        let verdicts: HashMap<_, _> = concurrently(Vec::from_iter(usages), width, check).await?.into_iter().collect();
-        report.checked_blocks = verdicts.len() as u64;
-        report.repaired_blocks = verdicts.values().filter(|verdict| **verdict == Verdict::Repaired).count() as u64;
-        Ok(verdicts)
+        let results: HashMap<_, _> = concurrently(Vec::from_iter(usages), width, check).await?.into_iter().collect();
+        report.checked_blocks = results.len() as u64;
+        report.repaired_blocks = results.values().filter(|health| **health == BlockHealth::Repaired).count() as u64;
+        Ok(results)
     }
 
     /// Replaces the checked blocks in the store's record with the bad ones, and counts those in the report.
     async fn record(
         &self,
-        verdicts: &HashMap<Checksum, Verdict>,
+        results: &HashMap<Checksum, BlockHealth>,
         bad: BTreeSet<Checksum>,
         report: &mut VerifyReport,
     ) -> Result<()> {
         report.bad_blocks = bad.len() as u64;
         let update = self.store.update_bad_blocks(&self.dir, |record| {
-            record.retain(|checksum| !verdicts.contains_key(checksum));
+            record.retain(|checksum| !results.contains_key(checksum));
             record.extend(&bad);
         });
         match update.await {
@@ -278,17 +278,17 @@ impl Verification<'_> {
         Ok(())
     }
 
-    async fn check(&self, checksum: Checksum, usage: &Usage) -> Result<Verdict> {
+    async fn check(&self, checksum: Checksum, usage: &Usage) -> Result<BlockHealth> {
         match self.store.block(&self.dir, usage.offsets[0], checksum, usage.block_size, &self.pool).await {
             Ok((data, transferred)) => {
                 self.pool.give(data);
                 self.meter.charge(transferred).await;
-                return Ok(Verdict::Intact);
+                return Ok(BlockHealth::Intact);
             }
             Err(error) if error.bad_offset().is_some() => tracing::warn!(volume = self.dir.name, %error, "bad block"),
             Err(error) => return Err(error),
         }
-        let Some(source) = self.source else { return Ok(Verdict::Bad) };
+        let Some(source) = self.source else { return Ok(BlockHealth::Bad) };
         let hasher = self.store.hasher(&self.dir).await?;
         for &offset in &usage.offsets {
             if offset >= source.size() {
@@ -303,11 +303,11 @@ impl Verification<'_> {
             let file = self.store.encode_block(&key, usage.compression, data, &self.pool).await?;
             self.meter.charge(file.len() as u64).await;
             return match self.store.put_encoded(&key, file).await {
-                Ok(()) => Ok(Verdict::Repaired),
-                Err(error) if is_unwritable(&error) => Ok(Verdict::Bad),
+                Ok(()) => Ok(BlockHealth::Repaired),
+                Err(error) if is_unwritable(&error) => Ok(BlockHealth::Bad),
                 Err(error) => Err(error),
             };
         }
-        Ok(Verdict::Bad)
+        Ok(BlockHealth::Bad)
     }
 }

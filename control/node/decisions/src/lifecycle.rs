@@ -149,7 +149,7 @@ pub enum Action<P> {
 }
 
 #[derive(Clone, Debug)]
-enum State<P> {
+enum LifecycleState<P> {
     Waiting { until: Nanos },
     Inspecting,
     Adopting,
@@ -164,7 +164,7 @@ enum State<P> {
 /// The lifecycle of one volume's engine on one node.
 #[derive(Clone, Debug)]
 pub struct Lifecycle<P> {
-    state: State<P>,
+    state: LifecycleState<P>,
     /// Whether a manager has requested an open and no epoch has been raised since.
     is_requested: bool,
     pause_ns: Nanos,
@@ -186,7 +186,7 @@ impl<P: Copy + Eq> Lifecycle<P> {
     /// Starts with the contents of the `engines` table. `is_requested` is false when an agent restores its engines.
     pub fn new(instances: Vec<String>, served: Option<String>, is_requested: bool) -> Self {
         Self {
-            state: State::Waiting { until: 0 },
+            state: LifecycleState::Waiting { until: 0 },
             is_requested,
             pause_ns: PAUSE_MIN_NS,
             instances,
@@ -202,7 +202,7 @@ impl<P: Copy + Eq> Lifecycle<P> {
     /// Returns the time at which [`Input::Tick`] starts the next attempt.
     pub fn wake_at(&self) -> Option<Nanos> {
         match self.state {
-            State::Waiting { until } => Some(until),
+            LifecycleState::Waiting { until } => Some(until),
             _ => None,
         }
     }
@@ -214,28 +214,28 @@ impl<P: Copy + Eq> Lifecycle<P> {
 
     /// Applies one input, and appends the resulting actions.
     pub fn apply(&mut self, now: Nanos, input: Input<P>, actions: &mut Vec<Action<P>>) {
-        self.state = match (std::mem::replace(&mut self.state, State::Lost), input) {
-            (state @ State::Waiting { .. }, Input::LogLoaded { instance, process }) => {
+        self.state = match (std::mem::replace(&mut self.state, LifecycleState::Lost), input) {
+            (state @ LifecycleState::Waiting { .. }, Input::LogLoaded { instance, process }) => {
                 self.served_by = process.filter(|_| self.served.as_ref() == Some(&instance));
                 state
             }
-            (State::Waiting { .. } | State::Lost, Input::Requested) => {
+            (LifecycleState::Waiting { .. } | LifecycleState::Lost, Input::Requested) => {
                 self.is_requested = true;
-                State::Waiting { until: now }
+                LifecycleState::Waiting { until: now }
             }
-            (State::Waiting { .. }, Input::PlaneChanged) => {
+            (LifecycleState::Waiting { .. }, Input::PlaneChanged) => {
                 self.pause_ns = PAUSE_MIN_NS;
-                State::Waiting { until: now }
+                LifecycleState::Waiting { until: now }
             }
-            (State::Waiting { until }, Input::Tick) if until <= now => {
+            (LifecycleState::Waiting { until }, Input::Tick) if until <= now => {
                 actions.push(Action::Inspect { served_by: self.served_by });
-                State::Inspecting
+                LifecycleState::Inspecting
             }
             (state, Input::Requested | Input::PlaneChanged | Input::Tick) => state,
-            (_, Input::Closed) | (State::Lost, Input::Disconnected) => State::Lost,
-            (_, Input::Disconnected) => State::Waiting { until: now },
-            (State::Inspecting, Input::Inspected(found)) => self.inspected(now, *found, actions),
-            (State::Reading { new_epoch, reopen }, Input::RecordRead(named)) => {
+            (_, Input::Closed) | (LifecycleState::Lost, Input::Disconnected) => LifecycleState::Lost,
+            (_, Input::Disconnected) => LifecycleState::Waiting { until: now },
+            (LifecycleState::Inspecting, Input::Inspected(found)) => self.inspected(now, *found, actions),
+            (LifecycleState::Reading { new_epoch, reopen }, Input::RecordRead(named)) => {
                 let is_store_read_only = std::mem::take(&mut self.is_store_read_only);
                 match (named.map(|named| self.recognize(&named)), reopen) {
                     (Err(RecordError::Unavailable), Some(reopen)) => self.store(reopen, actions),
@@ -245,37 +245,37 @@ impl<P: Copy + Eq> Lifecycle<P> {
                     (Ok(false), _) => {
                         actions.push(Action::DeleteLog);
                         actions.push(Action::ReportLost("another engine has opened the volume since".to_owned()));
-                        State::Lost
+                        LifecycleState::Lost
                     }
                     (Err(error), _) => self.retry(now, format!("cannot read the membership record: {error}"), actions),
                 }
             }
-            (State::Storing(plan), Input::Stored) => {
+            (LifecycleState::Storing(plan), Input::Stored) => {
                 if plan.reopen.is_some() {
                     self.served_by = plan.process;
                 }
                 actions.push(Action::Open(plan.clone()));
-                State::Opening(plan)
+                LifecycleState::Opening(plan)
             }
-            (State::Inspecting | State::Adopting | State::Storing(_), Input::Failed(reason)) => {
+            (LifecycleState::Inspecting | LifecycleState::Adopting | LifecycleState::Storing(_), Input::Failed(reason)) => {
                 self.retry(now, reason, actions)
             }
-            (State::Adopting, Input::Opened(running)) => self.serve(*running, actions),
-            (State::Opening(_), Input::Opened(running)) => {
+            (LifecycleState::Adopting, Input::Opened(running)) => self.serve(*running, actions),
+            (LifecycleState::Opening(_), Input::Opened(running)) => {
                 self.has_stale_record = false;
                 self.serve(*running, actions)
             }
-            (State::Opening(plan), Input::OpenFailed(failure)) => {
+            (LifecycleState::Opening(plan), Input::OpenFailed(failure)) => {
                 self.open_failed(now, plan.reopen.is_some(), *failure, actions)
             }
-            (State::Diagnosing, Input::RecordRead(named)) => {
+            (LifecycleState::Diagnosing, Input::RecordRead(named)) => {
                 // Engines raise the record's epoch before they fence. If the record still names an engine of this
                 // agent, a replica has a higher epoch than the record, so the record is stale.
                 self.has_stale_record = named.is_ok_and(|named| self.recognize(&named));
                 actions.push(Action::ReportLost(OpenError::Superseded.to_string()));
-                State::Lost
+                LifecycleState::Lost
             }
-            (State::Open, Input::Ended { record, reason }) => {
+            (LifecycleState::Open, Input::Ended { record, reason }) => {
                 self.previous = record.map(|record| *record);
                 actions.extend([Action::DeleteLog, Action::RemoveMirror]);
                 self.retry(now, reason, actions)
@@ -296,7 +296,7 @@ impl<P: Copy + Eq> Lifecycle<P> {
         ensure((PAUSE_MIN_NS..=PAUSE_MAX_NS).contains(&self.pause_ns), "the backoff is bounded")?;
         ensure(self.served_by.is_none() || self.served.is_some(), "only an engine that has served has a process")?;
         match &self.state {
-            State::Storing(plan) | State::Opening(plan) => {
+            LifecycleState::Storing(plan) | LifecycleState::Opening(plan) => {
                 ensure(self.instances.len() <= INSTANCES_MAX, "the list of engines is bounded")?;
                 ensure(self.instances.contains(&plan.instance), "an engine is listed before it opens the volume")?;
                 ensure(plan.ended.is_none() || plan.ended == self.served, "only the last engine is declared ended")?;
@@ -304,7 +304,7 @@ impl<P: Copy + Eq> Lifecycle<P> {
                 ensure(plan.reopen.is_some() == continues, "exactly a reopen continues the engine that has ended")?;
                 ensure(plan.reopen.as_ref().is_none_or(UpdateLog::may_reopen), "the log permits the reopen")
             }
-            State::Open => {
+            LifecycleState::Open => {
                 let is_listed = self.served.as_ref().is_some_and(|served| self.instances.contains(served));
                 ensure(is_listed, "the serving engine is one of this agent's")?;
                 ensure(!self.is_requested, "a request authorizes only one takeover")
@@ -313,11 +313,11 @@ impl<P: Copy + Eq> Lifecycle<P> {
         }
     }
 
-    fn inspected(&mut self, now: Nanos, found: Inspection<P>, actions: &mut Vec<Action<P>>) -> State<P> {
+    fn inspected(&mut self, now: Nanos, found: Inspection<P>, actions: &mut Vec<Action<P>>) -> LifecycleState<P> {
         let running = found.running.as_ref().map(|record| record.engine_incarnation.as_str());
         if running.is_some_and(|instance| self.is_ours(instance)) {
             actions.push(Action::Adopt);
-            return State::Adopting;
+            return LifecycleState::Adopting;
         }
         if let Some(reason) = found.obstacle {
             return self.retry(now, reason, actions);
@@ -345,20 +345,20 @@ impl<P: Copy + Eq> Lifecycle<P> {
             return self.store(new_epoch, actions);
         }
         actions.push(Action::ReadRecord { deadline_ns: reopen.is_some().then_some(RECORD_DEADLINE_NS) });
-        State::Reading { new_epoch, reopen }
+        LifecycleState::Reading { new_epoch, reopen }
     }
 
-    fn store(&mut self, plan: Box<Plan<P>>, actions: &mut Vec<Action<P>>) -> State<P> {
+    fn store(&mut self, plan: Box<Plan<P>>, actions: &mut Vec<Action<P>>) -> LifecycleState<P> {
         self.remember(&plan.instance);
         if plan.reopen.is_some() {
             // A reopen keeps the facts of its epoch, and may connect a replica that had no leg when they were recorded.
             actions.push(Action::UnconfirmFacts);
         }
         actions.push(Action::StoreInstances(self.instances.clone()));
-        State::Storing(plan)
+        LifecycleState::Storing(plan)
     }
 
-    fn serve(&mut self, running: Running<P>, actions: &mut Vec<Action<P>>) -> State<P> {
+    fn serve(&mut self, running: Running<P>, actions: &mut Vec<Action<P>>) -> LifecycleState<P> {
         let instance = running.config.engine_incarnation.as_str().to_owned();
         self.is_requested = false;
         self.pause_ns = PAUSE_MIN_NS;
@@ -377,10 +377,10 @@ impl<P: Copy + Eq> Lifecycle<P> {
             });
         }
         actions.push(Action::Serve);
-        State::Open
+        LifecycleState::Open
     }
 
-    fn open_failed(&mut self, now: Nanos, is_reopen: bool, failure: Failure, actions: &mut Vec<Action<P>>) -> State<P> {
+    fn open_failed(&mut self, now: Nanos, is_reopen: bool, failure: Failure, actions: &mut Vec<Action<P>>) -> LifecycleState<P> {
         let is_superseded = failure.error == Some(OpenError::Superseded);
         self.is_requested &= !(failure.has_raised || is_reopen);
         self.is_store_read_only = failure.error == Some(OpenError::MembershipStoreTimeout);
@@ -391,7 +391,7 @@ impl<P: Copy + Eq> Lifecycle<P> {
         // After a reopen from the log, the next attempt learns from the record whose epoch the replica has.
         if is_superseded && !is_reopen {
             actions.push(Action::ReadRecord { deadline_ns: None });
-            return State::Diagnosing;
+            return LifecycleState::Diagnosing;
         }
         let waiting = self.retry(now, failure.reason, actions);
         if !failure.is_plane_up {
@@ -400,11 +400,11 @@ impl<P: Copy + Eq> Lifecycle<P> {
         waiting
     }
 
-    fn retry(&mut self, now: Nanos, reason: String, actions: &mut Vec<Action<P>>) -> State<P> {
+    fn retry(&mut self, now: Nanos, reason: String, actions: &mut Vec<Action<P>>) -> LifecycleState<P> {
         let until = now.saturating_add(self.pause_ns);
         self.pause_ns = (self.pause_ns * 2).min(PAUSE_MAX_NS);
         actions.push(Action::ReportWaiting(reason));
-        State::Waiting { until }
+        LifecycleState::Waiting { until }
     }
 
     fn is_ours(&self, instance: &str) -> bool {

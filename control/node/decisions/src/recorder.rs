@@ -85,7 +85,7 @@ pub enum Action {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum State {
+enum RecorderState {
     #[default]
     Idle,
     Storing,
@@ -95,7 +95,7 @@ enum State {
 /// Records the facts of one mirror.
 #[derive(Clone, Debug, Default)]
 pub struct Recorder {
-    state: State,
+    state: RecorderState,
     /// The urgency of the facts that the replicas have not confirmed.
     urgency: Urgency,
     /// Since when a replica has failed to store awaited facts.
@@ -120,16 +120,16 @@ impl Recorder {
                 if next != kept {
                     let is_visible = VolumeFacts::clone(&next).summary() != kept.summary();
                     next.sequence += u64::from(is_visible);
-                    self.state = State::Storing;
+                    self.state = RecorderState::Storing;
                     actions.push(Action::Store(next));
                 } else if !is_recorded {
                     self.write(actions);
                 }
             }
-            (State::Storing, Input::Stored) => self.write(actions),
-            (State::Storing, Input::Failed) => actions.push(Action::Fail),
-            (State::Writing, Input::Written(responses)) => self.written(now, &responses, actions),
-            (State::Writing, Input::Failed) => self.fail(actions),
+            (RecorderState::Storing, Input::Stored) => self.write(actions),
+            (RecorderState::Storing, Input::Failed) => actions.push(Action::Fail),
+            (RecorderState::Writing, Input::Written(responses)) => self.written(now, &responses, actions),
+            (RecorderState::Writing, Input::Failed) => self.fail(actions),
             _ => {
                 self.had_unexpected_input = true;
                 actions.push(Action::Fail);
@@ -147,7 +147,7 @@ impl Recorder {
     }
 
     fn write(&mut self, actions: &mut Vec<Action>) {
-        self.state = State::Writing;
+        self.state = RecorderState::Writing;
         actions.push(Action::Write);
     }
 

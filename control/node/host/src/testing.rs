@@ -73,7 +73,7 @@ struct Node {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct State {
+pub(crate) struct HostState {
     /// Disks by NQN.
     pub disks: BTreeMap<String, Disk>,
     pub connections: Vec<Connection>,
@@ -117,11 +117,11 @@ pub(crate) struct State {
 pub struct Machine {
     /// Returns the UUID and size of the volume with an NQN.
     volumes: Box<dyn Fn(&str) -> (String, u64) + Send + Sync>,
-    state: Mutex<State>,
+    state: Mutex<HostState>,
     stall: Mutex<()>,
 }
 
-impl State {
+impl HostState {
     pub(crate) fn point(&mut self, what: &str) -> io::Result<()> {
         self.points.push(what.to_owned());
         if self.intrusion == Some(self.points.len()) {
@@ -295,7 +295,7 @@ impl Machine {
         self.state().points.clone()
     }
 
-    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+    pub(crate) fn state(&self) -> MutexGuard<'_, HostState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -67,14 +67,14 @@ const EXPAND_INTERVAL: Duration = Duration::from_secs(8);
 /// The share moves to another node if its NFS server fails twice within this time.
 const RESTART_WINDOW: Duration = Duration::from_secs(30);
 
-struct State {
+struct ServerState {
     phase: Phase,
     deadline: Instant,
     clients: BTreeMap<String, ShareClient>,
     process: Weak<Ganesha>,
 }
 
-impl State {
+impl ServerState {
     fn is_active(&self) -> bool {
         matches!(self.phase, Phase::Starting | Phase::Running(_))
     }
@@ -88,13 +88,13 @@ impl State {
     }
 }
 
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
+fn lock(state: &Mutex<ServerState>) -> MutexGuard<'_, ServerState> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Handle of the thread. Its methods never wait for I/O.
 pub struct Server {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<ServerState>>,
     thread: JoinHandle<()>,
 }
 
@@ -103,7 +103,7 @@ impl Server {
     pub(super) fn start(context: Arc<Context>, volume: &str, share: Option<ShareManager>) -> io::Result<Self> {
         let clients = share.as_ref().map(|share| share.spec.clients.clone()).unwrap_or_default();
         let deadline = Instant::now() + START_TIMEOUT;
-        let state = Arc::new(Mutex::new(State { phase: Phase::Starting, deadline, clients, process: Weak::new() }));
+        let state = Arc::new(Mutex::new(ServerState { phase: Phase::Starting, deadline, clients, process: Weak::new() }));
         let directory = context.steps.state.join(volume);
         let worker =
             Worker { context, volume: volume.to_owned(), directory, state: state.clone(), runtime: Handle::current() };
@@ -146,7 +146,7 @@ struct Worker {
     context: Arc<Context>,
     volume: String,
     directory: PathBuf,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<ServerState>>,
     runtime: Handle,
 }
 

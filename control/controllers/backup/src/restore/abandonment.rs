@@ -11,7 +11,7 @@ use addax_proto::backup_v1::SourceState;
 use jiff::Timestamp;
 
 use super::Pass;
-use crate::job::{Job, State};
+use crate::job::{Job, JobState};
 use crate::plan::after;
 
 /// Shortest grace period in seconds. It exceeds the interval at which an agent retries a missing or corrupt block.
@@ -21,7 +21,7 @@ const EXTENSION_MAX_SECONDS: i64 = 3600;
 
 /// What the job of a load shows about its source, or `None` while an attempt has not reported yet.
 pub(super) fn source_state(job: &Job) -> Option<SourceState> {
-    if job.state != State::Running {
+    if job.state != JobState::Running {
         return Some(SourceState::Readable);
     }
     let update = &job.update;

@@ -29,7 +29,7 @@ use super::select::select;
 use super::{Obstacle, PERMANENT, Pass, Start};
 use crate::history;
 use crate::injected::Bug;
-use crate::job::{Job, State};
+use crate::job::{Job, JobState};
 use crate::observed::{name, uid};
 use crate::plan::{after, signed, time_of};
 
@@ -264,7 +264,7 @@ impl<'a> Pass<'_, 'a> {
         let id = format!("probe/{}{}", uid(self.old), self.source_key());
         let job = self.plan.job(&id);
         match job {
-            Some(job) if job.state == State::Finished => {
+            Some(job) if job.state == JobState::Finished => {
                 let bytes = job.update.total_bytes;
                 let sector_size = job.update.imported.as_ref().map(|imported| imported.sector_size);
                 let why = || format!("{} has {bytes} bytes, but a volume must have 1 to {MAX_SIZE_BYTES}", source.url);
@@ -312,7 +312,7 @@ impl<'a> Pass<'_, 'a> {
     /// Like [`crate::plan::Plan::is_due`], but with a shorter backoff.
     fn is_load_due(&mut self, job: Option<&Job>) -> bool {
         let Some(job) = job else { return true };
-        let State::Failed(failure) = &job.state else { return false };
+        let JobState::Failed(failure) = &job.state else { return false };
         let due = failure.retry_at.min(after(job.ended, RETRY_MAX_SECONDS));
         if due > self.plan.now {
             self.plan.wake_at(due);
@@ -333,7 +333,7 @@ impl<'a> Pass<'_, 'a> {
             self.start = Some(Start { id, target: target.to_owned(), node: node.to_owned(), task });
         }
         let Some(job) = job else { return Err(Obstacle::Busy) };
-        if job.state == State::Finished {
+        if job.state == JobState::Finished {
             self.status.downloaded_bytes = self.status.downloaded_bytes.max(signed(job.update.transferred_bytes));
             // `status.facts` may still show the load.
             self.settle();

@@ -41,7 +41,7 @@ use crate::backups::{CLOCK_SKEW_SECONDS, volume_obstacle};
 use crate::history;
 use crate::image_backups::{self, backup_of};
 use crate::injected::Bug;
-use crate::job::State;
+use crate::job::JobState;
 use crate::object_lock::{self, Locking};
 use crate::observed::{Observed, is_deleted, name, uid};
 use crate::plan::{Key, Plan, after, hashed_name, is_legal_name, time_of};
@@ -347,7 +347,7 @@ fn advance(
         condition::set(&mut status.conditions, CONDITION_IMAGES_SKIPPED, true, "Unfinished", &message, plan.now);
         return (BackupState::InProgress, "Uploading", String::new());
     }
-    if let Some(job) = job.filter(|job| job.state == State::Finished) {
+    if let Some(job) = job.filter(|job| job.state == JobState::Finished) {
         if let Some(setting) = object_lock::setting(observed, target) {
             let request = object_lock::Request { uid: id, target, setting, current: None };
             match request.run(plan, || Some(lock_task(observed, system))) {
@@ -678,7 +678,7 @@ fn delete(plan: &mut Plan, old: &SystemBackup) {
             );
         }
         let job = plan.job(&id);
-        if job.is_none_or(|job| job.state != State::Finished) {
+        if job.is_none_or(|job| job.state != JobState::Finished) {
             if plan.is_due(&id) {
                 plan.start_anywhere(&id, target, Task::DeleteSystemBackup(stored_name(old).to_owned()));
             }

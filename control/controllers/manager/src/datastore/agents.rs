@@ -13,7 +13,7 @@ use addax_plan::related;
 use addax_proto::engine_v1 as pb;
 use jiff::{SignedDuration, Timestamp};
 
-use super::{Datastore, State};
+use super::{Datastore, CachedState};
 
 /// Delay after the first failure of a call.
 const FIRST_RETRY: Duration = Duration::from_millis(500);
@@ -268,7 +268,7 @@ impl Datastore {
         if let Some(instance) = &instance {
             state.marks.entry(node.to_owned()).or_default().tell(instance);
         }
-        let State { observed, failures, .. } = &mut *state;
+        let CachedState { observed, failures, .. } = &mut *state;
         let Some(view) = observed.agents.get_mut(node) else {
             return;
         };
@@ -347,7 +347,7 @@ impl Datastore {
     /// Records a failed call for the plan: the error, the retry time, and whether the failure is permanent.
     pub(crate) fn agent_call_failed(&self, node: &str, target: &CallTarget, refusal: Refusal<'_>, now: Timestamp) {
         let mut state = self.lock();
-        let State { observed, failures, .. } = &mut *state;
+        let CachedState { observed, failures, .. } = &mut *state;
         let Some(view) = observed.agents.get_mut(node) else {
             return;
         };

@@ -18,10 +18,10 @@ use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use kube::ResourceExt;
 use tokio_util::sync::CancellationToken;
 
-use super::{Datastore, State};
+use super::{Datastore, CachedState};
 use crate::clock;
 
-impl State {
+impl CachedState {
     fn is_alive(&self, node: &str) -> bool {
         self.observed.is_alive(node, self.now)
     }
@@ -192,7 +192,7 @@ mod tests {
 
     /// The cache of node `n1`, with clocks that the test sets.
     struct Cache {
-        state: State,
+        state: CachedState,
         start: Instant,
         /// Seconds by which the wall clock has stepped.
         step: i64,
@@ -200,12 +200,12 @@ mod tests {
 
     impl Cache {
         fn new() -> Self {
-            let mut state = State { identity: "me".to_owned(), ..State::default() };
+            let mut state = CachedState { identity: "me".to_owned(), ..CachedState::default() };
             state.observed.this_node.name = "n1".to_owned();
             Self { state, start: Instant::now(), step: 0 }
         }
 
-        fn at(&mut self, second: i64) -> &mut State {
+        fn at(&mut self, second: i64) -> &mut CachedState {
             self.state.set_time(at(second + self.step), self.start + Duration::from_secs(second.unsigned_abs()));
             &mut self.state
         }

@@ -49,7 +49,7 @@ const KERNEL_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// The cache, the work queues and the change notifications.
 #[derive(Debug)]
 pub struct Datastore {
-    state: Mutex<State>,
+    state: Mutex<CachedState>,
     queues: BTreeMap<Kind, Queue<Key>>,
     /// An InstanceManager or the set of live nodes has changed.
     pub(crate) agents_changed: Notify,
@@ -68,7 +68,7 @@ pub struct Datastore {
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct CachedState {
     observed: Observed,
     /// The wall clock's time when the mutex was taken.
     now: Timestamp,
@@ -87,7 +87,7 @@ struct State {
     failures: HashMap<(String, CallTarget), u32>,
 }
 
-impl State {
+impl CachedState {
     /// Takes a reading of both clocks. Returns the size of the wall clock's step, if there was one.
     fn set_time(&mut self, wall: Timestamp, monotonic: Instant) -> Option<SignedDuration> {
         self.now = wall;
@@ -120,7 +120,7 @@ impl State {
 impl Datastore {
     /// Creates an empty cache for the manager of a node.
     pub fn new(this_node: ThisNode) -> Self {
-        let state = State { observed: Observed { this_node, ..Observed::default() }, ..State::default() };
+        let state = CachedState { observed: Observed { this_node, ..Observed::default() }, ..CachedState::default() };
         Self {
             state: Mutex::new(state),
             queues: Kind::ALL.into_iter().map(|kind| (kind, Queue::default())).collect(),
@@ -173,7 +173,7 @@ impl Datastore {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, CachedState> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(step) = state.set_time(Timestamp::now(), Instant::now()) {
             tracing::info!(seconds = step.as_secs_f64(), "the system clock has stepped");

@@ -14,7 +14,7 @@ use addax_reconcile::{Cache, RawObject, Revision, Table};
 use kube::api::ApiResource;
 use serde::de::DeserializeOwned;
 
-use super::{Datastore, State};
+use super::{Datastore, CachedState};
 
 /// The API resource of a kind.
 pub(crate) fn resource(kind: Kind) -> ApiResource {
@@ -108,7 +108,7 @@ impl Datastore {
     }
 
     /// Applies a change, and queues the affected objects if it returns true.
-    fn change(&self, key: &Key, change: impl FnOnce(&mut State) -> bool) {
+    fn change(&self, key: &Key, change: impl FnOnce(&mut CachedState) -> bool) {
         let keys = {
             let mut state = self.lock();
             let mut keys = related::of_object(&state.observed, key);
@@ -138,7 +138,7 @@ impl Datastore {
     }
 }
 
-impl State {
+impl CachedState {
     /// Clears the recorded call failures of a deleted object.
     fn forget_failures(&mut self, kind: Kind, name: &str, volume: &str) {
         let about = |target: &CallTarget| match (kind, target) {
@@ -152,7 +152,7 @@ impl State {
             | (Kind::EngineImage, CallTarget::Image(of)) => of == name,
             _ => false,
         };
-        let State { observed: Observed { agents, .. }, failures, .. } = self;
+        let CachedState { observed: Observed { agents, .. }, failures, .. } = self;
         agents.values_mut().for_each(|agent| agent.failures.retain(|target, _| !about(target)));
         failures.retain(|(_, target), _| !about(target));
     }

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use addax_plan::model::action::{Key, Kind};
 use addax_plan::related;
 
-use super::State;
+use super::CachedState;
 
-impl State {
+impl CachedState {
     /// Stores the report of a Node that has changed, and returns the affected objects.
     pub(super) fn note_report(&mut self, node: &str) -> BTreeSet<Key> {
         let observed = &mut self.observed;

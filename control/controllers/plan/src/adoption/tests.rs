@@ -145,18 +145,18 @@ fn rule_25_the_objects_are_recreated_and_the_record_is_left_to_the_superblocks()
 
 #[test]
 fn rule_25_the_remaining_replicas_know_the_node_of_a_missing_one() {
-    use crate::missing::{Survey, Verdict};
+    use crate::missing::{Survey, ExclusionRisk};
     let mut seen = cluster(3);
     disaster(&mut seen, &ALL[..1]);
     let orphans: Vec<Orphan> = seen.orphans.iter().cloned().collect();
     let survey = Survey::of_found(&FoundVolume::all(&orphans)[0]);
     assert_eq!(survey.in_sync, ALL[1..]);
-    assert_eq!(["n1", "n2"].map(|node| survey.verdict(&[node.to_owned()])), [Verdict::AtRisk, Verdict::NotLost]);
+    assert_eq!(["n1", "n2"].map(|node| survey.exclusion_risk(&[node.to_owned()])), [ExclusionRisk::AtRisk, ExclusionRisk::NotLost]);
 }
 
 #[test]
 fn rule_21_a_recovery_relies_on_the_lowest_minimum_that_may_have_been_in_effect() {
-    use crate::missing::{Survey, Verdict};
+    use crate::missing::{Survey, ExclusionRisk};
     let set = |seen: &mut Observed, recorded: u32, wanted: u32| {
         seen.edit::<Volume>("v", |volume| {
             volume.spec.min_in_sync = wanted;
@@ -165,7 +165,7 @@ fn rule_21_a_recovery_relies_on_the_lowest_minimum_that_may_have_been_in_effect(
     };
     let lost = ["n1".to_owned()];
     for (recorded, wanted, expected) in
-        [(2, 2, Verdict::AtRiskIfOverridden), (1, 2, Verdict::AtRisk), (2, 1, Verdict::AtRisk)]
+        [(2, 2, ExclusionRisk::AtRiskIfOverridden), (1, 2, ExclusionRisk::AtRisk), (2, 1, ExclusionRisk::AtRisk)]
     {
         let mut seen = cluster(3);
         set(&mut seen, recorded, wanted);
@@ -182,11 +182,11 @@ fn rule_21_a_recovery_relies_on_the_lowest_minimum_that_may_have_been_in_effect(
             seen = seen.apply(&crate::replica::plan(&seen, name, at(0)));
         }
         let replicas: Vec<_> = seen.replicas.iter().cloned().collect();
-        assert_eq!(Survey::of_held(seen.volumes.get("v").unwrap(), &replicas).verdict(&lost), expected);
+        assert_eq!(Survey::of_held(seen.volumes.get("v").unwrap(), &replicas).exclusion_risk(&lost), expected);
 
         disaster(&mut seen, &[]);
         let orphans: Vec<Orphan> = seen.orphans.iter().cloned().collect();
-        assert_eq!(Survey::of_found(&FoundVolume::all(&orphans)[0]).verdict(&lost), expected);
+        assert_eq!(Survey::of_found(&FoundVolume::all(&orphans)[0]).exclusion_risk(&lost), expected);
     }
 }
 

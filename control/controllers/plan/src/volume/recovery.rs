@@ -64,7 +64,7 @@ enum Hold {
 
 /// The decision about a pending request.
 #[derive(Debug, PartialEq)]
-enum Verdict {
+enum RecoveryDecision {
     Refuse(String),
     Wait,
     Ask(pb::RecoverVolumeRequest),
@@ -80,12 +80,12 @@ pub(super) fn step(pass: &mut Pass<'_>) -> Flow {
     match unanswered(pass) {
         Some(request) if request.action == RecoveryAction::Purge => begin_purge(pass, &request),
         Some(request) => match decide(pass, &request) {
-            Verdict::Refuse(why) => refuse(pass, &request, why),
-            Verdict::Wait => {
+            RecoveryDecision::Refuse(why) => refuse(pass, &request, why),
+            RecoveryDecision::Wait => {
                 poll_agent_later(pass);
                 flow = Flow::Held;
             }
-            Verdict::Ask(recovery) => {
+            RecoveryDecision::Ask(recovery) => {
                 ask(pass, recovery);
                 flow = Flow::Held;
             }
@@ -112,29 +112,29 @@ fn is_answered(pass: &Pass<'_>, id: &str) -> bool {
     status.is_some_and(|status| api::find(&status.recoveries, id).is_some())
 }
 
-fn decide(pass: &Pass<'_>, request: &RecoveryRequest) -> Verdict {
+fn decide(pass: &Pass<'_>, request: &RecoveryRequest) -> RecoveryDecision {
     if let Err(why) = check_confirmed(pass, request).and_then(|()| check(pass, request)) {
-        return Verdict::Refuse(why);
+        return RecoveryDecision::Refuse(why);
     }
     if pass.engine.is_some() {
         // Only a maintenance engine can exist here. Wait until `keep_closed` has stopped it.
-        return Verdict::Wait;
+        return RecoveryDecision::Wait;
     }
     if let Some(failure) = failure(pass, &request.id) {
-        return Verdict::Refuse(failure.message.clone());
+        return RecoveryDecision::Refuse(failure.message.clone());
     }
     // A replica that an adoption left out may have lost its reservation in the trash.
     let was_left_out = pass.old.spec.adoption.is_some() && pass.is_discarded(&request.replica);
     if let Some(replica) = pass.replicas.get(&request.replica).filter(|_| was_left_out) {
         match reserve::space(pass, replica) {
             Space::Enough => {}
-            Space::Unknown => return Verdict::Wait,
-            Space::Lacking => return Verdict::Refuse(reserve::shortage(replica)),
+            Space::Unknown => return RecoveryDecision::Wait,
+            Space::Lacking => return RecoveryDecision::Refuse(reserve::shortage(replica)),
         }
     }
     match pass.observed.agent(&pass.observed.this_node.name) {
-        Some(_) => Verdict::Ask(recovery(pass, request)),
-        None => Verdict::Wait,
+        Some(_) => RecoveryDecision::Ask(recovery(pass, request)),
+        None => RecoveryDecision::Wait,
     }
 }
 

@@ -12,7 +12,7 @@ use addax_api::nqn::{engine_host_nqn, replica_nqn};
 use addax_api::reason::DiskReason;
 use addax_api::volume::Rollback;
 use addax_owner::replica::{
-    Access, Claim, DiskState, Driver, ExportState, Lvol, Membership, Outage, Owner, State, belongs_to,
+    Access, Claim, DiskState, Driver, ExportState, Lvol, Membership, Outage, Owner, OwnerState, belongs_to,
 };
 use addax_proto::engine_v1 as pb;
 use engine_rpc::lvol::DamagedLvol;
@@ -108,7 +108,7 @@ impl AgentDriver {
 
     /// Returns whether the disk has a volatile cache, and its boot ID. A disk that is no longer open counts as
     /// volatile, with an unknown ID.
-    fn cache_and_boot_id(&self, state: &State<Transfer>) -> (bool, String) {
+    fn cache_and_boot_id(&self, state: &OwnerState<Transfer>) -> (bool, String) {
         match (state.export(), &*self.disk_state.borrow()) {
             (ExportState::Running { opening }, disk::DiskState::Ready(disk)) if *opening == disk.opening => {
                 (disk.volatile, disk.instance(&self.context.machine))
@@ -117,7 +117,7 @@ impl AgentDriver {
         }
     }
 
-    pub(super) fn describe(&self, state: &State<Transfer>) -> pb::Replica {
+    pub(super) fn describe(&self, state: &OwnerState<Transfer>) -> pb::Replica {
         let (volatile, boot_id) = self.cache_and_boot_id(state);
         let (phase, message, instance) = match state.export() {
             ExportState::Stopped => (pb::State::Stopped, String::new(), String::new()),
@@ -222,7 +222,7 @@ impl Driver for AgentDriver {
         self.replicas.revoked.borrow().contains(key)
     }
 
-    fn publish(&self, state: &State<Transfer>) {
+    fn publish(&self, state: &OwnerState<Transfer>) {
         // Do not publish a replica that was requested but never created.
         if let Some(record) = state.record().filter(|record| !record.deleted) {
             self.ledger().record(record);

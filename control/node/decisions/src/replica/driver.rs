@@ -20,7 +20,7 @@ use serde::Deserialize;
 use uuid::Uuid;
 
 use super::record::{ForeignLvol, ReplicaRecord, ReplicaSource};
-use super::state::State;
+use super::state::OwnerState;
 use crate::error::AgentError;
 
 /// Why a call to the data plane has failed.
@@ -272,7 +272,7 @@ pub trait Driver {
     /// Returns whether the node with this public key was revoked.
     fn is_revoked(&self, key: &str) -> bool;
     /// Reports the state of the replica.
-    fn publish(&self, state: &State<Self::Transfer>);
+    fn publish(&self, state: &OwnerState<Self::Transfer>);
 
     /// Returns the current state of the disk.
     fn disk_state(&self) -> DiskState<Self::Disk>;

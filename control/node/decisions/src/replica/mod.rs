@@ -4,7 +4,7 @@
 //! the owner's [`Driver`], so its calls are determined by the driver's responses. The driver runs one request or [`Chore`]
 //! at a time. Dropping the future of a request together with the owner is a crash.
 //!
-//! *States.* The [`record::ReplicaRecord`] is durable, and the [`State`] is rebuilt after a restart. Its main part is the
+//! *States.* The [`record::ReplicaRecord`] is durable, and the [`OwnerState`] is rebuilt after a restart. Its main part is the
 //! [`ExportState`]:
 //!
 //! ```text
@@ -72,5 +72,5 @@ pub use lvols::{parents_first, read_superblock};
 pub use owner::Owner;
 pub use requests::{Activation, DesiredHead, DesiredReplica, HeadRequest, MissedSnapshot, Reply, SnapshotRequest};
 pub use restore::{belongs_to, replica_names};
-pub use state::{Access, Copying, ExportState, ListedSnapshot, Listing, State, TreeChanges};
+pub use state::{Access, Copying, ExportState, ListedSnapshot, Listing, OwnerState, TreeChanges};
 pub use transfer::{CopyStatus, Destination, Source};

@@ -6,7 +6,7 @@ use uuid::Uuid;
 
 use super::driver::{Disk, DiskState, Driver, Outage};
 use super::record::ReplicaRecord;
-use super::state::State;
+use super::state::OwnerState;
 use crate::Violation;
 use crate::error::AgentError;
 
@@ -20,13 +20,13 @@ pub struct Owner<D: Driver> {
     /// The environment.
     pub driver: D,
     /// The volatile state.
-    pub state: State<D::Transfer>,
+    pub state: OwnerState<D::Transfer>,
 }
 
 impl<D: Driver> Owner<D> {
     /// Creates the owner of the replica `name`. [`Self::load`] must be its first step.
     pub fn new(name: &str, disk: &str, node: &str, driver: D) -> Self {
-        Self { name: name.to_owned(), disk: disk.to_owned(), node: node.to_owned(), driver, state: State::new() }
+        Self { name: name.to_owned(), disk: disk.to_owned(), node: node.to_owned(), driver, state: OwnerState::new() }
     }
 
     /// Returns the name of the replica.

@@ -111,7 +111,7 @@ pub(super) struct WriteCount {
 
 /// The volatile state of an owner. `T` is a running snapshot copy. Times are those of the driver's clock.
 #[derive(Debug)]
-pub struct State<T> {
+pub struct OwnerState<T> {
     pub(super) record: Option<ReplicaRecord>,
     /// The opening of the disk with which the record was last compared.
     pub(super) restored: Option<Uuid>,
@@ -138,7 +138,7 @@ pub struct State<T> {
     pub(super) has_lowered_epoch: bool,
 }
 
-impl<T> State<T> {
+impl<T> OwnerState<T> {
     pub(super) fn new() -> Self {
         Self {
             record: None,

@@ -24,7 +24,7 @@ use super::{
     log::{self, FILE_MAGIC, FrameKind, PAYLOAD_BYTES_MAX},
     open_error,
     salvage::{self, Damage},
-    state::{Staged, State, stamp},
+    state::{Staged, StoreState, stamp},
 };
 
 /// Minimum time between two syncs of the second copy.
@@ -59,7 +59,7 @@ impl DataFile {
     /// Opens, creates or salvages the file, and loads it into `state`.
     pub(super) fn open(
         path: &Path,
-        state: &mut State,
+        state: &mut StoreState,
         hook: SalvageHook,
     ) -> Result<(Self, Option<Salvage>), StoreError> {
         let lock = lock(path)?;
@@ -405,7 +405,7 @@ pub fn read_snapshot(path: &Path) -> Result<Listing, StoreError> {
     let bytes = fs::read(path).map_err(|source| open_error(path, source))?;
     let scan = salvage::check(Some(&bytes), None)
         .map_err(|damage| StoreError::Corrupt { offset_bytes: 0, what: format!("{} {damage}", path.display()) })?;
-    let mut state = State::new(StoreOptions::default(), false);
+    let mut state = StoreState::new(StoreOptions::default(), false);
     load(scan.frames, &mut state)?;
     state.list(&Scope::all(), None, None)
 }
@@ -491,7 +491,7 @@ fn frame_of(part: &[Staged]) -> Vec<u8> {
 }
 
 /// Replays the frames into the state. Returns the length of the base in bytes, as an estimate for the next compaction.
-fn load(frames: Vec<log::Frame>, state: &mut State) -> Result<u64, StoreError> {
+fn load(frames: Vec<log::Frame>, state: &mut StoreState) -> Result<u64, StoreError> {
     let mut base_bytes = 0;
     for frame in frames {
         let remember = frame.kind == FrameKind::Log;

@@ -41,7 +41,7 @@ pub use file::{read_snapshot, write_snapshot};
 pub use key::{Key, Scope};
 pub use salvage::Damage;
 use serde_json::Value;
-use state::{Staged, State};
+use state::{Staged, StoreState};
 use tokio::sync::{oneshot, watch};
 
 /// Maximum number of staged changes. Further ones fail with [`StoreError::Busy`].
@@ -266,7 +266,7 @@ impl Default for StoreOptions {
 /// What the flusher and the callers share.
 #[derive(Debug)]
 struct Shared {
-    state: Mutex<State>,
+    state: Mutex<StoreState>,
     work: Condvar,
     /// The newest published revision. Watchers of all resources wait on it.
     published: watch::Sender<u64>,
@@ -284,7 +284,7 @@ struct Attempt {
 
 impl Shared {
     /// The state, even after a panic elsewhere: every change to it is made in one step, after all checks.
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, StoreState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -301,7 +301,7 @@ pub struct Store {
 impl Store {
     /// A store that lives in memory only.
     pub fn in_memory(options: StoreOptions) -> Self {
-        Self { shared: shared(State::new(options, false)), flusher: Mutex::new(None), salvage: None, etcd: None }
+        Self { shared: shared(StoreState::new(options, false)), flusher: Mutex::new(None), salvage: None, etcd: None }
     }
 
     /// A store on an etcd cluster into which objects were [imported](etcd::import).
@@ -331,7 +331,7 @@ impl Store {
     /// [`StoreError::Salvage`], [`StoreError::OtherFormat`], [`StoreError::Corrupt`], [`StoreError::InUse`] or [`StoreError::Open`].
     pub fn open(path: &Path, options: StoreOptions) -> Result<Self, StoreError> {
         let hook = options.on_salvage;
-        let mut state = State::new(options, true);
+        let mut state = StoreState::new(options, true);
         let (file, salvage) = file::DataFile::open(path, &mut state, hook)?;
         let shared = shared(state);
         let flusher = std::thread::Builder::new()
@@ -489,7 +489,7 @@ impl Drop for Store {
     }
 }
 
-fn shared(state: State) -> Arc<Shared> {
+fn shared(state: StoreState) -> Arc<Shared> {
     let (published, _) = watch::channel(state.published);
     Arc::new(Shared { state: Mutex::new(state), work: Condvar::new(), published, attempt: Mutex::default() })
 }

@@ -1,9 +1,9 @@
 //! In-memory state of the store: published objects, staged changes and history. It is protected by the store's lock and
 //! never blocks or performs I/O.
 //!
-//! A change has two steps. [`State::stage`] checks it against the newest staged or published object and assigns a
-//! revision. [`State::publish`] makes it visible once it is durable. In between, it is invisible and can be rolled back
-//! ([`State::roll_back`]).
+//! A change has two steps. [`StoreState::stage`] checks it against the newest staged or published object and assigns a
+//! revision. [`StoreState::publish`] makes it visible once it is durable. In between, it is invisible and can be rolled back
+//! ([`StoreState::roll_back`]).
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
@@ -45,7 +45,7 @@ struct Watched {
 
 /// See the module documentation.
 #[derive(Debug)]
-pub(super) struct State {
+pub(super) struct StoreState {
     options: StoreOptions,
     pub(super) has_file: bool,
     pub(super) closed: bool,
@@ -68,7 +68,7 @@ pub(super) struct State {
     pub(super) live_bytes: u64,
 }
 
-impl State {
+impl StoreState {
     pub(super) fn new(options: StoreOptions, has_file: bool) -> Self {
         Self {
             options,

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use addax_owner::error::AgentError;
 use addax_owner::replica::record::{ForeignLvol, ReplicaRecord, ReplicaSource};
-use addax_owner::replica::{Claim, CopyStatus, Disk, DiskState, Driver, Lvol, Membership, Outage, State};
+use addax_owner::replica::{Claim, CopyStatus, Disk, DiskState, Driver, Lvol, Membership, Outage, OwnerState};
 use engine_reactor::Core;
 use engine_reactor::driver::Nanos;
 use mirror_core::RecordError;
@@ -127,7 +127,7 @@ impl Driver for SimDriver {
         false
     }
 
-    fn publish(&self, state: &State<Transfer>) {
+    fn publish(&self, state: &OwnerState<Transfer>) {
         self.shared.exported.set(state.opening());
         if let Some(record) = state.record() {
             self.shared.record.replace(Some(record.clone()));

@@ -30,7 +30,7 @@ use self::api::{Api, Saved};
 use self::manager::Disk;
 use self::oracle::Oracle;
 use crate::executor::SLEEP_MAX;
-use crate::job::{Outcome, State};
+use crate::job::{Outcome, JobState};
 use crate::plan::{Action, Key, plan};
 use crate::store::everything;
 use crate::target::record_listing;
@@ -174,7 +174,7 @@ impl Cluster {
             let Attempt { key, id, outcome, .. } = attempt;
             let job = self.api.observed.jobs.get_mut(&key).unwrap().get_mut(&id).unwrap();
             job.end(outcome.unwrap(), self.api.now);
-            if let (Key::Target(target), State::Finished) = (&key, &job.state) {
+            if let (Key::Target(target), JobState::Finished) = (&key, &job.state) {
                 self.api.queue.extend(record_listing(&mut self.api.observed, target, &id));
             }
             self.api.queue.insert(key);
