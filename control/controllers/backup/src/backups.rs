@@ -9,6 +9,15 @@
 //!
 //! *Failures.* A failed job is retried with backoff on another replica. A backup fails permanently only if it can never
 //! succeed.
+//!
+//! # Example: a node fails during a backup
+//!
+//! 1. A Backup names no snapshot, so the plan creates one. The Backup is `pending` until that snapshot is taken.
+//! 2. The plan adds its finalizer to the snapshot, sets `inProgress`, and starts a job on the node of a replica.
+//! 3. The node fails. The `Ready` condition has the reason `Retrying`, and after a backoff the job reads another
+//!    replica.
+//! 4. The job finishes, and the Backup is `completed`. The snapshot loses the finalizer, and stays as the next backup's
+//!    base.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -10,6 +10,12 @@
 //! no objects. If renewals succeed but the watch does not show them, all watches are restarted. A graceful shutdown
 //! clears the holder and keeps the renewal time, so the node's next manager starts immediately and the node is not
 //! considered dead in between.
+//!
+//! # Example: a manager crashes and restarts
+//!
+//! 1. The new process has a new identity, so it finds that another holder has the lease, and waits.
+//! 2. The lease is not renewed within its duration. The manager takes it with a conditional write.
+//! 3. The watch shows that write, and the manager starts to act.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -10,6 +10,13 @@
 //! made progress before it failed resets the backoff.
 //!
 //! *In steady state* there are no wakeups: a timer exists only while a key waits for one.
+//!
+//! # Example: changes during a reconcile
+//!
+//! 1. A watch adds key `v`, and [`Queue::next`] returns it. The key is running.
+//! 2. Two more changes add `v`. The key is not returned again while it runs.
+//! 3. The reconcile fails. [`Queue::done`] makes the key ready without a backoff, and one reconcile handles both
+//!    changes.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::hash::Hash;

@@ -18,6 +18,15 @@
 //!
 //! *Failures.* A failed step is retried with a backoff, and immediately on a new data plane. If another engine has
 //! raised the epoch, retries stop until a manager requests the volume again.
+//!
+//! # Example: the data plane crashes while the API server is down
+//!
+//! 1. Engine `a` serves the volume when its process exits. [`Input::Disconnected`] leads to `Waiting`.
+//! 2. A tick starts an inspection, which shows that the process has exited and that the log of `a` permits a reopen.
+//! 3. The owner prefers a new epoch, so it reads the membership record, with a deadline of one second.
+//! 4. The read fails. The owner marks the facts as unconfirmed, stores its incarnation IDs, and reopens the mirror as
+//!    `a` in the same epoch. Had the record named another agent's engine, the owner would have deleted the log and
+//!    become `Lost`.
 
 use mirror_core::{Config, Nanos, OpenError, RecordError, UpdateLog};
 

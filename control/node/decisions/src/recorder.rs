@@ -12,6 +12,14 @@
 //! *Failures.* A replica whose agent has not confirmed a change for 3 s is removed from the mirror if the in-sync set
 //! may shrink, as it would be during an open. The progress of a load is exempt while no host waits for it: the loader
 //! retries it, and the gate holds the writes to its units until then.
+//!
+//! # Example: a replica whose agent is down
+//!
+//! 1. A change that a host awaits leads to [`Action::Store`], and then to [`Action::Write`].
+//! 2. In-sync replica `a` confirms the facts, but `b` fails. The recorder schedules a retry, and reports a failure.
+//! 3. The retries skip the store, because the table has the facts. After 3 s, the failure also leads to
+//!    [`Action::Eject`] for `b`.
+//! 4. Replica `b` no longer has a leg, so the next retry ends with [`Action::Confirm`].
 
 use addax_facts::VolumeFacts;
 use mirror_core::Nanos;

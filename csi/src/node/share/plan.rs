@@ -6,6 +6,13 @@
 //!
 //! *Invariants.* Every write is a compare-and-swap. Durations come from the node's own monotonic clock. Data safety does
 //! not depend on them, because the volume's epoch fences a replaced server.
+//!
+//! # Example: the server is partitioned
+//!
+//! 1. Node `a` serves the share, and its heartbeat stops. Node `b` serves no share, and node `c` serves two.
+//! 2. After 12 s, `b` writes itself into the status. Node `c` would have waited 14 s, and now sees a new heartbeat.
+//! 3. Node `b` reads its own claim, and starts a server.
+//! 4. Node `a` returns, and finds that the status names `b`. It stops its server, and then forgets it.
 
 use std::time::Duration;
 

@@ -9,6 +9,14 @@
 //! attached volumes are healthy. Only a node with an unverified replacement is exempt from these two conditions,
 //! because its pod may be the cause of the failure that a rollback is meant to fix. The replacement of an agent that
 //! does not work waits only for the volumes that have their engine or an in-sync replica on its node.
+//!
+//! # Example: a rollback of a defective image
+//!
+//! 1. The DaemonSet gets revision 2. The steps for node `a` are [`Step::Pull`], and then [`Step::Replace`].
+//! 2. The new agent crashes. The step is [`Step::Blocked`], so node `b` keeps its agent.
+//! 3. The operator rolls back to revision 1. The pull pod still marks `a` as unverified, so its agent is pulled and
+//!    replaced again, even if a volume is degraded.
+//! 4. The agent works and the volumes are healthy. [`Step::Finish`] deletes each pull pod, and the rollout is done.
 
 /// An agent pod and the state of its node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

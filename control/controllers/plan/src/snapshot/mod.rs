@@ -28,6 +28,13 @@
 //!
 //! *Failures.* Failed attempts are retried indefinitely with a growing backoff. The `Ready` condition reports why the
 //! snapshot has not been taken yet.
+//!
+//! # Example: the first attempt fails
+//!
+//! 1. The plan persists attempt `u1`, and calls the agent. One replica takes the snapshot before the attempt fails
+//!    permanently.
+//! 2. The plan abandons `u1`, so that replica deletes its data. After a backoff, the plan persists attempt `u2`.
+//! 3. The response to the second call is lost, but the membership record names `u2`. The snapshot is therefore taken.
 
 pub(crate) mod deleted;
 mod take;

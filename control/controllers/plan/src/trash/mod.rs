@@ -11,6 +11,15 @@
 //! - A replica becomes an ordinary orphan, which never expires, if its volume may have been in use since the deletion.
 //!
 //! *Failures.* The Orphan is created before the Replica is released, and every step can be repeated.
+//!
+//! # Example: a restore races with the expiry
+//!
+//! 1. A volume is deleted. Each replica becomes an Orphan whose `spec.trash` holds the saved Volume and the expiry
+//!    time.
+//! 2. A user restores the volume just as it expires. The adoption writes `restoredBy`, and the expiry writes
+//!    `deleteData`.
+//! 3. Both writes name the same version of the Orphan, so the second one conflicts. Its next plan sees the winner's
+//!    decision.
 
 pub mod csi;
 pub(crate) mod shared;

@@ -8,6 +8,14 @@
 //!
 //! *Invariant.* Data safety does not depend on this module, because a volume treats the switch as a process crash. The
 //! ordering only keeps I/O pauses short.
+//!
+//! # Example: an image that fails on the second node
+//!
+//! Nodes `a`, `b` and `c` run image `old` when the setting changes to `new`.
+//!
+//! 1. Node `a` has no earlier node, so it switches. The others report `Waiting`.
+//! 2. Image `new` has run stably on `a`. Node `b` waits until its volumes are rebuilt, and then switches.
+//! 3. The image does not start on `b`, which rolls back and reports `Failed`. Node `c` keeps waiting for `b`.
 
 pub mod removed;
 

@@ -34,6 +34,14 @@
 //!
 //! *Failures.* A reconcile may end at any point. Every step works from the current state, so the next reconcile
 //! continues from there.
+//!
+//! # Example: an attached volume moves from node `a` to node `b`
+//!
+//! 1. `spec.nodeID` changes to `b`. The volume becomes `detaching`, and `attach` asks the engine on `a` to stop.
+//! 2. The engine closes the volume, and its object is deleted. The plan does not wait for the close if `a` is dead.
+//! 3. No engine exists and the in-sync replicas run, so `attach` creates an engine on `b`. The volume is `attaching`.
+//! 4. That engine raises the epoch, which fences the old one. The volume is `attached` when the engine reports that it
+//!    runs.
 
 mod adopt;
 mod attach;

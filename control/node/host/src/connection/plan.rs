@@ -5,6 +5,15 @@
 //! engine. Only the first phase needs the API server.
 //!
 //! *Invariants.* Each phase asserts them in `check_invariants`.
+//!
+//! # Example: a volume is reverted while a host has a device
+//!
+//! 1. The recorded version of the device is outdated, so the step is [`AdmissionStep::RemoveDevice`].
+//! 2. The connections are gone, but the kernel still has the device. The step is [`AdmissionStep::Stop`].
+//! 3. Once the device is gone, the host records the new version, declares it, and asks to be readmitted if it was
+//!    denied.
+//! 4. [`AdmissionStep::Proceed`] starts the second phase, in which [`PathStep::Connect`] creates a device with empty
+//!    caches.
 
 use addax_api::contents::ContentsVersion;
 

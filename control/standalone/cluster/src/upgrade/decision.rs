@@ -6,6 +6,14 @@
 //!
 //! The command has no state: the next step follows from the reports alone. A repeated command therefore resumes, and
 //! concurrent commands make the same request.
+//!
+//! # Example: a request that a partition delays
+//!
+//! 1. Node `a` publishes report `r1`, which lists its agent and its manager. The cluster is healthy, so [`decide`]
+//!    returns [`Step::Restart`], and the command requests the restart of `r1`.
+//! 2. The request reaches `a` after [`REPORT_LIFETIME`]. The node restarts nothing, and publishes report `r2`.
+//! 3. No request names `r2`, so the command checks the cluster again before it requests that restart.
+//! 4. The command waits with [`Obstacle::Restarting`] until the new manager reports, and then chooses the next restart.
 
 use std::time::Duration;
 

@@ -24,6 +24,13 @@
 //!
 //! *Failures.* Every reconcile starts from the current state. An error from the engine is shown in the condition, and
 //! the call is retried after its backoff.
+//!
+//! # Example: a detached volume is expanded from 1 GiB to 2 GiB
+//!
+//! 1. The disks have space, so the plan sets `spec.size` of the readable in-sync replicas. The reason is `Waiting`
+//!    until `maintenance` has attached the volume.
+//! 2. The reason is `Expanding` until every in-sync replica reports 2 GiB. The plan then calls the engine's agent.
+//! 3. The engine writes the size to the membership record. The next reconcile sees it there, and removes the condition.
 
 use addax_api::paths::PathWithdrawal;
 use addax_api::volume::{CONDITION_EXPANDED, REASON_INSUFFICIENT_SPACE, VolumeConfig};

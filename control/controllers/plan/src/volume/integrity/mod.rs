@@ -11,6 +11,13 @@
 //! the status in coarse steps. Findings outlive the engine that found them.
 //!
 //! *Failures.* An error from the agent is shown in the message, and the call is retried after its backoff.
+//!
+//! # Example: a verification that outlives its engine
+//!
+//! 1. Request `r` starts a run. After the replicas have verified their snapshots, the engine compares the current data.
+//! 2. The engine's node fails halfway. The status keeps the position and the findings, and the next engine resumes
+//!    there.
+//! 3. The run ends. A later scheduled run has an ID that ends in `/r`, so the request is not repeated.
 
 pub(super) mod replicas;
 

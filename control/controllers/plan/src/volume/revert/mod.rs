@@ -25,6 +25,14 @@
 //! hosts are allowed again regardless of the last attempt's outcome. This is safe because an agent never reverts while
 //! hosts are allowed, and an engine completes no command until its pending membership update is resolved. A corrupt
 //! snapshot, or damage to all in-sync replicas, fails the revert immediately.
+//!
+//! # Example: the response to an attempt is lost
+//!
+//! 1. [`answer`] accepts a request in epoch 4. [`resume`] persists an attempt with the new head `h`, and calls the
+//!    agent.
+//! 2. The engine records `h` in the membership record, but the manager restarts before it receives the response.
+//! 3. The next manager finds `h` in the record, so it starts no other attempt. The phase becomes `reverted` when the
+//!    engine runs in a later epoch.
 
 use addax_api::access::Frontend;
 use addax_api::facts::Binding;
