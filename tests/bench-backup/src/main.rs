@@ -110,7 +110,7 @@ async fn addax(options: Options, is_encrypted: bool, args: &[&str]) -> Result {
             let url = split_backup_url(url)?;
             let store = open(&url.target)?;
             let backup = store.image(&url.volume, &url.backup).await?;
-            store.export(&backup, Path::new(image), false, &Transfer::default()).await?;
+            store.export(&backup, None, Path::new(image), false, &Transfer::default()).await?;
         }
         _ => return Err(format!("invalid arguments {args:?}").into()),
     }

@@ -24,8 +24,6 @@ pub struct VolumeInfo {
     pub size: u64,
     /// The labels of the newest backup.
     pub labels: Labels,
-    /// The time of the first backup.
-    pub created_at: Option<Timestamp>,
     /// The name of the newest backup, which standby volumes follow.
     pub last_backup: Option<String>,
     /// The time of the newest backup's snapshot.
@@ -36,8 +34,6 @@ pub struct VolumeInfo {
     pub compression: Compression,
     /// The name of the backing image that the volume is based on.
     pub backing_image: Option<String>,
-    /// The name of the volume's StorageClass.
-    pub storage_class: Option<String>,
     /// Longhorn's data engine, `v1` or `v2`. It does not restrict restores.
     pub data_engine: String,
 }
@@ -194,13 +190,11 @@ impl Store {
         Ok(VolumeInfo {
             name: volume.to_owned(),
             size: cfg.size,
-            created_at: parse_time(&cfg.created_time),
             last_backup: non_empty(&cfg.last_backup_name),
             last_backup_at: parse_time(&cfg.last_backup_at),
             block_count: cfg.block_count,
             compression: cfg.compression(),
             backing_image: non_empty(&cfg.backing_image_name),
-            storage_class: non_empty(&cfg.storage_class_name),
             data_engine: non_empty(&cfg.data_engine).unwrap_or_else(|| "v1".to_owned()),
             labels: cfg.labels,
         })

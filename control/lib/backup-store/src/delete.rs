@@ -1,4 +1,4 @@
-//! Deleting backups and volumes, and collecting unreferenced blocks.
+//! Deleting backups, and collecting unreferenced blocks.
 //!
 //! A deletion holds the exclusive lock and first takes an inventory. It changes nothing unless the inventory is
 //! consistent:
@@ -104,42 +104,6 @@ impl Store {
             }
         }
         Ok(own)
-    }
-
-    /// Deletes a volume with all its backups. Deleting a volume that does not exist succeeds.
-    ///
-    /// # Errors
-    /// As for [`delete_backups`](Self::delete_backups).
-    pub async fn delete_volume(&self, volume: &str) -> Result<()> {
-        let dir = self.volume_dir(volume)?;
-        let names: Vec<String> = self.list_backups(volume).await?.into_iter().map(|entry| entry.name).collect();
-        let lock = self.lock_for_deletion(&dir, &names).await?;
-        let remove = async {
-            // The collection removes the backups before their blocks, so an interruption leaves no broken backup.
-            let names = self.backup_names(&dir).await?;
-            self.collect(&dir, &lock, &Vec::from_iter(names)).await?;
-            let objects = self.list_all(&dir.root).await?;
-            if !objects.iter().any(|object| object.key == lock.key) {
-                return Err(Error::Inconsistent(format!("the listing of {} omits {}", dir.root, lock.key)));
-            }
-            if let Some(object) = objects.iter().find(|object| is_backup(&dir, &object.key)) {
-                return Err(Error::Inconsistent(format!("the listing of {} omitted {}", dir.backups(), object.key)));
-            }
-            // The locks of waiting operations stay, but those that were abandoned go with the volume.
-            let now = objects.iter().find(|object| object.key == lock.key).map_or(Timestamp::MIN, |own| own.modified);
-            let locks = format!("{}/", dir.locks());
-            let expiry = self.options.lock_expiry.as_secs_f64();
-            let files = objects.into_iter().filter(|object| {
-                let is_live =
-                    object.key.starts_with(&locks) && now.duration_since(object.modified).as_secs_f64() <= expiry;
-                !is_live && object.key != dir.cfg()
-            });
-            self.delete_all(files.map(|object| object.key).collect()).await?;
-            self.delete(&dir.cfg()).await
-        };
-        let result = lock.guard(remove).await;
-        lock.release().await;
-        result
     }
 
     /// Takes the exclusive lock. A full target has no room for the lock file, so the backups' own files are then

@@ -8,8 +8,8 @@
 //! | List | [`list_volumes`](Store::list_volumes), [`volume`](Store::volume), [`list_backups`](Store::list_backups), [`backup_info`](Store::backup_info) |
 //! | Back up | [`backup`](Store::backup) |
 //! | Read | [`image`](Store::image), [`restore`](Store::restore), [`export`](Store::export) |
-//! | Maintain | [`verify`](Store::verify), [`delete_backups`](Store::delete_backups), [`delete_volume`](Store::delete_volume) |
-//! | Backing images | [`backup_backing_image`](Store::backup_backing_image), [`restore_backing_image`](Store::restore_backing_image), [`restore_over`](Store::restore_over), [`delete_backing_image`](Store::delete_backing_image) |
+//! | Maintain | [`verify`](Store::verify), [`delete_backups`](Store::delete_backups), [`delete_identified`](Store::delete_identified) |
+//! | Backing images | [`backup_backing_image`](Store::backup_backing_image), [`restore_backing_image`](Store::restore_backing_image), [`delete_backing_image`](Store::delete_backing_image) |
 //! | Immutability | [`with_object_lock`](Store::with_object_lock), [`lock_backup`](Store::lock_backup), [`as_of`](Store::as_of) |
 //! | System backups | [`put_system_backup`](Store::put_system_backup), [`get_system_backup`](Store::get_system_backup) |
 //! | Encryption | [`with_key`](Store::with_key), [`add_key`](Store::add_key), [`remove_other_keys`](Store::remove_other_keys) |

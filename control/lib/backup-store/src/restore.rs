@@ -52,26 +52,13 @@ impl Store {
     /// Makes the content of `sink` equal to `image`, and flushes the sink. With `keep_going`, bad blocks are reported
     /// instead of ending the restore. Bad blocks are also recorded in the store if the target is writable.
     ///
-    /// # Errors
-    /// [`Error::MissingBlock`] or [`Error::CorruptBlock`] with the lowest bad offset, [`Error::NotFound`] if the backup
-    /// was deleted meanwhile, [`Error::Sink`] or [`Error::Cancelled`], or the target fails.
-    pub async fn restore(
-        &self,
-        image: &Image,
-        sink: &dyn Sink,
-        mode: Mode<'_>,
-        keep_going: bool,
-        transfer: &Transfer,
-    ) -> Result<RestoreReport> {
-        self.restore_over(image, None, sink, mode, keep_going, transfer).await
-    }
-
-    /// Like [`restore`](Self::restore), but the blocks that the backup does not list get the contents of
-    /// `backing_image` instead of zeroes. They are written only if they differ, so a clone of the image stays thin.
+    /// With a `backing_image`, the blocks that the backup does not list get its contents instead of zeroes. They are
+    /// written only if they differ, so a clone of the image stays thin.
     ///
     /// # Errors
-    /// As for [`restore`](Self::restore), or [`Error::Source`].
-    pub async fn restore_over(
+    /// [`Error::MissingBlock`] or [`Error::CorruptBlock`] with the lowest bad offset, [`Error::NotFound`] if the backup
+    /// was deleted meanwhile, [`Error::Source`], [`Error::Sink`] or [`Error::Cancelled`], or the target fails.
+    pub async fn restore(
         &self,
         image: &Image,
         backing_image: Option<&dyn Source>,
@@ -91,24 +78,11 @@ impl Store {
     }
 
     /// Writes `image` to a sparse raw file, replacing the file's content. A failed export leaves a partial file.
+    /// The blocks that the backup does not list come from `backing_image`.
     ///
     /// # Errors
     /// As for [`restore`](Self::restore).
     pub async fn export(
-        &self,
-        image: &Image,
-        path: &Path,
-        keep_going: bool,
-        transfer: &Transfer,
-    ) -> Result<RestoreReport> {
-        self.export_over(image, None, path, keep_going, transfer).await
-    }
-
-    /// Like [`export`](Self::export), but the blocks that the backup does not list come from `backing_image`.
-    ///
-    /// # Errors
-    /// As for [`restore_over`](Self::restore_over).
-    pub async fn export_over(
         &self,
         image: &Image,
         backing_image: Option<&dyn Source>,
@@ -122,7 +96,7 @@ impl Store {
         let named = |error: std::io::Error| std::io::Error::new(error.kind(), format!("{}: {error}", path.display()));
         let sink = sink.map_err(|error| Error::Sink(named(error)))?;
         let mode = if backing_image.is_some() { Mode::Compare } else { Mode::Empty };
-        self.restore_over(image, backing_image, &sink, mode, keep_going, transfer).await
+        self.restore(image, backing_image, &sink, mode, keep_going, transfer).await
     }
 }
 

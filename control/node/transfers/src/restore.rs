@@ -134,7 +134,7 @@ impl Job<'_> {
             }
         };
         let sink = VolumeSink { connection: &connection, job: "restore", allocated };
-        self.store.restore_over(&image, below, &sink, mode, false, &self.transfer).await.map_err(store_error)?;
+        self.store.restore(&image, below, &sink, mode, false, &self.transfer).await.map_err(store_error)?;
         steps::before("restore_flushed");
         self.services.engines.finish_restore(volume, begun.generation).await.map_err(local_error)?;
         tracing::info!(volume, backup, downloaded = self.transfer.progress.transferred(), "restored");

@@ -315,7 +315,7 @@ pub async fn export(options: &GlobalOptions, args: ExportArgs) -> Result<()> {
     let partial = partial.with_context(|| format!("--to {file}: cannot create a file in {}", directory.display()))?;
     let transfer = Transfer { cancel: on_signals()?, ..Transfer::default() };
     let below = below.as_ref().map(|file| file as &dyn Source);
-    let export = store.export_over(&image, below, partial.path(), keep_going, &transfer);
+    let export = store.export(&image, below, partial.path(), keep_going, &transfer);
     let report =
         with_progress(options.quiet, format!("{backup}: exporting"), &transfer, export).await.map_err(|error| {
             let hint =

@@ -56,7 +56,7 @@ async fn backups_hold_only_the_changes_and_keep_zeroes_distinct_from_the_image()
         ("......", Mode::Compare, &second, "a..lb."),
     ] {
         let sink = MemoryVolume::new(content(before));
-        store.restore_over(backup, Some(&below), &sink, mode, false, &Transfer::default()).await?;
+        store.restore(backup, Some(&below), &sink, mode, false, &Transfer::default()).await?;
         assert!(sink.content() == content(after), "restoring over {before} does not give {after}");
     }
     Ok(())

@@ -112,7 +112,7 @@ async fn the_target_reveals_neither_data_nor_a_hash_of_it() -> Result<()> {
     let refused = store(&target).put_system_backup(&system_backup(), b"document").await;
     assert!(matches!(refused, Err(Error::Key(KeyError::KeyRequired))));
     assert_eq!(target.keys(""), before);
-    store(&target).delete_volume(VOLUME).await?;
+    store(&target).delete_backups(VOLUME, &[]).await?;
     assert_eq!(target.keys(""), before);
     assert!(store(&target).lacks_key().await?);
     Ok(())
@@ -212,7 +212,7 @@ async fn without_the_data_key_nothing_is_read_written_or_deleted() -> Result<()>
         for result in [
             store.list_volumes().await.map(drop),
             restored(&store, "b1").await.map(drop),
-            store.delete_volume(VOLUME).await,
+            store.delete_backups(VOLUME, &[]).await,
             store.add_key(&key(3)).await,
         ] {
             assert!(matches!(&result, Err(Error::Key(error)) if *error == expected), "{result:?}");

@@ -20,7 +20,6 @@ enum Operation {
     Increment,
     DeleteOldest,
     DeleteNewest,
-    DeleteVolume,
     Verify,
 }
 
@@ -63,12 +62,11 @@ impl Operation {
                 let old = store.image(VOLUME, "b1").await?;
                 let new = store.image(VOLUME, "b3").await?;
                 let mode = if self == Self::Restore { Mode::Empty } else { Mode::Increment(&old) };
-                store.restore(&new, sink, mode, false, &transfer).await?;
+                store.restore(&new, None, sink, mode, false, &transfer).await?;
                 assert!(sink.content() == content(CONTENTS[2]));
             }
             Self::DeleteOldest => drop(store.delete_backups(VOLUME, &names(&["b1"])).await?),
             Self::DeleteNewest => drop(store.delete_backups(VOLUME, &names(&["b2", "b3"])).await?),
-            Self::DeleteVolume => store.delete_volume(VOLUME).await?,
             Self::Verify => drop(store.verify(VOLUME, None, Some(volume), &transfer).await?),
         }
         Ok(())
@@ -77,7 +75,7 @@ impl Operation {
     /// Returns whether a backup may be absent or unfinished after a failure.
     fn affects(self, name: &str) -> bool {
         match self {
-            Self::FirstBackup | Self::DeleteVolume => true,
+            Self::FirstBackup => true,
             Self::IncrementalBackup => name == "b3",
             Self::DeleteOldest => name == "b1",
             Self::DeleteNewest => name != "b1",
@@ -172,6 +170,5 @@ explore! {
     increment: Increment,
     delete_oldest: DeleteOldest,
     delete_newest: DeleteNewest,
-    delete_volume: DeleteVolume,
     verify: Verify,
 }

@@ -75,7 +75,7 @@ async fn extents(path: &Path) -> Value {
 async fn check_backup(store: &Store, expected: &Value, path: &Path) {
     let export = async {
         let image = store.image(text(&expected["volume"]), text(&expected["name"])).await?;
-        store.export(&image, path, false, &Transfer::default()).await.map(|_| image)
+        store.export(&image, None, path, false, &Transfer::default()).await.map(|_| image)
     };
     let result = export.await;
     let outcome = match &result {
@@ -171,7 +171,7 @@ async fn backing_images_and_the_backups_over_them_give_their_hashes() {
     for backup in items(&entry["backups"]) {
         let image = store.image(text(&backup["volume"]), text(&backup["name"])).await.expect("open");
         let below = store.raw_backing_image_of(&image).await.expect("open").expect("a backing image");
-        store.export_over(&image, Some(&below), &path, false, &transfer).await.expect("export");
+        store.export(&image, Some(&below), &path, false, &transfer).await.expect("export");
         assert_eq!(hash(), backup["sha256_over_backing_image"]);
     }
 }

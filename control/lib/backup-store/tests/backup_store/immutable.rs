@@ -185,7 +185,7 @@ impl World {
 async fn restored_by_id(store: &Store, backup: &KnownBackup) -> Result<Vec<u8>, Error> {
     let image = store.identified_image(VOLUME, &backup.name, &backup.id).await?;
     let sink = MemoryVolume::new(vec![0; image.size() as usize]);
-    store.restore(&image, &sink, Mode::Empty, false, &Transfer::default()).await?;
+    store.restore(&image, None, &sink, Mode::Empty, false, &Transfer::default()).await?;
     Ok(sink.content())
 }
 

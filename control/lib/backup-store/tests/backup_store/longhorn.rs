@@ -149,7 +149,7 @@ impl Shared {
 
     async fn check_addax(&self, name: &str, snapshot: &Snapshot) -> Result {
         let path = self.directory.path().join("export");
-        self.store.export(&self.store.image(VOLUME, name).await?, &path, false, &Transfer::default()).await?;
+        self.store.export(&self.store.image(VOLUME, name).await?, None, &path, false, &Transfer::default()).await?;
         assert!(std::fs::read(&path)? == snapshot.data, "Addax restored other data from {name}");
         Ok(std::fs::remove_file(path)?)
     }

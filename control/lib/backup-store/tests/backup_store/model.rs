@@ -94,7 +94,7 @@ async fn run(steps: Vec<Step>, compression: Compression, is_encrypted: bool) {
                 let name = index.get(&existing);
                 let image = store.image(VOLUME, name).await.expect("open");
                 let mode = if compare { Mode::Compare } else { followed.as_ref().map_or(Mode::Empty, Mode::Increment) };
-                store.restore(&image, &standby, mode, false, &transfer).await.expect("restore");
+                store.restore(&image, None, &standby, mode, false, &transfer).await.expect("restore");
                 assert!(standby.content() == padded(&backups[name], standby.content().len()));
                 followed = Some(image);
             }

@@ -50,7 +50,7 @@ async fn only_distinct_changed_blocks_are_transferred() {
         let client = target.client();
         let sink = MemoryVolume::new(content(before));
         let transfer = Transfer::default();
-        store(&client).restore(&new, &sink, mode, false, &transfer).await.expect("restore");
+        store(&client).restore(&new, None, &sink, mode, false, &transfer).await.expect("restore");
         assert!(sink.content() == content("axx.ea"));
         assert_eq!(block_requests(&client, Method::Get), downloads, "{mode:?}");
         assert_eq!(transfer.progress.done(), transfer.progress.total());
@@ -99,7 +99,7 @@ async fn overwriting_repairs_every_replica_and_blocks_that_cannot_be_read() {
     let image = store(&target).image(VOLUME, "b1").await.expect("open");
     let mirror = Mirror(["axc", "xxx"].map(|blocks| MemoryVolume::new(content(blocks))));
     let client = target.client();
-    store(&client).restore(&image, &mirror, Mode::Overwrite, false, &Transfer::default()).await.expect("restore");
+    store(&client).restore(&image, None, &mirror, Mode::Overwrite, false, &Transfer::default()).await.expect("restore");
     assert!(mirror.0.iter().all(|replica| replica.content() == content("abc")));
     assert_eq!(block_requests(&client, Method::Get), 1);
 }
@@ -133,7 +133,9 @@ async fn an_increment_can_change_the_block_size() {
     let store = store(&target);
     let transfer = Transfer::default();
     let old = store.image(VOLUME, "b1").await.expect("open");
-    store.delete_volume(VOLUME).await.expect("delete");
+    for key in target.keys("") {
+        target.delete(&key).await.expect("delete");
+    }
     advance(&volume, "b2", "a...");
     store
         .backup(&BackupRequest { block_size: 2 * BLOCK as u64, ..request("b2") }, &volume, &transfer)
@@ -141,7 +143,7 @@ async fn an_increment_can_change_the_block_size() {
         .expect("backup");
     let new = store.image(VOLUME, "b2").await.expect("open");
     let sink = MemoryVolume::new(content("ab.c"));
-    store.restore(&new, &sink, Mode::Increment(&old), false, &transfer).await.expect("restore");
+    store.restore(&new, None, &sink, Mode::Increment(&old), false, &transfer).await.expect("restore");
     assert!(sink.content() == content("a..."));
 }
 
@@ -210,7 +212,7 @@ async fn missing_and_bad_blocks_are_not_inherited() {
     target.put(&block_key(&target, "b"), vec![0; 4 * BLOCK].into()).await.expect("put");
     let image = store.image(VOLUME, "b1").await.expect("open");
     let sink = MemoryVolume::new(content("zzzz"));
-    let report = store.restore(&image, &sink, Mode::Compare, true, &transfer).await.expect("restore");
+    let report = store.restore(&image, None, &sink, Mode::Compare, true, &transfer).await.expect("restore");
     assert_eq!(report.bad_offsets, [BLOCK as u64, 3 * BLOCK as u64]);
     assert!(sink.content() == content("a.c."));
     assert_eq!(store.backup_info(VOLUME, "b1").await.expect("info").bad_blocks, 2);
@@ -426,7 +428,7 @@ async fn transfers_keep_the_bandwidth_limit() {
     assert_eq!((start.elapsed().as_secs(), transfer.progress.transferred()), (10, 10 * BLOCK as u64));
     let image = store.image(VOLUME, "b1").await.expect("open");
     store
-        .restore(&image, &MemoryVolume::new(content("..........")), Mode::Empty, false, &transfer)
+        .restore(&image, None, &MemoryVolume::new(content("..........")), Mode::Empty, false, &transfer)
         .await
         .expect("restore");
     assert_eq!(start.elapsed().as_secs(), 20);
@@ -466,11 +468,10 @@ async fn operations_can_be_spawned() {
         restored(&store, "b1").await?;
         store.verify(VOLUME, None, Some(&volume), &Transfer::default()).await?;
         store.delete_backups(VOLUME, &names(&["b1"])).await?;
-        store.delete_volume(VOLUME).await?;
         store.list_system_backups().await?;
         store.list_volumes().await
     };
-    assert_eq!(tokio::spawn(task).await.expect("join").expect("run"), names(&[]));
+    assert_eq!(tokio::spawn(task).await.expect("join").expect("run"), names(&[VOLUME]));
 }
 
 #[tokio::test(start_paused = true)]

@@ -118,10 +118,12 @@ async fn check_round_trip(writer: Arc<dyn Target>, reader: Arc<dyn Target>) -> R
     let transfer = Transfer::default();
     writer.backup(&BackupRequest::new("data", "first", "snapshot"), &FileSource::open(&source)?, &transfer).await?;
     assert_eq!(reader.list_volumes().await?, ["data"]);
-    reader.export(&reader.image("data", "first").await?, &restored, false, &transfer).await?;
+    reader.export(&reader.image("data", "first").await?, None, &restored, false, &transfer).await?;
     assert!(std::fs::read(&restored)? == data, "the restored image differs");
     assert_eq!(writer.delete_backups("data", &["first".into()]).await?.deleted_blocks, 3);
-    writer.delete_volume("data").await?;
+    for object in objects.list_all("").await? {
+        objects.delete(&object.key).await?;
+    }
     assert_eq!(objects.list_all("").await?, []);
     Ok(())
 }

@@ -50,7 +50,7 @@ pub async fn chain(contents: &[&str]) -> (Arc<MemoryTarget>, MemoryVolume) {
 pub async fn restored(store: &Store, name: &str) -> Result<Vec<u8>> {
     let image = store.image(VOLUME, name).await?;
     let sink = MemoryVolume::new(vec![0; image.size() as usize]);
-    store.restore(&image, &sink, Mode::Empty, false, &Transfer::default()).await?;
+    store.restore(&image, None, &sink, Mode::Empty, false, &Transfer::default()).await?;
     Ok(sink.content())
 }
 

@@ -86,7 +86,7 @@ impl SharedStore {
             let file = store.raw_backing_image_of(&image).await?;
             let sink = MemoryVolume::new(vec![0; BLOCKS * BLOCK_BYTES]);
             let below = file.as_ref().map(|file| file as &dyn Source);
-            store.restore_over(&image, below, &sink, Mode::Compare, false, &Transfer::default()).await?;
+            store.restore(&image, below, &sink, Mode::Compare, false, &Transfer::default()).await?;
             Ok(blocks_of(&sink))
         })
     }
@@ -449,7 +449,7 @@ impl Job<'_> {
             _ => Mode::Compare,
         };
         let sink = MemoryVolume::new(bytes_of(&disk.blocks));
-        let result = store.restore_over(&image, below, &sink, mode, false, &self.transfer).await;
+        let result = store.restore(&image, below, &sink, mode, false, &self.transfer).await;
         let blocks = blocks_of(&sink);
         match (&result, mode) {
             (Err(_), _) if blocks != disk.blocks => self.oracle.reach(Reached::RestoreTorn),
