@@ -1,12 +1,6 @@
 //! The server's only source of timestamps, so that tests can control them. Deadlines use the runtime's clock instead.
 
-use std::{
-    fmt,
-    sync::{
-        Arc,
-        atomic::{AtomicI64, Ordering},
-    },
-};
+use std::{fmt, sync::Arc};
 
 use jiff::Timestamp;
 
@@ -39,27 +33,5 @@ impl Clock {
 impl fmt::Debug for Clock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Clock")
-    }
-}
-
-/// A clock that advances only manually.
-#[derive(Debug, Clone, Default)]
-pub struct ManualClock(Arc<AtomicI64>);
-
-impl ManualClock {
-    /// A clock stopped at the given Unix time in seconds.
-    pub fn at_second(second: i64) -> Self {
-        Self(Arc::new(AtomicI64::new(second)))
-    }
-
-    /// Moves the clock forward.
-    pub fn advance_seconds(&self, seconds: i64) {
-        self.0.fetch_add(seconds, Ordering::Relaxed);
-    }
-
-    /// The clock to give to a server.
-    pub fn clock(&self) -> Clock {
-        let seconds = self.0.clone();
-        Clock::new(move || Timestamp::from_second(seconds.load(Ordering::Relaxed)).unwrap_or(Timestamp::UNIX_EPOCH))
     }
 }

@@ -276,11 +276,6 @@ impl ApiError {
         self.0.reason
     }
 
-    /// What is wrong, field by field.
-    pub fn causes(&self) -> &[Cause] {
-        &self.0.causes
-    }
-
     /// Seconds for the `Retry-After` header.
     pub fn retry_after_seconds(&self) -> Option<u32> {
         self.0.retry_after_seconds

@@ -66,8 +66,6 @@ pub struct Entry<'a> {
     pub deleted_at: Timestamp,
     /// Time at which the volume is erased, unless its space is needed earlier.
     pub expires_at: Timestamp,
-    /// The replicas that are not being erased.
-    pub orphans: Vec<&'a Orphan>,
     /// The object whose creation restores the volume.
     pub volume: Volume,
     /// Number of snapshots on the replicas that have been read.
@@ -95,7 +93,6 @@ pub fn entries<'a>(orphans: impl IntoIterator<Item = &'a Orphan>) -> Vec<Entry<'
             uuid,
             deleted_at: trash.period.deleted_at.0,
             expires_at: trash.period.expires_at.0,
-            orphans,
             volume: Volume { status: None, ..volume },
             snapshots,
             is_complete,

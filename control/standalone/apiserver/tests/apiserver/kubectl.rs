@@ -3,11 +3,12 @@
 use std::{
     path::Path,
     process::{Output, Stdio},
+    sync::atomic::{AtomicI64, Ordering},
     time::Duration,
 };
 
 use crate::common::{config, gadget, gadgets, start};
-use addax_apiserver::{Server, ServerConfig, TlsConfig, clock::ManualClock};
+use addax_apiserver::{Server, ServerConfig, TlsConfig, clock::Clock};
 use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::json;
 use tokio::{
@@ -94,14 +95,15 @@ async fn discovery_and_explanations() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs kubectl"]
 async fn objects_are_created_shown_changed_and_deleted() {
-    let clock = ManualClock::at_second(1_800_000_000);
-    let (server, client) = start(ServerConfig { clock: clock.clock(), ..config() }).await;
+    static NOW: AtomicI64 = AtomicI64::new(1_800_000_000);
+    let clock = Clock::new(|| jiff::Timestamp::from_second(NOW.load(Ordering::Relaxed)).unwrap());
+    let (server, client) = start(ServerConfig { clock, ..config() }).await;
     let kubectl = Kubectl::new(&server);
     assert_eq!(kubectl.run(&["create", "-f", "-"], MANIFEST).await, "gadget.test.example/a created\n");
     assert!(kubectl.refused(&["create", "-f", "-"], MANIFEST).await.contains("AlreadyExists"));
     let status = json!({"status": {"state": "up", "conditions": [{"type": "Ready", "status": "True"}]}});
     gadgets(&client).patch_status("a", &PatchParams::default(), &Patch::Merge(status)).await.unwrap();
-    clock.advance_seconds(125);
+    NOW.fetch_add(125, Ordering::Relaxed);
     let table = kubectl.run(&["get", "gadgets"], "").await;
     assert_eq!(words(&table), [vec!["NAME", "SIZE", "STATE", "READY", "AGE"], vec!["a", "4", "up", "True", "2m5s"]]);
     assert!(kubectl.run(&["get", "gd", "-o", "wide"], "").await.contains("safe"));
