@@ -9,10 +9,9 @@ use std::collections::BTreeSet;
 use addax_api::access::Frontend;
 use addax_api::contents::ContentsVersion;
 use addax_api::name::engine_name;
-use addax_api::node::CONDITION_READY;
 use addax_api::nqn::{LOCAL_HOST, csi_host_nqn};
 use addax_api::volume::{CONDITION_ACCESSIBLE, CONDITION_REPLICAS_READY};
-use addax_api::{Engine, Node, ResourceExt, Volume, VolumeAttachment, condition};
+use addax_api::{Engine, Node, ResourceExt, Volume, VolumeAttachment};
 use addax_host::capability::VolumeAccess;
 use addax_host::format_marker::{self, Event};
 use addax_host::linux::WITHOUT_KEYS;
@@ -181,9 +180,7 @@ impl Controller {
         names.extend(tickets::user(attachment).into_iter().chain([node]).map(str::to_owned));
         let mut ready = BTreeSet::new();
         for name in names {
-            let found = self.objects.find::<Node>(&name).await?.filter(|found| !found.has_data_plane_fault());
-            let status = found.and_then(|found| found.status);
-            if status.is_some_and(|status| condition::is_true(&status.conditions, CONDITION_READY)) {
+            if self.objects.find::<Node>(&name).await?.is_some_and(|node| node.is_operational()) {
                 ready.insert(name);
             }
         }

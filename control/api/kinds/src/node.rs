@@ -135,6 +135,16 @@ impl Node {
         self.status.as_ref().is_some_and(|status| status.witness)
     }
 
+    /// Whether the node's manager and agent are alive.
+    pub fn is_ready(&self) -> bool {
+        self.status.as_ref().is_some_and(|status| condition::is_true(&status.conditions, CONDITION_READY))
+    }
+
+    /// Whether the node is ready and its data plane can start.
+    pub fn is_operational(&self) -> bool {
+        self.is_ready() && !self.has_data_plane_fault()
+    }
+
     /// Whether the node's data plane cannot start. Such a node gets no new replicas or engines.
     pub fn has_data_plane_fault(&self) -> bool {
         self.status.as_ref().is_some_and(|status| condition::is_true(&status.conditions, CONDITION_DATA_PLANE_FAULT))

@@ -12,10 +12,11 @@ use std::collections::BTreeSet;
 use addax_api::backup::FINALIZER;
 use addax_api::{BackupTarget, NAMESPACE, ObjectMeta, Resource, Time};
 use addax_plan::model::action::Severity;
+pub use addax_plan::model::patch::after;
 use addax_plan::model::patch::merge_patch;
 use addax_proto::backup_v1::job::Task;
 use addax_reconcile::ObjectRef;
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
@@ -250,11 +251,6 @@ pub fn access(target: &BackupTarget) -> [String; 4] {
 /// Whether the object has the finalizer of the backup controller.
 pub fn is_held(meta: &ObjectMeta) -> bool {
     meta.finalizers.iter().flatten().any(|finalizer| finalizer == FINALIZER)
-}
-
-/// Adds seconds to a time, saturating on overflow.
-pub fn after(time: Timestamp, seconds: i64) -> Timestamp {
-    time.checked_add(SignedDuration::from_secs(seconds)).unwrap_or(Timestamp::MAX)
 }
 
 /// Converts Unix milliseconds to a time of the API, which has whole seconds. 0 means none.

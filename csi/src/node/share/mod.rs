@@ -23,8 +23,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use addax_api::access::Frontend;
-use addax_api::node::CONDITION_READY;
-use addax_api::{Node, ResourceExt, ShareManager, condition};
+use addax_api::{Node, ResourceExt, ShareManager};
 use addax_host::record;
 use addax_host::steps::{Passphrases, Steps};
 use futures::StreamExt;
@@ -237,8 +236,7 @@ impl Context {
     async fn step(self: &Arc<Self>, name: &str, tracked: &mut Tracked, mut node: Local<'_>) -> Result<()> {
         let own = self.objects.find::<Node>(&self.node).await?;
         let share = self.objects.find::<ShareManager>(name).await?;
-        let status = own.as_ref().filter(|own| !own.has_data_plane_fault()).and_then(|own| own.status.as_ref());
-        node.is_ready = status.is_some_and(|status| condition::is_true(&status.conditions, CONDITION_READY));
+        node.is_ready = own.as_ref().is_some_and(Node::is_operational);
         node.is_cordoned = own.as_ref().is_some_and(Node::is_cordoned);
         tracked.observe(share.as_ref());
         if let Some((server, share)) = tracked.server.as_ref().zip(share.as_ref()) {

@@ -14,9 +14,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use addax_api::kubernetes::GUARD;
-use addax_api::node::CONDITION_READY;
 use addax_api::volume::{Robustness, VolumeState};
-use addax_api::{InstanceManager, LABEL_NODE, NAMESPACE, Node, Replica, Volume, condition};
+use addax_api::{InstanceManager, LABEL_NODE, NAMESPACE, Node, Replica, Volume};
 use addax_credentials::Error;
 use addax_plan::model::action::Severity;
 use addax_plan::model::observed::Tabled;
@@ -176,11 +175,7 @@ impl Rollout {
         }
 
         let nodes = self.api::<Node>().list(&ListParams::default()).await?;
-        let is_ready = |node: &&Node| {
-            !node.has_data_plane_fault()
-                && node.status.as_ref().is_some_and(|status| condition::is_true(&status.conditions, CONDITION_READY))
-        };
-        let ready: Vec<String> = nodes.iter().filter(is_ready).map(ResourceExt::name_any).collect();
+        let ready: Vec<String> = nodes.iter().filter(|node| node.is_operational()).map(ResourceExt::name_any).collect();
         for set in automatic() {
             let name = set.name_any();
             // The template generation in a pod's labels would make unchanged pods outdated after a rollback.

@@ -18,7 +18,6 @@
 pub(crate) mod hold_back;
 pub(crate) mod verdict;
 
-use addax_api::node::CONDITION_READY;
 use addax_api::reach::{CONDITION_STORAGE_REACHABLE, Link};
 use addax_api::volume_attachment::{Ticket, TicketType};
 use addax_api::{ConditionStatus, InstanceState, Node, Replica, ResourceExt, Volume, condition};
@@ -109,8 +108,7 @@ pub(crate) fn destination<'a>(
     };
     let can_serve = |node: &&str| {
         observed.nodes.get(node).is_some_and(|node| {
-            let conditions = node.status.as_ref().map_or(&[][..], |status| &status.conditions);
-            condition::is_true(conditions, CONDITION_READY) && node.frontend_obstacle(volume.frontend()).is_none()
+            node.is_ready() && node.frontend_obstacle(volume.frontend()).is_none()
         })
     };
     let usable = members().filter(|replica| replica.spec.node_id != from && is_usable(observed, replica, now));

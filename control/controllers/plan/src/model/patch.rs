@@ -115,7 +115,7 @@ pub(crate) fn some(mut names: impl Iterator<Item = String>) -> Option<String> {
 }
 
 /// Adds seconds to a time, saturating on overflow.
-pub(crate) fn after(time: Timestamp, seconds: i64) -> Timestamp {
+pub fn after(time: Timestamp, seconds: i64) -> Timestamp {
     time.checked_add(jiff::SignedDuration::from_secs(seconds)).unwrap_or(Timestamp::MAX)
 }
 

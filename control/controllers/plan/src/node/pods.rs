@@ -8,8 +8,7 @@
 //! *Invariants.* The node is tainted before a pod is deleted, so that the replacement is scheduled elsewhere. The taint is
 //! removed as soon as the node has recovered, or Kubernetes keeps pods off it by itself.
 
-use addax_api::node::CONDITION_READY;
-use addax_api::{Node, ResourceExt, condition};
+use addax_api::{Node, ResourceExt};
 use jiff::Timestamp;
 
 use super::loss;
@@ -73,7 +72,7 @@ fn cut_off_at(observed: &Observed, node: &str, pod: &Pod, now: Timestamp) -> Opt
 fn is_impaired(observed: &Observed, node: &Node, now: Timestamp) -> bool {
     let name = node.name_any();
     let is_credible = |from: &str| observed.nodes.get(from).is_some_and(|from| !failover::is_isolated(from));
-    !node.status.as_ref().is_some_and(|status| condition::is_true(&status.conditions, CONDITION_READY))
+    !node.is_ready()
         || failover::is_isolated(node)
         || observed.links_to(&name, now).any(|(from, seen)| seen.link.is_lost() && is_credible(from))
         || hold_back::nodes(observed, now).contains(name.as_str())

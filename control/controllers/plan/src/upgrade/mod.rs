@@ -158,9 +158,7 @@ fn is_one_step(from: &str, to: &str) -> bool {
 }
 
 fn all_ready(observed: &Observed) -> Check {
-    let down = observed.nodes.iter().filter(|node| {
-        node.status.as_ref().is_none_or(|status| !condition::is_true(&status.conditions, CONDITION_READY))
-    });
+    let down = observed.nodes.iter().filter(|node| !node.is_ready());
     Check { check: "nodes are ready", failed: some(down.map(ResourceExt::name_any)) }
 }
 

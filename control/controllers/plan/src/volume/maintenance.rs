@@ -12,7 +12,7 @@
 
 use addax_api::volume::{VolumeConfig, VolumeState};
 use addax_api::volume_attachment::{Ticket, TicketParameters, TicketType};
-use addax_api::{Node, Replica, ResourceExt, condition, node};
+use addax_api::{Node, Replica, ResourceExt};
 
 use super::{replenish, spread};
 use crate::model::action::Action;
@@ -138,9 +138,7 @@ fn place(pass: &Pass<'_>, config: &VolumeConfig) -> Option<String> {
 /// Whether the node's manager is alive, its agent responds, its data plane can start, and it is not cut off from the
 /// replicas.
 fn can_serve(pass: &Pass<'_>, name: &str) -> bool {
-    let status =
-        pass.observed.nodes.get(name).filter(|node| !node.has_data_plane_fault()).and_then(|node| node.status.as_ref());
     pass.is_node_up(name)
         && !failover::is_faulty_node(pass.observed, pass.old, name, pass.now)
-        && status.is_some_and(|status| condition::is_true(&status.conditions, node::CONDITION_READY))
+        && pass.observed.nodes.get(name).is_some_and(Node::is_operational)
 }

@@ -9,8 +9,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use addax_api::node::CONDITION_READY;
-use addax_api::{Node, condition};
+use addax_api::Node;
 use addax_apiserver::store::{Scope, Store, etcd, write_snapshot};
 use anyhow::{Context, Result};
 use kube::api::PostParams;
@@ -137,8 +136,8 @@ async fn reconcile(
 }
 
 async fn is_ready(client: &Client, node: &str) -> Result<bool> {
-    let status = api::<Node>(client).get_opt(node).await.map_err(api_error)?.and_then(|node| node.status);
-    Ok(status.is_some_and(|status| condition::is_true(&status.conditions, CONDITION_READY)))
+    let found = api::<Node>(client).get_opt(node).await.map_err(api_error)?;
+    Ok(found.is_some_and(|node| node.is_ready()))
 }
 
 /// Makes a node whose join was abandoned an ordinary node. The next round removes its learner.
