@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use addax_api::node::CONDITION_READY;
 use addax_api::{Node, condition};
-use addax_plan::missing::{self, Survey, ExclusionRisk};
+use addax_plan::missing::{self, ExclusionRisk, Survey};
 use anyhow::{Result, bail, ensure};
 use kube::{Client, ResourceExt};
 
@@ -46,7 +46,9 @@ pub(super) async fn decide(
     );
     let at_risk = surveys
         .iter()
-        .filter(|survey| matches!(survey.exclusion_risk(nodes), ExclusionRisk::AtRisk | ExclusionRisk::AtRiskIfOverridden))
+        .filter(|survey| {
+            matches!(survey.exclusion_risk(nodes), ExclusionRisk::AtRisk | ExclusionRisk::AtRiskIfOverridden)
+        })
         .count();
     let is_asked = at_risk > 0 && given.is_none();
     if is_asked || (!cx.quiet && !surveys.is_empty()) {

@@ -158,7 +158,8 @@ fn upload(
     let target = &backup.spec.backup_target;
     let wanted = &backup.spec.backing_image;
     let job = plan.job(id);
-    if let Some(info) = job.filter(|job| job.state == JobState::Finished).and_then(|job| job.update.image_backups.first())
+    if let Some(info) =
+        job.filter(|job| job.state == JobState::Finished).and_then(|job| job.update.image_backups.first())
     {
         if let Some(setting) = object_lock::setting(observed, target) {
             let image = pb::ImageToLock { name: info.name.clone(), checksum: info.checksum.clone(), lock: None };

@@ -266,9 +266,10 @@ impl<P: Copy + Eq> Lifecycle<P> {
                 actions.push(Action::Open(plan.clone()));
                 LifecycleState::Opening(plan)
             }
-            (LifecycleState::Inspecting | LifecycleState::Adopting | LifecycleState::Storing(_), Input::Failed(reason)) => {
-                self.retry(now, reason, actions)
-            }
+            (
+                LifecycleState::Inspecting | LifecycleState::Adopting | LifecycleState::Storing(_),
+                Input::Failed(reason),
+            ) => self.retry(now, reason, actions),
             (LifecycleState::Adopting, Input::Opened(running)) => self.serve(*running, actions),
             (LifecycleState::Opening(_), Input::Opened(running)) => {
                 self.has_stale_record = false;
@@ -389,7 +390,13 @@ impl<P: Copy + Eq> Lifecycle<P> {
         LifecycleState::Open
     }
 
-    fn open_failed(&mut self, now: Nanos, is_reopen: bool, failure: Failure, actions: &mut Vec<Action<P>>) -> LifecycleState<P> {
+    fn open_failed(
+        &mut self,
+        now: Nanos,
+        is_reopen: bool,
+        failure: Failure,
+        actions: &mut Vec<Action<P>>,
+    ) -> LifecycleState<P> {
         let is_superseded = failure.error == Some(OpenError::Superseded);
         self.is_requested &= !(failure.has_raised || is_reopen);
         self.is_store_read_only = failure.error == Some(OpenError::MembershipStoreTimeout);

@@ -103,7 +103,8 @@ impl Server {
     pub(super) fn start(context: Arc<Context>, volume: &str, share: Option<ShareManager>) -> io::Result<Self> {
         let clients = share.as_ref().map(|share| share.spec.clients.clone()).unwrap_or_default();
         let deadline = Instant::now() + START_TIMEOUT;
-        let state = Arc::new(Mutex::new(ServerState { phase: Phase::Starting, deadline, clients, process: Weak::new() }));
+        let state =
+            Arc::new(Mutex::new(ServerState { phase: Phase::Starting, deadline, clients, process: Weak::new() }));
         let directory = context.steps.state.join(volume);
         let worker =
             Worker { context, volume: volume.to_owned(), directory, state: state.clone(), runtime: Handle::current() };

@@ -13,7 +13,7 @@ use addax_plan::related;
 use addax_proto::engine_v1 as pb;
 use jiff::{SignedDuration, Timestamp};
 
-use super::{Datastore, CachedState};
+use super::{CachedState, Datastore};
 
 /// Delay after the first failure of a call.
 const FIRST_RETRY: Duration = Duration::from_millis(500);

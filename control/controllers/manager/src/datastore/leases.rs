@@ -18,7 +18,7 @@ use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use kube::ResourceExt;
 use tokio_util::sync::CancellationToken;
 
-use super::{Datastore, CachedState};
+use super::{CachedState, Datastore};
 use crate::clock;
 
 impl CachedState {

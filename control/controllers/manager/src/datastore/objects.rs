@@ -14,7 +14,7 @@ use addax_reconcile::{Cache, RawObject, Revision, Table};
 use kube::api::ApiResource;
 use serde::de::DeserializeOwned;
 
-use super::{Datastore, CachedState};
+use super::{CachedState, Datastore};
 
 /// The API resource of a kind.
 pub(crate) fn resource(kind: Kind) -> ApiResource {

@@ -145,18 +145,21 @@ fn rule_25_the_objects_are_recreated_and_the_record_is_left_to_the_superblocks()
 
 #[test]
 fn rule_25_the_remaining_replicas_know_the_node_of_a_missing_one() {
-    use crate::missing::{Survey, ExclusionRisk};
+    use crate::missing::{ExclusionRisk, Survey};
     let mut seen = cluster(3);
     disaster(&mut seen, &ALL[..1]);
     let orphans: Vec<Orphan> = seen.orphans.iter().cloned().collect();
     let survey = Survey::of_found(&FoundVolume::all(&orphans)[0]);
     assert_eq!(survey.in_sync, ALL[1..]);
-    assert_eq!(["n1", "n2"].map(|node| survey.exclusion_risk(&[node.to_owned()])), [ExclusionRisk::AtRisk, ExclusionRisk::NotLost]);
+    assert_eq!(
+        ["n1", "n2"].map(|node| survey.exclusion_risk(&[node.to_owned()])),
+        [ExclusionRisk::AtRisk, ExclusionRisk::NotLost]
+    );
 }
 
 #[test]
 fn rule_21_a_recovery_relies_on_the_lowest_minimum_that_may_have_been_in_effect() {
-    use crate::missing::{Survey, ExclusionRisk};
+    use crate::missing::{ExclusionRisk, Survey};
     let set = |seen: &mut Observed, recorded: u32, wanted: u32| {
         seen.edit::<Volume>("v", |volume| {
             volume.spec.min_in_sync = wanted;

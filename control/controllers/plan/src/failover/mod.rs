@@ -107,9 +107,10 @@ pub(crate) fn destination<'a>(
         Some(((score.0, !is_held_back, score.1, hash(&[name, node])), Destination { node, not_before: not_before? }))
     };
     let can_serve = |node: &&str| {
-        observed.nodes.get(node).is_some_and(|node| {
-            node.is_ready() && node.frontend_obstacle(volume.frontend()).is_none()
-        })
+        observed
+            .nodes
+            .get(node)
+            .is_some_and(|node| node.is_ready() && node.frontend_obstacle(volume.frontend()).is_none())
     };
     let usable = members().filter(|replica| replica.spec.node_id != from && is_usable(observed, replica, now));
     let nodes = usable.map(|replica| replica.spec.node_id.as_str()).filter(can_serve);

@@ -212,7 +212,7 @@ async fn without_the_data_key_nothing_is_read_written_or_deleted() -> Result<()>
         for result in [
             store.list_volumes().await.map(drop),
             restored(&store, "b1").await.map(drop),
-            store.delete_backups(VOLUME, &[]).await,
+            store.delete_backups(VOLUME, &[]).await.map(drop),
             store.add_key(&key(3)).await,
         ] {
             assert!(matches!(&result, Err(Error::Key(error)) if *error == expected), "{result:?}");

@@ -227,7 +227,7 @@ fn compaction_keeps_objects_and_counter_and_shrinks_the_file() {
 
 #[test]
 fn a_failed_write_is_rolled_back() {
-    let mut state = state::State::new(StoreOptions::default(), true);
+    let mut state = state::StoreState::new(StoreOptions::default(), true);
     let (staged, mut answer) = Staged::new(key("a"), Some(object(1)), None);
     state.stage(staged, Expect::Absent).unwrap();
     let batch = state.take_staged();

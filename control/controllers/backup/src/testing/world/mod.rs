@@ -30,7 +30,7 @@ use self::api::{Api, Saved};
 use self::manager::Disk;
 use self::oracle::Oracle;
 use crate::executor::SLEEP_MAX;
-use crate::job::{Outcome, JobState};
+use crate::job::{JobState, Outcome};
 use crate::plan::{Action, Key, plan};
 use crate::store::everything;
 use crate::target::record_listing;

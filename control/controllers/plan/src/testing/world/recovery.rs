@@ -349,7 +349,7 @@ fn a_restored_cluster_holds_every_volume_until_all_replicas_were_read() {
 
 #[test]
 fn a_restored_volume_continues_without_the_replicas_of_lost_nodes() {
-    use crate::missing::{Survey, ExclusionRisk};
+    use crate::missing::{ExclusionRisk, Survey};
     let mut world = world_with_volume();
     world.want("v", Some("n1"));
     world.settle();
@@ -365,7 +365,10 @@ fn a_restored_volume_continues_without_the_replicas_of_lost_nodes() {
     let replicas: Vec<_> = world.truth.replicas.iter().cloned().collect();
     let survey = Survey::of_held(world.truth.volumes.get("v").unwrap(), &replicas);
     assert!(survey.missing.keys().eq(&lost), "{survey:?}");
-    assert_eq!((survey.exclusion_risk(&nodes), survey.exclusion_risk(&nodes[1..])), (ExclusionRisk::AtRisk, ExclusionRisk::NotLost));
+    assert_eq!(
+        (survey.exclusion_risk(&nodes), survey.exclusion_risk(&nodes[1..])),
+        (ExclusionRisk::AtRisk, ExclusionRisk::NotLost)
+    );
     let id = world.ask(RecoveryAction::Recover, "", &lost);
     world.ticks(30);
     assert_eq!(world.account(&id).quarantined, lost);
