@@ -293,28 +293,6 @@ pub enum DropReason {
     Refused,
 }
 
-impl DropReason {
-    /// Returns the stable name that JSON-RPC events report as `reason`.
-    pub fn as_str(&self) -> &'static str {
-        match self {
-            Self::Lost => "lost",
-            Self::WriteFailed(_) => "write_failed",
-            Self::Unusable(_) => "unusable",
-            Self::CacheLost => "cache_lost",
-            Self::RolledBack => "rolled_back",
-            Self::MetaFailed(_) => "meta_failed",
-            Self::CopyFailed(_) => "copy_failed",
-            Self::NoSource | Self::CannotMarkLost(_) => "no_source",
-            Self::SnapshotMissed => "snapshot_missed",
-            Self::RevertMissed => "revert_missed",
-            Self::Slow => "slow",
-            Self::Removed => "removed",
-            Self::Stopped => "stopped",
-            Self::Refused => "rejected",
-        }
-    }
-}
-
 /// Reason for a membership update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum UpdateReason {
@@ -338,24 +316,6 @@ pub enum UpdateReason {
     Close,
     /// Nothing changes. The response shows that the store is available for an ejection that needs it (rule 34).
     Confirm,
-}
-
-impl UpdateReason {
-    /// Returns the stable name that JSON-RPC events report as `reason`.
-    pub fn as_str(&self) -> &'static str {
-        match self {
-            Self::Leave => "leave",
-            Self::StartRebuild => "start_rebuild",
-            Self::AbandonRebuild => "abandon_rebuild",
-            Self::Join => "join",
-            Self::Snapshot => "snapshot",
-            Self::Revert => "revert",
-            Self::Expand => "expand",
-            Self::MinInSync => "min_in_sync",
-            Self::Close => "close",
-            Self::Confirm => "confirm",
-        }
-    }
 }
 
 /// Reason why an expansion failed.
@@ -544,21 +504,6 @@ pub enum StopReason {
     ExpansionBlocked,
 }
 
-impl StopReason {
-    /// Returns the stable name that JSON-RPC events report as `reason`.
-    pub fn as_str(&self) -> &'static str {
-        match self {
-            Self::Fenced { .. } => "fenced",
-            Self::Superseded { .. } => "superseded",
-            Self::CacheLost { .. } => "cache_lost",
-            Self::RolledBack { .. } => "rolled_back",
-            Self::CloseFailed { .. } => "close_failed",
-            Self::Reverted => "reverted",
-            Self::ExpansionBlocked => "expansion_blocked",
-        }
-    }
-}
-
 /// Outcome of an attempt to repair corrupt blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum CorruptionOutcome {
@@ -723,41 +668,6 @@ pub enum Event {
         /// The leg.
         leg: LegId,
     },
-}
-
-impl Event {
-    /// Returns the stable name that JSON-RPC events report as `reason`.
-    pub fn as_str(&self) -> &'static str {
-        match self {
-            Self::LegLost { .. } => "leg_lost",
-            Self::LegHung { .. } => "leg_hung",
-            Self::LegSlow { .. } => "leg_slow",
-            Self::LegFast { .. } => "leg_fast",
-            Self::LegBack { .. } => "leg_back",
-            Self::Suspect => "suspect",
-            Self::VerdictNeeded { .. } => "verdict_needed",
-            Self::VerdictWaitEnded => "verdict_wait_ended",
-            Self::RecordBehind => "record_behind",
-            Self::RecordCaughtUp => "record_caught_up",
-            Self::Frozen => "frozen",
-            Self::Thawed => "thawed",
-            Self::ReadFailed { .. } => "read_failed",
-            Self::Rot { .. } => "corruption",
-            Self::Scrubbed => "scrubbed",
-            Self::RangeRepaired { .. } => "range_repaired",
-            Self::Checkpointed => "checkpointed",
-            Self::RolledBack { .. } => "rolled_back",
-            Self::ConfigChanged { .. } => "config_changed",
-            Self::UpdateUnknown { .. } => "update_unknown",
-            Self::RebuildStarted { .. } => "rebuild_started",
-            Self::Joined { .. } => "joined",
-            Self::Resynced => "resynced",
-            Self::ResyncNarrowed { .. } => "resync_narrowed",
-            Self::MetaFailed { .. } => "meta_failed",
-            Self::MetaFull { .. } => "meta_full",
-            Self::RemoveRefused { .. } => "remove_rejected",
-        }
-    }
 }
 
 /// Input to the mirror.

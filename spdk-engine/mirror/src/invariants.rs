@@ -38,7 +38,7 @@ impl Mirror {
             // The decision was based on `expected`, so the assertion uses the other set of required legs.
             let is_complete = lacking.and(self.lease.required).is_empty();
             self.assert(is_complete, "an acknowledged write is on every required replica (rules 1 and 6)");
-            self.assert(self.meta.carried, "the replicas store the record before an acknowledgement (rule 6)");
+            self.assert(self.meta.is_carried(), "the replicas store the record before an acknowledgement (rule 6)");
         }
     }
 
@@ -110,7 +110,7 @@ impl Mirror {
             ensure(before.check_successor(&update.next).is_ok(), "an update is a valid successor (rules 6 and 8)")?;
             before = &update.next;
         }
-        let is_held = self.absent.is_empty() || (self.meta.outdated && !self.meta.carried);
+        let is_held = self.absent.is_empty() || (self.meta.is_outdated() && !self.meta.is_carried());
         ensure(is_held, "no command succeeds while a required replica has no leg (rule 33)")?;
         let members = self.legs.mask(|leg| leg.role == Role::Member);
         let targets = self.legs.mask(Leg::is_mirrored_rebuild_target);
@@ -135,7 +135,7 @@ impl Mirror {
         ensure(self.expected == required.or(targets), "writes wait for required replicas and targets (rules 6, 10)")?;
         if self.now < self.steady_until {
             let is_agreed = self.gate.unsettled().all(|set| *set == config.in_sync);
-            let is_quiet = is_agreed && self.meta.carried && self.inherited_left() == 0;
+            let is_quiet = is_agreed && self.meta.is_carried() && self.inherited_left() == 0;
             ensure(is_quiet && self.legs.iter().all(Leg::is_source), "the fast path is open only in the steady state")?;
         }
         Ok(())
@@ -179,7 +179,7 @@ impl Mirror {
             locks += usize::from(op.lock.is_some());
             confirming += usize::from(op.stage == Stage::Confirming);
             if op.marked {
-                let (first, last) = self.bitmap.geometry.regions_of(op.lba, op.blocks);
+                let (first, last) = self.bitmap.geometry().regions_of(op.lba, op.blocks);
                 region_writes += last - first + 1;
             }
             if op.op != Op::Flush && matches!(op.stage, Stage::Running | Stage::Repairing | Stage::Confirming) {

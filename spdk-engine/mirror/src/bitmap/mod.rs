@@ -28,6 +28,12 @@
 //! *Failures.* A command that needs more than a quarter of the table is admitted even if the table then exceeds its
 //! limit, but not while the table is already over the limit. The table therefore never holds more than its limit plus
 //! the regions of one command and the entries of resynchronized regions, which share one for each extent.
+//!
+//! # Example
+//! A host writes to the cold region 7. The region is pending until its bit is durable on all legs, and then the write
+//! is sent. A second write finds the region ready and does not wait. Later, a round selects the idle region as cooling
+//! and flushes the legs. A third write arrives during the flush and cancels the cooling, so the bit stays set until a
+//! later round.
 
 mod extents;
 pub(crate) mod persist;
@@ -112,14 +118,14 @@ impl ActiveRegion {
 /// The write-intent bitmap. See the module documentation.
 #[derive(Debug)]
 pub(crate) struct Bitmap {
-    pub(crate) geometry: Geometry,
+    geometry: Geometry,
     /// Desired on-disk bitmap: all active and dirty regions.
-    pub(crate) bits: RegionBits,
+    bits: RegionBits,
     /// Version of each bitmap block; the first is 1.
     versions: Vec<u64>,
-    pub(crate) inherited: RegionBits,
-    pub(crate) inherited_left: u32,
-    /// The region generations.
+    inherited: RegionBits,
+    inherited_left: u32,
+    /// The region generations, whose state belongs to [`crate::rebuild::generations`].
     pub(crate) stamps: Stamps,
     /// For each region, its index in `live` plus one, or 0 if it is cold.
     index: Vec<u32>,
@@ -130,15 +136,15 @@ pub(crate) struct Bitmap {
     active: u32,
     extents: Extents,
     /// The latest round left idle extents for the next one.
-    pub(crate) has_backlog: bool,
+    has_backlog: bool,
     /// Indices of active regions that are not ready.
     pending: Vec<u32>,
     /// Indices of cooling regions.
     cooling: Vec<u32>,
     /// Injected bug (rule 18): a write does not cancel the cooling of its region.
-    pub(crate) keeps_cooling: bool,
+    keeps_cooling: bool,
     /// Injected bug (rule 18): data does not wait for the bitmap.
-    pub(crate) skips_bitmap_wait: bool,
+    skips_bitmap_wait: bool,
 }
 
 impl Bitmap {
@@ -164,6 +170,16 @@ impl Bitmap {
         }
     }
 
+    /// Applies the injected bug of `options`, if it concerns the bitmap or the region generations.
+    #[cfg(feature = "injected-bugs")]
+    pub(crate) fn inject_bugs(&mut self, options: &Options, config_number: u64) {
+        self.keeps_cooling = options.bug == Some(crate::InjectedBug::Rule18ClearThoughWritten);
+        self.skips_bitmap_wait = options.bug == Some(crate::InjectedBug::Rule18DataBeforeBits);
+        self.stamps.keeps_dirty = options.bug == Some(crate::InjectedBug::Rule09DirtyNotStamped);
+        let number = u32::try_from(config_number).unwrap_or(u32::MAX);
+        self.stamps.by_number = (options.bug == Some(crate::InjectedBug::Rule08StampsByNumber)).then_some(number);
+    }
+
     /// Copies the injected-bug settings from another bitmap.
     pub(crate) fn copy_injected_bugs(&mut self, from: &Self) {
         self.keeps_cooling = from.keeps_cooling;
@@ -180,6 +196,27 @@ impl Bitmap {
     /// Starts a new generation because the record or the set of written legs has changed (rule 9).
     pub(crate) fn advance_stamps(&mut self, number: u64) {
         self.stamps.advance(number, &self.bits);
+    }
+
+    #[inline]
+    pub(crate) fn geometry(&self) -> &Geometry {
+        &self.geometry
+    }
+
+    /// Returns the active and the dirty regions.
+    pub(crate) fn bits(&self) -> &RegionBits {
+        &self.bits
+    }
+
+    /// Returns the dirty regions.
+    pub(crate) fn inherited(&self) -> &RegionBits {
+        &self.inherited
+    }
+
+    /// Returns the number of dirty regions.
+    #[inline]
+    pub(crate) fn inherited_left(&self) -> u32 {
+        self.inherited_left
     }
 
     pub(crate) fn active_regions(&self) -> u32 {

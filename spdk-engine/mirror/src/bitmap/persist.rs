@@ -24,6 +24,11 @@
 //! The write is retried after each grace window and as soon as another replica is in sync. If the write still fails
 //! once another replica is in sync, the failing replica is ejected. [`crate::io::space`] handles replicas that are
 //! merely out of space.
+//!
+//! # Example
+//! A membership update removes C from {A, B, C}. The superblock version rises from 4 to 5, and `carried` becomes false.
+//! A completes the write of version 5, but acknowledgements still wait. When B has completed it too, and both have the
+//! new region generations, `carried` becomes true and the waiting commands are acknowledged.
 
 use std::sync::Arc;
 
@@ -38,6 +43,7 @@ use crate::io::host::HostOp;
 use crate::membership::record::Config;
 use crate::mirror::Mirror;
 use crate::mirror::legs::{IoEntry, Leg, LegMask, MetaPart, Owner, Role};
+use crate::mirror::params::MetaInit;
 use crate::rebuild::generations_io::LegStamps;
 use crate::rollback::Checkpoint;
 use crate::rollback::reconnect::Found;
@@ -148,47 +154,101 @@ impl LegMeta {
 #[derive(Debug)]
 pub(crate) struct MetaState {
     /// Version of the desired superblock content.
-    pub(crate) version: u64,
+    version: u64,
     /// The first superblock version that contains the latest record. Later versions differ only in their checkpoints.
     required: u64,
     /// Every remaining in-sync replica has stored the required version, so acknowledgements may proceed.
-    pub(crate) carried: bool,
+    pub(super) carried: bool,
     /// A metadata write may be needed or may have completed.
-    pub(crate) pump: bool,
+    pub(super) pump: bool,
     /// The engine is closing, and all in-sync replicas are identical.
-    pub(crate) closing: bool,
+    closing: bool,
     /// At open, the superblock of an in-sync replica did not yet reflect the latest revert.
-    pub(crate) reverted: bool,
+    reverted: bool,
     /// At open, the superblock of an in-sync replica still listed a removed replica.
-    pub(crate) outdated: bool,
+    outdated: bool,
     /// This engine has removed a replica that the superblock of an in-sync replica may still list.
-    pub(crate) shrunk: bool,
+    shrunk: bool,
     /// An in-sync replica that cannot be ejected has no space for its metadata.
-    pub(crate) blocked: bool,
+    blocked: bool,
     /// Time at which a close asked for full metadata areas to be retried, or 0.
     retried_at: Nanos,
     /// Number of metadata writes sent.
-    pub(crate) writes: u64,
+    writes: u64,
     /// Data of the read whose completion is being processed.
     read: Option<Arc<[u8]>>,
 }
 
 impl MetaState {
-    pub(crate) fn new((reverted, outdated): (bool, bool)) -> Self {
+    /// `has_absent` tells whether a required replica has no leg. Such a replica is about to be ejected.
+    pub(crate) fn new(init: &MetaInit, has_absent: bool) -> Self {
         Self {
             version: 1,
             required: 1,
             carried: false,
             pump: true,
             closing: false,
-            reverted,
-            outdated,
-            shrunk: false,
+            reverted: init.reverted,
+            outdated: init.outdated || has_absent,
+            shrunk: has_absent,
             blocked: false,
             retried_at: 0,
             writes: 0,
             read: None,
         }
+    }
+
+    #[inline]
+    pub(crate) fn is_carried(&self) -> bool {
+        self.carried
+    }
+
+    pub(crate) fn is_reverted(&self) -> bool {
+        self.reverted
+    }
+
+    pub(crate) fn is_outdated(&self) -> bool {
+        self.outdated
+    }
+
+    pub(crate) fn is_shrunk(&self) -> bool {
+        self.shrunk
+    }
+
+    #[inline]
+    pub(crate) fn is_blocked(&self) -> bool {
+        self.blocked
+    }
+
+    pub(crate) fn wants_pump(&self) -> bool {
+        self.pump
+    }
+
+    pub(crate) fn writes(&self) -> u64 {
+        self.writes
+    }
+
+    /// Makes the next pass look for metadata that a leg lacks.
+    pub(crate) fn request_pump(&mut self) {
+        self.pump = true;
+    }
+
+    /// Blocks acknowledgements until [`Mirror::pump_meta`] finds the record stored on every in-sync replica (rule 6).
+    pub(crate) fn hold_acknowledgements(&mut self) {
+        self.carried = false;
+    }
+
+    /// Records that this engine has removed a replica from the in-sync set.
+    pub(crate) fn note_removal(&mut self) {
+        self.shrunk = true;
+    }
+
+    pub(crate) fn set_closing(&mut self, closing: bool) {
+        self.closing = closing;
+    }
+
+    pub(crate) fn set_blocked(&mut self, blocked: bool) {
+        self.blocked = blocked;
     }
 
     /// Takes the data of the read whose completion is being processed.

@@ -33,6 +33,11 @@
 //! its own data needs no new space. A replica that cannot be written is ejected. If all remaining replicas may lack
 //! acknowledged writes, there is no source. The mirror then stops before it sends the membership update that would
 //! remove the last valid source.
+//!
+//! # Example
+//! After a crash, region 7 is dirty, and a host reads eight of its blocks. The read is parked while a slot copies only
+//! these blocks from A to B, and then proceeds. The region stays dirty. A background slot later makes all its windows
+//! equal, and the region becomes active, so that a round can clear its bit.
 
 mod schedule;
 
@@ -160,19 +165,19 @@ pub(crate) struct Regions {
     /// Next region of the background resync.
     cursor: u32,
     /// Time before which the background resync starts no window while hosts are active.
-    pub(crate) resume_at: Nanos,
+    resume_at: Nanos,
     /// Time before which the background resync starts no region, because the only replica has failed a read.
-    pub(crate) retry_at: Nanos,
+    retry_at: Nanos,
     /// Time until which hosts count as active.
     hosts_active_until: Nanos,
     /// A window has been written since the latest round began. It needs a checkpoint like a host's write (rule 24).
-    pub(crate) has_written: bool,
+    has_written: bool,
     /// Legs that may lack recent writes, because they have reconnected (rule 24). They are used as sources only as a
     /// last resort.
-    pub(crate) reconnected: LegMask,
+    reconnected: LegMask,
     /// All dirty regions were caused by reconnections. There are few of them, so a close waits for their resync and can
     /// then mark the record as clean.
-    pub(crate) delays_close: bool,
+    delays_close: bool,
 }
 
 impl Regions {
@@ -197,6 +202,33 @@ impl Regions {
 
     pub(crate) fn is_idle(&self) -> bool {
         self.slots.iter().all(|s| s.stage == Stage::Free)
+    }
+
+    pub(crate) fn has_written(&self) -> bool {
+        self.has_written
+    }
+
+    pub(crate) fn delays_close(&self) -> bool {
+        self.delays_close
+    }
+
+    pub(crate) fn reconnected(&self) -> LegMask {
+        self.reconnected
+    }
+
+    /// Returns the times at which the background resync may continue.
+    pub(crate) fn deadlines(&self) -> [Nanos; 2] {
+        [self.resume_at, self.retry_at]
+    }
+
+    /// Returns whether a window has been written since the previous call.
+    pub(crate) fn take_written(&mut self) -> bool {
+        std::mem::take(&mut self.has_written)
+    }
+
+    /// Makes a leg a source of last resort.
+    pub(crate) fn note_reconnected(&mut self, leg: LegId) {
+        self.reconnected.insert(leg);
     }
 
     /// Whether no host waits for this slot.
@@ -271,7 +303,7 @@ impl Mirror {
         if legs.len() == 1 && injected!(self.options, SingleReplicaNotScanned) {
             return self.window_resynced(slot);
         }
-        let enabled = self.options.extent_regions > 1 && self.copies.hash_blocks > 0;
+        let enabled = self.options.extent_regions > 1 && self.copies.hash_blocks() > 0;
         let supported = self.legs.mask(|l| l.hashless).and(legs).is_empty();
         if !enabled || !supported || !self.may_resync() {
             return self.read_region(slot, None, out);
@@ -287,8 +319,8 @@ impl Mirror {
     fn region_hashed(&mut self, slot: u32, id: LegId, result: Result<(), LegError>, out: &mut Vec<Action>) {
         let window = &mut self.regions.slots[slot as usize];
         let first = &mut self.regions.hashes[slot as usize];
-        let bytes = window.blocks.div_ceil(self.copies.hash_blocks.max(1)) as usize * HASH_BYTES;
-        match (result, self.copies.arrived.take().filter(|data| data.len() == bytes), self.legs.get_mut(id)) {
+        let bytes = window.blocks.div_ceil(self.copies.hash_blocks().max(1)) as usize * HASH_BYTES;
+        match (result, self.copies.take_hashes().filter(|data| data.len() == bytes), self.legs.get_mut(id)) {
             (Ok(()), Some(data), Some(leg)) => {
                 // Matching blocks that this engine has not written may exist only in the replica's volatile cache.
                 leg.changes += u64::from(!leg.is_source());
@@ -307,7 +339,7 @@ impl Mirror {
         let blocks = if window.reader.is_none() { u64::from(window.blocks) } else { 0 };
         let has_source = !self.legs.mask(Leg::is_source).is_empty();
         if self.expected.without(matching).is_empty() && has_source && self.may_resync() {
-            self.copies.healed.equal += blocks;
+            self.copies.count_equal(blocks);
             self.regions.slots[slot as usize].is_equal = true;
             if self.options.checksums && self.regions.is_background(slot) {
                 return self.check_region(slot, out);

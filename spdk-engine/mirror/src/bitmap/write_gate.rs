@@ -50,12 +50,16 @@ pub(crate) struct Marks {
     /// The round's checkpoint, once it has begun.
     checkpoint: Option<Phase>,
     /// Time of the next scan for idle regions.
-    pub(crate) check_at: Option<Nanos>,
+    pub(super) check_at: Option<Nanos>,
 }
 
 impl Marks {
     pub(crate) fn is_idle(&self) -> bool {
         self.round.is_none()
+    }
+
+    pub(crate) fn deadline(&self) -> Option<Nanos> {
+        self.check_at
     }
 
     /// Forgets the commands that wait for bits, which are about to be failed.

@@ -129,12 +129,6 @@ impl Geometry {
         Self::new(size_blocks, region)
     }
 
-    /// Returns the volume size in blocks.
-    #[must_use]
-    pub fn size_blocks(&self) -> u64 {
-        self.size_blocks
-    }
-
     /// Returns the region size in blocks. The last region may be shorter.
     #[must_use]
     pub fn region_blocks(&self) -> u64 {

@@ -32,7 +32,7 @@ impl Mirror {
     /// Whether `range` touches a region that awaits a resync.
     #[must_use]
     pub fn is_dirty(&self, range: BlockRange) -> bool {
-        self.bitmap.touches_inherited(self.bitmap.geometry.regions_of(range.lba, range.blocks))
+        self.bitmap.touches_inherited(self.bitmap.geometry().regions_of(range.lba, range.blocks))
     }
 
     /// Whether the replica must compute its unknown checksums before it executes this [`Action::HashIo`]. That certifies

@@ -18,6 +18,11 @@
 //! *Failures.* If a leg is lost, the window is abandoned and restarts when the leg has reconnected or been ejected.
 //! A replica with an unreadable block is asked again for each unit (see [`super::unreadable`]). A replica
 //! that fails the write is ejected, unless it is out of space.
+//!
+//! # Example
+//! A host read finds a checksum mismatch on A, and is served by B. The scrub locks the range and has both replicas hash
+//! it. A cannot read one unit and B can, so the scrub reads that unit from B, writes it to A and flushes A. If both had
+//! read the unit and their hashes had differed, the scrub would only have reported the mismatch.
 
 use std::collections::VecDeque;
 
@@ -219,7 +224,7 @@ impl Mirror {
 
     pub(crate) fn begin_scrub(&mut self, from: u64, bytes_per_s: u64) {
         let status = &mut self.scrub.status;
-        let unit = u64::from(self.copies.hash_blocks.max(1));
+        let unit = u64::from(self.copies.hash_blocks().max(1));
         let next = from.min(self.num_blocks) / unit * unit;
         status.running = true;
         status.next = next;
@@ -245,10 +250,10 @@ impl Mirror {
         if self.scrub.is_idle() || !self.scrub.is_quiesced() {
             return;
         }
-        if !(1..=self.copies.window()).contains(&self.copies.hash_blocks) {
+        if !(1..=self.copies.window()).contains(&self.copies.hash_blocks()) {
             return self.scrub.end();
         }
-        let unit = u64::from(self.copies.hash_blocks);
+        let unit = u64::from(self.copies.hash_blocks());
         if !self.may_scrub() {
             return;
         }
@@ -290,11 +295,11 @@ impl Mirror {
             return None;
         }
         if self.now < self.scrub.not_before {
-            self.pace.waits = Some(self.scrub.not_before);
+            self.pace.wait_until(self.scrub.not_before);
             return None;
         }
         if let Err(at) = self.pace.may_begin(self.now) {
-            self.pace.waits = Some(at);
+            self.pace.wait_until(at);
             return None;
         }
         let block = u64::from(self.block_size);
@@ -352,7 +357,7 @@ impl Mirror {
         let Window { lba, blocks, unchecked, of_pass, .. } = self.scrub.window;
         let responses = std::mem::take(&mut self.scrub.window.responses);
         let mut runs: Vec<(Finding, BlockRange)> = Vec::new();
-        for (index, offset) in (0..blocks).step_by(self.copies.hash_blocks as usize).enumerate() {
+        for (index, offset) in (0..blocks).step_by(self.copies.hash_blocks() as usize).enumerate() {
             let held = responses.iter().map(|(leg, hashes)| (*leg, hashes.get(index).copied().flatten()));
             let finding = evaluate_unit(held);
             let unit = self.unit_at(BlockRange { lba, blocks }, offset);
@@ -515,8 +520,8 @@ impl Mirror {
     }
 
     fn scrub_hashed(&mut self, leg: LegId, result: Result<(), LegError>, out: &mut Vec<Action>) {
-        let arrived = self.copies.arrived.take();
-        let unit = self.copies.hash_blocks;
+        let arrived = self.copies.take_hashes();
+        let unit = self.copies.hash_blocks();
         let window = &mut self.scrub.window;
         let range = BlockRange { lba: window.lba, blocks: window.blocks };
         let mut hashes = arrived.iter().flat_map(|data| data.chunks(HASH_BYTES)).map(|hash| Hash::try_from(hash).ok());

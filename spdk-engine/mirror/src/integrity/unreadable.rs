@@ -40,7 +40,7 @@ impl Mirror {
 
     /// Returns the blocks of `range` from `offset` to the end of their unit.
     pub(crate) fn unit_at(&self, range: BlockRange, offset: u32) -> BlockRange {
-        let unit = self.copies.hash_blocks.max(1);
+        let unit = self.copies.hash_blocks().max(1);
         let lba = range.lba + u64::from(offset);
         let left = unit - (lba % u64::from(unit)) as u32;
         BlockRange { lba, blocks: left.min(range.blocks.saturating_sub(offset)) }

@@ -23,6 +23,11 @@
 //!
 //! *Failures.* If the stored record is none of the entries, another engine owns the volume or the record was rewritten.
 //! The caller then stops permanently.
+//!
+//! # Example
+//! `S` is {A, B}, and B fails a write. The mirror sends an update to {A}. The unsettled sets are now {A, B} and {A}, so
+//! B is still required and the write waits. The response is lost, which changes nothing, and the request is repeated.
+//! When the store confirms it, {A} is the only unsettled set, and the write no longer waits for B.
 
 use std::collections::BTreeSet;
 

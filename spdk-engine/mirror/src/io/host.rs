@@ -15,6 +15,12 @@
 //! completion cannot be attributed to another command.
 //!
 //! *Failures.* See the crate documentation and [`Mirror::handle_failures`].
+//!
+//! # Example
+//! `S` is {A, B}. A write is `Waiting` behind an overlapping read, and then `Marking` until its region's bit is
+//! durable. It is now `Running`, with `need` = {A, B}. A completes it and B reports a media error, so `ok` = {A} and
+//! `failed` = {B}. The ejection of B shrinks `expected` to {A}, and the write is acknowledged once A has stored the new
+//! record.
 
 use crate::events::{
     Action, BlockRange, CorruptionOutcome, DropReason, Event, HostError, HostId, HostResult, LegError, LegId, Nanos,
@@ -457,7 +463,7 @@ impl Mirror {
             return;
         }
         if self.has_all(&op, op.ok) {
-            if !self.meta.carried {
+            if !self.meta.is_carried() {
                 return; // The in-sync replicas must store the record first (rule 6).
             }
             // `need ∩ expected` cannot be empty here: `S` is never empty, and its legs remain in `expected`.
@@ -553,7 +559,7 @@ impl Mirror {
                 // Only now may the bits be cleared. Until the command completes, the replicas may differ in its range.
                 self.unmark(op.lba, op.blocks);
                 if injected!(self.options, Rule36WriteCleansRegion) {
-                    let (first, last) = self.bitmap.geometry.regions_of(op.lba, op.blocks);
+                    let (first, last) = self.bitmap.geometry().regions_of(op.lba, op.blocks);
                     self.regions_resynced(first..=last, out);
                 }
             }

@@ -75,7 +75,7 @@ impl Mirror {
     fn lease_holds(&mut self) -> bool {
         // Checked before the cached expiry: even a valid lease is not enough while a superblock lists a removed
         // replica.
-        if self.meta.outdated {
+        if self.meta.is_outdated() {
             return false;
         }
         let half = self.options.lease_ns / 2;
@@ -98,7 +98,7 @@ impl Mirror {
     pub(crate) fn confirmed_until(&self) -> Nanos {
         let confirmed =
             self.lease.required.iter().map(|id| self.legs.get(id).and_then(|l| l.confirmed)).min().flatten();
-        confirmed.filter(|_| !self.meta.outdated).map_or(0, |at| at.saturating_add(self.options.lease_hold_ns))
+        confirmed.filter(|_| !self.meta.is_outdated()).map_or(0, |at| at.saturating_add(self.options.lease_hold_ns))
     }
 
     /// Completes reads that the lease allows, fails reads that have timed out, and probes replicas that have not

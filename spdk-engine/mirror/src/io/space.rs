@@ -40,7 +40,7 @@ impl Mirror {
     pub(crate) fn pump_space(&mut self, out: &mut Vec<Action>) {
         let stays = |leg: &Leg| leg.role == Role::Member && leg.eject.is_none();
         let full = self.legs.mask(|leg| stays(leg) && leg.meta.is_full());
-        self.meta.blocked = false;
+        self.meta.set_blocked(false);
         if full.is_empty() {
             return;
         }
@@ -54,7 +54,7 @@ impl Mirror {
                 self.eject_or_drop(leg, DropReason::MetaFailed(LegError::NoSpace));
             }
         } else if !self.may_go_on_with(others) {
-            self.meta.blocked = true;
+            self.meta.set_blocked(true);
             self.fail_unsent_changes(out);
         }
     }
@@ -75,6 +75,6 @@ impl Mirror {
     /// the in-sync set.
     #[inline]
     pub(crate) fn is_blocked_by_space(&self) -> bool {
-        self.meta.blocked && !self.meta.carried
+        self.meta.is_blocked() && !self.meta.is_carried()
     }
 }

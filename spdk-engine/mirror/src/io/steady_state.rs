@@ -73,7 +73,7 @@ impl Mirror {
     /// Whether host I/O has left work for a full pass.
     fn has_pending_work(&self) -> bool {
         self.rescan
-            || self.meta.pump
+            || self.meta.wants_pump()
             || !self.ready.is_empty()
             || !self.repairs.is_idle()
             || self.marks.needs_full_pass()
@@ -92,7 +92,7 @@ impl Mirror {
             && self.copies.has_no_jobs()
             && self.scrub.is_idle()
             && !self.slowness.is_testing()
-            && self.meta.carried
+            && self.meta.is_carried()
             && !self.tables.awaits_writes
             && !self.has_pending_work()
             && self.legs.iter().all(|l| l.role == Role::Member && l.is_up() && l.eject.is_none() && !l.unequal);

@@ -16,6 +16,11 @@
 //! fit and then becomes the source of that window. If a full replica cannot overwrite a block, its data for that block
 //! is therefore copied to all other replicas. A leg that fails the write for any other reason is ejected.
 //! Unreadable blocks eject no replica: their window is copied unit by unit (see [`crate::integrity::unreadable`]).
+//!
+//! # Example
+//! `S` is {A, B}, and `minInSync` is 2. A write succeeds on A, but B is out of space and cannot be ejected. The repair
+//! reads the range from B and writes it to A. The host then gets the error, and later reads return the same data from
+//! both replicas.
 
 use std::collections::VecDeque;
 
@@ -151,7 +156,7 @@ impl Mirror {
         let others = self.legs.mask(|l| !failed.contains(l.id));
         let local = self.options.prefer_local;
         // In a dirty region, a replica that has reconnected may lack acknowledged writes (rule 24).
-        let avoided = tried.or(self.regions.reconnected);
+        let avoided = tried.or(self.regions.reconnected());
         [avoided.or(others), avoided, tried].into_iter().find_map(|not| self.legs.choose_source(local, not))
     }
 
@@ -308,7 +313,7 @@ impl Mirror {
     fn finish_settled(&mut self, out: &mut Vec<Action>) {
         // Until its removal commits, a failed leg with different data could still be read by the next engine. The
         // same holds for a record that is recovered from superblocks until they contain the removal (rules 6 and 21).
-        if self.repairs.settling.is_empty() || !self.pending_removals().is_empty() || self.meta.shrunk {
+        if self.repairs.settling.is_empty() || !self.pending_removals().is_empty() || self.meta.is_shrunk() {
             return;
         }
         for Settled { slot, skipped } in std::mem::take(&mut self.repairs.settling) {

@@ -26,6 +26,11 @@
 //! *Failures.* The mirror stops if an update reveals another owner. A rebuild target is dropped immediately if it fails
 //! before the update that adds it to `S` is sent. If it fails after that update is sent, it counts as in sync and is
 //! removed by a separate update.
+//!
+//! # Example
+//! `S` is {A, B, C}, and C loses its connection. Writes complete on A and B, and wait for C. If C reconnects within
+//! `grace_ns`, they are replayed. Otherwise, C is marked for ejection, and `pump_update` requests `S` = {A, B}. When
+//! the update is committed, the leg is dropped. The writes are acknowledged once A and B have stored the new record.
 
 pub mod log;
 pub(crate) mod majority;
@@ -67,7 +72,7 @@ impl Mirror {
         leg.verify_at = None;
         self.tables.end_session(leg);
         self.stragglers.unresponsive.remove(id);
-        self.holes.forget_leg(id);
+        self.copies.forget_holes(id);
         if leg.is_up() {
             leg.link = Link::Lost { since: now, announced };
             self.rescan = true;
@@ -107,7 +112,7 @@ impl Mirror {
     /// Starts using the leg's new session. Returns whether the leg is back in use.
     pub(crate) fn resume_leg(&mut self, id: LegId, out: &mut Vec<Action>) -> bool {
         let removal_sent = self.removal_is_pending(id);
-        self.meta.pump = true;
+        self.meta.request_pump();
         let Some(leg) = self.legs.get_mut(id) else { return false };
         let cache_lost = std::mem::take(&mut leg.cache_lost);
         leg.link = Link::Up;
@@ -119,7 +124,7 @@ impl Mirror {
             // The grace window expired, but no membership update was sent, so the ejection can be canceled.
             leg.eject = None;
             // Acknowledgements must again wait until this replica has stored the record (rule 6).
-            self.meta.carried = false;
+            self.meta.hold_acknowledgements();
             self.update_expected();
         } else if leg.eject == Some(DropReason::Removed) && removal_sent {
             // The update that removes it may have committed, and its data may have been deleted since. The leg is
@@ -148,7 +153,7 @@ impl Mirror {
     /// Restarts the rebuild of a target that has reconnected, based on its metadata area (see
     /// [`crate::rollback::reconnect`]).
     fn restart_rebuild(&mut self, id: LegId) {
-        let geometry = self.bitmap.geometry;
+        let geometry = *self.bitmap.geometry();
         let restarts = |l: &&mut Leg| l.is_mirrored_rebuild_target() && l.eject.is_none();
         let Some(leg) = self.legs.get_mut(id).filter(restarts) else { return };
         leg.role = Role::Announced;
@@ -234,7 +239,7 @@ impl Mirror {
     }
 
     pub(crate) fn apply_add_leg(&mut self, leg: LegId, replica: ReplicaId, local: bool, out: &mut Vec<Action>) {
-        let fresh = Leg::new(leg, replica, local, Role::Announced, Link::Up, LegMeta::new(&self.bitmap.geometry));
+        let fresh = Leg::new(leg, replica, local, Role::Announced, Link::Up, LegMeta::new(self.bitmap.geometry()));
         let member = self.gate.requires(&fresh.replica);
         self.gone.back(&fresh.replica);
         // A replica that was prepared for the old size must not join an expanded volume (rule 10).
@@ -382,12 +387,12 @@ impl Mirror {
     pub(crate) fn next_deadline(&self, now: Nanos) -> Option<Nanos> {
         let update = self.gate.retry_at();
         let lost = self.legs.iter().filter(|l| !l.is_failed()).filter_map(|l| self.grace_end(l.id));
-        let later = self.lease_deadline().into_iter().chain(self.marks.check_at).chain(self.stragglers.check_at);
+        let later = self.lease_deadline().into_iter().chain(self.marks.deadline()).chain(self.stragglers.check_at);
         let held = self.snapshot_deadline().into_iter().chain(self.revert_deadline()).chain(self.expansion_deadline());
         lost.chain(update)
             .chain(later)
-            .chain(self.pace.waits)
-            .chain([self.regions.resume_at, self.regions.retry_at])
+            .chain(self.pace.deadline())
+            .chain(self.regions.deadlines())
             .chain(self.slowness_deadline())
             .chain(held)
             .chain(self.broken())
@@ -574,7 +579,7 @@ impl Mirror {
     fn forget_leg(&mut self, id: LegId) {
         self.host.forget_leg(id);
         self.copies.forget_leg(id);
-        self.holes.forget_leg(id);
+        self.copies.forget_holes(id);
         self.repairs.forget_leg(id);
         self.regions.forget_leg(id);
         self.forget_flushed(id);
@@ -651,7 +656,9 @@ impl Mirror {
         }
         self.absent.retain(|replica| self.gate.requires(replica));
         let gone = self.legs.mask(|l| !self.gate.requires(&l.replica)).and(self.lease.required);
-        self.meta.shrunk |= !gone.is_empty();
+        if !gone.is_empty() {
+            self.meta.note_removal();
+        }
         for id in gone.iter() {
             // Recorded before the drop, which may free the leg.
             self.note_gone(id);

@@ -25,6 +25,12 @@
 //!
 //! *Failures.* A close does not eject replicas to become clean, because the volume could then open only on this side
 //! of the fault. The mirror stops instead, and the record stays unclean.
+//!
+//! # Example
+//! `S` is {A, B}, the engine runs beside A, and the attachment can move. B becomes unreachable. B is half of `S`, so
+//! the end of its grace window begins a round instead of an ejection. If B's node has failed, the driver delivers
+//! [`Verdict::Eject`], and `S` becomes {A}. If the engine's own node is cut off, the driver closes the mirror, and the
+//! volume opens on B's side.
 
 use std::collections::BTreeSet;
 

@@ -14,6 +14,11 @@
 //! *Failures.* A replica that cannot flush is first removed by a membership update. If it is the last in-sync replica,
 //! the mirror stops and the record stays unclean. The same happens if the close still waits for replicas that may not
 //! be ejected after the long grace window. The commands that the mirror holds then fail (rule 37).
+//!
+//! # Example
+//! `Close` arrives while one write is in flight. The mirror is `Draining` until the write has completed and a
+//! checkpoint covers it. It flushes A and B (`ClosingFlush`), clears their bits and marks their superblocks as clean
+//! (`ClosingMeta`), and marks the record as clean (`ClosingUpdate`). The next open needs no resync.
 
 use super::{Lifecycle, Mirror};
 use crate::events::{Action, BlockRange, DropReason, LegError, LegId, Nanos, Op, Payload, StopReason, UpdateReason};
@@ -28,7 +33,7 @@ impl Mirror {
             && self.copies.is_idle()
             && self.repairs.is_idle()
             && self.regions.is_idle()
-            && !self.regions.delays_close
+            && !self.regions.delays_close()
             && self.marks.is_idle()
             && self.scrub.is_quiesced()
             && !self.expansion_is_deferred()
@@ -40,7 +45,7 @@ impl Mirror {
         if self.life == Lifecycle::ClosingMeta && self.is_stuck_on_meta() {
             return self.closed(out); // Does not wait for a failed metadata area, which may never recover.
         }
-        if self.life == Lifecycle::ClosingMeta && self.meta.carried && self.meta_is_settled() {
+        if self.life == Lifecycle::ClosingMeta && self.meta.is_carried() && self.meta_is_settled() {
             // Dirty regions keep their bits, and the record stays unclean. The record also stays unclean until
             // previously attached hosts have detached (`hosts_must_detach`), because the next engine must reject those
             // hosts too.
@@ -59,7 +64,7 @@ impl Mirror {
         }
         self.life = Lifecycle::ClosingFlush { sent, done };
         let stuck = self.is_stuck_on_meta();
-        if self.expected.without(done).is_empty() && (self.meta.carried || stuck) {
+        if self.expected.without(done).is_empty() && (self.meta.is_carried() || stuck) {
             // The checkpoint was skipped if a metadata area was failing. Without it, a rollback to before the last
             // writes leaves no evidence, so neither may bits be cleared nor the record be marked clean (rule 24).
             if self.bitmap.has_uncovered() {
@@ -75,7 +80,8 @@ impl Mirror {
             if !stuck {
                 self.bitmap.clear_all();
             }
-            self.meta.closing = self.inherited_left() == 0 && !self.hosts_must_detach;
+            let is_clean = self.inherited_left() == 0 && !self.hosts_must_detach;
+            self.meta.set_closing(is_clean);
             self.meta.outdate();
             self.rescan = true;
         }

@@ -2,6 +2,8 @@
 //!
 //! [`Mirror`] owns all state. [`Mirror::apply`] dispatches the input to the responsible module (`io::host`,
 //! `membership`, `rebuild`, `io::write_repair`) and then runs all work that has become possible ([`Mirror::run`]).
+//! The fields of the rebuilds ([`Copies`]), the scrub ([`Scrub`]) and the write-intent bitmap ([`Bitmap`],
+//! [`MetaState`], [`Marks`], [`Regions`]) are private to their modules, so other modules must use their methods.
 //!
 //! *Invariants.* See the crate documentation. Every loop is bounded by the number of in-flight commands and legs.
 //!
@@ -41,7 +43,6 @@ use crate::ops::expand::Expansion;
 use crate::ops::revert::Revert;
 use crate::ops::snapshot::Snapshot;
 use crate::rebuild::Copies;
-use crate::rebuild::holes::Holes;
 use crate::rebuild::throttle::Throttle;
 use crate::rollback::checkpoint::Checkpointer;
 use crate::slow::Slowness;
@@ -89,10 +90,9 @@ pub struct Mirror {
     pub(crate) io: IoTable,
     pub(crate) locks: RangeLocks<LockOwner>,
     pub(crate) host: HostOps,
+    /// The rebuilds.
     pub(crate) copies: Copies,
-    pub(crate) holes: Holes,
-    /// The blocks that absent replicas have missed, oldest record first.
-    pub(crate) missed: Vec<crate::rebuild::missed::Record>,
+    /// The rate limit that rebuilds and the scrub share.
     pub(crate) pace: Throttle,
     pub(crate) repairs: Repairs,
     pub(crate) lease: Lease,
@@ -101,6 +101,7 @@ pub struct Mirror {
     pub(crate) meta: MetaState,
     /// Epoch of the most recent earlier engine that may have served I/O.
     pub(crate) served: Option<Epoch>,
+    /// The commands that wait for their write-intent bits.
     pub(crate) marks: Marks,
     pub(crate) tables: Tables,
     pub(crate) checkpoints: Checkpointer,
@@ -110,6 +111,7 @@ pub struct Mirror {
     /// resynchronized, because a flush would otherwise succeed while those writes are durable on fewer than `minInSync`
     /// replicas (rule 1).
     pub(crate) flushes_wait: bool,
+    /// The resync of dirty regions.
     pub(crate) regions: Regions,
     pub(crate) scrub: Scrub,
     pub(crate) snapshot: Option<Snapshot>,
@@ -179,12 +181,10 @@ impl Mirror {
         let legs = open_legs(&params, &gate, &bitmap)?;
         let lacks_leg = |replica: &&ReplicaId| params.log.is_some() && legs.iter().all(|leg| leg.replica != **replica);
         let absent: BTreeSet<ReplicaId> = gate.unsettled().flatten().filter(lacks_leg).cloned().collect();
-        let mut meta = MetaState::new((params.meta.reverted, params.meta.outdated));
-        meta.outdated |= !absent.is_empty();
-        meta.shrunk = !absent.is_empty();
+        let meta = MetaState::new(&params.meta, !absent.is_empty());
         let reopens = params.reopens();
         let options = params.options;
-        let unit = bitmap.geometry.region_blocks();
+        let unit = bitmap.geometry().region_blocks();
         // One range per command, rebuild window and resync slot, and one for the scrub. The lock table then does not
         // allocate while hosts wait.
         let capacity =
@@ -210,8 +210,6 @@ impl Mirror {
             host: HostOps::new(options.max_inflight),
             copies: Copies::new(&options, params.num_blocks, unit),
             pace: Throttle::new(options.paced),
-            holes: Holes::default(),
-            missed: Vec::new(),
             repairs: Repairs::default(),
             lease: Lease::default(),
             bitmap,
@@ -574,7 +572,7 @@ impl Mirror {
         // The cached expiry was computed for the previous set of legs.
         self.lease.valid_until = 0;
         self.rescan = true;
-        self.meta.pump = true;
+        self.meta.request_pump();
     }
 
     /// Injected bug: violates the join rule (rule 10).

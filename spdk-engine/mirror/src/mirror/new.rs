@@ -132,13 +132,7 @@ pub(crate) fn open_bitmap(params: &OpenParams) -> Result<Bitmap, CoreError> {
     let mut bitmap = Bitmap::new(geometry, inherited, options, params.config.epoch);
     bitmap.stamps.skip_reopens(params.reopens());
     #[cfg(feature = "injected-bugs")]
-    {
-        bitmap.keeps_cooling = options.bug == Some(crate::InjectedBug::Rule18ClearThoughWritten);
-        bitmap.skips_bitmap_wait = options.bug == Some(crate::InjectedBug::Rule18DataBeforeBits);
-        bitmap.stamps.keeps_dirty = options.bug == Some(crate::InjectedBug::Rule09DirtyNotStamped);
-        let number = u32::try_from(params.config.config_number.0).unwrap_or(u32::MAX);
-        bitmap.stamps.by_number = (options.bug == Some(crate::InjectedBug::Rule08StampsByNumber)).then_some(number);
-    }
+    bitmap.inject_bugs(options, params.config.config_number.0);
     // Regions whose data changes need a new generation: the dirty regions, which this engine will resynchronize, and
     // those that a revert may have changed.
     bitmap.stamp_inherited();
@@ -199,7 +193,7 @@ pub(crate) fn open_legs(params: &OpenParams, gate: &Gate, bitmap: &Bitmap) -> Re
         // The grace window of a leg that is down starts with the first input, which provides the time.
         let link = if *up { Link::Up } else { Link::Lost { since: Nanos::MAX, announced: false } };
         let known = role != Role::Announced || params.config.rebuilding.contains(replica);
-        let mut fresh = Leg::new(*leg, replica.clone(), *local, role, link, LegMeta::new(&bitmap.geometry));
+        let mut fresh = Leg::new(*leg, replica.clone(), *local, role, link, LegMeta::new(bitmap.geometry()));
         fresh.instance = known_instance(instance);
         // The leg is not read until all regions are resynchronized.
         let changed = *changed || (*rolled_back && role == Role::Member);

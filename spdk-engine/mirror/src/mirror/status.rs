@@ -99,7 +99,7 @@ impl Mirror {
     }
 
     pub(crate) fn inherited_left(&self) -> u32 {
-        self.bitmap.inherited_left
+        self.bitmap.inherited_left()
     }
 
     /// Whether one more host command would be accepted.
@@ -154,13 +154,13 @@ impl Mirror {
             held_reads: self.lease.held,
             hosts_must_detach: self.hosts_must_detach,
             rebuilds: self.legs.iter().filter(|l| l.is_mirrored_rebuild_target() || l.unequal).map(rebuild).collect(),
-            healed: self.copies.healed,
+            healed: self.copies.healed(),
             lost: self.legs.iter().filter(|l| !l.is_up() && l.role != Role::Dropped).map(|l| l.id).collect(),
             leaving: self.legs.iter().filter(|l| l.role == Role::Member && l.is_failed()).map(|l| l.id).collect(),
             inherited_regions: self.inherited_left(),
             live_regions: self.bitmap.active_regions(),
             scrub: self.scrub.status(),
-            meta_writes: self.meta.writes,
+            meta_writes: self.meta.writes(),
             full_passes: self.full_passes,
             finished: self.is_finished(),
         }

@@ -49,6 +49,12 @@
 //!
 //! *Driver requirements.* Every request gets one response within the driver's own timeout. The driver reconnects a leg
 //! that has `up: false` in `Ready`, and reports it to the mirror with `LegBack`.
+//!
+//! # Example
+//! An engine of epoch 4 has crashed with `S` = {A, B, C}, and C's node is down. The opener reads the record and raises
+//! the epoch to 5. It activates A and B, connects to them, and reads their bitmaps, in which region 7 is set. C was not
+//! activated, so the opener waits until the old read lease has expired. It then records `S` = {A, B}, and emits `Ready`
+//! with region 7 dirty.
 
 mod bits;
 mod decide;

@@ -30,6 +30,11 @@
 //! timeout applies until the membership update is sent. If the engine crashes after the update, superblocks with the
 //! old size remain, and the next engine treats those replicas as having no bitmap. The mirror stops for the same
 //! effect if a deferred expansion could end only after a join ([`crate::StopReason::ExpansionBlocked`]).
+//!
+//! # Example
+//! The driver has expanded A and B from 1 GiB to 2 GiB. The mirror pauses writes, flushes both replicas and records the
+//! new size. It then writes their metadata in the new layout and emits `ExpandDone`. After a crash before the
+//! membership update, the volume still has 1 GiB. After a later crash, it has 2 GiB.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -200,7 +205,9 @@ impl Mirror {
                 self.update_expected();
                 self.meta.outdate();
             }
-        } else if expansion.stage == Stage::Publishing && (self.meta.carried || self.injects_publish_before_stored()) {
+        } else if expansion.stage == Stage::Publishing
+            && (self.meta.is_carried() || self.injects_publish_before_stored())
+        {
             self.end_expansion(Ok(()), out);
         }
     }
@@ -212,7 +219,7 @@ impl Mirror {
         if must_wait && self.expansion_holds() {
             self.set_expansion(Stage::Deferred);
             self.release_for_expansion();
-            self.meta.pump = true;
+            self.meta.request_pump();
             self.rescan = true;
         } else if !must_wait
             && self.expansion.as_ref().is_some_and(|e| e.stage == Stage::Deferred)
@@ -321,7 +328,7 @@ impl Mirror {
         }
         self.regions = Regions::new(self.options.copy_queue_depth);
         self.copies.resize(self.num_blocks, geometry.region_blocks());
-        self.meta.pump = true;
+        self.meta.request_pump();
         // Paused writes resume only now, so that they set their bits in the new bitmap.
         self.release_for_expansion();
     }
@@ -332,7 +339,7 @@ impl Mirror {
         self.release_for_expansion();
         if let Some(expansion) = self.expansion.take() {
             self.rescan = true;
-            self.meta.pump = true;
+            self.meta.request_pump();
             if !(self.injects_publish_before_update() && result.is_ok()) {
                 out.push(Action::ExpandDone { num_blocks: expansion.num_blocks, result });
             }

@@ -31,6 +31,11 @@
 //! *Failures.* See [`RevertError`]. Commands are accepted again, and the driver must delete the prepared heads. A
 //! revert times out at its deadline unless the membership update is pending, because the volume's content is unknown
 //! until that completes.
+//!
+//! # Example
+//! `S` is {A, B}. After `RevertReady`, the driver clones the snapshot on both replicas and reports `RevertPrepared`.
+//! The mirror records the new head and stops. The next opener switches A to that head, and crashes before it reaches B.
+//! The record still names the new head, so the following opener switches B too.
 
 use std::collections::BTreeSet;
 
@@ -83,7 +88,8 @@ impl Mirror {
 
     /// Whether host commands are rejected because a revert is in progress or not yet stored on every in-sync replica.
     pub(crate) fn rejects_hosts(&self) -> bool {
-        self.revert.is_some() || (self.meta.reverted && !self.meta.carried && !self.injects_reads_before_stored())
+        self.revert.is_some()
+            || (self.meta.is_reverted() && !self.meta.is_carried() && !self.injects_reads_before_stored())
     }
 
     pub(crate) fn apply_revert_begin(&mut self, head: Head, within_ns: Nanos, out: &mut Vec<Action>) {
@@ -220,7 +226,7 @@ impl Mirror {
     }
 
     pub(crate) fn check_revert(&self) -> Result<(), Violation> {
-        let is_reverting = self.revert.is_some() || self.meta.reverted;
+        let is_reverting = self.revert.is_some() || self.meta.is_reverted();
         ensure(!is_reverting || self.host.is_empty(), "no command runs until the replicas store a revert (rule 21)")?;
         match self.revert.as_ref().map(|revert| &revert.stage) {
             Some(Stage::Recording { prepared }) if self.is_recording_revert() => ensure(

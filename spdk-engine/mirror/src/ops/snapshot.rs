@@ -23,6 +23,11 @@
 //!
 //! Writes are not paused for a membership store that is late (rule 33). A snapshot that has not been taken yet pauses
 //! them again when the record has caught up.
+//!
+//! # Example
+//! `S` is {A, B, C}, and one write is in flight at `SnapshotBegin`. That write completes, while a later one is paused.
+//! The three replicas flush, and the mirror emits `SnapshotHeld`. The driver reports that only A and B have taken the
+//! snapshot. One membership update ejects C, the next records the snapshot, and the paused write resumes.
 
 use std::collections::{BTreeSet, VecDeque};
 

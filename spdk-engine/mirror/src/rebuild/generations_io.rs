@@ -140,8 +140,8 @@ impl Mirror {
     pub(crate) fn advance_stamps(&mut self) {
         let number = self.gate.config.config_number.0;
         self.bitmap.advance_stamps(number);
-        self.meta.carried = false;
-        self.meta.pump = true;
+        self.meta.hold_acknowledgements();
+        self.meta.request_pump();
     }
 
     /// Whether a leg has every generation that acknowledgements wait for.
@@ -210,7 +210,7 @@ impl Mirror {
             s.record.lineage == self.gate.config.lineage
                 && s.record.size_blocks == self.num_blocks
                 && s.block_size == self.block_size
-                && s.region_blocks == bitmap.geometry.region_blocks()
+                && s.region_blocks == bitmap.geometry().region_blocks()
         };
         let origin = match found.filter(own) {
             Some(s) if Some(s.record.epoch) == self.served => Origin::Current,
@@ -227,7 +227,7 @@ impl Mirror {
     /// written yet.
     pub(crate) fn pump_leg_stamps(&mut self, id: LegId, out: &mut Vec<Action>) -> bool {
         let bitmap = &self.bitmap;
-        let start = bitmap.geometry.stamps_start();
+        let start = bitmap.geometry().stamps_start();
         let blocks = bitmap.stamps.blocks();
         let member = self.legs.get(id).is_some_and(|l| l.role == Role::Member);
         let Some(meta) = self.meta_of(id) else { return true };
@@ -291,7 +291,7 @@ impl Mirror {
         };
         for block in first..first + count {
             let from = block * STAMPS_PER_BLOCK;
-            let to = from.saturating_add(STAMPS_PER_BLOCK).min(self.bitmap.geometry.regions());
+            let to = from.saturating_add(STAMPS_PER_BLOCK).min(self.bitmap.geometry().regions());
             encode_stamps((from..to).map(value), block, &mut bytes);
         }
         bytes.into()
@@ -300,7 +300,7 @@ impl Mirror {
     /// Handles the completion of a read of generations.
     pub(crate) fn stamps_read(&mut self, id: LegId, (first, count): (u32, u32), read: Result<Arc<[u8]>, LegError>) {
         let blocks = self.bitmap.stamps.blocks();
-        let regions = self.bitmap.geometry.regions();
+        let regions = self.bitmap.geometry().regions();
         let Some(meta) = self.meta_of(id) else { return };
         let Ok(data) = read else {
             meta.stamps.area = Area::Unread;
@@ -358,7 +358,7 @@ impl Mirror {
         let stamps = &bitmap.stamps;
         for block in 0..stamps.blocks() {
             let from = block * STAMPS_PER_BLOCK;
-            let to = from.saturating_add(STAMPS_PER_BLOCK).min(bitmap.geometry.regions());
+            let to = from.saturating_add(STAMPS_PER_BLOCK).min(bitmap.geometry().regions());
             let is_right = |r: u32| {
                 let held = mine.held.get(r as usize).copied().unwrap_or(Stamp::UNKNOWN);
                 if !lacking.contains(r) {
@@ -392,12 +392,12 @@ impl Mirror {
         let Some(meta) = self.legs.get(id).map(|l| &*l.meta) else {
             return RegionBits::default();
         };
-        let regions = bitmap.geometry.regions();
+        let regions = bitmap.geometry().regions();
         let mine = &meta.stamps;
         if !trusted || mine.origin == Origin::Foreign {
             return RegionBits::full(regions);
         }
-        let mut lacking = bitmap.bits.clone();
+        let mut lacking = bitmap.bits().clone();
         lacking.union_with(&mine.bits);
         let differs = |r: u32| {
             let held = mine.held.get(r as usize).copied().unwrap_or(Stamp::UNKNOWN);
@@ -424,7 +424,7 @@ impl Mirror {
             }
         }
         mine.floor = bitmap.stamps.clock();
-        self.meta.pump = true;
+        self.meta.request_pump();
     }
 
     /// Injected bug (rule 9): assumes that a rebuild target already has the generations.

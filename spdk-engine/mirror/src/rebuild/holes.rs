@@ -77,10 +77,10 @@ impl Mirror {
         if granule == 0 || !are_usable || lba >= self.num_blocks {
             return Some(0);
         }
-        if let Some(map) = self.holes.map_at(legs, lba) {
+        if let Some(map) = self.copies.holes.map_at(legs, lba) {
             return map.awaited.is_empty().then(|| map.data.first_present(lba..map.data.span().end) - lba);
         }
-        let maps = &mut self.holes.maps;
+        let maps = &mut self.copies.holes.maps;
         if maps.len() >= MAPS_MAX {
             maps.remove(maps.iter().position(|map| map.awaited.is_empty())?);
         }
@@ -90,8 +90,8 @@ impl Mirror {
         let Ok(blocks) = u32::try_from(end - start) else { return Some(0) };
         let mut data = BlockSet::new(start..end, granule);
         self.locks.changing().for_each(|blocks| data.insert(blocks));
-        let id = self.holes.next_id;
-        self.holes.next_id = id.wrapping_add(1);
+        let id = self.copies.holes.next_id;
+        self.copies.holes.next_id = id.wrapping_add(1);
         maps.push(Map { id, legs, awaited: legs, data });
         let ids = self.record_sent(legs, Owner::Holes { map: id }, Op::Read, None);
         let range = BlockRange { lba: start, blocks };
@@ -107,7 +107,7 @@ impl Mirror {
 
     /// Records the holes of a leg, unless the leg has already responded.
     pub(crate) fn hole_io_done(&mut self, id: u32, leg: LegId, bits: &[u8]) {
-        if let Some(map) = self.holes.maps.iter_mut().find(|map| map.id == id && map.awaited.contains(leg)) {
+        if let Some(map) = self.copies.holes.maps.iter_mut().find(|map| map.id == id && map.awaited.contains(leg)) {
             map.awaited.remove(leg);
             map.data.insert_all_except(bits);
         }

@@ -45,7 +45,7 @@ impl Mirror {
     /// Records a host command that is about to be sent, if it changes blocks.
     #[inline(always)]
     pub(crate) fn note_host_write(&mut self, op: Op, lba: u64, blocks: u32) {
-        if !(self.missed.is_empty() && self.holes.is_empty()) && op.changes_blocks() {
+        if !(self.copies.missed.is_empty() && self.copies.holes.is_empty()) && op.changes_blocks() {
             let blocks = if injected!(self.options, Rule36MissedFirstBlockOnly) { 1 } else { blocks };
             self.note_changed_blocks(lba..lba + u64::from(blocks));
         }
@@ -53,8 +53,8 @@ impl Mirror {
 
     #[inline(never)]
     fn note_changed_blocks(&mut self, blocks: Range<u64>) {
-        self.holes.note_write(&blocks);
-        self.missed.iter_mut().for_each(|record| record.blocks.insert(blocks.clone()));
+        self.copies.holes.note_write(&blocks);
+        self.copies.missed.iter_mut().for_each(|record| record.blocks.insert(blocks.clone()));
     }
 
     /// Returns an empty set for the volume, or `None` if no records are kept.
@@ -68,27 +68,27 @@ impl Mirror {
 
     /// Starts the record of a new mirror.
     pub(crate) fn record_missed_since_open(&mut self) {
-        self.missed.extend(self.empty_record().map(|blocks| Record { replica: None, blocks }));
+        self.copies.missed.extend(self.empty_record().map(|blocks| Record { replica: None, blocks }));
     }
 
     /// Starts the record of a leg that is being marked for ejection.
     pub(crate) fn record_missed_by(&mut self, id: LegId, reason: DropReason) {
         let Some(leg) = self.legs.get(id) else { return };
         let replica = Some(leg.replica.clone());
-        self.missed.retain(|record| record.replica != replica);
+        self.copies.missed.retain(|record| record.replica != replica);
         let is_complete = leg.role == Role::Member && !leg.unequal && !leg.changed;
         if !is_complete || !matches!(reason, DropReason::Lost | DropReason::Slow) {
             return;
         }
         let Some(mut blocks) = self.empty_record() else { return };
         self.locks.changing().for_each(|range| blocks.insert(range));
-        for (start, end) in self.bitmap.inherited.iter().map(|region| self.copies.range_of(region)) {
+        for (start, end) in self.bitmap.inherited().iter().map(|region| self.copies.range_of(region)) {
             blocks.insert(start..end);
         }
-        if self.missed.len() >= RECORDS_MAX {
-            self.missed.remove(0);
+        if self.copies.missed.len() >= RECORDS_MAX {
+            self.copies.missed.remove(0);
         }
-        self.missed.push(Record { replica, blocks });
+        self.copies.missed.push(Record { replica, blocks });
     }
 
     /// Decides the scope of planned jobs, and frees the records once the volume has all its replicas.
@@ -100,11 +100,12 @@ impl Mirror {
             }
         }
         if !self.knows_open_state() {
-            self.missed.retain(|record| record.replica.is_some());
+            self.copies.missed.retain(|record| record.replica.is_some());
         }
         let staying = || self.legs.mask(|leg| leg.role == Role::Member && leg.eject.is_none()).len();
-        if !self.missed.is_empty() && self.settings.requested().is_some_and(|count| staying() >= count as usize) {
-            self.missed.clear();
+        if !self.copies.missed.is_empty() && self.settings.requested().is_some_and(|count| staying() >= count as usize)
+        {
+            self.copies.missed.clear();
         }
     }
 
@@ -112,7 +113,7 @@ impl Mirror {
     fn take_scope(&mut self, id: LegId) -> Scope {
         let Some(own) = self.legs.get(id).map(|leg| Some(leg.replica.clone())) else { return Scope::All };
         let (replica, except) = match self.continuity(id) {
-            _ if self.missed.is_empty() => return Scope::All,
+            _ if self.copies.missed.is_empty() => return Scope::All,
             Continuity::Pending => return Scope::Undecided,
             Continuity::Unknown if injected!(self.options, Rule36MissedWithoutContinuity) => (own, Vec::new()),
             Continuity::Unknown => return Scope::All,
@@ -121,8 +122,8 @@ impl Mirror {
         };
         // A record from before an expansion does not cover the volume.
         let fits = |record: &Record| record.replica == replica && record.blocks.span().end == self.num_blocks;
-        let Some(index) = self.missed.iter().position(fits) else { return Scope::All };
-        let mut blocks = self.missed.remove(index).blocks;
+        let Some(index) = self.copies.missed.iter().position(fits) else { return Scope::All };
+        let mut blocks = self.copies.missed.remove(index).blocks;
         except.into_iter().for_each(|range| blocks.insert(range));
         Scope::Missed(blocks)
     }

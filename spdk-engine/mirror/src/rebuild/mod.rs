@@ -30,13 +30,18 @@
 //! reconnects, its rebuild restarts (see [`crate::rollback::reconnect`]). A failed read is retried on the next source.
 //! Unreadable blocks do not stop the rebuild (see [`crate::integrity::unreadable`]). If all sources fail otherwise, or if
 //! a write fails, the rebuild ends and the target is dropped. The volume stays available.
+//!
+//! # Example
+//! `S` is {A, B}, and the target C lacks region 7. A window locks the region's first blocks and reads them from A. A
+//! host write to these blocks arrives and waits for the lock. The window writes to C and releases the lock, and the
+//! host write then goes to A, B and C. After the last window, C is flushed and takes over the generation of region 7.
 
 mod block_hashes;
 mod block_set;
 pub(crate) mod generations;
 pub(crate) mod generations_io;
-pub(crate) mod holes;
-pub(crate) mod missed;
+mod holes;
+mod missed;
 mod skipping;
 pub(crate) mod throttle;
 
@@ -52,7 +57,8 @@ use crate::mirror::params::Options;
 use crate::mirror::status::Healed;
 use crate::mirror::{Lifecycle, LockOwner, Mirror};
 use crate::rebuild::block_hashes::HashComparison;
-use crate::rebuild::missed::Scope;
+use crate::rebuild::holes::Holes;
+use crate::rebuild::missed::{Record, Scope};
 
 /// Progress is reported in steps of 1/64.
 const PROGRESS_STEPS: u64 = 64;
@@ -78,20 +84,20 @@ pub(crate) enum Stage {
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Window {
-    pub(crate) stage: Stage,
-    pub(crate) run: usize,
+    stage: Stage,
+    run: usize,
     /// Legs that the window is copied to.
-    pub(crate) targets: LegMask,
+    targets: LegMask,
     /// Targets that do not have the part yet.
-    pub(crate) need: LegMask,
+    need: LegMask,
     /// Legs with a write or a hash request in flight.
-    pub(crate) sent: LegMask,
-    pub(crate) lba: u64,
-    pub(crate) blocks: u32,
+    sent: LegMask,
+    lba: u64,
+    blocks: u32,
     /// The part being copied, as block offset and length.
-    pub(crate) part: (u32, u32),
-    pub(crate) lock: Option<LockKey>,
-    pub(crate) tried: LegMask,
+    part: (u32, u32),
+    lock: Option<LockKey>,
+    tried: LegMask,
     /// The subset of `tried` that has an unreadable block.
     unreadable: LegMask,
     /// The unit was unreadable on every source, and is read again (see [`crate::integrity::outdated`]).
@@ -122,7 +128,7 @@ impl Window {
     }
 }
 
-pub(crate) const FREE: Window = Window {
+const FREE: Window = Window {
     stage: Stage::Free,
     run: 0,
     targets: LegMask::EMPTY,
@@ -198,13 +204,16 @@ pub(crate) struct CopyProgress {
 pub(crate) struct Copies {
     jobs: Vec<Job>,
     runs: Vec<Run>,
-    pub(crate) windows: Vec<Window>,
+    holes: Holes,
+    /// The blocks that absent replicas have missed, oldest record first.
+    missed: Vec<Record>,
+    windows: Vec<Window>,
     /// Hash comparison of each window.
-    pub(crate) comparisons: Vec<HashComparison>,
-    pub(crate) hash_blocks: u32,
-    pub(crate) healed: Healed,
+    comparisons: Vec<HashComparison>,
+    hash_blocks: u32,
+    healed: Healed,
     /// Hashes delivered by the current input.
-    pub(crate) arrived: Option<Arc<[u8]>>,
+    arrived: Option<Arc<[u8]>>,
     window_blocks: u32,
     num_blocks: u64,
     /// Size of a region in blocks, the unit of a run.
@@ -217,20 +226,16 @@ impl Copies {
     pub(crate) fn new(options: &Options, num_blocks: u64, unit: u64) -> Self {
         let Options { copy_window_blocks: window_blocks, hash_blocks, .. } = *options;
         let depth = options.copy_queue_depth + options.small_copies_max;
-        let windows = vec![FREE; depth as usize];
-        let comparisons = vec![HashComparison::default(); depth as usize];
-        let jobs = Vec::new();
-        let runs = Vec::new();
-        let healed = Healed::default();
-        let arrived = None;
         Self {
-            jobs,
-            runs,
-            windows,
-            comparisons,
+            jobs: Vec::new(),
+            runs: Vec::new(),
+            holes: Holes::default(),
+            missed: Vec::new(),
+            windows: vec![FREE; depth as usize],
+            comparisons: vec![HashComparison::default(); depth as usize],
             hash_blocks,
-            healed,
-            arrived,
+            healed: Healed::default(),
+            arrived: None,
             window_blocks,
             num_blocks,
             unit,
@@ -251,6 +256,34 @@ impl Copies {
 
     pub(crate) fn window(&self) -> u32 {
         self.window_blocks
+    }
+
+    pub(crate) fn hash_blocks(&self) -> u32 {
+        self.hash_blocks
+    }
+
+    pub(crate) fn healed(&self) -> Healed {
+        self.healed
+    }
+
+    /// Counts blocks that a resync has found equal.
+    pub(crate) fn count_equal(&mut self, blocks: u64) {
+        self.healed.equal += blocks;
+    }
+
+    /// Takes the hashes that the current input has delivered.
+    pub(crate) fn take_hashes(&mut self) -> Option<Arc<[u8]>> {
+        self.arrived.take()
+    }
+
+    /// Drops the hole maps that involve a leg.
+    pub(crate) fn forget_holes(&mut self, leg: LegId) {
+        self.holes.forget_leg(leg);
+    }
+
+    /// Drops the records of the blocks that absent replicas have missed.
+    pub(crate) fn forget_missed(&mut self) {
+        self.missed.clear();
     }
 
     fn range_of(&self, unit: u32) -> (u64, u64) {
@@ -435,7 +468,7 @@ impl Mirror {
         self.pace.set_copying(self.now, copying || self.scrub.has_pass());
         self.pump_missed();
         if self.copies.jobs.is_empty() && self.inherited_left() == 0 && !self.scrub.has_pass() {
-            self.holes.clear();
+            self.copies.holes.clear();
         }
         for slot in 0..self.copies.windows.len() {
             if self.copies.windows[slot].stage == Stage::Free && !self.start_window(slot, out) {
@@ -501,13 +534,13 @@ impl Mirror {
         }
         let Some(run) = self.next_run_to_copy(out) else { return false };
         if let Err(at) = self.pace.may_begin(self.now) {
-            self.pace.waits = Some(at);
+            self.pace.wait_until(at);
             return false;
         }
         let Run { next: lba, end, targets, .. } = self.copies.runs[run];
         let end = self.copies.end_of_lacking(targets, lba..end.min(lba + self.window_blocks()));
         // A window that included a hole would allocate it on the targets.
-        let blocks = self.holes.end_of_data(self.legs.mask(Leg::is_source).or(targets), lba..end) - lba;
+        let blocks = self.copies.holes.end_of_data(self.legs.mask(Leg::is_source).or(targets), lba..end) - lba;
         let bytes = blocks * u64::from(self.block_size);
         if slot >= self.options.copy_queue_depth as usize && bytes > throttle::BUSY_WINDOW_BYTES {
             return false;

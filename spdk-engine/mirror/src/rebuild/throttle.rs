@@ -132,7 +132,7 @@ pub(crate) struct Throttle {
     /// Whether there is data to copy.
     copying: bool,
     /// Earliest start of a delayed window.
-    pub(crate) waits: Option<Nanos>,
+    waits: Option<Nanos>,
     /// Time of the last host submission or completion.
     last_host_io: Nanos,
     /// End of the last baseline measurement. `measuring_since` is the start of the one in progress.
@@ -150,6 +150,15 @@ impl Throttle {
     pub(crate) fn set_limit(&mut self, bytes: u64) {
         self.limit = bytes;
         self.limit_gap = 0;
+    }
+
+    pub(crate) fn deadline(&self) -> Option<Nanos> {
+        self.waits
+    }
+
+    /// Requests a wake-up for a window that may not begin yet.
+    pub(crate) fn wait_until(&mut self, at: Nanos) {
+        self.waits = Some(at);
     }
 
     /// Sets whether there is data to copy. Tracked commands are forgotten when copying resumes, because they may have

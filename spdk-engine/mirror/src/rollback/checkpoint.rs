@@ -24,6 +24,12 @@
 //!
 //! *Failures.* A round waits for a lost replica until it reconnects or is ejected. If the metadata area of the last
 //! in-sync replica fails, the round skips that replica, and its confirmed checkpoint does not advance.
+//!
+//! # Example
+//! A write to region 7 completes on A and B. A round flushes both, writes the next checkpoint to both superblocks,
+//! lists it there as confirmed, and clears the region's bit. B's disk is then restored from an image that was taken
+//! before the write. No bit reveals the difference, but B is behind the checkpoint that A lists for it, so B is
+//! rebuilt.
 
 use crate::events::{Action, Event, LegId, Nanos};
 use crate::format::{CHECKPOINTS_MAX, Superblock};
@@ -92,7 +98,7 @@ impl Mirror {
     pub(crate) fn checkpoint_is_due(&mut self, out: &mut Vec<Action>) -> bool {
         let state = &mut self.checkpoints;
         if state.due.take_if(|due| *due <= self.now).is_some() {
-            state.wanted |= self.bitmap.has_uncovered() || self.regions.has_written;
+            state.wanted |= self.bitmap.has_uncovered() || self.regions.has_written();
             if !state.wanted && std::mem::take(&mut state.unreported) {
                 out.push(Action::Event(Event::Checkpointed));
             }
@@ -103,7 +109,7 @@ impl Mirror {
     /// Arms the checkpoint timer if any region is active or an `Event::Checkpointed` is outstanding. Writes to active
     /// regions take the fast path, which cannot arm the timer itself.
     pub(crate) fn arm_checkpoint(&mut self) {
-        if self.checkpoints.unreported || self.regions.has_written || self.bitmap.live_len() > 0 {
+        if self.checkpoints.unreported || self.regions.has_written() || self.bitmap.live_len() > 0 {
             self.checkpoints.due.get_or_insert(self.now.saturating_add(self.options.checkpoint_interval_ns));
         }
     }
@@ -119,7 +125,7 @@ impl Mirror {
     pub(crate) fn begin_checkpoint(&mut self) {
         let state = &mut self.checkpoints;
         state.reports |= std::mem::take(&mut state.wanted);
-        state.unreported |= std::mem::take(&mut self.regions.has_written);
+        state.unreported |= self.regions.take_written();
         state.unreported |= self.bitmap.begin_covering();
     }
 

@@ -28,11 +28,8 @@ use crate::events::{Action, DropReason, Event, LegError, LegId, MetaOp, Nanos, S
 use crate::format::{SUPERBLOCK_SLOTS, Superblock, newest_superblock};
 use crate::io::flushes::may_have_lost_flushed;
 use crate::mirror::Mirror;
-use crate::mirror::legs::{Leg, LegMask, MetaPart, Role};
+use crate::mirror::legs::{Leg, MetaPart, Role};
 use crate::rollback::{Checkpoint, Checkpoints, Rollback};
-
-/// Maximum number of dirty regions that a close waits for. It exceeds a full table plus one large deallocation.
-const CLOSE_RESYNC_REGIONS_MAX: u32 = 32_768;
 
 /// Values read from a replica's superblock.
 #[derive(Debug, Default)]
@@ -111,7 +108,7 @@ impl Mirror {
             Some(event) if !injected!(self.options, Rule24ReconnectUnchecked) => self.reject(id, event, out),
             _ => {
                 if self.resume_leg(id, out) {
-                    self.missed.clear();
+                    self.copies.forget_missed();
                     // Regions are marked dirty before the replay, so that no read returns stale data from this replica.
                     self.resync_uncovered(id, out);
                     self.announce_back(id, out);
@@ -143,36 +140,6 @@ impl Mirror {
             leg.eject = Some(DropReason::RolledBack);
         }
         self.update_expected();
-    }
-
-    /// Schedules a resync of all writes since the replica's confirmed checkpoint, because the replica may lack them.
-    fn resync_uncovered(&mut self, id: LegId, out: &mut Vec<Action>) {
-        if let Some(meta) = self.meta_of(id) {
-            meta.forget();
-        }
-        self.meta.carried = false;
-        // The round's flush may have reached only the old session, so its bits must not be cleared.
-        self.abandon_round();
-        self.interrupt_snapshot(out);
-        self.interrupt_revert(out);
-        let was_equal = self.inherited_left() == 0;
-        let noted = self.end_table_check(id);
-        // A replica whose table matches stays a better source than one that has reconnected before it.
-        let is_suspect = noted.is_none() || self.regions.reconnected.is_empty();
-        let reconnected = self.regions.reconnected.or(if is_suspect { LegMask::of(id) } else { LegMask::EMPTY });
-        if !was_equal {
-            self.restart_resync();
-            self.regions.reconnected = reconnected;
-        }
-        if injected!(self.options, Rule24ReconnectWithoutResync) || !self.bitmap.inherit_uncovered(noted.as_ref()) {
-            return;
-        }
-        // With extents, the resync can take too long for a close to wait for it.
-        let is_short = self.inherited_left() <= CLOSE_RESYNC_REGIONS_MAX;
-        self.regions.delays_close = (self.regions.delays_close || was_equal) && is_short;
-        self.regions.reconnected = reconnected;
-        // The resync may change these regions, so they need a new generation (rule 9).
-        self.advance_stamps();
     }
 
     /// Whether the region generations of a rebuild target describe its data. Reports a rollback if it finds one.

@@ -12,6 +12,11 @@
 //!
 //! *Invariants.* Only a trial or the probing of a returning replica concludes that a leg is slow. Both end after a
 //! bounded number of windows. Time is counted in windows.
+//!
+//! # Example
+//! A leg's writes are slow in five windows and normal in the next five, so its score returns to zero. Later, they are
+//! slow in [`TRIAL_SCORE`] consecutive windows, and a trial begins. The leg is slow in two windows of the trial too, so
+//! the conclusion is `Slow`.
 
 use crate::events::Nanos;
 use crate::slow::compare::{Finding, Reference, SLOW_FACTOR, STILL_SLOW_FACTOR};

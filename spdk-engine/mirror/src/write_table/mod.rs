@@ -206,7 +206,7 @@ impl Mirror {
     /// Whether a block is dirty or is being written. Simulators check that the in-sync replicas are equal elsewhere.
     #[must_use]
     pub fn may_differ_at(&self, lba: u64) -> bool {
-        self.bitmap.inherited.contains(self.bitmap.geometry.region_of(lba))
+        self.bitmap.inherited().contains(self.bitmap.geometry().region_of(lba))
             || self.host.iter().any(|op| op.op.changes_blocks() && (op.lba..op.range().end()).contains(&lba))
     }
 
@@ -224,7 +224,7 @@ impl Mirror {
 
     #[inline]
     fn is_wide(&self, blocks: u32) -> bool {
-        u64::from(blocks) / WIDE_REGIONS > self.bitmap.geometry.region_blocks()
+        u64::from(blocks) / WIDE_REGIONS > self.bitmap.geometry().region_blocks()
     }
 
     /// Returns what its table proves about a rebuild target.
@@ -245,7 +245,7 @@ impl Mirror {
             Opening::Collecting { .. } => return,
             Opening::Due => {
                 let usable = self.legs.mask(|leg| leg.is_sendable() && !leg.changed && !leg.rolled_back);
-                if self.expected.without(usable).is_empty() && !self.meta.reverted {
+                if self.expected.without(usable).is_empty() && !self.meta.is_reverted() {
                     self.tables.opening = Opening::Collecting { awaited: self.expected, found: Vec::new() };
                     return self.expected.iter().for_each(|leg| self.take_table(leg, Purpose::Open, out));
                 }
@@ -356,7 +356,7 @@ impl Mirror {
     ) {
         self.tables.busy.remove(id);
         self.rescan = true;
-        self.meta.pump = true;
+        self.meta.request_pump();
         let data = self.meta.take_read();
         // A completion can arrive after another I/O has ended the session.
         let is_current = |leg: &&Leg| result != Err(LegError::Gone) && (leg.is_up() || purpose == Purpose::Reconnect);
@@ -395,7 +395,7 @@ impl Mirror {
     fn collect_table(&mut self, leg: LegId, position: Option<Position>, out: &mut Vec<Action>) {
         if position.is_none() && !self.tables.unsupported.contains(leg) && self.inherited_left() > 0 {
             // The replica may also have lost its recent checksums, so the others are better sources.
-            self.regions.reconnected.insert(leg);
+            self.regions.note_reconnected(leg);
         }
         let opening = std::mem::replace(&mut self.tables.opening, Opening::Failed);
         let Opening::Collecting { mut awaited, mut found } = opening else { return };
@@ -437,7 +437,7 @@ impl Mirror {
     }
 
     fn regions_in(&self, ranges: &[Range<u64>]) -> RegionBits {
-        let geometry = &self.bitmap.geometry;
+        let geometry = self.bitmap.geometry();
         let mut regions = RegionBits::empty(geometry.regions());
         for range in ranges {
             (geometry.region_of(range.start)..=geometry.region_of(range.end - 1))

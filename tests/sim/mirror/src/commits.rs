@@ -89,7 +89,7 @@ impl World {
         let is_new = next.config_number > self.commits.latest().config_number;
         let needs_record = reason == UpdateReason::Close || (is_new && reason == UpdateReason::Join);
         if needs_record && self.scenario.check_bits && self.is_record_behind() && !self.membership_store.hold {
-            return self.fail(format!("{me:?} requests a {} before the record has caught up", reason.as_str()));
+            return self.fail(format!("{me:?} requests a {reason:?} update before the record has caught up"));
         }
         if is_new {
             self.commits.sent.push(Sent { config: next.clone(), stored: Set::default(), is_released: false });

@@ -9,10 +9,11 @@
 //! not throttled while hosts or a close wait for its end. A reconnection voids all progress within dirty regions.
 
 use super::{FREE, Regions, Slot, Stage};
-use crate::events::{Action, Event, Nanos, Op};
+use crate::events::{Action, Event, LegId, Nanos, Op};
 use crate::format::RegionBits;
 use crate::invariants::{Violation, ensure};
 use crate::io::host::{self, HostKey, HostOp};
+use crate::mirror::legs::LegMask;
 use crate::mirror::{Lifecycle, Mirror};
 
 /// Ratio of a pause to the window before it. Hosts have the replicas to themselves for two thirds of the time.
@@ -21,6 +22,8 @@ const PAUSE_FACTOR: Nanos = 2;
 const PAUSE_MAX_NS: Nanos = 200_000_000;
 /// Time without commands after which hosts count as idle.
 const IDLE_AFTER_NS: Nanos = 100_000_000;
+/// Maximum number of dirty regions that a close waits for. It exceeds a full table plus one large deallocation.
+const CLOSE_RESYNC_REGIONS_MAX: u32 = 32_768;
 
 impl Regions {
     /// Records the arrival of a host command.
@@ -143,7 +146,7 @@ impl Mirror {
             }
             let bounds = self.bitmap.geometry.range_of(region);
             // Replicas hash and verify whole units.
-            let unit = u64::from(self.copies.hash_blocks.max(1));
+            let unit = u64::from(self.copies.hash_blocks().max(1));
             let lba = (op.lba - op.lba % unit).max(bounds.0);
             let end = op.range().end().next_multiple_of(unit).min(bounds.1);
             let reader = Some(HostKey { slot, generation: op.generation });
@@ -233,6 +236,36 @@ impl Mirror {
             self.resume_parked();
         }
         self.rescan = true;
+    }
+
+    /// Schedules a resync of all writes since the replica's confirmed checkpoint, because the replica may lack them.
+    pub(crate) fn resync_uncovered(&mut self, id: LegId, out: &mut Vec<Action>) {
+        if let Some(meta) = self.meta_of(id) {
+            meta.forget();
+        }
+        self.meta.carried = false;
+        // The round's flush may have reached only the old session, so its bits must not be cleared.
+        self.abandon_round();
+        self.interrupt_snapshot(out);
+        self.interrupt_revert(out);
+        let was_equal = self.inherited_left() == 0;
+        let noted = self.end_table_check(id);
+        // A replica whose table matches stays a better source than one that has reconnected before it.
+        let is_suspect = noted.is_none() || self.regions.reconnected.is_empty();
+        let reconnected = self.regions.reconnected.or(if is_suspect { LegMask::of(id) } else { LegMask::EMPTY });
+        if !was_equal {
+            self.restart_resync();
+            self.regions.reconnected = reconnected;
+        }
+        if injected!(self.options, Rule24ReconnectWithoutResync) || !self.bitmap.inherit_uncovered(noted.as_ref()) {
+            return;
+        }
+        // With extents, the resync can take too long for a close to wait for it.
+        let is_short = self.inherited_left() <= CLOSE_RESYNC_REGIONS_MAX;
+        self.regions.delays_close = (self.regions.delays_close || was_equal) && is_short;
+        self.regions.reconnected = reconnected;
+        // The resync may change these regions, so they need a new generation (rule 9).
+        self.advance_stamps();
     }
 
     /// Forgets which parts of dirty regions are equal, because a replica that reconnects may have lost them (rule 24).

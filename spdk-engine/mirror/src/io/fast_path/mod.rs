@@ -60,7 +60,7 @@ impl Mirror {
             (LockKind::Write, self.expected)
         };
         let mut marked = false;
-        let regions = self.bitmap.geometry.regions_of(lba, blocks);
+        let regions = self.bitmap.geometry().regions_of(lba, blocks);
         if op != Op::Read {
             // `begin_write` must be the last check. If it succeeds, it has counted the write, and the command can
             // no longer fall back to the slow path.
@@ -128,7 +128,7 @@ impl Mirror {
                 let until = self.lease.valid_until;
                 now < until && now.saturating_add(self.options.lease_ns / 2) <= until
             }
-            _ => self.meta.carried,
+            _ => self.meta.is_carried(),
         };
         holds && op.lock.is_some_and(|key| self.locks.is_alone(key))
     }
