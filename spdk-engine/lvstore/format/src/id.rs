@@ -5,15 +5,13 @@ use std::fmt;
 /// The on-disk ID of a blob.
 ///
 /// A blob's id is `1 << 32` plus the index of its root page. Other values occur in damaged metadata only, except
-/// [`BlobId::INVALID`] and [`BlobId::EXTERNAL`].
+/// [`BlobId::INVALID`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BlobId(pub u64);
 
 impl BlobId {
     /// No blob.
     pub const INVALID: Self = Self(u64::MAX);
-    /// "The parent is an external device"; in memory only, never on disk.
-    pub const EXTERNAL: Self = Self(u64::MAX - 1);
 
     /// The id of the blob whose root page has this index.
     pub const fn from_page(page: u32) -> Self {

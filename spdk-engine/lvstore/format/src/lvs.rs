@@ -158,16 +158,6 @@ impl LvolNames {
     pub fn xattrs(&self) -> Result<Vec<Xattr>, LvsError> {
         Ok(vec![Xattr::new(NAME, created_name(&self.name)?), Xattr::new(UUID, uuid_value(self.uuid))])
     }
-
-    /// The lvol's unique ID: its UUID or, if it has none, the store's UUID and the blob ID.
-    pub fn unique_id(&self, store: Uuid, blob: BlobId) -> String {
-        if self.uuid.is_nil() { format!("{store}_{}", blob.0) } else { self.uuid.to_string() }
-    }
-}
-
-/// The EXTSNAP value of a clone of the device with this UUID.
-pub fn external_id(device: Uuid) -> Vec<u8> {
-    uuid_value(device)
 }
 
 #[cfg(test)]
@@ -189,7 +179,5 @@ mod tests {
         assert_eq!(parse_uuid(b"{12345678-9abc-def0-1234-56789abcde}\0"), None);
         assert_eq!(md_pages(100, 31), 31);
         assert_eq!(md_pages(100, 50_000_000), (100u64 * 50_000_000 % (1 << 32) / 100) as u32);
-        let lvol = LvolNames { name: "v".into(), uuid: Uuid::nil() };
-        assert_eq!(lvol.unique_id(uuid, BlobId::from_page(3)), format!("{uuid}_4294967299"));
     }
 }

@@ -229,11 +229,6 @@ impl Metadata {
         set(&mut self.xattrs, name, value.into());
     }
 
-    /// Removes a user's xattr; returns whether there was one.
-    pub fn remove_xattr(&mut self, name: &str) -> bool {
-        remove(&mut self.xattrs, name)
-    }
-
     /// The value of an internal xattr.
     pub fn internal_xattr(&self, name: &str) -> Option<&[u8]> {
         find(&self.internal_xattrs, name)

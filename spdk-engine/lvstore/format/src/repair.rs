@@ -45,7 +45,7 @@ impl Mark {
 
 /// The recovery action for a marked snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum RecoveryAction {
     /// Keep it, read-only, and clear the mark.
     Keep,
     /// Remove it.
@@ -53,7 +53,7 @@ pub enum Verdict {
 }
 
 /// Decides the recovery action for a marked snapshot, given the blob that its mark refers to.
-pub fn verdict(snapshot: BlobId, other: &Metadata) -> Result<Verdict, MetadataError> {
+pub fn recovery_action(snapshot: BlobId, other: &Metadata) -> Result<RecoveryAction, MetadataError> {
     let linked = other.parent()? == Parent::Snapshot(snapshot);
-    Ok(if linked { Verdict::Keep } else { Verdict::Remove })
+    Ok(if linked { RecoveryAction::Keep } else { RecoveryAction::Remove })
 }

@@ -84,11 +84,6 @@ impl Lvol {
         self.blob.name()
     }
 
-    /// Returns the volume's UUID, or `None` if an older SPDK created the volume without one.
-    pub fn uuid(&self) -> Option<Uuid> {
-        self.blob.state.borrow().uuid
-    }
-
     /// Returns the volume's properties.
     pub fn info(&self) -> LvolInfo {
         self.inner.info(&self.blob)
@@ -360,7 +355,7 @@ impl Lvol {
     /// Sets a user attribute durably. `name` and `uuid` are rejected.
     pub async fn set_xattr(&self, name: &str, value: &[u8]) -> Result<(), Error> {
         let (inner, blob) = self.parts()?;
-        inner.change_xattr(blob, name, Some(value)).await
+        inner.set_xattr(blob, name, value).await
     }
 
     /// The value of the last [`Self::set_label`]; empty if there was none.
@@ -372,11 +367,5 @@ impl Lvol {
     pub async fn set_label(&self, label: &[u8]) -> Result<(), Error> {
         let (inner, blob) = self.parts()?;
         inner.set_label(blob, label).await
-    }
-
-    /// Removes a user attribute durably.
-    pub async fn remove_xattr(&self, name: &str) -> Result<(), Error> {
-        let (inner, blob) = self.parts()?;
-        inner.change_xattr(blob, name, None).await
     }
 }

@@ -26,7 +26,7 @@ pub struct FormatOptions {
     pub md_pages_per_cluster_ratio: u32,
     /// Minimum metadata page size in bytes: a power of two from 4096 to 65536, or 0 to derive it from the device.
     pub md_page_size: u32,
-    /// Size in bytes to which the store must be expandable; 0 for the layout that SPDK writes.
+    /// Size in bytes to which the store must be expandable; 0 reserves no extra metadata for expansion.
     pub max_size: u64,
     /// Length of the journal in metadata pages, 8 to 4096. Each page of records takes two of them.
     pub journal_pages: u32,
@@ -235,13 +235,4 @@ pub struct SpaceUse {
     pub shared: u64,
     /// Clusters that deleting the volume would free: its own, unless a single clone would inherit them.
     pub exclusive: u64,
-}
-
-/// Progress of a copy operation.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct CopyProgress {
-    /// Clusters copied.
-    pub copied_clusters: u64,
-    /// Total clusters to copy.
-    pub total_clusters: u64,
 }

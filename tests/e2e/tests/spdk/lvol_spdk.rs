@@ -16,7 +16,7 @@ use blobstore_format::read::ReadFn;
 use e2e::lvol_plane::{Disk, Kind, Plane, Uuids};
 use e2e::spdk::tree;
 use lvol_core::testing::Rng;
-use lvol_core::testing::model::{Call, CloneUnmap, Model, Refusal, Rules, Verdict, VolId};
+use lvol_core::testing::model::{Call, CloneUnmap, Model, Prediction, Refusal, Rules, VolId};
 use lvol_core::testing::pattern::{self, Found};
 use lvol_core::testing::program::{self, Kind as OpKind, Numbers, Op, Shape};
 
@@ -75,27 +75,27 @@ impl Run {
         if self.is_beyond_spdk(&call) {
             return Ok(false);
         }
-        let verdict = self.verdict(&call);
+        let verdict = self.predict(&call);
         let plane = self.plane.as_ref().context("no data plane runs")?;
         let result = plane.call(&call, &mut self.uuids);
         let refused = if result.is_err() { ", refused" } else { "" };
         self.calls.push(format!("{call:?}{refused}"));
         match (verdict, &result) {
-            (Verdict::Refused(_), Err(_)) | (Verdict::Open, Err(_)) => Ok(true),
-            (Verdict::Refused(why), Ok(())) => Err(anyhow::anyhow!("{call:?} is not refused, although {why:?}")),
+            (Prediction::Refused(_), Err(_)) | (Prediction::Open, Err(_)) => Ok(true),
+            (Prediction::Refused(why), Ok(())) => Err(anyhow::anyhow!("{call:?} is not refused, although {why:?}")),
             (_, Ok(())) => {
                 self.model.apply(&call);
                 Ok(true)
             }
-            (Verdict::Succeeds, Err(error)) => Err(anyhow::anyhow!("{call:?}: {error:#}")),
+            (Prediction::Succeeds, Err(error)) => Err(anyhow::anyhow!("{call:?}: {error:#}")),
         }
     }
 
     /// The lvstore accepts a rename to the current name, but the RPC does not, because it adds the alias first.
-    fn verdict(&self, call: &Call) -> Verdict {
+    fn predict(&self, call: &Call) -> Prediction {
         match call {
-            Call::Rename { name, .. } if self.model.by_name(name).is_some() => Verdict::Refused(Refusal::Exists),
-            _ => self.model.verdict(call),
+            Call::Rename { name, .. } if self.model.by_name(name).is_some() => Prediction::Refused(Refusal::Exists),
+            _ => self.model.predict(call),
         }
     }
 

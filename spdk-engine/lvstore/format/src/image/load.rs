@@ -6,7 +6,7 @@ use super::claims::{Blobs, Claims};
 use super::{Blob, Image, ImageError, Lost, Lvol, Mode, Problem, Scan};
 use crate::lvs::{LvolNames, LvsError, NAME, StoreNames, name_text};
 use crate::metadata::{MetadataError, Parent, Reading};
-use crate::repair::{ABANDONED_ATTRIBUTE, Mark, Verdict, verdict};
+use crate::repair::{ABANDONED_ATTRIBUTE, Mark, RecoveryAction, recovery_action};
 use crate::superblock::BsType;
 use crate::{Bits, BlobId, MaskKind, Metadata, ReadAt};
 
@@ -154,13 +154,13 @@ pub(crate) fn decide_marks(blobs: &mut Blobs) -> (Vec<BlobId>, BTreeSet<BlobId>)
                 wrong.push((blob.id, Problem::Undecided(mark.other())));
                 return Ok(None);
             };
-            verdict(blob.id, other).map(Some)
+            recovery_action(blob.id, other).map(Some)
         });
         match decision {
-            Ok(Some(Verdict::Keep)) => {
+            Ok(Some(RecoveryAction::Keep)) => {
                 kept.insert(blob.id);
             }
-            Ok(Some(Verdict::Remove)) => removed.push(blob.id),
+            Ok(Some(RecoveryAction::Remove)) => removed.push(blob.id),
             Ok(None) => {}
             Err(error) => wrong.push((blob.id, error.into())),
         }

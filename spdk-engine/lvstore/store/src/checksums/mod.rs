@@ -143,7 +143,7 @@ impl Checksums {
 /// The state of this module on the store's thread.
 #[derive(Default)]
 pub(crate) struct Local {
-    pub(crate) shared: Arc<Checksums>,
+    shared: Arc<Checksums>,
     retained: OnceCell<Retained>,
     /// The load has found that the retained memory does not continue the log.
     has_rejected_retained: Cell<bool>,
@@ -156,4 +156,16 @@ pub(crate) struct Local {
     header: LocalMutex,
     /// Woken when a write on this thread ends, and when a sweep advances.
     room: WaitList,
+}
+
+impl Local {
+    /// See [`Checksums::is_active`].
+    pub(crate) fn is_active(&self) -> bool {
+        self.shared.is_active()
+    }
+
+    /// See [`Checksums::has_unwritten`].
+    pub(crate) fn has_unwritten(&self) -> bool {
+        self.shared.has_unwritten()
+    }
 }

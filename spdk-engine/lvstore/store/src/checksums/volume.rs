@@ -2,7 +2,7 @@
 //!
 //! Turning on, for each ancestor first: record the checksums of new writes → make the others unknown → flush → commit.
 
-use super::{data::blocks_of, table::Table};
+use super::data::blocks_of;
 use crate::{
     blob::Blob,
     error::Error,
@@ -12,7 +12,7 @@ use crate::{
 };
 use blobstore_format::{
     Metadata,
-    checksums::{BLOCK, CLUSTER, OFF_ATTRIBUTE, Record, Sum},
+    checksums::{BLOCK, CLUSTER, OFF_ATTRIBUTE, Sum},
     entry::runs_of,
     metadata::Parent,
 };
@@ -162,33 +162,6 @@ impl Lvol {
                 }
             }
         }
-    }
-
-    /// Durably stores the CRC-32Cs of consecutive blocks where their checksums are unknown.
-    ///
-    /// Errors: [`Error::Invalid`] if the range is not within the volume in whole blocks.
-    pub async fn import_checksums(&self, offset: u64, crcs: &[Option<u32>]) -> Result<(), Error> {
-        let (inner, blob) = self.parts()?;
-        let _inside = self.enter(false).await?;
-        let len = crcs.len() as u64 * BLOCK;
-        inner.check_range(blob, offset, len)?;
-        if !offset.is_multiple_of(BLOCK) {
-            return Err(Error::Invalid(format!("the offset is {offset}; a multiple of {BLOCK} is needed")));
-        }
-        for span in spans(&mut blob.map.view(), offset..offset + len, CLUSTER).take_while(|_| inner.verifies(blob)) {
-            let _access = inner.accesses.enter();
-            // This caches the pages.
-            let count = inner.sums(inner.blocks_in(span)).await?.len() as u64;
-            let push = |table: &mut Table| {
-                for (block, crc) in inner.blocks_in(span).zip(&crcs[((span.start - offset) / BLOCK) as usize..]) {
-                    if let Some(crc) = crc.filter(|_| table.lookup(block) == Ok(Sum::UNKNOWN)) {
-                        table.push(Record { block, sum: Sum::from_crc(crc) });
-                    }
-                }
-            };
-            inner.with_room(count, push).await?;
-        }
-        inner.flush().await
     }
 }
 

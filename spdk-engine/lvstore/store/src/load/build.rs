@@ -8,7 +8,7 @@ use crate::{
     error::Error,
     hooks::Hooks,
     journal::Journal,
-    store::{IN_FLIGHT, LoadedStore, Purpose, Segments, State, existing_pages},
+    store::{IN_FLIGHT, LoadedStore, Purpose, Segments, StoreState, existing_pages},
     sync::all,
     types::*,
 };
@@ -85,7 +85,7 @@ impl Loader<'_> {
             return Err(Error::Damaged("the super blob is missing".into()));
         };
         let names = StoreNames::of(&super_blob.state.borrow().md).map_err(|e| Error::Damaged(e.to_string()))?;
-        let mut state = State {
+        let mut state = StoreState {
             geometry,
             dirty: super_block.clean == 0,
             super_block,

@@ -24,7 +24,7 @@ use crate::{
     blob::Blob,
     error::Error,
     map::MapView,
-    store::{LoadedStore, State, Store},
+    store::{LoadedStore, Store, StoreState},
     sync::LocalMutex,
 };
 use salvage::Replacement;
@@ -123,7 +123,7 @@ pub(crate) struct Lost {
 
 impl Lost {
     /// Reads the marks from the super blob.
-    pub(crate) fn of(state: &State) -> Self {
+    pub(crate) fn of(state: &StoreState) -> Self {
         let cluster_size = state.geometry.cluster_size.into();
         let blob = state.super_blob.state.borrow();
         let attributes = (0_u32..).map_while(|index| blob.md.xattr(&format!("{ATTRIBUTE_PREFIX}{index}")));

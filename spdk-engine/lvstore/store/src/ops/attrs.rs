@@ -3,7 +3,6 @@
 use crate::{blob::Blob, error::Error, store::LoadedStore, types::BlobId};
 use blobstore_format::{
     checksums::{BLOB_NAME, OFF_ATTRIBUTE},
-    descriptor::Flags,
     lvs,
     repair::ABANDONED_ATTRIBUTE,
 };
@@ -67,7 +66,7 @@ impl LoadedStore {
         // Drain in-flight writes first, so that the content cannot change afterwards.
         let _quiet = self.quiet(blob).await?;
         self.flush_checksums(blob).await?;
-        self.commit_md(blob, |md| md.flags.data_ro |= Flags::READ_ONLY).await
+        self.commit_md(blob, |md| md.flags.data_ro |= blobstore_format::descriptor::Flags::READ_ONLY).await
     }
 
     /// Replaces all attributes of the label in one commit.
@@ -83,22 +82,13 @@ impl LoadedStore {
         .await
     }
 
-    /// Sets (`Some`) or removes a user attribute.
-    pub(crate) async fn change_xattr(&self, blob: &Rc<Blob>, name: &str, value: Option<&[u8]>) -> Result<(), Error> {
+    /// Sets a user attribute.
+    pub(crate) async fn set_xattr(&self, blob: &Rc<Blob>, name: &str, value: &[u8]) -> Result<(), Error> {
         if name.is_empty() || [lvs::NAME, lvs::UUID, OFF_ATTRIBUTE, ABANDONED_ATTRIBUTE].contains(&name) {
             return Err(Error::Invalid(format!("the attribute {name:?} cannot be changed")));
         }
         self.check_writable(blob)?;
         let _operation = self.begin(&[blob])?;
-        if value.is_none() && blob.state.borrow().md.xattr(name).is_none() {
-            return Err(Error::NotFound(format!("the attribute {name:?}")));
-        }
-        self.commit_md(blob, |md| match value {
-            Some(value) => md.set_xattr(name, value),
-            None => {
-                md.remove_xattr(name);
-            }
-        })
-        .await
+        self.commit_md(blob, |md| md.set_xattr(name, value)).await
     }
 }

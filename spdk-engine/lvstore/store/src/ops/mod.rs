@@ -167,7 +167,7 @@ impl LoadedStore {
             return Err(self.undo(Fresh { clusters, pages: Vec::new() }, error.into()));
         }
         let mut unknown: Vec<u32> = taken.iter().filter(|t| !t.zeroed).map(|t| t.cluster).collect();
-        let has_checksums = self.checksums.shared.is_active();
+        let has_checksums = self.checksums.is_active();
         if has_checksums || !unknown.is_empty() {
             let runs = runs(&mut unknown);
             let done = async {

@@ -4,7 +4,7 @@
 //! requested → flush → zero the first segment of metadata pages → write the super blob with name and UUID → flush →
 //! write the super block → flush. The store exists only after the last write.
 
-use super::{LoadedStore, Segments, State, Store, check_blocks, write_zero_bytes};
+use super::{LoadedStore, Segments, Store, StoreState, check_blocks, write_zero_bytes};
 use crate::{
     alloc::{Clusters, Pages},
     blob::Blob,
@@ -60,7 +60,7 @@ impl Store {
         }
         md.extents = Extents::Table(ExtentTable::default());
         let super_blob = Blob::new(md, Table::new(0, Backing::Zeroes), Vec::new(), vec![0], Parent::None);
-        let state = State {
+        let state = StoreState {
             geometry,
             super_block,
             dirty: true,

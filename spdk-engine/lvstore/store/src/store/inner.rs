@@ -1,7 +1,7 @@
 //! State shared by all handles of a store: the device, the allocators, the blobs and the locks.
 //!
 //! # Locks
-//! [`State`] is never borrowed across an await. Operations exclude each other by locking the blobs that they change
+//! [`StoreState`] is never borrowed across an await. Operations exclude each other by locking the blobs that they change
 //! ([`LoadedStore::begin`]). A blob's metadata is written under its `md` mutex, and the super block under `super_lock`. An
 //! operation must quiesce a blob before taking its `md` mutex, because in-flight I/O may need the mutex. Only an
 //! operation that has locked two blobs may hold both of their mutexes. A checkpoint takes `md` mutexes, so their holders
@@ -40,7 +40,7 @@ pub(crate) enum Phase {
 }
 
 /// Mutable state of a store.
-pub(crate) struct State {
+pub(crate) struct StoreState {
     pub(crate) geometry: Geometry,
     pub(crate) super_block: SuperBlock,
     /// Whether the on-disk super block marks the store as in use.
@@ -78,7 +78,7 @@ struct Flushes {
 pub(crate) struct LoadedStore {
     pub(crate) device: Rc<dyn Device>,
     pub(crate) hooks: Rc<dyn Hooks>,
-    pub(crate) state: RefCell<State>,
+    pub(crate) state: RefCell<StoreState>,
     pub(crate) phase: Cell<Phase>,
     /// The disk may lack writes that the state in memory relies on, so nothing may be written until the next load.
     pub(crate) has_failed: Cell<bool>,
@@ -97,7 +97,7 @@ pub(crate) struct LoadedStore {
 }
 
 impl LoadedStore {
-    pub(crate) fn new(device: Rc<dyn Device>, hooks: Rc<dyn Hooks>, state: State, journal: Journal) -> Self {
+    pub(crate) fn new(device: Rc<dyn Device>, hooks: Rc<dyn Hooks>, state: StoreState, journal: Journal) -> Self {
         Self {
             device,
             hooks,
@@ -143,7 +143,7 @@ impl LoadedStore {
 
     /// Makes all completed writes durable together with their checksums.
     pub(crate) async fn flush(&self) -> Result<(), Error> {
-        let has_unwritten = self.checksums.shared.has_unwritten();
+        let has_unwritten = self.checksums.has_unwritten();
         let logged = if has_unwritten { Box::pin(self.write_checksum_log()).await } else { Ok(()) };
         self.flush_device().await.and(logged)
     }

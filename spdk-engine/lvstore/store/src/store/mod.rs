@@ -16,7 +16,7 @@ mod segments;
 
 pub(crate) use disk::{check_blocks, write_zero_bytes};
 pub(crate) use excluded::Excluded;
-pub(crate) use inner::{IN_FLIGHT, LoadedStore, Phase, State};
+pub(crate) use inner::{IN_FLIGHT, LoadedStore, Phase, StoreState};
 pub(crate) use read::{read_if_readable, read_label, read_pages, read_tolerantly, require_responsive};
 pub use scrub::Scrubbed;
 pub(crate) use segments::{Purpose, Segments, existing_pages};
@@ -145,11 +145,6 @@ impl Store {
             let _quiet = blob.io.close().await;
         }
         self.inner.check_not_failed().inspect_err(|_| self.abandon())
-    }
-
-    /// The device that the store is on.
-    pub fn device(&self) -> Rc<dyn Device> {
-        self.inner.device.clone()
     }
 
     /// Returns the store's properties.

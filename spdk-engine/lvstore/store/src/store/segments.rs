@@ -8,7 +8,7 @@
 //!
 //! *Failures.* If the directory cannot be written, the pages and clusters of the change stay unavailable until its next write.
 
-use super::{IN_FLIGHT, LoadedStore, State};
+use super::{IN_FLIGHT, LoadedStore, StoreState};
 use crate::{
     alloc::Pages,
     error::Error,
@@ -70,7 +70,7 @@ pub(crate) fn existing_pages(directory: &Directory, geometry: &Geometry, used: &
     pages
 }
 
-impl State {
+impl StoreState {
     /// Takes or returns spare clusters until there are as many as the directory should have, or none is free.
     pub(crate) fn refill_spare_clusters(&mut self) {
         let wanted = self.segments.directory.spare_clusters(&self.geometry) as usize;
@@ -176,7 +176,7 @@ impl LoadedStore {
         let changed: Vec<usize> = self.state.borrow().segments.changed.range(1..).rev().copied().collect();
         for page in changed {
             let copies = {
-                let State { segments: Segments { directory, .. }, geometry, .. } = &*self.state.borrow();
+                let StoreState { segments: Segments { directory, .. }, geometry, .. } = &*self.state.borrow();
                 (directory.own_offsets(page, geometry), directory.pages()[page].emit())
             };
             self.replace_copies(vec![copies]).await?;

@@ -17,10 +17,10 @@ type Observer = Box<dyn Fn(BlobId)>;
 
 /// See the module.
 #[derive(Default)]
-pub struct Gates(RefCell<State>);
+pub struct Gates(RefCell<GateTable>);
 
 #[derive(Default)]
-struct State {
+struct GateTable {
     closed: BTreeMap<BlobId, u32>,
     inside: BTreeMap<BlobId, u32>,
     lookups: BTreeSet<u64>,
@@ -64,7 +64,7 @@ impl Gates {
         LookUp { gates: Rc::clone(self), number }
     }
 
-    async fn wait(&self, ready: impl Fn(&State) -> bool) {
+    async fn wait(&self, ready: impl Fn(&GateTable) -> bool) {
         poll_fn(|context| {
             let mut state = self.0.borrow_mut();
             if ready(&state) {
@@ -76,7 +76,7 @@ impl Gates {
         .await;
     }
 
-    fn change(&self, change: impl FnOnce(&mut State)) {
+    fn change(&self, change: impl FnOnce(&mut GateTable)) {
         let mut state = self.0.borrow_mut();
         change(&mut state);
         let wakers = std::mem::take(&mut state.wakers);

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use super::model::{Call, Model, Verdict, VolId};
+use super::model::{Call, Model, Prediction, VolId};
 use super::pattern::Tag;
 
 /// See the module.
@@ -65,7 +65,7 @@ impl Ledger {
     /// Records the start of a call other than I/O.
     pub fn begin(&mut self, call: &Call) {
         self.running = Some(call.clone());
-        let refused = matches!(self.before.verdict(call), Verdict::Refused(_));
+        let refused = matches!(self.before.predict(call), Prediction::Refused(_));
         if !refused && !matches!(call, Call::Snapshot { .. }) {
             self.split();
         }

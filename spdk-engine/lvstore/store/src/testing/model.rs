@@ -5,7 +5,7 @@
 //! caches or ordering. Each block also records the values that it may have after a power loss: the last flushed one and
 //! all later ones.
 //!
-//! [`Model::verdict`] decides which calls must be rejected, and [`Model::apply`] executes the others. The caller
+//! [`Model::predict`] decides which calls must be rejected, and [`Model::apply`] executes the others. The caller
 //! supplies names and IDs, so two models that receive the same calls are equal.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -265,7 +265,7 @@ pub enum Refusal {
 
 /// Expected outcome of a call, given enough space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum Prediction {
     /// It succeeds.
     Succeeds,
     /// It is rejected and changes nothing.
@@ -390,12 +390,12 @@ impl Model {
     }
 
     /// Returns the expected outcome of a call, given enough space.
-    pub fn verdict(&self, call: &Call) -> Verdict {
+    pub fn predict(&self, call: &Call) -> Prediction {
         let judged = match call {
             Call::Create { name, .. } => self.name_is_free(name),
             Call::Write { vol, .. } | Call::Zero { vol, .. } | Call::Unmap { vol, .. } => self.writable(*vol),
             Call::Flush { .. } | Call::ReadOnly { .. } => Ok(()),
-            Call::Attribute { vol, .. } if self.is_read_only(*vol) => return Verdict::Open,
+            Call::Attribute { vol, .. } if self.is_read_only(*vol) => return Prediction::Open,
             Call::Attribute { .. } => Ok(()),
             Call::Snapshot { vol, name, .. } => self.name_is_free(name).and_then(|()| self.writable(*vol)),
             Call::Clone { vol, name, .. } => self.name_is_free(name).and_then(|()| self.is_snapshot(*vol)),
@@ -404,12 +404,12 @@ impl Model {
             Call::Resize { vol, .. } => self.writable(*vol),
             Call::Flatten { .. } => Ok(()),
             Call::Rename { vol, name } if self.by_name(name) == Some(*vol) => {
-                return if self.is_read_only(*vol) { Verdict::Open } else { Verdict::Succeeds };
+                return if self.is_read_only(*vol) { Prediction::Open } else { Prediction::Succeeds };
             }
             Call::Rename { vol, name } => self.writable(*vol).and_then(|()| self.name_is_free(name)),
             Call::Rebase { vol, parent } => self.may_rebase(*vol, *parent),
         };
-        judged.map_or_else(Verdict::Refused, |()| Verdict::Succeeds)
+        judged.map_or_else(Prediction::Refused, |()| Prediction::Succeeds)
     }
 
     fn is_read_only(&self, vol: VolId) -> bool {
@@ -464,7 +464,7 @@ impl Model {
         }
     }
 
-    /// Applies a call that [`Model::verdict`] allows.
+    /// Applies a call that [`Model::predict`] allows.
     pub fn apply(&mut self, call: &Call) {
         self.acknowledged += 1;
         if matches!(call, Call::Delete { .. }) {

@@ -164,10 +164,10 @@ pub struct Counts {
 
 /// A handle to the disk. Its clones refer to the same disk.
 #[derive(Debug, Clone)]
-pub struct PowerDisk(Rc<RefCell<State>>);
+pub struct PowerDisk(Rc<RefCell<DiskState>>);
 
 #[derive(Debug)]
-struct State {
+struct DiskState {
     options: PowerOptions,
     durable: Image,
     current: Image,
@@ -263,7 +263,7 @@ impl PowerDisk {
     pub fn with_image(mut options: PowerOptions, image: Image) -> Self {
         options.size = image.size();
         let rng = Rng::new(options.seed);
-        Self(Rc::new(RefCell::new(State {
+        Self(Rc::new(RefCell::new(DiskState {
             options,
             current: image.clone(),
             durable: image,
@@ -343,7 +343,7 @@ impl PowerDisk {
 
     /// Inverts the lowest bit of a byte on the medium.
     pub fn flip_bit(&self, offset: u64) {
-        let State { current, durable, .. } = &mut *self.0.borrow_mut();
+        let DiskState { current, durable, .. } = &mut *self.0.borrow_mut();
         for image in [current, durable] {
             image.write(offset, &[image.read_vec(offset, 1)[0] ^ 1]);
         }
@@ -452,7 +452,7 @@ fn survive(image: &mut Image, change: &Change, survival: Survival, tear: Tear, r
     }
 }
 
-impl State {
+impl DiskState {
     fn check(&self, op: &DiskOp) -> Result<(), DiskFailure> {
         if self.gone {
             return Err(DiskFailure::Gone);

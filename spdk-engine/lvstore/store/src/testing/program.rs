@@ -4,7 +4,7 @@
 //! [`shrink`] uses this to remove operations while the run still fails. [`Op::resolve`] converts an operation into a
 //! [`Call`] for a given state.
 
-use super::model::{Call, Model, Verdict, VolId};
+use super::model::{Call, Model, Prediction, VolId};
 use super::pattern::Tag;
 use sim_rng::Rng;
 
@@ -289,7 +289,7 @@ impl Op {
             Rebase => {
                 let calls = model.volumes.keys().map(|parent| Call::Rebase { vol, parent: *parent });
                 // Occasionally choose a call that must be rejected.
-                let drawn = |call: &Call| self.len.is_multiple_of(8) || model.verdict(call) == Verdict::Succeeds;
+                let drawn = |call: &Call| self.len.is_multiple_of(8) || model.predict(call) == Prediction::Succeeds;
                 let calls: Vec<Call> = calls.filter(drawn).collect();
                 let index = usize::try_from(self.place % calls.len().max(1) as u64).ok()?;
                 calls.get(index).cloned()
@@ -403,8 +403,8 @@ mod tests {
             let mut numbers = Numbers::default();
             for op in generate(seed, shape) {
                 let Some(call) = op.resolve(&model, &mut numbers, shape) else { continue };
-                match model.verdict(&call) {
-                    Verdict::Refused(_) => refused += 1,
+                match model.predict(&call) {
+                    Prediction::Refused(_) => refused += 1,
                     _ => {
                         succeeded += 1;
                         model.apply(&call);

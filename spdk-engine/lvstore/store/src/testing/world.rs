@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use super::gates::Gates;
 use super::ledger::Ledger;
-use super::model::{Call, CloneUnmap, Model, Parent, Rules, Verdict, VolId, attribute};
+use super::model::{Call, CloneUnmap, Model, Parent, Prediction, Rules, VolId, attribute};
 use super::pattern::{self, Found, Tag};
 use super::power::PowerDisk;
 use super::program::{Kind, Numbers, Op, Shape};
@@ -287,7 +287,7 @@ impl World {
             let Some(io) = self.resolve(io) else { continue };
             if let Some((vol, first, count, _)) = io.blocks() {
                 let overlaps = |(v, f, c): &(VolId, u64, u64)| *v == vol && *f < first + count && first < f + c;
-                let refused = self.ledger.borrow().model().verdict(&io) != Verdict::Succeeds;
+                let refused = self.ledger.borrow().model().predict(&io) != Prediction::Succeeds;
                 if refused || taken.iter().any(overlaps) {
                     continue;
                 }
@@ -310,23 +310,23 @@ impl World {
     }
 
     async fn call(&self, call: &Call) -> Result<(), String> {
-        let (verdict, needed) = {
+        let (prediction, needed) = {
             let mut ledger = self.ledger.borrow_mut();
-            let verdict = ledger.model().verdict(call);
+            let prediction = ledger.model().predict(call);
             let needed = ledger.model().clusters_needed(call);
             ledger.begin(call);
-            (verdict, needed)
+            (prediction, needed)
         };
         let (free, pages) = self.free()?;
         let result = self.make(call).await;
         let pages = pages.min(self.free()?.1);
         self.ledger.borrow_mut().end(result.is_ok())?;
-        match (verdict, result) {
-            (Verdict::Succeeds | Verdict::Open, Ok(())) | (Verdict::Refused(_), Err(_)) => Ok(()),
-            (Verdict::Refused(why), Ok(())) => Err(format!("not refused, although {why:?}")),
+        match (prediction, result) {
+            (Prediction::Succeeds | Prediction::Open, Ok(())) | (Prediction::Refused(_), Err(_)) => Ok(()),
+            (Prediction::Refused(why), Ok(())) => Err(format!("not refused, although {why:?}")),
             // Concurrent I/O also allocates clusters.
             (_, Err(Error::NoSpace(_))) if needed + self.slack() >= free || pages < FEW_PAGES => Ok(()),
-            (Verdict::Open, Err(Error::Invalid(_) | Error::NotPermitted(_))) => Ok(()),
+            (Prediction::Open, Err(Error::Invalid(_) | Error::NotPermitted(_))) => Ok(()),
             (_, Err(error)) => Err(format!("refused: {error} ({needed} clusters needed, {free} free)")),
         }
     }
@@ -438,7 +438,7 @@ impl World {
 
     /// Writes, zeroes, unmaps or flushes and enters it in the ledger.
     async fn recorded_io(&self, call: Call) -> Result<(), String> {
-        let verdict = self.ledger.borrow().model().verdict(&call);
+        let prediction = self.ledger.borrow().model().predict(&call);
         let needed = self.ledger.borrow().model().clusters_needed(&call);
         let vol = match call {
             Call::Write { vol, .. } | Call::Zero { vol, .. } | Call::Unmap { vol, .. } | Call::Flush { vol } => vol,
@@ -452,9 +452,11 @@ impl World {
         if !matches!(result, Err(Error::NoSpace(_))) {
             self.ledger.borrow_mut().end_io(io, result.is_ok());
         }
-        let failed = match (verdict, result) {
-            (Verdict::Refused(_), Err(Error::NotPermitted(_))) => return Ok(()),
-            (Verdict::Refused(why), other) => return Err(format!("{call:?} ended with {other:?}, although {why:?}")),
+        let failed = match (prediction, result) {
+            (Prediction::Refused(_), Err(Error::NotPermitted(_))) => return Ok(()),
+            (Prediction::Refused(why), other) => {
+                return Err(format!("{call:?} ended with {other:?}, although {why:?}"));
+            }
             (_, Ok(())) => return Ok(()),
             (_, Err(Error::NoSpace(_))) => None,
             (_, Err(error)) => Some(error),

@@ -272,9 +272,8 @@ fn turning_checksums_on_forgets_the_outdated_ones_of_the_whole_chain() {
         v.set_checksums(true).await.unwrap();
         s.set_checksums(false).await.unwrap();
         assert_eq!(verify(&s).await, (0, BLOCKS));
-        v.import_checksums(BLOCK, &[None, Some(9)]).await.unwrap();
         v.compute_checksums(0..BLOCKS * BLOCK, false).await.unwrap();
-        assert_eq!(verify(&s).await, (1, 0));
+        assert_eq!(verify(&s).await, (0, 0));
     });
 }
 
