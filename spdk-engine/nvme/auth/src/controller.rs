@@ -1,6 +1,11 @@
 //! The controller's end of one transaction. It consumes the messages of Authentication Send and produces those of
 //! Authentication Receive. From the algorithms that both ends allow, it chooses the strongest hash, and the smallest
 //! group with at least 128 bits of strength. An out-of-order message fails the transaction permanently.
+//!
+//! # Example
+//! The host sends Negotiate (`New` to `Challenged`), and fetches the Challenge. Its Reply has the right response and a
+//! challenge of its own (`Responded`), so Success1 carries the controller's response. The host sends Success2, and the
+//! transaction is `Over` with success. A wrong response would have ended it with Failure1.
 
 use crate::group::{Exchange, Group};
 use crate::message::{self, Message};
@@ -11,13 +16,13 @@ use crate::{Agreement, Challenge, Concatenation, Failure, Hash, Prover, Terms};
 pub struct Transaction {
     terms: Terms,
     id: u16,
-    state: State,
+    state: TransactionState,
     /// The next message for the host to fetch.
     outbox: Option<Message>,
     generated: Option<Psk>,
 }
 
-enum State {
+enum TransactionState {
     New,
     Challenged {
         hash: Hash,
@@ -34,24 +39,27 @@ impl Transaction {
     /// Creates a transaction that waits for the host's first message.
     #[must_use]
     pub fn new(terms: Terms) -> Self {
-        Self { terms, id: 0, state: State::New, outbox: None, generated: None }
+        Self { terms, id: 0, state: TransactionState::New, outbox: None, generated: None }
     }
 
     /// Processes a message from the host.
     pub fn take(&mut self, bytes: &[u8]) {
-        if matches!(self.state, State::New) {
+        if matches!(self.state, TransactionState::New) {
             self.id = message::transaction(bytes);
         }
         let next = Message::parse(bytes, self.id).and_then(|message| self.next(message));
-        (self.state, self.outbox) = next.unwrap_or_else(|why| (State::Over(Err(why)), Some(Message::Failure1(why))));
+        (self.state, self.outbox) =
+            next.unwrap_or_else(|why| (TransactionState::Over(Err(why)), Some(Message::Failure1(why))));
     }
 
     /// The group in which [`Self::take`] would exponentiate for this message, which determines its cost; the null group if it would not.
     #[must_use]
     pub fn group_for(&self, bytes: &[u8]) -> Group {
         match (&self.state, Message::parse(bytes, message::transaction(bytes))) {
-            (State::New, Ok(Message::Negotiate { groups, .. })) => self.choose_group(&groups).unwrap_or(Group::Null),
-            (State::Challenged { group, .. }, _) => *group,
+            (TransactionState::New, Ok(Message::Negotiate { groups, .. })) => {
+                self.choose_group(&groups).unwrap_or(Group::Null)
+            }
+            (TransactionState::Challenged { group, .. }, _) => *group,
             _ => Group::Null,
         }
     }
@@ -59,13 +67,13 @@ impl Transaction {
     /// Whether the host has been challenged and has yet to reply.
     #[must_use]
     pub fn is_challenged(&self) -> bool {
-        matches!(self.state, State::Challenged { .. })
+        matches!(self.state, TransactionState::Challenged { .. })
     }
 
     /// Returns the next message for the host.
     pub fn give(&mut self) -> Vec<u8> {
         let message = self.outbox.take().unwrap_or_else(|| {
-            self.state = State::Over(Err(Failure::Message));
+            self.state = TransactionState::Over(Err(Failure::Message));
             Message::Failure1(Failure::Message)
         });
         message.encode(self.id)
@@ -75,7 +83,7 @@ impl Transaction {
     #[must_use]
     pub fn verdict(&self) -> Option<Result<(), Failure>> {
         match (&self.state, &self.outbox) {
-            (State::Over(verdict), None) => Some(*verdict),
+            (TransactionState::Over(verdict), None) => Some(*verdict),
             _ => None,
         }
     }
@@ -96,10 +104,10 @@ impl Transaction {
         Group::best(self.terms.groups().filter(|group| offered.contains(&(*group as u8))))
     }
 
-    fn next(&mut self, message: Message) -> Result<(State, Option<Message>), Failure> {
+    fn next(&mut self, message: Message) -> Result<(TransactionState, Option<Message>), Failure> {
         match (&self.state, message) {
             _ if self.outbox.is_some() => Err(Failure::Message),
-            (State::New, Message::Negotiate { concatenation, hashes, groups }) => {
+            (TransactionState::New, Message::Negotiate { concatenation, hashes, groups }) => {
                 if ![Concatenation::None, self.terms.concatenation].contains(&concatenation) {
                     return Err(Failure::Concatenation);
                 }
@@ -111,10 +119,10 @@ impl Transaction {
                 let public = exchange.public()?;
                 let asked =
                     Message::Challenge { hash: hash as u8, group: group as u8, challenge: challenge.clone(), public };
-                Ok((State::Challenged { hash, group, challenge, exchange }, Some(asked)))
+                Ok((TransactionState::Challenged { hash, group, challenge, exchange }, Some(asked)))
             }
             (
-                State::Challenged { hash, challenge: ours, exchange, .. },
+                TransactionState::Challenged { hash, challenge: ours, exchange, .. },
                 Message::Reply { response, challenge, public },
             ) => {
                 let agreement = Agreement::new(self.id, *hash, &exchange.shared(&public)?);
@@ -127,10 +135,11 @@ impl Transaction {
                     .filter(Challenge::wants_response)
                     .map(|theirs| agreement.respond(&self.terms, Prover::Controller, &theirs))
                     .transpose()?;
-                let state = if response.is_some() { State::Responded } else { State::Over(Ok(())) };
+                let state =
+                    if response.is_some() { TransactionState::Responded } else { TransactionState::Over(Ok(())) };
                 Ok((state, Some(Message::Success1 { hash_bytes: hash.bytes() as u8, response })))
             }
-            (State::Responded, Message::Success2) => Ok((State::Over(Ok(())), None)),
+            (TransactionState::Responded, Message::Success2) => Ok((TransactionState::Over(Ok(())), None)),
             _ => Err(Failure::Message),
         }
     }

@@ -5,6 +5,17 @@ use crate::{Challenge, Concatenation, Failure};
 /// Values of the authentication type field. `CHAP` is also the protocol identifier.
 const COMMON: u8 = 0;
 const CHAP: u8 = 1;
+/// Message identifiers of the type [`COMMON`].
+const NEGOTIATE: u8 = 0;
+const FAILURE2: u8 = 0xF0;
+const FAILURE1: u8 = 0xF1;
+/// Message identifiers of the type [`CHAP`].
+const CHALLENGE: u8 = 1;
+const REPLY: u8 = 2;
+const SUCCESS1: u8 = 3;
+const SUCCESS2: u8 = 4;
+/// The only reason code of a failure message. The [`Failure`] explains it.
+const REASON_FAILED: u8 = 1;
 /// Capacity of each of the two lists in a protocol descriptor.
 const LIST: usize = 30;
 
@@ -47,9 +58,9 @@ impl Message {
     pub(crate) fn parse(bytes: &[u8], of: u16) -> Result<Self, Failure> {
         let (&[kind, id, _, _, _, _, first, second], rest) = bytes.split_first_chunk().ok_or(Failure::Payload)?;
         match (kind, id) {
-            (COMMON, 0xF0 | 0xF1) => Err(failure_from_code(second)),
+            (COMMON, FAILURE1 | FAILURE2) => Err(failure_from_code(second)),
             _ if transaction(bytes) != of => Err(Failure::Payload),
-            (COMMON, 0) => {
+            (COMMON, NEGOTIATE) => {
                 let known = [Concatenation::None, Concatenation::New, Concatenation::Replace];
                 let concatenation =
                     known.into_iter().find(|known| *known as u8 == first).ok_or(Failure::Concatenation)?;
@@ -62,7 +73,7 @@ impl Message {
                     groups: list(4 + LIST, offer[3])?.into(),
                 })
             }
-            (CHAP, 1..=4) => Self::parse_chap(id, first, rest).ok_or(Failure::Payload),
+            (CHAP, CHALLENGE..=SUCCESS2) => Self::parse_chap(id, first, rest).ok_or(Failure::Payload),
             _ => Err(Failure::Message),
         }
     }
@@ -73,17 +84,17 @@ impl Message {
         let sequence = u32::from_le_bytes(sequence);
         let mut take = |count: u16| rest.split_off(..usize::from(count)).map(<[u8]>::to_vec);
         Some(match id {
-            1 => {
+            CHALLENGE => {
                 let challenge = Challenge { value: take(hash_bytes.into())?, sequence };
                 Self::Challenge { hash: first, group, challenge, public: take(public_bytes)? }
             }
-            2 => {
+            REPLY => {
                 let response = take(hash_bytes.into())?;
                 let value = take(hash_bytes.into())?;
                 let challenge = (first != 0).then_some(Challenge { value, sequence });
                 Self::Reply { response, challenge, public: take(public_bytes)? }
             }
-            3 => {
+            SUCCESS1 => {
                 Self::Success1 { hash_bytes, response: if first == 0 { None } else { Some(take(hash_bytes.into())?) } }
             }
             _ => Self::Success2,
@@ -99,19 +110,19 @@ impl Message {
         };
         match self {
             Self::Negotiate { concatenation, hashes, groups } => {
-                let mut bytes = common(0, *concatenation as u8, 1);
+                let mut bytes = common(NEGOTIATE, *concatenation as u8, 1);
                 bytes.extend([CHAP, 0, hashes.len().min(LIST) as u8, groups.len().min(LIST) as u8]);
                 bytes.extend([hashes, groups].into_iter().flat_map(|list| list.iter().chain(&[0; LIST]).take(LIST)));
                 bytes
             }
             Self::Challenge { hash, group, challenge: Challenge { value, sequence }, public } => {
-                chap(1, value.len(), [*hash, *group], *sequence, value, public)
+                chap(CHALLENGE, value.len(), [*hash, *group], *sequence, value, public)
             }
             Self::Reply { response, challenge, public } => {
                 let none = Challenge { value: vec![0; response.len()], sequence: 0 };
                 let Challenge { value, sequence } = challenge.as_ref().unwrap_or(&none);
                 chap(
-                    2,
+                    REPLY,
                     response.len(),
                     [challenge.is_some().into(), 0],
                     *sequence,
@@ -120,16 +131,16 @@ impl Message {
                 )
             }
             Self::Success1 { hash_bytes, response } => chap(
-                3,
+                SUCCESS1,
                 (*hash_bytes).into(),
                 [response.is_some().into(), 0],
                 0,
                 response.as_deref().unwrap_or_default(),
                 &[],
             ),
-            Self::Success2 => chap(4, 0, [0; 2], 0, &[], &[]),
-            Self::Failure1(why) => common(0xF1, 1, *why as u8),
-            Self::Failure2(why) => common(0xF0, 1, *why as u8),
+            Self::Success2 => chap(SUCCESS2, 0, [0; 2], 0, &[], &[]),
+            Self::Failure1(why) => common(FAILURE1, REASON_FAILED, *why as u8),
+            Self::Failure2(why) => common(FAILURE2, REASON_FAILED, *why as u8),
         }
     }
 }

@@ -11,7 +11,7 @@ use nvme_wire::fabrics::{FabricsCommand, PropertySize};
 use nvme_wire::features::{AsyncEventConfig, NumberOfQueues, fid};
 use nvme_wire::identify::{ControllerData, IDENTIFY_SIZE, NvmControllerData};
 use nvme_wire::log::lid;
-use nvme_wire::property::{Capabilities, Configuration, ControllerStatus, offset};
+use nvme_wire::property::{Capabilities, Configuration, ControllerStatus, VERSION_2_0, offset};
 use nvme_wire::{Cqe, Sgl};
 
 use super::HostError;
@@ -72,7 +72,7 @@ impl Admin<'_> {
 
     /// Reads the limits of the NVM command set. Controllers older than version 2.0 do not report any.
     pub(super) async fn nvm_limits(&self, version: u32) -> Result<NvmControllerData, HostError> {
-        if version >> 16 < 2 {
+        if version < VERSION_2_0 {
             return Ok(NvmControllerData::default());
         }
         let cns = cns::COMMAND_SET_CONTROLLER;

@@ -148,12 +148,6 @@ impl Conn {
         if self.is_open() { self.qpair.borrow().slots().free() } else { 0 }
     }
 
-    /// Commands in flight.
-    #[must_use]
-    pub fn in_flight(&self) -> usize {
-        self.qpair.borrow().slots().used()
-    }
-
     fn loss(&self) -> Loss {
         self.loss.borrow().clone().unwrap_or(Loss::Closed)
     }

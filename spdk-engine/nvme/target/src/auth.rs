@@ -8,6 +8,11 @@
 //!
 //! *Failures.* After a failed transaction, the queue rejects all commands. It is closed once the host has had time to
 //! read the failure message.
+//!
+//! # Example
+//! A host that has a key connects, and gets a `Shut` gate, which accepts only authentication commands. The transaction
+//! succeeds, and the queue is established with an `Open` gate. The host later authenticates again while its I/O
+//! continues. This time its response is wrong, so the gate is `Failed`, and the connection is closed.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -33,7 +38,7 @@ pub const AUTH_TIMEOUT_NS: Nanos = 60 * NANOS_PER_S;
 const FAILED_NS: Nanos = 100 * NANOS_PER_MS;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum AuthState {
     Open,
     /// The first authentication is pending. The fields are those of [`Class`].
     Shut {
@@ -79,7 +84,7 @@ pub struct Gate {
     conn: Rc<Conn>,
     keys: HostKeys,
     channel_mode: ChannelMode,
-    state: Cell<State>,
+    state: Cell<AuthState>,
     transaction: RefCell<Option<Box<Transaction>>>,
     /// An authentication message is being processed.
     busy: Cell<bool>,
@@ -97,7 +102,7 @@ impl Gate {
             conn: Rc::clone(conn),
             keys,
             channel_mode,
-            state: Cell::new(State::Open),
+            state: Cell::new(AuthState::Open),
             transaction,
             busy,
             class,
@@ -114,13 +119,13 @@ impl Gate {
         is_known: bool,
     ) -> Rc<Self> {
         let gate = Self::open(conn, keys, channel_mode);
-        gate.state.set(State::Shut { source, is_known });
+        gate.state.set(AuthState::Shut { source, is_known });
         gate
     }
 
     /// Whether commands are executed.
     pub(super) fn is_open(&self) -> bool {
-        self.state.get() == State::Open
+        self.state.get() == AuthState::Open
     }
 
     /// Whether a command must go to [`Self::answer`] instead of the queue.
@@ -193,7 +198,7 @@ impl Gate {
         if cost == 0 {
             return Some(job());
         }
-        if let State::Shut { source, is_known } = self.state.get() {
+        if let AuthState::Shut { source, is_known } = self.state.get() {
             let class = Class { source, cost, is_known };
             self.class.set(Some(class));
             return fair::run(core, class, is_continuation, job).await;
@@ -221,7 +226,7 @@ impl Gate {
         let fits =
             |data: &&BufSlice| data.len() <= MESSAGE_BYTES_MAX && transfer == AuthTransfer::nvme(data.len() as u32);
         let data = session.data(slot).filter(fits).ok_or(Status::INVALID_FIELD)?;
-        if self.state.get() == State::Failed || self.busy.replace(true) {
+        if self.state.get() == AuthState::Failed || self.busy.replace(true) {
             return Err(Status::COMMAND_SEQUENCE_ERROR);
         }
         if !is_send {
@@ -236,7 +241,7 @@ impl Gate {
             let (host, subsystem) = self.keys.terms().map(|terms| (terms.hostnqn, terms.subnqn)).unzip();
             tracing::warn!(host, subsystem, peer = ?self.conn.peer, %why, left_out, "authentication failed");
         }
-        self.state.set(State::Failed);
+        self.state.set(AuthState::Failed);
         let conn = Rc::downgrade(&self.conn);
         core.after(FAILED_NS, Rc::new(move |core| conn.upgrade().into_iter().for_each(|conn| conn.lost(core))));
     }

@@ -41,6 +41,8 @@ use super::{admin, poll_group};
 
 /// How long I/O may take to drain after a reset or shutdown before the controller reports itself failed.
 pub const RESET_NS: Nanos = 12_500 * NANOS_PER_MS;
+/// Value of the Controller Ready Timeouts property, in units of 500 ms.
+const READY_TIMEOUT: u64 = 30;
 /// Keep alive timeout of a discovery controller whose host requests none.
 const DISCOVERY_KEEP_ALIVE_MS: u32 = 120_000;
 
@@ -363,16 +365,16 @@ impl Controller {
             _ => Err(Status::CONNECT_INVALID_PARAMETERS),
         };
         match at {
-            offset::CAP | 0x04 => wide(offset::CAP, self.capabilities()),
-            offset::ASQ | 0x2C => wide(offset::ASQ, self.asq.get()),
-            offset::ACQ | 0x34 => wide(offset::ACQ, self.acq.get()),
+            offset::CAP | offset::CAP_HIGH => wide(offset::CAP, self.capabilities()),
+            offset::ASQ | offset::ASQ_HIGH => wide(offset::ASQ, self.asq.get()),
+            offset::ACQ | offset::ACQ_HIGH => wide(offset::ACQ, self.acq.get()),
             _ if eight => Err(Status::CONNECT_INVALID_PARAMETERS),
             offset::VS => Ok(VERSION_2_0.into()),
             offset::CC => Ok(self.cc.get().raw().into()),
             offset::CSTS => Ok(self.csts.get().raw().into()),
             offset::NSSR => Ok(0),
             offset::AQA => Ok(self.aqa.get().into()),
-            offset::CRTO => Ok(30),
+            offset::CRTO => Ok(READY_TIMEOUT),
             _ => Err(Status::CONNECT_INVALID_PARAMETERS),
         }
     }
@@ -395,8 +397,8 @@ impl Controller {
             Ok(())
         };
         match at {
-            offset::ASQ | 0x2C => wide(offset::ASQ, &self.asq),
-            offset::ACQ | 0x34 => wide(offset::ACQ, &self.acq),
+            offset::ASQ | offset::ASQ_HIGH => wide(offset::ASQ, &self.asq),
+            offset::ACQ | offset::ACQ_HIGH => wide(offset::ACQ, &self.acq),
             _ if eight => Err(Status::CONNECT_INVALID_PARAMETERS),
             offset::CC => self.configure(core, value as u32),
             offset::CSTS => {

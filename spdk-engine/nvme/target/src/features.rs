@@ -29,6 +29,8 @@ pub struct Features {
 
 /// DULBE bit of the Error Recovery feature. Errors for deallocated blocks are not supported.
 const DULBE: u32 = 1 << 16;
+/// Power State field of the Power Management feature. Only state 0 exists.
+const POWER_STATE: u32 = 0x1F;
 /// Interrupt vector configuration with coalescing disabled.
 const VECTOR_NO_COALESCING: u32 = 1 << 16;
 
@@ -118,8 +120,8 @@ pub fn set(
         fid::ARBITRATION => features.arbitration.set(value),
         fid::WRITE_ATOMICITY => features.write_atomicity.set(value),
         fid::ERROR_RECOVERY if value & DULBE == 0 => features.error_recovery.set(value),
-        fid::POWER_MANAGEMENT if value & 0x1F == 0 => features.power.set(value),
-        fid::TEMPERATURE_THRESHOLD if value >> 16 & 0xF <= 8 || value >> 16 & 0xF == 0xF => {}
+        fid::POWER_MANAGEMENT if value & POWER_STATE == 0 => features.power.set(value),
+        fid::TEMPERATURE_THRESHOLD if selects_sensor(value) => {}
         fid::WRITE_CACHE if value & 1 == 1 => {}
         fid::WRITE_CACHE | fid::INTERRUPT_COALESCING => return Err(Status::FEATURE_NOT_CHANGEABLE),
         fid::NUMBER_OF_QUEUES => return set_queues(controller, value),
@@ -140,6 +142,13 @@ fn check_nsid(controller: &Controller, nsid: u32) -> Result<(), Status> {
         nsid if nsid > max => Err(Status::INVALID_NAMESPACE),
         _ => Err(Status::FEATURE_NOT_NAMESPACE_SPECIFIC),
     }
+}
+
+/// Whether a value of the Temperature Threshold feature selects the composite temperature, one sensor or all of them.
+fn selects_sensor(value: u32) -> bool {
+    const LAST_SENSOR: u32 = 8;
+    const ALL_SENSORS: u32 = 0xF;
+    matches!(value >> 16 & 0xF, 0..=LAST_SENSOR | ALL_SENSORS)
 }
 
 fn set_queues(controller: &Controller, value: u32) -> Result<Answer, Status> {

@@ -62,7 +62,6 @@ layout! {
 /// Values of [`DiscoveryEntry::trtype`].
 pub mod trtype {
     #![allow(missing_docs)]
-    pub const RDMA: u8 = 1;
     pub const TCP: u8 = 3;
 }
 
@@ -99,7 +98,6 @@ pub mod eflags {
 /// Values of byte 0 of [`DiscoveryEntry::tsas`] for TCP.
 pub mod sectype {
     #![allow(missing_docs)]
-    pub const NONE: u8 = 0;
     pub const TLS_1_3: u8 = 2;
 }
 
@@ -167,7 +165,6 @@ pub struct ExtendedAttribute {
 /// Values of [`ExtendedAttribute::kind`].
 pub mod exattype {
     #![allow(missing_docs)]
-    pub const HOST_ID: u16 = 1;
     pub const ADMIN_LABEL: u16 = 2;
 }
 

@@ -61,8 +61,6 @@ impl NumberOfQueues {
 pub struct AsyncEventConfig(pub u32);
 
 impl AsyncEventConfig {
-    /// Critical warnings of the health page, one bit each.
-    pub const HEALTH: Self = Self(0xFF);
     /// A namespace was added, removed or changed.
     pub const NAMESPACE_ATTRIBUTE: Self = Self(1 << 8);
     /// Firmware activation starts.

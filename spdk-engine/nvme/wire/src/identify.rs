@@ -177,8 +177,6 @@ pub mod anacap {
     pub const NON_OPTIMIZED: u8 = 1 << 1;
     /// Reports the inaccessible state.
     pub const INACCESSIBLE: u8 = 1 << 2;
-    /// Reports the change state.
-    pub const CHANGE: u8 = 1 << 4;
     /// A namespace's group does not change while it is attached.
     pub const FIXED_GROUP: u8 = 1 << 6;
 }

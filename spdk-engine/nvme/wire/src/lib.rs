@@ -54,7 +54,7 @@ pub mod write_table;
 pub use command::{Cqe, IoCommand, Sgl, Sqe};
 pub use digest::{DataDigest, crc32c};
 pub use layout::{NulPadded, ShortBuffer, SpacePadded, Text, TextTooLong};
-pub use link::{Decoded, HeaderDecoder, Layout, Link, Role};
+pub use link::{Decoded, Layout, Link, Role};
 pub use nqn::{DISCOVERY_NQN, Nqn};
 pub use pdu::{Fes, Pdu, TermError};
 pub use status::Status;

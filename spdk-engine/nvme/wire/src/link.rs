@@ -2,7 +2,7 @@
 //!
 //! A [`Link`] is a small value without I/O. It starts with only its [`Role`] and becomes ready through the
 //! initialization PDUs ([`Link::accept`] at the controller, [`Link::established`] at the host). [`Link::decode`] parses
-//! a header and [`Link::encode`] writes one. [`HeaderDecoder`] buffers a header that arrives in fragments.
+//! a header and [`Link::encode`] writes one.
 //!
 //! # Checks
 //! The checks run in the same order as in an SPDK target. Each failure yields the [`TermError`] to send:
@@ -402,13 +402,6 @@ impl EncodedHeader {
     pub fn as_bytes(&self) -> &[u8] {
         &self.bytes[..self.len]
     }
-
-    /// Copies the bytes to the start of `out` and returns their number. Returns `None`, leaving `out` unchanged, if it
-    /// is too small.
-    pub fn write_to(&self, out: &mut [u8]) -> Option<usize> {
-        out.get_mut(..self.len)?.copy_from_slice(self.as_bytes());
-        Some(self.len)
-    }
 }
 
 impl std::ops::Deref for EncodedHeader {
@@ -422,71 +415,5 @@ impl std::ops::Deref for EncodedHeader {
 impl std::fmt::Debug for EncodedHeader {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "EncodedHeader({:02x?})", self.as_bytes())
-    }
-}
-
-/// Buffers a header that arrives in fragments. After a header is returned, the next input starts a new one; the caller
-/// must consume the data and padding in between.
-#[derive(Debug, Clone)]
-pub struct HeaderDecoder {
-    bytes: [u8; MAX_HEADER_SIZE + DIGEST_SIZE],
-    len: usize,
-    done: bool,
-}
-
-impl HeaderDecoder {
-    /// A decoder at the start of a PDU.
-    pub const fn new() -> Self {
-        Self { bytes: [0; MAX_HEADER_SIZE + DIGEST_SIZE], len: 0, done: false }
-    }
-
-    /// Returns how many more bytes the decoder can currently consume. This never extends past the end of the header.
-    pub fn wants(&self, link: &Link) -> usize {
-        let have = if self.done { 0 } else { self.len };
-        match link.decode(&self.bytes[..have]) {
-            Ok(Decoded::Need(total)) => total - have,
-            _ => 0,
-        }
-    }
-
-    /// Consumes header bytes from the start of `input`. Returns the number of bytes consumed, and the header once it is
-    /// complete.
-    ///
-    /// # Errors
-    /// As [`Link::decode`]. The decoder then keeps the bytes received so far; see [`HeaderDecoder::received`].
-    pub fn push(&mut self, link: &Link, input: &[u8]) -> Result<(usize, Option<(Pdu, Layout)>), TermError> {
-        if self.done {
-            self.len = 0;
-            self.done = false;
-        }
-        let mut taken = 0;
-        loop {
-            match link.decode(&self.bytes[..self.len])? {
-                Decoded::Header(pdu, layout) => {
-                    self.done = true;
-                    return Ok((taken, Some((pdu, layout))));
-                }
-                Decoded::Need(total) => {
-                    let count = (total - self.len).min(input.len() - taken);
-                    if count == 0 {
-                        return Ok((taken, None));
-                    }
-                    self.bytes[self.len..self.len + count].copy_from_slice(&input[taken..taken + count]);
-                    self.len += count;
-                    taken += count;
-                }
-            }
-        }
-    }
-
-    /// Returns the header bytes received for the current or most recent PDU, for use in a termination request.
-    pub fn received(&self) -> &[u8] {
-        &self.bytes[..self.len]
-    }
-}
-
-impl Default for HeaderDecoder {
-    fn default() -> Self {
-        Self::new()
     }
 }

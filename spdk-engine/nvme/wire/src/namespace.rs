@@ -104,8 +104,6 @@ layout! {
 
 /// Bits of [`NamespaceData::nsfeat`].
 pub mod nsfeat {
-    /// Thin provisioned.
-    pub const THIN: u8 = 1 << 0;
     /// The atomic fields of this structure override the controller's.
     pub const ATOMIC: u8 = 1 << 1;
     /// The optimal performance fields are valid.

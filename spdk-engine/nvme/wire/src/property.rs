@@ -1,23 +1,24 @@
 //! Controller properties (Base 2.0, 3.1.3), reached over Fabrics by Property Get and Property Set.
 
-/// Property offsets in bytes.
+/// Property offsets in bytes. `_HIGH` is the upper half of a 64-bit property.
 pub mod offset {
     #![allow(missing_docs)]
     pub const CAP: u32 = 0x00;
+    pub const CAP_HIGH: u32 = 0x04;
     pub const VS: u32 = 0x08;
     pub const CC: u32 = 0x14;
     pub const CSTS: u32 = 0x1C;
     pub const NSSR: u32 = 0x20;
     pub const AQA: u32 = 0x24;
     pub const ASQ: u32 = 0x28;
+    pub const ASQ_HIGH: u32 = 0x2C;
     pub const ACQ: u32 = 0x30;
+    pub const ACQ_HIGH: u32 = 0x34;
     pub const CRTO: u32 = 0x68;
 }
 
 /// Value of VS for version 2.0.
 pub const VERSION_2_0: u32 = 0x0002_0000;
-/// What a host writes to NSSR to reset the subsystem: "NVMe".
-pub const NSSR_RESET: u32 = 0x4E56_4D65;
 
 /// Controller Capabilities (3.1.3.1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -211,26 +212,5 @@ impl ControllerStatus {
             | shutdown << 2
             | (self.subsystem_reset as u32) << 4
             | (self.paused as u32) << 5
-    }
-}
-
-/// Admin Queue Attributes (3.1.3.8): entries of both admin queues, 1 to 4096.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct AdminQueueAttributes {
-    /// Submission queue entries. The wire holds one less.
-    pub submission: u32,
-    /// Completion queue entries. The wire holds one less.
-    pub completion: u32,
-}
-
-impl AdminQueueAttributes {
-    /// From the property.
-    pub const fn from_raw(raw: u32) -> Self {
-        Self { submission: (raw & 0xFFF) + 1, completion: (raw >> 16 & 0xFFF) + 1 }
-    }
-
-    /// The property.
-    pub const fn raw(&self) -> u32 {
-        (self.submission.saturating_sub(1) & 0xFFF) | (self.completion.saturating_sub(1) & 0xFFF) << 16
     }
 }

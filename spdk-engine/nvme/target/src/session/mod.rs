@@ -17,6 +17,11 @@
 //! *Failures.* A peer that violates the protocol gets a termination request ([`Fault::Terminated`]). Nothing more is
 //! parsed, and the owner waits for the peer to close. A data digest mismatch fails only its command. Exceeding the
 //! queue depth, or a termination request from the host, ends the connection immediately ([`Fault::Broken`]).
+//!
+//! # Example
+//! A Write of 128 KiB arrives without data while no buffer is free, so its slot is `Starved`. When it gets a buffer,
+//! the session sends an R2T (`Receiving`). After the last H2CData, [`Session::next_command`] returns the command
+//! (`Executing`). [`Session::complete`] queues the response, and the slot is `Free`.
 
 mod buffer_quota;
 mod slots;

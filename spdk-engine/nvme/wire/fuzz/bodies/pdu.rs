@@ -2,23 +2,24 @@
 //! parts of an accepted PDU must add up to its length, and every error must yield a termination request that the peer
 //! can parse.
 
-use nvme_wire::link::{Decoded, HeaderDecoder, Link, Role};
-use nvme_wire::pdu::{IcReq, Pdu, TermError};
+use nvme_wire::link::{Decoded, Link, Role};
+use nvme_wire::pdu::{IcReq, Pdu};
 
 /// The first byte describes the link, the second is the size of the pieces.
 pub fn run(input: &[u8]) {
     let &[options, piece, ref bytes @ ..] = input else { return };
     let link = link(options);
     let whole = link.decode(bytes);
-    let mut decoder = HeaderDecoder::new();
-    let pieces = decode_in_pieces(&mut decoder, &link, bytes, usize::from(piece).max(1));
+    // Like a receiver, decode ever longer prefixes until the result is final.
+    let ends = (0..bytes.len()).step_by(usize::from(piece).max(1));
+    let quoted = ends.map(|end| &bytes[..end]).find(|prefix| !matches!(link.decode(prefix), Ok(Decoded::Need(_))));
+    let quoted = quoted.unwrap_or(bytes);
+    assert_eq!(link.decode(quoted), whole);
     match whole {
         Ok(Decoded::Need(total)) => {
             assert!(total > bytes.len());
-            assert_eq!(pieces, Ok(None));
         }
-        Ok(Decoded::Header(pdu, layout)) => {
-            assert_eq!(pieces, Ok(Some((layout.header_end as usize, pdu))));
+        Ok(Decoded::Header(_, layout)) => {
             let digest = if layout.data_digest { 4 } else { 0 };
             assert!(layout.header_end <= layout.data_offset);
             match layout.data_len {
@@ -27,8 +28,6 @@ pub fn run(input: &[u8]) {
             }
         }
         Err(error) => {
-            assert_eq!(pieces, Err(error));
-            let quoted = decoder.received();
             let sent = link.encode_term(error, quoted);
             // The peer would reject a request without an offending header because of its length.
             if !quoted.is_empty() {
@@ -39,23 +38,6 @@ pub fn run(input: &[u8]) {
             }
         }
     }
-}
-
-fn decode_in_pieces(
-    decoder: &mut HeaderDecoder,
-    link: &Link,
-    bytes: &[u8],
-    piece: usize,
-) -> Result<Option<(usize, Pdu)>, TermError> {
-    let mut at = 0;
-    for chunk in bytes.chunks(piece) {
-        let (taken, found) = decoder.push(link, chunk)?;
-        at += taken;
-        if let Some((pdu, _)) = found {
-            return Ok(Some((at, pdu)));
-        }
-    }
-    Ok(None)
 }
 
 /// Bits 7:3 alignment, bits 2:1 digests, bit 0 role; all of them zero but the role for a fresh connection.

@@ -1,7 +1,7 @@
 use nvme_wire::fabrics::{
     AuthTransfer, Connect, ConnectData, ConnectError, ConnectResponse, FabricsCommand, PropertySize,
 };
-use nvme_wire::property::{AdminQueueAttributes, Capabilities, Configuration, ControllerStatus, NSSR_RESET, Shutdown};
+use nvme_wire::property::{Capabilities, Configuration, ControllerStatus, Shutdown};
 use nvme_wire::{Nqn, Sgl, Sqe, Status};
 use proptest::prelude::*;
 use zerocopy::IntoBytes;
@@ -123,8 +123,6 @@ fn status_bits() {
     assert_eq!(ControllerStatus { shutdown: Shutdown::Complete, ..zero }.raw(), 2 << 2);
     assert_eq!(ControllerStatus { subsystem_reset: true, ..zero }.raw(), 1 << 4);
     assert_eq!(ControllerStatus { paused: true, ..zero }.raw(), 1 << 5);
-    assert_eq!(AdminQueueAttributes { submission: 32, completion: 4096 }.raw(), 0x0FFF_001F);
-    assert_eq!(NSSR_RESET.to_be_bytes(), *b"NVMe");
 }
 
 fn fabrics_command() -> impl Strategy<Value = FabricsCommand> {
@@ -158,12 +156,11 @@ proptest! {
     }
 
     #[test]
-    fn property_values_survive(cap: u64, cc: u32, csts: u32, aqa: u32, dw0: u32) {
+    fn property_values_survive(cap: u64, cc: u32, csts: u32, dw0: u32) {
         let known = 0xFFFF | 1 << 16 | 0xFF << 24 | 1 << 36 | 0xFF << 37 | 0xFF << 48 | 3 << 59;
         prop_assert_eq!(Capabilities::from_raw(cap).raw(), cap & known);
         prop_assert_eq!(Configuration::from_raw(cc).raw(), cc & 0x01FF_FFF1);
         prop_assert_eq!(ControllerStatus::from_raw(csts).raw(), csts & 0x3F);
-        prop_assert_eq!(AdminQueueAttributes::from_raw(aqa).raw(), aqa & 0x0FFF_0FFF);
         prop_assert_eq!(ConnectError::from_dw0(dw0).dw0(), dw0 & 0x1_FFFF);
         prop_assert_eq!(ConnectResponse::from_dw0(dw0).dw0(), dw0 & 0x0006_FFFF);
     }

@@ -5,7 +5,7 @@ use nvme_wire::ana::AnaLog;
 use nvme_wire::discovery::{DiscoveryEntry, DiscoveryLog};
 use nvme_wire::fabrics::{ConnectData, FabricsCommand};
 use nvme_wire::identify::ControllerData;
-use nvme_wire::link::{Decoded, HeaderDecoder, Link, Role};
+use nvme_wire::link::{Decoded, Link, Role};
 use nvme_wire::log::{id_table_entry, window};
 use nvme_wire::namespace::{NamespaceData, NamespaceIds, parse_namespace_list};
 use nvme_wire::pdu::IcReq;
@@ -45,11 +45,8 @@ proptest! {
         digests: (bool, bool),
     ) {
         for link in links(hpda, digests) {
-            let mut decoder = HeaderDecoder::new();
-            let pushed = decoder.push(&link, &bytes);
             match link.decode(&bytes) {
-                Ok(Decoded::Header(pdu, layout)) => {
-                    prop_assert_eq!(pushed.unwrap(), (layout.header_end as usize, Some((pdu, layout))));
+                Ok(Decoded::Header(_, layout)) => {
                     prop_assert!(layout.header_end <= layout.data_offset);
                     let digest = if layout.data_digest { 4 } else { 0 };
                     if layout.data_len > 0 {
@@ -60,15 +57,12 @@ proptest! {
                 }
                 Ok(Decoded::Need(total)) => {
                     prop_assert!(total > bytes.len());
-                    prop_assert_eq!(pushed.unwrap(), (bytes.len(), None));
                 }
                 Err(error) => {
-                    prop_assert_eq!(pushed.unwrap_err(), error);
-                    let term = link.encode_term(error, decoder.received());
-                    prop_assert_eq!(term.len(), 24 + decoder.received().len().min(128));
+                    let term = link.encode_term(error, &bytes);
+                    prop_assert_eq!(term.len(), 24 + bytes.len().min(128));
                 }
             }
-            let _ = decoder.wants(&link);
         }
     }
 

@@ -1,7 +1,7 @@
 //! PDU headers as they are on the wire, and the checks on what comes in.
 
-use nvme_wire::link::{Decoded, HeaderDecoder, Layout, Link, Role};
-use nvme_wire::pdu::{C2hData, CommonHeader, DataDigest, Fes, H2cData, IcReq, IcResp, Pdu, PduType, R2t, crc32c};
+use nvme_wire::link::{Decoded, Layout, Link, Role};
+use nvme_wire::pdu::{C2hData, CommonHeader, DataDigest, Fes, H2cData, IcReq, IcResp, Pdu, R2t, crc32c};
 use nvme_wire::{Cqe, Sgl, Sqe, Status, TermError};
 use proptest::prelude::*;
 use zerocopy::IntoBytes;
@@ -315,45 +315,6 @@ fn decoding_says_how_much_it_needs() {
     assert!(matches!(controller.decode(&bytes[..76]), Ok(Decoded::Header(..))));
 }
 
-#[test]
-fn the_decoder_stops_at_the_end_of_each_header() {
-    let (host, controller) = ends(0, true, false);
-    let mut stream = host.encode(&Pdu::CapsuleCmd(Sqe::default()), 0).to_vec();
-    stream.extend_from_slice(&host.encode(&Pdu::H2cData(H2cData { datal: 8, ..H2cData::default() }), 8));
-    stream.extend_from_slice(&[0xEE; 8]);
-    let mut decoder = HeaderDecoder::new();
-    assert_eq!(decoder.wants(&controller), 8);
-    let (taken, pdu) = decoder.push(&controller, &stream).unwrap();
-    assert_eq!((taken, pdu.unwrap().0), (76, Pdu::CapsuleCmd(Sqe::default())));
-    assert_eq!(decoder.received(), &stream[..76]);
-    assert_eq!(decoder.wants(&controller), 8);
-    let (taken, pdu) = decoder.push(&controller, &stream[76..]).unwrap();
-    let (_, layout) = pdu.unwrap();
-    assert_eq!((taken, layout.pdu_type, layout.data_len), (28, PduType::H2cData, 8));
-}
-
-#[test]
-fn the_decoder_keeps_the_offending_header() {
-    let (_, controller) = ends(0, false, false);
-    let mut decoder = HeaderDecoder::new();
-    let bad = [0x42, 0, 24, 0, 24, 0, 0, 0, 9, 9];
-    assert_eq!(decoder.push(&controller, &bad[..5]).unwrap(), (5, None));
-    assert_eq!(decoder.wants(&controller), 3);
-    assert!(decoder.push(&controller, &bad[5..]).is_err());
-    assert_eq!(decoder.received(), &bad[..8]);
-    assert_eq!(decoder.wants(&controller), 0);
-}
-
-#[test]
-fn headers_can_be_written_into_a_buffer() {
-    let bytes = Link::new(Role::Host).encode(&Pdu::IcReq(IcReq::default()), 0);
-    let mut out = [0xFF; 130];
-    assert_eq!(bytes.write_to(&mut out[..127]), None);
-    assert_eq!(bytes.write_to(&mut out), Some(128));
-    assert_eq!(out[..128], *bytes.as_bytes());
-    assert_eq!(out[128..], [0xFF; 2]);
-}
-
 fn pdu_to_controller() -> impl Strategy<Value = (Pdu, u32)> {
     prop_oneof![
         (any::<[u8; 64]>(), 0..9000u32).prop_map(|(raw, data)| (Pdu::CapsuleCmd(Sqe::parse(&raw).unwrap()), data)),
@@ -382,24 +343,17 @@ proptest! {
         to_host in pdu_to_host(),
         hpda in 0..=31u8,
         digests: (bool, bool),
-        piece in 1..40usize,
+        missing in 1..40usize,
     ) {
         let (host, controller) = ends(hpda, digests.0, digests.1);
         for (from, to, (pdu, data_len)) in [(host, controller, to_controller), (controller, host, to_host)] {
             let bytes = from.encode(&pdu, data_len);
-            let mut decoder = HeaderDecoder::new();
-            let mut at = 0;
-            let mut found = None;
-            while found.is_none() {
-                let end = (at + piece).min(bytes.len());
-                let (taken, pdu) = decoder.push(&to, &bytes[at..end]).unwrap();
-                at += taken;
-                found = pdu;
-            }
-            let (decoded, layout) = found.unwrap();
+            let Ok(Decoded::Header(decoded, layout)) = to.decode(&bytes) else { panic!("{bytes:?} is no header") };
             prop_assert_eq!(decoded, pdu);
             prop_assert_eq!(layout.data_len, data_len);
-            prop_assert_eq!(at, layout.header_end as usize);
+            let end = layout.header_end as usize;
+            prop_assert!(matches!(to.decode(&bytes[..end]), Ok(Decoded::Header(..))));
+            prop_assert!(matches!(to.decode(&bytes[..end.saturating_sub(missing)]), Ok(Decoded::Need(_))));
             let digest = if layout.data_digest { 4 } else { 0 };
             if data_len > 0 {
                 prop_assert_eq!(layout.data_offset as usize, bytes.len());
