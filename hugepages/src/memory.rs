@@ -97,13 +97,6 @@ impl Memory {
         (self.ptr.as_ptr() as usize | self.len) & (block_bytes - 1) == 0
     }
 
-    /// Copies the first `min(self.len(), dst.len())` bytes into `dst`, and returns that count.
-    pub fn read_into(&self, dst: &mut [u8]) -> usize {
-        let count = self.len.min(dst.len());
-        self.copy_to(0, &mut dst[..count]);
-        count
-    }
-
     /// Copies all of `src` to `offset`.
     ///
     /// # Panics

@@ -15,6 +15,11 @@
 //! association.
 //!
 //! *Failures.* As in Linux, the loss of any queue ends the whole association.
+//!
+//! # Example
+//! A target restarts while a write is in flight. The session goes from `Up` to `Down`, closes its sockets and keeps the
+//! write. Once an attempt to reconnect succeeds, the session is `Up` and resends the write, so the caller sees one slow
+//! completion. If the target stays away beyond the controller loss timeout, the session is `Dead` and the write fails.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -118,7 +123,7 @@ struct Up {
     conns: Vec<Rc<Conn>>,
 }
 
-enum State {
+enum SessionState {
     Up(Up),
     Down { since: Nanos },
     Dead(String),
@@ -130,7 +135,7 @@ pub struct Session {
     net: Rc<dyn Net>,
     params: SessionParams,
     sink: RefCell<Option<Rc<dyn IoSink>>>,
-    state: RefCell<State>,
+    state: RefCell<SessionState>,
     namespace: RefCell<NamespaceInfo>,
     pending: RefCell<Slab<Pending>>,
     waiting: RefCell<VecDeque<usize>>,
@@ -264,7 +269,7 @@ impl Session {
             net,
             params,
             sink: RefCell::new(None),
-            state: RefCell::new(State::Down { since: core.now() }),
+            state: RefCell::new(SessionState::Down { since: core.now() }),
             namespace: RefCell::new(namespace),
             pending: RefCell::default(),
             waiting: RefCell::default(),
@@ -295,7 +300,7 @@ impl Session {
     #[must_use]
     pub fn queues(&self) -> usize {
         match &*self.state.borrow() {
-            State::Up(up) => up.conns.len(),
+            SessionState::Up(up) => up.conns.len(),
             _ => 0,
         }
     }
@@ -303,7 +308,7 @@ impl Session {
     /// Whether I/O can be sent now.
     #[must_use]
     pub fn is_up(&self) -> bool {
-        matches!(*self.state.borrow(), State::Up(_))
+        matches!(*self.state.borrow(), SessionState::Up(_))
     }
 
     /// The statistics so far.
@@ -324,8 +329,8 @@ impl Session {
     pub async fn close(self: &Rc<Self>) {
         self.closed.set(true);
         self.association.set(self.association.get() + 1);
-        let state = self.state.replace(State::Dead("closed".to_owned()));
-        if let State::Up(up) = state {
+        let state = self.state.replace(SessionState::Dead("closed".to_owned()));
+        if let SessionState::Up(up) = state {
             up.conns.iter().for_each(|conn| conn.close(&self.core));
             up.controller.shutdown(&self.core).await;
         }
@@ -355,7 +360,7 @@ impl Session {
         loop {
             let Some(key) = self.waiting.borrow_mut().pop_front() else { return };
             let dead = match &*self.state.borrow() {
-                State::Dead(why) => Some(why.clone()),
+                SessionState::Dead(why) => Some(why.clone()),
                 _ => None,
             };
             if let Some(why) = dead {
@@ -369,7 +374,7 @@ impl Session {
 
     fn conn_with_capacity(&self) -> Option<Rc<Conn>> {
         let state = self.state.borrow();
-        let State::Up(up) = &*state else { return None };
+        let SessionState::Up(up) = &*state else { return None };
         let start = self.next_conn.get();
         let count = up.conns.len();
         let found = (0..count).map(|i| (start + i) % count).find(|i| up.conns[*i].room() > 0)?;
@@ -453,7 +458,7 @@ impl Session {
         }
         up.controller.watch(&self.core, ears);
         let broken = up.conns.iter().any(|conn| !conn.is_open());
-        *self.state.borrow_mut() = State::Up(up);
+        *self.state.borrow_mut() = SessionState::Up(up);
         if broken {
             // A connection closed before its owner was set, so no event reports the loss.
             self.lost(&Loss::PeerClosed);
@@ -463,7 +468,7 @@ impl Session {
 
     fn lost(self: &Rc<Self>, loss: &impl std::fmt::Display) {
         let now = self.core.now();
-        let State::Up(up) = self.state.replace(State::Down { since: now }) else { return };
+        let SessionState::Up(up) = self.state.replace(SessionState::Down { since: now }) else { return };
         self.association.set(self.association.get() + 1);
         self.note(format!("connection lost: {loss}"));
         up.conns.iter().for_each(|conn| conn.close(&self.core));
@@ -482,7 +487,7 @@ impl Session {
     }
 
     async fn reconnect(self: Rc<Self>) {
-        let State::Down { since } = *self.state.borrow() else { return };
+        let SessionState::Down { since } = *self.state.borrow() else { return };
         let give_up = since.saturating_add(self.params.ctrl_loss_ns);
         let mut pause = BACKOFF_FIRST_NS;
         loop {
@@ -532,7 +537,7 @@ impl Session {
 
     fn give_up(self: &Rc<Self>, since: Nanos, error: String) {
         self.outage(since);
-        *self.state.borrow_mut() = State::Dead(error);
+        *self.state.borrow_mut() = SessionState::Dead(error);
         self.queue_pump();
     }
 }

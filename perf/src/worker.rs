@@ -216,7 +216,7 @@ struct Slot {
     request: Option<(Request, Nanos)>,
 }
 
-struct Inner<W> {
+struct WorkerState<W> {
     workload: W,
     slots: Vec<Slot>,
     free: Vec<usize>,
@@ -233,7 +233,7 @@ struct Worker<W> {
     params: WorkerParams,
     block_size: u64,
     began: Nanos,
-    inner: RefCell<Inner<W>>,
+    inner: RefCell<WorkerState<W>>,
     issue_queued: Cell<bool>,
     /// Whether a timer for the next issue attempt is pending.
     waits: Cell<bool>,
@@ -302,7 +302,7 @@ impl<W: Workload> Worker<W> {
         let slots: Vec<_> = slots.collect();
         let timeline = params.has_timeline.then(Timeline::start);
         let report = WorkerReport { queues: session.queues(), timeline, ..WorkerReport::default() };
-        let inner = Inner {
+        let inner = WorkerState {
             workload,
             free: (0..slots.len()).rev().collect(),
             slots,
@@ -385,7 +385,7 @@ impl<W: Workload> Worker<W> {
         }
     }
 
-    fn submit(&self, inner: &mut Inner<W>, batch: &[usize], elapsed: Nanos) {
+    fn submit(&self, inner: &mut WorkerState<W>, batch: &[usize], elapsed: Nanos) {
         for slot in batch {
             let Some((request, _)) = inner.slots[*slot].request else { continue };
             inner.pauses.issued(elapsed);
@@ -400,7 +400,7 @@ impl<W: Workload> Worker<W> {
         }
     }
 
-    fn book(&self, inner: &mut Inner<W>, request: &Request, latency_ns: Nanos, result: &Result<(), IoError>) {
+    fn book(&self, inner: &mut WorkerState<W>, request: &Request, latency_ns: Nanos, result: &Result<(), IoError>) {
         let live = &self.params.live;
         if let Err(error) = result {
             let kind = if request.write { "write" } else { "read" };
@@ -457,7 +457,7 @@ impl<W: Workload> IoSink for Worker<W> {
     }
 }
 
-impl<W: Workload> Inner<W> {
+impl<W: Workload> WorkerState<W> {
     fn abort(&mut self, why: String) {
         self.ending = true;
         self.report.aborted.get_or_insert(why);

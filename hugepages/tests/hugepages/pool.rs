@@ -191,9 +191,7 @@ fn copies_use_the_given_offsets() {
     let mut two = [0; 2];
     buf.copy_to(7, &mut two);
     assert_eq!(&two, b"7a");
-    let mut long = [b'-'; 12];
-    assert_eq!(buf.read_into(&mut long), 10);
-    assert_eq!(&long, b"01234567ab--");
+    assert_eq!(buf.to_vec(), b"01234567ab");
     let slice = buf.slice(2..=5);
     buf.copy_from_memory(&slice, 3);
     assert_eq!(buf.to_vec(), b"012234567ab"[..7].iter().chain(b"7ab").copied().collect::<Vec<_>>());

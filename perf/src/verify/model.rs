@@ -89,11 +89,6 @@ impl Model {
         self.units.is_empty()
     }
 
-    /// Replaces the rules.
-    pub fn set_rules(&mut self, rules: Rules) {
-        self.rules = rules;
-    }
-
     /// Extends the model after a volume expansion.
     pub fn grow(&mut self, units: u64) {
         let units = self.units.len().max(units as usize);

@@ -28,6 +28,16 @@ pub enum Record {
     State { first: u64, units: u16, bits: u64 },
 }
 
+/// Values of the kind byte.
+mod kind {
+    pub const RUN: u8 = 1;
+    pub const ISSUE: u8 = 2;
+    pub const ACK: u8 = 3;
+    pub const FAIL: u8 = 4;
+    pub const SEEN: u8 = 5;
+    pub const STATE: u8 = 6;
+}
+
 const SETTLED: u8 = 1;
 
 impl Record {
@@ -48,12 +58,12 @@ impl Record {
     #[must_use]
     pub fn encode(&self) -> [u8; RECORD_BYTES] {
         let (kind, flags, value) = match *self {
-            Self::Run { serial, .. } => (1, 0, serial),
-            Self::Issue { serial, .. } => (2, 0, serial),
-            Self::Ack { .. } => (3, 0, 0),
-            Self::Fail { .. } => (4, 0, 0),
-            Self::Seen { seq, settled, .. } => (5, if settled { SETTLED } else { 0 }, u64::from(seq)),
-            Self::State { bits, .. } => (6, 0, bits),
+            Self::Run { serial, .. } => (kind::RUN, 0, serial),
+            Self::Issue { serial, .. } => (kind::ISSUE, 0, serial),
+            Self::Ack { .. } => (kind::ACK, 0, 0),
+            Self::Fail { .. } => (kind::FAIL, 0, 0),
+            Self::Seen { seq, settled, .. } => (kind::SEEN, if settled { SETTLED } else { 0 }, u64::from(seq)),
+            Self::State { bits, .. } => (kind::STATE, 0, bits),
         };
         let (first, units) = match *self {
             Self::Run { run, .. } => (u64::from(run), 0),
@@ -81,12 +91,14 @@ impl Record {
         let first = u64::from_le_bytes(*bytes[8..].first_chunk()?);
         let value = u64::from_le_bytes(*bytes[16..].first_chunk()?);
         match bytes[4] {
-            1 => Some(Self::Run { run: u32::try_from(first).ok()?, serial: value }),
-            2 => Some(Self::Issue { first, units, serial: value }),
-            3 => Some(Self::Ack { first, units }),
-            4 => Some(Self::Fail { first, units }),
-            5 => Some(Self::Seen { unit: first, seq: u32::try_from(value).ok()?, settled: bytes[5] & SETTLED != 0 }),
-            6 => Some(Self::State { first, units, bits: value }),
+            kind::RUN => Some(Self::Run { run: u32::try_from(first).ok()?, serial: value }),
+            kind::ISSUE => Some(Self::Issue { first, units, serial: value }),
+            kind::ACK => Some(Self::Ack { first, units }),
+            kind::FAIL => Some(Self::Fail { first, units }),
+            kind::SEEN => {
+                Some(Self::Seen { unit: first, seq: u32::try_from(value).ok()?, settled: bytes[5] & SETTLED != 0 })
+            }
+            kind::STATE => Some(Self::State { first, units, bits: value }),
             _ => None,
         }
     }

@@ -187,12 +187,6 @@ impl Verifier {
         &self.model
     }
 
-    /// The log.
-    #[must_use]
-    pub fn log(&self) -> &WriteLog {
-        &self.log
-    }
-
     /// Units read and verified in this phase.
     #[must_use]
     pub fn units_read(&self) -> u64 {

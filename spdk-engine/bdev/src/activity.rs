@@ -15,11 +15,11 @@ use engine_rpc::lvol::{Activity, Operation};
 #[derive(Debug, Default)]
 pub struct Tracker {
     requests: AtomicU64,
-    state: Mutex<State>,
+    state: Mutex<Tracked>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct Tracked {
     running: Vec<Operation>,
     percent: Option<u32>,
     load_error: Option<String>,
@@ -31,7 +31,7 @@ struct State {
 pub struct Running<'a>(&'a Tracker, Operation);
 
 impl Tracker {
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, Tracked> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -139,12 +139,6 @@ impl FileBdev {
     pub fn path(&self) -> &Path {
         &self.path
     }
-
-    /// The module it belongs to.
-    #[must_use]
-    pub fn flavour(&self) -> Flavour {
-        self.flavour
-    }
 }
 
 /// Rounds down to whole blocks, because a partition or file that an operator has expanded can have any size.
@@ -174,7 +168,7 @@ impl Bdev for FileBdev {
     fn open(&self, _core: &Core) -> Result<Rc<dyn Channel>, BdevError> {
         let file = Arc::clone(&self.file);
         let block_size = u64::from(self.info.block_size);
-        Ok(Rc::new(FileChannel(Rc::new(Inner { file, block_size, running: std::cell::RefCell::default() }))))
+        Ok(Rc::new(FileChannel(Rc::new(FileQueue { file, block_size, running: std::cell::RefCell::default() }))))
     }
     /// A drive may ignore a discard, in whole or in part (holes, rule 5).
     fn unmap_reads_zeroes(&self) -> bool {
@@ -219,9 +213,9 @@ impl Bdev for FileBdev {
     }
 }
 
-struct FileChannel(Rc<Inner>);
+struct FileChannel(Rc<FileQueue>);
 
-struct Inner {
+struct FileQueue {
     file: Arc<DiskFile>,
     block_size: u64,
     /// In-flight I/O, each with a flag that is set if a flush must follow (forced unit access).
@@ -270,7 +264,7 @@ impl Channel for FileChannel {
     }
 }
 
-impl Inner {
+impl FileQueue {
     #[cold]
     fn discard(self: &Rc<Self>, core: &Core, io: Io) {
         let inner = Rc::clone(self);
@@ -293,7 +287,7 @@ impl Inner {
     }
 }
 
-impl OnDisk for Inner {
+impl OnDisk for FileQueue {
     fn disk_done(self: Rc<Self>, core: &Core, tag: u64, result: i32) {
         let mut running = self.running.borrow_mut();
         let Some((_, then_flush)) = running.get_mut(tag as usize) else { return };

@@ -124,7 +124,7 @@ struct JobQueue {
 }
 
 #[derive(Default)]
-struct State {
+struct Workload {
     jobs: Slab<Job>,
     pieces: Slab<ChildIo>,
     lines: [JobQueue; 2],
@@ -136,7 +136,7 @@ struct State {
     is_stale: bool,
 }
 
-impl State {
+impl Workload {
     /// Returns the next child I/O that may start.
     fn next(&mut self, block_size: u32) -> Option<usize> {
         if let Some(key) = self.due.pop_front() {
@@ -188,7 +188,7 @@ impl State {
 pub struct Port {
     shape: Shape,
     chan: RefCell<Option<Rc<Chan>>>,
-    state: RefCell<State>,
+    state: RefCell<Workload>,
     /// While set, no I/O starts until all in-flight I/O has completed.
     draining: Cell<bool>,
     retry_is_due: Cell<bool>,

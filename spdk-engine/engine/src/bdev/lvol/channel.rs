@@ -1,6 +1,6 @@
 //! Per-core I/O channel of a logical volume.
 //!
-//! *Flow.* [`Inner::submit`] looks up the clusters in the shared map. An I/O that is contiguous on disk is forwarded
+//! *Flow.* [`ChannelState::submit`] looks up the clusters in the shared map. An I/O that is contiguous on disk is forwarded
 //! with a translated LBA, without an allocation or a message. Other I/O is split (`split.rs`). First writes to
 //! subclusters and operations that release clusters are performed by the lvstore's owner core (`requests.rs`).
 //!
@@ -39,7 +39,7 @@ use crate::bdev::lvol::inflight::Period;
 
 /// The channel handle returned to the opener.
 pub struct LvolChannel {
-    inner: Rc<Inner>,
+    inner: Rc<ChannelState>,
     table: Option<Arc<Handle>>,
     core: Core,
 }
@@ -52,7 +52,7 @@ impl LvolChannel {
     pub fn open(core: &Core, volume: &Arc<Volume>, uuid: uuid::Uuid) -> Result<Self, BdevError> {
         let cores = CoreLvolState::of(core);
         let store = cores.store(core, &volume.store)?;
-        let inner = Rc::new(Inner {
+        let inner = Rc::new(ChannelState {
             id: cores.next_channel(),
             volume: Arc::clone(volume),
             disk: Arc::clone(&volume.store.disk),
@@ -179,7 +179,7 @@ pub enum FollowUp {
 }
 
 /// Channel state. It lives until the channel is closed and all its I/O has completed.
-pub struct Inner {
+pub struct ChannelState {
     /// Identifies the channel on its core.
     pub id: u64,
     pub volume: Arc<Volume>,
@@ -196,7 +196,7 @@ pub struct Inner {
     closed: Cell<bool>,
 }
 
-impl Inner {
+impl ChannelState {
     /// Submits an I/O.
     pub(super) fn submit(self: &Rc<Self>, core: &Core, io: Io) {
         if self.disk.has_lost_cache() {
@@ -388,7 +388,7 @@ impl Inner {
     }
 }
 
-impl IoSink for Inner {
+impl IoSink for ChannelState {
     fn io_done(self: Rc<Self>, core: &Core, tag: u64, status: IoStatus) {
         let running = self.running.borrow_mut().remove(tag as usize);
         match running {

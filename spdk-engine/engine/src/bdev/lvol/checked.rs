@@ -16,7 +16,7 @@ use lvol_core::checksums::{BLOCK, Fetch, Sum};
 use nvme_wire::Status;
 use smallvec::SmallVec;
 
-use super::channel::Inner;
+use super::channel::ChannelState;
 use super::owner;
 
 /// A part of an I/O that is contiguous on the base device.
@@ -61,7 +61,7 @@ fn sums_of(bufs: &Bufs) -> SmallVec<[Sum; 32]> {
     sums
 }
 
-impl Inner {
+impl ChannelState {
     /// Whether the volume's I/O involves checksums.
     #[inline]
     pub(super) fn is_checked(&self) -> bool {

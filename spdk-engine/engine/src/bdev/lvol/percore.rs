@@ -18,7 +18,7 @@ use engine_bdev::{BdevError, Chan};
 use engine_reactor::Core;
 use futures::channel::oneshot;
 
-use super::channel::Inner;
+use super::channel::ChannelState;
 use super::inflight::InFlightCounter;
 use super::shared::{LvolKey, StoreId, StoreShared};
 
@@ -26,7 +26,7 @@ use super::shared::{LvolKey, StoreId, StoreShared};
 #[derive(Default)]
 pub struct CoreLvolState {
     stores: RefCell<HashMap<StoreId, Rc<StoreCore>>>,
-    channels: RefCell<HashMap<u64, Rc<Inner>>>,
+    channels: RefCell<HashMap<u64, Rc<ChannelState>>>,
     next_channel: Cell<u64>,
     /// Stopped volumes, including those that have no open channel yet.
     stopped: RefCell<HashSet<LvolKey>>,
@@ -85,18 +85,18 @@ impl CoreLvolState {
 
     /// Looks up a channel that is open or still has outstanding work.
     #[must_use]
-    pub fn channel(&self, id: u64) -> Option<Rc<Inner>> {
+    pub fn channel(&self, id: u64) -> Option<Rc<ChannelState>> {
         self.channels.borrow().get(&id).cloned()
     }
 
     /// Registers a newly opened channel.
-    pub fn add(&self, channel: Rc<Inner>) {
+    pub fn add(&self, channel: Rc<ChannelState>) {
         channel.store.channels.borrow_mut().push((channel.volume.key(), channel.id));
         self.channels.borrow_mut().insert(channel.id, channel);
     }
 
     /// Unregisters a closed, idle channel. The lvstore's state on this core is dropped with its last channel.
-    pub fn remove(&self, core: &Core, channel: &Inner) {
+    pub fn remove(&self, core: &Core, channel: &ChannelState) {
         let Some(channel) = self.channels.borrow_mut().remove(&channel.id) else { return };
         let store = &channel.store;
         store.channels.borrow_mut().retain(|(_, id)| *id != channel.id);
@@ -106,7 +106,7 @@ impl CoreLvolState {
         }
     }
 
-    fn channels_where(&self, store: StoreId, wanted: impl Fn(LvolKey) -> bool) -> Vec<Rc<Inner>> {
+    fn channels_where(&self, store: StoreId, wanted: impl Fn(LvolKey) -> bool) -> Vec<Rc<ChannelState>> {
         let stores = self.stores.borrow();
         let Some(store) = stores.get(&store) else { return Vec::new() };
         let open = store.channels.borrow();

@@ -14,7 +14,7 @@ use nvme_wire::Status;
 use nvme_wire::checksums::Mode;
 use slab::Slab;
 
-use super::channel::Inner;
+use super::channel::ChannelState;
 use super::owner;
 use super::payload::Payload;
 use super::percore::CoreLvolState;
@@ -82,7 +82,7 @@ impl OwnerRequests {
     }
 }
 
-impl Inner {
+impl ChannelState {
     /// Has the owner core perform a write.
     pub(super) fn request_write(self: &Rc<Self>, core: &Core, io: Io) {
         let block_size = u64::from(self.volume.store.block_size);

@@ -12,7 +12,7 @@ use lvol_core::Place;
 use nvme_wire::Status;
 use smallvec::SmallVec;
 
-use super::channel::{Inner, Running};
+use super::channel::{ChannelState, Running};
 use super::checked::Check;
 use super::disk::Request;
 use super::durability::Mark;
@@ -81,7 +81,7 @@ fn slice(bufs: &Bufs, mut start: usize, mut len: usize) -> Bufs {
     out
 }
 
-impl Inner {
+impl ChannelState {
     /// Reads a range that has several sources.
     pub(super) fn read_split(self: &Rc<Self>, core: &Core, io: Io) {
         let mut pieces = ChildIos::new();

@@ -16,6 +16,11 @@
 //! [`PROGRESS_NS`], the controller is probed with a Keep Alive ([`ctrl::probe_liveness`]). A controller that responds
 //! is only slow, and keeps its session. With replay, I/O to a namespace that is inaccessible or in an ANA transition is
 //! resent until the transition must have ended.
+//!
+//! # Example
+//! The queue is `Up` with one write in flight when its session ends. It closes the socket and is `Down`. With replay,
+//! it sends the write again on the next session, and its watchers notice nothing. With `addax_no_replay`, it fails the
+//! write with a path error and reports the path as down, and the mirror resends the write once the path is up.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, VecDeque};
@@ -50,7 +55,7 @@ pub const NO_PATH: Status = Status::HOST_PATHING_ERROR;
 
 /// Connection state of a queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum QueueState {
     /// The first connection is being established. I/O is queued.
     Connecting,
     Up,
@@ -91,7 +96,7 @@ pub struct PathQueue {
     shared: Arc<Shared>,
     /// Distinguishes this queue from earlier ones of the same controller on this core.
     instance: u64,
-    state: Cell<State>,
+    state: Cell<QueueState>,
     /// The session being connected or in use; 0 for none.
     session: Cell<u64>,
     conn: RefCell<Option<Rc<Conn>>>,
@@ -137,7 +142,7 @@ impl PathQueue {
         Self {
             shared,
             instance,
-            state: Cell::new(State::Connecting),
+            state: Cell::new(QueueState::Connecting),
             session: Cell::new(0),
             conn: RefCell::new(None),
             direct: RefCell::new(None),
@@ -227,8 +232,8 @@ impl PathQueue {
             return core.complete(io, Status::INVALID_OPCODE.with_dnr());
         }
         match self.state.get() {
-            State::Failed => return core.complete(io, NO_PATH),
-            State::Down if self.shared.no_replay => return core.complete(io, NO_PATH),
+            QueueState::Failed => return core.complete(io, NO_PATH),
+            QueueState::Down if self.shared.no_replay => return core.complete(io, NO_PATH),
             _ => {}
         }
         if io.op == IoOp::Reset {
@@ -265,7 +270,7 @@ impl PathQueue {
         self.check_scheduled.set(false);
         let has_tasks = !self.tasks.borrow().is_empty();
         let oldest_direct = self.oldest_direct();
-        if self.state.get() != State::Up || !has_tasks && oldest_direct.is_none() {
+        if self.state.get() != QueueState::Up || !has_tasks && oldest_direct.is_none() {
             return self.leave_if_unused(core);
         }
         if oldest_direct.is_some_and(|started| core.now().saturating_sub(started) >= self.io_ns.get()) {
@@ -296,7 +301,7 @@ impl PathQueue {
     /// Sends commands while the connection has free slots.
     fn drain(&self, core: &Core) {
         let conn = self.conn.borrow().clone();
-        let Some(conn) = conn.filter(|_| self.state.get() == State::Up) else { return };
+        let Some(conn) = conn.filter(|_| self.state.get() == QueueState::Up) else { return };
         let mut waiting = self.waiting.borrow_mut();
         let mut tasks = self.tasks.borrow_mut();
         let mut room = conn.room();
@@ -399,7 +404,7 @@ impl PathQueue {
         // Close the socket first, so that no command of the old session is sent after its I/O has been retried or
         // failed (rule 17).
         self.close_conn(core);
-        self.state.set(if why == Down::Failed { State::Failed } else { State::Down });
+        self.state.set(if why == Down::Failed { QueueState::Failed } else { QueueState::Down });
         if why != Down::Failed && !self.shared.no_replay {
             return self.rewind_all();
         }
@@ -512,7 +517,7 @@ pub async fn connect(
     queue.direct.replace(conn.addresses().and_then(|(local, peer)| DirectQueue::open(&core, local, peer)));
     *queue.conn.borrow_mut() = Some(conn);
     queue.io_ns.set(spec.params.io_ns);
-    queue.state.set(State::Up);
+    queue.state.set(QueueState::Up);
     queue.notify_watchers(&core, PathState::Up);
     queue.drain(&core);
     Ok(())

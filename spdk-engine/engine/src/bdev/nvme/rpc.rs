@@ -12,7 +12,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::ctrl::{Controllers, Ctrl, Plan, State};
+use super::ctrl::{Controllers, Ctrl, CtrlState, Plan};
 use super::options::{Attach, Options};
 use super::task::Retries;
 
@@ -231,7 +231,7 @@ impl Detach {
 
 async fn detach(app: &App, params: Option<Value>) -> RpcResult {
     let request: Detach = decode(params, decode_failed)?;
-    let ctrl = Controllers::of(app.core()).named(&request.name).filter(|ctrl| ctrl.state() != State::Deleting);
+    let ctrl = Controllers::of(app.core()).named(&request.name).filter(|ctrl| ctrl.state() != CtrlState::Deleting);
     let ctrl = ctrl.ok_or_else(|| RpcError::errno(libc::ENODEV))?;
     if !request.names(&ctrl) {
         return Err(RpcError::errno(libc::ENXIO));

@@ -15,7 +15,7 @@ use engine_reactor::CoreId;
 use nvme_initiator::{Controller, HostError, NamespaceInfo};
 use uuid::Uuid;
 
-use super::ctrl::{Ctrl, State};
+use super::ctrl::{Ctrl, CtrlState};
 use super::device::NvmeBdev;
 
 /// UUID namespace for derived identifiers.
@@ -25,7 +25,7 @@ impl Ctrl {
     /// Rescans after the controller has reported a change.
     pub(super) async fn scan_after_event(self: &Rc<Self>) {
         // Rescan even while a new session is connecting its queues, because its initial scan has finished by then.
-        let controller = self.controller().filter(|_| self.state.get() != State::Deleting);
+        let controller = self.controller().filter(|_| self.state.get() != CtrlState::Deleting);
         let Some(controller) = controller else { return };
         if let Err(error) = self.scan(&controller).await {
             // A lost connection is reported elsewhere. Other failures leave the bdevs unchanged.
@@ -39,7 +39,7 @@ impl Ctrl {
             let outcome = controller.namespaces(self.core()).await;
             let Some(again) = self.end_scan(session) else { return Ok(()) };
             let found = outcome?;
-            if self.state.get() == State::Deleting {
+            if self.state.get() == CtrlState::Deleting {
                 return Ok(());
             }
             self.apply(controller, found);
@@ -92,7 +92,7 @@ impl Ctrl {
             let ours = ctrl.bdevs.borrow().get(&nsid).is_some_and(|now| Arc::ptr_eq(now, &old));
             if ours {
                 ctrl.bdevs.borrow_mut().remove(&nsid);
-                if let Some(info) = next.filter(|_| ctrl.state.get() != State::Deleting) {
+                if let Some(info) = next.filter(|_| ctrl.state.get() != CtrlState::Deleting) {
                     ctrl.add(&controller, info);
                 }
             }

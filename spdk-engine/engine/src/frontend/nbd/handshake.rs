@@ -3,6 +3,11 @@
 //!
 //! *Bounds.* The number and size of options are limited. The connection is closed if a limit is exceeded or an option
 //! is malformed.
+//!
+//! # Example
+//! A client requests structured replies, and then selects the context `base:allocation`. The server accepts both and
+//! remembers them. The client sends `GO` with an export's name. The server replies with the export's size, flags and
+//! block sizes, and the handshake ends with a [`Negotiated`] that has both options set.
 
 use std::io;
 
@@ -163,8 +168,12 @@ impl Haggling {
     }
 
     fn flags(&self, offer: &Offer) -> u16 {
-        /// HAS_FLAGS, SEND_FLUSH, SEND_FUA and CAN_MULTI_CONN (a flush covers all connections).
-        const ALWAYS: u16 = 1 | 1 << 2 | 1 << 3 | 1 << 8;
+        const HAS_FLAGS: u16 = 1;
+        const FLUSH: u16 = 1 << 2;
+        const FUA: u16 = 1 << 3;
+        /// A flush covers all connections.
+        const MULTI_CONN: u16 = 1 << 8;
+        const ALWAYS: u16 = HAS_FLAGS | FLUSH | FUA | MULTI_CONN;
         const READ_ONLY: u16 = 1 << 1;
         const TRIM: u16 = 1 << 5;
         const WRITE_ZEROES: u16 = 1 << 6;

@@ -18,6 +18,17 @@ const NO_HOLE: u16 = 2;
 const DONT_FRAGMENT: u16 = 4;
 const ONE_EXTENT: u16 = 8;
 
+/// Request types (`NBD_CMD_*`).
+mod command {
+    pub const READ: u16 = 0;
+    pub const WRITE: u16 = 1;
+    pub const DISCONNECT: u16 = 2;
+    pub const FLUSH: u16 = 3;
+    pub const TRIM: u16 = 4;
+    pub const WRITE_ZEROES: u16 = 6;
+    pub const BLOCK_STATUS: u16 = 7;
+}
+
 /// Concatenates the big-endian bytes of the given numbers.
 macro_rules! fields {
     ($($number:expr),*) => { [$(&$number.to_be_bytes()[..]),*].concat() };
@@ -122,14 +133,14 @@ impl Request {
         let offset = reader.u64()?;
         let length = reader.u32()?;
         let command = match kind {
-            0 => Command::Io(IoOp::Read),
-            1 if length > PAYLOAD_BYTES_MAX => return None,
-            1 => Command::Io(IoOp::Write { fua: flags & FUA != 0 }),
-            2 => Command::Disconnect,
-            3 => Command::Io(IoOp::Flush),
-            4 => Command::Io(IoOp::Unmap),
-            6 => Command::Io(IoOp::WriteZeroes),
-            7 => Command::BlockStatus { one: flags & ONE_EXTENT != 0 },
+            command::READ => Command::Io(IoOp::Read),
+            command::WRITE if length > PAYLOAD_BYTES_MAX => return None,
+            command::WRITE => Command::Io(IoOp::Write { fua: flags & FUA != 0 }),
+            command::DISCONNECT => Command::Disconnect,
+            command::FLUSH => Command::Io(IoOp::Flush),
+            command::TRIM => Command::Io(IoOp::Unmap),
+            command::WRITE_ZEROES => Command::Io(IoOp::WriteZeroes),
+            command::BLOCK_STATUS => Command::BlockStatus { one: flags & ONE_EXTENT != 0 },
             _ => Command::Unknown,
         };
         Some(Self { command, flags, cookie, offset, length })

@@ -27,9 +27,22 @@ pub const UPDATE_SIZE: u32 = command::<ControlCommand>(0x15, true);
 pub const FETCH: u32 = command::<IoCommand>(0x20, true);
 pub const COMMIT_AND_FETCH: u32 = command::<IoCommand>(0x21, true);
 
+/// The operation of a request (`UBLK_IO_OP_*`).
+mod op {
+    pub const MASK: u32 = 0xff;
+    pub const READ: u32 = 0;
+    pub const WRITE: u32 = 1;
+    pub const FLUSH: u32 = 2;
+    pub const DISCARD: u32 = 3;
+    pub const WRITE_ZEROES: u32 = 5;
+}
+
+const USER_RECOVERY: u64 = 1 << 3;
+const USER_RECOVERY_REISSUE: u64 = 1 << 4;
+const USER_COPY: u64 = 1 << 7;
 /// User recovery, reissue of in-flight requests after recovery, and user copy through the character device. Requires
 /// Linux 6.5.
-pub const FEATURES_NEEDED: u64 = 1 << 3 | 1 << 4 | 1 << 7;
+pub const FEATURES_NEEDED: u64 = USER_RECOVERY | USER_RECOVERY_REISSUE | USER_COPY;
 /// The size of a running device can be changed. Linux 6.16.
 pub const CAN_RESIZE: u64 = 1 << 10;
 
@@ -166,12 +179,12 @@ impl Descriptor {
     /// Returns `None` for an unknown operation.
     pub fn request(&self) -> Option<Request> {
         const FUA: u32 = 1 << 13;
-        let op = match self.op_and_flags & 0xff {
-            0 => IoOp::Read,
-            1 => IoOp::Write { fua: false },
-            2 => IoOp::Flush,
-            3 => IoOp::Unmap,
-            5 => IoOp::WriteZeroes,
+        let op = match self.op_and_flags & op::MASK {
+            op::READ => IoOp::Read,
+            op::WRITE => IoOp::Write { fua: false },
+            op::FLUSH => IoOp::Flush,
+            op::DISCARD => IoOp::Unmap,
+            op::WRITE_ZEROES => IoOp::WriteZeroes,
             _ => return None,
         };
         let bytes = u64::from(self.sectors) * SECTOR_BYTES;
@@ -192,7 +205,10 @@ impl Descriptor {
 
 /// The offset of a request's data in the character device.
 pub fn data_offset(queue: u16, tag: u16) -> u64 {
-    0x8000_0000 + (u64::from(queue) << 41 | u64::from(tag) << 25)
+    const IO_BUF_OFFSET: u64 = 0x8000_0000;
+    const QUEUE_SHIFT: u32 = 41;
+    const TAG_SHIFT: u32 = 25;
+    IO_BUF_OFFSET + (u64::from(queue) << QUEUE_SHIFT | u64::from(tag) << TAG_SHIFT)
 }
 
 #[cfg(test)]

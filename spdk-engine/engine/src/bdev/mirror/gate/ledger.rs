@@ -12,6 +12,11 @@
 //!
 //! *Bounds.* Beyond [`RANGES_MAX`] separate ranges, only those that adjoin an existing one are accepted. The queue
 //! depths of the frontends bound the held I/O and the fill writes.
+//!
+//! # Example
+//! A host writes to a range that is not loaded, and the ledger holds the write. The loader marks the range as writable
+//! while one of its fill writes there is still in flight, so the write stays held. When the fill write ends,
+//! [`Ledger::release`] passes the host's write. Any later fill write to the range is rejected.
 
 use std::ops::Range;
 
@@ -25,7 +30,7 @@ pub(super) const RANGES_MAX: usize = 1 << 20;
 
 /// What happens to an I/O that does not wait.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum Admission {
     Pass,
     Fail,
 }
@@ -104,7 +109,7 @@ impl<T> Ledger<T> {
     }
 
     /// Decides about an I/O that follows all held I/O. `None` means that the caller must [`hold`](Self::hold) or drop it.
-    pub(super) fn decide(&self, kind: DemandKind, range: &Range<u64>) -> Option<Verdict> {
+    pub(super) fn decide(&self, kind: DemandKind, range: &Range<u64>) -> Option<Admission> {
         let covered = self.covered(range);
         let fails = match kind {
             DemandKind::Read => self.failed.within(&covered).any(|part| !self.readable.contains(&part)),
@@ -112,12 +117,12 @@ impl<T> Ledger<T> {
             DemandKind::Discard => false,
         };
         if fails {
-            return Some(Verdict::Fail);
+            return Some(Admission::Fail);
         }
         let is_filling = || self.fills.iter().any(|(_, fill)| fill.start.max(range.start) < fill.end.min(range.end));
         let waits =
             !self.is_loaded(kind, range) || kind != DemandKind::Read && (self.reserved.overlaps(range) || is_filling());
-        (!waits).then_some(Verdict::Pass)
+        (!waits).then_some(Admission::Pass)
     }
 
     fn is_loaded(&self, kind: DemandKind, range: &Range<u64>) -> bool {
@@ -138,12 +143,12 @@ impl<T> Ledger<T> {
     }
 
     /// Removes the held I/O that no longer waits. The caller must act on it in this order, before any new I/O.
-    pub(super) fn release(&mut self) -> Vec<(T, Verdict)> {
+    pub(super) fn release(&mut self) -> Vec<(T, Admission)> {
         self.reserved = RangeSet::default();
         let mut released = Vec::new();
         for held in std::mem::take(&mut self.held) {
             match self.decide(held.kind, &held.range) {
-                Some(verdict) => released.push((held.handle, verdict)),
+                Some(admission) => released.push((held.handle, admission)),
                 None => self.keep(held),
             }
         }
@@ -287,7 +292,7 @@ mod tests {
             }
         }
 
-        fn release(&mut self) -> Vec<(usize, Verdict)> {
+        fn release(&mut self) -> Vec<(usize, Admission)> {
             let mut released = Vec::new();
             for (id, kind, range) in std::mem::take(&mut self.held) {
                 let fails = |at| kind != DemandKind::Discard && self.lacks(kind, at) && self.bytes[at as usize].failed;
@@ -296,12 +301,12 @@ mod tests {
                         || self.held.iter().any(|(_, kind, held)| *kind != DemandKind::Read && held.contains(&at))
                 };
                 if range.clone().any(fails) {
-                    released.push((id, Verdict::Fail));
+                    released.push((id, Admission::Fail));
                 } else if range.clone().any(|at| self.lacks(kind, at) || kind != DemandKind::Read && is_busy(at)) {
                     self.held.push((id, kind, range));
                 } else {
                     self.at(&range).iter_mut().for_each(|byte| byte.changed |= kind != DemandKind::Read);
-                    released.push((id, Verdict::Pass));
+                    released.push((id, Admission::Pass));
                 }
             }
             released
@@ -323,15 +328,15 @@ mod tests {
     }
 
     /// Applies a step to both, and returns what the ledger has let go.
-    fn apply(ledger: &mut Ledger<usize>, model: &mut Model, id: usize, step: Step) -> Vec<(usize, Verdict)> {
+    fn apply(ledger: &mut Ledger<usize>, model: &mut Model, id: usize, step: Step) -> Vec<(usize, Admission)> {
         match step {
             Step::Submit(kind, range) => {
                 model.held.push((id, kind, range.clone()));
-                let verdict = ledger.decide(kind, &range);
-                if verdict.is_none() {
+                let admission = ledger.decide(kind, &range);
+                if admission.is_none() {
                     ledger.hold(kind, range, id);
                 }
-                return verdict.map(|verdict| (id, verdict)).into_iter().collect();
+                return admission.map(|admission| (id, admission)).into_iter().collect();
             }
             Step::Mark(mark, range) => {
                 model.mark(mark, &range);

@@ -27,7 +27,7 @@ use engine_bdev::{Channel, Io, IoOp, IoSink, IoStatus, Origin, Withdrawal};
 use engine_reactor::Core;
 use engine_reactor::wait::Waiters;
 use engine_rpc::gate::{DemandKind, GateStatus};
-use ledger::{Ledger, Verdict};
+use ledger::{Admission, Ledger};
 use nvme_wire::Status;
 use slab::Slab;
 
@@ -80,8 +80,8 @@ impl Gate {
 
     /// Passes on or fails the held I/O that no longer waits.
     fn release(&self, core: &Core) {
-        for (Held { io, below }, verdict) in self.with(Ledger::release).unwrap_or_default() {
-            act(core, &*below, io, verdict);
+        for (Held { io, below }, admission) in self.with(Ledger::release).unwrap_or_default() {
+            act(core, &*below, io, admission);
         }
         self.is_active.set(self.with(|ledger| !ledger.is_finished()).unwrap_or(false));
     }
@@ -98,11 +98,11 @@ impl Gate {
     }
 }
 
-fn act(core: &Core, below: &dyn Channel, io: Io, verdict: Verdict) {
-    match (verdict, io.op) {
-        (Verdict::Pass, _) => below.submit(core, io),
-        (Verdict::Fail, IoOp::Write { .. }) => core.complete(io, Status::WRITE_FAULT),
-        (Verdict::Fail, _) => core.complete(io, Status::UNRECOVERED_READ_ERROR),
+fn act(core: &Core, below: &dyn Channel, io: Io, admission: Admission) {
+    match (admission, io.op) {
+        (Admission::Pass, _) => below.submit(core, io),
+        (Admission::Fail, IoOp::Write { .. }) => core.complete(io, Status::WRITE_FAULT),
+        (Admission::Fail, _) => core.complete(io, Status::UNRECOVERED_READ_ERROR),
     }
 }
 
@@ -162,8 +162,8 @@ impl<C: Channel + 'static> HostChannel<C> {
         }
         let Some(kind) = kind_of(io.op) else { return self.below.submit(core, io) };
         let range = bytes_of(&io, self.sector_size);
-        match self.gate.with(|ledger| ledger.decide(kind, &range)).unwrap_or(Some(Verdict::Pass)) {
-            Some(verdict) => act(core, &*self.below, io, verdict),
+        match self.gate.with(|ledger| ledger.decide(kind, &range)).unwrap_or(Some(Admission::Pass)) {
+            Some(admission) => act(core, &*self.below, io, admission),
             None if self.is_closed.get() || self.gate.has_ended.get() => core.complete(io, Status::INTERNAL_PATH_ERROR),
             None => {
                 let held = Held { io, below: Rc::clone(&self.below) as Rc<dyn Channel> };

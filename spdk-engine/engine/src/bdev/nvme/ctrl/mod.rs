@@ -33,7 +33,7 @@ use nvme_initiator::{Controller, ControllerParams, HostError};
 use nvme_target::address::socket_json;
 use serde_json::{Value, json};
 
-pub use self::table::{Controllers, State};
+pub use self::table::{Controllers, CtrlState};
 use super::device::NvmeBdev;
 use super::options::{Attach, Timeouts};
 use super::queue::{self, Down};
@@ -58,7 +58,7 @@ pub struct Ctrl {
     pub attach: Attach,
     pub params: ControllerParams,
     pub timeouts: Timeouts,
-    pub(super) state: Cell<State>,
+    pub(super) state: Cell<CtrlState>,
     session: Cell<u64>,
     /// Number of a session that was lost before it was put into use.
     broken: Cell<u64>,
@@ -109,7 +109,7 @@ impl Ctrl {
             attach: plan.attach,
             params: plan.params,
             timeouts: plan.timeouts,
-            state: Cell::new(State::Resetting),
+            state: Cell::new(CtrlState::Resetting),
             session: Cell::new(0),
             broken: Cell::new(0),
             controller: RefCell::new(None),
@@ -130,7 +130,7 @@ impl Ctrl {
                 Ok(ctrl)
             }
             Err(error) => {
-                ctrl.state.set(State::Deleting);
+                ctrl.state.set(CtrlState::Deleting);
                 ctrl.remove().await;
                 Err(error)
             }
@@ -169,7 +169,7 @@ impl Ctrl {
 
     /// Returns the controller's state.
     #[must_use]
-    pub fn state(&self) -> State {
+    pub fn state(&self) -> CtrlState {
         self.state.get()
     }
 
@@ -200,7 +200,7 @@ impl Ctrl {
     }
 
     fn is_deleting(&self) -> bool {
-        self.state.get() == State::Deleting
+        self.state.get() == CtrlState::Deleting
     }
 
     /// Ends the session and reconnects immediately. Returns whether that succeeded.
@@ -208,19 +208,19 @@ impl Ctrl {
         let (sender, outcome) = oneshot::channel();
         self.waiters.borrow_mut().push(sender);
         match self.state.get() {
-            State::Enabled | State::Failed => self.start_recovery(),
-            State::ReconnectDelayed => self.wake_up(),
-            State::Resetting => {}
-            State::Deleting => self.notify_waiters(false),
+            CtrlState::Enabled | CtrlState::Failed => self.start_recovery(),
+            CtrlState::ReconnectDelayed => self.wake_up(),
+            CtrlState::Resetting => {}
+            CtrlState::Deleting => self.notify_waiters(false),
         }
         outcome.await.unwrap_or(false)
     }
 
     /// Removes the controller and its devices.
     pub async fn detach(self: &Rc<Self>) {
-        let was = self.state.replace(State::Deleting);
+        let was = self.state.replace(CtrlState::Deleting);
         self.wake_up();
-        if was != State::Enabled {
+        if was != CtrlState::Enabled {
             self.post_all(Down::Failed);
         }
         self.remove().await;
@@ -263,7 +263,7 @@ pub fn request_queue(core: &Core, id: u64, from: CoreId, instance: u64) {
     }
     ctrl.core_queues.borrow_mut().push(seat);
     let controller = ctrl.controller.borrow().clone();
-    if let Some(controller) = controller.filter(|_| ctrl.state.get() == State::Enabled) {
+    if let Some(controller) = controller.filter(|_| ctrl.state.get() == CtrlState::Enabled) {
         let session = ctrl.session.get();
         core.spawn(async move {
             if let Err(error) = ctrl.connect_queues(session, &controller).await {
@@ -291,7 +291,8 @@ pub fn lost(core: &Core, id: u64, session: u64, loss: &str) {
 /// does not respond to a Keep Alive either.
 pub fn probe_liveness(core: &Core, id: u64, session: u64) {
     let Some(ctrl) = Controllers::by_id(core, id) else { return };
-    let controller = ctrl.controller().filter(|_| ctrl.state.get() == State::Enabled && ctrl.session.get() == session);
+    let controller =
+        ctrl.controller().filter(|_| ctrl.state.get() == CtrlState::Enabled && ctrl.session.get() == session);
     if let Some(controller) = controller {
         controller.probe_liveness(core, LIVENESS_PROBE_NS);
     }

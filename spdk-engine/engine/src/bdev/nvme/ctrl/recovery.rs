@@ -1,11 +1,17 @@
 //! Recovery from a lost session: when to reconnect, when to fail I/O and when to stop trying.
+//!
+//! # Example
+//! The reconnect delay is 2 s, the fast I/O failure timeout is 5 s, the controller loss timeout is 30 s, and the target
+//! stops. The controller alternates between `Resetting` and `ReconnectDelayed` while its queues hold their I/O. After 5
+//! s, that I/O fails. A successful attempt makes the controller `Enabled` again. The first attempt that fails after 30
+//! s makes it `Deleting`.
 
 use std::rc::Rc;
 
 use engine_reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use futures::channel::oneshot;
 
-use super::{Ctrl, State};
+use super::{Ctrl, CtrlState};
 use crate::bdev::nvme::queue::Down;
 
 /// Initial reconnect backoff for a caller that replays I/O itself and so needs a quick result. It doubles up to the
@@ -19,18 +25,18 @@ impl Ctrl {
             return;
         }
         match self.state.get() {
-            State::Enabled => {
+            CtrlState::Enabled => {
                 tracing::warn!(controller = self.shared.name, loss, "session lost");
                 self.start_recovery();
             }
             // The users of the bdevs must close them, so no I/O may wait for another session.
-            State::Deleting => self.post_all(Down::Failed),
+            CtrlState::Deleting => self.post_all(Down::Failed),
             _ => self.broken.set(session),
         }
     }
 
     pub(super) fn start_recovery(self: &Rc<Self>) {
-        self.state.set(State::Resetting);
+        self.state.set(CtrlState::Resetting);
         let ctrl = Rc::clone(self);
         self.core().spawn(async move { ctrl.recover().await });
     }
@@ -50,7 +56,7 @@ impl Ctrl {
         // A target can be away for months, so only rounds 1, 2, 4 and so on are logged.
         let mut round = 1_u64;
         while !self.is_deleting() {
-            self.state.set(State::Resetting);
+            self.state.set(CtrlState::Resetting);
             let outcome = self.bring_up().await;
             if self.is_deleting() {
                 break;
@@ -70,7 +76,7 @@ impl Ctrl {
             let Some(delay) = self.next_attempt(lost_at, error.is_host_rejected(), &mut quick) else {
                 return self.stop_reconnecting().await;
             };
-            self.state.set(State::ReconnectDelayed);
+            self.state.set(CtrlState::ReconnectDelayed);
             let (sender, woken) = oneshot::channel();
             *self.wake.borrow_mut() = Some(sender);
             let _ = core.timeout(delay, woken).await;
@@ -96,12 +102,12 @@ impl Ctrl {
     /// removed.
     async fn stop_reconnecting(self: &Rc<Self>) {
         if self.timeouts.ctrlr_loss_sec == 0 {
-            self.state.set(State::Failed);
+            self.state.set(CtrlState::Failed);
             self.post_all(Down::Failed);
             return;
         }
         tracing::error!(controller = self.shared.name, "controller loss timeout expired; removing the controller");
-        self.state.set(State::Deleting);
+        self.state.set(CtrlState::Deleting);
         self.remove().await;
     }
 
@@ -113,7 +119,8 @@ impl Ctrl {
         let ctrl = Rc::downgrade(self);
         let lost = self.session.get();
         let fail = move |ctrl: &Rc<Self>| {
-            let never_back = !matches!(ctrl.state.get(), State::Enabled | State::Deleting) && ctrl.recovering(lost);
+            let never_back =
+                !matches!(ctrl.state.get(), CtrlState::Enabled | CtrlState::Deleting) && ctrl.recovering(lost);
             if never_back {
                 ctrl.post_all(Down::Failed);
             }

@@ -10,7 +10,7 @@ use nvme_initiator::{Controller, ControllerEvents, HostError, Loss};
 use nvme_target::direct::Placement;
 use nvme_wire::features::AsyncEvent;
 
-use super::{CoreQueue, Ctrl, State};
+use super::{CoreQueue, Ctrl, CtrlState};
 use crate::bdev::lvol;
 use crate::bdev::nvme::queue::{self, Down};
 
@@ -47,7 +47,7 @@ impl Ctrl {
         self.check(session)?;
         self.failing.set(false);
         self.restored.set(session);
-        self.state.set(State::Enabled);
+        self.state.set(CtrlState::Enabled);
         Ok(())
     }
 

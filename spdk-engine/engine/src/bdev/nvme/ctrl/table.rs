@@ -48,7 +48,7 @@ impl Controllers {
 
 /// Controller state, using SPDK's terms.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum State {
+pub enum CtrlState {
     Enabled,
     Resetting,
     ReconnectDelayed,
@@ -56,7 +56,7 @@ pub enum State {
     Deleting,
 }
 
-impl State {
+impl CtrlState {
     /// Returns the name used in RPC responses.
     #[must_use]
     pub fn word(self) -> &'static str {
