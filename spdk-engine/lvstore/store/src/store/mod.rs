@@ -9,14 +9,14 @@ mod disk;
 mod excluded;
 mod format;
 mod grow;
-mod inner;
+mod loaded;
 mod read;
 mod scrub;
 mod segments;
 
 pub(crate) use disk::{check_blocks, write_zero_bytes};
 pub(crate) use excluded::Excluded;
-pub(crate) use inner::{IN_FLIGHT, LoadedStore, Phase, StoreState};
+pub(crate) use loaded::{IN_FLIGHT, LoadedStore, Phase, StoreState};
 pub(crate) use read::{read_if_readable, read_label, read_pages, read_tolerantly, require_responsive};
 pub use scrub::Scrubbed;
 pub(crate) use segments::{Purpose, Segments, existing_pages};
