@@ -75,12 +75,12 @@ impl Run {
         if self.is_beyond_spdk(&call) {
             return Ok(false);
         }
-        let verdict = self.predict(&call);
+        let prediction = self.predict(&call);
         let plane = self.plane.as_ref().context("no data plane runs")?;
         let result = plane.call(&call, &mut self.uuids);
         let refused = if result.is_err() { ", refused" } else { "" };
         self.calls.push(format!("{call:?}{refused}"));
-        match (verdict, &result) {
+        match (prediction, &result) {
             (Prediction::Refused(_), Err(_)) | (Prediction::Open, Err(_)) => Ok(true),
             (Prediction::Refused(why), Ok(())) => Err(anyhow::anyhow!("{call:?} is not refused, although {why:?}")),
             (_, Ok(())) => {
