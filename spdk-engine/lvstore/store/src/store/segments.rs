@@ -79,6 +79,12 @@ impl StoreState {
         spare.extend(self.clusters.take_highest(wanted - spare.len()));
     }
 
+    /// Number of spare clusters that a full disk could not provide. The next load or change of the directory takes them
+    /// from the clusters that have been freed since, so those are not reported as free.
+    pub(super) fn missing_spare_clusters(&self) -> u32 {
+        self.segments.directory.spare_clusters(&self.geometry).saturating_sub(self.segments.spare.len() as u32)
+    }
+
     fn take_pair(&mut self, needs_first: bool) -> Option<Pair> {
         let spare = &mut self.segments.spare;
         let needed = 1 + usize::from(needs_first);
