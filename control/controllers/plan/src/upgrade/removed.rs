@@ -46,6 +46,7 @@ const REMOVALS: &[Removal] = &[
     Removal { requirement: "the checksums of version 0.1 are imported", find: pending_checksum_imports },
     Removal { requirement: "no volume uses vhost-user", find: vhost_user_volumes },
     Removal { requirement: "no volume has a socket owner", find: socket_owners },
+    Removal { requirement: "no volume uses NVMe reservations", find: volumes_with_reservations },
     Removal { requirement: "only the CSI driver shares volumes", find: shares_outside_kubernetes },
     Removal { requirement: "all disks have the redundant format", find: disks_in_other_formats },
 ];
@@ -154,6 +155,17 @@ fn socket_owners(stored: &StoredObjects) -> Vec<String> {
         )
     };
     volumes_with_setting(stored, has_owner).into_iter().map(finding).collect()
+}
+
+/// Finds the volumes with NVMe reservations.
+fn volumes_with_reservations(stored: &StoredObjects) -> Vec<String> {
+    let finding = |name: &str| {
+        format!(
+            "volume {name} uses NVMe reservations; stop the hosts that must stay fenced, run `addax volume set {name} \
+             --reservations=false`, and then detach the volume and attach it again"
+        )
+    };
+    volumes_with_setting(stored, |settings| settings["reservations"] == true).into_iter().map(finding).collect()
 }
 
 /// Finds the shares that `addax volume share` has created, or to which it has added clients.
@@ -297,6 +309,20 @@ mod tests {
         assert_eq!(found.len(), 2, "{found:#?}");
         for (line, name) in found.iter().zip(["a", "b"]) {
             assert!(line.contains(&format!("`addax volume set {name} --socket-owner ''`")), "{line}");
+        }
+    }
+
+    #[test]
+    fn volumes_that_use_reservations_now_or_at_their_next_attachment_are_named() {
+        let found = findings(&[
+            ("Volume", "a", json!({"spec": {"reservations": true}})),
+            ("Volume", "b", json!({"spec": {}, "status": {"attachedWith": {"reservations": true}}})),
+            ("Engine", "c-e", json!({"spec": {"volumeName": "c", "reservations": true}})),
+            ("Volume", "d", json!({"spec": {"reservations": false}})),
+        ]);
+        assert_eq!(found.len(), 3, "{found:#?}");
+        for (line, name) in found.iter().zip(["a", "b", "c"]) {
+            assert!(line.contains(&format!("`addax volume set {name} --reservations=false`")), "{line}");
         }
     }
 
