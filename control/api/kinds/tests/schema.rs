@@ -102,6 +102,8 @@ fn every_schema_is_structural_closed_and_described() {
         for part in ["spec", "status"] {
             walk(&format!("{}.{part}", crd.spec.names.kind), &schema["properties"][part], &mut problems);
         }
+        // Version 0.3 only preserves this field for the agents of version 0.2, and never reads it (ADR 99).
+        problems.retain(|problem| problem != "Volume.status.reservations: x-kubernetes-preserve-unknown-fields");
         assert!(problems.is_empty(), "{problems:#?}");
         let status = &schema["properties"]["status"]["properties"];
         assert_eq!(status["ownerID"]["type"], "string", "{}", crd.spec.names.kind);

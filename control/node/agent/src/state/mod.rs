@@ -197,8 +197,11 @@ pub(crate) mod tests {
         for record in &records[..2] {
             assert_eq!(Some(record.volume_description().to_json()), record.description);
         }
+        // The facts about the sockets of virtual machines belong to a removed feature (ADR 99), and are not reported.
+        let sockets = r#","sockets":[{"boot":"b","frontend":"nbd","outdated":true,"minPeerStartMs":5}]"#;
         for record in &records {
-            assert_eq!(record.reported_facts(), record.facts.as_ref().map(|facts| facts.to_string()));
+            let stored = record.facts.as_ref().map(|facts| facts.to_string().replace(sockets, ""));
+            assert_eq!(record.reported_facts(), stored);
         }
 
         let sparse = &records[3];

@@ -151,7 +151,7 @@ fn compare_copy_and_reservations_are_neither_advertised_nor_accepted() {
         let (cqe, _) = queue.run(Sqe::new(opcode, 0, 1, Sgl::transport(512)), &[0; 512]);
         assert_eq!(cqe.status(), Status::INVALID_OPCODE.with_dnr(), "{name}");
     }
-    engine.add_malloc("M1");
+    engine.ok("bdev_null_create", json!({ "name": "M1", "num_blocks": 8, "block_size": 512 }));
     let namespace = json!({ "bdev_name": "M1", "ptpl_file": "reservations.json" });
     let error = engine.call("nvmf_subsystem_add_ns", json!({ "nqn": SUBSYSTEM, "namespace": namespace })).unwrap_err();
     assert!(error.message.contains("ptpl_file"), "{error:?}");

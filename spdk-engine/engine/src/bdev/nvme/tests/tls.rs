@@ -284,6 +284,8 @@ fn authentication_generates_the_psk_for_a_secure_listener() {
 
         let generated =
             Controllers::of(engine.app.core()).named("N").unwrap().controller().unwrap().params().keys.psk().unwrap();
+        // Otherwise, the attached controller would reconnect and end the sessions below, which belong to the same host.
+        engine.ok("bdev_nvme_detach_controller", json!({ "name": "N" })).await;
         let key = || tls_key(generated.offer(HOST, NQN).unwrap());
         engine.connect_by(key(), HOST, NQN).await.unwrap();
         engine.ok("nvmf_subsystem_add_host", json!({ "nqn": NQN, "host": OTHER, "dhchap_key": "chap" })).await;
