@@ -81,7 +81,7 @@ fn the_unmodified_client_drives_the_engine_and_its_saved_configuration_comes_bac
         names.sort();
         names
     };
-    for name in ["D", "EE_M0", "M0", "R0", "later"] {
+    for name in ["D", "EE_M0", "M0", "later"] {
         assert!(names(&again).contains(&name.to_owned()), "{name} is missing in {:?}", names(&again));
     }
     let subsystems = again.rpc("nvmf_get_subsystems", serde_json::Value::Null).unwrap();

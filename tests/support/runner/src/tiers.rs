@@ -91,7 +91,6 @@ const REASONS: &[(&str, Tier)] = &[
     ("needs SPDK_DIR", Spdk),
     ("needs the whole machine", Manual),
     ("needs SPDK_DIR and hugepages", Manual),
-    ("needs SPDK_DIR with crypto", Manual),
     ("needs SPDK_DIR with the fio plugins", Manual),
     ("needs root and changes the host's hugepage pool", Manual),
     ("needs Azurite", Manual),
@@ -119,7 +118,6 @@ const REPEATED_ON_SPDK: &[&str] = &[
     "faults::power::",
     "faults::snapshot_sectors::",
     "faults::unreadable_blocks::",
-    "guest::guest_libvirt::an_unprivileged_",
     "guest::guest_standby::",
 ];
 
