@@ -110,13 +110,6 @@ spec:
                         minimum: 0.0
                         type: integer
                     type: object
-                  socketOwner:
-                    description: >-
-                      Owner of the NBD or vhost-user socket, as `USER` or `USER:GROUP`. If it is
-                      empty, the socket is private.
-                    maxLength: 65
-                    pattern: ^([A-Za-z0-9_][-A-Za-z0-9_.]*(:[A-Za-z0-9_][-A-Za-z0-9_.]*)?)?$
-                    type: string
                 type: object
               allowedHosts:
                 description: NQNs of the hosts that are allowed to connect. All other hosts are denied.
@@ -200,8 +193,8 @@ spec:
                 type: object
               reservations:
                 description: >-
-                  Whether NVMe reservations are enabled, copied from the Volume when it was
-                  attached.
+                  Copied from the Volume when it was attached. If it is true, the engine admits
+                  no NVMe host.
                 type: boolean
               sectorSize:
                 description: Logical sector size that hosts see, in bytes. Defaults to 4096.
@@ -363,8 +356,8 @@ spec:
                     type: string
                   caches:
                     description: >-
-                      The hosts and sockets that may have cached the volume's data, and whether those
-                      caches are outdated.
+                      The hosts that may have cached the volume's data, and whether those caches are
+                      outdated.
                     properties:
                       devices:
                         additionalProperties:
@@ -382,43 +375,6 @@ spec:
                         format: int64
                         minimum: 0.0
                         type: integer
-                      sockets:
-                        description: >-
-                          The sockets on which the volume was served, oldest first. NBD sockets without
-                          an owner are omitted.
-                        items:
-                          description: An NBD or vhost-user socket during one boot of a machine.
-                          properties:
-                            boot:
-                              default: ""
-                              description: Boot ID of the machine.
-                              type: string
-                            frontend:
-                              default: nvmf
-                              description: Protocol of the socket.
-                              enum:
-                              - nvmf
-                              - rdma
-                              - nbd
-                              - ublk
-                              - vhost
-                              - none
-                              type: string
-                            minPeerStartMs:
-                              description: >-
-                                Processes that started before this time, in milliseconds since the boot, are
-                                refused.
-                              format: int64
-                              minimum: 0.0
-                              nullable: true
-                              type: integer
-                            outdated:
-                              description: >-
-                                Whether the volume may have changed by other means since it was served on this
-                                socket.
-                              type: boolean
-                          type: object
-                        type: array
                     type: object
                   deniedHosts:
                     description: |-

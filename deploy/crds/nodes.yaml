@@ -165,13 +165,6 @@ spec:
                       - nvme
                       - pci
                       type: string
-                    upgradeTo:
-                      description: |-
-                        Set it to `redundant` to upgrade a disk in the `journaled` format while it stays in use. The upgrade waits until all
-                        nodes run version 0.2 or later, and cannot be undone.
-                      enum:
-                      - redundant
-                      type: string
                   type: object
                   x-kubernetes-validations:
                   - message: path is needed, or nvme for a disk of type nvme
@@ -395,7 +388,7 @@ spec:
                         field to erase the data.
                       type: string
                     format:
-                      description: "On-disk format of the lvstore: `redundant`, `journaled` or `spdk`."
+                      description: "On-disk format of the lvstore: `redundant`. Version 0.2 also reports `journaled` and `spdk`, which later versions reject."
                       type: string
                     foundUUID:
                       description: >-

@@ -342,8 +342,8 @@ spec:
                     type: string
                   caches:
                     description: >-
-                      The hosts and sockets that may have cached the volume's data, and whether those
-                      caches are outdated.
+                      The hosts that may have cached the volume's data, and whether those caches are
+                      outdated.
                     properties:
                       devices:
                         additionalProperties:
@@ -361,43 +361,6 @@ spec:
                         format: int64
                         minimum: 0.0
                         type: integer
-                      sockets:
-                        description: >-
-                          The sockets on which the volume was served, oldest first. NBD sockets without
-                          an owner are omitted.
-                        items:
-                          description: An NBD or vhost-user socket during one boot of a machine.
-                          properties:
-                            boot:
-                              default: ""
-                              description: Boot ID of the machine.
-                              type: string
-                            frontend:
-                              default: nvmf
-                              description: Protocol of the socket.
-                              enum:
-                              - nvmf
-                              - rdma
-                              - nbd
-                              - ublk
-                              - vhost
-                              - none
-                              type: string
-                            minPeerStartMs:
-                              description: >-
-                                Processes that started before this time, in milliseconds since the boot, are
-                                refused.
-                              format: int64
-                              minimum: 0.0
-                              nullable: true
-                              type: integer
-                            outdated:
-                              description: >-
-                                Whether the volume may have changed by other means since it was served on this
-                                socket.
-                              type: boolean
-                          type: object
-                        type: array
                     type: object
                   deniedHosts:
                     description: |-

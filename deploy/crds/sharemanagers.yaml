@@ -41,7 +41,7 @@ spec:
             description: The file system to export, its address and its clients.
             properties:
               address:
-                description: IP address that clients mount. Immutable.
+                description: IP address of the Service that clients mount. Immutable.
                 maxLength: 45
                 minLength: 2
                 pattern: ^[0-9a-fA-F:.]+$
@@ -79,8 +79,8 @@ spec:
                 type: boolean
               floating:
                 description: |-
-                  Whether the serving node adds the address to its own network interface. Otherwise a Service forwards the address
-                  to that node.
+                  Removed in version 0.3. The field is accepted so that stored objects stay readable, but no node serves a share that
+                  sets it.
                 type: boolean
               fsType:
                 description: |-

@@ -242,10 +242,10 @@ spec:
                     type: string
                   url:
                     description: |-
-                      Location of the raw data: `nbd://HOST[:PORT][/EXPORT]`, `nbd+unix:///[EXPORT]?socket=PATH`, or `file:///PATH` for
-                      a file or a block device. The directory `import-sources` in the state directory of the node's agent must contain a
-                      symbolic link to the file, device or socket, or to a directory above it. For a loopback address, it must contain the
-                      file `allow-local-addresses`.
+                      Location of the raw data: `nbd://HOST[:PORT][/EXPORT]`, `nbd+unix:///[EXPORT]?socket=PATH`, `file:///PATH` for a file
+                      or a block device, or `lvol:///PATH?name=LVOL` for an lvol on a disk of SPDK, Longhorn v2 or Mayastor. The directory
+                      `import-sources` in the state directory of the node's agent must contain a symbolic link to the file, device or
+                      socket, or to a directory above it. For a loopback address, it must contain the file `allow-local-addresses`.
                     maxLength: 1024
                     minLength: 1
                     type: string
@@ -254,9 +254,9 @@ spec:
                 type: object
                 x-kubernetes-validations:
                 - message: >-
-                    url must be nbd://HOST[:PORT][/EXPORT], nbd+unix:///[EXPORT]?socket=PATH or
-                    file:///PATH
-                  rule: self.url.matches('^(nbd://[^/]|nbd[+]unix:///|file:///.)')
+                    url must be nbd://HOST[:PORT][/EXPORT], nbd+unix:///[EXPORT]?socket=PATH,
+                    file:///PATH or lvol:///PATH?name=LVOL
+                  rule: self.url.matches('^(nbd://[^/]|nbd[+]unix:///|file:///.|lvol:///.)')
                 - message: nodeID must be set for a file or a Unix socket, and only for those
                   rule: self.url.matches('^nbd://') != has(self.nodeID)
               instantRestore:
@@ -443,9 +443,8 @@ spec:
                 type: boolean
               reservations:
                 description: |-
-                  Whether NVMe reservations are enabled, with which hosts can fence each other. A change takes effect at the next
-                  attachment. Reservations are stored in the volume's status so that they survive an engine restart; hosts can
-                  change them only while the API server is reachable.
+                  Removed in version 0.3. A volume that still has this field set admits no NVMe host, because a host that a
+                  reservation has fenced could write again. Set it to false, then detach the volume and attach it again.
                 type: boolean
               restore:
                 description: |-
@@ -573,11 +572,9 @@ spec:
                 x-kubernetes-int-or-string: true
               socketOwner:
                 description: |-
-                  User of the attached node who may use the socket of the frontend `nbd` or `vhost`, as `USER` or `USER:GROUP`. Each
-                  is a name or a number, and a group gets access too. The socket then has a stable path in `/run/addax-sockets`. A
-                  change takes effect at the next attachment.
+                  Removed in version 0.3. The field is accepted so that stored objects stay readable, but no host can attach a volume
+                  that sets it together with the frontend `nbd`.
                 maxLength: 65
-                pattern: ^([A-Za-z0-9_][-A-Za-z0-9_.]*(:[A-Za-z0-9_][-A-Za-z0-9_.]*)?)?$
                 type: string
               source:
                 description: >-
@@ -764,11 +761,8 @@ spec:
                     - none
                     type: string
                   reservations:
-                    description: Whether NVMe reservations are enabled.
+                    description: Whether the volume was attached with the NVMe reservations of version 0.2.
                     type: boolean
-                  socketOwner:
-                    description: Owner of the NBD or vhost-user socket.
-                    type: string
                   tickets:
                     description: >-
                       Names of the tickets that were served with these settings. The settings apply
@@ -1044,8 +1038,8 @@ spec:
                     type: string
                   path:
                     description: |-
-                      Location of a node-local frontend: the URI for `nbd`, the device for `ublk`, or the socket for `vhost`. If it is
-                      set, `nqn`, `traddr` and `trsvcid` are unset.
+                      Location of a node-local frontend: the URI for `nbd`, or the device for `ublk`. If it is set,
+                      `nqn`, `traddr` and `trsvcid` are unset.
                     type: string
                   traddr:
                     description: IP address of the listener.
@@ -1096,8 +1090,8 @@ spec:
                     type: string
                   caches:
                     description: >-
-                      The hosts and sockets that may have cached the volume's data, and whether those
-                      caches are outdated.
+                      The hosts that may have cached the volume's data, and whether those caches are
+                      outdated.
                     properties:
                       devices:
                         additionalProperties:
@@ -1115,43 +1109,6 @@ spec:
                         format: int64
                         minimum: 0.0
                         type: integer
-                      sockets:
-                        description: >-
-                          The sockets on which the volume was served, oldest first. NBD sockets without
-                          an owner are omitted.
-                        items:
-                          description: An NBD or vhost-user socket during one boot of a machine.
-                          properties:
-                            boot:
-                              default: ""
-                              description: Boot ID of the machine.
-                              type: string
-                            frontend:
-                              default: nvmf
-                              description: Protocol of the socket.
-                              enum:
-                              - nvmf
-                              - rdma
-                              - nbd
-                              - ublk
-                              - vhost
-                              - none
-                              type: string
-                            minPeerStartMs:
-                              description: >-
-                                Processes that started before this time, in milliseconds since the boot, are
-                                refused.
-                              format: int64
-                              minimum: 0.0
-                              nullable: true
-                              type: integer
-                            outdated:
-                              description: >-
-                                Whether the volume may have changed by other means since it was served on this
-                                socket.
-                              type: boolean
-                          type: object
-                        type: array
                     type: object
                   deniedHosts:
                     description: |-
@@ -1974,59 +1931,12 @@ spec:
                 maxProperties: 64
                 type: object
               reservations:
-                description: |-
-                  NVMe reservation state: registrants and holder. Only the agent of the engine in the membership record changes
-                  it.
+                description: >-
+                  NVMe reservation state of version 0.2. Agents of that version need it to keep
+                  hosts fenced until they are upgraded.
                 nullable: true
-                properties:
-                  generation:
-                    default: 0
-                    description: Reservation generation counter, incremented by registrations and preemptions.
-                    format: int64
-                    maximum: 4294967295.0
-                    minimum: 0.0
-                    type: integer
-                  holder:
-                    description: Host identifier of the reservation holder.
-                    nullable: true
-                    type: string
-                  persists:
-                    default: false
-                    description: >-
-                      Whether hosts requested Persist Through Power Loss (PTPL). Reservations are
-                      persisted in either case.
-                    type: boolean
-                  registrants:
-                    description: Registered hosts.
-                    items:
-                      description: A host that is registered with a volume.
-                      properties:
-                        host:
-                          description: NVMe host identifier.
-                          type: string
-                        key:
-                          description: Reservation key, as 16 hexadecimal digits.
-                          type: string
-                      required:
-                      - host
-                      - key
-                      type: object
-                    maxItems: 16
-                    type: array
-                  type:
-                    default: 0
-                    description: NVMe reservation type, 1 to 6, or 0 if there is no reservation.
-                    format: int32
-                    maximum: 6.0
-                    minimum: 0.0
-                    type: integer
                 type: object
-              reservationsHold:
-                description: |-
-                  Set if the reservations may be outdated, as after a restore of the API objects. No NVMe host is admitted until the
-                  annotation `addax.io/confirm-reservations` has this value.
-                nullable: true
-                type: string
+                x-kubernetes-preserve-unknown-fields: true
               restore:
                 description: Status of the current or most recent restore from a backup.
                 nullable: true
