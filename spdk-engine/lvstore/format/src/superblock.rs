@@ -73,7 +73,8 @@ pub enum SuperError {
 pub enum UnsupportedFormat {
     /// The format that SPDK, Longhorn v2 and Mayastor write.
     #[error(
-        "the lvstore has SPDK's format, which Addax does not open as a disk; copy each lvol into a new volume with \
+        "the lvstore has SPDK's format, which Addax does not open as a disk; release it with `addax disk remove NODE \
+         DISK`, and copy each lvol into a new volume with \
          `addax volume create NAME --import 'lvol:///DEVICE?name=LVOL' --import-node NODE`"
     )]
     Spdk,

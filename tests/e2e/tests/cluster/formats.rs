@@ -202,10 +202,13 @@ fn a_disk_of_spdk_is_rejected_and_its_lvol_is_copied_into_a_volume() {
 
     let why = refused(&cluster, &["disk", "import", "node-1", "spdk", "--file", path.to_str().unwrap()]);
     assert!(why.contains("SPDK's format") && why.contains("--import 'lvol:///"), "{why}");
+    // The agent keeps a rejected disk locked until it is removed.
+    run(&cluster, "disk remove node-1 spdk");
 
     let url = permit_import(&cluster, &path);
     let typo = format!("{url}?name=typo");
-    let why = refused(&cluster, &["volume", "create", "typo", "--import", &typo, "--import-node", "node-1"]);
+    let create = ["volume", "create", "typo", "--import", &typo, "--import-node", "node-1", "--replicas", "1"];
+    let why = refused(&cluster, &create);
     assert!(why.contains(r#"its lvols are "alpha", "beta""#), "{why}");
 
     // This lvol inherits a part of its content from a snapshot.
