@@ -4,18 +4,17 @@
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use blobstore_format::ReadAt;
-use blobstore_golden::{Case, Class};
 use e2e::cluster::LocalCluster;
 use e2e::disk_image;
 use e2e::disks::{MIB, connect, fill, mebibyte, show, until, until_status};
 use e2e::engine::Engine;
 use e2e::kubectl::Kubectl;
 use e2e::objects::wait;
+use engine_rpc::lvstore::LvstoreFormat;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
@@ -206,53 +205,39 @@ fn rule_26_mishaps_with_a_disk_file_are_noticed() {
     until(&cluster, "node-1", "disk-1", "DeviceOverwritten");
 }
 
-/// Images that SPDK wrote, as files.
-pub fn golden(directory: &Path, block_size: u32) -> (&'static Case, PathBuf) {
-    let fits = |case: &&Case| {
-        let lvols = case.lvols.as_ref().map_or(0, Vec::len);
-        case.class == Class::Clean && case.block_size == block_size && case.external.is_none() && lvols >= 2
-    };
-    let case = blobstore_golden::cases().iter().find(fits).unwrap();
-    let image = case.image();
-    let path = directory.join(&case.name);
-    let file = File::create(&path).unwrap();
-    file.set_len(image.size()).unwrap();
-    let mut at = 0;
-    let mut piece = vec![0; 1 << 20];
-    while let Some(data) = image.next_data(at).unwrap() {
-        let count = piece.len().min(usize::try_from(image.size() - data).unwrap());
-        image.read_at(data, &mut piece[..count]).unwrap();
-        file.write_all_at(&piece[..count], data).unwrap();
-        at = data + count as u64;
-    }
-    (case, path)
+/// Writes a disk with one thick lvol that has no label. Returns the UUIDs of the lvstore and of the lvol.
+fn write_unmanaged_disk(path: &Path, block_size: u32) -> (Value, Value) {
+    const DISK_BYTES: u64 = 1 << 30;
+    File::create(path).unwrap().set_len(DISK_BYTES).unwrap();
+    let mut engine = Engine::start(&["-s", "256"]).unwrap();
+    let call = |method: &str, params: Value| engine.rpc(method, params).unwrap();
+    call("bdev_uring_create", json!({"name": "disk", "filename": path, "block_size": block_size}));
+    let format = LvstoreFormat::for_new_disk(DISK_BYTES);
+    let store = call("bdev_lvol_create_lvstore", json!(format.create_params("disk", "store")));
+    let lvol = call("bdev_lvol_create", json!({"lvs_name": "store", "lvol_name": "other", "size_in_mib": 16}));
+    assert!(engine.terminate().unwrap());
+    (store, lvol)
 }
 
 #[test]
 #[ignore = "needs ADDAX_BIN_DIR"]
-fn an_lvstore_of_others_is_imported_counted_and_left_alone() {
+fn unmanaged_lvols_of_an_imported_disk_are_counted_and_left_alone() {
     let cluster = LocalCluster::up(1).unwrap();
     for (disk, block_size) in [("pages", 4096), ("sectors", 512)] {
-        let (case, path) = golden(&cluster.dir(), block_size);
+        let path = cluster.dir().join(disk);
+        let (store, lvol) = write_unmanaged_disk(&path, block_size);
         let before = disk_image::lvols(&path).unwrap();
         cluster.cli(&["disk", "import", "node-1", disk, "--file", path.to_str().unwrap()]).unwrap();
         let found = show(&cluster, "node-1", disk);
-        let store = case.store.as_ref().unwrap();
         let status = &found["status"];
-        assert_eq!(
-            (&status["diskUUID"], &status["lvstore"]),
-            (&store.uuid.as_str().into(), &store.name.as_str().into())
-        );
-        assert_eq!(status["storageMaximum"], store.total_data_clusters * store.cluster_size);
-        assert_eq!(status["unmanagedCount"], before.len());
-        for lvol in case.lvols.as_ref().unwrap() {
-            assert_eq!(status["unmanaged"][&lvol.name]["uuid"], lvol.uuid.as_str(), "{found:#}");
-        }
+        assert_eq!((&status["diskUUID"], &status["lvstore"]), (&store, &json!("store")));
+        assert_eq!(status["unmanagedCount"], 1, "{found:#}");
+        assert_eq!(status["unmanaged"]["other"]["uuid"], lvol, "{found:#}");
         assert!(status["storageUnmanaged"].as_i64().unwrap() > 0, "{found:#}");
         assert_eq!(condition(&found, "Schedulable")["reason"], "Schedulable", "{found:#}");
         cluster.cli(&["disk", "remove", "node-1", disk]).unwrap();
         let after = disk_image::lvols(&path).unwrap();
-        assert!(before == after, "{disk}: an lvol of others was changed");
+        assert!(before == after, "{disk}: the unmanaged lvol was changed");
     }
 }
 

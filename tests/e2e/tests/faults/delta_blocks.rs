@@ -21,6 +21,7 @@ use serde_json::{Value, json};
 
 const BLOCK: u64 = 4096;
 const REGION_BYTES: u64 = 1 << 20;
+const CLUSTER_BYTES: u64 = 128 << 10;
 const META_MIB: u64 = 16;
 /// Blocks per write within a contiguous range.
 const PIECE: u64 = 32;
@@ -401,7 +402,8 @@ fn rule_36_a_new_replica_costs_what_is_allocated() {
     stretch(&mut random, &mut bench.volume(), size() / BLOCK - 1, 1);
     bench.add_b();
     bench.until_whole();
-    assert_eq!(bench.healed("copied_blocks") * BLOCK, 2 * REGION_BYTES);
+    // Each replica has allocated one cluster.
+    assert_eq!(bench.healed("copied_blocks") * BLOCK, 2 * CLUSTER_BYTES);
     bench.compare();
 }
 
