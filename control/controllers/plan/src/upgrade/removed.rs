@@ -3,7 +3,7 @@
 //! The checks run while version 0.2 still serves the cluster. They read the objects as JSON, because the types of this
 //! release lack the removed fields and values.
 //!
-//! *Invariants.* Each removal has one function in [`REMOVALS`]. The function returns one line for every affected object,
+//! *Invariants.* Each removal has one function in `REMOVALS`. The function returns one line for every affected object,
 //! and the line states how to change that object with version 0.2. No list is shortened.
 //!
 //! *Failures.* A missing field, or one of another type, counts as unset.

@@ -1,7 +1,7 @@
 //! One lvstore on one device.
 //!
 //! A [`Store`] is a handle; its clones refer to the same store. It is opened by [`Store::load`] or created by
-//! [`Store::format`], and closed by [`Store::unload`] or [`Store::destroy`], after which methods return
+//! [`Store::format`], and closed by [`Store::unload`], after which methods return
 //! [`Error::Unloaded`]. Dropping the last handle is equivalent to a crash: the next load runs recovery.
 
 mod copies;
