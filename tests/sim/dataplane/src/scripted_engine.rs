@@ -470,7 +470,13 @@ impl Script {
         let request = HeadRequest { head, snapshot: snapshot.id, epoch, instance: instance_of(epoch) };
         for machine in REPLICAS {
             self.repeat(machine, "prepared a head", async |replica| {
-                replica.request(async |owner| owner.prepare_head(&request).await).await
+                let prepare = async || replica.request(async |owner| owner.prepare_head(&request).await).await;
+                if prepare().await.is_ok() {
+                    return Ok(());
+                }
+                // A replica whose record was derived from its lvols knows the engine only after the next fence.
+                self.connect(replica).await?;
+                prepare().await
             })
             .await?;
         }

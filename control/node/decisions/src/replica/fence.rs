@@ -19,6 +19,7 @@ use addax_facts::VolumeFacts;
 use super::driver::{Disk, Driver};
 use super::export;
 use super::heads::promoted_to;
+use super::lvols::fit;
 use super::owner::Owner;
 use super::record::ReplicaRecord;
 use super::requests::Activation;
@@ -102,6 +103,11 @@ impl<D: Driver> Owner<D> {
             Some(desired) => promoted_to(&mut next, desired, activation.epoch)?,
             None => false,
         };
+        if changes && let Some(head) = next.lvol {
+            // A record that was derived from the lvols has the size of one head, and an interrupted expansion may have
+            // left another head smaller.
+            fit(&*disk, head, next.size).await?;
+        }
         // Drain before persisting the epoch, so that no write of an older engine can land once the new epoch is
         // durable.
         if !injected!(FenceWithoutDrain) {

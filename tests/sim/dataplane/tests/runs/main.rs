@@ -55,6 +55,14 @@ fn partial_block_writes_survive_a_power_cut_at_every_write() {
     assert!(!passed, "disks that ignore flushes were not detected: {text}");
 }
 
+/// The record is derived from the lvols after a crash in an expansion, and the engine then selects the smaller head.
+#[test]
+#[ignore = "needs a release build"]
+fn a_head_that_an_interrupted_expansion_left_smaller_is_served() {
+    let (passed, text) = run(928_999_205_644_803, &["--reactors", "1-4"]);
+    assert!(passed, "{text}");
+}
+
 fn is_found(broken: &str) {
     let found = (0..FOUND_WITHIN).map(|seed| run(seed, &["--broken", broken])).find(|(passed, _)| !passed);
     let (_, text) = found.unwrap_or_else(|| panic!("{broken} is not found by any seed below {FOUND_WITHIN}"));
