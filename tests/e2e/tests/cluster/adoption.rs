@@ -318,6 +318,7 @@ fn spdk_tgt_is_rejected_and_its_replicas_are_imported_on_either_data_plane() {
         cluster.up_again().unwrap();
         let why = refused(&cluster, &["disk", "import", "node-1", "old", "--file", path.to_str().unwrap()]);
         assert!(why.contains("SPDK's format"), "{why}");
+        cluster.cli(&["disk", "remove", "node-1", "old"]).unwrap();
         let disk = crate::formats::permit_import(&cluster, &path);
         for (volume, lvol) in [("data", REPLICA.to_owned()), ("kept", format!("{REPLICA}-snap-{SNAPSHOT_ID}"))] {
             let url = format!("{disk}?name={lvol}");

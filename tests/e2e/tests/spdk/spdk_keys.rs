@@ -149,8 +149,8 @@ fn every_key_hash_and_group_works_both_ways_and_wrong_keys_do_not() {
         };
         let before = cntlids();
         let keys = json!({"dhchap_key": "c", "dhchap_ctrlr_key": "a"});
-        both("nvmf_subsystem_set_keys", with(json!({"nqn": NQN, "host": HOST}), &keys));
-        // SPDK's initiator reauthenticates. The engine's initiator keeps its connections.
+        // Only SPDK's initiator can change its keys and reauthenticate.
+        pair.ok(End::Engine, "nvmf_subsystem_set_keys", with(json!({"nqn": NQN, "host": HOST}), &keys));
         pair.ok(End::Spdk, "bdev_nvme_set_keys", with(json!({"name": "N"}), &keys));
         pair.verify();
         assert!(cntlids() == before && before[0].is_number(), "a host was dropped");
