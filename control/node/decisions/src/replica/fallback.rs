@@ -167,8 +167,11 @@ impl<D: Driver> Owner<D> {
             }
             Some(_) => return Ok(()),
         }
-        let superblock = read_superblock(disk, self.known_record()?).await?;
-        let is_consistent = !self.known_record()?.is_fresh() && !is_rebuilding(superblock.as_ref());
+        let known = self.known_record()?;
+        let superblock = read_superblock(disk, known).await?;
+        // A record that was derived from the lvols only guesses which of several heads the replica has served.
+        let is_head_known = !known.head_unconfirmed || known.heads.is_empty();
+        let is_consistent = is_head_known && !known.is_fresh() && !is_rebuilding(superblock.as_ref());
         let contents = if is_consistent { self.take_fallback_snapshot(disk).await? } else { FallbackContents::Lost };
         if contents == FallbackContents::InPlace {
             self.state.rebuild_watch.writes_before = Some(self.write_count(disk).await?);

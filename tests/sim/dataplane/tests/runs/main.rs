@@ -63,6 +63,16 @@ fn a_head_that_an_interrupted_expansion_left_smaller_is_served() {
     assert!(passed, "{text}");
 }
 
+/// The record is derived from the lvols while the replica has several heads, and a rebuild begins.
+#[test]
+#[ignore = "needs a release build"]
+fn a_guessed_head_does_not_become_the_fallback_snapshot() {
+    for seed in [351_391_126_015_416, 351_391_126_015_591, 351_391_126_015_677] {
+        let (passed, text) = run(seed, &["--only", "replicas"]);
+        assert!(passed, "{text}");
+    }
+}
+
 fn is_found(broken: &str) {
     let found = (0..FOUND_WITHIN).map(|seed| run(seed, &["--broken", broken])).find(|(passed, _)| !passed);
     let (_, text) = found.unwrap_or_else(|| panic!("{broken} is not found by any seed below {FOUND_WITHIN}"));
