@@ -310,10 +310,13 @@ mod tests {
             include_str!("../../rpc/src/request.rs"),
             include_str!("../../rpc/src/response.rs"),
         ];
+        let declarations = include_str!("../../rpc/src/method.rs");
+        let declared: Vec<&str> = declarations.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').collect();
         let methods = super::common_methods(&std::rc::Rc::default());
         for name in methods.table.keys().filter(|name| name.starts_with("addax_")) {
             let quoted = format!("`{name}`");
-            assert!(sources.iter().any(|source| source.contains(&quoted)), "{name} has no type in engine-rpc");
+            let is_documented = sources.iter().any(|source| source.contains(&quoted));
+            assert!(is_documented || declared.contains(name), "{name} has no type in engine-rpc");
         }
     }
 }

@@ -64,8 +64,12 @@ impl Engine {
 
     /// Connects to a controller as `host`, over a socket whose TLS handshake used `key`.
     async fn connect_by(&self, key: Key, host: &str, subnqn: &str) -> Result<(), HostError> {
+        self.connect_as(self.params(), key, host, subnqn).await
+    }
+
+    /// Like [`Self::connect_by`], but needs no attached controller.
+    async fn connect_as(&self, params: ControllerParams, key: Key, host: &str, subnqn: &str) -> Result<(), HostError> {
         let core = self.app.core();
-        let params = self.params();
         let socket = Socket::new(core, self.app.net().connect(params.address, None).unwrap());
         let net = Prepared(Some(tls::connect(socket, key).await.unwrap()).into());
         let params =
@@ -284,14 +288,15 @@ fn authentication_generates_the_psk_for_a_secure_listener() {
 
         let generated =
             Controllers::of(engine.app.core()).named("N").unwrap().controller().unwrap().params().keys.psk().unwrap();
+        let params = engine.params();
         // Otherwise, the attached controller would reconnect and end the sessions below, which belong to the same host.
         engine.ok("bdev_nvme_detach_controller", json!({ "name": "N" })).await;
         let key = || tls_key(generated.offer(HOST, NQN).unwrap());
-        engine.connect_by(key(), HOST, NQN).await.unwrap();
+        engine.connect_as(params.clone(), key(), HOST, NQN).await.unwrap();
         engine.ok("nvmf_subsystem_add_host", json!({ "nqn": NQN, "host": OTHER, "dhchap_key": "chap" })).await;
-        assert!(engine.connect_by(key(), OTHER, NQN).await.is_err(), "it stands for one host's proof");
+        assert!(engine.connect_as(params.clone(), key(), OTHER, NQN).await.is_err(), "it stands for one host's proof");
         set("chap2").await;
-        let socket = Socket::new(engine.app.core(), engine.app.net().connect(engine.params().address, None).unwrap());
+        let socket = Socket::new(engine.app.core(), engine.app.net().connect(params.address, None).unwrap());
         assert!(tls::connect(socket, key()).await.is_err(), "it has outlived its secret");
     });
 }
