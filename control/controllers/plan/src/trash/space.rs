@@ -116,9 +116,8 @@ impl<'a> Disk<'a> {
 
     /// Bytes that the agent charges for a replica in addition to its snapshots.
     pub(crate) fn reservation(&self, name: &str, seen: &AgentReplica) -> i64 {
-        // An agent of version 0.1, which reports no error counts, keeps the whole reservation. So does a replica that
-        // has no description to mark.
-        let orphan = self.observed.orphans.get(name).filter(|one| one.trash().is_some() && self.seen.errors.is_some());
+        // A replica that has no description to mark keeps the whole reservation.
+        let orphan = self.observed.orphans.get(name).filter(|one| one.trash().is_some());
         let label = orphan.and_then(|orphan| orphan.status.as_ref()?.label.as_ref());
         if orphan.is_some() && label.is_none_or(|label| !label.volume_uuid.is_empty()) {
             return reserved_bytes(seen.size_bytes, self.cluster_size()) - seen.size_bytes + seen.allocated_bytes;

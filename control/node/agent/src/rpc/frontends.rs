@@ -1,13 +1,13 @@
 //! Typed RPC methods for QoS limits, standby paths and node-local frontends. All are idempotent and fail with [`RpcError`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use addax_proto::engine_v1 as pb;
 use engine_rpc::bdev::{Limits, SetQos};
 use engine_rpc::frontend::{NbdExport, NbdExportName, UblkAttach, UblkDetach};
 use engine_rpc::method;
-use engine_rpc::nvme::{OutdatedDevice, ReplacePlaceholder, SetOutdatedHosts};
+use engine_rpc::nvme::ReplacePlaceholder;
 use engine_rpc::request::Name;
 use engine_rpc::spdk::{AllDisks, AnaState, Listener, SetListener};
 use uuid::Uuid;
@@ -30,18 +30,6 @@ impl Client {
             burst_ms: u64::from(limits.burst_seconds) * 1000,
         };
         self.request(method::addax_set_qos, &SetQos { name: device.to_owned(), limits }).await
-    }
-
-    /// Sets the hosts that may not reconnect an old device, and returns their states. A data plane of version 0.1 has no
-    /// such method, and yields `None`.
-    pub(crate) async fn addax_nvmf_set_outdated_hosts(
-        &self,
-        params: &SetOutdatedHosts,
-    ) -> Result<Option<BTreeMap<String, OutdatedDevice>>, RpcError> {
-        match self.request(method::addax_nvmf_set_outdated_hosts, params).await {
-            Err(error) if error.code() == Some(super::code::METHOD_NOT_FOUND) => Ok(None),
-            result => result.map(Some),
-        }
     }
 
     /// Returns the hosts that have a controller in a subsystem. A subsystem that does not exist has none.

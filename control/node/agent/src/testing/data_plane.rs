@@ -147,8 +147,8 @@ pub(crate) struct FakeState {
     pub(crate) controllers: BTreeMap<String, Value>,
     /// The idle time of every subsystem.
     pub(crate) idle_ns: u64,
-    /// The result of `addax_nvmf_set_outdated_hosts`. Without one, the method is missing, as in version 0.1.
-    pub(crate) outdated_devices: Value,
+    /// The result of `addax_nvmf_set_outdated_hosts`.
+    pub(crate) outdated_devices: BTreeMap<String, engine_rpc::nvme::OutdatedDevice>,
     /// Paths of keys, by their names.
     pub(crate) keyring: BTreeMap<String, String>,
     pub(crate) mirrors: BTreeMap<String, FakeMirror>,
@@ -550,11 +550,7 @@ impl FakeState {
                 Ok(json!(["framework_start_init"]))
             }
             "rpc_get_methods" if self.is_spdk => Ok(json!(["spdk_get_version"])),
-            "rpc_get_methods" => {
-                let mut methods = vec!["spdk_get_version", "addax_get_info"];
-                methods.extend((!self.outdated_devices.is_null()).then_some("addax_nvmf_set_outdated_hosts"));
-                Ok(json!(methods))
-            }
+            "rpc_get_methods" => Ok(json!(["spdk_get_version", "addax_get_info"])),
             "bdev_nvme_set_options" if self.starting => yes,
             "framework_start_init" if self.starting => {
                 self.starting = false;
@@ -587,13 +583,10 @@ impl FakeState {
                     .map(|(_, call)| json!({"ublk_device": "/dev/ublkb0", "id": 0, "bdev_name": call["bdev_name"]}));
                 Ok(disk.into_iter().collect())
             }
-            "addax_ublk_detach_disk" | "addax_lvol_watch_disk" => yes,
+            "addax_ublk_detach_disk" | "addax_lvol_watch_disk" | "addax_spdk_export_bdev" => yes,
             "addax_lvol_flush_disk" => Ok(json!({})),
             "addax_nbd_remove_export" | "addax_spdk_unexport_bdev" => Err((-19, "No such device".to_owned())),
-            "addax_nvmf_set_outdated_hosts" if self.outdated_devices.is_null() => {
-                Err((-32601, "Method not found".to_owned()))
-            }
-            "addax_nvmf_set_outdated_hosts" => Ok(self.outdated_devices.clone()),
+            "addax_nvmf_set_outdated_hosts" => Ok(json!(self.outdated_devices)),
             "addax_nvmf_get_idle_ns" => Ok(json!(self.idle_ns)),
             "keyring_file_add_key" => {
                 self.keyring.insert(name, params["path"].as_str().unwrap().to_owned());

@@ -96,7 +96,7 @@ impl World {
         let limit = desired.and_then(|desired| {
             Some(reservation_limit(CAPACITY, signed(desired.reserved_bytes), desired.over_provisioning_percent?.into()))
         });
-        let charge = |one: &String| if self.is_marked(node, one) { self.space.head(one) } else { self.sizes[one] };
+        let charge = |one: &String| if self.is_marked(one) { self.space.head(one) } else { self.sizes[one] };
         let reserved = self.data[node].keys().map(charge).sum::<i64>() + self.snapshot_bytes(node);
         if need > 0 && limit.is_some_and(|limit| reserved + need > limit) { Err(NO_SPACE) } else { Ok(()) }
     }

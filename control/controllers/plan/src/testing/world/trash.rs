@@ -49,10 +49,9 @@ impl World {
         }
     }
 
-    /// Whether the agent charges the replica only what it has allocated. One without error counts is of version 0.1.
-    pub(super) fn is_marked(&self, node: &str, replica: &str) -> bool {
+    /// Whether the agent charges the replica only what it has allocated.
+    pub(super) fn is_marked(&self, replica: &str) -> bool {
         self.trash.labels.get(replica).is_some_and(|label| VolumeDescription::parse(&label.description).trashed)
-            && self.truth.agents[node].disks["d"].errors.is_some()
     }
 
     pub(super) fn store_description(&mut self, replica: &str, description: &str) {
@@ -329,9 +328,6 @@ fn a_stale_replica_that_lacks_one_peer_is_recovered_instead_of_forced_open() {
 /// A cluster in which the volume `w` has reserved the unwritten space of the trash on these nodes.
 fn with_space_taken(nodes: &[&str]) -> World {
     let mut world = with_trash();
-    for node in NODES {
-        world.agent(node).disks.get_mut("d").unwrap().errors = Some(Default::default());
-    }
     world.declare_on("w", nodes, |spec| spec.size = 70 * GIB);
     world
 }
@@ -405,9 +401,6 @@ fn volumes_expansions_and_snapshots_reclaim_the_oldest_trash_if_that_helps() {
 #[test]
 fn unwritten_space_is_given_away_and_a_restore_waits_until_it_is_reserved_again() {
     let mut world = with_trash();
-    for node in NODES {
-        world.agent(node).disks.get_mut("d").unwrap().errors = Some(Default::default());
-    }
     world.declare_on("w", &NODES[..3], |spec| spec.size = 70 * GIB);
     assert_eq!(world.trashed(), ["uid-1"]);
     world.restore_volume(0);
@@ -420,7 +413,7 @@ fn unwritten_space_is_given_away_and_a_restore_waits_until_it_is_reserved_again(
     world.delete(Kind::Volume, "w");
     world.settle();
     assert_eq!(world.holders("v"), ["n1", "n2", "n3"]);
-    assert!(world.trash.labels.keys().all(|replica| !world.is_marked("n1", replica)));
+    assert!(world.trash.labels.keys().all(|replica| !world.is_marked(replica)));
 }
 
 #[test]

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use addax_api::access::Transport;
 use addax_api::nqn::volume_nqn;
+use engine_rpc::method;
 use engine_rpc::nvme::{OutdatedDevice, SetOutdatedHosts};
 use tokio::time::Instant;
 
@@ -155,12 +156,10 @@ pub(in crate::engine) async fn set_outdated_hosts(
 ) -> Result<BTreeMap<String, OutdatedDevice>, AgentError> {
     let hosts = desired.facts.undeclared_devices.outdated.clone();
     let params = SetOutdatedHosts { nqn: volume_nqn(&desired.volume), hosts };
-    if plane.spdk.is_none()
-        && let Some(states) = plane.client.addax_nvmf_set_outdated_hosts(&params).await?
-    {
-        return Ok(states);
+    if plane.spdk.is_none() {
+        return Ok(plane.client.request(method::addax_nvmf_set_outdated_hosts, &params).await?);
     }
-    // This target would not notice a new device, which a later engine must not refuse.
+    // SPDK's target would not notice a new device, which a later engine must not refuse.
     Ok(params.hosts.into_iter().map(|host| (host, OutdatedDevice::Replaced)).collect())
 }
 

@@ -39,7 +39,7 @@ impl EngineOwner {
         let is_accepted = hosts::allow(&mut next, &allowed, &declared).is_ok();
         let mut unobserved = next.undeclared_devices.outdated.clone();
         unobserved.retain(|host| is_accepted && allowed.contains(host) && next.admits(host));
-        if !unobserved.is_empty() && !self.serves_outdated_hosts().await? {
+        if !self.serves_outdated_hosts() {
             unobserved.clear();
         }
         self.record_facts(|facts| {
@@ -51,14 +51,8 @@ impl EngineOwner {
     }
 
     /// Whether the target would serve the new device of an outdated host without waiting for it to be recorded (ADR 92).
-    async fn serves_outdated_hosts(&self) -> Result<bool, AgentError> {
-        let Phase::Open(open) = &self.phase else { return Ok(false) };
-        let plane = &open.plane;
-        if self.desired.frontend.is_local() {
-            return Ok(false);
-        }
-        let required = method::addax_nvmf_set_outdated_hosts.name;
-        Ok(plane.spdk.is_some() || !plane.client.request(method::rpc_get_methods, &None).await?.contains(required))
+    fn serves_outdated_hosts(&self) -> bool {
+        matches!(&self.phase, Phase::Open(open) if open.plane.spdk.is_some()) && !self.desired.frontend.is_local()
     }
 
     /// Records which outdated hosts the target has refused, and which have created a new device (ADR 92).

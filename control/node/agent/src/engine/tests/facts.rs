@@ -148,47 +148,47 @@ async fn rule_30_a_host_waits_until_a_replica_without_an_agent_has_been_removed(
 }
 
 #[tokio::test]
-async fn rule_30_a_replaced_host_is_outdated_until_the_target_reports_a_new_device_or_cannot_tell() {
-    use serde_json::{Value, json};
+async fn rule_30_a_replaced_host_is_outdated_until_the_target_reports_a_new_device() {
+    use engine_rpc::nvme::OutdatedDevice;
+    use serde_json::json;
 
     let cluster = cluster(1).await;
     let engines = cluster.open_without_hosts(0).await;
     let node = &cluster.nodes[0];
-    let report = |devices: Value| {
+    let report = |device| {
         let mut state = node.plane.state.lock().unwrap();
-        state.outdated_devices = devices;
+        state.outdated_devices.insert(HOST.to_owned(), device);
         state.event(json!({"type": "connections", "name": "nqn.2026-11.io.addax:volume:v"}));
     };
     let devices = |engine: &pb::Engine| VolumeFacts::parse(&engine.facts).unwrap_or_default().undeclared_devices;
-    for last in [json!({HOST: "replaced"}), Value::Null] {
-        report(json!({}));
-        for host in [HOST, "nqn.2014-08.org.example:host-2", HOST] {
-            engines.set_hosts("v", allow(vec![host.to_owned()])).await.unwrap();
-        }
-        assert_eq!(node.admitted(), [HOST]);
-        report(json!({HOST: "refused"}));
-        node.wait_engine("refused", |engine| devices(engine).refused == [HOST]).await;
-        report(last);
-        node.wait_engine("current", |engine| devices(engine).current == [HOST]).await;
-        assert_eq!(cluster.facts(0).undeclared_devices.current, [HOST]);
+    for host in [HOST, "nqn.2014-08.org.example:host-2", HOST] {
+        engines.set_hosts("v", allow(vec![host.to_owned()])).await.unwrap();
     }
+    assert_eq!(node.admitted(), [HOST]);
+    report(OutdatedDevice::Refused);
+    node.wait_engine("refused", |engine| devices(engine).refused == [HOST]).await;
+    report(OutdatedDevice::Replaced);
+    node.wait_engine("current", |engine| devices(engine).current == [HOST]).await;
+    assert_eq!(cluster.facts(0).undeclared_devices.current, [HOST]);
 }
 
 #[tokio::test]
-async fn rule_30_a_host_is_recorded_as_current_before_a_target_of_version_0_1_admits_it() {
+async fn rule_30_a_host_is_recorded_as_current_before_the_target_of_spdk_admits_it() {
     let cluster = cluster(1).await;
+    let node = &cluster.nodes[0];
+    node.status.send_modify(|status| {
+        let plane = status.plane.as_mut().unwrap();
+        let spdk = plane.clone();
+        Arc::make_mut(plane).spdk = Some(spdk);
+    });
     let engines = cluster.open_without_hosts(0).await;
-    let other = "nqn.2014-08.org.example:host-2";
-    for host in [HOST, other, HOST] {
+    for host in [HOST, "nqn.2014-08.org.example:host-2"] {
         engines.set_hosts("v", allow(vec![host.to_owned()])).await.unwrap();
     }
+    // The admission fails, so the record cannot have followed it.
+    node.plane.state.lock().unwrap().failing.insert("nvmf_subsystem_add_host".to_owned(), (-5, "I/O".to_owned()));
+    engines.set_hosts("v", allow(vec![HOST.to_owned()])).await.unwrap_err();
     assert_eq!(cluster.facts(0).undeclared_devices.current, [HOST]);
-    // The agent passes the recorded list to the target just before it admits a host.
-    let state = cluster.nodes[0].plane.state.lock().unwrap();
-    let admission = state.calls.iter().rposition(|(method, _)| method == "nvmf_subsystem_add_host").unwrap();
-    let (_, params) =
-        state.calls[..admission].iter().rfind(|(method, _)| method == "addax_nvmf_set_outdated_hosts").unwrap();
-    assert_eq!(params["hosts"], serde_json::json!([other]));
 }
 
 /// Begins a load of one unit, and stops the agent of the second replica.
