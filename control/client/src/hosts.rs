@@ -1,7 +1,7 @@
 //! Finds the hosts that use a volume, and asks for confirmation before a command removes their access.
 //!
-//! A host uses a volume while it is connected. A host that is denied after a power loss (rule 1) counts as well, because
-//! its removal ends the denial although it may still have its device.
+//! A host uses a volume while it is connected. A host that is denied after a power loss (acknowledgement, rule 1)
+//! counts as well, because its removal ends the denial although it may still have its device.
 //!
 //! *Invariant.* The status follows a disconnection with a short delay, so the check waits for it before it asks or fails.
 

@@ -1,4 +1,4 @@
-//! The identity and ancestry of stored backups (rule 29, identity).
+//! The identity and ancestry of stored backups ("identity, not names", rule 29).
 //!
 //! A store files backups under the name of their volume, and both names can be reused. Each backup therefore records the
 //! UUID of its volume, its sequence number in that volume's history, and the backups from which the volume was restored.

@@ -1,4 +1,4 @@
-//! A node's report of the other nodes that it reaches on the storage network (rule 34, ADR 62).
+//! A node's report of the other nodes that it reaches on the storage network (the faulty side leaves, rule 34; ADR 62).
 
 use std::collections::BTreeMap;
 

@@ -153,7 +153,7 @@ impl Replica {
         self.spec.last_failure.as_ref().is_some_and(|failure| failure.slow)
     }
 
-    /// Whether a read of the replica is known to detect corruption. Copies prefer such a source (rule 31).
+    /// Whether a read of the replica is known to detect corruption. Verified copies prefer such a source (rule 31).
     pub fn has_checksums(&self) -> bool {
         let integrity = self.status.as_ref().and_then(|status| status.integrity.as_ref());
         integrity.is_some_and(|integrity| integrity.checksums == crate::integrity::ChecksumState::Active)

@@ -574,7 +574,7 @@ impl Volume {
     }
 
     /// Whether the volume's deletion proceeds. Use this, and not the deletion timestamp, to stop work on a volume: a volume whose
-    /// [deletion is pending](Self::is_deletion_pending) operates normally (deletion, rule 32).
+    /// [deletion is pending](Self::is_deletion_pending) operates normally (confirmed deletion, rule 32).
     pub fn is_being_erased(&self) -> bool {
         self.metadata.deletion_timestamp.is_some() && !self.is_deletion_pending()
     }
@@ -602,7 +602,8 @@ impl Volume {
     }
 
     /// Whether hosts that connect now see at least `size` bytes. The membership record has a new size shortly before the
-    /// engine publishes it (expansion, rule 20), and the manager removes the `Expanded` condition only afterwards.
+    /// engine publishes it (atomic expansion, rule 20), and the manager removes the `Expanded` condition only
+    /// afterwards.
     pub fn is_expanded_to(&self, size: i64) -> bool {
         let Some(status) = &self.status else { return false };
         let Some(config) = &status.config else { return false };

@@ -627,8 +627,8 @@ impl VolumeFacts {
         }
     }
 
-    /// Denies the attached hosts, because all replicas may have lost writes that they have seen (rule 1). If the facts
-    /// know of no host, they may have been lost too, and the `allowed` hosts are denied.
+    /// Denies the attached hosts, because all replicas may have lost writes that they have seen (acknowledgement,
+    /// rule 1). If the facts know of no host, they may have been lost too, and the `allowed` hosts are denied.
     pub fn deny_attached_hosts(&mut self, allowed: &[String]) {
         self.denied_hosts.append(&mut self.attached_hosts);
         if self.host_epoch == 0 {

@@ -1,5 +1,5 @@
 //! The safeguards of `addax down --delete`: a check for mounted volumes, and a confirmation that lists the data to be
-//! erased (deletion, rule 32).
+//! erased (confirmed deletion, rule 32).
 //!
 //! The list comes from the records that the agents keep of the replicas on their disks. It therefore needs neither a running
 //! cluster nor its API server, and includes orphans.

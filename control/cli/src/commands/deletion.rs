@@ -1,4 +1,4 @@
-//! `addax volume rm|keep`: confirms or cancels the deletion of a volume (rule 32).
+//! `addax volume rm|keep`: confirms or cancels the deletion of a volume (confirmed deletion, rule 32).
 //!
 //! *Invariants.* Both commands act only on the Volume that they have read, never on a later one of the same name. `keep` erases
 //! nothing.

@@ -1,5 +1,5 @@
-//! Forced removal of a node or a disk: lists what would be lost, asks for confirmation, and deletes the replicas (rule
-//! 26).
+//! Forced removal of a node or a disk: lists what would be lost, asks for confirmation, and deletes the replicas
+//! (truthful health, rule 26).
 //!
 //! *Invariants.* Nothing changes before the user has confirmed. The last in-sync replica of a volume is never deleted
 //! here: the user decides whether to delete that volume or to force it open.

@@ -3,26 +3,29 @@
 /// A defect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
-    /// A restore accepts any backup that has the requested name (rule 29).
+    /// A restore accepts any backup that has the requested name ("identity, not names", rule 29).
     RestoreNamesake,
-    /// The newest readable backup counts as the newest, although the URL also has encrypted ones (rule 29).
+    /// The newest readable backup counts as the newest, although the URL also has encrypted ones ("identity, not
+    /// names", rule 29).
     IgnoreHiddenBackups,
-    /// An instant restore begins although its backup is known to be corrupt (rule 31).
+    /// An instant restore begins although its backup is known to be corrupt (verified copies, rule 31).
     LoadCorruptBackups,
-    /// Only the condition `Ready` of an existing Backup records that the backup is corrupt (rule 31).
+    /// Only the condition `Ready` of an existing Backup records that the backup is corrupt (verified copies, rule 31).
     ForgetCorruption,
-    /// A system backup refers to the backups of an earlier volume of the same name (rule 29).
+    /// A system backup refers to the backups of an earlier volume of the same name ("identity, not names", rule 29).
     CountNamesakes,
-    /// Listings keep their times when the clock is set back, so an old listing seems to be the newest (rule 29).
+    /// Listings keep their times when the clock is set back, so an old listing seems to be the newest ("identity, not
+    /// names", rule 29).
     IgnoreClockSteps,
-    /// A status that was lost or rolled back is not corrected from the facts on the replicas (rule 30).
+    /// A status that was lost or rolled back is not corrected from the facts on the replicas (irreversible facts,
+    /// rule 30).
     IgnoreFacts,
-    /// The simulated agents do not record on the replicas that a host was admitted (rule 30).
+    /// The simulated agents do not record on the replicas that a host was admitted (irreversible facts, rule 30).
     #[cfg(test)]
     ForgetHosts,
-    /// A system backup refers to a backup that is known to be corrupt (rule 31).
+    /// A system backup refers to a backup that is known to be corrupt (verified copies, rule 31).
     CountCorruptBackups,
-    /// A system backup does not check the blocks of a backing image that was stored earlier (rule 31).
+    /// A system backup does not check the blocks of a backing image that was stored earlier (verified copies, rule 31).
     TrustStoredImages,
 }
 

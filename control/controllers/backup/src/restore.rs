@@ -7,7 +7,7 @@
 //! *Invariants.* No job begins to write unless `incomplete` is stored, and hosts are denied while it is (see `addax_api::restore`).
 //! Only the attempt that stores `incomplete` may assume what the volume holds; every later one compares the contents.
 //! The facts on the replicas take precedence over the status (see [`facts`]).
-//! A job names its backup and its base by ID, and the agent checks both (rule 29, identity).
+//! A job names its backup and its base by ID, and the agent checks both ("identity, not names", rule 29).
 //!
 //! *Failures.* Transient failures are retried. If a restore in place fails permanently or is cancelled, the volume is
 //! reverted to its restore point. A standby volume never goes back to an older backup.

@@ -156,7 +156,8 @@ fn bad_disks(node: &Node) -> Vec<String> {
     faults
 }
 
-/// Whether the garbage collector is deleting the dependents of a volume that must keep operating (deletion, rule 32).
+/// Whether the garbage collector is deleting the dependents of a volume that must keep operating (confirmed deletion,
+/// rule 32).
 fn is_collected_in_use(volume: &Value) -> bool {
     Volume::deserialize(volume).is_ok_and(|volume| {
         volume.is_deletion_pending()

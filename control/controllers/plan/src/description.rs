@@ -1,4 +1,5 @@
-//! Keeping the volume description on each replica's disk current, and restoring Snapshot objects from it (rule 25).
+//! Keeping the volume description on each replica's disk current, and restoring Snapshot objects from it
+//! (self-describing disks, rule 25).
 //!
 //! *Invariants.* A description is updated only on replicas that the membership record names, so a stale replica's
 //! description keeps the configuration number from when the replica left the record. A description never loses the
@@ -122,7 +123,7 @@ fn unfinished_restore(volume: &Volume) -> Option<BackupReference> {
 
 /// Recreates missing Snapshot objects from the description of an in-sync replica that holds the snapshots. Objects can
 /// be missing after the API server was restored from a backup, for example. Without its object a snapshot is invisible,
-/// and nothing protects its last copy (rule 26).
+/// and nothing protects its last copy (truthful health, rule 26).
 pub(crate) fn restore_snapshots(
     observed: &Observed,
     replica: &Replica,

@@ -13,9 +13,18 @@
 //! engine reports a replica as neither in sync nor rebuilding, the membership record may still name it. Such a replica
 //! is removed from the engine only if its Replica object has failed, is being deleted, or no longer exists. A replica
 //! that is being deleted is never added, even if a spec derived from an older record lists it, because its data is
-//! deleted once it has left the record (deletion, rule 22).
+//! deleted once it has left the record (safe deletion, rule 22).
 //!
 //! *Failures.* A failed call is retried after its backoff, and the agent's error is shown in the status.
+//!
+//! # Example: a volume is detached
+//!
+//! 1. The desired state becomes stopped while the agent reports a running engine that allows one host.
+//! 2. The host has detached, so the plan first calls `SetAllowedHosts` without it. Only a running engine can record
+//!    that the host has left.
+//! 3. The next plan calls `StopEngine`. While the agent reports the engine as stopping, the plan makes no further call.
+//! 4. The agent no longer has the engine, so the state is stopped. If the object is being deleted, the plan removes its
+//!    finalizer.
 
 use std::collections::BTreeMap;
 
@@ -219,7 +228,7 @@ impl<'a> Pass<'a> {
         (seen.settings? != settings).then(|| agent.ask(self.node, call(), self.now))
     }
 
-    /// Answers the wait of a running engine for a verdict (rule 34).
+    /// Answers the wait of a running engine for a verdict (the faulty side leaves, rule 34).
     fn verdict(&self) -> Option<Action> {
         let agent = self.agent()?;
         let seen = self.seen().filter(|seen| matches!(seen.state, InstanceState::Running | InstanceState::Stopping))?;
@@ -282,8 +291,8 @@ impl<'a> Pass<'a> {
     /// Whether an allowed host has detached, which means that no ticket requests the volume for it on any node.
     ///
     /// Removing a denied host from the allow-list ends its denial, so its ticket must have been withdrawn rather than
-    /// lost (rule 30). A VolumeAttachment that is missing, or was never changed since it was created, is no evidence of
-    /// that. Neither are objects that were restored from a time before the engine's epoch.
+    /// lost (irreversible facts, rule 30). A VolumeAttachment that is missing, or was never changed since it was
+    /// created, is no evidence of that. Neither are objects that were restored from a time before the engine's epoch.
     fn has_detached(&self, seen: &AgentEngine, host: &String) -> bool {
         let volume = self.observed.volumes.get(self.volume);
         let attachment = self.observed.attachments.get(self.volume);
@@ -409,7 +418,8 @@ impl<'a> Pass<'a> {
     /// Passes on the new address of a replica's agent. Unlike a new storage address, it needs no new engine.
     ///
     /// A starting engine also gets the in-sync replicas that it does not know, because it may need them to open the
-    /// volume (rule 33). That happens if it was started from an outdated spec, or if its agent's state was restored.
+    /// volume (a majority keeps serving, rule 33). That happens if it was started from an outdated spec, or if its
+    /// agent's state was restored.
     fn address_calls(&self, seen: &AgentEngine) -> impl Iterator<Item = Action> {
         let record = self.observed.config_of(self.volume).filter(|_| seen.state == InstanceState::Starting);
         let changed = self.engine.spec.replica_addresses.iter().filter(move |(name, address)| {

@@ -26,7 +26,8 @@ pub enum Cause<'a> {
     NodeDown,
     /// The disk is not ready for a reason that needs an operator; this is its `Ready` condition.
     Disk(&'a Condition),
-    /// The replica is in sync by the membership record, but its disk was restored to an earlier image (rule 24).
+    /// The replica is in sync by the membership record, but its disk was restored to an earlier image (rollback
+    /// detection, rule 24).
     RolledBack,
     /// The agent cannot start the replica, for example because its lvol is missing.
     Failed,

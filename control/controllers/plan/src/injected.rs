@@ -3,27 +3,28 @@
 /// A defect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Bug {
-    /// A replica on a failed disk counts as healthy (rule 26).
+    /// A replica on a failed disk counts as healthy (truthful health, rule 26).
     IgnoreFailedDisks,
-    /// A replica is deleted although it holds the last copy of a snapshot (rule 26).
+    /// A replica is deleted although it holds the last copy of a snapshot (truthful health, rule 26).
     IgnoreLastSnapshotCopy,
-    /// Agents are not given the over-provisioning limit that they enforce for new replicas and snapshots (rule 27).
+    /// Agents are not given the over-provisioning limit that they enforce for new replicas and snapshots (out of space,
+    /// rule 27).
     NoReservationLimit,
     /// A replica that ran out of space is deleted like a partial rebuild (rule 27).
     DeleteFullReplica,
-    /// A pending deletion proceeds once the volume is detached (rule 32).
+    /// A pending deletion proceeds once the volume is detached (confirmed deletion, rule 32).
     DetachConfirmsDeletion,
-    /// A replica expires although an engine has used it since it entered the trash (rule 32).
+    /// A replica expires although an engine has used it since it entered the trash (confirmed deletion, rule 32).
     TrashIgnoresEpoch,
-    /// An engine ejects half of its replicas although other nodes can use them (rule 34).
+    /// An engine ejects half of its replicas although other nodes can use them (the faulty side leaves, rule 34).
     EjectsWithoutAsking,
-    /// A node that reaches only its own replica attracts the volume (rule 34).
+    /// A node that reaches only its own replica attracts the volume (the faulty side leaves, rule 34).
     OwnNodeCounts,
-    /// A node or replica that fails repeatedly returns at once (rule 34).
+    /// A node or replica that fails repeatedly returns at once (the faulty side leaves, rule 34).
     NoHoldBack,
-    /// A rebuild starts although no in-sync replica is readable (rule 37).
+    /// A rebuild starts although no in-sync replica is readable (a way out, rule 37).
     RebuildWithoutSource,
-    /// The modeled engine does not close while its in-sync replicas are lost (rule 37).
+    /// The modeled engine does not close while its in-sync replicas are lost (a way out, rule 37).
     #[cfg(test)]
     CloseWaitsForReplicas,
 }

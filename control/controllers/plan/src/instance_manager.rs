@@ -2,7 +2,7 @@
 //!
 //! An engine that runs without an Engine object on this node is stale: the volume was detached or moved while the node
 //! was unavailable. Its epoch has ended, so it cannot acknowledge writes, and this plan stops it. Replicas without an
-//! object hold data, so they are reported as orphans instead (deletion, rule 22).
+//! object hold data, so they are reported as orphans instead (safe deletion, rule 22).
 
 use std::collections::BTreeMap;
 

@@ -8,8 +8,8 @@
 //! then plans the actions.
 //!
 //! *Invariants.* Plans are level-triggered: the next plan requests whatever is still missing, and in steady state a
-//! plan requests nothing. No plan deletes data that a volume's membership record names (deletion, rule 22), or
-//! initializes a record while any replica holds data (missing or stale record, rule 21).
+//! plan requests nothing. No plan deletes data that a volume's membership record names (safe deletion, rule 22), or
+//! initializes a record while any replica holds data (missing record, rule 21).
 //!
 //! *Failures.* The executor stops at the first failure and plans again. See the contract in [`model::action`].
 

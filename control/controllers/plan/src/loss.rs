@@ -1,4 +1,4 @@
-//! What removing a replica would lose. Snapshots count as data (rule 26).
+//! What removing a replica would lose. Snapshots count as data (truthful health, rule 26).
 //!
 //! Every path that removes a replica ends in the deletion of its Replica object or of an orphan, and both consult
 //! `snapshot_copies` before they delete data. The volume's plan also calls that function, to avoid starting a

@@ -1,9 +1,11 @@
-//! Decides whether a volume can be adopted or recovered without the replicas of lost nodes (rules 21 and 33).
+//! Decides whether a volume can be adopted or recovered without the replicas of lost nodes (missing record, rule 21; a
+//! majority keeps serving, rule 33).
 //!
 //! *Rules.* An engine can eject in-sync replicas that it does not reach, and those replicas do not learn of it. The remaining
 //! replicas therefore cannot show by themselves that they have every acknowledged write. Each write is acknowledged by at least
-//! `minInSync` replicas (rule 6), so if fewer are missing, a remaining replica has it, unless an operator has forced the volume
-//! open or lowered `minInSync` while all remaining replicas were unavailable. Only the operator can rule that out.
+//! `minInSync` replicas (record before acknowledgement, rule 6), so if fewer are missing, a remaining replica has it,
+//! unless an operator has forced the volume open or lowered `minInSync` while all remaining replicas were unavailable.
+//! Only the operator can rule that out.
 //!
 //! *Invariants.* Only a replica on a node that the operator has named is excluded. An [`ExclusionRisk`] never selects a replica:
 //! the recovery does that from the superblocks, and is rejected if they name a replica that was neither read nor excluded.

@@ -1,10 +1,10 @@
 //! Orphan: reports replica data that has no Replica object, and adopts or deletes it on request.
 //!
-//! *Invariants* (deletion, rule 22). Data is never deleted while a membership record names it, it is quarantined, it
-//! backs a clone, or it holds the last copy of a snapshot (rule 26). Data is deleted automatically only if its volume
-//! has all its replicas and the volume's membership record authorizes the deletion. That record is read again just
-//! before the deletion, and the agent compares it with the replica's superblock. The record of a volume never
-//! authorizes deleting the data of an earlier volume with the same name. Orphans in the trash follow the rules of
+//! *Invariants* (safe deletion, rule 22). Data is never deleted while a membership record names it, it is quarantined,
+//! it backs a clone, or it holds the last copy of a snapshot (truthful health, rule 26). Data is deleted automatically
+//! only if its volume has all its replicas and the volume's membership record authorizes the deletion. That record is
+//! read again just before the deletion, and the agent compares it with the replica's superblock. The record of a volume
+//! never authorizes deleting the data of an earlier volume with the same name. Orphans in the trash follow the rules of
 //! [`crate::trash`] instead.
 
 use addax_api::backing_image::image_of_copy;
@@ -27,7 +27,7 @@ use crate::{health, loss, source};
 const REASON_VOLUME_FAULTED: &str = "VolumeFaulted";
 
 /// Returns the orphans that an engine of this volume has used, if the volume has no healthy in-sync replica or is on
-/// hold. They may then hold its best remaining data (rule 37).
+/// hold. They may then hold its best remaining data (a way out, rule 37).
 pub(crate) fn survivors<'a>(observed: &'a Observed, volume: &Volume, now: Timestamp) -> Vec<&'a Orphan> {
     let name = volume.name_any();
     let orphans = observed.orphans.of_volume(&name);
@@ -224,7 +224,7 @@ pub(crate) fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Actio
 }
 
 /// The label of a replica, without the snapshots that the replica is known to lack. An agent lists only the snapshots
-/// of running replicas, but those of a failed one may still be readable (rule 37).
+/// of running replicas, but those of a failed one may still be readable (a way out, rule 37).
 pub(crate) fn read_label(seen: &AgentReplica) -> Option<ReplicaLabel> {
     let label = seen.label.as_ref()?;
     let mut description = VolumeDescription::parse(&label.description);

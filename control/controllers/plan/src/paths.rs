@@ -5,7 +5,8 @@
 //!
 //! *Rules.* A node gets a path when it runs the engine or has an in-sync replica. It keeps the path while it has any
 //! replica of the volume, so that hosts do not lose a controller during a rebuild. A path admits the hosts of the Engine's
-//! spec that are not denied (rules 1 and 30). Between two engines it stays as it is, so that hosts stay connected.
+//! spec that are not denied (acknowledgement, rule 1; irreversible facts, rule 30). Between two engines it stays as it
+//! is, so that hosts stay connected.
 //!
 //! *Invariants.*
 //! - The paths of a volume have distinct controller ID ranges. Ranges are assigned in rotation, because a host may

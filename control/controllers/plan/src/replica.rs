@@ -8,7 +8,7 @@
 //!   Missing data is an error, never an empty replica.
 //! - A quarantined replica is kept until it is purged.
 //! - Data is deleted only after the membership record no longer names the replica, or when the volume is permanently
-//!   deleted (deletion, rule 22). Without the Volume object, or after a deletion with `--cascade=orphan`, the data
+//!   deleted (safe deletion, rule 22). Without the Volume object, or after a deletion with `--cascade=orphan`, the data
 //!   remains as an orphan. The data is also kept while clones depend on it and it cannot be merged into them
 //!   (`source::keeps`).
 //! - The plan requests the deletion of each obsolete snapshot (`snapshot::unwanted`) until the agent stops listing
@@ -17,6 +17,14 @@
 //!   loss is confirmed ([`loss`]). The same applies to the last readable copy of a block of a snapshot (`repair_source`).
 //!
 //! *Failures.* A failed call is retried after its backoff, and the condition shows the agent's error.
+//!
+//! # Example: a user deletes an in-sync replica
+//!
+//! 1. The membership record names the replica, so `DeletionBlocked` has the reason `InUse`. The replica keeps running.
+//! 2. The engine removes the replica from the record. Other replicas have its snapshots, and no clone depends on it.
+//! 3. The plan confirms that the cached Volume is current, and calls `DeleteReplica` with the membership record.
+//! 4. The finalizer is removed once the call succeeds. If the call fails, the reason is `AgentFailed`, and the plan
+//!    repeats the call after its backoff.
 
 use std::collections::BTreeSet;
 
@@ -521,7 +529,7 @@ impl Pass<'_> {
         let was_fresh = self.replica.status.as_ref().is_some_and(|status| status.fresh == Some(true));
         let is_unused = seen.map_or(was_fresh || owns(volume, self.replica), |seen| seen.fresh);
         if unrecorded && !is_permanently_deleting(volume) && !is_unused {
-            // Only an operator can decide whether the data is needed (deletion, rule 22), and a recovery finds the
+            // Only an operator can decide whether the data is needed (safe deletion, rule 22), and a recovery finds the
             // replica only through its object.
             let name = &self.replica.spec.volume_name;
             let message = format!(

@@ -127,7 +127,7 @@ impl Untyped {
 }
 
 /// Checks that neither the namespace nor the resource's CRD is being deleted. Kubernetes then deletes objects that no user
-/// has chosen, so their data must not be erased (deletion, rule 32).
+/// has chosen, so their data must not be erased (confirmed deletion, rule 32).
 ///
 /// The API server rejects every creation in that state, before it validates the object. A dry run with an invalid object
 /// therefore needs no further permission and involves no cache.

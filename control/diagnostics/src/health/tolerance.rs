@@ -57,7 +57,8 @@ pub fn single_points(observed: &Observed) -> Option<Vec<SinglePoint>> {
         let holders: Vec<&String> = config.in_sync.iter().filter_map(|replica| places.get(replica)).collect();
         let is_needed = |lost: &&String| {
             let left = holders.iter().filter(|holder| *holder != lost).count();
-            // After the loss of its engine, a volume opens only with half of its in-sync replicas (rule 33).
+            // After the loss of its engine, a volume opens only with half of its in-sync replicas (a majority keeps
+            // serving, rule 33).
             left < config.min_in_sync.max(1) as usize || (**lost == engine && 2 * left < config.in_sync.len())
         };
         let needed: BTreeSet<&String> = holders.iter().copied().filter(is_needed).collect();

@@ -314,8 +314,8 @@ impl Backup<'_> {
         self.store.object_lock.is_none() || self.request.known.iter().any(|known| known.id == cfg.id(name))
     }
 
-    /// Checks that the image still exists once no deletion is running, and has no known bad blocks (rule 31).
-    /// Later deletions see the backup's marker.
+    /// Checks that the image still exists once no deletion is running, and has no known bad blocks (verified copies,
+    /// rule 31). Later deletions see the backup's marker.
     async fn confirm_backing_image(&self) -> Result<()> {
         let (Some((image, _)), Some(lock)) = (&self.request.backing_image, &self.image_lock) else { return Ok(()) };
         lock.acquired().await?;

@@ -417,9 +417,9 @@ impl Store {
         Ok(count)
     }
 
-    /// Adds blocks to the record if the target allows it (rule 31, verified copies). `map` is the key of a block map that
-    /// lists them. If that is gone too, the backup was deleted or the directory is not mounted, and no block is bad.
-    /// Returns false if another attempt could succeed where this one failed.
+    /// Adds blocks to the record if the target allows it (verified copies, rule 31). `map` is the key of a block map
+    /// that lists them. If that is gone too, the backup was deleted or the directory is not mounted, and no block is
+    /// bad. Returns false if another attempt could succeed where this one failed.
     pub(crate) async fn record_bad_blocks(&self, dir: &VolumeDir, map: &str, blocks: Vec<Checksum>) -> bool {
         let _permit = self.reporters.acquire().await;
         let result = match self.head(map).await {

@@ -175,7 +175,8 @@ impl Declarations {
     }
 
     /// Returns whether a Snapshot of the volume has this UUID and lists the replica as a holder. An lvol with the
-    /// snapshot's name on any other replica may have been taken too late, and may hold other data (rule 19).
+    /// snapshot's name on any other replica may have been taken too late, and may hold other data (consistent
+    /// snapshots, rule 19).
     pub async fn holds_snapshot(&self, volume: &str, replica: &str, uuid: &str) -> Result<bool, AgentError> {
         Ok(self.holders(volume, uuid).await?.iter().any(|holder| holder == replica))
     }

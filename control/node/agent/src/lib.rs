@@ -15,12 +15,12 @@
 //! | [`rpc`] | typed JSON-RPC client |
 //! | [`state`] | durable state of disks, replicas and engines |
 //! | [`disk`] | opens, creates and imports lvstores |
-//! | [`replica`] | exports and fences replicas (session rules 13 and 14) |
-//! | [`engine`] | opens, rebuilds and closes volumes, and updates membership (rules 6, 7, 15 and 23) |
+//! | [`replica`] | exports and fences replicas (single session, rule 13; engine identity, rule 14) |
+//! | [`engine`] | opens, rebuilds and closes volumes, and updates membership (open sequence, rule 15; direct updates, rule 23) |
 //! | [`job_export`], [`extents`] | access to the data of replicas and volumes, also for the crate `addax-jobs` |
 //! | [`declarations`] | checks requests against the objects in the API |
 //! | [`membership_store`] | the membership record in the Kubernetes API |
-//! | `reach` | probes other nodes on the storage network (rule 34) |
+//! | `reach` | probes other nodes on the storage network (the faulty side leaves, rule 34) |
 //! | [`keys`] | generates and validates host and replica keys |
 //! | [`diagnose`] | state and logs of the data planes |
 //! | [`hub`], [`server`] | current objects and their changes; the gRPC services |

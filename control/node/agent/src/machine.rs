@@ -1,4 +1,4 @@
-//! Machine ID and boot ID of the agent's machine (acknowledgement rule 1 and read lease rule 16).
+//! Machine ID and boot ID of the agent's machine (acknowledgement, rule 1; read lease, rule 16).
 //!
 //! The machine ID is permanent, and the boot ID changes on every boot. Replicas report the boot ID to engines: if it
 //! has changed, a disk with a volatile cache may have lost unflushed writes. An agent that sees a new boot ID on the

@@ -1,4 +1,5 @@
-//! Decides whether a volume's mirror is adopted, opened with a new epoch, or reopened from the engine log (rule 33).
+//! Decides whether a volume's mirror is adopted, opened with a new epoch, or reopened from the engine log (a majority
+//! keeps serving, rule 33).
 //!
 //! A new epoch is preferred to a reopen, because it needs fewer replicas and compares them with the record's
 //! checkpoints. The driver performs the actions in order. Only the last action of a step has a response.
@@ -216,7 +217,7 @@ impl<P: Copy + Eq> Lifecycle<P> {
         }
     }
 
-    /// Whether the last attempt found a replica that is newer than the record (stale record, rule 21).
+    /// Whether the last attempt found a replica that is newer than the record (missing record, rule 21).
     pub fn has_stale_record(&self) -> bool {
         self.has_stale_record
     }

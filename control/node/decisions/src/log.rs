@@ -1,11 +1,11 @@
-//! The engine log, from which an agent reopens its volume without the API server (rule 33).
+//! The engine log, from which an agent reopens its volume without the API server (a majority keeps serving, rule 33).
 //!
 //! In addition to the membership updates, the log holds everything else that an open would read from the Volume's
 //! status. `P` identifies a data-plane process.
 //!
 //! *Invariants.* The file contains every update that the engine has sent, or it is invalid. The driver therefore sends
 //! an update only after it has saved the change that [`Log::unsaved`] returns. Deleting the file counts as saving it,
-//! because the old log can then never authorize a reopen (rule 39).
+//! because the old log can then never authorize a reopen (one control plane, rule 39).
 //!
 //! *Failures.* Without a log, the engine still ejects replicas without the API server, and only a reopen waits for it.
 
@@ -20,7 +20,7 @@ pub struct Logged<P> {
     pub updates: UpdateLog,
     /// The process that ran the mirror last, if the agent can tell whether it is alive.
     pub process: Option<P>,
-    /// The mirror's record with the latest checkpoints that the agent has seen (rule 24).
+    /// The mirror's record with the latest checkpoints that the agent has seen (rollback detection, rule 24).
     pub checkpoints: Option<Config>,
 }
 

@@ -5,17 +5,17 @@
 //! | Store | Contents | Writer | Survives | Precedence |
 //! |---|---|---|---|---|
 //! | Volume status | Membership record; a copy of the facts | The engine's agent, by compare-and-swap ([`decide_update`]); managers | The loss of any storage node | Decides the epoch ([`record_admits`]). Its facts count only for a new lineage or an unwritten volume ([`ReportedFacts`]). |
-//! | Superblock | Last known membership, checkpoints, boot ID | The mirror | A reboot; the loss of the API objects or the state directory | Its ejections amend the record (rule 33). It loses to a higher checkpoint from any store (rule 24). [`mirror_core::Opener`] decides both. |
+//! | Superblock | Last known membership, checkpoints, boot ID | The mirror | A reboot; the loss of the API objects or the state directory | Its ejections amend the record (a majority keeps serving, rule 33). It loses to a higher checkpoint from any store (rollback detection, rule 24). [`mirror_core::Opener`] decides both. |
 //! | Replica label | Admitted engine, facts, description | The replica's agent | The same as the superblock | The newest facts among the in-sync replicas win ([`ReportedFacts`], [`replaces_facts`]). |
 //! | Label cache | A copy of the label | The replica's agent | A reboot; a missing data disk | Wins only if it is newer and was never written as the label ([`cache_precedes_label`]). The higher admitted epoch of the two is kept. |
 //! | `engines` table | Desired state, the agent's engines, facts | The engine's agent | A reboot, but possibly as an older version | Its facts win within their own epoch, and count in no other ([`kept_facts`]). |
 //! | `rollbacks` table | Checkpoints that revealed a rollback | The engine's agent | A reboot; the removal of the engine | Adds to the checkpoints of its own lineage ([`checkpoints_for_open`], [`record_with`]). |
 //! | Engine log | Sent updates, checkpoints | The engine's agent | A failed system disk, but no reboot | Replaces an unavailable record, only for the last engine that served ([`log_for_reopen`]). |
 //! | Admission file | The engine that a replica admitted last | The replica's agent | The same as the engine log | Replaces an unavailable record, only if the label names the same engine. |
-//! | Clean-stop marker | The boot ID before a clean stop | The node's agent | One reboot; it is deleted at the next start | Replaces the machine's boot ID. Without it, a reboot counts as a power loss (rule 1). |
+//! | Clean-stop marker | The boot ID before a clean stop | The node's agent | One reboot; it is deleted at the next start | Replaces the machine's boot ID. Without it, a reboot counts as a power loss (acknowledgement, rule 1). |
 //!
-//! *Invariants.* The first three stores suffice to open a volume (rule 25). The last three are current or absent: a
-//! restored copy of one is invalid. New state belongs in one of these nine stores.
+//! *Invariants.* The first three stores suffice to open a volume (self-describing disks, rule 25). The last three are
+//! current or absent: a restored copy of one is invalid. New state belongs in one of these nine stores.
 
 use addax_facts::{ExpectedLoad, Refusal, VolumeFacts};
 use mirror_core::rollback::merge_evidence;
@@ -57,7 +57,8 @@ pub fn decide_checkpoints(current: &Config, of: &Config) -> UpdateDecision {
     decide_update(current, &current.version(), &next)
 }
 
-/// Whether a replica whose label may be stale admits this engine, given a freshly read membership record (rule 25).
+/// Whether a replica whose label may be stale admits this engine, given a freshly read membership record
+/// (self-describing disks, rule 25).
 pub fn record_admits(record: &Config, epoch: u64, instance: &str) -> bool {
     epoch > record.epoch.0 || (epoch == record.epoch.0 && instance == record.engine_incarnation.as_str())
 }
@@ -94,7 +95,7 @@ pub fn checkpoints_for_open(previous: Option<Config>, evidence: Option<Config>, 
 pub fn record_with(record: &Config, evidence: &Config) -> Option<Config> {
     let mut evidence = evidence.clone();
     // A record with an earlier epoch was restored from a backup. If the disks were restored with it, their checkpoints
-    // continue below these. Otherwise the record needs a recovery (rule 21).
+    // continue below these. Otherwise the record needs a recovery (missing record, rule 21).
     evidence.checkpoints.retain(|_, confirmed| confirmed.epoch <= record.epoch);
     let mut next = record.clone();
     next.keep_checkpoints(&evidence);

@@ -36,7 +36,7 @@ pub struct Access {
     pub has_outdated_undeclared: bool,
     /// Whether the replicas have yet to record this host's device. Until then, they would not keep it out after a takeover.
     pub is_untracked: bool,
-    /// Whether the engine denies this node, whose device can then never work again (rule 1).
+    /// Whether the engine denies this node, whose device can then never work again (acknowledgement, rule 1).
     pub is_denied: bool,
     /// Whether this node has begun its readmission, and must call [`Cluster::readmit`] again.
     pub is_withdrawn: bool,

@@ -150,7 +150,8 @@ fn last_host_epoch(volume: &Volume) -> u64 {
     status.idle_after_epoch.unwrap_or(current).max(volume.facts().map_or(0, |facts| facts.host_epoch))
 }
 
-/// Returns how often the engine has restarted within `epoch` (rule 33), or `None` if it has not. Its checkpoints show this.
+/// Returns how often the engine has restarted within `epoch` (a majority keeps serving, rule 33), or `None` if it has
+/// not. Its checkpoints show this.
 fn reopens(volume: &Volume, epoch: u64) -> Option<u64> {
     let checkpoints = volume.status.as_ref()?.config.as_ref()?.checkpoints.values();
     let latest =

@@ -1,7 +1,8 @@
 //! The sequence that turns a connected device into a mounted file system: encrypt, open, format, check and mount. The CSI driver,
 //! `addax mount` and the volume plugin all run it, so their volumes are interchangeable.
 //!
-//! *Invariants.* Only an unused volume is encrypted or formatted (rule 38). The formatting marker is removed before the mount.
+//! *Invariants.* Only an unused volume is encrypted or formatted (format only unused volumes, rule 38). The formatting
+//! marker is removed before the mount.
 //!
 //! *Failures.* A failed step can leave the mapping open, which the next attempt reuses. A failed expansion does not prevent the mount.
 

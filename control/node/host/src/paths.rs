@@ -100,7 +100,8 @@ impl Steps {
         }
     }
 
-    /// Takes one step towards ending this node's denial. A cache that may hold lost writes must be gone first (rule 1).
+    /// Takes one step towards ending this node's denial. A cache that may hold lost writes must be gone first
+    /// (acknowledgement, rule 1).
     fn readmit(&self, volume: &str, is_denied: bool) -> Result<()> {
         if is_denied {
             if let Some(record) = self.load(volume)? {

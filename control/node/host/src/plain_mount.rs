@@ -6,7 +6,8 @@
 //! - A volume is mounted through dm-crypt if and only if a passphrase was given. Only the path of its file is stored.
 //! - A failed file system is never reported as mounted.
 //!
-//! *Failures.* Teardown needs neither the cluster nor the passphrase, and each of its commands has a time limit (rule 37).
+//! *Failures.* Teardown needs neither the cluster nor the passphrase, and each of its commands has a time limit (a way
+//! out, rule 37).
 
 use std::fs;
 use std::io;

@@ -1,7 +1,7 @@
 //! Steps that release a file system in any state, and that replace a failed one. The caller must hold the volume's lock.
 //!
 //! *Invariants.*
-//! - Teardown needs neither the cluster nor a working system disk (rule 37).
+//! - Teardown needs neither the cluster nor a working system disk (a way out, rule 37).
 //! - A file system is thawed before its last mount is removed, because the kernel would otherwise keep it forever.
 //! - A failed file system is never published to a new pod, and is never unmounted while it is published.
 

@@ -7,7 +7,7 @@
 //!
 //! *Invariants.* A write is sent to another server only if the first one has certainly not executed it. TLS admits only
 //! the servers of the client's control plane and of its successors. The client switches to a successor only while no server of
-//! its own control plane works, and never switches back (rule 39).
+//! its own control plane works, and never switches back (one control plane, rule 39).
 //!
 //! *Failures.* A request waits for [`WAIT_MAX`] while none of several servers is usable, which covers the election of an
 //! etcd leader. With a single server, it fails as it would with a plain client.

@@ -2,7 +2,8 @@
 //!
 //! A cluster that other machines can reach has one entry and one context for each API server: `addax`, `addax-2` and so on.
 //! These entries verify the [name of a control plane](server_name) instead of an address, so addresses can change, and no client
-//! uses an outdated control plane (rule 39). `kubectl` uses the first entry, and Addax uses [any](crate::failover).
+//! uses an outdated control plane (one control plane, rule 39). `kubectl` uses the first entry, and Addax uses
+//! [any](crate::failover).
 
 use std::fmt::Write;
 use std::fs;

@@ -75,7 +75,8 @@ pub struct Cluster {
     /// The etcd member of this machine, if the control plane is replicated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub etcd: Option<EtcdMember>,
-    /// On a control node, the identities that the control plane has had since the first one, oldest first (rule 39).
+    /// On a control node, the identities that the control plane has had since the first one, oldest first (one control
+    /// plane, rule 39).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub control_planes: Vec<ControlPlaneId>,
     /// Port of every agent on its node's address.

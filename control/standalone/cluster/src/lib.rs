@@ -224,7 +224,7 @@ async fn launch(
         daemon.start().await?;
     }
     let client = client(layout).await?;
-    // Volumes do not need the API server to resume (rule 33).
+    // Volumes do not need the API server to resume (a majority keeps serving, rule 33).
     if cluster.needs_other_machines() && !api_responds(client.clone()).await {
         for node in &cluster.nodes {
             start_node(&node.name).await?;

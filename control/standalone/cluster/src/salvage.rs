@@ -1,4 +1,4 @@
-//! Puts a local cluster into recovery hold when the API server's data file was salvaged (rule 21).
+//! Puts a local cluster into recovery hold when the API server's data file was salvaged (missing record, rule 21).
 //!
 //! Salvaged membership records may be older than the replicas, as after a restore from a backup. The salvage therefore raises
 //! the setting `recovery-generation` and records an event, in the same atomic write that replaces the data file.

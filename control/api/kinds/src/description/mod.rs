@@ -4,7 +4,7 @@
 //! from it. Where no manager wrote one, the agent derives the snapshots and the clone source from the lvols.
 //!
 //! *Invariants.* The JSON form is an on-disk format, which the module `format` defines independently of the API. A
-//! description is a hint. The superblocks decide which replicas are in sync (rule 21).
+//! description is a hint. The superblocks decide which replicas are in sync (missing record, rule 21).
 
 mod format;
 
@@ -35,7 +35,8 @@ pub struct VolumeDescription {
     /// Lineages that a recovery or a forced open has ended.
     pub former_lineages: BTreeSet<String>,
     /// The latest reverts and restores in place that were rejected or have failed, oldest first. No engine may have
-    /// seen them, so the agent adds them to the past requests in the facts that it reports (rule 30).
+    /// seen them, so the agent adds them to the past requests in the facts that it reports (irreversible facts,
+    /// rule 30).
     pub failed_requests: Vec<String>,
     /// `spec.sources` of the replica.
     pub sources: Vec<ReplicaSource>,

@@ -1,8 +1,8 @@
 //! The names of snapshots and backups, which users choose within a volume although object names are cluster-wide.
 //!
-//! An object has the name that the user gave it if that object name is free. Otherwise it has the
-//! [`qualified_name`], and its spec records the given name. Objects refer to each other only by object name and identity
-//! (rule 29); given names are resolved when a user enters them.
+//! An object has the name that the user gave it if that object name is free. Otherwise it has the [`qualified_name`],
+//! and its spec records the given name. Objects refer to each other only by object name and identity ("identity, not
+//! names", rule 29); given names are resolved when a user enters them.
 //!
 //! *Invariants.* `VOLUME/NAME`, with the name that [`Names::shown`] returns, selects exactly that object. A name without a
 //! volume never selects an object if it also matches in another volume.

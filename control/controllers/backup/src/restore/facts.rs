@@ -66,7 +66,7 @@ impl Pass<'_, '_> {
     }
 
     /// Forgets a completed restore that a forced open has undone. Returns false if there is none. The restore is not
-    /// repeated, because hosts may have written to the volume since (rule 30).
+    /// repeated, because hosts may have written to the volume since (irreversible facts, rule 30).
     pub(super) fn follow_forced_open(&mut self) -> bool {
         let old = self.old;
         let has_begun_to_serve = self.status.initialized || !old.has_restore_source();

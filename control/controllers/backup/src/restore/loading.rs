@@ -6,8 +6,8 @@
 //!
 //! *Invariants.* The restore ticket exists only while no host requests the volume, so it never delays an attachment, a
 //! move or a failover. A loading volume needs no listing, and reads no backup except the one that its status names by
-//! ID (rule 29, identity). An agent continues a load without its job, so a target that is suspended or has no usable
-//! credentials causes a job that pauses the load.
+//! ID ("identity, not names", rule 29). An agent continues a load without its job, so a target that is suspended or has
+//! no usable credentials causes a job that pauses the load.
 //!
 //! *Failures.* A load that has begun never fails, because the volume may hold the writes of hosts. It is retried until
 //! it completes or an operator abandons the source.

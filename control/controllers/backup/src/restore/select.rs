@@ -1,4 +1,4 @@
-//! Chooses the stored backup that a restore or a standby volume applies (rule 29, identity).
+//! Chooses the stored backup that a restore or a standby volume applies ("identity, not names", rule 29).
 //!
 //! *Invariants.* A reference with an ID or a volume UID never selects a namesake. A standby volume applies only backups
 //! of the volume in its `spec.standbySource`, never an older one of that volume unless the operator asks, and none

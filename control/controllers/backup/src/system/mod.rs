@@ -489,8 +489,8 @@ fn back_up_images<'a>(plan: &mut Plan<'a>, system: &SystemBackup) -> Vec<Pending
     waiting
 }
 
-/// Checks the images that the target had before this system backup, because it may have lost their blocks since (rule
-/// 31). Returns the images that are still being checked, and those that cannot be restored.
+/// Checks the images that the target had before this system backup, because it may have lost their blocks since
+/// (verified copies, rule 31). Returns the images that are still being checked, and those that cannot be restored.
 fn refresh_images<'a>(plan: &mut Plan<'a>, system: &SystemBackup) -> (Vec<PendingImage<'a>>, Vec<&'a str>) {
     let observed = plan.observed;
     let target = &system.spec.backup_target;

@@ -4,7 +4,7 @@
 //! [`addax_reconcile::Writer`] makes every patch conditional, and stores the responses in the datastore.
 //!
 //! *Invariant.* No replica or snapshot is erased while the namespace or its CRD is being deleted. Kubernetes then deletes all
-//! objects in an arbitrary order, which plans cannot tell from the requests of a user (deletion, rule 32).
+//! objects in an arbitrary order, which plans cannot tell from the requests of a user (confirmed deletion, rule 32).
 
 mod kubernetes;
 

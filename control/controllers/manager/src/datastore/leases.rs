@@ -47,7 +47,8 @@ impl CachedState {
     }
 
     /// Restarts the leases that were valid at `last_renewal` of this manager's own lease, which has lapsed since. After
-    /// an outage of the API server, the first manager to return would otherwise take all other nodes for dead (rule 33).
+    /// an outage of the API server, the first manager to return would otherwise take all other nodes for dead (a
+    /// majority keeps serving, rule 33).
     fn extend_leases_after_outage(&mut self, last_renewal: Timestamp) {
         let now = self.now;
         for (node, lease) in &mut self.observed.leases {

@@ -11,7 +11,8 @@
 //! 1. The mutex is never held across an await or during I/O.
 //! 2. Only the caches of `addax_reconcile` change the API objects, and they provide read-your-writes.
 //! 3. Every change queues the keys that `addax_plan::related` returns for the cache both before and after the change.
-//! 4. The times that this manager has measured follow each step of the wall clock, so their ages are monotonic (rule 34).
+//! 4. The times that this manager has measured follow each step of the wall clock, so their ages are monotonic (the
+//!    faulty side leaves, rule 34).
 //!
 //! *Failures.* After a watch is lost, the kind is listed again and the cache is replaced by the list. Until then the
 //! cache is stale, which only causes conflicts.

@@ -69,8 +69,8 @@ fn slim<K: Tabled + Clone>(mut object: K) -> Arc<K> {
     Arc::new(object.clone())
 }
 
-/// A volume that is being written records its checkpoints every 5 seconds (rule 24). No plan depends on them while the volume
-/// is attached, so such an update is stored without a reconcile.
+/// A volume that is being written records its checkpoints every 5 seconds (rollback detection, rule 24). No plan
+/// depends on them while the volume is attached, so such an update is stored without a reconcile.
 fn differs_only_in_checkpoints(old: &dyn Any, new: &dyn Any) -> bool {
     let (Some(old), Some(new)) = (old.downcast_ref::<Volume>(), new.downcast_ref::<Volume>()) else { return false };
     let mut expected = old.clone();

@@ -1,4 +1,4 @@
-//! The volumes that orphans belong to, according to the descriptions on their disks (rule 25).
+//! The volumes that orphans belong to, according to the descriptions on their disks (self-describing disks, rule 25).
 //!
 //! `addax volume adopt` lists these, and the volume's plan recreates the objects from them (see `volume::adopt`).
 //!

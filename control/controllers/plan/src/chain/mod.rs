@@ -3,8 +3,8 @@
 //! *Rules.* A replica that was unavailable, or was created later, lacks some of its volume's snapshots. Once it is in
 //! sync and no rebuild is running, it copies them from other replicas, one at a time and oldest first. Rebuilds go
 //! first because restoring the volume's redundancy is more urgent than copying snapshots. A missed snapshot is never
-//! created from the replica's head, so it cannot contain later writes (snapshots, rule 19). A snapshot without a running
-//! holder is skipped, because that holder may never return.
+//! created from the replica's head, so it cannot contain later writes (consistent snapshots, rule 19). A snapshot
+//! without a running holder is skipped, because that holder may never return.
 //!
 //! *Invariants.* Only a replica that is confirmed to hold a snapshot is used as a source. A snapshot that is being
 //! deleted is never copied: the object is read again before the agent is called.
@@ -115,7 +115,7 @@ fn sources(
     holders.retain(|(name, _)| *name != own);
     let verifies = |(name, _): &(String, String)| observed.replicas.get(name).is_some_and(Replica::has_checksums);
     holders.sort_by_key(|holder| !verifies(holder));
-    // A smaller transfer does not justify an unverified source (rule 31).
+    // A smaller transfer does not justify an unverified source (verified copies, rule 31).
     let needs_checksums = holders.iter().any(verifies);
     let is_acceptable = |holder: &(String, String)| verifies(holder) || !needs_checksums;
     // The agent reports a snapshot before the Snapshot object does, and the next copy is requested at that moment.

@@ -1,4 +1,5 @@
-//! Holds back nodes and replicas that fail repeatedly, for a time that grows with each failure (rule 34).
+//! Holds back nodes and replicas that fail repeatedly, for a time that grows with each failure (the faulty side leaves,
+//! rule 34).
 //!
 //! *Rules.* The first two failures cost nothing. The third starts a hold-back of [`FIRST_SECONDS`], and each further
 //! one doubles it, up to the setting `hold-back-max-seconds`. Each [`DECAY_SECONDS`] in service forgive one failure.
@@ -48,7 +49,7 @@ fn decayed(count: u32, since: Timestamp, now: Timestamp) -> u32 {
 
 /// Counts the failure of a replica that was in sync.
 pub(crate) fn count_failure(spec: &mut ReplicaSpec, cause: &ReplicaFailure, now: Timestamp) {
-    // A full disk has a backoff of its own (rule 27).
+    // A full disk has a backoff of its own (out of space, rule 27).
     if cause.out_of_space {
         return;
     }

@@ -1,4 +1,4 @@
-//! Decides which side of a fault leaves, and where a volume moves (rule 34, ADR 61 and ADR 62).
+//! Ensures that the faulty side leaves, and decides where a volume moves (rule 34; ADR 61 and ADR 62).
 //!
 //! *Rules.* A node is *faulty* for a volume if it is cut off from half of the in-sync replicas, or is down, and
 //! another node can open the volume instead. `destination` determines both from the API objects alone, so every
@@ -66,7 +66,7 @@ pub(crate) fn destination<'a>(
     let members = || config.in_sync.iter().filter_map(|replica| observed.replicas.get(replica));
     let view = |replica: &Replica| observed.link(&replica.spec.node_id, from, now).map(|seen| seen.link);
     let is_witness = |replica: &Replica| view(replica).is_some_and(Link::is_lost);
-    // A data plane that answers keeps serving without its manager (rule 33).
+    // A data plane that answers keeps serving without its manager (a majority keeps serving, rule 33).
     let is_down = !observed.is_alive(from, now) && !members().any(|replica| view(replica) == Some(Link::Reached));
     let is_down = is_down || observed.nodes.get(from).is_some_and(system_disk::prevents_restart);
     if !is_down && !members().any(is_witness) {

@@ -1,4 +1,4 @@
-//! Answers an engine that has lost half or more of its in-sync replicas (rule 34, ADR 61).
+//! Answers an engine that has lost half or more of its in-sync replicas (the faulty side leaves, rule 34; ADR 61).
 //!
 //! *Rules.* If another node can open the volume, a movable engine gets no verdict, and any other may eject the replicas
 //! only for a host. If no node could open the volume whatever it reported, the engine ejects them at once. Otherwise

@@ -2,7 +2,7 @@
 //!
 //! *Invariants.* Only a complete copy is cloned or used as the source of a transfer. The data of a copy is deleted only if
 //! it backs nothing, and if another complete copy was read again from the API server, the image is being deleted, or the
-//! user has confirmed the loss (rule 26).
+//! user has confirmed the loss (truthful health, rule 26).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -91,7 +91,8 @@ pub(crate) fn awaited_by(observed: &Observed, replica: &Replica, now: Timestamp)
     Some((format!("{waiting}: {}", obstacle(observed, copy, now)?), state_of(copy) == InstanceState::Error))
 }
 
-/// Transfers the image to an incomplete copy, or updates the description on a complete one (rule 25).
+/// Transfers the image to an incomplete copy, or updates the description on a complete one (self-describing disks,
+/// rule 25).
 pub(crate) fn next(observed: &Observed, copy: &Replica, agent: &AgentView, now: Timestamp) -> Option<Action> {
     let contents = copy.spec.image_copy.as_ref()?;
     let name = copy.name_any();

@@ -125,7 +125,8 @@ impl Pass<'_> {
         };
     }
 
-    /// Recreates the objects of the image's copies that were found on disks (rule 25). Returns whether there were any.
+    /// Recreates the objects of the image's copies that were found on disks (self-describing disks, rule 25). Returns
+    /// whether there were any.
     fn adopt_copies(&mut self) -> bool {
         let observed = self.observed;
         let before = self.actions.len();

@@ -267,7 +267,8 @@ pub enum AgentCall {
     VerifyReplica(pb::VerifyReplicaRequest),
     /// Stop a replica and keep its data.
     StopReplica(pb::StopReplicaRequest),
-    /// Delete a replica's data. The plan has verified that no membership record names the replica (deletion, rule 22).
+    /// Delete a replica's data. The plan has verified that no membership record names the replica (safe deletion,
+    /// rule 22).
     DeleteReplica(pb::DeleteReplicaRequest),
     /// Open a volume: increment the epoch, fence the replicas, then start the mirror and the frontend.
     StartEngine {

@@ -165,8 +165,8 @@ pub(crate) fn is_pod_movable(observed: &Observed, node: &str, seen: &KubeNode, p
         && observed.kubernetes.volumes_of(pod).all(has_replica_elsewhere)
 }
 
-/// Whether fast pod failover moves all pods that use the volume if its node fails (rule 34). This stays true after they
-/// have been deleted, so that the engine ejects no replica for their last writes.
+/// Whether fast pod failover moves all pods that use the volume if its node fails (the faulty side leaves, rule 34).
+/// This stays true after they have been deleted, so that the engine ejects no replica for their last writes.
 pub(crate) fn moves_pods(observed: &Observed, volume: &Volume) -> bool {
     let kubernetes = &observed.kubernetes;
     let node = &volume.spec.node_id;

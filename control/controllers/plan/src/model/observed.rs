@@ -315,7 +315,7 @@ pub struct AgentEngine {
     pub changed_at: Timestamp,
 }
 
-/// An engine has lost half or more of its in-sync replicas, and has not ejected them (rule 34).
+/// An engine has lost half or more of its in-sync replicas, and has not ejected them (the faulty side leaves, rule 34).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VerdictWait {
     /// Identifies this loss. It changes with the set of lost replicas, and has no order.
@@ -341,7 +341,7 @@ pub struct AgentAccess {
     pub path: String,
     /// The hosts that are connected.
     pub connected: Vec<String>,
-    /// The allowed hosts that are denied after a power loss until they have detached (rule 1).
+    /// The allowed hosts that are denied after a power loss until they have detached (acknowledgement, rule 1).
     pub denied: Vec<String>,
 }
 

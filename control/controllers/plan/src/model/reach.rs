@@ -1,4 +1,5 @@
-//! The nodes' reports of whom they reach on the storage network, timed by this manager's clock (rule 34, ADR 62).
+//! The nodes' reports of whom they reach on the storage network, timed by this manager's clock (the faulty side leaves,
+//! rule 34; ADR 62).
 //!
 //! *Flow.* Each agent probes the other nodes' data planes, and its manager copies the results to the Node status. Every
 //! manager passes each Node to [`Reach::note`].

@@ -3,8 +3,8 @@
 //! *Rules.* A node is lost when its lease has expired, Kubernetes also reports it not ready, and the configured wait
 //! has passed. If more than half of all nodes are affected, a network problem is more likely, and no action is taken.
 //!
-//! *Invariant.* Data safety does not depend on the node being dead: the next engine's epoch fences the old one (rules
-//! 13 to 16).
+//! *Invariant.* Data safety does not depend on the node being dead: the next engine's epoch fences the old one (single
+//! session, engine identity, open sequence and read lease, rules 13 to 16).
 
 use addax_api::kubernetes::PodDeletionPolicy;
 use addax_api::node::CONDITION_READY;

@@ -15,6 +15,13 @@
 //! another node's status is not used. To ensure this, the agent opens an lvstore that it has found only after the
 //! lvstore is recorded in this node's status. A remote namespace that another node declares is not even examined,
 //! unless this node's claim takes precedence (see `twin`).
+//!
+//! # Example: a disk with an existing lvstore is imported
+//!
+//! 1. The spec has a new disk whose status has no UUID, so the plan calls `PutDisk` without one.
+//! 2. The agent reports `LvstoreFound` with the UUID of the lvstore, and does not open it.
+//! 3. No other node claims that lvstore, so the plan writes the UUID to the disk's status.
+//! 4. A later plan finds the UUID in the stored status, and calls `PutDisk` with it. The agent opens the lvstore.
 
 mod drain;
 mod events;

@@ -2,8 +2,8 @@
 //!
 //! *Rules.* A node is *down* if its lease has expired, no node reaches its data plane, and either a node has lost it or
 //! Kubernetes reports it as not ready. All of its [movable](is_pod_movable) pods then leave. A node that is only cut off from
-//! the storage network loses the pods whose volumes another node can open instead (rule 34), once that has lasted for
-//! [`CUT_OFF_SECONDS`]. Nothing happens while most nodes have no lease.
+//! the storage network loses the pods whose volumes another node can open instead (the faulty side leaves, rule 34),
+//! once that has lasted for [`CUT_OFF_SECONDS`]. Nothing happens while most nodes have no lease.
 //!
 //! *Invariants.* The node is tainted before a pod is deleted, so that the replacement is scheduled elsewhere. The taint is
 //! removed as soon as the node has recovered, or Kubernetes keeps pods off it by itself.

@@ -1,4 +1,5 @@
-//! Publishes a node's probes of the storage network, and tells its agent whom to probe (rule 34, ADR 62).
+//! Publishes a node's probes of the storage network, and tells its agent whom to probe (the faulty side leaves,
+//! rule 34; ADR 62).
 //!
 //! Only the node's own manager does either. The status of a dead node therefore keeps its address, and the other nodes
 //! continue to probe it.

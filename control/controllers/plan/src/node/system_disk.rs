@@ -1,4 +1,4 @@
-//! Reports a full or unwritable system disk in the Node's conditions (rule 39, ADR 86).
+//! Reports a full or unwritable system disk in the Node's conditions (ADR 86).
 //!
 //! *Invariants.* The condition keeps its last value while the agent is down, because the disk may prevent a restart.
 

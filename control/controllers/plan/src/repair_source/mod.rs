@@ -1,4 +1,5 @@
-//! Keeps a replica that may have the last readable copy of a block, until the other replicas have been repaired (rule 35).
+//! Keeps a replica that may have the last readable copy of a block, until the other replicas have been repaired (drives
+//! fail in parts, rule 35).
 //!
 //! Each replica reports the ranges that it cannot read. A replica is the *repair source* of a block if all replicas that would
 //! remain without it report that block, and it does not. The repair itself is independent of this module: an agent repairs a

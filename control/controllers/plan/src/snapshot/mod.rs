@@ -16,7 +16,7 @@
 //! - Only abandoned attempts and snapshots whose objects are being deleted are deleted from replicas. Both states are
 //!   final, so a stale cache cannot cause too much to be deleted. When a snapshot is deleted, the data that its child
 //!   snapshot or the volume head still needs is merged into that child or head, so the replica loses no data that is in
-//!   use (deletion, rule 22).
+//!   use (safe deletion, rule 22).
 //! - A snapshot that backs replicas of other volumes is kept until they are deleted or flattened
 //!   (`source::clones`).
 //! - A replica counts as a holder only if the membership record listed it for the snapshot, or if it has copied the

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! *Invariants.*
-//! - A replica enters the trash only where it would otherwise be erased (deletion, rule 32).
+//! - A replica enters the trash only where it would otherwise be erased (confirmed deletion, rule 32).
 //! - Both ways out are conditional writes of the Orphan, so a replica is either restored or erased.
 //! - A replica becomes an ordinary orphan, which never expires, if its volume may have been in use since the deletion.
 //!

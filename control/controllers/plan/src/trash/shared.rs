@@ -1,4 +1,4 @@
-//! The space of snapshots that the trash shares with live replicas (space, rule 27).
+//! The space of snapshots that the trash shares with live replicas (out of space, rule 27).
 //!
 //! *Invariant.* Agents do not report which clusters a merge frees, so these amounts are lower bounds. Where erasing the
 //! trash may free more, the scheduler's refusal says so.

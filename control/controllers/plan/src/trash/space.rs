@@ -1,4 +1,4 @@
-//! Reclaims the space of the trash on one disk, oldest first (space, rule 27).
+//! Reclaims the space of the trash on one disk, oldest first (out of space, rule 27).
 //!
 //! *Flow.* The scheduler counts the trash as free space, whereas agents count what it has allocated. The manager of the disk's node
 //! erases the difference when a replica, an expansion, a snapshot or a copy needs it, and these operations wait or retry.

@@ -1,5 +1,5 @@
-//! Adoption: recreating a volume's Replica and Snapshot objects and its membership record from its disks (rules 21 and
-//! 25).
+//! Adoption: recreating a volume's Replica and Snapshot objects and its membership record from its disks (missing
+//! record, rule 21; self-describing disks, rule 25).
 //!
 //! *Flow.* While a volume with `spec.adoption` has no membership record, it is on recovery hold, and each reconcile
 //! 1. creates a Replica for each of the volume's orphans, or a single Replica that takes over an unmanaged lvol;
@@ -182,7 +182,7 @@ fn advance(pass: &mut Pass<'_>, request: Option<&RecoveryRequest>) -> Result<(),
         }
     }
     pass.status().deleted_snapshots = found.deleted_snapshots();
-    // The snapshots of a failed replica get their objects too, so that they can be exported (rule 37).
+    // The snapshots of a failed replica get their objects too, so that they can be exported (a way out, rule 37).
     restore_snapshots(pass, &found)?;
     if let Some(why) = failed {
         return Err(Stop::Rejected(why));
@@ -276,13 +276,14 @@ fn saved_status(pass: &Pass<'_>, taken: &[&Orphan]) -> Option<VolumeStatus> {
 }
 
 /// Restores a volume from the trash, as if it had been detached since its deletion. Its next open checks the replicas
-/// against the record as usual (rules 15 and 24).
+/// against the record as usual (open sequence, rule 15; rollback detection, rule 24).
 fn restore(pass: &mut Pass<'_>, taken: &[&Orphan], mut saved: VolumeStatus) -> Result<(), Stop> {
     let names: Vec<String> = taken.iter().map(|orphan| orphan.name_any()).collect();
     let config = saved.config.get_or_insert_default();
     let (kept, erased): (Vec<String>, Vec<String>) =
         config.in_sync.iter().cloned().partition(|one| names.contains(one));
-    // After an unclean close, the erased replicas may have ejected the others without recording it (rule 33).
+    // After an unclean close, the erased replicas may have ejected the others without recording it (a majority keeps
+    // serving, rule 33).
     let may_be_stale = kept.is_empty() || (!erased.is_empty() && !config.clean);
     if config.in_sync.iter().chain(&config.rebuilding).any(|name| !names.contains(name)) {
         config.config_number += 1;
@@ -365,7 +366,8 @@ fn restore(pass: &mut Pass<'_>, taken: &[&Orphan], mut saved: VolumeStatus) -> R
     Ok(())
 }
 
-/// Returns those of the replicas whose space other volumes have reserved while they were in the trash (rule 27).
+/// Returns those of the replicas whose space other volumes have reserved while they were in the trash (out of space,
+/// rule 27).
 fn lacking_space(pass: &mut Pass<'_>, names: &[String]) -> Result<Vec<String>, Stop> {
     let mut lacking = Vec::new();
     for name in names {

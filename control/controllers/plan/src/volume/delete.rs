@@ -1,6 +1,7 @@
-//! Volume deletion (rule 32, ADR 57). A volume that is deleted while it is in use keeps operating until the deletion is confirmed
-//! and its hosts have detached. The volume then enters the final state `deleting`, its replicas, their data and its snapshots are
-//! deleted, and finally the finalizer is removed. The data usually moves to the [trash](crate::trash) instead.
+//! Confirmed deletion of a volume (rule 32; ADR 57). A volume that is deleted while it is in use keeps operating until
+//! the deletion is confirmed and its hosts have detached. The volume then enters the final state `deleting`, its
+//! replicas, their data and its snapshots are deleted, and finally the finalizer is removed. The data usually moves to
+//! the [trash](crate::trash) instead.
 //!
 //! *Invariants.*
 //! - `status.inUse` is set before an engine for hosts is created. Every write of it is conditional on the Volume's

@@ -1,5 +1,5 @@
 //! Copies the facts that the engine and the in-sync replicas report to `status.facts` (irreversible facts, rule 30), and
-//! the UUID that the replicas store to `status.uuid` (identity, rule 29).
+//! the UUID that the replicas store to `status.uuid` ("identity, not names", rule 29).
 //!
 //! *Invariants.* The status is updated while the volume is detached or on hold too, so that a rolled-back status is
 //! corrected without an attachment. It has an engine's facts no later than the status has that engine's endpoint.

@@ -1,7 +1,7 @@
 //! Changes of `spec.minInSync` (ADR 83).
 //!
-//! Only an engine changes the membership record (rule 23). It receives the requested value in its settings, and a
-//! detached volume is attached for maintenance.
+//! Only an engine changes the membership record (direct updates, rule 23). It receives the requested value in its
+//! settings, and a detached volume is attached for maintenance.
 //!
 //! *Failures.* The condition `MinInSyncPending` gives the reason while the record has another value.
 

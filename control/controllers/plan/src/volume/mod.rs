@@ -29,8 +29,8 @@
 //!
 //! *Invariants.* The record is initialized here once, when all requested replicas are running and fresh. Adoption can
 //! also write the first record. Afterwards only the agent of the engine's node, or the agent that executes a recovery,
-//! changes it (membership updates, rule 23). No step removes a replica that the record names if that would leave the
-//! volume with fewer replicas than requested.
+//! changes it (direct updates, rule 23). No step removes a replica that the record names if that would leave the volume
+//! with fewer replicas than requested.
 //!
 //! *Failures.* A reconcile may end at any point. Every step works from the current state, so the next reconcile
 //! continues from there.

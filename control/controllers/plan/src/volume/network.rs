@@ -1,5 +1,5 @@
-//! Reports a fault of the storage network between a volume's node and its replicas in the condition
-//! `ReplicasReachable` (rule 34).
+//! Reports a fault of the storage network between a volume's node and its replicas in the condition `ReplicasReachable`
+//! (the faulty side leaves, rule 34).
 
 use std::collections::BTreeSet;
 

@@ -1,9 +1,10 @@
-//! Records failed rebuilds by disk in `status.rebuildFailures`, and determines when a disk may be tried again (space,
-//! rule 27).
+//! Records failed rebuilds by disk in `status.rebuildFailures`, and determines when a disk may be tried again (out of
+//! space, rule 27).
 //!
 //! A partially rebuilt replica is deleted when it runs out of space, so the failure must be recorded in the Volume.
-//! Each consecutive failure on a disk doubles the time before the volume uses that disk again. A disk on which
-//! a replica was slow gets no new replica for the longest such time, unless the volume needs one (rule 34).
+//! Each consecutive failure on a disk doubles the time before the volume uses that disk again. A disk on which a
+//! replica was slow gets no new replica for the longest such time, unless the volume needs one (the faulty side leaves,
+//! rule 34).
 //!
 //! *Failures.* Entries are derived from the Replica objects in every reconcile, and are written before the replica is
 //! deleted. A write conflict therefore neither loses a failure nor counts it twice.

@@ -8,7 +8,7 @@
 //!
 //! | Hold | Cause | Ends when |
 //! |---|---|---|
-//! | `RecordMissing` | there is no record, but a replica has been used | an operator recovers the record (rule 21) |
+//! | `RecordMissing` | there is no record, but a replica has been used | an operator recovers the missing record (rule 21) |
 //! | `ExistingData` | the volume is unused, but the disks may hold its data | that data is adopted or ruled out |
 //! | `ClusterRestored` | the `recovery-generation` setting was raised | all replicas are checked or declared lost |
 //! | `StaleRecord` | an engine found a replica with newer metadata than the record | as above |

@@ -1,4 +1,5 @@
-//! The steps with which an operator continues if the unreadable in-sync replicas of a volume never return (rule 37).
+//! The steps with which an operator continues if the unreadable in-sync replicas of a volume never return (a way out,
+//! rule 37).
 //!
 //! Conditions are formatted from these values, and the simulated operator of the property tests executes them.
 //!
@@ -78,7 +79,7 @@ impl Remedy {
 /// Returns the steps in order, or none if the readable in-sync replicas suffice to open the volume.
 pub(crate) fn steps(pass: &Pass<'_>, config: &VolumeConfig) -> Vec<Remedy> {
     let readable: Vec<&Replica> = pass.in_sync(config).filter(|replica| pass.is_readable(replica)).collect();
-    // After an unclean shutdown, the other replicas may have ejected a minority (rule 33).
+    // After an unclean shutdown, the other replicas may have ejected a minority (a majority keeps serving, rule 33).
     if !readable.is_empty() && (config.clean || 2 * readable.len() >= config.in_sync.len()) {
         let is_short = readable.len() < config.in_sync.len().min(config.min_in_sync as usize);
         return Vec::from_iter(is_short.then_some(Remedy::LowerMinInSync(readable.len())));

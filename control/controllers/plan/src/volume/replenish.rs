@@ -9,15 +9,16 @@
 //!
 //! *Invariants.*
 //! - A replica that was once in sync is removed only if the requested number of healthy in-sync replicas remain, and if
-//!   it does not hold the last copy of a snapshot (rule 26). Of surplus replicas, unhealthy ones are removed first.
+//!   it does not hold the last copy of a snapshot (truthful health, rule 26). Of surplus replicas, unhealthy ones are
+//!   removed first.
 //! - A replica stays while it may have the last readable copy of a block (see [`repair_source`]).
 //! - A replica stays while the volume needs its failure domain (see [`spread`]). A healthy in-sync replica also stays
 //!   until the requested number of other replicas have its snapshots.
 //! - A replica that ran out of space keeps its data, and is rebuilt in place only when its disk has enough free space
-//!   (rule 27).
+//!   (out of space, rule 27).
 //! - A replica that fails repeatedly is [held back](hold_back), unless the volume needs it for a majority and cannot
-//!   replace it (rule 34).
-//! - While no in-sync replica is readable, no replica is created, rebuilt or removed (rule 37).
+//!   replace it (the faulty side leaves, rule 34).
+//! - While no in-sync replica is readable, no replica is created, rebuilt or removed (a way out, rule 37).
 //! - Quarantined replicas (`status.quarantined`) are not used, awaited or removed.
 //!
 //! *Failures.* A failed rebuild is retried a few times with a growing backoff; then the replica is replaced. A new
@@ -424,7 +425,7 @@ fn readiness(
         && !addresses.contains_key(name)
         && in_engine.is_none()
         && state_of(replica) == InstanceState::Running
-        // A replica that is smaller than the recorded size must be expanded before it is rebuilt (join, rule 10).
+        // A replica that is smaller than the recorded size must be expanded before it is rebuilt (safe join, rule 10).
         && replica.status.as_ref().is_some_and(|status| status.size >= config.size)
         && address_of(pass, name).is_some();
     if !usable {

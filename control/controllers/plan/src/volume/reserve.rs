@@ -1,4 +1,4 @@
-//! Checks that a replica which leaves the trash can reserve its whole size again (space, rule 27).
+//! Checks that a replica which leaves the trash can reserve its whole size again (out of space, rule 27).
 //!
 //! *Invariant.* A replica that has given up its reservation is not written until its disk is within its limit. Other
 //! adopted replicas never gave theirs up, so they are not checked.

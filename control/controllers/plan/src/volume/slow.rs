@@ -1,4 +1,4 @@
-//! Replicas that the engine found persistently slower than their peers (rule 34).
+//! Replicas that the engine found persistently slower than their peers (the faulty side leaves, rule 34).
 //!
 //! The engine decides which replica is slow, ejects it, and tests it again whenever the planner offers it for a rebuild.
 //! Such an attempt does not delay hosts while the replica is still slow, so a replica that was once in sync is offered

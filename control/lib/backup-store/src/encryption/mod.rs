@@ -329,7 +329,8 @@ impl Store {
         }
     }
 
-    /// Checks that the key file still holds the data key with which this store seals `object` (rule 31).
+    /// Checks that the key file still holds the data key with which this store seals `object` (verified copies,
+    /// rule 31).
     pub(crate) async fn confirm_key(&self, object: &str) -> Result<()> {
         let (Some(keys), Some(used)) = (&self.keys, self.data_key().await?) else { return Ok(()) };
         match keys.user.unwrap_from(&self.key_file().await?)?.id() == used.id() {

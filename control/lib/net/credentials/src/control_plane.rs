@@ -1,4 +1,5 @@
-//! The identity of the control plane of plain hosts, which managers and agents state in every call to an agent (rule 39, ADR 87).
+//! The identity of the control plane of plain hosts, which managers and agents state in every call to an agent (one
+//! control plane, rule 39; ADR 87).
 //!
 //! *Invariants.* A process belongs to one control plane at a time, so its identity is global. Processes in Kubernetes and in
 //! local clusters have none. The identity protects against outdated machines, not against attackers.

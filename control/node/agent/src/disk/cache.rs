@@ -1,4 +1,5 @@
-//! Remembers the failed flushes of a disk, each of which is a loss of its cache (rules 1 and 35, ADR 76).
+//! Remembers the failed flushes of a disk, each of which is a loss of its cache (acknowledgement, rule 1; drives fail
+//! in parts, rule 35; ADR 76).
 //!
 //! The file `cache-<lvstore UUID>` in the agent's state directory holds a [`CacheId`], which is part of the boot ID that
 //! the disk's replicas report. The process that sees a flush fail writes a new ID, so no restart hides the loss.

@@ -1,4 +1,4 @@
-//! Keeps the boot ID of local disks across a reboot that followed a clean stop (rule 1, ADR 53).
+//! Keeps the boot ID of local disks across a reboot that followed a clean stop (acknowledgement, rule 1; ADR 53).
 //!
 //! A reboot loses no write if every data plane has exited and every disk was flushed before it. [`record`] does that
 //! flush and leaves a marker. The next agent finds the marker, and reports the boot ID from before the stop.

@@ -5,6 +5,13 @@
 //!
 //! *States.* A disk whose writes have not drained is `Starting`, so volumes open without its replicas. After [`HUNG`] it
 //! is `DeviceFailed`, like any other hung disk. In both states it opens as soon as the writes have completed.
+//!
+//! # Example: the data plane is killed while a write hangs in the device
+//!
+//! 1. The new data plane starts, and the disk's owner calls `wait`, which still finds the write after 0.5 s.
+//! 2. The disk is `Starting`, and its owner repeats the wait. Volumes open with their other replicas.
+//! 3. After 15 s, the disk is `DeviceFailed`, and the owner retries less often.
+//! 4. The device is reset, which ends the write. The next `wait` succeeds, and the owner opens the disk.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Health checks of a local device whose lvstore is open (consistency rule 26).
+//! Health checks of a local device whose lvstore is open (truthful health, rule 26).
 //!
 //! The data plane notices a bad device only when it does I/O, and never notices that the device was unlinked or
 //! overwritten. The agent therefore checks the device through its own file handle, which refers to the same inode as
@@ -16,7 +16,8 @@
 //! expects the random token that the previous check wrote there. A different token reveals that the device was
 //! overwritten with an earlier image of the same lvstore. An lvstore whose metadata ends exactly at a cluster boundary
 //! has no such page, and is checked by reads alone.
-//! Each sector of the page holds the token, and a page that is unreadable or corrupt is simply written again (rule 35).
+//! Each sector of the page holds the token, and a page that is unreadable or corrupt is simply written again (drives
+//! fail in parts, rule 35).
 //!
 //! *Invariants.* The heartbeat page is written only right after the device was seen to hold the expected lvstore. A
 //! device that changed under the data plane may mix old and new metadata, so [`Monitor::condemn`] marks the device as
@@ -211,7 +212,7 @@ impl Checker {
         };
         match written {
             Err(error) if is_write_protected(&error) => Ok(Health::AtRisk(read_only(&self.path))),
-            // A full file system does not count as a disk failure (space, rule 27).
+            // A full file system does not count as a disk failure (out of space, rule 27).
             Err(error) if !is_out_of_space(&error) => Err(error),
             _ => Ok(Health::Healthy),
         }
@@ -239,7 +240,7 @@ impl Checker {
 }
 
 /// A device opened for I/O that bypasses the page cache where the file system allows it. Writes are not synchronous,
-/// because the data plane would not learn of a failure of their flush (rule 35).
+/// because the data plane would not learn of a failure of their flush (drives fail in parts, rule 35).
 struct Direct {
     file: File,
     size: u64,
@@ -308,8 +309,8 @@ impl Direct {
     }
 
     /// Allocates the blocks of the metadata region in a sparse file. Deleting a snapshot writes new metadata pages
-    /// before it frees anything, so it would otherwise fail on a full file system (rule 27). Returns false if the
-    /// allocation failed and should be retried.
+    /// before it frees anything, so it would otherwise fail on a full file system (out of space, rule 27). Returns
+    /// false if the allocation failed and should be retried.
     fn preallocate_metadata(&self, geometry: &Geometry) -> bool {
         let bytes = geometry.cluster_offset(geometry.md_clusters());
         let allocated = self.file.metadata().map_or(0, |meta| meta.blocks() * SECTOR_BYTES as u64);

@@ -1,4 +1,4 @@
-//! Admission of replicas and snapshots on one disk (space, rule 27; ADR 35).
+//! Admission of replicas and snapshots on one disk (out of space, rule 27; ADR 35).
 //!
 //! Each replica reserves its size and its metadata area. Every other lvol of a replica (a snapshot, a partial copy of
 //! one, a metadata snapshot, a previous head) is charged the clusters that it has allocated. An operation that raises

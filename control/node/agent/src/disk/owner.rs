@@ -12,6 +12,14 @@
 //! returns between two checks, the task detects this from exports that have lost their namespaces, and treats the disk
 //! as reopened. A device at risk stays open and is reported with its fault. A lost device is closed (see [`Health`]).
 //! After a failed flush, the disk is closed and opened again with a new boot ID (see [`cache`]).
+//!
+//! # Example: a disk fails a flush
+//!
+//! 1. A check of the `Ready` disk finds that the lvstore has lost its cache. The disk becomes `NotReady`.
+//! 2. The task records the loss in the disk's cache file, and only then closes the lvstore, because the data plane
+//!    forgets the loss at the close.
+//! 3. The task opens the lvstore again. If that fails, the disk stays `NotReady`, and the open is retried.
+//! 4. The disk becomes `Ready` with a new boot ID, so engines treat its replicas as after a power loss.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -521,7 +529,8 @@ impl DiskOwner {
         Ok(if is_bare { LvstoreCheck::Reopened } else { LvstoreCheck::Open(store) })
     }
 
-    /// Records that a device which has disappeared may return without the contents of its cache (rule 1).
+    /// Records that a device which has disappeared may return without the contents of its cache (acknowledgement,
+    /// rule 1).
     async fn record_removal(&mut self, plane: &Plane) {
         if let Some(file) = self.cache_file(plane) {
             self.has_lost_cache |= !matches!(blocking(move || file.renew()).await, Ok(Ok(())));

@@ -4,8 +4,8 @@
 //! This module names, creates and deletes these objects.
 //!
 //! *Invariants.* A controller's name includes the epoch, so a new engine never uses an older engine's connection. A
-//! controller reconnects automatically, because the replica's data plane drains the old session first (session rules
-//! 13 and 14).
+//! controller reconnects automatically, because the replica's data plane drains the old session first (single session,
+//! rule 13; engine identity, rule 14).
 //!
 //! *Failures.* All steps are idempotent. [`sweep`] removes anything left by an earlier engine.
 

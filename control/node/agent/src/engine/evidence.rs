@@ -1,4 +1,5 @@
-//! Keeps the evidence of a rollback until the membership record has it (rules 24 and 33, ADR 60).
+//! Keeps the evidence of a rollback until the membership record has it (rollback detection, rule 24; a majority keeps
+//! serving, rule 33; ADR 60).
 //!
 //! The checkpoint that reveals a rollback may exist only in a mirror or in the superblock of one peer. An opener that
 //! reaches neither would trust the rolled-back replica. The agent therefore stores such checkpoints as soon as it finds
@@ -83,7 +84,7 @@ impl Evidence {
                 Some(next) => membership_store.record_checkpoints(volume, &next).await == WriteOutcome::Done,
                 None => true,
             },
-            // The volume was deleted, or needs a recovery, which reads all of its replicas (rule 21).
+            // The volume was deleted, or needs a recovery, which reads all of its replicas (missing record, rule 21).
             Err(RecordError::NotFound) => true,
             Err(RecordError::Unavailable) => false,
         };

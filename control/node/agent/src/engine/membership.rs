@@ -1,4 +1,5 @@
-//! Performs the membership updates that a mirror requests (rules 6, 7, 8, 23 and 33).
+//! Performs the membership updates that a mirror requests (record before acknowledgement, rule 6; unknown outcomes,
+//! rule 7; monotonic configuration, rule 8; direct updates, rule 23; a majority keeps serving, rule 33).
 //!
 //! One task runs per open mirror. It reads the mirror's pending update, logs it, lets the mirror commit it on the
 //! replicas, performs the compare-and-swap in the membership store, and reports the outcome. Events only wake the task;

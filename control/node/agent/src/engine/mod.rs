@@ -393,7 +393,7 @@ impl Engines {
         self.ask(&handle, |reply| Command::Configure { settings, reply }).await
     }
 
-    /// Tells an engine when it may eject the replicas that it has lost (consistency rule 34).
+    /// Tells an engine when it may eject the replicas that it has lost (the faulty side leaves, rule 34).
     ///
     /// # Errors
     /// See [`AgentError`].

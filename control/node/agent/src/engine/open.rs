@@ -8,16 +8,17 @@
 //!   therefore leaves the in-sync set, like one that cannot be fenced.
 //! - A replica counts as having a metadata area if the mirror's data plane finds that namespace in this epoch's
 //!   session.
-//! - A reopen from the engine's log (rule 33) continues its epoch, and never calls the membership store. The log counts
-//!   the reopen and names the new process before the mirror exists.
-//! - The evidence of a rollback is stored before the attempt takes its next step (rule 24; see [`super::evidence`]).
+//! - A reopen from the engine's log (a majority keeps serving, rule 33) continues its epoch, and never calls the
+//!   membership store. The log counts the reopen and names the new process before the mirror exists.
+//! - The evidence of a rollback is stored before the attempt takes its next step (rollback detection, rule 24; see
+//!   [`super::evidence`]).
 //! - An outdated ublk device is removed before the mirror exists, and so before the agent stores the new epoch's facts.
 //! - The caller persists the engine's incarnation ID before that ID is written to the membership store.
 //! - If the membership record lists a replica as in sync but the replica has never admitted an engine, its disk was
 //!   wiped or replaced and it holds no data. Such a replica is not used, except in the first epoch or if no mirror has
 //!   written to any in-sync replica, which means that the first open failed. That open may have fenced only some of
 //!   them. This check is skipped if the record has a checkpoint for the replica, because the opener then detects the
-//!   replica as rolled back (rule 24).
+//!   replica as rolled back (rollback detection, rule 24).
 //!
 //! *Failures.* The attempt fails, and everything that it attached is removed. The caller retries with a new instance. A
 //! failed attempt leaves a raised epoch, which is harmless. A clean volume stays clean, unless the attempt has changed
@@ -88,9 +89,9 @@ pub(super) struct Opened {
     pub(super) planes: BTreeMap<String, String>,
     /// The replicas that were connected at another storage address than the desired state has.
     pub(super) moved: Vec<DesiredMember>,
-    /// No in-sync replica is certain to hold every acknowledged write (rule 1).
+    /// No in-sync replica is certain to hold every acknowledged write (acknowledgement, rule 1).
     pub(super) hosts_must_detach: bool,
-    /// The facts about the volume (rule 30).
+    /// The facts about the volume (irreversible facts, rule 30).
     pub(super) facts: VolumeFacts,
     /// Whether the mirror has started to close.
     pub(super) closing: bool,
@@ -141,9 +142,9 @@ pub(super) struct Progress {
     pub(super) raised: u64,
     /// Whether the attempt is waiting for an older engine's read lease to expire (rule 16).
     pub(super) waits_for_lease: bool,
-    /// Set while the attempt waits for more in-sync replicas (rule 33).
+    /// Set while the attempt waits for more in-sync replicas (a majority keeps serving, rule 33).
     pub(super) shortfall: Option<mirror_core::Shortfall>,
-    /// The replicas found to be rolled back (rule 24).
+    /// The replicas found to be rolled back (rollback detection, rule 24).
     pub(super) rollbacks: BTreeMap<String, Rollback>,
 }
 
@@ -180,7 +181,8 @@ pub(super) async fn open(attempt: &Attempt, progress: &watch::Sender<Progress>) 
 }
 
 /// Undoes the last update of an attempt that has created no mirror, if that update only cleared the clean flag and the
-/// replicas have confirmed the clean shutdown (rule 37). A late commit is harmless, because this epoch is never served.
+/// replicas have confirmed the clean shutdown (a way out, rule 37). A late commit is harmless, because this epoch is
+/// never served.
 async fn restore_clean_flag(attempt: &Attempt, params: &OpenParams, known: &Known) {
     let clean = Config { clean: true, ..params.config.clone() };
     if params.flushed && known.replaced == Some(clean.version()) {
@@ -335,7 +337,7 @@ impl<'a> Run<'a> {
         let identity = self.identity(config, epoch);
         // Every clean close records checkpoints, so no mirror has served a clean volume that has none.
         let is_unused = epoch == 1 || (config.clean && config.checkpoints.is_empty());
-        // With a confirmed checkpoint, the opener detects an emptied replica itself (rule 24).
+        // With a confirmed checkpoint, the opener detects an emptied replica itself (rollback detection, rule 24).
         let may_be_emptied = !is_unused && confirmed.is_none() && config.in_sync.contains(&replica);
         let members: Vec<String> = config.in_sync.iter().map(|member| member.as_str().to_owned()).collect();
         self.pending.push(Box::pin(async move {
@@ -420,7 +422,8 @@ pub(super) fn moved_member(desired: &DesiredEngine, found: &pb::Replica) -> Opti
     (moved != *known).then_some(moved)
 }
 
-/// Returns the boot ID to report to the mirror for a replica. It is empty if the disk has no volatile cache (rule 1).
+/// Returns the boot ID to report to the mirror for a replica. It is empty if the disk has no volatile cache
+/// (acknowledgement, rule 1).
 pub(super) fn boot_id_of(replica: &pb::Replica) -> String {
     if replica.volatile { replica.boot_id.clone() } else { String::new() }
 }
@@ -473,8 +476,8 @@ async fn was_written(attempt: &Attempt, identity: &Identity, replica: &str, know
     Some(bytes.iter().any(|byte| *byte != 0))
 }
 
-/// Has the replicas that the mirror will rebuild preserve their contents (rule 37). The opener may have activated them as
-/// in-sync replicas. A rebuild target that fails to do so gets no leg, and the owner adds it later.
+/// Has the replicas that the mirror will rebuild preserve their contents (a way out, rule 37). The opener may have
+/// activated them as in-sync replicas. A rebuild target that fails to do so gets no leg, and the owner adds it later.
 async fn with_fallbacks(attempt: &Attempt, params: &OpenParams) -> Result<OpenParams, AgentError> {
     let config = &params.config;
     let mut calls = Vec::new();
@@ -496,8 +499,9 @@ async fn with_fallbacks(attempt: &Attempt, params: &OpenParams) -> Result<OpenPa
     Ok(prepared)
 }
 
-/// Removes the volume's ublk device unless it is known to have been served by the previous engine (rules 17 and 30). The
-/// kernel keeps the cache and the queued writes of a device, even if the agent has lost its state or has missed a detach.
+/// Removes the volume's ublk device unless it is known to have been served by the previous engine (host reconnection,
+/// rule 17; irreversible facts, rule 30). The kernel keeps the cache and the queued writes of a device, even if the
+/// agent has lost its state or has missed a detach.
 async fn remove_outdated_ublk_device(
     attempt: &Attempt,
     desired: &DesiredEngine,

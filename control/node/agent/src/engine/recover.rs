@@ -1,5 +1,5 @@
-//! Replaces a volume's membership record, by force or by rebuilding it from the replicas (lineage rule 11, recovery
-//! rule 21).
+//! Replaces a volume's membership record, by force or by rebuilding it from the replicas (lineage, rule 11; missing
+//! record, rule 21).
 //!
 //! [`Engines::recover`] works on a volume that no engine serves. [`mirror_core::recover`] and [`mirror_core::force`]
 //! make the decisions, and this module performs the I/O, as `open` does:
@@ -15,15 +15,15 @@
 //! - The record, the history entry and the quarantine list change in one update, and only if the record is still the
 //!   one on which the decision was based. Each request is executed at most once.
 //! - An unreachable older engine may still serve reads from unfenced (quarantined or lost) replicas until its read
-//!   lease expires (rule 16). The next engine does not wait for that lease if it can fence all in-sync replicas. The
-//!   recovery therefore waits for one lease period after it has fenced the last replica, and only then commits the new
-//!   record. After a clean shutdown, there is no such engine.
+//!   lease expires (read lease, rule 16). The next engine does not wait for that lease if it can fence all in-sync
+//!   replicas. The recovery therefore waits for one lease period after it has fenced the last replica, and only then
+//!   commits the new record. After a clean shutdown, there is no such engine.
 //! - Replicas that were declared lost leave the record, unless no in-sync replica with data would remain. The
 //!   volume is then faulted, and keeps its lineage, so that an engine notices if a lost replica returns with a newer record.
 //! - A forced open treats the replicas that its request declares lost as unreachable, even if they are running.
 //! - In recovery hold or without a record, a forced open is decided from the newest record on the reachable replicas.
 //! - No data changes before the new record is committed. A rebuild target that is forced open then returns to its
-//!   fallback snapshot (rule 37). Unused or quarantined replicas are not fenced.
+//!   fallback snapshot (a way out, rule 37). Unused or quarantined replicas are not fenced.
 //! - If the recovery history shows that a replica's lineage has been superseded, the recovery treats that replica as
 //!   empty.
 //!
@@ -299,7 +299,8 @@ impl Work<'_> {
             false => parse_head(chosen, &replica.head, &replica.head_parent)?,
         };
         let mut base = Config { epoch, ..record.clone() };
-        // A record that was restored from a backup lacks later expansions, snapshots and reverts (rule 21).
+        // A record that was restored from a backup lacks later expansions, snapshots and reverts (missing record,
+        // rule 21).
         if let Some(known) = stored.get(chosen) {
             base.size_blocks = base.size_blocks.max(known.size_blocks);
             if known.tree.version > base.tree.version {
@@ -372,8 +373,9 @@ impl Work<'_> {
             || record.in_sync.iter().any(is_declared_lost)
     }
 
-    /// Returns the records of the other replicas that may know of an ejection of the chosen one (rule 33). A replica that
-    /// cannot be read becomes unreachable in `found`, because no engine could use it either.
+    /// Returns the records of the other replicas that may know of an ejection of the chosen one (a majority keeps
+    /// serving, rule 33). A replica that cannot be read becomes unreachable in `found`, because no engine could use it
+    /// either.
     async fn read_peers(
         &self,
         record: &Config,
@@ -455,7 +457,8 @@ impl Work<'_> {
         })
     }
 
-    /// Rejects a forced open that the replicas remember although the recovery history does not (rule 30).
+    /// Rejects a forced open that the replicas remember although the recovery history does not (irreversible facts,
+    /// rule 30).
     async fn check_not_repeated(&self) -> Result<(), AgentError> {
         let members = self.request.replicas.values().flatten();
         for found in join_all(members.map(|member| self.context.peers.replica(member))).await {
@@ -626,7 +629,8 @@ impl Work<'_> {
     }
 
     /// Removes the lost replicas from a record that would otherwise be kept, and describes the result. An open needs half
-    /// of the in-sync set (rule 33), and would wait for them. The lineage is new, because they may have continued the old one.
+    /// of the in-sync set (a majority keeps serving, rule 33), and would wait for them. The lineage is new, because
+    /// they may have continued the old one.
     fn without_lost(&self, record: &Config, found: &BTreeMap<ReplicaId, Found>) -> Option<(Config, String)> {
         let lost = &self.request.lost;
         let is_unused = record.epoch == Epoch(0);
@@ -756,7 +760,7 @@ impl Work<'_> {
             known.chain(&self.history.record).flat_map(|record| record.checkpoints.keys().cloned()).collect();
         for (replica, report) in read {
             // A replica with a confirmed checkpoint once had a superblock. If it has none now, it was rolled back to
-            // its unused state and counts as empty (rule 24).
+            // its unused state and counts as empty (rollback detection, rule 24).
             let emptied = confirmed.contains(&replica).then_some(Report::Empty);
             let report = report.and_then(|report| report.or(emptied).ok_or_else(|| NO_SUPERBLOCK.to_owned()));
             let report = report.unwrap_or_else(|reason| {

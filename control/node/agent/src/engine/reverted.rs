@@ -1,4 +1,5 @@
-//! Determines the regions that a revert may have changed, so that the others keep their generations (rule 9, ADR 17).
+//! Determines the regions that a revert may have changed, so that the others keep their generations (delta rebuild,
+//! rule 9; ADR 17).
 //!
 //! Each in-sync replica compares the cluster maps of its former head and its new head. Every response contains all
 //! changed regions, except dirty ones, which get a new generation anyway. The smallest response is used, because the

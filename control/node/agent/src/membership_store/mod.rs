@@ -1,4 +1,5 @@
-//! The membership store, which holds and updates each volume's membership record (rules 6, 7, 21 and 23).
+//! The membership store, which holds and updates each volume's membership record (record before acknowledgement,
+//! rule 6; unknown outcomes, rule 7; missing record, rule 21; direct updates, rule 23).
 //!
 //! The trait uses the types of the mirror state machine. [`KubeStore`] stores the record in the Volume object's
 //! `status.config`. The `testing` module has an in-memory store that can inject faults.
@@ -7,8 +8,8 @@
 //! `Refused` is returned only with the record that was read, and only if no request sent for this call can still
 //! commit. Every other outcome is `Unknown`. No call takes longer than [`UPDATE_DEADLINE`].
 //!
-//! *Checkpoints* (rule 24) advance without changing the record's version. Only a recovery can lower the checkpoint of a
-//! replica that stays in sync.
+//! *Checkpoints* (rollback detection, rule 24) advance without changing the record's version. Only a recovery can lower
+//! the checkpoint of a replica that stays in sync.
 //!
 //! *Recoveries.* [`MembershipStore::conclude`] lets a recovery create a missing record, or replace a
 //! record with one of a new lineage. It writes the record, the history entry and the list of quarantined replicas

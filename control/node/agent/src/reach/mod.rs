@@ -1,4 +1,5 @@
-//! Probes the data planes of other nodes on the storage network, and publishes the results (rule 34, ADR 62).
+//! Probes the data planes of other nodes on the storage network, and publishes the results (the faulty side leaves,
+//! rule 34; ADR 62).
 //!
 //! The manager names the peers. A probe is one full-size TCP segment in each direction ([`engine_rpc::probe`]), on the port
 //! that engines use. The peer's data plane responds, so the result does not depend on the peer's agent. [`schedule`] makes

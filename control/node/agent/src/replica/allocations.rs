@@ -1,8 +1,9 @@
-//! Detects clusters of a snapshot whose allocation the disk has lost, before the snapshot is copied (rule 31, ADR 56).
+//! Detects clusters of a snapshot whose allocation the disk has lost, before the snapshot is copied (verified copies,
+//! rule 31; ADR 56).
 //!
 //! The lvstore verifies every block that it stores, but such a cluster reads as zeroes or as its parent's data, and a
-//! transfer skips it. The holders of a snapshot have identical data (rule 19). A [`Comparison`] therefore compares the
-//! data of every range that another holder lists and this replica does not.
+//! transfer skips it. The holders of a snapshot have identical data (consistent snapshots, rule 19). A [`Comparison`]
+//! therefore compares the data of every range that another holder lists and this replica does not.
 //!
 //! *Invariants.* A comparison changes nothing, and needs no engine. Volumes without checksums are not compared.
 //!

@@ -54,7 +54,8 @@ fn alias(disk: &ReadyDisk, replica: &str, snapshot: &Uuid) -> String {
 }
 
 impl SourceCheck {
-    /// Compares the snapshot's allocations in the background, and fails until they are known to be intact (rule 31).
+    /// Compares the snapshot's allocations in the background, and fails until they are known to be intact (verified
+    /// copies, rule 31).
     pub(super) async fn verify(
         &mut self,
         replicas: &Replicas,

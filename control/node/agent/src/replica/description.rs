@@ -1,5 +1,5 @@
 //! Reads the volume description of a replica, and completes that of a restored or adopted replica from its lvols. An
-//! adoption of the volume then finds its snapshots and its clone source (disks describe themselves, rule 25).
+//! adoption of the volume then finds its snapshots and its clone source (self-describing disks, rule 25).
 //!
 //! *Invariants.* Nothing here changes the disk.
 

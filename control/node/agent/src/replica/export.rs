@@ -1,7 +1,7 @@
 //! Drains the sessions of an NVMe-oF subsystem.
 //!
 //! *Invariants.* [`drain`] returns only when the subsystem has no session or queue pair left, so no I/O of an older engine
-//! can still reach the disk (one session per replica, rule 13). It polls the data plane instead of relying on
+//! can still reach the disk (single session, rule 13). It polls the data plane instead of relying on
 //! `nvmf_subsystem_remove_host`, because a killed agent may have left that call unfinished.
 
 use std::collections::BTreeSet;

@@ -6,8 +6,8 @@
 //! *Invariants.*
 //! - No step changes the content of an lvol, so the engine is not involved and the replica need not be in sync.
 //! - The lvols are the only durable state. A result applies to one opening of the disk, because a reopened disk may
-//!   have been rolled back (rule 24).
-//! - Clusters that are copied into any lvol but the served head need a grant (space, rule 27).
+//!   have been rolled back (rollback detection, rule 24).
+//! - Clusters that are copied into any lvol but the served head need a grant (out of space, rule 27).
 //! - Each batch is followed by a pause of the same length. The node's copy permit is held during both.
 //!
 //! *Failures.* The progress reports the error of a step, which is retried after [`PAUSE`].

@@ -1,5 +1,5 @@
 //! Converts an unmanaged lvol into the data of a replica. This recovers the head of a replica that has lost its label
-//! (there is always a way out, rule 37). The lvols of other systems are copied in instead (ADR 100).
+//! (a way out, rule 37). The lvols of other systems are copied in instead (ADR 100).
 //!
 //! No data is copied or changed: the lvol and its snapshots are renamed. A snapshot is taken over if the adopted lvol
 //! is the only writable lvol that depends on it. Any other snapshot stays unmanaged and continues to back the replica.

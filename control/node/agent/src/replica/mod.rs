@@ -14,7 +14,7 @@
 //! 6. The remaining modules have no state of the node.
 //!
 //! *Invariants.* Replica names are unique on a node. Every call has a deadline. No host can connect to a replica until
-//! it has admitted an engine (session rules 13 and 14).
+//! it has admitted an engine (single session, rule 13; engine identity, rule 14).
 //!
 //! *Failures.* [`AgentError`]. A replica with damaged lvols also has an owner. It is listed with its error and can be
 //! deleted, but cannot be started.
@@ -102,7 +102,7 @@ impl Replicas {
         Ok(replicas)
     }
 
-    /// Searches a disk for replicas each time the disk is opened (rule 25).
+    /// Searches a disk for replicas each time the disk is opened (self-describing disks, rule 25).
     async fn discover(self) {
         let mut openings = self.disks.openings();
         let mut searched: BTreeMap<String, Uuid> = BTreeMap::new();

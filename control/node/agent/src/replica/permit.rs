@@ -1,4 +1,4 @@
-//! Decides whether a membership record allows a replica's data to be deleted (deletion, rule 22).
+//! Decides whether a membership record allows a replica's data to be deleted (safe deletion, rule 22).
 //!
 //! A caller that deletes a replica because the volume no longer uses it passes the record on which it based that
 //! decision. The replica's superblock and admitted epoch are compared with that record. If the replica is at least as

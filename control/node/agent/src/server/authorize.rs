@@ -2,7 +2,7 @@
 //!
 //! *Invariant.* Only the node's own manager can make the agent open a path or run a binary on the node. A compromised
 //! node therefore cannot become root on another one. Methods that are not listed here are denied to every other caller.
-//! The agent serves no manager or engine of another control plane (rule 39).
+//! The agent serves no manager or engine of another control plane (one control plane, rule 39).
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! Records that are valid only during the boot in which they were written (rules 25 and 33).
+//! Records that are valid only during the boot in which they were written (self-describing disks, rule 25; a majority
+//! keeps serving, rule 33).
 //!
 //! They let the agent act without the API server, which is safe only if a record is the latest one that was written.
 //! Each record therefore names the machine's boot and the file that holds it, and every write creates a new file.

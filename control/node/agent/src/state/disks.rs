@@ -7,8 +7,8 @@
 //! before formatting starts, so that the agent recognizes exactly that lvstore as its own after a crash. The table in
 //! memory matches what was written.
 //!
-//! *Failures.* An unreadable file counts as empty, and managers declare the disks again (rule 25). A failed write
-//! leaves the table unchanged, so a repeated request writes the change again.
+//! *Failures.* An unreadable file counts as empty, and managers declare the disks again (self-describing disks,
+//! rule 25). A failed write leaves the table unchanged, so a repeated request writes the change again.
 
 use std::path::PathBuf;
 

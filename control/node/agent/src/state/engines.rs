@@ -7,8 +7,8 @@
 //! After a crash, the agent can therefore tell whether that record names one of its own engines. Only in that case does
 //! it reopen the volume without a request from a manager.
 //!
-//! *Failures.* An unreadable file counts as empty, and managers request the engines that they still need again (rule
-//! 25).
+//! *Failures.* An unreadable file counts as empty, and managers request the engines that they still need again
+//! (self-describing disks, rule 25).
 
 use std::collections::BTreeMap;
 

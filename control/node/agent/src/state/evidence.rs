@@ -1,8 +1,9 @@
-//! Evidence of rollbacks that this agent has found and that the membership record may lack (rule 24).
+//! Evidence of rollbacks that this agent has found and that the membership record may lack (rollback detection,
+//! rule 24).
 //!
 //! *Invariants.* A row is independent of the volume's engine, and remains valid after a reboot.
 //!
-//! *Failures.* An unreadable file counts as empty (rule 25).
+//! *Failures.* An unreadable file counts as empty (self-describing disks, rule 25).
 
 use serde::{Deserialize, Serialize};
 

@@ -6,8 +6,8 @@
 //! where the data plane cannot write one. The record `rollbacks` holds the [`EvidenceStore`]. The [`BootFiles`] are in
 //! the [`memory`] directory, or else in `boot/`.
 //!
-//! *Invariants.* Data on intact disks remains usable if this directory is lost (rule 25). Managers declare disks and
-//! engines again, and replicas are found on their disks.
+//! *Invariants.* Data on intact disks remains usable if this directory is lost (self-describing disks, rule 25).
+//! Managers declare disks and engines again, and replicas are found on their disks.
 //!
 //! *Failures.* A file that cannot be read or parsed counts as absent.
 

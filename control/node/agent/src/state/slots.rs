@@ -10,7 +10,7 @@
 //! `reserve`.
 //!
 //! *Failures.* If one file is corrupted, the other is used, and the next write replaces the corrupted one. If neither
-//! is valid, there is no record; the agent can restore everything that it stores here (rule 25).
+//! is valid, there is no record; the agent can restore everything that it stores here (self-describing disks, rule 25).
 
 use std::fs::{self, File};
 use std::io::{self, Write};

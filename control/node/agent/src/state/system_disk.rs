@@ -1,4 +1,4 @@
-//! Deadlines and health checks for the system disk, which holds the agent's state directory (rule 39, ADR 86).
+//! Deadlines and health checks for the system disk, which holds the agent's state directory (ADR 86).
 //!
 //! *Invariants.* A write that has timed out can still take effect. Until it has ended, all writes in and below its
 //! directory fail immediately. It therefore cannot overwrite a later one, and blocked threads do not accumulate.

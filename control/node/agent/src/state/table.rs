@@ -6,7 +6,7 @@
 //!
 //! *Failures.* A table with [`Row::MAY_SPILL`] that cannot be written to the disk is written to the [`memory`] directory,
 //! and that copy takes precedence until the next successful write. A reboot before that write restores an earlier map,
-//! as an image of the system disk would (rule 25).
+//! as an image of the system disk would (self-describing disks, rule 25).
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -43,7 +43,7 @@ pub struct Table<T> {
 
 impl<T: Row> Table<T> {
     /// Opens the table in the agent's state directory. A corrupted table is treated as empty, and the managers fill it
-    /// again (rule 25).
+    /// again (self-describing disks, rule 25).
     pub fn open(directory: &Path) -> Self {
         let (slots, payload) = Slots::open(directory, T::FILE);
         let parse = |payload: Vec<u8>| {

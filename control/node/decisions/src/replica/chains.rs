@@ -5,7 +5,7 @@
 //! serves. Once it is complete, the driver inserts it into the chain.
 //!
 //! *Invariants.*
-//! - The served data is not touched, so no later write can end up in an older snapshot (rule 19).
+//! - The served data is not touched, so no later write can end up in an older snapshot (consistent snapshots, rule 19).
 //! - The destination lvol has a temporary name. An lvol with the snapshot's final name is a complete copy only if the
 //!   replica record says so. Any other lvol with that name was left by an abandoned attempt to take the snapshot, and
 //!   is deleted when the copy completes.

@@ -218,7 +218,7 @@ pub enum Outage {
     Released,
 }
 
-/// A request for space on a disk (space, rule 27).
+/// A request for space on a disk (out of space, rule 27).
 #[derive(Clone, Copy, Debug)]
 pub enum Claim<'a> {
     /// The replica is created with, or expanded to, the given size in bytes. The space stays reserved after the grant
@@ -254,7 +254,7 @@ pub trait Driver {
     fn is_image(replica: &str) -> bool;
     /// Returns the host NQN of an engine.
     fn host_nqn(volume: &str, epoch: u64, instance: &str) -> String;
-    /// Checks that a replica's data may be deleted (deletion, rule 22).
+    /// Checks that a replica's data may be deleted (safe deletion, rule 22).
     fn check_permit(
         permit: &Self::Permit,
         record: &ReplicaRecord,

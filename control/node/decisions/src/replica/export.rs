@@ -3,8 +3,8 @@
 //! These steps reconcile the export from any state, and drain old sessions before every new one. Namespace 1 is the
 //! data, and namespace 2 is the metadata area if the replica has one.
 //!
-//! *Invariants.* A subsystem is created without hosts. [`Disk::drain`] returns only when the subsystem has no
-//! session or queue pair left, so no I/O of an older engine can still reach the disk (one session per replica, rule 13).
+//! *Invariants.* A subsystem is created without hosts. [`Disk::drain`] returns only when the subsystem has no session
+//! or queue pair left, so no I/O of an older engine can still reach the disk (single session, rule 13).
 //!
 //! *Failures.* Every step can be repeated from any intermediate state.
 

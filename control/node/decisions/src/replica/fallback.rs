@@ -1,4 +1,4 @@
-//! Preserves the last consistent contents of a rebuild target for a forced open (rule 37, ADR 85).
+//! Preserves the last consistent contents of a rebuild target for a forced open (a way out, rule 37; ADR 85).
 //!
 //! A rebuild changes a replica in no particular order, so the replica is useless if its sources are lost meanwhile. The
 //! owner therefore takes a *fallback snapshot* before it admits the engine. The snapshot is retained like a deleted one
@@ -78,7 +78,7 @@ fn next_contents(fallback: &Fallback, superblock: Option<&Superblock>, is_unchan
     }
 }
 
-/// Returns the facts of the preserved data, with the irreversible ones that the replica has received since (rule 30).
+/// Returns the facts of the preserved data, with the irreversible facts that the replica has received since (rule 30).
 fn restored_facts(preserved: Option<&Value>, latest: Option<&Value>) -> Option<Box<Value>> {
     let mut facts = VolumeFacts::deserialize(preserved?).ok()?;
     facts.inherit(&VolumeFacts::deserialize(latest?).ok()?);

@@ -1,4 +1,4 @@
-//! Fences a replica, and admits an engine (one session per replica, rule 13).
+//! Fences a replica, and admits an engine (single session, rule 13).
 //!
 //! *Invariants.*
 //! - Fencing proceeds in this order: validate, end and drain all sessions, persist the engine's epoch and incarnation
@@ -165,7 +165,8 @@ impl<D: Driver> Owner<D> {
             && key.is_some_and(|key| self.driver.is_revoked(key))
     }
 
-    /// Ends the session of a revoked node's engine, which leaves the export as a restart of the data plane does (rule 13).
+    /// Ends the session of a revoked node's engine, which leaves the export as a restart of the data plane does (single
+    /// session, rule 13).
     pub(super) async fn shut_out_revoked(&mut self) {
         if !self.admits_revoked() {
             return;

@@ -1,7 +1,7 @@
-//! Expands a replica (expansion, rule 20).
+//! Expands a replica (atomic expansion, rule 20).
 //!
-//! This step resizes the replica's lvols while an engine uses them. The new space reads as zeroes (holes, rule 5). The
-//! volume itself expands later, through its membership record.
+//! This step resizes the replica's lvols while an engine uses them. The new space reads as zeroes (zeroed reads,
+//! rule 5). The volume itself expands later, through its membership record.
 //!
 //! *Invariants.*
 //! - The replica record has the new size only after every lvol has it durably: the metadata area, the served head, and

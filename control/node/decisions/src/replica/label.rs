@@ -1,4 +1,5 @@
-//! Reads and writes a replica's record, and checks a restored record before an engine is admitted (rule 25).
+//! Reads and writes a replica's record, and checks a restored record before an engine is admitted (self-describing
+//! disks, rule 25).
 //!
 //! The record is stored as the label of the replica's meta lvol (the lvol that holds its metadata area), and cached in
 //! the agent's state directory. A replica has no meta lvol while it is being created, and then only the cache has the
@@ -14,7 +15,7 @@
 //! - The engine that a checked replica admits is also written to the admission file, which cannot roll back with the disk.
 //!
 //! *Failures.* While the API server is unreachable, a replica whose record has not been checked admits only the engine
-//! in that file (rule 33). After a reboot, it admits none.
+//! in that file (a majority keeps serving, rule 33). After a reboot, it admits none.
 
 use std::time::Duration;
 

@@ -5,7 +5,7 @@
 //! - A record is created before its lvol, and only if no lvol has that name. Therefore, if an lvol has the replica's
 //!   name but the record does not have its UUID yet, the lvol was created for this replica and is empty. An lvol that
 //!   has neither a record nor an accompanying meta lvol is unmanaged: it is never used as a replica and never deleted
-//!   (deletion, rule 22).
+//!   (safe deletion, rule 22).
 //! - The meta lvol carries the label, so it is deleted last.
 //!
 //! *Failures.* A *deleted* replica is no longer reported. Its lvols are deleted when its disk returns or accepts writes again.
@@ -178,7 +178,7 @@ impl<D: Driver> Owner<D> {
     }
 
     /// Deletes the lvols and then the record. If the disk is missing or fails writes, the record is kept and marked as
-    /// deleted, so that the volume and the disk can still be removed (rule 37).
+    /// deleted, so that the volume and the disk can still be removed (a way out, rule 37).
     pub async fn delete(&mut self, permit: Option<D::Permit>) -> Result<(), AgentError> {
         if self.state.record.is_none() {
             // Report success only if the disk has been searched or is persistently unavailable. A disk that is
@@ -215,8 +215,8 @@ impl<D: Driver> Owner<D> {
         Ok(())
     }
 
-    /// Checks that the membership record allows the deletion (rule 22). If the disk is missing, the superblock cannot
-    /// be read, so only the replica record is compared.
+    /// Checks that the membership record allows the deletion (safe deletion, rule 22). If the disk is missing, the
+    /// superblock cannot be read, so only the replica record is compared.
     async fn check_permit(&self, permit: &D::Permit) -> Result<(), AgentError> {
         let Some(record) = &self.state.record else { return Ok(()) };
         let superblock = match self.disk_now() {

@@ -221,7 +221,7 @@ pub struct Part {
     pub whole: bool,
 }
 
-/// The state of a replica before a rebuild that has not completed (rule 37).
+/// The state of a replica before a rebuild that has not completed (a way out, rule 37).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Fallback {
@@ -291,7 +291,7 @@ pub struct ForeignLvol {
     pub uuid: Uuid,
 }
 
-/// Byte ranges that a replica cannot read, and that another replica may still provide (rule 35).
+/// Byte ranges that a replica cannot read, and that another replica may still provide (drives fail in parts, rule 35).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Unrepaired {

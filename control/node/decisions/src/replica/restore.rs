@@ -1,4 +1,5 @@
-//! Recognizes replicas among the lvols of a disk, and decides which record describes them (rule 25).
+//! Recognizes replicas among the lvols of a disk, and decides which record describes them (self-describing disks,
+//! rule 25).
 //!
 //! A replica is recognized by its meta lvol, `<volume>-r-<suffix>-meta`. Its record is, in order of preference, the
 //! label, the cached record, or one that is derived from the names of its lvols. The last two are used for replicas

@@ -82,7 +82,8 @@ impl<D: Driver> Owner<D> {
         Ok(())
     }
 
-    /// Fails if an lvol of the replica is damaged, so that nothing takes it for missing and creates it again (rule 35).
+    /// Fails if an lvol of the replica is damaged, so that nothing takes it for missing and creates it again (drives
+    /// fail in parts, rule 35).
     pub(super) async fn require_undamaged(&self, disk: &D::Disk) -> Result<(), AgentError> {
         self.driver.require_undamaged(disk, self.state.record.as_ref().and_then(ReplicaRecord::meta_lvol)).await
     }
@@ -174,7 +175,7 @@ impl<D: Driver> Owner<D> {
         // The area must stay readable if a power loss interrupts a write to it.
         disk.disable_checksums(&lvol).await?;
         // Preallocate the metadata area. Opening, closing and deallocating all write metadata, and must succeed on a
-        // full disk (space, rule 27).
+        // full disk (out of space, rule 27).
         disk.preallocate(&lvol, least).await?;
         self.save_meta(Some(lvol)).await?;
         self.driver.measure_disk();

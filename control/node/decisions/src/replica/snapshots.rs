@@ -9,7 +9,7 @@
 //! - A name is used only once. If an lvol with the requested name exists, the request fails, because that lvol is from
 //!   an abandoned attempt and captures another point in time. Deleting a missing snapshot has no effect.
 //! - The existence of a snapshot lvol does not prove that the snapshot was committed, because a request may still run
-//!   after the engine has abandoned it (snapshots, rule 19).
+//!   after the engine has abandoned it (consistent snapshots, rule 19).
 //!
 //! *Failures.* [`AgentError`]. An lvol left by a failed call is found by name and can be deleted.
 

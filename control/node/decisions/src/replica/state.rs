@@ -22,7 +22,7 @@ pub enum ExportState {
     Damaged(String),
 }
 
-/// What is known about the epoch in the record (disks describe themselves, rule 25).
+/// What is known about the epoch in the record (self-describing disks, rule 25).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fence {
     /// The record was read from a disk or a cache, which may have been rolled back.

@@ -2,9 +2,9 @@
 //!
 //! *Invariants.*
 //! - A snapshot has its own size, which is that of its volume when it was taken. A source's lvol can be larger, because
-//!   replicas are expanded before their volume (rule 20), and the excess reads as zeroes. A source needs a target as large as
-//!   its own lvol, so the task expands the lvol for each source, and shrinks it when the copy is complete. A larger copy
-//!   could not become the parent of the replica's head.
+//!   replicas are expanded before their volume (atomic expansion, rule 20), and the excess reads as zeroes. A source
+//!   needs a target as large as its own lvol, so the task expands the lvol for each source, and shrinks it when the
+//!   copy is complete. A larger copy could not become the parent of the replica's head.
 //! - The export is removed before completion is reported, so that nothing can write the lvol afterwards.
 //!
 //! *Failures.* The driver may try another source, because all sources have the same data.

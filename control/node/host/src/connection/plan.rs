@@ -84,7 +84,8 @@ impl Admission {
 
     fn decide(&self) -> AdmissionStep {
         let access = &self.access;
-        // A deletion waits for the workloads, which cannot stop while their I/O waits for the volume (rule 37).
+        // A deletion waits for the workloads, which cannot stop while their I/O waits for the volume (a way out,
+        // rule 37).
         let is_gone = !access.is_published || (access.is_deleted && !self.serves());
         let obstacles =
             [(is_gone, Obstacle::Gone), (self.is_outdated(), Obstacle::Outdated), (access.is_denied, Obstacle::Denied)];

@@ -1,4 +1,5 @@
-//! `addax unmount --force`: removes a mount and its device without depending on the volume or the cluster (rule 37).
+//! `addax unmount --force`: removes a mount and its device without depending on the volume or the cluster (a way out,
+//! rule 37).
 //!
 //! *Invariants.* A working file system is unmounted cleanly, and keeps its device while it is mounted anywhere. A device is
 //! abandoned only if it is unreachable, or if its last writes do not complete within the timeout.

@@ -4,7 +4,7 @@
 //!
 //! *Invariants.* A request runs to completion even if its caller times out, and can be repeated. A volume is mounted while its
 //! record has callers. `Remove` deletes only a detached volume that the plugin has created, and never confirms a pending
-//! deletion (rule 32). A volume that has a passphrase file is never mounted without encryption.
+//! deletion (confirmed deletion, rule 32). A volume that has a passphrase file is never mounted without encryption.
 //!
 //! *Failures.* The plugin stores its callers on disk, so it can restart while containers run. A release that fails is left to the
 //! follower, and the caller sees success, because Podman would otherwise count the mount forever.

@@ -1,7 +1,8 @@
 //! Describes a block device of the node from its directory in sysfs.
 //!
-//! *Invariants.* An identity never depends on a name or a number that another disk can take over (rule 29). A device
-//! without a persistent identity gets one that ends when the device is detached or the node reboots.
+//! *Invariants.* An identity never depends on a name or a number that another disk can take over ("identity, not
+//! names", rule 29). A device without a persistent identity gets one that ends when the device is detached or the node
+//! reboots.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;

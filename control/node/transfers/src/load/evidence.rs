@@ -1,4 +1,5 @@
-//! Recognizes the source of an import by its contents, because NBD gives an export no identity (rule 29; ADR 94).
+//! Recognizes the source of an import by its contents, because NBD gives an export no identity ("identity, not names",
+//! rule 29; ADR 94).
 //!
 //! *Invariants.* The cost of a comparison is bounded, whatever the size of the source. Stored digests depend on the fixed
 //! positions of the samples, so these never change.

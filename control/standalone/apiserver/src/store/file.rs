@@ -199,7 +199,7 @@ impl DataFile {
     }
 
     /// Allocates space behind the end of both files. They may share a file system with disk files, and when that is full, only
-    /// a change of objects can free space (rule 27). Returns false if the file system is full.
+    /// a change of objects can free space (out of space, rule 27). Returns false if the file system is full.
     fn reserve_space(&self) -> bool {
         for file in [Some(&self.file), self.copy.as_ref()].into_iter().flatten() {
             if file.metadata().is_ok_and(|meta| meta.blocks() * 512 < self.good_bytes + RESERVE_BYTES / 2) {

@@ -1,8 +1,9 @@
 //! The certificates that the agent of a node accepts: those of its own machine, and those of the current nodes.
 //!
-//! *Invariants.* The list is stored on the node, because volumes resume after a reboot without the API server (rule 33). A
-//! node that cannot reach any API server therefore learns of a revocation only when it can again. A key counts as revoked only
-//! if this node has seen it leave the list, so a list that is missing, or that of a new cluster, disconnects no engine.
+//! *Invariants.* The list is stored on the node, because volumes resume after a reboot without the API server (a
+//! majority keeps serving, rule 33). A node that cannot reach any API server therefore learns of a revocation only when
+//! it can again. A key counts as revoked only if this node has seen it leave the list, so a list that is missing, or
+//! that of a new cluster, disconnects no engine.
 
 use std::collections::BTreeMap;
 use std::fs;

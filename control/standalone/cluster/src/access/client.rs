@@ -9,8 +9,9 @@
 //!
 //! A client's ticket is that of `addax volume attach`, so an administrator moves and detaches the volume as usual.
 //!
-//! *Invariants.* A grant applies only to the Volume with its UID (rule 29). A client allows no host except [itself](host_nqn),
-//! and only with the Secret of its grant. A denial is the same whether or not the object exists.
+//! *Invariants.* A grant applies only to the Volume with its UID ("identity, not names", rule 29). A client allows no
+//! host except [itself](host_nqn), and only with the Secret of its grant. A denial is the same whether or not the
+//! object exists.
 
 use std::sync::Arc;
 

@@ -137,7 +137,8 @@ impl EtcdMember {
 }
 
 /// Sets space aside while there is plenty, and releases a part if etcd is about to start on a full file system. A disk file may
-/// have filled it, and only the API can free that space (rule 27). A failure loses nothing but the reserve.
+/// have filled it, and only the API can free that space (out of space, rule 27). A failure loses nothing but the
+/// reserve.
 pub(crate) fn adjust_reserve(layout: &Layout) {
     let path = layout.etcd_dir().join("reserve");
     let Ok(stat) = nix::sys::statvfs::statvfs(layout.dir()) else { return };

@@ -1,4 +1,5 @@
-//! Changes the identity of the control plane when etcd grows beyond one voter, or shrinks to one (rule 39, ADR 87).
+//! Changes the identity of the control plane when etcd grows beyond one voter, or shrinks to one (one control plane,
+//! rule 39; ADR 87).
 //!
 //! The image of a sole voter needs no quorum, so it must never have the identity of a control plane with several voters. Each
 //! control node derives the same next identity from etcd's committed membership, and one that was down catches up.

@@ -3,7 +3,7 @@
 //! A cluster starts with one control node, which keeps the objects in a file. [`replicate`] moves them into etcd. Further
 //! control nodes then [join](crate::join), and each runs an etcd member and an API server that uses only that member.
 //! [`recover`] turns one surviving node into a single control node with a file again. Both functions give the control
-//! plane a new identity (rule 39).
+//! plane a new identity (one control plane, rule 39).
 //!
 //! *Invariants.* The data file is renamed before the first request is served from etcd. Only until then is it current, and
 //! only then may a new etcd cluster be created. A data file that appears later is neither used nor deleted.

@@ -2,8 +2,8 @@
 //! whose objects are restored from a backup.
 //!
 //! *Invariants.* Nothing changes while any known API server has a quorum. Restored objects may be older than the replicas,
-//! so every volume enters recovery hold (rule 21). The other control nodes are revoked, so that no agent of the recovered
-//! cluster obeys them if they return. No disk is touched.
+//! so every volume enters recovery hold (missing record, rule 21). The other control nodes are revoked, so that no
+//! agent of the recovered cluster obeys them if they return. No disk is touched.
 //!
 //! *Failures.* The change of `cluster.json` is the commit point, and the command can be repeated before it.
 

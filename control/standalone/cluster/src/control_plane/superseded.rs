@@ -1,4 +1,4 @@
-//! Stops a control node that was restored from an old image (rule 39, ADR 87).
+//! Stops a control node that was restored from an old image (one control plane, rule 39; ADR 87).
 //!
 //! A machine that was the only control node when its image was taken needs no quorum. The other nodes ignore it, but it could
 //! serve its own outdated replicas. It therefore looks for an API server on every node that it knows, before it listens and

@@ -6,9 +6,10 @@
 //!   returns, so the Snapshot object does not have to wait. The same applies to a replica on a failed disk.
 //!
 //! *Invariants.*
-//! - Entries refer to snapshots by UUID, so a reused name does not affect them (identity, rule 29).
+//! - Entries refer to snapshots by UUID, so a reused name does not affect them ("identity, not names", rule 29).
 //! - An entry becomes pending only after another replica has deleted the snapshot. It therefore completes a deletion,
-//!   and never starts one that a manager would reject, for example while Addax is being uninstalled (rule 32).
+//!   and never starts one that a manager would reject, for example while Addax is being uninstalled (confirmed
+//!   deletion, rule 32).
 //! - A Snapshot object that is not being deleted overrides an entry with its UUID.
 //! - The entries depend only on API objects, so all managers compute the same ones.
 

@@ -1,5 +1,5 @@
-//! Expands the volume to `spec.size` (expansion, rule 20; ADR 15). The `Expanded` condition reports what it is waiting
-//! for.
+//! Expands the volume to `spec.size` (atomic expansion, rule 20; ADR 15). The `Expanded` condition reports what it is
+//! waiting for.
 //!
 //! *States.*
 //! ```text
@@ -18,7 +18,7 @@
 //! *Invariants.*
 //! - Either all readable in-sync replicas are expanded or none. Replicas that an earlier attempt left larger are
 //!   harmless, and the next attempt uses their space.
-//! - A replica that missed an expansion is expanded before it is used again (join, rule 10).
+//! - A replica that missed an expansion is expanded before it is used again (safe join, rule 10).
 //! - A snapshot has the size that the volume had when it was taken, although its lvols may be larger.
 //! - Nothing shrinks. A pending expansion can be canceled.
 //!

@@ -127,14 +127,16 @@ fn other_sources<'p>(pass: &'p Pass<'_>, config: &VolumeConfig, replica: &Replic
     (config.is_in_sync(&replica.name_any()) && pass.is_readable(replica)).then(|| others.collect())
 }
 
-/// Why the replica has to stay in sync until the current data of another one has been repaired (rule 35).
+/// Why the replica has to stay in sync until the current data of another one has been repaired (drives fail in parts,
+/// rule 35).
 pub(super) fn awaited_repair(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica) -> Option<String> {
     let status = pass.old.status.as_ref()?.integrity.as_ref();
     repair_source::of_head(replica, &other_sources(pass, config, replica)?)
         .filter(|_| !status.is_some_and(|status| is_settled(pass, config, status)))
 }
 
-/// Why the volume must not choose this replica for removal, given the corruption that is known (rule 35).
+/// Why the volume must not choose this replica for removal, given the corruption that is known (drives fail in parts,
+/// rule 35).
 pub(super) fn removal_obstacle(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica) -> Option<String> {
     let difference = || {
         let status = pass.old.status.as_ref()?.integrity.as_ref()?;
@@ -168,7 +170,8 @@ pub(super) fn needs_engine(pass: &Pass<'_>, config: &VolumeConfig) -> bool {
     needs_repair(&status, &ranges) || status.verify.is_some_and(|verify| verify.is_under_way() && is_ready(&verify))
 }
 
-/// Starts a pending request, a scheduled run, or a run that repairs what a replica cannot read (rule 35).
+/// Starts a pending request, a scheduled run, or a run that repairs what a replica cannot read (drives fail in parts,
+/// rule 35).
 fn begin(pass: &mut Pass<'_>, config: &VolumeConfig, status: &mut IntegrityStatus) {
     let repairable = repairable(pass, config);
     status.repair_attempts.retain(|range| repairable.contains(range));

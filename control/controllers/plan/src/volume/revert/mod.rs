@@ -1,5 +1,5 @@
-//! Reverts a volume to a snapshot: requests in `spec.revert`, and their results in `status.revert` (snapshots, rule 19;
-//! ADR 17).
+//! Reverts a volume to a snapshot: requests in `spec.revert`, and their results in `status.revert` (consistent
+//! snapshots, rule 19; ADR 17).
 //!
 //! *States.*
 //! ```text

@@ -2,7 +2,7 @@
 //!
 //! *Invariants.* Limits apply before any host is admitted. A node-local frontend exists only while
 //! [`addax_api::nqn::LOCAL_HOST`] is admitted, so anything that denies hosts also denies the local client. Examples are
-//! a revert and the loss of acknowledged writes (rule 1).
+//! a revert and the loss of acknowledged writes (acknowledgement, rule 1).
 //!
 //! *Failures.* All steps are idempotent.
 

@@ -180,7 +180,8 @@ pub(super) async fn set_hosts(
         plane.set_keys(nqn, host, keys).await?;
     }
     if !new.is_empty() {
-        // An earlier removal may have timed out. Its host's commands must not overwrite what a new host writes (rule 17).
+        // An earlier removal may have timed out. Its host's commands must not overwrite what a new host writes (host
+        // reconnection, rule 17).
         wait_drained(&plane.client, nqn, Instant::now() + DRAIN_DEADLINE, |host| kept.contains_key(host)).await?;
     }
     for (host, keys) in new {

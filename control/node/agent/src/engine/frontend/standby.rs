@@ -4,7 +4,8 @@
 //! *Invariants.*
 //! - While a volume's placeholder exists, its subsystem has never been accessible. An engine deletes the placeholder
 //!   before it makes the path accessible, and deletes the subsystem when it ends. A connection that could carry a host's
-//!   write therefore never outlives its engine, and a delayed write cannot reach a later one (host ghost writes, rule 17).
+//!   write therefore never outlives its engine, and a delayed write cannot reach a later one (host reconnection,
+//!   rule 17).
 //! - Hosts keep their controllers when an engine takes the path over, unless the engine does not admit them with the keys
 //!   that the standby path has required.
 //!

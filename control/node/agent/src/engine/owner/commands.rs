@@ -341,7 +341,8 @@ impl EngineOwner {
                 checkpoints::record(&self.desired.volume, &open.device, &*self.context.membership_store, &self.log)
                     .await;
                 if let Some(error) = failure {
-                    // Deleting the mirror fails the commands that it holds, for which the frontend would wait (rule 37).
+                    // Deleting the mirror fails the commands that it holds, for which the frontend would wait (a way
+                    // out, rule 37).
                     tracing::warn!(volume = %self.desired.volume, %error, "abandoning the clean close");
                     open.device.client.addax_mirror_delete(&open.device.name).await?;
                 }

@@ -7,7 +7,7 @@
 //! a host without multipath.
 //!
 //! *Invariants.* The mirror keeps the held writes. Both targets complete a host's next connection only after those have
-//! ended, and another engine fences them, so none lands after its retry (host ghost writes, rule 17).
+//! ended, and another engine fences them, so none lands after its retry (host reconnection, rule 17).
 //!
 //! *Failures.* A failed step is retried. A restarted agent admits the hosts again, and then repeats the check.
 

@@ -1,4 +1,4 @@
-//! Online expansion of a volume (expansion, rule 20; ADR 15).
+//! Atomic expansion of an open volume (rule 20; ADR 15).
 //!
 //! The agent queries the agents of all in-sync replicas to check that the replicas have been durably resized. It also
 //! checks that this data plane sees the new sizes. The mirror then commits the new size atomically.

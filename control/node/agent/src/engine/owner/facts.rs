@@ -26,7 +26,8 @@ impl EngineOwner {
     /// Records the facts that must be durable before the allow-list is applied.
     pub(super) async fn settle_facts(&mut self) -> Result<(), AgentError> {
         if matches!(&self.phase, Phase::Open(open) if open.hosts_must_detach) {
-            // Until the denial is durable, the superblocks must show the power loss to the next engine (rule 1).
+            // Until the denial is durable, the superblocks must show the power loss to the next engine
+            // (acknowledgement, rule 1).
             self.record_facts(|_| Ok(())).await?;
             if let Phase::Open(open) = &mut self.phase {
                 open.device.client.request(method::addax_mirror_hosts_detached, &Name::new(&open.device.name)).await?;

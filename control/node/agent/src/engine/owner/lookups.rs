@@ -1,7 +1,7 @@
 //! Queries the agents of disconnected replicas in the background.
 //!
 //! A call to a dead node takes until its deadline. The owner must not wait for it, because it has to report the loss
-//! and receive the verdict meanwhile (rule 34).
+//! and receive the verdict meanwhile (the faulty side leaves, rule 34).
 //!
 //! *Invariants.* At most one query per replica is in flight. Dropping [`Lookups`] cancels them all.
 //!

@@ -23,11 +23,22 @@
 //!   request has failed, the owner reopens the volume with a new mirror, unless a manager repeats the stop request.
 //! - If all replicas may have lost acknowledged writes, the hosts that may have seen those writes are denied. Each host
 //!   stays denied until a manager removes it from the allow-list, which shows that it has detached. It may then be
-//!   added again (acknowledgement, rule 1). The replicas store the denial, so every later engine applies it (rule 30).
+//!   added again (acknowledgement, rule 1). The replicas store the denial, so every later engine applies it
+//!   (irreversible facts, rule 30).
 //!
 //! *Failures.* A lost leg whose data plane has restarted is fenced again in the same epoch, so that it can return
 //! within the mirror's grace period. A rebuild target without a leg is reconnected. Both are retried with a backoff
 //! from [`REPAIR_BACKOFF_MIN`] to [`REPAIR_BACKOFF_MAX`]. The rebuild of a target that stays [`unconnected`] is abandoned.
+//!
+//! # Example: a close cannot drain
+//!
+//! 1. A manager calls `StopEngine` during `Open`. The owner makes the hosts queue their commands, and requests the
+//!    close of the mirror.
+//! 2. The close has begun, but does not complete within `CLOSE_DEADLINE`, because the in-sync replicas are unreachable.
+//! 3. The owner records the checkpoints and deletes the mirror, which fails the commands that it holds. The shutdown is
+//!    unclean.
+//! 4. The owner deletes the engine log and removes the frontend. It deletes the desired state last, so that an agent
+//!    that crashes earlier still knows the volume.
 
 mod commands;
 mod cutoff;
@@ -145,7 +156,7 @@ struct Open {
     integrity: Option<MirrorIntegrity>,
     /// The settings that the mirror is known to have.
     settings: Option<pb::EngineSettings>,
-    /// The mirror's state under rule 34.
+    /// The mirror's wait for a verdict (the faulty side leaves, rule 34).
     verdicts: verdicts::Verdicts,
     cutoff: cutoff::Cutoff,
     /// Why replicas that no longer have a leg were removed.
@@ -196,7 +207,7 @@ pub(super) struct EngineOwner {
     started: Instant,
     phase: Phase,
     unserved: Arc<Mutex<FailedAttempts>>,
-    /// The latest rollback that an open attempt or a mirror has found on each replica (rule 24).
+    /// The latest rollback that an open attempt or a mirror has found on each replica (rollback detection, rule 24).
     rollbacks: BTreeMap<String, Rollback>,
     log: EngineLog,
     /// The record of a mirror that was serving the volume's ublk device after the agent had lost its state. It is kept

@@ -2,8 +2,9 @@
 //!
 //! *Invariants.* A restore and a host never have access at the same time: the export is created only while the
 //! allow-list is empty, and is removed before a host is added. At most one restore writes to a volume. The export is
-//! removed with its mirror, so a restore never continues across a reopen, which may lose unflushed writes. The
-//! replicas record a restore before its first write, and refuse one that would overwrite later data (rule 30).
+//! removed with its mirror, so a restore never continues across a reopen, which may lose unflushed writes. The replicas
+//! record a restore before its first write, and refuse one that would overwrite later data (irreversible facts,
+//! rule 30).
 //!
 //! *Failures.* [`AgentError`]. The job is repeated later.
 

@@ -1,4 +1,4 @@
-//! Reverts a volume to a snapshot (rules 9 and 19), and deletes snapshots.
+//! Reverts a volume to a snapshot (delta rebuild, rule 9; consistent snapshots, rule 19), and deletes snapshots.
 //!
 //! During a revert, the mirror lets no rebuild target join the in-sync set and serves no host commands. Each in-sync
 //! replica that has the snapshot prepares the new head, and the mirror commits that head to the membership record. The
@@ -7,7 +7,8 @@
 //!
 //! *Invariants.*
 //! - No host is allowed during a revert, because its cache would be stale afterwards.
-//! - The replicas record the request before it is attempted, and a void request is refused (rule 30).
+//! - The replicas record the request before it is attempted, and a void request is refused (irreversible facts,
+//!   rule 30).
 //! - Each attempt has a unique ID. The record is authoritative for the outcome, and a repeated request reads it.
 //! - If a connected in-sync replica has the snapshot but cannot prepare the head, the attempt fails and the replica is
 //!   not ejected. A replica that lacks the snapshot or is disconnected is excluded from the revert.

@@ -57,7 +57,8 @@ impl EngineOwner {
         }
     }
 
-    /// Notes the rollbacks that a mirror has found, and stores the evidence if one of them is new (rule 24).
+    /// Notes the rollbacks that a mirror has found, and stores the evidence if one of them is new (rollback detection,
+    /// rule 24).
     pub(super) async fn keep_rollbacks(&mut self, mirror: &MirrorStatus) {
         let mut evidence: Option<MirrorConfig> = None;
         for (replica, found) in &mirror.rollbacks {
@@ -221,9 +222,9 @@ impl EngineOwner {
 
     /// Reconnects a lost leg.
     ///
-    /// A reopened disk has an empty allow-list until the replica is fenced again. If the export is unchanged,
-    /// the controller reconnects automatically, and fencing would only disconnect it again. The replica's machine may
-    /// have lost power (rule 1), so the mirror learns the boot ID before the leg can connect.
+    /// A reopened disk has an empty allow-list until the replica is fenced again. If the export is unchanged, the
+    /// controller reconnects automatically, and fencing would only disconnect it again. The replica's machine may have
+    /// lost power (acknowledgement, rule 1), so the mirror learns the boot ID before the leg can connect.
     async fn reconnect_leg(&mut self, member: &DesiredMember, found: pb::Replica) {
         let Phase::Open(open) = &mut self.phase else { return };
         if found.activated_epoch > open.identity.epoch {

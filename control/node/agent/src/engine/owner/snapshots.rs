@@ -1,4 +1,4 @@
-//! Takes a snapshot of a volume on all in-sync replicas (snapshots, rule 19).
+//! Takes a snapshot of a volume on all in-sync replicas (consistent snapshots, rule 19).
 //!
 //! The mirror pauses host I/O, each in-sync replica takes an lvol snapshot, and the mirror commits the snapshot to the
 //! membership record.

@@ -133,7 +133,8 @@ impl EngineOwner {
     }
 }
 
-/// Says which replicas an open lacks after an unclean shutdown, and what the operator can do (rule 33).
+/// Says which replicas an open lacks after an unclean shutdown, and what the operator can do (a majority keeps serving,
+/// rule 33).
 pub(super) fn describe_shortfall(volume: &str, Shortfall { in_sync, usable, needed }: &Shortfall) -> String {
     let missing: Vec<&str> = in_sync.difference(usable).map(ReplicaId::as_str).collect();
     let chosen = usable.first().map_or("REPLICA", ReplicaId::as_str);

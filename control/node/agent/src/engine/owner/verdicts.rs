@@ -1,4 +1,5 @@
-//! Reports that a mirror has lost half or more of its replicas, and passes the planner's verdict to it (rule 34).
+//! Reports that a mirror has lost half or more of its replicas, and passes the planner's verdict to it (the faulty side
+//! leaves, rule 34).
 //!
 //! *Invariants.* Every mirror counts its rounds from the start, so the rounds that managers see have a random offset.
 //! A verdict that was meant for an earlier mirror of the volume therefore has no effect.

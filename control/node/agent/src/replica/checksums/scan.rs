@@ -1,7 +1,8 @@
 //! Reads the data that a replica's lvols store, to compute unknown checksums or to verify snapshots.
 //!
 //! *Invariants.*
-//! - A scan costs what is allocated (rule 36). All scans of a disk together keep it busy for at most half of the time.
+//! - A scan costs what is allocated (hosts wait for what they touch, rule 36). All scans of a disk together keep it
+//!   busy for at most half of the time.
 //! - A scan reads each lvol before its children, because the deletion of a snapshot moves its clusters to its child.
 //! - A scan repairs only snapshots. The monitor reports the failed reads of the head (ADR 77).
 //!

@@ -1,11 +1,14 @@
-//! Repairs the unreadable blocks of a snapshot in place, from the other holders of that snapshot (rule 35).
+//! Repairs the unreadable blocks of a snapshot in place, from the other holders of that snapshot (drives fail in parts,
+//! rule 35).
 //!
 //! Backups, exports, verifications and snapshot copies repair the blocks that they fail to read. The [`monitor`] repairs
 //! those that anything else has failed to read.
 //!
 //! *Invariants.*
-//! - Both replicas are listed as holders, because another lvol with the snapshot's name may have other data (rule 19).
-//! - A source has not been rolled back (rule 24), and its lvstore verifies the block's checksum (rule 31).
+//! - Both replicas are listed as holders, because another lvol with the snapshot's name may have other data (consistent
+//!   snapshots, rule 19).
+//! - A source has not been rolled back (rollback detection, rule 24), and its lvstore verifies the block's checksum
+//!   (verified copies, rule 31).
 //! - A block counts as lost only if every source has answered, or after [`HOLDER_TIMEOUT`].
 //!
 //! *Failures.* [`AgentError::Damaged`] names blocks that are lost. Every other error is temporary.
