@@ -445,7 +445,8 @@ pub trait Bdev: Any + Send + Sync + Debug {
     fn has_other_paths(&self) -> bool {
         false
     }
-    /// Returns how often the volume's engine has restarted within its epoch, and so has lost its I/O statistics (rule 33).
+    /// Returns how often the volume's engine has restarted within its epoch, and so has lost its I/O statistics (a
+    /// majority keeps serving, rule 33).
     fn reopens(&self) -> u8 {
         0
     }

@@ -170,7 +170,7 @@ impl Bdev for FileBdev {
         let block_size = u64::from(self.info.block_size);
         Ok(Rc::new(FileChannel(Rc::new(FileQueue { file, block_size, running: std::cell::RefCell::default() }))))
     }
-    /// A drive may ignore a discard, in whole or in part (holes, rule 5).
+    /// A drive may ignore a discard, in whole or in part (zeroed reads, rule 5).
     fn unmap_reads_zeroes(&self) -> bool {
         !self.file.is_block_device
     }

@@ -10,22 +10,23 @@
 //! - Report in `LegBack` whether the replica's boot ID has changed since its activation or its last session, because it
 //!   may then have lost unflushed writes. If a replica is activated but not yet connected, open the mirror with its leg
 //!   marked as down.
-//! - Send [`Input::LegBack`] only for a new session, after the replica has ended and drained the old one (rule 13).
+//! - Send [`Input::LegBack`] only for a new session, after the replica has ended and drained the old one (single
+//!   session, rule 13).
 //! - After [`Action::LegDrop`], close the connection and complete its I/O (`LegDone` with any result, or one
 //!   `LegLost`). Only then may the leg ID be reused.
-//! - Capture the payload of a host write once, before `Input::Host` (rule 4). Keep it until every `LegIo` that refers
-//!   to it has completed, which may be after `HostDone` if a leg was dropped.
+//! - Capture the payload of a host write once, before `Input::Host` (stable payload, rule 4). Keep it until every
+//!   `LegIo` that refers to it has completed, which may be after `HostDone` if a leg was dropped.
 //! - Append every [`Action::Update`] to a durable [`crate::UpdateLog`], in order, and report that with
 //!   [`Input::UpdateLogged`]. Only then send it to the membership store. Logging must not wait for the response to an
-//!   earlier update (rule 33). A driver that keeps no log omits `UpdateLogged`, and every ejection then needs the
-//!   store. An update may be skipped entirely once a later one has been requested.
+//!   earlier update (a majority keeps serving, rule 33). A driver that keeps no log omits `UpdateLogged`, and every
+//!   ejection then needs the store. An update may be skipped entirely once a later one has been requested.
 //! - Complete the latest `Update` with one [`Input::UpdateAnswer`] within the driver's own timeout. Report a timeout as
 //!   [`UpdateOutcome::Unknown`]. The mirror ignores responses to earlier requests.
-//! - After [`Event::VerdictNeeded`], either provide an [`Input::Verdict`] or close the mirror to move the volume (rule
-//!   34).
+//! - After [`Event::VerdictNeeded`], either provide an [`Input::Verdict`] or close the mirror to move the volume (the
+//!   faulty side leaves, rule 34).
 //! - After [`Event::Checkpointed`], merge the checkpoints of [`crate::Mirror::record`] into the membership record, and
 //!   retry until that succeeds. When the mirror has stopped or closed, either merge its checkpoints in the same way or
-//!   pass them to the next opener (rule 24).
+//!   pass them to the next opener (rollback detection, rule 24).
 //! - Read the clock for an input only after all earlier inputs have arrived. An engine that was suspended after it read
 //!   the clock must not complete a read based on that outdated time (read lease, rule 16).
 //! - Complete a metadata write only when it is durable (force unit access, or a subsequent flush). Complete `MetaIo`
@@ -35,10 +36,10 @@
 //! - Hash all legs with the same key, which is generated for each rebuild and never exposed to hosts. Equal hashes then
 //!   imply equal blocks. First compute unknown checksums if [`crate::Mirror::restores_checksums`] says so.
 //! - If a write of [`Payload::Copy`] runs out of space, still write every block that can be written. Report
-//!   [`LegError::NoSpace`] only if a block that could not be written differs from the new data (rule 27). Otherwise have
-//!   the replica compute the unknown checksums of the range.
+//!   [`LegError::NoSpace`] only if a block that could not be written differs from the new data (out of space, rule 27).
+//!   Otherwise have the replica compute the unknown checksums of the range.
 //! - Report [`LegError::Unreadable`] only for a read of data, and only if the rest of the disk works. Return an
-//!   unreadable block of a metadata area as [`crate::format::UNREADABLE_BLOCK`] (rule 35).
+//!   unreadable block of a metadata area as [`crate::format::UNREADABLE_BLOCK`] (drives fail in parts, rule 35).
 //! - Time out a hung transport and report it as `LegLost`. The mirror itself detects a hung disk behind a live
 //!   transport and requests [`Action::LegReset`].
 
@@ -54,8 +55,8 @@ use crate::mirror::params::Settings;
 use crate::rollback::Rollback;
 use crate::write_table::TableOp;
 
-/// Time in nanoseconds on a monotonic clock that keeps running while the machine is suspended (rule 16). Only
-/// differences are meaningful.
+/// Time in nanoseconds on a monotonic clock that keeps running while the machine is suspended (read lease, rule 16).
+/// Only differences are meaningful.
 pub type Nanos = u64;
 
 /// ID of a leg (a connection to one replica). The driver chooses it below [`crate::LEGS_MAX`].
@@ -123,12 +124,12 @@ pub enum Op {
     },
     /// Make all completed writes durable. Has no range.
     Flush,
-    /// Deallocate; the blocks read as zeroes afterwards (rule 5).
+    /// Deallocate; the blocks read as zeroes afterwards (zeroed reads, rule 5).
     Unmap,
     /// Write zeroes.
     WriteZeroes,
-    /// Mark the blocks as lost, so that reads fail until they are overwritten (rule 35). Only the mirror issues this
-    /// operation. A leg that does not support it fails with [`LegError::Other`].
+    /// Mark the blocks as lost, so that reads fail until they are overwritten (drives fail in parts, rule 35). Only the
+    /// mirror issues this operation. A leg that does not support it fails with [`LegError::Other`].
     WriteUncorrectable,
     /// Succeed if the replica knows the checksums of all blocks that it stores, and otherwise fail with
     /// [`LegError::Unverified`]. A replica without checksums fails with [`LegError::Other`].
@@ -216,8 +217,8 @@ pub enum HostError {
     /// No in-sync replica could read or write these blocks.
     #[error("media error")]
     Media,
-    /// Too few replicas have space for the change (rule 27). The blocks hold what they held before, or part of the new
-    /// data.
+    /// Too few replicas have space for the change (out of space, rule 27). The blocks hold what they held before, or
+    /// part of the new data.
     #[error("no space")]
     NoSpace,
     /// The range is empty or reaches beyond the end of the volume.
@@ -266,9 +267,9 @@ pub enum DropReason {
     WriteFailed(LegError),
     /// The leg repeatedly failed probes with errors that do not confirm the read lease (rule 16).
     Unusable(LegError),
-    /// The replica's disk lost acknowledged writes that were not flushed (rule 1).
+    /// The replica's disk lost acknowledged writes that were not flushed (acknowledgement, rule 1).
     CacheLost,
-    /// The replica was restored to an earlier image (rule 24).
+    /// The replica was restored to an earlier image (rollback detection, rule 24).
     RolledBack,
     /// The replica's metadata area cannot be read or written.
     MetaFailed(LegError),
@@ -276,13 +277,13 @@ pub enum DropReason {
     CopyFailed(LegError),
     /// No in-sync replica could read the blocks to copy.
     NoSource,
-    /// These blocks are lost, and the replica cannot record that (rule 35).
+    /// These blocks are lost, and the replica cannot record that (drives fail in parts, rule 35).
     CannotMarkLost(BlockRange),
-    /// The replica failed to take a snapshot that the other in-sync replicas have (rule 19).
+    /// The replica failed to take a snapshot that the other in-sync replicas have (consistent snapshots, rule 19).
     SnapshotMissed,
-    /// The replica could not create the new head of a revert (rule 19).
+    /// The replica could not create the new head of a revert (consistent snapshots, rule 19).
     RevertMissed,
-    /// The replica is persistently slower than its peers (rule 34).
+    /// The replica is persistently slower than its peers (the faulty side leaves, rule 34).
     Slow,
     /// The driver requested the removal.
     Removed,
@@ -296,21 +297,21 @@ pub enum DropReason {
 /// Reason for a membership update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum UpdateReason {
-    /// Replicas leave the in-sync set (rule 6).
+    /// Replicas leave the in-sync set (record before acknowledgement, rule 6).
     Leave,
-    /// Replicas start rebuilding (rule 8).
+    /// Replicas start rebuilding (monotonic configuration, rule 8).
     StartRebuild,
-    /// Replicas stop rebuilding without having joined (rule 8).
+    /// Replicas stop rebuilding without having joined (monotonic configuration, rule 8).
     AbandonRebuild,
-    /// A rebuilt replica joins (rule 10).
+    /// A rebuilt replica joins (safe join, rule 10).
     Join,
-    /// All in-sync replicas have taken a snapshot (rule 19).
+    /// All in-sync replicas have taken a snapshot (consistent snapshots, rule 19).
     Snapshot,
-    /// The volume is reverted to a snapshot (rules 9 and 19).
+    /// The volume is reverted to a snapshot (delta rebuild, rule 9; consistent snapshots, rule 19).
     Revert,
-    /// The volume is expanded (rule 20).
+    /// The volume is expanded (atomic expansion, rule 20).
     Expand,
-    /// `minInSync` changes (rule 6).
+    /// `minInSync` changes (record before acknowledgement, rule 6).
     MinInSync,
     /// The volume is closed cleanly.
     Close,
@@ -354,7 +355,7 @@ pub enum ExpandError {
     /// The pause of host writes timed out before the membership update was sent.
     #[error("the expansion exceeded the time limit for pausing host writes")]
     TooSlow,
-    /// An in-sync replica reconnected, and may have been rolled back to its old size (rule 24).
+    /// An in-sync replica reconnected, and may have been rolled back to its old size (rollback detection, rule 24).
     #[error("a replica reconnected during the expansion, so its size must be checked again: try again later")]
     Reconnected,
     /// An in-sync replica could not flush.
@@ -481,7 +482,7 @@ pub enum StopReason {
         /// Version of the stored record.
         current: ConfigVersion,
     },
-    /// A replica that cannot leave the in-sync set lost acknowledged writes (rule 1).
+    /// A replica that cannot leave the in-sync set lost acknowledged writes (acknowledgement, rule 1).
     CacheLost {
         /// The leg.
         leg: LegId,
@@ -492,7 +493,7 @@ pub enum StopReason {
         leg: LegId,
     },
     /// A close needs a replica that may not be ejected: the last in-sync replica could not flush, half or more are
-    /// unreachable (rule 34), or the in-sync set is at its minimum. The record stays unclean.
+    /// unreachable (the faulty side leaves, rule 34), or the in-sync set is at its minimum. The record stays unclean.
     CloseFailed {
         /// The leg.
         leg: LegId,
@@ -554,7 +555,7 @@ pub enum Event {
         replayed: u32,
     },
     /// Most in-sync replicas were lost together. The engine suspects its own connectivity and applies the long grace
-    /// window. If all are lost, it ejects none (rule 12).
+    /// window. If all are lost, it ejects none (failure detection, rule 12).
     Suspect,
     /// Half or more of the in-sync replicas are unreachable (rule 34). Replaces any earlier round.
     VerdictNeeded {
@@ -569,7 +570,7 @@ pub enum Event {
     RecordBehind,
     /// The membership store has confirmed every ejection that was committed on the superblocks.
     RecordCaughtUp,
-    /// `S` may not shrink further: acknowledgements wait (rule 6).
+    /// `S` may not shrink further: acknowledgements wait (record before acknowledgement, rule 6).
     Frozen,
     /// Acknowledgements have resumed.
     Thawed,
@@ -611,7 +612,7 @@ pub enum Event {
         /// The evidence.
         rollback: Rollback,
         /// The replica's machine has rebooted since the superblock was written. A replica that ignores flushes may then
-        /// be behind because it lost its cache, not because it was rolled back (rule 28).
+        /// be behind because it lost its cache, not because it was rolled back (real flushes, rule 28).
         rebooted: bool,
     },
     /// The committed configuration changed. It may contain ejections that the membership store does not have yet.
@@ -619,7 +620,7 @@ pub enum Event {
         /// The new record.
         config: Box<Config>,
     },
-    /// The outcome of a membership update is unknown. It is retried until the outcome is known (rule 7).
+    /// A membership update has an unknown outcome (rule 7). It is retried until the outcome is known.
     UpdateUnknown {
         /// ID of the update.
         update: UpdateId,
@@ -641,7 +642,8 @@ pub enum Event {
     /// The resync after an unclean shutdown is complete: no dirty region remains or, without a write-intent bitmap, the
     /// full copy is done and hosts are served.
     Resynced,
-    /// The write tables of the replicas have shown which dirty regions can differ (rule 36).
+    /// The write tables of the replicas have shown which dirty regions can differ (hosts wait for what they touch,
+    /// rule 36).
     ResyncNarrowed {
         /// Number of dirty regions before.
         from: u32,
@@ -658,7 +660,7 @@ pub enum Event {
         /// The cause, if the metadata could not be encoded.
         why: Option<MetaError>,
     },
-    /// An in-sync replica has no space for a write to its metadata area (rule 27).
+    /// An in-sync replica has no space for a write to its metadata area (out of space, rule 27).
     MetaFull {
         /// The leg.
         leg: LegId,
@@ -760,8 +762,8 @@ pub enum Input {
     HostsDetached,
     /// Replaces the mirror's settings.
     Configure(Settings),
-    /// A replica permanently rejected a new session because it was activated for a newer epoch (rule 13). The mirror
-    /// stops.
+    /// A replica permanently rejected a new session because it was activated for a newer epoch (single session,
+    /// rule 13). The mirror stops.
     LegFenced {
         /// The leg.
         leg: LegId,
@@ -968,7 +970,7 @@ pub enum Action {
         result: Result<TreeVersion, RevertError>,
     },
     /// Result of an expansion. On success, the record and every in-sync replica have the new size, and it may be
-    /// published to hosts (rule 20).
+    /// published to hosts (atomic expansion, rule 20).
     ExpandDone {
         /// Requested size in blocks.
         num_blocks: u64,

@@ -8,16 +8,17 @@
 //! number. A *leg* is the mirror's connection to one replica. To *eject* a replica is to remove it from `S`. The
 //! *driver* performs the actions. Rule numbers refer to `docs/design/consistency.md`.
 //!
-//! *Write path.*
+//! *Write path.* The steps implement write ordering (rule 2), write intent (rule 18) and record before acknowledgement
+//! (rule 6).
 //! ```text
 //! Host ─▶ range lock (rule 2) ─▶ bits durable (rule 18) ─▶ LegIo to in-sync replicas and rebuild targets ─▶ HostDone
 //!                                       │ one failed                                                         ▲ rule 6
 //!                                       └─▶ membership update removes it ─▶ Committed ─▶ superblocks of the survivors
 //! ```
 //! *Read path.* A read takes a shared range lock, so it waits until earlier overlapping writes are acknowledged, and
-//! later ones wait for it (rule 3). The read is sent to one replica in `S`, and to another if that replica fails it. It
-//! completes only while every in-sync replica has confirmed within the read lease that no newer engine exists
-//! (`io::read_lease`).
+//! later ones wait for it (no dirty reads, rule 3). The read is sent to one replica in `S`, and to another if that
+//! replica fails it. It completes only while every in-sync replica has confirmed within the read lease that no newer
+//! engine exists (`io::read_lease`).
 //!
 //! *Rebuild.* After `AddLeg`, a membership update adds the replica to `R`. From then on, the replica must complete
 //! every write. Its metadata area is read, and regions that differ are copied under a range lock. If the replica holds
@@ -28,8 +29,8 @@
 //! it (`integrity::scrub`). It also restores checksums after a power loss (`integrity::outdated`).
 //!
 //! *Crash recovery.* The bitmaps of all in-sync replicas determine the dirty regions. A read makes only its own range
-//! equal, and a write does not wait (rule 36). Each region is resynchronized in the background, and then becomes an
-//! active region, which is flushed and cleared when idle.
+//! equal, and a write does not wait (hosts wait for what they touch, rule 36). Each region is resynchronized in the
+//! background, and then becomes an active region, which is flushed and cleared when idle.
 //! If the replicas remember the writes that were in flight, only those regions stay dirty ([`write_table`]).
 //!
 //! *Snapshots.* Writes are paused, drained and flushed, and the driver takes the snapshot on every in-sync replica.
@@ -56,10 +57,12 @@
 //!
 //! *Failures.*
 //! - *A connection is lost*: its I/O is kept and replayed at `LegBack`. The replica is ejected after the grace window.
-//!   If all in-sync replicas are lost, the engine assumes that it is partitioned and ejects none (rule 12). If half or
-//!   more are lost, it first asks whether other nodes can use them (`membership::verdict`, rule 34).
+//!   If all in-sync replicas are lost, the engine assumes that it is partitioned and ejects none (failure detection,
+//!   rule 12). If half or more are lost, it first asks whether other nodes can use them (the faulty side leaves,
+//!   rule 34; see `membership::verdict`).
 //! - *The membership store is unavailable*: the ejection of a minority commits on the superblocks of the remaining
-//!   replicas (`membership::majority`, rule 33). Other updates wait, but do not pause hosts.
+//!   replicas (a majority keeps serving, rule 33; see `membership::majority`). Other updates wait, but do not pause
+//!   hosts.
 //! - *A write fails on some replicas* (media error): a membership update removes them, and then the write is
 //!   acknowledged.
 //! - *A write fails on all replicas*: with the lock still held, the range is copied from one replica to all others, so

@@ -80,7 +80,8 @@ pub struct UpdateGate {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub readable: Vec<ByteRange>,
     /// Ranges that are durably recorded as loaded. They become readable and are no longer failed. Fill writes to them are
-    /// refused at once, and the writes of hosts wait for the fill writes that are still in flight (consistency rule 30).
+    /// refused at once, and the writes of hosts wait for the fill writes that are still in flight (irreversible facts,
+    /// rule 30).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub writable: Vec<ByteRange>,
     /// Ranges that cannot be loaded at present. Readable parts stay readable, and writable parts are ignored. Name the

@@ -47,7 +47,8 @@ pub struct CreateMirror {
     /// Whether every replica may lack acknowledged writes. The caller then rejects hosts until they have detached.
     #[serde(default)]
     pub hosts_must_detach: bool,
-    /// The updates of this epoch, if its owner reopens the volume without the membership store (consistency rule 33).
+    /// The updates of this epoch, if its owner reopens the volume without the membership store (a majority keeps
+    /// serving, rule 33).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub log: Option<UpdateLog>,
     /// Settings of the mirror.
@@ -90,13 +91,13 @@ pub struct LegParams {
     /// Whether the replica is on this node.
     #[serde(default)]
     pub local: bool,
-    /// The boot ID of the replica's node, if its disk has a volatile cache (consistency rule 1).
+    /// The boot ID of the replica's node, if its disk has a volatile cache (acknowledgement, rule 1).
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub boot_id: String,
     /// Whether the replica may lack acknowledged writes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub changed: bool,
-    /// Whether the replica was found to be rolled back (consistency rule 24).
+    /// Whether the replica was found to be rolled back (rollback detection, rule 24).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rolled_back: bool,
 }
@@ -138,7 +139,7 @@ pub struct AddLeg {
     /// Whether the replica is on this node.
     #[serde(default)]
     pub local: bool,
-    /// The boot ID of the replica's node, if its disk has a volatile cache (consistency rule 1).
+    /// The boot ID of the replica's node, if its disk has a volatile cache (acknowledgement, rule 1).
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub boot_id: String,
     /// Whether the replica is a clone that already has much of the volume's data. Only blocks that differ are then copied.

@@ -68,7 +68,7 @@ pub struct MirrorStatus {
     /// Whether the stored record is known to contain every update that was sent. An older engine omits it.
     #[serde(default)]
     pub caught_up: bool,
-    /// How many earlier mirrors may have run in this epoch (rule 33).
+    /// How many earlier mirrors may have run in this epoch (a majority keeps serving, rule 33).
     #[serde(default)]
     pub reopens: u8,
     /// The legs of the mirror.
@@ -89,7 +89,7 @@ pub struct MirrorStatus {
     /// The number of reads whose completion is withheld.
     #[serde(default)]
     pub held_reads: usize,
-    /// Whether hosts that were attached before the mirror was created must detach (consistency rule 1).
+    /// Whether hosts that were attached before the mirror was created must detach (acknowledgement, rule 1).
     #[serde(default)]
     pub hosts_must_detach: bool,
     /// Checksum and scrub status. An older engine omits it.
@@ -124,7 +124,7 @@ pub struct MirrorStatus {
     pub volume: String,
 }
 
-/// A mirror has lost half or more of its in-sync replicas, and has not ejected them (consistency rule 34).
+/// A mirror has lost half or more of its in-sync replicas, and has not ejected them (the faulty side leaves, rule 34).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VerdictWait {
     /// Identifies this loss within the mirror. It changes with the set of lost replicas.
@@ -149,7 +149,7 @@ pub struct LegStatus {
     /// The bdev that holds the replica's metadata area, if it has one.
     #[serde(default)]
     pub meta_bdev_name: Option<String>,
-    /// The boot ID of the replica's node, if its disk has a volatile cache (consistency rule 1).
+    /// The boot ID of the replica's node, if its disk has a volatile cache (acknowledgement, rule 1).
     #[serde(default)]
     pub boot_id: String,
     /// The state of the leg.
@@ -166,7 +166,7 @@ pub struct LegStatus {
     /// The number of blocks that were not copied because their hashes matched.
     #[serde(default)]
     pub equal_blocks: u64,
-    /// How much slower than its peers the replica is, if it is persistently slow (consistency rule 34).
+    /// How much slower than its peers the replica is, if it is persistently slow (the faulty side leaves, rule 34).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub slow: Option<String>,
 }

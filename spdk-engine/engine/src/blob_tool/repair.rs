@@ -108,7 +108,8 @@ impl Repair {
         };
         Ok(futures::executor::block_on(async {
             let (store, mut report) = Store::load(device, Rc::new(NoHooks), options, &progress).await?;
-            // Only the metadata area of a replica has a label. Without its superblocks, no engine reads the replica (rule 24).
+            // Only the metadata area of a replica has a label. Without its superblocks, no engine reads the replica
+            // (rollback detection, rule 24).
             for area in store.lvols().iter().filter(|lvol| distrusts_replicas && !lvol.label().is_empty()) {
                 area.write_zeroes(0, area.size_bytes()).await?;
                 report.repaired.push(format!("{} is cleared, so its replica counts as rolled back", area.name()));

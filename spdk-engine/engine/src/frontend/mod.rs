@@ -6,7 +6,7 @@
 //!
 //! *States.* serving → (bdev removed) → paused → ([`DeviceHandle::resume`]) → serving, until [`DeviceHandle::close`]. A
 //! bdev that reappears is not resumed automatically, because only the caller that opened it knows whether it still has
-//! all acknowledged writes (rule 1).
+//! all acknowledged writes (acknowledgement, rule 1).
 //!
 //! *Invariants.* All bdevs of one device handle have the same UUID and block size. A bdev is released only after all
 //! its I/O has completed.

@@ -1,9 +1,9 @@
 //! Request processing for one disk on its data core. Requests are split into child I/Os, executed, and queued while the
 //! bdev is unavailable.
 //!
-//! *Invariants.* Write data is copied from the host once, into a buffer that the host cannot access (single capture,
+//! *Invariants.* Write data is copied from the host once, into a buffer that the host cannot access (stable payload,
 //! rule 4), so a retried child I/O writes the same bytes. No I/O starts while I/O of a previous bdev or of a withdrawn
-//! client is in flight, because that could overwrite newer data (ghost writes, rule 17).
+//! client is in flight, because that could overwrite newer data (host reconnection, rule 17).
 //!
 //! *Bounds.* The clients' queues bound the number of requests. At most [`PIECES_MAX`] buffers are used for reads and as
 //! many for writes. The bounds are separate so that throttling one direction does not block the other.

@@ -221,7 +221,8 @@ impl Bitmap {
         for region in self.span(&merged) {
             let Some(from) = self.index[region as usize].checked_sub(1) else { continue };
             if from == place {
-                // Until the next checkpoint, an undetected rollback could remove the new bit from a replica (rule 24).
+                // Until the next checkpoint, an undetected rollback could remove the new bit from a replica (rollback
+                // detection, rule 24).
                 self.extents.written.insert(region);
                 continue;
             }

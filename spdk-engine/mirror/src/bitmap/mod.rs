@@ -1,10 +1,12 @@
-//! The in-memory write-intent bitmap, which tracks active and dirty regions (rules 9 and 18).
+//! The in-memory write-intent bitmap, which tracks active and dirty regions (delta rebuild, rule 9; write intent,
+//! rule 18).
 //!
 //! This module performs no I/O. On disk, each region has one bit, which means that the replicas may differ there. In
 //! memory, two causes are distinguished:
 //! - *active*: the region has recent or in-flight writes, and an entry in a bounded table;
-//! - *dirty*: the bit was set at open, or the region was written shortly before a replica reconnected (rule 24). The
-//!   region needs a resync. It is also active if hosts write to it meanwhile (rule 36).
+//! - *dirty*: the bit was set at open, or the region was written shortly before a replica reconnected (rollback
+//!   detection, rule 24). The region needs a resync. It is also active if hosts write to it meanwhile (hosts wait for
+//!   what they touch, rule 36).
 //!
 //! ```text
 //!            first write                bits durable on all
@@ -193,7 +195,7 @@ impl Bitmap {
         self.inherited.iter().for_each(|region| self.stamps.stamp(region));
     }
 
-    /// Starts a new generation because the record or the set of written legs has changed (rule 9).
+    /// Starts a new generation because the record or the set of written legs has changed (delta rebuild, rule 9).
     pub(crate) fn advance_stamps(&mut self, number: u64) {
         self.stamps.advance(number, &self.bits);
     }

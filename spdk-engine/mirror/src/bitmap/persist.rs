@@ -1,4 +1,5 @@
-//! Writes the write-intent bitmap and superblocks to the legs (rules 6, 9 and 18).
+//! Writes the write-intent bitmap and superblocks to the legs (record before acknowledgement, rule 6; delta rebuild,
+//! rule 9; write intent, rule 18).
 //!
 //! For each leg, this module tracks what is durable and what is in flight. The desired content is
 //! versioned: each bitmap block has a version ([`crate::bitmap`]), and so does the superblock, whose version increases
@@ -13,17 +14,17 @@
 //! can therefore trust a replica's bitmap exactly when its superblock has the epoch of the last engine.
 //!
 //! *Acknowledgements* wait until every remaining in-sync replica has stored the record (`carried`). This step lies
-//! between the membership store's response and the host's completion (rule 6). A rebuild target must have the bitmap
-//! and a superblock before the update that adds it (rule 9). During the rebuild, a write waits until its bits are
-//! durable on the target, as it does for an in-sync replica.
+//! between the membership store's response and the host's completion (record before acknowledgement, rule 6). A rebuild
+//! target must have the bitmap and a superblock before the update that adds it (delta rebuild, rule 9). During the
+//! rebuild, a write waits until its bits are durable on the target, as it does for an in-sync replica.
 //!
 //! *Failures.* A leg whose metadata area fails is ejected, as for a failed write. The last in-sync replica cannot be
 //! ejected. Writes to inactive regions then wait, and a rebuild target
 //! receives the bitmap from memory. If the replica has not stored the current record, a stale record could go
-//! undetected and undo acknowledged writes (rule 21). The volume is therefore frozen until the superblock is written.
-//! The write is retried after each grace window and as soon as another replica is in sync. If the write still fails
-//! once another replica is in sync, the failing replica is ejected. [`crate::io::space`] handles replicas that are
-//! merely out of space.
+//! undetected and undo acknowledged writes (missing record, rule 21). The volume is therefore frozen until the
+//! superblock is written. The write is retried after each grace window and as soon as another replica is in sync. If
+//! the write still fails once another replica is in sync, the failing replica is ejected. [`crate::io::space`] handles
+//! replicas that are merely out of space.
 //!
 //! # Example
 //! A membership update removes C from {A, B, C}. The superblock version rises from 4 to 5, and `carried` becomes false.
@@ -419,7 +420,7 @@ impl Mirror {
     }
 
     /// Returns the active and dirty regions, in which replicas may differ. These
-    /// regions get a new generation when the record changes (rule 9).
+    /// regions get a new generation when the record changes (delta rebuild, rule 9).
     #[must_use]
     pub fn dirty_regions(&self) -> &RegionBits {
         &self.bitmap.bits
@@ -574,10 +575,10 @@ impl Mirror {
             block_size: self.block_size,
             region_blocks: bitmap.geometry.region_blocks(),
             state,
-            // The boot ID is updated only if the replica is certain to hold every acknowledged write (rule 1).
-            // Otherwise the old boot ID is kept, so that this replica still shows a possible cache loss. This matters
-            // because a replica that was unreachable at open may have kept its cache, and would then be the better
-            // source.
+            // The boot ID is updated only if the replica is certain to hold every acknowledged write (acknowledgement,
+            // rule 1). Otherwise the old boot ID is kept, so that this replica still shows a possible cache loss. This
+            // matters because a replica that was unreachable at open may have kept its cache, and would then be the
+            // better source.
             instance: if self.hosts_must_detach || leg.changed { &found.instance } else { &leg.instance }.clone(),
             checkpoint: if behind { found.checkpoint } else { self.checkpoints.current },
             unrecorded: u32::try_from(unrecorded).unwrap_or(u32::MAX),
@@ -648,7 +649,7 @@ impl Mirror {
                     // superblock.
                     meta.sequence += 1;
                     // A checkpoint is confirmed only once its write has completed. Otherwise a crash could look like a
-                    // rollback (rule 24).
+                    // rollback (rollback detection, rule 24).
                     self.confirm_checkpoint(id, checkpoint);
                     if first {
                         self.request_report();

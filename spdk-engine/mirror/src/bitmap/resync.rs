@@ -1,4 +1,5 @@
-//! Resync of dirty regions: the range of a host read on demand, and whole regions in the background (rules 18 and 36).
+//! Resync of dirty regions: the range of a host read on demand, and whole regions in the background (write intent,
+//! rule 18; hosts wait for what they touch, rule 36).
 //!
 //! A *slot* makes one range within a dirty region equal, window by window. [`schedule`] assigns the ranges.
 //! ```text
@@ -14,8 +15,9 @@
 //! therefore hashes the window first. The window is copied only if a hash differs or is
 //! unavailable, so identical data neither crosses the network nor is copied out of a snapshot.
 //!
-//! A replica that may lack acknowledged writes (rule 1) is not read until all regions are resynchronized. In that case
-//! every region is dirty, and the boot ID in its superblock is not updated until the resync ends.
+//! A replica that may lack acknowledged writes (acknowledgement, rule 1) is not read until all regions are
+//! resynchronized. In that case every region is dirty, and the boot ID in its superblock is not updated until the
+//! resync ends.
 //!
 //! A replica without peers is read too, because a power loss may have left its checksums outdated.
 //!
@@ -80,7 +82,7 @@ struct Slot {
     reader: Option<HostKey>,
     /// The end of the range.
     end: u64,
-    /// A replica has reconnected, and may have lost the earlier windows (rule 24).
+    /// A replica has reconnected, and may have lost the earlier windows (rollback detection, rule 24).
     is_stale: bool,
     /// Time at which the window requested its lock.
     began: Nanos,
@@ -172,8 +174,8 @@ pub(crate) struct Regions {
     hosts_active_until: Nanos,
     /// A window has been written since the latest round began. It needs a checkpoint like a host's write (rule 24).
     has_written: bool,
-    /// Legs that may lack recent writes, because they have reconnected (rule 24). They are used as sources only as a
-    /// last resort.
+    /// Legs that may lack recent writes, because they have reconnected (rollback detection, rule 24). They are used as
+    /// sources only as a last resort.
     reconnected: LegMask,
     /// All dirty regions were caused by reconnections. There are few of them, so a close waits for their resync and can
     /// then mark the record as clean.
@@ -258,7 +260,7 @@ impl Regions {
 }
 
 impl Mirror {
-    /// Stops the mirror if no remaining replica is certain to hold every acknowledged write (rule 1).
+    /// Stops the mirror if no remaining replica is certain to hold every acknowledged write (acknowledgement, rule 1).
     fn check_sources(&mut self, out: &mut Vec<Action>) {
         let staying = |l: &&Leg| l.role == Role::Member && l.eject.is_none();
         let changed = self.legs.iter().filter(staying).find(|l| l.changed).map(|l| l.id);
@@ -401,8 +403,8 @@ impl Mirror {
         self.hash_region(slot, out);
     }
 
-    /// Chooses among the sources that have not failed. One that cannot lack recent writes comes first (rule 24), and then one
-    /// that verifies its data.
+    /// Chooses among the sources that have not failed. One that cannot lack recent writes comes first (rollback
+    /// detection, rule 24), and then one that verifies its data.
     fn region_source(&mut self, window: &Slot) -> Option<LegId> {
         let unchecked = window.verified.map_or(LegMask::EMPTY, |verified| self.expected.without(verified));
         let reconnected = self.regions.reconnected;

@@ -1,16 +1,16 @@
-//! The steps between a command's range lock and its I/O: waiting for dirty regions, and setting write-intent bits (rule
-//! 18).
+//! The steps between a command's range lock and its I/O: waiting for dirty regions, and setting write-intent bits
+//! (write intent, rule 18).
 //!
 //! *Flow.*
 //! ```text
-//! read:  range lock ─▶ Parked until its own dirty blocks are equal (rule 36) ─▶ send
+//! read:  range lock ─▶ Parked until its own dirty blocks are equal (hosts wait for what they touch, rule 36) ─▶ send
 //! write: range lock ─▶ Marking: free slot in the table ─▶ bits and generations durable on all ─▶ send
 //! ```
 //! A command that waits here stays ahead of later commands, because a retry must not overtake what its host sent
-//! earlier (rule 17). Its range lock is on *hold*, however, so rebuilds and resyncs can pass it and no deadlock is
-//! possible (see [`crate::io::range_lock`]). From marking until completion, the command counts as a write of its
-//! regions, which keeps their bits set. A command that waits for its range lock does not count yet, so the table can
-//! always drain.
+//! earlier (host reconnection, rule 17). Its range lock is on *hold*, however, so rebuilds and resyncs can pass it and
+//! no deadlock is possible (see [`crate::io::range_lock`]). From marking until completion, the command counts as a
+//! write of its regions, which keeps their bits set. A command that waits for its range lock does not count yet, so the
+//! table can always drain.
 //!
 //! *Clearing.* A *round* begins when active regions have been idle for a while or the table is nearly full. It selects
 //! the idle regions, flushes every expected leg and confirms a checkpoint (see [`crate::rollback::checkpoint`]). It
@@ -125,7 +125,8 @@ impl Mirror {
             _ if self.bitmap.inherited_left == 0 => false,
             Op::Flush => self.flushes_wait,
             Op::Read => self.unequal_region(op).is_some() && !injected!(self.options, Rule18ReadInherited),
-            // A replica that has reconnected may have lost the bit of a region that is still ready (rule 24).
+            // A replica that has reconnected may have lost the bit of a region that is still ready (rollback detection,
+            // rule 24).
             _ => self.writes_wait || (is_dirty() && !self.members_have_bitmap()),
         }
     }
@@ -275,8 +276,8 @@ impl Mirror {
         self.marks.round = None;
         self.end_checkpoint(out);
         if self.marks.clears {
-            // Bits are cleared only after the checkpoint is confirmed, so that a rollback always leaves evidence (rule
-            // 24).
+            // Bits are cleared only after the checkpoint is confirmed, so that a rollback always leaves evidence
+            // (rollback detection, rule 24).
             self.bitmap.clear_cooled();
             let idle = self.options.clear_idle_ns;
             let next = self.bitmap.oldest_idle(idle);

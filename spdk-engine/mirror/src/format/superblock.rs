@@ -127,10 +127,10 @@ pub struct Superblock {
     pub state: ReplicaState,
     /// Boot ID of the replica as known to the engine, or empty if unknown.
     pub instance: String,
-    /// The replica's checkpoint (rule 24).
+    /// The replica's checkpoint (rollback detection, rule 24).
     pub checkpoint: Checkpoint,
-    /// Number of updates up to `record` that the membership store had not confirmed (rule 33). They affect only the
-    /// configuration number and the sets of `record`.
+    /// Number of updates up to `record` that the membership store had not confirmed (a majority keeps serving,
+    /// rule 33). They affect only the configuration number and the sets of `record`.
     pub unrecorded: u32,
     /// Increases with every write. The valid slot with the higher number is current.
     pub sequence: u64,
@@ -138,7 +138,7 @@ pub struct Superblock {
 
 impl Superblock {
     /// Returns the highest configuration number that was known to be in the membership store. A record with a lower
-    /// number is stale (rule 21).
+    /// number is stale (missing record, rule 21).
     #[must_use]
     pub fn recorded(&self) -> ConfigNumber {
         ConfigNumber(self.record.config_number.0.saturating_sub(self.unrecorded.into()))

@@ -14,7 +14,8 @@
 //! ([`Mirror::restores_checksums`]).
 //!
 //! *Invariants.* Data is accepted one unit at a time, under a range lock, in a dirty region, and only from a valid source
-//! (rules 1 and 24). It cannot be told from corrupt data, so it is reported as [`CorruptionOutcome::Accepted`].
+//! (acknowledgement, rule 1; rollback detection, rule 24). It cannot be told from corrupt data, so it is reported as
+//! [`CorruptionOutcome::Accepted`].
 
 use crate::events::{Action, BlockRange, CorruptionOutcome, IoId, LegError, LegId, Op};
 use crate::mirror::Mirror;

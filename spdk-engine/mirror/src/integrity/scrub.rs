@@ -412,7 +412,8 @@ impl Mirror {
     /// Reads the next part to repair, or ends the window.
     fn next_part_of_scrub(&mut self, out: &mut Vec<Action>) {
         let Some(part) = self.scrub.window.parts.last().copied() else { return self.flush_repairs(out) };
-        // A source that has reconnected since it was asked may lack writes until the resync has ended (rule 24).
+        // A source that has reconnected since it was asked may lack writes until the resync has ended (rollback
+        // detection, rule 24).
         if !self.legs.get(part.from).is_some_and(Leg::is_source) || self.inherited_left() > 0 {
             return self.retry_window();
         }

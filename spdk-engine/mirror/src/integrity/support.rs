@@ -1,10 +1,10 @@
-//! Finds the replicas that have no checksums, so that reads and rebuilds use them last (rule 31).
+//! Finds the replicas that have no checksums, so that reads and rebuilds use them last (verified copies, rule 31).
 //!
 //! The disks of a volume can have different formats, and a disk can gain or abandon its checksums during a session. The
 //! mirror therefore sends each source an [`Op::CheckChecksums`] for one block, and repeats that from time to time.
 //!
-//! *Invariants.* The answer only ranks the sources that rules 1 and 24 allow. This module sets no timer, so an idle mirror
-//! sends nothing.
+//! *Invariants.* The answer only ranks the sources that acknowledgement (rule 1) and rollback detection (rule 24)
+//! allow. This module sets no timer, so an idle mirror sends nothing.
 
 use crate::events::{Action, BlockRange, LegError, LegId, Nanos, Op, Payload};
 use crate::mirror::legs::Owner;

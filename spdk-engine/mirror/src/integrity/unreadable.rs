@@ -1,4 +1,4 @@
-//! Unreadable and lost blocks (rule 35, ADR 77).
+//! Unreadable and lost blocks (drives fail in parts, rule 35; ADR 77).
 //!
 //! [`LegError::Unreadable`] does not say which blocks are affected. The reader therefore *narrows* the error: it reads
 //! the range again, one *unit* at a time, and chooses a source for each unit. A unit has one hash and one checksum,

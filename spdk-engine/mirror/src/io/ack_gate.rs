@@ -1,5 +1,6 @@
-//! The acknowledgement gate, which determines the legs that must have a write before it is acknowledged (rules 1, 6, 7,
-//! 10, 33).
+//! The acknowledgement gate, which determines the legs that must have a write before its acknowledgement (rule 1). It
+//! also implements record before acknowledgement (rule 6), unknown outcomes (rule 7) and the safe join (rule 10), and
+//! lets a majority keep serving (rule 33).
 //!
 //! The gate holds the updates that were sent since the last one that is known to be in the membership store:
 //! ```text
@@ -9,9 +10,9 @@
 //! A leg is *required* while its replica is in any unsettled set. No other state determines whether a leg is required.
 //! As a result:
 //! - A replica that fails a write stays required until the update that removes it is committed, so the
-//!   acknowledgements of that write and of all later writes wait (rule 6).
-//! - A rebuild target is required before the update that adds it is sent (rule 10), and for as long as the outcome is
-//!   unknown (rule 7).
+//!   acknowledgements of that write and of all later writes wait (record before acknowledgement, rule 6).
+//! - A rebuild target is required before the update that adds it is sent (safe join, rule 10), and for as long as the
+//!   outcome is unknown (rule 7).
 //!
 //! *Membership updates.* An ejection may follow updates that the store has not confirmed. Any other update waits until
 //! the record has *caught up*. Each request replaces the last known record with the latest entry, and is repeated until

@@ -1,8 +1,8 @@
-//! Replicas whose data plane acknowledges flushes without flushing the disk's volatile cache (rule 28).
+//! Replicas whose data plane acknowledges flushes without flushing the disk's volatile cache (real flushes, rule 28).
 //!
-//! Nothing on such a replica counts as flushed, its metadata area included. Once its boot ID changes (rule 1), the
-//! replica may have lost any of its writes, even after a clean close. Neither its bitmap nor its region generations
-//! show which writes were lost. The replica therefore receives a full copy.
+//! Nothing on such a replica counts as flushed, its metadata area included. Once its boot ID changes (acknowledgement,
+//! rule 1), the replica may have lost any of its writes, even after a clean close. Neither its bitmap nor its region
+//! generations show which writes were lost. The replica therefore receives a full copy.
 //!
 //! The boot ID (`instance`) of such a replica has a special prefix. Each superblock stores the boot ID, and therefore
 //! records whether flushes were ignored when it was written.

@@ -1,4 +1,5 @@
-//! Host commands, from submission to `HostDone` (rules 1, 2, 3, 6).
+//! Host commands, from submission to `HostDone` (acknowledgement, rule 1; write ordering, rule 2; no dirty reads,
+//! rule 3; record before acknowledgement, rule 6).
 //!
 //! In-flight commands are kept in a slab and pass through these stages:
 //! ```text
@@ -73,7 +74,8 @@ pub(crate) struct HostOp {
     pub(crate) settled: bool,
     /// The command is counted as an in-flight write of its regions.
     pub(crate) marked: bool,
-    /// The blocks of a read before this one have been resynchronized on the replicas (rule 36).
+    /// The blocks of a read before this one have been resynchronized on the replicas (hosts wait for what they touch,
+    /// rule 36).
     pub(crate) equal_until: u64,
     /// A resync slot works for this read.
     pub(crate) has_resync_slot: bool,
@@ -416,7 +418,8 @@ impl Mirror {
             op.repeating.insert(leg);
             return self.send_change(slot, out);
         }
-        // A lack of space loses no data (rule 35), so the replica still has the write that it could not repeat.
+        // A lack of space loses no data (drives fail in parts, rule 35), so the replica still has the write that it
+        // could not repeat.
         let result = if result == Err(LegError::NoSpace) && op.repeating.contains(leg) { Ok(()) } else { result };
         op.repeating.remove(leg);
         self.rescan |= op.settled; // A rebuild may be waiting for a source that has this write.
@@ -520,7 +523,7 @@ impl Mirror {
             // reason are reported with `Other` instead.
             let other = op.error.filter(|error| *error != LegError::NoSpace).unwrap_or(LegError::Other);
             // The write is not acknowledged yet. It completes when the update that removes these legs has committed
-            // (rule 6).
+            // (record before acknowledgement, rule 6).
             for leg in fresh.iter() {
                 let error = if op.full.contains(leg) { LegError::NoSpace } else { other };
                 self.eject_or_drop(leg, DropReason::WriteFailed(error));
@@ -565,7 +568,7 @@ impl Mirror {
             }
             if let Some(key) = op.lock {
                 // The lock is held until the acknowledgement, not just until the legs complete. Otherwise a read could
-                // return data that a failover then loses (rule 3).
+                // return data that a failover then loses (no dirty reads, rule 3).
                 self.release_lock(key);
             }
         }

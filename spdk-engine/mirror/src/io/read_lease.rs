@@ -18,7 +18,7 @@
 //! After an open, reads also wait while the superblock of an in-sync replica still lists a removed replica. The removed
 //! replica may lack an unacknowledged write that this engine would return. If the engine, the in-sync replicas and the
 //! membership record were all lost now, recovery would trust that replica, and data that was already read would
-//! disappear (rules 6 and 21).
+//! disappear (record before acknowledgement, rule 6; missing record, rule 21).
 //!
 //! *Invariants.* A replica is required if it is in sync in any unsettled set, since the next engine may find any of
 //! them. Each leg has at most one probe in flight. A waiting read keeps its range lock, so no write

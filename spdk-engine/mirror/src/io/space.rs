@@ -14,7 +14,8 @@
 //! - *A rebuild* ([`crate::rebuild`]): a full rebuild target is always dropped, because it is not in sync.
 //!
 //! *Invariants.* Nothing here delays a read. A full metadata area is never treated as up to date, so no data is sent,
-//! and no change is acknowledged, without the write-intent bits and the superblock that rules 6 and 18 require.
+//! and no change is acknowledged, without the write-intent bits and the superblock (write intent, rule 18; record
+//! before acknowledgement, rule 6).
 
 use crate::events::{Action, DropReason, HostError, LegError};
 use crate::io::host::Stage;

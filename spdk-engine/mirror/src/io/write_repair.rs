@@ -1,4 +1,4 @@
-//! Resync of a range after a failed write, so that reads stay consistent (compare rule 18).
+//! Resync of a range after a failed write, so that reads stay consistent (compare write intent, rule 18).
 //!
 //! A write fails if it fails on every in-sync replica, or if too many are out of space (rule 27). The replicas may then
 //! hold old data, new data or a mixture, and successive reads could return different results. While the write's range
@@ -155,7 +155,7 @@ impl Mirror {
         let failed = self.host.get(slot).map_or(LegMask::EMPTY, |o| o.failed);
         let others = self.legs.mask(|l| !failed.contains(l.id));
         let local = self.options.prefer_local;
-        // In a dirty region, a replica that has reconnected may lack acknowledged writes (rule 24).
+        // In a dirty region, a replica that has reconnected may lack acknowledged writes (rollback detection, rule 24).
         let avoided = tried.or(self.regions.reconnected());
         [avoided.or(others), avoided, tried].into_iter().find_map(|not| self.legs.choose_source(local, not))
     }
@@ -312,7 +312,8 @@ impl Mirror {
     /// canceled, the range is repaired again for it.
     fn finish_settled(&mut self, out: &mut Vec<Action>) {
         // Until its removal commits, a failed leg with different data could still be read by the next engine. The
-        // same holds for a record that is recovered from superblocks until they contain the removal (rules 6 and 21).
+        // same holds for a record that is recovered from superblocks until they contain the removal (record before
+        // acknowledgement, rule 6; missing record, rule 21).
         if self.repairs.settling.is_empty() || !self.pending_removals().is_empty() || self.meta.is_shrunk() {
             return;
         }

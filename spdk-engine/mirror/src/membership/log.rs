@@ -1,4 +1,4 @@
-//! The durable log of an engine's membership updates (rule 33, ADR 60).
+//! The durable log of an engine's membership updates (a majority keeps serving, rule 33; ADR 60).
 //!
 //! An update cannot be withdrawn once it is sent, because the membership store may still apply it. The driver therefore
 //! logs each update before it reaches the store or a superblock. With the log, the owner of a volume can reopen it

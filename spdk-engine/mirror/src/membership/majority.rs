@@ -1,4 +1,5 @@
-//! Commits an ejection on the superblocks of a majority, without the membership store (rule 33, ADR 60).
+//! Commits an ejection on the superblocks of a majority, without the membership store (a majority keeps serving,
+//! rule 33; ADR 60).
 //!
 //! ```text
 //! sent ─▶ logged by the driver ─▶ durable in the superblock of every remaining replica ─▶ committed
@@ -11,7 +12,7 @@
 //! therefore seen every commit.
 //!
 //! *Failures.* The ejection waits for the store if a remaining replica was rolled back, or
-//! ignores flushes (rule 28), because an opener could not rely on finding the ejection there.
+//! ignores flushes (real flushes, rule 28), because an opener could not rely on finding the ejection there.
 
 use std::collections::BTreeSet;
 

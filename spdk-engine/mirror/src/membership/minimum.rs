@@ -1,4 +1,5 @@
-//! Changes `minInSync` with a membership update (rules 6 and 33, ADR 83).
+//! Changes `minInSync` with a membership update (record before acknowledgement, rule 6; a majority keeps serving,
+//! rule 33; ADR 83).
 //!
 //! The update changes no set, and only the membership store commits it. A lower minimum lets a frozen mirror eject the
 //! replicas for which it waits.

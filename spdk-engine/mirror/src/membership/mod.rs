@@ -1,5 +1,6 @@
-//! Membership: connection state, grace windows, ejection, joining and membership updates (rules 6, 7, 8, 10, 12,
-//! 33, 34).
+//! Membership: connection state, grace windows, ejection, joining and membership updates (record before
+//! acknowledgement, rule 6; unknown outcomes, rule 7; monotonic configuration, rule 8; safe join, rule 10; failure
+//! detection, rule 12; a majority keeps serving, rule 33; the faulty side leaves, rule 34).
 //!
 //! Inputs about legs and from the membership store set flags on the legs. `Mirror::pump_update` compares the flags
 //! with the record and requests the most urgent update: leave, snapshot, revert, expand, change `minInSync`, abandon a
@@ -101,7 +102,8 @@ impl Mirror {
         if let Some(leg) = self.legs.get_mut(id) {
             leg.cache_lost |= cache_lost;
         }
-        // A replica that needs a rollback check resumes only after its superblock has been read (rule 24).
+        // A replica that needs a rollback check resumes only after its superblock has been read (rollback detection,
+        // rule 24).
         if !self.begin_verification(id, out) && self.resume_leg(id, out) {
             // Restart before the replay, so that nothing is sent to a rebuild target based on its old state.
             self.restart_rebuild(id);
@@ -129,7 +131,7 @@ impl Mirror {
         } else if leg.eject == Some(DropReason::Removed) && removal_sent {
             // The update that removes it may have committed, and its data may have been deleted since. The leg is
             // therefore treated as lost, because writing metadata to it would make the replica appear to be in sync
-            // (rules 9 and 22).
+            // (delta rebuild, rule 9; safe deletion, rule 22).
             leg.eject = Some(DropReason::Lost);
             self.update_expected();
             return false;
@@ -138,7 +140,7 @@ impl Mirror {
         }
         let Some(leg) = self.legs.get(id) else { return false };
         // Cache loss is checked before the replay. The replay resends only in-flight writes, so it cannot restore
-        // acknowledged writes that the cache lost (rule 1).
+        // acknowledged writes that the cache lost (acknowledgement, rule 1).
         let lost =
             cache_lost && (leg.has_unflushed() || ignores_flushes(&leg.instance)) && !self.injects_ignored_cache_loss();
         // A replica that may not leave would freeze writes forever. The next open rebuilds it in place instead.
@@ -186,7 +188,7 @@ impl Mirror {
         }
     }
 
-    /// Accepts the current data of the in-sync replicas as authoritative (rule 1).
+    /// Accepts the current data of the in-sync replicas as authoritative (acknowledgement, rule 1).
     pub(crate) fn apply_hosts_detached(&mut self) {
         if std::mem::take(&mut self.hosts_must_detach) {
             self.meta.outdate();
@@ -242,7 +244,7 @@ impl Mirror {
         let fresh = Leg::new(leg, replica, local, Role::Announced, Link::Up, LegMeta::new(self.bitmap.geometry()));
         let member = self.gate.requires(&fresh.replica);
         self.gone.back(&fresh.replica);
-        // A replica that was prepared for the old size must not join an expanded volume (rule 10).
+        // A replica that was prepared for the old size must not join an expanded volume (safe join, rule 10).
         let refused = self.life != Lifecycle::Running || member || self.expansion.is_some();
         if refused || !self.legs.insert(fresh) {
             out.push(Action::LegDrop { leg, reason: DropReason::Refused });
@@ -436,7 +438,7 @@ impl Mirror {
             let is_ending = self.gate.is_pending(UpdateReason::Close) || self.gate.is_pending(UpdateReason::Revert);
             return if is_ending { None } else { self.plan_leave() };
         }
-        // Removals come first, because acknowledgements are waiting for them (rule 6).
+        // Removals come first, because acknowledgements are waiting for them (record before acknowledgement, rule 6).
         self.plan_leave()
             .or_else(|| self.plan_snapshot())
             .or_else(|| self.plan_revert())
@@ -492,7 +494,8 @@ impl Mirror {
         Some((next, UpdateReason::AbandonRebuild))
     }
 
-    /// Whether a rebuild may start. Without a source, it would only invalidate the target's contents (rule 37).
+    /// Whether a rebuild may start. Without a source, it would only invalidate the target's contents (a way out,
+    /// rule 37).
     fn may_start_rebuild(&self) -> bool {
         self.life == Lifecycle::Running && self.expansion.is_none() && self.legs.iter().any(Leg::is_healthy_member)
     }
@@ -548,7 +551,7 @@ impl Mirror {
             out.push(Action::Event(Event::RebuildStarted { leg: id, replica: leg.replica.clone() }));
             self.copies.begin(id);
             // The target must receive new writes before any region is copied, or it could miss a write to a copied
-            // region (rule 10).
+            // region (safe join, rule 10).
             self.update_expected();
         }
     }
@@ -629,7 +632,8 @@ impl Mirror {
             self.expansion_recorded();
         }
         if self.gate.config == *before {
-            // The superblocks have committed the update already. They now learn that the record must have it (rule 21).
+            // The superblocks have committed the update already. They now learn that the record must have it (missing
+            // record, rule 21).
             self.meta.refresh();
         } else {
             self.committed(out);
@@ -671,7 +675,7 @@ impl Mirror {
         // Regions that may differ need a generation under the new record before acknowledgements resume (rule 9).
         self.advance_stamps();
         // Acknowledgements stop waiting for removed legs here, but stay blocked until the survivors have stored the
-        // record (rule 6).
+        // record (record before acknowledgement, rule 6).
         self.update_expected();
         self.meta.outdate();
         out.push(Action::Event(Event::ConfigChanged { config: Box::new(config) }));

@@ -1,4 +1,4 @@
-//! Distinguishes failed replicas from a partitioned engine (rule 12).
+//! Distinguishes failed replicas from a partitioned engine (failure detection, rule 12).
 //!
 //! A partition at the engine disconnects all replicas simultaneously, but the losses are detected one by one, because
 //! an idle connection takes seconds to time out. In isolation, each would look like a single failure, and `S` would

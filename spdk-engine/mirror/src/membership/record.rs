@@ -4,9 +4,9 @@
 //! rebuilding set `R`, `minInSync`, size, snapshot tree version, clean-close flag and confirmed checkpoints. Its only
 //! behavior is validation.
 //!
-//! *Invariants.* `S` is never empty. `S` and `R` are disjoint. `k` increases with every change of `S` or `R` (rule 8).
-//! The epoch and the tree version never decrease. A record is replaced only by compare-and-swap on its
-//! [`ConfigVersion`].
+//! *Invariants.* `S` is never empty. `S` and `R` are disjoint. `k` increases with every change of `S` or `R` (monotonic
+//! configuration, rule 8). The epoch and the tree version never decrease. A record is replaced only by compare-and-swap
+//! on its [`ConfigVersion`].
 //!
 //! *Failures.* [`Config::check`] and [`Config::check_successor`] reject a record that violates an invariant. The error
 //! names the field, its value and the constraint.
@@ -236,7 +236,7 @@ pub struct LastSnapshot {
     /// ID of the snapshot.
     pub id: SnapshotId,
     /// Replicas that hold the snapshot, which is the in-sync set at the time it was taken. A snapshot with the same ID
-    /// on any other replica is invalid (rule 19).
+    /// on any other replica is invalid (consistent snapshots, rule 19).
     pub replicas: BTreeSet<ReplicaId>,
 }
 
@@ -282,9 +282,9 @@ pub struct Config {
     pub clean: bool,
     /// The volume's snapshots.
     pub tree: Tree,
-    /// The checkpoint that is confirmed durable on each in-sync replica (rule 24). Checkpoints advance without changing
-    /// the record's version, so a compare-and-swap could overwrite them with older ones. A membership store therefore
-    /// applies [`Self::keep_checkpoints`] to every record that it writes.
+    /// The checkpoint that is confirmed durable on each in-sync replica (rollback detection, rule 24). Checkpoints
+    /// advance without changing the record's version, so a compare-and-swap could overwrite them with older ones. A
+    /// membership store therefore applies [`Self::keep_checkpoints`] to every record that it writes.
     pub checkpoints: Checkpoints,
 }
 

@@ -1,10 +1,11 @@
-//! Straggler detection: ejects a connected replica whose disk is unresponsive compared with its peers (rule 12).
+//! Straggler detection: ejects a connected replica whose disk is unresponsive compared with its peers (failure
+//! detection, rule 12).
 //!
 //! Keep-alives show nothing about the disk behind a transport, and a write waits for every in-sync replica. While I/O
 //! is in flight, the mirror therefore checks each leg's oldest outstanding I/O four times per `hung_ns`. A leg is
 //! *hung* if an I/O has been outstanding for `hung_ns`, or [`FLUSH_WINDOWS`] times as long for a flush. If its peers
 //! are healthy, it is ejected as if its grace window had expired. Its connection is reset. The replica drains the old
-//! session before it accepts a new one, so no old I/O can complete afterwards (rule 13).
+//! session before it accepts a new one, so no old I/O can complete afterwards (single session, rule 13).
 //!
 //! The limit is absolute. [`crate::slow`] handles replicas that respond, but much more slowly than their peers.
 //!
@@ -36,7 +37,7 @@ pub(crate) struct Stragglers {
     pub(crate) check_at: Option<Nanos>,
     /// End of the engine's last suspension. Earlier I/O counts as sent at this time.
     since: Nanos,
-    /// The legs that were hung at the last check, and those that were about to be (rule 34).
+    /// The legs that were hung at the last check, and those that were about to be (the faulty side leaves, rule 34).
     pub(crate) unresponsive: LegMask,
 }
 
@@ -92,7 +93,7 @@ impl Mirror {
         let of = |legs: LegMask| legs.iter().filter_map(move |id| outstanding[id.0 as usize]);
         let Some(first) = of(if hung.is_empty() { slow } else { hung }).map(|d| d.sent).min() else { return };
         // Idle peers are probed early, and the next check is due when a leg becomes hung, so that hosts wait no longer
-        // than `hung_ns` for one dead replica (rule 33).
+        // than `hung_ns` for one dead replica (a majority keeps serving, rule 33).
         let unheard = self.legs.mask(|l| l.confirmed.is_none_or(|at| at < first));
         self.probe_unheard(unheard.without(slow), out);
         let next_check = now.saturating_add(self.check_interval());

@@ -1,4 +1,4 @@
-//! The wait for a verdict on which side of a fault leaves (rule 34, ADR 61).
+//! The wait for a verdict on lost replicas (the faulty side leaves, rule 34; ADR 61).
 //!
 //! An engine that loses its storage link sees the same as one whose remote replicas have all failed. It therefore
 //! ejects half or more of its in-sync replicas only once it knows what the other nodes reach. A replica is
@@ -15,9 +15,9 @@
 //! | none yet | no | when a host's I/O waits, since both verdicts would then eject them |
 //! | none yet | yes | never; the driver closes the mirror to move the volume |
 //!
-//! Except in the first row, a lost majority still gets the long grace window (rule 12), and the membership store must
-//! have responded within the last grace window. The ejection needs the store and cannot be withdrawn, so sending it
-//! during an outage would keep hosts waiting even after the replicas have returned.
+//! Except in the first row, a lost majority still gets the long grace window (failure detection, rule 12), and the
+//! membership store must have responded within the last grace window. The ejection needs the store and cannot be
+//! withdrawn, so sending it during an outage would keep hosts waiting even after the replicas have returned.
 //!
 //! *Invariants.* A verdict applies only to its round, and a new round begins whenever the set of unreachable replicas
 //! changes. The in-sync set never shrinks to one replica through losses without this wait, however they are spread over

@@ -13,7 +13,7 @@
 //!
 //! *Failures.* A replica that cannot flush is first removed by a membership update. If it is the last in-sync replica,
 //! the mirror stops and the record stays unclean. The same happens if the close still waits for replicas that may not
-//! be ejected after the long grace window. The commands that the mirror holds then fail (rule 37).
+//! be ejected after the long grace window. The commands that the mirror holds then fail (a way out, rule 37).
 //!
 //! # Example
 //! `Close` arrives while one write is in flight. The mirror is `Draining` until the write has completed and a
@@ -66,7 +66,8 @@ impl Mirror {
         let stuck = self.is_stuck_on_meta();
         if self.expected.without(done).is_empty() && (self.meta.is_carried() || stuck) {
             // The checkpoint was skipped if a metadata area was failing. Without it, a rollback to before the last
-            // writes leaves no evidence, so neither may bits be cleared nor the record be marked clean (rule 24).
+            // writes leaves no evidence, so neither may bits be cleared nor the record be marked clean (rollback
+            // detection, rule 24).
             if self.bitmap.has_uncovered() {
                 if self.broken().next().is_some() {
                     return self.closed(out);
@@ -98,7 +99,8 @@ impl Mirror {
         matches!(self.life, Lifecycle::Draining | Lifecycle::ClosingFlush { .. } | Lifecycle::ClosingMeta)
     }
 
-    /// Stops the mirror if a close could complete only by an ejection that rule 6 or rule 34 forbids.
+    /// Stops the mirror if a close could complete only by a forbidden ejection (record before acknowledgement, rule 6;
+    /// the faulty side leaves, rule 34).
     pub(crate) fn give_up_close(&mut self, now: Nanos, out: &mut Vec<Action>) {
         if !self.close_needs_legs() {
             return; // The usual case.

@@ -114,9 +114,10 @@ pub(crate) struct Leg {
     pub(crate) eject: Option<DropReason>,
     /// Boot ID for the replica's superblock, or empty if it has none.
     pub(crate) instance: String,
-    /// The replica may lack acknowledged writes (rule 1) until it is resynchronized.
+    /// The replica may lack acknowledged writes (acknowledgement, rule 1) until it is resynchronized.
     pub(crate) changed: bool,
-    /// The opener found that the replica was rolled back (rule 24), and the replica has not been rebuilt yet.
+    /// The opener found that the replica was rolled back (rollback detection, rule 24), and the replica has not been
+    /// rebuilt yet.
     pub(crate) rolled_back: bool,
     /// `LegBack` has reported that the replica may have lost its cache (rule 1), and the leg has not resumed yet.
     pub(crate) cache_lost: bool,
@@ -189,7 +190,7 @@ impl Leg {
         self.link == Link::Up
     }
 
-    /// Whether the leg is a rebuild target that receives every write and must complete it (rule 10).
+    /// Whether the leg is a rebuild target that receives every write and must complete it (safe join, rule 10).
     pub(crate) fn is_mirrored_rebuild_target(&self) -> bool {
         matches!(self.role, Role::Copying | Role::Flushing | Role::Admitted)
     }
@@ -209,7 +210,8 @@ impl Leg {
         self.role == Role::Member && self.is_up() && self.eject.is_none()
     }
 
-    /// Whether the leg may be read from. A replica outside `S` is never a source (rules 10 and 15).
+    /// Whether the leg may be read from. A replica outside `S` is never a source (safe join, rule 10; open sequence,
+    /// rule 15).
     pub(crate) fn is_source(&self) -> bool {
         self.is_healthy_member() && !self.unequal
     }

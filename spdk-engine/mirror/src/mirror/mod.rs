@@ -105,11 +105,11 @@ pub struct Mirror {
     pub(crate) marks: Marks,
     pub(crate) tables: Tables,
     pub(crate) checkpoints: Checkpointer,
-    /// A rolled-back replica had to stay in `S`: writes wait until it is rebuilt (rule 24).
+    /// A rolled-back replica had to stay in `S`: writes wait until it is rebuilt (rollback detection, rule 24).
     pub(crate) writes_wait: bool,
     /// A replica that may lack acknowledged writes had to stay in `S`. Host flushes wait until the replica is
     /// resynchronized, because a flush would otherwise succeed while those writes are durable on fewer than `minInSync`
-    /// replicas (rule 1).
+    /// replicas (acknowledgement, rule 1).
     pub(crate) flushes_wait: bool,
     /// The resync of dirty regions.
     pub(crate) regions: Regions,
@@ -139,11 +139,11 @@ pub struct Mirror {
     /// Required replicas that had no leg when the owner reopened the volume. No command succeeds until they are
     /// ejected.
     pub(crate) absent: BTreeSet<ReplicaId>,
-    /// State of the wait for a verdict (rule 34).
+    /// State of the wait for a verdict (the faulty side leaves, rule 34).
     pub(crate) verdicts: Verdicts,
     pub(crate) frozen: bool,
     pub(crate) suspect: bool,
-    /// Replicas that recently left the in-sync set (rule 12).
+    /// Replicas that recently left the in-sync set (failure detection, rule 12).
     pub(crate) gone: Gone,
     /// State of straggler detection.
     pub(crate) stragglers: Stragglers,
@@ -484,7 +484,7 @@ impl Mirror {
         }
     }
 
-    /// Injected bug: violates fencing (rule 13).
+    /// Injected bug: violates fencing (single session, rule 13).
     fn inject_ignored_fencing(&self, result: Result<(), LegError>, reads: bool) -> Result<(), LegError> {
         #[cfg(feature = "injected-bugs")]
         if result == Err(LegError::Fenced) && self.options.bug == Some(crate::InjectedBug::Rule13FencedCountsAsDone) {
@@ -575,7 +575,7 @@ impl Mirror {
         self.meta.request_pump();
     }
 
-    /// Injected bug: violates the join rule (rule 10).
+    /// Injected bug: violates the safe join (rule 10).
     fn injects_unmirrored_join(&self) -> bool {
         #[cfg(feature = "injected-bugs")]
         {
@@ -587,7 +587,7 @@ impl Mirror {
         }
     }
 
-    /// Injected bug: acknowledges before the membership update (rule 6).
+    /// Injected bug: acknowledges before the membership update (record before acknowledgement, rule 6).
     fn injects_early_ack(&self) -> bool {
         #[cfg(feature = "injected-bugs")]
         {

@@ -208,7 +208,7 @@ pub(crate) fn open_legs(params: &OpenParams, gate: &Gate, bitmap: &Bitmap) -> Re
     }
     let without = params.config.in_sync.iter().find(|r| !legs.iter().any(|l| l.replica == **r));
     match without.filter(|_| params.log.is_none()) {
-        // Injected bug (rule 15): opens with in-sync replicas that have no leg.
+        // Injected bug (open sequence, rule 15): opens with in-sync replicas that have no leg.
         #[cfg(feature = "injected-bugs")]
         Some(_) if params.options.bug == Some(crate::InjectedBug::Rule15OpenKeepsUnpromoted) => Ok(legs),
         Some(replica) => Err(CoreError::MemberWithoutLeg(replica.clone())),

@@ -18,10 +18,11 @@ pub struct LegInit {
     pub up: bool,
     /// Boot ID of the replica (see [`crate::ReplicaFacts`]), or empty if it has none.
     pub instance: String,
-    /// The replica may lack acknowledged writes (rule 1), and is not a source until it is resynchronized.
+    /// The replica may lack acknowledged writes (acknowledgement, rule 1), and is not a source until it is
+    /// resynchronized.
     pub changed: bool,
-    /// The replica was rolled back (rule 24), so its metadata is not trusted. If the replica is in `S`, writes wait
-    /// until it is rebuilt.
+    /// The replica was rolled back (rollback detection, rule 24), so its metadata is not trusted. If the replica is in
+    /// `S`, writes wait until it is rebuilt.
     pub rolled_back: bool,
 }
 
@@ -34,28 +35,28 @@ pub struct MetaInit {
     /// superblock has this epoch.
     pub served: Option<Epoch>,
     /// The volume was reverted after some in-sync replica's generations were written, so the regions that the revert
-    /// may have changed get a new generation (rule 9).
+    /// may have changed get a new generation (delta rebuild, rule 9).
     pub reverted: bool,
     /// The regions in which the former head and the new head may differ, or `None` for all regions. The opener leaves
     /// this unset, and the driver may obtain it from [`OpenParams::revert_witnesses`]. Ignored unless `reverted` is set.
     pub reverted_regions: Option<RegionBits>,
     /// The superblock of an in-sync replica still lists a removed replica. Reads wait until all in-sync replicas have
     /// stored the current record. Otherwise, a recovery could trust the removed replica, which may lack data that a
-    /// host has already read (rules 6 and 21).
+    /// host has already read (record before acknowledgement, rule 6; missing record, rule 21).
     pub outdated: bool,
 }
 
 /// Limits and timeouts of a mirror.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Options {
-    /// Grace window for a lost connection (rule 12).
+    /// Grace window for a lost connection (failure detection, rule 12).
     pub grace_ns: Nanos,
     /// Grace window after an announced restart, or when most but not all in-sync replicas are lost together.
     pub grace_long_ns: Nanos,
     /// Time after which an unresponsive leg is reset if its peers respond. A flush may take five times as long.
     pub hung_ns: Nanos,
-    /// Time over which the latencies of the legs are averaged and compared (rule 34). A slow leg is ejected after about
-    /// 14 such windows. 0 disables the comparison.
+    /// Time over which the latencies of the legs are averaged and compared (the faulty side leaves, rule 34). A slow
+    /// leg is ejected after about 14 such windows. 0 disables the comparison.
     pub slow_window_ns: Nanos,
     /// Delay before a membership update is retried.
     pub update_retry_ns: Nanos,
@@ -101,7 +102,7 @@ pub struct Options {
     pub misses_max: u32,
     /// Time without writes after which a region stops being active.
     pub clear_idle_ns: Nanos,
-    /// Time between two checkpoints while hosts write (rule 24).
+    /// Time between two checkpoints while hosts write (rollback detection, rule 24).
     pub checkpoint_interval_ns: Nanos,
     /// Maximum time that writes are paused for a snapshot.
     pub snapshot_hold_max_ns: Nanos,
@@ -167,8 +168,9 @@ pub struct OpenParams {
     pub num_blocks: u64,
     /// The stored membership record, at this engine's epoch. With `log`, the latest entry of the log.
     pub config: Config,
-    /// The log of this engine, if it reopens the volume without the membership store (rule 33). The mirror settles the
-    /// logged updates. It ejects in-sync replicas that have no leg, and no command succeeds until that is committed.
+    /// The log of this engine, if it reopens the volume without the membership store (a majority keeps serving,
+    /// rule 33). The mirror settles the logged updates. It ejects in-sync replicas that have no leg, and no command
+    /// succeeds until that is committed.
     pub log: Option<UpdateLog>,
     /// One leg for every replica in `S`, and one for each connected replica in `R`.
     pub legs: Vec<LegInit>,
@@ -176,8 +178,8 @@ pub struct OpenParams {
     pub meta: MetaInit,
     /// The volume was closed cleanly, so the in-sync replicas hold no unflushed data.
     pub flushed: bool,
-    /// No in-sync replica is certain to hold every acknowledged write (rule 1). The driver rejects previously attached
-    /// hosts until all have detached or restarted, and then sends [`crate::Input::HostsDetached`].
+    /// No in-sync replica is certain to hold every acknowledged write (acknowledgement, rule 1). The driver rejects
+    /// previously attached hosts until all have detached or restarted, and then sends [`crate::Input::HostsDetached`].
     pub hosts_must_detach: bool,
     /// Limits and timeouts.
     pub options: Options,
@@ -204,11 +206,11 @@ impl OpenParams {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Settings {
-    /// The number of replicas that the volume should have (space, rule 27), or 0 if that is unknown.
+    /// The number of replicas that the volume should have (out of space, rule 27), or 0 if that is unknown.
     pub replica_count: u32,
     /// Whether slow replicas are only reported, even if the volume does not need them (rule 34).
     pub keep_slow: bool,
-    /// Whether the attachment can move to another node (rule 34).
+    /// Whether the attachment can move to another node (the faulty side leaves, rule 34).
     pub movable: bool,
     /// The `minInSync` that the membership record should have, or 0 to keep the recorded value.
     pub min_in_sync: u32,

@@ -13,17 +13,18 @@ use crate::rebuild::CopyProgress;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
     /// The committed configuration, with the checkpoints that are confirmed by now. While `updating` is set, it may
-    /// contain ejections that the membership store does not have (rule 33).
+    /// contain ejections that the membership store does not have (a majority keeps serving, rule 33).
     pub config: Config,
     /// Host commands in flight.
     pub inflight: usize,
     /// The membership store has not confirmed the latest update.
     pub updating: bool,
-    /// How many earlier mirrors may have run in this epoch (rule 33).
+    /// How many earlier mirrors may have run in this epoch (a majority keeps serving, rule 33).
     pub reopens: u8,
     /// The settings that the driver has sent last.
     pub settings: Settings,
-    /// The wait for a verdict, if half or more of the in-sync replicas are unreachable (rule 34).
+    /// The wait for a verdict, if half or more of the in-sync replicas are unreachable (the faulty side leaves,
+    /// rule 34).
     pub verdict_wait: Option<VerdictWait>,
     /// `S` may not shrink further and acknowledgements wait.
     pub frozen: bool,
@@ -31,7 +32,7 @@ pub struct Status {
     pub resyncing: bool,
     /// Number of reads that have their data and wait for the read lease (rule 16).
     pub held_reads: usize,
-    /// Hosts that were attached before the open must detach (rule 1).
+    /// Hosts that were attached before the open must detach (acknowledgement, rule 1).
     pub hosts_must_detach: bool,
     /// Rebuilds in progress.
     pub rebuilds: Vec<Rebuild>,

@@ -1,4 +1,5 @@
-//! Reads the write-intent bitmaps at open, and determines the sources and the dirty regions (rules 15 and 18).
+//! Reads the write-intent bitmaps at open, and determines the sources and the dirty regions (open sequence, rule 15;
+//! write intent, rule 18).
 //!
 //! *Trust.* An engine writes a replica's bitmap before the superblock with its own epoch, and maintains it for as long
 //! as the replica is in sync. A bitmap is therefore current exactly when the superblock has the epoch of the last
@@ -15,7 +16,8 @@
 //! | none | strict | all activated | every region |
 //! | too few unchanged (see [`power`]) | strict | all activated | every region, copied from the unchanged ones |
 //!
-//! The mirror writes superblocks to every metadata area, so that they store this decision (rule 6).
+//! The mirror writes superblocks to every metadata area, so that they store this decision (record before
+//! acknowledgement, rule 6).
 //!
 //! [`power`]: super::power
 //!
@@ -95,7 +97,8 @@ impl Opener {
         let Some(replica) = self.legs.iter().find(|l| l.leg == leg).map(|l| l.replica.clone()) else { return };
         let (Some(&MemberBits::Reading { reads }), Phase::ReadingBits { .. }) = (self.bits.get(&replica), &self.phase)
         else {
-            // The replica counts as unread, but its superblock may be the only evidence of a peer's rollback (rule 24).
+            // The replica counts as unread, but its superblock may be the only evidence of a peer's rollback (rollback
+            // detection, rule 24).
             let slots = SUPERBLOCK_SLOTS as usize * META_BLOCK_BYTES;
             let superblock = result.ok().and_then(|bytes| newest_superblock(bytes.get(..slots)?));
             if let Some(superblock) = superblock.filter(|s| self.is_own(s, &replica)) {
@@ -105,7 +108,8 @@ impl Opener {
         };
         match result {
             Ok(bytes) => {
-                // Checked first, because a stale record invalidates every decision that would be based on it (rule 21).
+                // Checked first, because a stale record invalidates every decision that would be based on it (missing
+                // record, rule 21).
                 if let Some(error) = self.detect_stale_record(&replica, &bytes) {
                     return self.fail(error, out);
                 }
@@ -151,7 +155,8 @@ impl Opener {
     }
 
     /// Detects a stale membership record: a replica has stored a newer one, which is not merely an ejection that the
-    /// membership store has yet to receive (rules 21 and 33). The owner's log has all of those.
+    /// membership store has yet to receive (missing record, rule 21; a majority keeps serving, rule 33). The owner's
+    /// log has all of those.
     fn detect_stale_record(&self, replica: &ReplicaId, bytes: &[u8]) -> Option<OpenError> {
         let config = self.config.as_ref()?;
         let slots = SUPERBLOCK_SLOTS as usize * META_BLOCK_BYTES;
@@ -188,7 +193,7 @@ impl Opener {
         out: &mut Vec<OpenAction>,
     ) -> BTreeSet<ReplicaId> {
         // Cache loss is evaluated before the bitmaps, because a bitmap does not show which acknowledged writes were
-        // lost (rule 1).
+        // lost (acknowledgement, rule 1).
         let usable = self.unchanged(&members, out);
         if usable.len() < members_needed(base) {
             self.keep_unread(&usable, &members);
@@ -215,7 +220,7 @@ impl Opener {
         let Some(source) = self.best_source(promoted) else { return promoted.clone() };
         if base.members_min() > 1 && promoted.len() > 1 {
             // No metadata area could be read, but the mirror must still write to them, because the superblocks must
-            // store the new record (rule 6).
+            // store the new record (record before acknowledgement, rule 6).
             self.inherited = Some(RegionBits::full(regions));
             return promoted.clone();
         }

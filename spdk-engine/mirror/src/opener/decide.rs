@@ -1,5 +1,5 @@
-//! The opener's decisions: how long to wait for an older engine's read lease, and which replicas stay in sync (rules
-//! 15, 16).
+//! The opener's decisions: how long to wait for an older engine's read lease, and which replicas stay in sync (read
+//! lease, rule 16; open sequence, rule 15).
 
 use std::collections::BTreeSet;
 
@@ -28,7 +28,8 @@ impl Opener {
         // The lease needs every in-sync replica, so it cannot have been renewed since the first one was fenced.
         let at_latest = self.fences(sets).map(|c| c.fenced_at.saturating_add(wait)).min()?;
         // One correct report would be enough. The least favorable one counts, because a machine that was reverted
-        // together with its memory has forgotten its last commands, and is detected only later (rule 24).
+        // together with its memory has forgotten its last commands, and is detected only later (rollback detection,
+        // rule 24).
         let reported = self.fences(sets).map(|c| c.fenced_at.saturating_add(wait.saturating_sub(c.idle_ns))).max()?;
         Some(reported.min(at_latest))
     }
@@ -45,7 +46,7 @@ impl Opener {
         }
     }
 
-    /// Chooses the new sets from the activated replicas and commits them (rule 15).
+    /// Chooses the new sets from the activated replicas and commits them (open sequence, rule 15).
     pub(super) fn decide(&mut self, out: &mut Vec<OpenAction>) {
         let Some(record) = self.config.clone() else { return };
         let base = self.newest.clone().unwrap_or_else(|| record.clone());
@@ -61,7 +62,7 @@ impl Opener {
         if !self.was_clean {
             sources = self.choose_sources(&base, sources, out);
             // A replica that did not respond, or failed its reads, may still have every write. The open is retried,
-            // because a replica that has lost its cache would overwrite those writes (rule 1).
+            // because a replica that has lost its cache would overwrite those writes (acknowledgement, rule 1).
             let has_failed = |r: &&ReplicaId| matches!(self.bits.get(*r), Some(MemberBits::Unreadable));
             let mut unread = self.unread(&promoted);
             unread.extend(promoted.iter().filter(has_failed).cloned());
@@ -86,7 +87,8 @@ impl Opener {
         // If a rolled-back replica stays in `S`, the record must be updated. The checkpoint that reveals the rollback
         // may exist only in a peer's superblock, and would be lost if that peer failed.
         let has_rollback = self.legs.iter().any(|leg| leg.rolled_back);
-        // The new number exceeds those in the superblocks, so that no later opener follows one of them (rule 33).
+        // The new number exceeds those in the superblocks, so that no later opener follows one of them (a majority
+        // keeps serving, rule 33).
         let stored = self.superblocks.values().filter(|s| s.record.lineage == record.lineage);
         let highest = stored.map(|s| s.record.config_number).fold(record.config_number, Ord::max);
         let is_same = next.in_sync == record.in_sync && next.rebuilding == record.rebuilding;
@@ -102,7 +104,7 @@ impl Opener {
         next.config_number = if keeps_number { highest } else { highest.next() };
         out.push(OpenAction::Event(OpenEvent::Decided { config: next.clone(), dropped }));
         // The sets are committed before `Ready`, so that no I/O completes while an excluded replica is recorded as in
-        // sync (rule 15).
+        // sync (open sequence, rule 15).
         let cas = self.send_cas(record, next, out);
         self.phase = Phase::Deciding(cas);
     }

@@ -1,4 +1,5 @@
-//! Forced open: an operator recovers the volume from one replica while in-sync replicas are unreachable (rule 11).
+//! Forced open: an operator recovers the volume from one replica while in-sync replicas are unreachable (lineage,
+//! rule 11).
 //!
 //! [`force_open`] is a pure function. From the membership record and the observed state of every known replica, it
 //! returns either a record based on the chosen replica or a reason for rejection. The caller must have raised the
@@ -12,11 +13,12 @@
 //! only lose data. If some are reachable, but fewer than `min_in_sync`, one of them must be chosen. It has every
 //! acknowledged write, so nothing is lost.
 //!
-//! After an unclean shutdown, the replicas that are missing may have ejected the reachable ones (rule 33). If more than
-//! one is missing, force is therefore allowed. It is lossless only if half of the newest set is reachable.
+//! After an unclean shutdown, the replicas that are missing may have ejected the reachable ones (a majority keeps
+//! serving, rule 33). If more than one is missing, force is therefore allowed. It is lossless only if half of the
+//! newest set is reachable.
 //!
-//! A rolled-back replica (rule 24) lacks acknowledged writes, although the record lists it as in sync. It can be chosen
-//! only if no other in-sync replica is reachable.
+//! A rolled-back replica (rollback detection, rule 24) lacks acknowledged writes, although the record lists it as in
+//! sync. It can be chosen only if no other in-sync replica is reachable.
 //!
 //! *Failures.* [`ForceRefusal`] names the replica, its state, and the valid choices.
 
@@ -33,7 +35,8 @@ pub enum Found {
     Used {
         /// Epoch for which the replica was last activated.
         promoted: Epoch,
-        /// An unfinished rebuild may have changed the replica, and its earlier contents were not preserved (rule 37).
+        /// An unfinished rebuild may have changed the replica, and its earlier contents were not preserved (a way out,
+        /// rule 37).
         incomplete: bool,
         /// The replica is behind the checkpoint that the record lists for it.
         rolled_back: bool,

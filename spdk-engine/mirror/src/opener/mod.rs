@@ -1,5 +1,6 @@
-//! Opens a volume: turns the membership record into the parameters of a mirror that may serve I/O (rules 8, 11, 15,
-//! 21, 33).
+//! Opens a volume: turns the membership record into the parameters of a mirror that may serve I/O (monotonic
+//! configuration, rule 8; lineage, rule 11; open sequence, rule 15; missing record, rule 21; a majority keeps serving,
+//! rule 33).
 //!
 //! *Flow.*
 //! ```text
@@ -14,7 +15,7 @@
 //! before any I/O completes. A replica outside `S` is never a source.
 //!
 //! A clean record stays clean until the update of the sets, which is then sent even if no set changes. An open that
-//! fails or crashes earlier has written nothing, and leaves the volume clean (rule 37).
+//! fails or crashes earlier has written nothing, and leaves the volume clean (a way out, rule 37).
 //!
 //! After an unclean shutdown, replicas may differ where writes were in flight. Their write-intent bitmaps identify
 //! these regions (rule 18), and are read only after the activations (see `bits`, and `reread` for retries). The
@@ -25,10 +26,10 @@
 //! write, so each remains a valid source if the engine crashes meanwhile. After a clean close, the replicas are
 //! identical and their bitmaps are ignored.
 //!
-//! Superblocks are read at every open, and a rolled-back replica is not used as a source (rule 24; see `verify`).
-//! They may show ejections that the record lacks. `S` then means the newest set, half of which must be read after an
-//! unclean shutdown (rule 33; see `quorum`). The volume's owner can also reopen it without the membership store (see
-//! `reopen`).
+//! Superblocks are read at every open, and a rolled-back replica is not used as a source (rollback detection, rule 24;
+//! see `verify`). They may show ejections that the record lacks. `S` then means the newest set, half of which must be
+//! read after an unclean shutdown (a majority keeps serving, rule 33; see `quorum`). The volume's owner can also reopen
+//! it without the membership store (see `reopen`).
 //!
 //! *The old engine's read lease* (rule 16). An old engine may still serve reads from a replica on which it was not
 //! fenced, but only while every replica in `S` confirms its lease. An activated replica no longer confirms that lease.
@@ -367,7 +368,7 @@ impl Opener {
                 self.cas_lost(current, out);
             }
             // The outcome is unknown, or the update was rejected although the version is unchanged. Retry to settle it
-            // (rule 7).
+            // (unknown outcomes, rule 7).
             UpdateOutcome::Refused { .. } | UpdateOutcome::Unknown => {
                 cas.retry_at = Some(now.saturating_add(self.params.waits.retry_ns));
             }
@@ -382,7 +383,7 @@ impl Opener {
             return;
         };
         let same_engine = current.epoch == cas.base.epoch && current.engine_incarnation == cas.base.engine_incarnation;
-        // A lower configuration number indicates a stale record (rule 21).
+        // A lower configuration number indicates a stale record (missing record, rule 21).
         if same_engine && current.config_number >= cas.base.config_number {
             self.raise(current, out);
         } else {
@@ -515,7 +516,7 @@ impl Opener {
         let Some(config) = &self.config else { return };
         let lacks_replicas = self.peers_awaited_until().is_none();
         for (replica, candidate) in &mut self.candidates {
-            // An operator can make a replica usable again, for example by importing its disk (rule 37).
+            // An operator can make a replica usable again, for example by importing its disk (a way out, rule 37).
             if lacks_replicas && candidate.unusable && !candidate.promoted && !candidate.is_requested {
                 candidate.retry_at.get_or_insert(now.saturating_add(self.params.waits.promote_wait_ns));
             }

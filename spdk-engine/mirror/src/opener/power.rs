@@ -1,4 +1,5 @@
-//! Determines at open which in-sync replicas still hold every acknowledged write despite volatile caches (rule 1).
+//! Determines at open which in-sync replicas still hold every acknowledged write despite volatile caches
+//! (acknowledgement, rule 1).
 //!
 //! A replica on a disk with a volatile cache reports a boot ID (`instance`), which changes whenever unflushed data may
 //! have been lost: after a power loss or, for in-process devices, a process restart. Its superblock stores the boot ID

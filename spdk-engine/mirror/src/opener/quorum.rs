@@ -1,4 +1,5 @@
-//! Finds the newest in-sync set, and decides whether enough of it is fenced (rule 33, ADR 60).
+//! Finds the newest in-sync set, and decides whether enough of it is fenced (a majority keeps serving, rule 33;
+//! ADR 60).
 //!
 //! An engine can commit an ejection on the superblocks of a majority of the in-sync set, so the record may list replicas
 //! that lack acknowledged writes. The opener follows such ejections from the record through the superblocks. It has seen
@@ -9,7 +10,7 @@
 //! and reactivates the replicas that did not respond (see [`super::reread`]).
 //!
 //! A replica with an unreadable superblock slot may hide an ejection, so it is no witness unless every replica of the
-//! set was read (rule 35).
+//! set was read (drives fail in parts, rule 35).
 //!
 //! *Invariant.* The newest set need not be committed. Its replicas have every acknowledged write in either case.
 //!
@@ -92,7 +93,8 @@ impl Opener {
     /// Returns the record with the checkpoints that expose the rolled-back replicas, if this attempt has found any.
     ///
     /// If the attempt fails, they belong in [`super::OpenerParams::previous`] of the next one. That attempt may not reach
-    /// the peer that listed them, and would then count a replica that has forgotten an ejection (rules 24 and 33).
+    /// the peer that listed them, and would then count a replica that has forgotten an ejection (rollback detection,
+    /// rule 24; a majority keeps serving, rule 33).
     #[must_use]
     pub fn rollback_evidence(&self) -> Option<Config> {
         let record = self.config.as_ref()?;
@@ -116,8 +118,8 @@ impl Opener {
         let Some(facts) = self.candidates.get(replica).map(|c| &c.facts) else { return false };
         let is_read = matches!(self.bits.get(replica), Some(MemberBits::Known(_)));
         let superblock = self.superblocks.get(replica);
-        // Such a replica gives no guarantee about power loss (rule 28). Excluding it would keep the volume closed
-        // whenever all nodes reboot.
+        // Such a replica gives no guarantee about power loss (real flushes, rule 28). Excluding it would keep the
+        // volume closed whenever all nodes reboot.
         let lost_flushed = superblock
             .map_or(ignores_flushes(&facts.instance), |s| may_have_lost_flushed(&s.instance, &facts.instance));
         is_read && !lost_flushed && Rollback::detect(replica, Checkpoint::of(superblock), confirmed).is_some()

@@ -1,15 +1,16 @@
-//! Pure functions that recover a missing or stale membership record and decide when replica data may be deleted (rules
-//! 11, 21 and 22).
+//! Pure functions that recover a missing or stale membership record and decide when replica data may be deleted
+//! (lineage, rule 11; missing record, rule 21; safe deletion, rule 22).
 //!
 //! [`recover`] determines the correct record from the stored record, if any, and the superblocks of all known replicas.
 //! [`may_delete`] decides whether a replica's data may be deleted. The caller reads the replicas and commits the
 //! result.
 //!
 //! *Why the newest superblock is correct.* Every replica in `S` stores a record `(k, S, R)` before any write is
-//! acknowledged under it (rule 6). Once all known replicas are read, the highest `k` of the highest epoch is
-//! therefore either the last one under which a write was acknowledged, or a later one that was not used. In both cases,
-//! each replica in its `S` has every acknowledged write. Any unread replica may hold a newer record. A higher `k` of an
-//! earlier epoch is an ejection that was never committed (rule 33).
+//! acknowledged under it (record before acknowledgement, rule 6). Once all known replicas are read, the highest `k` of
+//! the highest epoch is therefore either the last one under which a write was acknowledged, or a later one that was not
+//! used. In both cases, each replica in its `S` has every acknowledged write. Any unread replica may hold a newer
+//! record. A higher `k` of an earlier epoch is an ejection that was never committed (a majority keeps serving,
+//! rule 33).
 //!
 //! *Fence first.* As during an open, every replica is fenced with the recovery's own epoch and drained *before* its
 //! superblock is read. Otherwise, a running engine could still hold an update that was committed before the record was
@@ -21,9 +22,9 @@
 //! superblocks, not the fencing epoch, determine which record is newest. A record that is kept is still raised to the
 //! fencing epoch, because replicas admit only engines with a higher one.
 //!
-//! *Rolled-back replicas* (rule 24) are left to the opener: the resulting record lists every confirmed checkpoint that
-//! was found ([`with_checkpoints`]). Only a replica that was rolled back to an earlier lineage is excluded here, as if
-//! it had no data.
+//! *Rolled-back replicas* (rollback detection, rule 24) are left to the opener: the resulting record lists every
+//! confirmed checkpoint that was found ([`with_checkpoints`]). Only a replica that was rolled back to an earlier
+//! lineage is excluded here, as if it had no data.
 //!
 //! *Invariants.* A volume is never initialized here, because empty replicas do not show that it had no data. A rebuilt
 //! record has a new lineage, a `k` above all observed values and an epoch at least as high as any replica's. A raised
@@ -134,7 +135,7 @@ pub enum Recovery {
     Ask(ManualRecoveryReason),
 }
 
-/// Determines the correct membership record (rule 21).
+/// Determines the correct membership record (missing record, rule 21).
 #[must_use]
 pub fn recover(evidence: &Evidence) -> Recovery {
     let unread = evidence.replicas.iter().filter(|(_, report)| **report == Report::Unread);
@@ -187,7 +188,8 @@ fn newest<'a>(
         return Err(ManualRecoveryReason::Lineages(lineages));
     }
     let position = |k: &ReplicaView| (k.record.epoch, k.record.config_number);
-    // A superblock has the size of its own layout, which lags behind its record until an expansion is published (rule 20).
+    // A superblock has the size of its own layout, which lags behind its record until an expansion is published (atomic
+    // expansion, rule 20).
     let Some(newest) = known.iter().max_by_key(|(_, k)| (position(k), k.record.size_blocks)).copied() else {
         return Err(ManualRecoveryReason::NoData);
     };
@@ -289,14 +291,14 @@ pub enum KeepReason {
     },
 }
 
-/// Decides whether the data of a replica may be deleted without an operator (rule 22).
+/// Decides whether the data of a replica may be deleted without an operator (safe deletion, rule 22).
 ///
 /// # Errors
 /// Returns the reason why the data must be kept.
 pub fn may_delete(record: Option<&Config>, replica: &ReplicaId, report: &Report) -> Result<(), KeepReason> {
     let record = record.ok_or(KeepReason::NoMembershipRecord)?;
-    // The record is checked before the superblock, because a listed replica must be kept even if it appears empty (rule
-    // 22).
+    // The record is checked before the superblock, because a listed replica must be kept even if it appears empty (safe
+    // deletion, rule 22).
     if record.in_sync.contains(replica) {
         return Err(KeepReason::Recorded("in_sync"));
     }

@@ -1,4 +1,4 @@
-//! Reopens a volume from its owner's log, without the membership store (rule 33, ADR 60).
+//! Reopens a volume from its owner's log, without the membership store (a majority keeps serving, rule 33; ADR 60).
 //!
 //! The owner continues its epoch. Its activations end the sessions of the previous mirror, and fail on a replica that
 //! has seen a higher epoch. Superblocks and bitmaps are evaluated as in any other open after an unclean shutdown. The

@@ -2,8 +2,8 @@
 //!
 //! *Motivation.* An activation request that timed out may still arrive after a later one has completed. It names the
 //! same engine, so the replica accepts it and ends the session on which its metadata area is being read. No data was
-//! lost, but an unreadable replica is no source (rule 1), so it would be rebuilt or the open would fail
-//! unnecessarily.
+//! lost, but an unreadable replica is no source (acknowledgement, rule 1), so it would be rebuilt or the open would
+//! fail unnecessarily.
 //!
 //! *Behavior.* The replica is reactivated, reconnected and read again, up to [`READS_MAX`] times and within
 //! `OpenWaits::bits_wait_ns`. The facts from the last activation apply, because the replica may have lost power since
@@ -11,7 +11,7 @@
 //! (see [`super::power`]).
 //!
 //! If too few replicas were read to open the volume, the opener keeps reactivating the unread ones while it waits for
-//! further replicas (rule 33). Whichever responds first starts the next round.
+//! further replicas (a majority keeps serving, rule 33). Whichever responds first starts the next round.
 //!
 //! *Failures.* The open fails if a replica has a newer epoch. After the last attempt, the area counts as unreadable.
 
@@ -117,7 +117,7 @@ impl Opener {
         match result {
             Ok(facts) => {
                 // The new facts replace the old ones before the read, because the replica may have rebooted in between
-                // (rule 1).
+                // (acknowledgement, rule 1).
                 leg.instance = facts.instance.clone();
                 out.push(OpenAction::Connect { leg: leg.leg, replica: replica.clone() });
                 if let Some(candidate) = self.candidates.get_mut(replica) {

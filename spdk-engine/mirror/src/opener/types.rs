@@ -58,8 +58,8 @@ pub struct OpenerParams {
     /// Replicas whose nodes are believed to be unreachable. They are tried like the others, but the opener waits for
     /// them only if it cannot open the volume without them.
     pub unreachable: BTreeSet<ReplicaId>,
-    /// If set, the owner reopens the volume in its epoch, without the membership store (rule 33). `engine_incarnation`
-    /// must then be the one in the log, and the previous mirror must have terminated.
+    /// If set, the owner reopens the volume in its epoch, without the membership store (a majority keeps serving,
+    /// rule 33). `engine_incarnation` must then be the one in the log, and the previous mirror must have terminated.
     pub log: Option<UpdateLog>,
     /// Engines that are known to have terminated, *together with all engines before them*. If one of them owns the
     /// record, the opener does not wait for a read lease to expire (rule 16). A terminated engine qualifies if it
@@ -71,7 +71,7 @@ pub struct OpenerParams {
     pub unserved: Option<UnservedEpoch>,
     /// The last record of the driver's previous mirror ([`crate::Mirror::record`]), merged with the evidence of failed
     /// attempts since then ([`crate::Opener::rollback_evidence`]). It may list checkpoints that never reached the
-    /// membership store (rule 24).
+    /// membership store (rollback detection, rule 24).
     pub previous: Option<Config>,
     /// See [`crate::Settings::min_in_sync`]. A value below the recorded one is recorded together with the new epoch,
     /// because the volume may be unable to open otherwise. A higher value is left to the mirror.
@@ -150,7 +150,7 @@ pub enum PromoteError {
 /// Properties that a replica reports when it is activated.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ReplicaFacts {
-    /// Whether its disk has a volatile cache, so that unflushed writes are lost with power (rule 1).
+    /// Whether its disk has a volatile cache, so that unflushed writes are lost with power (acknowledgement, rule 1).
     pub volatile: bool,
     /// Boot ID, which changes whenever unflushed writes may have been lost. It identifies the boot of the node and, for
     /// in-process devices, the process. At most [`crate::format::INSTANCE_BYTES_MAX`] bytes.
@@ -164,7 +164,7 @@ pub struct ReplicaFacts {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// The membership record is missing, which does not imply a new volume (rule 21).
+    /// There is no membership record. A missing record does not imply a new volume (rule 21).
     #[error("the membership store has no record of the volume")]
     NoMembershipRecord,
     /// The record violates an invariant.
@@ -201,7 +201,7 @@ pub enum OpenError {
     /// Activated replicas could not be read, so it is unknown whether they lost acknowledged writes.
     #[error("in-sync replicas {0:?} could not be read, so it is unknown whether they hold every acknowledged write")]
     Unread(BTreeSet<ReplicaId>),
-    /// Every in-sync replica that was reached has been restored to an earlier image (rule 24).
+    /// Every in-sync replica that was reached has been restored to an earlier image (rollback detection, rule 24).
     #[error("every reachable in-sync replica was rolled back to an earlier image: {}", list(.0))]
     RolledBack(Vec<Rollback>),
     /// The membership record is older than a replica's superblock and must be recovered first (rule 21).
@@ -245,7 +245,7 @@ pub enum OpenInput {
         /// The replica.
         replica: ReplicaId,
         /// `Ok` once the epoch and the incarnation ID are durable and older sessions have been ended and drained
-        /// (rule 13).
+        /// (single session, rule 13).
         result: Result<ReplicaFacts, PromoteError>,
     },
     /// Response to [`OpenAction::Connect`].
@@ -295,7 +295,7 @@ pub enum OpenAction {
         /// head if it lacks the requested one.
         member: bool,
         /// The checkpoint that the record lists for the replica. A replica that is behind this checkpoint will be
-        /// rebuilt (rule 24), so it may also rename its head.
+        /// rebuilt (rollback detection, rule 24), so it may also rename its head.
         confirmed: Option<Checkpoint>,
     },
     /// Open a session at the new epoch. The activation has ended any earlier session on this leg.
@@ -352,12 +352,12 @@ pub enum OpenEvent {
         /// The error.
         error: PromoteError,
     },
-    /// Not all of `S` was activated, so an older engine may serve reads until its lease expires (rule 16).
+    /// Not all of `S` was activated, so an older engine may serve reads until its lease expires (read lease, rule 16).
     LeaseWait {
         /// Expiry time of the lease. A replica that is activated later can postpone it.
         until: Nanos,
     },
-    /// The opener waits for more replicas of the newest in-sync set (rule 33).
+    /// The opener waits for more replicas of the newest in-sync set (a majority keeps serving, rule 33).
     QuorumWait(Shortfall),
     /// The bitmap of an in-sync replica was read.
     BitsRead {
@@ -368,14 +368,14 @@ pub enum OpenEvent {
         /// Whether the last engine wrote the bitmap. If not, every region counts as dirty.
         trusted: bool,
     },
-    /// In-sync replicas may lack acknowledged writes because their nodes lost power (rule 1).
+    /// In-sync replicas may lack acknowledged writes because their nodes lost power (acknowledgement, rule 1).
     Changed {
         /// The affected replicas.
         replicas: BTreeSet<ReplicaId>,
         /// All activated replicas are affected, so previously attached hosts must detach first.
         hosts_must_detach: bool,
     },
-    /// An in-sync replica was restored to an earlier image (rule 24).
+    /// An in-sync replica was restored to an earlier image (rollback detection, rule 24).
     RolledBack(Rollback),
     /// The opener has chosen the new in-sync and rebuilding sets.
     Decided {

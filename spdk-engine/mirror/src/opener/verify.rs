@@ -1,4 +1,4 @@
-//! The opener's check for rolled-back replicas (rule 24; see [`crate::rollback`]).
+//! The opener's rollback detection (rule 24; see [`crate::rollback`]).
 //!
 //! The superblock of each activated in-sync replica is compared with the highest checkpoint that the membership record
 //! or any of these superblocks lists as confirmed on that replica.
@@ -7,7 +7,7 @@
 //! |---|---|
 //! | not behind, or no checkpoint is confirmed | the replica may be a source |
 //! | behind | rolled back |
-//! | behind, on a replica that ignores flushes and has rebooted since (rule 28) | it lost its cache (rule 1) |
+//! | behind, ignores flushes and has rebooted (real flushes, rule 28) | it lost its cache (acknowledgement, rule 1) |
 //! | unreadable | unverified: excluded like a rolled-back replica, but not reported |
 //!
 //! Excluded replicas become rebuild targets. If the in-sync set may not shrink that far, they stay in it and are not
@@ -70,7 +70,7 @@ impl Opener {
                 continue;
             };
             // Checked before the rollback is reported, because a reboot explains the lag on a replica that ignores
-            // flushes (rule 28).
+            // flushes (real flushes, rule 28).
             if lost_flushed {
                 next.checkpoints.remove(replica);
                 self.recorded.insert(replica.clone(), super::Recorded::default());

@@ -1,4 +1,4 @@
-//! All-or-nothing volume expansion (rule 20).
+//! Atomic expansion of a volume (rule 20).
 //!
 //! The driver first durably expands the data and metadata areas of all in-sync replicas and reports which ones
 //! succeeded ([`Input::Expand`](crate::Input::Expand)). The mirror then runs these stages:
@@ -10,11 +10,11 @@
 //! The metadata layout depends on the size and changes when the membership update commits. The metadata areas then
 //! count as unread, and are read and rewritten as during an open. Nothing is acknowledged until all in-sync replicas
 //! have stored the record in the new layout. Earlier writes need no write-intent bit, because they are flushed and
-//! covered by a checkpoint (rule 24).
+//! covered by a checkpoint (rollback detection, rule 24).
 //!
-//! Writes are not paused for a membership store that is late (rule 33). The expansion is then *deferred*: hosts
-//! continue in the old layout, and the stages start again when the store has responded. If the new size is recorded by
-//! then, `Recording` is skipped.
+//! Writes are not paused for a membership store that is late (a majority keeps serving, rule 33). The expansion is then
+//! *deferred*: hosts continue in the old layout, and the stages start again when the store has responded. If the new
+//! size is recorded by then, `Recording` is skipped.
 //!
 //! *Invariants.*
 //! - The new size is recorded only when every replica in `S` has been expanded. A replica that reconnects may have
@@ -139,7 +139,7 @@ impl Mirror {
                 let began_at = self.checkpoints.current;
                 self.expansion = Some(Expansion { num_blocks, geometry, stage, until, began_at, waiting });
                 // The record must get a new checkpoint, so that a rollback to a disk image from before the expansion is
-                // detected (rule 24).
+                // detected (rollback detection, rule 24).
                 self.checkpoints.wanted = true;
                 if self.injects_publish_before_update() {
                     out.push(Action::ExpandDone { num_blocks, result: Ok(()) });

@@ -1,4 +1,5 @@
-//! Pure functions that decide which head a replica serves and which heads it may delete (rules 15, 21 and 22).
+//! Pure functions that decide which head a replica serves and which heads it may delete (open sequence, rule 15;
+//! missing record, rule 21; safe deletion, rule 22).
 //!
 //! A replica stores its data under the ID of a head. It may also have heads that were prepared for a revert or that it
 //! served earlier. An activation names the head of the membership record ([`crate::OpenAction::Promote`]).

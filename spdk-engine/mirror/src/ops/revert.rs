@@ -1,11 +1,12 @@
-//! Reverting the volume to a snapshot (rules 9 and 19).
+//! Reverting the volume to a snapshot (delta rebuild, rule 9; consistent snapshots, rule 19).
 //!
 //! The mirror blocks joins, requests that the driver prepare the new head on every in-sync replica, records the new
 //! head, and stops.
 //! ```text
 //! Begin ─▶ Waiting ─▶ Ready ──(RevertPrepared)──▶ Recording ─▶ recorded: the mirror stops, the volume is reopened
 //!            pending    RevertReady: the driver     replicas without the head
-//!            update     calls the replicas          are removed first (rule 6)
+//!            update     calls the replicas          are removed first (record before
+//!                                                   acknowledgement, rule 6)
 //! ```
 //! A replica *prepares* a head by cloning the snapshot alongside its current head, which does not affect the data that
 //! it serves. The membership update is the commit point: it names the new head and increases the tree version. The next
@@ -16,12 +17,13 @@
 //! *Region generations.* A replica that missed the revert has the former head's data, but its generations look valid.
 //! If the opener finds an in-sync replica whose superblock lacks the record's head, the regions in which the two heads
 //! may differ therefore get a new generation ([`crate::MetaInit::reverted_regions`]). If the driver cannot determine
-//! them, all regions do. Superblocks are written after the generations (rule 9). No resync is needed, because a replica
-//! switches heads atomically and never serves a mixture of both.
+//! them, all regions do. Superblocks are written after the generations (delta rebuild, rule 9). No resync is needed,
+//! because a replica switches heads atomically and never serves a mixture of both.
 //!
 //! *Hosts.* Attached hosts may have cached the old content, so the driver admits none, and any command that arrives
 //! fails with a path error. After the next open, no command succeeds until every in-sync replica has stored the new
-//! head. Otherwise, a stale record could undo the revert after hosts had read the reverted data (rule 21).
+//! head. Otherwise, a stale record could undo the revert after hosts had read the reverted data (missing record,
+//! rule 21).
 //!
 //! *Invariants.*
 //! - A revert starts only while no command is in flight and no snapshot is in progress.
@@ -126,7 +128,7 @@ impl Mirror {
         }
         if !self.injects_unprepared_replica() {
             // If the engine may be partitioned, the replicas that lack the head may be healthy, so they are not ejected
-            // (rule 12).
+            // (failure detection, rule 12).
             let suspect = self.may_be_cut_off_from(missed);
             if missed.len() > self.may_still_leave() || suspect {
                 let missed = missed.iter().filter_map(|id| self.legs.get(id)).map(|l| l.replica.clone()).collect();
@@ -140,7 +142,7 @@ impl Mirror {
             revert.stage = Stage::Recording { prepared };
         }
         // The record must get a new checkpoint, so that a rollback to a disk image without the new head is detected
-        // (rule 24).
+        // (rollback detection, rule 24).
         self.require_checkpoint();
     }
 

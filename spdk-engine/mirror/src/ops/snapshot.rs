@@ -4,8 +4,8 @@
 //! have the snapshot, and resumes writes. The driver takes the snapshot on each replica during the pause:
 //! ```text
 //! Begin ─▶ Draining ─▶ Flushing ─▶ Held ──(SnapshotTaken)──▶ Recording ─▶ done: the record has the tree version and ID
-//!            in-flight   in-sync     SnapshotHeld: the          replicas without it are removed first (rule 6)
-//!            writes      replicas    driver calls the replicas
+//!            in-flight   in-sync     SnapshotHeld: the          replicas without it are removed first (record before
+//!            writes      replicas    driver calls the replicas  acknowledgement, rule 6)
 //! ```
 //! Reads continue. So do rebuilds: a rebuild target misses the snapshot and stores its writes only in its head. No
 //! replica joins between `Held` and the membership update, so `S` can only shrink.
@@ -21,8 +21,8 @@
 //! taken. The pause ends at its deadline regardless of the driver. If the membership update is still pending at the
 //! deadline, writes resume and the update continues, because all in-sync replicas already have the snapshot.
 //!
-//! Writes are not paused for a membership store that is late (rule 33). A snapshot that has not been taken yet pauses
-//! them again when the record has caught up.
+//! Writes are not paused for a membership store that is late (a majority keeps serving, rule 33). A snapshot that has
+//! not been taken yet pauses them again when the record has caught up.
 //!
 //! # Example
 //! `S` is {A, B, C}, and one write is in flight at `SnapshotBegin`. That write completes, while a later one is paused.
@@ -142,7 +142,7 @@ impl Mirror {
         }
         if !self.injects_missed_snapshot() {
             // If the engine may be partitioned, the replicas that missed the snapshot may be healthy, so they are not
-            // ejected (rule 12).
+            // ejected (failure detection, rule 12).
             let suspect = self.may_be_cut_off_from(missed) && !self.injects_eject_while_suspect();
             if missed.len() > self.may_still_leave() || suspect {
                 let missed = missed.iter().filter_map(|id| self.legs.get(id)).map(|l| l.replica.clone()).collect();
@@ -156,7 +156,7 @@ impl Mirror {
             snapshot.stage = Stage::Recording { taken };
         }
         // The record must get a new checkpoint, so that a rollback to a disk image without the snapshot is detected
-        // (rule 24).
+        // (rollback detection, rule 24).
         self.require_checkpoint();
     }
 

@@ -11,8 +11,8 @@
 //!
 //! *Invariants.* The window's lock is held from before the first request until the last part is written, so no host
 //! write can come between the comparison and the copy. Matching blocks on a target count as written. They are durable
-//! only after the next flush of that leg, so a cache loss before that flush counts as a loss of writes (rule 1). Hashes
-//! from before a lost connection are dropped when the leg reconnects.
+//! only after the next flush of that leg, so a cache loss before that flush counts as a loss of writes
+//! (acknowledgement, rule 1). Hashes from before a lost connection are dropped when the leg reconnects.
 //!
 //! *Failures.* A target that loses its connection is queried again when it reconnects. A source that loses its
 //! connection or cannot read the blocks is replaced immediately. A leg that does not support hashing receives whole
@@ -237,7 +237,7 @@ impl Mirror {
         self.step_copy(slot, out);
     }
 
-    /// Injected bug (rule 10): lets hosts write between the comparison and the copy.
+    /// Injected bug (safe join, rule 10): lets hosts write between the comparison and the copy.
     fn inject_unlocked_copy(&mut self, slot: u32) {
         #[cfg(feature = "injected-bugs")]
         if self.options.bug == Some(crate::InjectedBug::Rule10CopiedUnlocked)

@@ -1,4 +1,4 @@
-//! In-memory region generations, which record when each region was last changed (rule 9).
+//! In-memory region generations, which record when each region was last changed (delta rebuild, rule 9).
 //!
 //! A replica that was absent holds the generations from the time when it left. A region whose generation differs from
 //! that of the in-sync replicas was changed without it. The current generation advances:
@@ -45,7 +45,7 @@ pub(crate) struct Stamps {
     changed: RegionBits,
     /// Version that must be durable before acknowledgements resume.
     floor: u64,
-    /// Injected bug (rule 8): uses configuration numbers as generations.
+    /// Injected bug (monotonic configuration, rule 8): uses configuration numbers as generations.
     pub(crate) by_number: Option<u32>,
     /// Injected bug (rule 9): regions that may differ keep their generations when the record changes.
     pub(crate) keeps_dirty: bool,
@@ -71,8 +71,9 @@ impl Stamps {
         }
     }
 
-    /// Skips the generations that earlier mirrors of the same epoch may have used (rule 33). A replica that is absent
-    /// now may hold one that no in-sync replica has, so the stored generations cannot tell where to continue.
+    /// Skips the generations that earlier mirrors of the same epoch may have used (a majority keeps serving, rule 33).
+    /// A replica that is absent now may hold one that no in-sync replica has, so the stored generations cannot tell
+    /// where to continue.
     pub(crate) fn skip_reopens(&mut self, reopens: u8) {
         self.change = u32::from(reopens) << (u32::BITS - u8::BITS);
     }

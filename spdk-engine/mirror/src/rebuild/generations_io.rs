@@ -1,4 +1,5 @@
-//! Writes region generations to the legs, and determines which regions a returning replica lacks (rules 9, 10 and 11).
+//! Writes region generations to the legs, and determines which regions a returning replica lacks (delta rebuild,
+//! rule 9; safe join, rule 10; lineage, rule 11).
 //!
 //! For each leg, this module tracks which generations are durable and which are in flight.
 //! ```text
@@ -136,7 +137,7 @@ impl LegStamps {
 
 impl Mirror {
     /// Assigns a new generation to all regions in which replicas may differ, and blocks acknowledgements until it is
-    /// durable (rule 9). Called when the record or the set of written legs changes.
+    /// durable (delta rebuild, rule 9). Called when the record or the set of written legs changes.
     pub(crate) fn advance_stamps(&mut self) {
         let number = self.gate.config.config_number.0;
         self.bitmap.advance_stamps(number);
@@ -156,7 +157,7 @@ impl Mirror {
         (0..bitmap.stamps.blocks()).all(|block| meta.stamps.durable(block) >= bitmap.stamps.version(block))
     }
 
-    /// Whether a rebuild target lacks no region and its durable generations reflect that (rule 9).
+    /// Whether a rebuild target lacks no region and its durable generations reflect that (delta rebuild, rule 9).
     pub(crate) fn has_taken_over(&self, meta: &LegMeta) -> bool {
         let bitmap = &self.bitmap;
         let stamps = &bitmap.stamps;

@@ -1,4 +1,5 @@
-//! Finds the ranges that are unallocated on a set of legs, so that background work can skip them (rule 36, ADR 81).
+//! Finds the ranges that are unallocated on a set of legs, so that background work can skip them (hosts wait for what
+//! they touch, rule 36; ADR 81).
 //!
 //! One request per leg yields a *map* of [`HOLE_MAP_UNITS`] chunks. No range lock is taken, so no host waits for a map.
 //! Instead, a map counts as data every range that was locked for a change when it was requested, and every later host

@@ -1,4 +1,5 @@
-//! Records in memory which blocks an absent replica misses, so that its rebuild copies only those (rule 36, ADR 81).
+//! Records in memory which blocks an absent replica misses, so that its rebuild copies only those (hosts wait for what
+//! they touch, rule 36; ADR 81).
 //!
 //! A *record* starts when an unreachable or slow in-sync replica is marked for ejection. It then contains the dirty
 //! regions and every change in flight, and receives every later host write. Another record starts at the open, for a
@@ -10,7 +11,7 @@
 //! generations select, so it is always safe to drop one.
 //!
 //! *Failures.* All records are dropped when an in-sync replica reconnects, because a rollback may have changed that
-//! replica without a host write (rule 24).
+//! replica without a host write (rollback detection, rule 24).
 
 use std::ops::Range;
 

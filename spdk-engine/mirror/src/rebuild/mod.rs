@@ -1,4 +1,4 @@
-//! Rebuilds, which copy data to a replica while hosts write (rule 10).
+//! Rebuilds, which copy data to a replica while hosts write (safe join, rule 10).
 //!
 //! Each target leg has a *job* with the set of regions that it lacks (see [`crate::rebuild::generations_io`]).
 //! A *run* copies one region to all jobs that lack it, using a fixed pool of copy
@@ -836,7 +836,7 @@ impl Mirror {
                 {
                     leg.role = Role::Admitted;
                     // The join must record a new checkpoint, so that a rollback to a disk image from before the end
-                    // of the rebuild is detected (rule 24).
+                    // of the rebuild is detected (rollback detection, rule 24).
                     if !injected!(self.options, Rule24JoinWithoutCheckpoint) {
                         self.require_checkpoint();
                     }

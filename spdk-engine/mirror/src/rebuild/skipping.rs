@@ -1,4 +1,4 @@
-//! Advances the runs of a rebuild past the blocks that need no copy (rule 36, ADR 81).
+//! Advances the runs of a rebuild past the blocks that need no copy (hosts wait for what they touch, rule 36; ADR 81).
 //!
 //! A block is skipped if no target of its run has missed it (see [`super::missed`]), or if it is a hole on the targets
 //! and on the connected sources (see [`super::holes`]). Skipping takes no range lock and is not throttled.

@@ -1,4 +1,4 @@
-//! Advancing checkpoints, so that a rollback leaves evidence (rule 24; see [`crate::rollback`]).
+//! Advancing checkpoints, so that a rollback leaves evidence (rollback detection, rule 24; see [`crate::rollback`]).
 //!
 //! *Flow.* A *round* flushes the replicas and then clears the write-intent bits of idle regions (see
 //! [`crate::bitmap::write_gate`]). The checkpoint advances between these two steps:
@@ -39,7 +39,7 @@ use crate::mirror::legs::{LegMask, Role};
 use crate::rollback::{Checkpoint, Checkpoints, merge_checkpoints};
 
 /// Distance between the first checkpoints of two mirrors in one epoch. Checkpoints thus keep rising when the owner
-/// reopens the volume, even above those on replicas that it cannot read (rule 33).
+/// reopens the volume, even above those on replicas that it cannot read (a majority keeps serving, rule 33).
 const CHECKPOINTS_PER_MIRROR: u64 = 1_000_000_000_000;
 
 /// Progress of the checkpoint of a round. The numbers are the versions of the superblock that the legs must reach.
@@ -81,7 +81,7 @@ impl Checkpointer {
 
 impl Mirror {
     /// The committed configuration with the checkpoints that are confirmed by now. It may contain ejections that the
-    /// membership store does not have yet (rule 33).
+    /// membership store does not have yet (a majority keeps serving, rule 33).
     #[must_use]
     pub fn record(&self) -> Config {
         self.with_checkpoints(self.gate.config.clone())

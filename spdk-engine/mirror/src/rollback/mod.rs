@@ -1,4 +1,4 @@
-//! The evidence by which a rolled-back replica is recognized (rule 24).
+//! The evidence by which a rolled-back replica is recognized (rollback detection, rule 24).
 //!
 //! *What it is.* Every superblock holds a [`Checkpoint`], which only rises. When a replica has completed a durable
 //! write of its superblock, that checkpoint is *confirmed* on the replica. The membership record and the superblocks of

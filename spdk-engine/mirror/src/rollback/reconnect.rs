@@ -1,4 +1,4 @@
-//! Rollback checks for a replica that reconnects or returns for a rebuild (rule 24).
+//! Rollback detection (rule 24) for a replica that reconnects or returns for a rebuild.
 //!
 //! *An in-sync replica* counts as lost until its superblock has been read over the new session.
 //!
@@ -37,7 +37,7 @@ pub(crate) struct Found {
     pub(crate) checkpoint: Checkpoint,
     /// The checkpoint that the superblock lists as confirmed on this replica itself.
     own: Option<Checkpoint>,
-    /// The boot ID in the superblock (rule 1).
+    /// The boot ID in the superblock (acknowledgement, rule 1).
     pub(crate) instance: String,
 }
 

@@ -1,4 +1,5 @@
-//! Slow replicas: moves reads away from them, and then takes them out of the write path (rule 34).
+//! Slow replicas: moves reads away from them, and then takes them out of the write path (the faulty side leaves,
+//! rule 34).
 //!
 //! Every leg adds up the latencies of its host I/O. Once per window, the mirror compares each leg with its peers
 //! ([`compare`]), and keeps a score ([`history`]). All legs receive the same writes, so only writes can justify an

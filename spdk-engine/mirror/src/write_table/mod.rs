@@ -1,4 +1,5 @@
-//! Write tables, in which replicas remember the writes in flight so that a resync needs only those (rule 36, ADR 79).
+//! Write tables, in which replicas remember the writes in flight so that a resync needs only those (hosts wait for what
+//! they touch, rule 36; ADR 79).
 //!
 //! Every host write carries a [`Note`] with its range and the slot of its command. A replica stores the note in memory
 //! before it executes the write. The mirror reuses a slot only when the in-sync replicas are equal in its range.

@@ -527,8 +527,8 @@ fn check_sqsize(request: &Request, depth: u16) -> Result<(), Completion> {
 /// Waits for the completion of all commands received on the same host's older connections to the subsystem.
 async fn settle_older(core: &Core, subsystem: &Subsystem, host: &str, hostid: [u8; 16]) -> Result<(), Completion> {
     if host.starts_with(ENGINE_HOST_PREFIX) {
-        // An engine has one session per replica (rule 13). Writes from its older sessions, including those still in the
-        // network, must not arrive after a write from the new session.
+        // An engine has one session per replica (single session, rule 13). Writes from its older sessions, including
+        // those still in the network, must not arrive after a write from the new session.
         let ended = subsystem.end_controllers(core, SETTLE_NS, |c| c.host() == host).await;
         return ended.map_err(|_| Status::CONNECT_CONTROLLER_BUSY.into());
     }

@@ -4,9 +4,9 @@
 //! namespaces of the [`IoQueue`] at the other end of that connection. Any I/O that needs more than a submission is
 //! returned to the caller, which sends it through the socket.
 //!
-//! *Invariants.* Direct I/O counts as I/O of the target's queue, so fencing stops and drains it (rule 13). A device
-//! never gets a buffer that the submitter may reuse, because [`DirectQueue::abandon`] completes I/O that is still at a
-//! hung disk.
+//! *Invariants.* Direct I/O counts as I/O of the target's queue, so fencing stops and drains it (single session,
+//! rule 13). A device never gets a buffer that the submitter may reuse, because [`DirectQueue::abandon`] completes I/O
+//! that is still at a hung disk.
 //!
 //! *Bounds.* Like a session, a queue holds no more buffers than remain free in the pool.
 

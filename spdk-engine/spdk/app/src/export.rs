@@ -1,8 +1,8 @@
 //! The upper adapter: an Addax bdev, normally a mirror, as an SPDK bdev that SPDK's target serves to hosts.
 //!
-//! Each reactor has a [`Port`] that submits requests to its own core's channel. The payload is not copied. The
-//! target's buffer is already private, which satisfies single capture (rule 4), and the request completes only when
-//! no leg refers to the buffer any more. A dropped leg releases its buffers when its connection is closed.
+//! Each reactor has a [`Port`] that submits requests to its own core's channel. The payload is not copied. The target's
+//! buffer is already private, which gives a stable payload (rule 4), and the request completes only when no leg refers
+//! to the buffer any more. A dropped leg releases its buffers when its connection is closed.
 //!
 //! A local replica copies SPDK's buffers, because a hung disk would never release them (ADR 42).
 //!

@@ -2,7 +2,7 @@
 //!
 //! *Invariants.* Only [`Channels`] and in-flight I/O hold SPDK's channels, and through them its descriptor. A removed
 //! drive is therefore closed as soon as its I/O has completed, regardless of the upper layers. A write with Force Unit
-//! Access (FUA) is followed by a flush, because SPDK does not pass the flag to drives (rule 28).
+//! Access (FUA) is followed by a flush, because SPDK does not pass the flag to drives (real flushes, rule 28).
 //!
 //! *Failures.* Media errors pass through, except those of a flush. All other errors, and all I/O after a removal, are
 //! internal errors, so that a mirror does not mistake a failed drive for a lost connection.
@@ -225,7 +225,8 @@ fn start(core: &Core, channel: &Rc<bdev::Channel>, io: Io, op: IoOp) {
 fn complete(channel: Rc<bdev::Channel>, io: Io, op: IoOp, status: Status) {
     cores::queue(|core| match op {
         IoOp::Write { fua: true } if status.is_success() => start(core, &channel, io, IoOp::Flush),
-        // For a FUA write, a media error would mean that only the write has failed, and not the cache (rule 35).
+        // For a FUA write, a media error would mean that only the write has failed, and not the cache (drives fail in
+        // parts, rule 35).
         IoOp::Flush if !status.is_success() => core.complete(io, Status::INTERNAL_ERROR),
         _ if status.is_success() || status.code_type() == StatusCodeType::Media => core.complete(io, status),
         _ => core.complete(io, Status::INTERNAL_ERROR),

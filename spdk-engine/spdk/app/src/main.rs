@@ -76,8 +76,8 @@ fn startup_config(reactors: usize) -> Value {
     let bdev = [
         // Examination would open lvstores and arrays that a guest has written to its volume.
         call("bdev_set_options", json!({"bdev_auto_examine": false, "bdev_io_pool_size": 16383 + 1024 * reactors})),
-        // By default, SPDK drops flushes (rule 28) and waits for a hung drive for ever. With retries, I/O to a
-        // hot-removed drive never completes, because SPDK does not count the attempts that its driver rejects.
+        // By default, SPDK drops flushes (real flushes, rule 28) and waits for a hung drive for ever. With retries, I/O
+        // to a hot-removed drive never completes, because SPDK does not count the attempts that its driver rejects.
         call(
             "bdev_nvme_set_options",
             json!({"enable_flush": true, "bdev_retry_count": 0, "timeout_us": 30_000_000, "action_on_timeout": "reset"}),

@@ -57,7 +57,7 @@ pub fn register(m: &mut Methods) {
     m.add_examiner(stores::MODULE, examine::examine);
 }
 
-/// Tells the lvstore on a remote bdev, if there is one, that the bdev has a new connection (rule 1).
+/// Tells the lvstore on a remote bdev, if there is one, that the bdev has a new connection (acknowledgement, rule 1).
 pub fn base_reconnected(app: &App, base: &str) {
     if let Some(disk) = Lvols::of(app).disk_on(base) {
         disk.reconnected();

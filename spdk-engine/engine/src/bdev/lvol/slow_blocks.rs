@@ -1,4 +1,5 @@
-//! Remembers the bad blocks that a drive takes seconds to fail, so that later reads of them fail at once (rule 35).
+//! Remembers the bad blocks that a drive takes seconds to fail, so that later reads of them fail at once (drives fail
+//! in parts, rule 35).
 //!
 //! Work that misses its deadline on such blocks therefore gets further in each attempt.
 //!

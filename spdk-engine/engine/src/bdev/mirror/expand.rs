@@ -1,4 +1,4 @@
-//! The `addax_mirror_expand` RPC method: atomic volume expansion (rule 20).
+//! The `addax_mirror_expand` RPC method: atomic expansion of a volume (rule 20).
 //!
 //! The agent has durably expanded the devices of all in-sync replicas and lists them in the call. This module verifies
 //! that the engine sees the new sizes, and the state machine does the rest. The bdev is then resized and hosts are
@@ -35,7 +35,7 @@ pub(super) async fn expand(app: &App, request: Expand) -> RpcResult<()> {
         answer(Table::find(core, &name).map(|device| device.expand(core, num_blocks, grown, hold_ns)))
     });
     to_rpc_result(done.await.flatten())?;
-    // Publish the size to hosts only after the membership record contains it (rule 20).
+    // Publish the size to hosts only after the membership record contains it (atomic expansion, rule 20).
     mirror.bdev.resize(request.size_bytes);
     app.registry().resized(&request.name);
     Ok(())

@@ -2,7 +2,8 @@
 //! exists.
 //!
 //! This module defines the claims on the bdevs of a leg and the RPC method `addax_mirror_read_metadata`. The agent
-//! uses it to read the superblock and the write-intent bitmap over the same session that will carry the data (rule 15).
+//! uses it to read the superblock and the write-intent bitmap over the same session that will carry the data (open
+//! sequence, rule 15).
 //!
 //! *Invariants.* The data and metadata bdevs of a leg are claimed together or not at all.
 //!

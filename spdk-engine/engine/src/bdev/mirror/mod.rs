@@ -53,8 +53,8 @@ use mirror_core::{Epoch, LegId, LegInit, MetaInit, OpenParams, ReplicaId, Volume
 use serde_json::{Value, json};
 use write_through::WriteThrough;
 
-/// Default grace period for a lost connection (rule 12). I/O may stall for at most one second, which must also cover
-/// the membership update that ejects the replica.
+/// Default grace period for a lost connection (failure detection, rule 12). I/O may stall for at most one second, which
+/// must also cover the membership update that ejects the replica.
 const GRACE_NS: Nanos = 800 * NANOS_PER_MS;
 
 /// Registers this module's RPC methods.
@@ -454,14 +454,16 @@ async fn configure(app: &App, Configure { name, settings }: Configure) -> RpcRes
     app.core().call(home, set).await.flatten().ok_or_else(|| RpcError::errno(libc::ENODEV))
 }
 
-/// `addax_mirror_set_verdict`: when the mirror may eject the replicas that it has lost (rule 34).
+/// `addax_mirror_set_verdict`: when the mirror may eject the replicas that it has lost (the faulty side leaves,
+/// rule 34).
 async fn set_verdict(app: &App, SetVerdict { name, round, verdict }: SetVerdict) -> RpcResult<()> {
     let home = Mirrors::find(app, &name)?.home;
     let set = move |core: &Core| Table::find(core, &name).map(|device| device.set_verdict(core, round, verdict));
     app.core().call(home, set).await.flatten().ok_or_else(|| RpcError::errno(libc::ENODEV))
 }
 
-/// `addax_mirror_update_logged`: the pending membership update may be committed on the replicas (rule 33).
+/// `addax_mirror_update_logged`: the pending membership update may be committed on the replicas (a majority keeps
+/// serving, rule 33).
 async fn update_logged(app: &App, UpdateLogged { name, update }: UpdateLogged) -> RpcResult<()> {
     let home = Mirrors::find(app, &name)?.home;
     let tell = move |core: &Core| Table::find(core, &name).is_some_and(|device| device.update_logged(core, update));

@@ -1,4 +1,4 @@
-//! Write-through mode: every write is durable on all in-sync replicas before it is acknowledged (rule 1).
+//! Write-through mode: every write is durable on all in-sync replicas before its acknowledgement (rule 1).
 //!
 //! This channel wraps the mirror's channel. Writes get forced unit access. Unmap and write-zeroes have no such flag, so
 //! they are followed by a flush and complete with its status.

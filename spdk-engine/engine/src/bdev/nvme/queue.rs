@@ -402,7 +402,7 @@ impl PathQueue {
             return;
         }
         // Close the socket first, so that no command of the old session is sent after its I/O has been retried or
-        // failed (rule 17).
+        // failed (host reconnection, rule 17).
         self.close_conn(core);
         self.state.set(if why == Down::Failed { QueueState::Failed } else { QueueState::Down });
         if why != Down::Failed && !self.shared.no_replay {

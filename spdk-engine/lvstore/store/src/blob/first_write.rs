@@ -8,7 +8,7 @@
 //! A trim of a part of a cluster only makes its subclusters zero in the entry, so that the last one frees the cluster.
 //!
 //! In a sparse file, a cluster is preallocated before a part of it is written. Deleting a snapshot may have to fill the
-//! rest, which must work when the file system is full (rule 27).
+//! rest, which must work when the file system is full (out of space, rule 27).
 //!
 //! *Invariants.* A cluster is never both busy and the target of a first write. A subcluster is valid only after all of it
 //! was written, so the previous content of a disk cluster is never visible.

@@ -1,4 +1,4 @@
-//! Blocks whose data is lost, and blocks that the device has failed to read (rule 35).
+//! Blocks whose data is lost, and blocks that the device has failed to read (drives fail in parts, rule 35).
 //!
 //! A *mark* makes blocks of the disk fail reads until they are overwritten. Marks belong to disk clusters, so snapshots,
 //! clones and merges inherit them. The store keeps the marks in attributes of the super blob.

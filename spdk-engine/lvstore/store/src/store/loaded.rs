@@ -150,8 +150,8 @@ impl LoadedStore {
 
     /// Makes all completed writes durable, if they are not already. Concurrent callers share flushes.
     ///
-    /// A failed flush stops the store, because the drive may have dropped its cache (rule 35). Only a lack of space is
-    /// known to lose nothing.
+    /// A failed flush stops the store, because the drive may have dropped its cache (drives fail in parts, rule 35).
+    /// Only a lack of space is known to lose nothing.
     pub(crate) async fn flush_device(&self) -> Result<(), Error> {
         self.check_not_failed()?;
         if !self.device.write_cache() {

@@ -1,4 +1,4 @@
-//! Decides which ranges are resynchronized, and when (rule 36, ADR 78).
+//! Decides which ranges are resynchronized, and when (hosts wait for what they touch, rule 36; ADR 78).
 //!
 //! - A *host read* gets its own slot for the part of its range that is dirty. It is never throttled, and it leaves the
 //!   region dirty.
@@ -264,11 +264,12 @@ impl Mirror {
         let is_short = self.inherited_left() <= CLOSE_RESYNC_REGIONS_MAX;
         self.regions.delays_close = (self.regions.delays_close || was_equal) && is_short;
         self.regions.reconnected = reconnected;
-        // The resync may change these regions, so they need a new generation (rule 9).
+        // The resync may change these regions, so they need a new generation (delta rebuild, rule 9).
         self.advance_stamps();
     }
 
-    /// Forgets which parts of dirty regions are equal, because a replica that reconnects may have lost them (rule 24).
+    /// Forgets which parts of dirty regions are equal, because a replica that reconnects may have lost them (rollback
+    /// detection, rule 24).
     pub(crate) fn restart_resync(&mut self) {
         self.regions.slots.iter_mut().for_each(|slot| slot.is_stale = true);
         for slot in 0..self.host.slots() {

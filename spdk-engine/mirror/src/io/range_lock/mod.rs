@@ -1,4 +1,4 @@
-//! Range locks, which order overlapping I/O (rules 2 and 3).
+//! Range locks, which order overlapping I/O (write ordering, rule 2; no dirty reads, rule 3).
 //!
 //! Each range in the table belongs to a read, a write or a copy. A range waits for every *earlier* range that it
 //! conflicts with, so locks are granted in arrival order and cannot deadlock. The one exception is that copies overtake

@@ -1,9 +1,9 @@
 //! Checks that SPDK's target lacks (ADR 96). The linker routes SPDK's calls of a function `f` to `__wrap_f`.
 //!
 //! *Invariants.* No transport uses zero copy. A response contains nothing from an earlier use of its buffer. A host
-//! cannot enable a controller while an earlier one on the same path can still write (rule 17). Until a queue
-//! is authenticated, SPDK executes only its Connect and then its authentication, one command at a time. No running
-//! command needs a second shared buffer. Discovery omits the subsystems for which the host needs a key.
+//! cannot enable a controller while an earlier one on the same path can still write (host reconnection, rule 17). Until
+//! a queue is authenticated, SPDK executes only its Connect and then its authentication, one command at a time. No
+//! running command needs a second shared buffer. Discovery omits the subsystems for which the host needs a key.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;

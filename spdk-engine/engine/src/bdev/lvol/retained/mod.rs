@@ -1,4 +1,5 @@
-//! Retained memory: state of an lvstore that survives a crash of the process, but not a loss of writes (rule 36, ADR 79).
+//! Retained memory: state of an lvstore that survives a crash of the process, but not a loss of writes (hosts wait for
+//! what they touch, rule 36; ADR 79).
 //!
 //! The memory consists of 64-bit words. It holds an identity, the `recent` writes to the disk, the checksums that are
 //! not on the disk yet, and the write `tables` of the volumes. A disk that an agent watches keeps it in a file.

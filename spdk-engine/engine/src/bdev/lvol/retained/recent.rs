@@ -1,4 +1,5 @@
-//! The most recent writes to a disk, which reveal an image that was restored while no process had it open (rule 24).
+//! The most recent writes to a disk, which reveal an image that was restored while no process had it open (rollback
+//! detection, rule 24).
 //!
 //! An image that lacks one write also lacks all later ones. A ring therefore lists the latest writes, each with a CRC of
 //! its first bytes, and the next load reads those that had completed and that no later write overlaps.

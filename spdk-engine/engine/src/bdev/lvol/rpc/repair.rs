@@ -1,4 +1,5 @@
-//! Addax extensions that find unreadable blocks and repair them in snapshots (rule 35). SPDK has no equivalent.
+//! Addax extensions that find unreadable blocks and repair them in snapshots (drives fail in parts, rule 35). SPDK has
+//! no equivalent.
 //!
 //! `addax_lvol_find_unreadable` reads a range of an lvol, and returns the byte ranges that are lost or that the disk cannot
 //! read. It fails if the disk fails as a whole.

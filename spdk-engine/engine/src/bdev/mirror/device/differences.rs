@@ -1,4 +1,4 @@
-//! Copying data to a leg whose disk is full (rule 27).
+//! Copying data to a leg whose disk is full (out of space, rule 27).
 //!
 //! A resync writes whole windows, although most blocks are already equal. Those blocks may lie in a snapshot or in a hole of a
 //! sparse file, where writing them needs space. After writing a window has failed for lack of space, the window is

@@ -1,4 +1,4 @@
-//! The agent's expansion call and the state machine's response to it (rule 20).
+//! The agent's expansion call and the state machine's response to it (atomic expansion, rule 20).
 //!
 //! *Invariants.* At most one call is pending, and it gets one response.
 //!

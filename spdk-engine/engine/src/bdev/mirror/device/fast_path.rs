@@ -38,8 +38,8 @@ pub(super) struct QueuedCommand {
     sent: Sent,
 }
 
-/// Maps an operation to the one sent to a leg. Holes must read as zeroes on every replica (rule 5), so an unmap becomes
-/// a write-zeroes, which also frees space.
+/// Maps an operation to the one sent to a leg. Holes must read as zeroes on every replica (zeroed reads, rule 5), so an
+/// unmap becomes a write-zeroes, which also frees space.
 pub(super) fn leg_op(op: Op) -> IoOp {
     match op {
         Op::Read | Op::AcceptAndRead => IoOp::Read,

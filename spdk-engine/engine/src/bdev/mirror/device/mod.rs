@@ -104,7 +104,7 @@ struct Leg {
     replica: String,
     chans: LegChans,
     state: LegState,
-    /// Boot ID of the replica (rule 1).
+    /// Boot ID of the replica (acknowledgement, rule 1).
     instance: String,
     /// Boot ID that the replica will have in the next session, if it differs from the current one.
     next_instance: Option<String>,
@@ -359,7 +359,7 @@ impl Device {
     }
 
     /// Sets the boot ID that a replica will have when its leg reconnects. If it differs from the current one,
-    /// unflushed writes are lost (rule 1). Returns false if the replica has no leg.
+    /// unflushed writes are lost (acknowledgement, rule 1). Returns false if the replica has no leg.
     pub fn set_instance(self: &Rc<Self>, core: &Core, replica: &str, instance: &str) -> bool {
         let found = {
             let mut legs = self.legs.borrow_mut();
@@ -375,7 +375,7 @@ impl Device {
         true
     }
 
-    /// Reports that all hosts that were attached before the mirror was created have detached (rule 1).
+    /// Reports that all hosts that were attached before the mirror was created have detached (acknowledgement, rule 1).
     pub fn hosts_detached(self: &Rc<Self>, core: &Core) {
         self.input(core, Input::HostsDetached);
     }

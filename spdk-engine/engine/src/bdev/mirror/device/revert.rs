@@ -1,4 +1,5 @@
-//! The agent's revert calls and the state machine's responses to them (rules 9 and 19).
+//! The agent's revert calls and the state machine's responses to them (delta rebuild, rule 9; consistent snapshots,
+//! rule 19).
 //!
 //! The agent begins a revert, has the replicas prepare the new head once no replica can join any more, and then commits
 //! with the list of prepared replicas. Both calls complete when the state machine reaches the corresponding step

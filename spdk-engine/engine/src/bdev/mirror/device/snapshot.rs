@@ -1,4 +1,4 @@
-//! The agent's snapshot calls and the state machine's responses to them (rule 19).
+//! The agent's snapshot calls and the state machine's responses to them (consistent snapshots, rule 19).
 //!
 //! The agent begins a snapshot, has the replicas take it once writes are held, and then commits with the list of
 //! replicas that have it. Both calls complete when the state machine reaches the corresponding step

@@ -5,7 +5,8 @@
 //! volumes of the reactor wait for, and the number of regions that need a resync after a crash.
 //!
 //! *Invariants.* All children are submitted immediately, so each takes its place in the range lock before any later
-//! command (rule 17). The state machine starts each child once its table of active regions has capacity for it.
+//! command (host reconnection, rule 17). The state machine starts each child once its table of active regions has
+//! capacity for it.
 //!
 //! *Failures.* The command completes when all children have completed, with the first error.
 

@@ -1,4 +1,4 @@
-//! Reads from a leg that fail with Unrecovered Read Error (rule 35, ADR 77).
+//! Reads from a leg that fail with Unrecovered Read Error (drives fail in parts, rule 35; ADR 77).
 //!
 //! A drive that has failed as a whole returns the same error as a bad sector. Its blocks must not count as lost, because a
 //! rebuild would then mark the entire volume. The error therefore becomes [`LegError::Unreadable`] only if a superblock

@@ -1,4 +1,5 @@
-//! The mirror's wait for a verdict on its lost replicas (rule 34), in the types of the RPC interface.
+//! The mirror's wait for a verdict on its lost replicas (the faulty side leaves, rule 34), in the types of the RPC
+//! interface.
 
 use std::rc::Rc;
 

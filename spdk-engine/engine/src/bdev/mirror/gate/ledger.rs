@@ -4,8 +4,10 @@
 //!
 //! *Invariants.*
 //! - Writable bytes are readable and not failed.
-//! - A change passes only after every earlier change that overlaps it has left the ledger (rules 2 and 17).
-//! - No fill write to a byte is in flight or begins once a change to that byte has passed (rule 30).
+//! - A change passes only after every earlier change that overlaps it has left the ledger (write ordering, rule 2; host
+//!   reconnection, rule 17).
+//! - No fill write to a byte is in flight or begins once a change to that byte has passed (irreversible facts,
+//!   rule 30).
 //!
 //! The caller must call [`Ledger::release`] after every update, withdrawal and opening, and when [`Ledger::end_fill`]
 //! asks for it.

@@ -5,8 +5,8 @@
 //!
 //! *Invariants.*
 //! - All channels of a mirror share one [`Sectors`] on the mirror's home reactor.
-//! - Writes that share a block reach the mirror in the order of their arrival (rules 2 and 17). No other write to its
-//!   blocks is in flight while a partial write runs.
+//! - Writes that share a block reach the mirror in the order of their arrival (write ordering, rule 2; host
+//!   reconnection, rule 17). No other write to its blocks is in flight while a partial write runs.
 //! - The other sectors of a block are rewritten with their current contents, so a torn write cannot change them.
 //! - Nothing is cached, so reads and flushes need no lock.
 //!
