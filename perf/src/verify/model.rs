@@ -12,6 +12,13 @@
 //!
 //! *Failures.* A record that contradicts the state is rejected with [`ModelError`], which means that the log is
 //! inconsistent.
+//!
+//! # Example: a write fails
+//!
+//! 1. Write 1 of a unit is acknowledged, so a later read must return it.
+//! 2. Write 2 fails. Its outcome is unknown, so a read may return either write.
+//! 3. A read returns write 2, and `end_read` adds a `Seen` record for the log.
+//! 4. If a later read returns write 1, `end_read` reports a mismatch.
 
 use std::collections::BTreeMap;
 

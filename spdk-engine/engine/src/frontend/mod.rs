@@ -10,6 +10,14 @@
 //!
 //! *Invariants.* All bdevs of one device handle have the same UUID and block size. A bdev is released only after all
 //! its I/O has completed.
+//!
+//! # Example: the mirror of a ublk disk is replaced
+//!
+//! 1. The removal of the bdev begins. The handle pauses its port, and releases the bdev once its I/O has completed.
+//! 2. The port keeps the requests that failed during the removal, and queues new ones. The host sees no error.
+//! 3. A new mirror is registered with the same UUID. The handle stays paused.
+//! 4. `resume` checks the UUID, block size and size, and claims the new bdev. The port then submits the waiting
+//!    requests.
 
 pub mod nbd;
 mod port;

@@ -27,6 +27,14 @@
 //! *Failures.* A disconnected replica cannot confirm the lease. The read waits until the replica reconnects or leaves
 //! `S`, and fails with a path error after `lease_hold_ns`. A replica whose responses do not confirm the lease is probed
 //! [`FAILED_PROBES_MAX`] times, with pauses, and then ejected. A probe that finds a newer epoch stops the mirror.
+//!
+//! # Example: the first read after an idle period
+//!
+//! 1. `S` is {A, B}, and neither replica has completed an I/O for longer than `lease_ns`. A host read is sent to A.
+//! 2. A returns the data, which renews its lease. The lease of B has expired, so the read waits and B receives a probe.
+//! 3. B completes the probe, and the read succeeds.
+//! 4. If a newer engine had fenced B, the probe could not have succeeded, and the host would not have received the
+//!    data.
 
 use crate::events::{Action, BlockRange, DropReason, HostError, LegError, LegId, Nanos, Op, Payload};
 use crate::invariants::{Violation, ensure};

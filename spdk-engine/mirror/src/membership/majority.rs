@@ -13,6 +13,14 @@
 //!
 //! *Failures.* The ejection waits for the store if a remaining replica was rolled back, or
 //! ignores flushes (real flushes, rule 28), because an opener could not rely on finding the ejection there.
+//!
+//! # Example: a replica fails while the membership store is unavailable
+//!
+//! 1. `S` is {A, B, C}, and C fails a write. The mirror requests an update to {A, B}, and the write waits.
+//! 2. The driver logs the update. A and B are a majority of both unsettled sets, so the mirror writes their
+//!    superblocks.
+//! 3. Both superblocks are durable. The mirror commits the ejection, emits `RecordBehind` and acknowledges the write.
+//! 4. If B fails next, A alone is no majority, so that ejection waits for the store.
 
 use std::collections::BTreeSet;
 

@@ -13,6 +13,14 @@
 //!
 //! *Failures.* A peer that violates the protocol gets a termination request, and no further commands complete (see
 //! [`Qpair::fault`]). A data digest mismatch fails its command with Transient Transport Error.
+//!
+//! # Example: a write that does not fit in its capsule
+//!
+//! 1. `submit` takes a slot, whose index is the command ID, and appends a capsule without data to the output.
+//! 2. The controller sends an R2T for all the data. `next` appends H2CData PDUs to the output, and returns `None`.
+//! 3. The owner sends that output, and the controller sends its response.
+//! 4. `next` frees the slot and returns a completion with the owner's tag. If the controller had reported success
+//!    without requesting all the data, the status would be Data Transfer Error.
 
 use engine_reactor::driver::Nanos;
 use nvme_transport::rx::Input;

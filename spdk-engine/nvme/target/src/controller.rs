@@ -8,6 +8,13 @@
 //! I/O has completed. Until then it keeps its controller ID. An ending controller accepts no new queues.
 //!
 //! *Failures.* If the I/O queues do not drain within [`RESET_NS`] after a reset or shutdown, CSTS.CFS is set.
+//!
+//! # Example: a host stops sending keep-alives
+//!
+//! 1. The host connects the admin queue, sets CC.EN and connects two I/O queues.
+//! 2. The network fails, and the keep alive timer expires. The controller ends and closes its three connections.
+//! 3. One queue drains immediately. The other has a write in flight, so the controller keeps its ID.
+//! 4. The write completes, and `queue_gone` removes the last queue. The controller is gone and leaves its subsystem.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

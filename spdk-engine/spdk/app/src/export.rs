@@ -17,6 +17,13 @@
 //! The host resends it after reconnecting.
 //!
 //! *Bounds.* SPDK's pool of requests bounds all tables and queues.
+//!
+//! # Example: a mirror is removed while a host writes
+//!
+//! 1. The removal detaches the export, and each reactor closes its port.
+//! 2. A write in flight fails. The port replaces its status with a path error, so that the host retries it.
+//! 3. When the requests of all ports have completed, the export releases the mirror. SPDK's bdev still exists.
+//! 4. Once SPDK's bdev is no longer a namespace, `unexport` unregisters it, and the name can be exported again.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;

@@ -8,6 +8,14 @@
 //!
 //! *Failures.* An lvstore that cannot be opened is left unchanged, and the reason is logged. When the base bdev is
 //! removed, the lvstore is unloaded if that is still possible, and abandoned otherwise.
+//!
+//! # Example: an lvstore is loaded, and its base bdev is removed
+//!
+//! 1. `Lvols::open` claims the base bdev, and the data core with the fewest lvstores loads the lvstore.
+//! 2. No other lvstore has the same name or UUID, so the lvstore is listed and its volumes get their bdevs.
+//! 3. The removal of the base bdev begins. `Lvols::close` unregisters the volumes and waits until no core has a
+//!    channel.
+//! 4. The owner core unloads the lvstore. The claim is released last, because unloading writes to the base bdev.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
