@@ -190,13 +190,17 @@ pub(crate) fn find_place(pass: &mut Pass<'_>, config: &VolumeConfig, beside: Vec
     found.ok()
 }
 
+/// Returns the size with which a replica is scheduled and created: the recorded size, or else that of the other replicas.
+/// A pending expansion later applies to all replicas together.
+fn new_replica_size(pass: &Pass<'_>) -> i64 {
+    let others = pass.replicas.values().filter(|replica| !replica.is_deleting()).map(|replica| replica.spec.size);
+    pass.config().map_or_else(|| others.fold(pass.new.spec.size, i64::min), |config| config.size)
+}
+
 /// Builds the scheduling request for one more replica in addition to the given placements.
 pub(crate) fn request<'a>(pass: &Pass<'a>, beside: Vec<Place>) -> Request<'a> {
     let spec = &pass.old.spec;
-    // Use the volume's recorded size, or else the size of the other replicas. A pending expansion applies to all
-    // replicas together.
-    let others = pass.replicas.values().filter(|copy| !copy.is_deleting()).map(|copy| copy.spec.size).min();
-    let size = pass.config().map_or(others.unwrap_or(spec.size), |config| config.size);
+    let size = new_replica_size(pass);
     let local = balance::local_node(pass);
     let only_local = spec.data_locality == DataLocality::StrictLocal;
     // The reservation of a standby volume includes its snapshots.
@@ -253,7 +257,7 @@ pub(crate) fn create(pass: &mut Pass<'_>, count: usize, beside: Vec<Place>) -> R
 
 /// Creates replicas at the given placements.
 pub(crate) fn make(pass: &mut Pass<'_>, places: Vec<InitialReplica>) {
-    let size = pass.config().map_or(pass.new.spec.size, |config| config.size);
+    let size = new_replica_size(pass);
     let object = pass.old.reference();
     let mut index = 0u32;
     for InitialReplica { place, mut sources, full_clone_of } in places {

@@ -156,12 +156,18 @@ impl World {
 
 /// A cluster with three schedulable nodes, whose trash holds a used volume of 40 GiB with the snapshot `s1`.
 fn with_trash() -> World {
+    with_trash_after(|_| ())
+}
+
+/// Like [`with_trash`], and calls `work` while the volume is attached.
+fn with_trash_after(work: fn(&mut World)) -> World {
     let mut world = plain();
     world.trash.is_enabled = true;
     world.edit_node("n4", |spec| spec.allow_scheduling = false);
     world.create_volume(40);
     world.want_snapshot();
     world.attach("v", "n1");
+    work(&mut world);
     world.trash_volume();
     world.settle();
     assert!(world.truth.volumes.is_empty() && world.truth.replicas.is_empty() && world.truth.snapshots.is_empty());
@@ -377,9 +383,14 @@ fn rule_27_no_recovery_takes_reserved_space_even_if_the_trash_has_become_ordinar
 
 #[test]
 fn volumes_expansions_and_snapshots_reclaim_the_oldest_trash_if_that_helps() {
-    let mut world = with_trash();
-    for gib in [20, 20, 95] {
+    // The trash occupies only what was written.
+    let mut world = with_trash_after(|world| _ = world.write("v"));
+    for (gib, fits) in [(20, true), (20, true), (95, false)] {
         world.create_volume(gib);
+        if fits {
+            world.attach("v", "n1");
+            world.write("v");
+        }
         world.trash_volume();
         world.settle();
     }
