@@ -4,7 +4,8 @@
 //! replica, it also shows every loss that a rebuild would hide.
 //!
 //! *Checks.* Each sector has its last acknowledged value or a later one. Only after the agent has reported a cache loss may
-//! it have an older value, back to the last flush. No read meets a media error, and no snapshot disappears.
+//! it have an older value, back to the last flush. No snapshot disappears. A read meets a media error only in a
+//! block whose last write has failed: a load cannot tell an unreadable block that such a write did not reach from lost data.
 //!
 //! *Failures.* Any request may fail, and may then take effect in part.
 
@@ -36,6 +37,8 @@ struct Versions {
     values: Vec<u64>,
     /// Index of the oldest value that a read may return.
     oldest: usize,
+    /// Whether a write has failed since the block was last changed and flushed.
+    is_interrupted: bool,
 }
 
 /// The workload and the model of one neighbor.
@@ -54,8 +57,9 @@ pub struct Neighbor<'a> {
 impl<'a> Neighbor<'a> {
     #[must_use]
     pub fn new(core: &'a Core, site: &'a Site, replica: &'a Replica, rng: Rng) -> Self {
-        let blocks =
-            (0..CLUSTERS * CLUSTER_BLOCKS).map(|block| (block, Versions { values: vec![0], oldest: 0 })).collect();
+        let blocks = (0..CLUSTERS * CLUSTER_BLOCKS)
+            .map(|block| (block, Versions { values: vec![0], oldest: 0, is_interrupted: false }))
+            .collect();
         Self { core, site, replica, rng, blocks, snapshots: VecDeque::new(), instance: String::new(), steps: 0 }
     }
 
@@ -117,7 +121,17 @@ impl<'a> Neighbor<'a> {
         let bytes = match self.io(IoOp::Read, range.clone(), &[]).await {
             Ok(bytes) => bytes,
             Err(status) if status.is(Status::UNRECOVERED_READ_ERROR) => {
-                return Err(format!("blocks {range:?} of neighbor {machine} are unreadable"));
+                let block = range.start;
+                if range.end == block + 1 {
+                    let error = || format!("block {block} of neighbor {machine} is unreadable");
+                    return self.blocks[&block].is_interrupted.then_some(true).ok_or_else(error);
+                }
+                for block in range {
+                    if !Box::pin(self.read(block..block + 1)).await? {
+                        return Ok(false);
+                    }
+                }
+                return Ok(true);
             }
             Err(_) => return Ok(false),
         };
@@ -142,6 +156,7 @@ impl<'a> Neighbor<'a> {
                 }
                 block.oldest = block.values.len();
             }
+            block.is_interrupted |= !succeeded && value != 0;
             block.values.push(value);
         }
         succeeded
@@ -151,6 +166,7 @@ impl<'a> Neighbor<'a> {
         let succeeded = self.io(IoOp::Flush, 0..0, &[]).await.is_ok();
         for block in self.blocks.values_mut().filter(|_| succeeded) {
             block.values.drain(..std::mem::take(&mut block.oldest));
+            block.is_interrupted &= block.values.len() > 1;
         }
         succeeded
     }

@@ -66,6 +66,8 @@ pub(crate) struct Node {
     pub(crate) log: RefCell<Option<Logged>>,
     /// The cached record of the machine's replica.
     pub(crate) label_cache: RefCell<Option<String>>,
+    /// The label that was last written to the disk of that replica. Only checks read it.
+    pub(crate) written_label: RefCell<Option<String>>,
     pub(crate) admission: RefCell<Option<String>>,
     /// Number of times that the agent has crashed.
     pub(crate) crashes: Cell<u64>,

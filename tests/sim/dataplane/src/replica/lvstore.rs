@@ -183,7 +183,9 @@ impl Disk for Lvstore {
     }
 
     async fn set_label(&self, lvol: &Uuid, label: &str) -> Result<(), CallError> {
-        self.perform("addax_lvol_set_label", json!({ "lvol_name": lvol, "label": label })).await
+        self.perform("addax_lvol_set_label", json!({ "lvol_name": lvol, "label": label })).await?;
+        self.node.written_label.replace(Some(label.to_owned()));
+        Ok(())
     }
 
     async fn read_metadata(&self, lvol: &Uuid, blocks: u32) -> Result<Vec<u8>, CallError> {

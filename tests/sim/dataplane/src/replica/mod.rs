@@ -471,10 +471,14 @@ impl Replica {
         self.record().and_then(|record| record.facts).map(|facts| facts.to_string()).unwrap_or_default()
     }
 
-    /// Returns whether the replica has these facts, or those of a later engine.
+    /// Returns whether the replica has these facts, or those of a later engine. The label counts too, because a restarted
+    /// owner reports its cached record, which may be older, until its disk is loaded.
     pub(crate) fn knows(&self, facts: &VolumeFacts) -> bool {
-        let stored = VolumeFacts::read(&self.reported_facts()).ok().flatten();
-        stored.is_some_and(|stored| stored == *facts || stored.epoch > facts.epoch)
+        let label = self.node.written_label.borrow().clone();
+        let label = label.and_then(|label| ReplicaRecord::parse(&name(self.machine), label.as_bytes()));
+        let texts = [self.record(), label].into_iter().filter_map(|record| Some(record?.facts?.to_string()));
+        let mut stored = texts.filter_map(|text| VolumeFacts::read(&text).ok().flatten());
+        stored.any(|stored| stored == *facts || stored.epoch > facts.epoch)
     }
 
     /// Stores the facts of the admitted engine (rule 30).

@@ -73,6 +73,17 @@ fn a_guessed_head_does_not_become_the_fallback_snapshot() {
     }
 }
 
+/// In the first seed, a restarted owner reports an outdated cached record. In the second, a power loss interrupts the
+/// first write to an unreadable sector.
+#[test]
+#[ignore = "needs a release build"]
+fn an_outdated_cache_and_an_interrupted_write_are_no_violations() {
+    for seed in [397_641_918_128_766, 397_641_918_129_366] {
+        let (passed, text) = run(seed, &["--reactors", "1-4"]);
+        assert!(passed, "{text}");
+    }
+}
+
 fn is_found(broken: &str) {
     let found = (0..FOUND_WITHIN).map(|seed| run(seed, &["--broken", broken])).find(|(passed, _)| !passed);
     let (_, text) = found.unwrap_or_else(|| panic!("{broken} is not found by any seed below {FOUND_WITHIN}"));
