@@ -384,7 +384,7 @@ fn rule_27_no_recovery_takes_reserved_space_even_if_the_trash_has_become_ordinar
 #[test]
 fn volumes_expansions_and_snapshots_reclaim_the_oldest_trash_if_that_helps() {
     // The trash occupies only what was written.
-    let mut world = with_trash_after(|world| _ = world.write("v"));
+    let mut world = with_trash_after(|world| world.write("v"));
     for (gib, fits) in [(20, true), (20, true), (95, false)] {
         world.create_volume(gib);
         if fits {
