@@ -533,6 +533,7 @@ spec:
             - { name: run, mountPath: /run }
             # NFS-Ganesha uses the kernel's file locks only if it can test them in this directory.
             - { name: run, mountPath: /tmp }
+            - { name: initiator, mountPath: /run/addax-initiator }
             - { name: shares, mountPath: /run/addax/shares, mountPropagation: Bidirectional }
         - name: registrar
           image: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.18.0
@@ -570,6 +571,54 @@ spec:
         - { name: run, emptyDir: { medium: Memory } }
         # Contains the mounts of the NFS servers, which outlive this pod, and passphrases, which must stay in memory.
         - { name: shares, hostPath: { path: /run/addax/shares, type: DirectoryOrCreate } }
+        - { name: initiator, hostPath: { path: /run/addax-initiator, type: DirectoryOrCreate } }
+---
+# Source: addax/templates/initiator.yaml
+# The userspace initiator provides the devices of volumes on nodes whose kernel lacks NVMe/TCP or its authentication, and is
+# idle elsewhere. Deleting a pod fails the I/O of those devices, so upgrades never replace it. Delete it on a drained node.
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: "addax-initiator"
+  labels: {"app.kubernetes.io/part-of":"addax"}
+  namespace: addax-system
+spec:
+  selector: { matchLabels: { app.kubernetes.io/name: addax-initiator } }
+  updateStrategy: { type: OnDelete }
+  template:
+    metadata:
+      labels: {"app.kubernetes.io/name":"addax-initiator","app.kubernetes.io/part-of":"addax"}
+    spec:
+      # OpenShift admits the pod by this account. The pod itself never calls the API server.
+      serviceAccountName: addax-csi-node
+      automountServiceAccountToken: false
+      nodeSelector: {"kubernetes.io/os":"linux"}
+      tolerations: [{"operator":"Exists"}]
+      priorityClassName: "system-node-critical"
+      imagePullSecrets: []
+      # The node plugin uses the initiator of its own network namespace.
+      hostNetwork: true
+      containers:
+        - name: initiator
+          image: "localhost/addax-node:0.3.0"
+          imagePullPolicy: IfNotPresent
+          command: [/usr/bin/addax-engine, initiator]
+          env:
+            - { name: ADDAX_LOG, value: "info" }
+            - { name: ADDAX_LOG_FORMAT, value: text }
+            - { name: NODE_NAME, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
+            - { name: HOST_IP, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
+            - { name: POD_IP, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
+          # The initiator creates FUSE file systems and loop devices, and locks its memory.
+          securityContext: { privileged: true, runAsUser: 0, readOnlyRootFilesystem: true }
+          # A memory limit could stop the process through which the kernel writes back pages.
+          resources: { requests: { cpu: 10m, memory: 32Mi } }
+          volumeMounts:
+            - { name: dev, mountPath: /dev }
+            - { name: initiator, mountPath: /run/addax-initiator }
+      volumes:
+        - { name: dev, hostPath: { path: /dev, type: Directory } }
+        - { name: initiator, hostPath: { path: /run/addax-initiator, type: DirectoryOrCreate } }
 ---
 # Source: addax/templates/manager.yaml
 apiVersion: apps/v1

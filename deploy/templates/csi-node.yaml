@@ -83,6 +83,7 @@ spec:
             - { name: run, mountPath: /run }
             # NFS-Ganesha uses the kernel's file locks only if it can test them in this directory.
             - { name: run, mountPath: /tmp }
+            - { name: initiator, mountPath: /run/addax-initiator }
             - { name: shares, mountPath: /run/addax/shares, mountPropagation: Bidirectional }
         {{- include "addax.sidecar" (list . "registrar" (printf "--kubelet-registration-path=%s/csi.sock" $plugin) "--timeout=30s") | nindent 8 }}
           # Runs as root, without capabilities, because root owns the sockets and their directories.
@@ -112,3 +113,4 @@ spec:
         - { name: run, emptyDir: { medium: Memory } }
         # Contains the mounts of the NFS servers, which outlive this pod, and passphrases, which must stay in memory.
         - { name: shares, hostPath: { path: /run/addax/shares, type: DirectoryOrCreate } }
+        - { name: initiator, hostPath: { path: /run/addax-initiator, type: DirectoryOrCreate } }

@@ -71,10 +71,10 @@ pub enum CsiCommand {
 /// Frontend through which a node accesses volumes.
 #[derive(Clone, Copy, Debug, Default, ValueEnum)]
 pub enum FrontendChoice {
-    /// Use the first of nvmf, ublk and nbd that the kernel supports.
+    /// Use the first of nvmf, ublk and nbd that works on this machine.
     #[default]
     Auto,
-    /// Use NVMe/TCP.
+    /// Use NVMe/TCP, through the kernel or else through the userspace initiator.
     Nvmf,
     /// Use ublk.
     Ublk,

@@ -11,12 +11,11 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use addax_host::linux::kernel::{Kernel, NoAuthentication};
+use addax_host::linux::kernel::{Features, Kernel, NoAuthentication};
+use addax_host::linux::userspace;
 use nix::fcntl::OFlag;
 use serde::Serialize;
 
-/// Minimum kernel version, required for the io_uring features that the data plane uses.
-const KERNEL_MIN: [u32; 2] = [5, 19];
 /// Open file limit that a node needs for a few hundred volumes.
 const FILES_MIN: u64 = 16_384;
 
@@ -58,16 +57,24 @@ pub fn examine(root: &Path, args: &DoctorArgs) -> Vec<Finding> {
     let host = Host(root);
     let features = Kernel::at(root).features();
     let own = [
-        ("io_uring", host.io_uring()),
+        ("io_uring", io_uring(engine_rpc::ring::probe())),
         ("open files", host.open_files()),
         ("hugepages", host.hugepages()),
         ("iommu", host.iommu()),
         ("rdma", host.rdma()),
         ("nvme-tcp", host.nvme_tcp()),
+    ];
+    // The features of a driver that does not exist would only add advice that cannot be followed.
+    let driver = [
         ("nvme authentication", authentication(features.authentication)),
         ("multipath", multipath(features.multipath)),
     ];
-    let own = own.into_iter().map(|(check, said)| (check.to_owned(), said));
+    let driver = driver.into_iter().filter(|_| host.has_module("nvme-tcp"));
+    let own = own
+        .into_iter()
+        .chain(driver)
+        .chain([("initiator", host.initiator(features))])
+        .map(|(check, said)| (check.to_owned(), said));
     let ports = args.ports.iter().map(|number| (format!("port {number}"), port(*number)));
     let disks = args.disks.iter().map(|path| (format!("disk {}", path.display()), disk(path)));
     own.chain(ports).chain(disks).map(|(check, (verdict, message))| Finding { check, verdict, message }).collect()
@@ -89,22 +96,30 @@ impl Host<'_> {
         self.read("proc/sys/kernel/osrelease")
     }
 
-    fn io_uring(&self) -> CheckResult {
-        let release = self.release();
-        let version = release.split(['.', '-']).take(2).map_while(|part| part.parse::<u32>().ok());
-        if version.lt(KERNEL_MIN) {
-            return (
-                Verdict::Problem,
-                format!("Linux {release}: {}.{} or newer is required", KERNEL_MIN[0], KERNEL_MIN[1]),
-            );
+    /// Describes how this machine would connect a volume with the default options.
+    fn initiator(&self, features: Features) -> CheckResult {
+        match features.authentication {
+            Some(true) if self.has_module("nvme-tcp") => return (Verdict::Ok, "the kernel's NVMe host".into()),
+            None if self.has_module("nvme-tcp") => return not_probed(),
+            _ => {}
         }
-        match (self.read("proc/sys/kernel/io_uring_disabled").as_str(), self.number("proc/self/status", "Seccomp:", 0))
-        {
-            ("2", _) => (Verdict::Problem, "disabled; enable it with sysctl kernel.io_uring_disabled=0".into()),
-            ("1", _) => (Verdict::Warning, "restricted to root and kernel.io_uring_group".into()),
-            (_, Some(2)) => (Verdict::Warning, "a seccomp filter is active; make sure that it allows io_uring".into()),
-            _ => (Verdict::Ok, format!("Linux {release}")),
+        let is_missing = |(file, module): &(&str, &str)| !self.0.join(&file[1..]).exists() && !self.has_module(module);
+        if let Some((_, module)) = userspace::NEEDS.into_iter().find(is_missing) {
+            let why = format!("none; install the module {module}, or a kernel with nvme-tcp and CONFIG_NVME_HOST_AUTH");
+            return (Verdict::Warning, why);
         }
+        let risk = match userspace::survives_restart() {
+            Some(true) => "",
+            Some(false) => {
+                "; this kernel cannot resend FUSE requests, so I/O fails if a volume's server process is killed"
+            }
+            None => "; run as root to check whether a device survives a crash of its server process",
+        };
+        let text = format!(
+            "userspace, which needs 9 MiB for each volume and more CPU time; a kernel with nvme-tcp and \
+             CONFIG_NVME_HOST_AUTH is faster{risk}"
+        );
+        (Verdict::Warning, text)
     }
 
     fn open_files(&self) -> CheckResult {
@@ -193,13 +208,15 @@ impl Host<'_> {
         } else if names("modules.dep") {
             (Verdict::Warning, "not loaded; run modprobe nvme-tcp to attach volumes on this machine".into())
         } else {
-            (
-                Verdict::Warning,
-                "not available in this kernel; the machine can store and serve volumes, but cannot attach them \
-             over NVMe/TCP"
-                    .into(),
-            )
+            (Verdict::Warning, "not available in this kernel".into())
         }
+    }
+}
+
+fn io_uring(probed: Result<(), engine_rpc::ring::Unavailable>) -> CheckResult {
+    match probed {
+        Ok(()) => (Verdict::Ok, "available".into()),
+        Err(why) => (Verdict::Warning, format!("unavailable, so disks use threads and more CPU time: {why}")),
     }
 }
 
@@ -208,10 +225,9 @@ fn not_probed() -> CheckResult {
 }
 
 fn authentication(found: Option<bool>) -> CheckResult {
-    let alternative = "attach volumes with --no-auth (in Kubernetes, csi.hostKeys=false)";
     match found {
         Some(true) => (Verdict::Ok, "DH-HMAC-CHAP".into()),
-        Some(false) => (Verdict::Warning, format!("{NoAuthentication}, or {alternative}")),
+        Some(false) => (Verdict::Warning, NoAuthentication.to_string()),
         None => not_probed(),
     }
 }
@@ -271,7 +287,8 @@ mod tests {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, text).unwrap();
         }
-        let found = examine(root.path(), args).into_iter().filter(|one| one.verdict != Verdict::Ok);
+        let found =
+            examine(root.path(), args).into_iter().filter(|one| one.verdict != Verdict::Ok && one.check != "io_uring");
         found.map(|one| format!("{:?}: {}", one.verdict, one.message)).collect()
     }
 
@@ -281,10 +298,7 @@ mod tests {
         assert_eq!(complaints(&[], &args), [""; 0]);
         let as_module = [(GOOD[2].0, ""), ("lib/modules/6.1.0-9-amd64/modules.dep", "host/nvme-tcp.ko.xz:")];
         for (changed, words) in [
-            (&[(GOOD[0].0, "5.4.0")][..], "Problem: Linux 5.4.0: 5.19 or newer"),
-            (&[("proc/sys/kernel/io_uring_disabled", "2")], "Problem: disabled"),
-            (&[("proc/self/status", "Seccomp:\t2")], "Warning: a seccomp filter"),
-            (&[(GOOD[1].0, "Max open files 1024 4096 files")], "Warning: limit is 4096"),
+            (&[(GOOD[1].0, "Max open files 1024 4096 files")][..], "Warning: limit is 4096"),
             (&[(GOOD[2].0, "")], "Warning: not available in this kernel"),
             (&as_module, "Warning: not loaded; run modprobe"),
             (&[(GOOD[3].0, "N")], "Warning: disabled"),
@@ -298,6 +312,14 @@ mod tests {
             let said = complaints(changed, &args);
             assert!(said[0].starts_with(words), "{said:?}");
         }
+    }
+
+    #[test]
+    fn a_kernel_without_nvme_tcp_is_told_what_replaces_it() {
+        let said = complaints(&[(GOOD[2].0, ""), ("dev/fuse", "")], &DoctorArgs::default());
+        assert!(said.len() == 2 && said[1].contains("none; install the module loop"), "{said:?}");
+        let said = complaints(&[(GOOD[2].0, ""), ("dev/fuse", ""), ("dev/loop-control", "")], &DoctorArgs::default());
+        assert!(said[1].starts_with("Warning: userspace"), "{said:?}");
     }
 
     #[test]

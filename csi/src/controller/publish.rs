@@ -110,7 +110,12 @@ impl Controller {
             return Ok(pb::ControllerPublishVolumeResponse { publish_context });
         }
         shares::require_inactive(&self.objects, id).await?;
-        let can = Abilities { frontend: choose_frontend(&volume, &found, can.frontend)?, ..can };
+        // A plugin may prefer another frontend after an upgrade, but the engine must keep serving the node's device.
+        let has_local_device = volume.spec.frontend.is_local()
+            && self.objects.find(id).await?.is_some_and(|attachment| tickets::host(&attachment, node) == LOCAL_HOST);
+        let frontend =
+            if has_local_device { volume.spec.frontend } else { choose_frontend(&volume, &found, can.frontend)? };
+        let can = Abilities { frontend, ..can };
         if tls && let Some(why) = tls_obstacle(&volume, &found, can) {
             return Err(Status::failed_precondition(format!(
                 "cannot publish volume {id} to node {node} with TLS: {why}"
@@ -135,8 +140,8 @@ impl Controller {
                     "node {node} has no frontend for accessing volumes: {why}"
                 )));
             }
-            let why = "has no frontend for accessing volumes; load the kernel module nvme-tcp, and see the log of its \
-             CSI plugin";
+            let why = "has no frontend for accessing volumes; load the kernel module nvme-tcp, or the modules fuse and \
+             loop, and restart its CSI plugin";
             return Err(Status::failed_precondition(format!("node {node} {why}")));
         }
         // Hold the node's lock from counting its volumes until the ticket is written.

@@ -11,7 +11,7 @@ use std::thread::{self, JoinHandle};
 use addax_hugepages::BufPool;
 use engine_reactor::idle::Policy;
 use engine_reactor::net::KernelNet;
-use engine_reactor::uring::UringDriver;
+use engine_reactor::system::SystemDriver;
 use engine_reactor::{CONTROL, Core, CoreId, Peer, Reactor};
 use futures::future::LocalBoxFuture;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -70,7 +70,7 @@ impl Platform for Threads {
                 if pin {
                     pin_to(cpu);
                 }
-                match UringDriver::new() {
+                match SystemDriver::open(Some(&pool)) {
                     Ok(driver) => {
                         let (mut reactor, peer) = data_core(CoreId(id), pin.then_some(cpu), driver, pool, policy);
                         let _ = sender.send(Ok(peer));
@@ -109,7 +109,7 @@ pub fn run_on(platform: &dyn Platform, config: StartConfig, init: impl FnOnce(Ap
     if let Err(error) = setrlimit(Resource::RLIMIT_NOFILE, most, most) {
         tracing::warn!(%error, "cannot raise the limit of open files");
     }
-    let driver = Box::new(UringDriver::new()?);
+    let driver = SystemDriver::open(None)?.driver;
     let (mut control, control_peer) = Reactor::new(CONTROL, driver, config.pool.clone(), Policy::SLEEP);
     control_peer.stats.tid.store(thread_id(), Ordering::Relaxed);
     let peers = Arc::new([vec![control_peer], platform.start(&config)?].concat());
@@ -126,19 +126,12 @@ pub fn run_on(platform: &dyn Platform, config: StartConfig, init: impl FnOnce(Ap
     Ok(())
 }
 
-/// Creates a data core on the calling thread, which may be pinned to `cpu`, and registers the pool for disk I/O.
+/// Creates a data core on the calling thread, which may be pinned to `cpu`.
 /// The core takes its buffers from one partition of the pool.
 #[must_use]
-pub fn data_core(
-    id: CoreId,
-    cpu: Option<u32>,
-    mut driver: UringDriver,
-    pool: BufPool,
-    policy: Policy,
-) -> (Reactor, Peer) {
-    driver.register(&pool);
+pub fn data_core(id: CoreId, cpu: Option<u32>, system: SystemDriver, pool: BufPool, policy: Policy) -> (Reactor, Peer) {
     let pool = pool.partition(id.0 as usize);
-    let (reactor, peer) = Reactor::new(id, Box::new(driver), pool, policy);
+    let (reactor, peer) = Reactor::new(id, system.driver, pool, policy);
     peer.stats.tid.store(thread_id(), Ordering::Relaxed);
     (reactor, Peer { cpu, ..peer })
 }

@@ -14,24 +14,28 @@ use engine_app::start::Threads;
 #[command(version, after_help = "Example: addax-engine -m 0x1 -r /run/addax/engine.sock --no-huge -s 128")]
 #[command(args_conflicts_with_subcommands = true)]
 struct Command {
-    /// Offline tool to run instead of the server.
+    /// Tool to run instead of the server.
     #[command(subcommand)]
     tool: Option<Tool>,
     #[command(flatten)]
     args: process::Args,
 }
 
-/// Offline tools.
+/// Programs other than the server.
 #[derive(Subcommand, Debug)]
 enum Tool {
     /// Inspect or repair a blobstore on a device or in a file.
     #[command(subcommand)]
     Blob(BlobTool),
+    /// Provide volumes as loop devices, for kernels without NVMe/TCP or its authentication. Requires root.
+    #[command(after_help = "Example: addax-engine initiator")]
+    Initiator(addax_initiator::Args),
 }
 
 fn main() -> ExitCode {
     match Command::parse() {
         Command { tool: Some(Tool::Blob(tool)), .. } => blob_tool::run(&tool),
+        Command { tool: Some(Tool::Initiator(args)), .. } => addax_initiator::main(&args),
         Command { args, .. } => process::main(args, Threads::default()),
     }
 }

@@ -13,13 +13,14 @@ use std::io;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use addax_hugepages::BufSlice;
 use engine_rpc::writers;
 use nix::sys::statfs::{TMPFS_MAGIC, fstatfs};
 use smallvec::SmallVec;
 
+use super::disk_threads::Pool;
 use super::worker::Worker;
 
 /// Buffers of one I/O, in order.
@@ -64,6 +65,14 @@ pub struct DiskFile {
     discards: Worker,
     /// Whether the file is on tmpfs, where a transfer is only a memory copy.
     pub(super) is_in_memory: bool,
+    /// The threads of each reactor that has used the file without io_uring.
+    pub(super) pools: Mutex<Vec<Arc<Pool>>>,
+}
+
+impl Drop for DiskFile {
+    fn drop(&mut self) {
+        self.pools.get_mut().unwrap_or_else(PoisonError::into_inner).iter().for_each(|pool| pool.close());
+    }
 }
 
 #[derive(Debug)]
@@ -107,6 +116,7 @@ impl DiskFile {
             is_claimed,
             discards: Worker::new("discard", 0),
             is_in_memory,
+            pools: Mutex::default(),
         }))
     }
 
@@ -123,6 +133,7 @@ impl DiskFile {
             is_claimed: false,
             discards: Worker::new("discard", 0),
             is_in_memory: false,
+            pools: Mutex::default(),
         })
     }
 
@@ -219,7 +230,7 @@ pub enum DiskOpKind {
 }
 
 /// One disk operation with everything the kernel touches while it runs.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct DiskOp {
     pub file: Arc<DiskFile>,
     pub verb: DiskOpKind,
@@ -264,17 +275,36 @@ impl DiskOp {
     /// Performs a read or write of a file in memory on this thread, and returns the byte count or a negative errno.
     /// io_uring would hand it to a worker thread, which takes longer than copying.
     pub(super) fn transfer_in_memory(&self) -> Option<i32> {
-        let part = self.iov.first().filter(|_| self.file.is_in_memory)?;
+        (self.file.is_in_memory && !self.iov.is_empty()).then(|| self.perform())
+    }
+
+    /// Returns the mode of an operation that calls `fallocate`.
+    pub(super) fn fallocate_mode(&self) -> libc::c_int {
+        libc::FALLOC_FL_KEEP_SIZE
+            | match self.verb {
+                DiskOpKind::PunchHole => libc::FALLOC_FL_PUNCH_HOLE,
+                DiskOpKind::ZeroRange => libc::FALLOC_FL_ZERO_RANGE,
+                _ => 0,
+            }
+    }
+
+    /// Performs the operation on this thread, and returns the byte count or a negative errno.
+    pub(super) fn perform(&self) -> i32 {
         let fd = self.file.raw();
         let offset = self.offset.cast_signed();
-        // SAFETY: `part` lies inside a buffer that `bufs` keeps alive, and the call accesses only that range.
+        let count = self.iov.len() as libc::c_int;
+        // SAFETY: the vector points into buffers that `bufs` keeps alive, and the other calls take numbers only.
         let result = unsafe {
             match self.verb {
-                DiskOpKind::Read => libc::pread(fd, part.iov_base, part.iov_len, offset),
-                _ => libc::pwrite(fd, part.iov_base, part.iov_len, offset),
+                DiskOpKind::Read => libc::preadv(fd, self.iov.as_ptr(), count, offset) as i32,
+                DiskOpKind::Write => libc::pwritev(fd, self.iov.as_ptr(), count, offset) as i32,
+                DiskOpKind::Flush => libc::fdatasync(fd),
+                DiskOpKind::PunchHole | DiskOpKind::Preallocate | DiskOpKind::ZeroRange => {
+                    libc::fallocate(fd, self.fallocate_mode(), offset, self.len.cast_signed())
+                }
             }
         };
-        Some(if result < 0 { -nix::errno::Errno::last_raw() } else { result as i32 })
+        if result < 0 { -nix::errno::Errno::last_raw() } else { result }
     }
 
     /// Advances the vector by `n` transferred bytes. Returns true if nothing remains.

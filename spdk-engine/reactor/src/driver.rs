@@ -1,7 +1,7 @@
 //! The interface between a reactor and the operating system: clock, disks, sockets and sleep.
 //!
 //! Each core has one [`Driver`]. The reactor submits disk operations and watches sockets through it, and receives all
-//! results as one list of [`Event`]s. The real driver is in `uring.rs`. A simulator substitutes its own, and so runs
+//! results as one list of [`Event`]s. `system.rs` chooses one of the two real drivers. A simulator substitutes its own, and so runs
 //! the same reactor, devices and sessions.
 //!
 //! *Invariants.* Every submitted disk operation yields exactly one [`Event::Disk`]. A watched socket yields

@@ -14,7 +14,7 @@
 //! receive costs less than the readiness event that it replaces. A socket returns to the driver if it stays silent
 //! while the reactor is busy, and before the reactor parks.
 //!
-//! *Invariants.* The I/O path takes no locks, and only [`Driver::park`] blocks. Completions are delivered from the
+//! *Invariants.* With io_uring, the I/O path takes no locks. Only [`Driver::park`] blocks. Completions are delivered from the
 //! loop, never from inside a submit, so a device may complete immediately without re-entering its submitter.
 //!
 //! *Failures.* A panic on any core ends the process, because a partly working data plane is worse than a restart.
@@ -26,7 +26,9 @@ mod contention;
 mod cpu_yield;
 pub mod descriptors;
 pub mod disk;
+mod disk_threads;
 pub mod driver;
+mod epoll;
 mod exec;
 pub mod fair;
 pub mod hosted;
@@ -38,9 +40,10 @@ pub mod message;
 pub mod net;
 pub mod socket;
 pub mod stepped;
+pub mod system;
 pub mod timer;
 pub mod tls;
-pub mod uring;
+mod uring;
 pub mod wait;
 pub mod worker;
 

@@ -1,4 +1,4 @@
-//! The real driver: one io_uring per core for disks, socket readiness, wake-ups and sleep.
+//! The preferred driver: one io_uring per core for disks, socket readiness, wake-ups and sleep.
 //!
 //! Everything that can wake a core is a completion on this ring: disk operations, socket polls, and an eventfd that
 //! other threads write. Read polls are multishot, or one-shot for sockets that the reactor polls directly while they
@@ -25,10 +25,10 @@ use addax_hugepages::BufPool;
 use io_uring::types::{Fd, SubmitArgs, Timespec};
 use io_uring::{EnterFlags, IoUring, cqueue, opcode, squeue};
 use nix::poll::{PollFd, PollFlags, ppoll};
-use nix::sys::eventfd::{EfdFlags, EventFd};
 
 use super::disk::{DiskOp, DiskOpKind};
 use super::driver::{Driver, Event, Nanos, Waker};
+use super::system::{self, EventWaker};
 
 /// The kernel's size limit for one registered buffer.
 const REGISTERED_BYTES_MAX: usize = 1 << 30;
@@ -64,15 +64,6 @@ impl std::fmt::Debug for UringDriver {
     }
 }
 
-struct EventWaker(EventFd);
-
-impl Waker for EventWaker {
-    fn wake(&self) {
-        // A full counter means that a wake-up is already pending, so the error can be ignored.
-        let _ = self.0.write(1);
-    }
-}
-
 impl UringDriver {
     /// Creates the ring. Must be called on the thread that will drive it.
     pub fn new() -> io::Result<Self> {
@@ -83,18 +74,15 @@ impl UringDriver {
             .setup_cqsize(RING_ENTRIES * 4)
             .build(RING_ENTRIES)
             .or_else(|_| IoUring::builder().setup_cqsize(RING_ENTRIES * 4).build(RING_ENTRIES))?;
-        let event = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK).map_err(io::Error::from)?;
         let mut driver = Self {
             has_no_iowait: ring.params().is_feature_no_iowait(),
             ring,
-            wake: Arc::new(EventWaker(event)),
+            wake: Arc::new(EventWaker::new()?),
             watched: HashMap::new(),
             fixed: false,
             early: Vec::new(),
             disk_ops: 0,
         };
-        // By default, the timeout of `ppoll` may be 50 µs late.
-        let _ = nix::sys::prctl::set_timerslack(1);
         driver.arm_wake();
         Ok(driver)
     }
@@ -245,10 +233,7 @@ impl AsRawFd for UringDriver {
 
 impl Driver for UringDriver {
     fn now(&self) -> Nanos {
-        let mut ts = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-        // SAFETY: the call writes one timespec to the address given.
-        unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut ts) };
-        ts.tv_sec as u64 * 1_000_000_000 + ts.tv_nsec as u64
+        system::now()
     }
 
     fn submit_disk(&mut self, op: &mut DiskOp, token: u64) {
@@ -260,17 +245,9 @@ impl Driver for UringDriver {
         let entry = match op.verb {
             DiskOpKind::Read | DiskOpKind::Write => self.transfer_entry(op),
             DiskOpKind::Flush => opcode::Fsync::new(fd).flags(io_uring::types::FsyncFlags::DATASYNC).build(),
-            DiskOpKind::PunchHole => opcode::Fallocate::new(fd, op.len)
-                .offset(op.offset)
-                .mode(libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE)
-                .build(),
-            DiskOpKind::Preallocate => {
-                opcode::Fallocate::new(fd, op.len).offset(op.offset).mode(libc::FALLOC_FL_KEEP_SIZE).build()
+            DiskOpKind::PunchHole | DiskOpKind::Preallocate | DiskOpKind::ZeroRange => {
+                opcode::Fallocate::new(fd, op.len).offset(op.offset).mode(op.fallocate_mode()).build()
             }
-            DiskOpKind::ZeroRange => opcode::Fallocate::new(fd, op.len)
-                .offset(op.offset)
-                .mode(libc::FALLOC_FL_ZERO_RANGE | libc::FALLOC_FL_KEEP_SIZE)
-                .build(),
         };
         self.push(entry.user_data(KIND_DISK << KIND_SHIFT | token));
     }
@@ -342,6 +319,9 @@ mod tests {
 
     #[test]
     fn on_old_kernels_a_timeout_a_wake_up_and_a_socket_end_the_sleep() -> io::Result<()> {
+        if !system::has_io_uring() {
+            return Ok(());
+        }
         let mut driver = UringDriver { has_no_iowait: false, ..UringDriver::new()? };
         let mut events = Vec::new();
         let (socket, mut peer) = UnixStream::pair()?;

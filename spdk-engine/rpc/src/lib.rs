@@ -1,7 +1,8 @@
 //! The JSON-RPC contract between the data plane and the agent: the methods, their types and their error codes.
 //!
 //! [`method`] declares the methods. [`request`] and the crate root have the types for mirrors and events, and every other
-//! family of methods has a module. [`writers`] has the locks on a disk, which the two processes also agree on.
+//! family of methods has a module. [`writers`] has the locks on a disk, which the two processes also agree on, [`ring`] the
+//! probe for io_uring, and [`initiator`] the interface of the userspace initiator.
 //!
 //! Requests are strict: the engine rejects a field or a value that it does not know, so it never ignores part of a
 //! request. Responses and events are lenient, so that an older agent can drive a newer engine: unknown fields are
@@ -19,6 +20,7 @@ pub mod cpus;
 mod event;
 pub mod frontend;
 pub mod gate;
+pub mod initiator;
 pub mod log_writer;
 pub mod lvol;
 pub mod lvstore;
@@ -27,6 +29,7 @@ pub mod nvme;
 pub mod probe;
 pub mod request;
 mod response;
+pub mod ring;
 pub mod spdk;
 mod states;
 #[cfg(test)]

@@ -263,5 +263,7 @@ wire_enum! {
         Pci = "pci",
         /// Hosts can connect over NVMe/RDMA.
         Rdma = "rdma",
+        /// The reactors use io_uring. Without it, they use epoll and disk threads.
+        IoUring = "ioUring",
     }
 }

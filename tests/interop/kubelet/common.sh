@@ -99,10 +99,10 @@ all_is_gone() {
 	eventually none kubectl -n addax-system get replicas.addax.io,engines.addax.io
 	eventually addax trash rm --all --yes
 	eventually none kubectl -n addax-system get orphans.addax.io
-	local number devices='/sys/class/nvme/*'
-	! is_native || devices='/sys/block/nbd*/pid'
+	local number
 	for number in $(seq "$nodes"); do
-		on_node "! grep -e /dev/nvme -e /dev/nbd -e /dev/mapper /proc/mounts && ! ls -d $devices 2>/dev/null" "node-$number"
+		on_node "! grep -e /dev/nvme -e /dev/nbd -e /dev/mapper /proc/mounts && ! ls -d /sys/class/nvme/* /sys/block/nbd*/pid 2>/dev/null | grep ." "node-$number"
+		! is_native || on_node "! pgrep -af '^addax-engine initiator --serve'" "node-$number"
 	done
 }
 

@@ -155,7 +155,7 @@ migration() {
 	kubectl rollout status --timeout=15m statefulset/db
 	before=$(inside db-0 "cd /data; $listing")
 	follow docs/guide/migrating.md 'Files, from any claim'
-	inside db-0 'grep -E "^/dev/(nvme|nbd).* /data " /proc/mounts'
+	inside db-0 'grep -E "^/dev/(nvme|loop).* /data " /proc/mounts'
 	diff <(echo "$before") <(inside db-0 "cd /data; $listing")
 	kubectl delete statefulset/db pvc/data-db-0 pv/data-db-0
 

@@ -10,8 +10,8 @@ CANNOT='any volume data source|-performance'
 ((nodes > 1)) || CANNOT+='|different node'
 cp tests/interop/kubelet/driver.yaml "$WORK"
 if is_native; then
-	# With NBD, a volume is available on one node, and has a new size only after its next attachment.
-	sed -Ei 's/(RWX|capReadOnlyMany|onlineExpansion): true/\1: false/' "$WORK/driver.yaml"
+	# A machine without CAP_SYS_RESOURCE cannot expand a mounted ext4, which is the default file system.
+	setpriv --dump | grep -q sys_resource || CANNOT+='|\((default fs|ext4)\).*when PVC is edited while pod is using it'
 	export KUBE_SSH_USER=root KUBE_SSH_KEY_PATH=$WORK/ssh-key
 	: "${PROCESSES:=8}"
 else

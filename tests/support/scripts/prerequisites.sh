@@ -16,10 +16,7 @@ at_least() {
 	printf '%s\n' "$2" "$1" | sort -C -V
 }
 
-{ [ "$(uname -s)" = Linux ] && at_least "$(uname -r)" 5.19; } ||
-	problem "Addax needs Linux 5.19 or later, but this machine runs $(uname -sr). Upgrade it, or use a virtual machine."
-[ "$(cat /proc/sys/kernel/io_uring_disabled 2>/dev/null)" != 2 ] ||
-	problem "io_uring is disabled. To enable it, run:" "sudo sysctl kernel.io_uring_disabled=0"
+[ "$(uname -s)" = Linux ] || problem "Addax needs Linux, but this machine runs $(uname -s). Use a virtual machine."
 
 rust=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
 # shellcheck disable=SC2086  # CARGO may contain arguments

@@ -12,6 +12,7 @@ use addax_api::volume_attachment::{TICKET_CLI, Ticket};
 use addax_api::{Engine, Replica, Volume, VolumeAttachment, VolumeSpec, condition, name, nqn};
 use addax_client::settings_in_force;
 use addax_client::volume::{request_attachment, require_node, wait_created};
+use addax_host::linux::plain_mount::{find_mount, grows_only_unmounted};
 use addax_plan::model::predicates::attachment_obstacle;
 use anyhow::{Result, bail};
 use clap::Subcommand;
@@ -646,6 +647,12 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
             let bar = cx.progress(format!("{name}: expanding to {}", output::bytes(size)));
             expand::run(client, &name, size, Duration::from_secs(timeout), &bar).await?;
             bar.finish_and_clear();
+            if find_mount(&name).is_some_and(|(_, point)| grows_only_unmounted(&point)) {
+                eprintln!(
+                    "warning: this machine cannot expand a mounted ext4 without CAP_SYS_RESOURCE, so the file system grows at \
+                     its next mount; run `addax unmount {name}`, and mount it again"
+                );
+            }
             print_one(cx, &name).await
         }
         VolumeCommand::Flatten { name, cancel, timeout } => {

@@ -61,7 +61,7 @@ pub struct TransportId {
     pub nqn: String,
 }
 
-/// A kernel NVMe controller that this plugin connected to an engine.
+/// A kernel NVMe controller, or a path of the userspace initiator, that this plugin connected to an engine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Connection {
     /// Name of the controller, such as `nvme0`.
@@ -77,9 +77,10 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Whether the connection has these DH-HMAC-CHAP keys.
+    /// Whether the connection has these DH-HMAC-CHAP keys, and this pre-shared key if it shows its own.
     pub fn has_keys(&self, keys: &HostKeys) -> bool {
-        self.keys.own == keys.own && self.keys.controller == keys.controller
+        let has_psk = self.keys.psk.is_none() || self.keys.psk == keys.psk;
+        self.keys.own == keys.own && self.keys.controller == keys.controller && has_psk
     }
 }
 
@@ -292,6 +293,10 @@ pub trait Host: Send + Sync {
     fn apply(&self, change: Change<'_>) -> io::Result<()>;
     /// All connections of this plugin.
     fn connections(&self) -> io::Result<Vec<Connection>>;
+    /// Whether the userspace initiator makes this connection. It always has multipath.
+    fn uses_userspace(&self, _to: &TransportId, _keys: &HostKeys) -> bool {
+        false
+    }
     /// Returns the device and UUID of a subsystem's namespace.
     fn namespace(&self, nqn: &str) -> io::Result<Option<(Device, String)>>;
     /// The NBD device of a volume.

@@ -51,6 +51,11 @@ pub struct Record {
 }
 
 impl Record {
+    fn host_keys(&self) -> HostKeys {
+        let key = |entry: &str| self.keys.get(entry).map(|text| Key::new(text.trim()));
+        HostKeys { own: key(ENTRY_DHCHAP), controller: key(ENTRY_DHCHAP_CTRLR), psk: key(ENTRY_PSK) }
+    }
+
     /// Reads the record of a volume from the directory `state`.
     pub fn load(state: &Path, volume: &str) -> Result<Option<Self>> {
         let path = file(state, volume);
@@ -147,8 +152,12 @@ impl PlainHost {
     /// Runs the connection sequence once, and returns the device if it serves I/O. `send` is called only if the update has
     /// the volume's state.
     pub fn converge(&self, volume: &str, update: Update, send: impl Fn(&Request) -> Result<()>) -> Result<Device> {
-        let connector = Connector { multipath: (self.multipath)(), ..self.connector(volume) };
         let record = self.update_record(volume, &update)?;
+        let mut connector = self.connector(volume);
+        let is_userspace = record.as_ref().is_some_and(|record| {
+            connector.address(&record.endpoint).is_ok_and(|to| self.host.uses_userspace(&to, &record.host_keys()))
+        });
+        connector.multipath = if is_userspace { Some(true) } else { (self.multipath)() };
         if record.as_ref().is_some_and(|record| update.deleted.as_ref() == Some(&record.endpoint.uuid)) {
             let state = connector.observe(Access::deleted(), None)?;
             if let AdmissionStep::RemoveDevice(obstacle) = state.next_step() {
@@ -178,11 +187,8 @@ impl PlainHost {
                 result => failure = result.err(),
             }
         }
-        let device = record.ok_or_else(|| Error::unavailable("it is not attached for this host")).and_then(|record| {
-            let key = |entry: &str| record.keys.get(entry).map(|text| Key::new(text.trim()));
-            let keys = HostKeys { own: key(ENTRY_DHCHAP), controller: key(ENTRY_DHCHAP_CTRLR), psk: key(ENTRY_PSK) };
-            connector.connect(&record.endpoint, &keys, 0)
-        });
+        let record = record.ok_or_else(|| Error::unavailable("it is not attached for this host"));
+        let device = record.and_then(|record| connector.connect(&record.endpoint, &record.host_keys(), 0));
         failure.map_or(device, Err)
     }
 

@@ -109,11 +109,15 @@ pub fn register(m: &mut Methods, methods: Rc<OnceCell<Rc<Methods>>>) {
     register_logging(m);
     m.add(method::addax_get_info.name, When::Always, |app, params| async move {
         params::none(params.as_ref(), "addax_get_info")?;
+        let mut data_plane = engine_rpc::DataPlane::clone(&app.module(engine_rpc::DataPlane::default));
+        data_plane
+            .capabilities
+            .extend(engine_reactor::system::has_io_uring().then_some(engine_rpc::Capability::IoUring));
         Ok(json!(EngineInfo {
             engine_incarnation: app.instance().to_string(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             pid: std::process::id(),
-            data_plane: engine_rpc::DataPlane::clone(&app.module(engine_rpc::DataPlane::default)),
+            data_plane,
         }))
     });
     m.add(method::addax_get_liveness.name, When::Always, |app, params| async move {

@@ -24,9 +24,11 @@ use nvme_auth::psk::Psk;
 use nvme_auth::{Concatenation, Terms};
 use nvme_transport::keys::HostKeys;
 use nvme_wire::admin::{AdminCommand, cns, csi};
+use nvme_wire::ana::AnaState;
 use nvme_wire::fabrics::{CNTLID_DYNAMIC, Connect, ConnectData, ConnectResponse, FabricsCommand, PropertySize, cattr};
 use nvme_wire::features::AsyncEvent;
 use nvme_wire::identify::{ControllerData, IDENTIFY_SIZE, NvmControllerData};
+use nvme_wire::log::lid;
 use nvme_wire::namespace::{NamespaceData, NamespaceIds, parse_namespace_list};
 use nvme_wire::property::{Capabilities, Configuration, offset};
 use nvme_wire::{Cqe, NulPadded, Sgl, Status};
@@ -46,6 +48,7 @@ const ADMIN_ENTRIES: u16 = 32;
 const EVENT_REQUESTS: u8 = 4;
 /// Maximum number of namespace list pages to read, since a controller could return pages indefinitely.
 const LIST_PAGES_MAX: usize = 64;
+const HEALTH_LOG_BYTES: usize = 512;
 
 /// Target address, host identity and connection options.
 #[derive(Debug, Clone)]
@@ -255,6 +258,27 @@ impl Controller {
             }
         }
         Ok(found)
+    }
+
+    /// Whether the path to this controller can serve I/O, according to its Asymmetric Namespace Access states.
+    ///
+    /// # Errors
+    /// Fails if the log page cannot be read.
+    pub async fn is_accessible(&self, core: &Core) -> Result<bool, HostError> {
+        if !self.data.has_ana() {
+            return Ok(true);
+        }
+        let log = self.admin(core).ana(&self.data).await?;
+        let mut used = log.groups.iter().filter(|group| !group.nsids.is_empty());
+        Ok(used.all(|group| matches!(group.state, AnaState::Optimized | AnaState::NonOptimized)))
+    }
+
+    /// Reads the 512 bytes of the SMART / Health Information log page.
+    ///
+    /// # Errors
+    /// Fails if the command fails.
+    pub async fn health_log(&self, core: &Core) -> Result<Vec<u8>, HostError> {
+        self.admin(core).log_page(lid::HEALTH, HEALTH_LOG_BYTES).await
     }
 
     async fn namespace(&self, admin: &Admin<'_>, nsid: u32) -> Result<Option<NamespaceInfo>, HostError> {

@@ -1,7 +1,7 @@
 //! Addax's data cores on SPDK's reactors.
 //!
 //! Each reactor has one SPDK thread that runs one data core: from a poller in polled mode, and from handlers for the
-//! core's io_uring and a timer in interrupt mode. Under load, the timer stays expired, so the reactor spins through
+//! core's driver and a timer in interrupt mode. Under load, the timer stays expired, so the reactor spins through
 //! SPDK's event loop instead of sleeping between requests.
 //!
 //! *Invariants.* SPDK's callbacks only [`queue`] work. The core's clock, on which the read lease (rule 16) depends, is
@@ -16,10 +16,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use engine_app::start::{StartConfig, data_core};
-use engine_reactor::driver::{Driver, Nanos, Waker};
+use engine_reactor::driver::{Nanos, Waker};
 use engine_reactor::hosted::Spin;
 use engine_reactor::idle::Policy;
-use engine_reactor::uring::UringDriver;
+use engine_reactor::system::SystemDriver;
 use engine_reactor::{Core, CoreId, Peer, Reactor};
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
 
@@ -57,16 +57,16 @@ fn with<T>(work: impl FnOnce(&Hosted) -> T) -> Option<T> {
 /// # Errors
 /// Fails if the core's descriptors or callbacks cannot be created, or if the reactor already has a core.
 pub fn start(thread: Rc<Thread>, id: CoreId, cpu: u32, config: StartConfig) -> io::Result<Peer> {
-    let driver = UringDriver::new()?;
+    let system = SystemDriver::open(Some(&config.pool))?;
     let timer = TimerFd::new(ClockId::CLOCK_BOOTTIME, TimerFlags::TFD_NONBLOCK | TimerFlags::TFD_CLOEXEC)?;
     let callbacks = if config.options.interrupt_mode {
-        let descriptors = [driver.as_raw_fd(), timer.as_fd().as_raw_fd()];
+        let descriptors = [system.events, timer.as_fd().as_raw_fd()];
         descriptors.into_iter().map(|fd| thread.register(Some(fd), on_interrupt)).collect::<io::Result<_>>()?
     } else {
         vec![thread.register(None, || with(|hosted| hosted.reactor.borrow_mut().poll()).unwrap_or(false))?]
     };
-    let waker = driver.waker();
-    let (reactor, peer) = data_core(id, Some(cpu), driver, config.pool, Policy::POLL);
+    let waker = system.driver.waker();
+    let (reactor, peer) = data_core(id, Some(cpu), system, config.pool, Policy::POLL);
     let hosted = Hosted {
         core: reactor.core().clone(),
         reactor: reactor.into(),

@@ -32,6 +32,7 @@ mod operations;
 mod operators;
 mod outdated_caches;
 mod placement;
+mod platforms;
 mod quick_start;
 mod recurring_jobs;
 mod removal;

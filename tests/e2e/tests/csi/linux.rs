@@ -410,7 +410,7 @@ fn a_mount_outlasts_its_plugin_new_keys_and_the_death_and_move_of_its_engine() {
 
 #[test]
 #[ignore = "needs QEMU for the CSI node plugin"]
-fn without_nvme_tcp_ublk_is_chosen_and_without_that_nbd() {
+fn without_nvme_tcp_and_fuse_ublk_is_chosen_and_without_that_nbd() {
     let of = Orchestrator::start();
     let linux = Linux::boot(&of);
     // These frontends need the engine on the plugin's node, so the whole cluster runs in the guest.
@@ -422,7 +422,7 @@ fn without_nvme_tcp_ublk_is_chosen_and_without_that_nbd() {
     );
     linux.start("controller", "", "controller");
     // The order matters, because the engine keeps ublk's module in use once it has used it.
-    let hide = "for module in nvme-tcp ublk_drv; do
+    let hide = "rm -f /dev/fuse; for module in nvme-tcp fuse ublk_drv; do
         rmmod $module 2>/dev/null || true; find /lib/modules -name $module.ko\\* -exec mv {} {}.hidden ';'; done";
     let restore = "hidden=$(find /lib/modules -name 'ublk_drv.*hidden'); mv $hidden ${hidden%.hidden}";
     for (modules, device) in [(hide, "/dev/nbd"), (restore, "/dev/ublkb")] {

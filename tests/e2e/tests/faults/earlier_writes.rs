@@ -46,12 +46,27 @@ fn until_waiting(cluster: &LocalCluster) {
 #[test]
 #[ignore = "needs ADDAX_BIN_DIR and root"]
 fn rule_40_a_disk_waits_for_a_killed_data_plane_while_its_volume_uses_other_replicas() {
+    replace_data_plane_during_write("", "");
+}
+
+#[test]
+#[ignore = "needs ADDAX_BIN_DIR and root"]
+fn rule_40_holds_when_one_reactor_driver_succeeds_the_other() {
+    replace_data_plane_during_write("1", "");
+    replace_data_plane_during_write("", "1");
+}
+
+/// The arguments are the values of `ADDAX_NO_IO_URING` for the killed data plane and for its successor.
+fn replace_data_plane_during_write(killed: &str, successor: &str) {
     let drive = FaultyDrive::new(256);
-    let cluster = LocalCluster::up(3).unwrap();
+    let mut cluster = LocalCluster::plan(3, &[]).unwrap();
+    cluster.set_variable("ADDAX_NO_IO_URING", killed);
+    cluster.up_again().unwrap();
     drive.replace_disk_of(&cluster, "node-1");
     let host = volume(&cluster, 3);
     let epoch = cluster.epoch("data").unwrap();
     kill_during_write(&cluster, &drive, host);
+    cluster.set_variable("ADDAX_NO_IO_URING", successor);
     cluster.start_node("node-1").unwrap();
     until_waiting(&cluster);
 

@@ -1,4 +1,4 @@
-//! The guides and the lifecycle of volumes, as far as they work with NBD.
+//! The guides and the lifecycle of volumes.
 
 #[test]
 #[ignore = "needs native nodes"]

@@ -348,7 +348,7 @@ impl Supervisor {
         let mut down_since = Instant::now();
         loop {
             let began = Instant::now();
-            let mut reason = tokio::select! {
+            let reason = tokio::select! {
                 () = shutdown.cancelled() => return,
                 reason = self.run_process() => reason,
             };
@@ -356,15 +356,6 @@ impl Supervisor {
                 down_since = Instant::now();
             }
             let cannot_start = down_since.elapsed() > self.config.pause_max;
-            // The process inherits the agent's restrictions, and its own error does not name io_uring.
-            if cannot_start
-                && self.config.program.is_some()
-                && let Err(error) = io_uring::IoUring::new(1)
-            {
-                reason = format!(
-                    "io_uring is unavailable: {error}; allow it in kernel.io_uring_disabled and in seccomp filters; {reason}"
-                );
-            }
             tracing::warn!(%reason, "the data plane is down");
             self.publish(None, reason, cannot_start);
             if began.elapsed() > self.config.pause_max {

@@ -39,19 +39,32 @@ pub struct ProcessId {
     pub start_time: u64,
 }
 
+/// Whether each remaining thread of a killed data plane holds only a disk, as its disk threads do without io_uring (ADR 102).
+/// The lock of that disk then protects it, and a new data plane can serve the others.
+fn has_only_disk_threads(pid: i32) -> bool {
+    /// The disk, the reactor's wake-up and standard error.
+    const DESCRIPTORS_MAX: usize = 3;
+    let Ok(threads) = fs::read_dir(format!("/proc/{pid}/task")) else { return false };
+    let mut others = threads.flatten().filter(|thread| thread.file_name() != pid.to_string().as_str());
+    // A thread without descriptors is exiting, and may still be closing the process's files.
+    others.all(|thread| {
+        fs::read_dir(thread.path().join("fd")).is_ok_and(|all| (1..=DESCRIPTORS_MAX).contains(&all.count()))
+    })
+}
+
 impl ProcessId {
     /// Returns the process that currently has this PID, or `None` if there is none or it has exited.
     pub fn of(pid: i32) -> Option<Self> {
-        Self::parse(pid, &fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
+        Self::parse(pid, &fs::read_to_string(format!("/proc/{pid}/stat")).ok()?, || has_only_disk_threads(pid))
     }
 
-    fn parse(pid: i32, stat: &str) -> Option<Self> {
+    fn parse(pid: i32, stat: &str, has_only_disk_threads: impl FnOnce() -> bool) -> Option<Self> {
         // The command name may contain parentheses and spaces, so parse the fields after the last ')'.
         let mut fields = stat.rsplit_once(')')?.1.split_ascii_whitespace();
         let state = fields.next()?;
         let threads: u32 = fields.nth(16)?.parse().ok()?;
         // The main thread can be a zombie while other threads still hold the process's files and ports.
-        if matches!(state, "Z" | "X") && threads <= 1 {
+        if matches!(state, "Z" | "X") && (threads <= 1 || has_only_disk_threads()) {
             return None;
         }
         let start_time = fields.nth(1)?.parse().ok()?;
@@ -186,7 +199,11 @@ mod tests {
     #[test]
     fn a_process_has_exited_only_when_all_its_threads_have() {
         let parse = |state: &str, threads: u32| {
-            ProcessId::parse(7, &format!("7 (a) b) {state} 1 7 7 0 -1 0 0 0 0 0 0 0 0 0 20 0 {threads} 0 4711 0 5 0\n"))
+            ProcessId::parse(
+                7,
+                &format!("7 (a) b) {state} 1 7 7 0 -1 0 0 0 0 0 0 0 0 0 20 0 {threads} 0 4711 0 5 0\n"),
+                || false,
+            )
         };
         let alive = Some(ProcessId { pid: 7, start_time: 4711 });
         assert_eq!([parse("S", 1), parse("Z", 3), parse("Z", 1)], [alive, alive, None]);

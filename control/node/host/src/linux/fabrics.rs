@@ -1,5 +1,5 @@
 //! The kernel's NVMe-oF host, used without nvme-cli. A write to `/dev/nvme-fabrics` creates a controller, and sysfs
-//! manages it.
+//! manages it. Where the kernel lacks a feature, [`choose`] selects the userspace initiator instead.
 //!
 //! *Invariants.* Only controllers with this plugin's host NQN are listed, so other controllers are never modified.
 
@@ -18,7 +18,7 @@ use uuid::Uuid;
 use zeroize::Zeroizing;
 
 use super::kernel::{self, NoAuthentication};
-use super::{attribute, entries};
+use super::{attribute, entries, userspace};
 use crate::host::{Connection, FileChange, HostKeys, Key, TransportId};
 
 const DEVICE: &str = "/dev/nvme-fabrics";
@@ -50,15 +50,41 @@ pub(super) fn has_option(name: &str) -> bool {
 }
 
 /// Checks that the loaded driver can connect, with authentication if `keys` is set.
-///
-/// # Errors
-/// The driver's device is missing, or the error has the kind [`io::ErrorKind::Unsupported`] and contains [`NoAuthentication`].
-pub fn check(keys: bool) -> io::Result<()> {
+fn check(keys: bool) -> io::Result<()> {
     fs::metadata(DEVICE).map_err(super::about(Path::new(DEVICE)))?;
     if keys && !kernel::local().authentication().unwrap_or_else(|| has_option(OWN_KEY)) {
         return Err(io::Error::new(io::ErrorKind::Unsupported, NoAuthentication));
     }
     Ok(())
+}
+
+/// What connects a volume.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Initiator {
+    /// The kernel's NVMe host.
+    Kernel,
+    /// The userspace initiator. The text says what the kernel lacks.
+    Userspace(String),
+}
+
+/// Loads kernel modules, and returns the fastest initiator for a connection with or without `keys` and `tls`.
+///
+/// # Errors
+/// Neither can connect. The kind is [`io::ErrorKind::Unsupported`], and the error is [`NoAuthentication`] if the kernel
+/// could connect without keys.
+pub fn choose(transport: Transport, keys: bool, tls: bool) -> io::Result<Initiator> {
+    let unsupported = |why: String| io::Error::new(io::ErrorKind::Unsupported, why);
+    let lack = match load_driver(transport).and_then(|()| check(keys)) {
+        Ok(()) if !tls || has_option("tls") => return Ok(Initiator::Kernel),
+        Ok(()) => unsupported("the kernel was built without CONFIG_NVME_TCP_TLS".to_owned()),
+        Err(error) if transport == Transport::Tcp => error,
+        Err(error) => return Err(error),
+    };
+    match userspace::check() {
+        Ok(()) => Ok(Initiator::Userspace(lack.to_string())),
+        Err(_) if lack.get_ref().is_some_and(|cause| cause.is::<NoAuthentication>()) => Err(lack),
+        Err(error) => Err(unsupported(format!("{lack}, or provide the userspace initiator with {error}"))),
+    }
 }
 
 fn named(keys: &HostKeys) -> impl Iterator<Item = (&'static str, &Key)> {
@@ -110,8 +136,10 @@ pub fn rekey(controller: &str, keys: &HostKeys) -> io::Result<()> {
 pub fn connected_host(volume: &str) -> Option<String> {
     let subsystem = addax_api::nqn::volume_nqn(volume);
     let mut controllers = entries(CONTROLLERS, "nvme").ok()?.into_iter().map(|name| Path::new(CONTROLLERS).join(name));
-    let found = controllers.find(|controller| attribute(controller.join("subsysnqn")).as_ref() == Some(&subsystem))?;
-    attribute(found.join("hostnqn"))
+    match controllers.find(|controller| attribute(controller.join("subsysnqn")).as_ref() == Some(&subsystem)) {
+        Some(found) => attribute(found.join("hostnqn")),
+        None => Some(userspace::find(&subsystem).ok()??.identity.host),
+    }
 }
 
 impl Fabrics {
@@ -138,11 +166,27 @@ impl Fabrics {
         Ok(id)
     }
 
+    /// Whether the userspace initiator makes a subsystem's next connection. All paths of a device have the same initiator.
+    pub fn uses_userspace(&self, nqn: &str, transport: Transport, keys: bool, tls: bool) -> io::Result<bool> {
+        if self.connections()?.iter().any(|one| one.to.nqn == nqn) {
+            return Ok(false);
+        }
+        Ok(userspace::find(nqn)?.is_some() || choose(transport, keys, tls)? != Initiator::Kernel)
+    }
+
+    /// Returns the kernel's controllers, followed by the paths of the userspace initiator.
+    pub fn all_connections(&self) -> io::Result<Vec<Connection>> {
+        Ok([self.connections()?, userspace::connections(&self.host)?].concat())
+    }
+
     /// Adds the TLS key for a subsystem to the kernel's keyring. Its identity has version 0, which does not depend on the
     /// key, so it replaces the key from before a rotation.
     pub fn install_psk(&self, subsystem: &str, psk: &Key) -> io::Result<()> {
         let unsupported = |why: &str| io::Error::new(io::ErrorKind::Unsupported, format!("TLS is required, but {why}"));
-        load_driver(Transport::Tcp)?;
+        // The userspace initiator receives the key with each path.
+        if self.uses_userspace(subsystem, Transport::Tcp, true, true)? {
+            return Ok(());
+        }
         if !has_option("tls") {
             return Err(unsupported("the kernel does not support it; use Linux 6.7 or later with CONFIG_NVME_TCP_TLS"));
         }
@@ -166,7 +210,9 @@ impl Fabrics {
     /// Creates a controller. With a pre-shared key, the kernel looks that key up in its keyring at every connection.
     pub fn connect(&self, to: &TransportId, keys: &HostKeys) -> io::Result<()> {
         let TransportId { transport, traddr, trsvcid, nqn } = to;
-        load_driver(*transport)?;
+        if self.uses_userspace(nqn, *transport, keys.own.is_some(), keys.psk.is_some())? {
+            return userspace::connect(&self.host, self.host_id()?, to, keys);
+        }
         check(keys.own.is_some())?;
         if *transport == Transport::Tcp {
             let address = SocketAddr::new(traddr.parse().map_err(io::Error::other)?, *trsvcid);
@@ -225,7 +271,7 @@ impl Fabrics {
         Ok(())
     }
 
-    pub fn connections(&self) -> io::Result<Vec<Connection>> {
+    fn connections(&self) -> io::Result<Vec<Connection>> {
         let of = |name: String| {
             let directory = Path::new(CONTROLLERS).join(&name);
             let read = |file: &str| attribute(directory.join(file));

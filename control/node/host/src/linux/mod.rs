@@ -1,5 +1,5 @@
-//! The Linux implementation of the host interface. It uses `/dev/nvme-fabrics` for NVMe/TCP, sysfs for devices, and
-//! external commands for mounts, file systems and encryption.
+//! The Linux implementation of the host interface. It uses `/dev/nvme-fabrics` or the userspace initiator for
+//! NVMe/TCP, sysfs for devices, and external commands for mounts, file systems and encryption.
 //!
 //! It needs the host's `/dev`, `/sys` and network, and its mounts must propagate to the kubelet.
 //!
@@ -13,9 +13,10 @@ mod luks;
 mod mounts;
 pub mod plain_mount;
 mod programs;
+pub mod userspace;
 pub(crate) mod writes;
 
-pub use fabrics::{check as check_fabrics, connected_host, load_driver};
+pub use fabrics::{Initiator, choose as choose_initiator, connected_host, load_driver};
 pub use programs::is_long_command_running;
 
 use std::fs::{self, File};
@@ -27,7 +28,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use addax_api::access::Frontend;
+use addax_api::access::{Frontend, Transport};
 use nix::libc::{EBUSY, O_DIRECT, O_EXCL};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::stat::{major, minor};
@@ -35,8 +36,8 @@ use tokio::runtime::Handle;
 
 use self::programs::Program;
 use super::host::{
-    Change, CheckMode, Connection, Device, FileChange, FileSystem, HEADER_BLOCKS, Host, Key, MountSource, Mounted,
-    Unit, VolumeUsage, Writes,
+    Change, CheckMode, Connection, Device, FileChange, FileSystem, HEADER_BLOCKS, Host, HostKeys, Key, MountSource,
+    Mounted, TransportId, Unit, VolumeUsage, Writes,
 };
 use crate::Abilities;
 
@@ -88,7 +89,7 @@ fn entries(directory: impl AsRef<Path>, prefix: &str) -> io::Result<Vec<String>>
 fn device(path: &Path) -> Option<Device> {
     let number = fs::metadata(path).ok().filter(|found| found.file_type().is_block_device())?.rdev();
     let sectors: u64 = attribute(format!("/sys/dev/block/{}:{}/size", major(number), minor(number)))?.parse().ok()?;
-    Some(Device { path: path.to_owned(), number, size: sectors * 512 })
+    (!userspace::is_removed(number)).then(|| Device { path: path.to_owned(), number, size: sectors * 512 })
 }
 
 fn named(name: &str) -> Option<Device> {
@@ -103,11 +104,22 @@ fn find_namespace(nqn: &str) -> io::Result<Option<(Device, String)>> {
         attribute(directory.join("device/subsysnqn")).filter(|found| found == nqn)?;
         named(name).zip(attribute(directory.join("uuid")))
     };
-    Ok(entries("/sys/block", "nvme")?.iter().find_map(of))
+    entries("/sys/block", "nvme")?
+        .iter()
+        .find_map(of)
+        .map_or_else(|| userspace::namespace(nqn), |found| Ok(Some(found)))
 }
 
 fn about(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::other(format!("{}: {error}", path.display()))
+}
+
+/// Whether this process has `CAP_SYS_RESOURCE` in the set with this title in `/proc/self/status`.
+fn has_resource_capability(set: &str) -> bool {
+    const CAP_SYS_RESOURCE: u64 = 1 << 24;
+    let status = attribute("/proc/self/status").unwrap_or_default();
+    let found = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix(set)?.trim(), 16).ok());
+    found.is_none_or(|capabilities| capabilities & CAP_SYS_RESOURCE != 0)
 }
 
 fn is_connected(nbd: &str) -> bool {
@@ -144,21 +156,17 @@ impl Linux {
         }
     }
 
-    /// Loads kernel modules and selects the first frontend in `allowed` that works. NVMe/TCP must support
-    /// authentication only if `keys` is set. This call blocks.
+    /// Loads kernel modules and selects the first frontend in `allowed` that works. NVMe/TCP works through the
+    /// kernel or the userspace initiator, and must support authentication only if `keys` is set. This call blocks.
     pub fn abilities(&self, allowed: &[Frontend], keys: bool) -> Abilities {
         // An earlier plugin may have left the keys of its connections readable.
         if let Err(error) = self.fabrics.hide_keys() {
             tracing::warn!(%error, "cannot restrict access to the host keys in sysfs");
         }
+        let initiator = choose_initiator(Transport::Tcp, keys, false);
         let works = |frontend: &Frontend| {
             let found = match frontend {
-                Frontend::Nvmf => self.load_module("nvme-tcp", "/sys/module/nvme_tcp").and_then(|()| {
-                    fabrics::check(keys).map_err(|error| match error.kind() {
-                        io::ErrorKind::Unsupported => format!("{error}, or {WITHOUT_KEYS}"),
-                        _ => error.to_string(),
-                    })
-                }),
+                Frontend::Nvmf => initiator.as_ref().map(drop).map_err(ToString::to_string),
                 Frontend::Ublk => self.load_module("ublk_drv", "/dev/ublk-control"),
                 Frontend::Nbd => self.load_module("nbd", "/sys/block/nbd0"),
                 Frontend::Rdma => Err("it is selected per volume".to_owned()),
@@ -168,8 +176,12 @@ impl Linux {
         };
         let frontend = allowed.iter().copied().find(works).unwrap_or(Frontend::None);
         let is_nvmf = frontend == Frontend::Nvmf;
-        let multipath = is_nvmf && kernel::local().multipath() == Some(true);
-        let tls = keys && is_nvmf && fabrics::has_option("tls");
+        let is_userspace = matches!(initiator, Ok(Initiator::Userspace(_)));
+        if let (true, Ok(Initiator::Userspace(why))) = (is_nvmf, &initiator) {
+            tracing::info!("using the userspace initiator, because {why}");
+        }
+        let multipath = is_nvmf && (is_userspace || kernel::local().multipath() == Some(true));
+        let tls = keys && is_nvmf && choose_initiator(Transport::Tcp, true, true).is_ok();
         tracing::info!(?frontend, multipath, tls, "selected the frontend for volumes");
         Abilities { frontend, multipath, keys: keys && is_nvmf, tls, max_volumes: 0 }
     }
@@ -302,6 +314,11 @@ impl Host for Linux {
         match change {
             Change::File(change) => change.apply(),
             Change::Connect { to, keys } => self.fabrics.connect(to, keys),
+            Change::Rekey { connection, keys } if userspace::owns(connection) => userspace::rekey(connection, keys),
+            Change::Rescan { connection } if userspace::owns(connection) => userspace::rescan(connection),
+            Change::Disconnect { connection } | Change::Retire { connection } if userspace::owns(connection) => {
+                userspace::disconnect(connection)
+            }
             Change::Rekey { connection, keys } => fabrics::rekey(connection, keys),
             Change::Rescan { connection } => fabrics::write_attribute(connection, "rescan_controller", "1"),
             Change::Disconnect { connection } => fabrics::write_attribute(connection, "delete_controller", "1"),
@@ -409,7 +426,11 @@ impl Host for Linux {
     }
 
     fn connections(&self) -> io::Result<Vec<Connection>> {
-        self.fabrics.connections()
+        self.fabrics.all_connections()
+    }
+
+    fn uses_userspace(&self, to: &TransportId, keys: &HostKeys) -> bool {
+        self.fabrics.uses_userspace(&to.nqn, to.transport, keys.own.is_some(), keys.psk.is_some()).unwrap_or(false)
     }
 
     fn namespace(&self, nqn: &str) -> io::Result<Option<(Device, String)>> {
@@ -489,11 +510,7 @@ impl Host for Linux {
     }
 
     fn may_grow_mounted_ext4(&self) -> bool {
-        const CAP_SYS_RESOURCE: u64 = 1 << 24;
-        let status = attribute("/proc/self/status").unwrap_or_default();
-        let effective =
-            status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("CapEff:")?.trim(), 16).ok());
-        effective.is_none_or(|capabilities| capabilities & CAP_SYS_RESOURCE != 0)
+        has_resource_capability("CapEff:")
     }
 
     fn read(&self, device: &Path, offset: u64, length: usize) -> io::Result<Vec<u8>> {

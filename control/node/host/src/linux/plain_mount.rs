@@ -11,7 +11,7 @@ use nix::sys::stat::{major, minor};
 use tokio::runtime::Handle;
 
 use super::programs::Program;
-use super::{Linux, device, entries, find_namespace, mounts};
+use super::{Linux, device, entries, find_namespace, mounts, userspace};
 use crate::host::{FileSystem, Host, MountSource};
 use crate::plain_mount::{MountSpec, MountState, PlainMount};
 use crate::steps::mapping_name;
@@ -58,6 +58,12 @@ pub fn find_mount(volume: &str) -> Option<(String, PathBuf)> {
     Some((uuid, mount_point(&machine(), volume).ok()??))
 }
 
+/// Whether the file system at a mount point is ext4, and not even root can expand it while it is mounted here.
+pub fn grows_only_unmounted(point: &Path) -> bool {
+    let is_ext4 = mounts::top(point).is_ok_and(|top| top.is_some_and(|top| top.kind == FileSystem::Ext4.name()));
+    is_ext4 && !super::has_resource_capability("CapBnd:")
+}
+
 pub(super) fn mount_point(host: &dyn Host, volume: &str) -> io::Result<Option<PathBuf>> {
     let sources = sources(host, volume)?;
     let table = mounts::table_of(Path::new("/proc/self"));
@@ -82,11 +88,13 @@ pub(super) fn mount_source(path: &Path) -> io::Result<Option<MountSource>> {
         None => return Ok(Some(MountSource::Other)),
         // The mount table shows an anonymous device for Btrfs.
         Some(FileSystem::Btrfs) => device(&found.source).map(|device| device.number),
-        Some(_) => Some(found.number).filter(exists),
+        Some(_) => Some(found.number).filter(|number| exists(number) && !userspace::is_removed(*number)),
     };
     Ok(Some(match number {
         Some(number) => MountSource::Device(number),
-        None if found.source.to_string_lossy().starts_with("/dev/nvme") => MountSource::Removed,
+        None if ["/dev/nvme", "/dev/loop"].iter().any(|name| found.source.to_string_lossy().starts_with(name)) => {
+            MountSource::Removed
+        }
         None => MountSource::Other,
     }))
 }

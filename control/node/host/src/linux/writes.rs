@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use nix::sys::stat::{major, minor};
 
-use super::{attribute, entries};
+use super::{attribute, entries, userspace};
 use crate::host::{FileChange, Writes};
 
 const DISKS: &str = "/sys/block";
@@ -121,7 +121,15 @@ pub(super) fn count(claims: &Path, device: &Path) -> io::Result<Writes> {
     let total = disks.iter().map(|disk| sectors(disk)).sum::<io::Result<u64>>()?;
     let baseline: u64 = attribute(baseline_file(claims, &name)).and_then(|text| text.parse().ok()).unwrap_or(0);
     let sequence: Vec<_> = disks.iter().filter_map(|disk| of_disk(disk, "diskseq")).collect();
-    let served = if name.starts_with("nvme") { served(device).map_err(super::about(device))? } else { 0 };
+    let served = if name.starts_with("nvme") {
+        served(device).map_err(super::about(device))?
+    } else if userspace::has_created(&directory(&name)) {
+        let log = userspace::health_log(&name).map_err(super::about(device))?;
+        let (words, _) = log.as_chunks();
+        served_of(&std::array::from_fn(|index| words.get(index).copied().map_or(0, u64::from_ne_bytes)))
+    } else {
+        0
+    };
     Ok(Writes {
         counter: format!("{name} {} {baseline}", sequence.join(" ")),
         sectors: total.abs_diff(baseline),

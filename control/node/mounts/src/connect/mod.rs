@@ -26,12 +26,12 @@ use addax_client::{
 use addax_credentials::Identity;
 use addax_host::cluster::Access;
 use addax_host::connection::Request;
-use addax_host::linux::{check_fabrics, hide_keys, kernel, load_driver};
+use addax_host::linux::{Initiator, choose_initiator, hide_keys, kernel};
 use addax_host::plain_host::{PlainHost, Record, Update};
 use addax_host::{Error, ErrorKind};
 use addax_standalone::access::client::{host_nqn, name_in};
 use addax_standalone::client_from_file as client;
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use kube::api::{ListParams, Patch, PatchParams, PostParams};
 use kube::{Client, ResourceExt};
 use serde_json::json;
@@ -142,11 +142,6 @@ async fn hosts_of(client: &Client, volume: &str) -> Result<Vec<String>> {
     Ok(tickets::hosts(&tickets::get(client, volume).await?.spec))
 }
 
-/// Whether a move of a volume would remove its device from this machine.
-fn is_single_path() -> bool {
-    kernel::local().multipath() == Some(false)
-}
-
 /// Applies a request of the connection sequence to the VolumeAttachment.
 async fn send(client: &Client, name: &str, nqn: &str, request: &Request) -> Result<()> {
     let attachments = api::<VolumeAttachment>(client);
@@ -213,11 +208,13 @@ pub(crate) async fn request(
     replaces: Vec<String>,
 ) -> Result<()> {
     let Security { tls, no_auth } = security;
-    // A host that cannot connect must not take the volume from another one. Other errors are left to the connection.
-    if let Err(error) = check_fabrics(!no_auth)
-        && error.kind() == std::io::ErrorKind::Unsupported
-    {
-        bail!("volume {name} was not attached: {}", with_alternative(error.into(), nqn, false));
+    // A host that cannot connect must not take the volume from another one.
+    let initiator = choose_initiator(Transport::Tcp, !no_auth, tls)
+        .map_err(|error| anyhow!("volume {name} was not attached: {}", with_alternative(error.into(), nqn, false)))?;
+    if initiator != Initiator::Kernel {
+        eprintln!(
+            "Volume {name} uses the userspace initiator. `addax doctor` shows what would enable the kernel's faster one."
+        );
     }
     // The kernel would reconnect an old device as soon as this host is allowed. The status of a detached volume may be
     // outdated, and does not show whether another host has written to it.
@@ -228,7 +225,7 @@ pub(crate) async fn request(
         false => None,
     };
     // A ticket with failover also lets a planned stop of the node move the volume.
-    let failover = !is_single_path();
+    let failover = initiator != Initiator::Kernel || kernel::local().multipath() != Some(false);
     if !failover {
         eprintln!("warning: this kernel has no NVMe multipath, so volume {name} cannot fail over; see `addax doctor`");
     }
@@ -265,7 +262,7 @@ pub(crate) async fn prepare(state: &HostState, kubeconfig: &Path, name: &str) ->
     // Any failure to read the volume is reported by the attachment, which knows the rights of a client.
     if let Ok(Ok(volume)) = timeout(API_TIMEOUT, api::<Volume>(&client).get(name)).await {
         let transport = if volume.frontend() == Frontend::Rdma { Transport::Rdma } else { Transport::Tcp };
-        load_driver(transport).with_context(|| format!("volume {name} was not attached"))?;
+        choose_initiator(transport, false, false).with_context(|| format!("volume {name} was not attached"))?;
     }
     let limit = if state.record_file(name).exists() { CONNECTION_EXPIRY } else { PATIENCE };
     identity::verify(state, Some(&client), name, limit.min(Duration::from_secs(state.timeout))).await?;

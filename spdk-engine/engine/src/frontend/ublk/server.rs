@@ -19,7 +19,7 @@ use engine_reactor::{Core, OnReady, Polled, WatchId};
 use nvme_wire::Status;
 
 use super::abi::{Descriptor, Info};
-use super::sys::{self, Queues};
+use super::sys::Queues;
 use crate::frontend::{Client, Port, PortId};
 
 /// Maximum number of requests taken before other work on the core runs.
@@ -50,7 +50,7 @@ impl Drop for Servers {
 
 /// Starts a fetch on every tag of a device. The kernel waits for that before it starts or recovers the device.
 pub fn open(core: &Core, port: PortId, info: Info) -> io::Result<()> {
-    if let Err(error) = sys::become_flusher() {
+    if let Err(error) = engine_reactor::system::become_flusher() {
         tracing::warn!(%error, "without CAP_SYS_RESOURCE a ublk device can stall when memory is short");
     }
     let server = Rc::new(Server {

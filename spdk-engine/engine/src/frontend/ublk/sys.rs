@@ -59,15 +59,6 @@ impl Control {
     }
 }
 
-/// Marks this thread as an I/O flusher. Dirty pages are written back through it, so under memory pressure it must not
-/// wait for writeback.
-pub fn become_flusher() -> io::Result<()> {
-    const PR_SET_IO_FLUSHER: libc::c_int = 57;
-    let [on, unused]: [libc::c_ulong; 2] = [1, 0];
-    // SAFETY: the call takes numbers only.
-    Ok(nix::errno::Errno::result(unsafe { libc::prctl(PR_SET_IO_FLUSHER, on, unused, unused, unused) }).map(drop)?)
-}
-
 /// All queues of a device. The kernel binds them to the thread that first fetches.
 pub struct Queues {
     ring: IoUring,
