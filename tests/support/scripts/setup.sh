@@ -24,6 +24,7 @@ need mkfs.xfs xfsprogs
 need modprobe kmod
 need qemu-img qemu-utils
 need jq jq
+need pgrep procps
 need nbdinfo libnbd-bin
 need fusermount3 fuse3
 need ip iproute2
