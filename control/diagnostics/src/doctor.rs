@@ -11,6 +11,7 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use addax_api::access::Initiator;
 use addax_host::linux::kernel::{Features, Kernel, NoAuthentication};
 use addax_host::linux::userspace;
 use nix::fcntl::OFlag;
@@ -98,16 +99,19 @@ impl Host<'_> {
 
     /// Describes how this machine would connect a volume with the default options.
     fn initiator(&self, features: Features) -> CheckResult {
-        match features.authentication {
-            Some(true) if self.has_module("nvme-tcp") => return (Verdict::Ok, "the kernel's NVMe host".into()),
-            None if self.has_module("nvme-tcp") => return not_probed(),
-            _ => {}
-        }
-        let is_missing = |(file, module): &(&str, &str)| !self.0.join(&file[1..]).exists() && !self.has_module(module);
-        if let Some((_, module)) = userspace::NEEDS.into_iter().find(is_missing) {
-            let why = format!("none; install the module {module}, or a kernel with nvme-tcp and CONFIG_NVME_HOST_AUTH");
-            return (Verdict::Warning, why);
-        }
+        let kernel = Kernel::at(self.0);
+        let initiator = match kernel.initiator(features.authentication, kernel.allows_relay()) {
+            Some(Initiator::Kernel) => return (Verdict::Ok, Initiator::Kernel.describe().into()),
+            Some(Initiator::Relay) => return (Verdict::Warning, Initiator::Relay.describe().into()),
+            Some(initiator) => initiator.describe(),
+            None if features.authentication.is_none() && self.has_module("nvme-tcp") => return not_probed(),
+            None => {
+                let module = kernel.missing_userspace_module().unwrap_or_default();
+                let remedy =
+                    format!("install the module {module}, or a kernel with nvme-tcp and CONFIG_NVME_HOST_AUTH");
+                return (Verdict::Warning, format!("none; {remedy}"));
+            }
+        };
         let risk = match userspace::survives_restart() {
             Some(true) => "",
             Some(false) => {
@@ -115,11 +119,7 @@ impl Host<'_> {
             }
             None => "; run as root to check whether a device survives a crash of its server process",
         };
-        let text = format!(
-            "userspace, which needs 9 MiB for each volume and more CPU time; a kernel with nvme-tcp and \
-             CONFIG_NVME_HOST_AUTH is faster{risk}"
-        );
-        (Verdict::Warning, text)
+        (Verdict::Warning, format!("{initiator}{risk}"))
     }
 
     fn open_files(&self) -> CheckResult {
@@ -159,11 +159,7 @@ impl Host<'_> {
 
     /// Whether a kernel module is loaded, built in or installed.
     fn has_module(&self, name: &str) -> bool {
-        let names =
-            |list| self.read(&format!("lib/modules/{}/{list}", self.release())).contains(&format!("/{name}.ko"));
-        self.0.join("sys/module").join(name.replace('-', "_")).exists()
-            || names("modules.builtin")
-            || names("modules.dep")
+        Kernel::at(self.0).has_module(name)
     }
 
     fn iommu(&self) -> CheckResult {
@@ -319,7 +315,7 @@ mod tests {
         let said = complaints(&[(GOOD[2].0, ""), ("dev/fuse", "")], &DoctorArgs::default());
         assert!(said.len() == 2 && said[1].contains("none; install the module loop"), "{said:?}");
         let said = complaints(&[(GOOD[2].0, ""), ("dev/fuse", ""), ("dev/loop-control", "")], &DoctorArgs::default());
-        assert!(said[1].starts_with("Warning: userspace"), "{said:?}");
+        assert!(said[1].starts_with("Warning: the userspace"), "{said:?}");
     }
 
     #[test]

@@ -8,6 +8,7 @@
 //!
 //! The `supervisor` answers the requests of [`engine_rpc::initiator`]. It owns each `volume` with its FUSE connection, loop
 //! device and paths. A `server` performs the I/O through a `session`, and has no state of its own, so it can be replaced.
+//! The supervisor also runs each `relay`, with which a kernel that only lacks authentication can use its own NVMe host.
 //!
 //! *Invariants.* I/O waits for an engine without a time limit, until the last path is removed. A device only ever serves
 //! the namespace for which it was created. Neither process opens a file on a volume, or shares a mount namespace with one.
@@ -19,6 +20,7 @@
 
 mod fuse;
 mod message;
+mod relay;
 mod request;
 mod server;
 mod session;

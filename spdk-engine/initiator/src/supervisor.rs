@@ -1,7 +1,7 @@
 //! The process that answers the requests of hosts, each on a thread of its own.
 //!
 //! *Invariants.* A network namespace has one supervisor, and a subsystem has one open volume. The supervisor exits only
-//! while it has no volume, even after a request to stop.
+//! while it has no volume, even after a request to stop. A relay does not delay that, because the next supervisor continues it.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, BufReader, ErrorKind};
@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use engine_rpc::initiator::{self, DIRECTORY, ENGINE_TIMEOUT, Identity, Request, Response, receive, send};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
+use crate::relay::Relays;
 use crate::session::host_keys;
 use crate::sys::Loop;
 use crate::volume::Volume;
@@ -26,6 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Default)]
 struct Supervisor {
     volumes: Mutex<Vec<Arc<Volume>>>,
+    relays: Relays,
     is_stopping: AtomicBool,
 }
 
@@ -74,6 +76,7 @@ impl Supervisor {
                     volume.rekey(&path, keys);
                 }
             }
+            Request::Relay { address } => self.relays.update(address)?,
             Request::Rescan { path } => self.with_path(&path).iter().try_for_each(|volume| volume.rescan())?,
             Request::Disconnect { path } => self.with_path(&path).iter().for_each(|volume| volume.disconnect(&path)),
         }
@@ -134,7 +137,9 @@ pub fn run(is_temporary: bool) -> io::Result<()> {
         .spawn(move || signaled.is_stopping.store(crate::stop_signals().wait().is_ok(), Ordering::Relaxed))?;
     let mut used_at = Instant::now();
     loop {
-        thread::sleep(POLL_INTERVAL);
+        if supervisor.relays.update_all() {
+            used_at = Instant::now();
+        }
         let volumes = supervisor.lock();
         if !volumes.is_empty() {
             used_at = Instant::now();
@@ -143,5 +148,7 @@ pub fn run(is_temporary: bool) -> io::Result<()> {
             std::mem::forget(volumes);
             return fs::remove_file(socket);
         }
+        drop(volumes);
+        thread::sleep(POLL_INTERVAL);
     }
 }

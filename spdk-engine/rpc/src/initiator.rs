@@ -85,6 +85,51 @@ pub struct Volume {
     pub serving: Option<String>,
 }
 
+/// Where a relay leads, and how it authenticates (ADR 104). The host writes it to [`Route::file`] as one message.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Route {
+    pub identity: Identity,
+    /// Address of the engine.
+    pub address: SocketAddr,
+    pub keys: Keys,
+}
+
+impl Route {
+    /// The port of every relay. It is unassigned, and only a privileged process can take it while no relay runs.
+    pub const PORT: u16 = 4;
+
+    /// Whether a relay could listen at this address.
+    pub fn is_relay(address: SocketAddr) -> bool {
+        address.ip().is_loopback() && address.port() == Self::PORT
+    }
+
+    fn directory() -> io::Result<PathBuf> {
+        Ok(socket()?.with_extension("relays"))
+    }
+
+    /// Returns the file of the relay that listens at `relay`.
+    ///
+    /// # Errors
+    /// `/proc` is not mounted.
+    pub fn file(relay: SocketAddr) -> io::Result<PathBuf> {
+        Ok(Self::directory()?.join(format!("{relay}.json")))
+    }
+
+    /// Reads the route of the relay that listens at `relay`.
+    ///
+    /// # Errors
+    /// The file is missing or invalid, or the caller is not root.
+    pub fn load(relay: SocketAddr) -> io::Result<Self> {
+        receive(&mut Zeroizing::new(std::fs::read(Self::file(relay)?)?).as_slice())
+    }
+
+    /// Returns the addresses of the relays that have a route.
+    pub fn list() -> Vec<SocketAddr> {
+        let files = Self::directory().and_then(std::fs::read_dir).into_iter().flatten().flatten();
+        files.filter_map(|file| file.file_name().to_str()?.strip_suffix(".json")?.parse().ok()).collect()
+    }
+}
+
 /// A request to the initiator. A request for a path that does not exist has no effect.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -101,6 +146,8 @@ pub enum Request {
     Disconnect { path: String },
     /// Reads the SMART / Health Information log page from the engine of a device.
     HealthLog { device: String },
+    /// Applies the [`Route`] of the relay at this address. The initiator removes a relay that no controller uses.
+    Relay { address: SocketAddr },
 }
 
 /// The result of a [`Request`].

@@ -18,6 +18,36 @@ pub const ENTRY_PSK: &str = "psk";
 /// Pattern of a valid Secret name.
 pub(crate) const SECRET_NAME: &str = "^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$";
 
+/// The software that connects a host to the engine of a volume.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub enum Initiator {
+    /// The kernel's NVMe host.
+    #[default]
+    Kernel,
+    /// The kernel's NVMe host, through a local process that authenticates on its behalf.
+    Relay,
+    /// The userspace initiator, under FUSE and a loop device.
+    Userspace,
+}
+
+impl Initiator {
+    /// Describes the initiator, its cost, and what would enable a faster one.
+    pub fn describe(self) -> &'static str {
+        match self {
+            Self::Kernel => "the kernel's NVMe host",
+            Self::Relay => {
+                "the kernel's NVMe host through an authenticating relay, which copies all I/O once more; a kernel with \
+                 CONFIG_NVME_HOST_AUTH needs no relay"
+            }
+            Self::Userspace => {
+                "the userspace initiator, which needs 9 MiB for each volume and more CPU time; a kernel with nvme-tcp and \
+                 CONFIG_NVME_HOST_AUTH (and CONFIG_NVME_TCP_TLS for TLS) is faster"
+            }
+        }
+    }
+}
+
 /// Limits on the combined I/O of all hosts of a volume. 0 or unset means unlimited. Rebuild traffic is not counted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::Volume;
+use crate::access::Initiator;
 use crate::recovery::{RecoveryAction, RecoveryHistoryEntry, RecoveryOutcome};
 use crate::types::is_default;
 
@@ -36,6 +37,9 @@ pub struct ContentsVersion {
     /// Whether the host's kernel lacks NVMe multipath, so that a move of the volume removes the device.
     #[serde(default, skip_serializing_if = "is_default")]
     pub single_path: bool,
+    /// The initiator with which the host connects. Unset means `kernel`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub initiator: Initiator,
 }
 
 impl ContentsVersion {
@@ -54,6 +58,7 @@ impl ContentsVersion {
             recovery_epoch: losses.filter_map(|entry| Some(entry.to.as_ref()?.epoch)).max().unwrap_or(0),
             handover: None,
             single_path: false,
+            initiator: Initiator::Kernel,
         }
     }
 
@@ -69,6 +74,7 @@ impl ContentsVersion {
         if let Some(handover) = self.handover {
             patch["handover"] = json!(handover);
             patch["singlePath"] = json!(self.single_path.then_some(true));
+            patch["initiator"] = json!((self.initiator != Initiator::Kernel).then_some(self.initiator));
         }
         patch
     }

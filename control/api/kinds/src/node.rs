@@ -437,6 +437,9 @@ pub struct KernelFeatures {
     /// Whether native NVMe multipath is active.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub multipath: Option<bool>,
+    /// The initiator that these features allow for volumes without TLS. Unset if there is none, or if it is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub initiator: Option<crate::access::Initiator>,
 }
 
 /// Recent losses of another node on the storage network.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use addax_api::access::Initiator;
 use addax_api::node::CONDITION_READY;
 use addax_api::reason::NodeReason;
 use addax_api::{Node, Volume};
@@ -182,6 +183,10 @@ fn show(node: &Node, format: Format) -> Result<()> {
         "NVMe authentication: {}\nNVMe multipath: {}",
         word(status.kernel.authentication),
         word(status.kernel.multipath)
+    );
+    println!(
+        "initiator: {}",
+        status.kernel.initiator.map_or("unknown; run `addax doctor` on the node", Initiator::describe)
     );
     output::print_conditions(&status.conditions);
     println!();

@@ -923,6 +923,10 @@ async fn show(cx: &Context, volume: &str) -> Result<()> {
             ),
             None => println!("warning: {}", instructions::unauthenticated(host)),
         }
+        // The controller plugin declares a device without a handover, before the node has chosen its initiator.
+        if let Some(device) = attachment.spec.devices.get(host).filter(|device| device.handover.is_some()) {
+            println!("host {} uses {}", output::printable(host), device.initiator.describe());
+        }
     }
     print_hosts(&found);
     for account in &status.recoveries {

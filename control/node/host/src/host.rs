@@ -10,7 +10,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use addax_api::access::Transport;
+use addax_api::access::{Initiator, Transport};
 use zeroize::Zeroizing;
 
 pub use crate::capability::FileSystem;
@@ -74,6 +74,7 @@ pub struct Connection {
     pub keys: HostKeys,
     /// Whether the controller is live and uses TLS.
     pub is_encrypted: bool,
+    pub initiator: Initiator,
 }
 
 impl Connection {
@@ -293,9 +294,9 @@ pub trait Host: Send + Sync {
     fn apply(&self, change: Change<'_>) -> io::Result<()>;
     /// All connections of this plugin.
     fn connections(&self) -> io::Result<Vec<Connection>>;
-    /// Whether the userspace initiator makes this connection. It always has multipath.
-    fn uses_userspace(&self, _to: &TransportId, _keys: &HostKeys) -> bool {
-        false
+    /// Returns the initiator that a subsystem uses, or would use for a connection with or without `keys` and `tls`.
+    fn initiator(&self, _nqn: &str, _transport: Transport, _keys: bool, _tls: bool) -> Initiator {
+        Initiator::Kernel
     }
     /// Returns the device and UUID of a subsystem's namespace.
     fn namespace(&self, nqn: &str) -> io::Result<Option<(Device, String)>>;

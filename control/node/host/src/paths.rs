@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use addax_api::access::Initiator;
 use addax_api::contents::ContentsVersion;
 use addax_api::nqn::volume_nqn;
 use addax_api::volume::Endpoint;
@@ -25,7 +26,7 @@ const PAUSE: Duration = Duration::from_millis(250);
 
 impl Steps {
     fn connector<'a>(&'a self, volume: &'a str) -> Connector<'a> {
-        Connector { host: &*self.host, volume, multipath: Some(self.can.multipath) }
+        Connector { host: &*self.host, volume, multipath: Some(self.can.multipath), initiator: Initiator::Kernel }
     }
 
     pub(crate) fn connections(&self, volume: &str) -> Result<Vec<Connection>> {
@@ -47,7 +48,13 @@ impl Steps {
     }
 
     fn observe(&self, volume: &str, access: Access) -> Result<Admission> {
-        self.connector(volume).observe(access, self.readable_record(volume).and_then(|record| record.contents))
+        let mut connector = self.connector(volume);
+        if let Some(endpoint) = access.endpoint.as_ref().filter(|endpoint| endpoint.path.is_empty()) {
+            connector.initiator = self.host.initiator(&volume_nqn(volume), endpoint.transport, self.can.keys, false);
+        } else if let Some(declared) = &access.declared {
+            connector.initiator = declared.initiator;
+        }
+        connector.observe(access, self.readable_record(volume).and_then(|record| record.contents))
     }
 
     /// Runs the first phase of the sequence, and returns the version of the device's contents.
@@ -84,8 +91,11 @@ impl Steps {
         let began = Instant::now();
         loop {
             let access = self.access(volume)?;
+            let declared = self.observe(volume, access.clone())?.initiator;
             let admitted = self.admit(volume, access.clone());
             match admitted.and_then(|contents| self.reach(volume, &access).map(|device| (contents, device))) {
+                // Whether the volume needs TLS, and thus another initiator, was unknown before it was connected.
+                Ok(_) if self.connections(volume)?.iter().any(|one| one.is_encrypted && one.initiator != declared) => {}
                 Ok((contents, device)) => return Ok((Access { contents, ..access }, device)),
                 Err(why) if why.kind() != ErrorKind::Unavailable => return Err(why),
                 Err(why) if began.elapsed() > DEVICE_TIMEOUT => {

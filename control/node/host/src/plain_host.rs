@@ -11,8 +11,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use addax_api::access::{ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR, ENTRY_PSK};
+use addax_api::access::{ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR, ENTRY_PSK, Initiator};
 use addax_api::contents::ContentsVersion;
+use addax_api::nqn::volume_nqn;
 use addax_api::volume::Endpoint;
 use serde::{Deserialize, Serialize};
 
@@ -104,7 +105,7 @@ impl PlainHost {
     }
 
     fn connector<'a>(&'a self, volume: &'a str) -> Connector<'a> {
-        Connector { host: &*self.host, volume, multipath: None }
+        Connector { host: &*self.host, volume, multipath: None, initiator: Initiator::Kernel }
     }
 
     /// Thaws the volume's file system before its device is removed. XFS cannot be thawed later, so its writers could never exit.
@@ -154,10 +155,12 @@ impl PlainHost {
     pub fn converge(&self, volume: &str, update: Update, send: impl Fn(&Request) -> Result<()>) -> Result<Device> {
         let record = self.update_record(volume, &update)?;
         let mut connector = self.connector(volume);
-        let is_userspace = record.as_ref().is_some_and(|record| {
-            connector.address(&record.endpoint).is_ok_and(|to| self.host.uses_userspace(&to, &record.host_keys()))
-        });
-        connector.multipath = if is_userspace { Some(true) } else { (self.multipath)() };
+        let (transport, keys) =
+            record.as_ref().map(|record| (record.endpoint.transport, record.host_keys())).unwrap_or_default();
+        // Without a record, the host is not allowed yet. Most hosts are then allowed with a key.
+        let has_key = record.is_none() || keys.own.is_some();
+        connector.initiator = self.host.initiator(&volume_nqn(volume), transport, has_key, keys.psk.is_some());
+        connector.multipath = if connector.initiator == Initiator::Userspace { Some(true) } else { (self.multipath)() };
         if record.as_ref().is_some_and(|record| update.deleted.as_ref() == Some(&record.endpoint.uuid)) {
             let state = connector.observe(Access::deleted(), None)?;
             if let AdmissionStep::RemoveDevice(obstacle) = state.next_step() {

@@ -321,6 +321,7 @@ impl Host for Machine {
                     serves: true,
                     keys: keys.clone(),
                     is_encrypted,
+                    initiator: Default::default(),
                 });
                 if state.raw(&to.nqn).is_none() {
                     state.add(Node { nqn: to.nqn.clone(), size: (self.volumes)(&to.nqn).1, mapping: None });

@@ -31,3 +31,9 @@ fn rule_42_a_userspace_mount_pauses_through_crashes_a_move_and_an_expansion() {
 fn rule_37_a_userspace_device_that_is_lost_can_be_replaced_and_removed() {
     run("removal", &[]);
 }
+
+#[test]
+#[ignore = "needs ADDAX_BIN_DIR and root"]
+fn a_relay_admits_only_the_kernel_and_authenticates_for_it() {
+    run("relay", &[]);
+}

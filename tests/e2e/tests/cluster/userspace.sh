@@ -1,5 +1,5 @@
 #!/bin/bash
-# Usage: unshare --mount userspace.sh readme|faults|removal
+# Usage: unshare --mount userspace.sh readme|faults|removal|relay
 # Mounts volumes of a local cluster on a kernel whose NVMe host is hidden. The Addax binaries must be on the PATH.
 set -Eeuo pipefail
 repository=$(realpath "$(dirname "$0")/../../../..")
@@ -68,6 +68,8 @@ faults() {
 	addax -q up --nodes 3 --disk-size 2GiB
 	addax -q volume create data --size 320MiB --replicas 3 --sector-size 512
 	addax -q mount data /mnt/data --fs-type xfs --node node-1 --tls
+	addax volume show data | grep 'uses the userspace initiator'
+	addax node show node-1 | grep 'initiator: the userspace initiator'
 	head -c 4M /dev/urandom | tee expected >/mnt/data/kept
 	(
 		until [ -e stop ]; do
@@ -131,6 +133,15 @@ removal() {
 	addax -q unmount data --force --timeout 3 || true
 	if wait $!; then false; fi
 	eventually is_gone "$file"
+}
+
+relay() {
+	addax -q up --nodes 1 --disk-size 1GiB
+	addax -q volume create data --size 64MiB --replicas 1
+	local host=nqn.2014-08.org.example:host
+	addax -q volume attach data --node node-1 --host-nqn $host >/dev/null
+	mount -t tmpfs tmpfs /sys/class
+	python3 "$repository/tests/e2e/tests/cluster/relay.py" $host "$(addax volume show data -o json | jq '.[0].status.endpoint')"
 }
 
 "$1"

@@ -11,6 +11,7 @@ pub(crate) mod plan;
 
 use std::time::{Duration, Instant};
 
+use addax_api::access::Initiator;
 use addax_api::contents::ContentsVersion;
 use addax_api::nqn::volume_nqn;
 use addax_api::volume::Endpoint;
@@ -55,6 +56,7 @@ pub(crate) struct Connector<'a> {
     pub volume: &'a str,
     /// `None` if the kernel does not show whether it has multipath.
     pub multipath: Option<bool>,
+    pub initiator: Initiator,
 }
 
 impl Connector<'_> {
@@ -99,7 +101,8 @@ impl Connector<'_> {
     pub fn observe(&self, access: Access, recorded: Option<ContentsVersion>) -> Result<Admission> {
         let connections = self.connections()?;
         let has_device = self.namespace()?.is_some();
-        Ok(Admission { access, recorded, connections, has_device, is_single_path: self.multipath == Some(false) })
+        let is_single_path = self.multipath == Some(false);
+        Ok(Admission { access, recorded, connections, has_device, is_single_path, initiator: self.initiator })
     }
 
     /// Runs the first phase under the volume's lock. Returns the version of the device, or why the host must not connect.

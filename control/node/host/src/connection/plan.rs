@@ -15,6 +15,7 @@
 //! 4. [`AdmissionStep::Proceed`] starts the second phase, in which [`PathStep::Connect`] creates a device with empty
 //!    caches.
 
+use addax_api::access::Initiator;
 use addax_api::contents::ContentsVersion;
 
 use super::Request;
@@ -42,6 +43,7 @@ pub struct Admission {
     /// Whether the kernel has a device. It outlives its connections while they are being deleted.
     pub has_device: bool,
     pub is_single_path: bool,
+    pub initiator: Initiator,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -100,7 +102,8 @@ impl Admission {
         };
         // The CSI driver of version 0.1 has recorded no handover.
         let handover = device.handover.or(Some(0));
-        let declaration = ContentsVersion { handover, single_path: self.is_single_path, ..device.clone() };
+        let single_path = self.is_single_path;
+        let declaration = ContentsVersion { handover, single_path, initiator: self.initiator, ..device.clone() };
         let is_fabrics = access.endpoint.as_ref().is_some_and(|endpoint| endpoint.path.is_empty());
         if access.declared.as_ref().map_or(is_fabrics, |declared| *declared != declaration) {
             AdmissionStep::Send(Request::Declare(declaration))

@@ -1,5 +1,5 @@
 //! The kernel's NVMe-oF host, used without nvme-cli. A write to `/dev/nvme-fabrics` creates a controller, and sysfs
-//! manages it. Where the kernel lacks a feature, [`choose`] selects the userspace initiator instead.
+//! manages it. Where the kernel lacks a feature, [`choose`] selects a relay or the userspace initiator.
 //!
 //! *Invariants.* Only controllers with this plugin's host NQN are listed, so other controllers are never modified.
 
@@ -12,13 +12,14 @@ use std::process::{Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use addax_api::access::Transport;
+use addax_api::access::{Initiator, Transport};
+use engine_rpc::initiator::{Identity, Route};
 use nvme_auth::psk::Psk;
 use uuid::Uuid;
 use zeroize::Zeroizing;
 
 use super::kernel::{self, NoAuthentication};
-use super::{attribute, entries, userspace};
+use super::{attribute, entries, relay, userspace};
 use crate::host::{Connection, FileChange, HostKeys, Key, TransportId};
 
 const DEVICE: &str = "/dev/nvme-fabrics";
@@ -26,7 +27,10 @@ const CONTROLLERS: &str = "/sys/class/nvme";
 /// Connection options. The kernel reconnects and blocks I/O indefinitely, and the plugin deletes connections that are
 /// obsolete. Each queue runs its own authentication before keep-alives start, so the queue count is low and the
 /// keep-alive timeout is one minute.
-const CONNECT_OPTIONS: &str = "ctrl_loss_tmo=-1,reconnect_delay=1,keep_alive_tmo=60,nr_io_queues=8";
+const CONNECT_OPTIONS: &str = "ctrl_loss_tmo=-1,reconnect_delay=1,keep_alive_tmo=60";
+const QUEUES: u32 = 8;
+/// A relay has two threads for each queue.
+const RELAYED_QUEUES: u32 = 4;
 /// Maximum time to wait for the start of a reset or a deletion.
 const TRIGGER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Deadline of the check that precedes a connection. The kernel itself would wait for minutes for a lost node.
@@ -58,31 +62,26 @@ fn check(keys: bool) -> io::Result<()> {
     Ok(())
 }
 
-/// What connects a volume.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Initiator {
-    /// The kernel's NVMe host.
-    Kernel,
-    /// The userspace initiator. The text says what the kernel lacks.
-    Userspace(String),
-}
-
 /// Loads kernel modules, and returns the fastest initiator for a connection with or without `keys` and `tls`.
 ///
 /// # Errors
-/// Neither can connect. The kind is [`io::ErrorKind::Unsupported`], and the error is [`NoAuthentication`] if the kernel
+/// None can connect. The kind is [`io::ErrorKind::Unsupported`], and the error is [`NoAuthentication`] if the kernel
 /// could connect without keys.
 pub fn choose(transport: Transport, keys: bool, tls: bool) -> io::Result<Initiator> {
     let unsupported = |why: String| io::Error::new(io::ErrorKind::Unsupported, why);
+    let lacks_keys = |error: &io::Error| error.get_ref().is_some_and(|cause| cause.is::<NoAuthentication>());
     let lack = match load_driver(transport).and_then(|()| check(keys)) {
         Ok(()) if !tls || has_option("tls") => return Ok(Initiator::Kernel),
         Ok(()) => unsupported("the kernel was built without CONFIG_NVME_TCP_TLS".to_owned()),
+        Err(error) if transport == Transport::Tcp && lacks_keys(&error) && !tls && kernel::local().allows_relay() => {
+            return Ok(Initiator::Relay);
+        }
         Err(error) if transport == Transport::Tcp => error,
         Err(error) => return Err(error),
     };
     match userspace::check() {
-        Ok(()) => Ok(Initiator::Userspace(lack.to_string())),
-        Err(_) if lack.get_ref().is_some_and(|cause| cause.is::<NoAuthentication>()) => Err(lack),
+        Ok(()) => Ok(Initiator::Userspace),
+        Err(_) if lacks_keys(&lack) => Err(lack),
         Err(error) => Err(unsupported(format!("{lack}, or provide the userspace initiator with {error}"))),
     }
 }
@@ -128,7 +127,23 @@ fn trigger(controller: &str, file: &'static str, is_unchanged: fn(&str) -> bool)
     Ok(())
 }
 
+/// Returns the address to which a controller connects.
+fn target_of(controller: &str) -> Option<(String, u16)> {
+    let address = attribute(Path::new(CONTROLLERS).join(controller).join("address"))?;
+    let part = |key: &str| address.split(',').find_map(|part| part.strip_prefix(key));
+    Some((part("traddr=")?.to_owned(), part("trsvcid=")?.parse().ok()?))
+}
+
+/// Returns the address of the relay to which a controller connects, if it uses one.
+fn relay_of(controller: &str) -> Option<SocketAddr> {
+    let (ip, port) = target_of(controller)?;
+    Some(SocketAddr::new(ip.parse().ok()?, port)).filter(|address| Route::is_relay(*address))
+}
+
 pub fn rekey(controller: &str, keys: &HostKeys) -> io::Result<()> {
+    if let Some(relay) = relay_of(controller) {
+        return relay::set_route(relay, &Route { keys: userspace::to_keys(keys), ..Route::load(relay)? });
+    }
     named(keys).try_for_each(|(name, key)| write_attribute(controller, name, key.text()))
 }
 
@@ -166,17 +181,22 @@ impl Fabrics {
         Ok(id)
     }
 
-    /// Whether the userspace initiator makes a subsystem's next connection. All paths of a device have the same initiator.
-    pub fn uses_userspace(&self, nqn: &str, transport: Transport, keys: bool, tls: bool) -> io::Result<bool> {
-        if self.connections()?.iter().any(|one| one.to.nqn == nqn) {
-            return Ok(false);
+    /// Returns the initiator of a subsystem's next connection. All paths of a device have the same one.
+    pub fn initiator(&self, nqn: &str, transport: Transport, keys: bool, tls: bool) -> io::Result<Initiator> {
+        if let Some(existing) = self.connections()?.iter().find(|one| one.to.nqn == nqn) {
+            return Ok(existing.initiator);
         }
-        Ok(userspace::find(nqn)?.is_some() || choose(transport, keys, tls)? != Initiator::Kernel)
+        userspace::find(nqn)?.map_or_else(|| choose(transport, keys, tls), |_| Ok(Initiator::Userspace))
     }
 
-    /// Returns the kernel's controllers, followed by the paths of the userspace initiator.
+    /// Returns the kernel's controllers, followed by the paths of the userspace initiator. If a controller waits for a relay
+    /// whose process has ended, this also starts that process again.
     pub fn all_connections(&self) -> io::Result<Vec<Connection>> {
-        Ok([self.connections()?, userspace::connections(&self.host)?].concat())
+        let controllers = self.connections()?;
+        if controllers.iter().any(|one| one.initiator == Initiator::Relay && !one.serves) {
+            relay::revive();
+        }
+        Ok([controllers, userspace::connections(&self.host)?].concat())
     }
 
     /// Adds the TLS key for a subsystem to the kernel's keyring. Its identity has version 0, which does not depend on the
@@ -184,7 +204,7 @@ impl Fabrics {
     pub fn install_psk(&self, subsystem: &str, psk: &Key) -> io::Result<()> {
         let unsupported = |why: &str| io::Error::new(io::ErrorKind::Unsupported, format!("TLS is required, but {why}"));
         // The userspace initiator receives the key with each path.
-        if self.uses_userspace(subsystem, Transport::Tcp, true, true)? {
+        if self.initiator(subsystem, Transport::Tcp, true, true)? == Initiator::Userspace {
             return Ok(());
         }
         if !has_option("tls") {
@@ -209,17 +229,42 @@ impl Fabrics {
 
     /// Creates a controller. With a pre-shared key, the kernel looks that key up in its keyring at every connection.
     pub fn connect(&self, to: &TransportId, keys: &HostKeys) -> io::Result<()> {
-        let TransportId { transport, traddr, trsvcid, nqn } = to;
-        if self.uses_userspace(nqn, *transport, keys.own.is_some(), keys.psk.is_some())? {
-            return userspace::connect(&self.host, self.host_id()?, to, keys);
+        let initiator = self.initiator(&to.nqn, to.transport, keys.own.is_some(), keys.psk.is_some())?;
+        let identity = Identity { nqn: to.nqn.clone(), host: self.host.clone(), host_id: self.host_id()? };
+        let address = SocketAddr::new(to.traddr.parse().map_err(io::Error::other)?, to.trsvcid);
+        if initiator == Initiator::Userspace {
+            return userspace::connect(identity, address, keys);
         }
-        check(keys.own.is_some())?;
-        if *transport == Transport::Tcp {
-            let address = SocketAddr::new(traddr.parse().map_err(io::Error::other)?, *trsvcid);
+        check(keys.own.is_some() && initiator == Initiator::Kernel)?;
+        if to.transport == Transport::Tcp {
             TcpStream::connect_timeout(&address, PROBE_TIMEOUT).map_err(|error| {
                 io::Error::new(io::ErrorKind::ConnectionRefused, format!("cannot reach {address}: {error}"))
             })?;
         }
+        if initiator == Initiator::Kernel {
+            return self.create_controller(to, keys, QUEUES);
+        }
+        if keys.psk.is_some() || to.transport != Transport::Tcp {
+            let why = "the volume's relay supports neither TLS nor RDMA; disconnect the volume, and connect it again";
+            return Err(io::Error::new(io::ErrorKind::Unsupported, why));
+        }
+        let route = Route { identity, address, keys: userspace::to_keys(keys) };
+        // The controller of a relay follows a move or new keys by reconnecting to the same address.
+        if let Some(relay) =
+            self.connections()?.iter().find(|one| one.to.nqn == to.nqn).and_then(|one| relay_of(&one.name))
+        {
+            return relay::set_route(relay, &route);
+        }
+        let relay = relay::create(&route)?;
+        let local = TransportId { traddr: relay.ip().to_string(), trsvcid: relay.port(), ..to.clone() };
+        self.create_controller(&local, &HostKeys::default(), RELAYED_QUEUES).map_err(|error| {
+            let log = userspace::log();
+            io::Error::new(error.kind(), format!("{error}; that address is the relay to {address}, whose log is {log}"))
+        })
+    }
+
+    fn create_controller(&self, to: &TransportId, keys: &HostKeys, queues: u32) -> io::Result<()> {
+        let TransportId { transport, traddr, trsvcid, nqn } = to;
         let tls = keys.psk.is_some();
         let transport = transport.as_str();
         let host = &self.host;
@@ -228,6 +273,7 @@ impl Fabrics {
         options.push_str(&format!(
             "transport={transport},traddr={traddr},trsvcid={trsvcid},nqn={nqn},hostnqn={host},hostid={id},{CONNECT_OPTIONS}"
         ));
+        options.push_str(&format!(",nr_io_queues={queues}"));
         options.extend(tls.then_some(",tls"));
         let is_renewal = self.connections()?.iter().any(|one| one.to == *to && !one.has_keys(keys));
         options.extend(is_renewal.then_some(",duplicate_connect"));
@@ -276,21 +322,27 @@ impl Fabrics {
             let directory = Path::new(CONTROLLERS).join(&name);
             let read = |file: &str| attribute(directory.join(file));
             read("hostnqn").filter(|host| *host == self.host)?;
-            let address = read("address")?;
+            let relay = relay_of(&name);
+            let route = relay.and_then(|relay| Route::load(relay).ok());
+            let engine = route.as_ref().map(|route| (route.address.ip().to_string(), route.address.port()));
+            let (traddr, trsvcid) = engine.or_else(|| target_of(&name))?;
             let state = read("state").filter(|state| !state.starts_with("delet"))?;
-            let part = |key: &str| address.split(',').find_map(|part| part.strip_prefix(key));
             let key = |file: &str| {
                 read(file).map(Zeroizing::new).filter(|text| text.as_str() != "none").map(|text| Key::new(&text))
             };
             Some(Connection {
                 to: TransportId {
                     transport: if read("transport")? == "rdma" { Transport::Rdma } else { Transport::Tcp },
-                    traddr: part("traddr=")?.to_owned(),
-                    trsvcid: part("trsvcid=")?.parse().ok()?,
+                    traddr,
+                    trsvcid,
                     nqn: read("subsysnqn")?,
                 },
                 serves: state == "live" && !entries(&directory, "nvme").ok()?.is_empty(),
-                keys: HostKeys { own: key(OWN_KEY), controller: key(CONTROLLER_KEY), psk: None },
+                keys: match route {
+                    Some(route) => userspace::from_keys(route.keys),
+                    None => HostKeys { own: key(OWN_KEY), controller: key(CONTROLLER_KEY), psk: None },
+                },
+                initiator: if relay.is_some() { Initiator::Relay } else { Initiator::Kernel },
                 is_encrypted: read("tls_key").is_some_and(|key| !key.is_empty()),
                 name,
             })

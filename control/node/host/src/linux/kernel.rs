@@ -11,7 +11,9 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::sync::OnceLock;
 
+use addax_api::access::Initiator;
 pub use addax_api::node::KernelFeatures as Features;
+use engine_rpc::initiator::Route;
 
 use super::{attribute, entries};
 
@@ -44,7 +46,47 @@ impl<'a> Kernel<'a> {
 
     /// Runs all probes.
     pub fn features(&self) -> Features {
-        Features { authentication: self.authentication(), multipath: self.multipath() }
+        let authentication = self.authentication();
+        // A caller in a pod cannot tell whether the node allows a relay.
+        Features { authentication, multipath: self.multipath(), initiator: self.initiator(authentication, true) }
+    }
+
+    /// Whether a module is loaded, built in or installed.
+    pub fn has_module(&self, name: &str) -> bool {
+        let release = attribute(self.root.join("proc/sys/kernel/osrelease")).unwrap_or_default();
+        let modules = self.root.join("lib/modules").join(release);
+        let lists = |file| attribute(modules.join(file)).is_some_and(|text| text.contains(&format!("/{name}.ko")));
+        self.root.join("sys/module").join(name.replace('-', "_")).exists()
+            || ["modules.builtin", "modules.dep"].into_iter().any(lists)
+    }
+
+    /// Returns a module that the userspace initiator needs, and that this kernel lacks.
+    pub fn missing_userspace_module(&self) -> Option<&'static str> {
+        let exists = |file: &str| {
+            [&file[1..], &file.replace("/dev", "sys/class/misc")].into_iter().any(|path| self.root.join(path).exists())
+        };
+        let is_missing = |(file, module): &(&str, &str)| !exists(file) && !self.has_module(module);
+        super::userspace::NEEDS.into_iter().find(is_missing).map(|(_, module)| module)
+    }
+
+    /// Predicts the initiator of a volume with keys and without TLS. Returns `None` if there is none, or if the NVMe driver
+    /// must be loaded first.
+    pub fn initiator(&self, authentication: Option<bool>, allows_relay: bool) -> Option<Initiator> {
+        match self.has_module("nvme-tcp").then_some(authentication) {
+            Some(None) => None,
+            Some(Some(true)) => Some(Initiator::Kernel),
+            Some(Some(false)) if allows_relay => Some(Initiator::Relay),
+            _ => self.missing_userspace_module().is_none().then_some(Initiator::Userspace),
+        }
+    }
+
+    /// Whether a relay in the caller's network namespace is reachable and safe (ADR 104). The kernel reconnects from the
+    /// initial namespace, which alone has the setting `netdev_max_backlog`. No unprivileged process may take the relay's port.
+    pub fn allows_relay(&self) -> bool {
+        let settings = self.root.join("proc/sys/net");
+        let first_unprivileged = attribute(settings.join("ipv4/ip_unprivileged_port_start"));
+        settings.join("core/netdev_max_backlog").exists()
+            && first_unprivileged.and_then(|port| port.parse::<u16>().ok()).is_some_and(|port| port > Route::PORT)
     }
 
     /// Whether the kernel supports DH-HMAC-CHAP.
@@ -79,7 +121,7 @@ impl<'a> Kernel<'a> {
             return None;
         }
         let mut has_driver = false;
-        let mut found = Features { authentication: Some(false), multipath: Some(false) };
+        let mut found = Features { authentication: Some(false), multipath: Some(false), initiator: None };
         for line in BufReader::new(File::open(self.root.join("proc/kallsyms")).ok()?).lines() {
             // These functions are exported or called through pointers, so they are never inlined. A compiler may add a suffix.
             let line = line.ok()?;
@@ -130,7 +172,33 @@ mod tests {
         ] {
             let root = tempfile::tempdir().unwrap();
             write(root.path(), files);
-            assert_eq!(Kernel::at(root.path()).features(), Features { authentication, multipath }, "{files:?}");
+            assert_eq!(
+                Kernel::at(root.path()).features(),
+                Features { authentication, multipath, initiator: None },
+                "{files:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn the_fastest_safe_initiator_is_predicted() {
+        const TCP: (&str, &str) = ("sys/module/nvme_tcp/refcnt", "0");
+        const FUSE: (&str, &str) = ("sys/class/misc/fuse/dev", "");
+        const LOOP: (&str, &str) = ("dev/loop-control", "");
+        const INITIAL: (&str, &str) = ("proc/sys/net/core/netdev_max_backlog", "1000");
+        let ports = |first| ("proc/sys/net/ipv4/ip_unprivileged_port_start", first);
+        for (files, initiator) in [
+            (&[LOADED, COMPLETE, TCP][..], Some(Initiator::Kernel)),
+            (&[LOADED, MINIMAL, TCP, INITIAL, ports("80")], Some(Initiator::Relay)),
+            (&[LOADED, MINIMAL, TCP, INITIAL, ports("0"), FUSE, LOOP], Some(Initiator::Userspace)),
+            (&[LOADED, MINIMAL, TCP, ports("1024"), FUSE, LOOP], Some(Initiator::Userspace)),
+            (&[LOADED, COMPLETE, FUSE, LOOP], Some(Initiator::Userspace)),
+            (&[LOADED, COMPLETE, FUSE], None),
+        ] {
+            let root = tempfile::tempdir().unwrap();
+            write(root.path(), files);
+            let kernel = Kernel::at(root.path());
+            assert_eq!(kernel.initiator(kernel.authentication(), kernel.allows_relay()), initiator, "{files:?}");
         }
     }
 

@@ -13,10 +13,11 @@ mod luks;
 mod mounts;
 pub mod plain_mount;
 mod programs;
+mod relay;
 pub mod userspace;
 pub(crate) mod writes;
 
-pub use fabrics::{Initiator, choose as choose_initiator, connected_host, load_driver};
+pub use fabrics::{choose as choose_initiator, connected_host, load_driver};
 pub use programs::is_long_command_running;
 
 use std::fs::{self, File};
@@ -28,7 +29,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use addax_api::access::{Frontend, Transport};
+use addax_api::access::{Frontend, Initiator, Transport};
 use nix::libc::{EBUSY, O_DIRECT, O_EXCL};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::stat::{major, minor};
@@ -36,8 +37,8 @@ use tokio::runtime::Handle;
 
 use self::programs::Program;
 use super::host::{
-    Change, CheckMode, Connection, Device, FileChange, FileSystem, HEADER_BLOCKS, Host, HostKeys, Key, MountSource,
-    Mounted, TransportId, Unit, VolumeUsage, Writes,
+    Change, CheckMode, Connection, Device, FileChange, FileSystem, HEADER_BLOCKS, Host, Key, MountSource, Mounted,
+    Unit, VolumeUsage, Writes,
 };
 use crate::Abilities;
 
@@ -176,11 +177,12 @@ impl Linux {
         };
         let frontend = allowed.iter().copied().find(works).unwrap_or(Frontend::None);
         let is_nvmf = frontend == Frontend::Nvmf;
-        let is_userspace = matches!(initiator, Ok(Initiator::Userspace(_)));
-        if let (true, Ok(Initiator::Userspace(why))) = (is_nvmf, &initiator) {
-            tracing::info!("using the userspace initiator, because {why}");
+        let initiator = initiator.ok().filter(|_| is_nvmf);
+        if let Some(initiator) = initiator {
+            tracing::info!("volumes use {}", initiator.describe());
         }
-        let multipath = is_nvmf && (is_userspace || kernel::local().multipath() == Some(true));
+        let multipath =
+            initiator == Some(Initiator::Userspace) || (is_nvmf && kernel::local().multipath() == Some(true));
         let tls = keys && is_nvmf && choose_initiator(Transport::Tcp, true, true).is_ok();
         tracing::info!(?frontend, multipath, tls, "selected the frontend for volumes");
         Abilities { frontend, multipath, keys: keys && is_nvmf, tls, max_volumes: 0 }
@@ -429,8 +431,8 @@ impl Host for Linux {
         self.fabrics.all_connections()
     }
 
-    fn uses_userspace(&self, to: &TransportId, keys: &HostKeys) -> bool {
-        self.fabrics.uses_userspace(&to.nqn, to.transport, keys.own.is_some(), keys.psk.is_some()).unwrap_or(false)
+    fn initiator(&self, nqn: &str, transport: Transport, keys: bool, tls: bool) -> Initiator {
+        self.fabrics.initiator(nqn, transport, keys, tls).unwrap_or_default()
     }
 
     fn namespace(&self, nqn: &str) -> io::Result<Option<(Device, String)>> {

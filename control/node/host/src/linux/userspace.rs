@@ -12,25 +12,26 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use addax_api::access::Transport;
+use addax_api::access::{Initiator, Transport};
 use addax_api::nqn::volume_nqn;
 use engine_rpc::initiator::{self, DIRECTORY, FILE_PREFIX, Identity, Keys, Request, Response, Volume, call};
 use nix::sys::stat::{major, minor};
-use uuid::Uuid;
 
 use super::{attribute, entries, mounts, named};
 use crate::host::{Connection, Device, HostKeys, Key, TransportId};
 
 /// The device files that the initiator needs, and their kernel modules.
-pub const NEEDS: [(&str, &str); 2] = [("/dev/fuse", "fuse"), ("/dev/loop-control", "loop")];
+pub(super) const NEEDS: [(&str, &str); 2] = [("/dev/fuse", "fuse"), ("/dev/loop-control", "loop")];
 const PROGRAM: &str = "addax-engine";
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The options of the initiator's transient service. It stops after the file systems with `_netdev` are unmounted.
-const SERVICE: [&str; 8] = [
+const SERVICE: [&str; 10] = [
     "--quiet",
     "--collect",
     "--unit=addax-initiator",
     "--property=Type=exec",
+    "--property=Restart=on-abnormal",
+    "--property=StartLimitIntervalSec=0",
     "--property=After=network-online.target",
     "--property=Before=remote-fs-pre.target",
     "--property=Wants=remote-fs-pre.target",
@@ -62,14 +63,37 @@ pub fn survives_restart() -> Option<bool> {
     String::from_utf8_lossy(&output.stdout).trim().parse().ok()
 }
 
-/// Starts the initiator outside the caller's service, so that it outlives the caller, and returns its log.
-fn start() -> io::Result<String> {
-    let arguments = ["initiator", "--temporary"];
+/// Whether the initiator runs in a pod of its own.
+fn has_own_pod() -> bool {
+    std::env::var_os("KUBERNETES_SERVICE_HOST").is_some()
+        && mounts::top(Path::new(DIRECTORY)).is_ok_and(|mount| mount.is_some())
+}
+
+fn has_systemd() -> bool {
     let network = |process: &str| fs::read_link(format!("/proc/{process}/ns/net")).ok();
-    if Path::new("/run/systemd/system").exists() && network("1") == network("self") {
+    Path::new("/run/systemd/system").exists() && network("1") == network("self")
+}
+
+/// Says where the initiator's log is.
+pub(super) fn log() -> String {
+    match initiator::socket().map(|socket| socket.with_extension("log")) {
+        _ if has_own_pod() => "this node's pod of the DaemonSet addax-initiator".to_owned(),
+        Ok(file) if file.exists() => file.display().to_string(),
+        _ => "`journalctl -u addax-initiator`".to_owned(),
+    }
+}
+
+/// Starts the initiator outside the caller's service, so that it outlives the caller.
+fn start() -> io::Result<()> {
+    let arguments = ["initiator", "--temporary"];
+    if has_systemd() {
         let started = Command::new("systemd-run").args(SERVICE).arg(program()).args(arguments).output();
-        if started.is_ok_and(|output| output.status.success()) || call(&Request::List)?.is_some() {
-            return Ok("`journalctl -u addax-initiator`".to_owned());
+        let is_active = Command::new("systemctl").args(["is-active", "addax-initiator"]).output();
+        // systemd reports a service that it is about to restart as activating.
+        if started.is_ok_and(|output| output.status.success())
+            || is_active.is_ok_and(|output| output.stdout.starts_with(b"activ"))
+        {
+            return Ok(());
         }
     }
     fs::DirBuilder::new().recursive(true).mode(0o700).create(DIRECTORY)?;
@@ -82,37 +106,41 @@ fn start() -> io::Result<String> {
         io::Error::new(io::ErrorKind::Unsupported, why)
     })?;
     std::thread::Builder::new().spawn(move || child.wait())?;
-    Ok(path.display().to_string())
+    Ok(())
 }
 
-fn to_keys(keys: &HostKeys) -> Keys {
+pub(super) fn to_keys(keys: &HostKeys) -> Keys {
     let text = |key: &Option<Key>| key.as_ref().map(|key| key.text().to_owned().into());
     Keys { host: text(&keys.own), controller: text(&keys.controller), psk: text(&keys.psk) }
 }
 
-/// Adds a path, and starts the initiator if necessary.
-pub(super) fn connect(host: &str, host_id: Uuid, to: &TransportId, keys: &HostKeys) -> io::Result<()> {
-    let identity = Identity { nqn: to.nqn.clone(), host: host.to_owned(), host_id };
-    let address = SocketAddr::new(to.traddr.parse().map_err(io::Error::other)?, to.trsvcid);
-    let request = Request::Connect { identity, address, keys: to_keys(keys) };
-    if call(&request)?.is_some() {
+pub(super) fn from_keys(keys: Keys) -> HostKeys {
+    let [own, controller, psk] = [keys.host, keys.controller, keys.psk].map(|key| key.map(|key| Key::new(&key)));
+    HostKeys { own, controller, psk }
+}
+
+/// Sends a request, and starts the initiator if necessary.
+pub(super) fn start_and_call(request: &Request) -> io::Result<()> {
+    if call(request)?.is_some() {
         return Ok(());
     }
-    let absent = |log: &str| {
-        io::Error::new(io::ErrorKind::ConnectionRefused, format!("the userspace initiator does not run; see {log}"))
-    };
-    if std::env::var_os("KUBERNETES_SERVICE_HOST").is_some() && mounts::top(Path::new(DIRECTORY))?.is_some() {
-        return Err(absent("this node's pod of the DaemonSet addax-initiator"));
-    }
-    let log = start()?;
-    let began = Instant::now();
-    while call(&request)?.is_none() {
-        if began.elapsed() > START_TIMEOUT {
-            return Err(absent(&log));
+    if !has_own_pod() {
+        start()?;
+        let began = Instant::now();
+        while began.elapsed() < START_TIMEOUT {
+            if call(request)?.is_some() {
+                return Ok(());
+            }
+            std::thread::sleep(Duration::from_millis(20));
         }
-        std::thread::sleep(Duration::from_millis(20));
     }
-    Ok(())
+    let why = format!("the process `addax-engine initiator` does not run; see {}", log());
+    Err(io::Error::new(io::ErrorKind::ConnectionRefused, why))
+}
+
+/// Adds a path.
+pub(super) fn connect(identity: Identity, address: SocketAddr, keys: &HostKeys) -> io::Result<()> {
+    start_and_call(&Request::Connect { identity, address, keys: to_keys(keys) })
 }
 
 /// Whether a connection belongs to the initiator. The kernel's controllers have names such as `nvme0`.
@@ -163,14 +191,13 @@ pub(super) fn connections(host: &str) -> io::Result<Vec<Connection>> {
             let serves = volume.device.is_some() && volume.serving.as_ref() == Some(&name);
             let traddr = address.ip().to_string();
             let nqn = volume.identity.nqn.clone();
-            let own = keys.host.map(|key| Key::new(&key));
-            let controller = keys.controller.map(|key| Key::new(&key));
             all.push(Connection {
                 name,
                 to: TransportId { transport: Transport::Tcp, traddr, trsvcid: address.port(), nqn },
                 serves,
                 is_encrypted: serves && keys.psk.is_some(),
-                keys: HostKeys { own, controller, psk: keys.psk.map(|key| Key::new(&key)) },
+                keys: from_keys(keys),
+                initiator: Initiator::Userspace,
             });
         }
     }

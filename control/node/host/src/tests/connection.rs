@@ -33,7 +33,14 @@ impl Choices {
 fn path(name: usize, port: u32, serves: bool, key: &str) -> Connection {
     let to =
         TransportId { transport: Transport::Tcp, traddr: "::1".into(), trsvcid: port as u16, nqn: volume_nqn("v") };
-    Connection { name: name.to_string(), to, serves, keys: host_keys(key), is_encrypted: false }
+    Connection {
+        name: name.to_string(),
+        to,
+        serves,
+        keys: host_keys(key),
+        is_encrypted: false,
+        initiator: Default::default(),
+    }
 }
 
 #[test]
@@ -58,6 +65,7 @@ fn from_every_state_admission_ends_and_removes_exactly_the_unusable_devices() {
             connections: Vec::from_iter(serves.map(|serves| path(0, 0, serves, "new"))),
             has_device: choices.flag(),
             is_single_path: choices.flag(),
+            initiator: Default::default(),
         };
         let is_current = |device: &ContentsVersion| {
             device.generation >= access.contents.generation && device.handover.unwrap_or(0) >= access.outdated_by

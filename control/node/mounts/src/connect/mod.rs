@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use addax_api::access::{ENTRY_PSK, Frontend, Transport};
+use addax_api::access::{ENTRY_PSK, Frontend, Initiator, Transport};
 use addax_api::name::volume_of_replica;
 use addax_api::node::CONDITION_READY;
 use addax_api::volume::VolumeState;
@@ -26,7 +26,7 @@ use addax_client::{
 use addax_credentials::Identity;
 use addax_host::cluster::Access;
 use addax_host::connection::Request;
-use addax_host::linux::{Initiator, choose_initiator, hide_keys, kernel};
+use addax_host::linux::{choose_initiator, hide_keys, kernel};
 use addax_host::plain_host::{PlainHost, Record, Update};
 use addax_host::{Error, ErrorKind};
 use addax_standalone::access::client::{host_nqn, name_in};
@@ -212,9 +212,7 @@ pub(crate) async fn request(
     let initiator = choose_initiator(Transport::Tcp, !no_auth, tls)
         .map_err(|error| anyhow!("volume {name} was not attached: {}", with_alternative(error.into(), nqn, false)))?;
     if initiator != Initiator::Kernel {
-        eprintln!(
-            "Volume {name} uses the userspace initiator. `addax doctor` shows what would enable the kernel's faster one."
-        );
+        eprintln!("Volume {name} uses {}.", initiator.describe());
     }
     // The kernel would reconnect an old device as soon as this host is allowed. The status of a detached volume may be
     // outdated, and does not show whether another host has written to it.
@@ -225,7 +223,7 @@ pub(crate) async fn request(
         false => None,
     };
     // A ticket with failover also lets a planned stop of the node move the volume.
-    let failover = initiator != Initiator::Kernel || kernel::local().multipath() != Some(false);
+    let failover = initiator == Initiator::Userspace || kernel::local().multipath() != Some(false);
     if !failover {
         eprintln!("warning: this kernel has no NVMe multipath, so volume {name} cannot fail over; see `addax doctor`");
     }

@@ -1,0 +1,154 @@
+"""Attacks a relay, with this process in the role of the kernel. `userspace.sh relay` prepares the volume and /sys/class."""
+
+import ctypes, glob, json, os, pathlib, signal, socket, struct, subprocess, sys, time
+
+HOST, ENDPOINT = sys.argv[1], json.loads(sys.argv[2])
+RELAY = ("127.200.1.2", 4)
+NOBODY, MPTCP = 65534, 262
+IC_REQ = struct.pack("<BBBBI", 0, 0, 128, 0, 128).ljust(128, b"\0")
+libc = ctypes.CDLL(None)
+
+
+def run(command):
+    subprocess.run(command, shell=True, check=True)
+
+
+def command(fctype, dwords, data=b""):
+    """Returns the capsule of a Fabrics command."""
+    sgl = struct.pack("<QI3xB", 0, len(data), 0x01 if data else 0x5A)
+    sqe = (struct.pack("<BBHI16x", 0x7F, 0x40, 7, fctype) + sgl + struct.pack("<2I", *dwords)).ljust(64, b"\0")
+    return struct.pack("<BBBBI", 4, 0, 72, 72 if data else 0, 72 + len(data)) + sqe + data
+
+
+names = [b"i" * 16 + b"\xff\xff", ENDPOINT["nqn"].encode(), HOST.encode(), b""]
+CONNECT = command(1, (0, 31), b"".join(name.ljust(256, b"\0") for name in names))
+
+
+def connect(user=0, protocol=0):
+    libc.setfsuid(user)
+    try:
+        client = socket.socket(socket.AF_INET, socket.SOCK_STREAM, protocol)
+    finally:
+        libc.setfsuid(0)
+    client.settimeout(60)
+    client.connect(RELAY)
+    return client
+
+
+def receive(client, length):
+    try:
+        return client.makefile("rb").read(length)
+    except ConnectionResetError:
+        return b""
+
+
+def is_refused(client):
+    try:
+        client.sendall(IC_REQ)
+    except (BrokenPipeError, ConnectionResetError):
+        return True
+    return not receive(client, 128)
+
+
+def associate():
+    """Returns an admin queue that executes commands, or None if the relay closes it."""
+    client = connect()
+    for request, length in [(IC_REQ, 128), (CONNECT, 24), (command(4, (0, 8)), 24)]:
+        client.sendall(request)
+        response = receive(client, length)
+        if not response:
+            return None
+        assert length == 128 or response[22:] == b"\0\0", f"the kernel sees a rejection: {response.hex()}"
+        assert request != CONNECT or response[10:12] == b"\0\0", "the kernel is asked to authenticate"
+    return client
+
+
+controller = pathlib.Path("/sys/class/nvme/nvme0")
+controller.mkdir(parents=True)
+(controller / "address").write_text("traddr=%s,trsvcid=%d,src_addr=127.0.0.1\n" % RELAY)
+set_state = (controller / "state").write_text
+set_state("connecting\n")
+route_file = pathlib.Path(f"/run/addax-initiator/net-{os.stat('/proc/self/ns/net').st_ino}.relays/%s:%d.json" % RELAY)
+route_file.parent.mkdir(parents=True)
+
+
+def set_route(address, own="dhchapKey", controller="dhchapCtrlrKey"):
+    key = lambda entry: pathlib.Path(*glob.glob(f"{os.environ['ADDAX_DIR']}/keys/data/*.{entry}")).read_text().strip()
+    identity = {"nqn": ENDPOINT["nqn"], "host": HOST, "host_id": "0" * 32}
+    route = {"identity": identity, "address": "%s:%d" % address, "keys": {"host": key(own), "controller": key(controller)}}
+    route_file.with_suffix(".new").write_text(json.dumps(route) + "\n")
+    route_file.with_suffix(".new").rename(route_file)
+
+
+def start():
+    supervisor = subprocess.Popen(["addax-engine", "initiator"])
+    while subprocess.run(["ss", "-Hltn", "src", "%s:%d" % RELAY], capture_output=True).stdout == b"":
+        assert supervisor.poll() is None
+        time.sleep(0.05)
+    return supervisor
+
+
+# In this phase, the route leads to a listener that sees every connection which the relay admits.
+witness = socket.create_server(("127.0.0.1", 0))
+set_route(witness.getsockname())
+supervisor = start()
+protocols = [0] + [MPTCP] * os.path.exists("/proc/sys/net/mptcp")
+for protocol in protocols:
+    assert is_refused(connect(NOBODY, protocol))
+    # These clients are gone before the relay looks at them.
+    supervisor.send_signal(signal.SIGSTOP)
+    for linger in [struct.pack("ii", 0, 0), struct.pack("ii", 1, 0)]:
+        with connect(NOBODY, protocol) as client:
+            client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
+            client.sendall(IC_REQ + CONNECT)
+    supervisor.send_signal(signal.SIGCONT)
+    # These are closed while it does.
+    for _ in range(300):
+        with connect(NOBODY, protocol) as client:
+            client.send(IC_REQ + CONNECT)
+    assert is_refused(connect(NOBODY, protocol))
+
+neighbor = subprocess.Popen(["unshare", "--net", "sh", "-c", "echo; read _"], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+neighbor.stdout.readline()
+there = f"nsenter --net --target {neighbor.pid}"
+localnet = "echo 1 >/proc/sys/net/ipv4/conf/all/route_localnet"
+run(f"ip link add near type veth peer far netns {neighbor.pid} && ip address add 192.0.2.1/24 dev near && ip link set near up && {localnet}")
+run(f"{there} sh -ec '{localnet}; ip address add 192.0.2.2/24 dev far; ip link set far up; ip route add 127.0.0.0/8 via 192.0.2.1'")
+with socket.create_server((RELAY[0], 5)):
+    run(f"{there} bash -c ': </dev/tcp/{RELAY[0]}/5'")
+run(f"! {there} bash -c ': </dev/tcp/{RELAY[0]}/4' 2>/dev/null")
+
+set_state("live\n")
+assert is_refused(connect())
+set_state("connecting\n")
+marked = connect()
+marked.sendall(IC_REQ)
+witness.settimeout(60)
+with witness.accept()[0] as admitted:
+    assert receive(admitted, 128) == IC_REQ
+    witness.settimeout(0.2)
+    try:
+        witness.accept()
+        sys.exit("the relay has admitted an attacker")
+    except TimeoutError:
+        pass
+
+engine = (ENDPOINT["traddr"], ENDPOINT["trsvcid"])
+for wrong in [{"own": "dhchapCtrlrKey"}, {"controller": "dhchapKey"}]:
+    set_route(engine, **wrong)
+    assert associate() is None, wrong
+set_route(engine)
+first = associate()
+assert first and associate() and not receive(first, 1), "a new association ends the earlier one"
+supervisor.kill()
+supervisor.wait()
+supervisor = start()
+assert associate(), "a new supervisor continues the relay"
+
+# The keys disappear with the controller.
+(controller / "address").unlink()
+for _ in range(600):
+    if not route_file.exists():
+        sys.exit()
+    time.sleep(0.1)
+sys.exit("the route has outlived its controller")
