@@ -11,7 +11,7 @@ use std::process::Command;
 use anyhow::Result;
 
 use super::image::{self, cached, output};
-use super::{GuestConfig, newer, option_path};
+use super::{GuestConfig, KernelVersion, newer, option_path};
 
 /// The packages of every image: the libraries of `addax`, and the tools of the default image.
 const BASE: &[&str] = &["libgcc-s1", "libssl3t64", "e2fsprogs", "nvme-cli"];
@@ -41,8 +41,9 @@ const ASSEMBLE: &str = r#"PATH=$PATH:/usr/sbin:/sbin
 /// # Errors
 /// The packages are unavailable, or the disk cannot be created.
 pub fn install(mut config: GuestConfig, packages: &[&str], file: &Path) -> Result<GuestConfig> {
+    let base = build_for(config.kernel, packages)?;
     let mut create = Command::new("qemu-img");
-    output(create.args(["create", "-q", "-f", "qcow2", "-F", "raw", "-b"]).arg(build(packages)?).arg(file))?;
+    output(create.args(["create", "-q", "-f", "qcow2", "-F", "raw", "-b"]).arg(base).arg(file))?;
     let drive = format!("file={},format=qcow2,if=none,id=root,cache=unsafe", option_path(file));
     let options = ["-drive", &drive, "-device", "virtio-blk-pci,drive=root"];
     config.qemu_options.splice(..0, options.map(str::to_owned));
@@ -55,7 +56,11 @@ pub fn install(mut config: GuestConfig, packages: &[&str], file: &Path) -> Resul
 /// # Errors
 /// The packages are unavailable.
 pub fn build(packages: &[&str]) -> Result<PathBuf> {
-    let image = image::build(&[])?;
+    build_for(KernelVersion::Recent, packages)
+}
+
+fn build_for(kernel: KernelVersion, packages: &[&str]) -> Result<PathBuf> {
+    let image = image::build_for(kernel, &[])?;
     let packages = [BASE, packages].concat();
     let mut hasher = DefaultHasher::new();
     (&packages, ASSEMBLE, image.initrd.file_name()).hash(&mut hasher);

@@ -16,10 +16,12 @@ use std::process::Command;
 use anyhow::{Context, Result, bail, ensure};
 use nix::sched::{CloneFlags, setns};
 
-use super::{cpio, kernel};
+use super::{KernelVersion, cpio, kernel};
 
 /// Kernel modules in the image, by file name without suffix; their dependencies come along.
 const MODULES: &[&str] = &[
+    "virtio_pci",
+    "virtio_console",
     "virtio_net",
     "virtio_blk",
     "virtio-rng",
@@ -29,6 +31,7 @@ const MODULES: &[&str] = &[
     "crc32c_generic",
     "crc32c-intel",
     "loop",
+    "fuse",
     "ublk_drv",
     "tls",
     "aesni-intel",
@@ -36,6 +39,7 @@ const MODULES: &[&str] = &[
     "dm-crypt",
     "dm-flakey",
     "xts",
+    "ecb",
     "algif_skcipher",
     "nbd",
     "nvme",
@@ -49,7 +53,12 @@ const MODULES: &[&str] = &[
     "bridge",
     "veth",
     "nfsv4",
+    "tcp_diag",
 ];
+
+/// The entries of [`MODULES`] that only some kernels have as modules.
+const OPTIONAL_MODULES: &[&str] =
+    &["virtio_pci", "virtio_console", "fuse", "ecb", "ublk_drv", "crc32c_generic", "crc32c-intel", "crc32_generic"];
 
 /// Host binaries included in every image.
 const TOOLS: &[&str] = &["nvme", "mke2fs", "e2fsck"];
@@ -127,7 +136,12 @@ fn on_host_network(download: impl FnOnce() -> Result<()> + Send) -> Result<()> {
 /// # Errors
 /// A tool is not installed (`tests/support/scripts/setup.sh` installs them), or the kernel package is unavailable.
 pub fn build(extra_tools: &[String]) -> Result<Image> {
-    let kernel = kernel::build()?;
+    build_for(KernelVersion::Recent, extra_tools)
+}
+
+/// As [`build`], for any kernel.
+pub(super) fn build_for(version: KernelVersion, extra_tools: &[String]) -> Result<Image> {
+    let kernel = kernel::build(version)?;
     let tools = find_tools(extra_tools)?;
     let name = format!("initrd-{:016x}", image_key(&kernel.release, &tools)?);
     let initrd = cached(&name, |path| {
@@ -273,8 +287,7 @@ fn add_modules<W: Write>(image: &mut cpio::Writer<W>, package: &Path, release: &
     let staging = tempfile::tempdir()?;
     let staged = staging.path().join(&root);
     let index = fs::read_to_string(source.join("modules.dep"))?;
-    // Later kernels have these built in.
-    let is_wanted = |name: &&str| !name.starts_with("crc32") || index.contains(&format!("/{name}.ko"));
+    let is_wanted = |name: &&str| !OPTIONAL_MODULES.contains(name) || index.contains(&format!("/{name}.ko"));
     let chosen = module_closure(&index, &MODULES.iter().copied().filter(is_wanted).collect::<Vec<_>>())?;
     for module in &chosen {
         let target = staged.join(module);

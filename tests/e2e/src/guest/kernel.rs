@@ -1,5 +1,4 @@
-//! The guest's kernel. It must be 6.12 or later, because Debian 12's default 6.1 is built without NVMe authentication;
-//! Debian 12 also packages 6.12. With `$ADDAX_LATEST_KERNEL`, the latest kernel from Debian 13's backports is used.
+//! The guest's kernel, which a test selects with [`KernelVersion`].
 //!
 //! The package is downloaded and unpacked into the cache, never installed. A cached kernel is used without querying the
 //! package repository, so tests run offline and the kernel changes only when the cache is cleared.
@@ -13,6 +12,15 @@ use anyhow::{Context, Result, ensure};
 
 use super::image::{cached, output};
 
+/// The kernels that a guest can boot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum KernelVersion {
+    /// Debian's 6.12, or with `$ADDAX_LATEST_KERNEL` the latest kernel from Debian 13's backports.
+    Recent,
+    /// Debian 12's default 6.1, which has no NVMe authentication and no ublk, and cannot resend FUSE requests.
+    Debian12,
+}
+
 /// An unpacked kernel package.
 #[derive(Debug)]
 pub(super) struct Kernel {
@@ -25,10 +33,14 @@ pub(super) struct Kernel {
 }
 
 /// The kernel, after downloading it if it is not cached.
-pub(super) fn build() -> Result<Kernel> {
+pub(super) fn build(version: KernelVersion) -> Result<Kernel> {
+    type Unpack = fn(&Path) -> Result<()>;
     let latest = std::env::var_os("ADDAX_LATEST_KERNEL").is_some();
-    let (name, unpack): (_, fn(&Path) -> _) =
-        if latest { ("kernel-latest", super::newer::unpack_latest_kernel) } else { ("kernel-6.12", unpack_package) };
+    let (name, unpack) = match version {
+        KernelVersion::Recent if latest => ("kernel-latest", super::newer::unpack_latest_kernel as Unpack),
+        KernelVersion::Recent => ("kernel-6.12", unpack_recent as Unpack),
+        KernelVersion::Debian12 => ("kernel-6.1", unpack_debian_12 as Unpack),
+    };
     let package = cached(name, |target| unpack(target).and_then(|()| index_modules(target)))?;
     let release = release(&package)?;
     let elf = cached(&format!("vmlinux-{release}"), |path| {
@@ -39,9 +51,21 @@ pub(super) fn build() -> Result<Kernel> {
     Ok(Kernel { package, elf, release })
 }
 
-fn unpack_package(target: &Path) -> Result<()> {
-    let show = |name| output(Command::new("apt-cache").args(["show", "--no-all-versions", name]));
-    let record = show("linux-image-6.12-amd64").or_else(|_| show("linux-image-amd64"))?;
+fn unpack_recent(target: &Path) -> Result<()> {
+    unpack_package("linux-image-6.12-amd64", target)
+}
+
+fn unpack_debian_12(target: &Path) -> Result<()> {
+    unpack_package("linux-image-amd64", target)?;
+    let is_expected = release(target).is_ok_and(|release| release.starts_with("6.1."));
+    ensure!(is_expected, "the package linux-image-amd64 is not Linux 6.1; run this test on Debian 12");
+    Ok(())
+}
+
+/// Unpacks the kernel of a metapackage, or the distribution's default kernel if that package does not exist.
+fn unpack_package(metapackage: &str, target: &Path) -> Result<()> {
+    let show = |name: &str| output(Command::new("apt-cache").args(["show", "--no-all-versions", name]));
+    let record = show(metapackage).or_else(|_| show("linux-image-amd64"))?;
     let package = record
         .lines()
         .filter_map(|line| line.strip_prefix("Depends: "))

@@ -33,6 +33,7 @@ use tempfile::TempDir;
 
 use channel::Channel;
 use image::Image;
+pub use kernel::KernelVersion;
 
 /// The address at which the guest finds this machine's 127.0.0.1.
 pub const HOST_ADDRESS: &str = "10.0.2.2";
@@ -41,6 +42,10 @@ pub const HOST_ADDRESS: &str = "10.0.2.2";
 /// without `MSG_NOSIGNAL`, so the first process to hit the broken connection gets SIGPIPE, although its I/O is retried
 /// and succeeds.
 pub const NO_SIGPIPE: &str = "trap '' PIPE\n";
+
+/// A script that removes the module `nvme-tcp`, which must not be loaded, so that Addax selects the userspace initiator.
+pub const HIDE_NVME_TCP: &str =
+    "find /lib/modules/ -name 'nvme-tcp.ko*' | xargs rm; sed -i /nvme-tcp.ko/d /lib/modules/*/modules.dep";
 
 /// Poll interval while waiting for QEMU to start.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -51,6 +56,8 @@ const CONSOLE_LINES_SHOWN: usize = 40;
 /// Configuration of a guest.
 #[derive(Debug, Clone)]
 pub struct GuestConfig {
+    /// The kernel to boot.
+    pub kernel: KernelVersion,
     /// Memory in MiB. The root file system and everything under `/tmp` live in it.
     pub memory_mib: u32,
     /// Number of virtual CPUs.
@@ -72,6 +79,7 @@ pub struct GuestConfig {
 impl Default for GuestConfig {
     fn default() -> Self {
         Self {
+            kernel: KernelVersion::Recent,
             memory_mib: 1024,
             cpus: 2,
             use_tsc: false,
@@ -132,7 +140,7 @@ impl Guest {
     /// # Errors
     /// A tool is not installed, or the guest does not boot in time. The error includes the end of the console output.
     pub fn boot(config: GuestConfig) -> Result<Self> {
-        let image = image::build(&config.extra_tools)?;
+        let image = image::build_for(config.kernel, &config.extra_tools)?;
         let deadline = Instant::now() + config.boot_timeout;
         let mut machine = Machine::start(&config, &image)?;
         let connected = machine.connect(deadline).and_then(|channel| channel.wait_ready(deadline).map(|()| channel));

@@ -148,7 +148,8 @@ pub fn scenario_outages(guest: &Guest, first: &Target, outages: &mut [Outage<'_>
 
 /// Kernel log patterns for I/O errors that reached a user of a device or file system. The loss of a path does not
 /// count.
-const IO_ERRORS: &str = "I/O error, dev nvme|Buffer I/O error|EXT4-fs error|EXT4-fs .*[Rr]emount|Aborting journal";
+const IO_ERRORS: &str =
+    "I/O error, dev (nvme|loop)|Buffer I/O error|EXT4-fs error|EXT4-fs .*[Rr]emount|Aborting journal";
 
 /// Checks that the guest's kernel has logged no I/O error.
 ///

@@ -2,7 +2,7 @@
 //! outside the guest, which reaches it at the same loopback addresses through relays.
 
 use std::net::{SocketAddr, TcpListener};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
@@ -26,9 +26,9 @@ const ENCRYPTED: &[(&str, &str)] = &[("encrypted", "true")];
 /// Guest port of the first node plugin. Each further plugin uses the next port.
 const FIRST_PORT: usize = 9000;
 
-struct Linux<'a> {
+pub(crate) struct Linux<'a> {
     of: &'a Orchestrator,
-    guest: Guest,
+    pub(crate) guest: Guest,
     /// The corresponding ports on this machine, by node.
     ports: [u16; 2],
     _ways: Vec<Forwarder>,
@@ -37,7 +37,9 @@ struct Linux<'a> {
 impl Drop for Linux<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let said = self.guest.run("tail -n 30 /csi/*.log; dmesg | tail -n 30", Duration::from_secs(60));
+            let said = self
+                .guest
+                .run("tail -n 30 /csi/*.log /run/addax-initiator/*.log; dmesg | tail -n 30", Duration::from_secs(60));
             eprintln!("{}", said.map_or_else(|error| format!("{error:#}"), |said| said.stdout));
         }
     }
@@ -45,11 +47,11 @@ impl Drop for Linux<'_> {
 
 impl<'a> Linux<'a> {
     fn boot(of: &'a Orchestrator) -> Self {
-        Self::boot_with(of, None)
+        Self::boot_with(of, GuestConfig::default())
     }
 
-    /// Boots a guest that has `drive` as `/dev/vdb`.
-    fn boot_with(of: &'a Orchestrator, drive: Option<PathBuf>) -> Self {
+    /// Boots a guest with the kernel, the CPUs and the additional tools of `base`. Its drives begin at `/dev/vdb`.
+    pub(crate) fn boot_with(of: &'a Orchestrator, base: GuestConfig) -> Self {
         let directory = of.directory.path();
         let addax = e2e::programs::program("addax").unwrap();
         // The libraries of this test include libgcc_s, which cryptsetup loads at run time and static binaries do not list.
@@ -71,12 +73,12 @@ impl<'a> Linux<'a> {
         let network = format!("user,id=csi,net=10.0.3.0/24{}", inward.collect::<String>());
         let config = GuestConfig {
             memory_mib: 3072,
-            extra_tools: TOOLS.split(' ').map(str::to_owned).collect(),
+            extra_tools: TOOLS.split(' ').map(str::to_owned).chain(base.extra_tools).collect(),
+            drives: [directory.join("root.tar")].into_iter().chain(base.drives).collect(),
             qemu_options: ["-netdev", &network, "-device", "virtio-net-pci,netdev=csi"].map(str::to_owned).into(),
-            ..GuestConfig::default()
+            ..base
         };
-        let drives = [directory.join("root.tar")].into_iter().chain(drive);
-        let guest = Guest::boot(drives.fold(config, GuestConfig::drive)).unwrap();
+        let guest = Guest::boot(config).unwrap();
         let layout: Value =
             serde_json::from_slice(&std::fs::read(of.cluster.dir().join("cluster.json")).unwrap()).unwrap();
         let places = (1..=3).map(|node| format!("127.0.0.{node}:{}", layout["dataPort"]));
@@ -105,7 +107,7 @@ impl<'a> Linux<'a> {
     }
 
     #[track_caller]
-    fn run(&self, script: &str) -> String {
+    pub(crate) fn run(&self, script: &str) -> String {
         self.guest.check(&format!("set -e\n{script}"), TIMEOUT).unwrap().trim().to_owned()
     }
 
@@ -119,22 +121,22 @@ impl<'a> Linux<'a> {
     }
 
     /// The plugin of node 1 or 2. They share one kernel, so they cannot use the same volume concurrently.
-    fn plugin(&self, node: usize, environment: &str, arguments: &str) -> Kubelet<'a> {
+    pub(crate) fn plugin(&self, node: usize, environment: &str, arguments: &str) -> Kubelet<'a> {
         let arguments = format!("node --node-id node-{node} --state-dir /csi/state-{node} {arguments}");
         self.start(["node", "second"][node - 1], environment, &arguments);
         self.of.kubelet(&format!("http://127.0.0.1:{}", self.ports[node - 1]), Path::new("/kubelet"))
     }
 
     /// The volume resources that remain in the kernel.
-    fn left(&self) -> String {
+    pub(crate) fn left(&self) -> String {
         self.run("grep /kubelet /proc/mounts || true; ls /sys/class/nvme 2>/dev/null || true; ls /sys/block | grep dm- || true")
     }
 
-    fn write(&self, path: &str) -> String {
+    pub(crate) fn write(&self, path: &str) -> String {
         self.run(&format!("head -c 2000000 /dev/urandom >{path}; md5sum <{path}"))
     }
 
-    fn sum(&self, path: &str) -> String {
+    pub(crate) fn sum(&self, path: &str) -> String {
         self.run(&format!("md5sum <{path}"))
     }
 }
@@ -277,7 +279,7 @@ fn encryption_hides_data_from_all_disks_refuses_a_wrong_key_and_takes_a_new_one(
 #[ignore = "needs QEMU for the CSI node plugin"]
 fn a_volume_with_tls_needs_tlshd_and_follows_a_rotation() {
     let of = Orchestrator::start();
-    let linux = Linux::boot_with(&of, Some(e2e::guest::newer::archive().unwrap()));
+    let linux = Linux::boot_with(&of, GuestConfig::default().drive(e2e::guest::newer::archive().unwrap()));
     // A container runtime also gives each container its own session keyring.
     let node = linux.plugin(1, "keyctl session -", "");
     let claim = of.create("secure", 32, "", &[("tls", "true")]);

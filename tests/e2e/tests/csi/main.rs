@@ -5,6 +5,7 @@
 
 mod backups;
 mod calls;
+mod initiators;
 mod instant_restore;
 mod linux;
 mod metadata;

@@ -24,7 +24,7 @@ pub(crate) struct Client(pub(crate) Guest);
 impl Drop for Client {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("{:?}", self.0.run("tail -n 100 /*.log; dmesg | tail -n 30", TIMEOUT));
+            eprintln!("{:?}", self.0.run("tail -n 100 /*.log /run/addax-initiator/*.log; dmesg | tail -n 30", TIMEOUT));
         }
     }
 }

@@ -11,6 +11,7 @@ mod guest_drives;
 mod guest_engine;
 mod guest_frontends;
 mod guest_image;
+mod guest_initiators;
 mod guest_instant_restore;
 mod guest_libvirt;
 mod guest_mount;

@@ -157,6 +157,13 @@ install_package() {
 	check_plugin
 }
 
+# Checks that the volume is mounted through the userspace initiator, which runs in its transient service.
+check_initiator() {
+	[[ $(findmnt --noheadings --output SOURCE $mount) = /dev/loop* ]]
+	systemctl is-active addax-initiator
+	[ "$(systemctl show --value --property Transient addax-initiator)" = yes ]
+}
+
 # Prints the used MiB that the volume and its replica report, and the MiB that the node's sparse disk file occupies.
 used_mib() {
 	addax volume show data | awk '/^data(-r-[a-z0-9]+)? / { for (i = 2; i <= NF; i++) if ($i == "MiB") print int($(i - 1)) }'
@@ -210,6 +217,8 @@ reboot_machine() {
 	systemctl reboot
 }
 
+# Usage: after_reboot [SERVICE...]
+# The arguments are further services that must have stopped after the unmount.
 after_reboot() {
 	wait_for_boot
 	journalctl --boot -1 --output cat _PID=1 >/tmp/shutdown
@@ -217,7 +226,7 @@ after_reboot() {
 	local unmounted unit
 	unmounted=$(last_line 'Unmounted srv-data.mount')
 	(($(last_line 'Stopped load') < unmounted))
-	for unit in addax addax-connect; do (($(last_line "Stopping $unit.service") > unmounted)); done
+	for unit in addax addax-connect "$@"; do (($(last_line "Stopping $unit.service") > unmounted)); done
 	tail -n "+$(last_line 'Stopping load')" /tmp/shutdown | { ! grep -E 'Failed|timed out'; }
 	systemctl is-active addax addax-connect addax-volume-plugin load
 	verify
