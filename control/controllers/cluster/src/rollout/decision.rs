@@ -10,6 +10,8 @@
 //! because its pod may be the cause of the failure that a rollback is meant to fix. The replacement of an agent that
 //! does not work waits only for the volumes that have their engine or an in-sync replica on its node.
 //!
+//! A working agent is never replaced while its node has an [`NbdMount`], whose I/O would fail. Other nodes go first.
+//!
 //! # Example: a rollback of a defective image
 //!
 //! 1. The DaemonSet gets revision 2. The steps for node `a` are [`Step::Pull`], and then [`Step::Replace`].
@@ -17,6 +19,9 @@
 //! 3. The operator rolls back to revision 1. The pull pod still marks `a` as unverified, so its agent is pulled and
 //!    replaced again, even if a volume is degraded.
 //! 4. The agent works and the volumes are healthy. [`Step::Finish`] deletes each pull pod, and the rollout is done.
+
+/// Number of volumes that a message names, because the length of an event is limited.
+const NAMED_VOLUMES_MAX: usize = 5;
 
 /// An agent pod and the state of its node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -52,6 +57,15 @@ pub struct Pull {
     pub reports_old_data_plane: bool,
 }
 
+/// A volume that the CSI driver of version 0.2 has attached through NBD.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NbdMount {
+    pub volume: String,
+    pub node: String,
+    /// The pods that are known to use the volume, as `namespace/name`.
+    pub pods: Vec<String>,
+}
+
 /// The inputs of a decision.
 #[derive(Clone, Debug, Default)]
 pub struct Observed {
@@ -65,6 +79,7 @@ pub struct Observed {
     /// A volume that is attached and not healthy, or is being opened. If the next step replaces an agent that does not
     /// work, only the volumes that depend on its node count.
     pub unhealthy_volume: Option<String>,
+    pub nbd_mounts: Vec<NbdMount>,
 }
 
 /// The next step of the rollout.
@@ -104,7 +119,7 @@ pub fn decide(observed: &Observed) -> Step {
     let unverified = || pulls.iter().filter(|pull| target(pull).is_none());
     let outdated = || agents.iter().filter(|agent| agent.is_outdated());
     if let Some(agent) = outdated().find(|agent| unverified().any(|pull| pull.node == agent.node)) {
-        return pull_step(agent, pulls).unwrap_or_else(|| Step::Replace(agent.clone()));
+        return preparation(agent, observed).unwrap_or_else(|| Step::Replace(agent.clone()));
     }
 
     let problem = |agent: &Agent| {
@@ -130,10 +145,38 @@ pub fn decide(observed: &Observed) -> Step {
         return when_healthy(Step::Finish(pull.clone()));
     }
     // An agent that does not work comes first, so that a working one is never stopped in addition to it.
-    match outdated().min_by_key(|agent| agent.problem.is_none()) {
-        Some(agent) => pull_step(agent, pulls).unwrap_or_else(|| when_healthy(Step::Replace(agent.clone()))),
+    match outdated().min_by_key(|agent| (agent.problem.is_none(), nbd_step(agent, &observed.nbd_mounts).is_some())) {
+        Some(agent) => preparation(agent, observed).unwrap_or_else(|| when_healthy(Step::Replace(agent.clone()))),
         None => Step::Done,
     }
+}
+
+/// The step that must precede the replacement of an agent, if there is one.
+fn preparation(agent: &Agent, observed: &Observed) -> Option<Step> {
+    nbd_step(agent, &observed.nbd_mounts).or_else(|| pull_step(agent, &observed.pulls))
+}
+
+/// The step that waits for the NBD mounts of a working agent's node, or `None` if there are none.
+fn nbd_step(agent: &Agent, mounts: &[NbdMount]) -> Option<Step> {
+    let node = &agent.node;
+    let describe = |NbdMount { volume, pods, .. }: &NbdMount| match pods.as_slice() {
+        [] => volume.clone(),
+        [pod] => format!("{volume} (pod {pod})"),
+        _ => format!("{volume} (pods {})", pods.join(", ")),
+    };
+    let mut names: Vec<String> = mounts.iter().filter(|mount| mount.node == *node).map(describe).collect();
+    if names.is_empty() || agent.problem.is_some() {
+        return None;
+    }
+    if names.len() > NAMED_VOLUMES_MAX {
+        let others = names.split_off(NAMED_VOLUMES_MAX);
+        names.push(format!("and {} more", others.len()));
+    }
+    Some(Step::Blocked(format!(
+        "waiting for the pods on node {node} that use volumes through NBD, because a new agent would fail their I/O; \
+         restart the pods, for example by draining the node, so that these volumes are detached and attached again: {}",
+        names.join(", ")
+    )))
 }
 
 /// The step that brings the agent's new image to its node, or `None` if the image has run there.
@@ -278,6 +321,37 @@ mod tests {
         let mut observed = upgraded();
         observed.agents[2].problem = Some("the node is down".to_owned());
         assert_begins(&mut observed, "pull c, replace c, clean c, pull a");
+    }
+
+    fn nbd_mount(node: &str, volume: &str, pods: &[&str]) -> NbdMount {
+        let pods = pods.iter().copied().map(str::to_owned).collect();
+        NbdMount { volume: volume.to_owned(), node: node.to_owned(), pods }
+    }
+
+    #[test]
+    fn a_node_with_nbd_mounts_comes_last_and_waits_until_they_are_gone() {
+        let nbd_mounts = vec![nbd_mount("a", "v", &["shop/db-0"]), nbd_mount("a", "w", &[])];
+        let mut observed = Observed { nbd_mounts, ..upgraded() };
+        let steps = run(&mut observed);
+        let others = "pull b, replace b, clean b, pull c, replace c, clean c, waiting for the pods on node a";
+        assert!(steps.starts_with(others) && steps.ends_with(": v (pod shop/db-0), w"), "{steps}");
+        observed.nbd_mounts.clear();
+        assert_eq!(run(&mut observed), "pull a, replace a, clean a");
+    }
+
+    #[test]
+    fn nbd_mounts_also_stop_a_pulled_or_unverified_agent_unless_it_does_not_work() {
+        let mut after_pull = upgraded();
+        after_pull.pulls.push(pulled(&after_pull.agents[1]));
+        let mut rollback = replaced();
+        desire(&mut rollback, "1");
+        for mut observed in [after_pull, rollback] {
+            observed.nbd_mounts = (0..7).map(|number| nbd_mount("b", &format!("v{number}"), &[])).collect();
+            let steps = run(&mut observed);
+            assert!(!steps.contains("replace b") && steps.ends_with("v4, and 2 more"), "{steps}");
+            observed.agents[1].problem = Some("crashed".to_owned());
+            assert!(run(&mut observed).contains("replace b"));
+        }
     }
 
     #[test]

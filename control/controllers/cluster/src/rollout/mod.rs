@@ -13,9 +13,11 @@ mod decision;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use addax_api::access::Frontend;
 use addax_api::kubernetes::GUARD;
 use addax_api::volume::{Robustness, VolumeState};
-use addax_api::{InstanceManager, LABEL_NODE, NAMESPACE, Node, Replica, Volume};
+use addax_api::volume_attachment::TicketType;
+use addax_api::{InstanceManager, LABEL_NODE, NAMESPACE, Node, Replica, Volume, VolumeAttachment};
 use addax_credentials::Error;
 use addax_plan::model::action::Severity;
 use addax_plan::model::observed::Tabled;
@@ -29,7 +31,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::RECONCILE_TIMEOUT;
-use decision::{Agent, Observed, Pull, Step, decide};
+use decision::{Agent, NbdMount, Observed, Pull, Step, decide};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const SETTLE_PERIOD: Duration = Duration::from_secs(15);
@@ -145,6 +147,9 @@ impl Rollout {
     async fn next_step(&mut self) -> kube::Result<Step> {
         let mut observed = self.observe().await?;
         // Volumes are numerous, so they are read only if the step can depend on them.
+        if matches!(decide(&observed), Step::Pull(agent) | Step::Replace(agent) if agent.problem.is_none()) {
+            observed.nbd_mounts = self.find_nbd_mounts().await?;
+        }
         let step = decide(&observed);
         if needs_settling(&step) {
             let failed_node = match &step {
@@ -215,6 +220,30 @@ impl Rollout {
     async fn incarnation(&self, node: &str) -> kube::Result<String> {
         let found = self.api::<InstanceManager>().get_opt(node).await?;
         Ok(found.and_then(|found| found.status).map(|status| status.engine_incarnation).unwrap_or_default())
+    }
+
+    async fn find_nbd_mounts(&self) -> kube::Result<Vec<NbdMount>> {
+        let mut on_nbd: BTreeMap<String, NbdMount> = BTreeMap::new();
+        let mut params = ListParams::default().limit(PAGE_SIZE);
+        loop {
+            let page = self.api::<Volume>().list(&params).await?;
+            on_nbd.extend(page.iter().filter_map(nbd_mount).map(|mount| (mount.volume.clone(), mount)));
+            params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
+            if params.continue_token.is_none() {
+                break;
+            }
+        }
+        let mut mounts = Vec::new();
+        while !on_nbd.is_empty() {
+            let page = self.api::<VolumeAttachment>().list(&params).await?;
+            let of_pods = page.iter().filter(|attachment| is_for_pods(attachment));
+            mounts.extend(of_pods.filter_map(|attachment| on_nbd.remove(&attachment.spec.volume)));
+            params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
+            if params.continue_token.is_none() {
+                break;
+            }
+        }
+        Ok(mounts)
     }
 
     /// With `failed_node`, only the volumes that depend on that node count. The others may be unable to recover until its
@@ -319,6 +348,23 @@ fn depends_on(volume: &Volume, node: &str, replicas: &[String]) -> bool {
     })
 }
 
+/// Describes a volume that is attached through NBD. It is a mount only if its attachment [`is_for_pods`].
+fn nbd_mount(volume: &Volume) -> Option<NbdMount> {
+    let status = volume.status.as_ref()?;
+    if volume.frontend() != Frontend::Nbd || status.current_node_id.is_empty() {
+        return None;
+    }
+    let workload = status.kubernetes.clone().unwrap_or_default();
+    let (namespace, _) = workload.persistent_volume_claim.split_once('/').unwrap_or_default();
+    let pods = workload.pods.iter().map(|pod| format!("{namespace}/{pod}")).collect();
+    Some(NbdMount { volume: volume.name_any(), node: status.current_node_id.clone(), pods })
+}
+
+/// Whether the CSI driver has requested the volume. Tools and jobs have other tickets.
+fn is_for_pods(attachment: &VolumeAttachment) -> bool {
+    attachment.spec.tickets.values().any(|ticket| ticket.type_ == TicketType::CsiAttacher)
+}
+
 /// The node of a pod. Until the pod of a DaemonSet is scheduled, only its node affinity names the node.
 fn node_of(pod: &Pod) -> String {
     let find = || {
@@ -413,9 +459,30 @@ fn pull_pod(
 
 #[cfg(test)]
 mod tests {
+    use addax_api::kubernetes::Workload;
     use addax_api::{Volume, VolumeConfig, VolumeSpec, VolumeStatus};
+    use serde_json::json;
 
-    use super::{DaemonSet, depends_on, other_rollout};
+    use super::{DaemonSet, Frontend, VolumeAttachment, depends_on, is_for_pods, nbd_mount, other_rollout};
+
+    #[test]
+    fn an_nbd_mount_is_an_attached_nbd_volume_with_a_ticket_of_the_csi_driver() {
+        let pods_of = |frontend, node: &str| {
+            let pods = vec!["db-0".to_owned()];
+            let kubernetes =
+                Some(Workload { persistent_volume_claim: "shop/data".to_owned(), pods, ..Workload::default() });
+            let status = VolumeStatus { current_node_id: node.to_owned(), kubernetes, ..VolumeStatus::default() };
+            let spec = VolumeSpec { frontend, ..VolumeSpec::with_size(1 << 20) };
+            nbd_mount(&Volume { status: Some(status), ..Volume::new("v", spec) }).map(|mount| mount.pods)
+        };
+        assert_eq!(pods_of(Frontend::Nbd, "a"), Some(vec!["shop/db-0".to_owned()]));
+        assert_eq!(pods_of(Frontend::Nbd, ""), None);
+        assert_eq!(pods_of(Frontend::Nvmf, "a"), None);
+        for (type_, expected) in [("csi-attacher", true), ("api", false), ("restore", false)] {
+            let spec = json!({"volume": "v", "tickets": {"t": {"type": type_, "nodeID": "a"}}});
+            assert_eq!(is_for_pods(&VolumeAttachment::new("v", serde_json::from_value(spec).unwrap())), expected);
+        }
+    }
 
     #[test]
     fn a_volume_depends_on_the_nodes_of_its_engine_and_its_in_sync_replicas() {
