@@ -44,14 +44,7 @@ was_killed() { wait "$killer"; }
 # Installs the previous build and upgrades it while a pod writes. This part takes the place of `install`.
 upgrade() {
 	install_previous
-	claim writer addax
-	# The pod fails on the first I/O error. It numbers its records, so that a lost one is detected.
-	echo "{apiVersion: v1, kind: Pod, metadata: {name: writer}, spec: {terminationGracePeriodSeconds: 0, restartPolicy: Never,
-		volumes: [{name: data, persistentVolumeClaim: {claimName: writer}}],
-		containers: [{name: main, image: 'docker.io/library/busybox:1.37', volumeMounts: [{name: data, mountPath: /data}],
-		command: [sh, -ec, 'for n in \`seq 100000\`; do echo \$n | dd of=/data/log bs=16 seek=\$n conv=sync,notrunc,fsync status=none;
-			echo \$n; sleep 1; done']}]}}" | apply
-	await condition=Ready pod/writer
+	start_writer
 	local old
 	old=$(agent metadata.uid)
 
@@ -84,7 +77,60 @@ upgrade() {
 	eventually none kubectl get volumeattachments.storage.k8s.io
 	pod writer
 	await condition=Ready pod/writer
-	diff <(seq "$count") <(inside writer 'cat /data/log' | tr -d '\0' | sed -n "1,${count}p")
+	verify_and_delete_writer "$count"
+}
+
+# Upgrades from version 0.2, whose CSI plugin selects NBD on a native node. $ADDAX_KUBELET_PREVIOUS must also contain the directory
+# `deploy` of that version. This part takes the place of `install`.
+upgrade_from_nbd() {
+	local what old count
+	for what in create condition=Ready; do await "$what" node/node-1; done
+	kubectl apply -f deploy/namespace.yaml
+	helm install addax "${ADDAX_KUBELET_PREVIOUS:?}/deploy" -n addax-system --wait --timeout 20m \
+		--set image.registry=localhost,image.tag=previous,settings.default-replica-count=1
+	for what in create condition=Schedulable; do await "$what" -n addax-system nodes.addax.io/node-1; done
+	start_writer
+	has_nbd_device
+	old=$(agent metadata.uid)
+
+	step "the rollout waits for the pod on NBD, and names it"
+	kubectl apply --server-side --force-conflicts -f deploy/crds
+	helm upgrade addax "$chart" -n addax-system --reset-then-reuse-values --set image.tag=
+	kubectl -n addax-system rollout status --timeout 15m daemonset/addax-csi-node
+	eventually rollout_reports '(pod default/writer)'
+	is_writing
+	is "the agent pod" "$(agent metadata.uid)" "$old"
+
+	step "the new plugin unstages the NBD device, and the restarted pod uses the userspace initiator"
+	count=$(written)
+	kubectl delete pod writer
+	# Kubernetes may not have detached the volume yet, in which case the plugin must end the NBD attachment.
+	eventually has_no_nbd_device
+	pod writer
+	await condition=Ready pod/writer
+	has_no_nbd_device
+	on_node "pgrep -af '^addax-engine initiator --serve'"
+	addax post-upgrade --timeout 900
+	[ "$(agent metadata.uid)" != "$old" ]
+	verify_and_delete_writer "$count"
+}
+has_nbd_device() { on_node 'ls /sys/block/nbd*/pid' >/dev/null; }
+has_no_nbd_device() { ! has_nbd_device; }
+
+start_writer() {
+	claim writer addax
+	# The pod fails on the first I/O error. It numbers its records, so that a lost one is detected.
+	echo "{apiVersion: v1, kind: Pod, metadata: {name: writer}, spec: {terminationGracePeriodSeconds: 0, restartPolicy: Never,
+		volumes: [{name: data, persistentVolumeClaim: {claimName: writer}}],
+		containers: [{name: main, image: 'docker.io/library/busybox:1.37', volumeMounts: [{name: data, mountPath: /data}],
+		command: [sh, -ec, 'for n in \`seq 100000\`; do echo \$n | dd of=/data/log bs=16 seek=\$n conv=sync,notrunc,fsync status=none;
+			echo \$n; sleep 1; done']}]}}" | apply
+	await condition=Ready pod/writer
+}
+# verify_and_delete_writer RECORDS
+verify_and_delete_writer() {
+	diff <(seq "$1") <(inside writer 'cat /data/log' | tr -d '\0' | sed -n "1,${1}p")
+	inside writer 'touch /data/end && sync /data/end'
 	kubectl delete pod,pvc writer
 	all_is_gone
 }
