@@ -562,7 +562,7 @@ spec:
         - { name: socket, hostPath: { path: "/var/lib/kubelet/plugins/csi.addax.io", type: DirectoryOrCreate } }
         - { name: registration, hostPath: { path: "/var/lib/kubelet/plugins_registry", type: Directory } }
         - { name: kubelet, hostPath: { path: "/var/lib/kubelet", type: Directory } }
-        # Contains the plugin's state and the sockets of NBD volumes.
+        # Contains the plugin's state.
         - { name: state, hostPath: { path: "/var/lib/addax", type: DirectoryOrCreate } }
         - { name: dev, hostPath: { path: /dev, type: Directory } }
         - { name: sys, hostPath: { path: /sys, type: Directory } }

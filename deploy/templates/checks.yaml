@@ -7,6 +7,10 @@
 {{- fail "log.otlpEndpoint: version 0.3 removed the OpenTelemetry exporter; remove this value" }}
 {{- end }}
 
+{{- if eq .Values.csi.frontend "nbd" }}
+{{- fail "csi.frontend: version 0.3 does not mount volumes through NBD; set this value to 'auto'" }}
+{{- end }}
+
 {{- $rules := .Files.Get "setting-rules.yaml" | fromYaml }}
 {{- range $name, $value := .Values.settings }}
 {{- $rule := get $rules $name }}

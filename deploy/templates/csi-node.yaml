@@ -104,7 +104,7 @@ spec:
         - { name: socket, hostPath: { path: {{ quote $plugin }}, type: DirectoryOrCreate } }
         - { name: registration, hostPath: { path: "{{ .Values.kubeletDir }}/plugins_registry", type: Directory } }
         - { name: kubelet, hostPath: { path: {{ quote .Values.kubeletDir }}, type: Directory } }
-        # Contains the plugin's state and the sockets of NBD volumes.
+        # Contains the plugin's state.
         - { name: state, hostPath: { path: {{ quote .Values.stateDir }}, type: DirectoryOrCreate } }
         - { name: dev, hostPath: { path: /dev, type: Directory } }
         - { name: sys, hostPath: { path: /sys, type: Directory } }

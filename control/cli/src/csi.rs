@@ -13,7 +13,7 @@ use addax_csi::{controller, node, parse_endpoint};
 use addax_host::Abilities;
 use addax_host::linux::Linux;
 use addax_standalone::layout::Layout;
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use clap::{Subcommand, ValueEnum};
 
 use crate::{output, serve};
@@ -71,14 +71,15 @@ pub enum CsiCommand {
 /// Frontend through which a node accesses volumes.
 #[derive(Clone, Copy, Debug, Default, ValueEnum)]
 pub enum FrontendChoice {
-    /// Use the first of nvmf, ublk and nbd that works on this machine.
+    /// Use the first of nvmf and ublk that works on this machine.
     #[default]
     Auto,
     /// Use NVMe/TCP, through the kernel or else through the userspace initiator.
     Nvmf,
     /// Use ublk.
     Ublk,
-    /// Use NBD.
+    /// Removed in version 0.3. The value is parsed so that the error can explain that.
+    #[value(hide = true)]
     Nbd,
 }
 
@@ -110,15 +111,14 @@ pub async fn run(command: CsiCommand, layout: Option<Layout>, kubeconfig: Option
         } => {
             addax_api::name::validate_node_name(&node_id).context("--node-id")?;
             let allowed: &[Frontend] = match frontend {
-                FrontendChoice::Auto => &[Frontend::Nvmf, Frontend::Ublk, Frontend::Nbd],
+                FrontendChoice::Auto => &[Frontend::Nvmf, Frontend::Ublk],
                 FrontendChoice::Nvmf => &[Frontend::Nvmf],
                 FrontendChoice::Ublk => &[Frontend::Ublk],
-                FrontendChoice::Nbd => &[Frontend::Nbd],
+                FrontendChoice::Nbd => {
+                    bail!("--frontend nbd: version 0.3 does not mount volumes through NBD; remove this option")
+                }
             };
-            // The agent's directory is either --dir or, as in the chart, the parent of the state directory.
-            let run_dirs = layout.map(|layout| layout.run()).into_iter().chain([state_dir.with_file_name("run")]);
-            let run_dirs = run_dirs.map(std::path::absolute).collect::<Result<_, _>>()?;
-            let host = Arc::new(Linux::new(&node_id, &state_dir, run_dirs));
+            let host = Arc::new(Linux::new(&node_id, &state_dir));
             let can =
                 Abilities { max_volumes, ..tokio::task::block_in_place(|| host.abilities(allowed, !no_host_keys)) };
             let options = node::Options { node: node_id, state: state_dir, can, ephemeral_max_size };

@@ -1,7 +1,9 @@
 //! The node plugin's interface to the cluster. All calls block.
 
+use std::collections::BTreeSet;
+
 use addax_api::contents::ContentsVersion;
-use addax_api::nqn::csi_host_nqn;
+use addax_api::nqn::{LOCAL_HOST, csi_host_nqn};
 use addax_api::{Volume, VolumeAttachment};
 use addax_host::cluster::{Access, Cluster};
 use addax_host::format_marker::{self, Event, FormatMarker};
@@ -45,6 +47,19 @@ impl Cluster for Api {
             Err(status) if status.code() == tonic::Code::Aborted => Ok(()),
             result => result.map(drop).map_err(from_status),
         }
+    }
+
+    fn release_local(&self, volume: &str) -> Result<()> {
+        let attachment = self.runtime.block_on(self.objects.get::<VolumeAttachment>(volume)).map_err(from_status)?;
+        // The Volume can still show the old endpoint after the node has received its new ticket.
+        let is_local = tickets::host(&attachment, &self.node) == LOCAL_HOST;
+        let Some(patch) = tickets::unpublish(&attachment, &self.node, &BTreeSet::new()).filter(|_| is_local) else {
+            return Ok(());
+        };
+        if tickets::is_held_by_driver(&attachment) {
+            self.runtime.block_on(format_marker::before_detach(&self.objects.0, volume));
+        }
+        self.runtime.block_on(self.objects.patch::<VolumeAttachment>(volume, patch)).map(drop).map_err(from_status)
     }
 
     fn keys(&self, volume: &str) -> Result<HostKeys> {

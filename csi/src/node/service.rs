@@ -226,9 +226,11 @@ impl pb::node_server::Node for Plugin {
         use pb::StorageHealthErrorType::{StorageDegraded, StorageUnreachable};
         let found = match self.options.can.frontend {
             Frontend::Nvmf => None,
-            Frontend::None => {
-                Some((StorageUnreachable, "NoFrontend", "the kernel supports none of NVMe/TCP, ublk and NBD"))
-            }
+            Frontend::None => Some((
+                StorageUnreachable,
+                "NoFrontend",
+                "the kernel supports none of NVMe/TCP, FUSE with loop devices, and ublk",
+            )),
             _ => Some((
                 StorageDegraded,
                 "NoNvmeTcp",

@@ -24,8 +24,6 @@ pub struct Access {
     pub endpoint: Option<Endpoint>,
     /// Size that the engine exposes, in bytes.
     pub size: u64,
-    /// Logical sector size, in bytes.
-    pub sector_size: u32,
     /// Version of the volume's contents.
     pub contents: ContentsVersion,
     /// The version that this host has declared with [`Cluster::declare_device`].
@@ -52,6 +50,11 @@ impl Access {
         Self { is_published: true, is_deleted: true, ..Self::default() }
     }
 
+    /// Whether the engine serves NBD, as version 0.2 may have requested. That lasts until the volume is detached.
+    pub(crate) fn is_nbd(&self) -> bool {
+        self.endpoint.as_ref().is_some_and(|endpoint| endpoint.path.starts_with("nbd+unix:"))
+    }
+
     /// Returns the state of a volume for the host with the NQN `host`, to which it counts as published.
     pub fn of(volume: &Volume, attachment: &VolumeAttachmentSpec, host: &str) -> Self {
         let status = volume.status.as_ref();
@@ -61,7 +64,6 @@ impl Access {
             is_deleted: volume.is_deletion_confirmed(),
             endpoint: status.and_then(|status| status.endpoint.clone()),
             size: status.and_then(|status| status.config.as_ref()).map_or(0, |config| config.size.unsigned_abs()),
-            sector_size: volume.spec.sector_size,
             contents: ContentsVersion::with_handover(volume),
             declared: attachment.devices.get(host).cloned(),
             outdated_by: outdated_by.unwrap_or(0),
@@ -97,6 +99,9 @@ pub trait Cluster: Send + Sync {
     fn declare_device(&self, volume: &str, contents: &ContentsVersion) -> Result<()>;
     /// Takes one step of this node's [`addax_api::readmission`]. If the node is denied, its old device must be gone.
     fn readmit(&self, volume: &str, is_denied: bool) -> Result<()>;
+    /// Removes this node's ticket if it is for a node-local frontend. Kubernetes then publishes the volume again, with the
+    /// frontend that the node has registered. The node must have no device of the volume.
+    fn release_local(&self, volume: &str) -> Result<()>;
 }
 
 /// Runs an API request with a timeout. A conflict has the kind [`ErrorKind::Aborted`].

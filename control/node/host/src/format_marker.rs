@@ -275,7 +275,7 @@ pub async fn try_record(client: &kube::Client, volume: &Volume, event: Event<'_>
 pub async fn vouched(client: &kube::Client, name: &str) -> Option<FormatMarker> {
     let volumes = Api::<Volume>::namespaced(client.clone(), addax_api::NAMESPACE);
     let marker = of(&ask(volumes.get(name)).await.ok()?)?;
-    let host = Linux::new("", Path::new(""), Vec::new());
+    let host = Linux::new("", Path::new(""));
     let name = name.to_owned();
     let check = move || crate::first_mount::seal(&host, &name, &marker).unwrap_or(false).then_some(marker);
     tokio::task::spawn_blocking(check).await.ok()?
@@ -283,7 +283,7 @@ pub async fn vouched(client: &kube::Client, name: &str) -> Option<FormatMarker> 
 
 /// Makes the device writable again if it could not be removed after [`vouched`].
 pub async fn unseal(name: &str) {
-    let host = Linux::new("", Path::new(""), Vec::new());
+    let host = Linux::new("", Path::new(""));
     let volume = name.to_owned();
     if let Ok(Err(error)) =
         tokio::task::spawn_blocking(move || crate::first_mount::protect(&host, &volume, false)).await

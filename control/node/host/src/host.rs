@@ -230,8 +230,6 @@ pub enum Change<'a> {
     Retire { connection: &'a str },
     /// Adds or replaces the TLS key for a subsystem.
     InstallPsk { nqn: &'a str, psk: &'a Key },
-    /// Connects an NBD device to a volume's socket.
-    AttachNbd { volume: &'a str, socket: &'a str, sector_size: u32 },
     /// Disconnects an NBD device.
     DetachNbd { device: &'a Path },
     /// Disconnects the NBD device of a volume even if it is in use, which fails its pending requests.
@@ -300,14 +298,12 @@ pub trait Host: Send + Sync {
     }
     /// Returns the device and UUID of a subsystem's namespace.
     fn namespace(&self, nqn: &str) -> io::Result<Option<(Device, String)>>;
-    /// The NBD device of a volume.
+    /// Returns the NBD device that version 0.2 has connected for a volume. Later versions create none (ADR 99).
     fn nbd(&self, volume: &str) -> io::Result<Option<Device>>;
     /// Returns the block device at a path.
     fn device(&self, path: &Path) -> io::Result<Option<Device>>;
     /// Whether the data plane created ublk device `id` for the volume with this UUID.
     fn is_ublk_of(&self, id: u32, volume: uuid::Uuid) -> io::Result<bool>;
-    /// Whether `socket` is the volume's NBD socket in the agent's run directory.
-    fn is_nbd_socket(&self, volume: &str, socket: &str) -> bool;
     /// The reason why the LUKS header of a device is unsafe to use, if there is one.
     fn header_weakness(&self, device: &Path) -> io::Result<Option<String>>;
     /// The reason why an active mapping is unsafe to use, if there is one.

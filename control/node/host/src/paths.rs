@@ -1,5 +1,5 @@
-//! The block devices of the CSI driver. NVMe-oF devices come from the [connection sequence](crate::connection), and ublk and NBD
-//! devices from the local data plane.
+//! The block devices of the CSI driver. NVMe-oF devices come from the [connection sequence](crate::connection), and ublk
+//! devices from the local data plane. An NBD device that version 0.2 has connected is used until it is unstaged.
 //!
 //! *Invariant.* Only a caller that holds the volume's lock creates a device, or changes the record or the VolumeAttachment.
 
@@ -136,7 +136,8 @@ impl Steps {
     fn reach(&self, volume: &str, access: &Access) -> Result<Device> {
         match &access.endpoint {
             None => Err(Error::unavailable("no engine is serving it")),
-            Some(endpoint) if !endpoint.path.is_empty() => self.reach_local(volume, endpoint, access.sector_size),
+            Some(_) if access.is_nbd() => self.reach_nbd(volume),
+            Some(endpoint) if !endpoint.path.is_empty() => self.reach_ublk(volume, endpoint),
             Some(_) if access.is_untracked => {
                 Err(Error::unavailable("its replicas have not recorded this node's device"))
             }
@@ -144,32 +145,26 @@ impl Steps {
         }
     }
 
-    fn reach_local(&self, volume: &str, Endpoint { path, uuid, .. }: &Endpoint, sector_size: u32) -> Result<Device> {
-        let found = match path.strip_prefix("nbd+unix:///?socket=") {
-            Some(socket) => {
-                if self.host.nbd(volume)?.is_none() {
-                    if !self.host.is_nbd_socket(volume, socket) {
-                        // The socket is also absent while the data plane restarts, so the caller retries.
-                        let allowed = "the volume's socket in the agent's run directory (see --dir)";
-                        return Err(Error::unavailable(format!("{socket:?} is not {allowed}")));
-                    }
-                    self.change(Change::AttachNbd { volume, socket, sector_size })?;
-                }
-                self.host.nbd(volume)?
-            }
-            None => {
-                let foreign = || invalid(volume, "path", path, "the volume's ublk device");
-                let id = path.strip_prefix("/dev/ublkb").and_then(|id| id.parse::<u32>().ok());
-                let id = id.filter(|id| *path == format!("/dev/ublkb{id}")).ok_or_else(foreign)?;
-                let uuid = uuid.parse().map_err(|_| invalid(volume, "uuid", uuid, "a UUID"))?;
-                let device = self.host.device(Path::new(path))?;
-                if device.is_some() && !self.host.is_ublk_of(id, uuid)? {
-                    return Err(foreign());
-                }
-                device
-            }
-        };
-        found.ok_or_else(|| Error::unavailable(format!("{path} is not a block device on this node")))
+    /// Returns the device that version 0.2 has connected.
+    fn reach_nbd(&self, volume: &str) -> Result<Device> {
+        self.host.nbd(volume)?.ok_or_else(|| {
+            Error::failed_precondition(format!(
+                "volume {volume} has lost its NBD device, which version 0.3 cannot reconnect; delete the pods that use \
+                 the volume on this node, so that it is attached again with another frontend"
+            ))
+        })
+    }
+
+    fn reach_ublk(&self, volume: &str, Endpoint { path, uuid, .. }: &Endpoint) -> Result<Device> {
+        let foreign = || invalid(volume, "path", path, "the volume's ublk device");
+        let id = path.strip_prefix("/dev/ublkb").and_then(|id| id.parse::<u32>().ok());
+        let id = id.filter(|id| *path == format!("/dev/ublkb{id}")).ok_or_else(foreign)?;
+        let uuid = uuid.parse().map_err(|_| invalid(volume, "uuid", uuid, "a UUID"))?;
+        let device = self.host.device(Path::new(path))?;
+        if device.is_some() && !self.host.is_ublk_of(id, uuid)? {
+            return Err(foreign());
+        }
+        device.ok_or_else(|| Error::unavailable(format!("{path} is not a block device on this node")))
     }
 
     /// Disconnects the device of a volume. Fails if the device is still in use.

@@ -100,7 +100,7 @@ pub struct PlainHost {
 impl PlainHost {
     /// Returns the local machine as the host with this NQN. Must be called inside a runtime.
     pub fn new(nqn: String, state: &Path) -> Self {
-        let host = Arc::new(Linux::with_nqn(nqn, state, Vec::new()));
+        let host = Arc::new(Linux::with_nqn(nqn, state));
         Self { host, state: state.to_owned(), multipath: || kernel::local().multipath() }
     }
 

@@ -194,8 +194,26 @@ impl Steps {
         Ok(())
     }
 
+    /// Ends an NBD attachment that has neither a device nor a pod, and fails so that the caller retries. Kubernetes keeps
+    /// the attachment of version 0.2 when the node reboots, or when a pod restarts on the same node.
+    fn release_unused_nbd(&self, volume: &str, path: &Path) -> Result<()> {
+        let is_unused = self.host.nbd(volume)?.is_none()
+            && self.cluster.access(volume)?.is_some_and(|access| access.is_published && access.is_nbd())
+            && self.published(&self.load(volume)?.unwrap_or_default())?.is_empty();
+        if !is_unused {
+            return Ok(());
+        }
+        self.unstage(volume, path)?;
+        self.cluster.release_local(volume)?;
+        Err(Error::unavailable(format!(
+            "volume {volume} was attached through NBD, which version 0.3 does not mount; wait a few minutes until \
+             Kubernetes has attached it again with another frontend"
+        )))
+    }
+
     pub fn stage(&self, volume: &str, desired: &Stage) -> Result<()> {
         self.discard_dead_nbd(volume, &desired.path)?;
+        self.release_unused_nbd(volume, &desired.path)?;
         self.unmount_failed(volume)?;
         let (old, record) = self.records(volume, desired)?;
         self.watched(volume, desired, &record, || self.connect_and_mount(volume, desired, &old, record.clone()))

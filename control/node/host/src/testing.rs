@@ -266,6 +266,13 @@ impl HostState {
         self.nbd.clear();
     }
 
+    /// Adds the NBD device of a volume, as version 0.2 did.
+    #[cfg(test)]
+    pub(crate) fn connect_nbd(&mut self, volume: &str, size: u64) {
+        self.add(Node { nqn: volume_nqn(volume), size, mapping: None });
+        self.nbd.insert(self.last, true);
+    }
+
     /// Discards all kernel state.
     #[cfg(test)]
     pub(crate) fn reboot(&mut self) {
@@ -337,13 +344,6 @@ impl Host for Machine {
             }
             Change::Disconnect { connection } | Change::Retire { connection } => state.disconnect(connection),
             Change::InstallPsk { nqn, psk } => drop(state.psks.insert(nqn.to_owned(), psk.clone())),
-            Change::AttachNbd { volume, .. } => {
-                let nqn = volume_nqn(volume);
-                let (_, size) = (self.volumes)(&nqn);
-                state.add(Node { nqn, size, mapping: None });
-                let number = state.last;
-                state.nbd.insert(number, true);
-            }
             Change::DetachNbd { device } => {
                 let number = state.number(device)?;
                 assert!(!state.is_held(number), "a device is removed while it is in use");
@@ -518,10 +518,6 @@ impl Host for Machine {
 
     fn is_ublk_of(&self, _: u32, _: uuid::Uuid) -> io::Result<bool> {
         Ok(false)
-    }
-
-    fn is_nbd_socket(&self, volume: &str, socket: &str) -> bool {
-        socket == format!("/run/addax/{volume}.nbd")
     }
 
     fn header_weakness(&self, _: &Path) -> io::Result<Option<String>> {

@@ -48,6 +48,12 @@ impl Cluster for OneVolume {
         Ok(())
     }
 
+    fn release_local(&self, _: &str) -> Result<()> {
+        assert!(self.0.state().is_clean(), "the volume is released while it is in use");
+        self.1.lock().unwrap().is_published = false;
+        Ok(())
+    }
+
     fn keys(&self, _: &str) -> Result<HostKeys> {
         Ok(self.2.lock().unwrap().clone())
     }
@@ -108,7 +114,7 @@ impl Scene {
             trsvcid: 1,
             ..Endpoint::default()
         });
-        let access = Access { is_published: true, endpoint, size, sector_size: 4096, ..Access::default() };
+        let access = Access { is_published: true, endpoint, size, ..Access::default() };
         let cluster = Arc::new(OneVolume(machine.clone(), Mutex::new(access), Mutex::new(host_keys("first"))));
         let can = Abilities { multipath: true, keys: true, ..Abilities::default() };
         let steps = Steps { host: machine.clone(), cluster: cluster.clone(), can, state: directory.path().into() };
@@ -116,6 +122,30 @@ impl Scene {
         let passphrases = encrypted.then(|| Passphrases::of(&map(&[("passphrase", "old")])).unwrap());
         let desired = Stage { path: directory.path().join("staging"), how, mkfs_options: Vec::new(), passphrases };
         Self { machine, cluster, steps, desired, target: directory.path().join("target"), _directory: directory }
+    }
+
+    /// Returns a volume that version 0.2 has staged and published on an NBD device.
+    fn on_nbd(block: bool, encrypted: bool) -> Self {
+        let scene = Self::new(block, encrypted);
+        scene.calls(&[Call::Stage, Call::Unstage]);
+        scene.set_endpoint_path("nbd+unix:///?socket=/run/addax/v.nbd");
+        scene.machine.state().connect_nbd("v", SIZE);
+        scene.calls(&[Call::Stage, Call::Publish]);
+        scene
+    }
+
+    /// Checks that staging releases the volume, and succeeds after it is published again with NVMe/TCP.
+    fn assert_leaves_nbd(&self) {
+        assert_eq!(self.call(Call::Stage).unwrap_err().kind(), ErrorKind::Unavailable);
+        assert!(!self.cluster.1.lock().unwrap().is_published);
+        self.cluster.1.lock().unwrap().is_published = true;
+        self.set_endpoint_path("");
+        self.calls(&[Call::Stage]);
+        self.check(Call::Stage);
+    }
+
+    fn set_endpoint_path(&self, path: &str) {
+        self.cluster.1.lock().unwrap().endpoint.as_mut().unwrap().path = path.to_owned();
     }
 
     fn stage_with(&self, secrets: &[(&str, &str)]) -> Result<()> {
@@ -486,16 +516,48 @@ fn rule_1_staging_ends_a_denial_once_no_pod_uses_the_old_device() {
 }
 
 #[test]
+fn a_live_nbd_device_serves_repeated_calls_and_restarted_pods() {
+    for (block, encrypted) in [(false, false), (false, true), (true, false)] {
+        let scene = Scene::on_nbd(block, encrypted);
+        let before = scene.machine.state().nbd.clone();
+        scene.calls(&[Call::Stage, Call::Publish, Call::Unpublish, Call::Stage, Call::Publish]);
+        scene.check(Call::Publish);
+        assert_eq!(scene.machine.state().nbd, before);
+        scene.calls(&[Call::Unpublish, Call::Unstage]);
+        scene.check(Call::Unstage);
+    }
+}
+
+#[test]
 fn rule_37_staging_replaces_a_dead_nbd_device_that_no_pod_uses() {
     for (block, encrypted) in [(false, false), (false, true), (true, false)] {
-        let scene = Scene::new(block, encrypted);
-        scene.cluster.1.lock().unwrap().endpoint.as_mut().unwrap().path = "nbd+unix:///?socket=/run/addax/v.nbd".into();
+        let scene = Scene::on_nbd(block, encrypted);
         let connected = || scene.machine.state().nbd.values().copied().collect::<Vec<_>>();
-        scene.calls(&[Call::Stage, Call::Publish]);
         scene.machine.state().nbd.values_mut().for_each(|is_connected| *is_connected = false);
         let _ = scene.call(Call::Stage);
         assert_eq!(connected(), [false]);
-        scene.calls(&[Call::Unpublish, Call::Stage, Call::Publish]);
-        assert_eq!(connected(), [true]);
+        assert!(scene.cluster.1.lock().unwrap().is_published);
+        scene.calls(&[Call::Unpublish]);
+        scene.assert_leaves_nbd();
     }
+}
+
+#[test]
+fn an_nbd_attachment_ends_at_the_staging_after_a_reboot_or_an_unstaging() {
+    let rebooted = Scene::on_nbd(false, false);
+    rebooted.machine.state().reboot();
+    rebooted.assert_leaves_nbd();
+    let unstaged = Scene::on_nbd(false, false);
+    unstaged.calls(&[Call::Unpublish, Call::Unstage]);
+    unstaged.assert_leaves_nbd();
+}
+
+#[test]
+fn an_nbd_attachment_stays_while_a_pod_has_mounted_its_lost_device() {
+    let scene = Scene::on_nbd(false, false);
+    scene.machine.state().remove_devices();
+    assert_eq!(scene.call(Call::Stage).unwrap_err().kind(), ErrorKind::FailedPrecondition);
+    assert!(scene.cluster.1.lock().unwrap().is_published);
+    scene.calls(&[Call::Unpublish]);
+    scene.assert_leaves_nbd();
 }

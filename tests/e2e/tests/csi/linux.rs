@@ -20,7 +20,8 @@ use tonic::{Code, Status};
 use crate::calls::{Claim, Kubelet, MIB, Orchestrator, capability, inline, map, of_snapshot, of_volume, writer};
 use crate::sanity;
 
-const TOOLS: &str = "mount umount blockdev fsfreeze resize2fs dumpe2fs mkfs.xfs xfs_growfs mkfs.btrfs btrfs cryptsetup keyctl nbd-client socat";
+const TOOLS: &str =
+    "mount umount blockdev fsfreeze resize2fs dumpe2fs mkfs.xfs xfs_growfs mkfs.btrfs btrfs cryptsetup keyctl socat";
 const TIMEOUT: Duration = Duration::from_secs(1800);
 const ENCRYPTED: &[(&str, &str)] = &[("encrypted", "true")];
 /// Guest port of the first node plugin. Each further plugin uses the next port.
@@ -412,10 +413,10 @@ fn a_mount_outlasts_its_plugin_new_keys_and_the_death_and_move_of_its_engine() {
 
 #[test]
 #[ignore = "needs QEMU for the CSI node plugin"]
-fn without_nvme_tcp_and_fuse_ublk_is_chosen_and_without_that_nbd() {
+fn without_nvme_tcp_and_fuse_ublk_is_chosen() {
     let of = Orchestrator::start();
     let linux = Linux::boot(&of);
-    // These frontends need the engine on the plugin's node, so the whole cluster runs in the guest.
+    // This frontend needs the engine on the plugin's node, so the whole cluster runs in the guest.
     linux.run(
         "killall socat # The relays have its ports.
         addax --dir /c -q up --nodes 1 --disk-size 1GiB; cp /c/kubeconfig /csi
@@ -423,20 +424,17 @@ fn without_nvme_tcp_and_fuse_ublk_is_chosen_and_without_that_nbd() {
         addax --dir /c setting set node-lease-duration-seconds 120",
     );
     linux.start("controller", "", "controller");
-    // The order matters, because the engine keeps ublk's module in use once it has used it.
-    let hide = "rm -f /dev/fuse; for module in nvme-tcp fuse ublk_drv; do
-        rmmod $module 2>/dev/null || true; find /lib/modules -name $module.ko\\* -exec mv {} {}.hidden ';'; done";
-    let restore = "hidden=$(find /lib/modules -name 'ublk_drv.*hidden'); mv $hidden ${hidden%.hidden}";
-    for (modules, device) in [(hide, "/dev/nbd"), (restore, "/dev/ublkb")] {
-        linux.run(modules);
-        linux.start(
-            "node",
-            "ADDAX_LOG=info,addax_csi=debug,addax_host=debug",
-            &format!("node --node-id node-1 --state-dir /c/csi --max-volumes {}", sanity::MAX_VOLUMES),
-        );
-        let script =
-            sanity::script(Path::new("csi-sanity --ginkgo.focus 'Node Service'"), Path::new("/csi"), "mount", false);
-        linux.run(&format!("{script} >/dev/null; grep -q 'Mount {{ device: \"{device}' node.log"));
-        assert_eq!(linux.run("cat /sys/block/nbd*/pid 2>/dev/null || true; ls /sys/block | grep ublk || true"), "");
-    }
+    linux.run(
+        "rm -f /dev/fuse; for module in nvme-tcp fuse; do
+        rmmod $module 2>/dev/null || true; find /lib/modules -name $module.ko\\* -exec mv {} {}.hidden ';'; done",
+    );
+    linux.start(
+        "node",
+        "ADDAX_LOG=info,addax_csi=debug,addax_host=debug",
+        &format!("node --node-id node-1 --state-dir /c/csi --max-volumes {}", sanity::MAX_VOLUMES),
+    );
+    let script =
+        sanity::script(Path::new("csi-sanity --ginkgo.focus 'Node Service'"), Path::new("/csi"), "mount", false);
+    linux.run(&format!("{script} >/dev/null; grep -q 'Mount {{ device: \"/dev/ublkb' node.log"));
+    assert_eq!(linux.run("ls /sys/block | grep ublk || true"), "");
 }

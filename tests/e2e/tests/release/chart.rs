@@ -242,6 +242,7 @@ fn an_error_names_the_value_and_what_is_allowed() {
         ("agent.memoryMiB=65", ["agent.memoryMiB: '65'", "a multiple of 2 MiB"]),
         ("image.digests.addax=latest", ["digests", "sha256"]),
         ("log.otlpEndpoint=http://192.0.2.1:4317", ["log.otlpEndpoint", "remove this value"]),
+        ("csi.frontend=nbd", ["csi.frontend", "set this value to 'auto'"]),
         ("extraEnv[0].name=POD_IP", ["extraEnv", "'POD_IP' is already set"]),
         (r"podLabels.app\.kubernetes\.io/name=x", ["podLabels", "use another label"]),
         ("ui.enabled=true,ui.ingress.enabled=true", ["ui.ingress.enabled", "needs ui.tlsSecret"]),

@@ -1,12 +1,10 @@
-//! Verifies on this machine that the ublk device or NBD socket in a Volume's status belongs to Addax. Any manager can write that
+//! Verifies on this machine that the ublk device in a Volume's status belongs to Addax. Any manager can write that
 //! status, and the plugin formats and mounts the device as root.
 
 use std::fs::File;
 use std::io;
 use std::mem::ManuallyDrop;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::FileTypeExt;
-use std::path::{Path, PathBuf};
 
 use io_uring::types::{Fd, SubmitArgs, Timespec};
 use io_uring::{IoUring, opcode, squeue};
@@ -15,14 +13,6 @@ use uuid::Uuid;
 /// `UBLK_U_CMD_GET_DEV_INFO` of Linux's `ublk_cmd.h`.
 const GET_INFO: u32 = nix::libc::_IOR::<[u8; 32]>(b'u' as u32, 2) as u32;
 const DEADLINE_SECONDS: u64 = 30;
-
-/// Whether `socket` is the volume's NBD socket, directly in one of `run_dirs`.
-pub fn is_nbd_socket(run_dirs: &[PathBuf], volume: &str, socket: &str) -> bool {
-    let path = Path::new(socket);
-    socket.ends_with(&format!(".{volume}.nbd"))
-        && run_dirs.iter().any(|dir| path.parent() == Some(dir))
-        && path.symlink_metadata().is_ok_and(|found| found.file_type().is_socket())
-}
 
 /// Whether ublk device `id` has the mark that the data plane derives from the UUID of the volume's mirror.
 pub fn is_ublk_of(id: u32, volume: Uuid) -> io::Result<bool> {
@@ -51,23 +41,4 @@ fn server_flags(id: u32) -> io::Result<u64> {
     let result = ring.completion().next().ok_or(io::ErrorKind::TimedOut)?.result();
     let info = ManuallyDrop::into_inner(info);
     if result < 0 { Err(io::Error::from_raw_os_error(-result)) } else { Ok(info[4]) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_volumes_socket_in_the_run_directory_is_accepted() {
-        let root = tempfile::tempdir().unwrap();
-        let run = [root.path().join("run")];
-        std::fs::create_dir(&run[0]).unwrap();
-        for name in ["run/n.v.nbd", "run/n.sock", "n.v.nbd"] {
-            std::os::unix::net::UnixListener::bind(root.path().join(name)).unwrap();
-        }
-        std::os::unix::fs::symlink("n.sock", run[0].join("link.v.nbd")).unwrap();
-        let accepts = |name: &str| is_nbd_socket(&run, "v", root.path().join(name).to_str().unwrap());
-        assert!(accepts("run/n.v.nbd"));
-        assert!(!["run/n.sock", "n.v.nbd", "run/../n.v.nbd", "run/link.v.nbd"].into_iter().any(accepts));
-    }
 }

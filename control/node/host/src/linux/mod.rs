@@ -26,7 +26,6 @@ use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use addax_api::access::{Frontend, Initiator, Transport};
@@ -62,11 +61,8 @@ const NFS_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub struct Linux {
     fabrics: fabrics::Fabrics,
-    /// Directory with one file per NBD device that names its volume, because the kernel does not record it. Locked
-    /// while a device is chosen.
-    claims: Mutex<PathBuf>,
-    /// The directories in which the agent may create NBD sockets.
-    run_dirs: Vec<PathBuf>,
+    /// Directory in which version 0.2 has recorded the volume of each NBD device, because the kernel does not.
+    claims: PathBuf,
     runtime: Handle,
 }
 
@@ -137,24 +133,14 @@ pub fn hide_keys(nqn: String, state: &Path) -> io::Result<()> {
     fabrics::Fabrics::new(nqn, state).hide_keys()
 }
 
-fn claimed_nbd(claims: &Path, volume: &str) -> io::Result<Option<Device>> {
-    let is_ours = |name: &&String| is_connected(name) && attribute(claims.join(name)) == Some(claim(volume));
-    Ok(entries("/sys/block", "nbd")?.iter().find(is_ours).and_then(|name| named(name)))
-}
-
 impl Linux {
     /// Creates the host for a node plugin with its state directory. Must be called inside a runtime.
-    pub fn new(node: &str, state: &Path, run_dirs: Vec<PathBuf>) -> Self {
-        Self::with_nqn(addax_api::nqn::csi_host_nqn(node), state, run_dirs)
+    pub fn new(node: &str, state: &Path) -> Self {
+        Self::with_nqn(addax_api::nqn::csi_host_nqn(node), state)
     }
 
-    pub(crate) fn with_nqn(nqn: String, state: &Path, run_dirs: Vec<PathBuf>) -> Self {
-        Self {
-            run_dirs,
-            fabrics: fabrics::Fabrics::new(nqn, state),
-            claims: Mutex::new(state.join("nbd")),
-            runtime: Handle::current(),
-        }
+    pub(crate) fn with_nqn(nqn: String, state: &Path) -> Self {
+        Self { fabrics: fabrics::Fabrics::new(nqn, state), claims: state.join("nbd"), runtime: Handle::current() }
     }
 
     /// Loads kernel modules and selects the first frontend in `allowed` that works. NVMe/TCP works through the
@@ -169,9 +155,10 @@ impl Linux {
             let found = match frontend {
                 Frontend::Nvmf => initiator.as_ref().map(drop).map_err(ToString::to_string),
                 Frontend::Ublk => self.load_module("ublk_drv", "/dev/ublk-control"),
-                Frontend::Nbd => self.load_module("nbd", "/sys/block/nbd0"),
                 Frontend::Rdma => Err("it is selected per volume".to_owned()),
-                Frontend::Vhost | Frontend::None => Err("it does not provide a block device".to_owned()),
+                Frontend::Nbd | Frontend::Vhost | Frontend::None => {
+                    Err("it does not provide a block device".to_owned())
+                }
             };
             found.inspect_err(|why| tracing::warn!(?frontend, "frontend is unavailable: {why}")).is_ok()
         };
@@ -252,30 +239,8 @@ impl Linux {
         if mounts::top(path)?.is_none() { Ok(()) } else { result }
     }
 
-    fn attach_nbd(&self, volume: &str, socket: &str, sector_size: u32) -> io::Result<()> {
-        let claims = self.claims.lock().unwrap_or_else(PoisonError::into_inner);
-        let free = entries("/sys/block", "nbd")?.into_iter().find(|name| !is_connected(name));
-        let free =
-            free.ok_or_else(|| io::Error::other("all NBD devices are in use: load nbd with a larger nbds_max"))?;
-        FileChange::Directory(&claims).apply()?;
-        if let Err(error) = writes::record_baseline(&claims, &free) {
-            tracing::warn!(volume, "cannot count the writes to {free}: {error}");
-        }
-        FileChange::Write(&claims.join(&free), &claim(volume)).apply()?;
-        self.program("nbd-client")
-            .args(["-unix", socket, &format!("/dev/{free}"), "-block-size", &sector_size.to_string()])
-            .run()
-    }
-
-    fn abort_nbd(&self, volume: &str) -> io::Result<()> {
-        // The lock keeps another volume from getting the device after the lookup.
-        let claims = self.claims.lock().unwrap_or_else(PoisonError::into_inner);
-        claimed_nbd(&claims, volume)?.map_or(Ok(()), |device| self.disconnect_nbd(&claims, &device.path))
-    }
-
     fn detach_nbd(&self, device: &Path) -> io::Result<()> {
-        let claims = self.claims.lock().unwrap_or_else(PoisonError::into_inner);
-        self.disconnect_nbd(&claims, device)?;
+        self.disconnect_nbd(device)?;
         // The read-only flag would otherwise apply to the next user of the device.
         if let Err(error) = self.program("blockdev").arg("--setrw").arg(device).run() {
             tracing::warn!(%error, "cannot clear the read-only flag of an NBD device");
@@ -283,10 +248,10 @@ impl Linux {
         Ok(())
     }
 
-    fn disconnect_nbd(&self, claims: &Path, device: &Path) -> io::Result<()> {
+    fn disconnect_nbd(&self, device: &Path) -> io::Result<()> {
         self.program("nbd-client").arg("-d").arg(device).run()?;
         // The claim of a disconnected device has no effect.
-        if let Some(Err(error)) = device.file_name().map(|name| FileChange::Remove(&claims.join(name)).apply()) {
+        if let Some(Err(error)) = device.file_name().map(|name| FileChange::Remove(&self.claims.join(name)).apply()) {
             tracing::warn!(%error, "cannot remove the claim of an NBD device");
         }
         Ok(())
@@ -326,9 +291,8 @@ impl Host for Linux {
             Change::Disconnect { connection } => fabrics::write_attribute(connection, "delete_controller", "1"),
             Change::Retire { connection } => self.fabrics.retire(connection),
             Change::InstallPsk { nqn, psk } => self.fabrics.install_psk(nqn, psk),
-            Change::AttachNbd { volume, socket, sector_size } => self.attach_nbd(volume, socket, sector_size),
             Change::DetachNbd { device } => self.detach_nbd(device),
-            Change::AbortNbd { volume } => self.abort_nbd(volume),
+            Change::AbortNbd { volume } => self.nbd(volume)?.map_or(Ok(()), |device| self.disconnect_nbd(&device.path)),
             Change::Protect { device, read_only } => {
                 self.program("blockdev").arg(if read_only { "--setro" } else { "--setrw" }).arg(device).run()
             }
@@ -440,8 +404,8 @@ impl Host for Linux {
     }
 
     fn nbd(&self, volume: &str) -> io::Result<Option<Device>> {
-        let claims = self.claims.lock().unwrap_or_else(PoisonError::into_inner);
-        claimed_nbd(&claims, volume)
+        let is_ours = |name: &&String| is_connected(name) && attribute(self.claims.join(name)) == Some(claim(volume));
+        Ok(entries("/sys/block", "nbd")?.iter().find(is_ours).and_then(|name| named(name)))
     }
 
     fn device(&self, path: &Path) -> io::Result<Option<Device>> {
@@ -451,10 +415,6 @@ impl Host for Linux {
     fn is_ublk_of(&self, id: u32, volume: uuid::Uuid) -> io::Result<bool> {
         local::is_ublk_of(id, volume)
             .map_err(|error| io::Error::other(format!("cannot query ublk device {id}: {error}")))
-    }
-
-    fn is_nbd_socket(&self, volume: &str, socket: &str) -> bool {
-        local::is_nbd_socket(&self.run_dirs, volume, socket)
     }
 
     fn header_weakness(&self, device: &Path) -> io::Result<Option<String>> {
@@ -536,8 +496,7 @@ impl Host for Linux {
     }
 
     fn writes(&self, device: &Path) -> io::Result<Writes> {
-        let claims = self.claims.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        writes::count(&claims, device)
+        writes::count(device)
     }
 
     fn boot_id(&self) -> io::Result<String> {

@@ -41,7 +41,7 @@ impl Seen {
 
 /// Returns the machine. It makes no connections, so it needs neither a name nor a state directory.
 fn machine() -> Linux {
-    Linux::new("", Path::new(""), Vec::new())
+    Linux::new("", Path::new(""))
 }
 
 /// Returns the paths under which a mount table can list the volume's device or its mapping.

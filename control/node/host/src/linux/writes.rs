@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use nix::sys::stat::{major, minor};
 
 use super::{attribute, entries, userspace};
-use crate::host::{FileChange, Writes};
+use crate::host::Writes;
 
 const DISKS: &str = "/sys/block";
 /// Index of the number of written sectors in a disk's `stat` attribute.
@@ -90,17 +90,8 @@ fn served(device: &Path) -> io::Result<u64> {
     }
 }
 
-fn baseline_file(claims: &Path, disk: &str) -> PathBuf {
-    claims.join(format!("written-{disk}"))
-}
-
-/// Records the count of an NBD device before it is connected, because the kernel keeps that of its earlier connections.
-pub(super) fn record_baseline(claims: &Path, disk: &str) -> io::Result<()> {
-    FileChange::Write(&baseline_file(claims, disk), &sectors(disk)?.to_string()).apply()
-}
-
-/// Returns the writes to a device. `claims` is the directory of the NBD claims.
-pub(super) fn count(claims: &Path, device: &Path) -> io::Result<Writes> {
+/// Returns the writes to a device.
+pub(super) fn count(device: &Path) -> io::Result<Writes> {
     let name = device.file_name().unwrap_or_default().to_string_lossy().into_owned();
     for cached in entries(directory(&name).join("holders"), "")?.iter().chain([&name]) {
         // The kernel also counts the writes that fail.
@@ -119,7 +110,6 @@ pub(super) fn count(claims: &Path, device: &Path) -> io::Result<Writes> {
         }
     }
     let total = disks.iter().map(|disk| sectors(disk)).sum::<io::Result<u64>>()?;
-    let baseline: u64 = attribute(baseline_file(claims, &name)).and_then(|text| text.parse().ok()).unwrap_or(0);
     let sequence: Vec<_> = disks.iter().filter_map(|disk| of_disk(disk, "diskseq")).collect();
     let served = if name.starts_with("nvme") {
         served(device).map_err(super::about(device))?
@@ -130,11 +120,8 @@ pub(super) fn count(claims: &Path, device: &Path) -> io::Result<Writes> {
     } else {
         0
     };
-    Ok(Writes {
-        counter: format!("{name} {} {baseline}", sequence.join(" ")),
-        sectors: total.abs_diff(baseline),
-        served,
-    })
+    // The markers of version 0.2 have a third field, and must still match.
+    Ok(Writes { counter: format!("{name} {} 0", sequence.join(" ")), sectors: total, served })
 }
 
 #[cfg(test)]

@@ -168,9 +168,7 @@ fn rule_37_the_freeze_of_another_program_ends_only_if_the_volume_is_lost() {
 
 #[test]
 fn rule_37_the_requests_of_an_nbd_device_fail_once_its_volume_is_detached() {
-    let scene = Scene::new(false, true);
-    scene.cluster.1.lock().unwrap().endpoint.as_mut().unwrap().path = "nbd+unix:///?socket=/run/addax/v.nbd".into();
-    scene.calls(&[Call::Stage, Call::Publish]);
+    let scene = Scene::on_nbd(false, true);
     for is_published in [true, false] {
         scene.cluster.1.lock().unwrap().is_published = is_published;
         scene.steps.abort_lost_nbd("v").unwrap();

@@ -16,7 +16,7 @@ log: { filter: "info,addax_agent=debug", format: json }
 hosts: [store-1]
 agent: { updateStrategy: RollingUpdate, cores: "[2,3]", memoryMiB: 128, hugepages: true, diskDirs: [/mnt/a, /mnt/b] }
 spdk: { enabled: true, cores: "[4-5]", reactorMode: interrupt, memoryMiB: 128, spdkMemoryMiB: 1024, hugepagesMiB: 2048 }
-csi: { snapshotMetadata: { tlsSecret: metadata, caCert: pem }, snapshots: true, groupSnapshots: true, frontend: nbd, hostKeys: false, secretNamespaces: [keys], maxVolumes: 50, ephemeralMaxSize: 10GiB }
+csi: { snapshotMetadata: { tlsSecret: metadata, caCert: pem }, snapshots: true, groupSnapshots: true, frontend: ublk, hostKeys: false, secretNamespaces: [keys], maxVolumes: 50, ephemeralMaxSize: 10GiB }
 storageClass: { name: replicated, annotations: { example.org/tier: gold }, volumeBindingMode: WaitForFirstConsumer, isDefault: true, reclaimPolicy: Retain, parameters: { numberOfReplicas: 2, checksums: true } }
 networkPolicy: { dnsPorts: [53], dnsTo: [{ ipBlock: { cidr: 192.0.2.53/32 } }], metricsFrom: [], extraEgress: [{ ports: [{ port: 4317 }] }] }
 monitoring: { serviceMonitor: true, alerts: true, dashboard: true, tlsSecret: metrics, labels: { release: prometheus } }
