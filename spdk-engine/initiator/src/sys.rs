@@ -74,7 +74,7 @@ pub fn mount_detached(kind: &CStr, options: &[(&CStr, String)]) -> io::Result<Ow
 /// The last process of a namespace unmounts its file systems as it exits. If the initiator were that process, it would
 /// wait for the writes that only it can serve.
 pub fn leave_mount_namespace() -> io::Result<()> {
-    let needed = ["/dev", "/proc", "/sys", "/usr/lib", "/lib", "/lib64", "/run", DIRECTORY, "/proc/self/exe"];
+    let needed = ["/dev", "/proc", "/sys/class", "/usr/lib", "/lib", "/lib64", "/run", DIRECTORY, "/proc/self/exe"];
     let needed: Vec<PathBuf> = needed.into_iter().filter_map(|path| fs::canonicalize(path).ok()).collect();
     unshare(CloneFlags::CLONE_NEWNS)?;
     // SAFETY: the string is terminated, and a change of the propagation type reads no other argument.

@@ -125,8 +125,14 @@ fn a_mount_survives_disruptions(initiator: Initiator, kernel: KernelVersion, is_
     check("a killed engine");
     upgrade(&of.cluster);
     check("an upgrade");
-    move_engine(&of);
-    check("a move");
+    // This declaration prevents moves and failovers.
+    let device = &of.objects.get("volumeattachments/v")["spec"]["devices"][addax_api::nqn::csi_host_nqn("node-1")];
+    let is_single_path = initiator == Initiator::Relay { multipath: false };
+    assert_eq!(device["singlePath"] == true, is_single_path, "{device}");
+    if !is_single_path {
+        move_engine(&of);
+        check("a move");
+    }
     let capacity = node.total(&claim);
     node.expand(&claim, 128);
     assert!(node.total(&claim) > capacity * 3 / 2);

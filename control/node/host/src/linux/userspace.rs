@@ -25,7 +25,7 @@ pub(super) const NEEDS: [(&str, &str); 2] = [("/dev/fuse", "fuse"), ("/dev/loop-
 const PROGRAM: &str = "addax-engine";
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The options of the initiator's transient service. It stops after the file systems with `_netdev` are unmounted.
-const SERVICE: [&str; 10] = [
+const SERVICE: [&str; 12] = [
     "--quiet",
     "--collect",
     "--unit=addax-initiator",
@@ -35,7 +35,11 @@ const SERVICE: [&str; 10] = [
     "--property=After=network-online.target",
     "--property=Before=remote-fs-pre.target",
     "--property=Wants=remote-fs-pre.target",
-    "--property=TimeoutStopSec=5",
+    // Tools that restart services after a library update would fail the I/O of its devices.
+    "--property=RefuseManualStop=yes",
+    // It ignores SIGTERM while it has a device, and a shutdown disconnects none.
+    "--property=KillSignal=SIGUSR1",
+    "--property=SuccessExitStatus=SIGUSR1",
 ];
 
 fn program() -> PathBuf {
