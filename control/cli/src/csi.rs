@@ -74,7 +74,7 @@ pub enum FrontendChoice {
     /// Use the first of nvmf and ublk that works on this machine.
     #[default]
     Auto,
-    /// Use NVMe/TCP, through the kernel or else through the userspace initiator.
+    /// Use NVMe/TCP, through the kernel, a relay or the userspace initiator.
     Nvmf,
     /// Use ublk.
     Ublk,

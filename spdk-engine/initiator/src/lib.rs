@@ -56,6 +56,7 @@ pub fn main(args: &Args) -> ExitCode {
         Some(_) => prepare().and_then(|()| server::run()),
         None if args.probe => fuse::Mount::new().map(|(mount, _)| println!("{}", mount.can_resend)),
         None => {
+            sys::close_inherited();
             // Threads that exist already would stay in the old namespace.
             let isolated = sys::leave_mount_namespace();
             prepare().and_then(|()| {

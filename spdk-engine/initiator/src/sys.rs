@@ -1,10 +1,11 @@
 //! The system calls of the initiator: mounts, loop devices, and transfers of I/O buffers.
 #![allow(unsafe_code)]
 
-use std::ffi::{CStr, CString};
+use std::ffi::{CStr, CString, OsStr};
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::ptr::null;
@@ -69,6 +70,24 @@ pub fn mount_detached(kind: &CStr, options: &[(&CStr, String)]) -> io::Result<Ow
     Ok(own(unsafe { libc::syscall(libc::SYS_fsmount, context.as_raw_fd(), FSMOUNT_CLOEXEC, 0) })?)
 }
 
+/// Decodes a path of the mount table, in which each backslash begins an octal escape.
+fn unescape(escaped: &[u8]) -> Vec<u8> {
+    let mut parts = escaped.split(|byte| *byte == b'\\');
+    let mut path = parts.next().unwrap_or_default().to_vec();
+    for (digits, rest) in parts.filter_map(<[u8]>::split_first_chunk::<3>) {
+        path.push(digits.iter().fold(0, |code, digit| (code << 3) | (digit & 7)));
+        path.extend(rest);
+    }
+    path
+}
+
+/// Closes the descriptors that the process has inherited, such as the locks and pipes of a script, which would otherwise wait
+/// for the initiator. Must be called before the process opens a file.
+pub fn close_inherited() {
+    // SAFETY: nothing in the process owns these descriptors yet.
+    unsafe { libc::syscall(libc::SYS_close_range, 3, libc::c_uint::MAX, 0) };
+}
+
 /// Moves the calling thread to a private mount namespace with only the file systems that the initiator needs.
 ///
 /// The last process of a namespace unmounts its file systems as it exits. If the initiator were that process, it would
@@ -80,9 +99,9 @@ pub fn leave_mount_namespace() -> io::Result<()> {
     // SAFETY: the string is terminated, and a change of the propagation type reads no other argument.
     Errno::result(unsafe { libc::mount(null(), c"/".as_ptr(), null(), libc::MS_REC | libc::MS_PRIVATE, null()) })?;
     let table = fs::read("/proc/self/mountinfo")?;
-    for point in String::from_utf8_lossy(&table).lines().rev().filter_map(|line| line.split(' ').nth(4)) {
-        let point = point.replace("\\040", " ");
-        if !needed.iter().any(|path| path.starts_with(&point)) {
+    for point in table.rsplit(|byte| *byte == b'\n').filter_map(|line| line.split(|byte| *byte == b' ').nth(4)) {
+        let point = unescape(point);
+        if !needed.iter().any(|path| path.starts_with(OsStr::from_bytes(&point))) {
             let point = CString::new(point)?;
             // SAFETY: the string is terminated. A mount that another one hides is not found, and goes with its parent.
             unsafe { libc::umount2(point.as_ptr(), libc::MNT_DETACH | libc::UMOUNT_NOFOLLOW) };
@@ -152,8 +171,16 @@ impl Loop {
     }
 
     /// Whether the device still has its file. An administrator can detach it, and another program can then take it.
-    pub fn is_attached(&self) -> bool {
+    fn is_attached(&self) -> bool {
         self.attribute("loop/backing_file").is_some_and(|path| path.contains(&self.file))
+    }
+
+    /// Whether the device has certainly lost its file. A lack of descriptors or memory is no evidence of that.
+    pub fn is_detached(&self) -> bool {
+        match fs::read(Path::new(VIRTUAL_DISKS).join(self.name()).join("loop/backing_file")) {
+            Ok(path) => !String::from_utf8_lossy(&path).contains(&self.file),
+            Err(error) => error.kind() == io::ErrorKind::NotFound,
+        }
     }
 
     /// Opens the device. The `/dev` of a container may lack its file.

@@ -215,7 +215,7 @@ impl Volume {
     /// Returns the state for clients, or `None` if the volume is closed.
     pub fn describe(&self) -> Option<initiator::Volume> {
         let mut state = self.lock();
-        if state.connection.is_some() && state.device.as_ref().is_some_and(|(device, _)| !device.is_attached()) {
+        if state.connection.is_some() && state.device.as_ref().is_some_and(|(device, _)| device.is_detached()) {
             tracing::warn!(nqn = self.identity.nqn, "another program has detached the loop device");
             state.close();
         }

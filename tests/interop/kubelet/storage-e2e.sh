@@ -10,9 +10,8 @@ CANNOT='any volume data source|-performance'
 ((nodes > 1)) || CANNOT+='|different node'
 cp tests/interop/kubelet/driver.yaml "$WORK"
 if is_native; then
-	# Native nodes cannot mount NFS, and the read-only modes have not run on them.
+	# Native nodes cannot mount NFS.
 	CANNOT+='|\((default fs|filesystem volmode|ext4|xfs)\).*access the single volume from pods on different node'
-	sed -i 's/capReadOnlyMany: true/capReadOnlyMany: false/' "$WORK/driver.yaml"
 	# A machine without CAP_SYS_RESOURCE cannot expand a mounted ext4, which is the default file system.
 	setpriv --dump | grep -q sys_resource || CANNOT+='|\((default fs|ext4)\).*when PVC is edited while pod is using it'
 	export KUBE_SSH_USER=root KUBE_SSH_KEY_PATH=$WORK/ssh-key

@@ -3,8 +3,8 @@
 //! *Flow.* ICReq, ICResp and Connect pass through. The relay then authenticates with DH-HMAC-CHAP, and gives the kernel the
 //! response to Connect without the request to authenticate.
 //!
-//! *Failures.* The kernel never sees a rejection, after which it would delete its device. Its connection is closed instead,
-//! and it reconnects. The sockets must have timeouts.
+//! *Failures.* The kernel never sees the engine's rejection, after which it might delete its device. Its Connect command
+//! fails as busy instead, because a connecting controller ignores a closed socket for a minute. The sockets must have timeouts.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -13,7 +13,9 @@ use nvme_auth::{MESSAGE_BYTES_MAX, Terms, host};
 use nvme_wire::fabrics::{AuthTransfer, ConnectResponse, FabricsCommand};
 use nvme_wire::link::{Decoded, Link, Role};
 use nvme_wire::pdu::Pdu;
-use nvme_wire::{Cqe, Sgl};
+use nvme_wire::{Cqe, Sgl, Sqe, Status};
+
+use super::peer::QueueId;
 
 /// One of the two connections of a queue.
 struct End<'a> {
@@ -97,6 +99,20 @@ impl End<'_> {
         let concluded = replied.conclude(&self.exchange(&reply)?).map_err(failed)?;
         concluded.last.map_or(Ok(()), |last| self.send_authentication(&last))
     }
+
+    /// Performs the kernel's Connect command for the queue `number`, and returns the completion for the kernel.
+    fn connect(&mut self, sqe: Sqe, data: &[u8], terms: Option<Terms>, number: u16) -> io::Result<Cqe> {
+        self.send(&Pdu::CapsuleCmd(sqe), data)?;
+        let (cqe, _) = self.complete()?;
+        let ConnectResponse { cntlid, auth_required, .. } = ConnectResponse::from_dw0(cqe.dw0.get());
+        match terms {
+            // An impostor would not request authentication, so a host that has the controller's key insists on it.
+            Some(terms) if auth_required || terms.controller_secret.is_some() => self.authenticate(terms, number)?,
+            None if auth_required => return Err(io::Error::other("the engine requires a key, and the host has none")),
+            _ => {}
+        }
+        Ok(cqe.with_dw0(ConnectResponse { cntlid, ..ConnectResponse::default() }.dw0()))
+    }
 }
 
 /// Establishes a queue between the kernel and an engine. `before_association` runs before the engine receives the Connect
@@ -106,7 +122,7 @@ pub fn establish(
     engine: &TcpStream,
     terms: Option<Terms>,
     before_association: impl FnOnce() -> io::Result<()>,
-) -> io::Result<()> {
+) -> io::Result<QueueId> {
     let mut kernel = End { stream: kernel, link: Link::new(Role::Controller) };
     let mut engine = End { stream: engine, link: Link::new(Role::Host) };
     let request = match kernel.receive()? {
@@ -121,17 +137,9 @@ pub fn establish(
 
     let (Pdu::CapsuleCmd(sqe), data) = kernel.receive()? else { return Err(unexpected("a command")) };
     let Ok(FabricsCommand::Connect(connect)) = FabricsCommand::parse(&sqe) else { return Err(unexpected("Connect")) };
-    if connect.qid == 0 {
-        before_association()?;
-    }
-    engine.send(&Pdu::CapsuleCmd(sqe), &data)?;
-    let (cqe, _) = engine.complete()?;
-    let ConnectResponse { cntlid, auth_required, .. } = ConnectResponse::from_dw0(cqe.dw0.get());
-    match terms {
-        // An impostor would not request authentication, so a host that has the controller's key insists on it.
-        Some(terms) if auth_required || terms.controller_secret.is_some() => engine.authenticate(terms, connect.qid)?,
-        None if auth_required => return Err(io::Error::other("the engine requires a key, and the host has none")),
-        _ => {}
-    }
-    kernel.send(&Pdu::CapsuleResp(cqe.with_dw0(ConnectResponse { cntlid, ..ConnectResponse::default() }.dw0())), &[])
+    let prepared = if connect.qid == 0 { before_association() } else { Ok(()) };
+    let result = prepared.and_then(|()| engine.connect(sqe, &data, terms, connect.qid));
+    let busy = Cqe::new(sqe.cid.get(), 0, Status::CONNECT_CONTROLLER_BUSY);
+    kernel.send(&Pdu::CapsuleResp(*result.as_ref().unwrap_or(&busy)), &[])?;
+    result.map(|cqe| QueueId { controller: ConnectResponse::from_dw0(cqe.dw0.get()).cntlid, number: connect.qid })
 }

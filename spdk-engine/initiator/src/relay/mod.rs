@@ -21,14 +21,16 @@ use std::fs;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::AsFd;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use engine_rpc::initiator::Route;
 use nix::poll::{PollFd, PollFlags, poll};
-use nix::sys::socket::{setsockopt, sockopt};
+use nix::sys::socket::{Backlog, listen, setsockopt, sockopt};
 
+use self::peer::Controller;
 use crate::session::host_keys;
 
 /// Time after which a relay that no controller uses is removed.
@@ -36,9 +38,12 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout of each step of the handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time within which the kernel must establish all its queues. Each of its steps may take a minute.
+const OWNER_TIMEOUT: Duration = Duration::from_secs(300);
+const OWNER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const POLL_INTERVAL_MS: u16 = 500;
 /// Number of connections that are checked together, so that a flood of them cannot keep the kernel out.
-const BATCH_MAX: usize = 512;
+const BATCH_MAX: usize = 4096;
 const QUEUES_MAX: usize = 32;
 const BUFFER_BYTES: usize = 64 << 10;
 
@@ -48,11 +53,13 @@ struct Queue {
     engine: TcpStream,
     /// Address of the engine.
     address: SocketAddr,
+    is_shut_down: AtomicBool,
 }
 
 impl Queue {
     /// Ends the threads of the queue, which then close its sockets.
     fn shut_down(&self) {
+        self.is_shut_down.store(true, Ordering::Relaxed);
         let _ = self.engine.shutdown(Shutdown::Both);
         let _ = self.kernel.shutdown(Shutdown::Both);
     }
@@ -94,6 +101,7 @@ impl Relay {
         let listener = TcpListener::bind(address)?;
         // With `route_localnet`, a neighbor can send packets to loopback addresses.
         setsockopt(&listener, sockopt::BindToDevice, &"lo".into())?;
+        listen(&listener, Backlog::MAXALLOWABLE)?;
         listener.set_nonblocking(true)?;
         let relay = Arc::new(Self { listener, address, queues: Mutex::default(), failure: Mutex::default() });
         let weak = Arc::downgrade(&relay);
@@ -118,16 +126,18 @@ impl Relay {
             // The listener stays readable while the process has no free descriptor.
             return thread::sleep(Duration::from_millis(POLL_INTERVAL_MS.into()));
         }
-        for kernel in peer::admit(self.address, accepted).into_iter().take(QUEUES_MAX) {
+        let Some(controller) = Controller::all().remove(&self.address) else { return };
+        for kernel in peer::admit(&controller, self.address, accepted).into_iter().take(QUEUES_MAX) {
+            let controller = controller.clone();
             let relay = Arc::clone(&self);
-            let _ = thread::Builder::new().name("relay".to_owned()).spawn(move || relay.serve(kernel));
+            let _ = thread::Builder::new().name("relay".to_owned()).spawn(move || relay.serve(kernel, &controller));
         }
     }
 
     /// Relays one queue until it ends.
-    fn serve(&self, kernel: TcpStream) {
+    fn serve(&self, kernel: TcpStream, controller: &Controller) {
         let Ok(route) = Route::load(self.address) else { return };
-        let established = self.establish(kernel, &route);
+        let established = self.establish(kernel, controller, &route);
         let failure = established.as_ref().err().map(ToString::to_string);
         let mut logged = self.failure.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(why) = failure.as_ref().filter(|_| failure != *logged) {
@@ -143,12 +153,12 @@ impl Relay {
         });
     }
 
-    fn establish(&self, kernel: TcpStream, route: &Route) -> io::Result<Arc<Queue>> {
+    fn establish(&self, kernel: TcpStream, controller: &Controller, route: &Route) -> io::Result<Arc<Queue>> {
         let terms = host_keys(&route.identity, &route.keys).map_err(io::Error::other)?.terms();
         let engine = TcpStream::connect_timeout(&route.address, CONNECT_TIMEOUT)?;
         // Closing the socket then discards the commands that it has not sent.
         setsockopt(&engine, sockopt::Linger, &libc::linger { l_onoff: 1, l_linger: 0 })?;
-        let queue = Arc::new(Queue { kernel, engine, address: route.address });
+        let queue = Arc::new(Queue { kernel, engine, address: route.address, is_shut_down: false.into() });
         let mut queues = self.queues();
         if queues.len() >= QUEUES_MAX {
             // They belong to associations that the kernel has given up, and wait for an engine that does not answer.
@@ -159,7 +169,14 @@ impl Relay {
         queues.push(Arc::downgrade(&queue));
         drop(queues);
         queue.set_timeouts(Some(HANDSHAKE_TIMEOUT))?;
-        handshake::establish(&queue.kernel, &queue.engine, terms, || close(&older))?;
+        let id = handshake::establish(&queue.kernel, &queue.engine, terms, || close(&older))?;
+        let began = Instant::now();
+        while !controller.owns(id) {
+            if queue.is_shut_down.load(Ordering::Relaxed) || began.elapsed() > OWNER_TIMEOUT {
+                return Err(io::Error::other("the kernel has not completed its connection"));
+            }
+            thread::sleep(OWNER_POLL_INTERVAL);
+        }
         queue.set_timeouts(None)?;
         Ok(queue)
     }
@@ -190,9 +207,9 @@ impl Relays {
             let _ = self.update(address);
         }
         let mut relays = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let states = if relays.is_empty() { BTreeMap::new() } else { peer::controller_states() };
+        let controllers = if relays.is_empty() { BTreeMap::new() } else { Controller::all() };
         relays.retain(|address, (_, used_at)| {
-            if states.contains_key(address) {
+            if controllers.contains_key(address) {
                 *used_at = Instant::now();
             }
             let is_idle = used_at.elapsed() > IDLE_TIMEOUT;
@@ -217,7 +234,10 @@ impl Relays {
             }
         };
         let queues: Vec<_> = relay.queues().iter().filter_map(Weak::upgrade).collect();
-        queues.iter().filter(|queue| queue.address != route.address).for_each(|queue| queue.shut_down());
+        for queue in queues.iter().filter(|queue| queue.address != route.address) {
+            // The kernel's socket stays open, so that a handshake can report its failure.
+            let _ = queue.engine.shutdown(Shutdown::Both);
+        }
         Ok(())
     }
 }

@@ -1,7 +1,8 @@
 //! Decides which connections of a relay come from the kernel's NVMe host.
 //!
-//! TCP has no credentials, so the relay looks up the other end of a connection in the socket table. It reads that table from
-//! `/proc`, because `sock_diag` needs a module that some nodes cannot load.
+//! There are two independent checks. [`admit`] looks up the other end of a connection in the socket table. It reads that table
+//! from `/proc`, because `sock_diag` needs a module that some nodes cannot load. Other sockets of root pass that check, so a
+//! queue carries commands only after the kernel's controller shows that it [owns](Controller::owns) the queue.
 //!
 //! *Invariant.* A peer is admitted only on positive evidence. The table shows a socket that has lost its owner as one of
 //! root with the inode 0, and an MPTCP subflow can remain established in that state.
@@ -9,21 +10,51 @@
 use std::collections::{BTreeMap, HashSet};
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::path::PathBuf;
 
 const SOCKETS: &str = "/proc/self/net/tcp";
 const CONTROLLERS: &str = "/sys/class/nvme";
 const ESTABLISHED: &str = "01";
 
-/// Returns the state of each of the kernel's TCP controllers, such as `live` or `connecting`, by the address of its target.
-pub fn controller_states() -> BTreeMap<SocketAddr, String> {
-    let of = |controller: fs::DirEntry| {
-        let read = |name| fs::read_to_string(controller.path().join(name)).ok();
-        let address = read("address")?;
-        let part = |key: &str| address.trim().split(',').find_map(|part| part.strip_prefix(key));
-        let address = SocketAddr::new(part("traddr=")?.parse().ok()?, part("trsvcid=")?.parse().ok()?);
-        Some((address, read("state")?.trim().to_owned()))
-    };
-    fs::read_dir(CONTROLLERS).into_iter().flatten().flatten().filter_map(of).collect()
+/// Identifies a queue at the engine.
+#[derive(Clone, Copy, Debug)]
+pub struct QueueId {
+    pub controller: u16,
+    /// The admin queue has the number 0.
+    pub number: u16,
+}
+
+/// The sysfs directory of one of the kernel's controllers.
+#[derive(Clone, Debug)]
+pub struct Controller(PathBuf);
+
+impl Controller {
+    /// Returns all TCP controllers by the address of their target.
+    pub fn all() -> BTreeMap<SocketAddr, Self> {
+        let with_address = |entry: fs::DirEntry| {
+            let controller = Self(entry.path());
+            let address = controller.read("address")?;
+            let part = |key: &str| address.split(',').find_map(|part| part.strip_prefix(key));
+            Some((SocketAddr::new(part("traddr=")?.parse().ok()?, part("trsvcid=")?.parse().ok()?), controller))
+        };
+        fs::read_dir(CONTROLLERS).into_iter().flatten().flatten().filter_map(with_address).collect()
+    }
+
+    fn read(&self, attribute: &str) -> Option<String> {
+        fs::read_to_string(self.0.join(attribute)).ok().map(|text| text.trim().to_owned())
+    }
+
+    fn is(&self, state: &str) -> bool {
+        self.read("state").is_some_and(|found| found == state)
+    }
+
+    /// Whether an established queue is the kernel's. The kernel shows the controller ID that it has received, and is live only
+    /// after it has established all its I/O queues. An engine grants each of those only once.
+    pub fn owns(&self, queue: QueueId) -> bool {
+        let number = |attribute| self.read(attribute).and_then(|text| text.parse::<u16>().ok());
+        (queue.number == 0 || (self.is("live") && number("queue_count") > Some(queue.number)))
+            && number("cntlid") == Some(queue.controller)
+    }
 }
 
 /// Parses an address of the socket table, whose IP address is a word in the machine's byte order.
@@ -45,9 +76,8 @@ fn clients_of_root(table: &str, listener: SocketAddr) -> HashSet<SocketAddr> {
 }
 
 /// Returns the connections that may use the relay at `listener`, and closes the others.
-pub fn admit(listener: SocketAddr, mut accepted: Vec<TcpStream>) -> Vec<TcpStream> {
-    // Other sockets of root, such as those of proxies, then have no access while the volume works.
-    if controller_states().get(&listener).is_none_or(|state| state != "connecting") {
+pub fn admit(controller: &Controller, listener: SocketAddr, mut accepted: Vec<TcpStream>) -> Vec<TcpStream> {
+    if !controller.is("connecting") {
         return Vec::new();
     }
     // The kernel does not read a row atomically. A socket that is closed meanwhile can show its inode with the user 0 once.

@@ -1,10 +1,11 @@
 """Attacks a relay, with this process in the role of the kernel. `userspace.sh relay` prepares the volume and /sys/class."""
 
-import ctypes, glob, json, os, pathlib, signal, socket, struct, subprocess, sys, time
+import ctypes, glob, json, os, pathlib, select, signal, socket, struct, subprocess, sys, time
 
 HOST, ENDPOINT = sys.argv[1], json.loads(sys.argv[2])
 RELAY = ("127.200.1.2", 4)
 NOBODY, MPTCP = 65534, 262
+BUSY = 0x181 << 1
 IC_REQ = struct.pack("<BBBBI", 0, 0, 128, 0, 128).ljust(128, b"\0")
 libc = ctypes.CDLL(None)
 
@@ -16,12 +17,16 @@ def run(command):
 def command(fctype, dwords, data=b""):
     """Returns the capsule of a Fabrics command."""
     sgl = struct.pack("<QI3xB", 0, len(data), 0x01 if data else 0x5A)
-    sqe = (struct.pack("<BBHI16x", 0x7F, 0x40, 7, fctype) + sgl + struct.pack("<2I", *dwords)).ljust(64, b"\0")
+    sqe = (struct.pack("<BBHI16x", 0x7F, 0x40, 7, fctype) + sgl + struct.pack(f"<{len(dwords)}I", *dwords)).ljust(64, b"\0")
     return struct.pack("<BBBBI", 4, 0, 72, 72 if data else 0, 72 + len(data)) + sqe + data
 
 
-names = [b"i" * 16 + b"\xff\xff", ENDPOINT["nqn"].encode(), HOST.encode(), b""]
-CONNECT = command(1, (0, 31), b"".join(name.ljust(256, b"\0") for name in names))
+def connect_command(queue=0, controller_id=0xFFFF):
+    fields = [b"i" * 16 + struct.pack("<H", controller_id), ENDPOINT["nqn"].encode(), HOST.encode(), b""]
+    return command(1, (queue << 16, 31), b"".join(field.ljust(256, b"\0") for field in fields))
+
+
+CONNECT = connect_command()
 
 
 def connect(user=0, protocol=0):
@@ -50,17 +55,34 @@ def is_refused(client):
     return not receive(client, 128)
 
 
-def associate():
-    """Returns an admin queue that executes commands, or None if the relay closes it."""
+def call(client, request):
+    """Returns the first dword and the status of a command's completion."""
+    client.sendall(request)
+    return struct.unpack("<8xI10xH", receive(client, 24))
+
+
+def open_queue(request):
+    """Returns a connection and its controller ID, which is None if the relay reports that it is busy."""
     client = connect()
-    for request, length in [(IC_REQ, 128), (CONNECT, 24), (command(4, (0, 8)), 24)]:
-        client.sendall(request)
-        response = receive(client, length)
-        if not response:
-            return None
-        assert length == 128 or response[22:] == b"\0\0", f"the kernel sees a rejection: {response.hex()}"
-        assert request != CONNECT or response[10:12] == b"\0\0", "the kernel is asked to authenticate"
-    return client
+    assert not is_refused(client)
+    result, status = call(client, request)
+    assert status in (0, BUSY) and result >> 16 == 0, "the kernel sees a rejection, or is asked to authenticate"
+    return client, result if status == 0 else None
+
+
+def is_silent(client):
+    return not select.select([client], [], [], 0.5)[0]
+
+
+def associate():
+    """Returns an enabled admin queue and its controller ID, and shows that ID as the kernel does."""
+    client, controller_id = open_queue(CONNECT)
+    (controller / "cntlid").write_text("0\n")
+    client.sendall(command(0, (0, 0x14, 0x460001)))
+    assert is_silent(client), "an admin queue works although the kernel does not have it"
+    (controller / "cntlid").write_text(f"{controller_id}\n")
+    assert call(client, b"")[1] == 0
+    return client, controller_id
 
 
 controller = pathlib.Path("/sys/class/nvme/nvme0")
@@ -136,14 +158,27 @@ with witness.accept()[0] as admitted:
 engine = (ENDPOINT["traddr"], ENDPOINT["trsvcid"])
 for wrong in [{"own": "dhchapCtrlrKey"}, {"controller": "dhchapKey"}]:
     set_route(engine, **wrong)
-    assert associate() is None, wrong
+    assert open_queue(CONNECT)[1] is None, wrong
 set_route(engine)
-first = associate()
-assert first and associate() and not receive(first, 1), "a new association ends the earlier one"
+first, _ = associate()
+admin, controller_id = associate()
+assert not receive(first, 1), "a new association ends the earlier one"
+
+# A process with a socket of root gets no I/O queue that the kernel could not have established.
+(controller / "queue_count").write_text("2\n")
+own, surplus = [open_queue(connect_command(number, controller_id))[0] for number in (1, 2)]
+for queue in own, surplus:
+    queue.sendall(struct.pack("<BBBBIBBHI31xB24x", 4, 0, 72, 0, 72, 0, 0x40, 7, 1, 0x5A))
+assert is_silent(own)
+set_state("live\n")
+assert call(own, b"")[1] == 0 and is_silent(surplus)
+set_state("connecting\n")
+
+# A new supervisor continues the relay.
 supervisor.kill()
 supervisor.wait()
 supervisor = start()
-assert associate(), "a new supervisor continues the relay"
+associate()
 
 # The keys disappear with the controller.
 (controller / "address").unlink()

@@ -70,10 +70,11 @@ fn check(keys: bool) -> io::Result<()> {
 pub fn choose(transport: Transport, keys: bool, tls: bool) -> io::Result<Initiator> {
     let unsupported = |why: String| io::Error::new(io::ErrorKind::Unsupported, why);
     let lacks_keys = |error: &io::Error| error.get_ref().is_some_and(|cause| cause.is::<NoAuthentication>());
+    let can_relay = || kernel::local().allows_relay() && userspace::is_installed();
     let lack = match load_driver(transport).and_then(|()| check(keys)) {
         Ok(()) if !tls || has_option("tls") => return Ok(Initiator::Kernel),
         Ok(()) => unsupported("the kernel was built without CONFIG_NVME_TCP_TLS".to_owned()),
-        Err(error) if transport == Transport::Tcp && lacks_keys(&error) && !tls && kernel::local().allows_relay() => {
+        Err(error) if transport == Transport::Tcp && lacks_keys(&error) && !tls && can_relay() => {
             return Ok(Initiator::Relay);
         }
         Err(error) if transport == Transport::Tcp => error,
@@ -81,7 +82,7 @@ pub fn choose(transport: Transport, keys: bool, tls: bool) -> io::Result<Initiat
     };
     match userspace::check() {
         Ok(()) => Ok(Initiator::Userspace),
-        Err(_) if lacks_keys(&lack) => Err(lack),
+        Err(_) if lacks_keys(&lack) && userspace::is_installed() => Err(lack),
         Err(error) => Err(unsupported(format!("{lack}, or provide the userspace initiator with {error}"))),
     }
 }

@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use addax_api::access::{Initiator, Transport};
@@ -47,8 +48,30 @@ fn program() -> PathBuf {
     sibling.ok().filter(|path| path.exists()).unwrap_or_else(|| PROGRAM.into())
 }
 
-/// Checks that the kernel has FUSE and loop devices, and loads their modules.
+/// Runs `addax-engine initiator` with an option that makes it exit, and returns its output.
+fn run(option: &str) -> io::Result<String> {
+    let output = Command::new(program()).args(["initiator", option]).output();
+    let output = output.map_err(|error| io::Error::other(format!("the program {PROGRAM} next to addax: {error}")))?;
+    if !output.status.success() {
+        let why = String::from_utf8_lossy(&output.stderr);
+        return Err(io::Error::other(format!("the permissions and the version that it needs: {}", why.trim())));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+}
+
+/// Whether the program that runs the relays is installed.
+pub(super) fn is_installed() -> bool {
+    static FOUND: AtomicBool = AtomicBool::new(false);
+    FOUND.fetch_or(FOUND.load(Ordering::Relaxed) || run("--help").is_ok(), Ordering::Relaxed);
+    FOUND.load(Ordering::Relaxed)
+}
+
+/// Checks that the initiator can create devices, and loads the modules for that. An error names what is missing.
 pub(super) fn check() -> io::Result<()> {
+    static WORKS: AtomicBool = AtomicBool::new(false);
+    if WORKS.load(Ordering::Relaxed) {
+        return Ok(());
+    }
     for (file, module) in NEEDS {
         let opened = File::open(file).or_else(|_| {
             let _ = Command::new("modprobe").arg(module).output();
@@ -58,13 +81,12 @@ pub(super) fn check() -> io::Result<()> {
             return Err(io::Error::new(error.kind(), format!("{file} of the kernel module {module}: {error}")));
         }
     }
-    Ok(())
+    run("--probe").map(|_| WORKS.store(true, Ordering::Relaxed))
 }
 
 /// Whether a device survives the death of its server on this kernel. Only root can find that out.
 pub fn survives_restart() -> Option<bool> {
-    let output = Command::new(program()).args(["initiator", "--probe"]).output().ok()?;
-    String::from_utf8_lossy(&output.stdout).trim().parse().ok()
+    run("--probe").ok()?.parse().ok()
 }
 
 /// Whether the initiator runs in a pod of its own.
