@@ -574,8 +574,8 @@ spec:
         - { name: initiator, hostPath: { path: /run/addax-initiator, type: DirectoryOrCreate } }
 ---
 # Source: addax/templates/initiator.yaml
-# The userspace initiator provides the devices of volumes on nodes whose kernel lacks NVMe/TCP or its authentication, and is
-# idle elsewhere. Deleting a pod fails the I/O of those devices, so upgrades never replace it. Delete it on a drained node.
+# These pods run the userspace initiator and the relays on nodes whose kernel lacks NVMe/TCP or its authentication, and are
+# idle elsewhere. Deleting a pod fails the I/O of its loop devices, so upgrades never replace it. Delete it on a drained node.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:

@@ -216,7 +216,8 @@ csi:
     tlsSecret: ""
     # PEM certificate of the CA that issued the certificate in `tlsSecret`.
     caCert: ""
-  # Frontend through which nodes access volumes. `auto` selects the best one that the kernel supports. `nbd` was removed in version 0.3, and is rejected.
+  # Frontend through which nodes access volumes. `auto` selects the best one that the kernel supports. `nbd` was removed
+  # in version 0.3, and is rejected.
   frontend: auto
   # Authenticate nodes to volumes with DH-HMAC-CHAP keys. NVMe/TCP then needs a kernel that supports them.
   hostKeys: true

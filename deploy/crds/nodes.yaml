@@ -598,6 +598,14 @@ spec:
                     description: Whether the kernel supports NVMe authentication (DH-HMAC-CHAP).
                     nullable: true
                     type: boolean
+                  initiator:
+                    description: The software that connects a host to the engine of a volume.
+                    enum:
+                    - kernel
+                    - relay
+                    - userspace
+                    nullable: true
+                    type: string
                   multipath:
                     description: Whether native NVMe multipath is active.
                     nullable: true

@@ -53,6 +53,13 @@ spec:
                       minimum: 0.0
                       nullable: true
                       type: integer
+                    initiator:
+                      description: The initiator with which the host connects. Unset means `kernel`.
+                      enum:
+                      - kernel
+                      - relay
+                      - userspace
+                      type: string
                     recoveryEpoch:
                       description: >-
                         Epoch of the last forced open, or of the last recovery that quarantined
