@@ -122,6 +122,17 @@ fn exchange(file: &File, request: u32, words: &mut [u32; CONFIG_WORDS]) -> nix::
     Errno::result(unsafe { libc::ioctl(file.as_raw_fd(), request as _, words.as_mut_ptr()) })
 }
 
+/// Returns a number for a new loop device. The kernel would choose the lowest free one, and a path or a bind mount that has
+/// outlived an earlier device would then lead to another volume.
+fn random_number() -> libc::c_long {
+    const MINORS: u32 = 1 << 20;
+    const LOWEST: u32 = 1024;
+    let partitions = fs::read_to_string("/sys/module/loop/parameters/max_part").unwrap_or_default();
+    let end = MINORS / (u32::from(partitions.trim().parse::<u8>().unwrap_or(0)) + 1);
+    let (random, ..) = uuid::Uuid::new_v4().as_fields();
+    (LOWEST + random % (end - LOWEST)).cast_signed().into()
+}
+
 /// A loop device. The initiator does not keep it open, so that its last user's close flushes its page cache.
 #[derive(Clone, Debug)]
 pub struct Loop {
@@ -146,7 +157,10 @@ impl Loop {
         config[CONFIG_FLAGS] = LO_FLAGS_PARTSCAN | LO_FLAGS_DIRECT_IO;
         let file = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         for _ in 0..ATTEMPTS {
-            let number = control(&manager, LOOP_CTL_ADD, -1).map_err(|error| unsupported(&error))?;
+            let number = match control(&manager, LOOP_CTL_ADD, random_number()) {
+                Err(Errno::EEXIST) => continue,
+                added => added.map_err(|error| unsupported(&error))?,
+            };
             let device = Self { number, file: file.clone() };
             let error = match device.open().map(|opened| exchange(&opened, LOOP_CONFIGURE, &mut config)) {
                 Ok(Ok(_)) => return Ok(device),

@@ -7,6 +7,7 @@ RELAY = ("127.200.1.2", 4)
 NOBODY, MPTCP = 65534, 262
 BUSY = 0x181 << 1
 IC_REQ = struct.pack("<BBBBI", 0, 0, 128, 0, 128).ljust(128, b"\0")
+FLUSH = struct.pack("<BBBBIBBHI31xB24x", 4, 0, 72, 0, 72, 0, 0x40, 7, 1, 0x5A)
 libc = ctypes.CDLL(None)
 
 
@@ -168,11 +169,16 @@ assert not receive(first, 1), "a new association ends the earlier one"
 (controller / "queue_count").write_text("2\n")
 own, surplus = [open_queue(connect_command(number, controller_id))[0] for number in (1, 2)]
 for queue in own, surplus:
-    queue.sendall(struct.pack("<BBBBIBBHI31xB24x", 4, 0, 72, 0, 72, 0, 0x40, 7, 1, 0x5A))
+    queue.sendall(FLUSH)
 assert is_silent(own)
 set_state("live\n")
 assert call(own, b"")[1] == 0 and is_silent(surplus)
 set_state("connecting\n")
+
+# Without multipath, the kernel needs its I/O queue before it is live.
+admin, controller_id = associate()
+(controller / "nvme0n1").mkdir()
+assert call(open_queue(connect_command(1, controller_id))[0], FLUSH)[1] == 0
 
 # A new supervisor continues the relay.
 supervisor.kill()
