@@ -6,7 +6,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 use std::ptr::null;
 use std::time::Duration;
@@ -36,6 +36,7 @@ const CONFIG_FD: usize = 0;
 const CONFIG_BLOCK_SIZE: usize = 1;
 const CONFIG_FLAGS: usize = 15;
 
+const LINKS: &str = "/dev/disk/by-id";
 const LOOP_CONTROL: &str = "/dev/loop-control";
 /// Unlike `/sys/block`, containers never replace this directory.
 const VIRTUAL_DISKS: &str = "/sys/devices/virtual/block";
@@ -163,7 +164,12 @@ impl Loop {
             };
             let device = Self { number, file: file.clone() };
             let error = match device.open().map(|opened| exchange(&opened, LOOP_CONFIGURE, &mut config)) {
-                Ok(Ok(_)) => return Ok(device),
+                Ok(Ok(_)) => {
+                    if let Err(error) = device.create_link() {
+                        tracing::warn!(%error, "cannot create the link to {} in {LINKS}", device.name());
+                    }
+                    return Ok(device);
+                }
                 // Another program has taken the device.
                 Ok(Err(Errno::EBUSY)) => continue,
                 Ok(Err(error)) => unsupported(&error),
@@ -178,6 +184,22 @@ impl Loop {
     /// Returns the name in `/dev`.
     pub fn name(&self) -> String {
         format!("loop{}", self.number)
+    }
+
+    /// Returns the link that udev would create if the device were an NVMe namespace.
+    fn link(&self) -> Option<PathBuf> {
+        let uuid: uuid::Uuid = self.file.split(':').nth(1)?.parse().ok()?;
+        Some(format!("{LINKS}/nvme-uuid.{uuid}").into())
+    }
+
+    /// Creates that link, unless it leads to an NVMe device.
+    fn create_link(&self) -> io::Result<()> {
+        let link = self.link().ok_or(io::ErrorKind::InvalidInput)?;
+        fs::create_dir_all(LINKS)?;
+        if fs::read_link(&link).is_ok_and(|old| old.to_string_lossy().starts_with("../../loop")) {
+            fs::remove_file(&link)?;
+        }
+        symlink(format!("../../{}", self.name()), link)
     }
 
     fn attribute(&self, name: &str) -> Option<String> {
@@ -227,6 +249,8 @@ impl Loop {
     /// Removes a device whose FUSE connection has ended. A device that is in use loses its file with its last user.
     pub fn remove(&self) {
         const ATTEMPTS: usize = 10;
+        let own_link = self.link().filter(|link| fs::read_link(link).is_ok_and(|to| to.ends_with(self.name())));
+        let _ = own_link.map(fs::remove_file);
         if self.open_own().and_then(|device| Ok(control(&device, LOOP_CLR_FD, 0)?)).is_err() {
             return;
         }

@@ -374,7 +374,10 @@ impl Steps {
         let mut record = record.ok_or_else(not_staged)?;
         let point = record.point();
         let how = VolumeAccess { read_only: how.read_only || record.how.read_only, ..how.clone() };
-        let device = self.host.mounted(&point)?.and_then(|staged| staged.device).ok_or_else(not_staged)?;
+        let lost =
+            "has lost its device; stop all pods that use it on this node until it is detached, and start them again";
+        let device =
+            self.host.mounted(&point)?.ok_or_else(not_staged)?.device.ok_or_else(|| refused(lost.to_owned()))?;
         for (other, read_only) in self.published(&record)? {
             let is_same = other == target;
             let other = other.display();

@@ -104,25 +104,36 @@ impl Steps {
         if !self.published(&record)?.is_empty() {
             return self.refuse_failed(volume, &record);
         }
-        if self.has_failed(&record)? {
-            let path = record.path.as_path();
-            let remount = self.host.mounted(path)?.and_then(|found| found.file_system);
-            self.save(volume, &Record { remount, ..record.clone() })?;
-            self.thaw_unused(path, true)?;
-            self.change(Change::Unmount { path })?;
-            self.remove_leaked_mounts(path)?;
-        }
-        Ok(())
+        if self.has_failed(&record)? { self.unmount_for_remount(volume, &record) } else { Ok(()) }
     }
 
-    /// Replaces a failed file system before it is published, because the kubelet does not stage a volume again for a pod
-    /// that replaces another one. This never formats the device.
+    fn unmount_for_remount(&self, volume: &str, record: &Record) -> Result<()> {
+        let path = record.path.as_path();
+        let remount = self.host.mounted(path)?.and_then(|found| found.file_system);
+        self.save(volume, &Record { remount, ..record.clone() })?;
+        self.thaw_unused(path, true)?;
+        self.change(Change::Unmount { path })?;
+        self.remove_leaked_mounts(path)
+    }
+
+    /// Replaces a file system that has failed or lost its device before it is published, because the kubelet does not stage
+    /// a volume again for a pod that replaces another one. This never formats the device.
     pub(crate) fn remount_failed(&self, volume: &str) -> Result<()> {
         // Only staging can tell whether a read-only mount would show every synced file.
         if let Some(record) = self.load(volume)?.filter(|record| record.how.read_only) {
             return self.refuse_failed(volume, &record);
         }
         self.unmount_failed(volume)?;
+        // The mount of an encrypted volume keeps its mapping, so it never counts as lost here.
+        if let Some(record) = self.load(volume)?.filter(|record| !record.how.block)
+            && self
+                .host
+                .mounted(&record.path)?
+                .is_some_and(|found| found.device.is_none() && found.file_system.is_some())
+            && self.published(&record)?.is_empty()
+        {
+            self.unmount_for_remount(volume, &record)?;
+        }
         let Some(mut record) = self.load(volume)? else { return Ok(()) };
         let Some(file_system) = record.remount.filter(|_| !record.how.block) else { return Ok(()) };
         if self.host.mounted(&record.path)?.is_none() {

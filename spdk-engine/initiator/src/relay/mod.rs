@@ -30,7 +30,7 @@ use engine_rpc::initiator::Route;
 use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::socket::{Backlog, listen, setsockopt, sockopt};
 
-use self::peer::Controller;
+use self::peer::{Controller, Gate};
 use crate::session::host_keys;
 
 /// Time after which a relay that no controller uses is removed.
@@ -42,8 +42,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 const OWNER_TIMEOUT: Duration = Duration::from_secs(300);
 const OWNER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const POLL_INTERVAL_MS: u16 = 500;
-/// Number of connections that are checked together, so that a flood of them cannot keep the kernel out.
-const BATCH_MAX: usize = 4096;
+/// Number of connections that are checked together. They must leave descriptors for the established queues.
+const BATCH_MAX: usize = 1024;
 const QUEUES_MAX: usize = 32;
 const BUFFER_BYTES: usize = 64 << 10;
 
@@ -105,7 +105,8 @@ impl Relay {
         listener.set_nonblocking(true)?;
         let relay = Arc::new(Self { listener, address, queues: Mutex::default(), failure: Mutex::default() });
         let weak = Arc::downgrade(&relay);
-        let accept = move || std::iter::from_fn(|| weak.upgrade()).for_each(Self::accept);
+        let gate = Gate::new(address);
+        let accept = move || std::iter::from_fn(|| weak.upgrade()).for_each(|relay| relay.accept(&gate));
         thread::Builder::new().name("relay".to_owned()).spawn(accept)?;
         Ok(relay)
     }
@@ -117,7 +118,7 @@ impl Relay {
     }
 
     /// Waits briefly for connections, and starts a thread for each one that is admitted.
-    fn accept(self: Arc<Self>) {
+    fn accept(self: Arc<Self>, gate: &Gate) {
         if poll(&mut [PollFd::new(self.listener.as_fd(), PollFlags::POLLIN)], POLL_INTERVAL_MS) == Ok(0) {
             return;
         }
@@ -127,7 +128,7 @@ impl Relay {
             return thread::sleep(Duration::from_millis(POLL_INTERVAL_MS.into()));
         }
         let Some(controller) = Controller::all().remove(&self.address) else { return };
-        for kernel in peer::admit(&controller, self.address, accepted).into_iter().take(QUEUES_MAX) {
+        for kernel in gate.admit(&controller, accepted).into_iter().take(QUEUES_MAX) {
             let controller = controller.clone();
             let relay = Arc::clone(&self);
             let _ = thread::Builder::new().name("relay".to_owned()).spawn(move || relay.serve(kernel, &controller));

@@ -104,6 +104,7 @@ faults() {
 	# The kernel zeroes a range by punching a hole, which must also work for a part of a 4 KiB block.
 	local raw
 	raw=$(addax -q connect data)
+	[ "$(realpath "$(addax volume libvirt-xml data | grep -o "/dev/[^']*")")" = "$raw" ]
 	dd if=expected of="$raw" bs=1M oflag=direct status=none
 	for change in '--punch-hole -o 512 -l 1024' '--punch-hole -o 7680 -l 300032' '--zero-range -o 1049088 -l 8192'; do
 		# shellcheck disable=SC2086  # a list of options

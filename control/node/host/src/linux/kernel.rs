@@ -51,13 +51,15 @@ impl<'a> Kernel<'a> {
         Features { authentication, multipath: self.multipath(), initiator: self.initiator(authentication, true) }
     }
 
-    /// Whether a module is loaded, built in or installed.
+    /// Whether a module is loaded or built in, or can be loaded.
     pub fn has_module(&self, name: &str) -> bool {
         let release = attribute(self.root.join("proc/sys/kernel/osrelease")).unwrap_or_default();
         let modules = self.root.join("lib/modules").join(release);
+        let may_load = attribute(self.root.join("proc/sys/kernel/modules_disabled")).is_none_or(|value| value == "0");
         let lists = |file| attribute(modules.join(file)).is_some_and(|text| text.contains(&format!("/{name}.ko")));
         self.root.join("sys/module").join(name.replace('-', "_")).exists()
-            || ["modules.builtin", "modules.dep"].into_iter().any(lists)
+            || lists("modules.builtin")
+            || (may_load && lists("modules.dep"))
     }
 
     /// Returns a module that the userspace initiator needs, and that this kernel lacks.

@@ -168,6 +168,10 @@ impl Linux {
         if let Some(initiator) = initiator {
             tracing::info!("volumes use {}", initiator.describe());
         }
+        // Version 0.2 chose ublk on such a node, and Kubernetes keeps its attachments across a reboot.
+        if initiator.is_some_and(|own| own != Initiator::Kernel) && allowed.contains(&Frontend::Ublk) {
+            let _ = self.load_module("ublk_drv", "/dev/ublk-control");
+        }
         let multipath =
             initiator == Some(Initiator::Userspace) || (is_nvmf && kernel::local().multipath() == Some(true));
         let tls = keys && is_nvmf && choose_initiator(Transport::Tcp, true, true).is_ok();

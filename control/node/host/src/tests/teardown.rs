@@ -177,3 +177,13 @@ fn rule_37_the_requests_of_an_nbd_device_fail_once_its_volume_is_detached() {
     scene.calls(&[Call::Unpublish, Call::Unstage]);
     scene.check(Call::Unstage);
 }
+
+#[test]
+fn a_pod_that_replaces_another_one_gets_a_new_device_after_the_old_one_was_lost() {
+    let scene = Scene::new(false, false);
+    scene.calls(&[Call::Stage, Call::Publish]);
+    scene.machine.state().remove_devices();
+    assert!(scene.call(Call::Publish).unwrap_err().message().contains("has lost its device"));
+    scene.calls(&[Call::Unpublish, Call::Publish]);
+    scene.check(Call::Publish);
+}
