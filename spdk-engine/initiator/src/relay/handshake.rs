@@ -10,10 +10,11 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
 
 use nvme_auth::{MESSAGE_BYTES_MAX, Terms, host};
-use nvme_wire::fabrics::{AuthTransfer, ConnectResponse, FabricsCommand};
+use nvme_wire::fabrics::{AuthTransfer, ConnectData, ConnectResponse, FabricsCommand};
 use nvme_wire::link::{Decoded, Link, Role};
 use nvme_wire::pdu::Pdu;
 use nvme_wire::{Cqe, Sgl, Sqe, Status};
+use uuid::Uuid;
 
 use super::peer::QueueId;
 
@@ -116,10 +117,11 @@ impl End<'_> {
 }
 
 /// Establishes a queue between the kernel and an engine. `before_association` runs before the engine receives the Connect
-/// command of an admin queue.
+/// command of an admin queue. Each Connect command must contain the `host_id`, which only root can read.
 pub fn establish(
     kernel: &TcpStream,
     engine: &TcpStream,
+    host_id: Uuid,
     terms: Option<Terms>,
     before_association: impl FnOnce() -> io::Result<()>,
 ) -> io::Result<QueueId> {
@@ -137,6 +139,9 @@ pub fn establish(
 
     let (Pdu::CapsuleCmd(sqe), data) = kernel.receive()? else { return Err(unexpected("a command")) };
     let Ok(FabricsCommand::Connect(connect)) = FabricsCommand::parse(&sqe) else { return Err(unexpected("Connect")) };
+    if !ConnectData::parse(&data).is_ok_and(|data| data.hostid == host_id.into_bytes()) {
+        return Err(unexpected("the ID of this host"));
+    }
     let prepared = if connect.qid == 0 { before_association() } else { Ok(()) };
     let result = prepared.and_then(|()| engine.connect(sqe, &data, terms, connect.qid));
     let busy = Cqe::new(sqe.cid.get(), 0, Status::CONNECT_CONTROLLER_BUSY);

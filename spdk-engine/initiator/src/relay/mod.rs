@@ -170,7 +170,7 @@ impl Relay {
         queues.push(Arc::downgrade(&queue));
         drop(queues);
         queue.set_timeouts(Some(HANDSHAKE_TIMEOUT))?;
-        let id = handshake::establish(&queue.kernel, &queue.engine, terms, || close(&older))?;
+        let id = handshake::establish(&queue.kernel, &queue.engine, route.identity.host_id, terms, || close(&older))?;
         let began = Instant::now();
         while !controller.owns(id) {
             if queue.is_shut_down.load(Ordering::Relaxed) || began.elapsed() > OWNER_TIMEOUT {

@@ -1,6 +1,6 @@
 //! Decides which connections of a relay come from the kernel's NVMe host.
 //!
-//! There are two independent checks. [`Gate`] looks up the other end of a connection in the socket table. Other sockets of
+//! These checks complement the secret host ID. [`Gate`] looks up the other end of a connection in the socket table. Other sockets of
 //! root pass that check, so a queue carries commands only after the kernel's controller shows that it
 //! [owns](Controller::owns) the queue.
 //!

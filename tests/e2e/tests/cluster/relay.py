@@ -4,6 +4,7 @@ import ctypes, glob, json, os, pathlib, select, signal, socket, struct, subproce
 
 HOST, ENDPOINT = sys.argv[1], json.loads(sys.argv[2])
 RELAY = ("127.200.1.2", 4)
+HOST_ID = b"i" * 16
 NOBODY, MPTCP = 65534, 262
 BUSY = 0x181 << 1
 IC_REQ = struct.pack("<BBBBI", 0, 0, 128, 0, 128).ljust(128, b"\0")
@@ -23,7 +24,7 @@ def command(fctype, dwords, data=b""):
 
 
 def connect_command(queue=0, controller_id=0xFFFF):
-    fields = [b"i" * 16 + struct.pack("<H", controller_id), ENDPOINT["nqn"].encode(), HOST.encode(), b""]
+    fields = [HOST_ID + struct.pack("<H", controller_id), ENDPOINT["nqn"].encode(), HOST.encode(), b""]
     return command(1, (queue << 16, 31), b"".join(field.ljust(256, b"\0") for field in fields))
 
 
@@ -44,14 +45,14 @@ def connect(user=0, protocol=0):
 def receive(client, length):
     try:
         return client.makefile("rb").read(length)
-    except ConnectionResetError:
+    except ConnectionError:
         return b""
 
 
 def is_refused(client):
     try:
         client.sendall(IC_REQ)
-    except (BrokenPipeError, ConnectionResetError):
+    except ConnectionError:
         return True
     return not receive(client, 128)
 
@@ -97,7 +98,7 @@ route_file.parent.mkdir(parents=True)
 
 def set_route(address, own="dhchapKey", controller="dhchapCtrlrKey"):
     key = lambda entry: pathlib.Path(*glob.glob(f"{os.environ['ADDAX_DIR']}/keys/data/*.{entry}")).read_text().strip()
-    identity = {"nqn": ENDPOINT["nqn"], "host": HOST, "host_id": "0" * 32}
+    identity = {"nqn": ENDPOINT["nqn"], "host": HOST, "host_id": HOST_ID.hex()}
     route = {"identity": identity, "address": "%s:%d" % address, "keys": {"host": key(own), "controller": key(controller)}}
     route_file.with_suffix(".new").write_text(json.dumps(route) + "\n")
     route_file.with_suffix(".new").rename(route_file)
@@ -162,6 +163,10 @@ for wrong in [{"own": "dhchapCtrlrKey"}, {"controller": "dhchapKey"}]:
     assert open_queue(CONNECT)[1] is None, wrong
 set_route(engine)
 first, _ = associate()
+guessing = connect()
+assert not is_refused(guessing)
+guessing.sendall(CONNECT.replace(HOST_ID, b"j" * 16))
+assert not receive(guessing, 1) and is_silent(first), "a socket of root is enough without the host ID"
 admin, controller_id = associate()
 assert not receive(first, 1), "a new association ends the earlier one"
 

@@ -89,6 +89,7 @@ fn the_relay_needs_no_further_module_and_refuses_unprivileged_users() {
     assert_eq!(PROTOCOLS.map(|protocol| mounted.response_length(&engine, protocol)), [128; 2]);
     assert_ne!(mptcp_counters(), before, "socat has not used MPTCP");
     mounted.assert_refused("live");
+    assert_eq!(client.run("stat -c %a /sys/class/nvme/*/hostid"), "600");
 
     // The follower would restart the initiator, so it is stopped meanwhile.
     let relay = client.run(KERNEL_TARGET);

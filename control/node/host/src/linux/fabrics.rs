@@ -307,7 +307,8 @@ impl Fabrics {
     /// Makes the keys of this host's controllers private. Linux shows them in sysfs to all users and containers.
     pub fn hide_keys(&self) -> io::Result<()> {
         for connection in self.connections()? {
-            for file in [OWN_KEY, CONTROLLER_KEY] {
+            // A relay requires the host ID, which all controllers of this host share.
+            for file in [OWN_KEY, CONTROLLER_KEY, "hostid"] {
                 let path = Path::new(CONTROLLERS).join(&connection.name).join(file);
                 match fs::set_permissions(&path, fs::Permissions::from_mode(0o600)) {
                     Err(error) if path.exists() => return Err(super::about(&path)(error)),

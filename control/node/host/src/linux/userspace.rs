@@ -23,6 +23,7 @@ use crate::host::{Connection, Device, HostKeys, Key, TransportId};
 
 /// The device files that the initiator needs, and their kernel modules.
 pub(super) const NEEDS: [(&str, &str); 2] = [("/dev/fuse", "fuse"), ("/dev/loop-control", "loop")];
+const LOOP_MAJOR: u64 = 7;
 const PROGRAM: &str = "addax-engine";
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The options of the initiator's transient service. It stops after the file systems with `_netdev` are unmounted.
@@ -263,5 +264,9 @@ pub(super) fn is_removed(number: u64) -> bool {
         let name = fs::read_link(&directory).unwrap_or_default();
         volumes.iter().flat_map(|volume| &volume.device).any(|device| name.ends_with(&device.name))
     };
+    // Opening the file of a removed loop device creates an empty one.
+    if major(number) == LOOP_MAJOR && !directory.join("loop").exists() {
+        return true;
+    }
     has_created(&directory) && volumes().ok().flatten().is_some_and(|volumes| !is_listed(volumes))
 }
