@@ -72,9 +72,9 @@ pub fn main(args: &Args) -> ExitCode {
         .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }
 
-/// The signals that ask the supervisor to exit. They must not end the I/O of a volume.
+/// The signals that ask the supervisor to exit. Only SIGUSR1, which systemd sends at a shutdown, ends the I/O of a volume.
 fn stop_signals() -> SigSet {
-    [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP].into_iter().collect()
+    [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGUSR1].into_iter().collect()
 }
 
 /// Starts the log, and keeps this process running while the kernel writes back pages through it to free memory.

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use engine_rpc::initiator::{self, DIRECTORY, ENGINE_TIMEOUT, Identity, Request, Response, receive, send};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::sys::signal::Signal;
 
 use crate::relay::Relays;
 use crate::session::host_keys;
@@ -96,6 +97,22 @@ impl Supervisor {
         send(client, &response)
     }
 
+    fn follow_signals(&self) {
+        while let Ok(signal) = crate::stop_signals().wait() {
+            self.is_stopping.store(true, Ordering::Relaxed);
+            if signal == Signal::SIGUSR1 {
+                let volumes = self.lock().clone();
+                for volume in volumes {
+                    volume
+                        .describe()
+                        .into_iter()
+                        .flat_map(|own| own.paths)
+                        .for_each(|path| volume.disconnect(&path.name));
+                }
+            }
+        }
+    }
+
     /// Accepts clients. Only root can connect, so their number needs no limit.
     fn accept(self: Arc<Self>, listener: &UnixListener) {
         loop {
@@ -133,8 +150,7 @@ pub fn run(is_temporary: bool) -> io::Result<()> {
     let signaled = Arc::clone(&supervisor);
     thread::Builder::new().spawn(Loop::remove_abandoned)?;
     thread::Builder::new().spawn(move || accepting.accept(&listener))?;
-    thread::Builder::new()
-        .spawn(move || signaled.is_stopping.store(crate::stop_signals().wait().is_ok(), Ordering::Relaxed))?;
+    thread::Builder::new().spawn(move || signaled.follow_signals())?;
     let mut used_at = Instant::now();
     loop {
         if supervisor.relays.update_all() {

@@ -13,7 +13,7 @@ if is_native; then
 	# Native nodes cannot mount NFS.
 	CANNOT+='|\((default fs|filesystem volmode|ext4|xfs)\).*access the single volume from pods on different node'
 	# A machine without CAP_SYS_RESOURCE cannot expand a mounted ext4, which is the default file system.
-	setpriv --dump | grep -q sys_resource || CANNOT+='|\((default fs|ext4)\).*when PVC is edited while pod is using it'
+	setpriv --dump | grep -q sys_resource || CANNOT+='|\((default fs|ext4)\).*(when PVC is edited while pod is using it|expansion of pvcs created for ephemeral)'
 	export KUBE_SSH_USER=root KUBE_SSH_KEY_PATH=$WORK/ssh-key
 	: "${PROCESSES:=8}"
 else

@@ -27,7 +27,7 @@ const LOOP_MAJOR: u64 = 7;
 const PROGRAM: &str = "addax-engine";
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The options of the initiator's transient service. It stops after the file systems with `_netdev` are unmounted.
-const SERVICE: [&str; 12] = [
+const SERVICE: [&str; 11] = [
     "--quiet",
     "--collect",
     "--unit=addax-initiator",
@@ -39,9 +39,8 @@ const SERVICE: [&str; 12] = [
     "--property=Wants=remote-fs-pre.target",
     // Tools that restart services after a library update would fail the I/O of its devices.
     "--property=RefuseManualStop=yes",
-    // It ignores SIGTERM while it has a device, and a shutdown disconnects none.
+    // A shutdown disconnects no volume, and only this signal makes the initiator remove its devices.
     "--property=KillSignal=SIGUSR1",
-    "--property=SuccessExitStatus=SIGUSR1",
 ];
 
 fn program() -> PathBuf {
