@@ -5,7 +5,7 @@ import ctypes, glob, json, os, pathlib, select, signal, socket, struct, subproce
 HOST, ENDPOINT = sys.argv[1], json.loads(sys.argv[2])
 RELAY = ("127.200.1.2", 4)
 HOST_ID = b"i" * 16
-NOBODY, MPTCP = 65534, 262
+UNPRIVILEGED, MPTCP = 65534, 262
 BUSY = 0x181 << 1
 IC_REQ = struct.pack("<BBBBI", 0, 0, 128, 0, 128).ljust(128, b"\0")
 FLUSH = struct.pack("<BBBBIBBHI31xB24x", 4, 0, 72, 0, 72, 0, 0x40, 7, 1, 0x5A)
@@ -118,19 +118,19 @@ set_route(witness.getsockname())
 supervisor = start()
 protocols = [0] + [MPTCP] * os.path.exists("/proc/sys/net/mptcp")
 for protocol in protocols:
-    assert is_refused(connect(NOBODY, protocol))
+    assert is_refused(connect(UNPRIVILEGED, protocol))
     # These clients are gone before the relay looks at them.
     supervisor.send_signal(signal.SIGSTOP)
     for linger in [struct.pack("ii", 0, 0), struct.pack("ii", 1, 0)]:
-        with connect(NOBODY, protocol) as client:
+        with connect(UNPRIVILEGED, protocol) as client:
             client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
             client.sendall(IC_REQ + CONNECT)
     supervisor.send_signal(signal.SIGCONT)
     # These are closed while it does.
     for _ in range(300):
-        with connect(NOBODY, protocol) as client:
+        with connect(UNPRIVILEGED, protocol) as client:
             client.send(IC_REQ + CONNECT)
-    assert is_refused(connect(NOBODY, protocol))
+    assert is_refused(connect(UNPRIVILEGED, protocol))
 
 neighbor = subprocess.Popen(["unshare", "--net", "sh", "-c", "echo; read _"], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
 neighbor.stdout.readline()
