@@ -1,6 +1,6 @@
 """Attacks a relay, with this process in the role of the kernel. `userspace.sh relay` prepares the volume and /sys/class."""
 
-import ctypes, glob, json, os, pathlib, select, signal, socket, struct, subprocess, sys, time
+import contextlib, ctypes, glob, json, os, pathlib, select, signal, socket, struct, subprocess, sys, time
 
 HOST, ENDPOINT = sys.argv[1], json.loads(sys.argv[2])
 RELAY = ("127.200.1.2", 4)
@@ -122,13 +122,13 @@ for protocol in protocols:
     # These clients are gone before the relay looks at them.
     supervisor.send_signal(signal.SIGSTOP)
     for linger in [struct.pack("ii", 0, 0), struct.pack("ii", 1, 0)]:
-        with connect(UNPRIVILEGED, protocol) as client:
+        with connect(UNPRIVILEGED, protocol) as client, contextlib.suppress(ConnectionError):
             client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
             client.sendall(IC_REQ + CONNECT)
     supervisor.send_signal(signal.SIGCONT)
     # These are closed while it does.
     for _ in range(300):
-        with connect(UNPRIVILEGED, protocol) as client:
+        with connect(UNPRIVILEGED, protocol) as client, contextlib.suppress(ConnectionError):
             client.send(IC_REQ + CONNECT)
     assert is_refused(connect(UNPRIVILEGED, protocol))
 
