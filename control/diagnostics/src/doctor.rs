@@ -100,7 +100,7 @@ impl Host<'_> {
     /// Describes how this machine would connect a volume with the default options.
     fn initiator(&self, features: Features) -> CheckResult {
         let kernel = Kernel::at(self.0);
-        let initiator = match kernel.initiator(features.authentication, kernel.allows_relay()) {
+        let initiator = match kernel.initiator(features.authentication, kernel.network_allows_relay()) {
             Some(Initiator::Kernel) => return (Verdict::Ok, Initiator::Kernel.describe().into()),
             Some(Initiator::Relay) => return (Verdict::Warning, Initiator::Relay.describe().into()),
             Some(initiator) => initiator.describe(),

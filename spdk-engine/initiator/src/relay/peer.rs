@@ -51,18 +51,12 @@ impl Controller {
         self.read("state").is_some_and(|found| found == state)
     }
 
-    /// Whether the controller has a disk of its own, such as `nvme0n1`, instead of a path such as `nvme0c0n1`. Without multipath,
-    /// the kernel retries its commands while it reconnects, and becomes live only after they have completed.
-    fn retries_early(&self) -> bool {
-        let mut names = fs::read_dir(&self.0).into_iter().flatten().flatten().map(|entry| entry.file_name());
-        names.any(|name| name.to_str().is_some_and(|name| name.starts_with("nvme") && !name.contains('c')))
-    }
-
     /// Whether an established queue is the kernel's. The kernel shows the controller ID that it has received, and is live only
-    /// after it has established all its I/O queues. An engine grants each of those only once.
+    /// after it has established all its I/O queues. An engine grants each of those only once. This needs
+    /// multipath: without it, the kernel retries its commands first, and becomes live only after they have completed.
     pub fn owns(&self, queue: QueueId) -> bool {
         let number = |attribute| self.read(attribute).and_then(|text| text.parse::<u16>().ok());
-        (queue.number == 0 || ((self.is("live") || self.retries_early()) && number("queue_count") > Some(queue.number)))
+        (queue.number == 0 || (self.is("live") && number("queue_count") > Some(queue.number)))
             && number("cntlid") == Some(queue.controller)
     }
 }

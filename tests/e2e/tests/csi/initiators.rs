@@ -23,19 +23,20 @@ const KILL_SERVER: &str = r"kill -9 $(for pid in $(pidof addax-engine); do
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Initiator {
     Kernel,
-    Relay { multipath: bool },
+    Relay,
     Userspace,
+    /// The userspace initiator, on a kernel that has `nvme-tcp` but neither authentication nor multipath.
+    UserspaceWithoutMultipath,
 }
 
 impl Initiator {
     /// Prepares the guest's kernel modules.
     fn prepare(self, linux: &Linux<'_>) {
         match self {
-            Self::Kernel => {}
-            Self::Relay { multipath } => {
-                let value = if multipath { "Y" } else { "N" };
-                linux.run(&format!("modprobe nvme-core multipath={value}"));
-                assert_eq!(linux.run("cat /sys/module/nvme_core/parameters/multipath"), value);
+            Self::Kernel | Self::Relay => {}
+            Self::UserspaceWithoutMultipath => {
+                linux.run("modprobe nvme-core multipath=N");
+                assert_eq!(linux.run("cat /sys/module/nvme_core/parameters/multipath"), "N");
             }
             Self::Userspace => drop(linux.run(HIDE_NVME_TCP)),
         }
@@ -45,8 +46,8 @@ impl Initiator {
     fn assert_selected(self, of: &Orchestrator, linux: &Linux<'_>, path: &str, is_encrypted: bool) {
         let (prefix, name) = match self {
             Self::Kernel => ("/dev/nvme", None),
-            Self::Relay { .. } => ("/dev/nvme", Some("relay")),
-            Self::Userspace => ("/dev/loop", Some("userspace")),
+            Self::Relay => ("/dev/nvme", Some("relay")),
+            Self::Userspace | Self::UserspaceWithoutMultipath => ("/dev/loop", Some("userspace")),
         };
         let device = if is_encrypted {
             linux.run("echo /dev/$(ls /sys/block/dm-0/slaves)")
@@ -125,25 +126,22 @@ fn a_mount_survives_disruptions(initiator: Initiator, kernel: KernelVersion, is_
     check("a killed engine");
     upgrade(&of.cluster);
     check("an upgrade");
-    // This declaration prevents moves and failovers.
+    // This declaration would prevent moves and failovers.
     let device = &of.objects.get("volumeattachments/v")["spec"]["devices"][addax_api::nqn::csi_host_nqn("node-1")];
-    let is_single_path = initiator == Initiator::Relay { multipath: false };
-    assert_eq!(device["singlePath"] == true, is_single_path, "{device}");
-    if !is_single_path {
-        move_engine(&of);
-        check("a move");
-    }
+    assert_ne!(device["singlePath"], true, "{device}");
+    move_engine(&of);
+    check("a move");
     let capacity = node.total(&claim);
     node.expand(&claim, 128);
     assert!(node.total(&claim) > capacity * 3 / 2);
     check("an expansion");
 
-    let cannot_resend = initiator == Initiator::Userspace && kernel == KernelVersion::Debian12;
+    let cannot_resend = initiator != Initiator::Relay && kernel == KernelVersion::Debian12;
     match initiator {
         Initiator::Kernel => {}
         // The guest runs no data plane, so this process is the supervisor.
-        Initiator::Relay { .. } => drop(linux.run("kill -9 $(pidof addax-engine)")),
-        Initiator::Userspace => {
+        Initiator::Relay => drop(linux.run("kill -9 $(pidof addax-engine)")),
+        Initiator::Userspace | Initiator::UserspaceWithoutMultipath => {
             assert_eq!(linux.run("addax-engine initiator --probe"), (!cannot_resend).to_string());
             // The exit code also reflects other checks.
             let report = linux.run("addax doctor || true");
@@ -175,14 +173,8 @@ fn the_kernel_initiator() {
 
 #[test]
 #[ignore = "needs minutes in QEMU"]
-fn the_relay_with_multipath() {
-    a_mount_survives_disruptions(Initiator::Relay { multipath: true }, KernelVersion::Debian12, false);
-}
-
-#[test]
-#[ignore = "needs minutes in QEMU"]
-fn the_relay_without_multipath() {
-    a_mount_survives_disruptions(Initiator::Relay { multipath: false }, KernelVersion::Debian12, false);
+fn the_relay() {
+    a_mount_survives_disruptions(Initiator::Relay, KernelVersion::Debian12, false);
 }
 
 #[test]
@@ -194,7 +186,7 @@ fn the_userspace_initiator_on_a_recent_kernel() {
 #[test]
 #[ignore = "needs minutes in QEMU"]
 fn the_userspace_initiator_on_debian_12() {
-    a_mount_survives_disruptions(Initiator::Userspace, KernelVersion::Debian12, false);
+    a_mount_survives_disruptions(Initiator::UserspaceWithoutMultipath, KernelVersion::Debian12, false);
 }
 
 #[test]

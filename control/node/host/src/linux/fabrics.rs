@@ -70,7 +70,8 @@ fn check(keys: bool) -> io::Result<()> {
 pub fn choose(transport: Transport, keys: bool, tls: bool) -> io::Result<Initiator> {
     let unsupported = |why: String| io::Error::new(io::ErrorKind::Unsupported, why);
     let lacks_keys = |error: &io::Error| error.get_ref().is_some_and(|cause| cause.is::<NoAuthentication>());
-    let can_relay = || kernel::local().allows_relay() && userspace::is_installed();
+    let kernel = kernel::local();
+    let can_relay = || kernel.network_allows_relay() && kernel.suits_relay() && userspace::is_installed();
     let lack = match load_driver(transport).and_then(|()| check(keys)) {
         Ok(()) if !tls || has_option("tls") => return Ok(Initiator::Kernel),
         Ok(()) => unsupported("the kernel was built without CONFIG_NVME_TCP_TLS".to_owned()),

@@ -47,7 +47,7 @@ impl<'a> Kernel<'a> {
     /// Runs all probes.
     pub fn features(&self) -> Features {
         let authentication = self.authentication();
-        // A caller in a pod cannot tell whether the node allows a relay.
+        // A caller in a pod cannot tell whether the node's network allows a relay.
         Features { authentication, multipath: self.multipath(), initiator: self.initiator(authentication, true) }
     }
 
@@ -73,18 +73,24 @@ impl<'a> Kernel<'a> {
 
     /// Predicts the initiator of a volume with keys and without TLS. Returns `None` if there is none, or if the NVMe driver
     /// must be loaded first.
-    pub fn initiator(&self, authentication: Option<bool>, allows_relay: bool) -> Option<Initiator> {
+    pub fn initiator(&self, authentication: Option<bool>, network_allows_relay: bool) -> Option<Initiator> {
         match self.has_module("nvme-tcp").then_some(authentication) {
             Some(None) => None,
             Some(Some(true)) => Some(Initiator::Kernel),
-            Some(Some(false)) if allows_relay => Some(Initiator::Relay),
+            Some(Some(false)) if network_allows_relay && self.suits_relay() => Some(Initiator::Relay),
             _ => self.missing_userspace_module().is_none().then_some(Initiator::Userspace),
         }
     }
 
+    /// Whether the kernel's features make a relay the best choice (ADR 104). A relay can identify the kernel's queues only with
+    /// multipath. Without `tcp_diag`, a local user can keep the kernel from reconnecting, so the relay is the last resort.
+    pub fn suits_relay(&self) -> bool {
+        self.multipath() == Some(true) && (self.has_module("tcp_diag") || self.missing_userspace_module().is_some())
+    }
+
     /// Whether a relay in the caller's network namespace is reachable and safe (ADR 104). The kernel reconnects from the
     /// initial namespace, which alone has the setting `netdev_max_backlog`. No unprivileged process may take the relay's port.
-    pub fn allows_relay(&self) -> bool {
+    pub fn network_allows_relay(&self) -> bool {
         let settings = self.root.join("proc/sys/net");
         let first_unprivileged = attribute(settings.join("ipv4/ip_unprivileged_port_start"));
         settings.join("core/netdev_max_backlog").exists()
@@ -188,19 +194,29 @@ mod tests {
         const FUSE: (&str, &str) = ("sys/class/misc/fuse/dev", "");
         const LOOP: (&str, &str) = ("dev/loop-control", "");
         const INITIAL: (&str, &str) = ("proc/sys/net/core/netdev_max_backlog", "1000");
+        const MULTIPATH: (&str, &str) = (SWITCH, "Y");
+        const DIAG: (&str, &str) = ("sys/module/tcp_diag/refcnt", "0");
         let ports = |first| ("proc/sys/net/ipv4/ip_unprivileged_port_start", first);
         for (files, initiator) in [
             (&[LOADED, COMPLETE, TCP][..], Some(Initiator::Kernel)),
-            (&[LOADED, MINIMAL, TCP, INITIAL, ports("80")], Some(Initiator::Relay)),
-            (&[LOADED, MINIMAL, TCP, INITIAL, ports("0"), FUSE, LOOP], Some(Initiator::Userspace)),
-            (&[LOADED, MINIMAL, TCP, ports("1024"), FUSE, LOOP], Some(Initiator::Userspace)),
+            (&[MULTIPATH, MINIMAL, TCP, DIAG, INITIAL, ports("80"), FUSE, LOOP], Some(Initiator::Relay)),
+            (&[MULTIPATH, MINIMAL, TCP, INITIAL, ports("80")], Some(Initiator::Relay)),
+            (&[MULTIPATH, MINIMAL, TCP, INITIAL, ports("80"), FUSE, LOOP], Some(Initiator::Userspace)),
+            (&[LOADED, MINIMAL, TCP, DIAG, INITIAL, ports("80"), FUSE, LOOP], Some(Initiator::Userspace)),
+            (&[LOADED, MINIMAL, TCP, DIAG, INITIAL, ports("80")], None),
+            (&[MULTIPATH, MINIMAL, TCP, DIAG, INITIAL, ports("0"), FUSE, LOOP], Some(Initiator::Userspace)),
+            (&[MULTIPATH, MINIMAL, TCP, DIAG, ports("1024"), FUSE, LOOP], Some(Initiator::Userspace)),
             (&[LOADED, COMPLETE, FUSE, LOOP], Some(Initiator::Userspace)),
             (&[LOADED, COMPLETE, FUSE], None),
         ] {
             let root = tempfile::tempdir().unwrap();
             write(root.path(), files);
             let kernel = Kernel::at(root.path());
-            assert_eq!(kernel.initiator(kernel.authentication(), kernel.allows_relay()), initiator, "{files:?}");
+            assert_eq!(
+                kernel.initiator(kernel.authentication(), kernel.network_allows_relay()),
+                initiator,
+                "{files:?}"
+            );
         }
     }
 
