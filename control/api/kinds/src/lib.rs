@@ -86,6 +86,7 @@ pub mod volume;
 pub mod volume_attachment;
 
 pub use addax_facts::caches;
+pub use addax_space as space;
 pub use backing_image::{BackingImage, BackingImageSpec, BackingImageStatus};
 pub use backup::{Backup, BackupSpec, BackupStatus};
 pub use backup_backing_image::{BackupBackingImage, BackupBackingImageSpec};

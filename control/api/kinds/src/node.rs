@@ -40,7 +40,7 @@ const TRANSIENT_DISK_REASONS: [DiskReason; 7] = [
     DiskReason::LvstoreFound,
     DiskReason::Removing,
 ];
-/// Condition of a disk: whether the disk, or the file system under it, is nearly full.
+/// Condition of a disk: whether a request waits for its space, or the disk or the file system under it is nearly full.
 pub const CONDITION_LOW_SPACE: &str = "LowSpace";
 /// Condition of a disk, present only while it is true: the agent rejected the last change of the spec and keeps the previous one.
 pub const CONDITION_CHANGE_REJECTED: &str = "ChangeRejected";
@@ -56,13 +56,6 @@ pub const FORMAT_REDUNDANT: &str = "redundant";
 /// Whether a disk with this `Ready` condition is not ready, and is expected to become ready without an operator's action.
 pub fn is_transient(ready: &Condition) -> bool {
     ready.status != ConditionStatus::True && TRANSIENT_DISK_REASONS.iter().any(|reason| ready.reason == *reason)
-}
-
-/// Bytes that replicas and snapshots may reserve on a disk of `capacity` bytes, of which `excluded` bytes are reserved
-/// for other uses, with `percent` as the over-provisioning percentage.
-pub fn reservation_limit(capacity: i64, excluded: i64, percent: i64) -> i64 {
-    let usable = capacity.saturating_sub(excluded).max(0);
-    i64::try_from(i128::from(usable) * i128::from(percent) / 100).unwrap_or(i64::MAX)
 }
 
 /// Desired state of the node.
@@ -543,11 +536,16 @@ pub struct DiskStatus {
     #[schemars(extend("maxProperties" = 64))]
     pub unmanaged: BTreeMap<String, UnmanagedLvol>,
 
+    /// The account of the disk's space, which decides whether a request is granted. Absent until an agent of version 0.3 or later has
+    /// reported it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub space: Option<DiskSpace>,
+
     /// Total size of the replicas scheduled on this disk.
     #[serde(default)]
     pub storage_scheduled: i64,
 
-    /// Space that snapshots occupy, except the restore points of standby volumes. It counts against the same limit as the scheduled replicas.
+    /// Space that guaranteed snapshots reserve, except the restore points of standby volumes.
     #[serde(default, skip_serializing_if = "is_default")]
     pub storage_snapshots: i64,
 
@@ -578,7 +576,52 @@ pub struct DiskStatus {
     pub conditions: Vec<Condition>,
 }
 
+/// The account of a disk's space. Sizes are in bytes. The free space is `storageAvailable`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, rename_all = "camelCase")]
+pub struct DiskSpace {
+    /// Space that the disk may promise: its capacity without the margin or `storageReserved`, and without unmanaged lvols, times the
+    /// over-provisioning percentage.
+    pub limit: i64,
+    /// Sum of all reservations. It includes `storageTrash`, which is erased when its space is needed.
+    pub promised: i64,
+    /// Space that the disk can free by dropping droppable snapshots.
+    pub droppable: i64,
+    /// Space that refused requests need. Addax moves a replica to provide it.
+    pub demand: i64,
+    /// The part of the Replica objects' requests that `promised` includes. The scheduler adds the remainder.
+    pub granted: i64,
+    /// The share of each replica and orphan, by name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub replicas: BTreeMap<String, ReplicaSpace>,
+}
+
+/// A replica's share of the account of its disk. Sizes are in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, rename_all = "camelCase")]
+pub struct ReplicaSpace {
+    /// The replica's reservation: its size, its metadata and its guaranteed snapshots. Erasing the replica releases it.
+    pub reserved: i64,
+    /// The part of the reservation that stored snapshots take.
+    #[serde(skip_serializing_if = "is_default")]
+    pub snapshots: i64,
+    /// Space that the replica occupies. Erasing the replica frees it, except for the data that linked clones share.
+    #[serde(skip_serializing_if = "is_default")]
+    pub stored: i64,
+    /// The part of `stored` that dropping its droppable snapshots would free.
+    #[serde(skip_serializing_if = "is_default")]
+    pub droppable: i64,
+    /// Space that its next guaranteed snapshot would reserve.
+    #[serde(skip_serializing_if = "is_default")]
+    pub next_snapshot: i64,
+}
+
 impl DiskStatus {
+    /// Returns the space that the disk can still promise, counting that of the trash. It is negative above the limit.
+    pub fn unreserved(&self) -> Option<i64> {
+        self.space.as_ref().map(|space| space.limit - space.promised + self.storage_trash)
+    }
+
     /// The `Ready` condition, if the disk is not ready for a reason that needs an operator.
     pub fn failure(&self) -> Option<&Condition> {
         let ready = condition::get(&self.conditions, CONDITION_READY)?;

@@ -150,12 +150,16 @@ reasons! {
         LimitReached,
         /// A disk has too little unreserved space for the snapshot.
         NoSpace,
+        /// A disk has too little unreserved space, and Addax is erasing its trash or moving one of its replicas.
+        WaitingForSpace,
         /// The volume is a standby volume, is being restored from a backup, or is loading its source.
         Restoring,
         /// The last attempt failed and will be retried.
         Failed,
         /// No replica has the snapshot any more.
         Lost,
+        /// The snapshot was droppable, and the disks of all replicas have dropped it.
+        Dropped,
     }
 
     /// Reason of an engine image's `Deployed` condition.

@@ -70,6 +70,16 @@ pub struct ReplicaSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     pub standby: bool,
 
+    /// Space that the replica reserves for the guaranteed snapshots that it has to copy from other replicas, in bytes. It is
+    /// granted together with the replica's size, and is cleared when the replica has those snapshots.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(range(min = 0))]
+    pub snapshot_bytes: i64,
+
+    /// If set, the volume rebuilds a replacement on another disk, and then removes this replica. `addax volume move-replica` sets it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub move_to: Option<Box<ReplicaMove>>,
+
     /// Snapshots that back a linked clone, nearest first: the source snapshot, held by another replica on the same
     /// disk, followed by the snapshots that back that replica. Empty if the replica is not a linked clone. Immutable.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -165,27 +175,22 @@ impl Replica {
     }
 }
 
-/// Bytes of data for which a replica of `size` bytes reserves space. A standby volume keeps its restore point while it
-/// applies the next backup, which may replace every block.
-pub fn scheduled_size(size: i64, standby: bool) -> i64 {
-    size.saturating_mul(if standby { 2 } else { 1 })
-}
-
-/// Bytes that a replica of `size` bytes reserves on a disk with clusters of `cluster` bytes: its data and an upper bound of its
-/// metadata area, each in whole clusters. Returns `size` if the cluster size is not known (0).
-pub fn reserved_bytes(size: i64, cluster: i64) -> i64 {
-    if cluster <= 0 {
-        return size;
-    }
-    // The metadata area has a header, a few bytes for each MiB, and one unused page for each region.
-    let metadata = size / 250 + 128 * 1024;
-    whole_clusters(size, cluster).saturating_add(whole_clusters(metadata, cluster))
-}
-
-/// Rounds `size` up to a multiple of `cluster`; both are in bytes. Returns `size` if the cluster size is not known (0).
-pub fn whole_clusters(size: i64, cluster: i64) -> i64 {
-    let cluster = cluster.max(1);
-    size.saturating_add(cluster - 1) / cluster * cluster
+/// A request to move a replica to another disk.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct ReplicaMove {
+    /// Node to which the replica moves. If empty, the scheduler chooses one.
+    #[serde(default, rename = "nodeID", skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 253))]
+    pub node_id: String,
+    /// Disk of that node to which the replica moves. If empty, the scheduler chooses one.
+    #[serde(default, rename = "diskID", skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 253))]
+    pub disk_id: String,
+    /// Time at which Addax requested the move, because the replica's disk was short of space. Addax withdraws such a request if
+    /// it cannot be met. Unset if a user has requested the move.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub automatic_since: Option<Time>,
 }
 
 /// Maximum depth of a chain of linked clones.
@@ -337,10 +342,21 @@ impl ReplicaStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct SnapshotCopy {
-    /// Space that only this snapshot occupies, in bytes.
+    /// Data that the snapshot stores, in bytes. Its descendants can share it.
     #[serde(default)]
     #[schemars(range(min = 0))]
     pub allocated_bytes: i64,
+    /// Whether the replica's disk can drop the snapshot.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub droppable: bool,
+    /// Space that deleting the snapshot would free, in bytes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(range(min = 0))]
+    pub frees_bytes: i64,
+    /// Promised space that deleting the snapshot would release at least, in bytes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(range(min = 0))]
+    pub releases_bytes: i64,
     /// Whether the replica missed the snapshot and later received it in full from other replicas. If so, the snapshot
     /// is valid on this replica even if the membership record does not list it.
     #[serde(default, skip_serializing_if = "is_default")]

@@ -312,13 +312,14 @@ pub const SETTINGS: &[SettingInfo] = &[
         type_: SettingType::Word(AutoBalance::WORDS),
         default: "disabled",
         doc: "Replica balancing policy. least-effort moves apart replicas that share a node, zone or disk. \
-         best-effort also moves replicas off nearly full disks.",
+         best-effort also relieves a nearly full disk at once, instead of after a minute.",
     },
     SettingInfo {
         name: REPLICA_AUTO_BALANCE_DISK_PRESSURE_PERCENTAGE,
         type_: SettingType::Integer { min: 1, max: 100 },
         default: "90",
-        doc: "Disk usage, in percent, above which `replica-auto-balance: best-effort` moves replicas off a disk.",
+        doc: "Percentage of a disk's limit that is promised, or of its capacity that is used, above which Addax moves replicas \
+              to emptier disks. With 100, replicas move only for a refused request.",
     },
     SettingInfo {
         name: REPLICA_DISK_SOFT_ANTI_AFFINITY,
@@ -370,15 +371,15 @@ pub const SETTINGS: &[SettingInfo] = &[
         name: STORAGE_MINIMAL_AVAILABLE_PERCENTAGE,
         type_: SettingType::Integer { min: 0, max: 100 },
         default: "10",
-        doc: "Percentage of a disk that must stay free when a replica is placed on it. A disk with less free space has the \
-              condition LowSpace.",
+        doc: "A disk has the condition LowSpace if less than this percentage of its limit is unreserved, or of its capacity is \
+              free. With over-provisioning, this percentage must also stay free when a replica is placed.",
     },
     SettingInfo {
         name: STORAGE_OVER_PROVISIONING_PERCENTAGE,
         type_: SettingType::Integer { min: 0, max: 10000 },
         default: "100",
-        doc: "Limit for the sizes of a disk's replicas plus the space that their snapshots occupy, in percent of the disk's \
-              capacity excluding storageReserved. Above 100, writes can fail on a full disk.",
+        doc: "Limit for the reservations of a disk's replicas, which include their guaranteed snapshots, in percent of the disk's \
+              capacity without its margin of 2 % or storageReserved. Above 100, writes can fail on a full disk.",
     },
     SettingInfo {
         name: STORAGE_RESERVED_PERCENTAGE_FOR_DEFAULT_DISK,

@@ -19,6 +19,8 @@ use crate::types::is_default;
 pub const CONDITION_READY: &str = "Ready";
 /// Condition: whether every in-sync replica has the snapshot.
 pub const CONDITION_COMPLETE: &str = "Complete";
+/// Condition: whether a replica lacks this droppable snapshot because its disk is short of space.
+pub const CONDITION_DROPPED: &str = "Dropped";
 /// Condition: why the deletion is blocked.
 pub const CONDITION_DELETION_BLOCKED: &str = "DeletionBlocked";
 
@@ -39,7 +41,7 @@ pub const CONDITION_DELETION_BLOCKED: &str = "DeletionBlocked";
     printcolumn(name = "Volume", type_ = "string", json_path = ".spec.volume"),
     printcolumn(name = "Ready", type_ = "boolean", json_path = ".status.ready"),
     printcolumn(name = "Parent", type_ = "string", json_path = ".status.parent"),
-    printcolumn(name = "Allocated", type_ = "integer", json_path = ".status.allocatedBytes", description = "bytes that only this snapshot occupies"),
+    printcolumn(name = "Allocated", type_ = "integer", json_path = ".status.allocatedBytes", description = "bytes that the snapshot stores"),
     printcolumn(name = "Created", type_ = "date", json_path = ".status.createdAt"),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
 )]
@@ -61,6 +63,11 @@ pub struct SnapshotSpec {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 256))]
     pub description: String,
+
+    /// Whether the snapshot is droppable. It then reserves no space, and a disk deletes it if a write would otherwise fail. Clearing
+    /// this field guarantees the snapshot on each disk that can reserve its space.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub droppable: bool,
 
     /// Set by adoption: the UUID of a snapshot that the replicas already hold. No new snapshot is taken for this object.
     #[serde(default, rename = "adoptedUUID", skip_serializing_if = "String::is_empty")]
@@ -125,10 +132,29 @@ pub struct SnapshotStatus {
     #[schemars(range(min = 0))]
     pub size: i64,
 
-    /// Space that only this snapshot occupies, in bytes: the maximum over all replicas.
+    /// Data that the snapshot stores, in bytes: the maximum over all replicas. Its descendants can share it.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0))]
     pub allocated_bytes: i64,
+
+    /// Whether the disk of any replica can drop the snapshot.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub droppable: bool,
+
+    /// Space that deleting the snapshot would free on each disk, in bytes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(range(min = 0))]
+    pub frees_bytes: i64,
+
+    /// Promised space that deleting the snapshot would release at least on each disk, in bytes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(range(min = 0))]
+    pub releases_bytes: i64,
+
+    /// Replicas that lack the snapshot because their disk has dropped it, or has no free space for a copy.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 40), inner(length(max = 63)))]
+    pub dropped_by: Vec<String>,
 
     /// Replicas that hold the snapshot, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -188,7 +214,7 @@ pub struct Attempt {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Holder {
-    /// Space that only this snapshot occupies on the replica, in bytes.
+    /// Data that the snapshot stores on the replica, in bytes.
     #[serde(default)]
     #[schemars(range(min = 0))]
     pub allocated_bytes: i64,

@@ -336,6 +336,8 @@ stored_structs! {
         #[serde(rename = "headOf", skip_serializing_if = "is_default")]
         head_parent: String,
         size: i64,
+        #[serde(skip_serializing_if = "is_default")]
+        droppable: bool,
     }
 
     struct snapshot::DeletedSnapshot {

@@ -70,6 +70,8 @@ pub struct SnapshotDescription {
     pub given_name: String,
     /// `spec.description`.
     pub description: String,
+    /// `spec.droppable`.
+    pub droppable: bool,
     /// Labels of the object.
     pub labels: BTreeMap<String, String>,
     /// `status.createdAt`; absent if the entry was derived from an lvol.
