@@ -44,6 +44,9 @@ pub enum LvolClear {
 pub struct CreateSnapshot {
     pub lvol_name: String,
     pub snapshot_name: String,
+    /// The new lvol's [drop rank](SetDropRank). SPDK has no such parameter.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub addax_drop_rank: Option<u8>,
 }
 
 /// Parameters of `bdev_lvol_clone`.
@@ -52,6 +55,18 @@ pub struct CreateSnapshot {
 pub struct CreateClone {
     pub snapshot_name: String,
     pub clone_name: String,
+    /// The new lvol's [drop rank](SetDropRank). SPDK has no such parameter.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub addax_drop_rank: Option<u8>,
+}
+
+/// Parameters of `addax_lvol_set_drop_rank`. The data plane deletes lvols with a rank, lowest first, before a write fails for lack of space.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SetDropRank {
+    pub lvol_name: String,
+    /// Absent to guarantee the lvol.
+    pub rank: Option<u8>,
 }
 
 /// Parameters of `bdev_lvol_resize`.
@@ -170,27 +185,33 @@ pub struct LvstoreName {
     pub lvs_name: Option<String>,
 }
 
-/// Parameters of `addax_lvol_get_space`. They select one lvol by `name`, the lvols of one lvstore, or all lvols.
+/// Parameters of `addax_lvol_get_space`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GetSpace {
-    pub name: Option<String>,
-    pub uuid: Option<String>,
-    pub lvs_name: Option<String>,
+    /// The lvstore.
+    pub uuid: Uuid,
+    /// Whether to compute [`Space::exclusive`], which takes longer.
+    #[serde(default)]
+    pub exclusive: bool,
 }
 
 /// An entry in the result of `addax_lvol_get_space`. Sizes are in bytes.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Space {
-    pub alias: String,
-    pub uuid: Uuid,
-    pub size: u64,
-    /// The space that the lvol owns.
+    pub name: String,
+    /// Name of the parent snapshot.
+    pub parent: Option<String>,
+    /// The data that the lvol owns.
     pub allocated: u64,
-    /// The space that the lvol shares with a snapshot in its chain.
-    pub shared: u64,
-    /// The space that deleting the lvol would free.
+    /// The data that it would own after its droppable ancestors had been merged into it.
+    pub held: u64,
+    /// The data that deleting it would free.
     pub exclusive: u64,
+    /// Its metadata pages.
+    pub metadata: u64,
+    /// Whether the data plane can drop it.
+    pub is_droppable: bool,
 }
 
 /// Parameters of `addax_lvol_get_difference`.

@@ -191,6 +191,8 @@ methods! {
     addax_lvol_deduplicate(lvol::Flatten) -> lvol::Flattened;
     addax_lvol_prepare_delete(lvol::Flatten) -> lvol::Flattened;
     addax_lvol_abandon(lvol::LvolName);
+    addax_lvol_set_drop_rank(lvol::SetDropRank);
+    addax_lvol_get_space(lvol::GetSpace) -> Vec<lvol::Space>;
     addax_lvol_find_unreadable(lvol::FindUnreadable) -> Vec<Range<u64>>;
     addax_lvol_accept_loss(lvol::FindUnreadable);
     addax_lvol_repair(lvol::Repair);

@@ -265,5 +265,7 @@ wire_enum! {
         Rdma = "rdma",
         /// The reactors use io_uring. Without it, they use epoll and disk threads.
         IoUring = "ioUring",
+        /// Lvols can be droppable. A data plane of version 0.2 lacks this.
+        DroppableLvols = "droppableLvols",
     }
 }

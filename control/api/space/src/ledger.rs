@@ -12,7 +12,7 @@ use std::time::Duration;
 use crate::{reserved_bytes, scheduled_size};
 
 /// Time for which a refused request counts as a demand, unless it is repeated.
-pub const DEMAND_LIFETIME: Duration = Duration::from_secs(30);
+pub const DEMAND_LIFETIME: Duration = Duration::from_secs(60);
 /// Time after which no listing that began before the release of a grant is still in use.
 const LISTING_TIME_MAX: Duration = Duration::from_secs(600);
 const MIB: i64 = 1 << 20;
@@ -135,8 +135,10 @@ pub struct ReplicaAccount {
     pub droppable: i64,
     /// The space that a guaranteed snapshot of its head would reserve.
     pub next_snapshot: i64,
-    /// The additional space that a recently refused request needs.
+    /// The additional space that a recently refused request needs, unless that was a snapshot.
     pub demand: i64,
+    /// Whether a snapshot was refused recently.
+    pub is_snapshot_refused: bool,
     /// Whether it is in the trash.
     pub trashed: bool,
 }
@@ -164,8 +166,8 @@ pub struct Ledger {
     replicas: BTreeMap<String, Reservation>,
     grants: BTreeMap<GrantId, Grant>,
     grant_count: u64,
-    /// The size and the time of each replica's last refused request.
-    demands: BTreeMap<String, (i64, Duration)>,
+    /// The size and the time of each replica's last refused request. A snapshot has no size, because it grows with the head.
+    demands: BTreeMap<String, (Option<i64>, Duration)>,
 }
 
 fn signed(bytes: u64) -> i64 {
@@ -218,8 +220,11 @@ impl Ledger {
         let mut account = Account::default();
         for (name, replica) in &self.replicas {
             let Reservation { size, to_copy, trashed, .. } = *replica;
-            let demand = self.demands.get(name).filter(|(_, at)| now < *at + DEMAND_LIFETIME).map_or(0, |(need, _)| *need);
-            account.replicas.insert(name.clone(), ReplicaAccount { size, to_copy, trashed, demand, ..Default::default() });
+            let refused = self.demands.get(name).filter(|(_, at)| now < *at + DEMAND_LIFETIME).map(|(need, _)| *need);
+            let demand = refused.flatten().unwrap_or(0);
+            let is_snapshot_refused = refused == Some(None);
+            let share = ReplicaAccount { size, to_copy, trashed, demand, is_snapshot_refused, ..Default::default() };
+            account.replicas.insert(name.clone(), share);
         }
         let mut heads = BTreeMap::new();
         for lvol in lvols.iter().filter(|lvol| !self.unmanaged.contains(&lvol.name)) {
@@ -304,7 +309,7 @@ impl Ledger {
             }
         };
         if let Some(limit) = self.limit.filter(|limit| need > 0 && account.promised.saturating_add(need) > *limit) {
-            self.demands.insert(name.to_owned(), (need, now));
+            self.demands.insert(name.to_owned(), (Some(need).filter(|_| !matches!(request, Request::Snapshot(_))), now));
             return Err(Refused { what, disk: self.disk.clone(), need, promised: account.promised, limit });
         }
         if need > 0 {

@@ -206,6 +206,7 @@ pub(crate) fn create_snapshot(
         volume: volume.to_owned(),
         name: given.map(|given| spec_name(&name, given)).unwrap_or_default(),
         description: entry.description.clone(),
+        droppable: entry.droppable,
         adopted_uuid: uuid.to_owned(),
     };
     let mut snapshot = Snapshot::new(&name, spec);
@@ -284,6 +285,7 @@ fn describe(snapshot: &Snapshot, replica: &str) -> Option<(String, SnapshotDescr
         name: snapshot.name_any(),
         given_name: snapshot.spec.name.clone(),
         description: snapshot.spec.description.clone(),
+        droppable: snapshot.spec.droppable,
         labels: labels(snapshot),
         created_at: status.created_at.clone(),
         tree_version: status.tree_version,

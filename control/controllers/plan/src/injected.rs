@@ -12,6 +12,14 @@ pub(crate) enum Bug {
     NoReservationLimit,
     /// A replica that ran out of space is deleted like a partial rebuild (rule 27).
     DeleteFullReplica,
+    /// A new replica reserves its size without its snapshots, and a volume keeps some of its replicas (one account, rule 41).
+    AdmissionByParts,
+    /// A replica is placed only where its whole reservation leaves the minimum free space (rule 41).
+    PhysicalGate,
+    /// Only a lack of free space makes replicas move (rule 41).
+    PressureByFreeSpace,
+    /// The snapshots of backups are guaranteed (rule 41).
+    BaseIsCharged,
     /// A pending deletion proceeds once the volume is detached (confirmed deletion, rule 32).
     DetachConfirmsDeletion,
     /// A replica expires although an engine has used it since it entered the trash (confirmed deletion, rule 32).

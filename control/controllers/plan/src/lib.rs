@@ -44,6 +44,7 @@ pub mod replica;
 pub mod scheduler;
 pub mod setting;
 pub mod snapshot;
+mod space;
 pub mod source;
 mod support_bundle;
 #[cfg(test)]

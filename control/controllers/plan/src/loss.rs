@@ -61,6 +61,8 @@ pub(crate) fn copies_among<'a>(
             if attempt.uuid == config.snapshots.last && config.snapshots.replicas.iter().any(|name| name == replica) {
                 copies.last.push(snapshot);
             }
+        } else if !safe.is_empty() && safe.iter().all(|other| has_dropped(other, status)) {
+            // No other replica has the free space for this droppable snapshot (one account for each disk, rule 41).
         } else if status.replicas.contains_key(replica) || has(&status.uuid) {
             let holders = safe.iter().filter(|other| holds(other, status));
             match holders.min_by_key(|other| repair_source::unrepaired(other, &status.uuid).len()) {
@@ -100,7 +102,7 @@ pub(crate) fn awaited_snapshot<'a>(observed: &'a Observed, replica: &Replica, no
         safe.partition(|member| member.metadata.name == replica.metadata.name);
     let own = *own.first()?;
     let is_short = |(_, status): &(&Snapshot, &SnapshotStatus)| {
-        let remaining = others.iter().filter(|other| holds(other, status)).count();
+        let remaining = others.iter().filter(|other| holds(other, status) || has_dropped(other, status)).count();
         status.ready && holds(own, status) && (1..requested).contains(&remaining)
     };
     wanted(observed, volume).find(is_short).map(|(snapshot, _)| snapshot)
@@ -123,6 +125,10 @@ pub(crate) fn wanted<'a>(
 ) -> impl Iterator<Item = (&'a Snapshot, &'a SnapshotStatus)> {
     let kept = observed.snapshots.of_volume(volume).filter(|snapshot| !snapshot.is_deleting());
     kept.filter_map(|snapshot| Some((snapshot, snapshot.status.as_ref()?)))
+}
+
+fn has_dropped(replica: &Replica, snapshot: &SnapshotStatus) -> bool {
+    snapshot.dropped_by.contains(&replica.name_any())
 }
 
 /// Whether both the snapshot and the replica report that the replica holds the snapshot.

@@ -98,10 +98,12 @@ pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {
     keys.extend(crate::image::related(observed, key));
     keys.extend(crate::paths::related(observed, key));
     let own_agent = || Key::new(Kind::InstanceManager, &observed.this_node.name);
+    let own_node = || Key::new(Kind::Node, &observed.this_node.name);
     match key.kind {
         Kind::Volume => {
             keys.extend(of_volume(observed, name).into_iter().chain(snapshots_of(observed, name)));
             keys.extend(recurring::waiting_for(observed, name));
+            keys.extend(observed.volumes.get(name).filter(|volume| crate::space::cannot_expand(volume)).map(|_| own_node()));
             keys.extend(orphans_of(observed, name).chain(releasing(observed, name)));
             keys.extend(observed.volumes.get(name).filter(|volume| volume.is_adopting()).map(|_| own_agent()));
             let image =
@@ -156,6 +158,8 @@ pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {
             let leaving = observed.replicas.on_node(name).filter(|replica| replica.is_deleting());
             keys.extend(leaving.map(|replica| Key::new(Kind::Replica, &replica.reference().name)));
             keys.extend(waiting_for_disks(observed));
+            let own = observed.nodes.get(&observed.this_node.name);
+            keys.extend(own.filter(|own| crate::space::relief::is_wanted(observed, own)).map(|_| own_node()));
             // The taint of fast pod failover depends on what the other nodes report.
             let is_tainted = |view: &NodeView| matches!(&view.node, Some(Some(node)) if node.tainted_unreachable);
             let tainted = observed.kubernetes.nodes.iter().filter(|(_, view)| is_tainted(view));
@@ -187,6 +191,7 @@ pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {
                 keys.extend(replicas.map(|replica| Key::new(Kind::Replica, &replica.reference().name)));
                 keys.extend(snapshots_of(observed, volume).chain(orphans_of(observed, volume)));
                 keys.insert(Key::new(Kind::Volume, volume));
+                keys.extend(crate::snapshot::waits_for_space(snapshot).then(own_node));
             }
             keys.extend(waiting_for_snapshot(observed, name));
             keys.extend(full_clones_of(observed, name));

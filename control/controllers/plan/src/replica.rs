@@ -63,6 +63,9 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     let mut new = old.clone();
     let pass = Pass { observed, replica: old, name, now };
     let mut actions = pass.mirror(&mut new);
+    if old.spec.snapshot_bytes > 0 && (old.holds_image() || chain::has_guaranteed_snapshots(observed, old)) {
+        new.spec.snapshot_bytes = 0;
+    }
     actions.extend(source::flatten::step(observed, &mut new, pass.agent(), now));
     actions.extend(pass.agent().and_then(|agent| crate::volume::replica_integrity(observed, &mut new, agent, now)));
     if old.is_deleting() {
@@ -132,10 +135,17 @@ impl Pass<'_> {
                 let failure = agent.failures.get(&CallTarget::ReplicaSnapshot(self.name.to_owned(), uuid.clone()));
                 let deletion_error = failure.map(|failure| failure.message.clone()).unwrap_or_default();
                 let unrepaired = seen.and_then(|seen| seen.unrepaired.get(uuid)).cloned().unwrap_or_default();
-                (
-                    uuid.clone(),
-                    SnapshotCopy { allocated_bytes: *bytes, copied: copied(uuid), deletion_error, unrepaired },
-                )
+                let space = seen.and_then(|seen| seen.snapshot_space.get(uuid)).copied().unwrap_or_default();
+                let copy = SnapshotCopy {
+                    allocated_bytes: *bytes,
+                    droppable: space.drop_rank != 0,
+                    frees_bytes: space.frees,
+                    releases_bytes: space.releases,
+                    copied: copied(uuid),
+                    deletion_error,
+                    unrepaired,
+                };
+                (uuid.clone(), copy)
             };
             status.snapshots = Some(lvols.iter().map(copy).collect());
             status.retained_bytes = seen.map_or(0, |seen| seen.retained_bytes);
@@ -206,6 +216,7 @@ impl Pass<'_> {
             actions.extend(image::copy::next(self.observed, self.replica, agent, self.now));
             actions.extend(chain::next(self.observed, self.replica, agent, self.now));
         }
+        actions.extend(self.rank_snapshots(agent));
         actions.extend(description::restore_snapshots(self.observed, self.replica, agent, self.now));
         // The mark stays until the adoption has checked that the disk can reserve the replica again.
         let is_adopted = self
@@ -338,6 +349,31 @@ impl Pass<'_> {
         later
     }
 
+    fn disk(&self) -> Option<crate::space::Disk<'_>> {
+        crate::space::Disk::new(self.observed, &self.replica.spec.node_id, &self.replica.spec.disk_id)
+    }
+
+    fn reserves_too_much(&self) -> bool {
+        let share = self.disk().and_then(|disk| disk.share(self.replica));
+        self.replica.spec.snapshot_bytes == 0 && share.is_some_and(|share| share.to_copy > 0)
+    }
+
+    /// Gives the replica's snapshots the drop ranks that their objects request.
+    fn rank_snapshots(&self, agent: &AgentView) -> Vec<Action> {
+        let can_drop = self.disk().is_some_and(|disk| disk.account.can_drop);
+        let seen = agent.replicas.get(self.name).filter(|seen| can_drop && seen.state == InstanceState::Running);
+        let Some((seen, volume)) = seen.zip(self.volume()) else { return Vec::new() };
+        let changed = loss::wanted(self.observed, &self.replica.spec.volume_name).filter_map(|(object, status)| {
+            let drop_rank = snapshot::drop_rank(object);
+            // A revert guarantees its snapshot.
+            let is_ranked = chain::has(status, self.name) && !addax_api::volume::is_reverting_to(volume, &status.uuid);
+            seen.snapshot_space.get(&status.uuid).filter(|space| is_ranked && space.drop_rank != drop_rank)?;
+            let request = pb::SetSnapshotRankRequest { name: self.name.to_owned(), snapshot: status.uuid.clone(), drop_rank };
+            Some(agent.ask(&self.replica.spec.node_id, AgentCall::SetSnapshotRank(request), self.now))
+        });
+        changed.collect()
+    }
+
     fn ask(&self, seen: Option<&AgentReplica>) -> Vec<Action> {
         let state = seen.map_or(InstanceState::Stopped, |seen| seen.state);
         match (self.replica.spec.desire_state, state) {
@@ -347,9 +383,9 @@ impl Pass<'_> {
                 let due = patch::after(changed_at, RESTART_AFTER_SECONDS);
                 vec![if self.now < due { Action::RequeueAt(due) } else { self.start() }]
             }
-            // Starting a running replica expands it online.
+            // Starting a running replica expands it online, and releases the space for snapshots that it no longer has to copy.
             (DesiredState::Running, InstanceState::Running)
-                if seen.is_some_and(|seen| seen.size_bytes < self.replica.spec.size) =>
+                if seen.is_some_and(|seen| seen.size_bytes < self.replica.spec.size) || self.reserves_too_much() =>
             {
                 vec![self.start()]
             }
@@ -365,7 +401,7 @@ impl Pass<'_> {
         let spec = &self.replica.spec;
         // The agent would reject the replica until the trash has been reclaimed, and the volume would give it up.
         let disk = trash::space::Disk::new(self.observed, &spec.node_id, &spec.disk_id);
-        if disk.is_some_and(|disk| disk.growth(self.replica) > 0 && disk.missing_reservation(self.now) > 0) {
+        if disk.is_some_and(|disk| disk.delays(self.replica, self.now)) {
             return Action::RequeueAt(patch::after(self.now, 1));
         }
         let reported = self.replica.status.as_ref().and_then(|status| status.fresh).is_some();
@@ -381,6 +417,7 @@ impl Pass<'_> {
             disk: spec.disk_id.clone(),
             size_bytes: unsigned(spec.size),
             standby: spec.standby,
+            snapshot_bytes: unsigned(spec.snapshot_bytes),
             create: !reported && (unnamed || spec.image_copy.is_some()) && is_new,
             source: source::first(self.replica).map(|snapshot| pb::ReplicaSource {
                 // If no source replica is named, the snapshot is copied from any holder.

@@ -60,5 +60,6 @@ pub use lvol::Lvol;
 pub use map::{Map, MapView, Place};
 #[cfg(feature = "testing")]
 pub use memory::MemoryDevice;
+pub use ops::Shortage;
 pub use store::Store;
 pub use types::*;

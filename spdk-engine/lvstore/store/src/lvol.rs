@@ -63,8 +63,11 @@ impl Lvol {
     fn check_io(&self, writing: bool) -> Result<(), Error> {
         self.parts()?;
         self.inner.check_external(&self.blob)?;
-        if writing && self.blob.data_read_only() {
-            return Err(Error::NotPermitted(format!("{:?} is read-only", self.blob.name())));
+        if self.blob.data_read_only() {
+            if writing {
+                return Err(Error::NotPermitted(format!("{:?} is read-only", self.blob.name())));
+            }
+            self.blob.check_not_abandoned()?;
         }
         Ok(())
     }
@@ -89,11 +92,6 @@ impl Lvol {
         self.inner.info(&self.blob)
     }
 
-    /// Returns the volume's space usage. Walks the maps of all ancestors.
-    pub fn space(&self) -> SpaceUse {
-        self.inner.space(&self.blob)
-    }
-
     /// Returns the volume's size in bytes.
     pub fn size_bytes(&self) -> u64 {
         self.blob.num_clusters() * self.inner.cluster_size()
@@ -109,7 +107,9 @@ impl Lvol {
     /// Reads `len` bytes. Offset and length are multiples of the I/O unit.
     pub async fn read(&self, offset: u64, len: usize) -> Result<Vec<u8>, Error> {
         let _inside = self.enter(false).await?;
-        self.inner.read(&self.blob, offset, len).await
+        let data = self.inner.read(&self.blob, offset, len).await?;
+        // The content of a snapshot can change as soon as it is abandoned.
+        self.blob.check_not_abandoned().map(|()| data)
     }
 
     /// Writes `data`. Unless the write is aligned to subclusters, the clusters are first filled with the parent's data.
@@ -228,8 +228,13 @@ impl Lvol {
     ///
     /// Errors: [`Error::Exists`], [`Error::Invalid`] on a read-only volume, [`Error::NoSpace`], [`Error::Busy`].
     pub async fn snapshot(&self, name: &str, uuid: Uuid) -> Result<Lvol, Error> {
+        self.snapshot_with_rank(name, uuid, None).await
+    }
+
+    /// Like [`Self::snapshot`], for a snapshot that has a [drop rank](Self::set_drop_rank) from the start.
+    pub async fn snapshot_with_rank(&self, name: &str, uuid: Uuid, drop_rank: Option<u8>) -> Result<Lvol, Error> {
         let (inner, blob) = self.parts()?;
-        let snapshot = inner.snapshot(blob, name, uuid).await?;
+        let snapshot = inner.snapshot(blob, name, uuid, drop_rank).await?;
         Ok(Self::new(&self.inner, &snapshot))
     }
 
@@ -237,8 +242,13 @@ impl Lvol {
     ///
     /// Errors: [`Error::Exists`], [`Error::Invalid`] when it is not read-only, [`Error::NoSpace`], [`Error::Busy`].
     pub async fn clone_to(&self, name: &str, uuid: Uuid) -> Result<Lvol, Error> {
+        self.clone_with_rank(name, uuid, None).await
+    }
+
+    /// Like [`Self::clone_to`], for a clone that has a [drop rank](Self::set_drop_rank) from the start.
+    pub async fn clone_with_rank(&self, name: &str, uuid: Uuid, drop_rank: Option<u8>) -> Result<Lvol, Error> {
         let (inner, blob) = self.parts()?;
-        let clone = inner.clone_blob(blob, name, uuid).await?;
+        let clone = inner.clone_blob(blob, name, uuid, drop_rank).await?;
         Ok(Self::new(&self.inner, &clone))
     }
 
@@ -247,6 +257,15 @@ impl Lvol {
     pub async fn delete(&self) -> Result<(), Error> {
         let (inner, blob) = self.parts()?;
         inner.delete(blob).await
+    }
+
+    /// Durably makes the volume droppable, or guarantees it again. [`Store::choose_drop`] takes the lowest rank first, and takes
+    /// the rank 255 only if that frees data or lets a descendant be written.
+    ///
+    /// Errors: [`Error::NotPermitted`] if the volume is being dropped, [`Error::Busy`].
+    pub async fn set_drop_rank(&self, rank: Option<u8>) -> Result<(), Error> {
+        let (inner, blob) = self.parts()?;
+        inner.set_drop_rank(blob, rank).await
     }
 
     /// Durably gives up the content of a snapshot, which may then only be deleted. Its clones keep their content.

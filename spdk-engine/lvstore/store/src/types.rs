@@ -222,17 +222,29 @@ pub struct LvolInfo {
     pub parent_name: Option<String>,
     /// Blob IDs of the volume's clones, in ascending order.
     pub clones: Vec<BlobId>,
+    /// The rank with which it is [droppable](crate::Lvol::set_drop_rank).
+    pub drop_rank: Option<u8>,
+    /// Whether it is being dropped, so that it can only be deleted.
+    pub is_dropped: bool,
     /// How freed clusters are cleared.
     pub clear_method: ClearMethod,
 }
 
-/// The space that a volume takes, in clusters.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// The space that a volume takes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SpaceUse {
+    /// Name of the volume.
+    pub name: String,
+    /// Name of its parent snapshot.
+    pub parent: Option<String>,
+    /// Whether it has a drop rank, and at most one clone that volumes without a rank depend on.
+    pub is_droppable: bool,
+    /// Bytes of both copies of its metadata pages.
+    pub metadata_bytes: u64,
     /// Clusters owned by the volume.
     pub allocated: u64,
-    /// Clusters visible to the volume but owned by an ancestor.
-    pub shared: u64,
+    /// Clusters that it would own at most after its droppable ancestors had been merged into it.
+    pub held: u64,
     /// Clusters that deleting the volume would free: its own, unless a single clone would inherit them.
     pub exclusive: u64,
 }

@@ -53,6 +53,7 @@ fn deadline(call: &AgentCall) -> Duration {
         AgentCall::PutDisk(_)
         | AgentCall::StartReplica(_)
         | AgentCall::SetReplicaDescription(_)
+        | AgentCall::SetSnapshotRank(_)
         | AgentCall::FlattenReplica(_)
         | AgentCall::VerifyReplica(_)
         | AgentCall::StartEngine { .. }
@@ -146,12 +147,13 @@ async fn send(
         AgentCall::SetProbes(probes) => tell!(DataPlanesClient.set_probes, view::set_probes(probes)),
         AgentCall::SetRebuildLimit(message) => tell!(EnginesClient.set_rebuild_limit, message),
         AgentCall::RecoverVolume(message) => tell!(EnginesClient.recover_volume, message),
-        AgentCall::CreateSnapshot { volume, uuid, .. } => {
-            tell!(EnginesClient.create_snapshot, pb::CreateSnapshotRequest { volume, snapshot: uuid })
+        AgentCall::CreateSnapshot { volume, uuid, drop_rank, .. } => {
+            tell!(EnginesClient.create_snapshot, pb::CreateSnapshotRequest { volume, snapshot: uuid, drop_rank })
         }
         AgentCall::ExpandVolume(message) => tell!(EnginesClient.expand_volume, message),
         AgentCall::RevertVolume(message) => tell!(EnginesClient.revert_snapshot, message),
         AgentCall::CopySnapshot(message) => tell!(ReplicasClient.copy_snapshot, message),
+        AgentCall::SetSnapshotRank(message) => tell!(ReplicasClient.set_snapshot_rank, message),
         AgentCall::DeleteReplicaSnapshot(message) => tell!(ReplicasClient.delete_replica_snapshot, message),
     })
 }

@@ -89,6 +89,11 @@ pub(super) fn set_probes(Probes { peers, round }: Probes) -> pb::Probes {
     pb::Probes { peers: peers.collect(), round }
 }
 
+fn snapshot_space(snapshot: &pb::ReplicaSnapshot) -> (String, addax_plan::model::observed::SnapshotSpace) {
+    let [frees, releases] = [snapshot.frees_bytes, snapshot.releases_bytes].map(signed);
+    (snapshot.snapshot.clone(), addax_plan::model::observed::SnapshotSpace { drop_rank: snapshot.drop_rank, frees, releases })
+}
+
 /// Converts the reported state of a replica.
 pub(crate) fn replica_change(replica: pb::Replica, now: Timestamp) -> AgentChange {
     let seen = AgentReplica {
@@ -107,6 +112,7 @@ pub(crate) fn replica_change(replica: pb::Replica, now: Timestamp) -> AgentChang
         inconsistent: replica.inconsistent,
         unreadable: replica.unreadable.iter().map(corruption).collect(),
         unrepaired: replica.snapshots.iter().flat_map(unrepaired).collect(),
+        snapshot_space: replica.snapshots.iter().flat_map(|list| &list.snapshots).map(snapshot_space).collect(),
         copied: replica.snapshots.iter().flat_map(copied).collect(),
         snapshots: replica.snapshots.map(snapshots),
         copying: replica.copying.map(copying),

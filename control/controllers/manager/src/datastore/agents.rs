@@ -450,6 +450,7 @@ mod tests {
             size_bytes: 1 << 20,
             allocated_bytes: 0,
             retained_bytes: 0,
+            snapshot_space: Default::default(),
             state,
             message: String::new(),
             address: None,

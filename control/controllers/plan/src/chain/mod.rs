@@ -1,7 +1,8 @@
 //! Copies snapshots between replicas: snapshots that a replica missed, and the source snapshot of a full clone.
 //!
 //! *Rules.* A replica that was unavailable, or was created later, lacks some of its volume's snapshots. Once it is in
-//! sync and no rebuild is running, it copies them from other replicas, one at a time and oldest first. Rebuilds go
+//! sync and no rebuild is running, it copies them from other replicas, one at a time and oldest first, but
+//! guaranteed snapshots before droppable ones, which are copied only to a disk with free space. Rebuilds go
 //! first because restoring the volume's redundancy is more urgent than copying snapshots. A missed snapshot is never
 //! created from the replica's head, so it cannot contain later writes (consistent snapshots, rule 19). A snapshot
 //! without a running holder is skipped, because that holder may never return.
@@ -12,6 +13,7 @@
 //! *Failures.* The agent tries all holders and then reports that the copy has stopped. The plan then requests the copy
 //! again.
 
+use addax_api::space::{MARGIN_PERCENT, percent};
 use addax_api::volume::VolumeConfig;
 use addax_api::{InstanceState, Replica, ResourceExt, Snapshot, SnapshotStatus, Volume};
 use addax_proto::engine_v1 as pb;
@@ -34,7 +36,7 @@ pub(crate) fn next(observed: &Observed, replica: &Replica, agent: &AgentView, no
     if let Some(failure) = agent.failures.get(&target).filter(|failure| now < failure.retry_at) {
         return vec![Action::RequeueAt(failure.retry_at)];
     }
-    let Some((base, holders)) = sources(observed, replica, seen, status) else { return Vec::new() };
+    let Some((base, holders)) = sources(observed, replica, seen, snapshot, status) else { return Vec::new() };
     let encrypted = observed.settings_in_force().replica_traffic_encryption;
     let copy = pb::CopySnapshotRequest {
         name,
@@ -43,6 +45,7 @@ pub(crate) fn next(observed: &Observed, replica: &Replica, agent: &AgentView, no
         size_bytes: unsigned(status.size),
         holders: holders.into_iter().map(|(replica, agent)| pb::SnapshotHolder { replica, agent }).collect(),
         encrypted,
+        drop_rank: crate::snapshot::drop_rank(snapshot),
     };
     let node = replica.spec.node_id.clone();
     vec![Action::Confirm { object: snapshot.reference() }, Action::Agent { node, call: AgentCall::CopySnapshot(copy) }]
@@ -75,10 +78,46 @@ fn missed<'a>(
     if !quiet || seen.state != InstanceState::Running || seen.snapshots.is_none() || replica.is_deleting() {
         return None;
     }
-    let lacks = |(_, status): &(&Snapshot, &SnapshotStatus)| {
-        !status.replicas.contains_key(&name) && !seen.copied.contains(&status.uuid) && has_source(observed, status)
+    let lacks = |(snapshot, status): &(&Snapshot, &SnapshotStatus)| {
+        let is_lacking = !status.replicas.contains_key(&name) && !seen.copied.contains(&status.uuid);
+        is_lacking && has_source(observed, status) && (!snapshot.spec.droppable || has_room(observed, replica, status))
     };
-    observed.snapshots.of_volume(volume).filter_map(usable).filter(lacks).min_by_key(|(_, status)| status.tree_version)
+    observed.snapshots.of_volume(volume).filter_map(usable).filter(lacks).min_by_key(|(snapshot, status)| (snapshot.spec.droppable, status.tree_version))
+}
+
+/// Whether the replica is in sync, and holds every guaranteed snapshot of its volume.
+pub(crate) fn has_guaranteed_snapshots(observed: &Observed, replica: &Replica) -> bool {
+    let name = replica.name_any();
+    let volume = &replica.spec.volume_name;
+    let mut guaranteed = observed.snapshots.of_volume(volume).filter_map(usable).filter(|(one, _)| !one.spec.droppable);
+    observed.config_of(volume).is_some_and(|config| config.is_in_sync(&name))
+        && guaranteed.all(|(_, status)| status.replicas.contains_key(&name))
+}
+
+/// Returns an upper bound of the data that a copy of a snapshot transfers. `has` says whether the destination has an ancestor.
+pub(crate) fn copied_bytes(observed: &Observed, volume: &str, status: &SnapshotStatus, has: impl Fn(&SnapshotStatus) -> bool) -> i64 {
+    let parent = |child: &&SnapshotStatus| {
+        observed.snapshots.get(&child.parent)?.status.as_ref().filter(|parent| parent.tree_version < child.tree_version)
+    };
+    let chain: Vec<_> = std::iter::successors(Some(status), parent).collect();
+    let lacking = chain.iter().skip(1).take_while(|ancestor| !has(ancestor)).count() + 1;
+    // The oldest snapshot of a clone shares data that it does not store.
+    let is_clone = || observed.replicas.of_volume(volume).any(|replica| !replica.spec.sources.is_empty());
+    let retained = || observed.volumes.get(volume).and_then(|found| found.status.as_ref()).map_or(0, |own| own.retained_bytes);
+    let below = if lacking < chain.len() { 0 } else if is_clone() { status.size } else { retained() };
+    chain[..lacking].iter().map(|one| one.allocated_bytes).fold(below, i64::saturating_add).min(status.size)
+}
+
+/// Whether the replica's disk has the free space for a copy of a droppable snapshot. A disk that has dropped it needs more.
+pub(crate) fn has_room(observed: &Observed, replica: &Replica, status: &SnapshotStatus) -> bool {
+    let Some(disk) = observed.disk_of(replica) else { return true };
+    let name = replica.name_any();
+    let keep_free = match status.dropped_by.contains(&name) {
+        true => observed.settings_in_force().storage_minimal_available_percentage.max(2 * MARGIN_PERCENT),
+        false => MARGIN_PERCENT,
+    };
+    let need = copied_bytes(observed, &replica.spec.volume_name, status, |ancestor| ancestor.replicas.contains_key(&name));
+    disk.storage_available - need >= percent(disk.storage_maximum, keep_free)
 }
 
 /// Returns the membership record, unless the volume is being reverted or deleted.
@@ -108,6 +147,7 @@ fn sources(
     observed: &Observed,
     replica: &Replica,
     seen: &AgentReplica,
+    snapshot: &Snapshot,
     status: &SnapshotStatus,
 ) -> Option<(String, Vec<(String, String)>)> {
     let own = replica.name_any();
@@ -126,7 +166,9 @@ fn sources(
     let volume = &replica.spec.volume_name;
     let sibling = crate::snapshot::deleted::sibling(observed, volume, status);
     // A forced open can make a volume smaller. The copy would keep the data of a larger base beyond its own end.
-    let fits = |base: &&SnapshotStatus| base.size <= status.size;
+    // A guaranteed copy would keep a droppable base from being dropped.
+    let is_droppable = |base: &SnapshotStatus| seen.snapshot_space.get(&base.uuid).is_some_and(|space| space.drop_rank != 0);
+    let fits = |base: &&SnapshotStatus| base.size <= status.size && (snapshot.spec.droppable || !is_droppable(base));
     for base in sibling.into_iter().chain(bases(observed, volume, status)).filter(is_here).filter(fits) {
         let both: Vec<(String, String)> = holders.iter().filter(|(name, _)| has(base, name)).cloned().collect();
         if both.iter().any(is_acceptable) {
@@ -168,7 +210,7 @@ fn bases<'a>(
 pub(crate) fn shortfall(observed: &Observed, volume: &str, config: &VolumeConfig) -> Option<String> {
     let snapshots: Vec<_> = observed.snapshots.of_volume(volume).filter_map(usable).collect();
     let describe = |name: &String| {
-        let missing = snapshots.iter().filter(|(_, status)| !status.replicas.contains_key(name)).count();
+        let missing = snapshots.iter().filter(|(_, status)| !status.replicas.contains_key(name) && !status.dropped_by.contains(name)).count();
         let replica = observed.replicas.get(name).filter(|_| missing > 0)?;
         let why = match replica.status.as_ref().and_then(|status| status.copying.as_ref()) {
             Some(progress) if !progress.message.is_empty() => format!(" ({})", progress.message),
@@ -212,6 +254,7 @@ pub(crate) fn lacking(observed: &Observed, volume: &str, status: &SnapshotStatus
         let Some(replica) = observed.replicas.get(name) else { return name.clone() };
         match (health::fault(observed, replica, now), replica.status.as_ref().and_then(|own| own.copying.as_ref())) {
             (Some(fault), _) => format!("{name} ({fault})"),
+            _ if status.dropped_by.contains(name) => format!("{name} (its disk is short of free space)"),
             // Snapshots are copied in order, so an error with an older one delays this one too.
             (_, Some(progress)) if !progress.message.is_empty() => format!("{name} ({})", progress.message),
             (_, Some(progress)) if progress.snapshot == status.uuid => format!("{name} ({} %)", progress.percent),

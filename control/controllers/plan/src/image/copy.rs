@@ -114,6 +114,7 @@ pub(crate) fn next(observed: &Observed, copy: &Replica, agent: &AgentView, now: 
             size_bytes: unsigned(contents.size),
             holders: Some(holders(observed, image, copy)).filter(|holders| !holders.is_empty())?,
             encrypted: observed.settings_in_force().replica_traffic_encryption,
+            drop_rank: 0,
         })
     };
     Some(agent.ask(&copy.spec.node_id, call, now))

@@ -273,6 +273,7 @@ impl Pass<'_> {
         let head = VolumeSpec::with_size(MIB);
         let request = Request {
             snapshot_bytes: contents.allocated_bytes,
+            stored_bytes: contents.allocated_bytes,
             node_selector: &self.old.spec.node_selector,
             disk_selector: &self.old.spec.disk_selector,
             may_share: Sharing { node: false, zone: true, disk: false },
@@ -335,6 +336,7 @@ impl Pass<'_> {
             node_id: place.node.clone(),
             disk_id: place.disk,
             size: MIB,
+            snapshot_bytes: contents.allocated_bytes,
             image_copy: Some(contents.clone()),
             desire_state: DesiredState::Running,
             ..ReplicaSpec::default()
@@ -471,13 +473,6 @@ pub(crate) fn missing_bytes(observed: &Observed, image: &str, node: &str, disk: 
     }
     let complete = copies(observed, image).filter(|copy| copy.holds_image());
     complete.filter_map(|copy| Some(copy.status.as_ref()?.used_bytes())).max().unwrap_or(0)
-}
-
-/// Returns the bytes that the incomplete copies on a disk will occupy. The disk reports complete ones as snapshots.
-pub(crate) fn incoming_bytes(observed: &Observed, node: &str, disk: &str) -> i64 {
-    let all = observed.backing_images.names().flat_map(|image| copies(observed, image));
-    let incoming = all.filter(|copy| copy.spec.node_id == node && copy.spec.disk_id == disk && !copy.holds_image());
-    incoming.filter_map(|copy| Some(copy.spec.image_copy.as_ref()?.allocated_bytes)).fold(0, i64::saturating_add)
 }
 
 /// Returns the BackingImage that adopts an orphan, if the orphan is a complete copy of an image.

@@ -332,6 +332,8 @@ pub enum AgentCall {
         snapshot: String,
         /// UUID of the attempt.
         uuid: String,
+        /// The number of the snapshot's drop rank, or 0 if it is guaranteed.
+        drop_rank: u32,
     },
     /// Expand an open volume whose in-sync replicas have already been expanded. The result appears in the membership
     /// record.
@@ -344,6 +346,8 @@ pub enum AgentCall {
     CopySnapshot(pb::CopySnapshotRequest),
     /// Delete a snapshot from a replica. Data that its children need is merged into them.
     DeleteReplicaSnapshot(pb::DeleteReplicaSnapshotRequest),
+    /// Make a snapshot of a replica droppable or guaranteed.
+    SetSnapshotRank(pb::SetSnapshotRankRequest),
 }
 
 /// The subject of an agent call. Failures are recorded per target.
@@ -393,6 +397,8 @@ pub enum CallTarget {
     ReplicaSnapshot(String, String),
     /// A snapshot copy, by the name of the receiving replica and the snapshot's UUID.
     SnapshotCopy(String, String),
+    /// The drop rank of a snapshot, by the name of its replica and its UUID.
+    SnapshotRank(String, String),
 }
 
 impl AgentCall {
@@ -435,6 +441,7 @@ impl AgentCall {
             AgentCall::CopySnapshot(request) => {
                 CallTarget::SnapshotCopy(request.name.clone(), request.snapshot.clone())
             }
+            AgentCall::SetSnapshotRank(request) => CallTarget::SnapshotRank(request.name.clone(), request.snapshot.clone()),
             AgentCall::DeleteReplicaSnapshot(request) => {
                 CallTarget::ReplicaSnapshot(request.name.clone(), request.snapshot.clone())
             }

@@ -240,8 +240,10 @@ pub struct AgentReplica {
     pub fresh: bool,
     /// UUID of the snapshot that it was cloned from; empty if it was created empty.
     pub source: String,
-    /// Its snapshots by UUID, each with its exclusively allocated bytes; `None` while unknown.
+    /// Its snapshots by UUID, each with the bytes that it stores; `None` while unknown.
     pub snapshots: Option<BTreeMap<String, i64>>,
+    /// The drop rank of each snapshot, and what its deletion would free, by UUID.
+    pub snapshot_space: BTreeMap<String, SnapshotSpace>,
     /// The snapshots that it missed and has copied completely from other replicas.
     pub copied: BTreeSet<String>,
     /// The snapshot copy in progress.
@@ -270,6 +272,17 @@ pub struct AgentReplica {
     pub data_plane_incarnation: String,
     /// When this manager saw it change last.
     pub changed_at: Timestamp,
+}
+
+/// The space of one snapshot on one replica.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SnapshotSpace {
+    /// The number of its drop rank, or 0 if it is guaranteed.
+    pub drop_rank: u32,
+    /// Bytes that its deletion would free.
+    pub frees: i64,
+    /// Promised bytes that its deletion would release at least.
+    pub releases: i64,
 }
 
 /// An engine as reported by its agent.
@@ -471,8 +484,8 @@ pub trait Tabled: ResourceExt + Sized {
     /// Mutable access to the objects of the kind.
     fn table_mut(observed: &mut Observed) -> &mut Table<Self>;
 
-    /// The disk on which the object is scheduled, and its size in bytes.
-    fn promised(&self) -> Option<(&str, i64)> {
+    /// The disk on which the object is scheduled, its size, and the bytes that it reserves for snapshots.
+    fn promised(&self) -> Option<(&str, i64, i64)> {
         None
     }
 
@@ -488,7 +501,7 @@ pub trait Tabled: ResourceExt + Sized {
 
     /// Whether [`Table::notable`] lists the object. Plans use that index to find relevant objects of other volumes
     /// without scanning the whole table. That index holds the engines that have a replica which is not in sync, the
-    /// replicas that are cloned from a snapshot, and the volumes that have yet to be created from a snapshot.
+    /// replicas that are cloned from a snapshot or are moving, and the volumes that have yet to be created from a snapshot.
     fn is_notable(&self) -> bool {
         false
     }
@@ -526,8 +539,8 @@ macro_rules! tabled {
                 &mut observed.$table
             }
 
-            $(fn promised(&self) -> Option<(&str, i64)> {
-                let read: fn(&Self) -> (&str, i64) = $promised;
+            $(fn promised(&self) -> Option<(&str, i64, i64)> {
+                let read: fn(&Self) -> (&str, i64, i64) = $promised;
                 Some(read(self))
             })?
 
@@ -552,8 +565,8 @@ macro_rules! tabled {
 tabled!(Volume in volumes, node = |o| &o.spec.node_id, notable = is_pending_clone);
 tabled!(VolumeAttachment in attachments, volume = |o| &o.spec.volume);
 tabled!(Engine in engines, volume = |o| &o.spec.volume_name, node = |o| &o.spec.node_id, notable = is_unsettled);
-tabled!(Replica in replicas, volume = |o| &o.spec.volume_name, node = |o| &o.spec.node_id, notable = is_clone_replica,
-    promised = |o| (&o.spec.disk_id, addax_api::replica::scheduled_size(o.spec.size, o.spec.standby)));
+tabled!(Replica in replicas, volume = |o| &o.spec.volume_name, node = |o| &o.spec.node_id, notable = is_cloned_or_moving,
+    promised = |o| (&o.spec.disk_id, addax_api::space::scheduled_size(o.spec.size, o.spec.standby), o.spec.snapshot_bytes));
 tabled!(Node in nodes);
 tabled!(InstanceManager in instance_managers, node = |o| &o.spec.node_id);
 tabled!(Setting in settings);
@@ -575,8 +588,8 @@ fn is_unsettled(engine: &Engine) -> bool {
     engine.spec.replica_addresses.keys().any(|name| mode(name) != Some(Mode::RW))
 }
 
-fn is_clone_replica(replica: &Replica) -> bool {
-    !replica.spec.sources.is_empty() || !replica.spec.full_clone_of.is_empty()
+fn is_cloned_or_moving(replica: &Replica) -> bool {
+    !replica.spec.sources.is_empty() || !replica.spec.full_clone_of.is_empty() || replica.spec.move_to.is_some()
 }
 
 /// The objects of one kind, by name, with indexes by volume and by node.
@@ -586,8 +599,8 @@ pub struct Table<T> {
     by_volume: Index<T>,
     by_node: Index<T>,
     notable: BTreeSet<String>,
-    /// The number of scheduled objects, by node and then by disk and size.
-    promised: BTreeMap<String, BTreeMap<(String, i64), i64>>,
+    /// The number of scheduled objects, by node and then by [request](Tabled::promised).
+    promised: BTreeMap<String, BTreeMap<(String, i64, i64), i64>>,
 }
 
 impl<T> Default for Table<T> {
@@ -635,17 +648,18 @@ impl<T: Tabled> Table<T> {
     }
 
     fn promise(&mut self, object: &T, more: i64) {
-        let Some((node, (disk, size))) = object.node().zip(object.promised()) else { return };
+        let Some((node, (disk, size, snapshots))) = object.node().zip(object.promised()) else { return };
         let counts = self.promised.entry(node.to_owned()).or_default();
-        let key = (disk.to_owned(), size);
+        let key = (disk.to_owned(), size, snapshots);
         let count = counts.remove(&key).unwrap_or(0) + more;
         counts.extend((count > 0).then_some((key, count)));
     }
 
-    /// Returns the sizes that are [scheduled](Tabled::promised) on a disk, each with its count.
-    pub fn promised(&self, node: &str, disk: &str) -> impl Iterator<Item = (i64, i64)> {
-        let counts = self.promised.get(node).into_iter().flatten();
-        counts.filter(move |((of, _), _)| of == disk).map(|((_, size), count)| (*size, *count))
+    /// Returns the bytes that the objects request from a disk with clusters of `cluster` bytes.
+    pub fn requested(&self, node: &str, disk: &str, cluster: i64) -> i64 {
+        let counts = self.promised.get(node).into_iter().flatten().filter(|((of, ..), _)| of == disk);
+        let each = |size, snapshots| addax_api::space::reserved_bytes(size, cluster).saturating_add(snapshots);
+        counts.map(|((_, size, snapshots), count)| each(*size, *snapshots).saturating_mul(*count)).fold(0, i64::saturating_add)
     }
 
     /// The object of that name.

@@ -36,11 +36,10 @@ pub(crate) mod system_disk;
 use addax_api::condition;
 use addax_api::node::{
     BLOCK_SIZE, CONDITION_CHANGE_REJECTED, CONDITION_DATA_PLANE_FAULT, CONDITION_EXPANSION_BLOCKED,
-    CONDITION_IO_ERRORS, CONDITION_LOW_SPACE, CONDITION_READY, CONDITION_RELEASE_BLOCKED, CONDITION_SCHEDULABLE,
+    CONDITION_IO_ERRORS, CONDITION_READY, CONDITION_RELEASE_BLOCKED, CONDITION_SCHEDULABLE,
     DiskSpec, DiskStatus, FileSystemSpace, UnmanagedLvol,
 };
 use addax_api::reason::{DiskReason, NodeReason, SchedulingReason};
-use addax_api::replica::reserved_bytes;
 use addax_api::setting::Settings;
 use addax_api::{Condition, LABEL_NODE, NAMESPACE, Node, NodeSpec, ResourceExt};
 use addax_proto::engine_v1 as pb;
@@ -53,10 +52,6 @@ use crate::model::observed::{AgentView, Observed};
 use crate::model::patch;
 use crate::scheduler::scheduled_replicas;
 use crate::trash::space;
-
-/// The `LowSpace` condition of a disk stays true until its free space exceeds the threshold by this percentage of its
-/// capacity.
-const LOW_SPACE_HYSTERESIS_PERCENT: i64 = 2;
 
 /// Plans the actions for a Node.
 pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
@@ -132,6 +127,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     for disk in old.spec.disks.keys().filter_map(|disk| space::Disk::new(observed, name, disk)) {
         actions.extend(disk.reclaim(old, now));
     }
+    actions.extend(crate::space::relief::plan(observed, old, &new, now));
     if let Some(agent) = observed.agent(name) {
         actions.extend(ask(observed, agent, (old, &new), ready, now));
     }
@@ -189,7 +185,7 @@ fn ask(observed: &Observed, agent: &AgentView, (old, new): (&Node, &Node), ready
         (seen.and_then(|seen| seen.spec.as_ref()) != Some(&desired)).then_some(AgentCall::PutDisk(desired))
     });
     let unwanted = agent.disks.keys().filter(|disk| ready && !new.spec.disks.contains_key(*disk));
-    let is_unused = |disk: &str| observed.replicas.promised(&name, disk).next().is_none();
+    let is_unused = |disk: &str| observed.replicas.requested(&name, disk, 0) == 0;
     let remove = unwanted.map(|disk| moves::give_up(agent, disk, is_unused(disk)));
     put.chain(remove).map(|call| agent.ask(&name, call, now)).collect()
 }
@@ -333,25 +329,7 @@ fn disk_plan(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, statu
         media::report(observed, (node, disk), seen, status, now);
         if refused.is_none() {
             measure(status, seen, now);
-            let trash = space::Disk::new(observed, node, disk);
-            status.storage_trash = trash.as_ref().map_or(0, space::Disk::reserved);
-            status.oldest_trash = trash.as_ref().and_then(space::Disk::oldest);
-            status.storage_trash_used = trash.as_ref().map_or(0, space::Disk::used);
-            low_space(observed, (node, disk), status, now);
-            let replicas = agent.into_iter().flat_map(|agent| &agent.replicas);
-            // The restore points of standby volumes are part of the scheduled space.
-            let is_standby = |name: &str| observed.replicas.get(name).is_some_and(|replica| replica.spec.standby);
-            let standby = replicas.clone().filter(|(name, replica)| replica.disk == disk && is_standby(name));
-            let points: i64 =
-                standby.flat_map(|(_, replica)| replica.snapshots.iter().flatten()).map(|(_, bytes)| bytes).sum();
-            status.storage_snapshots = (signed(seen.snapshot_bytes) - points).max(0);
-            let orphans =
-                replicas.filter(|(name, replica)| replica.disk == disk && observed.replicas.get(name).is_none());
-            let reservations = orphans.map(|(name, orphan)| match &trash {
-                Some(trash) => trash.reservation(name, orphan),
-                None => reserved_bytes(orphan.size_bytes, signed(seen.cluster_bytes)),
-            });
-            status.storage_orphaned = reservations.sum();
+            crate::space::report(observed, (node, disk), seen, status, now);
         }
     }
     status.scheduled_replicas = scheduled_replicas(observed, node, disk, status.cluster_size).collect();
@@ -395,29 +373,6 @@ fn disk_plan(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, statu
             None => condition::remove(conditions, type_),
         };
     }
-}
-
-/// Sets the condition `LowSpace` from the sizes in the status. Its message does not contain the free space, which
-/// changes with every write.
-fn low_space(observed: &Observed, (node, disk): (&str, &str), status: &mut DiskStatus, now: Timestamp) {
-    let was_low = condition::is_true(&status.conditions, CONDITION_LOW_SPACE);
-    let minimal = observed.settings_in_force().storage_minimal_available_percentage.max(1);
-    let percent = minimal + if was_low { LOW_SPACE_HYSTERESIS_PERCENT } else { 0 };
-    if status.storage_available + status.storage_trash_used >= status.storage_maximum / 100 * percent {
-        condition::set(&mut status.conditions, CONDITION_LOW_SPACE, false, "EnoughSpace", "", now);
-        return;
-    }
-    let is_file_system =
-        status.file_system.is_some_and(|space| space.available < status.storage_maximum - status.storage_used);
-    let (reason, place, remedy) = match is_file_system {
-        true => ("FileSystemNearlyFull", " in the file system under the disk file", "free space in that file system"),
-        false => ("DiskNearlyFull", "", "enlarge the disk"),
-    };
-    let message = format!(
-        "less than {minimal} % of the disk's capacity is free{place}, and replicas that run out of space leave the in-sync \
-         set; delete snapshots or volumes, {remedy}, or run `addax disk evict {node} {disk}`"
-    );
-    condition::set(&mut status.conditions, CONDITION_LOW_SPACE, true, reason, &message, now);
 }
 
 fn measure(status: &mut DiskStatus, seen: &pb::Disk, now: Timestamp) {

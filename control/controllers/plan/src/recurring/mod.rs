@@ -26,6 +26,7 @@ mod job;
 pub(crate) mod retention;
 pub mod schedule;
 
+pub(crate) use retention::is_temporary;
 use addax_api::recurring_job::{
     DEFAULT_GROUP, JobPhase, JobRun, LABEL_ENABLED, LABEL_GROUP_PREFIX, LABEL_JOB_PREFIX, RecurringJob, Task,
 };

@@ -114,7 +114,7 @@ fn is_taken(snapshot: &Snapshot) -> bool {
 }
 
 /// Whether the operation that took the snapshot also deletes it, so that it cannot replace an older snapshot.
-fn is_temporary(snapshot: &Snapshot) -> bool {
+pub(crate) fn is_temporary(snapshot: &Snapshot) -> bool {
     let labels = snapshot.labels();
     labels.contains_key(LABEL_TEMPORARY)
         || labels.contains_key(LABEL_BACKING_IMAGE)

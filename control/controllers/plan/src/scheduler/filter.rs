@@ -1,12 +1,13 @@
 //! Filters the nodes and disks that are eligible for a replica.
 
 use addax_api::condition;
-use addax_api::node::{CONDITION_READY, CONDITION_SCHEDULABLE, DiskSpec, DiskStatus, reservation_limit};
-use addax_api::replica::{reserved_bytes, scheduled_size};
+use addax_api::node::{CONDITION_READY, CONDITION_SCHEDULABLE, DiskSpec, DiskStatus};
+use addax_api::space::{limit, margin, percent, reserved_bytes, scheduled_size};
 use addax_api::{Node, Replica};
 
 use super::flaws::zone;
-use super::{Candidate, Refusal, Request, Scheduler};
+use crate::injected::Bug;
+use super::{Candidate, Place, Refusal, Request, Scheduler};
 use crate::model::observed::Tabled;
 use crate::trash::{shared, space};
 
@@ -72,21 +73,35 @@ pub(super) fn disk<'a>(
     if !missing.is_empty() {
         return Err(Refusal::DiskTagsMissing(missing));
     }
-    if !request.may_share.disk && request.beside.iter().any(|place| place.node == node && place.disk == name) {
+    let is_here = |place: &Place| place.node == node && place.disk == name;
+    if (!request.may_share.disk && request.beside.iter().any(is_here)) || request.moved.iter().any(|(from, _)| is_here(from)) {
         return Err(Refusal::DiskHoldsReplica);
     }
     let candidate = candidate(scheduler, node, name, spec, status);
-    let need = request.reserved_bytes(status.cluster_size).saturating_add(request.snapshot_bytes);
     let image = crate::image::missing_bytes(scheduler.observed, request.image, node, name);
-    capacity(scheduler, need.saturating_add(image), &candidate)
-        .map_err(|why| mention_trash(scheduler, &candidate, why))?;
+    let need = Need {
+        size: request.size,
+        reserved: request.reserved_bytes(status.cluster_size).saturating_add(image),
+        stored: request.stored_bytes.saturating_add(image),
+    };
+    capacity(scheduler, need, &candidate).map_err(|why| mention_trash(scheduler, &candidate, why))?;
+    if request.moved.as_ref().is_some_and(|(_, to)| to.automatic_since.is_some()) {
+        let threshold = scheduler.settings.replica_auto_balance_disk_pressure_percentage;
+        let used = status.storage_used - status.storage_trash_used + need.stored;
+        if status.space.as_ref().is_none_or(|space| space.demand > 0)
+            || candidate.scheduled.saturating_add(need.reserved) > percent(candidate.limit, threshold)
+            || used > percent(candidate.maximum, threshold)
+        {
+            return Err(Refusal::DiskUnderPressure);
+        }
+    }
     if let Some((_, until)) = request.backoffs.iter().find(|(place, _)| place.node == node && place.disk == name) {
         return Err(Refusal::RebuildFailed(*until));
     }
     let reclaims = space::newest_to_erase(scheduler.observed, node, name, status, |reserved, used| {
         let scheduled = candidate.scheduled.saturating_add(status.storage_trash).saturating_sub(reserved);
-        let after = Candidate { available: status.storage_available.saturating_add(used), scheduled, ..candidate };
-        capacity(scheduler, need.saturating_add(image), &after).is_ok()
+        let available = candidate.available - status.storage_trash_used + used;
+        capacity(scheduler, need, &Candidate { available, scheduled, ..candidate }).is_ok()
     });
     Ok(Candidate { reclaims, ..candidate })
 }
@@ -107,25 +122,33 @@ fn candidate<'a>(
     spec: &DiskSpec,
     status: &DiskStatus,
 ) -> Candidate<'a> {
+    let droppable = status.space.as_ref().map_or(0, |space| space.droppable);
+    let [_, placed] = scheduler.placed(node, disk);
+    // The setting applies at once, although the disk reports its new limit only after its agent has received it.
+    let over_provisioning = scheduler.settings.storage_over_provisioning_percentage;
     Candidate {
         node,
         disk,
         maximum: status.storage_maximum,
-        available: status.storage_available.saturating_add(status.storage_trash_used),
+        available: status.storage_available + status.storage_trash_used + droppable - placed,
+        is_limited_by_file_system: status.storage_available < status.storage_maximum - status.storage_used,
         reclaims: None,
-        reserved: spec.storage_reserved.saturating_add(status.storage_unmanaged),
+        limit: limit(status.storage_maximum, spec.storage_reserved, status.storage_unmanaged, over_provisioning),
         scheduled: scheduler.scheduled(node, disk, status),
     }
 }
 
-/// The disk of an existing replica, and the size of its clusters in bytes. The disk need not be schedulable.
+/// A disk, and the size of its clusters in bytes. The disk need not be schedulable.
+pub(super) fn at<'a>(scheduler: &Scheduler<'_>, node: &'a str, disk: &'a str) -> Option<(Candidate<'a>, i64)> {
+    let object = scheduler.observed.nodes.get(node)?;
+    let status = object.status.as_ref()?.disk_status.get(disk)?;
+    Some((candidate(scheduler, node, disk, object.spec.disks.get(disk)?, status), status.cluster_size))
+}
+
+/// Like [`at`], for the disk of an existing replica.
 pub(super) fn home<'a>(scheduler: &Scheduler<'_>, replica: &'a Replica) -> Result<(Candidate<'a>, i64), Refusal> {
-    let node = replica.spec.node_id.as_str();
-    let disk = replica.spec.disk_id.as_str();
-    let spec = scheduler.observed.nodes.get(node).and_then(|node| node.spec.disks.get(disk));
     let unknown = || Refusal::DiskNotReady("the node has not reported it".to_owned());
-    let (spec, status) = spec.zip(scheduler.observed.disk_of(replica)).ok_or_else(unknown)?;
-    Ok((candidate(scheduler, node, disk, spec, status), status.cluster_size))
+    at(scheduler, &replica.spec.node_id, &replica.spec.disk_id).ok_or_else(unknown)
 }
 
 /// Returns the additional bytes that the replica reserves at the new size, if its disk has them.
@@ -134,45 +157,43 @@ pub(super) fn growth(scheduler: &Scheduler<'_>, copy: &Replica, size: i64) -> Re
     let reserved = |size| reserved_bytes(scheduled_size(size, copy.spec.standby), cluster);
     let need = reserved(size) - reserved(copy.spec.size);
     if need > 0 {
-        capacity(scheduler, need, &disk).map_err(|why| mention_trash(scheduler, &disk, why))?;
+        capacity(scheduler, Need { size, reserved: need, stored: 0 }, &disk).map_err(|why| mention_trash(scheduler, &disk, why))?;
     }
     Ok(need.max(0))
 }
 
-/// Checks that the replica's disk has capacity for a snapshot. The snapshot takes over the space that the head
-/// occupies, while the head keeps its whole reservation.
-pub(super) fn snapshot(scheduler: &Scheduler<'_>, replica: &Replica) -> Result<(), Refusal> {
-    match replica.status.as_ref().map_or(0, |status| status.allocated_bytes) {
-        0 => Ok(()),
-        _ if replica.spec.standby => Ok(()),
-        need => {
-            let disk = home(scheduler, replica)?.0;
-            within_limit(scheduler, need, &disk).map_err(|why| mention_trash(scheduler, &disk, why))
-        }
-    }
+/// What a request adds to a disk, in bytes.
+#[derive(Clone, Copy)]
+struct Need {
+    /// Size of the replica.
+    size: i64,
+    reserved: i64,
+    stored: i64,
 }
 
-/// Checks that `available − need > maximum × minimal %`, and that the disk stays [`within_limit`].
-fn capacity(scheduler: &Scheduler<'_>, need: i64, disk: &Candidate<'_>) -> Result<(), Refusal> {
-    let keep_free = percent(disk.maximum, scheduler.settings.storage_minimal_available_percentage);
-    if disk.available.saturating_sub(need) <= keep_free {
+/// Checks that the disk stays [`within_limit`]. Where the limit does not ensure free space, also checks the data that is stored.
+fn capacity(scheduler: &Scheduler<'_>, need: Need, disk: &Candidate<'_>) -> Result<(), Refusal> {
+    within_limit(need.reserved, disk)?;
+    let minimal = percent(disk.maximum, scheduler.settings.storage_minimal_available_percentage);
+    let (stored, keep_free) = match scheduler.settings.storage_over_provisioning_percentage > 100 {
+        _ if Bug::PhysicalGate.is_enabled() => (need.reserved, minimal),
+        true if need.size > disk.maximum => return Err(Refusal::DiskTooSmall { capacity: disk.maximum }),
+        true => (need.stored, minimal),
+        false if disk.is_limited_by_file_system => (need.stored, margin(disk.maximum)),
+        false => return Ok(()),
+    };
+    if disk.available.saturating_sub(stored) < keep_free {
         return Err(Refusal::DiskFull { available: disk.available, keep_free });
-    }
-    within_limit(scheduler, need, disk)
-}
-
-/// Checks that `need + scheduled ≤ (maximum − reserved) × over-provisioning %`.
-pub(super) fn within_limit(scheduler: &Scheduler<'_>, need: i64, disk: &Candidate<'_>) -> Result<(), Refusal> {
-    let percent = scheduler.settings.storage_over_provisioning_percentage;
-    let limit = reservation_limit(disk.maximum, disk.reserved, percent);
-    if need.saturating_add(disk.scheduled) > limit {
-        return Err(Refusal::DiskOverCommitted { scheduled: disk.scheduled, limit });
     }
     Ok(())
 }
 
-pub(super) fn percent(of: i64, percent: i64) -> i64 {
-    i64::try_from(i128::from(of) * i128::from(percent) / 100).unwrap_or(i64::MAX)
+/// Checks that the disk can promise `need` more bytes.
+pub(super) fn within_limit(need: i64, disk: &Candidate<'_>) -> Result<(), Refusal> {
+    if need.saturating_add(disk.scheduled) > disk.limit {
+        return Err(Refusal::DiskOverCommitted { scheduled: disk.scheduled, limit: disk.limit });
+    }
+    Ok(())
 }
 
 fn missing_tags(wanted: &[String], present: &[String]) -> Vec<String> {

@@ -5,7 +5,6 @@
 
 use addax_api::Node;
 
-use super::filter::percent;
 use super::{Place, Request};
 use crate::model::observed::Observed;
 
@@ -20,8 +19,6 @@ pub struct Violations {
     pub remote: bool,
     /// Pairs of replicas on the same disk.
     pub shared_disks: usize,
-    /// Replicas on nearly full disks.
-    pub pressed: usize,
 }
 
 impl Violations {
@@ -30,8 +27,7 @@ impl Violations {
         ExistingReplicas::new(observed, request).flaws
     }
 
-    /// The violations after adding a replica at `new`. The size of the volume and its snapshots is added to the usage
-    /// of that disk.
+    /// The violations after adding a replica at `new`.
     pub fn with(observed: &Observed, request: &Request<'_>, new: &Place) -> Self {
         ExistingReplicas::new(observed, request).with(observed.nodes.get(&new.node), &new.node, &new.disk)
     }
@@ -42,19 +38,16 @@ pub(super) struct ExistingReplicas<'a> {
     request: &'a Request<'a>,
     zones: Vec<&'a str>,
     flaws: Violations,
-    /// Bytes that a new replica adds to its disk.
-    coming: i64,
 }
 
 impl<'a> ExistingReplicas<'a> {
     pub(super) fn new(observed: &'a Observed, request: &'a Request<'a>) -> Self {
         let flaws = Violations { remote: request.local.is_some(), ..Violations::default() };
-        let mut beside = Self { request, zones: Vec::new(), flaws, coming: 0 };
+        let mut beside = Self { request, zones: Vec::new(), flaws };
         for place in &request.beside {
             beside.flaws = beside.with(observed.nodes.get(&place.node), &place.node, &place.disk);
             beside.zones.push(zone(observed, &place.node));
         }
-        beside.coming = request.size.saturating_add(request.snapshot_bytes);
         beside
     }
 
@@ -67,12 +60,6 @@ impl<'a> ExistingReplicas<'a> {
             flaws.shared_disks += usize::from(other.node == node && other.disk == disk);
         }
         flaws.remote &= self.request.local != Some(node);
-        let limit =
-            self.request.pressure.and_then(|most| Some((most, object?.status.as_ref()?.disk_status.get(disk)?)));
-        flaws.pressed += usize::from(limit.is_some_and(|(most, disk)| {
-            let used = disk.storage_maximum.saturating_sub(disk.storage_available + disk.storage_trash_used);
-            used.saturating_add(self.coming) > percent(disk.storage_maximum, most)
-        }));
         flaws
     }
 }

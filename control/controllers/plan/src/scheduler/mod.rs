@@ -6,10 +6,9 @@
 //! then the emptier node, then the emptier disk.
 //! A hash of the volume's name breaks ties, which spreads volumes.
 //!
-//! *Invariants.* A replica is placed or expanded only where the disk then keeps its minimum free space, and where the
-//! reservations of its replicas plus the space of its snapshots stay within the over-provisioning limit. Each placement
-//! counts toward later placements in the same reconcile. Managers decide concurrently, so the disk's agent enforces the
-//! same limit again (ADR 35).
+//! *Invariants.* A replica is placed or expanded only where its whole reservation fits into the disk's account (ADR 105). The
+//! scheduler adds to that account only the Replica objects that the agent has not granted yet, and the placements of the same
+//! reconcile. Managers decide concurrently, so the disk's agent has the last word.
 //!
 //! *Failures.* If no disk is eligible, the result is [`Unschedulable`], which has a typed reason per disk and displays
 //! as one sentence.
@@ -19,9 +18,12 @@ mod flaws;
 mod rank;
 mod refusal;
 
+use std::collections::BTreeMap;
+
 use addax_api::node::DiskStatus;
 use addax_api::placement::AutoBalance;
-use addax_api::replica::{reserved_bytes, scheduled_size, whole_clusters};
+use addax_api::replica::ReplicaMove;
+use addax_api::space::{reserved_bytes, scheduled_size, whole_clusters};
 use addax_api::setting::Settings;
 use addax_api::{Replica, VolumeSpec};
 use jiff::Timestamp;
@@ -46,8 +48,10 @@ pub struct Request<'a> {
     pub size: i64,
     /// Whether the replica belongs to a standby volume, and also reserves space for a restore point.
     pub standby: bool,
-    /// Bytes of the snapshots that are copied to the replica after its rebuild.
+    /// Bytes of the guaranteed snapshots that are copied to the replica after its rebuild.
     pub snapshot_bytes: i64,
+    /// Bytes that the replica will store, without droppable snapshots.
+    pub stored_bytes: i64,
     /// The backing image that the disk must also hold; empty if there is none.
     pub image: &'a str,
     /// Disks on which a rebuild or a replica of the volume has failed, each with the end of its backoff.
@@ -66,8 +70,8 @@ pub struct Request<'a> {
     pub local: Option<&'a str>,
     /// Whether the replica must be on the local node.
     pub only_local: bool,
-    /// Usage percentage above which a disk is avoided; `None` to ignore disk pressure.
-    pub pressure: Option<i64>,
+    /// The replica that the new one replaces because of a move, and the request for that move.
+    pub moved: Option<(Place, ReplicaMove)>,
     /// The disks to consider; `None` for all.
     pub only: Option<&'a [Place]>,
 }
@@ -86,12 +90,12 @@ pub struct Sharing {
 impl<'a> Request<'a> {
     /// The request for the first replica of a detached volume.
     pub fn new(volume: &'a str, spec: &'a VolumeSpec, settings: &Settings) -> Self {
-        let relieves = spec.replica_auto_balance.unwrap_or(settings.replica_auto_balance) == AutoBalance::BestEffort;
         Self {
             volume,
             size: spec.size,
             standby: spec.standby.is_some(),
             snapshot_bytes: 0,
+            stored_bytes: 0,
             image: &spec.backing_image,
             backoffs: Vec::new(),
             engine_node: None,
@@ -105,23 +109,27 @@ impl<'a> Request<'a> {
             beside: Vec::new(),
             local: None,
             only_local: false,
-            pressure: relieves.then_some(settings.replica_auto_balance_disk_pressure_percentage),
+            moved: None,
             only: None,
         }
     }
 
     /// Bytes that the replica reserves on a disk with clusters of `cluster` bytes.
     fn reserved_bytes(&self, cluster: i64) -> i64 {
-        reserved_bytes(scheduled_size(self.size, self.standby), cluster)
+        reserved_bytes(scheduled_size(self.size, self.standby), cluster).saturating_add(self.snapshot_bytes)
     }
 
-    fn is_about(&self, is_meant: impl Fn(&Place) -> bool) -> bool {
-        self.only.is_none_or(|only| only.iter().any(is_meant))
+    /// Whether the request allows a disk of the node, or any of its disks.
+    fn is_about(&self, node: &str, disk: Option<&str>) -> bool {
+        let is_disk = |name: &str| disk.is_none_or(|disk| name == disk);
+        let is_target = |to: &ReplicaMove| (to.node_id.is_empty() || to.node_id == node) && (to.disk_id.is_empty() || is_disk(&to.disk_id));
+        self.only.is_none_or(|only| only.iter().any(|place| place.node == node && is_disk(&place.disk)))
+            && self.moved.as_ref().is_none_or(|(_, to)| is_target(to))
     }
 }
 
 /// The node and disk of a replica.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place {
     /// The node.
     pub node: String,
@@ -142,10 +150,13 @@ pub(crate) struct Candidate<'a> {
     pub(crate) node: &'a str,
     pub(crate) disk: &'a str,
     pub(crate) maximum: i64,
+    /// Free space, and the space that dropping snapshots and erasing the trash would free.
     pub(crate) available: i64,
-    /// Space that is unavailable to replicas: the administrator's reserve and unmanaged lvols.
-    pub(crate) reserved: i64,
-    /// The reservations of its replicas plus the space of its snapshots.
+    /// Whether the file system under a disk file limits the free space.
+    pub(crate) is_limited_by_file_system: bool,
+    /// The space that the disk may promise.
+    pub(crate) limit: i64,
+    /// The promised and the requested space, without the trash.
     pub(crate) scheduled: i64,
     /// Deletion time of the newest trash that has to be erased for the new replica.
     pub(crate) reclaims: Option<Timestamp>,
@@ -157,13 +168,14 @@ pub struct Scheduler<'a> {
     observed: &'a Observed,
     settings: &'a Settings,
     now: Timestamp,
-    placed: Vec<(Place, i64)>,
+    /// The reserved and the stored bytes of the placements so far, by node and disk.
+    placed: BTreeMap<String, BTreeMap<String, [i64; 2]>>,
 }
 
 impl<'a> Scheduler<'a> {
     /// Creates a scheduler with no placements beyond those in the observed state.
     pub fn new(observed: &'a Observed, settings: &'a Settings, now: Timestamp) -> Self {
-        Self { observed, settings, now, placed: Vec::new() }
+        Self { observed, settings, now, placed: BTreeMap::new() }
     }
 
     /// Schedules one replica and reserves its space.
@@ -174,14 +186,14 @@ impl<'a> Scheduler<'a> {
         let mut refusals = Vec::new();
         let mut fit = Vec::new();
         for (node, object) in self.observed.nodes.entries() {
-            if !request.is_about(|place| place.node == node) {
+            if !request.is_about(node, None) {
                 continue;
             }
             if let Err(reason) = filter::node(self, request, node, object) {
                 refusals.push(Refused::node(node, reason));
                 continue;
             }
-            let is_about = |disk: &str| request.is_about(|place| place.node == node && place.disk == disk);
+            let is_about = |disk: &str| request.is_about(node, Some(disk));
             for (disk, spec) in object.spec.disks.iter().filter(|(disk, _)| is_about(disk)) {
                 let status = object.status.as_ref().and_then(|status| status.disk_status.get(disk));
                 match filter::disk(self, request, node, disk, spec, status) {
@@ -195,7 +207,7 @@ impl<'a> Scheduler<'a> {
         };
         let disk =
             self.observed.nodes.get(&place.node).and_then(|node| node.status.as_ref()?.disk_status.get(&place.disk));
-        self.placed.push((place.clone(), request.reserved_bytes(disk.map_or(0, |disk| disk.cluster_size))));
+        self.add(&place, request.reserved_bytes(disk.map_or(0, |disk| disk.cluster_size)), request.stored_bytes);
         Ok(place)
     }
 
@@ -221,7 +233,7 @@ impl<'a> Scheduler<'a> {
         let disk = copy.spec.disk_id.clone();
         match filter::growth(self, copy, size) {
             Ok(more) => {
-                self.placed.push((Place { node, disk }, more));
+                self.add(&Place { node, disk }, more, 0);
                 Ok(())
             }
             Err(reason) => {
@@ -250,30 +262,35 @@ impl<'a> Scheduler<'a> {
         })
     }
 
-    /// Checks that the replica's disk has capacity for a snapshot of the replica's head.
-    ///
-    /// # Errors
-    /// Why the disk was rejected.
-    pub(crate) fn snapshot(&self, replica: &Replica) -> Result<(), Refusal> {
-        filter::snapshot(self, replica)
+    /// Returns the bytes that a disk can still promise, which is 0 if the disk is unknown.
+    pub fn unreserved(&self, place: &Place) -> i64 {
+        filter::at(self, &place.node, &place.disk).map_or(0, |(disk, _)| (disk.limit - disk.scheduled).max(0))
+    }
+
+    fn add(&mut self, place: &Place, reserved: i64, stored: i64) {
+        let sums = self.placed.entry(place.node.clone()).or_default().entry(place.disk.clone()).or_default();
+        *sums = [sums[0].saturating_add(reserved), sums[1].saturating_add(stored)];
+    }
+
+    fn placed(&self, node: &str, disk: &str) -> [i64; 2] {
+        self.placed.get(node).and_then(|disks| disks.get(disk)).copied().unwrap_or_default()
     }
 
     /// Whether the replica's disk exceeds its limit even without the trash, if `more` bytes are added.
     pub(crate) fn is_over_limit(&self, replica: &Replica, more: i64) -> bool {
-        filter::home(self, replica).is_ok_and(|(disk, _)| filter::within_limit(self, more, &disk).is_err())
+        filter::home(self, replica).is_ok_and(|(disk, _)| filter::within_limit(more, &disk).is_err())
     }
 
     /// Bytes that count against the disk's limit, including the placements of this reconcile.
     fn scheduled(&self, node: &str, disk: &str, status: &DiskStatus) -> i64 {
-        let present = self.observed.replicas.promised(node, disk);
-        let present = present.map(|(size, count)| reserved_bytes(size, status.cluster_size).saturating_mul(count));
-        let placed =
-            self.placed.iter().filter(|(place, _)| place.node == node && place.disk == disk).map(|(_, size)| *size);
-        let images = crate::image::incoming_bytes(self.observed, node, disk);
-        present
-            .chain(placed)
-            .chain([status.storage_snapshots, status.storage_orphaned - status.storage_trash, images])
-            .fold(0, i64::saturating_add)
+        let others = match &status.space {
+            Some(space) => space.promised - space.granted,
+            // The node runs version 0.2.
+            None => status.storage_snapshots + status.storage_orphaned,
+        };
+        let requested = self.observed.replicas.requested(node, disk, status.cluster_size);
+        let [placed, _] = self.placed(node, disk);
+        requested.saturating_add(placed).saturating_add(others - status.storage_trash)
     }
 }
 

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 pub(crate) use addax_api::quantity::format_truncated as bytes;
-use addax_api::setting::STORAGE_MINIMAL_AVAILABLE_PERCENTAGE;
 use jiff::Timestamp;
 
 /// Why a node or a disk is ineligible for a replica. Sizes are in bytes.
@@ -45,7 +44,14 @@ pub enum Refusal {
         /// Minimum free space.
         keep_free: i64,
     },
-    /// The over-provisioning limit would be exceeded.
+    /// The replica is larger than the disk, so it could never be written in full.
+    DiskTooSmall {
+        /// Capacity of the disk.
+        capacity: i64,
+    },
+    /// An automatic move would take the disk above the pressure threshold.
+    DiskUnderPressure,
+    /// The limit of the promised space would be exceeded.
     DiskOverCommitted {
         /// Currently scheduled space.
         scheduled: i64,
@@ -54,6 +60,12 @@ pub enum Refusal {
     },
     /// The disk lacks space for this reason, but erasing its trash may free an unknown amount.
     SharedTrash(Box<Refusal>),
+}
+
+impl Refusal {
+    fn is_about_space(&self) -> bool {
+        matches!(self, Self::DiskFull { .. } | Self::DiskTooSmall { .. } | Self::DiskOverCommitted { .. } | Self::SharedTrash(_))
+    }
 }
 
 impl fmt::Display for Refusal {
@@ -79,15 +91,12 @@ impl fmt::Display for Refusal {
             Refusal::DiskTagsMissing(tags) => write!(f, "lacking the tags {}", tags.join(", ")),
             Refusal::RebuildFailed(until) => write!(f, "a replica failed there; the next attempt is at {until:.0}"),
             Refusal::DiskFull { available, keep_free } => {
-                write!(
-                    f,
-                    "{} free, of which {} must stay free (setting {STORAGE_MINIMAL_AVAILABLE_PERCENTAGE})",
-                    bytes(*available),
-                    bytes(*keep_free)
-                )
+                write!(f, "{} free, of which {} must stay free", bytes(*available), bytes(*keep_free))
             }
+            Refusal::DiskTooSmall { capacity } => write!(f, "a capacity of only {}", bytes(*capacity)),
+            Refusal::DiskUnderPressure => write!(f, "nearly full"),
             Refusal::DiskOverCommitted { scheduled, limit } => {
-                write!(f, "{} of {} reserved by replicas and snapshots", bytes(*scheduled), bytes(*limit))
+                write!(f, "{} of the limit of {} promised", bytes(*scheduled), bytes(*limit))
             }
         }
     }
@@ -137,10 +146,7 @@ pub struct InsufficientSpace {
 impl InsufficientSpace {
     /// Whether the disk is too small, rather than temporarily unavailable.
     pub fn is_lasting(&self) -> bool {
-        matches!(
-            self.refused.reason,
-            Refusal::DiskFull { .. } | Refusal::DiskOverCommitted { .. } | Refusal::SharedTrash(_)
-        )
+        self.refused.reason.is_about_space()
     }
 }
 
@@ -166,6 +172,13 @@ pub struct Unschedulable {
     pub standby: bool,
     /// The reason for each rejected node or disk.
     pub refusals: Vec<Refused>,
+}
+
+impl Unschedulable {
+    /// Whether a disk was rejected only because it lacks space.
+    pub fn is_about_space(&self) -> bool {
+        self.refusals.iter().any(|refused| refused.reason.is_about_space())
+    }
 }
 
 /// Maximum number of nodes or disks that a message names per reason.

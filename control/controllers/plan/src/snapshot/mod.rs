@@ -42,22 +42,28 @@ mod take;
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
+use addax_api::space::DropRank;
 use addax_api::reason::SnapshotReason;
-use addax_api::snapshot::{CONDITION_COMPLETE, CONDITION_DELETION_BLOCKED, CONDITION_READY, Holder};
+use addax_api::snapshot::{CONDITION_COMPLETE, CONDITION_DELETION_BLOCKED, CONDITION_DROPPED, CONDITION_READY, Holder};
 use addax_api::volume::VolumeState;
 use addax_api::{InstanceState, Replica, ResourceExt, Snapshot, SnapshotStatus, Volume, condition};
 use jiff::Timestamp;
 
+use crate::injected::Bug;
 use crate::model::action::{Action, Severity};
 use crate::model::observed::{Observed, Tabled};
 use crate::model::patch;
 use crate::model::predicates::is_reverting_to;
 use crate::{chain, health, source};
 
-pub(crate) use take::needs_engine;
+pub(crate) use take::{Outlook, needs_engine, outlook, waits_for_space};
 
 /// Time in seconds within which the agent of a running replica is expected to report a snapshot.
 const REPORT_TIMEOUT_SECONDS: i64 = 15;
+
+/// Time in seconds after which a replica without the free space for a droppable snapshot counts as having dropped it. A rebuilt
+/// replica occupies more space for a short time.
+const NO_ROOM_SECONDS: i64 = 30;
 
 /// Plans the actions for a Snapshot.
 pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
@@ -105,6 +111,20 @@ pub(crate) fn unwanted(observed: &Observed, volume: &str) -> BTreeSet<String> {
         }
     }
     names
+}
+
+/// Returns the number of the rank with which disks may drop the snapshot, or 0 if it is guaranteed.
+pub(crate) fn drop_rank(snapshot: &Snapshot) -> u32 {
+    let is_base = snapshot.labels().contains_key(addax_api::backup::LABEL_SNAPSHOT_FOR);
+    let is_taken = status(snapshot).is_some_and(SnapshotStatus::is_taken);
+    let rank = if is_being_backed_up(snapshot) || crate::recurring::is_temporary(snapshot) || (is_base && !is_taken) {
+        DropRank::BeingRead
+    } else if is_base {
+        DropRank::BackupBase
+    } else {
+        DropRank::OptedIn
+    };
+    DropRank::number(Some(rank).filter(|_| snapshot.spec.droppable && !(is_base && Bug::BaseIsCharged.is_enabled())))
 }
 
 /// Whether a backup is reading the snapshot.
@@ -161,6 +181,8 @@ impl<'a> Pass<'a> {
         let due = patch::after(taken_at, REPORT_TIMEOUT_SECONDS);
         let uuid = status.uuid.clone();
         let now = self.now;
+        let is_droppable = self.snapshot.spec.droppable || status.droppable;
+        let holders: Vec<String> = status.replicas.keys().cloned().collect();
         status.replicas.retain(|name, holder| match self.observed.replicas.get(name) {
             Some(replica) => !is_missing(replica, &uuid, holder.reported, due <= now),
             // Keep a holder whose Replica object is missing if the membership record names it, because the object will
@@ -179,10 +201,17 @@ impl<'a> Pass<'a> {
             }
         }
         status.allocated_bytes = status.replicas.values().map(|holder| holder.allocated_bytes).max().unwrap_or(0);
+        let copies = status.replicas.keys().filter_map(|name| self.observed.replicas.get(name)?.status.as_ref());
+        let copies: Vec<_> = copies.filter_map(|replica| replica.snapshots.as_ref()?.get(&uuid)).collect();
+        status.droppable = if copies.is_empty() { is_droppable } else { copies.iter().any(|copy| copy.droppable) };
+        status.frees_bytes = copies.iter().map(|copy| copy.frees_bytes).max().unwrap_or(0);
+        status.releases_bytes = copies.iter().map(|copy| copy.releases_bytes).max().unwrap_or(0);
         status.ready = !status.replicas.is_empty();
+        let recheck = self.follow_drops(status, if is_droppable { &holders } else { &[] });
         let (reason, message) = match status.ready {
             true => (SnapshotReason::Created.as_str(), ""),
-            false => (SnapshotReason::Lost.as_str(), "no replica holds the snapshot any more"),
+            false if status.dropped_by.is_empty() => (SnapshotReason::Lost.as_str(), "no replica holds the snapshot any more"),
+            false => (SnapshotReason::Dropped.as_str(), "the snapshot was droppable, and its disks needed the space"),
         };
         condition::set(&mut status.conditions, CONDITION_READY, status.ready, reason, message, now);
         if self.volume().is_some() && status.ready {
@@ -192,7 +221,52 @@ impl<'a> Pass<'a> {
             condition::set(&mut status.conditions, CONDITION_COMPLETE, lacking.is_empty(), reason, &message, now);
         }
         let unseen = status.replicas.values().any(|holder| !holder.reported);
-        if unseen && due > now { vec![Action::RequeueAt(due)] } else { Vec::new() }
+        (unseen && due > now).then_some(due).into_iter().chain(recheck).map(Action::RequeueAt).collect()
+    }
+
+    /// Maintains `droppedBy` and the condition `Dropped`. `former` are the replicas that held the snapshot while it was droppable.
+    /// Returns the time of the next check.
+    fn follow_drops(&self, status: &mut SnapshotStatus, former: &[String]) -> Option<Timestamp> {
+        let observed = self.observed;
+        let exists = |name: &&String| observed.replicas.get(name).is_some_and(|replica| !replica.is_deleting());
+        let mut dropped: BTreeSet<&String> = former.iter().chain(&status.dropped_by).filter(exists).collect();
+        let incomplete = condition::get(&status.conditions, CONDITION_COMPLETE).filter(|_| self.snapshot.spec.droppable);
+        let incomplete = incomplete.filter(|_| status.ready && !condition::is_true(&status.conditions, CONDITION_COMPLETE));
+        let due = incomplete.map(|since| patch::after(since.last_transition_time.0, NO_ROOM_SECONDS));
+        let has_no_room = |name: &&String| {
+            observed.replicas.get(name).is_some_and(|replica| {
+                let mut beside = observed.replicas.on_node(&replica.spec.node_id);
+                let is_copying = |other: &Replica| other.status.as_ref().is_some_and(|own| own.copying.is_some());
+                !chain::has_room(observed, replica, status) && !beside.any(is_copying)
+            })
+        };
+        let in_sync = observed.config_of(self.volume_name()).into_iter().flat_map(|config| &config.in_sync);
+        let lacking: Vec<_> = in_sync.filter(|name| !status.replicas.contains_key(*name) && !dropped.contains(name)).collect();
+        let full: Vec<_> = lacking.iter().copied().filter(|_| due.is_some_and(|due| due <= self.now)).filter(has_no_room).collect();
+        let is_undecided = full.len() < lacking.len();
+        dropped.extend(full);
+        // A guaranteed snapshot is copied again, so its replicas merely lack it.
+        dropped.retain(|name| !status.replicas.contains_key(*name) && (self.snapshot.spec.droppable || !status.ready));
+        let dropped: Vec<String> = dropped.into_iter().cloned().collect();
+        // The last replicas that have dropped the snapshot remain as the reason for its loss.
+        if status.ready || !dropped.is_empty() {
+            status.dropped_by = dropped;
+        }
+        if status.dropped_by.is_empty() {
+            condition::remove(&mut status.conditions, CONDITION_DROPPED);
+        } else {
+            let (reason, effect) = match status.ready {
+                true => ("SomeReplicas", "other replicas still hold it"),
+                false => ("AllReplicas", "it is lost"),
+            };
+            let message = format!(
+                "the replicas {} lack this droppable snapshot because their disks are short of free space, and {effect}; see `addax disk ls`",
+                status.dropped_by.join(", ")
+            );
+            condition::set(&mut status.conditions, CONDITION_DROPPED, true, reason, &message, self.now);
+        }
+        // The free space of a disk changes without an event for this snapshot.
+        due.filter(|_| is_undecided).map(|due| due.max(patch::after(self.now, NO_ROOM_SECONDS / 3)))
     }
 
     /// Removes the finalizer once no replica has data of the snapshot.
@@ -334,7 +408,11 @@ fn events(old: &Snapshot, new: &Snapshot) -> Vec<Action> {
         let message = format!("snapshot of volume {} on {}", new.spec.volume, replicas.join(", "));
         events.push(patch::event(old, Severity::Normal, "Created", message));
     }
-    if before.ready && !after.ready && !new.is_deleting() {
+    let dropped = condition::get(&after.conditions, CONDITION_DROPPED);
+    let has_new_drop = after.dropped_by.iter().any(|name| !before.dropped_by.contains(name)) || (before.ready && !after.ready);
+    if let Some(dropped) = dropped.filter(|_| has_new_drop && !new.is_deleting()) {
+        events.push(patch::event(old, Severity::Warning, "Dropped", dropped.message.clone()));
+    } else if before.ready && !after.ready && !new.is_deleting() {
         events.push(patch::event(old, Severity::Warning, "Lost", "no replica holds the snapshot any more".to_owned()));
     }
     if after.error != before.error && !after.error.is_empty() {

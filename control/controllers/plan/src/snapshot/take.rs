@@ -2,7 +2,6 @@
 
 use addax_api::reason::SnapshotReason;
 use addax_api::restore::LABEL_RESTORE_POINT;
-use addax_api::setting::STORAGE_OVER_PROVISIONING_PERCENTAGE;
 use addax_api::snapshot::{Attempt, CONDITION_READY, Holder};
 use addax_api::volume::{CONDITION_REBUILDING, Robustness, SnapshotTree, VolumeState};
 use addax_api::{Condition, InstanceState, Replica, ResourceExt, Snapshot, SnapshotStatus, Time, Volume, condition};
@@ -13,7 +12,10 @@ use crate::model::hash::uuid;
 use crate::model::observed::{AgentView, Tabled};
 use crate::model::patch;
 use crate::model::predicates::{attachment_obstacle, loading_obstacle, restore_obstacle};
+use crate::model::observed::Observed;
 use crate::scheduler::Scheduler;
+use crate::space::{relief, share_of};
+use jiff::Timestamp;
 use crate::{attachment, health};
 
 /// Maximum number of abandoned attempts that are tracked.
@@ -21,14 +23,14 @@ const ABANDONED_MAX: usize = 16;
 /// Maximum backoff between attempts, in seconds.
 const BACKOFF_MAX_SECONDS: i64 = 60;
 /// Interval in seconds at which capacity is checked again after a disk has rejected a snapshot.
-const SPACE_CHECK_SECONDS: i64 = 10;
+const SPACE_CHECK_SECONDS: i64 = 3;
 /// Number of attempts within which the trash is expected to be reclaimed.
 const RECLAIM_ATTEMPTS: u32 = 6;
 
 /// Whether the snapshot would be taken if the volume's engine were running.
 pub(crate) fn needs_engine(snapshot: &Snapshot) -> bool {
     let is_taken = snapshot.status.as_ref().is_some_and(SnapshotStatus::is_taken);
-    let obstacles = [SnapshotReason::LimitReached, SnapshotReason::NoSpace, SnapshotReason::Restoring];
+    let obstacles = [SnapshotReason::LimitReached, SnapshotReason::NoSpace, SnapshotReason::WaitingForSpace, SnapshotReason::Restoring];
     let is_possible = |ready: &Condition| obstacles.iter().all(|obstacle| ready.reason != *obstacle);
     !is_taken && !snapshot.is_deleting() && ready(snapshot).is_some_and(is_possible)
 }
@@ -39,7 +41,57 @@ fn ready(snapshot: &Snapshot) -> Option<&Condition> {
 
 /// Whether a disk rejected the last attempt.
 fn has_no_space(snapshot: &Snapshot) -> bool {
-    ready(snapshot).is_some_and(|ready| ready.reason == SnapshotReason::NoSpace)
+    ready(snapshot).is_some_and(|ready| ready.reason == SnapshotReason::NoSpace || ready.reason == SnapshotReason::WaitingForSpace)
+}
+
+/// Whether the snapshot is guaranteed, and a disk has refused it.
+pub(crate) fn waits_for_space(snapshot: &Snapshot) -> bool {
+    has_no_space(snapshot) && !snapshot.spec.droppable && !snapshot.is_deleting()
+}
+
+/// Whether the disks of a volume can reserve its next guaranteed snapshot. The worse outlook is the greater.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Outlook {
+    /// They can, at least after erasing their trash.
+    Fits,
+    /// They can after replicas have moved.
+    NeedsMove,
+    /// A disk cannot make room.
+    Refused,
+}
+
+fn in_sync<'a>(observed: &'a Observed, volume: &str) -> impl Iterator<Item = &'a Replica> {
+    observed.config_of(volume).into_iter().flat_map(|config| &config.in_sync).filter_map(|name| observed.replicas.get(name))
+}
+
+/// Returns the outlook according to the disks' statuses.
+pub(crate) fn outlook(observed: &Observed, volume: &str, now: Timestamp) -> Outlook {
+    let settings = observed.settings_in_force();
+    let scheduler = Scheduler::new(observed, &settings, now);
+    let of = |replica: &Replica| {
+        let head = || replica.status.as_ref().filter(|_| !replica.spec.standby).map_or(0, |status| status.allocated_bytes);
+        let need = share_of(observed, replica).map_or_else(head, |share| share.next_snapshot);
+        if need == 0 || !scheduler.is_over_limit(replica, need) {
+            Outlook::Fits
+        } else if relief::can_provide(observed, replica, need, now) {
+            Outlook::NeedsMove
+        } else {
+            Outlook::Refused
+        }
+    };
+    in_sync(observed, volume).map(of).max().unwrap_or(Outlook::Fits)
+}
+
+/// Describes a disk's refusal. Clients give up on the reason `NoSpace`, so it is withheld while Addax may still make room.
+fn refusal(error: &str, may_fit_soon: bool) -> Wait {
+    if may_fit_soon {
+        return wait(SnapshotReason::WaitingForSpace, format!("{error}; waiting for the trash to be erased or a replica to move"));
+    }
+    let message = format!(
+        "{error}; delete snapshots on that disk (`addax snapshot list`), add or enlarge a disk, or make the snapshot droppable \
+         (`--droppable`, spec.droppable): it then reserves no space, but is lost if a disk needs its space for a write"
+    );
+    wait(SnapshotReason::NoSpace, message)
 }
 
 /// Why the snapshot must wait for a restore. It would otherwise capture a mixture of old and new data.
@@ -75,7 +127,7 @@ impl<'a> Pass<'a> {
 
     /// Starts an attempt unless something prevents it.
     fn begin(&self, new: &mut Snapshot, volume: &Volume) -> Vec<Action> {
-        if let Some(due) = self.next_space_check() {
+        if let Some(due) = self.next_space_check(new) {
             return vec![Action::RequeueAt(due)];
         }
         let node = match self.permitted(volume).and_then(|()| self.place(volume)) {
@@ -110,16 +162,16 @@ impl<'a> Pass<'a> {
     /// Returns when to check capacity again after a disk has rejected the snapshot, or `None` if an attempt may start.
     /// An attempt pauses the hosts, so none is made while the disks' statuses show that it would fail. The first
     /// attempt skips this check and relies on the agents, because the disk statuses may be out of date.
-    fn next_space_check(&self) -> Option<jiff::Timestamp> {
+    fn next_space_check(&self, new: &mut Snapshot) -> Option<Timestamp> {
         let status = self.snapshot.status.as_ref().filter(|_| has_no_space(self.snapshot))?;
-        let settings = self.observed.settings_in_force();
-        let scheduler = Scheduler::new(self.observed, &settings, self.now);
-        let in_sync = &self.observed.config_of(self.volume_name())?.in_sync;
-        let mut replicas = in_sync.iter().filter_map(|name| self.observed.replicas.get(name));
-        match replicas.any(|replica| scheduler.snapshot(replica).is_err()) {
-            true => Some(patch::after(self.now, SPACE_CHECK_SECONDS)),
-            false => status.retry_at.as_ref().map(|time| time.0).filter(|due| *due > self.now),
+        let retry_at = status.retry_at.as_ref().map(|time| time.0).filter(|due| *due > self.now);
+        let outlook = outlook(self.observed, self.volume_name(), self.now);
+        // The statuses need a moment to show what the first attempt has met.
+        if self.snapshot.spec.droppable || outlook == Outlook::Fits || (status.attempts == 1 && retry_at.is_some()) {
+            return retry_at;
         }
+        self.not_ready(new, &refusal(&status.error, outlook == Outlook::NeedsMove));
+        Some(patch::after(self.now, SPACE_CHECK_SECONDS))
     }
 
     /// Frees a slot for one more abandoned attempt. A UUID is dropped only when no replica can still have it. Returns
@@ -157,16 +209,9 @@ impl<'a> Pass<'a> {
         let target = CallTarget::Snapshot(self.name.to_owned(), attempt.uuid.clone());
         let failure = self.agent(volume).and_then(|agent| agent.failures.get(&target));
         match failure {
-            // Clients give up on the reason `NoSpace`, so it is withheld while the nodes reclaim their trash.
-            Some(failure) if failure.no_space && self.may_fit_soon() => self.abandon(new, attempt, &failure.message),
             Some(failure) if failure.no_space => {
                 let actions = self.abandon(new, attempt, &failure.message);
-                let message = format!(
-                    "{}; delete snapshots on that disk (`addax snapshot list`), enlarge the disk, or accept over-provisioning \
-                     (`addax setting set {STORAGE_OVER_PROVISIONING_PERCENTAGE} PERCENT`)",
-                    failure.message
-                );
-                self.not_ready(new, &wait(SnapshotReason::NoSpace, message));
+                self.not_ready(new, &refusal(&failure.message, self.may_fit_soon()));
                 actions
             }
             Some(failure) if failure.over => self.abandon(new, attempt, &failure.message),
@@ -184,16 +229,23 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Whether reclaiming the trash makes room for the snapshot.
+    /// Whether erasing the trash or moving a replica may make room for the snapshot, which a disk has just refused.
     fn may_fit_soon(&self) -> bool {
-        self.snapshot.status.as_ref().is_some_and(|status| status.attempts <= RECLAIM_ATTEMPTS)
-            && crate::trash::space::can_make_room_for_snapshot(self.observed, self.volume_name(), self.now)
+        let attempts = self.snapshot.status.as_ref().map_or(0, |status| status.attempts);
+        let has_trash = |replica| self.observed.disk_of(replica).is_some_and(|disk| disk.storage_trash > 0);
+        match outlook(self.observed, self.volume_name(), self.now) {
+            _ if attempts == 1 => true,
+            Outlook::Fits => attempts <= RECLAIM_ATTEMPTS && in_sync(self.observed, self.volume_name()).any(has_trash),
+            Outlook::NeedsMove => true,
+            Outlook::Refused => false,
+        }
     }
 
     fn ask(&self, node: &str, uuid: String) -> Action {
         let volume = self.volume_name().to_owned();
         let snapshot = self.name.to_owned();
-        Action::Agent { node: node.to_owned(), call: AgentCall::CreateSnapshot { volume, snapshot, uuid } }
+        let drop_rank = super::drop_rank(self.snapshot);
+        Action::Agent { node: node.to_owned(), call: AgentCall::CreateSnapshot { volume, snapshot, uuid, drop_rank } }
     }
 
     /// Marks the snapshot as taken on the replicas that the membership record lists.

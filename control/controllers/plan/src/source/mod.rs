@@ -56,12 +56,14 @@ pub struct InitialReplica {
     pub sources: Vec<ReplicaSource>,
     /// `spec.fullCloneOf` of the replica.
     pub full_clone_of: String,
+    /// `spec.snapshotBytes` of the replica.
+    pub snapshot_bytes: i64,
 }
 
 impl InitialReplica {
     /// An empty replica, to be rebuilt or written.
     pub(crate) fn empty(place: Place) -> Self {
-        Self { place, sources: Vec::new(), full_clone_of: String::new() }
+        Self { place, sources: Vec::new(), full_clone_of: String::new(), snapshot_bytes: 0 }
     }
 }
 
@@ -154,6 +156,8 @@ pub fn places(
     let mut request = Request { beside, ..Request::new(volume, spec, settings) };
     let mut scheduler = Scheduler::new(observed, settings, now);
     if spec.source.as_ref().is_some_and(|source| source.full) {
+        let of = observed.snapshots.get(spec.source.as_ref().map_or("", |source| &source.snapshot));
+        request.stored_bytes = of.map_or(0, |of| crate::chain::copied_bytes(observed, &of.spec.volume, status, |_| false));
         let whole = |place| InitialReplica { full_clone_of: status.uuid.clone(), ..InitialReplica::empty(place) };
         return match scheduler.place_all(request, wanted) {
             Ok(places) => Ok(places.into_iter().map(whole).collect()),
@@ -186,7 +190,7 @@ pub fn places(
         let holder = holders.swap_remove(index);
         request.beside.push(place.clone());
         let sources = sources(observed, holder, &status.uuid);
-        begin.push(InitialReplica { place, sources, full_clone_of: String::new() });
+        begin.push(InitialReplica { sources, ..InitialReplica::empty(place) });
     }
     if begin.len() < least {
         if let Some(message) = rejected.iter().find_map(|copy| corruption(copy)) {

@@ -283,6 +283,7 @@ impl AgentBuilder {
             size_bytes: 1 << 20,
             allocated_bytes: 0,
             retained_bytes: 0,
+            snapshot_space: Default::default(),
             fresh,
             source: String::new(),
             snapshots: Some(BTreeMap::new()),

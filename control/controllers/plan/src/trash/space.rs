@@ -1,7 +1,7 @@
 //! Reclaims the space of the trash on one disk, oldest first (out of space, rule 27).
 //!
-//! *Flow.* The scheduler counts the trash as free space, whereas agents count what it has allocated. The manager of the disk's node
-//! erases the difference when a replica, an expansion, a snapshot or a copy needs it, and these operations wait or retry.
+//! *Flow.* The scheduler counts the trash as free space, whereas agents count what it stores. The manager of the disk's node
+//! erases the difference when the disk has a [demand](crate::space), whose requests wait or retry.
 //! Host writes cannot wait, so space for them is freed ahead of time.
 //!
 //! *Invariant.* Nothing is erased for a reservation that would not fit on the disk without any trash.
@@ -24,8 +24,6 @@ use crate::volume::evict::is_evicting;
 
 /// Free space in bytes that is kept ahead of host writes, unless a tenth of the disk is more.
 const WRITE_MARGIN_BYTES: i64 = 1 << 30;
-/// Unreserved space in bytes that is kept ahead of a snapshot copy, unless a hundredth of the disk is more.
-const COPY_MARGIN_BYTES: i64 = 4 * MIB;
 /// Number of replicas and engines on a node above which the trash gives way. SPDK allows 1,024 subsystems by default.
 const INSTANCES_MAX: usize = 900;
 
@@ -41,16 +39,12 @@ struct Item<'a> {
 /// A disk that holds trash.
 pub(crate) struct Disk<'a> {
     observed: &'a Observed,
-    node: &'a str,
     name: &'a str,
     agent: &'a AgentView,
     seen: &'a pb::Disk,
+    space: crate::space::Disk<'a>,
     /// Oldest first.
     items: Vec<Item<'a>>,
-}
-
-fn snapshot_bytes(seen: &AgentReplica) -> i64 {
-    seen.snapshots.iter().flatten().map(|(_, bytes)| *bytes).sum::<i64>() + seen.retained_bytes
 }
 
 impl<'a> Disk<'a> {
@@ -63,7 +57,7 @@ impl<'a> Disk<'a> {
         orphans.first()?;
         orphans.sort_by_key(|orphan| orphan.trash().map(|trash| trash.period.deleted_at.0));
         let clones = Clones::on_node(observed, node);
-        let mut disk = Self { observed, node, name, agent, seen, items: Vec::new() };
+        let mut disk = Self { observed, name, agent, seen, space: crate::space::Disk::new(observed, node, name)?, items: Vec::new() };
         for orphan in orphans {
             let replica = orphan.name_any();
             let clones = clones.get(replica.as_str()).copied().unwrap_or_default();
@@ -74,16 +68,17 @@ impl<'a> Disk<'a> {
             if is_kept || clones.heirs > 1 || clones.is_being_cloned || observed.replicas.get(&replica).is_some() {
                 continue;
             }
-            let (reserved, used) = agent.replicas.get(&replica).map_or((0, 0), |seen| {
-                let snapshots = match clones.heirs {
-                    0 => snapshot_bytes(seen),
-                    _ => shared::uninherited_bytes(observed, node, &replica, seen).unwrap_or(0),
-                };
-                (disk.reservation(&replica, seen) + snapshots, seen.allocated_bytes + snapshots)
+            let found = agent.replicas.get(&replica).zip(disk.space.account.replicas.get(&replica));
+            let (reserved, used) = found.map_or((0, 0), |(seen, share)| {
+                if clones.heirs == 0 {
+                    return (share.reserved, share.stored);
+                }
+                let snapshots = shared::uninherited_bytes(observed, node, &replica, seen).unwrap_or(0);
+                (share.reserved - (share.snapshots - snapshots).max(0), seen.allocated_bytes + snapshots)
             });
             disk.items.push(Item { orphan, reserved, used, is_blocked: clones.keep_source() });
         }
-        for pinned in disk.live().into_iter().filter_map(|source| shared::pinned(observed, source)) {
+        for pinned in disk.space.replicas().filter_map(|source| shared::pinned(observed, source)) {
             let mut clones: Vec<_> =
                 disk.items.iter_mut().filter(|item| pinned.clones.contains(&item.orphan)).collect();
             // The space is freed with the last clone.
@@ -114,113 +109,50 @@ impl<'a> Disk<'a> {
         self.items.iter().map(|item| item.used).sum()
     }
 
-    /// Bytes that the agent charges for a replica in addition to its snapshots.
-    pub(crate) fn reservation(&self, name: &str, seen: &AgentReplica) -> i64 {
-        // A replica that has no description to mark keeps the whole reservation.
-        let orphan = self.observed.orphans.get(name).filter(|one| one.trash().is_some());
-        let label = orphan.and_then(|orphan| orphan.status.as_ref()?.label.as_ref());
-        if orphan.is_some() && label.is_none_or(|label| !label.volume_uuid.is_empty()) {
-            return reserved_bytes(seen.size_bytes, self.cluster_size()) - seen.size_bytes + seen.allocated_bytes;
-        }
-        let standby = match self.observed.replicas.get(name) {
-            Some(replica) => replica.spec.standby,
-            None => self.observed.orphans.get(name).and_then(Orphan::trash).is_some_and(|trash| trash.standby),
-        };
-        let restore_points = if standby { snapshot_bytes(seen) } else { 0 };
-        reserved_bytes(scheduled_size(seen.size_bytes, standby), self.cluster_size()) - restore_points
-    }
-
-    fn capacity(&self) -> i64 {
-        signed(self.seen.size_bytes)
-    }
-
-    fn cluster_size(&self) -> i64 {
-        signed(self.seen.cluster_bytes)
-    }
-
-    fn stored(&self) -> Vec<(&'a String, &'a AgentReplica)> {
-        self.agent.replicas.iter().filter(|(_, seen)| seen.disk == self.name).collect()
-    }
-
-    fn live(&self) -> Vec<&'a Replica> {
-        self.observed.replicas.on_node(self.node).filter(|replica| replica.spec.disk_id == self.name).collect()
-    }
-
-    /// Bytes that the creation or the expansion of a replica has yet to reserve.
-    pub(crate) fn growth(&self, replica: &Replica) -> i64 {
-        let reserved = |size| reserved_bytes(scheduled_size(size, replica.spec.standby), self.cluster_size());
-        let had_data = replica.status.as_ref().is_some_and(|status| status.fresh.is_some())
-            || self.observed.orphans.get(&replica.name_any()).is_some();
-        match self.agent.replicas.get(&replica.name_any()).filter(|seen| seen.size_bytes > 0) {
-            Some(seen) => (reserved(replica.spec.size) - reserved(seen.size_bytes)).max(0),
-            None if had_data || replica.is_deleting() => 0,
-            None => reserved(replica.spec.size),
-        }
-    }
-
-    /// Bytes that the replica needs for copying snapshots or a backing image.
-    fn copies(&self, replica: &Replica) -> i64 {
-        let name = replica.name_any();
-        let seen = self.agent.replicas.get(&name);
-        let lacks =
-            |uuid: &str| seen.is_none_or(|seen| seen.snapshots.as_ref().is_some_and(|all| !all.contains_key(uuid)));
-        // The size of a copy is not known exactly, and the disk already counts the part that was transferred.
-        let is_copying = replica.status.as_ref().is_some_and(|status| status.copying.is_some());
-        let margin = if is_copying { COPY_MARGIN_BYTES.max(self.capacity() / 100) } else { 0 };
-        let image =
-            replica.spec.image_copy.iter().filter(|copy| lacks(&copy.snapshot)).map(|copy| copy.allocated_bytes);
-        let volume = replica.spec.volume_name.as_str();
-        let is_in_sync = self.observed.config_of(volume).is_some_and(|config| config.is_in_sync(&name));
-        let snapshots = self.observed.snapshots.of_volume(volume).filter_map(|snapshot| snapshot.status.as_ref());
-        let missed = snapshots.filter(|one| is_in_sync && one.ready && !one.replicas.contains_key(&name));
-        let missed = missed.filter(|one| lacks(&one.uuid)).map(|one| one.allocated_bytes);
-        let is_transferring = seen.is_some_and(|seen| seen.copying.is_some());
-        if is_transferring { margin } else { margin.max(image.chain(missed).sum()) }
-    }
-
-    /// Bytes that the replica needs for the next attempt of a snapshot.
-    fn snapshot(&self, replica: &Replica, now: Timestamp) -> i64 {
-        let volume = replica.spec.volume_name.as_str();
-        let name = replica.name_any();
-        let wanted = self.observed.snapshots.of_volume(volume).filter(|snapshot| !snapshot.is_deleting());
-        let mut statuses = wanted.filter_map(|snapshot| snapshot.status.as_ref());
-        let is_needed = statuses.any(|one| !one.is_taken() && one.attempt.is_none() && one.attempts > 0)
-            && !replica.spec.standby
-            && self.observed.config_of(volume).is_some_and(|config| config.is_in_sync(&name))
-            && can_make_room_for_snapshot(self.observed, volume, now);
-        self.agent.replicas.get(&name).filter(|_| is_needed).map_or(0, |seen| seen.allocated_bytes)
+    /// Whether the replica cannot be created or expanded until trash has been erased.
+    pub(crate) fn delays(&self, replica: &Replica, now: Timestamp) -> bool {
+        self.space.growth(replica) > 0 && self.missing_reservation(now) > 0
     }
 
     /// Bytes of the trash's reservations that waiting operations need.
-    pub(crate) fn missing_reservation(&self, now: Timestamp) -> i64 {
-        let percent = self.observed.settings_in_force().storage_over_provisioning_percentage;
-        let reserved = self.seen.spec.as_ref().map_or(0, |spec| spec.reserved_bytes);
-        let excluded = signed(reserved.saturating_add(self.seen.unmanaged_bytes));
-        let charged: i64 = self.stored().into_iter().map(|(name, seen)| self.reservation(name, seen)).sum();
-        let free = reservation_limit(self.capacity(), excluded, percent) - charged - signed(self.seen.snapshot_bytes);
+    fn missing_reservation(&self, now: Timestamp) -> i64 {
+        let free = self.space.account.limit - self.space.account.promised;
         let most = free + self.reserved();
-        let claims =
-            self.live().into_iter().flat_map(|one| [self.growth(one), self.copies(one), self.snapshot(one, now)]);
-        let needed = claims.fold(0_i64, |sum, claim| if sum + claim <= most { sum + claim } else { sum });
+        let needs = self.space.replicas().flat_map(|replica| {
+            let snapshot = Some(self.space.awaited_snapshot(replica)).filter(|need| *need > 0);
+            let snapshot = snapshot.filter(|_| outlook(self.observed, &replica.spec.volume_name, now) == Outlook::Fits);
+            let refused = self.space.share(replica).map_or(0, |share| share.demand);
+            [self.space.growth(replica).max(refused), snapshot.unwrap_or(0)]
+        });
+        let needed = needs.fold(0_i64, |sum, need| if sum + need <= most { sum + need } else { sum });
         if needed > 0 { (needed - free).max(0) } else { 0 }
+    }
+
+    /// Whether the account has yet to show that a replica in the trash reserves only what it stores.
+    fn is_shrinking(&self) -> bool {
+        self.items.iter().any(|item| {
+            // A replica that has no description to mark keeps its whole reservation.
+            let label = item.orphan.status.as_ref().and_then(|status| status.label.as_ref());
+            let share = self.space.account.replicas.get(&item.orphan.name_any());
+            let is_refused = self.agent.failures.contains_key(&CallTarget::Description(item.orphan.name_any()));
+            share.is_some_and(|share| !share.trashed) && label.is_none_or(|label| !label.volume_uuid.is_empty()) && !is_refused
+        })
     }
 
     /// Allocated bytes to free so that writes do not fill an over-provisioned disk, or the file system under it.
     fn missing_space(&self) -> i64 {
-        let mut unwritten = 0;
-        let mut when_full = signed(self.seen.snapshot_bytes) + signed(self.seen.unmanaged_bytes);
-        for (name, seen) in self.stored() {
-            let is_flattening = seen.flatten.as_ref().is_some_and(|progress| !progress.complete);
-            let is_written = self.observed.replicas.get(name).is_some()
-                && (is_flattening || self.observed.engine_of(&seen.volume).is_some());
-            let full = reserved_bytes(seen.size_bytes, self.cluster_size());
-            unwritten += if is_written { full - seen.allocated_bytes } else { 0 };
-            when_full += if is_written { full } else { full - seen.size_bytes + seen.allocated_bytes };
-        }
-        // The disk's report can be newer than those of its replicas, which would count recent writes twice.
-        let unwritten = (when_full - signed(self.seen.used_bytes)).min(unwritten).max(0);
-        let copies: i64 = self.live().into_iter().map(|replica| self.copies(replica)).sum();
-        (unwritten + copies).min(WRITE_MARGIN_BYTES.max(self.capacity() / 10)) - signed(self.seen.available_bytes)
+        let unwritten = |replica: &Replica| {
+            let share = self.space.share(replica)?;
+            let seen = self.agent.replicas.get(&replica.name_any())?;
+            let is_flattening = seen.flatten.as_ref().is_some_and(|one| !one.complete);
+            let is_written = is_flattening || self.observed.engine_of(&replica.spec.volume_name).is_some();
+            // The replica's report can be older than the disk's, which would count recent writes twice.
+            let snapshots = seen.snapshots.iter().flatten().map(|(_, bytes)| *bytes).sum::<i64>() + seen.retained_bytes;
+            let written = seen.allocated_bytes.max(share.stored - snapshots);
+            Some(share.to_copy + if is_written { (share.size - written).max(0) } else { 0 })
+        };
+        let unwritten: i64 = self.space.replicas().filter_map(unwritten).sum();
+        unwritten.min(WRITE_MARGIN_BYTES.max(signed(self.seen.size_bytes) / 10)) - signed(self.seen.available_bytes)
     }
 
     /// Whether the replica keeps the copy of a backing image on a disk that is being evicted.
@@ -246,7 +178,7 @@ impl<'a> Disk<'a> {
         }
         // Reservations can wait for the merges that follow an erasure, but host writes cannot.
         let is_merging = self.items.iter().any(|item| is_erased(item.orphan, now));
-        let mut reservation = if is_merging { 0 } else { self.missing_reservation(now) };
+        let mut reservation = if is_merging || self.is_shrinking() { 0 } else { self.missing_reservation(now) };
         let mut space = self.missing_space();
         let surplus = (self.agent.replicas.len() + self.agent.engines.len()).saturating_sub(INSTANCES_MAX);
         let surplus = if surplus <= self.items.len() { surplus } else { 0 };
@@ -320,14 +252,4 @@ fn saved_items<'a>(observed: &'a Observed, node: &str, disk: &str, status: &Disk
         items.push(Item { orphan, reserved, used, is_blocked: clones.keep_source() });
     }
     items
-}
-
-/// Whether a disk of the volume holds trash, and a snapshot fits on all its disks without the trash.
-pub(crate) fn can_make_room_for_snapshot(observed: &Observed, volume: &str, now: Timestamp) -> bool {
-    let settings = observed.settings_in_force();
-    let scheduler = Scheduler::new(observed, &settings, now);
-    let in_sync = observed.config_of(volume).into_iter().flat_map(|config| &config.in_sync);
-    let replicas: Vec<&Replica> = in_sync.filter_map(|name| observed.replicas.get(name)).collect();
-    replicas.iter().any(|replica| observed.disk_of(replica).is_some_and(|disk| disk.storage_trash > 0))
-        && replicas.iter().all(|replica| scheduler.snapshot(replica).is_ok())
 }

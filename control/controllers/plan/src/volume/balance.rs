@@ -1,5 +1,5 @@
 //! Moves the replicas of a fully replicated, attached volume to better placements: to the attached node (data
-//! locality), apart from each other, and off nearly full disks (auto-balance).
+//! locality), and apart from each other (auto-balance). [`crate::space::relief`] moves replicas off full disks.
 //!
 //! *Flow.* A move adds one replica and then removes one. [`step`] creates a replica whose placement is better than that
 //! of an existing one. As long as the new replica's placement is better, [`incoming`] returns that replica and
@@ -14,12 +14,15 @@
 //! removed like any surplus replica. One that has exhausted its retries is removed only after a delay, so the same move
 //! does not restart immediately.
 
+use addax_api::Time;
+use addax_api::replica::ReplicaMove;
 use addax_api::placement::{AutoBalance, DataLocality};
 use addax_api::volume::{CONDITION_LOCAL, VolumeConfig, VolumeState};
 use addax_api::{Replica, ResourceExt, condition};
 use jiff::Timestamp;
 
 use super::{evict, replenish};
+use crate::model::observed::Observed;
 use crate::model::action::{Action, Severity};
 use crate::model::observed::Tabled;
 use crate::model::patch;
@@ -140,25 +143,32 @@ pub(crate) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     let Some(now) = Misplaced::of(pass, config).filter(|_| !pass.replicas.iter().any(is_extra)) else { return };
     let moves = now.movable(pass).filter_map(|old| {
         let (after, place) = now.instead_of(pass, old, !now.balances).ok()?;
-        let only_relieves = Violations { pressed: now.flaws.pressed, ..after } == now.flaws;
-        (now.gains(after) && !(only_relieves && is_being_relieved(pass, old))).then_some((after, place))
+        now.gains(after).then_some((after, place))
     });
     if let Some((_, place)) = moves.min_by_key(|(after, _)| *after) {
         let message = format!("moving a replica to {}/{} to improve placement", place.node, place.disk);
-        replenish::make(pass, vec![InitialReplica::empty(place)]);
+        let snapshot_bytes = replenish::request(pass, Vec::new()).snapshot_bytes;
+        replenish::make(pass, vec![InitialReplica { snapshot_bytes, ..InitialReplica::empty(place) }]);
         pass.actions.push(patch::event(pass.old, Severity::Normal, "MovingReplica", message));
     }
 }
 
-/// Whether another volume on the replica's disk has a move in progress, which may already free enough space.
-fn is_being_relieved(pass: &Pass<'_>, copy: &Replica) -> bool {
-    let observed = pass.observed;
-    let beside = observed.replicas.on_node(&copy.spec.node_id).filter(|other| other.spec.disk_id == copy.spec.disk_id);
-    beside.filter_map(|other| observed.volumes.get(&other.spec.volume_name)).any(|volume| {
-        let copies = observed.replicas.of_volume(&volume.name_any());
-        let copies = copies.filter(|copy| copy.spec.failed_at.is_none() && !lingers(pass, copy));
-        !volume.spec.node_id.is_empty() && copies.count() > volume.spec.number_of_replicas as usize
-    })
+/// Returns the disk to which a replica can move to free space, with `more` bytes in addition to its reservation.
+pub(crate) fn destination(observed: &Observed, replica: &Replica, more: i64, now: Timestamp) -> Option<Place> {
+    let (name, volume) = observed.volumes.get_key(&replica.spec.volume_name)?;
+    let pass = Pass::new(observed, name, volume, now);
+    let config = pass.config().filter(|_| !volume.is_being_erased() && !volume.is_adopting() && !volume.is_restoring())?;
+    let wanted = volume.spec.number_of_replicas as usize;
+    let is_settled = pass.healthy(config) == wanted && evict::staying(&pass, config).len() == wanted;
+    let has_extra = pass.replicas.iter().any(|(name, copy)| !config.is_in_sync(name) && !pass.is_discarded(name) && !lingers(&pass, copy));
+    if !is_settled || has_extra || !config.is_in_sync(&replica.name_any()) || source::is_linked(observed, replica) {
+        return None;
+    }
+    let mut request = without(&pass, &pass.in_sync(config).collect::<Vec<_>>(), replica);
+    request.snapshot_bytes += more;
+    request.moved = Some((Place::of(replica), ReplicaMove { automatic_since: Some(Time(now)), ..ReplicaMove::default() }));
+    let place = Scheduler::new(observed, &pass.settings, now).place(&request).ok()?;
+    (Violations::with(observed, &request, &place) <= Violations::with(observed, &request, &Place::of(replica))).then_some(place)
 }
 
 /// Sets the condition that reports whether the volume has its requested local replica, and why not.

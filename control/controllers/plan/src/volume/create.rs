@@ -7,6 +7,7 @@
 
 use std::collections::BTreeSet;
 
+use addax_api::Volume;
 use addax_api::node::{CONDITION_READY, DiskStatus};
 use addax_api::reason::DiskReason;
 use addax_api::replica::{CONDITION_INSTANCE_READY, REASON_NO_SPACE};
@@ -17,6 +18,9 @@ use jiff::Timestamp;
 
 use super::replenish;
 use super::{Pass, clone};
+use crate::injected::Bug;
+use crate::scheduler::Unschedulable;
+use crate::source::InitialReplica;
 use crate::model::action::Action;
 use crate::model::observed::Tabled;
 use crate::model::patch;
@@ -56,14 +60,21 @@ pub(super) fn step(pass: &mut Pass<'_>) {
     }
     if good.len() < wanted {
         let used = pass.replicas.values().filter(|replica| !has_lost_race(pass, replica)).map(Place::of).collect();
-        let outcome = replenish::create(pass, wanted - good.len(), used);
-        for name in &doomed {
-            if outcome.is_ok() || has_lost_race(pass, &pass.replicas[name]) {
-                pass.delete_replica(name);
-            }
+        let mut scheduler = Scheduler::new(pass.observed, &pass.settings, pass.now);
+        let places = scheduler.place_all(replenish::request(pass, used), wanted - good.len());
+        if places.is_ok() && pass.replicas.is_empty() && has_older_in_line(pass) {
+            return pass.actions.push(Action::RequeueAt(patch::after(pass.now, 1)));
         }
+        // Several volumes that each keep a part of their replicas could block each other forever.
+        let gives_up = places.as_ref().is_err_and(Unschedulable::is_about_space) && !Bug::AdmissionByParts.is_enabled();
+        let is_unused = |replica: &Replica| owns(pass.old, replica) && is_fresh(replica) != Some(false);
+        let mut deleted = doomed.clone();
+        deleted.retain(|name| places.is_ok() || has_lost_race(pass, &pass.replicas[name]));
+        deleted.extend(good.into_iter().filter(|name| gives_up && is_unused(&pass.replicas[name])));
+        let outcome = places.map(|places| replenish::make(pass, places.into_iter().map(InitialReplica::empty).collect()));
+        deleted.iter().for_each(|name| pass.delete_replica(name));
         let fault = doomed.iter().find_map(|name| pass.fault(&pass.replicas[name])).map(|fault| format!("{fault}; "));
-        pass.scheduled(outcome.map_err(|why| fault.unwrap_or_default() + &why));
+        pass.scheduled(outcome.map_err(|why| fault.unwrap_or_default() + &why.to_string()));
         pass.set_condition(CONDITION_INITIALIZED, false, "Waiting", "the replicas are being created");
         return;
     }
@@ -72,6 +83,23 @@ pub(super) fn step(pass: &mut Pass<'_>) {
         pass.delete_replica(surplus);
     }
     initialise(pass, &good[..wanted]);
+}
+
+/// Whether this volume has been waiting for space, and so has an older one that can now be placed. They would otherwise all take the
+/// same space at once.
+fn has_older_in_line(pass: &Pass<'_>) -> bool {
+    let observed = pass.observed;
+    let waits = |volume: &Volume| {
+        let status = volume.status.as_ref().filter(|status| status.config.is_none() && volume.spec.source.is_none());
+        let scheduled = status.and_then(|status| condition::get(&status.conditions, CONDITION_SCHEDULED));
+        scheduled.is_some_and(|scheduled| scheduled.reason == super::UNSCHEDULABLE) && !volume.is_being_erased()
+    };
+    let age = |volume: &Volume| (volume.creation_timestamp().map(|time| time.0), volume.name_any());
+    let is_ahead = |(name, volume): (&str, &Volume)| {
+        let is_older = waits(volume) && age(volume) < age(pass.old) && observed.replicas.of_volume(name).all(Tabled::is_deleting);
+        is_older && crate::capacity::check(observed, name, &volume.spec, pass.now).is_ok()
+    };
+    waits(pass.old) && observed.volumes.entries().any(is_ahead)
 }
 
 /// Describes a replica of this volume name that an agent has reported, and whose label has not been read. The label

@@ -1,4 +1,4 @@
-//! Determines which replicas have to leave their disks: those whose eviction was requested, and those on a disk that
+//! Determines which replicas have to leave their disks: those whose eviction or move was requested, and those on a disk that
 //! has failed.
 //!
 //! *Rules.* The volume treats such a replica as missing: `replenish` first rebuilds a replacement elsewhere, and
@@ -14,12 +14,13 @@ use crate::health;
 use crate::model::observed::{Observed, Tabled};
 use crate::volume::Pass;
 
-/// Whether the replica's disk or node is being evicted.
+/// Whether the replica is being moved, or its disk or node is being evicted.
 pub(crate) fn is_evicting(observed: &Observed, replica: &Replica) -> bool {
     let node = observed.nodes.get(&replica.spec.node_id);
     let disk = node.and_then(|node| node.spec.disks.get(&replica.spec.disk_id));
     node.is_some_and(|node| node.spec.eviction_requested || crate::model::kubernetes::evicts(observed, node, replica))
         || disk.is_some_and(|disk| disk.eviction_requested)
+        || replica.spec.move_to.is_some()
 }
 
 /// Whether the replica is being deleted or evicted, or is on a disk that has failed.

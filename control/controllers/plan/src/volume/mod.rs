@@ -92,10 +92,14 @@ use crate::model::patch;
 use crate::scheduler::MAKE_SPACE;
 
 pub(crate) use attach::{address_of, can_leave};
+pub(crate) use balance::destination;
 pub(crate) use create::abandon_at;
 pub(crate) use expand::needs_engine as expansion_needs_engine;
 pub(crate) use integrity::replicas::step as replica_integrity;
 pub(crate) use members::serving;
+
+/// Reason of the condition `Scheduled` while no disk is eligible for a replica.
+const UNSCHEDULABLE: &str = "Unschedulable";
 
 /// Plans the actions for a Volume.
 pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
@@ -334,7 +338,7 @@ impl<'a> Pass<'a> {
         match outcome {
             Ok(()) => self.set_condition(CONDITION_SCHEDULED, true, "Scheduled", ""),
             Err(why) => {
-                self.set_condition(CONDITION_SCHEDULED, false, "Unschedulable", &format!("{why}; {MAKE_SPACE}"))
+                self.set_condition(CONDITION_SCHEDULED, false, UNSCHEDULABLE, &format!("{why}; {MAKE_SPACE}"))
             }
         }
     }

@@ -28,6 +28,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use addax_api::replica::ReplicaMove;
 use addax_api::engine::Mode;
 use addax_api::placement::DataLocality;
 use addax_api::volume::{CONDITION_REDUNDANT, VolumeConfig};
@@ -36,6 +37,9 @@ use jiff::Timestamp;
 
 use super::{Pass, address_of, serving};
 use super::{balance, integrity, rebuild_failures, slow, spread};
+use crate::chain;
+use crate::scheduler::Unschedulable;
+use crate::space::{relief, share_of};
 use crate::failover::hold_back;
 use crate::health::{self, Cause};
 use crate::injected::Bug;
@@ -76,8 +80,8 @@ pub(crate) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     let used = in_use.into_iter().map(Place::of).collect();
     if let Some((_, due)) = awaited(pass, config) {
         pass.actions.push(Action::RequeueAt(due));
-    } else if let Some(place) = find_place(pass, config, used) {
-        make(pass, vec![InitialReplica::empty(place)]);
+    } else if let Some(replica) = find_place(pass, config, used) {
+        make(pass, vec![replica]);
     }
 }
 
@@ -172,12 +176,27 @@ pub(crate) fn awaited<'p>(pass: &'p Pass<'_>, config: &VolumeConfig) -> Option<(
 /// Finds a disk for one more replica, and sets the condition `Scheduled`. The disk must also have space for the
 /// volume's snapshots. This requirement is dropped if no disk meets it and the volume has fewer healthy replicas than
 /// requested. A strict-local volume whose data is on a failed disk uses another node if its own has no suitable disk.
-pub(crate) fn find_place(pass: &mut Pass<'_>, config: &VolumeConfig, beside: Vec<Place>) -> Option<Place> {
-    let request = request(pass, beside);
-    let place = |request: &Request<'_>| Scheduler::new(pass.observed, &pass.settings, pass.now).place(request);
+///
+/// An automatic move is withdrawn if its destination no longer has room, or if it is not its turn.
+pub(crate) fn find_place(pass: &mut Pass<'_>, config: &VolumeConfig, beside: Vec<Place>) -> Option<InitialReplica> {
+    let mut request = request(pass, beside);
     let is_degraded = pass.redundancy(config) < pass.new.spec.number_of_replicas as usize;
+    let moved = pass.replicas.values().find(|replica| replica.spec.move_to.is_some() && !replica.is_deleting());
+    let automatic = moved.filter(|moved| moved.spec.move_to.as_ref().is_some_and(|to| to.automatic_since.is_some()));
+    let automatic = automatic.map(ResourceExt::name_any);
+    request.moved = moved.and_then(|moved| {
+        // Redundancy is more urgent than the destination of a move.
+        let to = if is_degraded { ReplicaMove::default() } else { moved.spec.move_to.as_deref()?.clone() };
+        Some((Place::of(moved), to))
+    });
+    let place = |request: &Request<'_>| {
+        let place = Scheduler::new(pass.observed, &pass.settings, pass.now).place(request)?;
+        Ok::<_, Unschedulable>(InitialReplica { snapshot_bytes: request.snapshot_bytes, ..InitialReplica::empty(place) })
+    };
     let fit = |request: &Request<'_>| match place(request) {
-        Err(_) if is_degraded && request.snapshot_bytes > 0 => place(&Request { snapshot_bytes: 0, ..request.clone() }),
+        Err(_) if is_degraded && request.snapshot_bytes > 0 => {
+            place(&Request { snapshot_bytes: 0, stored_bytes: request.stored_bytes.min(request.size), ..request.clone() })
+        }
         found => found,
     };
     let is_at_risk = pass.in_sync(config).any(|replica| pass.is_at_risk(replica));
@@ -185,6 +204,11 @@ pub(crate) fn find_place(pass: &mut Pass<'_>, config: &VolumeConfig, beside: Vec
         Err(_) if is_at_risk && request.only_local => fit(&Request { only_local: false, ..request.clone() }),
         found => found,
     };
+    let has_turn = |name: &String| relief::current_move(pass.observed, pass.now).is_some_and(|one| one.name_any() == *name);
+    if let Some(name) = automatic.filter(|name| is_degraded || found.is_err() || !has_turn(name)) {
+        pass.replicas.entry(name).and_modify(|replica| replica.spec.move_to = None);
+        return None;
+    }
     pass.actions.extend(request.backoffs.iter().map(|(_, until)| *until).min().map(Action::RequeueAt));
     pass.scheduled(found.as_ref().map(drop).map_err(ToString::to_string));
     found.ok()
@@ -205,7 +229,8 @@ pub(crate) fn request<'a>(pass: &Pass<'a>, beside: Vec<Place>) -> Request<'a> {
     let only_local = spec.data_locality == DataLocality::StrictLocal;
     // The reservation of a standby volume includes its snapshots.
     let standby = pass.old.is_standby();
-    let snapshot_bytes = if standby { 0 } else { copied_bytes(pass, size) };
+    let (snapshot_bytes, stored_bytes) = peer_space(pass, size);
+    let snapshot_bytes = if standby || Bug::AdmissionByParts.is_enabled() { 0 } else { snapshot_bytes };
     let mut backoffs = rebuild_failures::backoffs(pass);
     backoffs.extend(pass.replicas.values().filter(|replica| !is_exhausted(replica)).filter_map(|replica| {
         Some((Place::of(replica), hold_back::replica_until(replica, &pass.settings, pass.now)?))
@@ -216,6 +241,7 @@ pub(crate) fn request<'a>(pass: &Pass<'a>, beside: Vec<Place>) -> Request<'a> {
         size,
         standby,
         snapshot_bytes,
+        stored_bytes,
         beside,
         local,
         only_local,
@@ -224,35 +250,27 @@ pub(crate) fn request<'a>(pass: &Pass<'a>, beside: Vec<Place>) -> Request<'a> {
     }
 }
 
-/// Estimates the space that the volume's snapshots occupy on a new replica of `size` bytes, which also has to store the
-/// data that they inherit from deleted snapshots and from the source of a linked clone.
-fn copied_bytes(pass: &Pass<'_>, size: i64) -> i64 {
+/// Returns the bytes that a new replica of `size` bytes reserves for snapshots, and the bytes that it stores. They are those of
+/// the smallest complete replica, plus the data that a linked clone shares with its source.
+fn peer_space(pass: &Pass<'_>, size: i64) -> (i64, i64) {
     let observed = pass.observed;
-    let snapshots = observed.snapshots.of_volume(pass.name).filter_map(|snapshot| snapshot.status.as_ref());
-    let taken = snapshots.filter(|status| status.is_taken());
-    let Some(own) = taken.map(|status| status.allocated_bytes).reduce(i64::saturating_add) else { return 0 };
-    let retained = pass.old.status.as_ref().map_or(0, |status| status.retained_bytes);
-    let in_snapshots =
-        |replica: &Replica| replica.status.as_ref().map_or(0, |status| status.used_bytes() - status.allocated_bytes);
-    let linked = pass.replicas.values().map(|replica| {
+    let own = |replica: &Replica| match share_of(observed, replica) {
+        Some(share) => (share.snapshots, share.stored - share.droppable),
+        None => replica.status.as_ref().map_or((0, 0), |own| (own.used_bytes() - own.allocated_bytes, own.used_bytes())),
+    };
+    let with_source = |replica: &Replica| {
         // The scheduler accounts for a backing image separately.
         let sources = source::flatten::backing(replica).iter().filter(|base| !image::copy::is_copy(base));
         let holders = sources.filter_map(|base| observed.replicas.get(&base.replica));
-        let shared = holders.map(in_snapshots).fold(0, i64::saturating_add);
-        if shared == 0 { 0 } else { shared.min(size).saturating_add(in_snapshots(replica)) }
-    });
-    linked.fold(own.saturating_add(retained), i64::max)
-}
-
-/// Creates `count` replicas, or none if they cannot all be scheduled.
-///
-/// # Errors
-/// A one-sentence reason why the replicas cannot be scheduled.
-pub(crate) fn create(pass: &mut Pass<'_>, count: usize, beside: Vec<Place>) -> Result<(), String> {
-    let mut scheduler = Scheduler::new(pass.observed, &pass.settings, pass.now);
-    let places = scheduler.place_all(request(pass, beside), count).map_err(|no_place| no_place.to_string())?;
-    make(pass, places.into_iter().map(InitialReplica::empty).collect());
-    Ok(())
+        let shared = holders.map(|holder| own(holder).0).fold(0, i64::saturating_add).min(size);
+        let (snapshots, stored) = own(replica);
+        (snapshots + shared, stored + shared)
+    };
+    let complete = pass.replicas.values().filter(|replica| chain::has_guaranteed_snapshots(observed, replica));
+    let largest = || pass.replicas.values().map(with_source).max().unwrap_or_default();
+    let (snapshots, stored) = complete.map(with_source).min().unwrap_or_else(largest);
+    let has_snapshots = loss::wanted(observed, pass.name).any(|(one, status)| status.is_taken() && !one.spec.droppable);
+    (if has_snapshots { snapshots } else { 0 }, stored)
 }
 
 /// Creates replicas at the given placements.
@@ -260,7 +278,7 @@ pub(crate) fn make(pass: &mut Pass<'_>, places: Vec<InitialReplica>) {
     let size = new_replica_size(pass);
     let object = pass.old.reference();
     let mut index = 0u32;
-    for InitialReplica { place, mut sources, full_clone_of } in places {
+    for InitialReplica { place, mut sources, full_clone_of, snapshot_bytes } in places {
         sources.extend(image::source_for(pass.observed, pass.old, &place));
         // Names derive from the Volume's version, so repeating a reconcile on the same cached state creates no
         // duplicates, and a later version never reuses a name. If an interrupted reconcile already created some
@@ -281,6 +299,7 @@ pub(crate) fn make(pass: &mut Pass<'_>, places: Vec<InitialReplica>) {
             standby: pass.old.is_standby(),
             sources,
             full_clone_of,
+            snapshot_bytes,
             desire_state: DesiredState::Running,
             ..ReplicaSpec::default()
         };

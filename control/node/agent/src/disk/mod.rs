@@ -62,7 +62,7 @@ use crate::state::slots::SlotsError;
 use crate::state::{DesiredDisk, DiskRecord, DiskStore, ErrorLog, Place};
 use crate::supervise::{Plane, PlaneStatus};
 pub use checksums::ChecksumTable;
-pub use ledger::{Claim, Grant, Ledger};
+pub use ledger::{Grant, Ledger};
 use owner::{Command, DiskOwner};
 pub use space::{FileSystem, Unmanaged, Usage};
 
@@ -224,14 +224,15 @@ struct Entry {
 
 impl Default for Entry {
     fn default() -> Self {
+        let look = Arc::<Notify>::default();
         Self {
             commands: None,
             place: None,
             state: watch::Sender::new(undeclared()),
-            look: Arc::default(),
+            look: look.clone(),
             usage: watch::Sender::default(),
             replicas: BTreeSet::new(),
-            ledger: Ledger::default(),
+            ledger: Ledger::new(look),
             removing: false,
         }
     }

@@ -45,6 +45,7 @@ use super::claim::DeviceClaim;
 use super::health::{self, Health, Monitor, Report};
 use super::pci::{self, smart};
 use super::space::FileSystem;
+use super::ledger::Listing;
 use super::{
     DiskContext, DiskState, NotReady, ReadyDisk, Records, Table, Unmanaged, Usage, damage, drain, is_same_place, probe,
     status,
@@ -126,6 +127,8 @@ pub(super) struct DiskOwner {
     device: String,
     fingerprint: String,
     usage: Arc<Usage>,
+    /// The lvols of the last measurement, from which the account is computed.
+    listing: Option<Listing>,
     /// The lvstore that is on the device while the disk is not used.
     found: Option<Uuid>,
     /// Locks the device against other users on this machine, and keeps an unlinked file alive while the data plane
@@ -195,6 +198,7 @@ impl DiskOwner {
             device,
             fingerprint: String::new(),
             usage: Arc::default(),
+            listing: None,
             found: None,
             held: None,
             claim: DeviceClaim::default(),
@@ -897,10 +901,12 @@ impl DiskOwner {
     async fn update_usage(&mut self) {
         if let DiskState::Ready(ready) = &self.state {
             match self.count(ready).await {
-                Ok(usage) if usage == *self.usage => {}
-                Ok(usage) => {
-                    self.usage = Arc::new(usage);
-                    self.table.set_usage(self.name(), self.usage.clone());
+                Ok((usage, listing)) => {
+                    self.listing = Some(listing);
+                    if usage != *self.usage {
+                        self.usage = Arc::new(usage);
+                        self.table.set_usage(self.name(), self.usage.clone());
+                    }
                 }
                 Err(error) => tracing::warn!(disk = %self.name(), %error, "cannot list the lvols"),
             }
@@ -908,11 +914,14 @@ impl DiskOwner {
         self.publish();
     }
 
-    async fn count(&self, ready: &ReadyDisk) -> Result<Usage, RpcError> {
+    async fn count(&self, ready: &ReadyDisk) -> Result<(Usage, Listing), RpcError> {
         let client = &ready.plane.client;
         let gone = || RpcError::Answer { method: "bdev_lvol_get_lvstores".to_owned(), reason: "no lvstore".to_owned() };
         let store = self.attach(&ready.plane).store().await?.ok_or_else(gone)?;
-        let lvols = client.lvols_of(&store.uuid).await?;
+        let ledger = self.table.ledger(self.name());
+        let listing = ledger.list(ready, true).await?;
+        let mut lvols = client.lvols_of(&store.uuid).await?;
+        lvols.retain(|lvol| !lvol.is_dropped);
         let replicas = self.table.replicas(self.name());
         let bytes = |clusters: u64| clusters.saturating_mul(store.cluster_size);
         let names = OwnNames::of(&replicas);
@@ -935,7 +944,8 @@ impl DiskOwner {
         let size = bytes(store.total_data_clusters);
         let used = used_bytes(&store);
         let file_system = if used == self.usage.used { self.settled_file_system() } else { self.file_system };
-        Ok(Usage {
+        let usage = Usage {
+            freed: ledger.freed(&listing),
             size,
             used,
             file_system,
@@ -947,7 +957,8 @@ impl DiskOwner {
             format: FORMAT_REDUNDANT,
             checksums: ChecksumTable::of(&store, &self.context.node, self.name(), self.table_error.as_deref()),
             damaged: store.damaged,
-        })
+        };
+        Ok((usage, listing))
     }
 
     fn settled_file_system(&self) -> Option<FileSystem> {
@@ -987,7 +998,9 @@ impl DiskOwner {
             }
         }
         status::usage(&mut disk, &self.usage);
-        self.table.ledger(self.name()).configure(&self.context.node, &disk, &self.usage);
+        let ledger = self.table.ledger(self.name());
+        ledger.configure(&self.context.node, &disk, &self.usage);
+        disk.account = self.listing.as_ref().and_then(|listing| ledger.account(listing));
         self.context.hub.set(Key::Disk(self.name().to_owned()), Object::Disk(disk));
     }
 }

@@ -23,6 +23,8 @@ pub struct Usage {
     pub file_system: Option<FileSystem>,
     /// Space allocated to each lvol that belongs to a replica, keyed by the lvol's name.
     pub allocated: BTreeMap<String, u64>,
+    /// The effect of deleting each lvol, keyed by its name.
+    pub freed: BTreeMap<String, addax_space::Freed>,
     /// Space allocated to the replicas' snapshots, including partial copies.
     pub snapshots: u64,
     /// The byte ranges that may be unreadable, keyed by the name of a replica's lvol.

@@ -411,9 +411,9 @@ impl Engines {
     ///
     /// # Errors
     /// See [`AgentError`].
-    pub async fn snapshot(&self, volume: &str, snapshot: Uuid) -> Result<pb::Snapshot, AgentError> {
+    pub async fn snapshot(&self, volume: &str, snapshot: Uuid, rank: Option<addax_space::DropRank>) -> Result<pb::Snapshot, AgentError> {
         let handle = self.handle(volume).ok_or_else(|| not_found(volume))?;
-        self.ask(&handle, |reply| Command::Snapshot { snapshot, reply }).await
+        self.ask(&handle, |reply| Command::Snapshot { snapshot, rank, reply }).await
     }
 
     /// Reverts a volume to a snapshot; see the proto file.

@@ -101,7 +101,7 @@ pub(super) async fn clone_lvol(name: &str, disk: &ReadyDisk, source: &ReplicaSou
     // A snapshot is busy while it is being cloned, and many replicas may be waiting for the same backing image.
     let deadline = tokio::time::Instant::now() + BUSY_DEADLINE;
     let lvol = loop {
-        match client.bdev_lvol_clone(&snapshot, name).await {
+        match client.bdev_lvol_clone(&snapshot, name, None).await {
             Err(error) if error.is_busy() && tokio::time::Instant::now() < deadline => {
                 tokio::time::sleep(BUSY_PAUSE).await
             }

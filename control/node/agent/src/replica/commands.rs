@@ -38,6 +38,7 @@ pub(super) enum Command {
     RecordFacts { instance: String, facts: Box<VolumeFacts>, reply: Reply<()> },
     Snapshot { request: SnapshotRequest, reply: Reply<pb::ReplicaSnapshot> },
     DeleteSnapshot { snapshot: Uuid, reply: Reply<()> },
+    RankSnapshot { snapshot: Uuid, rank: Option<addax_space::DropRank>, reply: Reply<()> },
     Snapshots { reply: Reply<Vec<pb::ReplicaSnapshot>> },
     PrepareHead { request: HeadRequest, reply: Reply<()> },
     DiscardHead { head: Uuid, reply: Reply<()> },

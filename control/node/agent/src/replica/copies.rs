@@ -11,8 +11,7 @@
 //!   took, and sources obey their node's rebuild rate limit.
 //! - A source verifies each part before it copies it (see `allocations`), and repairs what it cannot read (see `repair`).
 //! - A source needs no state between parts. It connects and disconnects for each one.
-//! - Nothing is copied while less than [`FREE_PERCENT`] of the disk is free, which leaves space for host writes. The
-//!   disk's [`Ledger`] admits each part.
+//! - The disk's [`Ledger`] grants the space of a guaranteed snapshot as a whole, before anything is copied.
 //!
 //! *Failures.* The task tries the next source. If all fail, it reports the failure after [`PAUSE`].
 
@@ -21,6 +20,7 @@ use std::time::Duration;
 
 use addax_api::nqn::{copy_host_nqn, copy_nqn};
 use addax_owner::replica::{CopyStatus, Copying, Destination, Source};
+use addax_space::Request;
 use addax_proto::engine_v1 as pb;
 use engine_rpc::lvol::CopyDifference;
 use engine_rpc::method;
@@ -34,8 +34,9 @@ use super::export::serial;
 use super::peers::Peers;
 use super::requests::{CopyRequest, PartRequest};
 use crate::declarations::Holder;
-use crate::disk::{Claim, Ledger, ReadyDisk};
+use crate::disk::{Grant, Ledger, ReadyDisk};
 use crate::error::AgentError;
+use crate::extents::{collect_extents, subtract};
 use crate::keys::Keys;
 use crate::rpc::{AttachParams, Listener, NewSubsystem};
 
@@ -48,8 +49,6 @@ const PART_SLACK: Duration = Duration::from_secs(10);
 const PART_MIN: u64 = 1 << 20;
 pub(super) const PART_MAX: u64 = 64 << 20;
 const PART_TIME: Duration = Duration::from_millis(100);
-/// Percentage of a disk's clusters that copies leave free.
-const FREE_PERCENT: u64 = 10;
 /// A transfer's reported progress is rounded down to a multiple of `1 / STEPS` of its total size.
 const STEPS: u64 = 20;
 const ATTACH_DEADLINE: Duration = Duration::from_secs(5);
@@ -100,7 +99,7 @@ pub(super) fn describe(copying: &Copying<Transfer>) -> pb::SnapshotCopy {
 /// State of the copy task.
 pub(super) struct Copy {
     pub(super) destination: Destination<ReadyDisk>,
-    /// `None` if the space is reserved already.
+    /// `None` if the copy needs no grant.
     pub(super) ledger: Option<Ledger>,
     pub(super) address: SocketAddr,
     pub(super) request: CopyRequest,
@@ -127,12 +126,17 @@ impl Copy {
     async fn run(self, progress: watch::Sender<Progress>) {
         let wait = |message: &str| progress.send_modify(|now| now.message = message.to_owned());
         wait("waiting for other copies on this node");
-        let Ok(_turn) = self.peers.local.copy_permit.acquire().await else { return };
+        let Ok(turn) = self.peers.local.copy_permit.acquire().await else { return };
         wait("");
         let mut failures = Vec::new();
+        let mut refusal = None;
         for holder in &self.request.holders {
             match self.copy_from(holder, &progress).await {
                 Ok(()) => return progress.send_modify(|now| now.ended = Some(CopyStatus::Complete)),
+                Err(AgentError::NoSpace(why)) if self.ledger.is_some() => {
+                    refusal = Some(why);
+                    break;
+                }
                 Err(error) => {
                     tracing::warn!(replica = %self.destination.replica, snapshot = %self.request.snapshot, from = holder.replica, %error,
                         "copying a snapshot has failed");
@@ -140,12 +144,39 @@ impl Copy {
                 }
             }
         }
-        wait(&format!("no replica could provide the snapshot: {}", failures.join("; ")));
+        drop(turn);
+        wait(&refusal.clone().unwrap_or_else(|| format!("no replica could provide the snapshot: {}", failures.join("; "))));
         sleep(PAUSE).await;
-        progress.send_modify(|now| now.ended = Some(CopyStatus::Failed { done: now.done }));
+        let failed = |done| if refusal.is_some() { CopyStatus::Refused } else { CopyStatus::Failed { done } };
+        progress.send_modify(|now| now.ended = Some(failed(now.done)));
+    }
+
+    /// Requests the space of the clusters that remain to be copied from the byte offset `done` on.
+    async fn reserve(&self, holder: &Holder, done: u64) -> Result<Option<Grant>, AgentError> {
+        let Some(ledger) = &self.ledger else { return Ok(None) };
+        let Destination { replica, disk, base, .. } = &self.destination;
+        let extents = |base| {
+            collect_extents(None, move |first| self.peers.compare_snapshots(holder, (self.request.snapshot, base), first))
+        };
+        let mut needed = extents(*base).await?;
+        if base.is_some() {
+            // A cluster that was trimmed since the base differs, but takes no space.
+            needed = subtract(&needed, &subtract(&needed, &extents(None).await?));
+        }
+        let cluster = disk.cluster_bytes.max(1);
+        let mut next = done / cluster;
+        let mut clusters = 0;
+        for extent in needed {
+            let end = extent.end.div_ceil(cluster).max(next);
+            clusters += end - next.max(extent.start / cluster);
+            next = end;
+        }
+        ledger.admit(disk, Request::Copy(replica, clusters * cluster)).await.map(Some)
     }
 
     async fn copy_from(&self, holder: &Holder, progress: &watch::Sender<Progress>) -> Result<(), AgentError> {
+        let done = progress.borrow().done;
+        let _grant = self.reserve(holder, done).await?;
         let host = copy_host_nqn(&Uuid::new_v4().to_string());
         let keys = Keys::generate(self.request.encrypted)?.towards(self.peers.is_local(&holder.replica));
         self.destination.receive(&mut Attempt { copy: self, holder, host, keys, progress }).await
@@ -175,15 +206,10 @@ impl Source for Attempt<'_> {
 
     async fn send(&mut self) -> Result<(), AgentError> {
         let Self { copy, holder, host, keys, progress } = &*self;
-        let Destination { replica, disk, base, .. } = &copy.destination;
+        let Destination { replica, base, .. } = &copy.destination;
         let mut done = progress.borrow().done;
         let mut most = PART_MIN;
         loop {
-            require_free_space(disk, replica).await?;
-            let grant = match &copy.ledger {
-                Some(ledger) => Some(ledger.admit(disk, Claim::Copy(most)).await?),
-                None => None,
-            };
             let request = PartRequest {
                 snapshot: copy.request.snapshot,
                 base: *base,
@@ -192,13 +218,12 @@ impl Source for Attempt<'_> {
                 host: host.clone(),
                 keys: keys.clone(),
                 first: done,
-                most: grant.as_ref().map_or(most, |grant| grant.bytes()),
+                most,
             };
             let began = Instant::now();
             let asked = timeout(PART_DEADLINE + PART_SLACK, copy.peers.send_snapshot(holder, request));
             let late = || AgentError::Unavailable("the source did not respond in time".to_owned());
             let sent = asked.await.map_err(|_| late())??;
-            drop(grant);
             let took = began.elapsed();
             if sent.next_byte <= done && sent.next_byte < sent.size_bytes {
                 return Err(AgentError::Internal(format!("no progress at byte {done}")));
@@ -217,16 +242,6 @@ impl Source for Attempt<'_> {
             }
         }
     }
-}
-
-/// Fails if less than [`FREE_PERCENT`] of a replica's disk is free.
-pub(super) async fn require_free_space(disk: &ReadyDisk, replica: &str) -> Result<(), AgentError> {
-    let stores = disk.plane.client.bdev_lvol_get_lvstores().await?;
-    let full = stores.iter().find(|store| store.uuid == disk.store).is_none_or(|store| {
-        store.free_clusters.saturating_mul(100) < store.total_data_clusters.saturating_mul(FREE_PERCENT)
-    });
-    let text = || format!("less than {FREE_PERCENT} % of the disk of replica '{replica}' are free");
-    if full { Err(AgentError::Unavailable(text())) } else { Ok(()) }
 }
 
 /// Returns the size of the next part. Parts grow while they complete quickly, which amortizes the cost of connecting.

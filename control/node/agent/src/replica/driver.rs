@@ -12,8 +12,9 @@ use addax_api::nqn::{engine_host_nqn, replica_nqn};
 use addax_api::reason::DiskReason;
 use addax_api::volume::Rollback;
 use addax_owner::replica::{
-    Access, Claim, DiskState, Driver, ExportState, Lvol, Membership, Outage, Owner, OwnerState, belongs_to,
+    Access, DiskState, Driver, ExportState, ListedSnapshot, Lvol, Membership, Outage, Owner, OwnerState, belongs_to,
 };
+use addax_space::Request;
 use addax_proto::engine_v1 as pb;
 use engine_rpc::lvol::DamagedLvol;
 use mirror_core::RecordError;
@@ -31,7 +32,7 @@ use crate::disk::{self, ChecksumTable, Grant, Ledger, ReadyDisk, Usage};
 use crate::error::{AgentError, blocking};
 use crate::hub::Key;
 use crate::membership_store::describe_rollback;
-use crate::state::{self, BootFile, Described, ForeignLvol, ReplicaRecord, ReplicaSource, meta_lvol_name};
+use crate::state::{snapshot_lvol_name, self, BootFile, Described, ForeignLvol, ReplicaRecord, ReplicaSource, meta_lvol_name};
 
 /// The owner of a replica on this node.
 pub(super) type ReplicaOwner = Owner<AgentDriver>;
@@ -137,10 +138,17 @@ impl AgentDriver {
         };
         let record = state.record();
         let listing = state.listing();
-        let snapshot = |listed| describe_snapshot(&self.name, listed, self.findings.unrepaired(record));
+        let usage = self.disk_usage.borrow().clone();
+        let snapshot = |listed: &ListedSnapshot| {
+            let freed = usage.freed.get(&snapshot_lvol_name(&self.name, &listed.snapshot)).copied().unwrap_or_default();
+            pb::ReplicaSnapshot {
+                frees_bytes: freed.free.unsigned_abs(),
+                releases_bytes: freed.promised.unsigned_abs(),
+                ..describe_snapshot(&self.name, listed, self.findings.unrepaired(record))
+            }
+        };
         let snapshots = listing.snapshots.as_ref().map(|listed| listed.iter().map(snapshot).collect());
         let flatten = self.flatten.clone().filter(|(opening, _)| Some(*opening) == state.opening());
-        let usage = self.disk_usage.borrow().clone();
         pb::Replica {
             name: self.name.clone(),
             volume: record.map(|record| record.volume.clone()).unwrap_or_default(),
@@ -260,23 +268,8 @@ impl Driver for AgentDriver {
         self.replicas.disks.unregister(&self.disk, &self.name);
     }
 
-    async fn admit(&self, disk: &ReadyDisk, claim: Claim<'_>) -> Result<Grant, AgentError> {
-        self.ledger().admit(disk, claim).await
-    }
-
-    fn granted_bytes(grant: &Grant) -> u64 {
-        grant.bytes()
-    }
-
-    /// The file system under a disk file limits both values.
-    async fn free_and_total_bytes(&self, disk: &ReadyDisk) -> Result<(u64, u64), AgentError> {
-        let stores = disk.plane.client.bdev_lvol_get_lvstores().await?;
-        let store = stores.iter().find(|store| store.uuid == disk.store);
-        let store = store.ok_or_else(|| AgentError::Unavailable(format!("disk '{}' was closed", self.disk)))?;
-        let free = store.free_clusters.saturating_mul(disk.cluster_bytes);
-        let total = store.total_data_clusters.saturating_mul(disk.cluster_bytes);
-        let file_system = self.disk_usage.borrow().file_system;
-        Ok(file_system.map_or((free, total), |limit| (free.min(limit.available), total.min(limit.size))))
+    async fn admit(&self, disk: &ReadyDisk, request: Request<'_>) -> Result<Grant, AgentError> {
+        self.ledger().admit(disk, request).await
     }
 
     async fn require_undamaged(&self, disk: &ReadyDisk, meta: Option<Uuid>) -> Result<(), AgentError> {
@@ -316,6 +309,9 @@ impl Driver for AgentDriver {
 
     async fn clone_source(&mut self, disk: &ReadyDisk, source: &ReplicaSource) -> Result<Uuid, AgentError> {
         self.source_check.verify(&self.replicas, disk, source).await?;
+        // A snapshot with a second guaranteed clone can no longer be dropped.
+        let holder = source.replica.as_deref().unwrap_or_default();
+        let _grant = self.admit(disk, Request::Keep(holder, &snapshot_lvol_name(holder, &source.snapshot))).await?;
         clones::clone_lvol(&self.name, disk, source).await
     }
 

@@ -83,6 +83,8 @@ pub(super) fn describe_snapshot(
         snapshot: listed.snapshot.to_string(),
         allocated_bytes: listed.allocated_bytes,
         copied: listed.copied,
+        drop_rank: listed.drop_rank,
         unrepaired: describe(replica, CorruptionOutcome::Undecided, ranges.map_or(&[], Vec::as_slice)),
+        ..ReplicaSnapshot::default()
     }
 }

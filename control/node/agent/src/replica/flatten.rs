@@ -7,7 +7,7 @@
 //! - No step changes the content of an lvol, so the engine is not involved and the replica need not be in sync.
 //! - The lvols are the only durable state. A result applies to one opening of the disk, because a reopened disk may
 //!   have been rolled back (rollback detection, rule 24).
-//! - Clusters that are copied into any lvol but the served head need a grant (out of space, rule 27).
+//! - Clusters that are copied into any lvol but the served head are granted as a whole (one account for each disk, rule 41).
 //! - Each batch is followed by a pause of the same length. The node's copy permit is held during both.
 //!
 //! *Failures.* The progress reports the error of a step, which is retried after [`PAUSE`].
@@ -16,14 +16,15 @@ use std::time::{Duration, Instant};
 
 use addax_owner::replica::belongs_to;
 use addax_proto::engine_v1 as pb;
+use addax_space::Request;
 use engine_rpc::lvol::LvolName;
 use engine_rpc::method;
 use tokio::sync::OwnedSemaphorePermit;
 use uuid::Uuid;
 
-use super::copies::{PAUSE, require_free_space};
+use super::copies::PAUSE;
 use super::driver::ReplicaOwner;
-use crate::disk::{Claim, MIB, ReadyDisk};
+use crate::disk::{Grant, ReadyDisk};
 use crate::error::AgentError;
 
 /// Size of a batch. It is small because a snapshot request waits for the batch while host I/O is paused.
@@ -40,6 +41,8 @@ pub(super) struct Flattening {
     /// `None` once the replica is independent.
     root: Option<Root>,
     held: Option<OwnedSemaphorePermit>,
+    /// The space for the rest of the named root.
+    grant: Option<(String, Grant)>,
     pause: Duration,
     reported: pb::FlattenProgress,
     reported_at: Instant,
@@ -91,6 +94,7 @@ pub(super) async fn request(
             reported_at: Instant::now(),
             root,
             held: None,
+            grant: None,
             pause: Duration::ZERO,
         });
     }
@@ -106,9 +110,10 @@ pub(super) async fn step(owner: &mut ReplicaOwner, flattening: &mut Option<Flatt
     drop(state.held.take());
     let began = Instant::now();
     let (pause, message) = match (owner.driver.replicas.copy_permit.clone().try_acquire_owned(), state.root.clone()) {
-        (Ok(permit), Some(root)) => match flatten_batch(owner, root).await {
+        (Ok(permit), Some(root)) => match flatten_batch(owner, root, &mut state.grant).await {
             Ok(root) => {
                 state.held = root.is_some().then_some(permit);
+                state.grant.take_if(|_| root.is_none());
                 state.root = root;
                 (began.elapsed(), String::new())
             }
@@ -130,50 +135,27 @@ pub(super) async fn step(owner: &mut ReplicaOwner, flattening: &mut Option<Flatt
 }
 
 /// Returns the root with which to continue.
-async fn flatten_batch(owner: &ReplicaOwner, root: Root) -> Result<Option<Root>, AgentError> {
+async fn flatten_batch(owner: &ReplicaOwner, root: Root, grant: &mut Option<(String, Grant)>) -> Result<Option<Root>, AgentError> {
     let disk = owner.require_disk()?;
     // Taking or deleting a snapshot may have made another lvol the root.
     if !is_root(owner, &disk, &root.lvol).await? {
         return find_root(owner, &disk).await;
     }
     let cluster = disk.cluster_bytes.max(1);
-    let mut bytes = root.remaining_bytes.min(BATCH_BYTES.next_multiple_of(cluster));
-    if bytes > 0 {
-        require_free_space(&disk, owner.name()).await?;
-    }
-    let mut grant = None;
-    if bytes > 0 && root.lvol != owner.known_record()?.data_name() {
-        if root.next.is_none() {
-            require_unreserved(owner, &disk, root.remaining_bytes).await?;
-        }
-        bytes = grant.insert(owner.driver.ledger().admit(&disk, Claim::Copy(bytes)).await?).bytes();
+    let bytes = root.remaining_bytes.min(BATCH_BYTES.next_multiple_of(cluster));
+    grant.take_if(|(lvol, _)| *lvol != root.lvol);
+    if grant.is_none() && owner.state.has_guaranteed_snapshot() && root.lvol != owner.known_record()?.data_name() {
+        let granted = owner.driver.ledger().admit(&disk, Request::Growth(owner.name(), root.remaining_bytes)).await?;
+        *grant = Some((root.lvol.clone(), granted));
     }
     let lvol = disk.lvol_alias(&root.lvol);
     let first = root.next.unwrap_or(0);
     let next = disk.plane.client.addax_lvol_flatten(&lvol, first, bytes / cluster).await?;
-    drop(grant);
     let remaining_bytes = root.remaining_bytes.saturating_sub(bytes);
     if next.is_some() && remaining_bytes > 0 {
         return Ok(Some(Root { next, remaining_bytes, ..root }));
     }
     find_root(owner, &disk).await
-}
-
-/// Fails unless all the data fits. A partial copy would use up the disk's unreserved space without freeing any.
-async fn require_unreserved(owner: &ReplicaOwner, disk: &ReadyDisk, bytes: u64) -> Result<(), AgentError> {
-    let unreserved = match owner.driver.ledger().admit(disk, Claim::Copy(bytes)).await {
-        Ok(grant) if grant.bytes() >= bytes => return Ok(()),
-        Ok(grant) => grant.bytes(),
-        Err(AgentError::NoSpace(_)) => 0,
-        Err(error) => return Err(error),
-    };
-    Err(AgentError::NoSpace(format!(
-        "the oldest snapshot needs {} MiB more on disk '{}', but only {} MiB are unreserved; free space on the \
-         disk, or delete the volume's own snapshots",
-        bytes.div_ceil(MIB),
-        owner.driver.disk,
-        unreserved >> 20
-    )))
 }
 
 async fn is_root(owner: &ReplicaOwner, disk: &ReadyDisk, lvol: &str) -> Result<bool, AgentError> {
@@ -189,6 +171,9 @@ async fn find_root(owner: &ReplicaOwner, disk: &ReadyDisk) -> Result<Option<Root
     let mut lvols = client.lvols_of(&disk.store).await?;
     let is_own = belongs_to(owner.name());
     lvols.retain(|lvol| is_own(&lvol.name));
+    if let Some(dropped) = lvols.iter().find(|lvol| lvol.is_dropped) {
+        return Err(AgentError::Unavailable(format!("lvol {} is being dropped", dropped.name)));
+    }
     for lvol in lvols {
         if !is_root(owner, disk, &lvol.name).await? {
             continue;

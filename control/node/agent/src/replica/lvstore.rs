@@ -5,6 +5,9 @@ use std::net::SocketAddr;
 
 use addax_api::nqn::{copy_nqn, replica_nqn};
 use addax_owner::replica::{Bdev, CallError, Disk, DiskInfo, Lvol, LvolRelatives, Subsystem};
+use addax_space::DropRank;
+use engine_rpc::Capability;
+use engine_rpc::lvol::SetDropRank;
 use engine_rpc::lvol::{LvolName, SetLabel};
 use engine_rpc::method;
 use engine_rpc::nvme::SubsystemName;
@@ -21,7 +24,8 @@ impl Disk for ReadyDisk {
 
     fn info(&self) -> DiskInfo {
         let Self { store, opening, cluster_bytes, block_bytes, had_checksums, .. } = *self;
-        DiskInfo { store, opening, cluster_bytes, block_bytes, had_checksums }
+        let can_drop = self.plane.can(Capability::DroppableLvols);
+        DiskInfo { store, opening, cluster_bytes, block_bytes, had_checksums, can_drop }
     }
 
     fn lvol_alias(&self, name: &str) -> String {
@@ -45,12 +49,17 @@ impl Disk for ReadyDisk {
         Ok(self.plane.client.create_thin_lvol(&self.store, name, size_mib).await?)
     }
 
-    async fn snapshot_lvol(&self, lvol: &str, name: &str) -> Result<Uuid, CallError> {
-        Ok(self.plane.client.bdev_lvol_snapshot(lvol, name).await?)
+    async fn snapshot_lvol(&self, lvol: &str, name: &str, rank: Option<DropRank>) -> Result<Uuid, CallError> {
+        Ok(self.plane.client.bdev_lvol_snapshot(lvol, name, rank.map(|rank| rank as u8)).await?)
     }
 
-    async fn clone_lvol(&self, snapshot: &str, name: &str) -> Result<Uuid, CallError> {
-        Ok(self.plane.client.bdev_lvol_clone(snapshot, name).await?)
+    async fn clone_lvol(&self, snapshot: &str, name: &str, rank: Option<DropRank>) -> Result<Uuid, CallError> {
+        Ok(self.plane.client.bdev_lvol_clone(snapshot, name, rank.map(|rank| rank as u8)).await?)
+    }
+
+    async fn set_drop_rank(&self, lvol: &str, rank: Option<DropRank>) -> Result<(), CallError> {
+        let params = SetDropRank { lvol_name: lvol.to_owned(), rank: rank.map(|rank| rank as u8) };
+        Ok(self.plane.client.request(method::addax_lvol_set_drop_rank, &params).await?)
     }
 
     async fn resize_lvol(&self, lvol: &str, size_mib: u64) -> Result<(), CallError> {

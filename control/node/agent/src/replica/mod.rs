@@ -156,8 +156,8 @@ impl Replicas {
             return Err(invalid("name", &request.name, allowed));
         }
         let handle = self.owner_on(&request.name, &request.disk)?;
-        let pb::StartReplicaRequest { volume, size_bytes: size, create, adopt_lvol, standby, .. } = request;
-        let desired = DesiredReplica { volume, size, source, adopt_lvol, standby };
+        let pb::StartReplicaRequest { volume, size_bytes: size, create, adopt_lvol, standby, snapshot_bytes, .. } = request;
+        let desired = DesiredReplica { volume, size, source, adopt_lvol, standby, snapshot_bytes };
         // If no replica is created, the owner task frees the name. This function cannot do that, because it may be
         // cancelled before the response arrives.
         call_owner(&handle, |reply| Command::Start { desired, create, reply }).await

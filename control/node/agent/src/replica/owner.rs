@@ -162,10 +162,18 @@ impl OwnerTask {
                 send(reply, owner.take_snapshot(&request).await.map(|()| taken));
                 owner.refresh_snapshots().await;
             }
-            Command::PrepareHead { request, reply } => send(reply, owner.prepare_head(&request).await),
+            Command::PrepareHead { request, reply } => {
+                send(reply, owner.prepare_head(&request).await);
+                owner.refresh_snapshots().await;
+            }
             Command::PrepareFallback { request, reply } => send(reply, self.prepare_fallback(&request).await),
             Command::DiscardHead { head, reply } => send(reply, owner.discard_head(&head).await),
             Command::DeleteSnapshot { snapshot, reply } => owner.delete_snapshot(snapshot, reply).await,
+            Command::RankSnapshot { snapshot, rank, reply } => {
+                let result = owner.rank_snapshot(&snapshot, rank).await;
+                owner.refresh_snapshots().await;
+                send(reply, result);
+            }
             Command::Snapshots { reply } => send(reply, self.list_snapshots().await),
             Command::Copy { request, channels, reply } => send(reply, self.copy(request, channels).await),
             Command::Flatten { cancel, reply } => {
@@ -258,9 +266,9 @@ impl OwnerTask {
     }
 
     async fn copy(&mut self, request: CopyRequest, channels: Channels) -> Result<(), AgentError> {
-        let missed = MissedSnapshot { snapshot: request.snapshot, base: request.base, size: request.size };
-        let start = |driver: &AgentDriver, record: &ReplicaRecord, destination: Destination<ReadyDisk>| {
-            let ledger = (!destination.is_head && !record.is_standby()).then(|| driver.ledger());
+        let missed = MissedSnapshot { snapshot: request.snapshot, base: request.base, size: request.size, drop_rank: request.drop_rank };
+        let start = |driver: &AgentDriver, _: &ReplicaRecord, destination: Destination<ReadyDisk>| {
+            let ledger = destination.needs_grant.then(|| driver.ledger());
             let peers = Peers { local: driver.replicas.clone(), channels };
             Copy { destination, ledger, address: driver.data_address(), request, peers }.start()
         };
@@ -283,8 +291,21 @@ impl OwnerTask {
         let may_be_repaired = owner.state.is_damaged()
             && owner.require_disk().is_ok_and(|disk| disk.had_damage)
             && !owner.driver.disk_usage.borrow().damaged.iter().any(owner.driver.owns());
-        if may_be_repaired { owner.retry_damaged().await } else { owner.publish() }
+        if may_be_repaired {
+            owner.retry_damaged().await;
+        } else if lacks_droppable_snapshot(owner) {
+            owner.refresh_snapshots().await;
+        } else {
+            owner.publish();
+        }
     }
+}
+
+/// Whether the last measurement lacks a snapshot that the replica lists, so that the disk may have dropped it.
+fn lacks_droppable_snapshot(owner: &ReplicaOwner) -> bool {
+    let usage = owner.driver.disk_usage.borrow();
+    let mut droppable = owner.state.listing().snapshots.iter().flatten().filter(|listed| listed.drop_rank != 0);
+    droppable.any(|listed| !usage.allocated.contains_key(&crate::state::snapshot_lvol_name(owner.name(), &listed.snapshot)))
 }
 
 /// Replies to a caller, which may have timed out.

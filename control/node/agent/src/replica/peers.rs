@@ -148,6 +148,7 @@ impl Peers {
             snapshot: request.snapshot.to_string(),
             epoch: request.epoch,
             engine_incarnation: request.instance,
+            drop_rank: addax_space::DropRank::number(request.drop_rank),
         };
         let mut client =
             self.channels.client(&member.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;

@@ -301,6 +301,14 @@ impl Replicas {
         call_owner(&handle, |reply| Command::DeleteSnapshot { snapshot, reply }).await
     }
 
+    /// Makes a snapshot droppable or guaranteed.
+    ///
+    /// # Errors
+    /// [`AgentError::NoSpace`] if the disk cannot reserve the space of a guaranteed snapshot.
+    pub async fn rank_snapshot(&self, name: &str, snapshot: Uuid, rank: Option<addax_space::DropRank>) -> Result<(), AgentError> {
+        call_owner(&self.owner(name)?, |reply| Command::RankSnapshot { snapshot, rank, reply }).await
+    }
+
     /// The snapshots of a replica.
     ///
     /// # Errors

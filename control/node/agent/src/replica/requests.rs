@@ -43,6 +43,8 @@ pub struct CopyRequest {
     pub holders: Vec<Holder>,
     /// Whether the transfer uses TLS.
     pub encrypted: bool,
+    /// `None` for a guaranteed snapshot.
+    pub drop_rank: Option<addax_space::DropRank>,
 }
 
 /// Another agent's request for one part of a snapshot.

@@ -15,6 +15,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 
 use addax_api::facts::Binding;
+use addax_space::DropRank;
 use addax_proto::engine_v1 as pb;
 use futures::Stream;
 use pb::event::Object;
@@ -88,10 +89,26 @@ fn parse_base(value: &str) -> Result<Option<Uuid>, AgentError> {
     if value.is_empty() { Ok(None) } else { parse_uuid("base", value).map(Some) }
 }
 
+fn parse_rank(number: u32) -> Result<Option<DropRank>, AgentError> {
+    match DropRank::from_number(number) {
+        None if number != 0 => {
+            let allowed = "0 and the ranks of this release are allowed".to_owned();
+            Err(AgentError::Invalid { field: "drop_rank", value: number.to_string(), allowed })
+        }
+        rank => Ok(rank),
+    }
+}
+
+/// Parses the UUID and the drop rank of a snapshot.
+fn parse_ranked(snapshot: &str, drop_rank: u32) -> Result<(Uuid, Option<DropRank>), AgentError> {
+    Ok((parse_snapshot(snapshot)?, parse_rank(drop_rank)?))
+}
+
 fn parse_copy(request: pb::CopySnapshotRequest) -> Result<(String, CopyRequest), AgentError> {
-    let pb::CopySnapshotRequest { name, snapshot, base, size_bytes: size, holders, encrypted } = request;
+    let pb::CopySnapshotRequest { name, snapshot, base, size_bytes: size, holders, encrypted, drop_rank } = request;
+    let drop_rank = parse_rank(drop_rank)?;
     let holders = holders.into_iter().map(|pb::SnapshotHolder { replica, agent }| Holder { replica, agent }).collect();
-    Ok((name, CopyRequest { snapshot: parse_snapshot(&snapshot)?, base: parse_base(&base)?, size, holders, encrypted }))
+    Ok((name, CopyRequest { snapshot: parse_snapshot(&snapshot)?, base: parse_base(&base)?, size, holders, encrypted, drop_rank }))
 }
 
 fn parse_part(request: pb::SendSnapshotRequest) -> Result<(String, PartRequest), AgentError> {
@@ -212,13 +229,22 @@ impl pb::replicas_server::Replicas for Services {
     }
 
     async fn snapshot_replica(&self, request: Request<pb::SnapshotReplicaRequest>) -> Answer<pb::ReplicaSnapshot> {
-        let pb::SnapshotReplicaRequest { name, snapshot, epoch, engine_incarnation } = request.into_inner();
-        let snapshot = match parse_snapshot(&snapshot) {
-            Ok(snapshot) => snapshot,
+        let pb::SnapshotReplicaRequest { name, snapshot, epoch, engine_incarnation, drop_rank } = request.into_inner();
+        let (snapshot, drop_rank) = match parse_ranked(&snapshot, drop_rank) {
+            Ok(parsed) => parsed,
             Err(error) => return answer(Err(error)),
         };
-        let request = SnapshotRequest { snapshot, epoch, instance: engine_incarnation };
+        let request = SnapshotRequest { snapshot, drop_rank, epoch, instance: engine_incarnation };
         answer(self.replicas.snapshot(&name, request).await)
+    }
+
+    async fn set_snapshot_rank(&self, request: Request<pb::SetSnapshotRankRequest>) -> Answer<pb::SetSnapshotRankResponse> {
+        let request = request.into_inner();
+        let ranked = match parse_ranked(&request.snapshot, request.drop_rank) {
+            Ok((snapshot, rank)) => self.replicas.rank_snapshot(&request.name, snapshot, rank).await,
+            Err(error) => Err(error),
+        };
+        answer(ranked.map(|()| pb::SetSnapshotRankResponse {}))
     }
 
     async fn prepare_head(&self, request: Request<pb::PrepareHeadRequest>) -> Answer<pb::PrepareHeadResponse> {
@@ -353,8 +379,8 @@ impl pb::engines_server::Engines for Services {
 
     async fn create_snapshot(&self, request: Request<pb::CreateSnapshotRequest>) -> Answer<pb::Snapshot> {
         let request = request.into_inner();
-        match parse_snapshot(&request.snapshot) {
-            Ok(snapshot) => answer(self.engines.snapshot(&request.volume, snapshot).await),
+        match parse_ranked(&request.snapshot, request.drop_rank) {
+            Ok((snapshot, rank)) => answer(self.engines.snapshot(&request.volume, snapshot, rank).await),
             Err(error) => answer(Err(error)),
         }
     }

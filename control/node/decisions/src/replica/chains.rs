@@ -20,10 +20,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use addax_space::DropRank;
 use uuid::Uuid;
 
 use super::driver::{Disk, Driver, Reason};
-use super::lvols::delete_now;
+use super::lvols::{delete_now, is_dropped};
 use super::owner::Owner;
 use super::record::{MIB, Part, ReplicaRecord, part_lvol_name, part_of_lvol, snapshot_lvol_name, snapshot_of_lvol};
 use super::requests::MissedSnapshot;
@@ -58,6 +59,10 @@ impl<D: Driver> Owner<D> {
         let record = self.known_record()?.clone();
         let snapshot = request.snapshot;
         let is_data = wants_data(&record, snapshot);
+        if record.copied.contains(&snapshot) {
+            self.forget_dropped_copy(&snapshot).await?;
+        }
+        let record = self.known_record()?.clone();
         if record.copied.contains(&snapshot) || (record.lvol.is_some() && record.source_snapshot_id() == Some(snapshot))
         {
             return Ok(());
@@ -93,10 +98,21 @@ impl<D: Driver> Owner<D> {
         let replica = self.name.clone();
         tracing::info!(replica, %snapshot, base = ?part.base, from = part.done, "copying a snapshot");
         let destination =
-            Destination { replica, disk, lvol: part.lvol, size, base: part.base, done: part.done, is_head: is_data };
+            Destination { replica, disk, lvol: part.lvol, size, base: part.base, done: part.done, needs_grant: !is_data && part.drop_rank == 0 };
         self.state.copying = Some(Copying { snapshot, transfer: start(&self.driver, &record, destination) });
         // Refresh the snapshot list, because there is now a partial copy that can be deleted.
         self.refresh_snapshots().await;
+        Ok(())
+    }
+
+    /// Lets a snapshot that the disk has dropped be copied again.
+    async fn forget_dropped_copy(&mut self, snapshot: &Uuid) -> Result<(), AgentError> {
+        let disk = self.require_disk()?;
+        let mut record = self.known_record()?.clone();
+        if is_dropped(&*disk, &snapshot_lvol_name(&self.name, snapshot), record.data_name()).await? {
+            record.copied.remove(snapshot);
+            self.save(record).await?;
+        }
         Ok(())
     }
 
@@ -109,8 +125,11 @@ impl<D: Driver> Owner<D> {
         is_data: bool,
     ) -> Result<Part, AgentError> {
         // A partial copy on another base cannot be resumed, because the sources may lack that base.
-        let is_resumable =
-            |part: &Part| part.snapshot == request.snapshot && (part.base.is_none() || part.base == request.base);
+        let rank = request.drop_rank.filter(|_| !is_data && disk.info().can_drop);
+        let is_resumable = |part: &Part| {
+            let is_same = part.snapshot == request.snapshot && (part.drop_rank != 0) == rank.is_some();
+            is_same && (part.base.is_none() || part.base == request.base)
+        };
         if let Some(part) = record.part.clone().filter(is_resumable)
             && disk.find_bdev(&part.lvol.to_string()).await?.is_some()
         {
@@ -128,11 +147,21 @@ impl<D: Driver> Owner<D> {
         {
             base = None;
         }
+        if let Some(uuid) = base.filter(|_| rank.is_none()) {
+            // A guaranteed clone would keep its base from being dropped.
+            let name = self.snapshot_or_image(&uuid);
+            let is_droppable = disk.lvols().await?.iter().any(|lvol| lvol.name == name && lvol.drop_rank.is_some());
+            base = base.filter(|_| !is_droppable);
+        }
+        let own_rank = rank.map(|_| DropRank::Copy);
         let lvol = match &base {
-            Some(base) => disk.clone_lvol(&base_name(base), &name).await?,
+            Some(base) => disk.clone_lvol(&base_name(base), &name, own_rank).await?,
             None => disk.create_lvol(&name, request.size.div_ceil(MIB)).await?,
         };
-        let part = Part { snapshot, base, lvol, done: 0, whole: false };
+        if base.is_none() && own_rank.is_some() {
+            disk.set_drop_rank(&lvol.to_string(), own_rank).await?;
+        }
+        let part = Part { snapshot, base, lvol, done: 0, drop_rank: DropRank::number(rank), whole: false };
         self.save_part(Some(part.clone())).await?;
         Ok(part)
     }
@@ -160,6 +189,10 @@ impl<D: Driver> Owner<D> {
         let saved = match (status, self.state.record.as_ref().and_then(|record| record.part.clone())) {
             (_, None) => Ok(()),
             (CopyStatus::Complete, Some(part)) => self.complete(part).await,
+            (CopyStatus::Refused, Some(_)) => match self.require_disk() {
+                Ok(disk) => self.discard_part(&disk).await,
+                Err(error) => Err(error),
+            },
             (CopyStatus::Running { done }, Some(part)) if done < part.done + SAVE_PROGRESS_BYTES => Ok(()),
             (CopyStatus::Running { done } | CopyStatus::Failed { done }, Some(part)) => {
                 self.save_part(Some(Part { done, ..part })).await
@@ -200,11 +233,22 @@ impl<D: Driver> Owner<D> {
     /// Gives a complete copy the name of its snapshot. Can resume an interrupted attempt.
     async fn name_copy(&mut self, disk: &D::Disk, part: &Part) -> Result<(), AgentError> {
         let name = snapshot_lvol_name(&self.name, &part.snapshot);
-        match disk.snapshot_lvol(&part.lvol.to_string(), &name).await {
-            Err(error) if error.reason != Reason::Exists => return Err(error.into()),
+        let mut record = self.known_record()?.clone();
+        let rank = DropRank::from_number(part.drop_rank).filter(|_| disk.info().can_drop);
+        match disk.snapshot_lvol(&part.lvol.to_string(), &name, rank).await {
+            Err(error) if error.reason != Reason::Exists => {
+                let lvol = part_lvol_name(&self.name, &part.snapshot);
+                if rank.is_some() && is_dropped(disk, &lvol, record.data_name()).await? {
+                    self.discard_part(disk).await?;
+                }
+                return Err(error.into());
+            }
             _ => {}
         }
-        let mut record = self.known_record()?.clone();
+        if rank.is_none() && record.bytes_to_copy > 0 {
+            let clusters = disk.lvols().await?.iter().find(|lvol| lvol.name == name).map_or(0, |lvol| lvol.num_allocated_clusters);
+            record.bytes_to_copy = record.bytes_to_copy.saturating_sub(clusters * disk.info().cluster_bytes);
+        }
         record.copied.insert(part.snapshot);
         self.save(ReplicaRecord { part: None, ..record }).await?;
         tracing::info!(replica = %self.name, snapshot = %part.snapshot, "copied a missed snapshot");

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::driver::{DiskState, Driver};
+use super::fallback::FALLBACK_CHECK_INTERVAL;
 use super::heads::HEAD_CLEANUP_INTERVAL;
 use super::owner::Owner;
 use super::retained::RETAINED_CHECK_INTERVAL;
@@ -20,7 +21,7 @@ pub enum Chore {
     DeleteObsoleteHeads,
     /// Delete the retained snapshots that no longer have several children.
     FreeRetained,
-    /// Release the fallback snapshot after a rebuild, or when space runs low.
+    /// Release the fallback snapshot after a rebuild, or notice that it has been dropped.
     CheckFallback,
     /// Continue the oldest snapshot deletion.
     Merge,
@@ -56,7 +57,7 @@ impl<D: Driver> Owner<D> {
                 (is_ready && has_spares).then_some(HEAD_CLEANUP_INTERVAL)
             }
             Chore::FreeRetained => (is_ready && self.has_retained()).then_some(RETAINED_CHECK_INTERVAL),
-            Chore::CheckFallback => (is_ready && state.fallback().is_some()).then(|| self.fallback_check_interval()),
+            Chore::CheckFallback => (is_ready && state.fallback().is_some()).then_some(FALLBACK_CHECK_INTERVAL),
             Chore::Merge => state.merges.front().map(|merge| merge.pause),
         }
     }

@@ -14,6 +14,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use addax_space::{DropRank, Request};
 use mirror_core::format::Superblock;
 use mirror_core::{Config, RecordError};
 use serde::Deserialize;
@@ -74,6 +75,12 @@ pub struct Lvol {
     /// The first byte ranges that are marked as lost, or in which a read has failed.
     #[serde(default, rename = "addax_suspected")]
     pub suspected: Vec<Range<u64>>,
+    /// The number of its [`DropRank`], if it is droppable.
+    #[serde(default, rename = "addax_drop_rank")]
+    pub drop_rank: Option<u8>,
+    /// Whether its content is undefined, because it is being dropped.
+    #[serde(default, rename = "addax_dropped")]
+    pub is_dropped: bool,
     /// Its lvstore.
     pub lvs: LvolStore,
 }
@@ -133,6 +140,8 @@ pub struct DiskInfo {
     pub block_bytes: u32,
     /// Whether the lvstore had a checksum table when it was opened.
     pub had_checksums: bool,
+    /// Whether the data plane supports droppable lvols. No call may give an lvol a rank otherwise.
+    pub can_drop: bool,
 }
 
 /// An open lvstore, and the NVMe-oF target of its data plane. A `&str` names an lvol by its alias or its UUID.
@@ -154,9 +163,11 @@ pub trait Disk {
     /// Creates a thin-provisioned lvol.
     async fn create_lvol(&self, name: &str, size_mib: u64) -> Result<Uuid, CallError>;
     /// Takes a snapshot of an lvol, which becomes a clone of it.
-    async fn snapshot_lvol(&self, lvol: &str, name: &str) -> Result<Uuid, CallError>;
+    async fn snapshot_lvol(&self, lvol: &str, name: &str, rank: Option<DropRank>) -> Result<Uuid, CallError>;
     /// Clones a snapshot.
-    async fn clone_lvol(&self, snapshot: &str, name: &str) -> Result<Uuid, CallError>;
+    async fn clone_lvol(&self, snapshot: &str, name: &str, rank: Option<DropRank>) -> Result<Uuid, CallError>;
+    /// Makes an lvol droppable or guaranteed. Fails with [`Reason::NotFound`] if it has been dropped.
+    async fn set_drop_rank(&self, lvol: &str, rank: Option<DropRank>) -> Result<(), CallError>;
     /// Expands or shrinks an lvol.
     async fn resize_lvol(&self, lvol: &str, size_mib: u64) -> Result<(), CallError>;
     /// Deletes an lvol, if it exists.
@@ -218,22 +229,6 @@ pub enum Outage {
     Released,
 }
 
-/// A request for space on a disk (out of space, rule 27).
-#[derive(Clone, Copy, Debug)]
-pub enum Claim<'a> {
-    /// The replica is created with, or expanded to, the given size in bytes. The space stays reserved after the grant
-    /// is dropped.
-    Size(&'a str, u64),
-    /// Like [`Self::Size`], for a new replica of a standby volume, which also reserves space for its restore point.
-    Standby(&'a str, u64),
-    /// A snapshot of the replica takes over the clusters of its head. The head must not be written until the grant is
-    /// dropped.
-    Snapshot(&'a str),
-    /// At most the given number of bytes is copied into a snapshot. The grant may be smaller. It is a positive multiple
-    /// of the cluster size and of 1 MiB.
-    Copy(u64),
-}
-
 /// The membership record of a volume, and the node and disk that the Replica object names.
 pub type Membership = (Result<Config, RecordError>, Result<(String, String), RecordError>);
 
@@ -285,11 +280,7 @@ pub trait Driver {
     /// Allows the removal of the disk although the replica is on it.
     fn unregister(&self);
     /// Grants space, or fails with [`AgentError::NoSpace`].
-    async fn admit(&self, disk: &Self::Disk, claim: Claim<'_>) -> Result<Self::Grant, AgentError>;
-    /// Returns the size of a grant in bytes.
-    fn granted_bytes(grant: &Self::Grant) -> u64;
-    /// Measures the free and the total bytes of the lvstore.
-    async fn free_and_total_bytes(&self, disk: &Self::Disk) -> Result<(u64, u64), AgentError>;
+    async fn admit(&self, disk: &Self::Disk, request: Request<'_>) -> Result<Self::Grant, AgentError>;
     /// Fails if an lvol of the replica is damaged. `meta` is its meta lvol, whose name may be lost too.
     async fn require_undamaged(&self, disk: &Self::Disk, meta: Option<Uuid>) -> Result<(), AgentError>;
     /// Deletes the damaged lvols of the replica.

@@ -6,16 +6,17 @@
 //!
 //! ```text
 //! Snapshot ── forced open ──▶ Restored           every state ends when the superblock
-//!     └────── space runs low ──▶ Lost            shows that the replica is in sync again
+//!     └────── dropped ──▶ Lost                   shows that the replica is in sync again
 //! InPlace ─── forced open ──▶ Restored
 //!     └────── first write ──▶ Lost
 //! Lost ────── forced open that allows an inconsistent replica ──▶ Restored
 //! ```
 //! *Invariants.*
 //! - The snapshot is taken while no engine writes, and is kept across interrupted rebuilds.
-//! - The snapshot is released for lack of space only after the head has grown, so never while the rebuild has no source.
-//! - A disk without space gets no snapshot, because overwrites would then fail. The head counts as unchanged only while the
-//!   data plane's counters prove it, and so not after the disk was reopened or the agent restarted.
+//! - The snapshot is droppable (one account for each disk, rule 41). The data plane drops it only once the rebuild writes to the
+//!   head, and not after a forced open has chosen it.
+//! - Without a snapshot, the head counts as unchanged only while the data plane's counters prove it, and so not after the disk was
+//!   reopened or the agent restarted.
 //! - The region generations describe the rebuilt data, not the restored data. A replica is therefore restored only in the
 //!   committed lineage of a forced open, and is no rebuild target until an engine has rewritten its metadata area.
 //!
@@ -23,29 +24,25 @@
 
 use std::time::Duration;
 
+use addax_space::DropRank;
 use addax_facts::VolumeFacts;
 use mirror_core::Checkpoint;
 use mirror_core::format::{ReplicaState, Superblock};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::driver::{Claim, Disk, Driver, Lvol, Reason};
+use super::driver::{Disk, Driver, Lvol, Reason};
 use super::export;
 use super::heads::promoted_to;
-use super::lvols::read_superblock;
+use super::lvols::{read_superblock, is_dropped, set_rank};
 use super::owner::Owner;
 use super::record::{Fallback, FallbackContents, ReplicaRecord, snapshot_lvol_name};
 use super::requests::{Activation, DesiredHead, HeadRequest};
 use super::state::WriteCount;
 use crate::error::AgentError;
 
-/// Bounds of the interval between checks. It grows with the age of the rebuild, and so with the data written.
-const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(100);
-const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(2);
-/// Free space in bytes that a snapshot needs, so that the writes before the first check succeed.
-const FREE_BYTES_MIN: u64 = 64 << 20;
-/// Percentage of the disk that must stay free and unreserved, unless the whole snapshot is smaller.
-const HEADROOM_PERCENT: u64 = 10;
+/// Interval between checks of an unfinished rebuild.
+pub(super) const FALLBACK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Whether a forced open can use the last consistent contents of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,11 +82,6 @@ fn restored_facts(preserved: Option<&Value>, latest: Option<&Value>) -> Option<B
     Some(Box::new(serde_json::json!(facts)))
 }
 
-fn allocated_bytes(disk: &impl Disk, lvols: &[Lvol], name: &str) -> u64 {
-    let lvol = lvols.iter().find(|lvol| lvol.name == name);
-    lvol.map_or(0, |lvol| lvol.num_allocated_clusters.saturating_mul(disk.info().cluster_bytes))
-}
-
 impl<D: Driver> Owner<D> {
     fn is_forced_in(&self, lineage: &str) -> bool {
         self.state.fallback().is_some_and(|fallback| fallback.forced_lineage.as_deref() == Some(lineage))
@@ -119,12 +111,6 @@ impl<D: Driver> Owner<D> {
         if head.member { self.restore_fallback().await } else { self.keep_fallback(&disk).await }
     }
 
-    /// Returns the interval between checks of an unfinished rebuild.
-    pub(super) fn fallback_check_interval(&self) -> Duration {
-        let Some(began) = self.state.rebuild_watch.began else { return CHECK_INTERVAL_MAX };
-        (self.driver.now().saturating_sub(began) / 8).clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX)
-    }
-
     /// Preserves the contents for the admitted engine's rebuild. With `restore`, chooses them for its forced open instead.
     pub async fn prepare_fallback(
         &mut self,
@@ -134,6 +120,9 @@ impl<D: Driver> Owner<D> {
     ) -> Result<FallbackState, AgentError> {
         let disk = self.require_disk()?;
         self.check_owner(self.known_record()?, epoch, instance)?;
+        if restore {
+            self.rank_fallback(&disk, None).await?;
+        }
         self.follow_superblock(&disk).await?;
         if !restore {
             self.keep_fallback(&disk).await?;
@@ -156,7 +145,6 @@ impl<D: Driver> Owner<D> {
     }
 
     async fn keep_fallback(&mut self, disk: &D::Disk) -> Result<(), AgentError> {
-        self.state.rebuild_watch.began = Some(self.driver.now());
         match self.state.fallback().map(|fallback| fallback.contents) {
             None => {}
             Some(FallbackContents::Restored) => {
@@ -165,7 +153,8 @@ impl<D: Driver> Owner<D> {
                     self.name
                 )));
             }
-            Some(_) => return Ok(()),
+            // A forced open that was never committed may have guaranteed the snapshot.
+            Some(_) => return self.rank_fallback(disk, Some(DropRank::LastResort)).await,
         }
         let known = self.known_record()?;
         let superblock = read_superblock(disk, known).await?;
@@ -174,7 +163,7 @@ impl<D: Driver> Owner<D> {
         let is_consistent = is_head_known && !known.is_fresh() && !is_rebuilding(superblock.as_ref());
         let contents = if is_consistent { self.take_fallback_snapshot(disk).await? } else { FallbackContents::Lost };
         if contents == FallbackContents::InPlace {
-            self.state.rebuild_watch.writes_before = Some(self.write_count(disk).await?);
+            self.state.writes_before_rebuild = Some(self.write_count(disk).await?);
         }
         let mut record = self.known_record()?.clone();
         record.fallback = Some(Box::new(Fallback {
@@ -189,9 +178,19 @@ impl<D: Driver> Owner<D> {
         }));
         self.save(record).await?;
         tracing::info!(replica = %self.name, fallback = ?contents, "prepared for a rebuild");
-        self.state.rebuild_watch.head_bytes = Some(0);
         self.refresh_snapshots().await;
         Ok(())
+    }
+
+    /// Changes the rank of the fallback snapshot, if it still exists.
+    async fn rank_fallback(&self, disk: &D::Disk, rank: Option<DropRank>) -> Result<(), AgentError> {
+        let record = self.known_record()?;
+        let Some(snapshot) = record.fallback_snapshot() else { return Ok(()) };
+        let name = snapshot_lvol_name(&self.name, &snapshot);
+        match set_rank(disk, &disk.lvol_alias(&name), rank).await {
+            Err(_) if is_dropped(disk, &name, record.data_name()).await? => Ok(()),
+            ranked => Ok(ranked?),
+        }
     }
 
     async fn write_count(&self, disk: &D::Disk) -> Result<WriteCount, AgentError> {
@@ -203,22 +202,20 @@ impl<D: Driver> Owner<D> {
     /// Whether the replica has no fallback snapshot, and its head is known to have completed no write of the rebuild.
     async fn is_unchanged_in_place(&self, disk: &D::Disk) -> Result<bool, AgentError> {
         let is_in_place = self.state.fallback().is_some_and(|fallback| fallback.contents == FallbackContents::InPlace);
-        Ok(is_in_place && self.state.rebuild_watch.writes_before == Some(self.write_count(disk).await?))
+        Ok(is_in_place && self.state.writes_before_rebuild == Some(self.write_count(disk).await?))
     }
 
     async fn take_fallback_snapshot(&mut self, disk: &D::Disk) -> Result<FallbackContents, AgentError> {
         let mut record = self.known_record()?.clone();
         let head = self.data_lvol(&record)?.to_string();
-        let lvols = disk.lvols().await?;
-        let (free, _) = self.driver.free_and_total_bytes(disk).await?;
-        if free < allocated_bytes(disk, &lvols, record.data_name()).min(FREE_BYTES_MIN) {
+        if !disk.info().can_drop {
             return Ok(FallbackContents::InPlace);
         }
         // The snapshot is retained first, so that it is deleted if the agent crashes or the call completes late.
         let snapshot = self.driver.new_uuid();
         record.retained.insert(snapshot);
         self.save(record).await?;
-        match disk.snapshot_lvol(&head, &snapshot_lvol_name(&self.name, &snapshot)).await {
+        match disk.snapshot_lvol(&head, &snapshot_lvol_name(&self.name, &snapshot), Some(DropRank::LastResort)).await {
             Ok(_) => Ok(FallbackContents::Snapshot(snapshot)),
             Err(error) if matches!(error.reason, Reason::Unknown | Reason::Busy) => Err(error.into()),
             Err(error) => {
@@ -269,44 +266,24 @@ impl<D: Driver> Owner<D> {
         Ok(())
     }
 
-    /// Releases the snapshot if the rebuild has completed, or if the disk is running out of space.
+    /// Releases the snapshot if the rebuild has completed, and records its loss if it has been dropped.
     pub(super) async fn check_fallback(&mut self) {
-        if let Err(error) = self.try_check_fallback().await {
+        let Ok(disk) = self.require_disk() else { return };
+        if let Err(error) = self.follow_superblock(&disk).await {
             tracing::debug!(replica = %self.name, %error, "cannot check the progress of the rebuild yet");
         }
-    }
-
-    async fn try_check_fallback(&mut self) -> Result<(), AgentError> {
-        let disk = self.require_disk()?;
-        self.follow_superblock(&disk).await?;
-        let Some(snapshot) = self.known_record()?.fallback_snapshot() else { return Ok(()) };
-        let lvols = disk.lvols().await?;
-        let head_bytes = allocated_bytes(&*disk, &lvols, self.known_record()?.data_name());
-        let snapshot_bytes = allocated_bytes(&*disk, &lvols, &snapshot_lvol_name(&self.name, &snapshot));
-        let has_grown =
-            self.state.rebuild_watch.head_bytes.replace(head_bytes).is_some_and(|before| before < head_bytes);
-        if has_grown && snapshot_bytes > 0 && !self.has_headroom(&disk, snapshot_bytes).await? {
-            tracing::warn!(replica = %self.name, disk = %self.disk, "deleting the fallback snapshot, because the disk is low on space");
-            self.set_fallback_contents(Some(FallbackContents::Lost)).await?;
-        }
-        Ok(())
-    }
-
-    async fn has_headroom(&self, disk: &D::Disk, snapshot_bytes: u64) -> Result<bool, AgentError> {
-        let (free, total) = self.driver.free_and_total_bytes(disk).await?;
-        let needed = snapshot_bytes.min(total / 100 * HEADROOM_PERCENT);
-        let unreserved = match self.driver.admit(disk, Claim::Copy(needed)).await {
-            Ok(grant) => D::granted_bytes(&grant),
-            Err(AgentError::NoSpace(_)) => 0,
-            Err(error) => return Err(error),
-        };
-        Ok(free.min(unreserved) >= needed)
     }
 
     async fn follow_superblock(&mut self, disk: &D::Disk) -> Result<(), AgentError> {
         let Some(fallback) = self.state.fallback() else { return Ok(()) };
         let superblock = read_superblock(disk, self.known_record()?).await?;
-        let next = next_contents(fallback, superblock.as_ref(), self.is_unchanged_in_place(disk).await?);
+        let mut next = next_contents(fallback, superblock.as_ref(), self.is_unchanged_in_place(disk).await?);
+        if let Some(FallbackContents::Snapshot(snapshot)) = next
+            && is_dropped(disk, &snapshot_lvol_name(&self.name, &snapshot), self.known_record()?.data_name()).await?
+        {
+            tracing::warn!(replica = %self.name, disk = %self.disk, "the disk has dropped the fallback snapshot");
+            next = Some(FallbackContents::Lost);
+        }
         if next == Some(fallback.contents) { Ok(()) } else { self.set_fallback_contents(next).await }
     }
 
@@ -321,7 +298,9 @@ impl<D: Driver> Owner<D> {
             && let Ok(disk) = self.require_disk()
         {
             let lvol = disk.lvol_alias(&snapshot_lvol_name(&self.name, &snapshot));
-            if let Err(error) = disk.abandon(&lvol).await {
+            if let Err(error) = disk.abandon(&lvol).await
+                && error.reason != Reason::NotFound
+            {
                 tracing::warn!(replica = %self.name, %error, "the merge of the fallback snapshot will copy whole clusters");
             }
         }

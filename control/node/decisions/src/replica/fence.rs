@@ -19,7 +19,7 @@ use addax_facts::VolumeFacts;
 use super::driver::{Disk, Driver};
 use super::export;
 use super::heads::promoted_to;
-use super::lvols::fit;
+use super::lvols::{fit, set_rank};
 use super::owner::Owner;
 use super::record::ReplicaRecord;
 use super::requests::Activation;
@@ -107,6 +107,7 @@ impl<D: Driver> Owner<D> {
             // A record that was derived from the lvols has the size of one head, and an interrupted expansion may have
             // left another head smaller.
             fit(&*disk, head, next.size).await?;
+            set_rank(&*disk, &head.to_string(), None).await?;
         }
         // Drain before persisting the epoch, so that no write of an older engine can land once the new epoch is
         // durable.
@@ -130,6 +131,7 @@ impl<D: Driver> Owner<D> {
         if changes {
             self.reexport().await?;
         }
+        self.release_former_heads(&disk).await?;
         Ok(Fenced { disk, activation, idle_ns })
     }
 

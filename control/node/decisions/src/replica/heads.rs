@@ -10,26 +10,28 @@
 //!   leaked.
 //! - The served head and the admitted epoch change in one update of the record. An export that still serves the
 //!   previous head is recreated before any host is admitted.
+//! - A former head is droppable before any host is admitted, because the served head takes over its reservation (rule 41).
 //!
 //! *Failures.* [`AgentError`]. A head left by a failed call is in the record, and is deleted once an engine with a
 //! higher epoch is admitted. A failed deletion is retried every [`HEAD_CLEANUP_INTERVAL`].
 
 use std::time::Duration;
 
+use addax_space::DropRank;
 use mirror_core::ops::heads::{Over, Spare, change_over, may_go};
 use mirror_core::{ConfigError, Epoch, HeadId};
 use uuid::Uuid;
 
 use super::chains::Located;
 use super::driver::{Disk, Driver};
-use super::lvols::{fit, read_superblock};
+use super::lvols::{fit, read_superblock, is_dropped, set_rank};
 use super::owner::Owner;
 use super::record::{ReplicaRecord, SpareHead, head_lvol_name, head_of_lvol, non_empty, snapshot_lvol_name};
 use super::requests::{DesiredHead, HeadRequest};
 use crate::error::AgentError;
 
 /// Interval between attempts to delete obsolete heads.
-pub(super) const HEAD_CLEANUP_INTERVAL: Duration = Duration::from_secs(2);
+pub(super) const HEAD_CLEANUP_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Converts a head's name to the mirror's ID type.
 fn head_id(head: Option<&str>) -> Result<Option<HeadId>, ConfigError> {
@@ -133,12 +135,16 @@ impl<D: Driver> Owner<D> {
             let text = format!("replica '{}' does not have snapshot {}", self.name, request.snapshot);
             return Err(AgentError::Forbidden(text));
         }
+        // The space of a fallback snapshot cannot be refused (a way out, rule 37).
+        if record.fallback_snapshot() != Some(request.snapshot) {
+            self.rank_snapshot(&request.snapshot, None).await?;
+        }
         let name = head_lvol_name(&self.name, &request.head);
         let mut spare = SpareHead { head, lvol: None, lvol_name: name, epoch: request.epoch, left: false };
         self.keep_spare(spare.clone()).await?;
         // Delete any lvol left by an interrupted call.
         disk.delete_lvol(&disk.lvol_alias(&spare.lvol_name)).await?;
-        let lvol = disk.clone_lvol(&snapshot, &spare.lvol_name).await?;
+        let lvol = disk.clone_lvol(&snapshot, &spare.lvol_name, None).await?;
         fit(&*disk, lvol, record.size).await?;
         spare.lvol = Some(lvol);
         self.keep_spare(spare).await?;
@@ -157,6 +163,18 @@ impl<D: Driver> Owner<D> {
             Some(spare) => self.delete_head(&spare).await,
             None => Ok(()),
         }
+    }
+
+    /// Makes the former heads droppable, and forgets those that have been dropped.
+    pub(super) async fn release_former_heads(&mut self, disk: &D::Disk) -> Result<(), AgentError> {
+        let record = self.known_record()?.clone();
+        for spare in record.heads.iter().filter(|spare| spare.left && !record.head_unconfirmed) {
+            match set_rank(disk, &disk.lvol_alias(&spare.lvol_name), Some(DropRank::LastResort)).await {
+                Err(_) if is_dropped(disk, &spare.lvol_name, record.data_name()).await? => self.delete_head(spare).await?,
+                ranked => ranked?,
+            }
+        }
+        Ok(())
     }
 
     /// Deletes heads that can no longer be needed.
@@ -187,7 +205,7 @@ impl<D: Driver> Owner<D> {
                 self.delete_head(spare).await?;
             }
         }
-        Ok(())
+        self.release_former_heads(&disk).await
     }
 
     pub(super) async fn delete_head(&mut self, spare: &SpareHead) -> Result<(), AgentError> {

@@ -12,9 +12,10 @@
 
 use std::time::Duration;
 
+use addax_space::Request;
 use uuid::Uuid;
 
-use super::driver::{Claim, Disk, DiskState, Driver, Outage};
+use super::driver::{Disk, DiskState, Driver, Outage};
 use super::lvols::read_superblock;
 use super::owner::Owner;
 use super::record::{
@@ -35,6 +36,7 @@ impl<D: Driver> Owner<D> {
             self.state.export = ExportState::Stopped;
         }
         let size = desired.size;
+        let has_snapshots = desired.snapshot_bytes == 0;
         let mut record = match &self.state.record {
             Some(record) if record.deleted => {
                 let text =
@@ -49,7 +51,8 @@ impl<D: Driver> Owner<D> {
                 return Err(AgentError::NotFound { kind: "replica", name: self.name.clone() });
             }
         };
-        if self.state.record.is_none() || !record.running {
+        let releases_space = has_snapshots && std::mem::take(&mut record.bytes_to_copy) > 0;
+        if self.state.record.is_none() || !record.running || releases_space {
             record.running = true;
             self.save(record).await?;
         }
@@ -104,15 +107,15 @@ impl<D: Driver> Owner<D> {
                 )));
             }
         }
-        let DesiredReplica { volume, size, source, adopt_lvol, standby } = desired;
+        let DesiredReplica { volume, size, source, adopt_lvol, standby, snapshot_bytes } = desired;
         if let Some(source) = &source {
             self.check_source(&disk, source).await?;
         }
         // Skip the space check when adopting an lvol, because it already counts against the disk's limit as an
         // unmanaged lvol.
         if adopt_lvol.is_empty() {
-            let claim = if standby { Claim::Standby(&self.name, size) } else { Claim::Size(&self.name, size) };
-            let _reserved = self.driver.admit(&disk, claim).await?;
+            let request = Request::Replica { name: &self.name, size, standby, to_copy: snapshot_bytes };
+            let _reserved = self.driver.admit(&disk, request).await?;
         }
         let blank = self.driver.blank_record(source.as_ref());
         let record = ReplicaRecord {
@@ -125,6 +128,7 @@ impl<D: Driver> Owner<D> {
             meta: Some(MetaArea::default()),
             uuid: self.driver.new_uuid(),
             created_as_standby: standby,
+            bytes_to_copy: snapshot_bytes,
             checksums_complete: adopt_lvol.is_empty() && blank.checksums_complete,
             ..blank
         };

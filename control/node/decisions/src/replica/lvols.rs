@@ -4,10 +4,11 @@
 
 use std::collections::BTreeMap;
 
+use addax_space::DropRank;
 use mirror_core::format::{SUPERBLOCK_SLOTS, Superblock, newest_superblock};
 use uuid::Uuid;
 
-use super::driver::{Disk, Lvol, Reason};
+use super::driver::{CallError, Disk, Lvol, Reason};
 use super::record::{MIB, ReplicaRecord, meta_lvol_name};
 use crate::error::AgentError;
 
@@ -20,6 +21,21 @@ pub(super) async fn fit(disk: &impl Disk, lvol: Uuid, size: u64) -> Result<(), A
         disk.resize_lvol(&lvol.to_string(), size.div_ceil(MIB)).await?;
     }
     Ok(())
+}
+
+/// Makes an lvol droppable or guaranteed, unless the data plane guarantees all lvols.
+pub(super) async fn set_rank(disk: &impl Disk, lvol: &str, rank: Option<DropRank>) -> Result<(), CallError> {
+    if disk.info().can_drop { disk.set_drop_rank(lvol, rank).await } else { Ok(()) }
+}
+
+/// Returns whether the lvol `name` has been dropped. A disk that is being closed lacks the lvol `witness` too.
+pub(super) async fn is_dropped(disk: &impl Disk, name: &str, witness: &str) -> Result<bool, AgentError> {
+    if disk.find_bdev(&disk.lvol_alias(name)).await?.is_some() {
+        return Ok(false);
+    }
+    let lvols = disk.lvols().await?;
+    let has = |name: &str| lvols.iter().any(|lvol| lvol.name == name && !lvol.is_dropped);
+    Ok(!has(name) && has(witness))
 }
 
 /// Sorts lvols so that each precedes its children.

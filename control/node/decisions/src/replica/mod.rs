@@ -63,7 +63,7 @@ mod transfer;
 pub use chains::Located;
 pub use chores::{Chore, RETRY};
 pub use driver::{
-    Bdev, CallError, Claim, Disk, DiskInfo, DiskState, Driver, Lvol, LvolRelatives, LvolStore, Membership, Outage,
+    Bdev, CallError, Disk, DiskInfo, DiskState, Driver, Lvol, LvolRelatives, LvolStore, Membership, Outage,
     Reason, Subsystem,
 };
 pub use fallback::FallbackState;

@@ -133,6 +133,10 @@ pub fn non_empty(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_owned())
 }
 
+fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
+    *number == T::default()
+}
+
 /// Stores `None` as an empty string, because release 0.2 rejects a label with `null` in these fields.
 mod empty_as_none {
     use serde::{Deserialize, Deserializer, Serializer};
@@ -216,6 +220,9 @@ pub struct Part {
     pub lvol: Uuid,
     /// Byte offset up to which the copy is durable.
     pub done: u64,
+    /// The number of the snapshot's [`DropRank`](addax_space::DropRank), or 0 if the snapshot is guaranteed.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub drop_rank: u32,
     /// Whether the copy is complete. From then on, an lvol with the snapshot's name is this copy.
     #[serde(default)]
     pub whole: bool,
@@ -252,7 +259,7 @@ pub struct Fallback {
 pub enum FallbackContents {
     /// The retained snapshot with this UUID.
     Snapshot(Uuid),
-    /// The head, until the rebuild writes to it. The disk had no space for a snapshot.
+    /// The head, until the rebuild writes to it. The lvstore could not take a droppable snapshot.
     InPlace,
     /// The head, which a forced open has accepted as it was or has recreated from the snapshot.
     Restored,
@@ -368,6 +375,9 @@ pub struct ReplicaRecord {
     /// The snapshot being copied.
     #[serde(default)]
     pub part: Option<Part>,
+    /// Space that is reserved for the guaranteed snapshots that have yet to be copied, in bytes.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub bytes_to_copy: u64,
     /// Missed snapshots that were copied later.
     #[serde(default)]
     pub copied: BTreeSet<Uuid>,
@@ -429,6 +439,21 @@ impl ReplicaRecord {
         match self.fallback.as_ref()?.contents {
             FallbackContents::Snapshot(snapshot) => Some(snapshot),
             _ => None,
+        }
+    }
+
+    /// Returns what the replica reserves on its disk. `standby` and `trashed` come from its description.
+    pub fn reservation(&self, standby: bool, trashed: bool) -> addax_space::Reservation {
+        let signed = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
+        addax_space::Reservation {
+            head: self.data_name().to_owned(),
+            meta: meta_lvol_name(&self.replica),
+            prefixes: lvol_prefixes(&self.replica).into(),
+            size: signed(self.size),
+            to_copy: signed(self.bytes_to_copy),
+            part: self.part.as_ref().map(|part| part_lvol_name(&self.replica, &part.snapshot)),
+            standby,
+            trashed,
         }
     }
 

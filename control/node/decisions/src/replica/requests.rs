@@ -1,5 +1,6 @@
 //! The requests to a replica's owner. The driver validates their syntax.
 
+use addax_space::DropRank;
 use futures::channel::oneshot;
 use uuid::Uuid;
 
@@ -22,6 +23,8 @@ pub struct DesiredReplica {
     pub adopt_lvol: String,
     /// Whether a new replica also reserves space for the restore point of a standby volume.
     pub standby: bool,
+    /// Space that a new replica reserves for the snapshots that it is going to copy, in bytes. For an existing replica, 0 releases it.
+    pub snapshot_bytes: u64,
 }
 
 /// A request to fence a replica and admit a new engine.
@@ -72,6 +75,8 @@ pub struct HeadRequest {
 pub struct SnapshotRequest {
     /// ID of the snapshot.
     pub snapshot: Uuid,
+    /// `None` for a guaranteed snapshot.
+    pub drop_rank: Option<DropRank>,
     /// The engine's epoch.
     pub epoch: u64,
     /// The engine's instance.
@@ -87,4 +92,6 @@ pub struct MissedSnapshot {
     pub base: Option<Uuid>,
     /// Size of the volume when the snapshot was taken, in bytes.
     pub size: u64,
+    /// `None` for a guaranteed snapshot.
+    pub drop_rank: Option<DropRank>,
 }

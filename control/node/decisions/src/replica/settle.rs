@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 use super::driver::{Disk, DiskState, Driver};
 use super::export::{self, Lvols};
-use super::lvols::fit;
+use super::lvols::{fit, set_rank};
 use super::owner::Owner;
 use super::record::{MIB, MetaArea, ReplicaRecord, meta_lvol_name};
 use super::state::{ExportState, Fence};
@@ -131,6 +131,10 @@ impl<D: Driver> Owner<D> {
     async fn ensure_lvols(&mut self, disk: &D::Disk, record: &ReplicaRecord) -> Result<Lvols, AgentError> {
         self.require_undamaged(disk).await?;
         let data = self.ensure_lvol(disk, record).await?;
+        // A record that was derived from the lvols can name a former head, which is droppable.
+        if record.head_unconfirmed {
+            set_rank(disk, &data.to_string(), None).await?;
+        }
         let meta = match &record.meta {
             Some(area) => Some(self.ensure_meta(disk, area.lvol, record.size).await?),
             None => None,

@@ -13,10 +13,11 @@
 //!
 //! *Failures.* [`AgentError`]. An lvol left by a failed call is found by name and can be deleted.
 
+use addax_space::{DropRank, Request};
 use uuid::Uuid;
 
-use super::driver::{Claim, Disk, Driver, Lvol, Reason};
-use super::lvols::{delete_now, delete_step, parents_first};
+use super::driver::{Disk, Driver, Lvol, Reason};
+use super::lvols::{delete_now, delete_step, parents_first, set_rank};
 use super::owner::Owner;
 use super::record::{
     meta_snapshot_lvol_name, meta_snapshot_of_lvol, part_of_lvol, snapshot_lvol_name, snapshot_of_lvol,
@@ -73,8 +74,12 @@ impl<D: Driver> Owner<D> {
             return Err(AgentError::Exists(conflict()));
         }
         let name = snapshot_lvol_name(&self.name, &request.snapshot);
-        let grant = self.driver.admit(&disk, Claim::Snapshot(&self.name)).await?;
-        let taken = disk.snapshot_lvol(&lvol.to_string(), &name).await;
+        let rank = request.drop_rank.filter(|_| disk.info().can_drop);
+        let grant = match rank {
+            None => Some(self.driver.admit(&disk, Request::Snapshot(&self.name)).await?),
+            Some(_) => None,
+        };
+        let taken = disk.snapshot_lvol(&lvol.to_string(), &name, rank).await;
         let uuid = taken.map_err(|error| match error.reason {
             Reason::Exists => AgentError::Exists(conflict()),
             Reason::NoSpace => AgentError::NoSpace(format!(
@@ -86,6 +91,18 @@ impl<D: Driver> Owner<D> {
         drop(grant);
         tracing::info!(replica = %self.name, snapshot = %request.snapshot, %uuid, "taken");
         Ok(())
+    }
+
+    /// Makes a snapshot droppable, or guarantees it if the disk can reserve its space. Call [`Self::refresh_snapshots`] afterwards.
+    pub async fn rank_snapshot(&self, snapshot: &Uuid, rank: Option<DropRank>) -> Result<(), AgentError> {
+        self.require_not_retained(snapshot)?;
+        let disk = self.require_disk()?;
+        let name = snapshot_lvol_name(&self.name, snapshot);
+        let _grant = match rank {
+            None => Some(self.driver.admit(&disk, Request::Keep(&self.name, &name)).await?),
+            Some(_) => None,
+        };
+        Ok(set_rank(&*disk, &disk.lvol_alias(&name), rank).await?)
     }
 
     /// Returns the alias of the metadata snapshot that version 0.1 may have taken with a snapshot.
@@ -130,17 +147,18 @@ impl<D: Driver> Owner<D> {
         let record = self.known_record()?;
         self.data_lvol(record)?;
         let mut found = self.find_snapshots(&disk).await?;
-        found.retain(|(snapshot, _)| !record.retained.contains(snapshot));
+        found.retain(|(snapshot, lvol)| !record.retained.contains(snapshot) && !lvol.is_dropped);
         let describe = |(snapshot, lvol): (Uuid, Lvol)| ListedSnapshot {
             snapshot,
             allocated_bytes: lvol.num_allocated_clusters.saturating_mul(disk.info().cluster_bytes),
             copied: record.copied.contains(&snapshot),
+            drop_rank: lvol.drop_rank.map_or(0, u32::from),
         };
         let mut snapshots: Vec<ListedSnapshot> = found.into_iter().map(describe).collect();
         // Report a partial copy too, so that it can be deleted.
         let part = record.part.as_ref().map(|part| part.snapshot);
         if let Some(snapshot) = part.filter(|part| snapshots.iter().all(|one| one.snapshot != *part)) {
-            snapshots.push(ListedSnapshot { snapshot, allocated_bytes: 0, copied: false });
+            snapshots.push(ListedSnapshot { snapshot, allocated_bytes: 0, copied: false, drop_rank: 0 });
         }
         Ok(snapshots)
     }

@@ -49,6 +49,8 @@ pub struct ListedSnapshot {
     pub allocated_bytes: u64,
     /// Whether the replica has missed the snapshot and copied it later.
     pub copied: bool,
+    /// The number of its [`DropRank`](addax_space::DropRank), or 0 if it is guaranteed.
+    pub drop_rank: u32,
 }
 
 /// The snapshot list that the owner reports.
@@ -91,16 +93,6 @@ pub(super) struct Merge {
     pub(super) callers: Vec<Reply<()>>,
 }
 
-/// The progress of the latest rebuild that this process has admitted.
-#[derive(Debug, Default)]
-pub(super) struct RebuildWatch {
-    pub(super) began: Option<Duration>,
-    /// Bytes allocated to the head at the last check.
-    pub(super) head_bytes: Option<u64>,
-    /// The writes that the head had received before a rebuild without a snapshot.
-    pub(super) writes_before: Option<WriteCount>,
-}
-
 /// The number of commands that may have changed an lvol under one opening of the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct WriteCount {
@@ -131,7 +123,8 @@ pub struct OwnerState<T> {
     pub tree: TreeChanges,
     /// The snapshot deletions that need more steps, oldest first.
     pub(super) merges: VecDeque<Merge>,
-    pub(super) rebuild_watch: RebuildWatch,
+    /// The writes that the head had received before a rebuild without a fallback snapshot.
+    pub(super) writes_before_rebuild: Option<WriteCount>,
     /// When the deletion of the lvols last failed on a disk that fails writes.
     pub(super) deletion_deferred: Option<Duration>,
     /// Whether a record with a lower epoch than its predecessor was saved.
@@ -153,7 +146,7 @@ impl<T> OwnerState<T> {
             copies_checked: None,
             tree: TreeChanges::default(),
             merges: VecDeque::new(),
-            rebuild_watch: RebuildWatch::default(),
+            writes_before_rebuild: None,
             deletion_deferred: None,
             has_lowered_epoch: false,
         }
@@ -195,6 +188,12 @@ impl<T> OwnerState<T> {
     /// Whether the replica was deleted, but its lvols remain.
     pub fn is_deleted(&self) -> bool {
         self.record.as_ref().is_some_and(|record| record.deleted)
+    }
+
+    /// Whether a snapshot may be guaranteed. Otherwise, the head's reservation covers all data of the replica.
+    pub fn has_guaranteed_snapshot(&self) -> bool {
+        let is_retaining = self.record.as_ref().is_some_and(|record| !record.retained.is_empty());
+        is_retaining || self.listing.snapshots.as_ref().is_none_or(|all| all.iter().any(|listed| listed.drop_rank == 0))
     }
 
     /// Whether the deletion of a snapshot needs more steps.

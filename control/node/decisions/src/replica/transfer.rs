@@ -25,6 +25,8 @@ pub enum CopyStatus {
     Running { done: u64 },
     /// The transfer has ended without success.
     Failed { done: u64 },
+    /// The disk has refused the space for the rest of the snapshot.
+    Refused,
     /// The lvol has all data, and can no longer be written.
     Complete,
 }
@@ -54,8 +56,8 @@ pub struct Destination<T> {
     pub base: Option<Uuid>,
     /// Byte offset up to which earlier transfers have copied the snapshot.
     pub done: u64,
-    /// Whether the lvol becomes the replica's head, whose space is reserved already.
-    pub is_head: bool,
+    /// Whether the copy needs a grant. A head is reserved already, and a droppable snapshot uses only free space.
+    pub needs_grant: bool,
 }
 
 impl<T: Disk> Destination<T> {

@@ -9,6 +9,7 @@
 //! | `rpc` | control core | RPC methods |
 //! | `examine` | control core | Finds lvstores on new bdevs |
 //! | `owner` | owner core | The lvstore itself, channel requests |
+//! | `drops` | owner core | Deletes droppable volumes when space is short |
 //! | `device`, `hooks` | owner core | The lvstore's disk, quiescing across cores |
 //! | `channel`, `checked`, `split`, `requests`, `payload` | every data core | Volume I/O |
 //! | `percore`, `inflight` | every data core | Per-core lvstore state |
@@ -29,6 +30,7 @@ mod channel;
 mod checked;
 mod device;
 mod disk;
+mod drops;
 mod durability;
 mod examine;
 mod hooks;

@@ -18,13 +18,14 @@ use engine_rpc::lvol::Operation;
 use lvol_core::checksums::Retained;
 use lvol_core::device::Device;
 use lvol_core::{
-    BlobId, Error, FormatOptions, Hooks, LoadOptions, LoadProgress, LoadReport, LoadStage, Lvol, Map, Store, StoreInfo,
+    BlobId, Error, FormatOptions, Hooks, LoadOptions, LoadProgress, LoadReport, LoadStage, Lvol, Map, Shortage, Store, StoreInfo,
 };
 use nvme_wire::Status;
 use nvme_wire::checksums::{Mode, UNKNOWN_CHECKSUM};
 
 use super::device::BaseDevice;
 use super::disk::Disk;
+use super::drops::{self, Drops};
 use super::hooks::{EngineHooks, Serving};
 use super::requests::{OwnerOp, OwnerRequest, answer, status_of};
 use super::shared::{LvolKey, Report, StoreId, StoreShared, Volume};
@@ -49,6 +50,7 @@ pub struct Owned {
     device: Rc<BaseDevice>,
     hooks: Rc<EngineHooks>,
     serving: Rc<Serving>,
+    pub(super) drops: Drops,
     will_settle: Cell<bool>,
     will_record_flush: Cell<bool>,
 }
@@ -174,7 +176,7 @@ async fn open_on(
     store.defer_losses(move || disk.is_watched());
     let will_settle = Cell::new(false);
     let will_record_flush = Cell::new(false);
-    Ok((Owned { shared, store, device, hooks, serving, will_settle, will_record_flush }, report))
+    Ok((Owned { shared, store, device, hooks, serving, drops: Drops::default(), will_settle, will_record_flush }, report))
 }
 
 /// Reports load progress to the control core, at each new stage and periodically within a stage.
@@ -298,12 +300,44 @@ impl Owned {
         self.store.lvols().iter().map(|lvol| self.report(lvol)).collect()
     }
 
-    /// Performs a request. A read stores its result in `read`.
-    async fn run(&self, lvol: &Lvol, want: OwnerOp, read: &mut Vec<u8>) -> IoStatus {
+    /// Performs a request. If the lvstore is full, it is repeated for as long as dropping volumes may help.
+    async fn run_with_space(self: &Rc<Self>, core: &Core, lvol: &Lvol, want: &OwnerOp, read: &mut Vec<u8>) -> IoStatus {
+        let mut deadline = None;
+        loop {
+            let steps = self.drops.steps();
+            let status = self.run(lvol, want, read).await;
+            if !status.is(Status::CAPACITY_EXCEEDED) || !want.changes_map() {
+                return status;
+            }
+            let deadline = *deadline.get_or_insert(core.now() + drops::WRITE_DEADLINE_NS);
+            self.serving.end(lvol.id());
+            let may_fit = Box::pin(drops::wait(core, self, lvol, steps, deadline)).await;
+            self.serving.begin(lvol.id());
+            if !may_fit {
+                return status;
+            }
+        }
+    }
+
+    /// Starts to drop volumes if an operation has lacked space, or has left little.
+    pub fn free_space_after<T>(self: &Rc<Self>, core: &Core, result: &Result<T, Error>) {
+        match result {
+            Err(Error::NoSpace(_)) => drops::start(core, self, Shortage::Operation),
+            _ => drops::check(core, self),
+        }
+    }
+
+    /// Resumes the drops that were running when the lvstore was last loaded.
+    pub fn resume_drops(self: &Rc<Self>, core: &Core) {
+        drops::start(core, self, Shortage::Expected);
+    }
+
+    /// Performs a request once. A read stores its result in `read`.
+    async fn run(&self, lvol: &Lvol, want: &OwnerOp, read: &mut Vec<u8>) -> IoStatus {
         let writes = want.changes_map().then(|| self.shared.durability.change());
         let path_errors = self.device.path_errors.get();
         // The slow operations are boxed, because every first write would otherwise allocate room for them.
-        let mut done = match &want {
+        let mut done = match want {
             OwnerOp::Write { offset, data, .. } => {
                 lvol.write(*offset, self.device.payloads.register(data).bytes()).await
             }
@@ -450,10 +484,11 @@ pub fn serve(core: &Core, key: LvolKey, asks: Vec<OwnerRequest>) {
             let changes_map = want.changes_map();
             let flushes = want.flushes();
             let mut read = Vec::new();
-            let status = owned.run(&lvol, want, &mut read).await;
+            let status = owned.run_with_space(&core_in_task, &lvol, &want, &mut read).await;
             owned.serving.end(key.blob);
             answer(&core_in_task, from, status, read);
             maintain_checksums(&core_in_task, &owned.shared);
+            drops::check(&core_in_task, &owned);
             if changes_map && !owned.will_settle.replace(true) {
                 core_in_task.spawn(settle_later(core_in_task.clone(), key.store));
             }

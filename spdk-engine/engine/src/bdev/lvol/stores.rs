@@ -4,7 +4,8 @@
 //! ([`super::owner`]). This module holds the names, the claims and the registered volumes.
 //!
 //! *Invariants.* The base bdev is claimed while the lvstore is open. lvstore names are unique within the process. A
-//! volume has a bdev unless it is *degraded*, meaning that it depends on an external snapshot of SPDK.
+//! volume has a bdev unless it is *degraded*, meaning that it depends on an external snapshot of SPDK, or is being
+//! dropped.
 //!
 //! *Failures.* An lvstore that cannot be opened is left unchanged, and the reason is logged. When the base bdev is
 //! removed, the lvstore is unloaded if that is still possible, and abandoned otherwise.
@@ -271,6 +272,7 @@ impl Lvols {
                 let owned = owned.ok_or(Error::Unloaded)?;
                 let result = operation(core.clone(), Rc::clone(&owned)).await;
                 owner::maintain_checksums(&core, &owned.shared);
+                owned.free_space_after(&core, &result);
                 owned.propagate_failure();
                 result
             }
@@ -344,6 +346,9 @@ impl Lvols {
             closing: Cell::new(false),
         });
         self.stores.borrow_mut().push(Rc::clone(&store));
+        if opened.volumes.iter().any(|volume| volume.report.info.is_dropped) {
+            self.app.core().post(owner, move |core| owner::find(core, id).iter().for_each(|owned| owned.resume_drops(core)));
+        }
         for volume in opened.volumes {
             self.apply(&store, volume);
         }
@@ -389,10 +394,13 @@ impl Lvols {
     /// Applies a volume description from the lvstore. A new volume gets a bdev, and a known one gets the updated
     /// report.
     pub fn apply(&self, store: &Rc<LvolStore>, new: NewVolume) -> Rc<Volume> {
-        if let Some(volume) = store.volume(new.report.info.id) {
+        // A new volume can reuse the ID of a dropped one before the end of that drop has been reported.
+        let is_same = |volume: &Rc<Volume>| Arc::ptr_eq(&volume.initial.map, &new.map);
+        if let Some(volume) = store.volume(new.report.info.id).filter(is_same) {
             self.update(&volume, new.report);
             return volume;
         }
+        store.forget(new.report.info.id);
         let report = RefCell::new(new.report.clone());
         let volume = Rc::new(Volume { initial: new, report, bdev: RefCell::default() });
         store.insert(Rc::clone(&volume));
@@ -400,10 +408,10 @@ impl Lvols {
         volume
     }
 
-    /// Registers a volume's bdev, unless the volume is degraded or already has one.
+    /// Registers a volume's bdev, unless the volume is degraded, is being dropped or already has one.
     pub fn register(&self, store: &Rc<LvolStore>, volume: &Rc<Volume>) {
         let report = volume.report();
-        if volume.bdev.borrow().is_some() {
+        if volume.bdev.borrow().is_some() || report.info.is_dropped {
             return;
         }
         if report.info.is_degraded {
@@ -542,6 +550,29 @@ fn log_opened(base: &str, opened: &owner::Opened) {
     let store = &opened.info.name;
     let volumes = opened.volumes.len();
     tracing::info!(base, store, volumes, recovered = opened.report.recovered, "lvstore opened");
+}
+
+/// Removes the bdev of a volume that is being dropped, and waits for its users to close it. Called on the control core.
+pub(super) async fn withdraw(core: Core, id: StoreId, dropped: NewVolume) -> Result<(), Error> {
+    let lvols = Lvols::on(&core).ok_or(Error::Unloaded)?;
+    let store = lvols.store(id).filter(|store| !store.is_closing()).ok_or(Error::Unloaded)?;
+    // The response to the volume's creation or deletion may be on its way.
+    let unknown = || Error::Busy("the volume is not registered".to_owned());
+    let volume = store.volume(dropped.report.info.id).ok_or_else(unknown)?;
+    lvols.update(&volume, dropped.report);
+    lvols.unregister(&volume).await;
+    Ok(())
+}
+
+/// Forgets a volume that has been dropped, and updates its former parent and clone. Called on the control core.
+pub(super) fn forget_dropped(core: &Core, id: StoreId, blob: BlobId, relatives: Vec<NewVolume>) {
+    let Some((store, lvols)) = Lvols::on(core).and_then(|lvols| Some((lvols.store(id)?, lvols))) else { return };
+    if store.volume(blob).is_some_and(|volume| volume.bdev().is_none()) {
+        store.forget(blob);
+    }
+    for (volume, report) in relatives.into_iter().filter_map(|new| Some((store.volume(new.report.info.id)?, new.report))) {
+        lvols.update(&volume, report);
+    }
 }
 
 /// Logs the load progress of an lvstore and emits an event. Called on the control core.

@@ -33,10 +33,19 @@ const COPY_COST: u64 = 4;
 #[derive(Clone, Copy)]
 struct Exchange {
     cluster: u64,
-    /// The clone's entry, whose cluster is freed.
+    /// The clone's entry.
     old: Entry,
-    /// The clone's entry afterwards.
+    /// The clone's entry afterwards. It stays the same if it hides the snapshot's cluster completely.
     new: Entry,
+    /// The disk cluster that is freed, or 0.
+    freed: u32,
+}
+
+impl Exchange {
+    /// The subclusters to copy into the snapshot's cluster.
+    fn copied(&self) -> u32 {
+        if self.new == self.old { 0 } else { self.old.valid() }
+    }
 }
 
 impl Blob {
@@ -46,7 +55,7 @@ impl Blob {
 
     /// Fails if the blob's content is undefined.
     pub(crate) fn check_not_abandoned(&self) -> Result<(), Error> {
-        if self.is_abandoned() {
+        if self.is_chosen.get() || self.is_abandoned() {
             return Err(Error::NotPermitted(format!("{:?} is abandoned, and can only be deleted", self.name())));
         }
         Ok(())
@@ -72,13 +81,17 @@ impl LoadedStore {
         .await
     }
 
-    /// Returns `None` for a cluster that the clone has trimmed or hides completely, or that has lost blocks.
+    /// Returns `None` for a cluster that the clone has trimmed in part, or that has lost blocks.
     fn plan_exchange(&self, cluster: u64, old: Entry, below: Entry) -> Option<Exchange> {
         let size = self.cluster_size();
         let has_marks = |entry: Entry| self.lost.is_marked(Span::new(entry.cluster(), cluster * size, size));
+        if old.inherited() == 0 && below.cluster() != 0 {
+            // A write that waits for space need not wait for the end of the merge.
+            return (!has_marks(below)).then_some(Exchange { cluster, old, new: old, freed: below.cluster() });
+        }
         let is_shown = old.zeroes() == 0 && below.valid() & old.inherited() != 0;
         let new = Entry::stored(below.cluster(), old.valid() | below.valid(), below.zeroes() != 0);
-        (is_shown && !has_marks(old) && !has_marks(below)).then_some(Exchange { cluster, old, new })
+        (is_shown && !has_marks(old) && !has_marks(below)).then_some(Exchange { cluster, old, new, freed: old.cluster() })
     }
 
     /// Exchanges one batch of clusters between two locked blobs. Returns the cluster at which to continue.
@@ -97,7 +110,7 @@ impl LoadedStore {
             let Some(exchange) = plan(n) else { continue };
             busy.push(clone.make_busy(vec![n]));
             batch.push(exchange);
-            budget = budget.saturating_sub(1 + COPY_COST * u64::from(exchange.old.valid().count_ones()));
+            budget = budget.saturating_sub(1 + COPY_COST * u64::from(exchange.copied().count_ones()));
             if budget == 0 {
                 break;
             }
@@ -121,10 +134,10 @@ impl LoadedStore {
 
     /// Guards the clone's entries, and durably copies their subclusters into the snapshot's clusters.
     async fn copy_to_snapshot(&self, clone: &Blob, batch: &[Exchange]) -> Result<(), Error> {
-        let stored = || batch.iter().filter(|exchange| exchange.old.cluster() != 0);
-        if stored().next().is_none() {
+        if batch.iter().all(|exchange| exchange.freed == 0) {
             return Ok(());
         }
+        let stored = || batch.iter().filter(|exchange| exchange.copied() != 0);
         // This also ends the journal's own guards, whose release would otherwise remove the following ones.
         self.settle(self.journal.head()).await?;
         for exchange in stored() {
@@ -153,11 +166,13 @@ impl LoadedStore {
     ) -> Result<(), Error> {
         let mut count = 0;
         let published = async {
-            for Exchange { cluster, new, .. } in batch.iter().copied() {
-                self.prepare_entry(clone, cluster).await?;
-                let position = self.journal.append(clone, cluster, new, Written::default());
-                // Writes to tentative subclusters wait until the record is durable, even if this batch fails.
-                self.set_entry(clone, cluster, new, new.valid(), position);
+            for Exchange { cluster, old, new, .. } in batch.iter().copied() {
+                if new != old {
+                    self.prepare_entry(clone, cluster).await?;
+                    let position = self.journal.append(clone, cluster, new, Written::default());
+                    // Writes to tentative subclusters wait until the record is durable, even if this batch fails.
+                    self.set_entry(clone, cluster, new, new.valid(), position);
+                }
                 count += 1;
             }
             Ok::<_, Error>(())
@@ -170,7 +185,7 @@ impl LoadedStore {
             self.publish(snapshot, cluster, Entry::HOLE);
         }
         self.settle(self.journal.head()).await.inspect_err(|_| self.set_uncertain())?;
-        released.extend(batch[..count].iter().map(|exchange| exchange.old.cluster()).filter(|at| *at != 0));
+        released.extend(batch[..count].iter().map(|exchange| exchange.freed).filter(|at| *at != 0));
         published
     }
 }

@@ -54,6 +54,10 @@ pub(crate) struct Blob {
     pub(crate) locked: Cell<bool>,
     /// Whether the blob was deleted.
     pub(crate) removed: Cell<bool>,
+    /// Whether the blob has been chosen to be dropped.
+    pub(crate) is_chosen: Cell<bool>,
+    /// Whether its drop rank is being changed.
+    pub(crate) is_ranking: Cell<bool>,
     /// Prevents unmap from freeing clusters while a rebase depends on them.
     pub(crate) keep_clusters: Cell<bool>,
     /// Clusters of this blob that are being allocated or released.
@@ -112,6 +116,8 @@ impl Blob {
             io: Gate::default(),
             locked: Cell::new(false),
             removed: Cell::new(false),
+            is_chosen: Cell::new(false),
+            is_ranking: Cell::new(false),
             switching: LocalMutex::default(),
             keep_clusters: Cell::new(false),
             busy: RefCell::default(),

@@ -94,7 +94,9 @@ impl LoadedStore {
         if let Some(clone) = &clone {
             operation.add(clone)?;
         }
+        self.deletions.set(self.deletions.get() + 1);
         let deleted = self.delete_locked(blob, clone.as_ref()).await;
+        self.deletions.set(self.deletions.get() - 1);
         clone.iter().for_each(|clone| clone.absorbs_parent.set(false));
         deleted
     }

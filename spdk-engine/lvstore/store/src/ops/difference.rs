@@ -31,6 +31,7 @@ impl LoadedStore {
         self.check_loaded()?;
         for one in base.map(Rc::as_ref).into_iter().chain([blob]) {
             one.check()?;
+            one.check_not_abandoned()?;
             self.check_external(one)?;
         }
         let clusters = blob.num_clusters();
@@ -112,6 +113,7 @@ impl LoadedStore {
         let data = if has_data { Some(self.salvage(blob, n * size + from, len).await?) } else { None };
         // A deletion may have passed the cluster to a writable volume.
         blob.check()?;
+        blob.check_not_abandoned()?;
         if has_data && blob.locked.get() {
             return Err(Error::Busy(format!("another operation on {:?} is in progress", blob.name())));
         }

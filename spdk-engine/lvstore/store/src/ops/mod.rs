@@ -5,12 +5,15 @@ mod clone;
 mod create;
 mod delete;
 mod difference;
+mod droppable;
 mod flatten;
 mod merge;
 mod rebase;
 mod resize;
 mod snapshot;
 mod space;
+
+pub use droppable::Shortage;
 
 use crate::{
     alloc::Taken,
@@ -40,6 +43,7 @@ pub(crate) struct Draft<'a> {
     names: LvolNames,
     finished: bool,
     keep_root: bool,
+    drop_rank: Option<u8>,
 }
 
 impl Draft<'_> {
@@ -47,6 +51,9 @@ impl Draft<'_> {
     pub(crate) fn metadata(&self, thin: bool) -> Result<Metadata, Error> {
         let mut md = Metadata::new(self.id, thin);
         md.xattrs = self.names.xattrs().map_err(|e| Error::Invalid(e.to_string()))?;
+        if let Some(rank) = self.drop_rank {
+            md.set_xattr(droppable::RANK_ATTRIBUTE, [rank]);
+        }
         Ok(md)
     }
 
@@ -110,7 +117,7 @@ impl LoadedStore {
         state.uuids.insert(uuid, BlobId::INVALID);
         drop(state);
         let names = LvolNames { name: name.to_owned(), uuid };
-        Ok(Draft { inner: self, id, root, names, finished: false, keep_root: false })
+        Ok(Draft { inner: self, id, root, names, finished: false, keep_root: false, drop_rank: None })
     }
 
     /// A size in whole clusters, rounded up.

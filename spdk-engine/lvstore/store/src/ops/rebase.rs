@@ -34,6 +34,8 @@ impl LoadedStore {
     /// clusters. Otherwise copies `most` clusters and returns the number remaining.
     pub(crate) async fn rebase(&self, blob: &Rc<Blob>, snapshot: &Rc<Blob>, mut most: u64) -> Result<u64, Error> {
         let _operation = self.begin(&[blob, snapshot])?;
+        snapshot.check_not_abandoned()?;
+        blob.check_not_abandoned()?;
         self.may_rebase(blob, snapshot)?;
         let _keep = Keep::new(blob);
         loop {

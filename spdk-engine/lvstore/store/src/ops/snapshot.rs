@@ -19,12 +19,14 @@ use uuid::Uuid;
 
 impl LoadedStore {
     /// Takes a snapshot of a writable blob. Its I/O is paused while the two chains are written.
-    pub(crate) async fn snapshot(&self, blob: &Rc<Blob>, name: &str, uuid: Uuid) -> Result<Rc<Blob>, Error> {
-        let draft = self.draft(name, uuid).await?;
+    pub(crate) async fn snapshot(&self, blob: &Rc<Blob>, name: &str, uuid: Uuid, drop_rank: Option<u8>) -> Result<Rc<Blob>, Error> {
+        let mut draft = self.draft(name, uuid).await?;
+        draft.drop_rank = drop_rank;
         if blob.data_read_only() || blob.md_read_only() {
             return Err(Error::Invalid(format!("cannot take a snapshot of {:?} because it is read-only", blob.name())));
         }
         let mut operation = self.begin(&[blob])?;
+        blob.check_not_abandoned()?;
         self.mark_dirty().await?;
         // The pages that are set aside for the blob's records are only an upper bound.
         self.checkpoint_of(blob).await?;

@@ -1,10 +1,10 @@
-//! Reports a volume's properties and space usage.
+//! Reports a volume's properties.
 
 use crate::{
     blob::Blob,
     error::Error,
     store::LoadedStore,
-    types::{LvolInfo, SpaceUse},
+    types::LvolInfo,
 };
 use blobstore_format::metadata::Parent;
 
@@ -30,6 +30,8 @@ impl LoadedStore {
             parent,
             parent_name: parent.and_then(|id| self.blob(id)).map(|blob| blob.name()),
             clones: state.clones.clone(),
+            drop_rank: blob.drop_rank(),
+            is_dropped: blob.is_dropped(),
             clear_method: state.md.flags.clear_method(),
         }
     }
@@ -38,28 +40,5 @@ impl LoadedStore {
     pub(crate) fn check_external(&self, blob: &Blob) -> Result<(), Error> {
         let is_external = self.state.borrow().has_external_clones && blob.map.ends_in_external();
         if is_external { Err(Error::ExternalSnapshot) } else { Ok(()) }
-    }
-
-    pub(crate) fn space(&self, blob: &Blob) -> SpaceUse {
-        let table = blob.map.table();
-        let shared = if blob.backed_by_zeroes() { 0 } else { self.shared(blob, 0..table.clusters()).count() as u64 };
-        let state = blob.state.borrow();
-        let exclusive = match state.clones[..] {
-            [] => state.allocated,
-            [clone] => match self.blob(clone) {
-                Some(clone) => {
-                    let clone = clone.map.table();
-                    let stays = |n: &u64| {
-                        *n >= clone.clusters()
-                            || clone.get(*n) != 0
-                            || clone.entry(*n).inherited() & table.entry(*n).valid() == 0
-                    };
-                    table.allocated().filter(|(n, _)| stays(n)).count() as u64
-                }
-                None => 0,
-            },
-            _ => 0,
-        };
-        SpaceUse { allocated: state.allocated, shared, exclusive }
     }
 }

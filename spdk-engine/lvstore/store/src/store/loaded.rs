@@ -84,6 +84,8 @@ pub(crate) struct LoadedStore {
     pub(crate) has_failed: Cell<bool>,
     /// Operations in progress.
     pub(crate) operations: Gate,
+    /// Number of deletions in progress. Their clusters become free after their blobs have disappeared.
+    pub(crate) deletions: Cell<usize>,
     /// In-flight disk accesses of this crate's data path that are based on a map lookup.
     pub(crate) accesses: Epochs,
     pub(crate) lost: Lost,
@@ -107,6 +109,7 @@ impl LoadedStore {
             phase: Cell::new(Phase::Loaded),
             has_failed: Cell::new(false),
             operations: Gate::default(),
+            deletions: Cell::new(0),
             accesses: Epochs::default(),
             copies: Copies::default(),
             super_lock: LocalMutex::default(),

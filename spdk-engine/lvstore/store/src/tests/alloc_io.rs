@@ -71,8 +71,9 @@ fn unmap_on_a_clone_hides_its_parent() {
         expected[CLUSTER as usize + 512..CLUSTER as usize + 1024].fill(0);
         assert_eq!(a.read(0, expected.len()).await.unwrap(), expected);
         assert_eq!(snapshot.read(0, expected.len()).await.unwrap(), vec![5; expected.len()]);
-        assert_eq!(a.space(), SpaceUse { allocated: 0, shared: 2, exclusive: 0 });
-        assert_eq!(snapshot.space(), SpaceUse { allocated: 3, shared: 0, exclusive: 1 });
+        assert_eq!(a.shared_clusters(), Ok(2));
+        let space = a.store().space(true).await.into_iter().find(|space| space.name == snapshot.name()).unwrap();
+        assert_eq!((space.allocated, space.exclusive), (3, 1));
     });
 }
 

@@ -21,7 +21,7 @@ fn describe(lvol: &Lvol) -> String {
     let store = lvol.store();
     let info = lvol.info();
     let found = (store.lvol_by_name(&info.name), info.uuid.and_then(|uuid| store.lvol_by_uuid(uuid)));
-    let space = (lvol.size_bytes(), lvol.space(), lvol.shared_clusters());
+    let space = (lvol.size_bytes(), lvol.shared_clusters());
     let data = lvol.difference(None, CopyPart { first: 0, most: u64::MAX });
     let map = lvol.map();
     let checksums = (map.records_checksums(), map.verifies_checksums(), map.first_discarded(0..u64::MAX));

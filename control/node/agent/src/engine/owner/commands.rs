@@ -55,8 +55,8 @@ impl EngineOwner {
                 let result = self.set_verdict(round, verdict).await;
                 let _ = reply.send(result.map(|()| self.describe()));
             }
-            Command::Snapshot { snapshot, reply } => {
-                let _ = reply.send(self.snapshot(snapshot).await);
+            Command::Snapshot { snapshot, rank, reply } => {
+                let _ = reply.send(self.snapshot(snapshot, rank).await);
             }
             Command::Revert { request, reply } => {
                 let _ = reply.send(self.revert(&request).await);

@@ -108,7 +108,7 @@ pub(super) enum Command {
     SetHosts { hosts: Vec<String>, access_policy: AccessPolicy, reply: Reply<pb::Engine> },
     Configure { settings: pb::EngineSettings, reply: Reply<pb::Engine> },
     SetVerdict { round: u64, verdict: Verdict, reply: Reply<pb::Engine> },
-    Snapshot { snapshot: Uuid, reply: Reply<pb::Snapshot> },
+    Snapshot { snapshot: Uuid, rank: Option<addax_space::DropRank>, reply: Reply<pb::Snapshot> },
     Revert { request: RevertRequest, reply: Reply<pb::RevertedVolume> },
     DeleteSnapshot { snapshot: Uuid, reply: Reply<FailedDeletions> },
     ExportForRestore { reply: Reply<JobExport> },

@@ -17,6 +17,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use addax_space::DropRank;
 use addax_proto::engine_v1 as pb;
 use engine_rpc::request::{SnapshotAbort, SnapshotBegin, SnapshotCommit};
 use engine_rpc::{Committed, method};
@@ -42,7 +43,7 @@ const COMMIT_DEADLINE: Duration = Duration::from_secs(40);
 pub(super) type Answer = (String, Result<(), AgentError>);
 
 impl EngineOwner {
-    pub(super) async fn snapshot(&mut self, snapshot: Uuid) -> Result<pb::Snapshot, AgentError> {
+    pub(super) async fn snapshot(&mut self, snapshot: Uuid, rank: Option<DropRank>) -> Result<pb::Snapshot, AgentError> {
         let Phase::Open(open) = &self.phase else {
             return Err(AgentError::Unavailable(format!("volume '{}' is not open now", self.desired.volume)));
         };
@@ -59,7 +60,7 @@ impl EngineOwner {
         let begin = SnapshotBegin { name: mirror.clone(), snapshot: id.clone(), hold_ms: millis(HOLD) };
         let held = client.request_within(method::addax_mirror_snapshot_begin, &begin, HOLD + CALL_DEADLINE).await;
         let members = held.map_err(none)?.in_sync;
-        let answers = self.take_on(&members, snapshot).await;
+        let answers = self.take_on(&members, snapshot, rank).await;
         // Never delete a snapshot that already existed. It belongs to an earlier attempt, which may have been
         // committed.
         let mine = |(_, answer): &&Answer| !matches!(answer, Err(AgentError::Exists(_)));
@@ -102,13 +103,13 @@ impl EngineOwner {
     }
 
     /// Takes the snapshot concurrently on all in-sync replicas.
-    async fn take_on(&self, members: &[String], snapshot: Uuid) -> Vec<Answer> {
+    async fn take_on(&self, members: &[String], snapshot: Uuid, drop_rank: Option<DropRank>) -> Vec<Answer> {
         let Phase::Open(open) = &self.phase else { return Vec::new() };
         let epoch = open.identity.epoch;
         let instance = &open.identity.instance;
         let ask = |name: &String| {
             let (name, member) = (name.clone(), self.desired.members.get(name).cloned());
-            let request = SnapshotRequest { snapshot, epoch, instance: instance.clone() };
+            let request = SnapshotRequest { snapshot, drop_rank, epoch, instance: instance.clone() };
             async move {
                 let Some(member) = member else {
                     return (name, Err(AgentError::Internal("the replica's agent is unknown".to_owned())));

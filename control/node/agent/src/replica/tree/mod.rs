@@ -7,9 +7,10 @@
 //! *Invariants.*
 //! - No step changes the content of an lvol, so an outdated description can cost only space and time.
 //! - A rebase is recorded before it starts, and stays in the record until the duplicates have been freed.
+//! - No rebase keeps a droppable snapshot from being dropped (one account for each disk, rule 41).
 //! - Each step is bounded, and is followed by a pause of at least the same length.
 //!
-//! *Failures.* A task that the data plane rejects is skipped until the disk is reopened. Others are retried after [`PAUSE`].
+//! *Failures.* A task that the data plane rejects is skipped until another one succeeds or the disk is reopened. Others are retried after [`PAUSE`].
 
 mod plan;
 
@@ -17,12 +18,13 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use addax_owner::replica::read_superblock;
+use addax_space::Request;
 use uuid::Uuid;
 
 use self::plan::{Parents, Task, Tree};
 use super::copies::PAUSE;
 use super::driver::ReplicaOwner;
-use crate::disk::{Claim, Grant, ReadyDisk};
+use crate::disk::ReadyDisk;
 use crate::error::AgentError;
 use crate::rpc::RpcError;
 use crate::state::{Described, Rebase, ReplicaRecord, snapshot_of_lvol};
@@ -111,6 +113,7 @@ impl Reshaping {
         let mut parents = Parents::new();
         for lvol in client.lvols_of(&disk.store).await? {
             if lvol.name == record.data_name() || snapshot_of_lvol(owner.name(), &lvol.name).is_some() {
+                // A snapshot that is being dropped has no bdev, so the step fails and is repeated.
                 let relatives = client.relatives_of(&disk.lvol_alias(&lvol.name)).await?;
                 parents.insert(lvol.name, relatives.base_snapshot);
             }
@@ -127,28 +130,39 @@ impl Reshaping {
         disk: &ReadyDisk,
         rebase: Rebase,
     ) -> Result<(), AgentError> {
+        if makes_fork(disk, &rebase).await? {
+            self.rejected.insert(rebase.lvol);
+            self.end_task(owner);
+            return Ok(());
+        }
         let record = owner.known_record()?.clone();
         if record.rebase.as_ref() != Some(&rebase) {
             require_rebuilt(disk, &record).await?;
             owner.save(ReplicaRecord { rebase: Some(rebase.clone()), ..record }).await?;
         }
-        // The head's full size is reserved already. A snapshot needs a grant for the clusters that it copies, but often
-        // copies none, and its rebase frees space.
-        let grant = match snapshot_of_lvol(owner.name(), &rebase.lvol) {
-            Some(_) => Some(owner.driver.ledger().admit(disk, Claim::Copy(STEP_BYTES)).await),
-            None => None,
-        };
-        let bytes = grant.as_ref().map_or(STEP_BYTES, |grant| grant.as_ref().map_or(0, Grant::bytes));
         let lvol = disk.lvol_alias(&rebase.lvol);
         let parent = disk.lvol_alias(&rebase.parent);
-        match disk.plane.client.addax_lvol_rebase(&lvol, &parent, bytes.div_ceil(disk.cluster_bytes.max(1))).await {
+        let client = &disk.plane.client;
+        let ledger = owner.driver.ledger();
+        // The head's full size is reserved already. A snapshot needs a grant for the clusters that it copies, but often copies none.
+        let is_charged = snapshot_of_lvol(owner.name(), &rebase.lvol).is_some() && owner.state.has_guaranteed_snapshot();
+        let cluster = disk.cluster_bytes.max(1);
+        let step = STEP_BYTES.div_ceil(cluster);
+        let mut left = client.addax_lvol_rebase(&lvol, &parent, if is_charged { 0 } else { step }).await;
+        if let Some(&clusters) = left.as_ref().ok().filter(|clusters| is_charged && **clusters > 0) {
+            let _grant = ledger.admit(disk, Request::Growth(owner.name(), clusters * cluster)).await?;
+            left = client.addax_lvol_rebase(&lvol, &parent, step).await;
+        }
+        match left {
             Ok(0) => {
                 tracing::info!(replica = owner.name(), lvol, parent, "rebased");
+                // The former parent may now accept the lvol that would have been its second clone.
+                self.rejected.clear();
                 self.end_task(owner);
                 owner.free_retained().await;
                 Ok(())
             }
-            Ok(_) => grant.transpose().map(drop),
+            Ok(_) => Ok(()),
             Err(error) => self.task_failed(owner, rebase.lvol, error),
         }
     }
@@ -194,6 +208,17 @@ impl Reshaping {
         self.end_task(owner);
         Ok(())
     }
+}
+
+/// Whether a rebase gives a droppable snapshot a second guaranteed clone, so that it can no longer be dropped.
+async fn makes_fork(disk: &ReadyDisk, rebase: &Rebase) -> Result<bool, AgentError> {
+    let lvols = disk.plane.client.lvols_of(&disk.store).await?;
+    let is_droppable = |name: &String| lvols.iter().any(|lvol| lvol.name == *name && lvol.drop_rank.is_some());
+    if !is_droppable(&rebase.parent) || is_droppable(&rebase.lvol) {
+        return Ok(false);
+    }
+    let clones = disk.plane.client.relatives_of(&disk.lvol_alias(&rebase.parent)).await?.clones;
+    Ok(clones.iter().any(|clone| !is_droppable(clone)))
 }
 
 /// Whether repeating the call is pointless.

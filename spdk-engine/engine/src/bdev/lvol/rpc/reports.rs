@@ -24,7 +24,7 @@ const SUSPECTED_MAX: usize = 64;
 pub fn register(m: &mut Methods) {
     m.add(method::bdev_lvol_get_lvstores.name, When::Runtime, |app, p| async move { get_stores(&app, p).await });
     m.add(method::bdev_lvol_get_lvols.name, When::Runtime, |app, p| async move { get_volumes(&app, p).await });
-    m.add("addax_lvol_get_space", When::Runtime, |app, p| async move { get_space(&app, p).await });
+    m.serve(method::addax_lvol_get_space, decode_failed, get_space);
     m.serve(method::addax_lvol_get_activity, decode_failed, get_activity);
 }
 
@@ -106,6 +106,10 @@ async fn get_volumes(app: &App, params: Option<Value>) -> RpcResult {
                 "name": info.name, "is_thin_provisioned": info.thin, "is_snapshot": info.is_snapshot,
                 "is_clone": info.is_clone, "is_esnap_clone": info.is_esnap_clone, "is_degraded": info.is_degraded,
                 "num_allocated_clusters": info.allocated_clusters, "lvs": { "name": name, "uuid": uuid } });
+            if let Some(rank) = info.drop_rank {
+                object["addax_drop_rank"] = json!(rank);
+                object["addax_dropped"] = json!(info.is_dropped);
+            }
             let suspected = store.shared.lost.suspected(&mut volume.view(), SUSPECTED_MAX);
             // After a power loss, the resync meets outdated checksums, which are not corruption.
             let awaits_seal = |memory: &Arc<Retained>| memory.awaits_seal(info.uuid.unwrap_or_default());
@@ -123,37 +127,21 @@ async fn get_volumes(app: &App, params: Option<Value>) -> RpcResult {
     Ok(Value::Array(list))
 }
 
-async fn get_space(app: &App, params: Option<Value>) -> RpcResult {
-    let request: GetSpace = decode(params, decode_failed)?;
+async fn get_space(app: &App, GetSpace { uuid, exclusive }: GetSpace) -> RpcResult<Vec<Space>> {
     let lvols = Lvols::of(app);
-    let (stores, only) = match (&request.name, &request.uuid, &request.lvs_name) {
-        (Some(name), None, None) => {
-            let (store, volume) = super::find_volume(&lvols, name)?;
-            (vec![store], Some(volume.blob()))
-        }
-        (None, None, None) => (lvols.stores(), None),
-        (None, uuid, name) => (vec![find_store(&lvols, uuid.as_deref(), name.as_deref())?], None),
-        _ => return Err(RpcError::errno(libc::EINVAL)),
+    let store = find_store(&lvols, Some(&uuid.to_string()), None)?;
+    let spaces = lvols.on_owner(&store, move |_, owned| async move { Ok(owned.store.space(exclusive).await) });
+    let cluster = store.shared.cluster_blocks * u64::from(store.shared.block_size);
+    let describe = |space: lvol_core::SpaceUse| Space {
+        name: space.name,
+        parent: space.parent,
+        allocated: space.allocated * cluster,
+        held: space.held * cluster,
+        exclusive: space.exclusive * cluster,
+        metadata: space.metadata_bytes,
+        is_droppable: space.is_droppable,
     };
-    let mut list = Vec::new();
-    for store in stores {
-        let spaces = lvols.on_owner(&store, move |_, owned| async move {
-            let all = owned.store.lvols();
-            let wanted = all.iter().filter(|lvol| only.is_none_or(|blob| lvol.id() == blob));
-            Ok(wanted.map(|lvol| (lvol.info(), lvol.space())).collect::<Vec<_>>())
-        });
-        let cluster = store.shared.cluster_blocks * u64::from(store.shared.block_size);
-        let name = store.name();
-        list.extend(spaces.await.unwrap_or_default().into_iter().map(|(info, space)| Space {
-            alias: format!("{name}/{}", info.name),
-            uuid: info.uuid.unwrap_or_default(),
-            size: info.num_clusters * cluster,
-            allocated: space.allocated * cluster,
-            shared: space.shared * cluster,
-            exclusive: space.exclusive * cluster,
-        }));
-    }
-    Ok(json!(list))
+    Ok(spaces.await.map_err(|e| super::failed_with_errno(&e))?.into_iter().map(describe).collect())
 }
 
 /// Responds without the owner core, which may be busy.

@@ -9,7 +9,7 @@ use engine_app::rpc::params::decode_failed;
 use engine_app::rpc::{Methods, RpcError, RpcResult};
 use engine_bdev::awaited;
 use engine_reactor::wait::Waiters;
-use engine_rpc::lvol::{CreateClone, CreateLvol, CreateSnapshot, LvolClear, Preallocate, Rename, Resize};
+use engine_rpc::lvol::{CreateClone, CreateLvol, CreateSnapshot, LvolClear, Preallocate, Rename, Resize, SetDropRank};
 use engine_rpc::method;
 use engine_rpc::request::Name;
 use lvol_core::{BlobId, ClearMethod, Error};
@@ -31,6 +31,21 @@ pub fn register(m: &mut Methods) {
     m.serve(method::bdev_lvol_resize, decode_failed, resize);
     m.serve(method::bdev_lvol_delete, decode_failed, delete);
     m.serve(method::addax_lvol_preallocate, decode_failed, preallocate);
+    m.serve(method::addax_lvol_set_drop_rank, decode_failed, set_drop_rank);
+}
+
+async fn set_drop_rank(app: &App, SetDropRank { lvol_name, rank }: SetDropRank) -> RpcResult<()> {
+    let lvols = Lvols::of(app);
+    let (store, volume) = find_volume(&lvols, &lvol_name)?;
+    let blob = volume.blob();
+    let set = lvols.on_owner(&store, move |_, owned| async move {
+        let lvol = owned.lvol(blob)?;
+        if lvol.info().is_dropped {
+            return Err(Error::NotFound(lvol_name));
+        }
+        lvol.set_drop_rank(rank).await
+    });
+    set.await.map_err(|e| failed_with_errno(&e))
 }
 
 /// Writes zeroes to the first bytes of a volume that has no clusters yet. Thick provisioning only reserves clusters,
@@ -110,7 +125,7 @@ async fn snapshot(app: &App, request: CreateSnapshot) -> RpcResult<Uuid> {
     let blob = volume.blob();
     let made = lvols.on_owner(&store, move |_, owned| async move {
         let lvol = owned.lvol(blob)?;
-        let snapshot = lvol.snapshot(&request.snapshot_name, Uuid::new_v4()).await?;
+        let snapshot = lvol.snapshot_with_rank(&request.snapshot_name, Uuid::new_v4(), request.addax_drop_rank).await?;
         Ok(describe(&owned, &[Some(snapshot.id()), Some(blob)]))
     });
     Ok(apply_volumes(&lvols, &store, made.await.map_err(|e| failed(&e))?))
@@ -122,7 +137,7 @@ async fn clone(app: &App, request: CreateClone) -> RpcResult<Uuid> {
     check_name(&request.clone_name).map_err(late)?;
     let blob = volume.blob();
     let made = lvols.on_owner(&store, move |_, owned| async move {
-        let clone = owned.lvol(blob)?.clone_to(&request.clone_name, Uuid::new_v4()).await?;
+        let clone = owned.lvol(blob)?.clone_with_rank(&request.clone_name, Uuid::new_v4(), request.addax_drop_rank).await?;
         Ok(describe(&owned, &[Some(clone.id()), Some(blob)]))
     });
     Ok(apply_volumes(&lvols, &store, made.await.map_err(|e| failed(&e))?))
@@ -225,14 +240,20 @@ async fn delete(app: &App, request: Name) -> RpcResult<()> {
         return Err(refused(libc::ENODEV));
     }
     let blob = volume.blob();
-    let clones = lvols.on_owner(&store, move |_, owned| async move { Ok(owned.lvol(blob)?.info().clones.len()) });
+    let uuid = volume.report().info.uuid;
+    // The volume can be dropped meanwhile, and another one can then get its blob ID.
+    let find = move |owned: &Owned| {
+        let found = owned.lvol(blob).ok().filter(|lvol| lvol.info().uuid == uuid);
+        found.ok_or(Error::Unloaded)
+    };
+    let clones = lvols.on_owner(&store, move |_, owned| async move { Ok(find(&owned)?.info().clones.len()) });
     if clones.await.map_err(|e| refused(e.errno()))? > 1 {
         return Err(refused(libc::EPERM));
     }
     lvols.unregister(&volume).await;
     let _running = store.begin(engine_rpc::lvol::Operation::Deleting);
     let deleted = lvols.on_owner(&store, move |_, owned| async move {
-        let lvol = owned.lvol(blob)?;
+        let lvol = find(&owned)?;
         let info = lvol.info();
         let _change = owned.shared.durability.change();
         lvol.delete().await?;

@@ -113,10 +113,6 @@ fn volumes_are_created_described_and_validated() {
         assert_eq!(e.entry("lvs/v").bdev.num_blocks(), 3 * MIB as u64 / 512);
         e.ok("bdev_lvol_resize", json!({ "name": "lvs/v", "size_in_mib": 1 })).await;
         assert_eq!(e.entry("lvs/v").bdev.num_blocks(), MIB as u64 / 512);
-
-        let space = e.ok("addax_lvol_get_space", json!({ "name": "lvs/c" })).await;
-        assert_eq!(space[0]["shared"], CLUSTER);
-        assert_eq!(space[0]["allocated"], 0);
     });
 }
 

@@ -1,0 +1,189 @@
+//! Moves a replica off a disk that has a demand or is under pressure (ADR 105).
+//!
+//! *Flow.* The manager of the disk's node sets `spec.moveTo` of one replica. Its volume then treats it as evicted.
+//!
+//! *Invariants.*
+//! - Only a replica of a healthy volume moves, and never to a worse placement.
+//! - The destination has no demand and stays below the pressure threshold, so moves end.
+//! - One automatic move runs at a time. If two managers request one concurrently, the later one is withdrawn.
+
+use addax_api::node::{CONDITION_LOW_SPACE, DiskStatus, ReplicaSpace};
+use addax_api::replica::ReplicaMove;
+use addax_api::setting::{AutoBalance, Settings};
+use addax_api::space::percent;
+use addax_api::{Node, Replica, ResourceExt, Time, condition};
+use jiff::Timestamp;
+
+use super::{Disk, share_of};
+use crate::injected::Bug;
+use crate::model::action::{Action, Severity};
+use crate::model::observed::{Observed, Tabled};
+use crate::model::patch;
+use crate::scheduler::Place;
+use crate::volume::{self, evict};
+
+/// Time in seconds for which pressure must last before it causes a move, unless the balancing policy is `best-effort`.
+const PRESSURE_SECONDS: i64 = 60;
+/// Time in seconds after which an automatic move no longer delays those of other disks.
+const TURN_SECONDS: i64 = 6 * 3600;
+
+/// Returns the automatic move whose turn it is.
+pub(crate) fn current_move(observed: &Observed, now: Timestamp) -> Option<&Replica> {
+    let since = |replica: &Replica| Some(replica.spec.move_to.as_ref()?.automatic_since.as_ref()?.0);
+    let moves = observed.replicas.notable().filter(|replica| !replica.is_deleting());
+    let moves = moves.filter(|replica| since(replica).is_some_and(|since| now < patch::after(since, TURN_SECONDS)));
+    moves.min_by_key(|replica| since(replica))
+}
+
+/// Returns by how many bytes a disk's promised space and its used space exceed the pressure threshold.
+fn pressure(status: &DiskStatus, settings: &Settings) -> [i64; 2] {
+    let threshold = settings.replica_auto_balance_disk_pressure_percentage;
+    let Some(space) = status.space.as_ref().filter(|_| threshold < 100) else { return [0, 0] };
+    [
+        space.promised - status.storage_trash - percent(space.limit, threshold),
+        status.storage_used - status.storage_trash_used - percent(status.storage_maximum, threshold),
+    ]
+}
+
+/// Whether a change elsewhere in the cluster may let one of the node's replicas move.
+pub(crate) fn is_wanted(observed: &Observed, node: &Node) -> bool {
+    let settings = observed.settings_in_force();
+    node.status.iter().flat_map(|status| status.disk_status.values()).any(|disk| {
+        disk.space.as_ref().is_some_and(|space| space.demand > 0) || pressure(disk, &settings).iter().any(|over| *over > 0)
+    })
+}
+
+fn replicas_on<'a>(observed: &'a Observed, place: &'a Place) -> impl Iterator<Item = &'a Replica> {
+    observed.replicas.on_node(&place.node).filter(|replica| replica.spec.disk_id == place.disk)
+}
+
+/// Whether a replica is about to leave the disk.
+fn is_emptying(observed: &Observed, place: &Place) -> bool {
+    replicas_on(observed, place).any(|replica| replica.spec.move_to.is_some() && !replica.is_deleting())
+}
+
+/// A replica that may move. Sizes are in bytes.
+struct Candidate<'a> {
+    replica: &'a Replica,
+    /// The part of the shortage that its move ends.
+    relief: i64,
+    /// The space that it needs at its destination in addition to its reservation.
+    demand: i64,
+}
+
+/// Chooses the smallest replica whose move ends a shortage. Otherwise, chooses the largest one that can move, provided that
+/// several moves can end the shortage or `is_partial_useful`.
+fn choose<'a>(
+    observed: &'a Observed,
+    mut candidates: Vec<Candidate<'a>>,
+    shortage: i64,
+    is_partial_useful: bool,
+    now: Timestamp,
+) -> Option<(&'a Replica, Place)> {
+    // Scheduling is expensive, and a full cluster has no room for most replicas.
+    let threshold = observed.settings_in_force().replica_auto_balance_disk_pressure_percentage;
+    let disks = observed.nodes.iter().flat_map(|node| &node.status).flat_map(|status| status.disk_status.values());
+    let room = |disk: &DiskStatus| disk.space.as_ref().map(|space| percent(space.limit, threshold) - space.promised + disk.storage_trash);
+    let room = disks.filter_map(room).max()?;
+    candidates.retain(|one| one.relief > 0 && one.replica.spec.size <= room);
+    candidates.sort_by_key(|one| one.relief);
+    let place = |one: &Candidate<'a>| Some((one.replica, volume::destination(observed, one.replica, one.demand, now)?));
+    let (small, sufficient) = candidates.split_at(candidates.partition_point(|one| one.relief < shortage));
+    sufficient.iter().find_map(place).or_else(|| {
+        let mut movable = small.iter().rev().filter_map(|one| Some((one.relief, place(one)?)));
+        let (relief, largest) = movable.next()?;
+        let mut missing = shortage - relief;
+        let suffices = |(relief, _)| {
+            missing -= relief;
+            missing <= 0
+        };
+        (is_partial_useful || movable.any(suffices)).then_some(largest)
+    })
+}
+
+/// Returns the move that lets `requester` reserve `need` more bytes.
+fn for_demand<'a>(observed: &'a Observed, requester: &Replica, need: i64, now: Timestamp) -> Option<(&'a Replica, Place)> {
+    let shortage = need - observed.disk_of(requester)?.unreserved()?;
+    let candidate = |replica: &'a Replica| {
+        let demand = if replica.metadata.name == requester.metadata.name { need } else { 0 };
+        let reserved = share_of(observed, replica)?.reserved;
+        Some(Candidate { replica, relief: if demand > 0 { reserved.max(shortage) } else { reserved }, demand })
+    };
+    let beside = observed.replicas.on_node(&requester.spec.node_id).filter(|one| one.spec.disk_id == requester.spec.disk_id);
+    (shortage > 0).then(|| choose(observed, beside.filter_map(candidate).collect(), shortage, false, now)).flatten()
+}
+
+/// Whether a move that is running or possible lets the replica reserve `need` more bytes.
+pub(crate) fn can_provide(observed: &Observed, replica: &Replica, need: i64, now: Timestamp) -> bool {
+    let place = Place::of(replica);
+    let is_leaving = |other: &Replica| other.spec.move_to.as_ref().is_some_and(|to| to.automatic_since.is_some());
+    // The account shows a deleted replica for a moment after its object has gone.
+    let shares = observed.disk_of(replica).and_then(|disk| disk.space.as_ref()).map(|space| &space.replicas);
+    let is_gone = |name: &String| observed.replicas.get(name).is_none() && observed.orphans.get(name).is_none();
+    replicas_on(observed, &place).any(is_leaving)
+        || shares.is_some_and(|shares| shares.keys().any(is_gone))
+        || for_demand(observed, replica, need, now).is_some()
+}
+
+/// Plans a move off one of this node's disks. `node` has the status that the reconcile has just computed.
+pub(crate) fn plan(observed: &Observed, old: &Node, new: &Node, now: Timestamp) -> Vec<Action> {
+    // The choice reads the stored status, so it waits for a change of the account to be written.
+    let shares = |node: &Node| {
+        let disks = node.status.iter().flat_map(|status| status.disk_status.values());
+        disks.map(|disk| disk.space.as_ref().map(|space| space.replicas.len())).collect::<Vec<_>>()
+    };
+    if !is_wanted(observed, new) || shares(old) != shares(new) || current_move(observed, now).is_some() {
+        return Vec::new();
+    }
+    let node = old.name_any();
+    let mut actions = Vec::new();
+    for (name, status) in old.status.iter().flat_map(|status| &status.disk_status) {
+        let place = Place { node: node.clone(), disk: name.clone() };
+        let Some(disk) = Disk::new(observed, &node, name) else { continue };
+        let is_reported = |replica: &String| observed.agent(&node).is_some_and(|agent| agent.replicas.contains_key(replica));
+        let is_erasing = |replica: &Replica| replica.is_deleting() && replica.spec.move_to.is_some();
+        if is_emptying(observed, &place) || disk.replicas().any(is_erasing) || !disk.account.replicas.keys().all(is_reported) {
+            continue;
+        }
+        let mut demands: Vec<_> = disk.replicas().map(|replica| (disk.demand(replica), replica)).collect();
+        demands.retain(|(need, _)| *need > 0 && !Bug::PressureByFreeSpace.is_enabled());
+        demands.sort_by_key(|(need, _)| *need);
+        let found = demands.iter().find_map(|(need, replica)| for_demand(observed, replica, *need, now));
+        let Some((replica, to)) = found.or_else(|| for_pressure(observed, disk, status, &mut actions, now)) else { continue };
+        let message = format!("moving replica {} from disk {name} to {}/{} to free space", replica.name_any(), to.node, to.disk);
+        let mut moved = replica.clone();
+        moved.spec.move_to = Some(Box::new(ReplicaMove { node_id: to.node, disk_id: to.disk, automatic_since: Some(Time(now)) }));
+        actions.extend(patch::patches(replica, &moved));
+        actions.push(patch::event(old, Severity::Normal, "MovingReplica", message));
+        break;
+    }
+    actions
+}
+
+/// Returns the move that lowers the pressure on a disk. Adds a requeue to `actions` while the pressure is too recent.
+fn for_pressure<'a>(
+    observed: &'a Observed,
+    disk: Disk<'a>,
+    status: &DiskStatus,
+    actions: &mut Vec<Action>,
+    now: Timestamp,
+) -> Option<(&'a Replica, Place)> {
+    let settings = observed.settings_in_force();
+    let [promised, used] = pressure(status, &settings);
+    let promised = if Bug::PressureByFreeSpace.is_enabled() { 0 } else { promised };
+    if promised.max(used) <= 0 {
+        return None;
+    }
+    let low = condition::get(&status.conditions, CONDITION_LOW_SPACE).filter(|_| condition::is_true(&status.conditions, CONDITION_LOW_SPACE));
+    let due = low.map(|low| patch::after(low.last_transition_time.0, PRESSURE_SECONDS)).filter(|due| now < *due);
+    actions.extend(due.map(Action::RequeueAt));
+    let size = |share: &ReplicaSpace| if promised > 0 { share.reserved } else { share.stored };
+    let candidate = |replica: &'a Replica| {
+        let policy = observed.volumes.get(&replica.spec.volume_name)?.spec.replica_auto_balance;
+        let may_move = due.is_none() || policy.unwrap_or(settings.replica_auto_balance) == AutoBalance::BestEffort;
+        let relief = size(share_of(observed, replica)?);
+        (may_move && !evict::is_leaving(observed, replica)).then_some(Candidate { replica, relief, demand: 0 })
+    };
+    let shortage = if promised > 0 { promised } else { used };
+    choose(observed, disk.replicas().filter_map(candidate).collect(), shortage, true, now)
+}
