@@ -141,6 +141,9 @@ impl BackupSpec {
     }
 }
 
+/// Maximum number of entries in `status.droppedSnapshots`. The next drop fails the backup.
+pub const DROPPED_SNAPSHOTS_MAX: usize = 16;
+
 /// Reason of the `Ready` condition of a completed backup that is known to have missing or corrupt blocks.
 pub const REASON_CORRUPT: &str = "Corrupt";
 
@@ -217,6 +220,11 @@ impl Backup {
         Some(Entry { backup: self, identity, taken, completed: seconds(&status.completed_at), is_last: false })
     }
 
+    /// Returns `status.droppedSnapshots`.
+    pub fn dropped_snapshots(&self) -> &[String] {
+        self.status.as_ref().map_or(&[], |status| &status.dropped_snapshots)
+    }
+
     /// Returns the state, which is `Pending` until the backup controller has written a status.
     pub fn state(&self) -> BackupState {
         self.status.as_ref().map_or(BackupState::Pending, |status| status.state)
@@ -279,6 +287,12 @@ pub struct BackupStatus {
     /// UUID of that snapshot.
     #[serde(default, rename = "snapshotUUID", skip_serializing_if = "String::is_empty")]
     pub snapshot_uuid: String,
+
+    /// UUIDs of the earlier snapshots of this backup, which the disks dropped. After each drop, the backup was repeated with a
+    /// new snapshot.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 16), inner(length(max = 36)))]
+    pub dropped_snapshots: Vec<String>,
 
     /// Identity of the stored backup and of its volume, and the position of the backup in that volume's history.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -12,7 +12,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::Time;
-use crate::condition::Condition;
+use crate::condition::{self, Condition};
+use crate::reason::SnapshotReason;
 use crate::types::is_default;
 
 /// Condition: whether the snapshot can be used.
@@ -188,6 +189,19 @@ pub struct SnapshotStatus {
     #[schemars(length(max = 32))]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".to_string()]))]
     pub conditions: Vec<Condition>,
+}
+
+impl Snapshot {
+    /// Returns the time at which the last replica that held the snapshot was seen to have dropped it.
+    pub fn dropped_at(&self) -> Option<&Time> {
+        let ready = condition::get(&self.status.as_ref()?.conditions, CONDITION_READY)?;
+        (ready.reason == SnapshotReason::Dropped).then_some(&ready.last_transition_time)
+    }
+
+    /// Returns whether no replica holds the snapshot because the disks have dropped it.
+    pub fn is_dropped(&self) -> bool {
+        self.dropped_at().is_some()
+    }
 }
 
 impl SnapshotStatus {

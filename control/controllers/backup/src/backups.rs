@@ -5,10 +5,11 @@
 //!
 //! *Invariants.* A snapshot has the controller's finalizer exactly while an unfinished backup needs it. Of the snapshots
 //! that the controller took, it keeps one per target as the base of the next incremental backup, and those from
-//! which a volume has yet to be created.
+//! which a volume has yet to be created. They are droppable, except while a backup is repeated after a drop.
 //!
-//! *Failures.* A failed job is retried with backoff on another replica. A backup fails permanently only if it can never
-//! succeed.
+//! *Failures.* A failed job is retried with backoff on another replica. If the disks drop the controller's own snapshot,
+//! the backup is repeated with a new one. A backup fails permanently only if it can never succeed, or after
+//! [`DROPPED_SNAPSHOTS_MAX`] repetitions.
 //!
 //! # Example: a node fails during a backup
 //!
@@ -21,7 +22,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use addax_api::backup::{BackupState, CONDITION_READY, LABEL_SNAPSHOT_FOR, LastBackup};
+use addax_api::backup::{BackupState, CONDITION_READY, DROPPED_SNAPSHOTS_MAX, LABEL_SNAPSHOT_FOR, LastBackup};
 use addax_api::recurring_job::LABEL_TAKEN_BY;
 use addax_api::{
     Backup, BackupTarget, LABEL_VOLUME, Replica, ResourceExt, Snapshot, SnapshotSpec, SnapshotStatus, Time, Volume,
@@ -38,10 +39,11 @@ use tonic::Code;
 use crate::catalog::{STORED_LABEL_JOB, describe};
 use crate::history;
 use crate::image_backups::image_below;
+use crate::injected::Bug;
 use crate::job::{Job, JobState};
 use crate::object_lock;
 use crate::observed::{Observed, is_deleted, name, uid};
-use crate::plan::{Plan, after, hashed_name, is_held};
+use crate::plan::{Key, Plan, after, hashed_name, is_held};
 
 /// Seconds for which a new object may refer to one that the cache lacks, because the watches lag independently.
 const GRACE_SECONDS: i64 = 5;
@@ -58,6 +60,8 @@ enum Obstacle {
     Waiting(String),
     /// It waits for a fault to be corrected.
     Retrying(String),
+    /// The controller's own snapshot, which has this UUID, was dropped.
+    Dropped(String),
     /// It can never succeed.
     Failed(String),
 }
@@ -67,14 +71,22 @@ pub fn is_unfinished(backup: &Backup) -> bool {
     backup.spec.stored_name.is_empty() && matches!(backup.state(), BackupState::Pending | BackupState::InProgress)
 }
 
+/// Identifies the backup and its current snapshot.
+fn attempt_id(backup: &Backup) -> String {
+    match backup.dropped_snapshots().len() {
+        0 => uid(backup).to_owned(),
+        drops => format!("{}/{drops}", uid(backup)),
+    }
+}
+
 /// The ID of the backup's job.
 pub fn job_id(backup: &Backup) -> String {
-    format!("backup/{}", uid(backup))
+    format!("backup/{}", attempt_id(backup))
 }
 
 fn snapshot_name(backup: &Backup) -> String {
     match backup.spec.snapshot.as_str() {
-        "" => hashed_name(name(backup), &[uid(backup)]),
+        "" => hashed_name(name(backup), &[attempt_id(backup).as_str()]),
         named => named.to_owned(),
     }
 }
@@ -98,10 +110,11 @@ pub fn plan(plan: &mut Plan, volume: &str) {
     let mut requests: Vec<&Backup> =
         observed.backups.of(volume).filter(|backup| is_unfinished(backup) && !is_deleted(*backup)).collect();
     // The first request for each target gets its turn. A running backup keeps it, and the others follow in the order of
-    // their snapshots, so that each can be incremental to the one before.
+    // their snapshots, so that each can be incremental to the one before. A repeated backup has a new place in that order.
     requests.sort_by_cached_key(|backup| {
         let version = observed.snapshots.get(&snapshot_name(backup)).and_then(taken).map(|status| status.tree_version);
-        (backup.state() != BackupState::InProgress, version, backup.creation_timestamp().map(|time| time.0))
+        let is_running = backup.status.as_ref().is_some_and(|status| !status.snapshot_uuid.is_empty());
+        (!is_running, version, backup.creation_timestamp().map(|time| time.0))
     });
     let mut turns = BTreeMap::new();
     let mut held = BTreeSet::new();
@@ -123,6 +136,7 @@ pub fn plan(plan: &mut Plan, volume: &str) {
     for snapshot in observed.snapshots.of(volume).filter(|snapshot| !held.contains(name(*snapshot))) {
         plan.hold(snapshot, false);
     }
+    mark_droppable(plan, volume, &requests);
     prune_snapshots(plan, volume, &requests);
     object_lock::renew_backups(plan, volume);
     if let Some(volume) = observed.volumes.get(volume).filter(|volume| !volume.is_being_erased()) {
@@ -140,18 +154,47 @@ pub fn is_new<K: ResourceExt>(plan: &mut Plan, object: &K) -> bool {
 fn report(plan: &mut Plan, old: &Backup, obstacle: Obstacle) {
     let mut new = old.clone();
     let status = new.status.get_or_insert_default();
-    let (reason, message) = match &obstacle {
-        Obstacle::Waiting(message) => ("Waiting", message),
-        Obstacle::Retrying(message) => (RETRYING, message),
-        Obstacle::Failed(message) => ("Failed", message),
+    let (reason, event, message) = match obstacle {
+        Obstacle::Waiting(message) => ("Waiting", None, message),
+        Obstacle::Retrying(message) => (RETRYING, Some("BackupDelayed"), message),
+        Obstacle::Dropped(uuid) => {
+            // The state stays, because the deletion of a backup in progress removes its marker from the store.
+            status.dropped_snapshots.push(uuid);
+            status.snapshot.clear();
+            status.snapshot_uuid.clear();
+            status.snapshot_created_at = None;
+            status.progress = 0;
+            let message = format!("{}; the backup is repeated with a new snapshot", dropped_message(old));
+            (RETRYING, Some("BackupRepeated"), message)
+        }
+        Obstacle::Failed(message) => {
+            status.state = BackupState::Failed;
+            ("Failed", Some("BackupFailed"), message)
+        }
     };
-    if let Obstacle::Failed(_) = obstacle {
-        status.state = BackupState::Failed;
+    condition::set(&mut status.conditions, CONDITION_READY, false, reason, &message, plan.now);
+    if plan.update(old, &new)
+        && let Some(event) = event
+    {
+        plan.event(old, Severity::Warning, event, format!("backup of volume {}: {message}", old.spec.volume));
     }
-    condition::set(&mut status.conditions, CONDITION_READY, false, reason, message, plan.now);
-    if plan.update(old, &new) && !matches!(obstacle, Obstacle::Waiting(_)) {
-        let reason = if reason == RETRYING { "BackupDelayed" } else { "BackupFailed" };
-        plan.event(old, Severity::Warning, reason, format!("backup of volume {}: {message}", old.spec.volume));
+}
+
+fn dropped_message(backup: &Backup) -> String {
+    format!("snapshot {} was dropped because its disks ran out of space", snapshot_name(backup))
+}
+
+/// Decides what happens to a backup whose snapshot, with this UUID, was dropped.
+fn after_drop(backup: &Backup, uuid: &str) -> Obstacle {
+    let dropped = dropped_message(backup);
+    if !backup.spec.snapshot.is_empty() {
+        Obstacle::Failed(format!("{dropped}; back up a new snapshot, or one that is not droppable"))
+    } else if backup.dropped_snapshots().len() >= DROPPED_SNAPSHOTS_MAX {
+        Obstacle::Failed(format!(
+            "{dropped}, as were {DROPPED_SNAPSHOTS_MAX} earlier ones; free or add space, and create a new backup"
+        ))
+    } else {
+        Obstacle::Dropped(uuid.to_owned())
     }
 }
 
@@ -203,7 +246,10 @@ impl<'a> Source<'a> {
                 return Err(missing(plan, format!("snapshot {wanted} of volume {}", spec.volume)));
             }
             let description = format!("backup {}", backup.name_in_store());
-            plan.create(new_snapshot(&wanted, &spec.volume, description, (LABEL_SNAPSHOT_FOR, &spec.backup_target)));
+            let mut request =
+                new_snapshot(&wanted, &spec.volume, description, (LABEL_SNAPSHOT_FOR, &spec.backup_target));
+            request.spec.droppable = true;
+            plan.create(request);
             return Err(Obstacle::Waiting(waiting("")));
         };
         let is_replaced = taken(snapshot).is_some_and(|taken| !uuid.is_empty() && taken.uuid != uuid);
@@ -211,6 +257,16 @@ impl<'a> Source<'a> {
             return Err(Obstacle::Failed(format!("snapshot {wanted} was deleted")));
         }
         match (taken(snapshot), snapshot_obstacle(snapshot)) {
+            (Some(taken), _) if snapshot.is_dropped() => {
+                // A job that has finished had read everything before the drop.
+                let jobs = observed.jobs.get(&Key::Backups(spec.volume.clone()));
+                match jobs.and_then(|jobs| jobs.get(&job_id(backup))) {
+                    Some(job) if job.state == JobState::Finished => {
+                        Ok(Self { backup, target, volume, snapshot, taken })
+                    }
+                    _ => Err(after_drop(backup, &taken.uuid)),
+                }
+            }
             (_, Some((true, why))) if taken(snapshot).is_some() => {
                 Err(Obstacle::Failed(format!("snapshot {wanted} is lost: {why}")))
             }
@@ -225,6 +281,8 @@ impl<'a> Source<'a> {
         let old = self.backup;
         let id = job_id(self.backup);
         let job = plan.job(&id);
+        // Earlier attempts may have read the replicas that have since dropped the snapshot.
+        let holders = self.taken.replicas.len() + self.taken.dropped_by.len();
         let mut new = old.clone();
         let status = new.status.get_or_insert_default();
         match job {
@@ -233,12 +291,16 @@ impl<'a> Source<'a> {
                 let info = stored.find(|info| info.name == old.name_in_store());
                 let info = info.ok_or_else(|| Obstacle::Failed("the agent did not report the backup".to_owned()))?;
                 status.object_lock = object_lock::applied(job);
+                // An earlier attempt may have completed the backup without the controller learning of it.
+                if status.dropped_snapshots.contains(&info.snapshot) {
+                    status.snapshot.clear();
+                }
                 self.complete(plan, new, info);
                 return Ok(());
             }
             Some(job) if job.failed_with(&[Code::InvalidArgument]) => return Err(Obstacle::Failed(job.error.clone())),
             // Each attempt reads another replica, so no replica has an intact snapshot.
-            Some(job) if job.data_losses as usize >= self.taken.replicas.len().max(1) => {
+            Some(job) if job.data_losses as usize >= holders.max(1) => {
                 return Err(Obstacle::Failed(job.error.clone()));
             }
             // An unavailable target must not delay the deletion of a snapshot indefinitely.
@@ -335,7 +397,9 @@ impl<'a> Source<'a> {
         }
         let identity = history::of_snapshot(observed, self.volume, self.taken);
         let config = self.volume.status.as_ref().and_then(|status| status.config.as_ref());
+        let dropped = if Bug::ForgetDroppedSnapshots.is_enabled() { &[][..] } else { self.backup.dropped_snapshots() };
         Task::Backup(BackupTask {
+            dropped_snapshots: dropped.to_vec(),
             volume_uid: identity.volume_uid,
             sequence: identity.sequence,
             ancestors: identity
@@ -365,10 +429,10 @@ impl<'a> Source<'a> {
 
 /// Why the snapshot is not ready, and whether that takes an operator to correct.
 pub fn snapshot_obstacle(snapshot: &Snapshot) -> Option<(bool, &str)> {
-    use addax_api::reason::SnapshotReason::{LimitReached, Lost, NoSpace};
+    use addax_api::reason::SnapshotReason::{Dropped, LimitReached, Lost, NoSpace};
     let status = snapshot.status.as_ref().filter(|status| !status.ready)?;
     let ready = condition::get(&status.conditions, snapshot::CONDITION_READY)?;
-    Some(([LimitReached, NoSpace, Lost].iter().any(|reason| ready.reason == *reason), &ready.message))
+    Some(([LimitReached, NoSpace, Lost, Dropped].iter().any(|reason| ready.reason == *reason), &ready.message))
 }
 
 /// Why the state of the volume keeps its unfinished backup from progressing.
@@ -383,7 +447,7 @@ pub fn volume_obstacle<'a>(observed: &'a Observed, volume: &Volume, backup: &Bac
     }
 }
 
-/// The newest snapshot that the controller took for the target and whose backup was completed.
+/// The newest snapshot that the controller took for the target, whose backup was completed, and that was not dropped.
 fn base_snapshot<'a>(observed: &'a Observed, volume: &str, target: &str) -> Option<&'a Snapshot> {
     let is_stored = |backup: &&Backup| {
         backup.spec.backup_target == target
@@ -394,6 +458,7 @@ fn base_snapshot<'a>(observed: &'a Observed, volume: &str, target: &str) -> Opti
     let is_base = |snapshot: &&Snapshot| {
         snapshot.labels().get(LABEL_SNAPSHOT_FOR).is_some_and(|label| label == target)
             && !is_deleted(*snapshot)
+            && !snapshot.is_dropped()
             && taken(snapshot).is_some_and(|status| stored.contains(status.uuid.as_str()))
     };
     observed
@@ -401,6 +466,23 @@ fn base_snapshot<'a>(observed: &'a Observed, volume: &str, target: &str) -> Opti
         .of(volume)
         .filter(is_base)
         .max_by_key(|snapshot| taken(snapshot).map(|status| status.tree_version))
+}
+
+/// Makes the controller's snapshots droppable, including the bases that version 0.2 left, except those of repeated backups.
+///
+/// A volume that is rewritten faster than it is backed up could otherwise lose its snapshot every time. The guarantee is
+/// requested only after the snapshot was taken, so that a disk that cannot grant it does not delay the backup.
+fn mark_droppable(plan: &mut Plan, volume: &str, requests: &[&Backup]) {
+    let observed = plan.observed;
+    let repeated = requests.iter().filter(|backup| !backup.dropped_snapshots().is_empty());
+    let guaranteed: BTreeSet<String> = repeated.map(|backup| snapshot_name(backup)).collect();
+    for old in observed.snapshots.of(volume) {
+        if old.labels().contains_key(LABEL_SNAPSHOT_FOR) && !is_deleted(old) {
+            let mut new = old.clone();
+            new.spec.droppable = taken(old).is_none() || !guaranteed.contains(name(old));
+            plan.update(old, &new);
+        }
+    }
 }
 
 /// Deletes the snapshots that the controller took and no longer needs.

@@ -232,12 +232,10 @@ fn owns_data(backup: &Backup) -> bool {
     is_stored && backup.spec.deletion_policy == DeletionPolicy::Delete
 }
 
-/// Whether the stored backup holds the snapshot of the object, rather than merely having its name.
+/// Whether the stored backup holds a snapshot of the object, rather than merely having its name.
 fn is_same(backup: &Backup, info: &BackupInfo) -> bool {
-    backup
-        .status
-        .as_ref()
-        .is_some_and(|status| !status.snapshot_uuid.is_empty() && status.snapshot_uuid == info.snapshot)
+    let current = backup.status.as_ref().map(|status| &status.snapshot_uuid).filter(|uuid| !uuid.is_empty());
+    current == Some(&info.snapshot) || backup.dropped_snapshots().contains(&info.snapshot)
 }
 
 /// Whether the object stands for another backup than the stored one of its name.

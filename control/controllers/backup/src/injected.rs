@@ -27,6 +27,12 @@ pub enum Bug {
     CountCorruptBackups,
     /// A system backup does not check the blocks of a backing image that was stored earlier (verified copies, rule 31).
     TrustStoredImages,
+    /// A repeated backup does not tell the agent the snapshots of its earlier attempts (one account for each disk, rule 41).
+    ForgetDroppedSnapshots,
+    /// The simulated agents do not check after the last read that the snapshot still exists (one account for each disk,
+    /// rule 41).
+    #[cfg(test)]
+    TrustDroppedSnapshots,
 }
 
 #[cfg(test)]

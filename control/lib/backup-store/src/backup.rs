@@ -3,7 +3,8 @@
 //! 1. The backup requests a shared lock, creates `volume.cfg` if needed, and writes its in-progress marker.
 //! 2. It chooses a base, checks that the base's block files exist, and uploads the blocks that changed, are missing or
 //!    are known to be bad.
-//! 3. Under the lock, it enlarges `volume.cfg`, replaces the marker with the block map, and updates `volume.cfg`.
+//! 3. Under the lock, it confirms that its source is still valid, enlarges `volume.cfg`, replaces the marker with the
+//!    block map, and updates `volume.cfg`.
 //!
 //! If no deletion is visible, step 2 starts while the lock settles. Nothing that the step learns before the lock is
 //! held is trusted: once it is held, the backup confirms that the base and those block files still exist, and repeats
@@ -56,6 +57,9 @@ pub struct BackupRequest {
     /// A globally unique name for the content of the source, such as the snapshot's UUID. Later backups pass it to
     /// [`Source::extents`].
     pub snapshot: String,
+    /// The snapshots of earlier attempts of this backup, which no longer exist. The request resumes such an attempt, and
+    /// reuses the blocks that it uploaded. If the attempt has completed the backup, that backup is the result.
+    pub dropped_snapshots: Vec<String>,
     /// The point in time that the snapshot holds. It orders backups whose ancestry does not.
     pub snapshot_created_at: Timestamp,
     /// The UID of the volume, or an empty string.
@@ -93,6 +97,7 @@ impl BackupRequest {
             volume: volume.into(),
             name: name.into(),
             snapshot: snapshot.into(),
+            dropped_snapshots: Vec::new(),
             snapshot_created_at: Timestamp::now(),
             volume_uid: String::new(),
             sequence: 0,
@@ -280,6 +285,9 @@ impl Backup<'_> {
             {
                 Box::pin(self.lock_objects(pass)).await?;
             }
+            if pass.is_some() {
+                self.source.confirm().await.map_err(Error::Source)?;
+            }
             self.store.confirm_key(&self.dir.backup(&self.request.name)).await?;
             self.commit(pass).await
         };
@@ -332,11 +340,12 @@ impl Backup<'_> {
         }
     }
 
-    /// Reads the backup's own file, and refuses that of another snapshot.
+    /// Reads the backup's own file, and refuses that of an unrelated snapshot.
     async fn existing(&self) -> Result<Option<BackupCfg>> {
-        let BackupRequest { name, volume, snapshot, .. } = self.request;
+        let BackupRequest { name, volume, snapshot, dropped_snapshots, .. } = self.request;
+        let is_own = |stored: &String| stored == snapshot || dropped_snapshots.contains(stored);
         match self.store.backup_cfg(&self.dir, name).await? {
-            Some(cfg) if cfg.snapshot_name != *snapshot => Err(Error::Conflict(format!(
+            Some(cfg) if !is_own(&cfg.snapshot_name) => Err(Error::Conflict(format!(
                 "backup {name} of volume {volume} already exists for snapshot {:?}, not {snapshot:?}; choose another \
                  name or delete that backup",
                 cfg.snapshot_name

@@ -25,6 +25,12 @@ pub trait Source: Send + Sync {
         Ok(None)
     }
 
+    /// Fails unless all earlier reads and extents are valid. A backup calls it after its last read, because a snapshot
+    /// can be dropped while it is read.
+    async fn confirm(&self) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Reads a range that is needed only once. Returns its data, padded with zeroes beyond the size, and the number of
     /// bytes that were transferred for it.
     async fn fetch(&self, range: Range<u64>) -> io::Result<(Vec<u8>, u64)> {

@@ -1,6 +1,7 @@
 //! Sends the contents of a snapshot to `addax volume export`.
 //!
-//! *Invariant.* The stream ends with a message at the requested size only if all data before it was verified and sent.
+//! *Invariant.* The stream ends with a message at the requested size only if all data before it was verified and sent,
+//! and the snapshot had not been dropped when the last read ended.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -13,6 +14,7 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::local_error;
+use super::source::require_snapshot;
 
 /// Longest wait for the client to accept a message.
 const SEND_TIMEOUT: Duration = Duration::from_secs(120);
@@ -52,6 +54,8 @@ pub(super) async fn send_snapshot(
             }
         };
         if !lost.is_empty() && !zero_lost_blocks {
+            // A snapshot that was dropped during the read is not corrupt.
+            require_snapshot(services, &replica, uuid).await.map_err(local_error)?;
             return Err(local_error(repairer.loss_error(lost, size).await));
         }
         let lost = lost.into_iter().map(|Range { start, end }| pb::LostRange { start, end }).collect();
@@ -59,5 +63,6 @@ pub(super) async fn send_snapshot(
         let data = if is_zero(&data) { Vec::new() } else { data };
         send(offset, data, lost).await.map_err(|error| failed(error.to_string()))?;
     }
+    require_snapshot(services, &replica, uuid).await.map_err(local_error)?;
     send(size, Vec::new(), Vec::new()).await.map_err(|error| failed(error.to_string()))
 }

@@ -4,6 +4,8 @@
 //! - A job reads through one connection, which the data plane closes before it deletes the lvol or closes the disk.
 //! - A backup is incremental only if the API lists the replica as a holder of the base snapshot. The changed extents
 //!   come from the cluster maps of the two snapshots, so they are correct however the snapshots are related.
+//! - A dropped snapshot has undefined contents (one account for each disk, rule 41). A backup therefore checks that its
+//!   base still exists after the comparison, and that its snapshot still exists after the last read.
 //! - A backup stores no data that fails its checksum, and skips no lost allocation (verified copies, rule 31).
 //! - The store checks the checksum of every block that it repairs, so any lvol of the replica is a safe source.
 
@@ -28,6 +30,12 @@ use super::{Job, local_error, store_error};
 
 /// Maximum number of snapshots from which one verification tries to repair blocks.
 const REPAIR_SNAPSHOTS_MAX: usize = 8;
+
+/// Fails unless the data plane can still open the snapshot. The data plane prevents that before it drops a snapshot, so
+/// success proves that all earlier reads and comparisons saw the snapshot's contents.
+pub(super) async fn require_snapshot(services: &Services, replica: &str, snapshot: Uuid) -> Result<(), AgentError> {
+    services.replicas.export_for_job(replica, Some(snapshot)).await?.connect().await.map(drop)
+}
 
 /// A snapshot or the head of a replica on this node.
 pub(super) struct ReplicaSource<'a> {
@@ -104,21 +112,32 @@ impl<'a> ReplicaSource<'a> {
     async fn difference(&self, base: Option<&str>) -> Result<Option<Vec<Range<u64>>>, AgentError> {
         // The base is not a UUID if Longhorn made its backup.
         let (Some(snapshot), Ok(base)) = (self.snapshot, base.map(str::parse).transpose()) else { return Ok(None) };
-        if let Some(base) = base
-            && Some(base) != self.image
+        let base_snapshot = base.filter(|base| Some(*base) != self.image);
+        if let Some(base) = base_snapshot
             && !self.can_compare_with(base).await?
         {
             return Ok(None);
         }
         let compare = |first| self.services.replicas.compare_snapshots(self.replica, (snapshot, base), first);
-        let extents = collect_extents(Some(self.size), compare).await?;
+        let extents = collect_extents(Some(self.size), compare).await;
+        if let Some(base) = base_snapshot
+            && let Err(error) = require_snapshot(self.services, self.replica, base).await
+        {
+            tracing::info!(replica = self.replica, %base, %error, "the base of a backup has become unavailable");
+            return Ok(None);
+        }
+        let extents = extents?;
         self.services.replicas.check_allocations(self.replica, (snapshot, base), &extents, self.size).await?;
         Ok(Some(extents))
     }
 
-    fn io_error(&self, error: AgentError) -> io::Error {
+    async fn io_error(&self, error: AgentError) -> io::Error {
         match error {
-            AgentError::Damaged(text) => io::Error::new(io::ErrorKind::InvalidData, text),
+            // A snapshot that was dropped during the read is not corrupt.
+            AgentError::Damaged(text) => match self.confirm().await {
+                Ok(()) => io::Error::new(io::ErrorKind::InvalidData, text),
+                Err(gone) => gone,
+            },
             error => self.failed(&error),
         }
     }
@@ -148,11 +167,19 @@ impl Source for ReplicaSource<'_> {
             Ok((_, lost)) => repairer.loss_error(lost, self.size).await,
             Err(error) => error,
         };
-        Err(self.io_error(error))
+        Err(self.io_error(error).await)
     }
 
     async fn extents(&self, base: Option<&str>) -> io::Result<Option<Vec<Range<u64>>>> {
-        self.difference(base).await.map_err(|error| self.io_error(error))
+        match self.difference(base).await {
+            Ok(extents) => Ok(extents),
+            Err(error) => Err(self.io_error(error).await),
+        }
+    }
+
+    async fn confirm(&self) -> io::Result<()> {
+        let Some(snapshot) = self.snapshot else { return Ok(()) };
+        require_snapshot(self.services, self.replica, snapshot).await.map_err(|error| self.failed(&error))
     }
 }
 
@@ -171,6 +198,7 @@ impl Job<'_> {
             request.labels.insert(addax_backup_store::LABEL_ZERO_LOST_BLOCKS.to_owned(), true.to_string());
         }
         request.full = task.full;
+        request.dropped_snapshots.clone_from(&task.dropped_snapshots);
         request.volume_uid.clone_from(&task.volume_uid);
         request.sequence = task.sequence;
         request.is_newest = task.is_newest;

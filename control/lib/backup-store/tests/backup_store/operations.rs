@@ -205,6 +205,28 @@ async fn a_resumed_backup_keeps_its_blocks_and_its_snapshot() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_backup_whose_snapshot_was_dropped_resumes_with_another_snapshot() {
+    let (target, volume) = chain(&["a..."]).await;
+    advance(&volume, "b2", "abcd");
+    let failing = block_key(&target, "d");
+    target.inject(move |_, _, key| (key == failing).then_some(Fault::Full));
+    backup(&store(&target), "b2", &volume).await.expect_err("the target is full");
+
+    let client = target.client();
+    let mut repeated = request("b2");
+    // The second repetition finds that the first one has completed the backup.
+    for (snapshot, contents) in [("second", "abce"), ("third", "abcf")] {
+        advance(&volume, snapshot, contents);
+        let dropped = std::mem::replace(&mut repeated.snapshot, snapshot.to_owned());
+        repeated.dropped_snapshots.push(dropped);
+        let info = store(&client).backup(&repeated, &volume, &Transfer::default()).await.expect("backup");
+        assert_eq!(info.snapshot, "second");
+        assert_eq!(block_requests(&client, Method::Put), 1);
+    }
+    assert_restores(&target, "b2", "abce").await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn missing_and_bad_blocks_are_not_inherited() {
     let (target, volume) = chain(&["abcb"]).await;
     let store = store(&target);

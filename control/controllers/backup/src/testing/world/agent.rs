@@ -23,6 +23,7 @@ use pb::restore_task::Contents;
 use tokio::runtime::{Builder, Runtime};
 use tonic::{Code, Status};
 
+use super::drops::DroppedSource;
 use super::manager::{Disk, Engine};
 use super::oracle::{Oracle, Reached};
 use super::{BLOCK_BYTES, BLOCKS, Blocks, Cluster, TARGET, World};
@@ -371,6 +372,7 @@ impl Job<'_> {
             block_size: BLOCK_BYTES as u64,
             compression: Compression::None,
             full: task.full,
+            dropped_snapshots: task.dropped_snapshots,
             ..BackupRequest::new(&task.volume, &task.backup, &task.snapshot)
         };
         let source = MemoryVolume::new(Vec::new());
@@ -391,6 +393,13 @@ impl Job<'_> {
             request.backing_image = Some((reference, image.uuid.clone()));
         }
         load(&blocks);
+        let mut valid_reads = usize::MAX;
+        if let Some(reads) = self.cluster.reads_until_drop.take()
+            && self.cluster.drop_snapshots(&task.volume).contains(&task.snapshot)
+        {
+            valid_reads = reads;
+        }
+        let source = DroppedSource::new(source, valid_reads);
         let info = self.store.backup(&request, &source, &self.transfer).await.map_err(store_error)?;
         Ok(pb::VolumeInfo { name: task.volume, backups: vec![describe(info)], ..Default::default() })
     }

@@ -5,7 +5,7 @@
 //! an adoption with the planner's [`spec_for_adoption`]. After a loss of API objects, it holds each volume for one round
 //! and then recovers it from its replica.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use addax_api::backing_image::{ImageCopy, ImageState, copy_volume_name};
 use addax_api::facts::VolumeFacts;
@@ -35,6 +35,8 @@ pub struct Disk {
     pub blocks: Blocks,
     /// The contents and the object of each snapshot, by UUID.
     pub snapshots: BTreeMap<String, (Blocks, Snapshot)>,
+    /// The UUIDs of the snapshots that the disk has dropped.
+    pub dropped: BTreeSet<String>,
     pub facts: VolumeFacts,
     pub engine: Engine,
     pub expected: Expectation,
@@ -66,6 +68,7 @@ impl Disk {
             uuid: uuid.to_owned(),
             blocks: Blocks::default(),
             snapshots: BTreeMap::new(),
+            dropped: BTreeSet::new(),
             facts: VolumeFacts::default(),
             engine: Engine::Closed,
             expected: Expectation::new(promise),
@@ -174,11 +177,12 @@ impl Disk {
                 }
                 Some(uuid) if !self.snapshots.contains_key(&uuid) => {
                     let now = api.now;
+                    let reason = if self.dropped.contains(&uuid) { "Dropped" } else { "Lost" };
                     api.edit(name(&snapshot), |lost: &mut Snapshot| {
                         let status = lost.status.get_or_insert_default();
                         status.ready = false;
                         status.replicas.clear();
-                        condition::set(&mut status.conditions, CONDITION_READY, false, "Lost", "it is lost", now);
+                        condition::set(&mut status.conditions, CONDITION_READY, false, reason, "it is lost", now);
                     });
                 }
                 _ => {}

@@ -11,6 +11,7 @@
 mod agent;
 mod api;
 mod delays;
+mod drops;
 mod loading;
 mod manager;
 mod oracle;
@@ -80,6 +81,8 @@ struct Cluster {
     timers: BTreeMap<Key, SignedDuration>,
     /// The number of requests to the store after which the next job that is not a listing fails.
     interruption: Option<usize>,
+    /// The number of reads after which the disk of the next backup drops its droppable snapshots.
+    reads_until_drop: Option<usize>,
     /// Selects the jobs that do not finish, and says what they do instead.
     hindrance: Option<(fn(&Task) -> bool, delays::Hindrance)>,
     /// Whether loads begin, but copy nothing.

@@ -12,16 +12,17 @@
 //!   the same volume and no system backup refers to it. Retention keeps the newest system backup.
 //! - A system backup that reports no gap covers each volume with the volume's own data, and includes its image.
 //!
-//! Once the faults have stopped, every request has ended or says why not.
+//! Once the faults have stopped, every request has ended or says why not. The backups of a volume whose disk has dropped
+//! snapshots have completed, and no dropped snapshot of the controller remains.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use addax_api::backup::{BackupState, CONDITION_READY};
+use addax_api::backup::{BackupState, CONDITION_READY, LABEL_SNAPSHOT_FOR};
 use addax_api::recurring_job::JobPhase;
 use addax_api::restore::{BackupReference, RestorePhase, Standby};
 use addax_api::system_backup::VolumeBackups;
 use addax_api::system_restore::SystemRestoreState;
-use addax_api::{Condition, SystemBackup, Volume, condition};
+use addax_api::{Condition, ResourceExt, SystemBackup, Volume, condition};
 use addax_proto::backup_v1 as pb;
 
 use super::agent::{INTERRUPTED, SharedStore};
@@ -582,6 +583,16 @@ impl Oracle {
                 !is_deleted(backup) && !matches!(backup.state(), BackupState::Pending | BackupState::InProgress);
             let is_reported = explains(message) && reason != "Waiting";
             assert!(has_ended || is_reported, "a backup waits silently: {} {:?}", name(backup), backup.status);
+            let has_drops = cluster.disks.get(&backup.spec.volume).is_some_and(|disk| !disk.dropped.is_empty());
+            let is_repeatable = has_drops && backup.spec.snapshot.is_empty();
+            let is_completed = backup.state() == BackupState::Completed;
+            assert!(is_completed || !is_repeatable, "rule 41: a backup was not repeated after a drop: {message}");
+        }
+        for snapshot in observed.snapshots.iter().filter(|snapshot| snapshot.labels().contains_key(LABEL_SNAPSHOT_FOR))
+        {
+            assert!(!snapshot.is_dropped(), "rule 41: a dropped base remains: {}", name(snapshot));
+            let is_idle = !observed.backups.of(&snapshot.spec.volume).any(crate::backups::is_unfinished);
+            assert!(snapshot.spec.droppable || !is_idle, "rule 41: an idle base is guaranteed: {}", name(snapshot));
         }
         for system in observed.system_backups.iter() {
             let has_ended = !is_deleted(system) && !crate::recurring::is_unfinished(crate::system::state(system));

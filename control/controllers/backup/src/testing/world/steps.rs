@@ -61,6 +61,10 @@ pub enum Operation {
     /// The Volume is deleted, which is pending if it is in use. A second deletion confirms the first.
     Delete(Name),
     DeleteSnapshots(Name),
+    /// The volume's disk drops its droppable snapshots.
+    DropSnapshots(Name),
+    /// The disk of the next backup drops its droppable snapshots after this many reads.
+    DropWhileReading(usize),
     /// A backup with this name, or with a new name if it is empty.
     BackUp(Name, Name),
     /// A backup with this name, through a second target that has the same URL and a key.
@@ -321,6 +325,7 @@ impl World {
         self.clusters.iter_mut().for_each(|cluster| cluster.is_source_stalled = false);
         for cluster in &mut self.clusters {
             cluster.hindrance = None;
+            cluster.reads_until_drop = None;
             cluster.corrupt_block = None;
             cluster.lacks_credentials = false;
             cluster.is_disk_full = false;
@@ -379,6 +384,8 @@ impl World {
                     cluster.api.observed.snapshots.of(volume).map(ResourceExt::name_any).collect();
                 snapshots.iter().for_each(|snapshot| _ = cluster.api.delete::<Snapshot>(snapshot));
             }
+            Operation::DropSnapshots(volume) => _ = cluster.drop_snapshots(volume),
+            Operation::DropWhileReading(reads) => cluster.reads_until_drop = Some(reads),
             Operation::BackUp(volume, backup) => {
                 cluster.volume(volume)?;
                 let backup = if backup.is_empty() { format!("backup-{stamp}") } else { backup.to_owned() };

@@ -22,6 +22,7 @@ use super::steps::{Name, Operation, Pace, Step};
 use super::{TARGET, World};
 use crate::injected::{Bug, ENABLED};
 
+mod dropping;
 mod reading;
 
 /// Number of histories of the property test, unless `PROPTEST_CASES` is set.
@@ -265,8 +266,8 @@ fn loading_history() -> impl Strategy<Value = Vec<Step>> {
     })
 }
 
-fn histories(mut runner: TestRunner) -> impl Iterator<Item = Vec<Step>> {
-    let strategy = history();
+fn histories(strategy: impl Strategy<Value = Vec<Step>>) -> impl Iterator<Item = Vec<Step>> {
+    let mut runner = TestRunner::deterministic();
     std::iter::repeat_with(move || strategy.new_tree(&mut runner).unwrap().current())
 }
 
@@ -327,7 +328,7 @@ fn check_histories(strategy: impl Strategy<Value = Vec<Step>>) {
 #[test]
 fn the_histories_reach_every_situation() {
     let mut counts: BTreeMap<Reached, usize> = Reached::ALL.iter().map(|situation| (*situation, 0)).collect();
-    for history in histories(TestRunner::deterministic()).take(SEARCH_MAX) {
+    for history in histories(history()).take(SEARCH_MAX) {
         run(&history).oracle.reached.iter().for_each(|situation| *counts.get_mut(situation).unwrap() += 1);
         if counts.values().all(|count| *count >= 2) {
             return println!("{counts:?}");
@@ -338,8 +339,13 @@ fn the_histories_reach_every_situation() {
 
 /// Asserts that the generated histories expose the defect through a check whose message contains `expected`.
 fn assert_found(bug: Bug, expected: &str) {
+    assert_found_by(history(), bug, expected);
+}
+
+/// Like [`assert_found`], for the histories of another generator.
+fn assert_found_by(strategy: impl Strategy<Value = Vec<Step>>, bug: Bug, expected: &str) {
     ENABLED.set(Some(bug));
-    let mut histories = histories(TestRunner::deterministic()).take(SEARCH_MAX).enumerate();
+    let mut histories = histories(strategy).take(SEARCH_MAX).enumerate();
     let found = histories.find_map(|(index, history)| {
         Some((index, violation(&history).filter(|message| message.contains(expected))?, history))
     });
