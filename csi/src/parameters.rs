@@ -287,6 +287,8 @@ pub(crate) fn requires_tls(given: &Map, how: &VolumeAccess) -> Result<bool> {
 pub(crate) struct SnapshotClass {
     /// Whether a mounted file system must be frozen.
     pub freeze: bool,
+    /// Whether the snapshot is droppable. By default, only the snapshot for a backup is.
+    pub droppable: bool,
     /// Whether the snapshot is stored in a backup target.
     pub is_backup: bool,
     pub backup_target: String,
@@ -297,10 +299,12 @@ pub(crate) struct SnapshotClass {
 impl SnapshotClass {
     pub(crate) fn parse(given: &Map) -> Result<Self> {
         let backup_target = addax_api::backup_target::DEFAULT.to_owned();
-        let mut class = Self { freeze: true, is_backup: false, backup_target, full: false };
+        let mut class = Self { freeze: true, droppable: false, is_backup: false, backup_target, full: false };
+        let mut droppable = None;
         for (name, text) in &own(given) {
             match name.as_str() {
                 "freeze" => class.freeze = Values::Switch.parse(name, text)? == true,
+                "droppable" => droppable = Some(Values::Switch.parse(name, text)? == true),
                 // `snap` and `bak` are Longhorn's spellings.
                 "type" => {
                     Values::Words(&["snapshot", "backup", "snap", "bak"]).parse(name, text)?;
@@ -314,12 +318,13 @@ impl SnapshotClass {
                 }
                 _ => {
                     return Err(Status::invalid_argument(format!(
-                        "there is no parameter {name:?} for snapshots; the valid parameters are freeze, type, \
-                         backupTarget and backupMode"
+                        "there is no parameter {name:?} for snapshots; the valid parameters are freeze, droppable, \
+                         type, backupTarget and backupMode"
                     )));
                 }
             }
         }
+        class.droppable = droppable.unwrap_or(class.is_backup);
         match given.keys().find(|name| name.starts_with("backup") && !class.is_backup) {
             Some(name) => Err(Status::invalid_argument(format!("parameter {name} requires type: backup"))),
             None => Ok(class),
@@ -376,6 +381,17 @@ mod tests {
         }
         Class::parse(&one("csi.storage.k8s.io/pvc/name", "data"), &none).unwrap();
         assert_eq!(Class::parse(&one("iops", "1"), &one("iops", "2")).unwrap().spec["qos"], json!({"iops": 2}));
+    }
+
+    #[test]
+    fn only_the_snapshot_for_a_backup_is_droppable_by_default() {
+        let is_droppable = |given: &Map| SnapshotClass::parse(given).unwrap().droppable;
+        assert!(!is_droppable(&Map::new()));
+        assert!(is_droppable(&one("droppable", "true")));
+        let mut backup = one("type", "backup");
+        assert!(is_droppable(&backup));
+        backup.extend(one("droppable", "false"));
+        assert!(!is_droppable(&backup));
     }
 
     #[test]

@@ -30,6 +30,7 @@ const GROUP_MAX: usize = 32;
 pub struct SnapshotRequest {
     pub name: String,
     pub volume: String,
+    pub droppable: bool,
 }
 
 /// Purpose of a snapshot.
@@ -59,6 +60,26 @@ impl Purpose<'_> {
         let part_of = part_of.map(|name| (names::PART_OF.to_owned(), name.to_owned()));
         part_of.into_iter().chain([(names::PURPOSE.to_owned(), word.to_owned())]).collect()
     }
+
+    /// Explains how to request a droppable snapshot for this purpose, if that is possible.
+    fn droppable_advice(self) -> &'static str {
+        match self {
+            Self::Single | Self::Backup => {
+                "; with the parameter droppable: \"true\" in the VolumeSnapshotClass, a snapshot reserves no space, but a \
+                 disk deletes it if a write would otherwise fail"
+            }
+            Self::Clone(_) => {
+                "; with the parameter cloneMode: full in the StorageClass, the snapshot reserves no space, but the clone \
+                 starts again if a full disk drops it"
+            }
+            Self::Group(_) => "; group snapshots cannot be requested as droppable",
+        }
+    }
+}
+
+/// The error for an operation whose snapshot was dropped.
+pub fn dropped_message(name: &str) -> String {
+    format!("snapshot {name} was dropped because its disks ran out of space")
 }
 
 fn part_of<'a>(snapshot: &'a Snapshot, word: &str) -> Option<&'a str> {
@@ -151,7 +172,7 @@ impl Controller {
         let volume = required("source_volume_id", &request.source_volume_id)?.to_owned();
         let class = parameters::SnapshotClass::parse(&request.parameters)?;
         let _turn = self.locks.take(&[&volume]).await?;
-        let request = SnapshotRequest { name, volume };
+        let request = SnapshotRequest { name, volume, droppable: class.droppable };
         if class.is_backup {
             return Ok(pb::CreateSnapshotResponse { snapshot: Some(self.back_up(request, class).await?) });
         }
@@ -258,8 +279,10 @@ impl Controller {
         join_all(requests.iter().map(|desired| self.take_one(desired, purpose))).await.into_iter().collect()
     }
 
-    async fn take_one(&self, SnapshotRequest { name, volume }: &SnapshotRequest, purpose: Purpose<'_>) -> Result<()> {
-        let mut snapshot = Snapshot::new(name, SnapshotSpec { volume: volume.clone(), ..SnapshotSpec::default() });
+    async fn take_one(&self, request: &SnapshotRequest, purpose: Purpose<'_>) -> Result<()> {
+        let SnapshotRequest { name, volume, droppable } = request;
+        let spec = SnapshotSpec { volume: volume.clone(), droppable: *droppable, ..SnapshotSpec::default() };
+        let mut snapshot = Snapshot::new(name, spec);
         snapshot.labels_mut().extend(purpose.labels());
         snapshot.labels_mut().insert(LABEL_VOLUME.to_owned(), volume.clone());
         let mut snapshot = self.objects.create(&snapshot).await?;
@@ -271,9 +294,13 @@ impl Controller {
                 said.map_or(("", "no manager has reconciled it yet"), |said| (&said.reason, &said.message));
             match SnapshotReason::parse(reason) {
                 _ if status.ready => return Ok(()),
+                Some(SnapshotReason::NoSpace) if !request.droppable => {
+                    return Err(Status::resource_exhausted(format!("{why}{}", purpose.droppable_advice())));
+                }
                 Some(SnapshotReason::LimitReached | SnapshotReason::NoSpace) => {
                     return Err(Status::resource_exhausted(why));
                 }
+                Some(SnapshotReason::Dropped) => return Err(Status::resource_exhausted(dropped_message(name))),
                 Some(SnapshotReason::Restoring) => {
                     return Err(Status::failed_precondition(why));
                 }
@@ -372,6 +399,7 @@ impl Controller {
         let desired = |volume: &&str| SnapshotRequest {
             name: names::derived("member", &format!("{id} {volume}")),
             volume: (*volume).to_owned(),
+            droppable: false,
         };
         let requests: Vec<SnapshotRequest> = volumes.iter().map(desired).collect();
         self.group(&id, &self.take(&requests, Purpose::Group(&id), true).await?).await

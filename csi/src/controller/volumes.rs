@@ -138,11 +138,13 @@ impl Controller {
         };
         if let (Some(Source::Volume(from)), None) = (&origin.source, present_size(&volume)) {
             let _turn = self.locks.take(&[from]).await?;
-            let desired = SnapshotRequest { name: clone_snapshot(&name), volume: from.clone() };
+            let droppable = !parameters::is_linked(&origin.parameters);
+            let desired = SnapshotRequest { name: clone_snapshot(&name), volume: from.clone(), droppable };
             self.take(&[desired], Purpose::Clone(&name), true).await?;
         }
         let timeout = Backoff::new();
         while present_size(&volume).is_none() {
+            self.require_source(&volume).await?;
             let why = pending_reason(&volume, &[CONDITION_SCHEDULED, CONDITION_INITIALIZED]);
             timeout.pause(format!("volume {name} is still being created: {why}")).await?;
             volume = self.volume(&name).await?;
@@ -164,6 +166,20 @@ impl Controller {
             self.forget(&clone_snapshot(&name)).await?;
         }
         Ok(pb::CreateVolumeResponse { volume: Some(describe(&volume)) })
+    }
+
+    /// Fails if the source snapshot of an unfinished volume was dropped. The volume is then deleted, so that the next request
+    /// for a clone starts again with a new snapshot.
+    async fn require_source(&self, volume: &Volume) -> Result<()> {
+        let Some(source) = waits_for(volume) else { return Ok(()) };
+        let found = self.objects.find::<Snapshot>(source).await?;
+        let Some(snapshot) = found.filter(Snapshot::is_dropped) else { return Ok(()) };
+        let name = volume.name_any();
+        self.objects.delete::<Volume>(&name).await?;
+        if snapshots::clone_of(&snapshot) == Some(name.as_str()) {
+            self.forget(source).await?;
+        }
+        Err(Status::aborted(format!("volume {name} could not be created: {}", snapshots::dropped_message(source))))
     }
 
     async fn declare(
@@ -201,6 +217,10 @@ impl Controller {
                 }
                 Source::Snapshot(id) => {
                     let found = self.snapshot(id).await?;
+                    if found.is_dropped() {
+                        let why = snapshots::dropped_message(id);
+                        return Err(Status::not_found(format!("{why}; use another snapshot or a backup")));
+                    }
                     (self.objects.get(&found.spec.volume).await?, snapshots::size(&found), id.clone())
                 }
             };

@@ -59,6 +59,7 @@ pub const CONDITION_SCHEDULED: &str = "Scheduled";
     validation = Rule::new("self.task in ['snapshot-cleanup', 'filesystem-trim'] || (has(self.retain) && self.retain > 0) || (has(self.retainSeconds) && self.retainSeconds > 0)").message("retain or retainSeconds must be given with this task, to specify which snapshots or backups are kept"),
     validation = Rule::new("self.task in ['backup', 'system-backup'] || !has(self.backupTarget)").message("backupTarget applies only to the tasks backup and system-backup"),
     validation = Rule::new("self.task == 'backup' || !has(self.fullBackupInterval)").message("fullBackupInterval applies only to the task backup"),
+    validation = Rule::new("self.task == 'snapshot' || !has(self.droppable) || !self.droppable").message("droppable applies only to the task snapshot"),
     validation = Rule::new("self.task != 'snapshot-cleanup' || ((!has(self.retain) || self.retain == 0) && (!has(self.retainSeconds) || self.retainSeconds == 0))").message("retain and retainSeconds do not apply to snapshot-cleanup, which deletes only lost snapshots and those \
      of deleted jobs"),
     validation = Rule::new("self.task != 'filesystem-trim' || ((!has(self.retain) || self.retain == 0) && (!has(self.retainSeconds) || self.retainSeconds == 0))").message("retain and retainSeconds do not apply to filesystem-trim, which deletes no snapshots")
@@ -116,6 +117,11 @@ pub struct RecurringJobSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0, max = 3155760000_i64))]
     pub retain_seconds: i64,
+
+    /// For the task `snapshot`, whether new snapshots are droppable. They then reserve no space, and a disk deletes them if a write
+    /// would otherwise fail.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub droppable: bool,
 
     /// BackupTarget of the tasks `backup` and `system-backup`. If empty, the target `default` is used.
     #[serde(default, skip_serializing_if = "String::is_empty")]

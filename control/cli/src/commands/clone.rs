@@ -3,6 +3,8 @@
 //! *Failures.* Arguments are validated before any object is created. If a clone fails after its snapshot was taken, the
 //! snapshot is kept and the error names it.
 
+use std::time::Duration;
+
 use addax_api::scoped_name::Scoped;
 use addax_api::volume::VolumeSource;
 use addax_api::{Snapshot, Volume, VolumeSpec, name};
@@ -12,6 +14,9 @@ use kube::{Client, ResourceExt};
 use super::limit::Limit;
 use super::{api, api_error, capacity, existing, names, snapshot, volume};
 use crate::output;
+
+/// Interval at which a full clone checks whether its snapshot was dropped.
+const DROP_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Returns the name of the Snapshot object that `--from-snapshot` selects.
 ///
@@ -25,11 +30,14 @@ pub async fn source(client: &Client, from_snapshot: Option<String>) -> Result<Op
 /// Returns the size of a new volume, which defaults to the size of its source snapshot.
 ///
 /// # Errors
-/// Fails if the snapshot does not exist, has not been taken yet, or is larger than the requested size.
+/// Fails if the snapshot does not exist, has not been taken yet, was dropped, or is larger than the requested size.
 pub async fn size(client: &Client, snapshot: Option<&str>, given: Option<i64>) -> Result<i64> {
     let Some(snapshot) = snapshot else { return given.context("--size is required without --from-snapshot") };
     let found = existing::<Snapshot>(client, snapshot).await?;
     let snapshot = found.given_name().to_owned();
+    if found.is_dropped() {
+        bail!("--from-snapshot {snapshot}: the snapshot was dropped; choose another one from `addax snapshot list`");
+    }
     let Some(status) = found.status.filter(|status| status.is_taken()) else {
         bail!(
             "--from-snapshot {snapshot}: the snapshot has not been taken yet; see `addax snapshot list` for the \
@@ -86,9 +94,11 @@ pub async fn run(
     volume::require_absent(client, new).await?;
     let found = existing::<Volume>(client, source).await?;
     let replicas = replicas.unwrap_or(found.spec.number_of_replicas);
+    let kind = if full { snapshot::Kind::Temporary } else { snapshot::Kind::Guaranteed };
     let taken =
-        snapshot::create(client, source, &snapshot::generate_name(source), format!("for volume {new}"), full).await?;
-    snapshot::wait_taken(client, &taken, limit.time).await?;
+        snapshot::create(client, source, &snapshot::generate_name(source), format!("for volume {new}"), kind).await?;
+    let advice = "; with --full, the clone uses a droppable snapshot, and fails if a full disk drops it";
+    snapshot::wait_taken(client, &taken, limit.time, if full { "" } else { advice }).await?;
     let made = async {
         let from = VolumeSource { snapshot: taken.clone(), full };
         let size = size(client, Some(&taken), None).await?;
@@ -106,8 +116,22 @@ pub async fn run(
         };
         capacity::require(client, new, &spec).await?;
         volume::create(client, new, spec).await?;
-        addax_client::volume::wait_created(client, new, limit).await?;
+        tokio::select! {
+            created = addax_client::volume::wait_created(client, new, limit) => created?,
+            () = until_dropped(client, &taken), if full => bail!(
+                "snapshot {taken} was dropped because its disks ran out of space; run `addax volume rm {new}`, free or add \
+                 space, and clone the volume again"
+            ),
+        }
         if full { snapshot::delete(client, &taken, None).await } else { Ok(()) }
     };
     made.await.with_context(|| format!("snapshot {taken} was kept; remove it with `addax snapshot delete {taken}`"))
+}
+
+/// Waits until the snapshot has been dropped. Failed requests are repeated.
+async fn until_dropped(client: &Client, snapshot: &str) {
+    let snapshots = api::<Snapshot>(client);
+    while !snapshots.get(snapshot).await.is_ok_and(|found| found.is_dropped()) {
+        tokio::time::sleep(DROP_POLL_INTERVAL).await;
+    }
 }

@@ -65,7 +65,8 @@ pub async fn run(cx: &Context, args: &ExportArgs) -> Result<()> {
         Some(text) => names::object_name::<Snapshot>(&cx.client, text, Some(&args.name)).await?,
         None => {
             let description = "temporary snapshot for an export".to_owned();
-            snapshot::create(&cx.client, &args.name, &snapshot::generate_name(&args.name), description, true).await?
+            let name = snapshot::generate_name(&args.name);
+            snapshot::create(&cx.client, &args.name, &name, description, snapshot::Kind::Temporary).await?
         }
     };
     let export = async {
@@ -116,13 +117,12 @@ async fn read(cx: &Context, args: &ExportArgs, name: &str, file: &File) -> Resul
     orphans
         .retain(|orphan| orphan.trash().is_none() && orphan.spec.volume_name == owner && holds_snapshot(orphan, &uuid));
     if orphans.is_empty() {
-        snapshot::wait_taken(&cx.client, name, limit).await?;
+        snapshot::wait_taken(&cx.client, name, limit, "").await?;
     }
     let status = snapshots.get(name).await.map_err(api_error)?.status.unwrap_or_default();
     let size_bytes = u64::try_from(status.size)?;
     let bar = bar(cx.quiet, format!("{owner}: exporting"), size_bytes);
     let mut failures = Vec::new();
-    file.set_len(size_bytes)?;
     let mut replicas = Vec::new();
     for name in status.replicas.keys() {
         replicas.extend(api::<Replica>(&cx.client).get_opt(name).await.map_err(api_error)?);
@@ -132,6 +132,9 @@ async fn read(cx: &Context, args: &ExportArgs, name: &str, file: &File) -> Resul
     let mut holders: Vec<(String, String)> = holders.collect();
     holders.extend(orphans.into_iter().map(|orphan| (orphan.name_any(), orphan.spec.node_id)));
     for (replica, node) in holders {
+        // Data from a replica that has dropped the snapshot must not remain where the next replica sends nothing.
+        file.set_len(0)?;
+        file.set_len(size_bytes)?;
         let request = ReadSnapshotRequest {
             replica,
             snapshot: status.uuid.clone(),
@@ -145,6 +148,12 @@ async fn read(cx: &Context, args: &ExportArgs, name: &str, file: &File) -> Resul
     }
     ensure!(!failures.is_empty(), "no replica holds snapshot {name}");
     failures.dedup();
+    // The status reports a drop only some seconds after the reads have failed.
+    if status.droppable {
+        let advice = "the snapshot is droppable, so a full disk may have dropped it; to prevent that, create a guaranteed \
+                      snapshot with `addax snapshot create`, and export it with --snapshot";
+        failures.push(advice.to_owned());
+    }
     Err(anyhow!(failures.join("; ")))
 }
 

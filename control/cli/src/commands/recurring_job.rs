@@ -105,6 +105,10 @@ pub struct CreateArgs {
     /// Maximum age of a snapshot or backup, such as 30d, 12h or 90m.
     #[arg(long, value_parser = output::parse_duration)]
     retain_age: Option<i64>,
+    /// For the task snapshot, take droppable snapshots. They reserve no space, but a disk deletes them if a write would
+    /// otherwise fail.
+    #[arg(long)]
+    droppable: bool,
     /// Backup target of the tasks backup and system-backup. Defaults to the target named `default`.
     #[arg(long)]
     target: Option<String>,
@@ -141,6 +145,10 @@ pub struct SetArgs {
     /// Maximum age of a snapshot or backup, such as 30d, 12h or 90m. 0s removes the limit.
     #[arg(long = "retain-age", value_name = "RETAIN_AGE", value_parser = output::parse_duration)]
     retain_seconds: Option<i64>,
+    /// For the task snapshot, whether new snapshots are droppable. They then reserve no space, but a disk deletes them if a
+    /// write would otherwise fail.
+    #[arg(long)]
+    droppable: Option<bool>,
     /// Backup target of the tasks backup and system-backup.
     #[arg(long = "target", value_name = "TARGET")]
     backup_target: Option<String>,
@@ -252,6 +260,7 @@ async fn create(client: &Client, args: CreateArgs) -> Result<RecurringJob> {
     let spec = RecurringJobSpec {
         backup_target: args.target.unwrap_or_default(),
         full_backup_interval: args.full_backup_interval.unwrap_or(0),
+        droppable: args.droppable,
         time_zone: args.time_zone,
         groups: args.groups,
         retain: args.retain,

@@ -1,8 +1,9 @@
-//! `addax snapshot create|list|tree|revert|delete`: updates API objects and waits for the result.
+//! `addax snapshot create|set|list|tree|revert|delete`: updates API objects and waits for the result.
 
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use addax_api::backup::LABEL_SNAPSHOT_FOR;
 use addax_api::reason::SnapshotReason;
 use addax_api::recovery::{RecoveryHistoryEntry, is_discarded_snapshot};
 use addax_api::revert::{RevertPhase, RevertRequest, RevertStatus};
@@ -43,6 +44,9 @@ pub enum SnapshotCommand {
         /// Description of the snapshot, up to 256 characters.
         #[arg(long, default_value = "")]
         description: String,
+        /// Take a droppable snapshot. It reserves no space, but a disk deletes it if a write would otherwise fail.
+        #[arg(long)]
+        droppable: bool,
         /// Request the snapshot and do not wait for it.
         #[arg(long)]
         no_wait: bool,
@@ -50,7 +54,21 @@ pub enum SnapshotCommand {
         #[arg(long, default_value_t = 60)]
         timeout: u64,
     },
+    /// Make a snapshot droppable or guaranteed.
+    ///
+    /// A snapshot is guaranteed once all its disks have reserved its space. `addax snapshot list` shows when that is the case.
+    #[command(after_help = "Example: addax snapshot set data/before-upgrade --droppable true")]
+    Set {
+        /// Name of the snapshot, or VOLUME/NAME if several volumes have a snapshot of that name.
+        name: String,
+        /// Whether the snapshot is droppable. It then reserves no space, but a disk deletes it if a write would otherwise fail.
+        #[arg(long, required = true, action = clap::ArgAction::Set)]
+        droppable: bool,
+    },
     /// List the snapshots of one volume or of all volumes.
+    ///
+    /// ALLOCATED is the data that a snapshot stores, which later snapshots and the volume can share. Deleting the snapshot
+    /// frees the space under FREES on each disk, and releases at least the promised space under RELEASES.
     #[command(after_help = "Example: addax snapshot list data -o json")]
     List {
         /// Name of the volume.
@@ -106,17 +124,32 @@ pub enum SnapshotCommand {
 pub async fn run(cx: &Context, command: SnapshotCommand) -> Result<()> {
     let client = &cx.client;
     match command {
-        SnapshotCommand::Create { volume, name, description, no_wait, timeout } => {
+        SnapshotCommand::Create { volume, name, description, droppable, no_wait, timeout } => {
             let name = name.unwrap_or_else(|| generate_name(&volume));
-            let object = create(client, &volume, &name, description, false).await?;
+            let kind = if droppable { Kind::Droppable } else { Kind::Guaranteed };
+            let object = create(client, &volume, &name, description, kind).await?;
             if !no_wait {
                 let bar = cx.progress(format!("{name}: taking the snapshot"));
-                wait_taken(client, &object, Duration::from_secs(timeout)).await?;
+                wait_taken(client, &object, Duration::from_secs(timeout), "").await?;
                 bar.finish_and_clear();
             }
             let found = api::<Snapshot>(client).get(&object).await.map_err(api_error)?;
             let all = of(client, Some(&volume)).await?;
             cx.print(&HEADER, &[found], |snapshot| row(snapshot, &Names::new(&all)))
+        }
+        SnapshotCommand::Set { name, droppable } => {
+            let (found, shown) = names::find::<Snapshot>(client, &name, None).await?;
+            if found.is_dropped() {
+                bail!("snapshot {shown} was dropped, and cannot be recovered; remove it with `addax snapshot delete`");
+            }
+            if found.labels().contains_key(LABEL_SNAPSHOT_FOR) {
+                bail!(
+                    "snapshot {shown} belongs to a backup, so Addax decides whether it is droppable; take another snapshot"
+                );
+            }
+            let changed = merge_spec::<Snapshot>(client, &found.name_any(), json!({ "droppable": droppable })).await?;
+            let all = of(client, Some(&found.spec.volume)).await?;
+            cx.print(&HEADER, &[changed], |snapshot| row(snapshot, &Names::new(&all)))
         }
         SnapshotCommand::List { volume } => {
             if let Some(volume) = &volume {
@@ -192,13 +225,24 @@ pub(super) fn generate_name(volume: &str) -> String {
     format!("{volume}-s-{}", &random[..name::REPLICA_SUFFIX_LEN])
 }
 
-/// Requests a snapshot, and returns the name of its object. The retention of recurring jobs ignores a temporary snapshot.
+/// How long a new snapshot must last.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// The snapshot reserves its space.
+    Guaranteed,
+    /// A disk deletes the snapshot if a write would otherwise fail.
+    Droppable,
+    /// The snapshot is droppable, and the command deletes it. The retention of recurring jobs ignores it.
+    Temporary,
+}
+
+/// Requests a snapshot, and returns the name of its object.
 pub(super) async fn create(
     client: &Client,
     volume: &str,
     snapshot: &str,
     description: String,
-    is_temporary: bool,
+    kind: Kind,
 ) -> Result<String> {
     name::validate_label("snapshot name", snapshot, name::MAX_LABEL)?;
     let length = description.chars().count();
@@ -209,12 +253,13 @@ pub(super) async fn create(
     if found.is_being_erased() {
         bail!("volume {volume} is being removed");
     }
-    let spec = SnapshotSpec { volume: volume.to_owned(), description, ..SnapshotSpec::default() };
+    let droppable = kind != Kind::Guaranteed;
+    let spec = SnapshotSpec { volume: volume.to_owned(), description, droppable, ..SnapshotSpec::default() };
     let build = |object_name: &str| {
         let mut object =
             Snapshot::new(object_name, SnapshotSpec { name: spec_name(object_name, snapshot), ..spec.clone() });
         object.metadata.labels = Some([(LABEL_VOLUME.to_owned(), volume.to_owned())].into());
-        if is_temporary {
+        if kind == Kind::Temporary {
             object.labels_mut().insert(LABEL_TEMPORARY.to_owned(), "true".to_owned());
         }
         object
@@ -222,9 +267,11 @@ pub(super) async fn create(
     Ok(names::create::<Snapshot>(client, (volume, snapshot), |_| true, build).await?.name_any())
 }
 
-/// Waits until the snapshot is ready. After a timeout the request remains. If a disk lacks space, the request is
-/// withdrawn. A lost snapshot fails immediately.
-pub(super) async fn wait_taken(client: &Client, snapshot: &str, limit: Duration) -> Result<()> {
+/// Waits until the snapshot is ready. After a timeout the request remains. If Addax cannot make space for it, the
+/// request is withdrawn, and the error ends with `space_advice`. A lost or dropped snapshot fails immediately.
+pub(super) async fn wait_taken(client: &Client, snapshot: &str, limit: Duration, space_advice: &str) -> Result<()> {
+    const FINAL: [SnapshotReason; 3] = [SnapshotReason::NoSpace, SnapshotReason::Lost, SnapshotReason::Dropped];
+    let mut has_explained = false;
     let mut reason = String::new();
     let mut message = String::new();
     let mut name = snapshot.to_owned();
@@ -232,12 +279,21 @@ pub(super) async fn wait_taken(client: &Client, snapshot: &str, limit: Duration)
         name = format!("{}/{}", found?.volume_name(), found?.given_name());
         let status = found?.status.as_ref()?;
         (reason, message) = reason_and_message(&status.conditions, CONDITION_READY);
-        (status.ready || reason == SnapshotReason::NoSpace || reason == SnapshotReason::Lost).then_some(())
+        if reason == SnapshotReason::WaitingForSpace && !has_explained {
+            has_explained = true;
+            eprintln!("snapshot {name} is not taken yet: {}", output::printable(&message));
+        }
+        (status.ready || FINAL.iter().any(|last| reason == *last)).then_some(())
     })
     .await;
     if reason == SnapshotReason::NoSpace {
         delete(client, snapshot, None).await?;
-        bail!("snapshot {name} was not taken: {message}");
+        bail!("snapshot {name} was not taken: {message}{space_advice}");
+    }
+    if reason == SnapshotReason::Dropped {
+        bail!(
+            "snapshot {name} was dropped because its disks ran out of space; free or add space, and take a new snapshot"
+        );
     }
     if reason == SnapshotReason::Lost {
         bail!("snapshot {name} is lost: {message}; choose another one from `addax snapshot list`");
@@ -342,7 +398,19 @@ async fn of(client: &Client, volume: Option<&str>) -> Result<Vec<Snapshot>> {
     Ok(all)
 }
 
-const HEADER: [&str; 8] = ["name", "volume", "state", "taken", "parent", "allocated", "replicas", "description"];
+const HEADER: [&str; 11] = [
+    "name",
+    "volume",
+    "state",
+    "taken",
+    "parent",
+    "allocated",
+    "frees",
+    "releases",
+    "droppable",
+    "replicas",
+    "description",
+];
 
 fn row(snapshot: &Snapshot, names: &Names<Snapshot>) -> Vec<String> {
     let status = snapshot.status.clone().unwrap_or_default();
@@ -354,9 +422,25 @@ fn row(snapshot: &Snapshot, names: &Names<Snapshot>) -> Vec<String> {
         output::time(status.created_at.as_ref()),
         names.shown(&status.parent).to_owned(),
         output::bytes(status.allocated_bytes),
+        output::bytes(status.frees_bytes),
+        output::bytes(status.releases_bytes),
+        droppability(snapshot.spec.droppable, &status),
         copies,
         snapshot.spec.description.clone(),
     ]
+}
+
+/// Says whether a disk can drop the snapshot, and how many have done so.
+fn droppability(is_requested: bool, status: &SnapshotStatus) -> String {
+    let answer = match (is_requested, status.droppable) {
+        (true, _) => "yes",
+        (false, true) => "until reserved",
+        (false, false) => "no",
+    };
+    match status.dropped_by.len() {
+        0 => answer.to_owned(),
+        count => format!("{answer}, dropped by {count}"),
+    }
 }
 
 /// Formats the number of replicas that have the snapshot, and names those that still lack it.
@@ -588,6 +672,16 @@ mod tests {
         ];
         let text = draw("v", &tree(&odd, &SnapshotTree::default(), &[]));
         assert!(text.contains("a  Created") && !text.contains("d  "), "{text}");
+    }
+
+    #[test]
+    fn a_snapshot_is_shown_as_guaranteed_only_when_its_space_is_reserved() {
+        let mut status = SnapshotStatus::default();
+        assert_eq!(droppability(false, &status), "no");
+        status.droppable = true;
+        assert_eq!(droppability(false, &status), "until reserved");
+        status.dropped_by.push("v-r-1".to_owned());
+        assert_eq!(droppability(true, &status), "yes, dropped by 1");
     }
 
     #[test]

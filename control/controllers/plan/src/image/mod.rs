@@ -166,6 +166,14 @@ impl Pass<'_> {
             return Err(error.unwrap_or_else(|| "waiting for the import to finish".to_owned()));
         }
         let Some(snapshot) = observed.snapshots.get(&name) else { return Err(self.request_snapshot(&name)) };
+        if snapshot.is_dropped() {
+            let dropped = format!("snapshot {name} was dropped because its disks ran out of space");
+            if self.old.spec.source.volume.is_empty() {
+                return Err(format!("{dropped}; create the image from another source"));
+            }
+            self.delete(snapshot);
+            return Err(format!("{dropped}; waiting for a new snapshot"));
+        }
         if snapshot.is_deleting() {
             return Err(format!("snapshot {name} is being deleted; create the image from another source"));
         }
@@ -211,7 +219,8 @@ impl Pass<'_> {
             Some(found) if found.is_restoring() => format!("waiting for the restore of volume {volume} to finish"),
             Some(_) => {
                 let description = format!("temporary source of backing image {}", self.name);
-                let spec = SnapshotSpec { volume: volume.clone(), description, ..SnapshotSpec::default() };
+                let spec =
+                    SnapshotSpec { volume: volume.clone(), description, droppable: true, ..SnapshotSpec::default() };
                 let snapshot = self.labeled(Snapshot::new(name, spec), (LABEL_VOLUME, volume));
                 self.actions.push(Action::Create(Box::new(Object::Snapshot(snapshot))));
                 format!("waiting for snapshot {name}")

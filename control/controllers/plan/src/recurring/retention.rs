@@ -4,7 +4,8 @@
 //! has been failing for a long time does not delete it. The cleanup task makes no such exception for the snapshots of
 //! deleted jobs. A snapshot is neither deleted nor counted if it backs other volumes, is the source of a volume that is
 //! still being created, is the target of a revert or the restore point of an unfinished restore, or is the base of the
-//! next incremental backup. A retention policy also ignores temporary snapshots.
+//! next incremental backup. A retention policy also ignores temporary snapshots. The object of a dropped snapshot
+//! stays until a later run, so that the loss can be noticed.
 
 use addax_api::backing_image::LABEL_BACKING_IMAGE;
 use addax_api::backup::LABEL_SNAPSHOT_FOR;
@@ -17,6 +18,9 @@ use super::{LABEL_CSI_PURPOSE, LABEL_TEMPORARY, PURPOSE_BACKUP, PURPOSE_CLONE};
 use crate::model::observed::{Observed, Tabled};
 use crate::model::predicates::is_reverting_to;
 use crate::source;
+
+/// Minimum time for which the object of a dropped snapshot is kept, so that monitoring sees it and its alert can fire.
+const DROPPED_KEPT: SignedDuration = SignedDuration::from_mins(15);
 
 /// Returns the volume's snapshots to delete now, oldest first. `own` is the snapshot of the current run, and `room_for`
 /// is the number of additional slots to free.
@@ -31,6 +35,8 @@ pub(crate) fn expired<'a>(
     let name = job.name_any();
     let there = observed.snapshots.of_volume(volume).filter(|snapshot| !snapshot.is_deleting());
     let there = there.filter(|snapshot| snapshot.name_any() != own || is_taken(snapshot));
+    // A refused snapshot may need the slot of a dropped one.
+    let there = there.filter(|snapshot| room_for > 0 || !was_just_dropped(snapshot, now));
     match job.spec.task {
         Task::Snapshot => {
             let of_job = there.filter(|snapshot| taken_by(snapshot) == Some(name.as_str()));
@@ -113,6 +119,10 @@ fn is_taken(snapshot: &Snapshot) -> bool {
     snapshot.status.as_ref().is_some_and(SnapshotStatus::is_taken)
 }
 
+fn was_just_dropped(snapshot: &Snapshot, now: Timestamp) -> bool {
+    snapshot.dropped_at().is_some_and(|dropped| now.duration_since(dropped.0) < DROPPED_KEPT)
+}
+
 /// Whether the operation that took the snapshot also deletes it, so that it cannot replace an older snapshot.
 pub(crate) fn is_temporary(snapshot: &Snapshot) -> bool {
     let labels = snapshot.labels();
@@ -136,7 +146,8 @@ fn is_needed(observed: &Observed, volume: &str, snapshot: &Snapshot) -> bool {
     let Some(uuid) = uuid else { return false };
     let is_restore_point = snapshot.labels().contains_key(LABEL_RESTORE_POINT);
     let is_target = |volume: &Volume| is_reverting_to(volume, uuid) || (is_restore_point && volume.is_restoring());
-    let is_base = snapshot.labels().contains_key(LABEL_SNAPSHOT_FOR) && is_usable(snapshot);
+    // The backup controller must see the drop of its snapshot, and then deletes the object itself.
+    let is_base = snapshot.labels().contains_key(LABEL_SNAPSHOT_FOR) && (is_usable(snapshot) || snapshot.is_dropped());
     // A clone that waits for space has no replicas yet, so only its spec names the snapshot.
     let name = snapshot.name_any();
     let is_awaited =

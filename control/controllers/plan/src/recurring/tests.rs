@@ -385,6 +385,25 @@ fn retention_keeps_backup_bases_and_the_restore_point_of_a_restoring_volume() {
 }
 
 #[test]
+fn retention_deletes_a_dropped_snapshot_only_in_a_later_run() {
+    let labels = [(LABEL_TAKEN_BY.to_owned(), "job".to_owned())].into();
+    let dropped = snapshot("dropped", "v").labels(labels).taken(1, &[]).status(|status| {
+        status.ready = false;
+        condition::set(&mut status.conditions, CONDITION_READY, false, SnapshotReason::Dropped.as_str(), "", at(5));
+    });
+    let seen = observed()
+        .with(volume("v"))
+        .with(recurring_job("job", Task::Snapshot, "@daily"))
+        .with(recurring_job("clean", Task::SnapshotCleanup, "@daily"))
+        .with(dropped)
+        .with(by("new", 2, Some("job")));
+    for job in ["job", "clean"] {
+        assert_eq!(expired(&seen, job, 0, 9), [""; 0]);
+        assert_eq!(expired(&seen, job, 0, 3600), ["dropped"]);
+    }
+}
+
+#[test]
 fn retention_keeps_the_source_of_a_clone_that_has_no_replicas_yet() {
     let seen = observed()
         .with(volume("v").change(|spec| spec.snapshot_max_count = 2))
@@ -522,6 +541,7 @@ fn runs_that_take_no_snapshot_do_not_erode_the_history() {
         (SnapshotReason::NoSpace, 7, 100, vec![]),
         (SnapshotReason::NoSpace, 4, 100, vec!["s1"]),
         (SnapshotReason::NoSpace, 3, 100, vec!["s1", "s2"]),
+        (SnapshotReason::WaitingForSpace, 3, 100, vec![]),
         // The size limit is reached.
         (SnapshotReason::LimitReached, 7, 100, vec![]),
         (SnapshotReason::LimitReached, 7, 4, vec!["s1"]),

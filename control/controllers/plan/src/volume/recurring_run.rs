@@ -133,6 +133,12 @@ fn resume(pass: &mut Pass<'_>, job: &RecurringJob, run: &mut JobRun) {
             // Keep the run in progress until its Snapshot object is gone, because nothing else would delete that
             // object.
             run.message = too_late(why.map_or("", |ready| ready.message.as_str()));
+            let space_reasons = [SnapshotReason::NoSpace, SnapshotReason::WaitingForSpace];
+            if !job.spec.droppable
+                && why.is_some_and(|ready| space_reasons.iter().any(|reason| ready.reason == *reason))
+            {
+                run.message.push_str(&droppable_advice(job));
+            }
             return pass.actions.push(Action::Delete { object: desired.reference() });
         }
         if desired.is_some_and(Tabled::is_deleting) {
@@ -149,6 +155,8 @@ fn resume(pass: &mut Pass<'_>, job: &RecurringJob, run: &mut JobRun) {
                 pass.actions.push(Action::RequeueAt(due));
             } else if ready.reason == SnapshotReason::NotAttached {
                 run.obstacle.push_str("the volume's engine is not running");
+            } else if ready.reason == SnapshotReason::WaitingForSpace {
+                run.obstacle.push_str("the snapshot is waiting until Addax has made space on a disk");
             } else {
                 run.obstacle.push_str("the snapshot has not been taken yet; see `addax snapshot list` for the reason");
             }
@@ -208,6 +216,14 @@ fn too_late(why: &str) -> String {
     format!("no snapshot could be taken within {RUN_SECONDS} s{why}")
 }
 
+fn droppable_advice(job: &RecurringJob) -> String {
+    format!(
+        "; after `addax recurring-job set {} --droppable true`, the job's snapshots reserve no space, but a disk deletes \
+         them if a write would otherwise fail",
+        job.name_any()
+    )
+}
+
 /// The snapshot that a run takes.
 fn wanted(pass: &Pass<'_>, job: &RecurringJob, run: &JobRun) -> Snapshot {
     let due = job
@@ -218,7 +234,12 @@ fn wanted(pass: &Pass<'_>, job: &RecurringJob, run: &JobRun) -> Snapshot {
     let description = format!("recurring job {}, run {} of {due:.0}", job.name_any(), run.run);
     let mut snapshot = Snapshot::new(
         &run.snapshot,
-        SnapshotSpec { volume: pass.name.to_owned(), description, ..SnapshotSpec::default() },
+        SnapshotSpec {
+            volume: pass.name.to_owned(),
+            description,
+            droppable: job.spec.droppable,
+            ..SnapshotSpec::default()
+        },
     );
     let labels = [(LABEL_VOLUME, pass.name.to_owned()), (LABEL_TAKEN_BY, job.name_any())];
     snapshot.metadata.namespace = Some(NAMESPACE.to_owned());
