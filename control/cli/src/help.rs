@@ -136,6 +136,7 @@ const VOLUME: &[Group] = &[
         "Maintenance",
         &[
             ("verify", "Verify checksums and repair corrupted data"),
+            ("move-replica", "Move one replica to another disk"),
             ("trim", "Release the unused space of a volume's file systems"),
         ],
     ),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use addax_api::access::Initiator;
-use addax_api::node::CONDITION_READY;
+use addax_api::node::{CONDITION_READY, DiskStatus};
 use addax_api::reason::NodeReason;
 use addax_api::{Node, Volume};
 use anyhow::{Result, bail};
@@ -12,12 +12,10 @@ use kube::ResourceExt;
 use serde_json::{Value, json};
 
 use super::limit::{Limit, Work};
+use super::space::Columns;
 use super::{api, api_error, disk, existing, given, list, patch_spec, removal, tags, wait_until};
 use crate::context::Context;
 use crate::output::{self, Format};
-
-const HEADER: [&str; 9] =
-    ["name", "ready", "schedulable", "agent", "storage", "free", "scheduled", "zone", "data plane"];
 
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
@@ -87,7 +85,7 @@ pub enum NodeCommand {
 pub async fn run(cx: &Context, command: NodeCommand) -> Result<()> {
     let nodes = api::<Node>(&cx.client);
     match command {
-        NodeCommand::Ls => cx.print(&HEADER, &list::<Node>(&cx.client).await?, row),
+        NodeCommand::Ls => print(cx.format, &list::<Node>(&cx.client).await?),
         NodeCommand::Show { name } => show(&existing::<Node>(&cx.client, &name).await?, cx.format),
         NodeCommand::Set { name, zone, tags, allow_scheduling } => {
             let evicts = (allow_scheduling == Some(true)).then_some(false);
@@ -95,7 +93,7 @@ pub async fn run(cx: &Context, command: NodeCommand) -> Result<()> {
                 json!({ "zone": zone, "tags": tags, "allowScheduling": allow_scheduling, "evictionRequested": evicts });
             patch_spec::<Node>(&cx.client, &name, given(&fields)?).await?;
             disk::wait_status_updated(&cx.client, &name, None).await;
-            cx.print(&HEADER, &[nodes.get(&name).await.map_err(api_error)?], row)
+            print(cx.format, &[nodes.get(&name).await.map_err(api_error)?])
         }
         NodeCommand::Rm { name, confirmation, force, timeout } => {
             let cause = if force { removal::Cause::Untrusted } else { removal::Cause::Lost };
@@ -103,7 +101,7 @@ pub async fn run(cx: &Context, command: NodeCommand) -> Result<()> {
         }
         NodeCommand::Evict { name, no_wait, timeout } => {
             evict(cx, &name, (!no_wait).then(|| Work::Eviction(&name, None).limit(timeout, 3600))).await?;
-            cx.print(&HEADER, &[nodes.get(&name).await.map_err(api_error)?], row)
+            print(cx.format, &[nodes.get(&name).await.map_err(api_error)?])
         }
     }
 }
@@ -152,27 +150,39 @@ fn condition(node: &Node, type_: &str) -> String {
     addax_api::condition::get(conditions, type_).map_or_else(|| "Unknown".into(), |c| output::word(&c.status))
 }
 
-fn row(node: &Node) -> Vec<String> {
+fn disk_statuses(node: &Node) -> Vec<&DiskStatus> {
+    node.status.iter().flat_map(|status| status.disk_status.values()).collect()
+}
+
+fn print(format: Format, nodes: &[Node]) -> Result<()> {
+    let columns = Columns::of(&Vec::from_iter(nodes.iter().flat_map(disk_statuses)));
+    let header = columns.header(&["name", "ready", "schedulable", "agent"], &["zone", "data plane"]);
+    output::print(format, &header, nodes, |node| row(node, &columns))
+}
+
+fn row(node: &Node, columns: &Columns) -> Vec<String> {
     let status = node.status.clone().unwrap_or_default();
-    let sum = |f: fn(&addax_api::node::DiskStatus) -> i64| output::bytes(status.disk_status.values().map(f).sum());
-    vec![
+    let mut sizes = columns.cells(&disk_statuses(node));
+    if node.is_witness() {
+        sizes[0] = "witness".to_owned();
+    }
+    let mut row = vec![
         node.name_any(),
         condition(node, CONDITION_READY),
         condition(node, addax_api::node::CONDITION_SCHEDULABLE),
-        status.agent_address.clone(),
-        if node.is_witness() { "witness".to_owned() } else { sum(|d| d.storage_maximum) },
-        sum(|d| d.storage_available),
-        sum(|d| d.storage_scheduled),
-        node.zone().to_owned(),
-        if node.has_data_plane_fault() { "cannot start".to_owned() } else { status.data_plane.clone() },
-    ]
+        status.agent_address,
+    ];
+    row.extend(sizes);
+    row.push(node.zone().to_owned());
+    row.push(if node.has_data_plane_fault() { "cannot start".to_owned() } else { status.data_plane });
+    row
 }
 
 fn show(node: &Node, format: Format) -> Result<()> {
+    print(format, std::slice::from_ref(node))?;
     if format != Format::Table {
-        return output::print(format, &[], std::slice::from_ref(node), |_| Vec::new());
+        return Ok(());
     }
-    output::print(format, &HEADER, std::slice::from_ref(node), row)?;
     let disks: Vec<_> = node.spec.disks.iter().collect();
     let status = node.status.clone().unwrap_or_default();
     if !status.capabilities.is_empty() {
@@ -190,24 +200,20 @@ fn show(node: &Node, format: Format) -> Result<()> {
     );
     output::print_conditions(&status.conditions);
     println!();
-    output::print(
-        format,
-        &["disk", "type", "location", "ready", "schedulable", "size", "free", "scheduled", "replicas"],
-        &disks,
-        |(name, disk)| {
-            let seen = status.disk_status.get(*name).cloned().unwrap_or_default();
-            vec![
-                (*name).clone(),
-                disk.type_.as_str().to_owned(),
-                disk.place(),
-                disk::reason(&seen, CONDITION_READY),
-                disk::reason(&seen, addax_api::node::CONDITION_SCHEDULABLE),
-                output::bytes(seen.storage_maximum),
-                output::bytes(seen.storage_available),
-                output::bytes(seen.storage_scheduled),
-                seen.scheduled_replicas.keys().cloned().collect::<Vec<_>>().join(","),
-            ]
-        },
-    )?;
+    let columns = Columns::of(&disk_statuses(node));
+    let header = columns.header(&["disk", "type", "location", "ready", "schedulable"], &["replicas"]);
+    output::print(format, &header, &disks, |(name, disk)| {
+        let seen = status.disk_status.get(*name).cloned().unwrap_or_default();
+        let mut row = vec![
+            (*name).clone(),
+            disk.type_.as_str().to_owned(),
+            disk.place(),
+            disk::reason(&seen, CONDITION_READY),
+            disk::reason(&seen, addax_api::node::CONDITION_SCHEDULABLE),
+        ];
+        row.extend(columns.cells(&[&seen]));
+        row.push(seen.scheduled_replicas.keys().cloned().collect::<Vec<_>>().join(","));
+        row
+    })?;
     Ok(())
 }

@@ -290,6 +290,14 @@ pub enum VolumeCommand {
         #[arg(long, default_value_t = 60)]
         timeout: u64,
     },
+    /// Move one replica of an attached or detached volume to another disk, without reducing redundancy.
+    ///
+    /// Addax rebuilds a replacement with the volume's snapshots, and then removes the replica. The volume can stay in use.
+    #[command(
+        after_help = "Example: addax volume move-replica data data-r-1a2b3c4d --to node-2/ssd\n\nExits with 0 when the replica \
+     has been replaced. After a timeout, exits with 1 and prints the reason; the move continues."
+    )]
+    MoveReplica(super::move_replica::MoveReplicaArgs),
     /// Detach a volume.
     ///
     /// The command asks for confirmation while a host is connected, or is denied after a power loss. Without a terminal,
@@ -626,6 +634,10 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
             bar.finish_and_clear();
             instructions::print(cx, &name, endpoint, hosts).await
         }
+        VolumeCommand::MoveReplica(args) => {
+            super::move_replica::run(cx, &args).await?;
+            print_one(cx, &args.volume).await
+        }
         VolumeCommand::Detach { name, force, yes, timeout } => {
             if force {
                 if !yes {
@@ -960,6 +972,7 @@ async fn show(cx: &Context, volume: &str) -> Result<()> {
         let unused = is_quarantined.then(|| "quarantined".to_owned());
         let mut words = Vec::from_iter(mode.map(|m| output::word(&m.mode)).or(unused));
         words.extend(replica.is_slow(mode).then(|| "slow".to_owned()));
+        words.extend(replica.spec.move_to.is_some().then(|| "moving".to_owned()));
         vec![
             replica.name_any(),
             replica.spec.node_id.clone(),
@@ -971,6 +984,9 @@ async fn show(cx: &Context, volume: &str) -> Result<()> {
             nqn::replica_nqn(&replica.name_any()),
         ]
     })?;
+    if let Some(effect) = super::space::effect_of_deletion(&cx.client, &replicas.items).await {
+        println!("{effect}");
+    }
     output::print_conditions(&status.conditions);
     for replica in &replicas.items {
         let conditions = replica.status.as_ref().map_or(&[][..], |status| &status.conditions);

@@ -278,6 +278,16 @@ mod tests {
     }
 
     #[test]
+    fn users_and_managers_may_request_a_move_and_reserve_space_for_snapshots() {
+        let old = object("Replica", json!({"nodeID": "n1", "diskID": "d"}));
+        let new =
+            object("Replica", json!({"nodeID": "n1", "diskID": "d", "moveTo": {"nodeID": "n2"}, "snapshotBytes": 1}));
+        for field_manager in ["kubectl", FIELD_MANAGER] {
+            assert_eq!(Request { old: &old, new: &new, field_manager }.refusal(&Value::Null), None);
+        }
+    }
+
+    #[test]
     fn a_clone_gets_the_size_of_its_snapshot_unless_it_has_one() {
         let patch = |spec| {
             Request { old: &Value::Null, new: &object("Volume", spec), field_manager: "" }

@@ -84,6 +84,54 @@ fn the_only_copy_takes_its_snapshot_along_wherever_it_moves() {
 
 #[test]
 #[ignore = "needs ADDAX_BIN_DIR"]
+fn one_replica_moves_to_the_requested_disk_under_load() {
+    let cluster = LocalCluster::up(3).unwrap();
+    run(&cluster, "node set node-3 --allow-scheduling false");
+    run(&cluster, "volume create data --size 32MiB --replicas 2");
+    let target = cluster.attach("data", "node-1", 60).unwrap();
+    let log = cluster.dir().join("writes.log");
+    let mut load = target.verify(&log, &[&WRITE[..], &["--time", "1h"]].concat()).unwrap();
+    wait_on(&cluster, &["node-1", "node-2"]);
+    run(&cluster, "snapshot create data --name before");
+    let status = e2e::disks::show(&cluster, "node-2", "disk-1")["status"].take();
+    let replica = status["scheduledReplicas"].as_object().unwrap().keys().next().unwrap();
+    let command = format!("volume move-replica data {replica}");
+    let error = |options: &str| {
+        let line = format!("{command} {options}");
+        cluster.cli(&line.split(' ').collect::<Vec<_>>()).unwrap_err().to_string()
+    };
+    for (options, expected) in [
+        ("--to node-9", "does not exist"),
+        ("--to node-3/none", "has no disk"),
+        ("--to node-2", "no disk to which the replica could move"),
+        ("--to node-2/disk-1", "already on disk node-2/disk-1"),
+    ] {
+        let error = error(options);
+        assert!(error.contains(expected), "{options}: {error}");
+    }
+
+    let show = || cluster.cli(&["volume", "show", "data"]).unwrap();
+    run(&cluster, &format!("{command} --to node-3 --no-wait"));
+    cluster.wait("data", "unschedulable", |_| show().contains("scheduling is disabled")).unwrap();
+    let blocked = error("--to node-3 --timeout 1");
+    assert!(blocked.contains("scheduling is disabled") && blocked.contains("--cancel"), "{blocked}");
+    assert!(show().contains(",moving"));
+    run(&cluster, &format!("{command} --cancel"));
+    assert!(!show().contains(",moving"));
+
+    run(&cluster, "node set node-3 --allow-scheduling true");
+    run(&cluster, &format!("{command} --to node-3/disk-1 --timeout 120"));
+    wait_on(&cluster, &["node-1", "node-3"]);
+    cluster.wait("data", "accounted for", |_| show().contains("deleting the volume would release")).unwrap();
+
+    load.signal(Signal::SIGTERM).unwrap();
+    let done = load.finish().unwrap();
+    assert_eq!(done.code, Some(0), "{done:#?}");
+    target.check(&log, &[]).unwrap();
+}
+
+#[test]
+#[ignore = "needs ADDAX_BIN_DIR"]
 fn the_limit_on_rebuilds_reaches_the_data_plane_and_the_next_one() {
     let cluster = LocalCluster::up(1).unwrap();
     run(&cluster, "volume create data --size 16MiB --replicas 1");

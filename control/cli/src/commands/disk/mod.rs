@@ -18,7 +18,7 @@ use addax_api::node::{
 };
 use addax_api::reason::SchedulingReason;
 use addax_api::replica::CONDITION_DELETION_BLOCKED;
-use addax_api::{Node, Replica, condition, name};
+use addax_api::{Node, Orphan, Replica, condition, name};
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
@@ -28,6 +28,7 @@ use serde_json::{Value, json};
 
 use super::limit::{Limit, Work};
 use super::removal::{Confirmation, Removal};
+use super::space::{self, Columns};
 use super::{api, existing, list, merge_spec, reason_and_message, wait_until, with_reason};
 use crate::context::Context;
 use crate::output::{self, Format};
@@ -41,7 +42,7 @@ pub enum DiskCommand {
         #[arg(long)]
         node: Option<String>,
     },
-    /// Show a disk with its conditions, replicas and unmanaged lvols.
+    /// Show a disk with its conditions, the space of each replica, orphan and trash entry, and its unmanaged lvols.
     #[command(after_help = "Example: addax disk show node-1 disk-1")]
     Show {
         #[command(flatten)]
@@ -281,7 +282,7 @@ pub async fn run(cx: &Context, command: DiskCommand) -> Result<()> {
     let client = &cx.client;
     match command {
         DiskCommand::Ls { node } => print_all(cx, node).await,
-        DiskCommand::Show { disk } => show(&find(client, &disk).await?, cx.format),
+        DiskCommand::Show { disk } => show(cx, &find(client, &disk).await?).await,
         DiskCommand::Create { disk, place, size, force, confirm, more } => {
             let mut spec = place.spec()?;
             ensure!(size.is_none() || spec.type_ == DiskType::File, "--size can only be used with --file");
@@ -404,42 +405,36 @@ async fn print_all(cx: &Context, node: Option<String>) -> Result<()> {
         None => list::<Node>(&cx.client).await?,
     };
     let disks: Vec<Disk> = nodes.iter().flat_map(disks_of).collect();
-    cx.print(&HEADER, &disks, row)
+    print(cx, &disks)
 }
 
-const HEADER: [&str; 13] = [
-    "node",
-    "disk",
-    "type",
-    "location",
-    "ready",
-    "schedulable",
-    "size",
-    "free",
-    "scheduled",
-    "unmanaged",
-    "replicas",
-    "format",
-    "errors",
-];
+fn print(cx: &Context, disks: &[Disk]) -> Result<()> {
+    let columns = Columns::of(&Vec::from_iter(disks.iter().map(|disk| &disk.status)));
+    let header = columns.header(
+        &["node", "disk", "type", "location", "ready", "schedulable"],
+        &["unmanaged", "replicas", "format", "errors"],
+    );
+    cx.print(&header, disks, |disk| row(disk, &columns))
+}
 
-fn row(disk: &Disk) -> Vec<String> {
+fn row(disk: &Disk, columns: &Columns) -> Vec<String> {
     let status = &disk.status;
-    vec![
+    let mut row = vec![
         disk.node.clone(),
         disk.name.clone(),
         disk.spec.as_ref().map_or("-", |spec| spec.type_.as_str()).to_owned(),
         disk.spec.as_ref().map_or("-".to_owned(), DiskSpec::place),
         reason(status, CONDITION_READY),
         reason(status, CONDITION_SCHEDULABLE),
-        output::bytes(status.storage_maximum),
-        output::bytes(status.storage_available),
-        output::bytes(status.storage_scheduled),
+    ];
+    row.extend(columns.cells(&[status]));
+    row.extend([
         output::bytes(status.storage_unmanaged),
         status.scheduled_replicas.len().to_string(),
         if status.format.is_empty() { "-".to_owned() } else { status.format.clone() },
         status.errors.as_ref().map_or(0, DiskErrors::total).to_string(),
-    ]
+    ]);
+    row
 }
 
 /// Returns `true` if the condition is true, and otherwise its reason.
@@ -451,9 +446,9 @@ pub fn reason(status: &DiskStatus, type_: &str) -> String {
     }
 }
 
-fn show(disk: &Disk, format: Format) -> Result<()> {
-    output::print(format, &HEADER, std::slice::from_ref(disk), row)?;
-    if format != Format::Table {
+async fn show(cx: &Context, disk: &Disk) -> Result<()> {
+    print(cx, std::slice::from_ref(disk))?;
+    if cx.format != Format::Table {
         return Ok(());
     }
     let status = &disk.status;
@@ -499,11 +494,12 @@ fn show(disk: &Disk, format: Format) -> Result<()> {
         println!("{line}");
     }
     output::print_conditions(&status.conditions);
-    if status.storage_snapshots > 0 {
-        println!("snapshots: {}", output::bytes(status.storage_snapshots));
-    }
-    for (replica, size) in &status.scheduled_replicas {
-        println!("replica {replica}: {}", output::bytes(*size));
+    // A user who may not list Orphans sees the trash entries as orphans.
+    let orphans = list::<Orphan>(&cx.client).await.unwrap_or_default();
+    let occupants = space::occupants(status, &orphans);
+    if !occupants.is_empty() {
+        println!();
+        cx.print(&space::OCCUPANT_HEADER, &occupants, Vec::clone)?;
     }
     for (lvol, seen) in &status.unmanaged {
         println!("unmanaged lvol {lvol} ({}): {}", seen.uuid, output::bytes(seen.size));
@@ -515,7 +511,7 @@ fn show(disk: &Disk, format: Format) -> Result<()> {
 }
 
 async fn print_one(cx: &Context, disk: &DiskName) -> Result<()> {
-    cx.print(&HEADER, &[find(&cx.client, disk).await?], row)
+    print(cx, &[find(&cx.client, disk).await?])
 }
 
 // --- changing ---
@@ -696,7 +692,7 @@ pub(super) async fn wait_empty(client: &Client, node: &str, disk: Option<&str>, 
 const EXPLAINED_MAX: usize = 20;
 
 /// Why a replica is still on its disk, according to its own conditions or its volume's.
-async fn why_not_moved(client: &Client, replica: &str) -> String {
+pub(super) async fn why_not_moved(client: &Client, replica: &str) -> String {
     let found = api::<Replica>(client).get_opt(replica).await.ok().flatten();
     let Some(found) = found else { return "being removed".to_owned() };
     let (_, blocked) = reason_and_message(&found.status.unwrap_or_default().conditions, CONDITION_DELETION_BLOCKED);
@@ -830,7 +826,7 @@ mod tests {
         node.spec.disks.insert("a".to_owned(), DiskSpec::file("/a", 0));
         let status = node.status.get_or_insert_default();
         status.disk_status.insert("b".to_owned(), refused(DiskReason::Removing.as_str(), ""));
-        let rows: Vec<Vec<String>> = disks_of(&node).iter().map(row).collect();
+        let rows: Vec<Vec<String>> = disks_of(&node).iter().map(|disk| row(disk, &Columns::of(&[]))).collect();
         assert_eq!(rows.iter().map(|row| row[1].as_str()).collect::<Vec<_>>(), ["a", "b"]);
         assert_eq!(
             (rows[0][3].as_str(), rows[1][3].as_str(), rows[1][4].as_str()),

@@ -85,6 +85,10 @@ const COMMANDS: &[(&[&str], &str)] = &[
     (&["volume", "rm", "none", "--yes"], "volume \"none\" does not exist"),
     (&["volume", "detach", "none"], "volume \"none\" does not exist"),
     (&["volume", "show", "none"], "volume \"none\" does not exist"),
+    (&["volume", "move-replica", "none", "none"], "volume \"none\" does not exist"),
+    (&["volume", "move-replica", VOLUME, "none"], "replica \"none\" does not exist"),
+    (&["volume", "move-replica", VOLUME, "none", "--to", "node-1/"], "is not NODE or NODE/DISK"),
+    (&["volume", "move-replica", VOLUME, "none", "--to", "node-1", "--cancel"], "cannot be used with"),
     (&["snapshot", "create", "none"], "volume \"none\" does not exist"),
     (
         &["snapshot", "create", VOLUME, "--name", "UPPER"],
