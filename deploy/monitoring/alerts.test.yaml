@@ -109,3 +109,24 @@ tests:
             exp_annotations:
               summary: An object lock in backup target a is not being extended
               description: Run `addax status` to see the cause.
+  - interval: 1m
+    input_series:
+      - { series: 'addax_disk_low_space{node="a",disk="d"}', values: 1x15 }
+      - { series: 'addax_disk_low_space{node="a",disk="relieved"}', values: 1 1 1 0x12 }
+      - { series: 'addax_volume_snapshots_dropped{volume="a"}', values: 0 2x14 }
+      - { series: 'addax_volume_snapshots_dropped{volume="intact"}', values: 0+0x15 }
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: AddaxDiskFull
+        exp_alerts:
+          - exp_labels: { severity: warning, node: a, disk: d }
+            exp_annotations:
+              summary: Disk d of node a is low on space
+              description: Run `addax disk show a d`, and see docs/guide/capacity.md.
+      - eval_time: 2m
+        alertname: AddaxSnapshotDropped
+        exp_alerts:
+          - exp_labels: { severity: warning, volume: a }
+            exp_annotations:
+              summary: A disk has dropped a snapshot of volume a
+              description: Run `addax snapshot list a`, and see docs/guide/capacity.md.

@@ -54,12 +54,20 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Disk {{ $labels.disk }} of node {{ $labels.node }} has lvols with damaged metadata"
+      # The setting storage-minimal-available-percentage is the threshold of the condition LowSpace, and so of this alert.
       - alert: AddaxDiskFull
-        expr: addax_disk_available_bytes < 0.1 * addax_disk_capacity_bytes
+        expr: addax_disk_low_space == 1
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "Disk {{ $labels.disk }} of node {{ $labels.node }} has less than 10% free space"
+          summary: "Disk {{ $labels.disk }} of node {{ $labels.node }} is low on space"
+          description: "Run `addax disk show {{ $labels.node }} {{ $labels.disk }}`, and see docs/guide/capacity.md."
+      - alert: AddaxSnapshotDropped
+        expr: addax_volume_snapshots_dropped > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "A disk has dropped a snapshot of volume {{ $labels.volume }}"
+          description: "Run `addax snapshot list {{ $labels.volume }}`, and see docs/guide/capacity.md."
       - alert: AddaxNodeNotReady
         expr: addax_node_ready == 0
         for: 5m

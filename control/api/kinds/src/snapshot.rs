@@ -202,6 +202,16 @@ impl Snapshot {
     pub fn is_dropped(&self) -> bool {
         self.dropped_at().is_some()
     }
+
+    /// Whether `addax status` and the metrics report that a disk has dropped the snapshot. They ignore the base of an incremental
+    /// backup, because the next backup works without it.
+    pub fn has_reported_drop(&self) -> bool {
+        let is_base =
+            self.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(crate::backup::LABEL_SNAPSHOT_FOR));
+        let is_dropped =
+            self.status.as_ref().is_some_and(|status| crate::condition::is_true(&status.conditions, CONDITION_DROPPED));
+        is_dropped && !is_base && self.metadata.deletion_timestamp.is_none()
+    }
 }
 
 impl SnapshotStatus {

@@ -5,6 +5,7 @@
 //! *Failures.* If no API server works, writes fail or Addax is not installed, that is the only finding.
 //! A kind that the caller may not list is named as not checked.
 
+mod rebuild_space;
 mod report;
 #[cfg(test)]
 mod tests;
@@ -13,6 +14,7 @@ mod tolerance;
 use std::path::Path;
 use std::time::Duration;
 
+use addax_api::backup::LABEL_SNAPSHOT_FOR;
 use addax_api::volume::Robustness;
 use addax_api::{GROUP, LABEL_NODE, LABEL_VOLUME, NAMESPACE, Node, ResourceExt, Volume};
 use addax_client::{Object, api, api_error, text};
@@ -142,7 +144,11 @@ async fn list_all(client: &Client, volume: Option<&str>, observed: &mut Observed
         if volume.is_none() {
             observed.orphans = list(client, all, skipped).await?.unwrap_or_default();
             observed.attachments = list(client, all, skipped).await?;
+            observed.settings = list(client, all, skipped).await?;
         }
+        let of_volume = volume.map(|name| format!(",{LABEL_VOLUME}={name}")).unwrap_or_default();
+        let without_bases = all.clone().labels(&format!("!{LABEL_SNAPSHOT_FOR}{of_volume}"));
+        observed.snapshots = list(client, &without_bases, skipped).await?.unwrap_or_default();
     }
     // Replicas are the most numerous kind, and are needed only to find out why a volume is not healthy.
     let is_healthy =
@@ -197,6 +203,7 @@ pub fn render(report: &Report) -> String {
     let counts = counts.into_iter().filter(|(_, count, _)| count.total > 0);
     lines.extend(counts.map(|(name, count, state)| format!("  {name:12} {} of {} {state}", count.ok, count.total)));
     lines.extend(report.single_points_of_failure.as_deref().map(tolerance::sentence));
+    lines.extend(rebuild_space::sentence(&report.nodes_without_rebuild_space));
     for finding in report.findings.iter().take(FINDINGS_MAX) {
         let label = match finding.severity {
             Severity::Ok => "Note",

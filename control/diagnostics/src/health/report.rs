@@ -15,8 +15,8 @@ use addax_api::reason::{DiskReason, NodeReason};
 use addax_api::recurring_job::{self, JobPhase};
 use addax_api::volume::{self, Robustness};
 use addax_api::{
-    BackupTarget, Condition, ConditionStatus, Node, Orphan, RecurringJob, Replica, ResourceExt, Volume,
-    VolumeAttachment, VolumeStatus, backup_target, condition,
+    BackupTarget, Condition, ConditionStatus, Node, Orphan, RecurringJob, Replica, ResourceExt, Setting, Snapshot,
+    Volume, VolumeAttachment, VolumeStatus, backup_target, condition,
 };
 use addax_plan::backup_health::{DueRun, lock_problem, standby_problem, system_backup_problem};
 use addax_plan::failover::is_isolated;
@@ -26,6 +26,7 @@ use addax_standalone::member::EtcdState;
 use jiff::Timestamp;
 use serde::Serialize;
 
+use super::rebuild_space;
 use super::tolerance::{self, SinglePoint};
 use crate::control_nodes::ControlNode;
 
@@ -96,6 +97,10 @@ pub struct Observed {
     pub replicas: Vec<Replica>,
     /// `None` if the attachments were not listed.
     pub attachments: Option<Vec<VolumeAttachment>>,
+    /// `None` if the settings were not listed.
+    pub settings: Option<Vec<Setting>>,
+    /// The snapshots, without the bases of backups.
+    pub snapshots: Vec<Snapshot>,
     pub orphans: Vec<Orphan>,
     pub targets: Vec<BackupTarget>,
     pub jobs: Vec<RecurringJob>,
@@ -175,6 +180,7 @@ pub enum Problem {
     NeverBackedUp,
     BackupOverdue,
     StandbyBehind,
+    SnapshotDropped,
     Loading,
 }
 
@@ -209,6 +215,7 @@ impl Problem {
             Self::NeverBackedUp => "overdue for a first backup",
             Self::BackupOverdue => "overdue for a scheduled backup",
             Self::StandbyBehind => "on standby and falling behind",
+            Self::SnapshotDropped => "affected by a dropped snapshot",
         }
     }
 
@@ -226,7 +233,12 @@ impl Problem {
             Self::ExpansionBlocked => volume::CONDITION_EXPANDED,
             Self::LoadingBlocked | Self::RestoreFailed => return Some(&status.restore.as_ref()?.error),
             Self::BackupFailed => return Some(&status.last_backup.as_ref()?.error),
-            Self::JobFailed | Self::Loading | Self::NeverBackedUp | Self::BackupOverdue | Self::StandbyBehind => {
+            Self::JobFailed
+            | Self::SnapshotDropped
+            | Self::Loading
+            | Self::NeverBackedUp
+            | Self::BackupOverdue
+            | Self::StandbyBehind => {
                 return None;
             }
         };
@@ -239,6 +251,10 @@ impl Problem {
             Self::DeletionPending => {
                 format!("Run `addax volume show {name}`. `addax volume keep {name}` keeps the data.")
             }
+            Self::SnapshotDropped => format!(
+                "Run `addax snapshot list {name}`, and delete the dropped snapshots. To keep future ones, add a disk or make \
+                 them guaranteed."
+            ),
             _ => format!("Run `addax volume show {name}`."),
         }
     }
@@ -326,6 +342,8 @@ pub struct Report {
     pub volumes: Count,
     /// The machines whose loss the cluster would not survive now. `None` if that is unknown.
     pub single_points_of_failure: Option<Vec<SinglePoint>>,
+    /// The nodes whose replicas the other nodes could not rebuild for lack of space.
+    pub nodes_without_rebuild_space: Vec<String>,
     pub findings: Vec<Finding>,
     /// The kinds that the caller may not list.
     pub not_checked: Vec<String>,
@@ -351,6 +369,11 @@ impl Report {
             disks: Count::of(nodes.flat_map(|node| disks(node).map(move |(_, disk)| is_disk_ready(node, disk)))),
             volumes: Count::of(volumes.map(|(_, status)| status.robustness == Robustness::Healthy)),
             single_points_of_failure: tolerance::single_points(observed).filter(|_| is_current),
+            nodes_without_rebuild_space: if is_current {
+                rebuild_space::nodes_without_space(observed)
+            } else {
+                Vec::new()
+            },
             findings,
             not_checked: observed.not_checked.clone(),
         }
@@ -487,6 +510,7 @@ fn findings(observed: &Observed) -> Vec<Finding> {
         .into_iter()
         .chain(unexplained)
         .chain(outdated)
+        .chain(of_dropped_snapshots(observed))
         .chain(observed.targets.iter().filter_map(|target| of_locks(target, observed.now)))
         .chain(observed.targets.iter().filter_map(of_system_backups))
         .chain(of_media(observed))
@@ -568,8 +592,8 @@ fn of_disk(node: &str, disk: &str, status: &DiskStatus) -> Option<Finding> {
     }
     let low =
         condition::get(&status.conditions, CONDITION_LOW_SPACE).filter(|low| low.status == ConditionStatus::True)?;
-    let message = format!("Disk {object} is nearly full: {}", quote(&low.message));
-    let next = format!("{show} Free some space, or add a disk with `addax disk create`.");
+    let message = format!("Disk {object} is low on space: {}", quote(&low.message));
+    let next = format!("{show} Add a disk with `addax disk create`, or delete snapshots or volumes.");
     Some(Finding::new(Severity::Warning, Cause::DiskNearlyFull, &object, message, next))
 }
 
@@ -853,6 +877,29 @@ fn of_outdated_volumes(observed: &Observed, known: &mut [Finding]) -> Vec<Findin
         }
     }
     with_messages(groups)
+}
+
+/// Returns one finding for all volumes of which a disk has dropped a snapshot.
+fn of_dropped_snapshots(observed: &Observed) -> Option<Finding> {
+    let mut dropped: HashMap<&str, &Snapshot> = HashMap::new();
+    for snapshot in observed.snapshots.iter().filter(|snapshot| snapshot.has_reported_drop()) {
+        dropped.entry(&snapshot.spec.volume).or_insert(snapshot);
+    }
+    let problem = Problem::SnapshotDropped;
+    let mut groups: BTreeMap<Problem, Finding> = BTreeMap::new();
+    for (volume, _) in statuses(observed) {
+        let name = volume.name_any();
+        let Some(snapshot) = dropped.get(name.as_str()) else { continue };
+        let first = || Finding {
+            details: vec![format!(
+                "{name}: a disk was short of space, and has dropped snapshot {}.",
+                snapshot.name_any()
+            )],
+            ..Finding::new(problem.severity(), Cause::Volumes, "", String::new(), problem.next(&name))
+        };
+        groups.entry(problem).or_insert_with(first).affects(problem, volume);
+    }
+    with_messages(groups).pop()
 }
 
 fn of_locks(target: &BackupTarget, now: Timestamp) -> Option<Finding> {

@@ -1,12 +1,13 @@
 //! Tests of the report, on a cluster of three control nodes in which each test breaks something.
 
-use addax_api::node::DiskStatus;
+use addax_api::node::{DiskSpace, DiskSpec, DiskStatus, ReplicaSpace};
 use addax_api::orphan::{OrphanStatus, ReplicaLabel};
 use addax_api::recurring_job::{JobPhase, JobRun, Task};
 use addax_api::replica::ReplicaFailure;
 use addax_api::{
     BackupTarget, BackupTargetSpec, Condition, NodeSpec, NodeStatus, Orphan, OrphanSpec, RecurringJob,
-    RecurringJobSpec, Replica, ReplicaSpec, Time, VolumeConfig, VolumeSpec, VolumeStatus, condition,
+    RecurringJobSpec, Replica, ReplicaSpec, Snapshot, SnapshotSpec, Time, VolumeConfig, VolumeSpec, VolumeStatus,
+    condition,
 };
 use addax_standalone::failover::Unusable;
 use addax_standalone::member::EtcdState;
@@ -193,6 +194,57 @@ fn a_nearly_full_disk_explains_only_the_replicas_that_ran_out_of_space() {
     observed.replicas[0].spec.last_failure = Some(ReplicaFailure { out_of_space: true, ..ReplicaFailure::default() });
     assert_eq!(causes(&observed), [(Severity::Warning, Cause::DiskNearlyFull), (Severity::Warning, Cause::Volumes)]);
     assert_eq!(problems(&observed), [[(Problem::Degraded, 1)]; 2]);
+}
+
+#[test]
+fn every_reason_for_low_space_is_a_warning_that_names_the_disk() {
+    for reason in ["RequestRefused", "LimitNearlyReached", "DiskNearlyFull", "FileSystemNearlyFull"] {
+        let mut observed = cluster(1);
+        set(&mut disk(&mut observed, 1).conditions, "LowSpace", true, reason);
+        assert_eq!(causes(&observed), [(Severity::Warning, Cause::DiskNearlyFull)]);
+        assert!(render(&Report::of(&observed)).contains("Disk n1/d is low on space: the explanation."));
+    }
+}
+
+#[test]
+fn a_dropped_snapshot_is_a_warning_unless_it_is_the_base_of_a_backup() {
+    let mut observed = cluster(2);
+    let mut snapshot = Snapshot::new("daily", SnapshotSpec { volume: "v1".into(), ..SnapshotSpec::default() });
+    set(&mut snapshot.status.get_or_insert_default().conditions, "Dropped", true, "Dropped");
+    observed.snapshots.push(snapshot);
+    assert_eq!(causes(&observed), [(Severity::Warning, Cause::Volumes)]);
+    assert_eq!(problems(&observed), [[(Problem::SnapshotDropped, 1)]]);
+    observed.snapshots[0].labels_mut().insert(LABEL_SNAPSHOT_FOR.into(), "default".into());
+    assert_eq!(causes(&observed), []);
+}
+
+#[test]
+fn a_rebuild_that_lacks_space_for_the_snapshots_is_noted_but_the_lack_of_a_node_is_not() {
+    const GIB: i64 = 1 << 30;
+    let mut observed = Observed { settings: Some(Vec::new()), ..cluster(2) };
+    let share = ReplicaSpace { reserved: 3 * GIB, snapshots: 2 * GIB, stored: 2 * GIB, ..ReplicaSpace::default() };
+    for number in 0..3 {
+        observed.nodes[number].spec.disks.insert("d".into(), DiskSpec::file("/d", 0));
+        let replicas = (0..2).map(|volume| (format!("v{volume}-{number}"), share)).collect();
+        let status = disk(&mut observed, number);
+        set(&mut status.conditions, "Schedulable", true, "Schedulable");
+        status.storage_maximum = 100 * GIB;
+        status.storage_available = 90 * GIB;
+        status.space = Some(DiskSpace { limit: 9 * GIB, promised: 6 * GIB, replicas, ..DiskSpace::default() });
+    }
+    assert!(Report::of(&observed).nodes_without_rebuild_space.is_empty());
+
+    // Node n2 becomes a spare, which has space for the snapshots of only one of the two volumes.
+    for number in 0..2 {
+        volume(&mut observed, number).config.as_mut().unwrap().in_sync.pop();
+    }
+    let report = Report::of(&observed);
+    assert_eq!(report.nodes_without_rebuild_space, ["n0", "n1"]);
+    assert_eq!(report.health, Severity::Ok);
+    assert!(render(&report).contains("lacks the space to rebuild its replicas after the loss of n0 or n1."));
+
+    disk(&mut observed, 2).space.as_mut().unwrap().limit = 50 * GIB;
+    assert!(Report::of(&observed).nodes_without_rebuild_space.is_empty());
 }
 
 #[test]

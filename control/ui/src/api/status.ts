@@ -24,6 +24,7 @@ export interface Finding {
 export interface Report {
   health?: Severity;
   findings: Finding[];
+  nodesWithoutRebuildSpace?: string[];
   notChecked?: string[];
 }
 

@@ -1,5 +1,6 @@
 // Facts that are derived from conditions, nodes and events.
 import type { Condition, DiskSpec, DiskStatus, Event, Named, Node } from "../api/types";
+import { bytes } from "./format";
 
 type WithConditions = { conditions?: Condition[] } | undefined;
 
@@ -42,12 +43,25 @@ export const replicaCount = (disk: Disk) => Object.keys(disk.status?.scheduledRe
 export function capacity(disks: Disk[]) {
   const sum = (field: Extract<keyof DiskStatus, `storage${string}`>) =>
     disks.reduce((total, disk) => total + (disk.status?.[field] ?? 0), 0);
+  const sumOfAccounts = (field: "limit" | "promised" | "droppable" | "demand") =>
+    disks.reduce((total, disk) => total + (disk.status?.space?.[field] ?? 0), 0);
   return {
     total: sum("storageMaximum"),
     used: sum("storageUsed"),
     free: sum("storageAvailable"),
-    scheduled: sum("storageScheduled"),
+    limit: sumOfAccounts("limit"),
+    promised: sumOfAccounts("promised"),
+    droppable: sumOfAccounts("droppable"),
+    trash: sum("storageTrash"),
+    demand: sumOfAccounts("demand"),
   };
+}
+
+/** Lists the droppable space, the trash and the demand of disks, unless they are 0. */
+export function spaceDetails(disks: Disk[]) {
+  const sizes = capacity(disks);
+  const parts = (["droppable", "trash", "demand"] as const).filter((part) => sizes[part]);
+  return parts.map((part) => `${bytes(sizes[part])} ${part}`);
 }
 
 export const lastSeen = (event: Event) =>

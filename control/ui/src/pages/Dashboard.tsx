@@ -7,7 +7,7 @@ import { LiveSection } from "../components/LiveSection";
 import { EventTable } from "../components/tables";
 import { Note, Page, PageLink, Section, Status, toneOf } from "../components/widgets";
 import { bytes, count } from "../model/format";
-import { capacity, disksOf, isTrue } from "../model/objects";
+import { capacity, disksOf, isTrue, spaceDetails } from "../model/objects";
 import { robustnessOf } from "../model/volume";
 
 const COLORS: Record<string, string> = { good: "green.7", warn: "yellow.6", bad: "red.7", neutral: "gray.5" };
@@ -56,9 +56,10 @@ export function Dashboard() {
   const nodes = useObjects("Node");
   const { report, error } = useReport();
   const notChecked = report?.notChecked?.join(", ");
+  const withoutRebuildSpace = report?.nodesWithoutRebuildSpace?.join(" or ");
   const health = report?.health === "ok" ? !notChecked && "healthy" : report?.health;
   const disks = nodes.items.flatMap(disksOf);
-  const { total, used, free, scheduled } = capacity(disks);
+  const { total, used, free, promised, limit } = capacity(disks);
   return (
     <Page title="Dashboard" status={<Status value={health || "unknown"} />}>
       <SimpleGrid cols={{ base: 2, lg: 4 }}>
@@ -83,11 +84,11 @@ export function Dashboard() {
           note={`${bytes(free)} free of ${bytes(total)}`}
         />
         <Tile
-          title="Scheduled space"
+          title="Promised space"
           listing={nodes}
-          value={bytes(scheduled)}
-          parts={[["scheduled", scheduled / total, "indigo"]]}
-          note={`${Math.round((100 * scheduled) / total || 0)}% of the capacity`}
+          value={bytes(promised)}
+          parts={[["promised", promised / limit, "indigo"]]}
+          note={[`The limit is ${bytes(limit)}`, ...spaceDetails(disks)].join(" · ")}
         />
       </SimpleGrid>
       <Section title="Problems">
@@ -97,6 +98,9 @@ export function Dashboard() {
             <Text size="sm" c="dimmed" ta="center" py="md">
               {report ? "No problem was found." : "Loading problems…"}
             </Text>
+          )}
+          {withoutRebuildSpace && (
+            <Note>The cluster lacks the space to rebuild its replicas after the loss of {withoutRebuildSpace}.</Note>
           )}
           {notChecked && <Note>These kinds were not checked, because you may not list them: {notChecked}.</Note>}
         </Stack>

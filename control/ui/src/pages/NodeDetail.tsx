@@ -10,7 +10,7 @@ import { LiveSection } from "../components/LiveSection";
 import { EventTable } from "../components/tables";
 import { Facts, Notice, Page, PageLink, Section, Status } from "../components/widgets";
 import { bytes, parseSize } from "../model/format";
-import { capacity, disksOf, isTrue, nameOf, obstacle, reasonOf } from "../model/objects";
+import { capacity, disksOf, isTrue, nameOf, obstacle, reasonOf, spaceDetails } from "../model/objects";
 import { replicaState } from "../model/volume";
 import { DiskTable } from "./Nodes";
 import { VOLUME_COLUMNS } from "./Volumes";
@@ -19,10 +19,11 @@ const PAGE_SIZE = 10;
 
 function facts(node: Node) {
   const { spec, status } = node;
-  const { total, used, scheduled } = capacity(disksOf(node));
+  const { total, used, free, promised, limit } = capacity(disksOf(node));
   const unreached = Object.entries(status?.storageNetwork?.peers ?? {}).filter(([, state]) => state !== "reached");
   return {
-    Capacity: `${bytes(total)} (${bytes(used)} used, ${bytes(scheduled)} scheduled)`,
+    Capacity: `${bytes(total)} (${bytes(used)} used, ${bytes(free)} free)`,
+    Promised: [`${bytes(promised)} of ${bytes(limit)}`, ...spaceDetails(disksOf(node))].join(" · "),
     Scheduling: obstacle(status, "Schedulable") || reasonOf(status, "Schedulable"),
     Draining: obstacle(status, "Drainable"),
     Zone: spec.zone || status?.kubernetes?.zone,

@@ -16,29 +16,44 @@ import {
   obstacle,
   reasonOf,
   replicaCount,
+  spaceDetails,
 } from "../model/objects";
 
 /** The number of nodes up to which the tables have no search field. */
 const UNSEARCHABLE_MAX = 10;
 
 function sharedColumns<T extends Node | Disk>(disks: (row: T) => Disk[]): Column<T>[] {
-  const meter = (title: string, part: "used" | "scheduled"): Column<T> => ({
-    title,
-    value: (row) => capacity(disks(row))[part],
-    cell: (row) => <Meter label={title} part={capacity(disks(row))[part]} total={capacity(disks(row)).total} />,
-  });
+  const used = (row: T) => {
+    const sizes = capacity(disks(row));
+    return (
+      <>
+        <Meter label="Used" part={sizes.used} total={sizes.total} />
+        <Note>{bytes(sizes.free)} free</Note>
+      </>
+    );
+  };
+  const promised = (row: T) => {
+    const sizes = capacity(disks(row));
+    return (
+      <>
+        <Meter label="Promised" part={sizes.promised} total={sizes.limit} />
+        <Note>{spaceDetails(disks(row)).join(" · ")}</Note>
+      </>
+    );
+  };
   const isStale = (row: T) => "isNodeDown" in row && row.isNodeDown;
   const stateOf = ({ status }: T) =>
     !isTrue(status, "Ready") ? "not ready" : isTrue(status, "LowSpace") ? "low space" : "ready";
+  const shortageOf = ({ status }: T) => (isTrue(status, "LowSpace") && condition(status, "LowSpace")?.message) || "";
   return [
     statusColumn(
       "State",
       (row) => (isStale(row) ? "unavailable" : stateOf(row)),
-      (row) => (isStale(row) ? "the node is down" : obstacle(row.status, "Ready")),
+      (row) => (isStale(row) ? "the node is down" : obstacle(row.status, "Ready") || shortageOf(row)),
     ),
     statusColumn("Scheduling", (row) => (isStale(row) ? "unknown" : reasonOf(row.status, "Schedulable"))),
-    meter("Used", "used"),
-    meter("Scheduled", "scheduled"),
+    { title: "Used", value: (row) => capacity(disks(row)).used, cell: used },
+    { title: "Promised", value: (row) => capacity(disks(row)).promised, cell: promised },
     { title: "Replicas", value: (row) => disks(row).reduce((sum, disk) => sum + replicaCount(disk), 0) },
     { title: "Tags", value: ({ spec }) => spec?.tags?.join(", ") },
   ];

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use addax_api::node::CONDITION_READY;
+use addax_api::node::{CONDITION_LOW_SPACE, CONDITION_READY};
 use addax_api::reach::CONDITION_STORAGE_REACHABLE;
 use addax_api::recurring_job::JobPhase;
 use addax_api::volume::{CONDITION_RECOVERY_HOLD, VolumeState};
@@ -130,6 +130,8 @@ fn volume_samples(observed: &Observed, volume: &Volume, samples: &mut Samples) {
     let usable: Vec<i64> = snapshots.filter(|status| status.ready).map(|status| status.allocated_bytes).collect();
     samples.add("volume_snapshots", &own, usable.len() as f64);
     samples.add("volume_snapshots_bytes", &own, usable.iter().sum::<i64>() as f64);
+    let dropped = observed.snapshots.of_volume(&name).filter(|snapshot| snapshot.has_reported_drop());
+    samples.add("volume_snapshots_dropped", &own, dropped.count() as f64);
     if let Some(backup) = &status.last_backup {
         samples.add("volume_backup_failing", &own, flag(!backup.error.is_empty()));
         if let Some(at) = &backup.at {
@@ -164,6 +166,14 @@ fn node_samples(node: &Node, samples: &mut Samples) {
         samples.add("disk_capacity_bytes", &own, status.storage_maximum as f64);
         samples.add("disk_available_bytes", &own, (status.storage_available + status.storage_trash_used) as f64);
         samples.add("disk_scheduled_bytes", &own, status.storage_scheduled as f64);
+        if let Some(space) = &status.space {
+            samples.add("disk_limit_bytes", &own, space.limit as f64);
+            samples.add("disk_promised_bytes", &own, space.promised as f64);
+            samples.add("disk_droppable_bytes", &own, space.droppable as f64);
+            samples.add("disk_demand_bytes", &own, space.demand as f64);
+        }
+        samples.add("disk_trash_bytes", &own, status.storage_trash as f64);
+        samples.add("disk_low_space", &own, flag(condition::is_true(&status.conditions, CONDITION_LOW_SPACE)));
         let errors = status.errors.clone().unwrap_or_default();
         for (kind, count) in errors.by_kind() {
             samples.add("disk_errors", &[own[0], own[1], ("kind", kind)], count as f64);

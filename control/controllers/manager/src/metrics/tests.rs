@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use addax_api::backup::LastBackup;
 use addax_api::kubernetes::Workload;
+use addax_api::node::DiskSpace;
 use addax_api::recurring_job::{JobPhase, JobRun, RecurringJobStatus, Task};
 use addax_api::restore::{RestoreStatus, Standby};
 use addax_api::volume::Robustness;
@@ -48,7 +49,9 @@ fn store() -> Arc<Datastore> {
         status.owner_id = "n1".to_owned();
         let reachable = addax_api::reach::CONDITION_STORAGE_REACHABLE;
         addax_api::condition::set(&mut status.conditions, reachable, true, "Reachable", "", Timestamp::UNIX_EPOCH);
-        status.disk_status.entry("disk-1".to_owned()).or_default().storage_maximum = 5;
+        let disk = status.disk_status.entry("disk-1".to_owned()).or_default();
+        disk.storage_maximum = 5;
+        disk.space = Some(DiskSpace { limit: 4, promised: 3, ..DiskSpace::default() });
     });
     store.put(node);
     let mut job = RecurringJob::new("nightly", RecurringJobSpec::new(Task::Snapshot, "@daily"));
@@ -84,6 +87,8 @@ fn every_metric_of_the_table_is_served_and_no_other() {
         "addax_volume_robustness{volume=\"data\",robustness=\"degraded\"} 1.0",
         "addax_volume_standby_behind{volume=\"data\"} 1.0",
         "addax_disk_capacity_bytes{node=\"n1\",disk=\"disk-1\"} 5.0",
+        "addax_disk_limit_bytes{node=\"n1\",disk=\"disk-1\"} 4.0",
+        "addax_disk_promised_bytes{node=\"n1\",disk=\"disk-1\"} 3.0",
         "addax_reconciles_total{kind=\"Volume\",outcome=\"conflict\"} 1",
         "addax_objects{kind=\"Volume\"} 2.0",
     ] {
