@@ -4,8 +4,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use addax_api::placement::DataLocality;
+use addax_api::setting::Settings;
 use addax_api::volume::MAX_SIZE_BYTES;
-use addax_api::{MIB, VolumeSpec};
+use addax_api::{MIB, VolumeSpec, space};
 use addax_plan::model::observed::Observed;
 use addax_plan::scheduler::{Place, Request, Scheduler};
 use jiff::Timestamp;
@@ -101,6 +102,22 @@ impl CapacityView {
         fits * MIB
     }
 
+    /// Returns the total size of the replicas that a disk can still take, or 0 if it is not eligible. With over-provisioning,
+    /// that can exceed the size of the largest replica.
+    fn remaining(&self, spec: &VolumeSpec, settings: &Settings, disk: &Place) -> i64 {
+        let mut scheduler = Scheduler::new(&self.observed, settings, self.now);
+        let unreserved = scheduler.unreserved(disk);
+        let smallest =
+            Request { size: MIB, only: Some(std::slice::from_ref(disk)), ..Request::new("", spec, settings) };
+        if scheduler.place(&smallest).is_err() {
+            return 0;
+        }
+        let status =
+            self.observed.nodes.get(&disk.node).and_then(|node| node.status.as_ref()?.disk_status.get(&disk.disk));
+        let metadata = space::reserved_bytes(unreserved, status.map_or(0, |status| status.cluster_size)) - unreserved;
+        (unreserved - metadata).max(0) / MIB * MIB
+    }
+
     /// Returns the total capacity for new volumes with this spec, and the maximum size of a single volume, for pods on
     /// `node`. Every node can reach every volume, so the node matters only if the replica must be on it.
     fn capacity(&self, spec: &VolumeSpec, node: Option<&str>) -> (i64, i64) {
@@ -116,14 +133,13 @@ impl CapacityView {
         if one == 0 {
             return (0, 0);
         }
-        let free = nodes.iter().map(|disks| {
-            disks
-                .iter()
-                .map(|disk| self.largest(spec, 1, Some(std::slice::from_ref(disk))))
-                .fold(0, i64::saturating_add)
-        });
-        let may_share_node = Request::new("", spec, &self.observed.settings_in_force()).may_share.node;
-        (replicated_capacity(free.collect(), spec.number_of_replicas, may_share_node), one)
+        let settings = self.observed.settings_in_force();
+        let free = nodes
+            .iter()
+            .map(|disks| disks.iter().map(|disk| self.remaining(spec, &settings, disk)).fold(0, i64::saturating_add));
+        let may_share_node = Request::new("", spec, &settings).may_share.node;
+        // The share of metadata is rounded up, so the sum can be slightly less than the largest volume.
+        (replicated_capacity(free.collect(), spec.number_of_replicas, may_share_node).max(one), one)
     }
 }
 
@@ -167,9 +183,39 @@ impl Controller {
 
 #[cfg(test)]
 mod tests {
+    use addax_api::node::{CONDITION_READY, CONDITION_SCHEDULABLE, DiskSpace, DiskSpec, DiskStatus};
+    use addax_api::setting::STORAGE_OVER_PROVISIONING_PERCENTAGE;
+    use addax_api::{Node, NodeSpec, Setting, SettingSpec, condition};
     use tonic::Code;
 
     use super::*;
+
+    #[test]
+    fn the_total_is_what_the_eligible_disks_can_promise_even_beyond_their_capacity() {
+        const GIB: i64 = 1024 * MIB;
+        let now = Timestamp::UNIX_EPOCH;
+        let mut disk = DiskStatus {
+            cluster_size: MIB,
+            storage_maximum: 10 * GIB,
+            storage_available: 10 * GIB,
+            space: Some(DiskSpace { limit: 49 * GIB, promised: 9 * GIB, ..DiskSpace::default() }),
+            ..DiskStatus::default()
+        };
+        condition::set(&mut disk.conditions, CONDITION_SCHEDULABLE, true, "Schedulable", "", now);
+        let mut node = Node::new("n1", NodeSpec::default());
+        let status = node.status.get_or_insert_default();
+        condition::set(&mut status.conditions, CONDITION_READY, true, "Ready", "", now);
+        for (name, allow_scheduling) in [("enabled", true), ("disabled", false)] {
+            node.spec.disks.insert(name.to_owned(), DiskSpec { allow_scheduling, ..DiskSpec::file("/disk", 0) });
+            status.disk_status.insert(name.to_owned(), disk.clone());
+        }
+        let setting = Setting::new(STORAGE_OVER_PROVISIONING_PERCENTAGE, SettingSpec { value: "500".to_owned() });
+        let observed = Observed::for_estimate(vec![node], Vec::new(), Vec::new(), vec![setting], now);
+        let spec = VolumeSpec { number_of_replicas: 1, ..VolumeSpec::with_size(MIB) };
+        let (total, largest) = CapacityView { observed, now }.capacity(&spec, None);
+        assert!((39 * GIB..40 * GIB).contains(&total), "{total}");
+        assert!((8 * GIB..=10 * GIB).contains(&largest), "{largest}");
+    }
 
     #[test]
     fn a_large_node_adds_capacity_only_if_other_nodes_hold_the_other_replicas() {
