@@ -47,14 +47,13 @@ use std::time::Duration;
 use addax_agent::Machine;
 use addax_agent::disk::clean_stop;
 use addax_api::node::CONDITION_READY;
-use addax_api::setting::STORAGE_MINIMAL_AVAILABLE_PERCENTAGE;
-use addax_api::{Node, Setting, SettingSpec, condition};
+use addax_api::{Node, condition};
 use addax_apiserver::store::Store;
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::{ProgressBar, ProgressStyle};
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
-use kube::api::{Patch, PatchParams, PostParams};
+use kube::api::{Patch, PatchParams};
 use kube::config::Kubeconfig;
 use kube::{Api, Client};
 use serde_json::json;
@@ -72,8 +71,6 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time in which a supervisor can stop all other processes and flush the disks. systemd would restart a killed one.
 const SUPERVISOR_STOP_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Percentage of the disk that new replicas leave free in a local cluster.
-const MINIMAL_AVAILABLE_PERCENTAGE: &str = "1";
 /// Default number of nodes in a new cluster.
 const NODES_DEFAULT: u32 = 3;
 
@@ -246,7 +243,6 @@ async fn launch(
     if !cluster.is_joined {
         control_plane::register(&client, layout, cluster).await?;
     }
-    lower_free_space_threshold(&client).await?;
     for node in &cluster.nodes {
         check_not_copied(&client, layout, &node.name).await?;
     }
@@ -372,18 +368,6 @@ async fn mark_not_ready(client: &Client, name: &str, reason: &str) -> Result<()>
             Err(kube::Error::Api(status)) if status.code == 409 && tokio::time::Instant::now() < until => {}
             result => return result.map(drop).with_context(|| format!("cannot reset the status of node {name}")),
         }
-    }
-}
-
-/// Lowers the percentage of disk space that must stay free. A local cluster shares a file system that is often nearly
-/// full, where the default would reject even the smallest volume. This must run before the managers create the default
-/// setting. An existing setting is left unchanged.
-async fn lower_free_space_threshold(client: &Client) -> Result<()> {
-    let spec = SettingSpec { value: MINIMAL_AVAILABLE_PERCENTAGE.to_owned() };
-    let setting = Setting::new(STORAGE_MINIMAL_AVAILABLE_PERCENTAGE, spec);
-    match api::<Setting>(client).create(&PostParams::default(), &setting).await {
-        Err(kube::Error::Api(status)) if status.code == 409 => Ok(()),
-        made => made.map(drop).map_err(api_error).context("cannot create the setting for minimum free disk space"),
     }
 }
 
