@@ -2,7 +2,7 @@
 //!
 //! Every volume must become healthy, with all its snapshots on all its replicas. The head and each snapshot are then read
 //! from the data plane of every replica, before a host's read or a verification can repair them. A verification must repair
-//! every corrupted block of which another replica has an intact copy, and each disk must account for its snapshots.
+//! every corrupted block of which another replica has an intact copy, and no disk may promise more than its limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -231,32 +231,21 @@ impl Family<'_, '_> {
     }
 }
 
-/// Waits until every disk reports at least the space that the lvols of existing snapshots occupy.
+/// Waits until every disk reports an account that promises no more than its limit.
 pub fn check_accounting(run: &Run) -> Result<()> {
     for node in NODES {
         run.until(|| {
-            let snapshots = run.get("snapshots")?;
-            let uuids = items(&snapshots["items"]).iter().filter_map(|snapshot| snapshot["status"]["uuid"].as_str());
-            let suffixes = Vec::from_iter(uuids.map(snapshot_suffix));
-            let reported = run.disk(node, DISK)?["storageSnapshots"].as_u64().unwrap_or(0);
-            Ok(snapshot_bytes(run, node, &suffixes).and_then(|bytes| {
-                let reason = || format!("{node} counts {reported} bytes for snapshots that occupy {bytes} bytes");
-                (reported >= bytes).then_some(()).ok_or_else(reason)
-            }))
+            let space = run.disk(node, DISK)?["space"].take();
+            Ok(match space["promised"].as_i64().zip(space["limit"].as_i64()) {
+                Some((promised, limit)) if promised <= limit => Ok(()),
+                Some((promised, limit)) => {
+                    Err(format!("{node} promises {promised} bytes, but its limit is {limit} bytes"))
+                }
+                None => Err(format!("{node} reports no account of its disk")),
+            })
         })?;
     }
     Ok(())
-}
-
-fn snapshot_bytes(run: &Run, node: &str, suffixes: &[String]) -> Attempt<u64> {
-    let lvstores = run.rpc(node, "bdev_lvol_get_lvstores", Value::Null)?;
-    let lvols = run.rpc(node, "bdev_lvol_get_lvols", Value::Null)?;
-    let is_counted = |lvol: &&Value| suffixes.iter().any(|suffix| text(&lvol["name"]).ends_with(suffix));
-    let bytes = |lvol: &Value| {
-        let lvstore = items(&lvstores).iter().find(|lvstore| lvstore["uuid"] == lvol["lvs"]["uuid"])?;
-        Some(lvol["num_allocated_clusters"].as_u64()? * lvstore["cluster_size"].as_u64()?)
-    };
-    Ok(items(&lvols).iter().filter(is_counted).filter_map(bytes).sum())
 }
 
 /// Returns the lvols of replicas that no longer exist, and those of deleted snapshots that no two children share.

@@ -176,7 +176,7 @@ fn flattening_waits_for_space_and_for_a_node_and_then_frees_the_source() {
     let create_filler = |n: &u32| run(&format!("volume create filler-{n} --size 20MiB --replicas 2")).is_ok();
     let fillers: Vec<u32> = (0..12).take_while(create_filler).collect();
     let pending = || run("volume flatten copy --timeout 1").unwrap_err().to_string();
-    wait(pending, |error| error.matches("needs 24 MiB more").count() == 2);
+    wait(pending, |error| error.matches("needs 24 MiB").count() == 2);
     assert_eq!(allocated("node-1").iter().sum::<u64>(), DATA);
     for n in fillers {
         run(&format!("volume rm filler-{n} --yes")).unwrap();

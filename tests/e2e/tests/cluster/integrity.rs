@@ -320,7 +320,10 @@ fn a_snapshot_without_children_is_verified_and_counted_after_a_restart() {
     cluster.up_again().unwrap();
     let error = cli("volume verify data --timeout 120").unwrap_err().to_string();
     assert!(error.contains("4 KiB of its snapshots"), "{error}");
-    e2e::disks::until_status(cluster, &replica.node, "disk-1", |disk| disk["storageSnapshots"] == BLOCKS * BLOCK);
+    // The snapshots also reserve a few pages of metadata.
+    let reserved = BLOCKS * BLOCK..(BLOCKS + 32) * BLOCK;
+    let is_counted = |disk: &Value| disk["storageSnapshots"].as_u64().is_some_and(|bytes| reserved.contains(&bytes));
+    e2e::disks::until_status(cluster, &replica.node, "disk-1", is_counted);
 }
 
 #[test]

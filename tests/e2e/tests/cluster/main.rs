@@ -28,6 +28,7 @@ mod kubectl_local;
 mod loading;
 mod local;
 mod long_chain;
+mod month;
 mod operations;
 mod operators;
 mod outdated_caches;

@@ -39,7 +39,7 @@ fn a_snapshot_without_space_says_what_to_do_and_is_taken_later(c: &mut Cluster) 
     c.make("v", "1", json!({}));
     c.refuse("create_snapshot", Code::ResourceExhausted);
     c.create(S, json!({"spec": {"volume": "v"}}));
-    c.says(S, "Ready", "NoSpace", "storage-over-provisioning-percentage");
+    c.says(S, "Ready", "NoSpace", "droppable");
     c.refuse_nothing();
     c.status(S, json!({"ready": true}));
 }

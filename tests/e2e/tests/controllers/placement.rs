@@ -109,7 +109,8 @@ fn room_that_a_deleted_volume_leaves_is_used(c: &mut Cluster) {
 }
 
 fn a_share_of_each_disk_stays_free(c: &mut Cluster) {
-    fill(c, "n1", 10 * GIB);
+    c.set("storage-over-provisioning-percentage", "200");
+    fill(c, "n1", 9 * GIB);
     c.declare("v", json!({"numberOfReplicas": 4}));
     c.says(V, "Scheduled", "Unschedulable", "n1/d");
     c.set("storage-minimal-available-percentage", "5");

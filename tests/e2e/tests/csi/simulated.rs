@@ -95,6 +95,17 @@ fn capacity_depends_on_the_node_only_if_the_replica_must_be_local() {
 
 #[test]
 #[ignore = "needs ADDAX_BIN_DIR"]
+fn rule_41_the_total_capacity_includes_over_provisioning() {
+    let of = Orchestrator::start();
+    let total =
+        || of.answer(of.controller().get_capacity(pb::GetCapacityRequest::default())).unwrap().available_capacity;
+    let before = wait(total, |bytes| *bytes > 0);
+    of.cluster.cli(&["setting", "set", "storage-over-provisioning-percentage", "500"]).unwrap();
+    wait(total, |bytes| *bytes > 4 * before);
+}
+
+#[test]
+#[ignore = "needs ADDAX_BIN_DIR"]
 fn snapshots_outlive_their_volume_and_what_cannot_be_leaves_nothing() {
     let of = Orchestrator::start();
     let code = |name, mib, parameters, source| {

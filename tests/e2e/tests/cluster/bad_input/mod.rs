@@ -45,7 +45,7 @@ const COMMANDS: &[(&[&str], &str)] = &[
     (&["volume", "create", "x", "--size", "99999999999999TiB"], "exceeds the maximum size"),
     (&["volume", "create", "x"], "--size"),
     (&["volume", "create", "x", "--size", "63TiB"], "volume x was not created: replica 1 of 3 cannot be scheduled"),
-    (&["volume", "create", "x", "--size", "63TiB"], "must stay free"),
+    (&["volume", "create", "x", "--size", "63TiB"], "of the limit of"),
     (&["volume", "create", "x", "--size", "8MiB", "--replicas", "4"], "the cluster has only 3 nodes"),
     (&["volume", "create", "x", "--size", "8MiB", "--replicas", "0"], "0 is not in 1..=20"),
     (&["volume", "create", "x", "--size", "8MiB", "--replicas", "-1"], "-1 is not in 1..=20"),
@@ -138,8 +138,16 @@ fn state(cluster: &LocalCluster, api: &Api) -> Value {
 }
 
 fn remove_volatile(value: &mut Value) {
-    const SPACE: [&str; 6] =
-        ["display", "storageAvailable", "storageUsed", "fileSystem", "usedBytes", "allocatedBytes"];
+    const SPACE: [&str; 8] = [
+        "display",
+        "storageAvailable",
+        "storageUsed",
+        "fileSystem",
+        "space",
+        "usedBytes",
+        "allocatedBytes",
+        "freesBytes",
+    ];
     // The load connects once to identify the namespace and once more to write, and the status may show the gap late.
     const OTHERS: [&str; 3] = ["connectedHosts", "checkpoints", "resourceVersion"];
     match value {
