@@ -54,6 +54,7 @@ impl AgentInstance {
             | CallTarget::Flatten(name)
             | CallTarget::VerifyReplica(name)
             | CallTarget::ReplicaSnapshot(name, _)
+            | CallTarget::SnapshotRank(name, _)
             | CallTarget::SnapshotCopy(name, _) => Self::Replica(name.clone()),
             CallTarget::Engine(volume) | CallTarget::Member(volume, _) => Self::Engine(volume.clone()),
             CallTarget::Recovery(volume, _) | CallTarget::Revert(volume, _) | CallTarget::Expansion(volume, _) => {

@@ -21,7 +21,6 @@ mod refusal;
 use std::collections::BTreeMap;
 
 use addax_api::node::DiskStatus;
-use addax_api::placement::AutoBalance;
 use addax_api::replica::ReplicaMove;
 use addax_api::space::{reserved_bytes, scheduled_size, whole_clusters};
 use addax_api::setting::Settings;

@@ -14,7 +14,7 @@ use addax_api::{Replica, ResourceExt, Volume, condition};
 use addax_proto::engine_v1 as pb;
 use jiff::Timestamp;
 
-use crate::model::action::signed;
+use crate::model::message::signed;
 use crate::model::observed::{Observed, Tabled};
 use crate::{snapshot, trash};
 

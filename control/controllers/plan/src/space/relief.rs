@@ -9,7 +9,8 @@
 
 use addax_api::node::{CONDITION_LOW_SPACE, DiskStatus, ReplicaSpace};
 use addax_api::replica::ReplicaMove;
-use addax_api::setting::{AutoBalance, Settings};
+use addax_api::placement::AutoBalance;
+use addax_api::setting::Settings;
 use addax_api::space::percent;
 use addax_api::{Node, Replica, ResourceExt, Time, condition};
 use jiff::Timestamp;

@@ -6,20 +6,20 @@
 //!
 //! *Invariant.* Nothing is erased for a reservation that would not fit on the disk without any trash.
 
-use addax_api::node::{DiskStatus, reservation_limit};
+use addax_api::node::DiskStatus;
 use addax_api::orphan::CONDITION_RETAINED;
-use addax_api::replica::{reserved_bytes, scheduled_size};
+use addax_api::space::reserved_bytes;
 use addax_api::trash::MicroTime;
-use addax_api::{MIB, Node, Orphan, Replica, ResourceExt, condition};
+use addax_api::{Node, Orphan, Replica, ResourceExt, condition};
 use addax_proto::engine_v1 as pb;
 use jiff::Timestamp;
 
 use super::{Clones, ERASED_SECONDS, is_wanted, shared};
 use crate::model::action::{Action, CallTarget, Severity};
 use crate::model::message::signed;
-use crate::model::observed::{AgentReplica, AgentView, Observed, Tabled};
+use crate::model::observed::{AgentView, Observed};
 use crate::model::patch;
-use crate::scheduler::Scheduler;
+use crate::snapshot::{Outlook, outlook};
 use crate::volume::evict::is_evicting;
 
 /// Free space in bytes that is kept ahead of host writes, unless a tenth of the disk is more.

@@ -36,7 +36,8 @@ use super::requests::{CopyRequest, PartRequest};
 use crate::declarations::Holder;
 use crate::disk::{Grant, Ledger, ReadyDisk};
 use crate::error::AgentError;
-use crate::extents::{collect_extents, subtract};
+use crate::extents::collect_extents;
+use addax_nbd::ranges::subtract;
 use crate::keys::Keys;
 use crate::rpc::{AttachParams, Listener, NewSubsystem};
 

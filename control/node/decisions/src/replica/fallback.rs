@@ -31,7 +31,7 @@ use mirror_core::format::{ReplicaState, Superblock};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::driver::{Disk, Driver, Lvol, Reason};
+use super::driver::{Disk, Driver, Reason};
 use super::export;
 use super::heads::promoted_to;
 use super::lvols::{read_superblock, is_dropped, set_rank};

@@ -18,7 +18,7 @@ pub(crate) use io::PIECES;
 
 use crate::{
     error::Error,
-    map::{Backing, Map, Table},
+    map::{Map, Table},
     store::LoadedStore,
     sync::{Closed, Gate, GateGuard, LocalMutex, WaitList},
     types::*,
@@ -168,11 +168,6 @@ impl Blob {
 
     pub(crate) fn clear_method(&self) -> ClearMethod {
         self.flags().clear_method()
-    }
-
-    /// Whether the blob has no parent, so that its holes read as zeroes.
-    pub(crate) fn backed_by_zeroes(&self) -> bool {
-        matches!(self.map.table().backing(), Backing::Zeroes)
     }
 
     pub(crate) fn name(&self) -> String {
