@@ -40,6 +40,7 @@ pub async fn require(client: &Client, volume: &str, spec: &VolumeSpec) -> Result
 /// Names the disk that is too small, or returns the error from reading the objects.
 pub async fn require_growth(client: &Client, volume: &str, size: i64) -> Result<()> {
     let (observed, now) = observe(client).await?;
+    let observed = observed.with_volumes(list(client).await?);
     let settings = observed.settings_in_force();
     let grown = Scheduler::new(&observed, &settings, now).grow_volume(volume, size);
     grown.map_err(|why| anyhow!("volume {volume} was not expanded: {why}"))

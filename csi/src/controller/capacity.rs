@@ -80,9 +80,10 @@ impl CapacityView {
     }
 
     /// Rejects a size for which the disk of a replica lacks space.
-    pub fn require_growth(&self, volume: &str, size: i64) -> Result<()> {
-        let settings = self.observed.settings_in_force();
-        let grown = Scheduler::new(&self.observed, &settings, self.now).grow_volume(volume, size);
+    pub async fn require_growth(self, objects: &Objects, volume: &str, size: i64) -> Result<()> {
+        let observed = self.observed.with_volumes(objects.list("").await?);
+        let settings = observed.settings_in_force();
+        let grown = Scheduler::new(&observed, &settings, self.now).grow_volume(volume, size);
         grown.map_err(|why| Status::resource_exhausted(why.to_string()))
     }
 

@@ -320,7 +320,7 @@ impl Controller {
         let has = present_size(&volume).unwrap_or(volume.spec.size);
         let size = capacity::size(Some(range), has - overhead, overhead)? + overhead;
         if size > has {
-            CapacityView::load(&self.objects).await?.require_growth(id, size)?;
+            CapacityView::load(&self.objects).await?.require_growth(&self.objects, id, size).await?;
             self.objects.patch::<Volume>(id, json!({"spec": {"size": size}})).await?;
             self.grow(id, size).await?;
         }

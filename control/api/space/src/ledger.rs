@@ -231,7 +231,8 @@ impl Ledger {
             let kept = if lvol.is_droppable { 0 } else { lvol.held };
             account.droppable += lvol.allocated - kept;
             let owner = owners.of(&lvol.name);
-            let Some((replica, share)) = owner.and_then(|name| self.replicas.get(name).zip(account.replicas.get_mut(name)))
+            let Some((replica, share)) =
+                owner.and_then(|name| self.replicas.get(name).zip(account.replicas.get_mut(name)))
             else {
                 // The lvols of a replica whose record is being restored or deleted still occupy the disk.
                 account.promised += kept;
@@ -309,7 +310,8 @@ impl Ledger {
             }
         };
         if let Some(limit) = self.limit.filter(|limit| need > 0 && account.promised.saturating_add(need) > *limit) {
-            self.demands.insert(name.to_owned(), (Some(need).filter(|_| !matches!(request, Request::Snapshot(_))), now));
+            self.demands
+                .insert(name.to_owned(), (Some(need).filter(|_| !matches!(request, Request::Snapshot(_))), now));
             return Err(Refused { what, disk: self.disk.clone(), need, promised: account.promised, limit });
         }
         if need > 0 {
@@ -374,7 +376,8 @@ mod tests {
         let mut ledger = Ledger { limit: Some(100), ..Ledger::default() };
         let prefixes = vec!["a-snap-".to_owned()];
         let part = Some("a-snap-part".to_owned());
-        ledger.record("a", Reservation { head: "a".to_owned(), prefixes, size: 30, to_copy, part, ..Default::default() });
+        ledger
+            .record("a", Reservation { head: "a".to_owned(), prefixes, size: 30, to_copy, part, ..Default::default() });
         ledger
     }
 

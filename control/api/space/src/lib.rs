@@ -15,7 +15,9 @@
 
 mod ledger;
 
-pub use ledger::{Account, DEMAND_LIFETIME, Freed, GrantId, Ledger, Lvol, Refused, ReplicaAccount, Request, Reservation};
+pub use ledger::{
+    Account, DEMAND_LIFETIME, Freed, GrantId, Ledger, Lvol, Refused, ReplicaAccount, Request, Reservation,
+};
 
 /// Percentage of a disk that is never promised. It holds the metadata of droppable snapshots, and takes the writes during a drop.
 pub const MARGIN_PERCENT: i64 = 2;

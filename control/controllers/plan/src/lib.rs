@@ -44,8 +44,8 @@ pub mod replica;
 pub mod scheduler;
 pub mod setting;
 pub mod snapshot;
-mod space;
 pub mod source;
+mod space;
 mod support_bundle;
 #[cfg(test)]
 mod testing;

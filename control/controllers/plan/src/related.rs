@@ -103,7 +103,9 @@ pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {
         Kind::Volume => {
             keys.extend(of_volume(observed, name).into_iter().chain(snapshots_of(observed, name)));
             keys.extend(recurring::waiting_for(observed, name));
-            keys.extend(observed.volumes.get(name).filter(|volume| crate::space::cannot_expand(volume)).map(|_| own_node()));
+            keys.extend(
+                observed.volumes.get(name).filter(|volume| crate::space::cannot_expand(volume)).map(|_| own_node()),
+            );
             keys.extend(orphans_of(observed, name).chain(releasing(observed, name)));
             keys.extend(observed.volumes.get(name).filter(|volume| volume.is_adopting()).map(|_| own_agent()));
             let image =

@@ -366,9 +366,11 @@ impl Pass<'_> {
         let changed = loss::wanted(self.observed, &self.replica.spec.volume_name).filter_map(|(object, status)| {
             let drop_rank = snapshot::drop_rank(object);
             // A revert guarantees its snapshot.
-            let is_ranked = chain::has(status, self.name) && !crate::model::predicates::is_reverting_to(volume, &status.uuid);
+            let is_ranked =
+                chain::has(status, self.name) && !crate::model::predicates::is_reverting_to(volume, &status.uuid);
             seen.snapshot_space.get(&status.uuid).filter(|space| is_ranked && space.drop_rank != drop_rank)?;
-            let request = pb::SetSnapshotRankRequest { name: self.name.to_owned(), snapshot: status.uuid.clone(), drop_rank };
+            let request =
+                pb::SetSnapshotRankRequest { name: self.name.to_owned(), snapshot: status.uuid.clone(), drop_rank };
             Some(agent.ask(&self.replica.spec.node_id, AgentCall::SetSnapshotRank(request), self.now))
         });
         changed.collect()

@@ -91,7 +91,10 @@ pub(super) fn set_probes(Probes { peers, round }: Probes) -> pb::Probes {
 
 fn snapshot_space(snapshot: &pb::ReplicaSnapshot) -> (String, addax_plan::model::observed::SnapshotSpace) {
     let [frees, releases] = [snapshot.frees_bytes, snapshot.releases_bytes].map(signed);
-    (snapshot.snapshot.clone(), addax_plan::model::observed::SnapshotSpace { drop_rank: snapshot.drop_rank, frees, releases })
+    (
+        snapshot.snapshot.clone(),
+        addax_plan::model::observed::SnapshotSpace { drop_rank: snapshot.drop_rank, frees, releases },
+    )
 }
 
 /// Converts the reported state of a replica.

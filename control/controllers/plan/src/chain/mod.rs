@@ -82,7 +82,12 @@ fn missed<'a>(
         let is_lacking = !status.replicas.contains_key(&name) && !seen.copied.contains(&status.uuid);
         is_lacking && has_source(observed, status) && (!snapshot.spec.droppable || has_room(observed, replica, status))
     };
-    observed.snapshots.of_volume(volume).filter_map(usable).filter(lacks).min_by_key(|(snapshot, status)| (snapshot.spec.droppable, status.tree_version))
+    observed
+        .snapshots
+        .of_volume(volume)
+        .filter_map(usable)
+        .filter(lacks)
+        .min_by_key(|(snapshot, status)| (snapshot.spec.droppable, status.tree_version))
 }
 
 /// Whether the replica is in sync, and holds every guaranteed snapshot of its volume.
@@ -95,7 +100,12 @@ pub(crate) fn has_guaranteed_snapshots(observed: &Observed, replica: &Replica) -
 }
 
 /// Returns an upper bound of the data that a copy of a snapshot transfers. `has` says whether the destination has an ancestor.
-pub(crate) fn copied_bytes(observed: &Observed, volume: &str, status: &SnapshotStatus, has: impl Fn(&SnapshotStatus) -> bool) -> i64 {
+pub(crate) fn copied_bytes(
+    observed: &Observed,
+    volume: &str,
+    status: &SnapshotStatus,
+    has: impl Fn(&SnapshotStatus) -> bool,
+) -> i64 {
     let parent = |child: &&SnapshotStatus| {
         observed.snapshots.get(&child.parent)?.status.as_ref().filter(|parent| parent.tree_version < child.tree_version)
     };
@@ -103,8 +113,15 @@ pub(crate) fn copied_bytes(observed: &Observed, volume: &str, status: &SnapshotS
     let lacking = chain.iter().skip(1).take_while(|ancestor| !has(ancestor)).count() + 1;
     // The oldest snapshot of a clone shares data that it does not store.
     let is_clone = || observed.replicas.of_volume(volume).any(|replica| !replica.spec.sources.is_empty());
-    let retained = || observed.volumes.get(volume).and_then(|found| found.status.as_ref()).map_or(0, |own| own.retained_bytes);
-    let below = if lacking < chain.len() { 0 } else if is_clone() { status.size } else { retained() };
+    let retained =
+        || observed.volumes.get(volume).and_then(|found| found.status.as_ref()).map_or(0, |own| own.retained_bytes);
+    let below = if lacking < chain.len() {
+        0
+    } else if is_clone() {
+        status.size
+    } else {
+        retained()
+    };
     chain[..lacking].iter().map(|one| one.allocated_bytes).fold(below, i64::saturating_add).min(status.size)
 }
 
@@ -116,7 +133,8 @@ pub(crate) fn has_room(observed: &Observed, replica: &Replica, status: &Snapshot
         true => observed.settings_in_force().storage_minimal_available_percentage.max(2 * MARGIN_PERCENT),
         false => MARGIN_PERCENT,
     };
-    let need = copied_bytes(observed, &replica.spec.volume_name, status, |ancestor| ancestor.replicas.contains_key(&name));
+    let need =
+        copied_bytes(observed, &replica.spec.volume_name, status, |ancestor| ancestor.replicas.contains_key(&name));
     disk.storage_available - need >= percent(disk.storage_maximum, keep_free)
 }
 
@@ -167,7 +185,8 @@ fn sources(
     let sibling = crate::snapshot::deleted::sibling(observed, volume, status);
     // A forced open can make a volume smaller. The copy would keep the data of a larger base beyond its own end.
     // A guaranteed copy would keep a droppable base from being dropped.
-    let is_droppable = |base: &SnapshotStatus| seen.snapshot_space.get(&base.uuid).is_some_and(|space| space.drop_rank != 0);
+    let is_droppable =
+        |base: &SnapshotStatus| seen.snapshot_space.get(&base.uuid).is_some_and(|space| space.drop_rank != 0);
     let fits = |base: &&SnapshotStatus| base.size <= status.size && (snapshot.spec.droppable || !is_droppable(base));
     for base in sibling.into_iter().chain(bases(observed, volume, status)).filter(is_here).filter(fits) {
         let both: Vec<(String, String)> = holders.iter().filter(|(name, _)| has(base, name)).cloned().collect();
@@ -210,7 +229,10 @@ fn bases<'a>(
 pub(crate) fn shortfall(observed: &Observed, volume: &str, config: &VolumeConfig) -> Option<String> {
     let snapshots: Vec<_> = observed.snapshots.of_volume(volume).filter_map(usable).collect();
     let describe = |name: &String| {
-        let missing = snapshots.iter().filter(|(_, status)| !status.replicas.contains_key(name) && !status.dropped_by.contains(name)).count();
+        let missing = snapshots
+            .iter()
+            .filter(|(_, status)| !status.replicas.contains_key(name) && !status.dropped_by.contains(name))
+            .count();
         let replica = observed.replicas.get(name).filter(|_| missing > 0)?;
         let why = match replica.status.as_ref().and_then(|status| status.copying.as_ref()) {
             Some(progress) if !progress.message.is_empty() => format!(" ({})", progress.message),

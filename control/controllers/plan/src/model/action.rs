@@ -441,7 +441,9 @@ impl AgentCall {
             AgentCall::CopySnapshot(request) => {
                 CallTarget::SnapshotCopy(request.name.clone(), request.snapshot.clone())
             }
-            AgentCall::SetSnapshotRank(request) => CallTarget::SnapshotRank(request.name.clone(), request.snapshot.clone()),
+            AgentCall::SetSnapshotRank(request) => {
+                CallTarget::SnapshotRank(request.name.clone(), request.snapshot.clone())
+            }
             AgentCall::DeleteReplicaSnapshot(request) => {
                 CallTarget::ReplicaSnapshot(request.name.clone(), request.snapshot.clone())
             }

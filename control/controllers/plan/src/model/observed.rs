@@ -414,6 +414,12 @@ impl Observed {
         Self { nodes, replicas, snapshots, settings, leases, ..Self::default() }
     }
 
+    /// Adds the Volumes to an [estimate](Self::for_estimate), so that it can tell whether their replicas can move.
+    pub fn with_volumes(mut self, volumes: Vec<Volume>) -> Self {
+        volumes.into_iter().for_each(|volume| self.volumes.put(Arc::new(volume)));
+        self
+    }
+
     /// Whether the node's lease is valid.
     pub fn is_alive(&self, node: &str, now: Timestamp) -> bool {
         self.leases.get(node).is_some_and(|lease| now < lease.expires_at())
@@ -659,7 +665,9 @@ impl<T: Tabled> Table<T> {
     pub fn requested(&self, node: &str, disk: &str, cluster: i64) -> i64 {
         let counts = self.promised.get(node).into_iter().flatten().filter(|((of, ..), _)| of == disk);
         let each = |size, snapshots| addax_api::space::reserved_bytes(size, cluster).saturating_add(snapshots);
-        counts.map(|((_, size, snapshots), count)| each(*size, *snapshots).saturating_mul(*count)).fold(0, i64::saturating_add)
+        counts
+            .map(|((_, size, snapshots), count)| each(*size, *snapshots).saturating_mul(*count))
+            .fold(0, i64::saturating_add)
     }
 
     /// The object of that name.

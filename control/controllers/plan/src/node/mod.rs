@@ -36,8 +36,8 @@ pub(crate) mod system_disk;
 use addax_api::condition;
 use addax_api::node::{
     BLOCK_SIZE, CONDITION_CHANGE_REJECTED, CONDITION_DATA_PLANE_FAULT, CONDITION_EXPANSION_BLOCKED,
-    CONDITION_IO_ERRORS, CONDITION_READY, CONDITION_RELEASE_BLOCKED, CONDITION_SCHEDULABLE,
-    DiskSpec, DiskStatus, FileSystemSpace, UnmanagedLvol,
+    CONDITION_IO_ERRORS, CONDITION_READY, CONDITION_RELEASE_BLOCKED, CONDITION_SCHEDULABLE, DiskSpec, DiskStatus,
+    FileSystemSpace, UnmanagedLvol,
 };
 use addax_api::reason::{DiskReason, NodeReason, SchedulingReason};
 use addax_api::setting::Settings;

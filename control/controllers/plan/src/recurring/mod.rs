@@ -26,12 +26,12 @@ mod job;
 pub(crate) mod retention;
 pub mod schedule;
 
-pub(crate) use retention::is_temporary;
 use addax_api::recurring_job::{
     DEFAULT_GROUP, JobPhase, JobRun, LABEL_ENABLED, LABEL_GROUP_PREFIX, LABEL_JOB_PREFIX, RecurringJob, Task,
 };
 use addax_api::{ResourceExt, Volume};
 use jiff::Timestamp;
+pub(crate) use retention::is_temporary;
 
 use crate::model::action::{Key, Kind};
 use crate::model::observed::Observed;

@@ -6,8 +6,8 @@ use addax_api::space::{limit, margin, percent, reserved_bytes, scheduled_size};
 use addax_api::{Node, Replica};
 
 use super::flaws::zone;
-use crate::injected::Bug;
 use super::{Candidate, Place, Refusal, Request, Scheduler};
+use crate::injected::Bug;
 use crate::model::observed::Tabled;
 use crate::trash::{shared, space};
 
@@ -74,7 +74,9 @@ pub(super) fn disk<'a>(
         return Err(Refusal::DiskTagsMissing(missing));
     }
     let is_here = |place: &Place| place.node == node && place.disk == name;
-    if (!request.may_share.disk && request.beside.iter().any(is_here)) || request.moved.iter().any(|(from, _)| is_here(from)) {
+    if (!request.may_share.disk && request.beside.iter().any(is_here))
+        || request.moved.iter().any(|(from, _)| is_here(from))
+    {
         return Err(Refusal::DiskHoldsReplica);
     }
     let candidate = candidate(scheduler, node, name, spec, status);
@@ -157,7 +159,8 @@ pub(super) fn growth(scheduler: &Scheduler<'_>, copy: &Replica, size: i64) -> Re
     let reserved = |size| reserved_bytes(scheduled_size(size, copy.spec.standby), cluster);
     let need = reserved(size) - reserved(copy.spec.size);
     if need > 0 {
-        capacity(scheduler, Need { size, reserved: need, stored: 0 }, &disk).map_err(|why| mention_trash(scheduler, &disk, why))?;
+        capacity(scheduler, Need { size, reserved: need, stored: 0 }, &disk)
+            .map_err(|why| mention_trash(scheduler, &disk, why))?;
     }
     Ok(need.max(0))
 }

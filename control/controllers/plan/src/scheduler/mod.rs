@@ -22,13 +22,14 @@ use std::collections::BTreeMap;
 
 use addax_api::node::DiskStatus;
 use addax_api::replica::ReplicaMove;
-use addax_api::space::{reserved_bytes, scheduled_size, whole_clusters};
 use addax_api::setting::Settings;
+use addax_api::space::{reserved_bytes, scheduled_size, whole_clusters};
 use addax_api::{Replica, VolumeSpec};
 use jiff::Timestamp;
 
 use crate::health;
 use crate::model::observed::{Observed, Tabled};
+use crate::space::relief;
 
 pub use flaws::Violations;
 pub(crate) use refusal::bytes;
@@ -121,7 +122,9 @@ impl<'a> Request<'a> {
     /// Whether the request allows a disk of the node, or any of its disks.
     fn is_about(&self, node: &str, disk: Option<&str>) -> bool {
         let is_disk = |name: &str| disk.is_none_or(|disk| name == disk);
-        let is_target = |to: &ReplicaMove| (to.node_id.is_empty() || to.node_id == node) && (to.disk_id.is_empty() || is_disk(&to.disk_id));
+        let is_target = |to: &ReplicaMove| {
+            (to.node_id.is_empty() || to.node_id == node) && (to.disk_id.is_empty() || is_disk(&to.disk_id))
+        };
         self.only.is_none_or(|only| only.iter().any(|place| place.node == node && is_disk(&place.disk)))
             && self.moved.as_ref().is_none_or(|(_, to)| is_target(to))
     }
@@ -243,7 +246,7 @@ impl<'a> Scheduler<'a> {
     }
 
     /// Checks that the volume's healthy replicas can be expanded to `size` bytes. Replicas that have failed or are
-    /// being deleted are skipped.
+    /// being deleted are skipped. A disk may also make room by moving a replica, if the observed state includes the Volumes.
     ///
     /// # Errors
     /// The first replica whose disk is too small.
@@ -257,7 +260,10 @@ impl<'a> Scheduler<'a> {
         };
         let mut used = observed.replicas.of_volume(volume).filter(is_used);
         used.try_for_each(|replica| {
-            self.grow(replica, size).or_else(|why| if why.is_lasting() { Err(why) } else { Ok(()) })
+            let reserved = |size| reserved_bytes(scheduled_size(size, replica.spec.standby), 1);
+            let can_make_room =
+                || relief::can_move(observed, replica, reserved(size) - reserved(replica.spec.size), now);
+            self.grow(replica, size).or_else(|why| if why.is_lasting() && !can_make_room() { Err(why) } else { Ok(()) })
         })
     }
 

@@ -64,7 +64,10 @@ pub enum Refusal {
 
 impl Refusal {
     fn is_about_space(&self) -> bool {
-        matches!(self, Self::DiskFull { .. } | Self::DiskTooSmall { .. } | Self::DiskOverCommitted { .. } | Self::SharedTrash(_))
+        matches!(
+            self,
+            Self::DiskFull { .. } | Self::DiskTooSmall { .. } | Self::DiskOverCommitted { .. } | Self::SharedTrash(_)
+        )
     }
 }
 

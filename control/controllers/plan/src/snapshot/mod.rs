@@ -42,9 +42,9 @@ mod take;
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
-use addax_api::space::DropRank;
 use addax_api::reason::SnapshotReason;
 use addax_api::snapshot::{CONDITION_COMPLETE, CONDITION_DELETION_BLOCKED, CONDITION_DROPPED, CONDITION_READY, Holder};
+use addax_api::space::DropRank;
 use addax_api::volume::VolumeState;
 use addax_api::{InstanceState, Replica, ResourceExt, Snapshot, SnapshotStatus, Volume, condition};
 use jiff::Timestamp;
@@ -210,7 +210,9 @@ impl<'a> Pass<'a> {
         let recheck = self.follow_drops(status, if is_droppable { &holders } else { &[] });
         let (reason, message) = match status.ready {
             true => (SnapshotReason::Created.as_str(), ""),
-            false if status.dropped_by.is_empty() => (SnapshotReason::Lost.as_str(), "no replica holds the snapshot any more"),
+            false if status.dropped_by.is_empty() => {
+                (SnapshotReason::Lost.as_str(), "no replica holds the snapshot any more")
+            }
             false => (SnapshotReason::Dropped.as_str(), "the snapshot was droppable, and its disks needed the space"),
         };
         condition::set(&mut status.conditions, CONDITION_READY, status.ready, reason, message, now);
@@ -230,8 +232,10 @@ impl<'a> Pass<'a> {
         let observed = self.observed;
         let exists = |name: &&String| observed.replicas.get(name).is_some_and(|replica| !replica.is_deleting());
         let mut dropped: BTreeSet<&String> = former.iter().chain(&status.dropped_by).filter(exists).collect();
-        let incomplete = condition::get(&status.conditions, CONDITION_COMPLETE).filter(|_| self.snapshot.spec.droppable);
-        let incomplete = incomplete.filter(|_| status.ready && !condition::is_true(&status.conditions, CONDITION_COMPLETE));
+        let incomplete =
+            condition::get(&status.conditions, CONDITION_COMPLETE).filter(|_| self.snapshot.spec.droppable);
+        let incomplete =
+            incomplete.filter(|_| status.ready && !condition::is_true(&status.conditions, CONDITION_COMPLETE));
         let due = incomplete.map(|since| patch::after(since.last_transition_time.0, NO_ROOM_SECONDS));
         let has_no_room = |name: &&String| {
             observed.replicas.get(name).is_some_and(|replica| {
@@ -241,8 +245,10 @@ impl<'a> Pass<'a> {
             })
         };
         let in_sync = observed.config_of(self.volume_name()).into_iter().flat_map(|config| &config.in_sync);
-        let lacking: Vec<_> = in_sync.filter(|name| !status.replicas.contains_key(*name) && !dropped.contains(name)).collect();
-        let full: Vec<_> = lacking.iter().copied().filter(|_| due.is_some_and(|due| due <= self.now)).filter(has_no_room).collect();
+        let lacking: Vec<_> =
+            in_sync.filter(|name| !status.replicas.contains_key(*name) && !dropped.contains(name)).collect();
+        let full: Vec<_> =
+            lacking.iter().copied().filter(|_| due.is_some_and(|due| due <= self.now)).filter(has_no_room).collect();
         let is_undecided = full.len() < lacking.len();
         dropped.extend(full);
         // A guaranteed snapshot is copied again, so its replicas merely lack it.
@@ -409,7 +415,8 @@ fn events(old: &Snapshot, new: &Snapshot) -> Vec<Action> {
         events.push(patch::event(old, Severity::Normal, "Created", message));
     }
     let dropped = condition::get(&after.conditions, CONDITION_DROPPED);
-    let has_new_drop = after.dropped_by.iter().any(|name| !before.dropped_by.contains(name)) || (before.ready && !after.ready);
+    let has_new_drop =
+        after.dropped_by.iter().any(|name| !before.dropped_by.contains(name)) || (before.ready && !after.ready);
     if let Some(dropped) = dropped.filter(|_| has_new_drop && !new.is_deleting()) {
         events.push(patch::event(old, Severity::Warning, "Dropped", dropped.message.clone()));
     } else if before.ready && !after.ready && !new.is_deleting() {

@@ -9,14 +9,14 @@ use addax_api::{Condition, InstanceState, Replica, ResourceExt, Snapshot, Snapsh
 use super::{Pass, allocated, state_of};
 use crate::model::action::{Action, AgentCall, CallTarget};
 use crate::model::hash::uuid;
+use crate::model::observed::Observed;
 use crate::model::observed::{AgentView, Tabled};
 use crate::model::patch;
 use crate::model::predicates::{attachment_obstacle, loading_obstacle, restore_obstacle};
-use crate::model::observed::Observed;
 use crate::scheduler::Scheduler;
 use crate::space::{relief, share_of};
-use jiff::Timestamp;
 use crate::{attachment, health};
+use jiff::Timestamp;
 
 /// Maximum number of abandoned attempts that are tracked.
 const ABANDONED_MAX: usize = 16;
@@ -30,7 +30,12 @@ const RECLAIM_ATTEMPTS: u32 = 6;
 /// Whether the snapshot would be taken if the volume's engine were running.
 pub(crate) fn needs_engine(snapshot: &Snapshot) -> bool {
     let is_taken = snapshot.status.as_ref().is_some_and(SnapshotStatus::is_taken);
-    let obstacles = [SnapshotReason::LimitReached, SnapshotReason::NoSpace, SnapshotReason::WaitingForSpace, SnapshotReason::Restoring];
+    let obstacles = [
+        SnapshotReason::LimitReached,
+        SnapshotReason::NoSpace,
+        SnapshotReason::WaitingForSpace,
+        SnapshotReason::Restoring,
+    ];
     let is_possible = |ready: &Condition| obstacles.iter().all(|obstacle| ready.reason != *obstacle);
     !is_taken && !snapshot.is_deleting() && ready(snapshot).is_some_and(is_possible)
 }
@@ -41,7 +46,8 @@ fn ready(snapshot: &Snapshot) -> Option<&Condition> {
 
 /// Whether a disk rejected the last attempt.
 fn has_no_space(snapshot: &Snapshot) -> bool {
-    ready(snapshot).is_some_and(|ready| ready.reason == SnapshotReason::NoSpace || ready.reason == SnapshotReason::WaitingForSpace)
+    ready(snapshot)
+        .is_some_and(|ready| ready.reason == SnapshotReason::NoSpace || ready.reason == SnapshotReason::WaitingForSpace)
 }
 
 /// Whether the snapshot is guaranteed, and a disk has refused it.
@@ -61,7 +67,11 @@ pub(crate) enum Outlook {
 }
 
 fn in_sync<'a>(observed: &'a Observed, volume: &str) -> impl Iterator<Item = &'a Replica> {
-    observed.config_of(volume).into_iter().flat_map(|config| &config.in_sync).filter_map(|name| observed.replicas.get(name))
+    observed
+        .config_of(volume)
+        .into_iter()
+        .flat_map(|config| &config.in_sync)
+        .filter_map(|name| observed.replicas.get(name))
 }
 
 /// Returns the outlook according to the disks' statuses.
@@ -69,7 +79,8 @@ pub(crate) fn outlook(observed: &Observed, volume: &str, now: Timestamp) -> Outl
     let settings = observed.settings_in_force();
     let scheduler = Scheduler::new(observed, &settings, now);
     let of = |replica: &Replica| {
-        let head = || replica.status.as_ref().filter(|_| !replica.spec.standby).map_or(0, |status| status.allocated_bytes);
+        let head =
+            || replica.status.as_ref().filter(|_| !replica.spec.standby).map_or(0, |status| status.allocated_bytes);
         let need = share_of(observed, replica).map_or_else(head, |share| share.next_snapshot);
         if need == 0 || !scheduler.is_over_limit(replica, need) {
             Outlook::Fits
@@ -85,7 +96,10 @@ pub(crate) fn outlook(observed: &Observed, volume: &str, now: Timestamp) -> Outl
 /// Describes a disk's refusal. Clients give up on the reason `NoSpace`, so it is withheld while Addax may still make room.
 fn refusal(error: &str, may_fit_soon: bool) -> Wait {
     if may_fit_soon {
-        return wait(SnapshotReason::WaitingForSpace, format!("{error}; waiting for the trash to be erased or a replica to move"));
+        return wait(
+            SnapshotReason::WaitingForSpace,
+            format!("{error}; waiting for the trash to be erased or a replica to move"),
+        );
     }
     let message = format!(
         "{error}; delete snapshots on that disk (`addax snapshot list`), add or enlarge a disk, or make the snapshot droppable \

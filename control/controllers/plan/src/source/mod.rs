@@ -157,7 +157,8 @@ pub fn places(
     let mut scheduler = Scheduler::new(observed, settings, now);
     if spec.source.as_ref().is_some_and(|source| source.full) {
         let of = observed.snapshots.get(spec.source.as_ref().map_or("", |source| &source.snapshot));
-        request.stored_bytes = of.map_or(0, |of| crate::chain::copied_bytes(observed, &of.spec.volume, status, |_| false));
+        request.stored_bytes =
+            of.map_or(0, |of| crate::chain::copied_bytes(observed, &of.spec.volume, status, |_| false));
         let whole = |place| InitialReplica { full_clone_of: status.uuid.clone(), ..InitialReplica::empty(place) };
         return match scheduler.place_all(request, wanted) {
             Ok(places) => Ok(places.into_iter().map(whole).collect()),

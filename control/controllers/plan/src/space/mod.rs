@@ -93,7 +93,8 @@ impl<'a> Disk<'a> {
     pub(crate) fn demand(self, replica: &Replica) -> i64 {
         let Some(share) = self.share(replica).filter(|_| !replica.is_deleting()) else { return 0 };
         let volume = self.observed.volumes.get(&replica.spec.volume_name).filter(|volume| cannot_expand(volume));
-        let expansion = volume.map_or(0, |volume| self.reserved(replica, volume.spec.size) - self.reserved(replica, share.size));
+        let expansion =
+            volume.map_or(0, |volume| self.reserved(replica, volume.spec.size) - self.reserved(replica, share.size));
         let refused_snapshot = if share.is_snapshot_refused { share.next_snapshot } else { 0 };
         share.demand.max(expansion).max(self.growth(replica)).max(refused_snapshot).max(self.awaited_snapshot(replica))
     }
@@ -117,7 +118,13 @@ impl<'a> Disk<'a> {
 }
 
 /// Fills in the account of a ready disk, and its condition `LowSpace`.
-pub(crate) fn report(observed: &Observed, (node, disk): (&str, &str), seen: &pb::Disk, status: &mut DiskStatus, now: Timestamp) {
+pub(crate) fn report(
+    observed: &Observed,
+    (node, disk): (&str, &str),
+    seen: &pb::Disk,
+    status: &mut DiskStatus,
+    now: Timestamp,
+) {
     let trash = trash::space::Disk::new(observed, node, disk);
     status.storage_trash = trash.as_ref().map_or(0, trash::space::Disk::reserved);
     status.oldest_trash = trash.as_ref().and_then(trash::space::Disk::oldest);
@@ -132,7 +139,8 @@ pub(crate) fn report(observed: &Observed, (node, disk): (&str, &str), seen: &pb:
         // An agent of version 0.2 reports no account, so the scheduler adds these two numbers to the replicas' sizes.
         let replicas = observed.agent(node).into_iter().flat_map(|agent| &agent.replicas);
         let orphans = replicas.filter(|(name, replica)| replica.disk == disk && is_orphan(name));
-        status.storage_orphaned = orphans.map(|(_, orphan)| reserved_bytes(orphan.size_bytes, status.cluster_size)).sum();
+        status.storage_orphaned =
+            orphans.map(|(_, orphan)| reserved_bytes(orphan.size_bytes, status.cluster_size)).sum();
         status.storage_snapshots = signed(seen.snapshot_bytes);
     }
     let (reason, message) = shortage(observed, (node, disk), status).unwrap_or(("EnoughSpace", String::new()));
@@ -144,7 +152,8 @@ fn shortage(observed: &Observed, (node, disk): (&str, &str), status: &DiskStatus
     let was_low = condition::is_true(&status.conditions, CONDITION_LOW_SPACE);
     let minimal = observed.settings_in_force().storage_minimal_available_percentage.max(1);
     let threshold = |of| percent(of, minimal + if was_low { HYSTERESIS_PERCENT } else { 0 });
-    let remedy = format!("add or enlarge a disk, or delete snapshots or volumes; `addax disk show {node} {disk}` lists them");
+    let remedy =
+        format!("add or enlarge a disk, or delete snapshots or volumes; `addax disk show {node} {disk}` lists them");
     if status.storage_available + status.storage_trash_used < threshold(status.storage_maximum) {
         let unused = status.storage_maximum - status.storage_used;
         let (reason, place, remedy) = match status.file_system.is_some_and(|space| space.available < unused) {
@@ -154,14 +163,19 @@ fn shortage(observed: &Observed, (node, disk): (&str, &str), status: &DiskStatus
             }
             false => ("DiskNearlyFull", "", remedy),
         };
-        let effect = "a full disk drops its droppable snapshots, and replicas that then lack space leave the in-sync set";
-        return Some((reason, format!("less than {minimal} % of the disk's capacity is free{place}; {effect}; {remedy}")));
+        let effect =
+            "a full disk drops its droppable snapshots, and replicas that then lack space leave the in-sync set";
+        return Some((
+            reason,
+            format!("less than {minimal} % of the disk's capacity is free{place}; {effect}; {remedy}"),
+        ));
     }
     let space = status.space.as_ref()?;
     if space.demand > 0 {
         return Some(("RequestRefused", format!("a request needs more space than the disk can promise; {remedy}")));
     }
     let effect = "so new volumes and guaranteed snapshots will soon be refused";
-    (status.unreserved()? < threshold(space.limit))
-        .then(|| ("LimitNearlyReached", format!("less than {minimal} % of the disk's limit is unreserved, {effect}; {remedy}")))
+    (status.unreserved()? < threshold(space.limit)).then(|| {
+        ("LimitNearlyReached", format!("less than {minimal} % of the disk's limit is unreserved, {effect}; {remedy}"))
+    })
 }

@@ -8,8 +8,8 @@
 //! - One automatic move runs at a time. If two managers request one concurrently, the later one is withdrawn.
 
 use addax_api::node::{CONDITION_LOW_SPACE, DiskStatus, ReplicaSpace};
-use addax_api::replica::ReplicaMove;
 use addax_api::placement::AutoBalance;
+use addax_api::replica::ReplicaMove;
 use addax_api::setting::Settings;
 use addax_api::space::percent;
 use addax_api::{Node, Replica, ResourceExt, Time, condition};
@@ -50,7 +50,8 @@ fn pressure(status: &DiskStatus, settings: &Settings) -> [i64; 2] {
 pub(crate) fn is_wanted(observed: &Observed, node: &Node) -> bool {
     let settings = observed.settings_in_force();
     node.status.iter().flat_map(|status| status.disk_status.values()).any(|disk| {
-        disk.space.as_ref().is_some_and(|space| space.demand > 0) || pressure(disk, &settings).iter().any(|over| *over > 0)
+        disk.space.as_ref().is_some_and(|space| space.demand > 0)
+            || pressure(disk, &settings).iter().any(|over| *over > 0)
     })
 }
 
@@ -84,7 +85,9 @@ fn choose<'a>(
     // Scheduling is expensive, and a full cluster has no room for most replicas.
     let threshold = observed.settings_in_force().replica_auto_balance_disk_pressure_percentage;
     let disks = observed.nodes.iter().flat_map(|node| &node.status).flat_map(|status| status.disk_status.values());
-    let room = |disk: &DiskStatus| disk.space.as_ref().map(|space| percent(space.limit, threshold) - space.promised + disk.storage_trash);
+    let room = |disk: &DiskStatus| {
+        disk.space.as_ref().map(|space| percent(space.limit, threshold) - space.promised + disk.storage_trash)
+    };
     let room = disks.filter_map(room).max()?;
     candidates.retain(|one| one.relief > 0 && one.replica.spec.size <= room);
     candidates.sort_by_key(|one| one.relief);
@@ -103,27 +106,34 @@ fn choose<'a>(
 }
 
 /// Returns the move that lets `requester` reserve `need` more bytes.
-fn for_demand<'a>(observed: &'a Observed, requester: &Replica, need: i64, now: Timestamp) -> Option<(&'a Replica, Place)> {
+fn for_demand<'a>(
+    observed: &'a Observed,
+    requester: &Replica,
+    need: i64,
+    now: Timestamp,
+) -> Option<(&'a Replica, Place)> {
     let shortage = need - observed.disk_of(requester)?.unreserved()?;
     let candidate = |replica: &'a Replica| {
         let demand = if replica.metadata.name == requester.metadata.name { need } else { 0 };
         let reserved = share_of(observed, replica)?.reserved;
         Some(Candidate { replica, relief: if demand > 0 { reserved.max(shortage) } else { reserved }, demand })
     };
-    let beside = observed.replicas.on_node(&requester.spec.node_id).filter(|one| one.spec.disk_id == requester.spec.disk_id);
+    let beside =
+        observed.replicas.on_node(&requester.spec.node_id).filter(|one| one.spec.disk_id == requester.spec.disk_id);
     (shortage > 0).then(|| choose(observed, beside.filter_map(candidate).collect(), shortage, false, now)).flatten()
 }
 
 /// Whether a move that is running or possible lets the replica reserve `need` more bytes.
-pub(crate) fn can_provide(observed: &Observed, replica: &Replica, need: i64, now: Timestamp) -> bool {
-    let place = Place::of(replica);
+pub(crate) fn can_move(observed: &Observed, replica: &Replica, need: i64, now: Timestamp) -> bool {
     let is_leaving = |other: &Replica| other.spec.move_to.as_ref().is_some_and(|to| to.automatic_since.is_some());
-    // The account shows a deleted replica for a moment after its object has gone.
+    replicas_on(observed, &Place::of(replica)).any(is_leaving) || for_demand(observed, replica, need, now).is_some()
+}
+
+/// Like [`can_move`], but also holds while the account still shows a replica whose object has gone.
+pub(crate) fn can_provide(observed: &Observed, replica: &Replica, need: i64, now: Timestamp) -> bool {
     let shares = observed.disk_of(replica).and_then(|disk| disk.space.as_ref()).map(|space| &space.replicas);
     let is_gone = |name: &String| observed.replicas.get(name).is_none() && observed.orphans.get(name).is_none();
-    replicas_on(observed, &place).any(is_leaving)
-        || shares.is_some_and(|shares| shares.keys().any(is_gone))
-        || for_demand(observed, replica, need, now).is_some()
+    shares.is_some_and(|shares| shares.keys().any(is_gone)) || can_move(observed, replica, need, now)
 }
 
 /// Plans a move off one of this node's disks. `node` has the status that the reconcile has just computed.
@@ -141,19 +151,27 @@ pub(crate) fn plan(observed: &Observed, old: &Node, new: &Node, now: Timestamp) 
     for (name, status) in old.status.iter().flat_map(|status| &status.disk_status) {
         let place = Place { node: node.clone(), disk: name.clone() };
         let Some(disk) = Disk::new(observed, &node, name) else { continue };
-        let is_reported = |replica: &String| observed.agent(&node).is_some_and(|agent| agent.replicas.contains_key(replica));
+        let is_reported =
+            |replica: &String| observed.agent(&node).is_some_and(|agent| agent.replicas.contains_key(replica));
         let is_erasing = |replica: &Replica| replica.is_deleting() && replica.spec.move_to.is_some();
-        if is_emptying(observed, &place) || disk.replicas().any(is_erasing) || !disk.account.replicas.keys().all(is_reported) {
+        if is_emptying(observed, &place)
+            || disk.replicas().any(is_erasing)
+            || !disk.account.replicas.keys().all(is_reported)
+        {
             continue;
         }
         let mut demands: Vec<_> = disk.replicas().map(|replica| (disk.demand(replica), replica)).collect();
         demands.retain(|(need, _)| *need > 0 && !Bug::PressureByFreeSpace.is_enabled());
         demands.sort_by_key(|(need, _)| *need);
         let found = demands.iter().find_map(|(need, replica)| for_demand(observed, replica, *need, now));
-        let Some((replica, to)) = found.or_else(|| for_pressure(observed, disk, status, &mut actions, now)) else { continue };
-        let message = format!("moving replica {} from disk {name} to {}/{} to free space", replica.name_any(), to.node, to.disk);
+        let Some((replica, to)) = found.or_else(|| for_pressure(observed, disk, status, &mut actions, now)) else {
+            continue;
+        };
+        let message =
+            format!("moving replica {} from disk {name} to {}/{} to free space", replica.name_any(), to.node, to.disk);
         let mut moved = replica.clone();
-        moved.spec.move_to = Some(Box::new(ReplicaMove { node_id: to.node, disk_id: to.disk, automatic_since: Some(Time(now)) }));
+        moved.spec.move_to =
+            Some(Box::new(ReplicaMove { node_id: to.node, disk_id: to.disk, automatic_since: Some(Time(now)) }));
         actions.extend(patch::patches(replica, &moved));
         actions.push(patch::event(old, Severity::Normal, "MovingReplica", message));
         break;
@@ -175,7 +193,8 @@ fn for_pressure<'a>(
     if promised.max(used) <= 0 {
         return None;
     }
-    let low = condition::get(&status.conditions, CONDITION_LOW_SPACE).filter(|_| condition::is_true(&status.conditions, CONDITION_LOW_SPACE));
+    let low = condition::get(&status.conditions, CONDITION_LOW_SPACE)
+        .filter(|_| condition::is_true(&status.conditions, CONDITION_LOW_SPACE));
     let due = low.map(|low| patch::after(low.last_transition_time.0, PRESSURE_SECONDS)).filter(|due| now < *due);
     actions.extend(due.map(Action::RequeueAt));
     let size = |share: &ReplicaSpace| if promised > 0 { share.reserved } else { share.stored };

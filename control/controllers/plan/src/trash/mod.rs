@@ -124,7 +124,8 @@ pub(crate) fn period_of(volume: &Volume) -> Option<&TrashPeriod> {
 
 /// Returns the Orphan that keeps a replica of a deleted volume.
 pub(crate) fn orphan_for(volume: &Volume, replica: &Replica, period: TrashPeriod) -> Orphan {
-    let own = ReplicaSpec { adopt_lvol: String::new(), full_clone_of: String::new(), move_to: None, ..replica.spec.clone() };
+    let own =
+        ReplicaSpec { adopt_lvol: String::new(), full_clone_of: String::new(), move_to: None, ..replica.spec.clone() };
     let trash = Trash {
         uuid: volume.uuid().to_owned(),
         period,

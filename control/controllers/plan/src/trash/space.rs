@@ -57,7 +57,14 @@ impl<'a> Disk<'a> {
         orphans.first()?;
         orphans.sort_by_key(|orphan| orphan.trash().map(|trash| trash.period.deleted_at.0));
         let clones = Clones::on_node(observed, node);
-        let mut disk = Self { observed, name, agent, seen, space: crate::space::Disk::new(observed, node, name)?, items: Vec::new() };
+        let mut disk = Self {
+            observed,
+            name,
+            agent,
+            seen,
+            space: crate::space::Disk::new(observed, node, name)?,
+            items: Vec::new(),
+        };
         for orphan in orphans {
             let replica = orphan.name_any();
             let clones = clones.get(replica.as_str()).copied().unwrap_or_default();
@@ -135,7 +142,9 @@ impl<'a> Disk<'a> {
             let label = item.orphan.status.as_ref().and_then(|status| status.label.as_ref());
             let share = self.space.account.replicas.get(&item.orphan.name_any());
             let is_refused = self.agent.failures.contains_key(&CallTarget::Description(item.orphan.name_any()));
-            share.is_some_and(|share| !share.trashed) && label.is_none_or(|label| !label.volume_uuid.is_empty()) && !is_refused
+            share.is_some_and(|share| !share.trashed)
+                && label.is_none_or(|label| !label.volume_uuid.is_empty())
+                && !is_refused
         })
     }
 

@@ -15,15 +15,15 @@
 //! does not restart immediately.
 
 use addax_api::Time;
-use addax_api::replica::ReplicaMove;
 use addax_api::placement::{AutoBalance, DataLocality};
+use addax_api::replica::ReplicaMove;
 use addax_api::volume::{CONDITION_LOCAL, VolumeConfig, VolumeState};
 use addax_api::{Replica, ResourceExt, condition};
 use jiff::Timestamp;
 
 use super::{evict, replenish};
-use crate::model::observed::Observed;
 use crate::model::action::{Action, Severity};
+use crate::model::observed::Observed;
 use crate::model::observed::Tabled;
 use crate::model::patch;
 use crate::scheduler::{Place, Request, Scheduler, Unschedulable, Violations};
@@ -157,18 +157,24 @@ pub(crate) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
 pub(crate) fn destination(observed: &Observed, replica: &Replica, more: i64, now: Timestamp) -> Option<Place> {
     let (name, volume) = observed.volumes.get_key(&replica.spec.volume_name)?;
     let pass = Pass::new(observed, name, volume, now);
-    let config = pass.config().filter(|_| !volume.is_being_erased() && !volume.is_adopting() && !volume.is_restoring())?;
+    let config =
+        pass.config().filter(|_| !volume.is_being_erased() && !volume.is_adopting() && !volume.is_restoring())?;
     let wanted = volume.spec.number_of_replicas as usize;
     let is_settled = pass.healthy(config) == wanted && evict::staying(&pass, config).len() == wanted;
-    let has_extra = pass.replicas.iter().any(|(name, copy)| !config.is_in_sync(name) && !pass.is_discarded(name) && !lingers(&pass, copy));
+    let has_extra = pass
+        .replicas
+        .iter()
+        .any(|(name, copy)| !config.is_in_sync(name) && !pass.is_discarded(name) && !lingers(&pass, copy));
     if !is_settled || has_extra || !config.is_in_sync(&replica.name_any()) || source::is_linked(observed, replica) {
         return None;
     }
     let mut request = without(&pass, &pass.in_sync(config).collect::<Vec<_>>(), replica);
     request.snapshot_bytes += more;
-    request.moved = Some((Place::of(replica), ReplicaMove { automatic_since: Some(Time(now)), ..ReplicaMove::default() }));
+    request.moved =
+        Some((Place::of(replica), ReplicaMove { automatic_since: Some(Time(now)), ..ReplicaMove::default() }));
     let place = Scheduler::new(observed, &pass.settings, now).place(&request).ok()?;
-    (Violations::with(observed, &request, &place) <= Violations::with(observed, &request, &Place::of(replica))).then_some(place)
+    (Violations::with(observed, &request, &place) <= Violations::with(observed, &request, &Place::of(replica)))
+        .then_some(place)
 }
 
 /// Sets the condition that reports whether the volume has its requested local replica, and why not.

@@ -19,13 +19,13 @@ use jiff::Timestamp;
 use super::replenish;
 use super::{Pass, clone};
 use crate::injected::Bug;
-use crate::scheduler::Unschedulable;
-use crate::source::InitialReplica;
 use crate::model::action::Action;
 use crate::model::observed::Tabled;
 use crate::model::patch;
 use crate::model::predicates::{owns, state_of};
+use crate::scheduler::Unschedulable;
 use crate::scheduler::{Place, Scheduler};
+use crate::source::InitialReplica;
 use crate::{health, source};
 
 /// Time in seconds after which a failed new replica is rescheduled.
@@ -71,7 +71,8 @@ pub(super) fn step(pass: &mut Pass<'_>) {
         let mut deleted = doomed.clone();
         deleted.retain(|name| places.is_ok() || has_lost_race(pass, &pass.replicas[name]));
         deleted.extend(good.into_iter().filter(|name| gives_up && is_unused(&pass.replicas[name])));
-        let outcome = places.map(|places| replenish::make(pass, places.into_iter().map(InitialReplica::empty).collect()));
+        let outcome =
+            places.map(|places| replenish::make(pass, places.into_iter().map(InitialReplica::empty).collect()));
         deleted.iter().for_each(|name| pass.delete_replica(name));
         let fault = doomed.iter().find_map(|name| pass.fault(&pass.replicas[name])).map(|fault| format!("{fault}; "));
         pass.scheduled(outcome.map_err(|why| fault.unwrap_or_default() + &why.to_string()));
@@ -96,7 +97,8 @@ fn has_older_in_line(pass: &Pass<'_>) -> bool {
     };
     let age = |volume: &Volume| (volume.creation_timestamp().map(|time| time.0), volume.name_any());
     let is_ahead = |(name, volume): (&str, &Volume)| {
-        let is_older = waits(volume) && age(volume) < age(pass.old) && observed.replicas.of_volume(name).all(Tabled::is_deleting);
+        let is_older =
+            waits(volume) && age(volume) < age(pass.old) && observed.replicas.of_volume(name).all(Tabled::is_deleting);
         is_older && crate::capacity::check(observed, name, &volume.spec, pass.now).is_ok()
     };
     waits(pass.old) && observed.volumes.entries().any(is_ahead)

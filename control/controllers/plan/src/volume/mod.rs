@@ -337,9 +337,7 @@ impl<'a> Pass<'a> {
     pub(crate) fn scheduled(&mut self, outcome: Result<(), String>) {
         match outcome {
             Ok(()) => self.set_condition(CONDITION_SCHEDULED, true, "Scheduled", ""),
-            Err(why) => {
-                self.set_condition(CONDITION_SCHEDULED, false, UNSCHEDULABLE, &format!("{why}; {MAKE_SPACE}"))
-            }
+            Err(why) => self.set_condition(CONDITION_SCHEDULED, false, UNSCHEDULABLE, &format!("{why}; {MAKE_SPACE}")),
         }
     }
 

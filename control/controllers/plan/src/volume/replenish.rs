@@ -28,9 +28,9 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use addax_api::replica::ReplicaMove;
 use addax_api::engine::Mode;
 use addax_api::placement::DataLocality;
+use addax_api::replica::ReplicaMove;
 use addax_api::volume::{CONDITION_REDUNDANT, VolumeConfig};
 use addax_api::{DesiredState, InstanceState, LABEL_NODE, Replica, ReplicaAddress, ReplicaSpec, ResourceExt, name};
 use jiff::Timestamp;
@@ -38,8 +38,6 @@ use jiff::Timestamp;
 use super::{Pass, address_of, serving};
 use super::{balance, integrity, rebuild_failures, slow, spread};
 use crate::chain;
-use crate::scheduler::Unschedulable;
-use crate::space::{relief, share_of};
 use crate::failover::hold_back;
 use crate::health::{self, Cause};
 use crate::injected::Bug;
@@ -47,8 +45,10 @@ use crate::model::action::{Action, CallTarget, Object};
 use crate::model::observed::Tabled;
 use crate::model::predicates::state_of;
 use crate::model::{hash, patch};
+use crate::scheduler::Unschedulable;
 use crate::scheduler::{Place, Request, Scheduler, Violations};
 use crate::source::InitialReplica;
+use crate::space::{relief, share_of};
 use crate::volume::evict::{self, is_evicting};
 use crate::{image, loss, rebuilds, repair_source, source};
 
@@ -191,12 +191,17 @@ pub(crate) fn find_place(pass: &mut Pass<'_>, config: &VolumeConfig, beside: Vec
     });
     let place = |request: &Request<'_>| {
         let place = Scheduler::new(pass.observed, &pass.settings, pass.now).place(request)?;
-        Ok::<_, Unschedulable>(InitialReplica { snapshot_bytes: request.snapshot_bytes, ..InitialReplica::empty(place) })
+        Ok::<_, Unschedulable>(InitialReplica {
+            snapshot_bytes: request.snapshot_bytes,
+            ..InitialReplica::empty(place)
+        })
     };
     let fit = |request: &Request<'_>| match place(request) {
-        Err(_) if is_degraded && request.snapshot_bytes > 0 => {
-            place(&Request { snapshot_bytes: 0, stored_bytes: request.stored_bytes.min(request.size), ..request.clone() })
-        }
+        Err(_) if is_degraded && request.snapshot_bytes > 0 => place(&Request {
+            snapshot_bytes: 0,
+            stored_bytes: request.stored_bytes.min(request.size),
+            ..request.clone()
+        }),
         found => found,
     };
     let is_at_risk = pass.in_sync(config).any(|replica| pass.is_at_risk(replica));
@@ -204,7 +209,8 @@ pub(crate) fn find_place(pass: &mut Pass<'_>, config: &VolumeConfig, beside: Vec
         Err(_) if is_at_risk && request.only_local => fit(&Request { only_local: false, ..request.clone() }),
         found => found,
     };
-    let has_turn = |name: &String| relief::current_move(pass.observed, pass.now).is_some_and(|one| one.name_any() == *name);
+    let has_turn =
+        |name: &String| relief::current_move(pass.observed, pass.now).is_some_and(|one| one.name_any() == *name);
     if let Some(name) = automatic.filter(|name| is_degraded || found.is_err() || !has_turn(name)) {
         pass.replicas.entry(name).and_modify(|replica| replica.spec.move_to = None);
         return None;
@@ -256,7 +262,9 @@ fn peer_space(pass: &Pass<'_>, size: i64) -> (i64, i64) {
     let observed = pass.observed;
     let own = |replica: &Replica| match share_of(observed, replica) {
         Some(share) => (share.snapshots, share.stored - share.droppable),
-        None => replica.status.as_ref().map_or((0, 0), |own| (own.used_bytes() - own.allocated_bytes, own.used_bytes())),
+        None => {
+            replica.status.as_ref().map_or((0, 0), |own| (own.used_bytes() - own.allocated_bytes, own.used_bytes()))
+        }
     };
     let with_source = |replica: &Replica| {
         // The scheduler accounts for a backing image separately.

@@ -73,7 +73,8 @@ impl Ledger {
     /// Derives the limit from the disk's reported state.
     pub(super) fn configure(&self, node: &str, disk: &pb::Disk, usage: &Usage) {
         let limit = disk.spec.as_ref().and_then(|desired| {
-            let [capacity, reserved, unmanaged] = [disk.size_bytes, desired.reserved_bytes, disk.unmanaged_bytes].map(signed);
+            let [capacity, reserved, unmanaged] =
+                [disk.size_bytes, desired.reserved_bytes, disk.unmanaged_bytes].map(signed);
             Some(addax_space::limit(capacity, reserved, unmanaged, desired.over_provisioning_percent?.into()))
         });
         let State { ledger, is_unmeasured } = &mut *self.lock();
@@ -136,9 +137,29 @@ impl Ledger {
         let account = state.ledger.account(&listing.lvols, listing.at, self.started.elapsed());
         let describe = |share| {
             let addax_space::ReplicaAccount {
-                reserved, size, snapshots, to_copy, stored, droppable, next_snapshot, demand, is_snapshot_refused, trashed,
+                reserved,
+                size,
+                snapshots,
+                to_copy,
+                stored,
+                droppable,
+                next_snapshot,
+                demand,
+                is_snapshot_refused,
+                trashed,
             } = share;
-            pb::ReplicaAccount { reserved, size, snapshots, to_copy, stored, droppable, next_snapshot, demand, is_snapshot_refused, trashed }
+            pb::ReplicaAccount {
+                reserved,
+                size,
+                snapshots,
+                to_copy,
+                stored,
+                droppable,
+                next_snapshot,
+                demand,
+                is_snapshot_refused,
+                trashed,
+            }
         };
         Some(pb::Account {
             limit: state.ledger.limit?,
@@ -157,7 +178,10 @@ impl Ledger {
         let listing = self.list(disk, false).await?;
         let State { ledger, is_unmeasured } = &mut *self.lock();
         if *is_unmeasured {
-            return Err(AgentError::Unavailable(format!("the space of disk {} has not been measured yet", ledger.disk)));
+            return Err(AgentError::Unavailable(format!(
+                "the space of disk {} has not been measured yet",
+                ledger.disk
+            )));
         }
         self.look.notify_one();
         let admitted = ledger.admit(&listing.lvols, listing.at, self.started.elapsed(), request);

@@ -43,9 +43,9 @@ use super::cache::{self, CacheFile};
 use super::checksums::{self, ChecksumTable};
 use super::claim::DeviceClaim;
 use super::health::{self, Health, Monitor, Report};
+use super::ledger::Listing;
 use super::pci::{self, smart};
 use super::space::FileSystem;
-use super::ledger::Listing;
 use super::{
     DiskContext, DiskState, NotReady, ReadyDisk, Records, Table, Unmanaged, Usage, damage, drain, is_same_place, probe,
     status,

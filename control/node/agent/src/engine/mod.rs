@@ -411,7 +411,12 @@ impl Engines {
     ///
     /// # Errors
     /// See [`AgentError`].
-    pub async fn snapshot(&self, volume: &str, snapshot: Uuid, rank: Option<addax_space::DropRank>) -> Result<pb::Snapshot, AgentError> {
+    pub async fn snapshot(
+        &self,
+        volume: &str,
+        snapshot: Uuid,
+        rank: Option<addax_space::DropRank>,
+    ) -> Result<pb::Snapshot, AgentError> {
         let handle = self.handle(volume).ok_or_else(|| not_found(volume))?;
         self.ask(&handle, |reply| Command::Snapshot { snapshot, rank, reply }).await
     }

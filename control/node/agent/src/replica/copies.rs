@@ -20,8 +20,8 @@ use std::time::Duration;
 
 use addax_api::nqn::{copy_host_nqn, copy_nqn};
 use addax_owner::replica::{CopyStatus, Copying, Destination, Source};
-use addax_space::Request;
 use addax_proto::engine_v1 as pb;
+use addax_space::Request;
 use engine_rpc::lvol::CopyDifference;
 use engine_rpc::method;
 use tokio::sync::watch;
@@ -37,9 +37,9 @@ use crate::declarations::Holder;
 use crate::disk::{Grant, Ledger, ReadyDisk};
 use crate::error::AgentError;
 use crate::extents::collect_extents;
-use addax_nbd::ranges::subtract;
 use crate::keys::Keys;
 use crate::rpc::{AttachParams, Listener, NewSubsystem};
+use addax_nbd::ranges::subtract;
 
 /// Delay before a failure is reported, and therefore before the next attempt.
 pub(super) const PAUSE: Duration = Duration::from_secs(5);
@@ -146,7 +146,11 @@ impl Copy {
             }
         }
         drop(turn);
-        wait(&refusal.clone().unwrap_or_else(|| format!("no replica could provide the snapshot: {}", failures.join("; "))));
+        wait(
+            &refusal
+                .clone()
+                .unwrap_or_else(|| format!("no replica could provide the snapshot: {}", failures.join("; "))),
+        );
         sleep(PAUSE).await;
         let failed = |done| if refusal.is_some() { CopyStatus::Refused } else { CopyStatus::Failed { done } };
         progress.send_modify(|now| now.ended = Some(failed(now.done)));
@@ -157,7 +161,9 @@ impl Copy {
         let Some(ledger) = &self.ledger else { return Ok(None) };
         let Destination { replica, disk, base, .. } = &self.destination;
         let extents = |base| {
-            collect_extents(None, move |first| self.peers.compare_snapshots(holder, (self.request.snapshot, base), first))
+            collect_extents(None, move |first| {
+                self.peers.compare_snapshots(holder, (self.request.snapshot, base), first)
+            })
         };
         let mut needed = extents(*base).await?;
         if base.is_some() {

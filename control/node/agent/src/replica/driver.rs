@@ -14,8 +14,8 @@ use addax_api::volume::Rollback;
 use addax_owner::replica::{
     Access, DiskState, Driver, ExportState, ListedSnapshot, Lvol, Membership, Outage, Owner, OwnerState, belongs_to,
 };
-use addax_space::Request;
 use addax_proto::engine_v1 as pb;
+use addax_space::Request;
 use engine_rpc::lvol::DamagedLvol;
 use mirror_core::RecordError;
 use mirror_core::format::Superblock;
@@ -32,7 +32,9 @@ use crate::disk::{self, ChecksumTable, Grant, Ledger, ReadyDisk, Usage};
 use crate::error::{AgentError, blocking};
 use crate::hub::Key;
 use crate::membership_store::describe_rollback;
-use crate::state::{snapshot_lvol_name, self, BootFile, Described, ForeignLvol, ReplicaRecord, ReplicaSource, meta_lvol_name};
+use crate::state::{
+    self, BootFile, Described, ForeignLvol, ReplicaRecord, ReplicaSource, meta_lvol_name, snapshot_lvol_name,
+};
 
 /// The owner of a replica on this node.
 pub(super) type ReplicaOwner = Owner<AgentDriver>;

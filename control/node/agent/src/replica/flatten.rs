@@ -135,7 +135,11 @@ pub(super) async fn step(owner: &mut ReplicaOwner, flattening: &mut Option<Flatt
 }
 
 /// Returns the root with which to continue.
-async fn flatten_batch(owner: &ReplicaOwner, root: Root, grant: &mut Option<(String, Grant)>) -> Result<Option<Root>, AgentError> {
+async fn flatten_batch(
+    owner: &ReplicaOwner,
+    root: Root,
+    grant: &mut Option<(String, Grant)>,
+) -> Result<Option<Root>, AgentError> {
     let disk = owner.require_disk()?;
     // Taking or deleting a snapshot may have made another lvol the root.
     if !is_root(owner, &disk, &root.lvol).await? {

@@ -156,7 +156,8 @@ impl Replicas {
             return Err(invalid("name", &request.name, allowed));
         }
         let handle = self.owner_on(&request.name, &request.disk)?;
-        let pb::StartReplicaRequest { volume, size_bytes: size, create, adopt_lvol, standby, snapshot_bytes, .. } = request;
+        let pb::StartReplicaRequest { volume, size_bytes: size, create, adopt_lvol, standby, snapshot_bytes, .. } =
+            request;
         let desired = DesiredReplica { volume, size, source, adopt_lvol, standby, snapshot_bytes };
         // If no replica is created, the owner task frees the name. This function cannot do that, because it may be
         // cancelled before the response arrives.

@@ -266,7 +266,12 @@ impl OwnerTask {
     }
 
     async fn copy(&mut self, request: CopyRequest, channels: Channels) -> Result<(), AgentError> {
-        let missed = MissedSnapshot { snapshot: request.snapshot, base: request.base, size: request.size, drop_rank: request.drop_rank };
+        let missed = MissedSnapshot {
+            snapshot: request.snapshot,
+            base: request.base,
+            size: request.size,
+            drop_rank: request.drop_rank,
+        };
         let start = |driver: &AgentDriver, _: &ReplicaRecord, destination: Destination<ReadyDisk>| {
             let ledger = destination.needs_grant.then(|| driver.ledger());
             let peers = Peers { local: driver.replicas.clone(), channels };
@@ -305,7 +310,8 @@ impl OwnerTask {
 fn lacks_droppable_snapshot(owner: &ReplicaOwner) -> bool {
     let usage = owner.driver.disk_usage.borrow();
     let mut droppable = owner.state.listing().snapshots.iter().flatten().filter(|listed| listed.drop_rank != 0);
-    droppable.any(|listed| !usage.allocated.contains_key(&crate::state::snapshot_lvol_name(owner.name(), &listed.snapshot)))
+    droppable
+        .any(|listed| !usage.allocated.contains_key(&crate::state::snapshot_lvol_name(owner.name(), &listed.snapshot)))
 }
 
 /// Replies to a caller, which may have timed out.

@@ -305,7 +305,12 @@ impl Replicas {
     ///
     /// # Errors
     /// [`AgentError::NoSpace`] if the disk cannot reserve the space of a guaranteed snapshot.
-    pub async fn rank_snapshot(&self, name: &str, snapshot: Uuid, rank: Option<addax_space::DropRank>) -> Result<(), AgentError> {
+    pub async fn rank_snapshot(
+        &self,
+        name: &str,
+        snapshot: Uuid,
+        rank: Option<addax_space::DropRank>,
+    ) -> Result<(), AgentError> {
         call_owner(&self.owner(name)?, |reply| Command::RankSnapshot { snapshot, rank, reply }).await
     }
 

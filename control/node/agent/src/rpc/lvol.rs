@@ -255,13 +255,23 @@ impl Client {
     }
 
     /// Takes a snapshot of an lvol, which becomes a clone of it. Returns the snapshot's UUID.
-    pub async fn bdev_lvol_snapshot(&self, lvol: &str, name: &str, addax_drop_rank: Option<u8>) -> Result<Uuid, RpcError> {
+    pub async fn bdev_lvol_snapshot(
+        &self,
+        lvol: &str,
+        name: &str,
+        addax_drop_rank: Option<u8>,
+    ) -> Result<Uuid, RpcError> {
         let params = CreateSnapshot { lvol_name: lvol.to_owned(), snapshot_name: name.to_owned(), addax_drop_rank };
         self.request_long(method::bdev_lvol_snapshot, &params, Some(lvol), CALL_DEADLINE).await
     }
 
     /// Clones a snapshot and returns the clone's UUID.
-    pub async fn bdev_lvol_clone(&self, snapshot: &str, name: &str, addax_drop_rank: Option<u8>) -> Result<Uuid, RpcError> {
+    pub async fn bdev_lvol_clone(
+        &self,
+        snapshot: &str,
+        name: &str,
+        addax_drop_rank: Option<u8>,
+    ) -> Result<Uuid, RpcError> {
         let params = CreateClone { snapshot_name: snapshot.to_owned(), clone_name: name.to_owned(), addax_drop_rank };
         self.request_long(method::bdev_lvol_clone, &params, Some(snapshot), CALL_DEADLINE).await
     }

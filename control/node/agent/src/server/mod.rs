@@ -15,8 +15,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 
 use addax_api::facts::Binding;
-use addax_space::DropRank;
 use addax_proto::engine_v1 as pb;
+use addax_space::DropRank;
 use futures::Stream;
 use pb::event::Object;
 use tokio::sync::{mpsc, watch};
@@ -108,7 +108,17 @@ fn parse_copy(request: pb::CopySnapshotRequest) -> Result<(String, CopyRequest),
     let pb::CopySnapshotRequest { name, snapshot, base, size_bytes: size, holders, encrypted, drop_rank } = request;
     let drop_rank = parse_rank(drop_rank)?;
     let holders = holders.into_iter().map(|pb::SnapshotHolder { replica, agent }| Holder { replica, agent }).collect();
-    Ok((name, CopyRequest { snapshot: parse_snapshot(&snapshot)?, base: parse_base(&base)?, size, holders, encrypted, drop_rank }))
+    Ok((
+        name,
+        CopyRequest {
+            snapshot: parse_snapshot(&snapshot)?,
+            base: parse_base(&base)?,
+            size,
+            holders,
+            encrypted,
+            drop_rank,
+        },
+    ))
 }
 
 fn parse_part(request: pb::SendSnapshotRequest) -> Result<(String, PartRequest), AgentError> {
@@ -238,7 +248,10 @@ impl pb::replicas_server::Replicas for Services {
         answer(self.replicas.snapshot(&name, request).await)
     }
 
-    async fn set_snapshot_rank(&self, request: Request<pb::SetSnapshotRankRequest>) -> Answer<pb::SetSnapshotRankResponse> {
+    async fn set_snapshot_rank(
+        &self,
+        request: Request<pb::SetSnapshotRankRequest>,
+    ) -> Answer<pb::SetSnapshotRankResponse> {
         let request = request.into_inner();
         let ranked = match parse_ranked(&request.snapshot, request.drop_rank) {
             Ok((snapshot, rank)) => self.replicas.rank_snapshot(&request.name, snapshot, rank).await,

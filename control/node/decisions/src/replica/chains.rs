@@ -97,8 +97,15 @@ impl<D: Driver> Owner<D> {
         };
         let replica = self.name.clone();
         tracing::info!(replica, %snapshot, base = ?part.base, from = part.done, "copying a snapshot");
-        let destination =
-            Destination { replica, disk, lvol: part.lvol, size, base: part.base, done: part.done, needs_grant: !is_data && part.drop_rank == 0 };
+        let destination = Destination {
+            replica,
+            disk,
+            lvol: part.lvol,
+            size,
+            base: part.base,
+            done: part.done,
+            needs_grant: !is_data && part.drop_rank == 0,
+        };
         self.state.copying = Some(Copying { snapshot, transfer: start(&self.driver, &record, destination) });
         // Refresh the snapshot list, because there is now a partial copy that can be deleted.
         self.refresh_snapshots().await;
@@ -246,7 +253,8 @@ impl<D: Driver> Owner<D> {
             _ => {}
         }
         if rank.is_none() && record.bytes_to_copy > 0 {
-            let clusters = disk.lvols().await?.iter().find(|lvol| lvol.name == name).map_or(0, |lvol| lvol.num_allocated_clusters);
+            let clusters =
+                disk.lvols().await?.iter().find(|lvol| lvol.name == name).map_or(0, |lvol| lvol.num_allocated_clusters);
             record.bytes_to_copy = record.bytes_to_copy.saturating_sub(clusters * disk.info().cluster_bytes);
         }
         record.copied.insert(part.snapshot);

@@ -24,8 +24,8 @@
 
 use std::time::Duration;
 
-use addax_space::DropRank;
 use addax_facts::VolumeFacts;
+use addax_space::DropRank;
 use mirror_core::Checkpoint;
 use mirror_core::format::{ReplicaState, Superblock};
 use serde::Deserialize;
@@ -34,7 +34,7 @@ use serde_json::Value;
 use super::driver::{Disk, Driver, Reason};
 use super::export;
 use super::heads::promoted_to;
-use super::lvols::{read_superblock, is_dropped, set_rank};
+use super::lvols::{is_dropped, read_superblock, set_rank};
 use super::owner::Owner;
 use super::record::{Fallback, FallbackContents, ReplicaRecord, snapshot_lvol_name};
 use super::requests::{Activation, DesiredHead, HeadRequest};

@@ -11,12 +11,12 @@
 //! *Failures.* [`AgentError`]. The replica keeps serving at its old size, and lvols that were already resized stay so.
 //! While the disk is unavailable, nothing is done; the caller sees the current size and retries.
 
-use addax_space::Request;
-use super::driver::{Driver};
+use super::driver::Driver;
 use super::lvols::fit;
 use super::owner::Owner;
 use super::record::{MetaArea, ReplicaRecord};
 use crate::error::AgentError;
+use addax_space::Request;
 
 impl<D: Driver> Owner<D> {
     pub(super) async fn grow(&mut self, size: u64) -> Result<(), AgentError> {
@@ -26,7 +26,8 @@ impl<D: Driver> Owner<D> {
         }
         let disk = self.require_disk()?;
         let served = self.data_lvol(&record)?;
-        let _reserved = self.driver.admit(&disk, Request::Replica { name: &self.name, size, standby: false, to_copy: 0 }).await?;
+        let _reserved =
+            self.driver.admit(&disk, Request::Replica { name: &self.name, size, standby: false, to_copy: 0 }).await?;
         if let Some(meta) = record.meta_lvol() {
             let bytes = MetaArea::bytes_for(size).map_err(|error| AgentError::Internal(error.to_string()))?;
             fit(&*disk, meta, bytes).await?;

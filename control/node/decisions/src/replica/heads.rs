@@ -24,7 +24,7 @@ use uuid::Uuid;
 
 use super::chains::Located;
 use super::driver::{Disk, Driver};
-use super::lvols::{fit, read_superblock, is_dropped, set_rank};
+use super::lvols::{fit, is_dropped, read_superblock, set_rank};
 use super::owner::Owner;
 use super::record::{ReplicaRecord, SpareHead, head_lvol_name, head_of_lvol, non_empty, snapshot_lvol_name};
 use super::requests::{DesiredHead, HeadRequest};
@@ -170,7 +170,9 @@ impl<D: Driver> Owner<D> {
         let record = self.known_record()?.clone();
         for spare in record.heads.iter().filter(|spare| spare.left && !record.head_unconfirmed) {
             match set_rank(disk, &disk.lvol_alias(&spare.lvol_name), Some(DropRank::LastResort)).await {
-                Err(_) if is_dropped(disk, &spare.lvol_name, record.data_name()).await? => self.delete_head(spare).await?,
+                Err(_) if is_dropped(disk, &spare.lvol_name, record.data_name()).await? => {
+                    self.delete_head(spare).await?
+                }
                 ranked => ranked?,
             }
         }

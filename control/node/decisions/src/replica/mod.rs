@@ -63,8 +63,8 @@ mod transfer;
 pub use chains::Located;
 pub use chores::{Chore, RETRY};
 pub use driver::{
-    Bdev, CallError, Disk, DiskInfo, DiskState, Driver, Lvol, LvolRelatives, LvolStore, Membership, Outage,
-    Reason, Subsystem,
+    Bdev, CallError, Disk, DiskInfo, DiskState, Driver, Lvol, LvolRelatives, LvolStore, Membership, Outage, Reason,
+    Subsystem,
 };
 pub use fallback::FallbackState;
 pub use fence::Fenced;

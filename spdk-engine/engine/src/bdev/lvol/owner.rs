@@ -18,7 +18,8 @@ use engine_rpc::lvol::Operation;
 use lvol_core::checksums::Retained;
 use lvol_core::device::Device;
 use lvol_core::{
-    BlobId, Error, FormatOptions, Hooks, LoadOptions, LoadProgress, LoadReport, LoadStage, Lvol, Map, Shortage, Store, StoreInfo,
+    BlobId, Error, FormatOptions, Hooks, LoadOptions, LoadProgress, LoadReport, LoadStage, Lvol, Map, Shortage, Store,
+    StoreInfo,
 };
 use nvme_wire::Status;
 use nvme_wire::checksums::{Mode, UNKNOWN_CHECKSUM};
@@ -176,7 +177,10 @@ async fn open_on(
     store.defer_losses(move || disk.is_watched());
     let will_settle = Cell::new(false);
     let will_record_flush = Cell::new(false);
-    Ok((Owned { shared, store, device, hooks, serving, drops: Drops::default(), will_settle, will_record_flush }, report))
+    Ok((
+        Owned { shared, store, device, hooks, serving, drops: Drops::default(), will_settle, will_record_flush },
+        report,
+    ))
 }
 
 /// Reports load progress to the control core, at each new stage and periodically within a stage.

@@ -347,7 +347,9 @@ impl Lvols {
         });
         self.stores.borrow_mut().push(Rc::clone(&store));
         if opened.volumes.iter().any(|volume| volume.report.info.is_dropped) {
-            self.app.core().post(owner, move |core| owner::find(core, id).iter().for_each(|owned| owned.resume_drops(core)));
+            self.app
+                .core()
+                .post(owner, move |core| owner::find(core, id).iter().for_each(|owned| owned.resume_drops(core)));
         }
         for volume in opened.volumes {
             self.apply(&store, volume);
@@ -570,7 +572,9 @@ pub(super) fn forget_dropped(core: &Core, id: StoreId, blob: BlobId, relatives: 
     if store.volume(blob).is_some_and(|volume| volume.bdev().is_none()) {
         store.forget(blob);
     }
-    for (volume, report) in relatives.into_iter().filter_map(|new| Some((store.volume(new.report.info.id)?, new.report))) {
+    for (volume, report) in
+        relatives.into_iter().filter_map(|new| Some((store.volume(new.report.info.id)?, new.report)))
+    {
         lvols.update(&volume, report);
     }
 }

@@ -91,7 +91,12 @@ impl LoadedStore {
         }
         let is_shown = old.zeroes() == 0 && below.valid() & old.inherited() != 0;
         let new = Entry::stored(below.cluster(), old.valid() | below.valid(), below.zeroes() != 0);
-        (is_shown && !has_marks(old) && !has_marks(below)).then_some(Exchange { cluster, old, new, freed: old.cluster() })
+        (is_shown && !has_marks(old) && !has_marks(below)).then_some(Exchange {
+            cluster,
+            old,
+            new,
+            freed: old.cluster(),
+        })
     }
 
     /// Exchanges one batch of clusters between two locked blobs. Returns the cluster at which to continue.

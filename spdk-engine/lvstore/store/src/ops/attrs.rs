@@ -84,7 +84,10 @@ impl LoadedStore {
 
     /// Sets a user attribute.
     pub(crate) async fn set_xattr(&self, blob: &Rc<Blob>, name: &str, value: &[u8]) -> Result<(), Error> {
-        if name.is_empty() || [lvs::NAME, lvs::UUID, OFF_ATTRIBUTE, ABANDONED_ATTRIBUTE, super::droppable::RANK_ATTRIBUTE].contains(&name) {
+        if name.is_empty()
+            || [lvs::NAME, lvs::UUID, OFF_ATTRIBUTE, ABANDONED_ATTRIBUTE, super::droppable::RANK_ATTRIBUTE]
+                .contains(&name)
+        {
             return Err(Error::Invalid(format!("the attribute {name:?} cannot be changed")));
         }
         self.check_writable(blob)?;

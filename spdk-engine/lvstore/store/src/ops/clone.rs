@@ -8,7 +8,13 @@ use uuid::Uuid;
 
 impl LoadedStore {
     /// Creates a thin, writable clone of a read-only blob.
-    pub(crate) async fn clone_blob(&self, blob: &Rc<Blob>, name: &str, uuid: Uuid, drop_rank: Option<u8>) -> Result<Rc<Blob>, Error> {
+    pub(crate) async fn clone_blob(
+        &self,
+        blob: &Rc<Blob>,
+        name: &str,
+        uuid: Uuid,
+        drop_rank: Option<u8>,
+    ) -> Result<Rc<Blob>, Error> {
         let mut draft = self.draft(name, uuid).await?;
         draft.drop_rank = drop_rank;
         if !blob.data_read_only() || !blob.md_read_only() {

@@ -77,7 +77,8 @@ impl Survey {
         let mut survey = Self::of_tree(store);
         let ids: Vec<BlobId> = survey.0.keys().copied().collect();
         for id in ids {
-            let chain: Vec<_> = survey.droppable_ancestors(id).map(|node| (node.blob.id, node.blob.map.table())).collect();
+            let chain: Vec<_> =
+                survey.droppable_ancestors(id).map(|node| (node.blob.id, node.blob.map.table())).collect();
             let Some(node) = survey.0.get(&id).filter(|_| !chain.is_empty()) else { continue };
             let table = node.blob.map.table();
             let is_anchored = node.is_anchored;
@@ -111,7 +112,10 @@ impl Survey {
             let parent = if let Parent::Snapshot(id) = own.parent { Some(id) } else { None };
             let allocated = own.allocated;
             let blob = blob.clone();
-            (blob.id, Node { blob, parent, allocated, rank, is_anchored: false, anchored_clones: 0, replaced: 0, freed: 0 })
+            (
+                blob.id,
+                Node { blob, parent, allocated, rank, is_anchored: false, anchored_clones: 0, replaced: 0, freed: 0 },
+            )
         };
         let visible = state.blobs.values().filter(|blob| !store.is_hidden(&blob.state.borrow().md));
         let mut nodes: BTreeMap<BlobId, Node> = visible.map(node).collect();
@@ -194,7 +198,8 @@ impl LoadedStore {
                 yield_now().await;
             }
             let below = own.entry(n);
-            count += u64::from(below.cluster() != 0 && (entry.cluster() != 0 || entry.inherited() & below.valid() == 0));
+            count +=
+                u64::from(below.cluster() != 0 && (entry.cluster() != 0 || entry.inherited() & below.valid() == 0));
         }
         count
     }
@@ -229,7 +234,8 @@ impl Store {
 
     /// Whether a drop or a running deletion may free space.
     pub fn may_free_space(&self) -> bool {
-        self.inner.deletions.get() > 0 || self.inner.state.borrow().blobs.values().any(|blob| blob.drop_rank().is_some())
+        self.inner.deletions.get() > 0
+            || self.inner.state.borrow().blobs.values().any(|blob| blob.drop_rank().is_some())
     }
 
     /// Chooses the next volume to drop, or returns `None` if no drop is needed or none would help. The caller closes the volume's
@@ -248,7 +254,8 @@ impl Store {
         }
         let survey = Survey::of(inner).await;
         let chosen = survey.choose(shortage).filter(|_| is_needed());
-        let has_changed = |node: &Node| node.blob.locked.get() || node.blob.removed.get() || node.blob.drop_rank() != node.rank;
+        let has_changed =
+            |node: &Node| node.blob.locked.get() || node.blob.removed.get() || node.blob.drop_rank() != node.rank;
         if inner.deletions.get() > 0 || chosen.is_some_and(has_changed) {
             return Err(Error::Busy("another operation is changing the store's space".to_owned()));
         }

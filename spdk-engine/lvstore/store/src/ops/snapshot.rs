@@ -19,7 +19,13 @@ use uuid::Uuid;
 
 impl LoadedStore {
     /// Takes a snapshot of a writable blob. Its I/O is paused while the two chains are written.
-    pub(crate) async fn snapshot(&self, blob: &Rc<Blob>, name: &str, uuid: Uuid, drop_rank: Option<u8>) -> Result<Rc<Blob>, Error> {
+    pub(crate) async fn snapshot(
+        &self,
+        blob: &Rc<Blob>,
+        name: &str,
+        uuid: Uuid,
+        drop_rank: Option<u8>,
+    ) -> Result<Rc<Blob>, Error> {
         let mut draft = self.draft(name, uuid).await?;
         draft.drop_rank = drop_rank;
         if blob.data_read_only() || blob.md_read_only() {

@@ -1,11 +1,6 @@
 //! Reports a volume's properties.
 
-use crate::{
-    blob::Blob,
-    error::Error,
-    store::LoadedStore,
-    types::LvolInfo,
-};
+use crate::{blob::Blob, error::Error, store::LoadedStore, types::LvolInfo};
 use blobstore_format::metadata::Parent;
 
 impl LoadedStore {

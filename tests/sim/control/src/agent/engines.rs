@@ -214,7 +214,7 @@ impl Agent {
 
     pub(super) async fn create_snapshot(
         self,
-        pb::CreateSnapshotRequest { volume, snapshot }: pb::CreateSnapshotRequest,
+        pb::CreateSnapshotRequest { volume, snapshot, .. }: pb::CreateSnapshotRequest,
     ) -> RpcResult<pb::Snapshot> {
         let take = |config: &mut VolumeConfig| {
             if config.snapshots.last != snapshot {

@@ -79,6 +79,7 @@ service! {
         delete_replica_snapshot(DeleteReplicaSnapshotRequest) -> DeleteReplicaSnapshotResponse;
         copy_snapshot(CopySnapshotRequest) -> CopySnapshotResponse;
     } not modelled {
+        set_snapshot_rank(SetSnapshotRankRequest) -> SetSnapshotRankResponse;
         flatten_replica(FlattenReplicaRequest) -> Replica;
         list_replicas(ListReplicasRequest) -> ListReplicasResponse;
         activate_replica(ActivateReplicaRequest) -> Replica;

@@ -101,7 +101,7 @@ impl Agent {
             let all = &mut replica.snapshots.get_or_insert_default().snapshots;
             all.retain(|found| found.snapshot != snapshot);
             let snapshot = snapshot.to_owned();
-            all.push(pb::ReplicaSnapshot { snapshot, allocated_bytes: 4096, copied, unrepaired: Vec::new() });
+            all.push(pb::ReplicaSnapshot { snapshot, allocated_bytes: 4096, copied, ..Default::default() });
         });
     }
 

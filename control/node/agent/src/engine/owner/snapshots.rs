@@ -17,8 +17,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use addax_space::DropRank;
 use addax_proto::engine_v1 as pb;
+use addax_space::DropRank;
 use engine_rpc::request::{SnapshotAbort, SnapshotBegin, SnapshotCommit};
 use engine_rpc::{Committed, method};
 use futures::future::join_all;
@@ -43,7 +43,11 @@ const COMMIT_DEADLINE: Duration = Duration::from_secs(40);
 pub(super) type Answer = (String, Result<(), AgentError>);
 
 impl EngineOwner {
-    pub(super) async fn snapshot(&mut self, snapshot: Uuid, rank: Option<DropRank>) -> Result<pb::Snapshot, AgentError> {
+    pub(super) async fn snapshot(
+        &mut self,
+        snapshot: Uuid,
+        rank: Option<DropRank>,
+    ) -> Result<pb::Snapshot, AgentError> {
         let Phase::Open(open) = &self.phase else {
             return Err(AgentError::Unavailable(format!("volume '{}' is not open now", self.desired.volume)));
         };

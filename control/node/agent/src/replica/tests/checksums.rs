@@ -59,7 +59,8 @@ async fn a_snapshot_is_verified_and_counted_although_the_data_plane_does_not_rep
     let node = node().await;
     node.replicas.start(request(true)).await.unwrap();
     node.replicas.promote("v-r-1", promotion(1, "e1")).await.unwrap();
-    let snapshot = SnapshotRequest { snapshot: Uuid::from_u128(1), epoch: 1, instance: "e1".to_owned() };
+    let snapshot =
+        SnapshotRequest { snapshot: Uuid::from_u128(1), drop_rank: None, epoch: 1, instance: "e1".to_owned() };
     node.replicas.snapshot("v-r-1", snapshot).await.unwrap();
     node.disks.usage("d").wait_for(|usage| usage.snapshots == 1 << 20).await.unwrap();
     wait_for(&node, ChecksumState::Unavailable).await;

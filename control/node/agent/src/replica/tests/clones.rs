@@ -8,7 +8,7 @@ async fn holder() -> Node {
     let node = node().await;
     node.replicas.start(request(true)).await.unwrap();
     node.replicas.promote("v-r-1", promotion(3, "e3")).await.unwrap();
-    let taken = SnapshotRequest { snapshot: SNAPSHOT, epoch: 3, instance: "e3".to_owned() };
+    let taken = SnapshotRequest { snapshot: SNAPSHOT, drop_rank: None, epoch: 3, instance: "e3".to_owned() };
     node.replicas.snapshot("v-r-1", taken).await.unwrap();
     node
 }

@@ -13,7 +13,7 @@ async fn pair() -> Node {
         node.replicas.start(request).await.unwrap();
         node.replicas.promote(name, promotion(3, "e3")).await.unwrap();
     }
-    let taken = SnapshotRequest { snapshot: SNAPSHOT, epoch: 3, instance: "e3".to_owned() };
+    let taken = SnapshotRequest { snapshot: SNAPSHOT, drop_rank: None, epoch: 3, instance: "e3".to_owned() };
     node.replicas.snapshot("v-r-1", taken).await.unwrap();
     node
 }
@@ -64,7 +64,7 @@ async fn rule_19_a_snapshot_that_was_missed_is_copied_beside_what_is_served_and_
         assert!(parts == growing || starts == [Some(0), Some(1), Some(2)], "{parts:?}");
     }
     // A request to take that snapshot comes from an abandoned attempt.
-    let late = SnapshotRequest { snapshot: SNAPSHOT, epoch: 3, instance: "e3".to_owned() };
+    let late = SnapshotRequest { snapshot: SNAPSHOT, drop_rank: None, epoch: 3, instance: "e3".to_owned() };
     assert!(matches!(node.replicas.snapshot("v-r-2", late).await, Err(AgentError::Exists(_))));
     let asked = node.plane.state.lock().unwrap().called("copy_difference").len();
     copy(&node, "v-r-2").await.unwrap();
@@ -140,7 +140,7 @@ async fn rule_20_a_copy_has_the_size_of_its_snapshot_or_its_base_whatever_the_si
         [(5, None, 3), (2, None, 3), (5, Some(2), 3), (3, Some(4), 4), (6, Some(4), 4)]
     {
         let node = pair().await;
-        let taken = SnapshotRequest { snapshot: base, epoch: 3, instance: "e3".to_owned() };
+        let taken = SnapshotRequest { snapshot: base, drop_rank: None, epoch: 3, instance: "e3".to_owned() };
         node.replicas.snapshot("v-r-2", taken).await.unwrap();
         let resize = |replica: &str, snapshot: &Uuid, mib: u64| {
             node.with_store(|store| {

@@ -64,7 +64,7 @@ async fn rule_20_a_head_that_a_revert_may_change_over_to_grows_too() {
     node.replicas.promote("v-r-1", promotion(1, "e1")).await.unwrap();
     let snapshot = Uuid::from_u128(7);
     let head = Uuid::from_u128(8);
-    let owner = |snapshot| SnapshotRequest { snapshot, epoch: 1, instance: "e1".to_owned() };
+    let owner = |snapshot| SnapshotRequest { snapshot, drop_rank: None, epoch: 1, instance: "e1".to_owned() };
     node.replicas.snapshot("v-r-1", owner(snapshot)).await.unwrap();
     let request = HeadRequest { head, snapshot, epoch: 1, instance: "e1".to_owned() };
     node.replicas.prepare_head("v-r-1", request).await.unwrap();

@@ -10,7 +10,7 @@ async fn a_long_deletion_blocks_neither_fencing_nor_snapshots_and_outlives_its_c
         let instance = format!("e{epoch}");
         node.replicas.promote("v-r-1", promotion(epoch, &instance)).await.unwrap();
         let snapshot = Uuid::new_v4();
-        node.replicas.snapshot("v-r-1", SnapshotRequest { snapshot, epoch, instance }).await.unwrap();
+        node.replicas.snapshot("v-r-1", SnapshotRequest { snapshot, drop_rank: None, epoch, instance }).await.unwrap();
         snapshot
     };
     let set_unmerged = |clusters: u64| {

@@ -711,7 +711,7 @@ async fn rule_19_a_replica_serves_a_prepared_head_from_the_promote_that_names_it
     node.replicas.promote("v-r-1", promotion(3, "e3")).await.unwrap();
     let snapshot = Uuid::from_u128(1);
     let head = Uuid::from_u128(2);
-    let taken = SnapshotRequest { snapshot, epoch: 3, instance: "e3".to_owned() };
+    let taken = SnapshotRequest { snapshot, drop_rank: None, epoch: 3, instance: "e3".to_owned() };
     node.replicas.snapshot("v-r-1", taken).await.unwrap();
     let ask = |snapshot, epoch, instance: &str| HeadRequest { head, snapshot, epoch, instance: instance.to_owned() };
     let refused = node.replicas.prepare_head("v-r-1", ask(snapshot, 2, "e2")).await.unwrap_err();
@@ -779,7 +779,10 @@ async fn a_head_that_no_record_names_goes_when_it_is_discarded_or_with_the_next_
     node.replicas.start(request(true)).await.unwrap();
     node.replicas.promote("v-r-1", promotion(3, "e3")).await.unwrap();
     let snapshot = Uuid::from_u128(1);
-    node.replicas.snapshot("v-r-1", SnapshotRequest { snapshot, epoch: 3, instance: "e3".to_owned() }).await.unwrap();
+    node.replicas
+        .snapshot("v-r-1", SnapshotRequest { snapshot, drop_rank: None, epoch: 3, instance: "e3".to_owned() })
+        .await
+        .unwrap();
     let before = node.lvols();
     for discarded in [true, false] {
         let head = Uuid::new_v4();

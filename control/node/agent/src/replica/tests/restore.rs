@@ -61,7 +61,8 @@ impl Node {
     async fn use_replica(&self) {
         self.replicas.promote(R, promotion(3, "e3")).await.unwrap();
         self.with_store(|store| store.lvols.values_mut().for_each(|lvol| lvol.clusters = 1));
-        let snapshot = SnapshotRequest { snapshot: Uuid::from_u128(7), epoch: 3, instance: "e3".to_owned() };
+        let snapshot =
+            SnapshotRequest { snapshot: Uuid::from_u128(7), drop_rank: None, epoch: 3, instance: "e3".to_owned() };
         self.replicas.snapshot(R, snapshot).await.unwrap();
     }
 

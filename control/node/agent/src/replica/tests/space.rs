@@ -62,7 +62,8 @@ async fn rule_27_a_snapshot_is_charged_what_its_head_has_allocated() {
     let ledger = node.disks.ledger("d");
     let state = node.disks.state("d").borrow().clone();
     let DiskState::Ready(disk) = state else { panic!("{state:?}") };
-    let snapshot = || SnapshotRequest { snapshot: Uuid::new_v4(), epoch: 1, instance: "e1".to_owned() };
+    let snapshot =
+        || SnapshotRequest { snapshot: Uuid::new_v4(), drop_rank: None, epoch: 1, instance: "e1".to_owned() };
     // While one snapshot is being taken, its 3 MiB are not available to a snapshot, a copy or a replica.
     let grant = ledger.admit(&disk, Claim::Snapshot("v-r-1")).await.unwrap();
     let error = node.replicas.snapshot("v-r-2", snapshot()).await.unwrap_err();
@@ -96,7 +97,8 @@ async fn the_space_of_a_restore_point_is_kept_for_its_standby_volume() {
     // The next restore point is taken before the previous one is deleted.
     for _ in 0..2 {
         node.with_store(|store| store.lvols.get_mut("v-r-1").unwrap().clusters = 9);
-        let request = SnapshotRequest { snapshot: Uuid::new_v4(), epoch: 1, instance: "e1".to_owned() };
+        let request =
+            SnapshotRequest { snapshot: Uuid::new_v4(), drop_rank: None, epoch: 1, instance: "e1".to_owned() };
         node.replicas.snapshot("v-r-1", request).await.unwrap();
     }
 }
@@ -139,7 +141,7 @@ async fn rule_27_a_snapshot_for_which_the_lvstore_lacks_metadata_pages_is_refuse
     node.replicas.promote("v-r-1", promotion(1, "e1")).await.unwrap();
     let refusal = (-32602, "No space left on device".to_owned());
     node.plane.state.lock().unwrap().failing.insert("bdev_lvol_snapshot".to_owned(), refusal);
-    let request = SnapshotRequest { snapshot: Uuid::new_v4(), epoch: 1, instance: "e1".to_owned() };
+    let request = SnapshotRequest { snapshot: Uuid::new_v4(), drop_rank: None, epoch: 1, instance: "e1".to_owned() };
     let error = node.replicas.snapshot("v-r-1", request).await.unwrap_err();
     assert!(matches!(&error, AgentError::NoSpace(text) if text.contains("disk n/d has too little space")), "{error:?}");
     assert_eq!(node.hub.replica("v-r-1").unwrap().state(), pb::State::Running);

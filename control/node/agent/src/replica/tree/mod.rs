@@ -145,7 +145,8 @@ impl Reshaping {
         let client = &disk.plane.client;
         let ledger = owner.driver.ledger();
         // The head's full size is reserved already. A snapshot needs a grant for the clusters that it copies, but often copies none.
-        let is_charged = snapshot_of_lvol(owner.name(), &rebase.lvol).is_some() && owner.state.has_guaranteed_snapshot();
+        let is_charged =
+            snapshot_of_lvol(owner.name(), &rebase.lvol).is_some() && owner.state.has_guaranteed_snapshot();
         let cluster = disk.cluster_bytes.max(1);
         let step = STEP_BYTES.div_ceil(cluster);
         let mut left = client.addax_lvol_rebase(&lvol, &parent, if is_charged { 0 } else { step }).await;

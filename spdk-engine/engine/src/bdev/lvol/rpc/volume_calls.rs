@@ -137,7 +137,8 @@ async fn clone(app: &App, request: CreateClone) -> RpcResult<Uuid> {
     check_name(&request.clone_name).map_err(late)?;
     let blob = volume.blob();
     let made = lvols.on_owner(&store, move |_, owned| async move {
-        let clone = owned.lvol(blob)?.clone_with_rank(&request.clone_name, Uuid::new_v4(), request.addax_drop_rank).await?;
+        let clone =
+            owned.lvol(blob)?.clone_with_rank(&request.clone_name, Uuid::new_v4(), request.addax_drop_rank).await?;
         Ok(describe(&owned, &[Some(clone.id()), Some(blob)]))
     });
     Ok(apply_volumes(&lvols, &store, made.await.map_err(|e| failed(&e))?))
