@@ -68,6 +68,7 @@ pub(crate) struct FakeLvol {
     pub(crate) size: u64,
     pub(crate) clusters: u64,
     pub(crate) label: String,
+    pub(crate) is_droppable: bool,
 }
 
 /// An lvstore on a fake disk.
@@ -600,7 +601,9 @@ impl FakeState {
             "framework_wait_init" | "nvmf_create_transport" => yes,
             "addax_get_info" => {
                 let version = if self.is_version_0_1 { "0.1.0" } else { "0" };
-                Ok(json!({"engine_incarnation": self.instance, "version": version}))
+                let mut data_plane = engine_rpc::DataPlane::default();
+                data_plane.capabilities.push(engine_rpc::Capability::DroppableLvols);
+                Ok(json!({"engine_incarnation": self.instance, "version": version, "data_plane": data_plane}))
             }
             _ if method.starts_with("addax_mirror_gate_") => Ok(json!({"state": "closed"})),
             "addax_get_liveness" => Ok(json!({})),
@@ -635,6 +638,7 @@ impl FakeState {
                 None => Err((-19, "No such device".to_owned())),
             },
             "addax_lvol_get_activity" => Ok(json!({})),
+            "addax_lvol_abandon" => yes,
             "addax_lvol_delete_damaged" => {
                 self.damaged.retain(|lvol| params["blob_id"] != lvol.blob_id);
                 yes
@@ -735,6 +739,24 @@ impl FakeState {
                 }
                 Ok(json!(all))
             }
+            "addax_lvol_get_space" => {
+                let store = disks.values().find(|store| params["uuid"] == json!(store.uuid)).ok_or_else(absent)?;
+                let space = |(name, lvol): (&String, &FakeLvol)| engine_rpc::lvol::Space {
+                    name: name.clone(),
+                    allocated: lvol.clusters << 20,
+                    held: lvol.clusters << 20,
+                    is_droppable: lvol.is_droppable,
+                    ..Default::default()
+                };
+                Ok(json!(Vec::from_iter(store.lvols.iter().map(space))))
+            }
+            "addax_lvol_set_drop_rank" => {
+                let named = params["lvol_name"].as_str().unwrap().rsplit('/').next().unwrap();
+                let mut lvols = disks.values_mut().flat_map(|store| &mut store.lvols);
+                let (_, lvol) = lvols.find(|(name, lvol)| *name == named || lvol.uuid == named).ok_or_else(absent)?;
+                lvol.is_droppable = !params["rank"].is_null();
+                Ok(json!(true))
+            }
             "bdev_lvol_create" => {
                 let store = disks.values_mut().find(|store| params["uuid"] == json!(store.uuid)).ok_or_else(absent)?;
                 let uuid = uuid::Uuid::new_v4().to_string();
@@ -755,7 +777,9 @@ impl FakeState {
                     return Err((-17, "File exists".to_owned()));
                 }
                 let uuid = uuid::Uuid::new_v4().to_string();
-                store.lvols.insert(name, FakeLvol { uuid: uuid.clone(), size, clusters: 1, ..FakeLvol::default() });
+                let is_droppable = !params["addax_drop_rank"].is_null();
+                let lvol = FakeLvol { uuid: uuid.clone(), size, clusters: 1, is_droppable, ..FakeLvol::default() };
+                store.lvols.insert(name, lvol);
                 Ok(json!(uuid))
             }
             "bdev_lvol_clone" => {

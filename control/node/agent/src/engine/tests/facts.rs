@@ -91,7 +91,7 @@ async fn rule_30_a_loading_volume_is_gated_on_any_node_and_refuses_snapshots() {
     assert!(params("addax_mirror_create").to_string().contains(&format!("\"gated_bytes\":{}", UNIT + 4096)));
     assert_eq!(params("addax_mirror_gate_update")["writable"], serde_json::json!([{"offset": 0, "length": UNIT}]));
     let engines = &cluster.nodes[1].services.engines;
-    assert_eq!(engines.snapshot("v", Uuid::new_v4()).await.unwrap_err(), AgentError::Refused(Refusal::Loading));
+    assert_eq!(engines.snapshot("v", Uuid::new_v4(), None).await.unwrap_err(), AgentError::Refused(Refusal::Loading));
     assert_eq!(engines.fill("v", "other").await.unwrap_err(), AgentError::Refused(Refusal::OtherSource));
 
     engines.change_load("v", commit(UNIT..2 * UNIT)).await.unwrap();

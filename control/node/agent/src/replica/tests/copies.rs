@@ -20,8 +20,14 @@ async fn pair() -> Node {
 
 async fn copy(node: &Node, name: &str) -> Result<(), AgentError> {
     let holder = Holder { replica: "v-r-1".to_owned(), agent: "127.0.0.1:1".to_owned() };
-    let request =
-        CopyRequest { snapshot: SNAPSHOT, base: None, size: 3 << 20, holders: vec![holder], encrypted: false };
+    let request = CopyRequest {
+        snapshot: SNAPSHOT,
+        base: None,
+        size: 3 << 20,
+        holders: vec![holder],
+        encrypted: false,
+        drop_rank: None,
+    };
     node.replicas.copy_snapshot(name, request, Peers::new(node.replicas.clone(), None)).await
 }
 
@@ -151,7 +157,8 @@ async fn rule_20_a_copy_has_the_size_of_its_snapshot_or_its_base_whatever_the_si
         resize("v-r-2", &base, base_mib.unwrap_or(3));
         let holders = vec![Holder { replica: "v-r-1".to_owned(), agent: "127.0.0.1:1".to_owned() }];
         let base = base_mib.map(|_| base);
-        let request = CopyRequest { snapshot: SNAPSHOT, base, size: 3 << 20, holders, encrypted: false };
+        let request =
+            CopyRequest { snapshot: SNAPSHOT, base, size: 3 << 20, holders, encrypted: false, drop_rank: None };
         node.replicas.copy_snapshot("v-r-2", request, Peers::new(node.replicas.clone(), None)).await.unwrap();
         wait(&node.hub, "v-r-2", has_copy).await;
         let size = node.with_store(|store| store.lvols[&snapshot_lvol_name("v-r-2", &SNAPSHOT)].size);

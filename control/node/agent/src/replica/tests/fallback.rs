@@ -20,13 +20,17 @@ fn snapshots(node: &Node) -> Vec<String> {
     node.lvols().into_iter().filter(|name| name.contains("-snap-")).collect()
 }
 
-/// Returns a node whose stale replica is being rebuilt. The replica had `clusters` of the disk's 64.
-async fn rebuilding(clusters: u64) -> Node {
+/// Returns a node whose stale replica is being rebuilt. Without `has_snapshot`, its lvstore rejects snapshots.
+async fn rebuilding(has_snapshot: bool) -> Node {
     let node = node().await;
     node.replicas.start(request(true)).await.unwrap();
     node.replicas.promote(NAME, activation(3, "l", Some(true))).await.unwrap();
     write_superblock(&node, ReplicaState::Member, 1);
-    node.with_store(|store| store.lvols.get_mut(NAME).unwrap().clusters = clusters);
+    node.with_store(|store| store.lvols.get_mut(NAME).unwrap().clusters = 60);
+    if !has_snapshot {
+        let refusal = (-32602, "No space left on device".to_owned());
+        node.plane.state.lock().unwrap().failing.insert("bdev_lvol_snapshot".to_owned(), refusal);
+    }
     node.replicas.promote(NAME, activation(3, "l", Some(false))).await.unwrap();
     write_superblock(&node, ReplicaState::Rebuilding, 2);
     node
@@ -42,7 +46,7 @@ async fn choose(node: &Node, epoch: u64, lineage: &str) -> pb::FallbackState {
 
 #[tokio::test]
 async fn the_snapshot_is_hidden_and_stays_until_a_rebuild_completes() {
-    let node = rebuilding(0).await;
+    let node = rebuilding(true).await;
     let taken = snapshots(&node);
     assert_eq!(taken.len(), 1);
     assert!(node.replicas.snapshots(NAME).await.unwrap().is_empty());
@@ -58,7 +62,7 @@ async fn the_snapshot_is_hidden_and_stays_until_a_rebuild_completes() {
 
 #[tokio::test]
 async fn a_forced_open_replaces_the_head_and_ends_the_old_rebuild() {
-    let node = rebuilding(0).await;
+    let node = rebuilding(true).await;
     let restored = snapshots(&node)[0].replace("-snap-", "-head-");
     assert_eq!(choose(&node, 4, "forced").await, pb::FallbackState::Kept);
     assert!(node.replicas.head_bdev(NAME).await.is_err());
@@ -71,22 +75,28 @@ async fn a_forced_open_replaces_the_head_and_ends_the_old_rebuild() {
 }
 
 #[tokio::test]
-async fn a_full_disk_rebuilds_without_the_snapshot() {
-    for clusters in [0, 63] {
-        let node = rebuilding(clusters).await;
-        assert_eq!(snapshots(&node).len(), usize::from(clusters == 0));
-        node.with_store(|store| store.lvols.get_mut(NAME).unwrap().clusters = 63);
-        node.plane.state.lock().unwrap().io_counts = [1, 0, 0];
-        node.plane.wait_until("released", |_| snapshots(&node).is_empty()).await;
-        assert_eq!(choose(&node, 4, "forced").await, pb::FallbackState::Lost);
-        assert!(node.hub.replica(NAME).unwrap().inconsistent);
-    }
+async fn a_dropped_snapshot_leaves_the_replica_inconsistent() {
+    let node = rebuilding(true).await;
+    let taken = snapshots(&node).remove(0);
+    assert!(node.with_store(|store| store.lvols.remove(&taken).unwrap().is_droppable));
+    assert_eq!(choose(&node, 4, "forced").await, pb::FallbackState::Lost);
+    assert!(node.hub.replica(NAME).unwrap().inconsistent);
 }
 
 #[tokio::test]
-async fn a_full_disk_keeps_the_contents_until_the_first_write_unmap_or_failed_command() {
+async fn a_snapshot_that_a_forced_open_has_chosen_is_guaranteed_until_the_rebuild_resumes() {
+    let node = rebuilding(true).await;
+    let taken = snapshots(&node).remove(0);
+    assert_eq!(choose(&node, 4, "forced").await, pb::FallbackState::Kept);
+    assert!(!node.with_store(|store| store.lvols[&taken].is_droppable));
+    node.replicas.promote(NAME, activation(5, "l", Some(false))).await.unwrap();
+    assert!(node.with_store(|store| store.lvols[&taken].is_droppable));
+}
+
+#[tokio::test]
+async fn a_head_without_a_snapshot_keeps_its_contents_until_the_first_write_unmap_or_failed_command() {
     for counts in [[1, 0, 0], [0, 1, 0], [0, 0, 1]] {
-        let node = rebuilding(63).await;
+        let node = rebuilding(false).await;
         assert_eq!(choose(&node, 4, "forced").await, pb::FallbackState::Kept);
         assert!(!node.hub.replica(NAME).unwrap().inconsistent);
         // The forced open is not committed, and the rebuild resumes.
@@ -98,7 +108,7 @@ async fn a_full_disk_keeps_the_contents_until_the_first_write_unmap_or_failed_co
 
 #[tokio::test]
 async fn a_forced_open_returns_an_unchanged_head_to_its_id_before_a_missed_revert() {
-    let node = rebuilding(63).await;
+    let node = rebuilding(false).await;
     let head = Some(DesiredHead { head: Uuid::new_v4().to_string(), of: Uuid::new_v4().to_string(), member: false });
     assert_ne!(node.replicas.promote(NAME, Promotion { head, ..activation(4, "l", None) }).await.unwrap().head, "");
     assert_eq!(choose(&node, 5, "forced").await, pb::FallbackState::Kept);
@@ -108,7 +118,7 @@ async fn a_forced_open_returns_an_unchanged_head_to_its_id_before_a_missed_rever
 
 #[tokio::test]
 async fn a_changed_head_stays_inconsistent_until_a_forced_open_is_committed() {
-    let node = rebuilding(63).await;
+    let node = rebuilding(false).await;
     node.plane.state.lock().unwrap().io_counts = [1, 0, 0];
     assert_eq!(choose(&node, 4, "rejected").await, pb::FallbackState::Lost);
     let head = Some(DesiredHead { head: Uuid::new_v4().to_string(), of: Uuid::new_v4().to_string(), member: false });

@@ -660,6 +660,7 @@ async fn rule_19_a_replica_takes_snapshots_for_the_engine_that_it_was_promoted_t
     node.replicas.promote("v-r-1", promotion(3, "e3")).await.unwrap();
     let ask = |snapshot: u128, epoch: u64, instance: &str| SnapshotRequest {
         snapshot: Uuid::from_u128(snapshot),
+        drop_rank: None,
         epoch,
         instance: instance.to_owned(),
     };

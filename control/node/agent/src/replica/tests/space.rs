@@ -2,12 +2,11 @@
 
 use addax_api::VolumeSpec;
 use addax_api::description::VolumeDescription;
-use addax_api::replica::reserved_bytes;
 use addax_api::restore::Standby;
+use addax_space::{Request, reserved_bytes};
 use futures::future::join_all;
 
 use super::*;
-use crate::disk::Claim;
 use crate::state::MetaArea;
 
 const MIB: u64 = 1 << 20;
@@ -65,20 +64,20 @@ async fn rule_27_a_snapshot_is_charged_what_its_head_has_allocated() {
     let snapshot =
         || SnapshotRequest { snapshot: Uuid::new_v4(), drop_rank: None, epoch: 1, instance: "e1".to_owned() };
     // While one snapshot is being taken, its 3 MiB are not available to a snapshot, a copy or a replica.
-    let grant = ledger.admit(&disk, Claim::Snapshot("v-r-1")).await.unwrap();
+    let grant = ledger.admit(&disk, Request::Snapshot("v-r-1")).await.unwrap();
     let error = node.replicas.snapshot("v-r-2", snapshot()).await.unwrap_err();
     assert!(
         matches!(&error, AgentError::NoSpace(text) if text.contains("3 MiB on disk n/d, but only 2 MiB")),
         "{error:?}"
     );
-    assert_eq!(ledger.admit(&disk, Claim::Copy(64 * MIB)).await.unwrap().bytes(), 2 * MIB);
+    assert_eq!(admitted(&[ledger.admit(&disk, Request::Copy("v-r-2", 3 * MIB)).await]), 0);
     assert_eq!(admitted(&[start(&node, "v-r-3", 2).await]), 0);
     drop(grant);
     let request = snapshot();
     node.replicas.snapshot("v-r-2", request.clone()).await.unwrap();
     let name = state::snapshot_lvol_name("v-r-2", &request.snapshot);
     node.with_store(|store| store.lvols.get_mut(&name).unwrap().clusters = 5);
-    assert_eq!(admitted(&[ledger.admit(&disk, Claim::Copy(MIB)).await]), 0);
+    assert_eq!(admitted(&[ledger.admit(&disk, Request::Copy("v-r-1", MIB)).await]), 0);
     node.replicas.delete_snapshot("v-r-2", request.snapshot).await.unwrap();
     start(&node, "v-r-3", 4).await.unwrap();
 }

@@ -16,7 +16,7 @@ const CHECK: [&str; 7] = ["--phase", "check", "--written-only", "--offset", "0",
 
 async fn snapshot(cluster: &Cluster) -> (Uuid, Vec<String>) {
     let snapshot = Uuid::new_v4();
-    let request = pb::CreateSnapshotRequest { volume: "v".to_owned(), snapshot: snapshot.to_string() };
+    let request = pb::CreateSnapshotRequest { volume: "v".to_owned(), snapshot: snapshot.to_string(), drop_rank: 0 };
     let taken = cluster.nodes[0].engines().create_snapshot(request).await.unwrap().into_inner();
     assert_eq!(taken.replicas.len(), NODES);
     (snapshot, taken.replicas)

@@ -21,7 +21,7 @@ fn chain() -> usize {
 type Recorded = BTreeMap<Uuid, Vec<String>>;
 
 async fn take(cluster: &Cluster, snapshot: Uuid) -> Result<Vec<String>, Status> {
-    let request = pb::CreateSnapshotRequest { volume: "v".to_owned(), snapshot: snapshot.to_string() };
+    let request = pb::CreateSnapshotRequest { volume: "v".to_owned(), snapshot: snapshot.to_string(), drop_rank: 0 };
     Ok(cluster.nodes[0].engines().create_snapshot(request).await?.into_inner().replicas)
 }
 
