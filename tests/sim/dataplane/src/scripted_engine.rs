@@ -345,7 +345,7 @@ impl Script {
         let device = format!("{}n1", controller(machine, epoch));
         let write = self.io((ENGINE, &device), IoOp::Write { fua: true }, 0, &[0xFF; BLOCK_BYTES]).await;
         let activation = replica.activate(self.activation(epoch, true)).await;
-        let request = SnapshotRequest { snapshot, epoch, instance: instance_of(epoch) };
+        let request = SnapshotRequest { snapshot, drop_rank: None, epoch, instance: instance_of(epoch) };
         let snapshot = replica.request(async |owner| owner.take_snapshot(&request).await).await;
         match [write.is_ok(), activation.is_ok(), snapshot.is_ok()] {
             [false, false, false] => Ok(()),
@@ -396,7 +396,7 @@ impl Script {
     async fn snapshot(&mut self, first: usize) -> Result<(), String> {
         let id = Uuid::from_u128(self.next().into());
         let epoch = self.epoch();
-        let request = SnapshotRequest { snapshot: id, epoch, instance: instance_of(epoch) };
+        let request = SnapshotRequest { snapshot: id, drop_rank: None, epoch, instance: instance_of(epoch) };
         let mut holders = BTreeSet::new();
         for machine in [first, other(first)].into_iter().take(1 + self.rng.index(2)) {
             let taken = self.replicas[&machine].request(async |owner| {
@@ -440,7 +440,7 @@ impl Script {
         let Snapshot { id, size, holders, .. } = self.snapshots[index].clone();
         let target = if holders.contains(&REPLICAS[0]) { REPLICAS[1] } else { REPLICAS[0] };
         let base = index.checked_sub(1).filter(|_| self.rng.percent(70)).map(|index| self.snapshots[index].id);
-        let missed = MissedSnapshot { snapshot: id, base, size };
+        let missed = MissedSnapshot { snapshot: id, base, size, drop_rank: None };
         self.repeat(target, "copied a snapshot", async |replica| {
             replica.copy_from(&self.replicas[&other(target)], &missed).await?;
             let listed = replica.request(async |owner| owner.list_snapshots().await).await?;

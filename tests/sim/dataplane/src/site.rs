@@ -13,6 +13,7 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use addax_engine::bdev::lvol::retained::{self, Source, Words};
 use addax_engine::bdev::{mirror, nvme};
@@ -113,6 +114,11 @@ impl Site {
     #[must_use]
     pub fn process(&self, machine: usize) -> Option<Process> {
         self.machines[machine].process.borrow().clone()
+    }
+
+    /// Returns the simulated time.
+    pub(crate) fn now(&self) -> Duration {
+        Duration::from_nanos(self.network.now())
     }
 
     /// Returns the contents of a machine's disk.

@@ -1,12 +1,14 @@
 //! The transfer of a snapshot between two simulated data planes, over NVMe/TCP.
 //!
 //! The product's [`Destination`] sizes the lvol and orders the steps. Unlike the agent, this source does not limit its rate.
+//! A guaranteed snapshot reserves its whole size, and not only its clusters.
 
 use std::cell::Cell;
 use std::rc::Rc;
 
 use addax_owner::error::AgentError;
-use addax_owner::replica::{CopyStatus, Destination, Disk, Located, Source};
+use addax_owner::replica::{CopyStatus, Destination, Disk, Driver, Located, Source};
+use addax_space::Request;
 use engine_rpc::lvol::{CopiedPart, CopyDifference};
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -34,14 +36,23 @@ pub(crate) fn start(driver: &SimDriver, snapshot: Located<Lvstore>, destination:
     let status = Rc::new(Cell::new(CopyStatus::Running { done: destination.done }));
     let reported = Rc::clone(&status);
     let SimDriver { node, site, .. } = driver.clone();
+    let admitter = driver.clone();
     // A crash of the source's agent must not suspend the task of the destination.
     let disk = Lvstore { node: Rc::clone(&node), ..Lvstore::clone(&snapshot.disk) };
     let snapshot =
         Located { disk: disk.into(), base: snapshot.base.filter(|_| destination.base.is_some()), ..snapshot };
     let task = Task::spawn(&driver.core, async move {
         let mut holder = Holder { snapshot: &snapshot, destination: &destination, status: &reported };
-        match node.until_crash(destination.receive(&mut holder)).await {
+        let copy = async {
+            let request = Request::Copy(&destination.replica, destination.size.saturating_sub(destination.done));
+            let _grant =
+                if destination.needs_grant { Some(admitter.admit(&destination.disk, request).await?) } else { None };
+            destination.receive(&mut holder).await
+        };
+        let copied = node.until_crash(copy).await;
+        match copied {
             Some(Ok(())) => reported.set(CopyStatus::Complete),
+            Some(Err(AgentError::NoSpace(_))) => reported.set(CopyStatus::Refused),
             Some(Err(error)) => {
                 site.log_event(|| format!("the copy to {} has failed: {error}", destination.replica));
                 reported.set(CopyStatus::Failed { done: holder.done() });
@@ -56,6 +67,7 @@ impl Holder<'_> {
     fn done(&self) -> u64 {
         match self.status.get() {
             CopyStatus::Running { done } | CopyStatus::Failed { done } => done,
+            CopyStatus::Refused => 0,
             CopyStatus::Complete => self.destination.size,
         }
     }

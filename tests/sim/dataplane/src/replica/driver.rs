@@ -1,9 +1,13 @@
 //! The environment of a replica owner on a simulated machine.
 //!
-//! *Not simulated.* Disks have unlimited reservations and no damaged lvols. There are no linked clones, adopted lvols,
+//! *Not simulated.* Disks have no damaged lvols and no over-provisioning. There are no linked clones, adopted lvols,
 //! volume descriptions, deletion permits or revoked nodes.
+#![allow(
+    clippy::arc_with_non_send_sync,
+    reason = "the owner shares its disk through an `Arc`, for the agent's threads"
+)]
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, RefCell, RefMut};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -11,7 +15,8 @@ use std::time::Duration;
 
 use addax_owner::error::AgentError;
 use addax_owner::replica::record::{ForeignLvol, ReplicaRecord, ReplicaSource};
-use addax_owner::replica::{Claim, CopyStatus, Disk, DiskState, Driver, Lvol, Membership, Outage, OwnerState};
+use addax_owner::replica::{CopyStatus, Disk, DiskState, Driver, Lvol, Membership, Outage, OwnerState};
+use addax_space::{GrantId, Ledger, Request};
 use engine_reactor::Core;
 use engine_reactor::driver::Nanos;
 use mirror_core::RecordError;
@@ -19,7 +24,6 @@ use mirror_core::format::Superblock;
 use uuid::Uuid;
 
 use super::lvstore::Lvstore;
-use crate::disk::DISK_BYTES;
 use crate::membership_store::MembershipStore;
 use crate::net::address;
 use crate::node::{Node, Task};
@@ -53,6 +57,8 @@ pub(crate) struct Shared {
     pub(crate) exported: Cell<Option<Uuid>>,
     /// Number of UUIDs that have been generated.
     pub(crate) uuids: Cell<u64>,
+    /// The reservations of the disk, which a new agent rebuilds from its records.
+    pub(crate) ledger: RefCell<Ledger>,
 }
 
 impl Shared {
@@ -61,9 +67,35 @@ impl Shared {
         self.loaded.borrow().clone().filter(|disk| disk.is_running())
     }
 
+    /// Returns the ledger, with the limit of `disk`.
+    pub(crate) fn ledger_of(&self, disk: &Lvstore) -> RefMut<'_, Ledger> {
+        let mut ledger = self.ledger.borrow_mut();
+        ledger.cluster = disk.info.cluster_bytes as i64;
+        ledger.limit = Some(disk.limit);
+        ledger
+    }
+
+    /// Gives the owners a new opening of the lvstore.
+    pub(crate) fn open(&self, mut disk: Lvstore) {
+        disk.info.opening = self.new_uuid(disk.machine);
+        self.loaded.replace(Some(Arc::new(disk)));
+    }
+
     pub(crate) fn new_uuid(&self, machine: usize) -> Uuid {
         self.uuids.set(self.uuids.get() + 1);
         Uuid::from_u64_pair(machine as u64, self.uuids.get())
+    }
+}
+
+/// Space that an operation may allocate until the grant is dropped.
+pub(crate) struct Grant {
+    driver: SimDriver,
+    id: GrantId,
+}
+
+impl Drop for Grant {
+    fn drop(&mut self) {
+        self.driver.shared.ledger.borrow_mut().release(self.id, self.driver.site.now());
     }
 }
 
@@ -80,6 +112,8 @@ pub(crate) struct SimDriver {
     pub(crate) site: Rc<Site>,
     pub(crate) node: Rc<Node>,
     pub(crate) machine: usize,
+    /// Name of the replica.
+    pub(crate) replica: String,
     pub(crate) shared: Rc<Shared>,
     /// `None` if no engine uses the replica.
     pub(crate) membership_store: Option<Rc<MembershipStore>>,
@@ -87,7 +121,7 @@ pub(crate) struct SimDriver {
 
 impl Driver for SimDriver {
     type Disk = Lvstore;
-    type Grant = u64;
+    type Grant = Grant;
     type Transfer = Transfer;
     type Permit = ();
 
@@ -130,6 +164,7 @@ impl Driver for SimDriver {
     fn publish(&self, state: &OwnerState<Transfer>) {
         self.shared.exported.set(state.opening());
         if let Some(record) = state.record() {
+            self.shared.ledger.borrow_mut().record(&self.replica, record.reservation(false, false));
             self.shared.record.replace(Some(record.clone()));
         }
     }
@@ -151,17 +186,12 @@ impl Driver for SimDriver {
 
     fn unregister(&self) {}
 
-    async fn admit(&self, _: &Lvstore, claim: Claim<'_>) -> Result<u64, AgentError> {
-        Ok(if let Claim::Copy(bytes) = claim { bytes } else { 0 })
-    }
-
-    fn granted_bytes(grant: &u64) -> u64 {
-        *grant
-    }
-
-    async fn free_and_total_bytes(&self, disk: &Lvstore) -> Result<(u64, u64), AgentError> {
-        let clusters: u64 = disk.lvols().await?.iter().map(|lvol| lvol.num_allocated_clusters).sum();
-        Ok((DISK_BYTES - clusters * disk.info.cluster_bytes, DISK_BYTES))
+    async fn admit(&self, disk: &Lvstore, request: Request<'_>) -> Result<Grant, AgentError> {
+        let listed_at = self.site.now();
+        let lvols = disk.space().await?;
+        let admitted = self.shared.ledger_of(disk).admit(&lvols, listed_at, self.site.now(), request);
+        let id = admitted.map_err(|refused| AgentError::NoSpace(refused.to_string()))?;
+        Ok(Grant { driver: self.clone(), id })
     }
 
     async fn require_undamaged(&self, _: &Lvstore, _: Option<Uuid>) -> Result<(), AgentError> {
@@ -174,7 +204,7 @@ impl Driver for SimDriver {
 
     async fn unexport(&self) -> Result<(), AgentError> {
         match self.shared.disk() {
-            Some(disk) => Ok(disk.delete_export(&name(self.machine)).await?),
+            Some(disk) => Ok(disk.delete_export(&self.replica).await?),
             None if self.site.process(self.machine).is_none() => Ok(()),
             None => Err(AgentError::Unavailable("the data plane is starting".to_owned())),
         }
@@ -206,7 +236,7 @@ impl Driver for SimDriver {
 
     async fn cached_record(&self) -> Option<ReplicaRecord> {
         let cached = self.node.label_cache.borrow().clone()?;
-        ReplicaRecord::parse(&name(self.machine), cached.as_bytes())
+        ReplicaRecord::parse(&self.replica, cached.as_bytes())
     }
 
     async fn cache_record(&self, record: ReplicaRecord) -> Result<(), AgentError> {

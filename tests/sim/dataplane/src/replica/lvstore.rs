@@ -8,18 +8,21 @@ use std::rc::Rc;
 
 use addax_owner::error::AgentError;
 use addax_owner::replica::{Bdev, CallError, Disk, DiskInfo, Lvol, LvolRelatives, Reason, Subsystem};
+use addax_space::DropRank;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use engine_app::rpc::RpcError;
 use engine_reactor::Core;
 use engine_reactor::driver::NANOS_PER_MS;
 use engine_rpc::code;
+use engine_rpc::lvol::{CreateClone, CreateSnapshot, SetDropRank, Space};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
+use crate::disk::BLOCK_BYTES;
 use crate::node::Node;
-use crate::site::Site;
+use crate::site::{self, Site};
 
 /// Name of the lvstore of every machine.
 pub(crate) const STORE: &str = "store";
@@ -72,9 +75,57 @@ pub(crate) struct Lvstore {
     pub(crate) run: u64,
     pub(crate) boot_id: String,
     pub(crate) info: DiskInfo,
+    /// The space that the disk may promise, in bytes.
+    pub(crate) limit: i64,
 }
 
 impl Lvstore {
+    /// Describes the lvstore that the process `run` has loaded. The caller sets the boot ID and the checksum state.
+    pub(crate) async fn describe(
+        core: &Core,
+        site: &Rc<Site>,
+        node: &Rc<Node>,
+        machine: usize,
+        run: u64,
+    ) -> Result<Self, site::CallError> {
+        let stores = site.call(core, machine, "bdev_lvol_get_lvstores", json!({ "lvs_name": STORE })).await?;
+        let cluster_bytes = stores[0]["cluster_size"].as_u64().unwrap_or(0);
+        let capacity = stores[0]["total_data_clusters"].as_u64().unwrap_or(0) * cluster_bytes;
+        let info = DiskInfo {
+            store: serde_json::from_value(stores[0]["uuid"].clone()).unwrap_or_default(),
+            opening: Uuid::nil(),
+            cluster_bytes,
+            block_bytes: BLOCK_BYTES as u32,
+            had_checksums: false,
+            can_drop: true,
+        };
+        Ok(Self {
+            core: core.clone(),
+            site: Rc::clone(site),
+            node: Rc::clone(node),
+            machine,
+            run,
+            boot_id: String::new(),
+            info,
+            limit: addax_space::limit(capacity as i64, 0, 0, 100),
+        })
+    }
+
+    /// Lists the lvols for the ledger.
+    pub(crate) async fn space(&self) -> Result<Vec<addax_space::Lvol>, CallError> {
+        let spaces: Vec<Space> = self.call("addax_lvol_get_space", json!({ "uuid": self.info.store })).await?;
+        let lvol = |space: Space| addax_space::Lvol {
+            name: space.name,
+            parent: space.parent,
+            allocated: space.allocated as i64,
+            held: space.held as i64,
+            exclusive: space.exclusive as i64,
+            metadata: space.metadata as i64,
+            is_droppable: space.is_droppable,
+        };
+        Ok(spaces.into_iter().map(lvol).collect())
+    }
+
     /// Whether the process that has loaded the lvstore is still running.
     pub(crate) fn is_running(&self) -> bool {
         self.site.process(self.machine).is_some_and(|process| process.run == self.run)
@@ -145,12 +196,27 @@ impl Disk for Lvstore {
         self.call("bdev_lvol_create", lvol).await
     }
 
-    async fn snapshot_lvol(&self, lvol: &str, name: &str) -> Result<Uuid, CallError> {
-        self.call("bdev_lvol_snapshot", json!({ "lvol_name": lvol, "snapshot_name": name })).await
+    async fn snapshot_lvol(&self, lvol: &str, name: &str, rank: Option<DropRank>) -> Result<Uuid, CallError> {
+        let snapshot = CreateSnapshot {
+            lvol_name: lvol.to_owned(),
+            snapshot_name: name.to_owned(),
+            addax_drop_rank: rank.map(|rank| rank as u8),
+        };
+        self.call("bdev_lvol_snapshot", json!(snapshot)).await
     }
 
-    async fn clone_lvol(&self, snapshot: &str, name: &str) -> Result<Uuid, CallError> {
-        self.call("bdev_lvol_clone", json!({ "snapshot_name": snapshot, "clone_name": name })).await
+    async fn clone_lvol(&self, snapshot: &str, name: &str, rank: Option<DropRank>) -> Result<Uuid, CallError> {
+        let clone = CreateClone {
+            snapshot_name: snapshot.to_owned(),
+            clone_name: name.to_owned(),
+            addax_drop_rank: rank.map(|rank| rank as u8),
+        };
+        self.call("bdev_lvol_clone", json!(clone)).await
+    }
+
+    async fn set_drop_rank(&self, lvol: &str, rank: Option<DropRank>) -> Result<(), CallError> {
+        let change = SetDropRank { lvol_name: lvol.to_owned(), rank: rank.map(|rank| rank as u8) };
+        self.perform("addax_lvol_set_drop_rank", json!(change)).await
     }
 
     async fn resize_lvol(&self, lvol: &str, size_mib: u64) -> Result<(), CallError> {

@@ -6,10 +6,6 @@
 //! *Failures.* After a failed flush, the agent loads the lvstore again and reports another boot ID (rule 35). Like the real
 //! agent, it learns of the failure only from the data plane. The [`atlas`] damages the lvstore before each load.
 //! While a write of an earlier process keeps the disk locked, the replica is unreachable, and the agent retries (rule 40).
-#![allow(
-    clippy::arc_with_non_send_sync,
-    reason = "the owner shares its disk through an `Arc`, for the agent's threads"
-)]
 
 mod copies;
 mod driver;
@@ -17,13 +13,12 @@ mod lvstore;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
-use std::sync::Arc;
 
 use addax_facts::VolumeFacts;
 use addax_owner::error::AgentError;
 use addax_owner::recorder::Outcome;
 use addax_owner::replica::record::{MIB, ReplicaRecord, meta_lvol_name};
-use addax_owner::replica::{Activation, Chore, CopyStatus, DesiredReplica, DiskInfo, Driver, MissedSnapshot, Owner};
+use addax_owner::replica::{Activation, Chore, CopyStatus, DesiredReplica, Driver, MissedSnapshot, Owner};
 use engine_bdev::IoOp;
 use engine_reactor::Core;
 use engine_reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
@@ -173,6 +168,7 @@ impl Replica {
             site: Rc::clone(site),
             node: Rc::clone(&self.node),
             machine: self.machine,
+            replica: name(self.machine),
             shared: Rc::clone(&self.shared),
             membership_store: membership_store.cloned(),
         };
@@ -182,9 +178,10 @@ impl Replica {
                 site.log_event(|| format!("the owner of {} has crashed", name(self.machine)));
                 self.shared.exported.take();
                 core.sleep(NANOS_PER_MS).await;
+                self.shared.ledger.take();
                 // A new agent opens the lvstore that its data plane has kept.
                 if let Some(disk) = self.shared.disk() {
-                    self.open(Lvstore::clone(&disk));
+                    self.shared.open(Lvstore::clone(&disk));
                 }
             }
         };
@@ -223,7 +220,7 @@ impl Replica {
             }
         }
         let status = owner.state.copying.as_ref().map(|copying| copying.transfer.status.get());
-        if let Some(status @ (CopyStatus::Complete | CopyStatus::Failed { .. })) = status {
+        if let Some(status @ (CopyStatus::Complete | CopyStatus::Refused | CopyStatus::Failed { .. })) = status {
             owner.handle_copy_progress(status).await;
         }
         Ok(())
@@ -364,30 +361,11 @@ impl Replica {
         site.log_event(|| format!("{} is loaded with {}", name(self.machine), self.instance(site)));
         // The transport exists if the process has loaded the lvstore before.
         let _ = self.call(core, site, "nvmf_create_transport", json!({ "trtype": "TCP" })).await;
-        let stores = self.call(core, site, "bdev_lvol_get_lvstores", json!({ "lvs_name": STORE })).await?;
-        let info = DiskInfo {
-            store: serde_json::from_value(stores[0]["uuid"].clone()).unwrap_or_default(),
-            opening: Uuid::nil(),
-            cluster_bytes: stores[0]["cluster_size"].as_u64().unwrap_or(0),
-            block_bytes: BLOCK_BYTES as u32,
-            had_checksums: self.has_checksums,
-        };
-        self.open(Lvstore {
-            core: core.clone(),
-            site: Rc::clone(site),
-            node: Rc::clone(&self.node),
-            machine: self.machine,
-            run,
-            boot_id: self.instance(site),
-            info,
-        });
+        let mut disk = Lvstore::describe(core, site, &self.node, self.machine, run).await?;
+        disk.boot_id = self.instance(site);
+        disk.info.had_checksums = self.has_checksums;
+        self.shared.open(disk);
         Ok(())
-    }
-
-    /// Gives the owner a new opening of the lvstore.
-    fn open(&self, mut disk: Lvstore) {
-        disk.info.opening = self.shared.new_uuid(self.machine);
-        self.shared.loaded.replace(Some(Arc::new(disk)));
     }
 
     async fn format(&self, core: &Core, site: &Site) -> Result<(), CallError> {
@@ -412,7 +390,14 @@ impl Replica {
 
     /// Returns the manager's request for a replica of `size` bytes.
     pub(crate) fn desired(size: u64) -> DesiredReplica {
-        DesiredReplica { volume: VOLUME.to_owned(), size, source: None, adopt_lvol: String::new(), standby: false }
+        DesiredReplica {
+            volume: VOLUME.to_owned(),
+            size,
+            source: None,
+            adopt_lvol: String::new(),
+            standby: false,
+            snapshot_bytes: 0,
+        }
     }
 
     /// Returns an engine's request to be admitted to the current head.
