@@ -55,6 +55,8 @@ pub enum Bug {
     StaleMetadata,
     /// The metadata does not grow beyond its fixed region.
     NoMetadataGrowth,
+    /// The engine fails a write to a full lvstore instead of waiting for a drop.
+    NoWaitForDrop,
 }
 
 impl Bug {

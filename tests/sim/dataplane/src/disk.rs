@@ -539,6 +539,13 @@ impl SimDisk {
         drop(medium);
         Self { info, has_lock, channel: SimChannel { disk_image, open } }
     }
+
+    /// Limits the device to the first `bytes` of its disk.
+    #[must_use]
+    pub fn truncated(mut self, bytes: u64) -> Self {
+        self.info.num_blocks = DISK_BLOCKS.min(bytes / BLOCK_BYTES as u64);
+        self
+    }
 }
 
 impl Bdev for SimDisk {

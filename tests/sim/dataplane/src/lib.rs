@@ -18,6 +18,7 @@ pub mod atlas;
 mod checks;
 pub mod disk;
 mod driver;
+mod full_disk;
 pub mod host;
 mod lone_disk;
 pub mod membership_store;

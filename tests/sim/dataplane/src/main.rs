@@ -124,6 +124,7 @@ fn main() -> ExitCode {
     );
     if !args.power_cuts {
         println!("owners: {} reopens from the log, {} adopted mirrors", sum.reopens, sum.adoptions);
+        println!("space: {} drops, {} interrupted, {} refusals", sum.drops, sum.interrupted_drops, sum.refusals);
         let FaultCounts { torn_blocks, flipped_bits, failed_reads, failed_writes, failed_flushes, .. } = sum.drives;
         println!(
             "drives: {torn_blocks} torn blocks, {flipped_bits} flipped bits, {failed_reads} failed reads, \

@@ -15,6 +15,7 @@ use std::rc::Rc;
 use engine_reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use engine_reactor::wait::Waiters;
 use engine_reactor::{CONTROL, Core};
+use lvol_core::injected::{self, Bug};
 use lvol_core::{CopyPart, Error, Lvol, Shortage};
 
 use super::owner::{self, Owned};
@@ -80,7 +81,7 @@ pub(super) fn start(core: &Core, owned: &Rc<Owned>, shortage: Shortage) {
 pub(super) async fn wait(core: &Core, owned: &Rc<Owned>, writer: &Lvol, steps: u64, deadline: Nanos) -> bool {
     let drops = &owned.drops;
     // Droppable data never displaces anything.
-    if writer.info().drop_rank.is_some() || core.now() >= deadline {
+    if writer.info().drop_rank.is_some() || core.now() >= deadline || injected::is(Bug::NoWaitForDrop) {
         return false;
     }
     if drops.steps() == steps && owned.store.may_free_space() {

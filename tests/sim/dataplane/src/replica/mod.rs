@@ -30,11 +30,11 @@ use mirror_sim::Rng;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-pub(crate) use self::driver::VOLUME;
-use self::driver::{PORT, Shared, SimDriver};
+use self::driver::PORT;
+pub(crate) use self::driver::{Shared, SimDriver, VOLUME};
 pub use self::driver::{machine_of, name};
-pub(crate) use self::lvstore::STORE;
-use self::lvstore::{Lvstore, replica_nqn};
+use self::lvstore::replica_nqn;
+pub(crate) use self::lvstore::{Lvstore, STORE};
 use crate::atlas;
 use crate::disk::{BLOCK_BYTES, DISK_BYTES, SimDisk};
 use crate::membership_store::MembershipStore;

@@ -81,6 +81,12 @@ pub struct Outcome {
     /// Mirrors that a restarted agent has adopted.
     pub adoptions: u64,
     pub faults: u64,
+    /// Snapshots that a full disk has dropped.
+    pub drops: u64,
+    /// Kills and power losses that followed the start of a drop.
+    pub interrupted_drops: u64,
+    /// Requests that a full disk has refused.
+    pub refusals: u64,
     pub drives: FaultCounts,
     /// Messages that had to wait for a preempted reactor.
     pub delayed_messages: u64,
@@ -96,6 +102,9 @@ impl std::ops::AddAssign for Outcome {
         self.reopens += other.reopens;
         self.adoptions += other.adoptions;
         self.faults += other.faults;
+        self.drops += other.drops;
+        self.interrupted_drops += other.interrupted_drops;
+        self.refusals += other.refusals;
         self.drives += other.drives;
         self.delayed_messages += other.delayed_messages;
         self.took_ns += other.took_ns;
@@ -109,6 +118,8 @@ pub enum Part {
     LoneDisk,
     /// Snapshots, copies, reverts, expansions and restores on two replica owners, without a mirror.
     Replicas,
+    /// Writes, droppable snapshots and reverts of several replicas on one nearly full disk.
+    FullDisk,
     /// The volume with unreadable sectors, but without the random faults before them.
     BadSectors,
     /// One scenario of the engine owner, without the random faults after it.
@@ -224,10 +235,11 @@ pub enum Broken {
 /// Returns a description of the violation.
 pub fn run(setup: &Setup, only: Option<Part>) -> Result<Outcome, String> {
     let mut outcome = Outcome::default();
-    for part in only.map_or(vec![Part::LoneDisk, Part::Replicas, Part::Volume], |part| vec![part]) {
+    for part in only.map_or(vec![Part::LoneDisk, Part::Replicas, Part::FullDisk, Part::Volume], |part| vec![part]) {
         outcome += match part {
             Part::LoneDisk => crate::lone_disk::run(setup)?,
             Part::Replicas => crate::scripted_engine::run(setup)?,
+            Part::FullDisk => crate::full_disk::run(setup)?,
             Part::BadSectors | Part::Owner | Part::Volume => run_volume(setup, part)?,
         };
     }

@@ -1,5 +1,6 @@
 //! The simulator finds an injected bug for each clause of rule 35 that the data plane implements, the
-//! injected bugs of both owners, and the effect of a late write on a disk without a lock (rule 40).
+//! injected bugs of both owners, the effect of a late write on a disk without a lock (rule 40), and a write that does
+//! not wait for a drop (rule 41).
 //!
 //! A release build has no injected bugs, so these tests run the short parts of a seed in their own process.
 
@@ -57,6 +58,7 @@ found! {
     only_the_caller_sees_a_failed_flush: LoneDisk, injected::plant(Some(Bug::FlushFailureOnlyForCaller));
     a_failed_flush_is_forgotten: LoneDisk, injected::plant(Some(Bug::FlushFailureNotRecorded));
     a_lack_of_space_counts_as_a_cache_loss: LoneDisk, injected::plant(Some(Bug::NoSpaceIsCacheLoss));
+    a_write_to_a_full_lvstore_does_not_wait: FullDisk, injected::plant(Some(Bug::NoWaitForDrop));
     an_lvstore_copies_a_lost_block_as_zeroes: BadSectors, injected::plant(Some(Bug::LostBlockAsZeroes));
     an_unreadable_block_is_not_reported: BadSectors, InjectedBug::Rule35NotReported.plant();
     an_unreadable_block_is_not_repaired: BadSectors, InjectedBug::Rule35NoRepair.plant();

@@ -8,7 +8,7 @@ mod injected;
 use std::path::Path;
 use std::process::Command;
 
-use dataplane_sim::{Part, Setup};
+use dataplane_sim::{Outcome, Part, Setup};
 
 /// Number of seeds within which an injected fault has to be detected.
 const FOUND_WITHIN: u64 = 20;
@@ -29,6 +29,30 @@ fn a_seed_reproduces_the_interleaving_of_reactors() {
     let outcome = dataplane_sim::run(&setup, Some(Part::LoneDisk)).unwrap();
     assert!(outcome.delayed_messages > 0, "{outcome:?}");
     assert_eq!(dataplane_sim::run(&setup, Some(Part::LoneDisk)), Ok(outcome));
+}
+
+#[test]
+fn a_nearly_full_disk_drops_snapshots_and_fails_no_write() {
+    let mut sum = Outcome::default();
+    for seed in 0..4 {
+        let outcome = dataplane_sim::run(&Setup::new(seed), Some(Part::FullDisk));
+        sum += outcome.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+    }
+    assert!(sum.drops > 0 && sum.faults > 0, "{sum:?}");
+}
+
+#[test]
+#[ignore = "needs a release build"]
+fn nearly_full_disks_refuse_requests_and_crash_during_drops() {
+    let mut counts = [0; 3];
+    for seed in 0..40 {
+        let (passed, text) = run(seed, &["--only", "full-disk"]);
+        assert!(passed, "{text}");
+        for (count, unit) in counts.iter_mut().zip([" drops,", " interrupted,", " refusals"]) {
+            *count += text.split_once(unit).unwrap().0.rsplit(' ').next().unwrap().parse::<u64>().unwrap();
+        }
+    }
+    assert!(counts.iter().all(|count| *count >= 5), "drops, interrupted drops and refusals: {counts:?}");
 }
 
 #[test]
