@@ -7,6 +7,7 @@
 mod checksums;
 mod crash;
 mod drives;
+mod droppable;
 mod duplicates;
 mod golden;
 mod holes;
