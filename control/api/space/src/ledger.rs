@@ -174,6 +174,20 @@ fn signed(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 
+/// Returns an upper bound of the space that the named lvol adds to the account when it becomes guaranteed.
+fn cost_of_keeping(lvols: &[Lvol], name: &str) -> i64 {
+    let by_name: BTreeMap<&str, &Lvol> = lvols.iter().map(|lvol| (lvol.name.as_str(), lvol)).collect();
+    let lineage = |name: &str| {
+        let parent = |child: &&Lvol| by_name.get(child.parent.as_deref()?).copied();
+        std::iter::successors(by_name.get(name).copied(), parent).take(lvols.len())
+    };
+    let guaranteed = lvols.iter().filter(|lvol| !lvol.is_droppable);
+    let needed: BTreeSet<&String> = guaranteed.flat_map(|lvol| lineage(&lvol.name)).map(|lvol| &lvol.name).collect();
+    // The ancestor that it shares with another guaranteed lvol can no longer be dropped either.
+    let fork = lineage(name).find(|lvol| needed.contains(&lvol.name)).filter(|fork| fork.name != name);
+    lineage(name).take(1).chain(fork).filter(|lvol| lvol.is_droppable).map(|lvol| lvol.held + lvol.metadata).sum()
+}
+
 /// Finds the replica to which an lvol belongs.
 struct Owners<'a> {
     names: BTreeMap<&'a str, &'a str>,
@@ -299,10 +313,7 @@ impl Ledger {
                 ("the replica", own(replica).saturating_sub(old.map_or(-to_copy, own)), 0)
             }
             Request::Snapshot(_) => with_more("the snapshot", share.next_snapshot),
-            Request::Keep(_, lvol) => {
-                let found = lvols.iter().find(|found| found.name == lvol && found.is_droppable);
-                with_more("keeping the droppable snapshot", found.map_or(0, |found| found.held + found.metadata))
-            }
+            Request::Keep(_, lvol) => with_more("keeping the droppable snapshot", cost_of_keeping(lvols, lvol)),
             Request::Growth(_, bytes) => with_more("the replica's snapshots", signed(bytes)),
             Request::Copy(_, bytes) => {
                 let total = stored.saturating_add(signed(bytes));
@@ -418,6 +429,17 @@ mod tests {
         let grant = ledger.admit(&[lvol("a", 30), lvol("a-snap-part", 10)], T0, T0, Request::Snapshot("a")).unwrap();
         ledger.release(grant, T1);
         assert_eq!(ledger.account(&[lvol("a-snap-1", 30), lvol("a-snap-part", 20)], T2, T2).promised, 100);
+    }
+
+    #[test]
+    fn keeping_a_branch_also_keeps_the_snapshot_that_it_shares_with_the_head() {
+        let parent = Some("a-snap-1".to_owned());
+        let lvols = [
+            Lvol { is_droppable: true, ..lvol("a-snap-1", 30) },
+            Lvol { is_droppable: true, parent: parent.clone(), ..lvol("a-snap-2", 30) },
+            Lvol { parent, ..lvol("a", 30) },
+        ];
+        assert_eq!(["a-snap-1", "a-snap-2", "a"].map(|name| cost_of_keeping(&lvols, name)), [30, 60, 0]);
     }
 
     #[test]

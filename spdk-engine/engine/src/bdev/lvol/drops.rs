@@ -23,6 +23,8 @@ use super::stores;
 
 /// Maximum time for which a write waits for space.
 pub(super) const WRITE_DEADLINE_NS: Nanos = 30 * NANOS_PER_S;
+/// Maximum time for which an operation waits for the batches of a drop.
+const OPERATION_DEADLINE_NS: Nanos = 5 * NANOS_PER_S;
 /// Pause before a step is repeated on a busy volume.
 const BUSY_PAUSE_NS: Nanos = 10 * NANOS_PER_MS;
 /// Time after a search without a result in which only a failure causes another one.
@@ -40,6 +42,8 @@ pub(super) struct Drops {
     steps: Cell<u64>,
     /// Counts the times that the task has ended.
     ends: Cell<u64>,
+    /// Whether another operation waits for the volumes that the current batch has locked.
+    is_in_the_way: Cell<bool>,
     idle_until: Cell<Nanos>,
     changed: Waiters,
 }
@@ -51,7 +55,7 @@ impl Drops {
     }
 
     /// Lets the waiting writes try again. Those that still fail report it anew.
-    fn count_step(&self) {
+    pub(super) fn count_step(&self) {
         self.failure.set(None);
         self.steps.set(self.steps.get() + 1);
         self.changed.wake();
@@ -93,12 +97,35 @@ pub(super) async fn wait(core: &Core, owned: &Rc<Owned>, writer: &Lvol, steps: u
     drops.steps() != steps
 }
 
+/// Runs an operation between the batches of a drop, which lock the dropped volume and its clone.
+pub(super) async fn between<T>(
+    core: &Core,
+    owned: &Owned,
+    operation: impl AsyncFn() -> Result<T, Error>,
+) -> Result<T, Error> {
+    let drops = &owned.drops;
+    let deadline = core.now() + OPERATION_DEADLINE_NS;
+    loop {
+        match operation().await {
+            Err(Error::Busy(_)) if drops.is_running.get() && core.now() < deadline => {
+                drops.is_in_the_way.set(true);
+                let steps = drops.steps();
+                let changed = drops.changed.until(|| drops.steps() != steps || !drops.is_running.get());
+                core.timeout(deadline.saturating_sub(core.now()), changed).await;
+            }
+            result => return result,
+        }
+    }
+}
+
 async fn run(core: Core, owned: Rc<Owned>) {
     let drops = &owned.drops;
+    let mut stuck = Vec::new();
     loop {
         let failure = drops.failure.get();
-        let dropped = match owned.store.choose_drop(failure.unwrap_or(Shortage::Expected)).await {
-            Ok(Some(lvol)) => drop_volume(&core, &owned, &lvol).await,
+        let mut chosen = None;
+        let dropped = match owned.store.choose_drop(failure.unwrap_or(Shortage::Expected), &stuck).await {
+            Ok(Some(lvol)) => drop_volume(&core, &owned, chosen.insert(lvol)).await,
             Ok(None) if drops.failure.get() == failure => break,
             Ok(None) => continue,
             Err(error) => Err(error),
@@ -113,7 +140,11 @@ async fn run(core: Core, owned: Rc<Owned>) {
             Err(error) => {
                 owned.propagate_failure();
                 tracing::warn!(store = %owned.shared.uuid, %error, "cannot drop a snapshot to free space");
-                break;
+                // A merge can fail on one unreadable cluster, which must not fail the writes that other drops can serve.
+                match (chosen, drops.failure.get()) {
+                    (Some(lvol), Some(Shortage::Write(_))) => stuck.push(lvol.id()),
+                    _ => break,
+                }
             }
         }
     }
@@ -140,6 +171,9 @@ async fn drop_volume(core: &Core, owned: &Rc<Owned>, lvol: &Lvol) -> Result<(), 
             next = changing(owned, lvol.prepare_delete(CopyPart { first, most: BATCH_CLUSTERS })).await?;
             owner::maintain_checksums(core, &owned.shared);
             owned.drops.count_step();
+            if owned.drops.is_in_the_way.take() {
+                core.sleep(BUSY_PAUSE_NS).await;
+            }
         }
     }
     let info = lvol.info();

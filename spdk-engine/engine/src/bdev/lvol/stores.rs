@@ -29,6 +29,7 @@ use engine_bdev::BdevError;
 use engine_bdev::activity::{Running, unless_stalled};
 use engine_bdev::registry::{Access, BdevEvent, Desc, Entry};
 use engine_reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
+use engine_reactor::wait::Waiters;
 use engine_reactor::{Core, CoreId};
 use engine_rpc::lvol::Operation;
 use futures::future::join_all;
@@ -81,6 +82,9 @@ pub struct Volume {
     initial: NewVolume,
     report: RefCell<Report>,
     bdev: RefCell<Option<Arc<LvolBdev>>>,
+    /// Whether its bdev has been unregistered and still has users.
+    is_closing: Cell<bool>,
+    closed: Waiters,
 }
 
 /// Error from opening an lvstore.
@@ -404,7 +408,13 @@ impl Lvols {
         }
         store.forget(new.report.info.id);
         let report = RefCell::new(new.report.clone());
-        let volume = Rc::new(Volume { initial: new, report, bdev: RefCell::default() });
+        let volume = Rc::new(Volume {
+            initial: new,
+            report,
+            bdev: RefCell::default(),
+            is_closing: Cell::new(false),
+            closed: Waiters::default(),
+        });
         store.insert(Rc::clone(&volume));
         self.register(store, &volume);
         volume
@@ -435,17 +445,21 @@ impl Lvols {
 
     /// Unregisters a volume's bdev and waits for its users to close it.
     pub async fn unregister(&self, volume: &Volume) {
-        let bdev = volume.bdev.borrow_mut().take();
-        if let Some(bdev) = bdev
-            && let Err(error) = self.app.registry().unregister(self.app.core(), &bdev.name).await
-        {
+        volume.closed.until(|| !volume.is_closing.get()).await;
+        let Some(bdev) = volume.bdev.borrow_mut().take() else { return };
+        volume.is_closing.set(true);
+        if let Err(error) = self.app.registry().unregister(self.app.core(), &bdev.name).await {
             tracing::debug!(%error, "the volume's bdev is already unregistered");
         }
+        volume.is_closing.set(false);
+        volume.closed.wake();
     }
 
-    /// Removes a deleted volume from the list.
-    pub fn forget(&self, store: &LvolStore, blob: BlobId) {
-        store.forget(blob);
+    /// Removes a deleted volume from the list, unless a new volume already has its blob ID.
+    pub fn forget(&self, store: &LvolStore, volume: &Rc<Volume>) {
+        if store.volume(volume.blob()).is_some_and(|listed| Rc::ptr_eq(&listed, volume)) {
+            store.forget(volume.blob());
+        }
     }
 
     /// Closes an lvstore: unregisters its volumes, closes it on its owner core, and releases its claims.

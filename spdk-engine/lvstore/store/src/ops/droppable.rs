@@ -72,9 +72,9 @@ impl Node {
 struct Survey(BTreeMap<BlobId, Node>);
 
 impl Survey {
-    /// Walks the entries of the volumes whose parent is droppable. I/O continues meanwhile.
-    async fn of(store: &LoadedStore) -> Self {
-        let mut survey = Self::of_tree(store);
+    /// Walks the entries of the volumes whose parent is droppable. I/O continues meanwhile. The `stuck` volumes count as guaranteed.
+    async fn of(store: &LoadedStore, stuck: &[BlobId]) -> Self {
+        let mut survey = Self::of_tree(store, stuck);
         let ids: Vec<BlobId> = survey.0.keys().copied().collect();
         for id in ids {
             let chain: Vec<_> =
@@ -102,13 +102,13 @@ impl Survey {
         survey
     }
 
-    fn of_tree(store: &LoadedStore) -> Self {
+    fn of_tree(store: &LoadedStore, stuck: &[BlobId]) -> Self {
         let state = store.state.borrow();
         let node = |blob: &Rc<Blob>| {
             let own = blob.state.borrow();
             // A damaged clone prevents the deletion of its parent.
             let has_lost_clone = own.clones.iter().any(|clone| !state.blobs.contains_key(clone));
-            let rank = blob.drop_rank().filter(|_| !has_lost_clone);
+            let rank = blob.drop_rank().filter(|_| !has_lost_clone && !stuck.contains(&blob.id));
             let parent = if let Parent::Snapshot(id) = own.parent { Some(id) } else { None };
             let allocated = own.allocated;
             let blob = blob.clone();
@@ -209,7 +209,7 @@ impl Store {
     /// Returns the space of every volume. [`SpaceUse::exclusive`] is 0 unless `with_exclusive` is set, which walks the entries of
     /// all clones. I/O continues meanwhile.
     pub async fn space(&self, with_exclusive: bool) -> Vec<SpaceUse> {
-        let survey = Survey::of(&self.inner).await;
+        let survey = Survey::of(&self.inner, &[]).await;
         let mut all = Vec::new();
         for node in survey.0.values() {
             let pages = node.blob.pages().len() as u64;
@@ -239,20 +239,23 @@ impl Store {
     }
 
     /// Chooses the next volume to drop, or returns `None` if no drop is needed or none would help. The caller closes the volume's
-    /// readers, [abandons](Lvol::abandon) it if it has a clone, and deletes it. An unfinished drop comes first.
+    /// readers, [abandons](Lvol::abandon) it if it has a clone, and deletes it. An unfinished drop comes first. The `stuck`
+    /// volumes, whose drops have failed, are skipped.
     ///
     /// Errors: [`Error::Busy`] while another operation is freeing space or is using the volume.
-    pub async fn choose_drop(&self, shortage: Shortage) -> Result<Option<Lvol>, Error> {
+    pub async fn choose_drop(&self, shortage: Shortage, stuck: &[BlobId]) -> Result<Option<Lvol>, Error> {
         let inner = &self.inner;
         inner.check_loaded()?;
-        if let Some(dropped) = inner.state.borrow().blobs.values().find(|blob| blob.is_dropped()) {
+        if let Some(dropped) =
+            inner.state.borrow().blobs.values().find(|blob| blob.is_dropped() && !stuck.contains(&blob.id))
+        {
             return Ok(Some(Lvol::new(inner, dropped)));
         }
         let is_needed = || shortage != Shortage::Expected || self.is_short_of_space();
         if !is_needed() {
             return Ok(None);
         }
-        let survey = Survey::of(inner).await;
+        let survey = Survey::of(inner, stuck).await;
         let chosen = survey.choose(shortage).filter(|_| is_needed());
         let has_changed =
             |node: &Node| node.blob.locked.get() || node.blob.removed.get() || node.blob.drop_rank() != node.rank;

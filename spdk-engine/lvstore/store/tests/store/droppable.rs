@@ -77,7 +77,7 @@ async fn drop_lvol(lvol: &Lvol) {
 }
 
 async fn next_drop(store: &Store) -> Option<Lvol> {
-    store.choose_drop(Shortage::Operation).await.unwrap()
+    store.choose_drop(Shortage::Operation, &[]).await.unwrap()
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn the_lowest_rank_is_dropped_first_and_only_in_a_shortage() {
         for (name, rank) in [("c", 30), ("a", 10), ("d", u8::MAX), ("b", 20)] {
             overwritten(&store, name, rank).await;
         }
-        assert!(store.choose_drop(Shortage::Expected).await.unwrap().is_none());
+        assert!(store.choose_drop(Shortage::Expected, &[]).await.unwrap().is_none());
         for name in ["a", "b", "c", "d"] {
             let lvol = next_drop(&store).await.unwrap();
             assert_eq!(lvol.name(), name);
@@ -155,7 +155,7 @@ fn a_snapshot_with_two_guaranteed_clones_is_not_droppable() {
         let fork = overwritten(&store, "fork", 10).await;
         let clone = fork.clone_to("clone", uuid("clone")).await.unwrap();
         assert!(store.space(false).await.iter().all(|space| !space.is_droppable));
-        assert!(store.choose_drop(Shortage::Write(clone.id())).await.unwrap().is_none());
+        assert!(store.choose_drop(Shortage::Write(clone.id()), &[]).await.unwrap().is_none());
 
         // The empty clone frees nothing, but it keeps the snapshot from being merged.
         clone.set_drop_rank(Some(u8::MAX)).await.unwrap();
@@ -199,11 +199,11 @@ fn a_load_keeps_the_ranks_and_resumes_the_drop_of_an_abandoned_lvol() {
         let store = load(&disk).await;
         let intact = store.lvol_by_name("intact").unwrap().info();
         assert_eq!((intact.drop_rank, intact.is_dropped), (Some(10), false));
-        let resumed = store.choose_drop(Shortage::Expected).await.unwrap().unwrap();
+        let resumed = store.choose_drop(Shortage::Expected, &[]).await.unwrap().unwrap();
         assert_eq!(resumed.name(), "abandoned");
         assert!(matches!(resumed.read(0, 512).await, Err(Error::NotPermitted(_))));
         drop_lvol(&resumed).await;
-        assert!(store.choose_drop(Shortage::Expected).await.unwrap().is_none());
+        assert!(store.choose_drop(Shortage::Expected, &[]).await.unwrap().is_none());
     });
 }
 

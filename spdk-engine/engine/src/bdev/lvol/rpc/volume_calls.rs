@@ -16,6 +16,7 @@ use lvol_core::{BlobId, ClearMethod, Error};
 use uuid::Uuid;
 
 use super::{check_name, failed, failed_with_errno, find_store, find_volume, late};
+use crate::bdev::lvol::drops;
 use crate::bdev::lvol::owner::{NewVolume, Owned};
 use crate::bdev::lvol::stores::{LvolStore, Lvols, Volume};
 
@@ -38,12 +39,12 @@ async fn set_drop_rank(app: &App, SetDropRank { lvol_name, rank }: SetDropRank) 
     let lvols = Lvols::of(app);
     let (store, volume) = find_volume(&lvols, &lvol_name)?;
     let blob = volume.blob();
-    let set = lvols.on_owner(&store, move |_, owned| async move {
+    let set = lvols.on_owner(&store, move |core, owned| async move {
         let lvol = owned.lvol(blob)?;
         if lvol.info().is_dropped {
             return Err(Error::NotFound(lvol_name));
         }
-        lvol.set_drop_rank(rank).await
+        drops::between(&core, &owned, async || lvol.set_drop_rank(rank).await).await
     });
     set.await.map_err(|e| failed_with_errno(&e))
 }
@@ -123,9 +124,11 @@ async fn snapshot(app: &App, request: CreateSnapshot) -> RpcResult<Uuid> {
     let (store, volume) = find_volume(&lvols, &request.lvol_name)?;
     check_name(&request.snapshot_name).map_err(late)?;
     let blob = volume.blob();
-    let made = lvols.on_owner(&store, move |_, owned| async move {
+    let made = lvols.on_owner(&store, move |core, owned| async move {
         let lvol = owned.lvol(blob)?;
-        let snapshot = lvol.snapshot_with_rank(&request.snapshot_name, Uuid::new_v4(), request.addax_drop_rank).await?;
+        let take =
+            async || lvol.snapshot_with_rank(&request.snapshot_name, Uuid::new_v4(), request.addax_drop_rank).await;
+        let snapshot = drops::between(&core, &owned, take).await?;
         Ok(describe(&owned, &[Some(snapshot.id()), Some(blob)]))
     });
     Ok(apply_volumes(&lvols, &store, made.await.map_err(|e| failed(&e))?))
@@ -207,8 +210,9 @@ async fn resize_now(app: &App, name: &str, size_bytes: u64) -> RpcResult<()> {
         return Err(late(libc::EBUSY));
     }
     let blob = volume.blob();
-    let resized = lvols.on_owner(&store, move |_, owned| async move {
-        owned.lvol(blob)?.resize(size_bytes).await?;
+    let resized = lvols.on_owner(&store, move |core, owned| async move {
+        let lvol = owned.lvol(blob)?;
+        drops::between(&core, &owned, async || lvol.resize(size_bytes).await).await?;
         Ok(describe(&owned, &[Some(blob)]))
     });
     let volumes = resized.await.map_err(|e| failed(&e))?;
@@ -258,13 +262,14 @@ async fn delete(app: &App, request: Name) -> RpcResult<()> {
         let info = lvol.info();
         let _change = owned.shared.durability.change();
         lvol.delete().await?;
+        owned.drops.count_step();
         let mut near: Vec<Option<BlobId>> = info.clones.iter().map(|id| Some(*id)).collect();
         near.push(info.parent);
         Ok(describe(&owned, &near))
     });
     match deleted.await {
         Ok(near) => {
-            lvols.forget(&store, blob);
+            lvols.forget(&store, &volume);
             apply_volumes(&lvols, &store, near);
             Ok(())
         }
