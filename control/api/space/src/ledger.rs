@@ -75,6 +75,9 @@ pub enum Request<'a> {
     Snapshot(&'a str),
     /// The named lvol must no longer be dropped, because it becomes guaranteed or is cloned.
     Keep(&'a str, &'a str),
+    /// A droppable head is prepared from the named droppable snapshot. This is free if the replica's reservation covers all its
+    /// data, because nothing is written until the revert ends.
+    Revert(&'a str, &'a str),
     /// A guaranteed snapshot of this size is copied. It draws on what the replica has reserved for copies.
     Copy(&'a str, u64),
     /// The replica's snapshots grow by this size.
@@ -174,18 +177,24 @@ fn signed(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 
-/// Returns an upper bound of the space that the named lvol adds to the account when it becomes guaranteed.
-fn cost_of_keeping(lvols: &[Lvol], name: &str) -> i64 {
+/// Returns the nearest droppable lvol, from the named one upwards, on which a guaranteed lvol other than `except` depends. It can no
+/// longer be dropped when a second guaranteed lvol depends on it.
+fn fork_of<'a>(lvols: &'a [Lvol], name: &str, except: &str) -> Option<&'a Lvol> {
     let by_name: BTreeMap<&str, &Lvol> = lvols.iter().map(|lvol| (lvol.name.as_str(), lvol)).collect();
     let lineage = |name: &str| {
         let parent = |child: &&Lvol| by_name.get(child.parent.as_deref()?).copied();
         std::iter::successors(by_name.get(name).copied(), parent).take(lvols.len())
     };
-    let guaranteed = lvols.iter().filter(|lvol| !lvol.is_droppable);
+    let guaranteed = lvols.iter().filter(|lvol| !lvol.is_droppable && lvol.name != except);
     let needed: BTreeSet<&String> = guaranteed.flat_map(|lvol| lineage(&lvol.name)).map(|lvol| &lvol.name).collect();
-    // The ancestor that it shares with another guaranteed lvol can no longer be dropped either.
-    let fork = lineage(name).find(|lvol| needed.contains(&lvol.name)).filter(|fork| fork.name != name);
-    lineage(name).take(1).chain(fork).filter(|lvol| lvol.is_droppable).map(|lvol| lvol.held + lvol.metadata).sum()
+    lineage(name).find(|lvol| needed.contains(&lvol.name)).filter(|fork| fork.is_droppable)
+}
+
+/// Returns an upper bound of the space that the named lvol adds to the account when it becomes guaranteed.
+fn cost_of_keeping(lvols: &[Lvol], name: &str) -> i64 {
+    let own = lvols.iter().find(|lvol| lvol.name == name && lvol.is_droppable);
+    let fork = fork_of(lvols, name, "").filter(|fork| fork.name != name);
+    own.into_iter().chain(fork).map(|lvol| lvol.held + lvol.metadata).sum()
 }
 
 /// Finds the replica to which an lvol belongs.
@@ -293,6 +302,7 @@ impl Ledger {
         let (Request::Replica { name, .. }
         | Request::Snapshot(name)
         | Request::Keep(name, _)
+        | Request::Revert(name, _)
         | Request::Copy(name, _)
         | Request::Growth(name, _)) = request;
         let account = self.account(lvols, listed_at, now);
@@ -314,6 +324,11 @@ impl Ledger {
             }
             Request::Snapshot(_) => with_more("the snapshot", share.next_snapshot),
             Request::Keep(_, lvol) => with_more("keeping the droppable snapshot", cost_of_keeping(lvols, lvol)),
+            Request::Revert(_, lvol) => {
+                let head = old.map_or("", |old| &old.head);
+                let fits = share.stored - share.snapshots <= share.size && fork_of(lvols, lvol, head).is_none();
+                with_more("reverting to the droppable snapshot", if fits { 0 } else { cost_of_keeping(lvols, lvol) })
+            }
             Request::Growth(_, bytes) => with_more("the replica's snapshots", signed(bytes)),
             Request::Copy(_, bytes) => {
                 let total = stored.saturating_add(signed(bytes));
@@ -325,7 +340,7 @@ impl Ledger {
                 .insert(name.to_owned(), (Some(need).filter(|_| !matches!(request, Request::Snapshot(_))), now));
             return Err(Refused { what, disk: self.disk.clone(), need, promised: account.promised, limit });
         }
-        if need > 0 {
+        if need > 0 || matches!(request, Request::Revert(..)) {
             self.demands.remove(name);
         }
         let total = if is_standby { 0 } else { total };
@@ -440,6 +455,18 @@ mod tests {
             Lvol { parent, ..lvol("a", 30) },
         ];
         assert_eq!(["a-snap-1", "a-snap-2", "a"].map(|name| cost_of_keeping(&lvols, name)), [30, 60, 0]);
+    }
+
+    #[test]
+    fn a_revert_is_free_while_the_reservation_covers_both_heads() {
+        let mut ledger = ledger(0);
+        ledger.admit(&[], T0, T0, create(70, 0)).unwrap();
+        let mut revert = |changed, heir: &str| {
+            let snapshot = Lvol { is_droppable: true, ..lvol("a-snap-1", 20) };
+            let heir = Lvol { parent: Some("a-snap-1".to_owned()), ..lvol(heir, changed) };
+            ledger.admit(&[snapshot, heir], T0, T0, Request::Revert("a", "a-snap-1")).is_ok()
+        };
+        assert_eq!([revert(10, "a"), revert(11, "a"), revert(0, "a-snap-2")], [true, false, false]);
     }
 
     #[test]

@@ -17,7 +17,7 @@
 
 use std::time::Duration;
 
-use addax_space::DropRank;
+use addax_space::{DropRank, Request};
 use mirror_core::ops::heads::{Over, Spare, change_over, may_go};
 use mirror_core::{ConfigError, Epoch, HeadId};
 use uuid::Uuid;
@@ -136,20 +136,31 @@ impl<D: Driver> Owner<D> {
             return Err(AgentError::Forbidden(text));
         }
         // The space of a fallback snapshot cannot be refused (a way out, rule 37).
-        if record.fallback_snapshot() != Some(request.snapshot) {
-            self.rank_snapshot(&request.snapshot, None).await?;
-        }
+        let is_fallback = record.fallback_snapshot() == Some(request.snapshot);
+        let rank = if is_fallback { None } else { self.reserve_revert(&disk, &request.snapshot).await? };
         let name = head_lvol_name(&self.name, &request.head);
         let mut spare = SpareHead { head, lvol: None, lvol_name: name, epoch: request.epoch, left: false };
         self.keep_spare(spare.clone()).await?;
         // Delete any lvol left by an interrupted call.
         disk.delete_lvol(&disk.lvol_alias(&spare.lvol_name)).await?;
-        let lvol = disk.clone_lvol(&snapshot, &spare.lvol_name, None).await?;
+        let lvol = disk.clone_lvol(&snapshot, &spare.lvol_name, rank).await?;
         fit(&*disk, lvol, record.size).await?;
         spare.lvol = Some(lvol);
         self.keep_spare(spare).await?;
         tracing::info!(replica = %self.name, head = %request.head, snapshot = %request.snapshot, "prepared");
         Ok(())
+    }
+
+    /// Keeps the snapshot of a revert from being dropped. Returns the rank of the prepared head until it is served.
+    async fn reserve_revert(&self, disk: &D::Disk, snapshot: &Uuid) -> Result<Option<DropRank>, AgentError> {
+        match self.rank_snapshot(snapshot, None).await {
+            Err(AgentError::NoSpace(_)) => {
+                let name = snapshot_lvol_name(&self.name, snapshot);
+                let _grant = self.driver.admit(disk, Request::Revert(&self.name, &name)).await?;
+                Ok(Some(DropRank::LastResort))
+            }
+            guaranteed => guaranteed.map(|()| None),
+        }
     }
 
     /// Deletes a prepared head, if it exists. Call this only after the revert has definitely failed.
