@@ -638,7 +638,6 @@ impl FakeState {
                 None => Err((-19, "No such device".to_owned())),
             },
             "addax_lvol_get_activity" => Ok(json!({})),
-            "addax_lvol_abandon" => yes,
             "addax_lvol_delete_damaged" => {
                 self.damaged.retain(|lvol| params["blob_id"] != lvol.blob_id);
                 yes
