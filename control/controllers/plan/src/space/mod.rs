@@ -42,6 +42,18 @@ pub(crate) fn share_of<'a>(observed: &'a Observed, replica: &Replica) -> Option<
     observed.disk_of(replica)?.space.as_ref()?.replicas.get(replica.metadata.name.as_ref()?)
 }
 
+/// Returns the space that refused snapshots and expansions need on a disk. They may fit there, and still wait for another disk.
+pub(crate) fn awaited(observed: &Observed, node: &str, disk: &str) -> i64 {
+    let need = |replica: &Replica| {
+        let name = &replica.spec.volume_name;
+        let waits = observed.snapshots.of_volume(name).any(snapshot::waits_for_space);
+        let snapshot = share_of(observed, replica).filter(|_| waits).map_or(0, |share| share.next_snapshot);
+        let volume = observed.volumes.get(name).filter(|volume| cannot_expand(volume));
+        snapshot.max(volume.map_or(0, |volume| volume.spec.size - replica.spec.size))
+    };
+    observed.replicas.on_node(node).filter(|replica| replica.spec.disk_id == disk).map(need).fold(0, i64::saturating_add)
+}
+
 impl<'a> Disk<'a> {
     pub(crate) fn new(observed: &'a Observed, node: &'a str, name: &'a str) -> Option<Self> {
         let seen = observed.agent(node)?.disks.get(name).filter(|seen| seen.reason.is_empty())?;

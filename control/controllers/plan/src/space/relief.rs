@@ -4,7 +4,7 @@
 //!
 //! *Invariants.*
 //! - Only a replica of a healthy volume moves, and never to a worse placement.
-//! - The destination has no demand and stays below the pressure threshold, so moves end.
+//! - The destination has no demand, keeps room for the requests that wait, and stays below the pressure threshold, so moves end.
 //! - One automatic move runs at a time. If two managers request one concurrently, the later one is withdrawn.
 
 use addax_api::node::{CONDITION_LOW_SPACE, DiskStatus, ReplicaSpace};
