@@ -148,7 +148,8 @@ impl<'a> Pass<'a> {
             Ok(node) => node,
             Err(why) => {
                 self.not_ready(new, &why);
-                return Vec::new();
+                let ends = self.siblings().filter_map(|(other, status)| status.attempt.as_ref().and(last_call_ends_at(other)));
+                return ends.filter(|end| *end > self.now).map(Action::RequeueAt).collect();
             }
         };
         let status = new.status.get_or_insert_default();
@@ -373,11 +374,17 @@ impl<'a> Pass<'a> {
         let waiting = self.siblings().filter(|(other, status)| {
             // A snapshot that is being deleted makes no new attempts, but its last call may still be in flight.
             let stands_aside = other.is_deleting() || has_no_space(other) || awaited_restore(other, volume).is_some();
-            !status.is_taken() && (!stands_aside || status.attempt.is_some())
+            let is_calling = status.attempt.is_some() && last_call_ends_at(other).is_none_or(|end| self.now < end);
+            !status.is_taken() && (!stands_aside || is_calling)
         });
         let places = waiting.map(|(other, status)| place(other, status.attempt.is_some()));
         places.filter(|place| *place < own).max().map(|(_, _, name)| name)
     }
+}
+
+/// Returns when the last call of a deleted snapshot has ended. Its object can stay much longer, for a replica that is down.
+fn last_call_ends_at(snapshot: &Snapshot) -> Option<Timestamp> {
+    Some(patch::after(snapshot.metadata.deletion_timestamp.as_ref()?.0, super::REPORT_TIMEOUT_SECONDS))
 }
 
 /// The snapshot state in the membership record.
