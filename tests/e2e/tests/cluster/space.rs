@@ -261,6 +261,19 @@ fn rule_41_a_fully_promised_disk_can_be_replaced_and_takes_writes_after_a_revert
 
 #[test]
 #[ignore = "needs ADDAX_BIN_DIR"]
+fn rule_41_a_fully_promised_disk_reverts_to_a_droppable_snapshot() {
+    let rig = Rig::with_added_disk(64);
+    let mut host = rig.volume("data", 60, 1, 40);
+    rig.run("snapshot create data --name daily --droppable");
+    write(&mut host, 0..10, 2);
+    host = rig.revert("data", "daily");
+    check(&mut host, 0..40, 1);
+    write(&mut host, 0..60, 3);
+    check(&mut host, 0..60, 3);
+}
+
+#[test]
+#[ignore = "needs ADDAX_BIN_DIR"]
 fn rule_41_the_metadata_of_snapshots_is_promised() {
     const SNAPSHOTS: u8 = 24;
     const CLUSTER_BYTES: i64 = 128 << 10;

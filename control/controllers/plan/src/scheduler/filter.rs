@@ -93,7 +93,11 @@ pub(super) fn disk<'a>(
         if status.space.as_ref().is_none_or(|space| space.demand > 0)
             || candidate.scheduled.saturating_add(need.reserved) > percent(candidate.limit, threshold)
             || used > percent(candidate.maximum, threshold)
-            || within_limit(need.reserved.saturating_add(crate::space::awaited(scheduler.observed, node, name)), &candidate).is_err()
+            || within_limit(
+                need.reserved.saturating_add(crate::space::awaited(scheduler.observed, node, name)),
+                &candidate,
+            )
+            .is_err()
         {
             return Err(Refusal::DiskUnderPressure);
         }

@@ -148,7 +148,8 @@ impl<'a> Pass<'a> {
             Ok(node) => node,
             Err(why) => {
                 self.not_ready(new, &why);
-                let ends = self.siblings().filter_map(|(other, status)| status.attempt.as_ref().and(last_call_ends_at(other)));
+                let ends =
+                    self.siblings().filter_map(|(other, status)| status.attempt.as_ref().and(last_call_ends_at(other)));
                 return ends.filter(|end| *end > self.now).map(Action::RequeueAt).collect();
             }
         };

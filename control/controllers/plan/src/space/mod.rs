@@ -51,7 +51,12 @@ pub(crate) fn awaited(observed: &Observed, node: &str, disk: &str) -> i64 {
         let volume = observed.volumes.get(name).filter(|volume| cannot_expand(volume));
         snapshot.max(volume.map_or(0, |volume| volume.spec.size - replica.spec.size))
     };
-    observed.replicas.on_node(node).filter(|replica| replica.spec.disk_id == disk).map(need).fold(0, i64::saturating_add)
+    observed
+        .replicas
+        .on_node(node)
+        .filter(|replica| replica.spec.disk_id == disk)
+        .map(need)
+        .fold(0, i64::saturating_add)
 }
 
 impl<'a> Disk<'a> {

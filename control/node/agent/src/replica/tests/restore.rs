@@ -95,6 +95,16 @@ fn at_head(epoch: u64, head: Uuid, of: Uuid) -> Promotion {
     Promotion { head, ..promotion(epoch, &format!("e{epoch}")) }
 }
 
+/// Clears the usage and the state of the checksums, which are reported after the replica runs, and the incarnation, whose change
+/// only makes an engine that has lost its connection fence the replica again.
+fn lasting(mut replica: pb::Replica) -> pb::Replica {
+    for snapshot in replica.snapshots.iter_mut().flat_map(|listed| &mut listed.snapshots) {
+        snapshot.frees_bytes = 0;
+        snapshot.releases_bytes = 0;
+    }
+    pb::Replica { allocated_bytes: 0, integrity: None, data_plane_incarnation: String::new(), ..replica }
+}
+
 #[tokio::test]
 async fn rule_25_a_replica_is_restored_from_its_label_whatever_happens_to_the_state_files() {
     let damages: [fn(&Path); 5] = [
@@ -110,14 +120,7 @@ async fn rule_25_a_replica_is_restored_from_its_label_whatever_happens_to_the_st
     assert!(node.plane.connect(NQN, &host_nqn("v", 3, "e3")));
     for damage in damages {
         node.restart(&MemoryStore::default(), |dir| state_files(dir).iter().for_each(|file| damage(file))).await;
-        // The usage and the state of the checksums are reported after the replica runs.
-        let after = pb::Replica { allocated_bytes: 0, integrity: None, ..node.running().await };
-        // A new ID only makes an engine that has lost its connection fence the replica again.
-        let data_plane_incarnation = after.data_plane_incarnation.clone();
-        assert_eq!(
-            after,
-            pb::Replica { allocated_bytes: 0, integrity: None, data_plane_incarnation, ..before.clone().unwrap() }
-        );
+        assert_eq!(lasting(node.running().await), lasting(before.clone().unwrap()));
         assert_eq!(node.plane.state.lock().unwrap().subsystems[NQN].sessions.len(), 1, "the session was ended");
     }
 }
