@@ -374,10 +374,16 @@ impl Ledger {
                 heirs.entry(&kept.name).or_default().push(lvol);
             }
         }
+        // A snapshot with several children is retained, even if all but one of them are droppable.
+        let mut children: BTreeMap<&str, usize> = BTreeMap::new();
+        for parent in lvols.iter().filter_map(|lvol| lvol.parent.as_deref()) {
+            *children.entry(parent).or_default() += 1;
+        }
         let is_reserved_in_full = |lvol: &Lvol| replica(lvol).is_some_and(|of| of.head == lvol.name && !of.trashed);
         let effect = |lvol: &Lvol| {
             let promised = match heirs.get(lvol.name.as_str()).map_or(&[][..], Vec::as_slice) {
                 _ if lvol.is_droppable || replica(lvol).is_none_or(|of| of.standby) => 0,
+                _ if children.get(lvol.name.as_str()) > Some(&1) => 0,
                 [] => lvol.held + lvol.metadata,
                 [heir] if is_reserved_in_full(heir) => lvol.held + lvol.metadata,
                 [_] => lvol.exclusive,
