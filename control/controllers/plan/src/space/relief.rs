@@ -12,6 +12,7 @@ use addax_api::placement::AutoBalance;
 use addax_api::replica::ReplicaMove;
 use addax_api::setting::Settings;
 use addax_api::space::percent;
+use addax_api::volume::CONDITION_SCHEDULED;
 use addax_api::{Node, Replica, ResourceExt, Time, condition};
 use jiff::Timestamp;
 
@@ -59,9 +60,13 @@ fn replicas_on<'a>(observed: &'a Observed, place: &'a Place) -> impl Iterator<It
     observed.replicas.on_node(&place.node).filter(|replica| replica.spec.disk_id == place.disk)
 }
 
-/// Whether a replica is about to leave the disk.
+/// Whether a replica is about to leave the disk. A move that a user has requested can wait forever for a destination.
 fn is_emptying(observed: &Observed, place: &Place) -> bool {
-    replicas_on(observed, place).any(|replica| replica.spec.move_to.is_some() && !replica.is_deleting())
+    let is_scheduled = |replica: &Replica| {
+        let status = observed.volumes.get(&replica.spec.volume_name).and_then(|volume| volume.status.as_ref());
+        status.is_none_or(|status| condition::is_true(&status.conditions, CONDITION_SCHEDULED))
+    };
+    replicas_on(observed, place).any(|replica| replica.spec.move_to.is_some() && !replica.is_deleting() && is_scheduled(replica))
 }
 
 /// A replica that may move. Sizes are in bytes.

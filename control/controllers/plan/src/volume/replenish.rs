@@ -31,6 +31,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use addax_api::engine::Mode;
 use addax_api::placement::DataLocality;
 use addax_api::replica::ReplicaMove;
+use addax_api::snapshot::SnapshotStatus;
+use addax_api::space::reserved_bytes;
 use addax_api::volume::{CONDITION_REDUNDANT, VolumeConfig};
 use addax_api::{DesiredState, InstanceState, LABEL_NODE, Replica, ReplicaAddress, ReplicaSpec, ResourceExt, name};
 use jiff::Timestamp;
@@ -181,7 +183,12 @@ pub(crate) fn awaited<'p>(pass: &'p Pass<'_>, config: &VolumeConfig) -> Option<(
 pub(crate) fn find_place(pass: &mut Pass<'_>, config: &VolumeConfig, beside: Vec<Place>) -> Option<InitialReplica> {
     let mut request = request(pass, beside);
     let is_degraded = pass.redundancy(config) < pass.new.spec.number_of_replicas as usize;
-    let moved = pass.replicas.values().find(|replica| replica.spec.move_to.is_some() && !replica.is_deleting());
+    let moving = pass.replicas.values().filter(|replica| replica.spec.move_to.is_some() && !replica.is_deleting());
+    // An automatic move goes first, so that it is withdrawn if it cannot end.
+    let moved = moving
+        .clone()
+        .min_by_key(|replica| replica.spec.move_to.as_ref().is_some_and(|to| to.automatic_since.is_none()));
+    request.beside.extend(moving.filter(|other| Some(*other) != moved).map(Place::of));
     let automatic = moved.filter(|moved| moved.spec.move_to.as_ref().is_some_and(|to| to.automatic_since.is_some()));
     let automatic = automatic.map(ResourceExt::name_any);
     request.moved = moved.and_then(|moved| {
@@ -266,13 +273,29 @@ fn peer_space(pass: &Pass<'_>, size: i64) -> (i64, i64) {
             replica.status.as_ref().map_or((0, 0), |own| (own.used_bytes() - own.allocated_bytes, own.used_bytes()))
         }
     };
+    // A snapshot stays droppable on a disk that cannot reserve it, but its copy is guaranteed. One more cluster covers its metadata.
+    let unreserved = |replica: &Replica| {
+        let is_droppable = |status: &SnapshotStatus| {
+            replica
+                .status
+                .as_ref()
+                .and_then(|own| own.snapshots.as_ref()?.get(&status.uuid))
+                .is_some_and(|copy| copy.droppable)
+        };
+        let cluster = observed.disk_of(replica).map_or(0, |disk| disk.cluster_size);
+        let pending =
+            loss::wanted(observed, pass.name).filter(|(one, status)| !one.spec.droppable && is_droppable(status));
+        pending
+            .map(|(_, status)| chain::copied_bytes(observed, pass.name, status, |base| !base.droppable) + cluster)
+            .sum::<i64>()
+    };
     let with_source = |replica: &Replica| {
         // The scheduler accounts for a backing image separately.
         let sources = source::flatten::backing(replica).iter().filter(|base| !image::copy::is_copy(base));
         let holders = sources.filter_map(|base| observed.replicas.get(&base.replica));
         let shared = holders.map(|holder| own(holder).0).fold(0, i64::saturating_add).min(size);
         let (snapshots, stored) = own(replica);
-        (snapshots + shared, stored + shared)
+        (snapshots + shared + unreserved(replica), stored + shared)
     };
     let complete = pass.replicas.values().filter(|replica| chain::has_guaranteed_snapshots(observed, replica));
     let largest = || pass.replicas.values().map(with_source).max().unwrap_or_default();
@@ -499,6 +522,20 @@ pub(crate) fn removable<'p>(pass: &'p Pass<'_>, config: &VolumeConfig) -> Vec<&'
     found
 }
 
+/// Whether the disk of a replacement has refused guaranteed snapshots that are newer than its reservation, while the volume is complete
+/// without it. It would otherwise hold its space forever, and the replica that it replaces could never leave.
+fn is_outgrown(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica) -> bool {
+    let observed = pass.observed;
+    let disk = observed.disk_of(replica).filter(|disk| disk.space.as_ref().is_some_and(|space| space.demand > 0));
+    let Some((disk, share)) = disk.zip(share_of(observed, replica)) else { return false };
+    let is_whole = |member: &&Replica| pass.is_healthy(member) && chain::has_guaranteed_snapshots(observed, member);
+    let whole = reserved_bytes(replica.spec.size, disk.cluster_size) + request(pass, Vec::new()).snapshot_bytes;
+    !chain::has_guaranteed_snapshots(observed, replica)
+        && spread::of(pass, pass.in_sync(config).filter(is_whole)) >= pass.new.spec.number_of_replicas as usize
+        && whole > share.reserved
+        && Scheduler::new(observed, &pass.settings, pass.now).is_over_limit(replica, whole - share.reserved)
+}
+
 /// Returns the replicas that the volume does not need, without considering their snapshots. These are the replicas that
 /// were never in sync and cannot be rebuilt. If the volume is complete, they also include the replicas that the
 /// membership record does not name, and one surplus in-sync replica, unless the volume needs their failure domains.
@@ -522,6 +559,10 @@ pub(crate) fn unneeded<'p>(pass: &'p Pass<'_>, config: &VolumeConfig) -> Vec<&'p
     let members: Vec<&Replica> = pass.in_sync(config).collect();
     let is_changing = members.iter().any(|replica| replica.is_deleting()) || !config.rebuilding.is_empty();
     if !is_changing && members.len() > wanted {
+        if let Some(outgrown) = members.iter().find(|replica| is_sound(replica) && is_outgrown(pass, config, replica)) {
+            found.push(outgrown);
+            return found;
+        }
         // Remove an unhealthy replica first, then an evicted one, and then the one whose removal leaves the best
         // placement. In a tie, prefer to keep a replica that shares data with clones, then one with the last copy of
         // a snapshot, then one whose snapshots have too few copies, then one that a repair needs, then one that needs no
