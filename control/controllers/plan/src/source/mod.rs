@@ -176,6 +176,11 @@ pub fn places(
     let usable = |holder: &&Replica| !holder.is_deleting() && flatten::backing(holder).len() < SOURCES_MAX;
     let holders = status.replicas.keys().filter(|holder| !taken(holder)).filter_map(|name| observed.replicas.get(name));
     let mut holders: Vec<&Replica> = holders.filter(usable).collect();
+    if let Some(holder) = holders.first().filter(|_| status.droppable) {
+        // A droppable snapshot with a linked clone cannot be dropped, so its disk must reserve it, and a cluster for its metadata.
+        let cluster = observed.disk_of(holder).map_or(0, |disk| disk.cluster_size);
+        request.snapshot_bytes = crate::chain::copied_bytes(observed, &holder.spec.volume_name, status, |base| !base.droppable) + cluster;
+    }
     let mut begin = Vec::new();
     let mut refusal = None;
     while begin.len() < wanted && !holders.is_empty() {

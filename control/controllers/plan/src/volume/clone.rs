@@ -13,12 +13,25 @@ use addax_api::volume::{CONDITION_INITIALIZED, CONDITION_SCHEDULED};
 use super::Pass;
 use super::create::{initialise, is_fresh};
 use super::replenish;
+use crate::model::observed::Tabled;
+use crate::model::predicates::owns;
 use crate::source;
 
 /// Advances toward the first membership record. `doomed` lists the replicas that cannot be created on their disks, and
 /// `good` lists those that exist or are being created.
 pub(super) fn step(pass: &mut Pass<'_>, doomed: &[String], mut good: Vec<String>) {
     doomed.iter().for_each(|name| pass.delete_replica(name));
+    // A replica can never be filled from a snapshot that has been dropped or lost, so it gives up its reservation.
+    let origin = pass.new.spec.source.as_ref().and_then(|source| pass.observed.snapshots.get(&source.snapshot));
+    let origin = origin.filter(|origin| !origin.is_deleting()).and_then(|origin| origin.status.as_ref());
+    if origin.is_some_and(|status| status.is_taken() && !status.ready) {
+        let is_unfilled = |name: &mut String| {
+            let replica = &pass.replicas[name.as_str()];
+            owns(pass.old, replica) && !source::is_initialized(replica) && is_fresh(replica) != Some(false)
+        };
+        let unfilled: Vec<String> = good.extract_if(.., is_unfilled).collect();
+        unfilled.iter().for_each(|name| pass.delete_replica(name));
+    }
     let is_rejected = |name: &mut String| pass.replicas.get(name.as_str()).and_then(source::corruption).is_some();
     let rejected: Vec<String> = good.extract_if(.., is_rejected).collect();
     // All replicas must be cloned from the same snapshot, or their data would differ.

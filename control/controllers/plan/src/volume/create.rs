@@ -23,7 +23,6 @@ use crate::model::action::Action;
 use crate::model::observed::Tabled;
 use crate::model::patch;
 use crate::model::predicates::{owns, state_of};
-use crate::scheduler::Unschedulable;
 use crate::scheduler::{Place, Scheduler};
 use crate::source::InitialReplica;
 use crate::{health, source};
@@ -66,7 +65,10 @@ pub(super) fn step(pass: &mut Pass<'_>) {
             return pass.actions.push(Action::RequeueAt(patch::after(pass.now, 1)));
         }
         // Several volumes that each keep a part of their replicas could block each other forever.
-        let gives_up = places.as_ref().is_err_and(Unschedulable::is_about_space) && !Bug::AdmissionByParts.is_enabled();
+        let has_lost_disk =
+            doomed.iter().any(|name| health::disk_failure(pass.observed, &pass.replicas[name]).is_some());
+        let gives_up = places.as_ref().is_err_and(|why| why.is_about_space() || has_lost_disk)
+            && !Bug::AdmissionByParts.is_enabled();
         let is_unused = |replica: &Replica| owns(pass.old, replica) && is_fresh(replica) != Some(false);
         let mut deleted = doomed.clone();
         deleted.retain(|name| places.is_ok() || has_lost_race(pass, &pass.replicas[name]));
@@ -236,6 +238,12 @@ fn is_doomed(pass: &Pass<'_>, replica: &Replica) -> bool {
         // A replica that this volume did not create (the objects were recreated) may hold data, so wait for its node to
         // return and report (missing record, rule 21).
         return is_fresh(replica) == Some(true) || owns(pass.old, replica);
+    }
+    if health::disk_failure(pass.observed, replica).is_some()
+        && owns(pass.old, replica)
+        && is_fresh(replica) != Some(false)
+    {
+        return true;
     }
     // A new replica on the same disk would find the same corruption, so this one stays as a marker (see `clone`).
     source::corruption(replica).is_none() && abandon_at(replica).is_some_and(|due| due <= pass.now)
