@@ -35,6 +35,15 @@ pub(crate) enum Bug {
     /// The modeled engine does not close while its in-sync replicas are lost (a way out, rule 37).
     #[cfg(test)]
     CloseWaitsForReplicas,
+    /// The modeled agent does not charge the metadata pages of snapshots (rule 41).
+    #[cfg(test)]
+    PagesAreFree,
+    /// The modeled agent does not make the head from before a revert droppable (rule 41).
+    #[cfg(test)]
+    FormerHeadIsKept,
+    /// The modeled agent reports that deleting a snapshot frees all that it stores (rule 41).
+    #[cfg(test)]
+    FreesAllocated,
 }
 
 #[cfg(test)]

@@ -661,6 +661,7 @@ mod tests {
             source: None,
             adopt_lvol: String::new(),
             standby: false,
+            snapshot_bytes: 0,
         })
     }
 

@@ -80,7 +80,7 @@ mod tests {
             (10, 500, None),
             (10, 5, Some("free space in that file system")),
             (10, 4, None),
-            (97, 500, Some("enlarge the disk")),
+            (97, 500, Some("add or enlarge a disk")),
         ] {
             let disk = seen.agents.get_mut("n1").unwrap().disks.get_mut("d").unwrap();
             disk.used_bytes = used << 30;

@@ -17,7 +17,8 @@ fn request(size: i64) -> Request<'static> {
         beside: Vec::new(),
         local: None,
         only_local: false,
-        pressure: None,
+        moved: None,
+        stored_bytes: 0,
         standby: false,
         snapshot_bytes: 0,
         image: "",
@@ -83,7 +84,7 @@ fn every_refusal_has_its_reason() {
         .with(node("down").disk("d", 100 * GIB).not_ready())
         .with(node("empty"))
         .with(node("off").disk("d", 100 * GIB).no_scheduling())
-        .with(node("small").disk("d", GIB))
+        .with(node("small").disk("d", 100 * GIB).available("d", GIB))
         .with(node("sold").disk("d", 100 * GIB).disk_off("off"))
         .with(replica("a", "w").on("sold", "d").size(99 * GIB));
     assert_eq!(
@@ -93,8 +94,8 @@ fn every_refusal_has_its_reason() {
             Refusal::NodeNotReady,
             Refusal::NoDisk,
             Refusal::NodeSchedulingDisabled,
-            Refusal::DiskFull { available: GIB, keep_free: GIB / 10 },
-            Refusal::DiskOverCommitted { scheduled: 99 * GIB, limit: 100 * GIB },
+            Refusal::DiskFull { available: GIB, keep_free: 2 * GIB },
+            Refusal::DiskOverCommitted { scheduled: 99 * GIB, limit: 98 * GIB },
             Refusal::DiskSchedulingDisabled,
         ]
     );
@@ -120,22 +121,26 @@ fn tags_must_all_be_there() {
 #[test]
 fn capacity_is_exact_at_its_edges() {
     let observed = observed().with(node("n1").disk("d", 100 * GIB).available("d", 20 * GIB));
-    // More than 10 GiB must stay free, so a replica that leaves exactly that is rejected.
-    assert!(place(&observed, &request(10 * GIB)).is_err());
-    assert!(place(&observed, &request(10 * GIB - 1)).is_ok());
+    // Where the limit does not ensure free space, the stored data must leave the margin, or 10 % with over-provisioning.
+    let storing = |stored_bytes| Request { stored_bytes, ..request(50 * GIB) };
+    assert!(place(&observed, &storing(18 * GIB)).is_ok());
+    assert!(place(&observed, &storing(18 * GIB + 1)).is_err());
+    let observed = observed.with(setting("storage-over-provisioning-percentage", "200"));
+    assert!(place(&observed, &storing(10 * GIB)).is_ok());
+    assert!(place(&observed, &storing(10 * GIB + 1)).is_err());
     let observed = super::tests::observed()
         .with(node("n1").disk("d", 100 * GIB))
         .with(replica("a", "w").on("n1", "d").size(50 * GIB));
-    assert!(place(&observed, &request(50 * GIB)).is_ok());
-    assert!(place(&observed, &request(50 * GIB + 1)).is_err());
+    assert!(place(&observed, &request(48 * GIB)).is_ok());
+    assert!(place(&observed, &request(48 * GIB + 1)).is_err());
 }
 
 #[test]
 fn unmanaged_space_is_not_schedulable_and_replicas_take_whole_clusters() {
     let disk = |change: fn(&mut DiskStatus)| observed().with(node("n1").disk("d", 100 * GIB).disk_status("d", change));
     let foreign = disk(|status| status.storage_unmanaged = 60 * GIB);
-    assert!(place(&foreign, &request(40 * GIB)).is_ok());
-    assert!(place(&foreign, &request(40 * GIB + 1)).is_err());
+    assert!(place(&foreign, &request(38 * GIB)).is_ok());
+    assert!(place(&foreign, &request(38 * GIB + 1)).is_err());
     // Each replica has a cluster of metadata.
     let coarse = disk(|status| status.cluster_size = 15 * GIB).with(replica("a", "w").on("n1", "d").size(1));
     assert!(place(&coarse, &request(45 * GIB)).is_ok());
@@ -149,9 +154,9 @@ fn rule_27_snapshots_and_orphans_count_against_the_limit() {
         status.storage_snapshots = 50 * GIB;
         status.storage_orphaned = 10 * GIB;
     });
-    assert!(place(&used, &request(40 * GIB)).is_ok());
-    assert!(place(&used, &request(40 * GIB + 1)).is_err());
-    assert!(place(&used, &Request { snapshot_bytes: 1, ..request(40 * GIB) }).is_err());
+    assert!(place(&used, &request(38 * GIB)).is_ok());
+    assert!(place(&used, &request(38 * GIB + 1)).is_err());
+    assert!(place(&used, &Request { snapshot_bytes: 1, ..request(38 * GIB) }).is_err());
 }
 
 #[test]
@@ -163,8 +168,8 @@ fn a_standby_volume_reserves_space_for_its_restore_point() {
 
     let mut used = empty.with(replica("a", "w").on("n1", "d").size(30 * GIB));
     used.edit::<Replica>("a", |replica| replica.spec.standby = true);
-    assert!(place(&used, &request(40 * GIB)).is_ok());
-    assert!(place(&used, &request(40 * GIB + 1)).is_err());
+    assert!(place(&used, &request(38 * GIB)).is_ok());
+    assert!(place(&used, &request(38 * GIB + 1)).is_err());
 }
 
 #[test]
@@ -184,8 +189,7 @@ fn the_sentence_groups_by_reason() {
     request.beside.extend([on("n1"), on("n2")]);
     assert_eq!(
         place(&observed, &request).unwrap_err().to_string(),
-        "no eligible disk for a replica of 1 GiB: n1, n2: already holding a replica; n3/d: 1 GiB free, of which 102.3 MiB must stay free \
-         (setting storage-minimal-available-percentage)"
+        "no eligible disk for a replica of 1 GiB: n1, n2: already holding a replica; n3/d: 0 B of the limit of 1003.5 MiB promised"
     );
     let nobody = super::tests::observed();
     assert!(place(&nobody, &request).unwrap_err().to_string().ends_with("there are no nodes"));

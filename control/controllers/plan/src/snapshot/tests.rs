@@ -37,7 +37,9 @@ fn step(observed: &Observed, name: &str, second: i64) -> (Observed, Vec<AgentCal
 /// The UUID of the requested attempt.
 fn asked(calls: &[AgentCall]) -> String {
     match calls {
-        [AgentCall::CreateSnapshot { volume, snapshot, uuid }] if volume == "v" && snapshot == "s" => uuid.clone(),
+        [AgentCall::CreateSnapshot { volume, snapshot, uuid, drop_rank: 0 }] if volume == "v" && snapshot == "s" => {
+            uuid.clone()
+        }
         other => panic!("one attempt is expected: {other:?}"),
     }
 }

@@ -31,6 +31,7 @@ fn with_source(change: impl FnOnce(&mut AgentReplica)) -> Observed {
     let mut seen = observed()
         .with(node("n1").disk("d", 100 * GIB))
         .with(agent("n1").disk("d", 100 * GIB).running_replica("s", false));
+    seen.agents.get_mut("n1").unwrap().disks.get_mut("d").unwrap().account = Some(Default::default());
     change(seen.agents.get_mut("n1").unwrap().replicas.get_mut("s").unwrap());
     seen
 }

@@ -785,6 +785,6 @@ fn a_new_replica_needs_space_for_the_data_that_its_snapshots_inherit() {
     seen.edit::<Replica>("a", holding(2 * KIB));
     assert_eq!(needed(&seen), 102 * KIB);
     seen.edit::<Replica>("a", |replica| replica.spec.sources.clear());
-    seen.edit::<Volume>("v", |volume| volume.status.get_or_insert_default().retained_bytes = 30 * KIB);
+    seen.edit::<Replica>("a", |replica| replica.status.get_or_insert_default().retained_bytes = 30 * KIB);
     assert_eq!(needed(&seen), 32 * KIB);
 }

@@ -9,7 +9,7 @@ use addax_api::{ConditionStatus, condition};
 use super::*;
 
 /// The clone state on the disks.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Clones {
     /// The snapshot that backs each replica, as its holder and its UUID.
     on: BTreeMap<String, (String, String)>,

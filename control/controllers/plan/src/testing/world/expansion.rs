@@ -77,7 +77,7 @@ fn rule_20_an_expansion_that_does_not_fit_can_be_canceled() {
     world.want_size(500 * GIB);
     world.settle();
     let held = condition::get(&world.status("v").conditions, CONDITION_EXPANDED).cloned().unwrap();
-    assert!(held.reason == "InsufficientSpace" && held.message.contains("100 GiB"), "{held:?}");
+    assert!(held.reason == "InsufficientSpace" && held.message.contains("limit of 90 GiB"), "{held:?}");
     assert!(world.sizes.values().all(|size| *size == 1 << 20), "nothing has changed");
     world.want_size(3 * GIB);
     world.settle();

@@ -138,10 +138,12 @@ fn rule_27_a_disk_is_charged_once_for_an_image() {
         crate::capacity::check(&world.truth, "a", &spec, world.now()).is_ok()
     };
     assert!(fits(&world, 2) && !fits(&world, 3), "only the disks with a copy have enough space");
-    assert_eq!(crate::image::incoming_bytes(&world.truth, &home, "d"), 0);
-    copy.status = None;
-    world.truth.replicas.put(Arc::new(copy));
-    assert_eq!(crate::image::incoming_bytes(&world.truth, &home, "d"), 99 * GIB);
+    // A copy requests the space of its image only until it holds it.
+    copy.spec.snapshot_bytes = 99 * GIB;
+    world.truth.replicas.put(Arc::new(copy.clone()));
+    assert_eq!(world.truth.replicas.requested(&home, "d", 0), copy.spec.size + 99 * GIB);
+    world.ticks(1);
+    assert_eq!(world.truth.replicas.requested(&home, "d", 0), copy.spec.size);
 }
 
 #[test]

@@ -11,6 +11,7 @@ use super::snapshots::ready;
 use super::*;
 use crate::injected::{Bug, ENABLED};
 use crate::loss;
+use crate::model::action::ObjectRef;
 use crate::model::predicates::removal_obstacle;
 use crate::volume::evict::is_evicting;
 
@@ -18,7 +19,7 @@ pub(super) const MISSING: &str = "DeviceMissing";
 const ENOSPC: &str = "No space left on device (os error 28)";
 
 /// Injected failures other than those of disks.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Mishaps {
     /// Nodes whose agents cannot write their state, so that deletions, copies and expansions fail.
     pub(super) obstructed: BTreeSet<String>,
@@ -112,6 +113,8 @@ impl World {
             let mut others = self.data.values().flat_map(BTreeMap::keys).filter(|other| *other != replica);
             let is_last = self.snapshots.has(replica, &status.uuid)
                 && !others.any(|other| self.snapshots.has(other, &status.uuid));
+            // Rule 41: a droppable snapshot is given up if the remaining replicas have no room for it.
+            let is_kept = is_kept && !(snapshot.spec.droppable && !status.dropped_by.is_empty());
             assert!(!(is_kept && is_last), "rule 26: {replica} took the last copy of {} with it", snapshot.name_any());
         }
     }
@@ -184,18 +187,20 @@ impl World {
         }
     }
 
+    /// Returns the identity and the version of every object.
+    pub(super) fn versions(&self) -> Vec<Option<ObjectRef>> {
+        let all = Kind::ALL.into_iter().flat_map(|kind| related::all_of(&self.truth, kind));
+        all.map(|key| crate::with_kind!(key.kind, K => K::table(&self.truth).get(&key.name).map(Tabled::reference)))
+            .collect()
+    }
+
     /// Runs until no object has changed for a while. Calls that fail are retried for ever, so they do not count.
     pub(super) fn settle_despite_failures(&mut self) {
-        let objects = |world: &Self| {
-            let all = Kind::ALL.into_iter().flat_map(|kind| related::all_of(&world.truth, kind));
-            let version = |key: crate::model::action::Key| crate::with_kind!(key.kind, K => K::table(&world.truth).get(&key.name).map(Tabled::reference));
-            all.map(version).collect::<Vec<_>>()
-        };
         let mut quiet = 0;
         for _ in 0..600 {
-            let before = objects(self);
+            let before = self.versions();
             self.tick();
-            quiet = if objects(self) == before { quiet + 1 } else { 0 };
+            quiet = if self.versions() == before { quiet + 1 } else { 0 };
             match quiet {
                 8 => return,
                 0..3 => {}

@@ -10,7 +10,7 @@
 //! failed disks and the invariants of rule 26. `space` adds writes, full disks and the invariants of rule 27.
 //! `deletion` adds pending deletions and the invariant of rule 32. `network` adds failed links and the invariants of
 //! rule 34. `operator` adds permanent losses and an operator who follows the remedies of rule 37. `trash` adds
-//! replica labels and the invariants of the trash.
+//! replica labels and the invariants of the trash. `account` has the properties of rule 41.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,11 +31,13 @@ use crate::model::observed::{AgentView, CallFailure, MemberMode, NodeLease, Obse
 use crate::related;
 use crate::testing::builders::{agent, apply, at, member, observed, setting, volume};
 
+mod account;
 mod clones;
 mod deletion;
 mod expansion;
 mod images;
 mod kubernetes;
+mod lvstore;
 mod maintenance;
 mod mishaps;
 mod network;
@@ -56,6 +58,7 @@ const LEASE_SECONDS: i64 = 12;
 /// Ticks that a rebuild takes.
 const REBUILD_TICKS: u64 = 3;
 
+#[derive(Clone)]
 struct World {
     /// The actual state of the API objects, the leases and all agents.
     truth: Observed,
@@ -89,14 +92,24 @@ struct World {
 
 impl World {
     fn new() -> Self {
+        let mut world = Self::stopped(space::CAPACITY);
+        NODES.iter().for_each(|node| world.power_on(node));
+        world.tick();
+        world
+    }
+
+    /// Returns a cluster whose nodes have never run. Each has one disk of `capacity` bytes.
+    fn stopped(capacity: i64) -> Self {
+        let mut space = space::Space::default();
         let mut truth = observed().with(setting("replica-replenishment-wait-interval", "60"));
         for node in NODES {
-            truth = truth.with(agent(node).disk("d", 100 * GIB));
+            truth = truth.with(agent(node).disk("d", capacity));
+            space.disks.entry(node.to_owned()).or_default().store.capacity = capacity;
             truth.agents.get_mut(node).unwrap().disks.get_mut("d").unwrap().uuid = format!("disk-{node}");
         }
-        let mut world = Self {
+        Self {
             truth,
-            up: NODES.iter().map(|node| (*node).to_owned()).collect(),
+            up: BTreeSet::new(),
             data: NODES.iter().map(|node| ((*node).to_owned(), BTreeMap::new())).collect(),
             sizes: BTreeMap::new(),
             second: 0,
@@ -106,13 +119,11 @@ impl World {
             clones: clones::Clones::default(),
             mishaps: mishaps::Mishaps::default(),
             network: network::Network::default(),
-            space: space::Space::default(),
+            space,
             contents: operator::Contents::default(),
             unconfirmed: BTreeSet::new(),
             trash: trash::Model::default(),
-        };
-        world.tick();
-        world
+        }
     }
 
     fn now(&self) -> Timestamp {
@@ -122,7 +133,8 @@ impl World {
     /// The observed state of the node's manager: all API objects, and the agents whose InstanceManagers it owns.
     fn seen_by(&self, node: &str) -> Observed {
         let mut seen = self.truth.clone().me(node);
-        seen.this_node.default_disk = Some(("d".to_owned(), DiskSpec::file("/disks/d", 100 * GIB)));
+        seen.this_node.default_disk =
+            Some(("d".to_owned(), DiskSpec::file("/disks/d", self.space.disks[node].store.capacity)));
         seen.agents.retain(|name, _| {
             let owned = self.truth.instance_managers.get(name).is_some_and(|object| object.owner() == node);
             self.up.contains(name) && owned
@@ -139,6 +151,7 @@ impl World {
             self.truth.leases.insert(node.clone(), lease);
         }
         let mut busy = self.move_mirrors();
+        busy |= self.work_on_disks();
         self.report_labels();
         self.report_contents();
         self.report_space();
@@ -244,6 +257,7 @@ impl World {
         match call {
             AgentCall::PutDisk(request) => {
                 self.agent(node).disks.entry(request.name.clone()).or_default().spec = Some(request.clone());
+                self.configure_disk(node, request);
                 Ok(())
             }
             AgentCall::RemoveDisk(request) => self.remove_disk(node, &request.name),
@@ -258,9 +272,7 @@ impl World {
             {
                 Err(operator::DAMAGED)
             }
-            AgentCall::StartReplica(pb::StartReplicaRequest { name, create, size_bytes, source, .. }) => {
-                self.start_replica(node, name, (*create, signed(*size_bytes)), source.as_ref())
-            }
+            AgentCall::StartReplica(request) => self.admit_replica(node, request),
             AgentCall::StopReplica(pb::StopReplicaRequest { name }) => {
                 self.agent(node).replicas.remove(name);
                 Ok(())
@@ -276,7 +288,7 @@ impl World {
                 self.agent(node).replicas.remove(name);
                 self.data.get_mut(node).unwrap().remove(name);
                 self.snapshots.forget(name);
-                self.space.forget(name);
+                self.erase_replica(node, name);
                 Ok(())
             }
             AgentCall::StartEngine { request, access_policy } => {
@@ -352,7 +364,12 @@ impl World {
                 Ok(())
             }
             AgentCall::RecoverVolume(recovery) => self.recover(recovery),
-            AgentCall::CreateSnapshot { volume, uuid, .. } => self.take_snapshot(node, volume, uuid),
+            AgentCall::CreateSnapshot { volume, uuid, drop_rank, .. } => {
+                self.take_snapshot(node, volume, uuid, *drop_rank)
+            }
+            AgentCall::SetSnapshotRank(pb::SetSnapshotRankRequest { name, snapshot, drop_rank }) => {
+                self.rank_snapshot(name, snapshot, *drop_rank)
+            }
             AgentCall::ExpandVolume(pb::ExpandVolumeRequest { volume, size_bytes }) => {
                 self.expand(node, volume, signed(*size_bytes))
             }
@@ -377,10 +394,6 @@ impl World {
         (create, size): (bool, i64),
         source: Option<&pb::ReplicaSource>,
     ) -> Result<(), &'static str> {
-        if create || self.data[node].contains_key(name) {
-            let has = self.sizes.get(name).filter(|_| self.data[node].contains_key(name));
-            self.admit(node, size - has.unwrap_or(&0))?;
-        }
         if let Some(source) = source.filter(|_| create && !self.data[node].contains_key(name)) {
             self.grow(node, name, source)?;
         }
@@ -392,6 +405,8 @@ impl World {
             data.insert(name.to_owned(), false);
         }
         let fresh = !data[name];
+        let linked = source.filter(|source| !source.replica.is_empty());
+        self.disk(node).create(name, size, linked.map(|source| lvstore::lvol_name(&source.replica, &source.snapshot)));
         let replica = agent(node).running_replica(name, fresh);
         let mut scratch = Observed::default().with(replica);
         let mut view = scratch.agents.remove(node).unwrap();
@@ -403,7 +418,7 @@ impl World {
             self.agent(node).replicas.get_mut(name).unwrap().state = InstanceState::Starting;
         }
         self.report_source(node, name);
-        self.report_snapshots(node, name);
+        self.report_snapshots(node);
         Ok(())
     }
 

@@ -16,7 +16,7 @@ use crate::model::observed::VerdictWait;
 const REPORT_SECONDS: i64 = 2;
 
 /// The storage network.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Network {
     pub(super) is_modeled: bool,
     /// The failed links, each in both directions.

@@ -27,7 +27,7 @@ pub(super) enum Damage {
 }
 
 /// The data on the replicas.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Contents {
     /// The last second in which each replica was in sync, unless a rebuild from a source has overwritten its data.
     in_sync_at: BTreeMap<String, i64>,

@@ -1,6 +1,6 @@
 //! Replica placement and moves: zones, data locality, auto-balance, node eviction, offline rebuilds and rebuild limits.
 
-use addax_api::placement::{AutoBalance, DataLocality};
+use addax_api::placement::DataLocality;
 use addax_api::volume::{CONDITION_LOCAL, CONDITION_SCHEDULED};
 use addax_api::{NodeSpec, VolumeSpec, condition};
 
@@ -167,18 +167,19 @@ fn replicas_move_apart_only_with_auto_balance() {
 #[test]
 fn replicas_leave_a_full_disk_one_at_a_time_and_only_for_one_with_space() {
     let mut world = plain();
-    for name in ["v", "w"] {
-        world.declare_on(name, &["n1"], |spec| spec.replica_auto_balance = Some(AutoBalance::BestEffort));
+    let moving = ["u", "v", "w"];
+    for name in moving {
+        world.declare_on(name, &["n1"], |spec| spec.size = 20 * GIB);
         world.attach(name, "n1");
     }
-    world.choose("replica-auto-balance-disk-pressure-percentage", "50");
-    NODES.iter().for_each(|node| world.agent(node).disks.get_mut("d").unwrap().available_bytes = unsigned(50 * GIB));
-    world.settle();
-    world.agent("n1").disks.get_mut("d").unwrap().available_bytes = unsigned(30 * GIB);
-    assert_eq!(world.watch(|world| world.truth.replicas.len()), [2].into());
-    world.agent("n3").disks.get_mut("d").unwrap().available_bytes = unsigned(90 * GIB);
-    assert_eq!(world.watch(|world| world.truth.replicas.len()), [2, 3].into());
-    assert_eq!([world.holders("v"), world.holders("w")], [["n3"], ["n3"]]);
+    world.declare_on("x", &NODES[1..], |spec| spec.size = 20 * GIB);
+    world.choose("replica-auto-balance-disk-pressure-percentage", "30");
+    let count = |world: &World| moving.iter().flat_map(|name| world.truth.replicas.of_volume(name)).count();
+    assert_eq!(world.watch(count), [3].into());
+    world.delete(Kind::Volume, "x");
+    assert_eq!(world.watch(count), [3, 4].into());
+    let holders: BTreeSet<String> = moving.iter().flat_map(|name| world.holders(name)).collect();
+    assert!(holders.len() == 3 && holders.contains("n1"), "{holders:?}");
 }
 
 #[test]

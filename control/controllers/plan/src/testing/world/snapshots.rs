@@ -6,6 +6,7 @@ use addax_api::condition;
 use addax_api::revert::{RevertPhase, RevertRequest};
 use addax_api::snapshot::CONDITION_COMPLETE;
 
+use super::lvstore::lvol_name;
 use super::*;
 use crate::snapshot::unwanted;
 use crate::testing::builders::snapshot;
@@ -29,7 +30,7 @@ pub(super) fn fate() -> impl Strategy<Value = Fate> {
 }
 
 /// The snapshots on each replica.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Stored {
     on: BTreeMap<String, BTreeSet<String>>,
     /// The snapshots that replicas missed and then copied.
@@ -44,6 +45,22 @@ impl Stored {
         self.copied.retain(|(of, _)| of != replica);
     }
 
+    pub(super) fn insert(&mut self, replica: &str, uuid: &str, is_copied: bool) {
+        self.on.entry(replica.to_owned()).or_default().insert(uuid.to_owned());
+        self.copied.extend(is_copied.then(|| (replica.to_owned(), uuid.to_owned())));
+    }
+
+    pub(super) fn remove(&mut self, replica: &str, uuid: &str) {
+        if let Some(names) = self.on.get_mut(replica) {
+            names.remove(uuid);
+        }
+        self.copied.remove(&(replica.to_owned(), uuid.to_owned()));
+    }
+
+    pub(super) fn copied_by(&self, replica: &str) -> BTreeSet<String> {
+        self.copied.iter().filter(|(of, _)| of == replica).map(|(_, uuid)| uuid.clone()).collect()
+    }
+
     pub(super) fn has(&self, replica: &str, uuid: &str) -> bool {
         self.on.get(replica).is_some_and(|names| names.contains(uuid))
     }
@@ -56,21 +73,7 @@ impl World {
         self.truth = self.truth.clone().with(snapshot(&name, "v").made(i64::from(self.snapshots.made)));
     }
 
-    /// The agent reports a replica's snapshots.
-    pub(super) fn report_snapshots(&mut self, node: &str, replica: &str) {
-        let names = self.snapshots.on.get(replica).cloned().unwrap_or_default();
-        let sizes = names.iter().map(|name| (name.clone(), self.space.of_snapshot(replica, name).max(1))).collect();
-        if let Some(view) = self.agent(node).replicas.get_mut(replica) {
-            view.snapshots = Some(sizes);
-        }
-        let copied =
-            self.snapshots.copied.iter().filter(|(of, _)| of == replica).map(|(_, uuid)| uuid.clone()).collect();
-        if let Some(view) = self.agent(node).replicas.get_mut(replica) {
-            view.copied = copied;
-        }
-    }
-
-    /// The agent copies a snapshot to a replica instantly.
+    /// The agent starts to copy a snapshot to a replica. A full clone is filled instantly.
     pub(super) fn copy_snapshot(&mut self, node: &str, copy: &pb::CopySnapshotRequest) -> Result<(), &'static str> {
         let pb::CopySnapshotRequest { name: replica, snapshot, base, holders, .. } = copy;
         let holders: Vec<_> = holders.iter().map(|holder| &holder.replica).collect();
@@ -78,39 +81,40 @@ impl World {
             object.status.as_ref().is_some_and(|status| status.uuid == *snapshot) && !object.is_deleting()
         });
         let is_image = |name: &str| self.truth.replicas.get(name).is_some_and(addax_api::Replica::holds_image);
+        // The objects show a drop only later.
+        let had =
+            |replica: &str, uuid: &str| self.snapshots.has(replica, uuid) || self.space.has_dropped(replica, uuid);
         for &holder in holders.iter().filter(|holder| !is_image(holder)) {
             let recorded = wanted.and_then(|object| object.status.clone()).expect("a snapshot is copied that is none");
             assert!(
-                recorded.replicas.contains_key(holder) && holder != replica,
+                (recorded.replicas.contains_key(holder) || self.space.has_dropped(holder, snapshot))
+                    && holder != replica,
                 "{holder} gives what it does not have"
             );
-            assert!(base.is_empty() || self.snapshots.has(holder, base), "{holder} does not have the base {base}");
+            assert!(base.is_empty() || had(holder, base), "{holder} does not have the base {base}");
         }
-        if !holders.iter().any(|holder| self.is_reachable(holder) && self.snapshots.has(holder, snapshot)) {
-            return Err("no holder can be reached");
-        }
+        let holder = holders.iter().find(|holder| self.is_reachable(holder) && self.snapshots.has(holder, snapshot));
+        let contents = self.space.contents(&lvol_name(holder.ok_or("no holder can be reached")?, snapshot)).unwrap();
         if self.clones.gets(replica) {
+            if !self.overwrite(replica, &contents) {
+                return Err(space::NO_SPACE);
+            }
             self.clones.got(replica, snapshot);
             self.agent(node).replicas.get_mut(replica).unwrap().state = InstanceState::Running;
             self.report_source(node, replica);
             return Ok(());
         }
-        assert!(base.is_empty() || self.snapshots.has(replica, base), "{replica} does not have the base {base}");
-        self.reserve_copy(node, replica, snapshot)?;
-        self.snapshots.on.entry(replica.clone()).or_default().insert(snapshot.clone());
-        self.snapshots.copied.insert((replica.clone(), snapshot.clone()));
-        self.report_snapshots(node, replica);
-        Ok(())
+        assert!(base.is_empty() || had(replica, base), "{replica} does not have the base {base}");
+        self.begin_copy(copy, &contents)
     }
 
-    fn put_snapshot(&mut self, replica: &str, uuid: &str) {
-        self.snapshots.on.entry(replica.to_owned()).or_default().insert(uuid.to_owned());
-        for node in self.up.clone() {
-            self.report_snapshots(&node, replica);
-        }
-    }
-
-    pub(super) fn take_snapshot(&mut self, node: &str, volume: &str, uuid: &str) -> Result<(), &'static str> {
+    pub(super) fn take_snapshot(
+        &mut self,
+        node: &str,
+        volume: &str,
+        uuid: &str,
+        rank: u32,
+    ) -> Result<(), &'static str> {
         if !self.is_current(node, volume) {
             return Err("the volume is not open");
         }
@@ -126,11 +130,12 @@ impl World {
         let refuses = |member: &String| !self.is_reachable(member) || self.snapshots.has(member, uuid);
         if members.iter().any(refuses) || fate == Some(Fate::Refused) {
             let reached = members.iter().find(|member| self.is_reachable(member)).cloned();
-            reached.iter().for_each(|member| self.put_snapshot(member, uuid));
+            let reached = reached.filter(|member| !self.snapshots.has(member, uuid));
+            _ = self.snapshot_heads(reached.as_slice(), uuid, rank);
             return Err(NO_SNAPSHOT);
         }
-        self.reserve_snapshot(&members, uuid)?;
-        members.iter().for_each(|member| self.put_snapshot(member, uuid));
+        self.snapshot_heads(&members, uuid, rank)?;
+        self.space.set_head(volume, uuid, true);
         self.swap(volume, |config| {
             config.snapshots.version += 1;
             config.snapshots.last = uuid.to_owned();
@@ -170,6 +175,9 @@ impl World {
         if prepared.is_empty() || prepared.iter().any(lacks) || fate == Some(Fate::Refused) {
             return Err(NO_SNAPSHOT);
         }
+        prepared.iter().try_for_each(|member| self.rank_snapshot(member, &revert.snapshot, 0))?;
+        prepared.iter().for_each(|member| self.space.disk_of(member).store.revert(member, &revert.snapshot));
+        self.space.set_head(volume, &revert.snapshot, false);
         let epoch = config.epoch + 1;
         self.swap(volume, |config| {
             config.snapshots.version += 1;
@@ -188,12 +196,10 @@ impl World {
 
     pub(super) fn delete_snapshot(&mut self, node: &str, replica: &str, uuid: &str) {
         self.check_deletion(replica, uuid);
-        self.space.forget_snapshot(replica, uuid);
-        if let Some(names) = self.snapshots.on.get_mut(replica) {
-            names.remove(uuid);
-        }
-        self.snapshots.copied.remove(&(replica.to_owned(), uuid.to_owned()));
-        self.report_snapshots(node, replica);
+        let deleted = lvol_name(replica, uuid);
+        self.disk(node).store.delete(|name, _| name == deleted);
+        self.snapshots.remove(replica, uuid);
+        self.report_snapshots(node);
     }
 
     /// Checks that replicas hold the ready snapshots that list them, and that each UUID belongs to one snapshot.
@@ -206,7 +212,7 @@ impl World {
             }
             assert!(names.insert(status.uuid.clone()), "{} is the name of two snapshots", status.uuid);
             for replica in status.replicas.keys().filter(|name| self.truth.replicas.get(name).is_some()) {
-                let has = self.snapshots.has(replica, &status.uuid);
+                let has = self.snapshots.has(replica, &status.uuid) || self.space.has_dropped(replica, &status.uuid);
                 assert!(has, "{replica} does not have {}: {status:?}", object.name_any());
             }
         }

@@ -1,34 +1,61 @@
-//! Space on the disks: writes, the agents' admission of replicas and snapshots, and file systems that others fill (rule 27).
+//! Space on the disks: writes, the agents' admission of replicas and snapshots, copies in parts, drops, and file systems that others
+//! fill (rule 27). [`lvstore`] models each disk.
 //!
-//! A write rewrites a whole volume, so a head is empty or full, and a snapshot shares nothing with the next one.
+//! An agent publishes its account once in each tick, so the managers act on one that is up to a second old.
+
+use std::ops::Range;
+use std::time::Duration;
 
 use addax_api::condition;
-use addax_api::node::{CONDITION_LOW_SPACE, reservation_limit};
+use addax_api::node::CONDITION_LOW_SPACE;
+use addax_api::replica::SnapshotProgress;
+use addax_api::space::{DropRank, GrantId, Request, limit};
 use addax_api::volume::CONDITION_REBUILDING;
 
+use super::lvstore::{Clusters, Disk, Lvol, Role, TRIMMED, bytes, difference, lvol_name};
 use super::mishaps::assert_found;
 use super::placement::plain;
 use super::snapshots::ready;
 use super::*;
 use crate::injected::Bug;
+use crate::model::observed::SnapshotSpace;
 
 /// The error with which agents reject a reservation.
 pub(super) const NO_SPACE: &str = "the disk has too little unreserved space";
-const CAPACITY: i64 = 100 * GIB;
+/// The capacity of a disk in most tests.
+pub(super) const CAPACITY: i64 = 100 * GIB;
+/// The most seconds by which an agent's clock advances in one tick. Tests skip minutes, in which a manager would have repeated
+/// its refused requests and so kept their demands alive.
+const TICK_SECONDS_MAX: i64 = 20;
+/// Number of parts in which a snapshot is copied.
+const PARTS: usize = 3;
 
-/// What occupies the disks, in bytes.
-#[derive(Debug, Default)]
+/// A running copy of a snapshot.
+#[derive(Clone, Debug)]
+struct Copy {
+    request: pb::CopySnapshotRequest,
+    grant: Option<GrantId>,
+    /// The parts that remain.
+    parts: Vec<Clusters>,
+}
+
+/// What occupies the disks.
+#[derive(Clone, Debug, Default)]
 pub(super) struct Space {
+    /// By node.
+    pub(super) disks: BTreeMap<String, Disk>,
     /// By replica.
-    heads: BTreeMap<String, i64>,
-    /// By replica and snapshot.
-    snapshots: BTreeMap<(String, String), i64>,
-    /// Space that other files use in each node's file system.
-    filler: BTreeMap<String, i64>,
+    copies: BTreeMap<String, Copy>,
+    /// The replicas and UUIDs of the snapshots that have been dropped at some time.
+    dropped: BTreeSet<(String, String)>,
+    /// The parent of each snapshot by UUID, and of each volume's head by the volume's name.
+    parents: BTreeMap<String, String>,
+    /// The version of the last write.
+    version: u32,
+    /// The second of the last tick.
+    second: i64,
     /// Nodes that do not report their filler, as under a quota.
     hidden: BTreeSet<String>,
-    /// The volumes that were written.
-    written: BTreeSet<String>,
     /// Replicas that left the in-sync set for lack of space.
     ejected: BTreeSet<String>,
     /// How many rebuilds ran out of space.
@@ -36,121 +63,356 @@ pub(super) struct Space {
 }
 
 impl Space {
-    pub(super) fn forget(&mut self, replica: &str) {
-        self.heads.remove(replica);
-        self.snapshots.retain(|(of, _), _| of != replica);
+    /// Whether the replica's disk has ever dropped the snapshot.
+    pub(super) fn has_dropped(&self, replica: &str, uuid: &str) -> bool {
+        self.dropped.contains(&(replica.to_owned(), uuid.to_owned()))
     }
 
-    pub(super) fn forget_snapshot(&mut self, replica: &str, uuid: &str) {
-        self.snapshots.remove(&(replica.to_owned(), uuid.to_owned()));
+    pub(super) fn is_copying(&self) -> bool {
+        !self.copies.is_empty()
     }
 
-    pub(super) fn of_snapshot(&self, replica: &str, uuid: &str) -> i64 {
-        self.snapshots.get(&(replica.to_owned(), uuid.to_owned())).copied().unwrap_or(0)
+    fn home_of(&self, replica: &str) -> String {
+        self.disks.iter().find(|(_, disk)| disk.records.contains_key(replica)).unwrap().0.clone()
     }
 
-    fn head(&self, replica: &str) -> i64 {
-        self.heads.get(replica).copied().unwrap_or(0)
+    /// Returns the disk of an existing replica.
+    pub(super) fn disk_of(&mut self, replica: &str) -> &mut Disk {
+        self.disks.values_mut().find(|disk| disk.records.contains_key(replica)).unwrap()
+    }
+
+    /// Returns the contents of an lvol, on whichever disk it is.
+    pub(super) fn contents(&self, lvol: &str) -> Option<Clusters> {
+        let disk = self.disks.values().find(|disk| disk.store.lvols.contains_key(lvol))?;
+        Some(disk.store.contents(lvol))
+    }
+
+    /// Notes that the volume's head is now a child of the snapshot.
+    pub(super) fn set_head(&mut self, volume: &str, uuid: &str, is_new: bool) {
+        let previous = self.parents.insert(volume.to_owned(), uuid.to_owned());
+        self.parents.extend(previous.filter(|_| is_new).map(|parent| (uuid.to_owned(), parent)));
     }
 }
 
 impl World {
-    fn home_of(&self, replica: &str) -> String {
-        self.data.iter().find(|(_, data)| data.contains_key(replica)).unwrap().0.clone()
+    pub(super) fn disk(&mut self, node: &str) -> &mut Disk {
+        self.space.disks.get_mut(node).unwrap()
     }
 
-    fn snapshot_bytes(&self, node: &str) -> i64 {
-        let here = self.space.snapshots.iter().filter(|((replica, _), _)| self.data[node].contains_key(replica));
-        here.map(|(_, bytes)| bytes).sum()
+    /// Whether the node's agent runs and can use its disk.
+    pub(super) fn is_working(&self, node: &str) -> bool {
+        self.up.contains(node) && self.truth.agents[node].connected && !self.has_lost_disk(node)
     }
 
-    fn filler(&self, node: &str) -> i64 {
-        self.space.filler.get(node).copied().unwrap_or(0)
+    /// Derives the limit from the configuration that the agent was given.
+    pub(super) fn configure_disk(&mut self, node: &str, desired: &pb::PutDiskRequest) {
+        let disk = self.disk(node);
+        let of = |percent: u32| limit(disk.store.capacity, signed(desired.reserved_bytes), 0, percent.into());
+        disk.ledger.limit = desired.over_provisioning_percent.map(of);
     }
 
-    fn free(&self, node: &str) -> i64 {
-        let heads: i64 = self.data[node].keys().map(|replica| self.space.head(replica)).sum();
-        CAPACITY - heads - self.snapshot_bytes(node) - self.filler(node)
+    /// The agents continue their copies, delete former heads and rebase lvols. Returns whether a copy was running.
+    pub(super) fn work_on_disks(&mut self) -> bool {
+        let elapsed = (self.second - self.space.second).clamp(1, TICK_SECONDS_MAX);
+        self.space.second = self.second;
+        let copying: Vec<String> = self.space.copies.keys().cloned().collect();
+        copying.iter().for_each(|replica| self.continue_copy(replica));
+        for node in NODES {
+            self.disk(node).now += Duration::from_secs(unsigned(elapsed));
+            if self.is_working(node) {
+                self.disk(node).store.delete(|_, lvol| lvol.role == Role::Former);
+                self.disk(node).untidy.clone().iter().for_each(|replica| self.tidy(replica));
+            }
+        }
+        !copying.is_empty()
+    }
+
+    /// Makes each lvol of the replica a child of the nearest ancestor that the replica holds.
+    fn tidy(&mut self, replica: &str) {
+        let volume = replica.split("-r-").next().unwrap();
+        let node = self.space.home_of(replica);
+        let Space { disks, parents, .. } = &mut self.space;
+        let disk = disks.get_mut(&node).unwrap();
+        let mut is_done = true;
+        for (name, lvol) in disk.store.lvols.clone().iter().rev().filter(|(_, lvol)| lvol.replica == replica) {
+            let own = match &lvol.role {
+                Role::Head => volume,
+                Role::Snapshot(uuid) => uuid,
+                _ => continue,
+            };
+            let lvols = &disk.store.lvols;
+            let is_live = |name: &str| lvols.get(name).is_some_and(|lvol| lvol.role != Role::Deleted);
+            let ancestors = std::iter::successors(parents.get(own), |child| parents.get(*child));
+            let wanted = ancestors.map(|uuid| lvol_name(replica, uuid)).find(|name| is_live(name));
+            let actual = disk.store.chain(name).skip(1).find(|name| is_live(name));
+            if let Some(wanted) = wanted.filter(|wanted| actual != Some(wanted)) {
+                is_done &= disk.rebase(name, &wanted);
+            }
+        }
+        if is_done {
+            disk.untidy.remove(replica);
+        }
+    }
+
+    /// Removes the snapshots that the disks have dropped from their replicas.
+    fn note_drops(&mut self) {
+        for (replica, uuid) in self.space.disks.values_mut().flat_map(|disk| disk.store.dropped.drain(..)) {
+            self.snapshots.remove(&replica, &uuid);
+            self.space.dropped.insert((replica, uuid));
+        }
     }
 
     /// The agents report the space of their disks and replicas.
     pub(super) fn report_space(&mut self) {
-        if self.space.written.is_empty() && self.space.filler.is_empty() {
-            return;
-        }
+        self.note_drops();
         for node in NODES {
-            let unreported = if self.space.hidden.contains(node) { self.filler(node) } else { 0 };
-            let free = self.free(node) + unreported;
-            let snapshots = self.snapshot_bytes(node);
-            let agent = self.truth.agents.get_mut(node).unwrap();
-            let disk = agent.disks.get_mut("d").unwrap();
-            disk.available_bytes = unsigned(free);
-            disk.snapshot_bytes = unsigned(snapshots);
-            agent.replicas.iter_mut().for_each(|(name, replica)| replica.allocated_bytes = self.space.head(name));
+            if !self.up.contains(node) || !self.truth.agents[node].connected {
+                continue;
+            }
+            let disk = &self.space.disks[node];
+            let account = disk.account();
+            let describe = |(name, share): (&String, &addax_api::space::ReplicaAccount)| {
+                let share = pb::ReplicaAccount {
+                    reserved: share.reserved,
+                    size: share.size,
+                    snapshots: share.snapshots,
+                    to_copy: share.to_copy,
+                    stored: share.stored,
+                    droppable: share.droppable,
+                    next_snapshot: share.next_snapshot,
+                    demand: share.demand,
+                    is_snapshot_refused: share.is_snapshot_refused,
+                    trashed: share.trashed,
+                };
+                (name.clone(), share)
+            };
+            let unreported = if self.space.hidden.contains(node) { disk.store.filler } else { 0 };
+            let Some(seen) = self.truth.agents.get_mut(node).unwrap().disks.get_mut("d") else { continue };
+            seen.available_bytes = unsigned(disk.store.free() + unreported);
+            seen.used_bytes = unsigned(disk.store.used());
+            seen.snapshot_bytes = unsigned(account.replicas.values().map(|share| share.snapshots).sum());
+            seen.account = disk.ledger.limit.map(|limit| pb::Account {
+                limit,
+                promised: account.promised,
+                droppable: account.droppable,
+                replicas: account.replicas.iter().map(describe).collect(),
+                can_drop: true,
+            });
+            self.report_snapshots(node);
         }
     }
 
-    /// The agent's check of the limit that it was given.
-    pub(super) fn admit(&self, node: &str, need: i64) -> Result<(), &'static str> {
-        let desired = self.truth.agents[node].disks.get("d").and_then(|disk| disk.spec.as_ref());
-        let limit = desired.and_then(|desired| {
-            Some(reservation_limit(CAPACITY, signed(desired.reserved_bytes), desired.over_provisioning_percent?.into()))
-        });
-        let charge = |one: &String| if self.is_marked(one) { self.space.head(one) } else { self.sizes[one] };
-        let reserved = self.data[node].keys().map(charge).sum::<i64>() + self.snapshot_bytes(node);
-        if need > 0 && limit.is_some_and(|limit| reserved + need > limit) { Err(NO_SPACE) } else { Ok(()) }
+    /// The agent reports the lvols of its replicas.
+    pub(super) fn report_snapshots(&mut self, node: &str) {
+        self.note_drops();
+        let Disk { store, ledger, .. } = &self.space.disks[node];
+        let has_snapshots = store.lvols.values().any(|lvol| matches!(lvol.role, Role::Snapshot(_)));
+        let freed = if has_snapshots { ledger.freed(&store.list()) } else { BTreeMap::new() };
+        for (replica, view) in &mut self.truth.agents.get_mut(node).unwrap().replicas {
+            let mut snapshots = BTreeMap::new();
+            view.snapshot_space.clear();
+            view.retained_bytes = 0;
+            for (name, lvol) in store.lvols.iter().filter(|(_, lvol)| lvol.replica == *replica) {
+                match &lvol.role {
+                    Role::Head => view.allocated_bytes = lvol.allocated(),
+                    Role::Deleted => view.retained_bytes += lvol.allocated(),
+                    Role::Snapshot(uuid) => {
+                        let freed = freed[name];
+                        let space = SnapshotSpace { drop_rank: lvol.rank, frees: freed.free, releases: freed.promised };
+                        view.snapshot_space.insert(uuid.clone(), space);
+                        snapshots.insert(uuid.clone(), lvol.allocated().max(1));
+                    }
+                    Role::Meta | Role::Part | Role::Former => {}
+                }
+            }
+            view.snapshots = Some(snapshots);
+            view.copied = self.snapshots.copied_by(replica);
+            view.copying = self.space.copies.get(replica).map(|copy| SnapshotProgress {
+                snapshot: copy.request.snapshot.clone(),
+                percent: (100 - 100 * copy.parts.len() / PARTS) as u32,
+                ..SnapshotProgress::default()
+            });
+        }
     }
 
-    /// The snapshot takes over the data of each head.
-    pub(super) fn reserve_snapshot(&mut self, replicas: &[String], uuid: &str) -> Result<(), &'static str> {
-        replicas.iter().try_for_each(|replica| self.admit(&self.home_of(replica), self.space.head(replica)))?;
-        for replica in replicas {
-            let bytes = self.space.heads.remove(replica).unwrap_or(0);
-            self.space.snapshots.insert((replica.clone(), uuid.to_owned()), bytes);
+    /// Starts a replica, if the disk grants its creation or expansion.
+    pub(super) fn admit_replica(&mut self, node: &str, request: &pb::StartReplicaRequest) -> Result<(), &'static str> {
+        let &pb::StartReplicaRequest { ref name, create, size_bytes: size, standby, snapshot_bytes: to_copy, .. } =
+            request;
+        let is_new = !self.data[node].contains_key(name);
+        let disk = self.disk(node);
+        let mut outcome = Ok(());
+        if create || !is_new {
+            outcome = disk.admit_briefly(Request::Replica { name, size, standby, to_copy });
         }
+        if let Some(source) = request.source.as_ref().filter(|source| is_new && !source.replica.is_empty()) {
+            let snapshot = lvol_name(&source.replica, &source.snapshot);
+            outcome = outcome.and_then(|()| disk.admit_briefly(Request::Keep(&source.replica, &snapshot)));
+        }
+        let outcome =
+            outcome.and_then(|()| self.start_replica(node, name, (create, signed(size)), request.source.as_ref()));
+        match outcome {
+            Err(_) if is_new => self.disk(node).ledger.forget(name),
+            Ok(()) if is_new || to_copy == 0 => self.disk(node).edit(name, |record| record.to_copy = signed(to_copy)),
+            _ => {}
+        }
+        outcome
+    }
+
+    pub(super) fn erase_replica(&mut self, node: &str, replica: &str) {
+        self.end_copy(replica);
+        self.disk(node).erase(replica);
+    }
+
+    /// Takes a snapshot on all of the replicas, or on none if a disk refuses it.
+    pub(super) fn snapshot_heads(&mut self, replicas: &[String], uuid: &str, rank: u32) -> Result<(), &'static str> {
+        let admit = |replica: &String| self.space.disk_of(replica).admit(Request::Snapshot(replica));
+        let grants: Vec<_> = replicas.iter().filter(|_| rank == 0).map(admit).collect();
+        let is_granted = grants.iter().all(Result::is_ok);
+        for replica in replicas.iter().filter(|_| is_granted) {
+            self.space.disk_of(replica).store.snapshot(replica, uuid, rank);
+            self.snapshots.insert(replica, uuid, false);
+        }
+        for (replica, grant) in replicas.iter().zip(grants) {
+            grant.into_iter().for_each(|grant| self.space.disk_of(replica).release(grant));
+        }
+        replicas.iter().for_each(|replica| self.report_snapshots(&self.space.home_of(replica)));
+        if is_granted { Ok(()) } else { Err(NO_SPACE) }
+    }
+
+    pub(super) fn rank_snapshot(&mut self, replica: &str, uuid: &str, rank: u32) -> Result<(), &'static str> {
+        let name = lvol_name(replica, uuid);
+        if !self.snapshots.has(replica, uuid) {
+            return Err(snapshots::NO_SNAPSHOT);
+        }
+        let disk = self.space.disk_of(replica);
+        if rank == 0 {
+            disk.admit_briefly(Request::Keep(replica, &name))?;
+        }
+        disk.store.lvols.get_mut(&name).unwrap().rank = rank;
+        self.report_snapshots(&self.space.home_of(replica));
         Ok(())
     }
 
-    pub(super) fn reserve_copy(&mut self, node: &str, replica: &str, uuid: &str) -> Result<(), &'static str> {
-        let sizes = self.space.snapshots.iter().filter(|((_, of), _)| of == uuid).map(|(_, bytes)| *bytes);
-        let bytes = sizes.max().unwrap_or(0);
-        self.admit(node, bytes)?;
-        if bytes > self.free(node) {
+    /// Starts to copy a snapshot with these contents. One that differs little from its base is copied at once.
+    pub(super) fn begin_copy(
+        &mut self,
+        request: &pb::CopySnapshotRequest,
+        contents: &Clusters,
+    ) -> Result<(), &'static str> {
+        let replica = &request.name;
+        if self.space.copies.contains_key(replica) {
+            return Ok(());
+        }
+        if self.snapshots.has(replica, &request.snapshot) {
+            // The manager did not count the replica as a holder. The copy would have the same contents.
+            self.snapshots.insert(replica, &request.snapshot, true);
+            self.report_snapshots(&self.space.home_of(replica));
+            return Ok(());
+        }
+        let is_guaranteed = request.drop_rank == 0;
+        let disk = self.space.disk_of(replica);
+        if !disk.store.make_room(disk.store.page) && !is_guaranteed {
             return Err(NO_SPACE);
         }
-        self.space.snapshots.insert((replica.to_owned(), uuid.to_owned()), bytes);
+        let is_usable = |name: &String| disk.store.lvols.get(name).is_some_and(|base| base.rank == 0 || !is_guaranteed);
+        let base = Some(lvol_name(replica, &request.base)).filter(is_usable);
+        let clusters = difference(&base.as_ref().map(|base| disk.store.contents(base)).unwrap_or_default(), contents);
+        let need = Request::Copy(replica, unsigned(bytes(&clusters) + disk.store.page));
+        let grant = is_guaranteed.then(|| disk.admit(need)).transpose()?;
+        let part = lvol_name(replica, "part");
+        let rank = if is_guaranteed { 0 } else { DropRank::Copy as u32 };
+        disk.store.lvols.insert(part.clone(), Lvol::new(replica, Role::Part, base, rank));
+        disk.edit(replica, |record| record.part = Some(part));
+        let clusters: Vec<(i64, u32)> = clusters.into_iter().collect();
+        let parts = clusters.chunks(clusters.len().div_ceil(PARTS).max(1)).map(|part| part.iter().copied().collect());
+        self.space.copies.insert(replica.clone(), Copy { request: request.clone(), grant, parts: parts.collect() });
+        self.continue_copy(replica);
+        self.report_snapshots(&self.space.home_of(replica));
         Ok(())
     }
 
-    /// Fills the replica's head as far as its disk allows. Returns whether all of it was written.
-    fn allocate(&mut self, volume: &str, replica: &str) -> bool {
-        let node = self.home_of(replica);
-        let size = self.config(volume).unwrap().size;
-        let has = size.min(self.space.head(replica) + self.free(&node));
-        assert!(has == size || self.filler(&node) > 0, "rule 27: a write to {replica} fails without over-provisioning");
-        self.space.heads.insert(replica.to_owned(), has);
-        has == size
+    /// Copies the next part of a snapshot.
+    fn continue_copy(&mut self, replica: &str) {
+        let copy = self.space.copies.get_mut(replica).unwrap();
+        let clusters = copy.parts.pop().unwrap_or_default();
+        let is_last = copy.parts.is_empty();
+        let pb::CopySnapshotRequest { snapshot, holders, drop_rank: rank, .. } = copy.request.clone();
+        let can_give = |holder: &pb::SnapshotHolder| {
+            self.is_reachable(&holder.replica) && self.snapshots.has(&holder.replica, &snapshot)
+        };
+        let can_run = self.is_working(&self.space.home_of(replica)) && holders.iter().any(can_give);
+        let part = lvol_name(replica, "part");
+        let disk = self.space.disk_of(replica);
+        if !can_run || !disk.store.lvols.contains_key(&part) || !disk.store.write(&part, &clusters) {
+            self.end_copy(replica);
+        } else if is_last {
+            let lvol = disk.store.lvols.remove(&part).unwrap();
+            let stored = if rank == 0 { lvol.allocated() + disk.store.page } else { 0 };
+            disk.edit(replica, |record| record.to_copy = (record.to_copy - stored).max(0));
+            disk.store
+                .lvols
+                .insert(lvol_name(replica, &snapshot), Lvol { role: Role::Snapshot(snapshot.clone()), rank, ..lvol });
+            disk.untidy.insert(replica.to_owned());
+            self.note_drops();
+            self.snapshots.insert(replica, &snapshot, true);
+            self.end_copy(replica);
+            self.tidy(replica);
+        }
+    }
+
+    /// Ends the replica's copy, and discards it if it is unfinished.
+    fn end_copy(&mut self, replica: &str) {
+        let Some(copy) = self.space.copies.remove(replica) else { return };
+        let disk = self.space.disk_of(replica);
+        disk.store.delete(|_, lvol| lvol.replica == replica && lvol.role == Role::Part);
+        disk.edit(replica, |record| record.part = None);
+        copy.grant.into_iter().for_each(|grant| disk.release(grant));
+    }
+
+    /// Writes to the replica's head as far as its disk allows. Returns whether all of it was written.
+    fn allocate(&mut self, replica: &str, clusters: &Clusters) -> bool {
+        let store = &mut self.space.disk_of(replica).store;
+        let fits = store.write(replica, clusters);
+        assert!(fits || store.filler > 0, "rule 27: a write to {replica} fails without over-provisioning: {store:?}");
+        self.note_drops();
+        fits
+    }
+
+    /// Gives the replica's head these contents. Returns whether the disk had the space.
+    pub(super) fn overwrite(&mut self, replica: &str, contents: &Clusters) -> bool {
+        let clusters = difference(&self.space.contents(replica).unwrap(), contents);
+        self.allocate(replica, &clusters)
     }
 
     /// The end of a rebuild. Returns whether the disk had the space.
     pub(super) fn fill_head(&mut self, volume: &str, replica: &str) -> bool {
-        let fits = !self.space.written.contains(volume) || self.allocate(volume, replica);
+        let contents = self.config(volume).unwrap().in_sync.iter().find_map(|source| self.space.contents(source));
+        let fits = self.overwrite(replica, &contents.unwrap_or_default());
+        self.space.disk_of(replica).untidy.insert(replica.to_owned());
         self.space.failed_rebuilds += u32::from(!fits);
         fits
     }
 
-    /// A host rewrites the volume. Replicas without space leave the in-sync set if half of the requested count succeeded.
+    /// A host rewrites the whole volume.
     pub(super) fn write(&mut self, volume: &str) {
+        self.submit(volume, 0..i64::MAX, false);
+    }
+
+    /// A host writes or trims clusters. Replicas without space leave the in-sync set if half of the requested count succeeded.
+    pub(super) fn submit(&mut self, volume: &str, range: Range<i64>, is_trim: bool) {
         let status = self.status(volume);
         let node = status.current_node_id;
         if status.maintenance || !self.up.contains(&node) || !self.is_current(&node, volume) {
             return;
         }
-        self.space.written.insert(volume.to_owned());
-        let mut in_sync = self.config(volume).unwrap().in_sync;
+        self.space.version += 1;
+        let version = if is_trim { TRIMMED } else { self.space.version };
+        let VolumeConfig { mut in_sync, size, .. } = self.config(volume).unwrap();
+        let clusters = (range.start..range.end.min(size / GIB)).map(|index| (index, version)).collect();
         in_sync.retain(|replica| self.is_reachable(replica));
         let (written, full): (Vec<String>, Vec<String>) =
-            in_sync.into_iter().partition(|one| self.allocate(volume, one));
+            in_sync.into_iter().partition(|one| self.allocate(one, &clusters));
         if written.len() * 2 < self.truth.volumes.get(volume).unwrap().spec.number_of_replicas as usize {
             return;
         }
@@ -165,8 +427,8 @@ impl World {
 
     /// Fills the node's file system with other files until only `bytes` are free.
     fn leave_free(&mut self, node: &str, bytes: i64) {
-        let filler = (self.filler(node) + self.free(node) - bytes).max(0);
-        self.space.filler.insert(node.to_owned(), filler);
+        let store = &mut self.disk(node).store;
+        store.filler = (store.filler + store.free() - bytes).max(0);
     }
 
     /// Rule 27: the data of `replica` is about to be deleted. One that ran out of space keeps it until it has been replaced.
@@ -184,9 +446,12 @@ impl World {
     /// Rule 27, in steady state: no rebuild has left data behind, and disks that are nearly full say so.
     fn assert_space_settled(&self) {
         for replica in self.truth.replicas.iter().filter(|replica| replica.spec.last_healthy_at.is_none()) {
-            assert_eq!(self.space.head(&replica.name_any()), 0, "rule 27: a partial replica stays: {replica:?}");
+            let head = self.space.disks[&replica.spec.node_id].store.lvols.get(&replica.name_any());
+            assert_eq!(head.map_or(0, Lvol::allocated), 0, "rule 27: a partial replica stays: {replica:?}");
         }
-        for (name, node) in self.truth.nodes.entries().filter(|(name, _)| self.free(name) < CAPACITY / 10) {
+        for (name, node) in
+            self.truth.nodes.entries().filter(|(name, _)| self.space.disks[*name].store.free() < CAPACITY / 10)
+        {
             let conditions = &node.status.as_ref().unwrap().disk_status["d"].conditions;
             assert!(condition::is_true(conditions, CONDITION_LOW_SPACE), "rule 27: no warning on {name}");
         }
@@ -282,6 +547,8 @@ fn the_property_test_finds_that_a_full_replica_is_deleted() {
 #[test]
 fn a_snapshot_that_does_not_fit_says_why_pauses_no_host_again_and_is_taken_when_it_fits() {
     let mut world = neighbours();
+    // No replica can move away.
+    world.edit_node("n4", |spec| spec.allow_scheduling = false);
     for _ in 0..2 {
         world.write("v");
         world.want_snapshot();

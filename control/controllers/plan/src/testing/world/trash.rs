@@ -19,7 +19,7 @@ const DAY: i64 = 86_400;
 /// The reservation limit of a disk.
 const LIMIT: i64 = 90 * GIB;
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Model {
     is_enabled: bool,
     /// Whether the running manager has stale caches, and may therefore misjudge how much space is needed.
@@ -49,13 +49,21 @@ impl World {
         }
     }
 
+    /// Lets the agents store labels, without checking why the trash is erased.
+    pub(super) fn enable_trash(&mut self) {
+        self.trash.is_enabled = true;
+        self.trash.is_stale = true;
+    }
+
     /// Whether the agent charges the replica only what it has allocated.
-    pub(super) fn is_marked(&self, replica: &str) -> bool {
+    fn is_marked(&self, replica: &str) -> bool {
         self.trash.labels.get(replica).is_some_and(|label| VolumeDescription::parse(&label.description).trashed)
     }
 
     pub(super) fn store_description(&mut self, replica: &str, description: &str) {
         self.trash.labels.entry(replica.to_owned()).or_default().description = description.to_owned();
+        let trashed = self.is_marked(replica);
+        self.space.disks.values_mut().for_each(|disk| disk.edit(replica, |record| record.trashed = trashed));
         self.report_labels();
     }
 
@@ -116,7 +124,7 @@ impl World {
         assert!(!has_older, "{name} is not the oldest");
     }
 
-    fn put_volume(&mut self, mut volume: addax_api::Volume) {
+    pub(super) fn put_volume(&mut self, mut volume: addax_api::Volume) {
         if self.truth.volumes.get(&volume.name_any()).is_none() {
             self.trash.volumes += 1;
             volume.metadata.uid = Some(format!("uid-{}", self.trash.volumes));
@@ -137,7 +145,7 @@ impl World {
         self.delete(Kind::Volume, "v");
     }
 
-    fn restore_volume(&mut self, index: usize) {
+    pub(super) fn restore_volume(&mut self, index: usize) {
         let volume = entries(self.truth.orphans.iter()).get(index).map(|entry| entry.volume.clone());
         if let Some(volume) = volume {
             self.put_volume(volume);

@@ -85,13 +85,13 @@ fn rule_20_replicas_are_expanded_before_the_volume() {
 
 #[test]
 fn rule_20_without_space_for_all_no_replica_is_expanded() {
-    let seen = wanted(60).with(node("n2").disk("d", 100 * MIB).available("d", 50 * MIB));
+    let seen = wanted(60).with(node("n2").disk("d", 50 * MIB));
     let (seen, none) = step(&seen, 0);
     assert_eq!((sizes(&seen), none), (vec![1, 1], vec![]));
     let (reason, message) = held(&seen);
     assert_eq!(reason, "InsufficientSpace");
     assert!(
-        message.contains("replica b") && message.contains("59 MiB more on n2/d") && message.contains("50 MiB free")
+        message.contains("replica b") && message.contains("59 MiB more on n2/d") && message.contains("limit of 49 MiB")
     );
     // Two replicas on one disk share its free space.
     let shared = wanted(60).with(replica("b", "v").on("n1", "d").running().was_healthy(0));
