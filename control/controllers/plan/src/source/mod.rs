@@ -179,7 +179,8 @@ pub fn places(
     if let Some(holder) = holders.first().filter(|_| status.droppable) {
         // A droppable snapshot with a linked clone cannot be dropped, so its disk must reserve it, and a cluster for its metadata.
         let cluster = observed.disk_of(holder).map_or(0, |disk| disk.cluster_size);
-        request.snapshot_bytes = crate::chain::copied_bytes(observed, &holder.spec.volume_name, status, |base| !base.droppable) + cluster;
+        request.snapshot_bytes =
+            crate::chain::copied_bytes(observed, &holder.spec.volume_name, status, |base| !base.droppable) + cluster;
     }
     let mut begin = Vec::new();
     let mut refusal = None;

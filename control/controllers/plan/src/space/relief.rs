@@ -11,7 +11,7 @@ use addax_api::node::{CONDITION_LOW_SPACE, DiskStatus, ReplicaSpace};
 use addax_api::placement::AutoBalance;
 use addax_api::replica::ReplicaMove;
 use addax_api::setting::Settings;
-use addax_api::space::percent;
+use addax_api::space::{DropRank, margin, percent};
 use addax_api::volume::CONDITION_SCHEDULED;
 use addax_api::{Node, Replica, ResourceExt, Time, condition};
 use jiff::Timestamp;
@@ -22,6 +22,7 @@ use crate::model::action::{Action, Severity};
 use crate::model::observed::{Observed, Tabled};
 use crate::model::patch;
 use crate::scheduler::Place;
+use crate::snapshot;
 use crate::volume::{self, evict};
 
 /// Time in seconds for which pressure must last before it causes a move, unless the balancing policy is `best-effort`.
@@ -66,7 +67,8 @@ fn is_emptying(observed: &Observed, place: &Place) -> bool {
         let status = observed.volumes.get(&replica.spec.volume_name).and_then(|volume| volume.status.as_ref());
         status.is_none_or(|status| condition::is_true(&status.conditions, CONDITION_SCHEDULED))
     };
-    replicas_on(observed, place).any(|replica| replica.spec.move_to.is_some() && !replica.is_deleting() && is_scheduled(replica))
+    replicas_on(observed, place)
+        .any(|replica| replica.spec.move_to.is_some() && !replica.is_deleting() && is_scheduled(replica))
 }
 
 /// A replica that may move. Sizes are in bytes.
@@ -76,6 +78,16 @@ struct Candidate<'a> {
     relief: i64,
     /// The space that it needs at its destination in addition to its reservation.
     demand: i64,
+}
+
+/// Whether a disk has the free space to receive a replica with the droppable snapshots that its user has taken. The replica stores
+/// its data twice while they arrive.
+fn keeps_snapshots(observed: &Observed, replica: &Replica, to: &Place) -> bool {
+    let mut snapshots = observed.snapshots.of_volume(&replica.spec.volume_name);
+    let stored = share_of(observed, replica).map_or(0, |share| share.stored);
+    let disk = observed.nodes.get(&to.node).and_then(|node| node.status.as_ref()?.disk_status.get(&to.disk));
+    !snapshots.any(|one| snapshot::drop_rank(one) == DropRank::OptedIn as u32)
+        || disk.is_some_and(|disk| disk.storage_available - 2 * stored >= margin(disk.storage_maximum))
 }
 
 /// Chooses the smallest replica whose move ends a shortage. Otherwise, chooses the largest one that can move, provided that
@@ -96,7 +108,10 @@ fn choose<'a>(
     let room = disks.filter_map(room).max()?;
     candidates.retain(|one| one.relief > 0 && one.replica.spec.size <= room);
     candidates.sort_by_key(|one| one.relief);
-    let place = |one: &Candidate<'a>| Some((one.replica, volume::destination(observed, one.replica, one.demand, now)?));
+    let place = |one: &Candidate<'a>| {
+        let to = volume::destination(observed, one.replica, one.demand, now)?;
+        keeps_snapshots(observed, one.replica, &to).then_some((one.replica, to))
+    };
     let (small, sufficient) = candidates.split_at(candidates.partition_point(|one| one.relief < shortage));
     sufficient.iter().find_map(place).or_else(|| {
         let mut movable = small.iter().rev().filter_map(|one| Some((one.relief, place(one)?)));
