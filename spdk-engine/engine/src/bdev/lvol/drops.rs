@@ -54,7 +54,7 @@ impl Drops {
         self.steps.get()
     }
 
-    /// Lets the waiting writes try again. Those that still fail report it anew.
+    /// Lets the waiting writes try again. Those that still fail report it again.
     pub(super) fn count_step(&self) {
         self.failure.set(None);
         self.steps.set(self.steps.get() + 1);
