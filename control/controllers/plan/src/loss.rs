@@ -17,6 +17,7 @@ use crate::injected::Bug;
 use crate::model::action::Action;
 use crate::model::observed::{Observed, Tabled};
 use crate::model::patch;
+use crate::snapshot::is_internal;
 use crate::{chain, health, repair_source};
 
 /// The snapshots that only one replica holds, and the other replicas that hold the rest of its snapshots.
@@ -55,13 +56,19 @@ pub(crate) fn copies_among<'a>(
     let safe: Vec<&Replica> = others
         .filter(|other| counts(other) && !other.is_deleting() && health::fault(observed, other, now).is_none())
         .collect();
+    // An automatic move starts only if the snapshots fit, so writes have taken their space since.
+    let move_to = observed.replicas.get(replica).and_then(|replica| replica.spec.move_to.as_ref());
+    let is_automatic_move = move_to.is_some_and(|to| to.automatic_since.is_some());
     for (snapshot, status) in wanted(observed, volume) {
         if let Some(attempt) = &status.attempt {
             // The membership record lists the holders of a new snapshot before the Snapshot's status does.
             if attempt.uuid == config.snapshots.last && config.snapshots.replicas.iter().any(|name| name == replica) {
                 copies.last.push(snapshot);
             }
-        } else if !safe.is_empty() && safe.iter().all(|other| has_dropped(other, status)) {
+        } else if !safe.is_empty()
+            && safe.iter().all(|other| has_dropped(other, status))
+            && (is_internal(snapshot) || is_automatic_move)
+        {
             // No other replica has the free space for this droppable snapshot (one account for each disk, rule 41).
         } else if status.replicas.contains_key(replica) || has(&status.uuid) {
             let holders = safe.iter().filter(|other| holds(other, status));

@@ -274,6 +274,20 @@ fn rule_41_a_fully_promised_disk_reverts_to_a_droppable_snapshot() {
 
 #[test]
 #[ignore = "needs ADDAX_BIN_DIR"]
+fn rule_41_an_eviction_keeps_the_last_holder_of_a_droppable_snapshot() {
+    let rig = Rig::with_added_disk(64);
+    let mut host = rig.volume("data", 50, 1, 40);
+    rig.run("snapshot create data --name daily --droppable");
+    rig.add_disk("node-1", "new", 64);
+    rig.run("disk evict node-1 old --no-wait");
+    rig.api.says("volumes/data", "ReplicaRemovalPending", "LastSnapshotReplica", "needs more free space");
+    rig.run("snapshot delete daily --yes");
+    rig.run("disk evict node-1 old --timeout 120");
+    check(&mut host, 0..40, 1);
+}
+
+#[test]
+#[ignore = "needs ADDAX_BIN_DIR"]
 fn rule_41_the_metadata_of_snapshots_is_promised() {
     const SNAPSHOTS: u8 = 24;
     const CLUSTER_BYTES: i64 = 128 << 10;

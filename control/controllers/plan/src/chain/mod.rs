@@ -276,7 +276,9 @@ pub(crate) fn lacking(observed: &Observed, volume: &str, status: &SnapshotStatus
         let Some(replica) = observed.replicas.get(name) else { return name.clone() };
         match (health::fault(observed, replica, now), replica.status.as_ref().and_then(|own| own.copying.as_ref())) {
             (Some(fault), _) => format!("{name} ({fault})"),
-            _ if status.dropped_by.contains(name) => format!("{name} (its disk is short of free space)"),
+            _ if status.dropped_by.contains(name) => {
+                format!("{name} (its disk needs more free space; add or enlarge a disk)")
+            }
             // Snapshots are copied in order, so an error with an older one delays this one too.
             (_, Some(progress)) if !progress.message.is_empty() => format!("{name} ({})", progress.message),
             (_, Some(progress)) if progress.snapshot == status.uuid => format!("{name} ({} %)", progress.percent),

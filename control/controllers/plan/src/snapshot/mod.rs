@@ -113,6 +113,11 @@ pub(crate) fn unwanted(observed: &Observed, volume: &str) -> BTreeSet<String> {
     names
 }
 
+/// Whether Addax has taken the snapshot for its own use.
+pub(crate) fn is_internal(snapshot: &Snapshot) -> bool {
+    snapshot.labels().contains_key(addax_api::backup::LABEL_SNAPSHOT_FOR) || crate::recurring::is_temporary(snapshot)
+}
+
 /// Returns the number of the rank with which disks may drop the snapshot, or 0 if it is guaranteed.
 pub(crate) fn drop_rank(snapshot: &Snapshot) -> u32 {
     let is_base = snapshot.labels().contains_key(addax_api::backup::LABEL_SNAPSHOT_FOR);

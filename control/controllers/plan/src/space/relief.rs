@@ -11,7 +11,7 @@ use addax_api::node::{CONDITION_LOW_SPACE, DiskStatus, ReplicaSpace};
 use addax_api::placement::AutoBalance;
 use addax_api::replica::ReplicaMove;
 use addax_api::setting::Settings;
-use addax_api::space::{DropRank, margin, percent};
+use addax_api::space::{margin, percent};
 use addax_api::volume::CONDITION_SCHEDULED;
 use addax_api::{Node, Replica, ResourceExt, Time, condition};
 use jiff::Timestamp;
@@ -86,7 +86,7 @@ fn keeps_snapshots(observed: &Observed, replica: &Replica, to: &Place) -> bool {
     let mut snapshots = observed.snapshots.of_volume(&replica.spec.volume_name);
     let stored = share_of(observed, replica).map_or(0, |share| share.stored);
     let disk = observed.nodes.get(&to.node).and_then(|node| node.status.as_ref()?.disk_status.get(&to.disk));
-    !snapshots.any(|one| snapshot::drop_rank(one) == DropRank::OptedIn as u32)
+    !snapshots.any(|one| one.spec.droppable && !snapshot::is_internal(one))
         || disk.is_some_and(|disk| disk.storage_available - 2 * stored >= margin(disk.storage_maximum))
 }
 

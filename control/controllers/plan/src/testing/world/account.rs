@@ -690,6 +690,13 @@ impl Run {
         }
         self.world.power_on("n4");
         self.settle();
+        // The last holder of a user's droppable snapshot stays if the new disk has no free space for it. The user decides.
+        for (name, snapshot) in self.world.truth.clone().snapshots.entries() {
+            if snapshot.spec.droppable && snapshot.status.as_ref().is_some_and(|status| !status.dropped_by.is_empty()) {
+                self.delete_snapshot(name);
+                self.settle();
+            }
+        }
         let left = self.world.truth.replicas.on_node(node).next().map(ResourceExt::name_any);
         assert!(left.is_none(), "rule 41: {left:?} cannot be evicted to an equal disk: {}", self.describe());
     }
