@@ -118,6 +118,11 @@ pub struct RestoreRequest {
     /// Time after which the restore is no longer started. It is required, so that applying an old manifest cannot
     /// overwrite the volume.
     pub not_after: Time,
+
+    /// Whether the restore point is droppable. It then reserves no space, but the earlier contents are lost if a disk needs their
+    /// space for a write.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub droppable: bool,
 }
 
 spelled! {

@@ -38,6 +38,9 @@ pub struct RestoreArgs {
     /// Cancel the restore that is in progress, and return the volume to its earlier contents.
     #[arg(long, conflicts_with = "from_backup")]
     cancel: bool,
+    /// Make the snapshot of the earlier contents droppable. It then reserves no space, but is lost if a disk needs its space.
+    #[arg(long, conflicts_with = "cancel")]
+    droppable: bool,
     /// Skip the confirmation prompt.
     #[arg(long)]
     yes: bool,
@@ -213,7 +216,7 @@ async fn wait_released(client: &Client, name: &str) {
 
 /// Replaces the contents of a detached volume with a backup, or cancels such a request.
 pub async fn run(cx: &Context, args: RestoreArgs) -> Result<()> {
-    let RestoreArgs { name, from_backup, yes, wait, cancel: _ } = args;
+    let RestoreArgs { name, from_backup, yes, wait, droppable, cancel: _ } = args;
     let found = existing::<Volume>(&cx.client, &name).await?;
     let Some(backup) = from_backup else { return cancel(cx, &found, &wait).await };
     // If a cancelled restore has lost its restore point, only another restore makes the volume usable.
@@ -249,8 +252,10 @@ pub async fn run(cx: &Context, args: RestoreArgs) -> Result<()> {
     ensure!(yes || prompt(&output::printable(&question))? == name, "{name}: not restored");
     let id = request_id();
     let not_after = Time(Timestamp::now().checked_add(Duration::from_secs(wait.timeout))?);
-    merge_spec::<Volume>(&cx.client, &name, json!({ "restore": RestoreRequest { id: id.clone(), from, not_after } }))
-        .await?;
+    let mut request = json!(RestoreRequest { id: id.clone(), from, not_after, droppable });
+    // A merge patch would keep the value of an earlier request.
+    request["droppable"] = json!(droppable.then_some(true));
+    merge_spec::<Volume>(&cx.client, &name, json!({ "restore": request })).await?;
     let Some(limit) = wait.limit() else { return print(cx, &name).await };
     follow::<Volume, _>(cx, &name, &format!("{name}: restoring"), limit, |found| {
         let found = found.with_context(|| format!("volume {name} was removed"))?;

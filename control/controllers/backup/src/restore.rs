@@ -693,7 +693,10 @@ impl<'a> Pass<'_, 'a> {
     /// Takes a restore point. Succeeds once it exists, and records it in the status.
     fn take_point(&mut self, point: String, description: String, kind: &str) -> Result<(), Obstacle> {
         let Some(snapshot) = self.plan.observed.snapshots.get(&point) else {
-            self.plan.create(new_snapshot(&point, name(self.old), description, (LABEL_RESTORE_POINT, kind)));
+            let mut new = new_snapshot(&point, name(self.old), description, (LABEL_RESTORE_POINT, kind));
+            new.spec.droppable =
+                kind == POINT_IN_PLACE && self.old.spec.restore.as_ref().is_some_and(|own| own.droppable);
+            self.plan.create(new);
             return Err(Obstacle::Progressing);
         };
         match snapshot_obstacle(snapshot) {

@@ -288,6 +288,21 @@ fn rule_41_an_eviction_keeps_the_last_holder_of_a_droppable_snapshot() {
 
 #[test]
 #[ignore = "needs ADDAX_BIN_DIR"]
+fn rule_41_a_fully_promised_disk_restores_a_backup_in_place() {
+    let rig = Rig::with_added_disk(64);
+    rig.create_target("");
+    let mut host = rig.volume("data", 60, 1, 40);
+    rig.run("backup create data --name nightly");
+    write(&mut host, 0..10, 2);
+    rig.run("volume detach data --yes");
+    let refusal = rig.refused("volume restore data --from-backup nightly --yes");
+    assert!(refusal.contains("--droppable"), "{refusal}");
+    rig.run("volume restore data --from-backup nightly --yes --droppable");
+    check(&mut connect(&rig.cluster, "data"), 0..40, 1);
+}
+
+#[test]
+#[ignore = "needs ADDAX_BIN_DIR"]
 fn rule_41_the_metadata_of_snapshots_is_promised() {
     const SNAPSHOTS: u8 = 24;
     const CLUSTER_BYTES: i64 = 128 << 10;

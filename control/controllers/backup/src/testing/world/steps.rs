@@ -253,7 +253,12 @@ impl Cluster {
         let before = disk.is_usable(&found).then_some(disk.blocks);
         let blocks = oracle.points[&snapshot].blocks;
         disk.expected.requests.push(Request { id: id.clone(), blocks, before, is_answered: false });
-        let request = RestoreRequest { id, from: backup.reference(), not_after: Time(after(self.api.time().0, 600)) };
+        let request = RestoreRequest {
+            id,
+            from: backup.reference(),
+            not_after: Time(after(self.api.time().0, 600)),
+            droppable: false,
+        };
         self.api.edit(volume, |volume: &mut Volume| volume.spec.restore = Some(request));
         Some(())
     }

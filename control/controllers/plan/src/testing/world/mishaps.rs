@@ -114,7 +114,7 @@ impl World {
             let is_last = self.snapshots.has(replica, &status.uuid)
                 && !others.any(|other| self.snapshots.has(other, &status.uuid));
             // Rule 41: a droppable snapshot is given up if the remaining replicas have no room for it.
-            let is_kept = is_kept && !(snapshot.spec.droppable && !status.dropped_by.is_empty());
+            let is_kept = is_kept && (!snapshot.spec.droppable || status.dropped_by.is_empty());
             assert!(!(is_kept && is_last), "rule 26: {replica} took the last copy of {} with it", snapshot.name_any());
         }
     }
