@@ -187,7 +187,7 @@ fn capacity(scheduler: &Scheduler<'_>, need: Need, disk: &Candidate<'_>) -> Resu
         _ if Bug::PhysicalGate.is_enabled() => (need.reserved, minimal),
         true if need.size > disk.maximum => return Err(Refusal::DiskTooSmall { capacity: disk.maximum }),
         true => (need.stored, minimal),
-        false if disk.is_limited_by_file_system => (need.stored, margin(disk.maximum)),
+        false if disk.is_limited_by_file_system => (need.reserved, minimal.min(margin(disk.maximum))),
         false => return Ok(()),
     };
     if disk.available.saturating_sub(stored) < keep_free {
