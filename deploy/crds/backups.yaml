@@ -176,6 +176,15 @@ spec:
                 x-kubernetes-list-map-keys:
                 - type
                 x-kubernetes-list-type: map
+              droppedSnapshots:
+                description: |-
+                  UUIDs of the earlier snapshots of this backup, which the disks dropped. After each drop, the backup was repeated with a
+                  new snapshot.
+                items:
+                  maxLength: 36
+                  type: string
+                maxItems: 16
+                type: array
               identity:
                 description: >-
                   Identity of the stored backup and of its volume, and the position of the backup

@@ -486,6 +486,74 @@ spec:
                       - temperatureCelsius
                       - unsafeShutdowns
                       type: object
+                    space:
+                      description: |-
+                        The account of the disk's space, which decides whether a request is granted. Absent until an agent of version 0.3 or later has
+                        reported it.
+                      nullable: true
+                      properties:
+                        demand:
+                          default: 0
+                          description: Space that refused requests need. Addax moves a replica to provide it.
+                          format: int64
+                          type: integer
+                        droppable:
+                          default: 0
+                          description: Space that the disk can free by dropping droppable snapshots.
+                          format: int64
+                          type: integer
+                        granted:
+                          default: 0
+                          description: >-
+                            The part of the Replica objects' requests that `promised` includes. The
+                            scheduler adds the remainder.
+                          format: int64
+                          type: integer
+                        limit:
+                          default: 0
+                          description: |-
+                            Space that the disk may promise: its capacity without the margin or `storageReserved`, and without unmanaged lvols, times the
+                            over-provisioning percentage.
+                          format: int64
+                          type: integer
+                        promised:
+                          default: 0
+                          description: >-
+                            Sum of all reservations. It includes `storageTrash`, which is erased when its
+                            space is needed.
+                          format: int64
+                          type: integer
+                        replicas:
+                          additionalProperties:
+                            description: A replica's share of the account of its disk. Sizes are in bytes.
+                            properties:
+                              droppable:
+                                description: The part of `stored` that dropping its droppable snapshots would free.
+                                format: int64
+                                type: integer
+                              nextSnapshot:
+                                description: Space that its next guaranteed snapshot would reserve.
+                                format: int64
+                                type: integer
+                              reserved:
+                                default: 0
+                                description: "The replica's reservation: its size, its metadata and its guaranteed snapshots. Erasing the replica releases it."
+                                format: int64
+                                type: integer
+                              snapshots:
+                                description: The part of the reservation that stored snapshots take.
+                                format: int64
+                                type: integer
+                              stored:
+                                description: >-
+                                  Space that the replica occupies. Erasing the replica frees it, except for the
+                                  data that linked clones share.
+                                format: int64
+                                type: integer
+                            type: object
+                          description: The share of each replica and orphan, by name.
+                          type: object
+                      type: object
                     storageAvailable:
                       default: 0
                       description: >-
@@ -509,8 +577,8 @@ spec:
                       type: integer
                     storageSnapshots:
                       description: >-
-                        Space that snapshots occupy, except the restore points of standby volumes. It
-                        counts against the same limit as the scheduled replicas.
+                        Space that guaranteed snapshots reserve, except the restore points of standby
+                        volumes.
                       format: int64
                       type: integer
                     storageTrash:

@@ -74,6 +74,11 @@ spec:
                 maximum: 1000.0
                 minimum: 1.0
                 type: integer
+              droppable:
+                description: |-
+                  For the task `snapshot`, whether new snapshots are droppable. They then reserve no space, and a disk deletes them if a write
+                  would otherwise fail.
+                type: boolean
               fullBackupInterval:
                 description: >-
                   For the task `backup`, makes every Nth run a full backup. With 0, backups are
@@ -178,6 +183,8 @@ spec:
               rule: self.task in ['backup', 'system-backup'] || !has(self.backupTarget)
             - message: fullBackupInterval applies only to the task backup
               rule: self.task == 'backup' || !has(self.fullBackupInterval)
+            - message: droppable applies only to the task snapshot
+              rule: self.task == 'snapshot' || !has(self.droppable) || !self.droppable
             - message: >-
                 retain and retainSeconds do not apply to snapshot-cleanup, which deletes only
                 lost snapshots and those of deleted jobs
@@ -332,6 +339,11 @@ spec:
                 maximum: 1000.0
                 minimum: 1.0
                 type: integer
+              droppable:
+                description: |-
+                  For the task `snapshot`, whether new snapshots are droppable. They then reserve no space, and a disk deletes them if a write
+                  would otherwise fail.
+                type: boolean
               fullBackupInterval:
                 description: >-
                   For the task `backup`, makes every Nth run a full backup. With 0, backups are

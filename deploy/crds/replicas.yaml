@@ -141,6 +141,30 @@ spec:
                 format: date-time
                 nullable: true
                 type: string
+              moveTo:
+                description: >-
+                  If set, the volume rebuilds a replacement on another disk, and then removes
+                  this replica. `addax volume move-replica` sets it.
+                nullable: true
+                properties:
+                  automaticSince:
+                    description: |-
+                      Time at which Addax requested the move, because the replica's disk was short of space. Addax withdraws such a request if
+                      it cannot be met. Unset if a user has requested the move.
+                    format: date-time
+                    nullable: true
+                    type: string
+                  diskID:
+                    description: >-
+                      Disk of that node to which the replica moves. If empty, the scheduler chooses
+                      one.
+                    maxLength: 253
+                    type: string
+                  nodeID:
+                    description: Node to which the replica moves. If empty, the scheduler chooses one.
+                    maxLength: 253
+                    type: string
+                type: object
               nodeID:
                 description: |-
                   Node that holds the replica. Empty until the replica is scheduled. It changes only when the disk moves to
@@ -169,6 +193,13 @@ spec:
                 x-kubernetes-validations:
                 - message: size cannot shrink
                   rule: self >= oldSelf
+              snapshotBytes:
+                description: |-
+                  Space that the replica reserves for the guaranteed snapshots that it has to copy from other replicas, in bytes. It is
+                  granted together with the replica's size, and is cleared when the replica has those snapshots.
+                format: int64
+                minimum: 0.0
+                type: integer
               sources:
                 description: |-
                   Snapshots that back a linked clone, nearest first: the source snapshot, held by another replica on the same
@@ -699,7 +730,7 @@ spec:
                   properties:
                     allocatedBytes:
                       default: 0
-                      description: Space that only this snapshot occupies, in bytes.
+                      description: Data that the snapshot stores, in bytes. Its descendants can share it.
                       format: int64
                       minimum: 0.0
                       type: integer
@@ -711,6 +742,19 @@ spec:
                     deletionError:
                       description: Error of the last attempt to delete the snapshot from this replica.
                       type: string
+                    droppable:
+                      description: Whether the replica's disk can drop the snapshot.
+                      type: boolean
+                    freesBytes:
+                      description: Space that deleting the snapshot would free, in bytes.
+                      format: int64
+                      minimum: 0.0
+                      type: integer
+                    releasesBytes:
+                      description: Promised space that deleting the snapshot would release at least, in bytes.
+                      format: int64
+                      minimum: 0.0
+                      type: integer
                     unrepaired:
                       description: >-
                         First ranges of the snapshot that this replica cannot read, and that another

@@ -27,7 +27,7 @@ spec:
     - jsonPath: .status.parent
       name: Parent
       type: string
-    - description: bytes that only this snapshot occupies
+    - description: bytes that the snapshot stores
       jsonPath: .status.allocatedBytes
       name: Allocated
       type: integer
@@ -55,6 +55,11 @@ spec:
                 description: Free-form description of the snapshot.
                 maxLength: 256
                 type: string
+              droppable:
+                description: |-
+                  Whether the snapshot is droppable. It then reserves no space, and a disk deletes it if a write would otherwise fail. Clearing
+                  this field guarantees the snapshot on each disk that can reserve its space.
+                type: boolean
               name:
                 description: |-
                   Name of the snapshot within its volume, which the command line and the web UI show. Defaults to the name of the
@@ -93,7 +98,7 @@ spec:
                 maxItems: 16
                 type: array
               allocatedBytes:
-                description: "Space that only this snapshot occupies, in bytes: the maximum over all replicas."
+                description: "Data that the snapshot stores, in bytes: the maximum over all replicas. Its descendants can share it."
                 format: int64
                 minimum: 0.0
                 type: integer
@@ -166,6 +171,18 @@ spec:
                 format: date-time
                 nullable: true
                 type: string
+              droppable:
+                description: Whether the disk of any replica can drop the snapshot.
+                type: boolean
+              droppedBy:
+                description: >-
+                  Replicas that lack the snapshot because their disk has dropped it, or has no
+                  free space for a copy.
+                items:
+                  maxLength: 63
+                  type: string
+                maxItems: 40
+                type: array
               epoch:
                 description: Epoch of the volume when the last attempt to take the snapshot began.
                 format: int64
@@ -175,6 +192,11 @@ spec:
               error:
                 description: Error of the last failed attempt.
                 type: string
+              freesBytes:
+                description: Space that deleting the snapshot would free on each disk, in bytes.
+                format: int64
+                minimum: 0.0
+                type: integer
               head:
                 description: >-
                   UUID of the volume's head when the snapshot was taken. Empty if the volume had
@@ -196,13 +218,20 @@ spec:
                 default: false
                 description: Whether the snapshot was taken and at least one replica holds it.
                 type: boolean
+              releasesBytes:
+                description: >-
+                  Promised space that deleting the snapshot would release at least on each disk,
+                  in bytes.
+                format: int64
+                minimum: 0.0
+                type: integer
               replicas:
                 additionalProperties:
                   description: A replica that holds a snapshot.
                   properties:
                     allocatedBytes:
                       default: 0
-                      description: Space that only this snapshot occupies on the replica, in bytes.
+                      description: Data that the snapshot stores on the replica, in bytes.
                       format: int64
                       minimum: 0.0
                       type: integer

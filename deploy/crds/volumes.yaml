@@ -452,6 +452,11 @@ spec:
                   `status.restore` with the same ID. Removing the request cancels the restore and brings back the earlier contents.
                 nullable: true
                 properties:
+                  droppable:
+                    description: |-
+                      Whether the restore point is droppable. It then reserves no space, but the earlier contents are lost if a disk needs their
+                      space for a write.
+                    type: boolean
                   from:
                     description: Backup to restore.
                     properties:

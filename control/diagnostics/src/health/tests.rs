@@ -228,9 +228,9 @@ fn a_rebuild_that_lacks_space_for_the_snapshots_is_noted_but_the_lack_of_a_node_
         let replicas = (0..2).map(|volume| (format!("v{volume}-{number}"), share)).collect();
         let status = disk(&mut observed, number);
         set(&mut status.conditions, "Schedulable", true, "Schedulable");
-        status.storage_maximum = 100 * GIB;
-        status.storage_available = 90 * GIB;
-        status.space = Some(DiskSpace { limit: 9 * GIB, promised: 6 * GIB, replicas, ..DiskSpace::default() });
+        status.storage_maximum = 9 * GIB;
+        status.storage_available = 9 * GIB;
+        status.space = Some(DiskSpace { promised: 6 * GIB, replicas, ..DiskSpace::default() });
     }
     assert!(Report::of(&observed).nodes_without_rebuild_space.is_empty());
 
@@ -243,7 +243,7 @@ fn a_rebuild_that_lacks_space_for_the_snapshots_is_noted_but_the_lack_of_a_node_
     assert_eq!(report.health, Severity::Ok);
     assert!(render(&report).contains("lacks the space to rebuild its replicas after the loss of n0 or n1."));
 
-    disk(&mut observed, 2).space.as_mut().unwrap().limit = 50 * GIB;
+    disk(&mut observed, 2).storage_maximum = 50 * GIB;
     assert!(Report::of(&observed).nodes_without_rebuild_space.is_empty());
 }
 

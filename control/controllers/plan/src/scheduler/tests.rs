@@ -121,10 +121,11 @@ fn tags_must_all_be_there() {
 #[test]
 fn capacity_is_exact_at_its_edges() {
     let observed = observed().with(node("n1").disk("d", 100 * GIB).available("d", 20 * GIB));
-    // Where the limit does not ensure free space, the stored data must leave the margin, or 10 % with over-provisioning.
+    // The file system under a disk file must have space for the reservation and the margin.
+    assert!(place(&observed, &request(18 * GIB)).is_ok());
+    assert!(place(&observed, &request(18 * GIB + 1)).is_err());
+    // With over-provisioning, the stored data must leave 10 % free.
     let storing = |stored_bytes| Request { stored_bytes, ..request(50 * GIB) };
-    assert!(place(&observed, &storing(18 * GIB)).is_ok());
-    assert!(place(&observed, &storing(18 * GIB + 1)).is_err());
     let observed = observed.with(setting("storage-over-provisioning-percentage", "200"));
     assert!(place(&observed, &storing(10 * GIB)).is_ok());
     assert!(place(&observed, &storing(10 * GIB + 1)).is_err());

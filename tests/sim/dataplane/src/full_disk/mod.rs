@@ -17,7 +17,7 @@ use std::rc::Rc;
 
 use addax_owner::error::AgentError;
 use addax_owner::replica::record::{MIB, head_lvol_name, snapshot_lvol_name};
-use addax_owner::replica::{Activation, Chore, DesiredHead, HeadRequest, Owner, SnapshotRequest};
+use addax_owner::replica::{Activation, Chore, DesiredHead, Disk, HeadRequest, Owner, SnapshotRequest};
 use addax_space::DropRank;
 use engine_reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use futures::channel::oneshot;
@@ -403,7 +403,9 @@ impl Script {
         // If the revert fails, the next epoch makes the prepared head obsolete.
         volume.is_open = false;
         owner.prepare_head(&request).await?;
-        snapshot.may_drop = false;
+        // The revert guarantees the snapshot only if the disk can reserve it.
+        let lvols = self.machine.disk().map_err(AgentError::Unavailable)?.lvols().await?;
+        snapshot.may_drop = lvols.iter().any(|lvol| lvol.name == snapshot.lvol && lvol.drop_rank.is_some());
         volume.head = DesiredHead { head: head.to_string(), of: snapshot.id.to_string(), member: true };
         volume.lvol = head_lvol_name(&volume.name, &head);
         volume.data.clone_from(&snapshot.data);
