@@ -510,7 +510,11 @@ impl Run {
                     // A complete replacement also waits while another evicted replica has none.
                     let is_stuck =
                         members.len() > wanted && (staying >= wanted || (wanted..members.len()).contains(&whole));
-                    is_readable && (record.to_copy > 0 || is_stuck)
+                    // The last holder of a user's droppable snapshot waits for the user if its replacement lacks free space.
+                    let awaits_user = crate::loss::wanted(truth, name).any(|(one, status)| {
+                        status.ready && !status.dropped_by.is_empty() && !crate::snapshot::is_internal(one)
+                    });
+                    is_readable && (record.to_copy > 0 || (is_stuck && !awaits_user))
                 };
                 assert!(
                     !is_unfinished,
