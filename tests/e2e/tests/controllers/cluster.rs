@@ -357,6 +357,8 @@ impl Cluster {
                 disks.values_mut().for_each(|disk| {
                     disk.reason = String::new();
                     disk.available_bytes = disk.size_bytes;
+                    disk.used_bytes = 0;
+                    disk.account = None;
                 });
                 *machine = Machine { info, disks, replicas, engines, violations, ..Machine::default() };
             });

@@ -160,8 +160,21 @@ fn copies_move_apart_only_with_auto_balance(c: &mut Cluster) {
 
 fn best_effort_balance_relieves_a_full_disk(c: &mut Cluster) {
     c.serve("123");
-    fill(c, "n3", 5 * GIB);
     c.edit(V, json!({"replicaAutoBalance": "best-effort"}));
+    c.rest();
+    // Only disks with an account take part in moves for space.
+    for (node, used_bytes) in [("n4", 0), ("n3", 95 * GIB)] {
+        c.fleet.change(node, |machine| {
+            let size = GIB as i64;
+            let share = pb::ReplicaAccount { reserved: size, size, stored: size, ..Default::default() };
+            let replicas = machine.replicas.keys().map(|name| (name.clone(), share)).collect();
+            let promised = size * machine.replicas.len() as i64;
+            let disk = machine.disks.get_mut("d").unwrap();
+            disk.used_bytes = used_bytes;
+            disk.account = Some(pb::Account { limit: 98 * size, promised, replicas, ..Default::default() });
+        });
+    }
+    fill(c, "n3", 5 * GIB);
     c.data("124");
 }
 
