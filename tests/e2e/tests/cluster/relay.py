@@ -180,10 +180,12 @@ set_state("live\n")
 assert call(own, b"")[1] == 0 and is_silent(surplus)
 set_state("connecting\n")
 
-# Without multipath, the kernel needs its I/O queue before it is live.
+# The same holds for a namespace without multipath, which therefore uses another initiator.
 admin, controller_id = associate()
 (controller / "nvme0n1").mkdir()
-assert call(open_queue(connect_command(1, controller_id))[0], FLUSH)[1] == 0
+early, _ = open_queue(connect_command(1, controller_id))
+early.sendall(FLUSH)
+assert is_silent(early)
 
 # A new supervisor continues the relay.
 supervisor.kill()
