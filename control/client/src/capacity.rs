@@ -6,15 +6,16 @@
 //! created without a check.
 
 use addax_api::{Node, Replica, Setting, Snapshot, VolumeSpec};
+use addax_plan::capacity;
 use addax_plan::model::observed::Observed;
-use addax_plan::scheduler::{Request, Scheduler};
+use addax_plan::scheduler::{MAKE_SPACE, Request, Scheduler};
 use anyhow::{Result, anyhow, bail};
 use jiff::Timestamp;
 use kube::Client;
 
 use crate::list;
 
-/// Rejects a volume whose replicas cannot be scheduled.
+/// Rejects a volume whose replicas cannot be scheduled, even after moves of other replicas.
 ///
 /// # Errors
 /// Returns the reason why each disk is ineligible, or the error from reading the objects.
@@ -30,8 +31,11 @@ pub async fn require(client: &Client, volume: &str, spec: &VolumeSpec) -> Result
              {nodes} {noun}{witnesses}; pass a lower --replicas, or add nodes"
         );
     }
-    addax_plan::capacity::check(&observed, volume, spec, now)
-        .map_err(|why| anyhow!("volume {volume} was not created: {why}"))
+    let Err(why) = capacity::check(&observed, volume, spec, now) else { return Ok(()) };
+    if why.is_about_space() && capacity::can_make_room(&observed.with_volumes(list(client).await?), volume, spec, now) {
+        return Ok(());
+    }
+    bail!("volume {volume} was not created: {why}")
 }
 
 /// Rejects a size for which the disk of one of the volume's replicas lacks space.
@@ -43,7 +47,7 @@ pub async fn require_growth(client: &Client, volume: &str, size: i64) -> Result<
     let observed = observed.with_volumes(list(client).await?);
     let settings = observed.settings_in_force();
     let grown = Scheduler::new(&observed, &settings, now).grow_volume(volume, size);
-    grown.map_err(|why| anyhow!("volume {volume} was not expanded: {why}"))
+    grown.map_err(|why| anyhow!("volume {volume} was not expanded: {why}; {MAKE_SPACE}"))
 }
 
 /// Reads the objects that the scheduler needs.

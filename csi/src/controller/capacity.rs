@@ -7,8 +7,9 @@ use addax_api::placement::DataLocality;
 use addax_api::setting::Settings;
 use addax_api::volume::MAX_SIZE_BYTES;
 use addax_api::{MIB, VolumeSpec, space};
+use addax_plan::capacity;
 use addax_plan::model::observed::Observed;
-use addax_plan::scheduler::{Place, Request, Scheduler};
+use addax_plan::scheduler::{MAKE_SPACE, Place, Request, Scheduler};
 use jiff::Timestamp;
 use tonic::Status;
 
@@ -69,14 +70,18 @@ impl CapacityView {
         serde_json::from_value(fields.into()).map_err(|error| Status::invalid_argument(format!("parameters: {error}")))
     }
 
-    /// Rejects a volume whose replicas cannot be scheduled.
-    pub fn require(&self, volume: &str, spec: &VolumeSpec) -> Result<()> {
+    /// Rejects a volume whose replicas cannot be scheduled, even after moves of other replicas.
+    pub async fn require(self, objects: &Objects, volume: &str, spec: &VolumeSpec) -> Result<()> {
         // Only a linked clone of a known snapshot is bound to that snapshot's disks. Others are checked like empty volumes.
         let mut spec = spec.clone();
         spec.source.take_if(|source| source.full || self.observed.snapshots.get(&source.snapshot).is_none());
-        addax_plan::capacity::check(&self.observed, volume, &spec, self.now).map_err(|why| {
-            Status::resource_exhausted(format!("cannot schedule {} replicas: {why}", spec.number_of_replicas))
-        })
+        let Err(why) = capacity::check(&self.observed, volume, &spec, self.now) else { return Ok(()) };
+        if why.is_about_space()
+            && capacity::can_make_room(&self.observed.with_volumes(objects.list("").await?), volume, &spec, self.now)
+        {
+            return Ok(());
+        }
+        Err(Status::resource_exhausted(format!("cannot schedule {} replicas: {why}", spec.number_of_replicas)))
     }
 
     /// Rejects a size for which the disk of a replica lacks space.
@@ -84,7 +89,7 @@ impl CapacityView {
         let observed = self.observed.with_volumes(objects.list("").await?);
         let settings = observed.settings_in_force();
         let grown = Scheduler::new(&observed, &settings, self.now).grow_volume(volume, size);
-        grown.map_err(|why| Status::resource_exhausted(why.to_string()))
+        grown.map_err(|why| Status::resource_exhausted(format!("{why}; {MAKE_SPACE}")))
     }
 
     /// Finds the largest size at which `copies` replicas can be scheduled, by binary search.

@@ -253,7 +253,7 @@ impl Controller {
             snapshot.map(|snapshot| VolumeSource { snapshot, full: !parameters::is_linked(&origin.parameters) });
         spec.instant_restore = from_backup.is_some() && parameters::is_instant(&origin.parameters);
         spec.from_backup = from_backup;
-        room.require(name, &spec)?;
+        room.require(&self.objects, name, &spec).await?;
         let mut volume = Volume::new(name, spec);
         volume.labels_mut().extend(class.labels);
         volume.annotations_mut().insert(names::ORIGIN.to_owned(), json!(origin).to_string());

@@ -4,8 +4,9 @@ use addax_api::VolumeSpec;
 use jiff::Timestamp;
 
 use crate::model::observed::Observed;
-use crate::scheduler::{Request, Scheduler, Unschedulable};
+use crate::scheduler::{MAKE_SPACE, Request, Scheduler, Unschedulable};
 use crate::source::{self, Unready};
+use crate::space::relief;
 
 /// Why a new volume cannot be placed.
 #[derive(Debug, thiserror::Error)]
@@ -14,7 +15,7 @@ pub enum CapacityError {
     #[error("{}", .0.message)]
     Source(Unready),
     /// No disk is eligible for a replica.
-    #[error("replica {number} of {count} cannot be scheduled: {why}")]
+    #[error("replica {number} of {count} cannot be scheduled: {why}; {MAKE_SPACE}")]
     Unschedulable {
         /// Position of the replica, starting at 1.
         number: u32,
@@ -23,6 +24,18 @@ pub enum CapacityError {
         /// The scheduler's explanation.
         why: Unschedulable,
     },
+}
+
+impl CapacityError {
+    /// Whether a disk lacks space for a replica of an empty volume, so that [`can_make_room`] may hold.
+    pub fn is_about_space(&self) -> bool {
+        matches!(self, Self::Unschedulable { why, .. } if why.is_about_space())
+    }
+}
+
+/// Whether the managers would make room for a new volume by moving replicas. The observed state must include the Volumes.
+pub fn can_make_room(observed: &Observed, volume: &str, spec: &VolumeSpec, now: Timestamp) -> bool {
+    relief::for_new_volume(observed, volume, spec, now).is_some()
 }
 
 /// Simulates the placement of a new volume's replicas.

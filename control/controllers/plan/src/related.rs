@@ -12,7 +12,7 @@ use addax_api::{Node, Replica, Volume, VolumeAttachment, condition};
 
 use crate::model::action::{Key, Kind};
 use crate::model::kubernetes::NodeView;
-use crate::model::observed::{Observed, Tabled};
+use crate::model::observed::{Observed, Tabled, is_unplaced};
 use crate::model::reach::Report;
 use crate::{rebuilds, recurring};
 
@@ -103,9 +103,8 @@ pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {
         Kind::Volume => {
             keys.extend(of_volume(observed, name).into_iter().chain(snapshots_of(observed, name)));
             keys.extend(recurring::waiting_for(observed, name));
-            keys.extend(
-                observed.volumes.get(name).filter(|volume| crate::space::cannot_expand(volume)).map(|_| own_node()),
-            );
+            let needs_room = |volume: &&Volume| crate::space::cannot_expand(volume) || is_unplaced(volume);
+            keys.extend(observed.volumes.get(name).filter(needs_room).map(|_| own_node()));
             keys.extend(orphans_of(observed, name).chain(releasing(observed, name)));
             keys.extend(observed.volumes.get(name).filter(|volume| volume.is_adopting()).map(|_| own_agent()));
             let image =

@@ -339,6 +339,17 @@ fn rule_41_volumes_that_are_requested_together_get_all_their_replicas_or_none() 
 
 #[test]
 #[ignore = "needs ADDAX_BIN_DIR"]
+fn rule_41_a_replica_moves_to_make_room_for_a_new_volume() {
+    let rig = Rig::start(2, 128);
+    let mut hosts = ["a", "b"].map(|name| rig.volume(name, 44, 1, 8));
+    let refusal = rig.refused("volume create c --size 80MiB --replicas 2");
+    assert!(refusal.contains("add a disk"), "{refusal}");
+    rig.run("volume create c --size 80MiB --replicas 1 --timeout 120");
+    hosts.iter_mut().for_each(|host| check(host, 0..8, 1));
+}
+
+#[test]
+#[ignore = "needs ADDAX_BIN_DIR"]
 fn rule_41_a_rebuilt_replica_takes_no_space_for_a_snapshot_that_does_not_fit() {
     let rig = Rig::start(3, 64);
     rig.allow_scheduling(&["node-3"], false);

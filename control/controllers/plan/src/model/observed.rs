@@ -26,9 +26,10 @@ use addax_api::node::{DiskSpec, DiskStatus, KernelFeatures};
 use addax_api::orphan::ReplicaLabel;
 use addax_api::replica::SnapshotProgress;
 use addax_api::setting::Settings;
+use addax_api::volume::CONDITION_SCHEDULED;
 use addax_api::{
     Address, BackingImage, Engine, EngineImage, InstanceManager, InstanceState, Node, Orphan, RecurringJob, Replica,
-    Setting, Snapshot, SupportBundle, Volume, VolumeAttachment, VolumeConfig, name,
+    Setting, Snapshot, SupportBundle, Volume, VolumeAttachment, VolumeConfig, condition, name,
 };
 use addax_proto::engine_v1 as pb;
 use jiff::{SignedDuration, Timestamp};
@@ -568,7 +569,7 @@ macro_rules! tabled {
     };
 }
 
-tabled!(Volume in volumes, node = |o| &o.spec.node_id, notable = is_pending_clone);
+tabled!(Volume in volumes, node = |o| &o.spec.node_id, notable = is_pending);
 tabled!(VolumeAttachment in attachments, volume = |o| &o.spec.volume);
 tabled!(Engine in engines, volume = |o| &o.spec.volume_name, node = |o| &o.spec.node_id, notable = is_unsettled);
 tabled!(Replica in replicas, volume = |o| &o.spec.volume_name, node = |o| &o.spec.node_id, notable = is_cloned_or_moving,
@@ -582,6 +583,17 @@ tabled!(Orphan in orphans, volume = |o| &o.spec.volume_name, node = |o| &o.spec.
 tabled!(EngineImage in engine_images);
 tabled!(BackingImage in backing_images);
 tabled!(SupportBundle in support_bundles);
+
+fn is_pending(volume: &Volume) -> bool {
+    is_pending_clone(volume) || is_unplaced(volume)
+}
+
+/// Whether a new, empty volume waits because its replicas cannot be scheduled.
+pub(crate) fn is_unplaced(volume: &Volume) -> bool {
+    let status = volume.status.as_ref().filter(|status| status.config.is_none() && volume.spec.source.is_none());
+    let scheduled = status.and_then(|status| condition::get(&status.conditions, CONDITION_SCHEDULED));
+    scheduled.is_some_and(|scheduled| scheduled.reason == crate::volume::UNSCHEDULABLE) && !volume.is_being_erased()
+}
 
 /// Whether the volume has yet to be created from its source snapshot.
 pub fn is_pending_clone(volume: &Volume) -> bool {

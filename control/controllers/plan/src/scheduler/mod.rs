@@ -20,7 +20,7 @@ mod refusal;
 
 use std::collections::BTreeMap;
 
-use addax_api::node::DiskStatus;
+use addax_api::node::{DiskStatus, ReplicaSpace};
 use addax_api::replica::ReplicaMove;
 use addax_api::setting::Settings;
 use addax_api::space::{reserved_bytes, scheduled_size, whole_clusters};
@@ -36,7 +36,7 @@ pub(crate) use refusal::bytes;
 pub use refusal::{InsufficientSpace, Refusal, Refused, Unschedulable};
 
 /// The advice that a message gives to the operator when no disk is eligible.
-pub(crate) const MAKE_SPACE: &str =
+pub const MAKE_SPACE: &str =
     "to fix this, free up space, enable scheduling, or add a disk (`addax disk ls` lists the disks)";
 
 /// The scheduling requirements of a replica.
@@ -165,7 +165,7 @@ pub(crate) struct Candidate<'a> {
 }
 
 /// Schedules replicas during one reconcile, taking its own earlier placements into account.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Scheduler<'a> {
     observed: &'a Observed,
     settings: &'a Settings,
@@ -270,6 +270,11 @@ impl<'a> Scheduler<'a> {
     /// Returns the bytes that a disk can still promise, which is 0 if the disk is unknown.
     pub fn unreserved(&self, place: &Place) -> i64 {
         filter::at(self, &place.node, &place.disk).map_or(0, |(disk, _)| (disk.limit - disk.scheduled).max(0))
+    }
+
+    /// Assumes that a replica with this share has left its disk.
+    pub(crate) fn release(&mut self, place: &Place, share: &ReplicaSpace) {
+        self.add(place, -share.reserved, share.droppable - share.stored);
     }
 
     fn add(&mut self, place: &Place, reserved: i64, stored: i64) {

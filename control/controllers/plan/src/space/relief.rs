@@ -1,10 +1,11 @@
-//! Moves a replica off a disk that has a demand or is under pressure (ADR 105).
+//! Moves a replica off a disk that has a demand, is needed for a new volume, or is under pressure (ADR 105).
 //!
 //! *Flow.* The manager of the disk's node sets `spec.moveTo` of one replica. Its volume then treats it as evicted.
 //!
 //! *Invariants.*
 //! - Only a replica of a healthy volume moves, and never to a worse placement.
 //! - The destination has no demand, keeps room for the requests that wait, and stays below the pressure threshold, so moves end.
+//! - A move for a new volume leaves room for the replicas that could already be placed, so each move lets one more be placed.
 //! - One automatic move runs at a time. If two managers request one concurrently, the later one is withdrawn.
 
 use addax_api::node::{CONDITION_LOW_SPACE, DiskStatus, ReplicaSpace};
@@ -13,15 +14,15 @@ use addax_api::replica::ReplicaMove;
 use addax_api::setting::Settings;
 use addax_api::space::{margin, percent};
 use addax_api::volume::CONDITION_SCHEDULED;
-use addax_api::{Node, Replica, ResourceExt, Time, condition};
+use addax_api::{Node, Replica, ResourceExt, Time, VolumeSpec, condition};
 use jiff::Timestamp;
 
 use super::{Disk, share_of};
 use crate::injected::Bug;
 use crate::model::action::{Action, Severity};
-use crate::model::observed::{Observed, Tabled};
+use crate::model::observed::{Observed, Tabled, is_unplaced};
 use crate::model::patch;
-use crate::scheduler::Place;
+use crate::scheduler::{Place, Refusal, Request, Scheduler};
 use crate::snapshot;
 use crate::volume::{self, evict};
 
@@ -29,6 +30,11 @@ use crate::volume::{self, evict};
 const PRESSURE_SECONDS: i64 = 60;
 /// Time in seconds after which an automatic move no longer delays those of other disks.
 const TURN_SECONDS: i64 = 6 * 3600;
+/// Maximum number of waiting volumes for which a reconcile searches moves, and of replicas that it tries for each missing replica.
+const SEARCH_MAX: usize = 16;
+
+/// A replica and its destination.
+type Move<'a> = (&'a Replica, Place);
 
 /// Returns the automatic move whose turn it is.
 pub(crate) fn current_move(observed: &Observed, now: Timestamp) -> Option<&Replica> {
@@ -51,10 +57,27 @@ fn pressure(status: &DiskStatus, settings: &Settings) -> [i64; 2] {
 /// Whether a change elsewhere in the cluster may let one of the node's replicas move.
 pub(crate) fn is_wanted(observed: &Observed, node: &Node) -> bool {
     let settings = observed.settings_in_force();
-    node.status.iter().flat_map(|status| status.disk_status.values()).any(|disk| {
+    let is_short = |disk: &DiskStatus| {
         disk.space.as_ref().is_some_and(|space| space.demand > 0)
             || pressure(disk, &settings).iter().any(|over| *over > 0)
-    })
+    };
+    node.status.iter().flat_map(|status| status.disk_status.values()).any(is_short)
+        || observed.volumes.notable().any(is_unplaced)
+}
+
+fn is_moving(replica: &Replica) -> bool {
+    replica.spec.move_to.as_ref().is_some_and(|to| to.automatic_since.is_some())
+}
+
+/// Returns the size in bytes of the largest replica that any disk could receive. It lets a search skip most replicas of a full cluster
+/// without scheduling them.
+fn largest_room(observed: &Observed) -> Option<i64> {
+    let threshold = observed.settings_in_force().replica_auto_balance_disk_pressure_percentage;
+    let disks = observed.nodes.iter().flat_map(|node| &node.status).flat_map(|status| status.disk_status.values());
+    let room = |disk: &DiskStatus| {
+        disk.space.as_ref().map(|space| percent(space.limit, threshold) - space.promised + disk.storage_trash)
+    };
+    disks.filter_map(room).max()
 }
 
 fn replicas_on<'a>(observed: &'a Observed, place: &'a Place) -> impl Iterator<Item = &'a Replica> {
@@ -98,18 +121,14 @@ fn choose<'a>(
     shortage: i64,
     is_partial_useful: bool,
     now: Timestamp,
-) -> Option<(&'a Replica, Place)> {
-    // Scheduling is expensive, and a full cluster has no room for most replicas.
-    let threshold = observed.settings_in_force().replica_auto_balance_disk_pressure_percentage;
-    let disks = observed.nodes.iter().flat_map(|node| &node.status).flat_map(|status| status.disk_status.values());
-    let room = |disk: &DiskStatus| {
-        disk.space.as_ref().map(|space| percent(space.limit, threshold) - space.promised + disk.storage_trash)
-    };
-    let room = disks.filter_map(room).max()?;
+) -> Option<Move<'a>> {
+    let room = largest_room(observed)?;
+    let settings = observed.settings_in_force();
     candidates.retain(|one| one.relief > 0 && one.replica.spec.size <= room);
     candidates.sort_by_key(|one| one.relief);
     let place = |one: &Candidate<'a>| {
-        let to = volume::destination(observed, one.replica, one.demand, now)?;
+        let to =
+            volume::destination(observed, &mut Scheduler::new(observed, &settings, now), one.replica, one.demand, now)?;
         keeps_snapshots(observed, one.replica, &to).then_some((one.replica, to))
     };
     let (small, sufficient) = candidates.split_at(candidates.partition_point(|one| one.relief < shortage));
@@ -126,12 +145,7 @@ fn choose<'a>(
 }
 
 /// Returns the move that lets `requester` reserve `need` more bytes.
-fn for_demand<'a>(
-    observed: &'a Observed,
-    requester: &Replica,
-    need: i64,
-    now: Timestamp,
-) -> Option<(&'a Replica, Place)> {
+fn for_demand<'a>(observed: &'a Observed, requester: &Replica, need: i64, now: Timestamp) -> Option<Move<'a>> {
     let shortage = need - observed.disk_of(requester)?.unreserved()?;
     let candidate = |replica: &'a Replica| {
         let demand = if replica.metadata.name == requester.metadata.name { need } else { 0 };
@@ -143,10 +157,74 @@ fn for_demand<'a>(
     (shortage > 0).then(|| choose(observed, beside.filter_map(candidate).collect(), shortage, false, now)).flatten()
 }
 
+/// Returns the moves that have yet to start so that all replicas of a new volume can be placed, or `None` if one move for each replica
+/// does not suffice. The observed state must include the Volumes.
+pub(crate) fn for_new_volume<'a>(
+    observed: &'a Observed,
+    name: &str,
+    spec: &VolumeSpec,
+    now: Timestamp,
+) -> Option<Vec<Move<'a>>> {
+    let settings = observed.settings_in_force();
+    let room = largest_room(observed).filter(|_| spec.source.is_none())?;
+    let mut scheduler = Scheduler::new(observed, &settings, now);
+    let mut request = Request::new(name, spec, &settings);
+    let mut released: Vec<&Replica> = Vec::new();
+    let mut moves: Vec<Move<'a>> = Vec::new();
+    for _ in 0..spec.number_of_replicas {
+        let refusals = match scheduler.place(&request) {
+            Ok(place) => {
+                request.beside.push(place);
+                continue;
+            }
+            Err(why) => why.refusals,
+        };
+        let mut candidates = Vec::new();
+        for refused in refusals {
+            let (Some(disk), Refusal::DiskOverCommitted { scheduled, limit }) = (refused.disk, refused.reason) else {
+                continue;
+            };
+            let suffices = |share: &&ReplicaSpace| share.reserved >= spec.size.saturating_add(scheduled) - limit;
+            let replicas = observed.replicas.on_node(&refused.node).filter(|one| one.spec.disk_id == disk);
+            let movable = replicas.filter(|one| (one.spec.size <= room || is_moving(one)) && !released.contains(one));
+            candidates.extend(movable.filter_map(|one| Some((one, share_of(observed, one).filter(suffices)?))));
+        }
+        candidates.sort_by_key(|(replica, share)| (!is_moving(replica), share.reserved));
+        let attempt = |(replica, share): (&'a Replica, &ReplicaSpace)| {
+            let from = [Place::of(replica)];
+            let mut after = scheduler.clone();
+            after.release(&from[0], share);
+            after.place(&Request { only: Some(&from), ..request.clone() }).ok()?;
+            if is_moving(replica) {
+                return Some((after, replica, None));
+            }
+            let to = volume::destination(observed, &mut after, replica, 0, now)?;
+            let is_peer =
+                |(other, place): &Move<'_>| other.spec.volume_name == replica.spec.volume_name && place.node == to.node;
+            let is_possible = keeps_snapshots(observed, replica, &to) && !moves.iter().any(is_peer);
+            is_possible.then_some((after, replica, Some(to)))
+        };
+        let (after, replica, to) = candidates.into_iter().take(SEARCH_MAX).find_map(attempt)?;
+        scheduler = after;
+        request.beside.push(Place::of(replica));
+        released.push(replica);
+        moves.extend(to.map(|to| (replica, to)));
+    }
+    Some(moves)
+}
+
+/// Returns the next move for the oldest waiting volume that moves can help. Serving only that volume keeps the moves for two volumes from
+/// undoing each other.
+fn for_waiting_volume(observed: &Observed, now: Timestamp) -> Option<Move<'_>> {
+    let mut waiting: Vec<_> = observed.volumes.notable().filter(|volume| is_unplaced(volume)).collect();
+    waiting.sort_by_key(|volume| (volume.creation_timestamp().map(|time| time.0), volume.name_any()));
+    let mut oldest = waiting.into_iter().take(SEARCH_MAX);
+    oldest.find_map(|volume| for_new_volume(observed, &volume.name_any(), &volume.spec, now))?.into_iter().next()
+}
+
 /// Whether a move that is running or possible lets the replica reserve `need` more bytes.
 pub(crate) fn can_move(observed: &Observed, replica: &Replica, need: i64, now: Timestamp) -> bool {
-    let is_leaving = |other: &Replica| other.spec.move_to.as_ref().is_some_and(|to| to.automatic_since.is_some());
-    replicas_on(observed, &Place::of(replica)).any(is_leaving) || for_demand(observed, replica, need, now).is_some()
+    replicas_on(observed, &Place::of(replica)).any(is_moving) || for_demand(observed, replica, need, now).is_some()
 }
 
 /// Like [`can_move`], but also holds while the account still shows a replica whose object has gone.
@@ -168,6 +246,7 @@ pub(crate) fn plan(observed: &Observed, old: &Node, new: &Node, now: Timestamp) 
     }
     let node = old.name_any();
     let mut actions = Vec::new();
+    let for_volume = for_waiting_volume(observed, now);
     for (name, status) in old.status.iter().flat_map(|status| &status.disk_status) {
         let place = Place { node: node.clone(), disk: name.clone() };
         let Some(disk) = Disk::new(observed, &node, name) else { continue };
@@ -184,6 +263,7 @@ pub(crate) fn plan(observed: &Observed, old: &Node, new: &Node, now: Timestamp) 
         demands.retain(|(need, _)| *need > 0 && !Bug::PressureByFreeSpace.is_enabled());
         demands.sort_by_key(|(need, _)| *need);
         let found = demands.iter().find_map(|(need, replica)| for_demand(observed, replica, *need, now));
+        let found = found.or_else(|| for_volume.clone().filter(|(replica, _)| Place::of(replica) == place));
         let Some((replica, to)) = found.or_else(|| for_pressure(observed, disk, status, &mut actions, now)) else {
             continue;
         };
@@ -206,7 +286,7 @@ fn for_pressure<'a>(
     status: &DiskStatus,
     actions: &mut Vec<Action>,
     now: Timestamp,
-) -> Option<(&'a Replica, Place)> {
+) -> Option<Move<'a>> {
     let settings = observed.settings_in_force();
     let [promised, used] = pressure(status, &settings);
     let promised = if Bug::PressureByFreeSpace.is_enabled() { 0 } else { promised };

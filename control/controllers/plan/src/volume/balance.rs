@@ -153,8 +153,15 @@ pub(crate) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     }
 }
 
-/// Returns the disk to which a replica can move to free space, with `more` bytes in addition to its reservation.
-pub(crate) fn destination(observed: &Observed, replica: &Replica, more: i64, now: Timestamp) -> Option<Place> {
+/// Returns the disk to which a replica can move to free space, with `more` bytes in addition to its reservation. The scheduler
+/// reserves that space, possibly even if there is no destination.
+pub(crate) fn destination(
+    observed: &Observed,
+    scheduler: &mut Scheduler<'_>,
+    replica: &Replica,
+    more: i64,
+    now: Timestamp,
+) -> Option<Place> {
     let (name, volume) = observed.volumes.get_key(&replica.spec.volume_name)?;
     let pass = Pass::new(observed, name, volume, now);
     let config =
@@ -172,7 +179,7 @@ pub(crate) fn destination(observed: &Observed, replica: &Replica, more: i64, now
     request.snapshot_bytes += more;
     request.moved =
         Some((Place::of(replica), ReplicaMove { automatic_since: Some(Time(now)), ..ReplicaMove::default() }));
-    let place = Scheduler::new(observed, &pass.settings, now).place(&request).ok()?;
+    let place = scheduler.place(&request).ok()?;
     (Violations::with(observed, &request, &place) <= Violations::with(observed, &request, &Place::of(replica)))
         .then_some(place)
 }

@@ -20,11 +20,12 @@ use super::replenish;
 use super::{Pass, clone};
 use crate::injected::Bug;
 use crate::model::action::Action;
-use crate::model::observed::Tabled;
+use crate::model::observed::{Tabled, is_unplaced};
 use crate::model::patch;
 use crate::model::predicates::{owns, state_of};
 use crate::scheduler::{Place, Scheduler};
 use crate::source::InitialReplica;
+use crate::space::relief;
 use crate::{health, source};
 
 /// Time in seconds after which a failed new replica is rescheduled.
@@ -77,7 +78,17 @@ pub(super) fn step(pass: &mut Pass<'_>) {
             places.map(|places| replenish::make(pass, places.into_iter().map(InitialReplica::empty).collect()));
         deleted.iter().for_each(|name| pass.delete_replica(name));
         let fault = doomed.iter().find_map(|name| pass.fault(&pass.replicas[name])).map(|fault| format!("{fault}; "));
-        pass.scheduled(outcome.map_err(|why| fault.unwrap_or_default() + &why.to_string()));
+        match outcome {
+            Err(why)
+                if pass.replicas.is_empty()
+                    && relief::for_new_volume(pass.observed, pass.name, &pass.old.spec, pass.now).is_some() =>
+            {
+                let message =
+                    format!("waiting for replicas of other volumes to be moved, which will make room ({why})");
+                pass.set_condition(CONDITION_SCHEDULED, false, super::UNSCHEDULABLE, &message);
+            }
+            outcome => pass.scheduled(outcome.map_err(|why| fault.unwrap_or_default() + &why.to_string())),
+        }
         pass.set_condition(CONDITION_INITIALIZED, false, "Waiting", "the replicas are being created");
         return;
     }
@@ -92,18 +103,14 @@ pub(super) fn step(pass: &mut Pass<'_>) {
 /// same space at once.
 fn has_older_in_line(pass: &Pass<'_>) -> bool {
     let observed = pass.observed;
-    let waits = |volume: &Volume| {
-        let status = volume.status.as_ref().filter(|status| status.config.is_none() && volume.spec.source.is_none());
-        let scheduled = status.and_then(|status| condition::get(&status.conditions, CONDITION_SCHEDULED));
-        scheduled.is_some_and(|scheduled| scheduled.reason == super::UNSCHEDULABLE) && !volume.is_being_erased()
-    };
     let age = |volume: &Volume| (volume.creation_timestamp().map(|time| time.0), volume.name_any());
     let is_ahead = |(name, volume): (&str, &Volume)| {
-        let is_older =
-            waits(volume) && age(volume) < age(pass.old) && observed.replicas.of_volume(name).all(Tabled::is_deleting);
+        let is_older = is_unplaced(volume)
+            && age(volume) < age(pass.old)
+            && observed.replicas.of_volume(name).all(Tabled::is_deleting);
         is_older && crate::capacity::check(observed, name, &volume.spec, pass.now).is_ok()
     };
-    waits(pass.old) && observed.volumes.entries().any(is_ahead)
+    is_unplaced(pass.old) && observed.volumes.entries().any(is_ahead)
 }
 
 /// Describes a replica of this volume name that an agent has reported, and whose label has not been read. The label

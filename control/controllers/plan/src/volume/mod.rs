@@ -99,7 +99,7 @@ pub(crate) use integrity::replicas::step as replica_integrity;
 pub(crate) use members::serving;
 
 /// Reason of the condition `Scheduled` while no disk is eligible for a replica.
-const UNSCHEDULABLE: &str = "Unschedulable";
+pub(crate) const UNSCHEDULABLE: &str = "Unschedulable";
 
 /// Plans the actions for a Volume.
 pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {

@@ -766,6 +766,31 @@ proptest! {
     }
 }
 
+#[test]
+fn rule_41_a_replica_moves_to_make_room_for_a_new_volume() {
+    let mut run = Run::start(&[(12, 1), (12, 1)]);
+    let too_large = run.create(40, 1, None);
+    let fitting = run.create(24, 1, None);
+    let truth = &run.world.truth;
+    let can_make_room = |name: &str| {
+        crate::capacity::can_make_room(truth, name, &truth.volumes.get(name).unwrap().spec, run.world.now())
+    };
+    assert!(can_make_room(&fitting) && !can_make_room(&too_large), "{}", run.describe());
+    run.settle();
+    assert_eq!(run.world.status(&fitting).robustness, Robustness::Healthy, "{}", run.describe());
+    assert!(run.world.config(&too_large).is_none());
+}
+
+#[test]
+fn rule_41_no_replica_moves_if_a_new_volume_would_still_not_fit() {
+    let mut run = Run::start(&[(12, 1), (12, 1)]);
+    let replicas = |run: &Run| run.world.truth.replicas.names().map(str::to_owned).collect::<Vec<_>>();
+    let before = replicas(&run);
+    run.create(24, 2, None);
+    run.settle();
+    assert_eq!(replicas(&run), before, "{}", run.describe());
+}
+
 fn assert_property_finds(property: Property, bug: Bug, message: &str) {
     assert_found(bug, message, &(history(), Just(Some(property))), live_through);
 }

@@ -169,6 +169,11 @@ fn usable(snapshot: &Snapshot) -> Result<&SnapshotStatus, String> {
     if snapshot.is_deleting() {
         return Err(format!("snapshot {name} is being deleted"));
     }
+    if snapshot.is_dropped() {
+        return Err(format!(
+            "snapshot {name} was dropped because its disks needed the space; revert to another snapshot, or restore a backup"
+        ));
+    }
     let status = snapshot.status.as_ref().filter(|status| status.is_taken() && status.ready);
     status.ok_or_else(|| format!("snapshot {name} is not ready: it has not been taken yet, or no replica has it"))
 }
