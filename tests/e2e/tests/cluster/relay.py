@@ -116,7 +116,12 @@ def start():
 witness = socket.create_server(("127.0.0.1", 0))
 set_route(witness.getsockname())
 supervisor = start()
-protocols = [0] + [MPTCP] * os.path.exists("/proc/sys/net/mptcp")
+protocols = [0]
+# A kernel can lack MPTCP, or disable it in a new network namespace.
+with contextlib.suppress(OSError):
+    pathlib.Path("/proc/sys/net/mptcp/enabled").write_text("1")
+    socket.socket(socket.AF_INET, socket.SOCK_STREAM, MPTCP).close()
+    protocols.append(MPTCP)
 for protocol in protocols:
     assert is_refused(connect(UNPRIVILEGED, protocol))
     # These clients are gone before the relay looks at them.

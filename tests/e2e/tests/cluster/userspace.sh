@@ -123,7 +123,10 @@ removal() {
 	file=$(backing_file)
 	echo hello | dd of=/mnt/data/greeting conv=fsync status=none
 	kill -KILL "$(own '^[^ ]*addax-engine initiator --temporary')"
-	is_replaced() { device >/dev/null && [ "$(backing_file)" != "$file" ]; }
+	is_replaced() {
+		local current
+		current=$(backing_file 2>/dev/null) && [ "$current" != "$file" ]
+	}
 	eventually is_replaced
 	[ "$(</mnt/data/greeting)" = hello ]
 
