@@ -350,7 +350,7 @@ impl Run {
         for _ in 0..300 {
             let before = self.world.versions();
             self.ticks(1);
-            quiet = if self.world.versions() == before && !self.world.space.is_copying() { quiet + 1 } else { 0 };
+            quiet = if self.world.versions() == before && !self.is_copying() { quiet + 1 } else { 0 };
             match quiet {
                 3 => return,
                 0 => {}
@@ -360,6 +360,18 @@ impl Run {
             }
         }
         assert!(!self.checks(Property::Demands), "rule 41: the cluster does not come to rest: {}", self.describe());
+    }
+
+    /// Whether a copy or a rebuild is under way. Their progress need not change any object.
+    fn is_copying(&self) -> bool {
+        let mut members = self
+            .world
+            .truth
+            .agents
+            .values()
+            .flat_map(|agent| agent.engines.values())
+            .flat_map(|engine| engine.replicas.values());
+        self.world.space.is_copying() || members.any(|member| member.mode == MemberMode::Rebuilding)
     }
 
     /// Summarizes the cluster for the message of a failure.
@@ -789,6 +801,19 @@ fn rule_41_no_replica_moves_if_a_new_volume_would_still_not_fit() {
     run.create(24, 2, None);
     run.settle();
     assert_eq!(replicas(&run), before, "{}", run.describe());
+}
+
+#[test]
+fn rule_41_an_expansion_follows_a_rebuild_that_an_eviction_has_started() {
+    let steps = vec![
+        (Step::AddDisk, 0),
+        (Step::Backup(0), 2),
+        (Step::Expand(2, 1), 0),
+        (Step::ToggleAgent(0), 1),
+        (Step::Revert(0), 0),
+        (Step::Evict(1), 0),
+    ];
+    live_through((History { start: 2, steps, finale: Finale::Evict(0) }, None));
 }
 
 fn assert_property_finds(property: Property, bug: Bug, message: &str) {

@@ -184,6 +184,8 @@ impl World {
             config.snapshots.head.clone_from(&revert.head);
             config.snapshots.head_parent.clone_from(&revert.snapshot);
             config.in_sync.clone_from(&prepared);
+            // The model resumes no rebuild after an open.
+            config.rebuilding.clear();
             config.epoch = epoch;
         });
         let engine = self.agent(node).engines.get_mut(volume).unwrap();
