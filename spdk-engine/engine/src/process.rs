@@ -209,7 +209,8 @@ fn start(args: Args, platform: Rc<dyn Platform>) -> Result<ExitCode, String> {
     };
     let process = Rc::new(Process { platform, server: RefCell::default(), failed: Cell::new(false) });
     let inside = Rc::clone(&process);
-    let start = StartConfig { cpus: args.cpumask.0.clone(), pool, options, pin: true };
+    let pin = std::env::var_os(engine_rpc::cpus::NO_PINNING_VARIABLE).is_none_or(|value| value != "1");
+    let start = StartConfig { cpus: args.cpumask.0.clone(), pool, options, pin };
     run_on(&*process.platform, start, move |app| init(&app, args, config, reload, inside))
         .map_err(|e| format!("cannot start the reactors: {e}"))?;
     // Remove the RPC socket so that clients do not find a stale one.

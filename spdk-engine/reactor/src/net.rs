@@ -105,8 +105,6 @@ pub trait Net: Debug {
 #[derive(Debug, Default, Clone, Copy)]
 pub struct KernelNet;
 
-/// Socket buffer in each direction, in bytes: holds several full transfers, as SPDK's 2 MiB does.
-const SOCKET_BUFFER_BYTES: libc::c_int = 2 << 20;
 /// Idle time after which the kernel sends TCP keep-alive probes.
 const KEEP_ALIVE_SECONDS: u32 = 60;
 /// Connections that may wait to be accepted.
@@ -149,11 +147,9 @@ fn tcp_socket(addr: &SocketAddr) -> io::Result<OwnedFd> {
 }
 
 fn tune(stream: &TcpStream) {
-    use nix::sys::socket::{setsockopt, sockopt};
-    // Best effort: a socket without these works, only slower.
+    // Best effort: a socket without this works, only slower. Setting a buffer size would disable the kernel's autotuning, and many
+    // kernels limit an explicit size to 208 KiB.
     let _ = stream.set_nodelay(true);
-    let _ = setsockopt(stream, sockopt::SndBuf, &(SOCKET_BUFFER_BYTES as usize));
-    let _ = setsockopt(stream, sockopt::RcvBuf, &(SOCKET_BUFFER_BYTES as usize));
 }
 
 fn check(result: isize) -> io::Result<usize> {

@@ -2,6 +2,9 @@
 
 /// Memory for the I/O buffers of one reactor, in MiB. Reactors that have less share their pools.
 pub const REACTOR_MEMORY_MIB: u32 = 64;
+/// The environment variable that, if it is `1`, lets the reactors of `addax-engine` run on any CPU. It is no option, because an older
+/// engine image would reject that.
+pub const NO_PINNING_VARIABLE: &str = "ADDAX_NO_PINNING";
 
 /// A set of CPUs, parsed from a hexadecimal mask or a list in brackets.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -18,10 +18,12 @@ use addax_agent::state::system_disk;
 use addax_agent::supervise::process::{PID_FILE, ProcessId, end, read_pid_file};
 use addax_agent::supervise::socket;
 use anyhow::{Context, Result, ensure};
+use engine_rpc::cpus::NO_PINNING_VARIABLE;
 
 use crate::STOP_TIMEOUT;
 use crate::control_plane::{etcd, superseded};
 use crate::layout::{Cluster, Layout, write_durable};
+use crate::resources::Resources;
 
 /// Time that a killed process may take to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -225,6 +227,10 @@ impl Daemon {
         }
         let mut command = Command::new(installed_binary()?);
         command.arg(&self.args[0]).arg("--dir").arg(self.layout.dir()).args(&self.args[1..]);
+        let lacks_cpus = |cluster: Cluster| Resources::detect().is_oversubscribed(&cluster.nodes);
+        if matches!(self.role, Role::Agent(_)) && self.layout.require().is_ok_and(lacks_cpus) {
+            command.env(NO_PINNING_VARIABLE, "1");
+        }
         Ok(command)
     }
 

@@ -10,6 +10,8 @@ use engine_rpc::cpus::{REACTOR_MEMORY_MIB, parse_cpus};
 use nix::sched::{CpuSet, sched_getaffinity};
 use nix::unistd::Pid;
 
+use crate::layout::NodeLayout;
+
 /// Maximum number of reactors by default.
 const REACTORS_MAX: usize = 8;
 /// Memory that the process must be allowed to use for each reactor's buffers, in bytes.
@@ -63,6 +65,12 @@ impl Resources {
     /// Returns the default number of reactors. It leaves half of the CPUs to the kernel's network stack and to workloads.
     pub(crate) fn reactors(&self) -> usize {
         self.affordable(REACTORS_MAX.min(self.parallelism / 2))
+    }
+
+    /// Whether the reactors of these local nodes would leave no CPU to hosts, in which case the kernel places them better than pinning
+    /// does. Reactors whose CPUs the user has chosen stay pinned.
+    pub(crate) fn is_oversubscribed(&self, nodes: &[NodeLayout]) -> bool {
+        nodes.len() > 1 && nodes.len() >= self.cpus.len() && nodes.iter().all(|node| node.cores.is_none())
     }
 
     /// Returns a list in brackets of `count` CPUs, which follow the first `skipped` ones.
