@@ -32,6 +32,8 @@ pub use bits::{BITS_PER_BLOCK, RegionBits, decode_bits, encode_bits};
 pub use stamps::{STAMPS_PER_BLOCK, Stamp, decode_stamps, encode_stamps};
 pub use superblock::{CHECKPOINTS_MAX, INSTANCE_BYTES_MAX, ReplicaState, Superblock, newest_superblock};
 
+/// Name suffix of the lvols that hold metadata areas. Replica names must not end with it.
+pub const META_SUFFIX: &str = "-meta";
 /// Size of a metadata block in bytes.
 pub const META_BLOCK_BYTES: usize = 4096;
 /// The content that stands for an unreadable metadata block. It fails every checksum, so the block counts as corrupt.

@@ -22,7 +22,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use blobstore_format::ReadAt;
 use engine_bdev::{Bdev, BdevError, BdevInfo, Channel, Io, IoOp, IoTypes};
-use engine_reactor::driver::Nanos;
+use engine_reactor::driver::{NANOS_PER_S, Nanos};
 use engine_reactor::{Core, CoreId};
 use mirror_sim::Rng;
 use nvme_wire::Status;
@@ -149,6 +149,11 @@ struct Medium {
     ignores_flushes: bool,
     /// Number of writes and flushes that the disk still receives before its power fails.
     cut_after: Option<u64>,
+    /// Bytes per second, if the disk transfers the data of one request at a time.
+    rate: Option<u64>,
+    /// The time at which the queued transfers end, and the total duration of all transfers.
+    busy_until: Nanos,
+    busy_ns: Nanos,
 }
 
 /// The contents of a simulated disk.
@@ -230,6 +235,12 @@ impl Medium {
         let is_crossing = self.requests.values().any(|other| other.open == open && other.reactor != core.id());
         self.counts.cross_reactor_requests += u64::from(is_crossing);
         let mut latency = self.rng.range(LATENCY_NS.0, LATENCY_NS.1) + self.hangs_until.saturating_sub(core.now());
+        if let Some(rate) = self.rate {
+            let transfer = io.bytes() as u64 * NANOS_PER_S / rate;
+            self.busy_until = self.busy_until.max(core.now()) + transfer;
+            self.busy_ns += transfer;
+            latency += self.busy_until - core.now();
+        }
         let mut deferred = None;
         let mut status = Status::SUCCESS;
         if matches!(io.op, IoOp::Write { .. } | IoOp::WriteZeroes | IoOp::Unmap) {
@@ -355,6 +366,9 @@ impl DiskImage {
             counts: FaultCounts::default(),
             ignores_flushes: false,
             cut_after: None,
+            rate: None,
+            busy_until: 0,
+            busy_ns: 0,
         })))
     }
 
@@ -487,6 +501,18 @@ impl DiskImage {
     /// Makes the disk ignore all further flushes.
     pub fn ignore_flushes(&self) {
         self.lock().ignores_flushes = true;
+    }
+
+    /// Limits the disk to `rate` bytes per second.
+    pub fn limit_rate(&self, rate: u64) {
+        self.lock().rate = Some(rate);
+    }
+
+    /// Returns the total time for which the disk has been transferring data at its limited rate.
+    #[must_use]
+    pub fn busy_ns(&self, now: Nanos) -> Nanos {
+        let medium = self.lock();
+        medium.busy_ns - medium.busy_until.saturating_sub(now)
     }
 
     /// Delays all I/O until `at`.

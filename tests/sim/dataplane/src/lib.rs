@@ -18,6 +18,9 @@ pub mod atlas;
 mod checks;
 pub mod disk;
 mod driver;
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod fair_disk;
 mod full_disk;
 pub mod host;
 mod lone_disk;

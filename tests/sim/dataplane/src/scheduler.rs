@@ -56,12 +56,15 @@ pub(crate) struct Scheduler {
     rng: Rng,
     /// Number of times that a message to a reactor had to wait for the end of a preemption.
     pub(crate) delayed_messages: u64,
+    /// Whether the reactors that start from now on can be preempted.
+    pub(crate) preempts: bool,
 }
 
 impl Scheduler {
     /// Creates the scheduler, and returns it with the agents' reactor, which is never preempted.
     pub(crate) fn new(network: &Network, rng: Rng) -> (Self, Core) {
-        let mut scheduler = Self { network: network.clone(), threads: Vec::new(), rng, delayed_messages: 0 };
+        let mut scheduler =
+            Self { network: network.clone(), threads: Vec::new(), rng, delayed_messages: 0, preempts: true };
         let agents = scheduler.start(None, 0).remove(0);
         (scheduler, agents)
     }
@@ -77,8 +80,9 @@ impl Scheduler {
         let reactors = SteppedReactor::for_process(boxed, &pool);
         let cores = reactors.iter().map(|reactor| reactor.core().clone()).collect();
         for (reactor, driver) in reactors.into_iter().zip(drivers) {
-            let preemptions_permille =
-                machine.map_or(0, |_| PREEMPTIONS_PERMILLE[self.rng.index(PREEMPTIONS_PERMILLE.len())]);
+            let preemptions_permille = machine
+                .filter(|_| self.preempts)
+                .map_or(0, |_| PREEMPTIONS_PERMILLE[self.rng.index(PREEMPTIONS_PERMILLE.len())]);
             self.threads.push(Thread { machine, reactor, driver, state: State::Awake, preemptions_permille });
         }
         cores

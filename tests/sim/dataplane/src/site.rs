@@ -293,6 +293,11 @@ impl Fleet {
         &self.agents
     }
 
+    /// Gives the reactors of all later processes dedicated CPUs, so that latencies depend only on the disks and the network.
+    pub fn disable_preemptions(&mut self) {
+        self.scheduler.preempts = false;
+    }
+
     fn execute(&mut self, number: usize, order: Order) {
         let site = Rc::clone(&self.site);
         let machine = &site.machines[number];

@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 
 use addax_facts::VolumeFacts;
+pub use mirror_core::format::META_SUFFIX;
 use mirror_core::format::{Geometry, META_BLOCK_BYTES, MetaError};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -14,8 +15,6 @@ pub const MIB: u64 = 1 << 20;
 /// Block size of every volume and replica, in bytes.
 pub const BLOCK_SIZE: u32 = 4096;
 
-/// Name suffix of meta lvols. Replica names must not end with it.
-pub const META_SUFFIX: &str = "-meta";
 /// Separates the replica name from the UUID in the name of a snapshot lvol.
 const SNAPSHOT_INFIX: &str = "-snap-";
 /// Separates the replica name from the UUID in the name of a head created by a revert.

@@ -35,12 +35,15 @@ use super::requests::OwnerRequests;
 use super::retained::tables::Handle;
 use super::shared::Volume;
 use super::split::Split;
+use super::window::{User, Window};
 use crate::bdev::lvol::inflight::Period;
 
 /// The channel handle returned to the opener.
 pub struct LvolChannel {
     inner: Rc<ChannelState>,
     table: Option<Arc<Handle>>,
+    /// `None` for a metadata area.
+    window: Option<Rc<Window>>,
     core: Core,
 }
 
@@ -69,7 +72,12 @@ impl LvolChannel {
         });
         cores.add(Rc::clone(&inner));
         let table = volume.store.disk.retained.as_ref().map(|memory| memory.handle(uuid));
-        Ok(Self { inner, table, core: core.clone() })
+        let window = (!volume.is_metadata_area).then(|| {
+            let inner = Rc::clone(&inner);
+            let start = move |core: &Core, io| inner.submit(core, io);
+            Window::new(&volume.store.disk.sharing, User::Lvol(volume.blob), volume.store.block_size, start)
+        });
+        Ok(Self { inner, table, window, core: core.clone() })
     }
 }
 
@@ -91,7 +99,10 @@ impl Channel for LvolChannel {
             }
             _ => {}
         }
-        self.inner.submit(core, io);
+        match &self.window {
+            Some(window) if window.applies_to(core, &io) => window.submit(core, io),
+            _ => self.inner.submit(core, io),
+        }
     }
 
     fn extent(&self, lba: u64, most: u64) -> (u64, bool) {
@@ -117,8 +128,13 @@ impl Channel for LvolChannel {
 impl Drop for LvolChannel {
     fn drop(&mut self) {
         let inner = Rc::clone(&self.inner);
-        inner.closed.set(true);
-        self.core.defer(move |core| inner.unregister_if_idle(core));
+        let window = self.window.take();
+        self.core.defer(move |core| {
+            // An unregistered channel cannot be stopped, so no I/O may reach it later.
+            window.inspect(|window| window.release(core));
+            inner.closed.set(true);
+            inner.unregister_if_idle(core);
+        });
     }
 }
 

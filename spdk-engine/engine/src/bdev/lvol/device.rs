@@ -28,6 +28,7 @@ use nvme_wire::Status;
 
 use super::disk::{Disk, Request};
 use super::payload::Payloads;
+use super::window::{User, Window};
 
 /// Maximum size of one request in bytes. Every device accepts it, and it fits in a pool buffer.
 const PIECE_BYTES: u64 = 128 << 10;
@@ -96,6 +97,7 @@ pub struct BaseDevice {
     pub(super) may_mark: Cell<bool>,
     pub(super) payloads: Payloads,
     copies: Permits,
+    copy_window: Rc<Window>,
 }
 
 impl BaseDevice {
@@ -105,9 +107,16 @@ impl BaseDevice {
     /// Fails if the bdev cannot be opened.
     pub fn open(core: &Core, entry: &Arc<Entry>, disk: Arc<Disk>) -> Result<Rc<Self>, BdevError> {
         let info = entry.bdev.info();
+        let chan = entry.open(core)?;
+        let start = {
+            let disk = Arc::clone(&disk);
+            let chan = chan.clone();
+            move |core: &Core, io| disk.submit(core, &chan, io)
+        };
         Ok(Rc::new(Self {
             core: core.clone(),
-            chan: entry.open(core)?,
+            chan,
+            copy_window: Window::new(&disk.sharing, User::Copies, info.block_size, start),
             activity: Arc::clone(&entry.activity),
             disk,
             block_size: info.block_size,
@@ -223,12 +232,20 @@ impl BaseDevice {
 
     /// Copies within the device, in concurrent chunks.
     async fn copy_pieces(&self, from: u64, to: u64, len: u64) -> Result<(), DeviceError> {
+        let submit = |chan: &Chan, core: &Core, io: Io| {
+            if self.copy_window.applies_to(core, &io) {
+                self.copy_window.submit(core, io);
+            } else {
+                self.disk.submit(core, chan, io);
+            }
+        };
         let pieces = (0..len.div_ceil(PIECE_BYTES)).map(|n| async move {
             let _permit = self.copies.take().await;
             let at = n * PIECE_BYTES;
             let now = PIECE_BYTES.min(len - at);
-            let data = self.read_piece(from + at, now).await?;
-            self.io(IoOp::Write { fua: false }, to + at, now, smallvec::smallvec![data]).await
+            let data = self.buffer(now as usize).into_slice();
+            self.request(submit, IoOp::Read, from + at, now, smallvec::smallvec![data.clone()]).await?;
+            self.request(submit, IoOp::Write { fua: false }, to + at, now, smallvec::smallvec![data]).await
         });
         join_all(pieces).await.into_iter().collect()
     }
@@ -236,6 +253,7 @@ impl BaseDevice {
 
 impl Drop for BaseDevice {
     fn drop(&mut self) {
+        self.copy_window.release(&self.core);
         self.chan.close(&self.core);
     }
 }

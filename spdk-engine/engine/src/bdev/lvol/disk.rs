@@ -34,6 +34,7 @@ use nvme_wire::status::StatusCodeType;
 use super::retained::{self, Retained, Words};
 use super::shared::lock;
 use super::slow_blocks::SlowBlocks;
+use super::window::Sharing;
 
 /// Maximum length of [`DiskFaults::failed_ranges`].
 const RANGES_MAX: usize = 64;
@@ -93,6 +94,7 @@ pub struct Disk {
     flushes: Mutex<Flushes>,
     /// `None` for a device that is not the base of an lvstore.
     pub(super) retained: Option<Arc<Retained>>,
+    pub(super) sharing: Arc<Sharing>,
     history: Arc<Mutex<History>>,
 }
 
@@ -108,6 +110,7 @@ impl Disk {
             slow: Mutex::default(),
             flushes: Mutex::default(),
             retained: retained.map(Arc::new),
+            sharing: Arc::default(),
             history,
         })
     }

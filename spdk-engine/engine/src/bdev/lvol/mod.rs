@@ -13,6 +13,7 @@
 //! | `device`, `hooks` | owner core | The lvstore's disk, quiescing across cores |
 //! | `channel`, `checked`, `split`, `requests`, `payload` | every data core | Volume I/O |
 //! | `percore`, `inflight` | every data core | Per-core lvstore state |
+//! | `window` | every data core | Fair shares of a disk |
 //! | `disk` | all | Failed flushes and error counts of the base bdev |
 //! | `retained` | all | Memory that survives a crash of the process |
 //! | `shared`, `durability` | all | State shared between cores, the bdev |
@@ -47,6 +48,7 @@ mod split;
 mod stores;
 #[cfg(test)]
 mod tests;
+mod window;
 
 use engine_app::App;
 use engine_app::rpc::Methods;

@@ -12,6 +12,7 @@ use engine_bdev::{Bdev, BdevError, BdevInfo, Channel, IoTypes};
 use engine_reactor::{Core, CoreId};
 use lvol_core::checksums::Checksums;
 use lvol_core::{BlobId, LostBlocks, LvolInfo, Map, Store};
+use mirror_core::format::META_SUFFIX;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -98,6 +99,8 @@ pub struct Volume {
     pub store: Arc<StoreShared>,
     pub blob: BlobId,
     pub map: Arc<Map>,
+    /// Whether the volume holds the metadata area of a replica.
+    pub is_metadata_area: bool,
     num_blocks: AtomicU64,
     read_only: AtomicBool,
 }
@@ -146,6 +149,7 @@ impl LvolBdev {
             num_blocks: AtomicU64::new(info.num_clusters * store.cluster_blocks),
             read_only: AtomicBool::new(info.read_only),
             blob: info.id,
+            is_metadata_area: info.name.ends_with(META_SUFFIX),
             store,
             map,
         };

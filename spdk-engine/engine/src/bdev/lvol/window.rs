@@ -1,0 +1,282 @@
+//! Limits the I/O that each user of a shared disk has in flight, so that a busy volume cannot starve another (ADR 106).
+//!
+//! *Flow.* Each channel of an lvol has a [`Window`], and so do the copies of merges. While only one user is active, I/O passes
+//! unchanged. Otherwise each window admits the same number of bytes, and the rest waits here instead of in the drive. Windows in
+//! which I/O waits steer that number so that the disk's latency stays near that of a single request ([`Pace`]).
+//!
+//! *Invariants.* A window with nothing in flight always admits one I/O, so no user waits for another's completions. Flushes, trims and
+//! metadata areas never wait. The queue depths of the upper layers bound the waiting I/O.
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex};
+
+use engine_bdev::{Io, IoOp, IoSink, IoStatus, Origin};
+use engine_reactor::Core;
+use engine_reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
+use lvol_core::BlobId;
+use slab::Slab;
+
+use super::shared::lock;
+
+/// Time after its last I/O for which a user counts as active.
+const ACTIVE_NS: Nanos = NANOS_PER_S;
+/// Minimum interval between two announcements of one window.
+const ANNOUNCE_NS: Nanos = 10 * NANOS_PER_MS;
+/// Interval at which all windows measure the latency of single requests. They share a clock, so they do that at the same time.
+const EPOCH_NS: Nanos = NANOS_PER_S;
+/// The queueing delay that is accepted on any disk. A fast drive needs many concurrent requests to reach its rate.
+const DELAY_MIN_NS: Nanos = 200_000;
+/// The queueing delay that is accepted on a slow disk, as a percentage of the latency of a single request. It is below 100, so that a
+/// drive that serves one request at a time gets only one.
+const DELAY_PERCENT: u64 = 60;
+/// Minimum cost of a request in bytes.
+const COST_MIN: u64 = 8 << 10;
+/// The limit in bytes before a disk has been measured.
+const LIMIT_INITIAL: u64 = 128 << 10;
+/// Number of completions from which a mean latency is computed.
+const ROUND_SAMPLES: u64 = 8;
+
+/// A source of I/O on a disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum User {
+    Lvol(BlobId),
+    /// The lvstore's own copies, such as those of merges.
+    Copies,
+}
+
+/// The state that the windows of one disk share across cores.
+#[derive(Debug)]
+pub struct Sharing {
+    /// The latest announcement.
+    latest: Mutex<Option<(User, Nanos)>>,
+    /// Time until which several users are active.
+    shared_until: AtomicU64,
+    /// Bytes that each window may have in flight.
+    limit: AtomicU64,
+}
+
+impl Default for Sharing {
+    fn default() -> Self {
+        Self { latest: Mutex::default(), shared_until: AtomicU64::new(0), limit: AtomicU64::new(LIMIT_INITIAL) }
+    }
+}
+
+impl Sharing {
+    /// Records that a user is active.
+    fn announce(&self, user: User, now: Nanos) {
+        let Some((previous, at)) = lock(&self.latest).replace((user, now)) else { return };
+        if previous != user {
+            self.shared_until.fetch_max(at + ACTIVE_NS, Relaxed);
+        }
+        let epochs = (now / EPOCH_NS).saturating_sub(at / EPOCH_NS).min(32);
+        if epochs > 0 {
+            // Only waiting I/O is measured, so a limit that no user reaches would otherwise never shrink.
+            self.limit.update(Relaxed, Relaxed, |limit| limit.min((limit >> epochs).max(LIMIT_INITIAL)));
+        }
+    }
+
+    #[inline]
+    fn is_shared(&self, now: Nanos) -> bool {
+        now < self.shared_until.load(Relaxed)
+    }
+}
+
+/// An I/O that has waited, as it was admitted.
+#[derive(Debug, Clone, Copy)]
+struct Sample {
+    admitted_at: Nanos,
+    /// Bytes that its window had in flight, including its own.
+    in_flight: u64,
+    is_probe: bool,
+}
+
+/// Derives the limit from the latencies in one window. It performs no I/O and reads no clock.
+#[derive(Debug, Default)]
+struct Pace {
+    /// The epoch of the latest probe, and the mean latency that it has found.
+    base: Option<(u64, Nanos)>,
+    /// Whether the window admits one request at a time, to measure its latency.
+    is_probing: bool,
+    samples: u64,
+    latency_sum: Nanos,
+    in_flight_sum: u64,
+}
+
+impl Pace {
+    /// Records a completion. At the end of a round, returns the bytes in flight that would give the accepted latency.
+    fn completed(&mut self, sample: Sample, now: Nanos) -> Option<u64> {
+        if sample.is_probe != self.is_probing {
+            return None;
+        }
+        self.samples += 1;
+        self.latency_sum += now.saturating_sub(sample.admitted_at);
+        self.in_flight_sum += sample.in_flight;
+        if self.samples < ROUND_SAMPLES {
+            return None;
+        }
+        let latency = (self.latency_sum / ROUND_SAMPLES).max(1);
+        let in_flight = self.in_flight_sum / ROUND_SAMPLES;
+        let epoch = now / EPOCH_NS;
+        let base = if self.is_probing { Some((epoch, latency)) } else { self.base.filter(|(of, _)| *of == epoch) };
+        *self = Self { base, is_probing: base.is_none(), ..Self::default() };
+        let (_, base_latency) = base.filter(|_| !sample.is_probe)?;
+        let accepted = base_latency + DELAY_MIN_NS.max(base_latency * DELAY_PERCENT / 100);
+        // By Little's law, the latency of a saturated disk is proportional to the bytes in flight.
+        Some((in_flight.saturating_mul(accepted) / latency).min(2 * in_flight + COST_MIN))
+    }
+}
+
+/// An admitted I/O.
+struct Admitted {
+    origin: Origin,
+    cost: u64,
+    sample: Option<Sample>,
+}
+
+/// The admission of one user's I/O on one core.
+pub struct Window {
+    sharing: Arc<Sharing>,
+    user: User,
+    block_size: u64,
+    /// Submits an admitted I/O.
+    start: Box<dyn Fn(&Core, Io)>,
+    announce_at: Cell<Nanos>,
+    waiting: RefCell<VecDeque<Io>>,
+    admitted: RefCell<Slab<Admitted>>,
+    /// The sum of the costs of the admitted I/O.
+    in_flight: Cell<u64>,
+    pace: RefCell<Pace>,
+}
+
+impl Window {
+    /// Creates a window in front of `start`, for I/O with blocks of `block_size` bytes.
+    pub fn new(sharing: &Arc<Sharing>, user: User, block_size: u32, start: impl Fn(&Core, Io) + 'static) -> Rc<Self> {
+        Rc::new(Self {
+            sharing: Arc::clone(sharing),
+            user,
+            block_size: block_size.into(),
+            start: Box::new(start),
+            announce_at: Cell::new(0),
+            waiting: RefCell::default(),
+            admitted: RefCell::default(),
+            in_flight: Cell::new(0),
+            pace: RefCell::default(),
+        })
+    }
+
+    /// Returns whether the I/O must go through [`Self::submit`]. An I/O that transfers data also marks its user as active.
+    #[inline]
+    pub fn applies_to(&self, core: &Core, io: &Io) -> bool {
+        if !matches!(io.op, IoOp::Read | IoOp::Write { .. } | IoOp::ComputeChecksums { .. }) {
+            return false;
+        }
+        let now = core.now();
+        if now >= self.announce_at.get() {
+            self.announce_at.set(now + ANNOUNCE_NS);
+            self.sharing.announce(self.user, now);
+        }
+        self.sharing.is_shared(now)
+    }
+
+    /// Starts the I/O as soon as the window has room for it.
+    #[inline(never)]
+    pub fn submit(self: &Rc<Self>, core: &Core, io: Io) {
+        if self.waiting.borrow().is_empty() && self.has_room(core, &io) {
+            return self.admit(core, io, false);
+        }
+        self.waiting.borrow_mut().push_back(io);
+    }
+
+    /// Starts all waiting I/O, because its channel is closing.
+    pub fn release(&self, core: &Core) {
+        self.waiting.take().into_iter().for_each(|io| (self.start)(core, io));
+    }
+
+    fn cost(&self, io: &Io) -> u64 {
+        (io.blocks * self.block_size).max(COST_MIN)
+    }
+
+    fn has_room(&self, core: &Core, io: &Io) -> bool {
+        let in_flight = self.in_flight.get();
+        let fits = !self.pace.borrow().is_probing && in_flight + self.cost(io) <= self.sharing.limit.load(Relaxed);
+        in_flight == 0 || fits || !self.sharing.is_shared(core.now())
+    }
+
+    fn admit(self: &Rc<Self>, core: &Core, mut io: Io, has_waited: bool) {
+        let cost = self.cost(&io);
+        let in_flight = self.in_flight.get() + cost;
+        self.in_flight.set(in_flight);
+        let is_measured = has_waited && self.sharing.is_shared(core.now());
+        let is_probe = self.pace.borrow().is_probing;
+        let sample = is_measured.then(|| Sample { admitted_at: core.now(), in_flight, is_probe });
+        {
+            let mut admitted = self.admitted.borrow_mut();
+            let entry = admitted.vacant_entry();
+            let origin = io.divert(Rc::clone(self) as Rc<dyn IoSink>, entry.key() as u64);
+            entry.insert(Admitted { origin, cost, sample });
+        }
+        (self.start)(core, io);
+    }
+
+    fn next_admissible(&self, core: &Core) -> Option<Io> {
+        self.waiting.borrow_mut().pop_front_if(|io| self.has_room(core, io))
+    }
+}
+
+impl IoSink for Window {
+    fn io_done(self: Rc<Self>, core: &Core, tag: u64, status: IoStatus) {
+        let Admitted { origin, cost, sample } = self.admitted.borrow_mut().remove(tag as usize);
+        self.in_flight.set(self.in_flight.get() - cost);
+        if let Some(wanted) = sample.and_then(|sample| self.pace.borrow_mut().completed(sample, core.now())) {
+            self.sharing.limit.update(Relaxed, Relaxed, |limit| limit.midpoint(wanted));
+        }
+        while let Some(io) = self.next_admissible(core) {
+            self.admit(core, io, true);
+        }
+        origin.finish(core, status);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the number of requests of `cost` bytes at which a window settles, given the latency at each depth.
+    fn settled_depth(cost: u64, latency: impl Fn(u64) -> Nanos) -> u64 {
+        let mut pace = Pace::default();
+        let mut limit = LIMIT_INITIAL;
+        for _ in 0..100 * ROUND_SAMPLES {
+            let depth = if pace.is_probing { 1 } else { (limit / cost).max(1) };
+            let sample = Sample { admitted_at: 0, in_flight: depth * cost, is_probe: pace.is_probing };
+            limit = pace.completed(sample, latency(depth)).map_or(limit, |wanted| limit.midpoint(wanted));
+        }
+        (limit / cost).max(1)
+    }
+
+    #[test]
+    fn a_slow_serial_disk_gets_one_large_request() {
+        assert_eq!(settled_depth(128 << 10, |depth| depth * 1_300_000), 1);
+    }
+
+    #[test]
+    fn a_disk_with_a_high_latency_keeps_its_parallelism() {
+        for cost in [COST_MIN, 128 << 10] {
+            let depth = settled_depth(cost, |depth| NANOS_PER_MS.max(depth * NANOS_PER_MS / 64));
+            assert!((64..128).contains(&depth), "{depth} requests of {cost} bytes");
+        }
+    }
+
+    #[test]
+    fn a_disk_is_shared_only_while_two_users_are_active() {
+        let sharing = Sharing::default();
+        [1, 2].into_iter().for_each(|now| sharing.announce(User::Copies, now));
+        assert!(!sharing.is_shared(2));
+        sharing.announce(User::Lvol(BlobId(1)), 3);
+        sharing.announce(User::Copies, ACTIVE_NS);
+        assert!(sharing.is_shared(ACTIVE_NS + 2) && !sharing.is_shared(ACTIVE_NS + 3));
+    }
+}
