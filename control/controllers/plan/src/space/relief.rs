@@ -13,7 +13,7 @@ use addax_api::placement::AutoBalance;
 use addax_api::replica::ReplicaMove;
 use addax_api::setting::Settings;
 use addax_api::space::{margin, percent};
-use addax_api::volume::CONDITION_SCHEDULED;
+use addax_api::volume::{CONDITION_REBUILDING, CONDITION_SCHEDULED};
 use addax_api::{Node, Replica, ResourceExt, Time, VolumeSpec, condition};
 use jiff::Timestamp;
 
@@ -84,14 +84,19 @@ fn replicas_on<'a>(observed: &'a Observed, place: &'a Place) -> impl Iterator<It
     observed.replicas.on_node(&place.node).filter(|replica| replica.spec.disk_id == place.disk)
 }
 
-/// Whether a replica is about to leave the disk. A move that a user has requested can wait forever for a destination.
+/// Whether a replica is about to leave the disk. A move that a user has requested can wait forever for a destination or
+/// for a source.
 fn is_emptying(observed: &Observed, place: &Place) -> bool {
-    let is_scheduled = |replica: &Replica| {
+    let can_proceed = |replica: &Replica| {
         let status = observed.volumes.get(&replica.spec.volume_name).and_then(|volume| volume.status.as_ref());
-        status.is_none_or(|status| condition::is_true(&status.conditions, CONDITION_SCHEDULED))
+        status.is_none_or(|status| {
+            let rebuilding = condition::get(&status.conditions, CONDITION_REBUILDING);
+            condition::is_true(&status.conditions, CONDITION_SCHEDULED)
+                && rebuilding.is_none_or(|rebuilding| rebuilding.reason != volume::NO_SOURCE)
+        })
     };
     replicas_on(observed, place)
-        .any(|replica| replica.spec.move_to.is_some() && !replica.is_deleting() && is_scheduled(replica))
+        .any(|replica| replica.spec.move_to.is_some() && !replica.is_deleting() && can_proceed(replica))
 }
 
 /// A replica that may move. Sizes are in bytes.

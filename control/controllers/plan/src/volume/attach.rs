@@ -142,7 +142,7 @@ fn report_engine(pass: &mut Pass<'_>, config: &VolumeConfig, engine: &Engine, st
             (REASON_UNSUPPORTED, format!("node {node}: {}; {remedy}", status.message))
         }
         _ if !pass.in_sync(config).any(|replica| pass.is_readable(replica)) => {
-            ("NoSource", report::no_source(pass, config))
+            (super::NO_SOURCE, report::no_source(pass, config))
         }
         _ if pass.now < due => {
             pass.actions.push(Action::RequeueAt(due));

@@ -100,6 +100,8 @@ pub(crate) use members::serving;
 
 /// Reason of the condition `Scheduled` while no disk is eligible for a replica.
 pub(crate) const UNSCHEDULABLE: &str = "Unschedulable";
+/// Reason of a condition while no in-sync replica can be read.
+pub(crate) const NO_SOURCE: &str = "NoSource";
 
 /// Plans the actions for a Volume.
 pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {

@@ -128,7 +128,7 @@ const PREPARING: &str = "a new replica is being prepared";
 fn next_rebuild(pass: &Pass<'_>, config: &VolumeConfig) -> (&'static str, String) {
     let volume = pass.name;
     if !pass.in_sync(config).any(|replica| pass.is_readable(replica)) {
-        return ("NoSource", no_source(pass, config));
+        return (super::NO_SOURCE, no_source(pass, config));
     }
     if let Some(blocked) = pass.condition(CONDITION_DELETION_BLOCKED) {
         return ("Deleting", format!("volume {volume} is being deleted, so nothing is rebuilt: {}", blocked.message));

@@ -348,9 +348,9 @@ impl Run {
     fn settle(&mut self) {
         let mut quiet = 0;
         for _ in 0..300 {
-            let before = self.world.versions();
+            let before = self.state();
             self.ticks(1);
-            quiet = if self.world.versions() == before && !self.is_copying() { quiet + 1 } else { 0 };
+            quiet = if self.state() == before && !self.is_copying() { quiet + 1 } else { 0 };
             match quiet {
                 3 => return,
                 0 => {}
@@ -359,7 +359,43 @@ impl Run {
                 _ => self.world.second += 180,
             }
         }
-        assert!(!self.checks(Property::Demands), "rule 41: the cluster does not come to rest: {}", self.describe());
+        if self.checks(Property::Demands) {
+            panic!("rule 41: the cluster does not come to rest: {}{}", self.describe(), self.changes());
+        }
+    }
+
+    /// Advances the cluster, and lists the lines of its objects that each tick changes.
+    fn changes(&mut self) -> String {
+        let lines = |run: &Self| {
+            let Observed { nodes, volumes, replicas, snapshots, engines, .. } = &run.world.truth;
+            format!("{nodes:#?}{volumes:#?}{replicas:#?}{snapshots:#?}{engines:#?}")
+        };
+        let mut changes = String::new();
+        for tick in 0..6 {
+            let before = lines(self);
+            let before: BTreeSet<&str> = before.lines().collect();
+            self.ticks(1);
+            self.world.second += 60;
+            changes.extend(
+                lines(self)
+                    .lines()
+                    .filter(|line| !before.contains(line))
+                    .map(|line| format!("\n{tick}: {}", line.trim())),
+            );
+        }
+        changes
+    }
+
+    /// Returns what must stop changing. A disk reports the size of a replica's last refused request, so its demand alternates while
+    /// two requests are repeated.
+    fn state(&self) -> impl PartialEq + use<> {
+        let mut versions = self.world.versions();
+        versions.retain(|version| version.as_ref().is_none_or(|version| version.kind != Kind::Node));
+        let mut nodes: Vec<_> =
+            self.world.truth.nodes.iter().map(|node| (node.spec.clone(), node.status.clone())).collect();
+        let disks = nodes.iter_mut().flat_map(|(_, status)| status).flat_map(|status| status.disk_status.values_mut());
+        disks.flat_map(|disk| &mut disk.space).for_each(|space| space.demand = space.demand.signum());
+        (versions, nodes)
     }
 
     /// Whether a copy or a rebuild is under way. Their progress need not change any object.
@@ -666,10 +702,12 @@ impl Run {
 
     fn check_eviction(&mut self, node: &str) {
         // A linked clone needs more space on a disk without its source, and so does a replica that has reserved only its size.
+        // Such a replica on another disk asks for the new disk too.
         let is_whole = |replica: &Replica| {
             let volume = &replica.spec.volume_name;
-            let has_snapshots = crate::chain::has_guaranteed_snapshots(&self.world.truth, replica);
-            self.is_served(volume) && has_snapshots && !self.in_sync(volume).iter().any(|one| self.is_linked(one))
+            let has_snapshots = |one: &Replica| crate::chain::has_guaranteed_snapshots(&self.world.truth, one);
+            let are_peers_whole = self.in_sync(volume).iter().all(|one| has_snapshots(one) && !self.is_linked(one));
+            self.is_served(volume) && has_snapshots(replica) && are_peers_whole
         };
         if !self.world.truth.replicas.on_node(node).all(is_whole)
             || self.world.truth.snapshots.iter().any(awaits_guarantee)
@@ -814,6 +852,32 @@ fn rule_41_an_expansion_follows_a_rebuild_that_an_eviction_has_started() {
         (Step::Evict(1), 0),
     ];
     live_through((History { start: 2, steps, finale: Finale::Evict(0) }, None));
+}
+
+#[test]
+fn rule_41_an_expansion_that_loses_its_space_to_a_snapshot_comes_to_rest() {
+    let steps = vec![
+        (Step::Trash(2), 0),
+        (Step::Backup(0), 3),
+        (Step::Guarantee(0), 1),
+        (Step::Snapshot(0, false, 1), 0),
+        (Step::Expand(0, 5), 0),
+    ];
+    live_through((History { start: 2, steps, finale: Finale::Evict(0) }, None));
+}
+
+#[test]
+fn rule_41_a_requested_move_without_a_source_does_not_block_the_relief_of_its_disk() {
+    let mut ages = [0; Kind::ALL.len()];
+    ages[2] = 1;
+    let steps = vec![
+        (Step::LoseDisk(1), 2),
+        (Step::Stale(ages), 0),
+        (Step::Expand(3, 3), 4),
+        (Step::Move(1), 2),
+        (Step::AddDisk, 4),
+    ];
+    live_through((History { start: 1, steps, finale: Finale::Evict(0) }, None));
 }
 
 fn assert_property_finds(property: Property, bug: Bug, message: &str) {
