@@ -31,8 +31,10 @@ const EPOCH_NS: Nanos = NANOS_PER_S;
 /// The queueing delay that is accepted on any disk. A fast drive needs many concurrent requests to reach its rate.
 const DELAY_MIN_NS: Nanos = 200_000;
 /// The queueing delay that is accepted on a slow disk, as a percentage of the latency of a single request. It is below 100, so that a
-/// drive that serves one request at a time gets only one.
+/// drive that serves one request at a time rarely gets a second one.
 const DELAY_PERCENT: u64 = 60;
+/// A round with an acceptable latency asks for at least this fraction of its bytes in flight in addition.
+const GROWTH_DIVISOR: u64 = 16;
 /// Minimum cost of a request in bytes.
 const COST_MIN: u64 = 8 << 10;
 /// The limit in bytes before a disk has been measured.
@@ -107,8 +109,9 @@ struct Pace {
 }
 
 impl Pace {
-    /// Records a completion. At the end of a round, returns the bytes in flight that would give the accepted latency.
-    fn completed(&mut self, sample: Sample, now: Nanos) -> Option<u64> {
+    /// Records a completion under `limit` bytes. At the end of a round, returns the bytes in flight that would give the accepted
+    /// latency.
+    fn completed(&mut self, sample: Sample, limit: u64, now: Nanos) -> Option<u64> {
         if sample.is_probe != self.is_probing {
             return None;
         }
@@ -126,7 +129,10 @@ impl Pace {
         let (_, base_latency) = base.filter(|_| !sample.is_probe)?;
         let accepted = base_latency + DELAY_MIN_NS.max(base_latency * DELAY_PERCENT / 100);
         // By Little's law, the latency of a saturated disk is proportional to the bytes in flight.
-        Some((in_flight.saturating_mul(accepted) / latency).min(2 * in_flight + COST_MIN))
+        let proportional = in_flight.saturating_mul(accepted) / latency;
+        // That alone never leads from one request to two, so a limit with an acceptable latency also grows slowly.
+        let growing = if latency < accepted { limit + in_flight / GROWTH_DIVISOR } else { 0 };
+        Some(proportional.max(growing).min(2 * in_flight + COST_MIN))
     }
 }
 
@@ -231,7 +237,8 @@ impl IoSink for Window {
     fn io_done(self: Rc<Self>, core: &Core, tag: u64, status: IoStatus) {
         let Admitted { origin, cost, sample } = self.admitted.borrow_mut().remove(tag as usize);
         self.in_flight.set(self.in_flight.get() - cost);
-        if let Some(wanted) = sample.and_then(|sample| self.pace.borrow_mut().completed(sample, core.now())) {
+        let limit = self.sharing.limit.load(Relaxed);
+        if let Some(wanted) = sample.and_then(|sample| self.pace.borrow_mut().completed(sample, limit, core.now())) {
             self.sharing.limit.update(Relaxed, Relaxed, |limit| limit.midpoint(wanted));
         }
         while let Some(io) = self.next_admissible(core) {
@@ -245,28 +252,32 @@ impl IoSink for Window {
 mod tests {
     use super::*;
 
-    /// Returns the number of requests of `cost` bytes at which a window settles, given the latency at each depth.
-    fn settled_depth(cost: u64, latency: impl Fn(u64) -> Nanos) -> u64 {
+    /// Returns the mean number of requests of `cost` bytes in a window that has settled, given the latency at each depth.
+    fn settled_depth(cost: u64, latency: impl Fn(u64) -> Nanos) -> f64 {
+        const SAMPLES: usize = 100 * ROUND_SAMPLES as usize;
         let mut pace = Pace::default();
         let mut limit = LIMIT_INITIAL;
-        for _ in 0..100 * ROUND_SAMPLES {
+        let complete = || {
             let depth = if pace.is_probing { 1 } else { (limit / cost).max(1) };
             let sample = Sample { admitted_at: 0, in_flight: depth * cost, is_probe: pace.is_probing };
-            limit = pace.completed(sample, latency(depth)).map_or(limit, |wanted| limit.midpoint(wanted));
-        }
-        (limit / cost).max(1)
+            limit = pace.completed(sample, limit, latency(depth)).map_or(limit, |wanted| limit.midpoint(wanted));
+            depth
+        };
+        let depths: Vec<u64> = std::iter::repeat_with(complete).take(2 * SAMPLES).collect();
+        depths[SAMPLES..].iter().sum::<u64>() as f64 / SAMPLES as f64
     }
 
     #[test]
-    fn a_slow_serial_disk_gets_one_large_request() {
-        assert_eq!(settled_depth(128 << 10, |depth| depth * 1_300_000), 1);
+    fn a_slow_serial_disk_rarely_gets_a_second_large_request() {
+        let depth = settled_depth(128 << 10, |depth| depth * 1_300_000);
+        assert!(depth < 1.2, "{depth} requests");
     }
 
     #[test]
     fn a_disk_with_a_high_latency_keeps_its_parallelism() {
-        for cost in [COST_MIN, 128 << 10] {
+        for cost in [COST_MIN, 128 << 10, 1 << 20] {
             let depth = settled_depth(cost, |depth| NANOS_PER_MS.max(depth * NANOS_PER_MS / 64));
-            assert!((64..128).contains(&depth), "{depth} requests of {cost} bytes");
+            assert!((64.0..128.0).contains(&depth), "{depth} requests of {cost} bytes");
         }
     }
 
