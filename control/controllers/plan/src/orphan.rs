@@ -167,7 +167,13 @@ pub(crate) fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Actio
             .is_none_or(|node| node.spec.disks.get(&old.spec.disk_id).is_none_or(|disk| disk.released)),
     };
     if is_gone || is_claimed(observed, name) {
-        return vec![Action::Delete { object: old.reference() }];
+        let delete = Action::Delete { object: old.reference() };
+        // A restore from the trash reads the saved status from the Orphan, and the cache may not show its Volume yet.
+        return match observed.volumes.get(&old.spec.volume_name) {
+            _ if is_gone || old.spec.trash.is_none() => vec![delete],
+            Some(volume) => vec![Action::Confirm { object: volume.reference() }, delete],
+            None => Vec::new(),
+        };
     }
     let mut new = old.clone();
     let status = new.status.get_or_insert_default();

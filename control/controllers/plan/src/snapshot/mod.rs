@@ -85,10 +85,19 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     } else {
         pass.take(&mut new)
     };
-    let mut actions = patch::patches(old, &new);
+    let mut actions: Vec<Action> = confirm_losses(observed, old, &new).collect();
+    actions.extend(patch::patches(old, &new));
     actions.extend(events(old, &new));
     actions.extend(more);
     actions
+}
+
+/// Reads the replicas that stop being holders again. Nothing makes them holders again, and a cached Replica can be older than the
+/// snapshot.
+fn confirm_losses(observed: &Observed, old: &Snapshot, new: &Snapshot) -> impl Iterator<Item = Action> {
+    let holders = status(old).into_iter().flat_map(|status| status.replicas.keys());
+    let lost = holders.filter(|name| status(new).is_none_or(|status| !status.replicas.contains_key(*name)));
+    lost.filter_map(|name| observed.replicas.get(name)).map(|replica| Action::Confirm { object: replica.reference() })
 }
 
 /// The snapshot UUIDs to delete from the volume's replicas, because their data can never be needed again.

@@ -398,16 +398,13 @@ impl Run {
         (versions, nodes)
     }
 
-    /// Whether a copy or a rebuild is under way. Their progress need not change any object.
+    /// Whether a copy or a rebuild makes progress, which need not change any object. A rebuild waits for a lost source.
     fn is_copying(&self) -> bool {
-        let mut members = self
-            .world
-            .truth
-            .agents
-            .values()
-            .flat_map(|agent| agent.engines.values())
-            .flat_map(|engine| engine.replicas.values());
-        self.world.space.is_copying() || members.any(|member| member.mode == MemberMode::Rebuilding)
+        let is_rebuilding = |(node, agent): (&String, &AgentView)| {
+            let engines = agent.engines.iter().filter(|(volume, _)| self.world.has_source(node, volume));
+            engines.flat_map(|(_, engine)| engine.replicas.values()).any(|member| member.mode == MemberMode::Rebuilding)
+        };
+        self.world.space.is_copying() || self.world.truth.agents.iter().any(is_rebuilding)
     }
 
     /// Summarizes the cluster for the message of a failure.
@@ -878,6 +875,20 @@ fn rule_41_a_requested_move_without_a_source_does_not_block_the_relief_of_its_di
         (Step::AddDisk, 4),
     ];
     live_through((History { start: 1, steps, finale: Finale::Evict(0) }, None));
+}
+
+#[test]
+fn rule_26_a_cached_replica_that_is_older_than_a_snapshot_stays_its_holder() {
+    let ages = Kind::ALL.map(|kind| usize::from(kind == Kind::Replica));
+    let steps = vec![(Step::Snapshot(1, false, 1), 0), (Step::Revert(0), 3), (Step::Stale(ages), 0)];
+    live_through((History { start: 1, steps, finale: Finale::Evict(1) }, None));
+}
+
+#[test]
+fn rule_32_a_cached_replica_of_a_deleted_volume_does_not_disturb_its_restore() {
+    let ages = Kind::ALL.map(|kind| usize::from(kind == Kind::Volume) + 2 * usize::from(kind == Kind::Replica));
+    let steps = vec![(Step::Trash(0), 3), (Step::Restore, 2), (Step::Stale(ages), 0)];
+    live_through((History { start: 0, steps, finale: Finale::Evict(0) }, None));
 }
 
 fn assert_property_finds(property: Property, bug: Bug, message: &str) {
