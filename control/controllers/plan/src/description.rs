@@ -157,8 +157,11 @@ pub(crate) fn restore_snapshots(
         None if deleted.contains(uuid) => Vec::new(),
         None => {
             // The cached volume may not show yet that the snapshot was deleted while this replica was unavailable.
-            let confirm = observed.volumes.get(volume).map(|volume| Action::Confirm { object: volume.reference() });
-            confirm.into_iter().chain([create_snapshot(observed, volume, (uuid, entry), &mut names)]).collect()
+            let volume_object = observed.volumes.get(volume).map(Tabled::reference);
+            // A cached Snapshot of this name may not show yet that it has been taken.
+            let namesake = observed.snapshots.get(&entry.name).map(Tabled::reference);
+            let confirmations = volume_object.into_iter().chain(namesake).map(|object| Action::Confirm { object });
+            confirmations.chain([create_snapshot(observed, volume, (uuid, entry), &mut names)]).collect()
         }
         Some(old) if (old.spec.adopted_uuid.is_empty() && !is_forced) || old.is_deleting() => Vec::new(),
         Some(old) => {

@@ -64,6 +64,18 @@ fn pending_clone_source<'a>(observed: &'a Observed, replica: &Replica) -> Option
     observed.snapshots.iter().filter_map(usable).find(|(_, status)| status.uuid == wanted)
 }
 
+/// Says why a full clone cannot read its source snapshot, if none of its holders can be read.
+pub(crate) fn unreadable_source(observed: &Observed, replica: &Replica, now: Timestamp) -> Option<String> {
+    let (snapshot, status) = pending_clone_source(observed, replica)?;
+    let describe = |holder: &Replica| {
+        let fault = health::fault(observed, holder, now).filter(|fault| !fault.is_readable())?;
+        Some(fault.with_remedy())
+    };
+    let holders = status.replicas.keys().filter_map(|name| observed.replicas.get(name));
+    let faults: Vec<String> = holders.map(describe).collect::<Option<_>>()?;
+    Some(format!("snapshot {} cannot be read: {}", snapshot.name_any(), faults.first()?))
+}
+
 /// The oldest snapshot that the replica lacks and another one can provide.
 fn missed<'a>(
     observed: &'a Observed,

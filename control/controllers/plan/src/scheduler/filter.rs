@@ -89,7 +89,8 @@ pub(super) fn disk<'a>(
     capacity(scheduler, need, &candidate).map_err(|why| mention_trash(scheduler, &candidate, why))?;
     if request.moved.as_ref().is_some_and(|(_, to)| to.automatic_since.is_some()) {
         let threshold = scheduler.settings.replica_auto_balance_disk_pressure_percentage;
-        let used = status.storage_used - status.storage_trash_used + need.stored;
+        // Droppable snapshots count toward the pressure, so they could otherwise cause a move back.
+        let used = status.storage_used - status.storage_trash_used + need.stored + request.droppable_bytes;
         if status.space.as_ref().is_none_or(|space| space.demand > 0)
             || candidate.scheduled.saturating_add(need.reserved) > percent(candidate.limit, threshold)
             || used > percent(candidate.maximum, threshold)

@@ -52,6 +52,8 @@ pub struct Request<'a> {
     pub snapshot_bytes: i64,
     /// Bytes that the replica will store, without droppable snapshots.
     pub stored_bytes: i64,
+    /// Bytes of droppable snapshots that the replica copies in addition, if its disk has room for them.
+    pub droppable_bytes: i64,
     /// The backing image that the disk must also hold; empty if there is none.
     pub image: &'a str,
     /// Disks on which a rebuild or a replica of the volume has failed, each with the end of its backoff.
@@ -96,6 +98,7 @@ impl<'a> Request<'a> {
             standby: spec.standby.is_some(),
             snapshot_bytes: 0,
             stored_bytes: 0,
+            droppable_bytes: 0,
             image: &spec.backing_image,
             backoffs: Vec::new(),
             engine_node: None,

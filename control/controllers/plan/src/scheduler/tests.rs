@@ -19,6 +19,7 @@ fn request(size: i64) -> Request<'static> {
         only_local: false,
         moved: None,
         stored_bytes: 0,
+        droppable_bytes: 0,
         standby: false,
         snapshot_bytes: 0,
         image: "",

@@ -201,7 +201,8 @@ pub(super) fn initialise(pass: &mut Pass<'_>, replicas: &[String]) {
             Some(copying) if !copying.message.is_empty() => format!("{name} ({})", copying.message),
             Some(copying) => format!("{name} ({} % copied)", copying.percent),
             None => match health::agent_message(&pass.replicas[*name]) {
-                "" => (*name).to_owned(),
+                "" => crate::chain::unreadable_source(pass.observed, &pass.replicas[*name], pass.now)
+                    .map_or_else(|| (*name).to_owned(), |why| format!("{name} ({why})")),
                 error => format!("{name} ({error}; {})", health::fix_on_node(&pass.replicas[*name].spec.node_id)),
             },
         };

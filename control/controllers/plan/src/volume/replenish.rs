@@ -249,12 +249,14 @@ pub(crate) fn request<'a>(pass: &Pass<'a>, beside: Vec<Place>) -> Request<'a> {
         Some((Place::of(replica), hold_back::replica_until(replica, &pass.settings, pass.now)?))
     }));
     let engine_node = pass.engine.map(|engine| engine.spec.node_id.as_str());
+    let shares = pass.replicas.values().filter_map(|replica| share_of(pass.observed, replica));
     Request {
         engine_node,
         size,
         standby,
         snapshot_bytes,
         stored_bytes,
+        droppable_bytes: shares.map(|share| share.droppable).max().unwrap_or(0),
         beside,
         local,
         only_local,

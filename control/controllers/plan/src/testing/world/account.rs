@@ -10,7 +10,7 @@ use addax_api::node::{CONDITION_LOW_SPACE, DiskStatus};
 use addax_api::replica::ReplicaMove;
 use addax_api::revert::RevertRequest;
 use addax_api::space::{percent, reserved_bytes};
-use addax_api::volume::{CONDITION_SCHEDULED, VolumeSource};
+use addax_api::volume::{CONDITION_INITIALIZED, CONDITION_SCHEDULED, VolumeSource};
 use addax_api::{Replica, Snapshot, Time, Volume, VolumeSpec, condition};
 
 use super::lvstore::{Disk, Role, Store, lvol_name};
@@ -536,6 +536,13 @@ impl Run {
         }
     }
 
+    /// Whether the volume is a clone of a snapshot that is only on lost disks.
+    fn has_lost_source(&self, volume: &Volume) -> bool {
+        let source = volume.spec.source.as_ref().and_then(|source| self.world.truth.snapshots.get(&source.snapshot));
+        let status = source.and_then(|snapshot| snapshot.status.as_ref());
+        status.is_some_and(|status| !status.replicas.keys().any(|holder| self.world.is_reachable(holder)))
+    }
+
     fn check_whole_reservations(&self) {
         let truth = &self.world.truth;
         for (node, disk) in self.working_disks() {
@@ -543,7 +550,9 @@ impl Run {
                 let Some(name) = truth.replicas.get(replica).map(|object| &object.spec.volume_name) else { continue };
                 let volume = truth.volumes.get(name).unwrap();
                 let is_unfinished = if truth.config_of(name).is_none() {
-                    !volume.is_adopting()
+                    // A full clone waits for a lost disk, which may return. It must say so.
+                    let says = self.world.says(Kind::Volume, name, CONDITION_INITIALIZED);
+                    !volume.is_adopting() && !(self.has_lost_source(volume) && says.contains("`addax disk "))
                 } else {
                     // Copies wait for a lost disk, which may return.
                     let is_readable =
@@ -680,8 +689,9 @@ impl Run {
         }
         for (name, volume) in self.world.truth.volumes.entries().filter(|(name, _)| self.world.config(name).is_none()) {
             let scheduled = condition::get(&volume.status.as_ref().unwrap().conditions, CONDITION_SCHEDULED);
-            let is_warned = volume.is_adopting() || scheduled.is_some_and(|scheduled| !scheduled.message.is_empty());
-            assert!(is_warned, "rule 41: {name} is refused without a warning: {}", self.describe());
+            let is_refused = !volume.is_adopting() && !self.has_lost_source(volume);
+            let is_warned = scheduled.is_some_and(|scheduled| !scheduled.message.is_empty());
+            assert!(!is_refused || is_warned, "rule 41: {name} is refused without a warning: {}", self.describe());
         }
     }
 
@@ -889,6 +899,31 @@ fn rule_32_a_cached_replica_of_a_deleted_volume_does_not_disturb_its_restore() {
     let ages = Kind::ALL.map(|kind| usize::from(kind == Kind::Volume) + 2 * usize::from(kind == Kind::Replica));
     let steps = vec![(Step::Trash(0), 3), (Step::Restore, 2), (Step::Stale(ages), 0)];
     live_through((History { start: 0, steps, finale: Finale::Evict(0) }, None));
+}
+
+#[test]
+fn rule_41_a_replica_with_a_large_droppable_snapshot_does_not_move_back_and_forth() {
+    let steps = vec![
+        (Step::AddDisk, 0),
+        (Step::Expand(1, 3), 2),
+        (Step::Backup(1), 1),
+        (Step::Write(1, 0, 11), 1),
+        (Step::Write(1, 0, 10), 0),
+    ];
+    live_through((History { start: 0, steps, finale: Finale::Evict(0) }, None));
+}
+
+#[test]
+fn a_full_clone_names_the_lost_disk_of_its_source() {
+    let steps = vec![(Step::Snapshot(1, true, 1), 3), (Step::Clone(0, true), 0), (Step::LoseDisk(1), 0)];
+    live_through((History { start: 2, steps, finale: Finale::Evict(0) }, None));
+}
+
+#[test]
+fn a_cached_snapshot_without_its_status_is_not_recreated_under_another_name() {
+    let ages = Kind::ALL.map(|kind| usize::from(kind == Kind::Snapshot));
+    let steps = vec![(Step::Backup(1), 0), (Step::Trash(0), 0), (Step::Stale(ages), 0)];
+    live_through((History { start: 0, steps, finale: Finale::Backup(0) }, None));
 }
 
 fn assert_property_finds(property: Property, bug: Bug, message: &str) {

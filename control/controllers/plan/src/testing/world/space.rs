@@ -46,6 +46,8 @@ pub(super) struct Space {
     pub(super) disks: BTreeMap<String, Disk>,
     /// By replica.
     copies: BTreeMap<String, Copy>,
+    /// Replicas whose copy has failed because other files have filled the file system.
+    starved: BTreeSet<String>,
     /// The replicas and UUIDs of the snapshots that have been dropped at some time.
     dropped: BTreeSet<(String, String)>,
     /// The parent of each snapshot by UUID, and of each volume's head by the volume's name.
@@ -311,6 +313,7 @@ impl World {
             return Ok(());
         }
         let is_guaranteed = request.drop_rank == 0;
+        let has_starved = self.space.starved.contains(replica);
         let disk = self.space.disk_of(replica);
         if !disk.store.make_room(disk.store.page) && !is_guaranteed {
             return Err(NO_SPACE);
@@ -318,6 +321,10 @@ impl World {
         let is_usable = |name: &String| disk.store.lvols.get(name).is_some_and(|base| base.rank == 0 || !is_guaranteed);
         let base = Some(lvol_name(replica, &request.base)).filter(is_usable);
         let clusters = difference(&base.as_ref().map(|base| disk.store.contents(base)).unwrap_or_default(), contents);
+        // A repeated copy that other files still leave no room for fails within one tick, so that the objects come to rest.
+        if has_starved && disk.store.free() < bytes(&clusters) + disk.store.page {
+            return Err(NO_SPACE);
+        }
         let need = Request::Copy(replica, unsigned(bytes(&clusters) + disk.store.page));
         let grant = is_guaranteed.then(|| disk.admit(need)).transpose()?;
         let part = lvol_name(replica, "part");
@@ -345,6 +352,9 @@ impl World {
         let part = lvol_name(replica, "part");
         let disk = self.space.disk_of(replica);
         if !can_run || !disk.store.lvols.contains_key(&part) || !disk.store.write(&part, &clusters) {
+            if can_run && disk.store.filler > 0 {
+                self.space.starved.insert(replica.to_owned());
+            }
             self.end_copy(replica);
         } else if is_last {
             let lvol = disk.store.lvols.remove(&part).unwrap();
