@@ -46,6 +46,7 @@ use crate::model::observed::{AgentReplica, AgentView, Observed, Tabled};
 use crate::model::patch;
 use crate::model::predicates::record_names;
 use crate::model::predicates::{held, is_orphaning, is_purging, owns, removal_obstacle};
+use crate::scheduler::Scheduler;
 use crate::{chain, description, health, image, loss, repair_source, snapshot, source, trash};
 
 /// Delay in seconds before a failed replica is restarted.
@@ -218,17 +219,19 @@ impl Pass<'_> {
         }
         actions.extend(self.rank_snapshots(agent));
         actions.extend(description::restore_snapshots(self.observed, self.replica, agent, self.now));
-        // The mark stays until the adoption has checked that the disk can reserve the replica again.
-        let is_adopted = self
-            .volume()
-            .is_some_and(|volume| volume.spec.adoption.is_some() && !volume.is_adopting() && !volume.is_being_erased());
-        match description::update(self.observed, self.replica, agent, self.now) {
-            None if is_adopted => {
-                actions.extend(trash::mark(agent, &self.replica.spec.node_id, self.name, false, self.now))
-            }
-            update => actions.extend(update),
-        }
+        actions.extend(
+            description::update(self.observed, self.replica, agent, self.now).or_else(|| self.leave_trash(agent)),
+        );
         actions
+    }
+
+    /// Returns the call that reserves a restored replica again. During the adoption, which waits for that, its disk must have room.
+    fn leave_trash(&self, agent: &AgentView) -> Option<Action> {
+        let volume = self.volume().filter(|volume| volume.spec.adoption.is_some() && !volume.is_being_erased())?;
+        let call = trash::mark(agent, &self.replica.spec.node_id, self.name, false, self.now)?;
+        let settings = self.observed.settings_in_force();
+        let lacks_room = Scheduler::new(self.observed, &settings, self.now).is_over_limit(self.replica, 0);
+        (!volume.is_adopting() || !lacks_room).then_some(call)
     }
 
     /// Returns the latest rollback that the agent or an engine has detected. Returns `None` if `checked`, the agent's

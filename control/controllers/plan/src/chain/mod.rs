@@ -61,7 +61,9 @@ fn usable(snapshot: &Snapshot) -> Option<(&Snapshot, &SnapshotStatus)> {
 fn pending_clone_source<'a>(observed: &'a Observed, replica: &Replica) -> Option<(&'a Snapshot, &'a SnapshotStatus)> {
     let wanted = Some(replica.spec.full_clone_of.as_str())
         .filter(|uuid| !uuid.is_empty() && !source::is_initialized(replica))?;
-    observed.snapshots.iter().filter_map(usable).find(|(_, status)| status.uuid == wanted)
+    // The deletion of the snapshot waits for the clone, so the clone must not wait for the snapshot to be ready.
+    let mut taken = observed.snapshots.iter().filter_map(|snapshot| Some((snapshot, snapshot.status.as_ref()?)));
+    taken.find(|(snapshot, status)| status.uuid == wanted && (status.ready || snapshot.is_deleting()))
 }
 
 /// Says why a full clone cannot read its source snapshot, if none of its holders can be read.

@@ -8,6 +8,7 @@
 //! is skipped if enough others can. One whose snapshot is corrupt is kept until the record is written, so that its disk
 //! is not chosen again.
 
+use addax_api::Snapshot;
 use addax_api::volume::{CONDITION_INITIALIZED, CONDITION_SCHEDULED};
 
 use super::Pass;
@@ -15,7 +16,7 @@ use super::create::{initialise, is_fresh};
 use super::replenish;
 use crate::model::observed::Tabled;
 use crate::model::predicates::owns;
-use crate::source;
+use crate::{loss, source};
 
 /// Advances toward the first membership record. `doomed` lists the replicas that cannot be created on their disks, and
 /// `good` lists those that exist or are being created.
@@ -23,8 +24,15 @@ pub(super) fn step(pass: &mut Pass<'_>, doomed: &[String], mut good: Vec<String>
     doomed.iter().for_each(|name| pass.delete_replica(name));
     // A replica can never be filled from a snapshot that has been dropped or lost, so it gives up its reservation.
     let origin = pass.new.spec.source.as_ref().and_then(|source| pass.observed.snapshots.get(&source.snapshot));
-    let origin = origin.filter(|origin| !origin.is_deleting()).and_then(|origin| origin.status.as_ref());
-    if origin.is_some_and(|status| status.is_taken() && !status.ready) {
+    let is_lost = |origin: &Snapshot| {
+        let Some(status) = origin.status.as_ref().filter(|status| status.is_taken() && !status.ready) else {
+            return false;
+        };
+        // A snapshot whose deletion waits for this clone is not ready, but its replicas still hold it.
+        let mut replicas = pass.observed.replicas.of_volume(&origin.spec.volume);
+        !(origin.is_deleting() && replicas.any(|replica| loss::holds(replica, status)))
+    };
+    if origin.is_some_and(is_lost) {
         let is_unfilled = |name: &mut String| {
             let replica = &pass.replicas[name.as_str()];
             owns(pass.old, replica) && !source::is_initialized(replica) && is_fresh(replica) != Some(false)

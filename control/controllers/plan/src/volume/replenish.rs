@@ -561,7 +561,8 @@ pub(crate) fn unneeded<'p>(pass: &'p Pass<'_>, config: &VolumeConfig) -> Vec<&'p
     let members: Vec<&Replica> = pass.in_sync(config).collect();
     let is_changing = members.iter().any(|replica| replica.is_deleting()) || !config.rebuilding.is_empty();
     if !is_changing && members.len() > wanted {
-        if let Some(outgrown) = members.iter().find(|replica| is_sound(replica) && is_outgrown(pass, config, replica)) {
+        let mut working = members.iter().filter(|replica| pass.fault(replica).is_none());
+        if let Some(outgrown) = working.find(|replica| is_outgrown(pass, config, replica)) {
             found.push(outgrown);
             return found;
         }
@@ -570,7 +571,16 @@ pub(crate) fn unneeded<'p>(pass: &'p Pass<'_>, config: &VolumeConfig) -> Vec<&'p
         // a snapshot, then one whose snapshots have too few copies, then one that a repair needs, then one that needs no
         // repair, and then the replica on the engine's node.
         let engine_node = pass.engine.map_or("", |engine| &engine.spec.node_id);
-        let surplus = members.iter().copied().filter(|replica| is_surplus(&replica.name_any()));
+        // Two managers can place a replacement on one node. The second one cannot stand in for another replica that leaves.
+        let is_duplicate = |replica: &Replica| {
+            let others = || members.iter().copied().filter(|other| other.metadata.name != replica.metadata.name);
+            let staying = others().filter(|other| is_sound(other));
+            is_sound(replica)
+                && spread::of(pass, staying.clone().chain([replica])) == spread::of(pass, staying)
+                && spread::of(pass, others().filter(|other| pass.is_healthy(other))) >= wanted
+        };
+        let surplus =
+            members.iter().copied().filter(|replica| is_surplus(&replica.name_any()) || is_duplicate(replica));
         found.extend(surplus.min_by_key(|replica| {
             let rest = Violations::of(pass.observed, &balance::without(pass, &members, replica));
             let is_linked = source::is_linked(pass.observed, replica);

@@ -5,11 +5,13 @@
 
 use addax_api::description::VolumeDescription;
 use addax_api::setting::STORAGE_OVER_PROVISIONING_PERCENTAGE;
+use addax_api::space::reserved_bytes;
 use addax_api::{InstanceState, Replica, ResourceExt};
 
 use super::Pass;
 use crate::model::predicates::state_of;
 use crate::scheduler::Scheduler;
+use crate::space::share_of;
 
 /// Whether a disk can reserve a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,7 +42,10 @@ pub(super) fn space(pass: &Pass<'_>, replica: &Replica) -> Space {
     let snapshots = peers.map(|peer| peer.used_bytes() - peer.allocated_bytes).max().unwrap_or(0);
     let uncounted = if is_reporting { 0 } else { snapshots.min(disk.storage_trash) };
     if !Scheduler::new(observed, &pass.settings, pass.now).is_over_limit(replica, uncounted) {
-        return Space::Enough;
+        // The agent can grant the space to a snapshot until it has stopped counting the replica as trash.
+        let whole = reserved_bytes(replica.status.as_ref().map_or(0, |status| status.size), disk.cluster_size);
+        let is_trash = share_of(observed, replica).is_some_and(|share| share.reserved - share.snapshots < whole);
+        return if is_reporting && is_trash { Space::Unknown } else { Space::Enough };
     }
     let is_leaving = |name: &String| {
         let other = observed.replicas.get(name);

@@ -490,13 +490,17 @@ impl Run {
     fn check_writes(&self) {
         for (node, disk) in self.world.space.disks.iter().filter(|_| self.checks(Property::Writes)) {
             let mut store = disk.store.clone();
-            let is_quarantined = |name: &str| {
-                self.world.truth.volumes.iter().flat_map(|one| &one.status).any(|status| status.is_discarded(name))
+            // No engine opens a replica that is in the trash, that waits for its restore, or that its restore has quarantined for
+            // lack of space.
+            let is_writable = |name: &str, is_trashed: bool| {
+                let truth = &self.world.truth;
+                match truth.replicas.get(name).and_then(|replica| truth.volumes.get(&replica.spec.volume_name)) {
+                    Some(volume) if volume.is_adopting() => false,
+                    Some(volume) if volume.status.as_ref().is_some_and(|status| status.is_discarded(name)) => false,
+                    _ => !is_trashed,
+                }
             };
-            // No engine opens a replica that is in the trash, or that its restore has quarantined for lack of space.
-            for (replica, record) in
-                disk.records.iter().filter(|(name, record)| !record.trashed && !is_quarantined(name))
-            {
+            for (replica, record) in disk.records.iter().filter(|(name, record)| is_writable(name, record.trashed)) {
                 let whole = (0..record.size / GIB).map(|index| (index, u32::MAX)).collect();
                 assert!(
                     store.write(replica, &whole),
@@ -924,6 +928,33 @@ fn a_cached_snapshot_without_its_status_is_not_recreated_under_another_name() {
     let ages = Kind::ALL.map(|kind| usize::from(kind == Kind::Snapshot));
     let steps = vec![(Step::Backup(1), 0), (Step::Trash(0), 0), (Step::Stale(ages), 0)];
     live_through((History { start: 0, steps, finale: Finale::Backup(0) }, None));
+}
+
+#[test]
+fn rule_41_a_snapshot_does_not_take_the_space_of_a_volume_that_leaves_the_trash() {
+    for ticks in 0..8 {
+        let steps =
+            vec![(Step::Trash(1), 0), (Step::Evict(0), 3), (Step::Restore, ticks), (Step::Snapshot(0, false, 1), 0)];
+        live_through((History { start: 4, steps, finale: Finale::Evict(0) }, None));
+    }
+}
+
+#[test]
+fn rule_41_a_second_replacement_on_one_node_is_removed_while_evictions_wait() {
+    let steps = vec![(Step::AddDisk, 3), (Step::Evict(0), 0), (Step::Create(vec![(1, 1)]), 0), (Step::Evict(1), 0)];
+    live_through((History { start: 0, steps, finale: Finale::Evict(0) }, None));
+}
+
+#[test]
+fn rule_41_an_outgrown_replacement_is_removed_although_it_is_to_move() {
+    let steps = vec![(Step::Snapshot(1, true, 1), 2), (Step::Evict(1), 3), (Step::Guarantee(0), 2), (Step::Move(2), 0)];
+    live_through((History { start: 2, steps, finale: Finale::Evict(0) }, None));
+}
+
+#[test]
+fn a_full_clone_copies_a_snapshot_whose_deletion_waits_for_it() {
+    let steps = vec![(Step::Snapshot(0, true, 1), 3), (Step::Clone(0, true), 2), (Step::DeleteSnapshot(0), 0)];
+    live_through((History { start: 0, steps, finale: Finale::Evict(0) }, None));
 }
 
 fn assert_property_finds(property: Property, bug: Bug, message: &str) {

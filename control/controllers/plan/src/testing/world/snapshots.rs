@@ -77,8 +77,12 @@ impl World {
     pub(super) fn copy_snapshot(&mut self, node: &str, copy: &pb::CopySnapshotRequest) -> Result<(), &'static str> {
         let pb::CopySnapshotRequest { name: replica, snapshot, base, holders, .. } = copy;
         let holders: Vec<_> = holders.iter().map(|holder| &holder.replica).collect();
+        // The deletion of a snapshot waits for its full clones.
+        let is_for_clone =
+            self.truth.replicas.get(replica).is_some_and(|object| object.spec.full_clone_of == *snapshot);
         let wanted = self.truth.snapshots.iter().find(|object| {
-            object.status.as_ref().is_some_and(|status| status.uuid == *snapshot) && !object.is_deleting()
+            object.status.as_ref().is_some_and(|status| status.uuid == *snapshot)
+                && (!object.is_deleting() || is_for_clone)
         });
         let is_image = |name: &str| self.truth.replicas.get(name).is_some_and(addax_api::Replica::holds_image);
         // The objects show a drop only later.
