@@ -22,7 +22,7 @@ use crate::{loss, source};
 /// `good` lists those that exist or are being created.
 pub(super) fn step(pass: &mut Pass<'_>, doomed: &[String], mut good: Vec<String>) {
     doomed.iter().for_each(|name| pass.delete_replica(name));
-    // A replica can never be filled from a snapshot that has been dropped or lost, so it gives up its reservation.
+    // A replica can never be filled from a snapshot that has been dropped, lost or deleted, so it gives up its reservation.
     let origin = pass.new.spec.source.as_ref().and_then(|source| pass.observed.snapshots.get(&source.snapshot));
     let is_lost = |origin: &Snapshot| {
         let Some(status) = origin.status.as_ref().filter(|status| status.is_taken() && !status.ready) else {
@@ -32,7 +32,7 @@ pub(super) fn step(pass: &mut Pass<'_>, doomed: &[String], mut good: Vec<String>
         let mut replicas = pass.observed.replicas.of_volume(&origin.spec.volume);
         !(origin.is_deleting() && replicas.any(|replica| loss::holds(replica, status)))
     };
-    if origin.is_some_and(is_lost) {
+    if origin.is_none_or(is_lost) {
         let is_unfilled = |name: &mut String| {
             let replica = &pass.replicas[name.as_str()];
             owns(pass.old, replica) && !source::is_initialized(replica) && is_fresh(replica) != Some(false)

@@ -531,11 +531,24 @@ fn is_outgrown(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica) -> boo
     let disk = observed.disk_of(replica).filter(|disk| disk.space.as_ref().is_some_and(|space| space.demand > 0));
     let Some((disk, share)) = disk.zip(share_of(observed, replica)) else { return false };
     let is_whole = |member: &&Replica| pass.is_healthy(member) && chain::has_guaranteed_snapshots(observed, member);
-    let whole = reserved_bytes(replica.spec.size, disk.cluster_size) + request(pass, Vec::new()).snapshot_bytes;
+    let own = reserved_bytes(replica.spec.size, disk.cluster_size);
+    // A snapshot that was taken before an older one was copied holds the same data until then. A new replica copies them in order.
+    let late = refused_copy(pass, replica).map_or(0, |bytes| share.snapshots + bytes + disk.cluster_size);
+    let whole = own + request(pass, Vec::new()).snapshot_bytes.max(late);
     !chain::has_guaranteed_snapshots(observed, replica)
         && spread::of(pass, pass.in_sync(config).filter(is_whole)) >= pass.new.spec.number_of_replicas as usize
         && whole > share.reserved
         && Scheduler::new(observed, &pass.settings, pass.now).is_over_limit(replica, whole - share.reserved)
+}
+
+/// Returns the bytes of the guaranteed snapshot that the replica has failed to copy, if it already holds a newer one.
+fn refused_copy(pass: &Pass<'_>, replica: &Replica) -> Option<i64> {
+    let failed = replica.status.as_ref()?.copying.as_ref().filter(|copying| !copying.message.is_empty())?;
+    let guaranteed = || loss::wanted(pass.observed, pass.name).filter(|(one, _)| !one.spec.droppable);
+    let (_, missing) = guaranteed().find(|(_, status)| status.uuid == failed.snapshot)?;
+    guaranteed()
+        .any(|(_, status)| status.tree_version > missing.tree_version && loss::holds(replica, status))
+        .then(|| chain::copied_bytes(pass.observed, pass.name, missing, |base| loss::holds(replica, base)))
 }
 
 /// Returns the replicas that the volume does not need, without considering their snapshots. These are the replicas that

@@ -957,6 +957,24 @@ fn a_full_clone_copies_a_snapshot_whose_deletion_waits_for_it() {
     live_through((History { start: 0, steps, finale: Finale::Evict(0) }, None));
 }
 
+#[test]
+fn rule_41_a_full_clone_of_a_deleted_volume_gives_up_its_reservation() {
+    let steps = vec![(Step::Snapshot(1, false, 1), 3), (Step::Clone(0, true), 0), (Step::Trash(1), 0)];
+    live_through((History { start: 0, steps, finale: Finale::Evict(0) }, None));
+}
+
+#[test]
+fn rule_41_a_replacement_that_has_no_room_for_an_older_snapshot_is_replaced() {
+    let steps = vec![
+        (Step::AddDisk, 0),
+        (Step::Snapshot(2, false, 1), 2),
+        (Step::Snapshot(3, false, 3), 3),
+        (Step::Trash(2), 0),
+        (Step::Expand(2, 1), 0),
+    ];
+    live_through((History { start: 1, steps, finale: Finale::Evict(0) }, None));
+}
+
 fn assert_property_finds(property: Property, bug: Bug, message: &str) {
     assert_found(bug, message, &(history(), Just(Some(property))), live_through);
 }
