@@ -108,12 +108,17 @@ impl<'a> Disk<'a> {
 
     /// Returns the space that the refused requests of an existing replica need.
     pub(crate) fn demand(self, replica: &Replica) -> i64 {
-        let Some(share) = self.share(replica).filter(|_| !replica.is_deleting()) else { return 0 };
+        self.demands(replica).into_iter().max().unwrap_or(0)
+    }
+
+    /// Returns the bytes that each kind of request of the replica waits for.
+    fn demands(self, replica: &Replica) -> [i64; 5] {
+        let Some(share) = self.share(replica).filter(|_| !replica.is_deleting()) else { return [0; 5] };
         let volume = self.observed.volumes.get(&replica.spec.volume_name).filter(|volume| cannot_expand(volume));
         let expansion =
             volume.map_or(0, |volume| self.reserved(replica, volume.spec.size) - self.reserved(replica, share.size));
         let refused_snapshot = if share.is_snapshot_refused { share.next_snapshot } else { 0 };
-        share.demand.max(expansion).max(self.growth(replica)).max(refused_snapshot).max(self.awaited_snapshot(replica))
+        [share.demand, expansion, self.growth(replica), refused_snapshot, self.awaited_snapshot(replica)]
     }
 
     fn publish(self, trash: i64) -> DiskSpace {

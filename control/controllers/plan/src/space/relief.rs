@@ -264,9 +264,11 @@ pub(crate) fn plan(observed: &Observed, old: &Node, new: &Node, now: Timestamp) 
         {
             continue;
         }
-        let mut demands: Vec<_> = disk.replicas().map(|replica| (disk.demand(replica), replica)).collect();
+        let mut demands: Vec<_> =
+            disk.replicas().flat_map(|replica| disk.demands(replica).map(|need| (need, replica))).collect();
         demands.retain(|(need, _)| *need > 0 && !Bug::PressureByFreeSpace.is_enabled());
         demands.sort_by_key(|(need, _)| *need);
+        demands.dedup_by_key(|(need, replica)| (*need, replica.name_any()));
         let found = demands.iter().find_map(|(need, replica)| for_demand(observed, replica, *need, now));
         let found = found.or_else(|| for_volume.clone().filter(|(replica, _)| Place::of(replica) == place));
         let Some((replica, to)) = found.or_else(|| for_pressure(observed, disk, status, &mut actions, now)) else {

@@ -975,6 +975,13 @@ fn rule_41_a_replacement_that_has_no_room_for_an_older_snapshot_is_replaced() {
     live_through((History { start: 1, steps, finale: Finale::Evict(0) }, None));
 }
 
+#[test]
+fn rule_41_a_move_helps_an_expansion_although_none_helps_a_larger_snapshot() {
+    let steps =
+        vec![(Step::Expand(0, 2), 1), (Step::Expand(0, 4), 0), (Step::AddDisk, 1), (Step::Snapshot(0, false, 1), 0)];
+    live_through((History { start: 3, steps, finale: Finale::Evict(0) }, None));
+}
+
 fn assert_property_finds(property: Property, bug: Bug, message: &str) {
     assert_found(bug, message, &(history(), Just(Some(property))), live_through);
 }
