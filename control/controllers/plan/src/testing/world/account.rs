@@ -556,7 +556,8 @@ impl Run {
                 let is_unfinished = if truth.config_of(name).is_none() {
                     // A full clone waits for a lost disk, which may return. It must say so.
                     let says = self.world.says(Kind::Volume, name, CONDITION_INITIALIZED);
-                    !volume.is_adopting() && !(self.has_lost_source(volume) && says.contains("`addax disk "))
+                    let awaits_disk = self.has_lost_source(volume) && says.contains("`addax disk ");
+                    !volume.is_adopting() && !awaits_disk
                 } else {
                     // Copies wait for a lost disk, which may return.
                     let is_readable =
