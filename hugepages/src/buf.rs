@@ -28,6 +28,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering, fence};
 
 use crate::BUFFER_ALIGN;
+use crate::crc::{Remembered, block_crcs};
 use crate::memory::Memory;
 use crate::pool::PoolInner;
 
@@ -44,6 +45,7 @@ pub struct Buf {
 pub struct BufSlice {
     memory: Memory,
     buf: Buf,
+    pub(crate) crcs: Remembered,
 }
 
 enum Home {
@@ -142,20 +144,40 @@ impl Buf {
     /// When the range is not inside the buffer's length. [`try_slice`](Self::try_slice) does not.
     #[must_use]
     pub fn slice(&self, range: impl RangeBounds<usize>) -> BufSlice {
-        slice_or_panic(&self.memory, self, range)
+        slice_or_panic(&self.memory, self, &Remembered::Nothing, range)
     }
 
     /// A handle to the bytes in `range`, or `None` when the range is not inside the buffer's length.
     #[must_use]
     pub fn try_slice(&self, range: impl RangeBounds<usize>) -> Option<BufSlice> {
-        try_slice(&self.memory, self, range)
+        try_slice(&self.memory, self, &Remembered::Nothing, range)
     }
 
     /// Converts the whole buffer into a [`BufSlice`] without changing the reference count.
     #[must_use]
     #[inline]
     pub fn into_slice(self) -> BufSlice {
-        BufSlice { memory: self.memory.alias(), buf: self }
+        BufSlice { memory: self.memory.alias(), buf: self, crcs: Remembered::Nothing }
+    }
+
+    /// Fills the buffer with the concatenation of `parts`. The result keeps the CRCs that they remember.
+    ///
+    /// # Panics
+    /// When the buffer's length is not the total length of the parts.
+    #[must_use]
+    pub fn gather(self, parts: &[BufSlice]) -> BufSlice {
+        let mut at = 0;
+        for part in parts {
+            self.copy_from_memory(part, at);
+            at += part.len();
+        }
+        assert_eq!(at, self.len(), "the parts must fill the buffer");
+        let crcs = match parts {
+            [part] => part.crcs.clone(),
+            _ if parts.iter().all(|part| part.known_crcs().is_some()) => Remembered::new(block_crcs(parts)),
+            _ => Remembered::Nothing,
+        };
+        BufSlice { crcs, ..self.into_slice() }
     }
 
     /// Whether this is the only handle to the buffer.
@@ -286,13 +308,13 @@ impl BufSlice {
     /// When the range is not inside the slice. [`try_slice`](Self::try_slice) does not.
     #[must_use]
     pub fn slice(&self, range: impl RangeBounds<usize>) -> BufSlice {
-        slice_or_panic(&self.memory, &self.buf, range)
+        slice_or_panic(&self.memory, &self.buf, &self.crcs, range)
     }
 
     /// A handle to the bytes in `range` of this slice, or `None` when the range is not inside it.
     #[must_use]
     pub fn try_slice(&self, range: impl RangeBounds<usize>) -> Option<BufSlice> {
-        try_slice(&self.memory, &self.buf, range)
+        try_slice(&self.memory, &self.buf, &self.crcs, range)
     }
 
     /// Cuts the first `count` bytes off this slice and returns them.
@@ -303,6 +325,7 @@ impl BufSlice {
     pub fn split_to(&mut self, count: usize) -> BufSlice {
         let head = self.slice(..count);
         if let Some(rest) = self.memory.part(count, self.memory.len() - count) {
+            self.crcs = self.crcs.part(count, rest.len());
             self.memory = rest;
         }
         head
@@ -327,6 +350,7 @@ impl BufSlice {
         if !self.buf.is_unique() {
             return None;
         }
+        self.crcs = Remembered::Nothing;
         // SAFETY: this is the only handle and it is borrowed mutably, so no clone can appear while the slice lives.
         Some(unsafe { self.memory.as_mut_slice() })
     }
@@ -343,7 +367,7 @@ impl BufSlice {
 impl Clone for BufSlice {
     #[inline]
     fn clone(&self) -> Self {
-        Self { memory: self.memory.alias(), buf: self.buf.clone() }
+        Self { memory: self.memory.alias(), buf: self.buf.clone(), crcs: self.crcs.clone() }
     }
 }
 
@@ -367,15 +391,15 @@ impl fmt::Debug for BufSlice {
     }
 }
 
-fn try_slice(memory: &Memory, buf: &Buf, range: impl RangeBounds<usize>) -> Option<BufSlice> {
+fn try_slice(memory: &Memory, buf: &Buf, crcs: &Remembered, range: impl RangeBounds<usize>) -> Option<BufSlice> {
     let (start, end) = limits(&range, memory.len())?;
     let memory = memory.part(start, end.checked_sub(start)?)?;
-    Some(BufSlice { memory, buf: buf.clone() })
+    Some(BufSlice { crcs: crcs.part(start, memory.len()), memory, buf: buf.clone() })
 }
 
-fn slice_or_panic(memory: &Memory, buf: &Buf, range: impl RangeBounds<usize>) -> BufSlice {
+fn slice_or_panic(memory: &Memory, buf: &Buf, crcs: &Remembered, range: impl RangeBounds<usize>) -> BufSlice {
     let bounds = (range.start_bound().cloned(), range.end_bound().cloned());
-    match try_slice(memory, buf, bounds) {
+    match try_slice(memory, buf, crcs, bounds) {
         Some(slice) => slice,
         None => panic!("range {bounds:?} is outside a buffer of {} bytes", memory.len()),
     }

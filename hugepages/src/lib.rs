@@ -5,6 +5,7 @@
 //! | [`map`] | one anonymous mapping ([`Region`]) of huge or regular pages, optionally on a NUMA node |
 //! | [`pool`] | [`BufPool`]: fixed-size, 4096-aligned I/O buffers carved from one region |
 //! | [`buf`] | [`Buf`] and [`BufSlice`]: the reference-counted handles, and the aliasing contract |
+//! | [`block_crcs`] | the CRC-32C of each block, which a handle can remember |
 //! | [`Intake`] | a receive buffer whose filled parts are shared without copying |
 //! | [`reserve`] | reserve and release hugepages per NUMA node, and record which are ours |
 //! | [`sysfs`] | the kernel's hugepage pools, behind a trait |
@@ -17,6 +18,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod buf;
+mod crc;
 mod free_list;
 mod intake;
 mod ledger;
@@ -31,6 +33,7 @@ mod sys;
 pub mod sysfs;
 
 pub use buf::{Buf, BufSlice, Loan};
+pub use crc::{BlockCrcs, CRC_BLOCK_BYTES, block_crcs, crc_bytes_read};
 pub use intake::Intake;
 pub use ledger::LedgerError;
 pub use map::{Hugepages, MapError, MapPolicy, Region, RegionKind};

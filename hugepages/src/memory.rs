@@ -11,7 +11,7 @@
 
 use std::ptr::NonNull;
 
-use crate::{BUFFER_ALIGN, racy};
+use crate::{BUFFER_ALIGN, CRC_BLOCK_BYTES, racy};
 
 /// A range of buffer bytes. It exists only inside a handle that keeps the bytes alive, so it is not `Clone`.
 ///
@@ -141,10 +141,10 @@ impl Memory {
         copy
     }
 
-    /// Feeds the bytes in order to `visit`, at most 4096 at a time, through a private buffer that a concurrent
+    /// Feeds the bytes in order to `visit`, 4096 at a time and then the rest, through a private buffer that a concurrent
     /// writer cannot change.
     pub fn for_each_chunk(&self, mut visit: impl FnMut(&[u8])) {
-        let mut chunk = [0; 4096];
+        let mut chunk = [0; CRC_BLOCK_BYTES];
         let mut offset = 0;
         while offset < self.len {
             let count = chunk.len().min(self.len - offset);

@@ -72,13 +72,7 @@ pub fn buffer_for_copy(pool: &BufPool, bytes: usize) -> Buf {
 /// Copies the buffers into one aligned buffer.
 pub fn gather(core: &Core, bufs: &Bufs) -> BufSlice {
     let bytes = bufs.iter().map(|b| b.len()).sum();
-    let whole = buffer_for_copy(core.pool(), bytes);
-    let mut at = 0;
-    for buf in bufs {
-        whole.copy_from_memory(buf, at);
-        at += buf.len();
-    }
-    whole.into_slice()
+    buffer_for_copy(core.pool(), bytes).gather(bufs)
 }
 
 /// Whether I/O that may wait indefinitely can have a pool buffer of this size. It leaves half of the pool to other I/O.
@@ -240,6 +234,13 @@ impl Io {
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bufs.iter().map(|b| b.len()).sum()
+    }
+
+    /// Computes the CRCs of a write's blocks for all layers below. See [`BufSlice::remember_crcs`].
+    pub fn remember_crcs(&mut self) {
+        if matches!(self.op, IoOp::Write { .. }) {
+            self.bufs.iter_mut().for_each(BufSlice::remember_crcs);
+        }
     }
 
     /// See [`IoSink::command`].
@@ -503,6 +504,10 @@ pub trait Channel {
     fn watch_path(&self, _core: &Core, _watcher: PathWatcher) {}
     /// Lets I/O bypass the network whenever this process is also the target (see `nvme_target::direct`).
     fn allow_direct_io(&self) {}
+    /// Whether the channel sends the CRC of each write with its data.
+    fn sends_digests(&self) -> bool {
+        false
+    }
 }
 
 /// Reachability of a remote device through a channel.
@@ -739,6 +744,12 @@ impl Chan {
     /// See [`Channel::allow_direct_io`].
     pub fn allow_direct_io(&self) {
         self.channel.allow_direct_io();
+    }
+
+    /// See [`Channel::sends_digests`].
+    #[must_use]
+    pub fn sends_digests(&self) -> bool {
+        self.channel.sends_digests()
     }
 
     /// Closes the channel.

@@ -2,7 +2,7 @@
 
 use addax_hugepages::BufSlice;
 use engine_reactor::disk::{Bufs, each_part};
-use nvme_wire::pdu::DataDigest;
+use nvme_wire::pdu::DIGEST_SIZE;
 
 /// Data of a command and its direction.
 #[derive(Debug, Default)]
@@ -61,10 +61,10 @@ impl Data {
 
     /// The digest of `len` bytes from `offset`.
     #[must_use]
-    pub fn digest(&self, offset: usize, len: usize) -> DataDigest {
-        let mut digest = DataDigest::new();
-        self.each_part(offset, len, |part| part.for_each_chunk(|chunk| digest.update(chunk)));
-        digest
+    pub fn digest(&self, offset: usize, len: usize) -> [u8; DIGEST_SIZE] {
+        let mut crc = 0;
+        self.each_part(offset, len, |part| crc = part.crc_after(crc));
+        crc.to_le_bytes()
     }
 
     /// Copies `bytes` to `offset`, discarding any excess.

@@ -206,7 +206,7 @@ impl Qpair {
         let len = len as usize;
         busy.data.each_part(offset, len, |part| self.output.push_payload(part));
         if self.link.data_digest() {
-            self.output.push_bytes(&busy.data.digest(offset, len).to_bytes());
+            self.output.push_bytes(&busy.data.digest(offset, len));
         }
     }
 
@@ -366,7 +366,7 @@ impl Qpair {
         let Some(busy) = self.slots.get_mut(payload.cid) else { return Step::Again };
         busy.moved += payload.len;
         if let Some(digest) = digest {
-            let right = busy.data.digest(payload.start as usize, payload.len as usize).matches(digest);
+            let right = busy.data.digest(payload.start as usize, payload.len as usize) == digest;
             busy.corrupt |= !right;
         }
         if !payload.success {

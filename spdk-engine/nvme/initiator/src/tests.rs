@@ -8,7 +8,7 @@ use engine_reactor::disk::Bufs;
 use engine_reactor::driver::Nanos;
 use engine_reactor::net::Piece;
 use nvme_wire::command::{BlockRange, opcode};
-use nvme_wire::pdu::{C2hData, DataDigest, Fes, R2t};
+use nvme_wire::pdu::{C2hData, Fes, R2t, crc32c};
 use nvme_wire::{Cqe, Decoded, IoCommand, Link, Pdu, Role, Sgl, Sqe, Status};
 use proptest::prelude::*;
 
@@ -116,9 +116,7 @@ impl Peer {
         self.output.extend_from_slice(header.as_bytes());
         self.output.extend_from_slice(data);
         if self.link.data_digest() && !data.is_empty() {
-            let mut digest = DataDigest::new();
-            digest.update(data);
-            self.output.extend_from_slice(&digest.to_bytes());
+            self.output.extend_from_slice(&crc32c(data).to_le_bytes());
         }
     }
 
@@ -132,9 +130,7 @@ impl Peer {
             let to = (layout.data_offset + layout.data_len) as usize;
             let data = self.input[from..to].to_vec();
             if layout.data_digest {
-                let mut digest = DataDigest::new();
-                digest.update(&data);
-                assert!(digest.matches(self.input[to..to + 4].try_into().unwrap()));
+                assert_eq!(self.input[to..to + 4], crc32c(&data).to_le_bytes());
             }
             self.input.drain(..layout.plen as usize);
             self.handle(pdu, &data);

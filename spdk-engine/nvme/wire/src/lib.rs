@@ -52,7 +52,7 @@ pub mod status;
 pub mod write_table;
 
 pub use command::{Cqe, IoCommand, Sgl, Sqe};
-pub use digest::{DataDigest, crc32c};
+pub use digest::crc32c;
 pub use layout::{NulPadded, ShortBuffer, SpacePadded, Text, TextTooLong};
 pub use link::{Decoded, Layout, Link, Role};
 pub use nqn::{DISCOVERY_NQN, Nqn};

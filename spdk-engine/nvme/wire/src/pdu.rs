@@ -12,7 +12,7 @@ use std::fmt;
 use zerocopy::IntoBytes;
 
 use crate::command::{Cqe, Sqe};
-pub use crate::digest::{DIGEST_SIZE, DataDigest, crc32c};
+pub use crate::digest::{DIGEST_SIZE, crc32c};
 
 /// Bytes of the common header.
 pub const COMMON_HEADER_SIZE: usize = 8;

@@ -9,7 +9,7 @@
 use std::ops::Range;
 use std::rc::Rc;
 
-use addax_hugepages::BufSlice;
+use addax_hugepages::{BufSlice, CRC_BLOCK_BYTES, block_crcs};
 use engine_bdev::{Bufs, Io, IoOp, IoStatus};
 use engine_reactor::Core;
 use lvol_core::checksums::{BLOCK, Fetch, Sum};
@@ -43,22 +43,8 @@ pub(super) struct Check {
 
 /// Computes the checksum of each whole block.
 fn sums_of(bufs: &Bufs) -> SmallVec<[Sum; 32]> {
-    let mut sums = SmallVec::new();
-    let mut block = [0; BLOCK as usize];
-    let mut filled = 0;
-    for buf in bufs {
-        let mut done = 0;
-        while done < buf.len() {
-            let now = (buf.len() - done).min(block.len() - filled);
-            buf.copy_to(done, &mut block[filled..filled + now]);
-            done += now;
-            filled = (filled + now) % block.len();
-            if filled == 0 {
-                sums.push(Sum::of(&block));
-            }
-        }
-    }
-    sums
+    const { assert!(BLOCK as usize == CRC_BLOCK_BYTES) };
+    block_crcs(bufs).into_iter().map(Sum::from_crc).collect()
 }
 
 impl ChannelState {
@@ -70,7 +56,7 @@ impl ChannelState {
 
     /// Prepares a read or write. Each piece is its first block in the I/O, its first block on the base device, and its length.
     /// Returns `None` if the owner core must perform the I/O.
-    pub(super) fn begin_check(&self, core: &Core, io: &Io, pieces: impl Iterator<Item = [u64; 3]>) -> Option<Check> {
+    pub(super) fn begin_check(&self, core: &Core, io: &mut Io, pieces: impl Iterator<Item = [u64; 3]>) -> Option<Check> {
         let mut check = Check::default();
         if !self.is_checked() || (io.op == IoOp::Read && !self.volume.map.verifies_checksums()) {
             return Some(check);
@@ -93,6 +79,7 @@ impl ChannelState {
             }
             return Some(check);
         }
+        io.remember_crcs();
         let sums = sums_of(&io.bufs);
         let writes = check.parts.iter().map(|part| Some((part.first, sums.get(part.within.clone())?)));
         let is_begun = checksums.try_begin(&writes.collect::<Option<SmallVec<[_; 2]>>>()?);

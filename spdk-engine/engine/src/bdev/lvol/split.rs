@@ -117,7 +117,7 @@ impl ChannelState {
         Ok(())
     }
 
-    fn run(self: &Rc<Self>, core: &Core, io: Io, pieces: &ChildIos) {
+    fn run(self: &Rc<Self>, core: &Core, mut io: Io, pieces: &ChildIos) {
         if let [ChildIo { target: Target::Base(lba), .. }] = pieces[..]
             && !self.is_checked()
         {
@@ -127,7 +127,7 @@ impl ChannelState {
             Target::Base(at) => Some([piece.start, at, piece.blocks]),
             Target::Zeroes => None,
         });
-        let Some(check) = self.begin_check(core, &io, on_base) else {
+        let Some(check) = self.begin_check(core, &mut io, on_base) else {
             return if io.op == IoOp::Read { self.delegate(core, io) } else { self.request_write(core, io) };
         };
         let fetches = check.fetches.clone();

@@ -148,6 +148,10 @@ impl Channel for NvmeChannel {
         self.allows_direct_io.set(!self.queue.replays());
     }
 
+    fn sends_digests(&self) -> bool {
+        self.queue.has_digests()
+    }
+
     fn watch_path(&self, _core: &Core, watcher: PathWatcher) {
         self.queue.watch(self.user, watcher);
     }

@@ -209,6 +209,12 @@ impl PathQueue {
         !self.shared.no_replay
     }
 
+    /// Whether the connections have data digests.
+    #[must_use]
+    pub fn has_digests(&self) -> bool {
+        self.shared.has_digests
+    }
+
     /// Submits an I/O that is never replayed, without using the socket if possible.
     #[inline]
     pub fn submit_direct(self: &Rc<Self>, core: &Core, nsid: u32, limits: NsLimits, io: Io) {

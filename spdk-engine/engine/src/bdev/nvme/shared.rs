@@ -8,6 +8,7 @@ use nvme_initiator::Controller;
 use nvme_wire::identify::ControllerData;
 use serde_json::{Map, Value, json};
 
+use super::options::Attach;
 use super::task::Retries;
 
 /// One attached controller.
@@ -18,6 +19,8 @@ pub struct Shared {
     pub name: String,
     /// Whether the I/O of a lost session fails immediately. See [`super::options::Attach::addax_no_replay`].
     pub no_replay: bool,
+    /// Whether the connections have data digests.
+    pub has_digests: bool,
     /// The retries of each I/O after transient failures.
     pub retries: Retries,
     /// The controller's three retry delays in units of 100 ms, 16 bits each.
@@ -30,11 +33,12 @@ pub struct Shared {
 
 impl Shared {
     #[must_use]
-    pub fn new(id: u64, name: String, no_replay: bool, retries: Retries) -> Self {
+    pub fn new(id: u64, attach: &Attach, retries: Retries) -> Self {
         Self {
             id,
-            name,
-            no_replay,
+            name: attach.name.clone(),
+            no_replay: attach.addax_no_replay,
+            has_digests: attach.ddgst,
             retries,
             retry_delays: AtomicU64::new(0),
             ana_transition_ns: AtomicU64::new(0),

@@ -37,7 +37,7 @@ use engine_bdev::can_spare;
 use nvme_transport::rx::{CAPSULE_OVERHEAD_MAX, Input};
 use nvme_transport::tx::Output;
 use nvme_wire::command::{Direction, Fuse, opcode};
-use nvme_wire::pdu::{C2hData, DIGEST_SIZE, DataDigest, Fes, H2cData, MAX_HEADER_SIZE, R2t};
+use nvme_wire::pdu::{C2hData, DIGEST_SIZE, Fes, H2cData, MAX_HEADER_SIZE, R2t};
 use nvme_wire::{Cqe, Decoded, Layout, Link, Pdu, Role, Sgl, Sqe, Status, TermError};
 pub use slots::HeldBuffers;
 use slots::{Slots, Stage};
@@ -571,9 +571,9 @@ impl Session {
         let from = layout.data_offset as usize;
         let to = (layout.data_offset + layout.data_len) as usize;
         let pool = (!self.must_avoid_pool(to - from)).then_some(&self.pool);
-        let data = self.input.part(from, to, pool);
+        let mut data = self.input.part(from, to, pool);
         let digest = self.input.unread().first_chunk::<DIGEST_SIZE>().copied();
-        let intact = !layout.data_digest || digest.is_some_and(|received| digest_of(&data).matches(received));
+        let intact = !layout.data_digest || digest.is_some_and(|received| verify(&mut data, received));
         let slot = self.slots.get_mut(index);
         slot.data = Some(data);
         match slot.direction {
@@ -646,9 +646,11 @@ impl Session {
 
     fn check_digest(&mut self, payload: Payload, received: [u8; DIGEST_SIZE]) {
         let slot = self.slots.get_mut(payload.slot);
-        let Some(data) = &slot.data else { return };
+        let Some(data) = &mut slot.data else { return };
         let range = payload.start as usize..(payload.start + payload.len) as usize;
-        if !digest_of(&data.slice(range)).matches(received) {
+        let is_intact =
+            if range.len() == data.len() { verify(data, received) } else { digest_of(&data.slice(range)) == received };
+        if !is_intact {
             slot.early_status = Some(Status::TRANSIENT_TRANSPORT_ERROR);
         }
     }
@@ -832,7 +834,7 @@ impl Session {
             Some(header) => self.output.push_bytes(&header),
             None => self.output.push_bytes(&self.link.encode(&Pdu::C2hData(pdu), datal)),
         }
-        let digest = self.link.data_digest().then(|| digest_of(&data).to_bytes());
+        let digest = self.link.data_digest().then(|| digest_of(&data));
         self.output.push_payload(data);
         if let Some(digest) = digest {
             self.output.push_bytes(&digest);
@@ -877,8 +879,12 @@ impl Session {
     }
 }
 
-fn digest_of(data: &BufSlice) -> DataDigest {
-    let mut digest = DataDigest::new();
-    data.for_each_chunk(|chunk| digest.update(chunk));
-    digest
+fn digest_of(data: &BufSlice) -> [u8; DIGEST_SIZE] {
+    data.crc_after(0).to_le_bytes()
+}
+
+/// Returns whether all the data of a command matches its digest. The handle keeps the CRCs for the device.
+fn verify(data: &mut BufSlice, received: [u8; DIGEST_SIZE]) -> bool {
+    data.remember_crcs();
+    digest_of(data) == received
 }

@@ -1,7 +1,7 @@
 //! PDU headers as they are on the wire, and the checks on what comes in.
 
 use nvme_wire::link::{Decoded, Layout, Link, Role};
-use nvme_wire::pdu::{C2hData, CommonHeader, DataDigest, Fes, H2cData, IcReq, IcResp, Pdu, R2t, crc32c};
+use nvme_wire::pdu::{C2hData, CommonHeader, Fes, H2cData, IcReq, IcResp, Pdu, R2t, crc32c};
 use nvme_wire::{Cqe, Sgl, Sqe, Status, TermError};
 use proptest::prelude::*;
 use zerocopy::IntoBytes;
@@ -297,12 +297,6 @@ fn a_wrong_header_digest_is_reported_with_its_value() {
 fn digests_are_crc32c() {
     assert_eq!(crc32c(b"123456789"), 0xE306_9283);
     assert_eq!(crc32c(&[0; 32]), 0x8A91_36AA);
-    let mut digest = DataDigest::new();
-    digest.update(b"1234");
-    assert!(!digest.matches(0xE306_9283u32.to_le_bytes()));
-    digest.update(b"56789");
-    assert_eq!(digest.to_bytes(), [0x83, 0x92, 0x06, 0xE3]);
-    assert!(digest.matches([0x83, 0x92, 0x06, 0xE3]));
 }
 
 #[test]
@@ -364,15 +358,6 @@ proptest! {
                 prop_assert_eq!(layout.plen as usize, bytes.len());
             }
         }
-    }
-
-    #[test]
-    fn pieces_give_the_same_digest(data in prop::collection::vec(any::<u8>(), 0..600), cut in 0..600usize) {
-        let cut = cut.min(data.len());
-        let mut digest = DataDigest::new();
-        digest.update(&data[..cut]);
-        digest.update(&data[cut..]);
-        prop_assert_eq!(digest.value(), crc32c(&data));
     }
 }
 

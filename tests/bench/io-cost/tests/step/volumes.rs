@@ -1,5 +1,6 @@
 //! Properties of the volume path that a new baseline must not change.
 
+use addax_hugepages::crc_bytes_read;
 use io_cost::host::{Op, Workload};
 use io_cost::wire::Calls;
 use io_cost::{Device, Setup, Step};
@@ -42,6 +43,24 @@ fn the_data_of_reads_and_overwrites_stays_on_one_reactor() {
         let local_ops = calls.disk_ops - calls.cross_reactor_disk_ops;
         assert_eq!(local_ops, data_ops, "{replicas} replicas, {io:?}: {calls:?}");
     });
+}
+
+#[test]
+fn each_node_computes_the_crc_of_an_overwritten_block_once() {
+    for (device, nodes) in [(Device::Volume1, 1), (Device::Volume3, 3)] {
+        for checksums in [false, true] {
+            let mut step = Step::new(Setup { device, checksums, reactors: 2 }).unwrap();
+            let mut host = step.attach().unwrap();
+            for bytes in [4096, 16 << 10, 128 << 10] {
+                let io = Workload { op: Op::Write, bytes, depth: 2 };
+                step.warm_up(&mut host, &io, 1).unwrap();
+                let before = crc_bytes_read();
+                step.run(&mut host, &io, 1).unwrap();
+                let expected = if checksums { nodes * u64::from(io.depth) * u64::from(bytes) } else { 0 };
+                assert_eq!(crc_bytes_read() - before, expected, "{device:?}, {io:?}");
+            }
+        }
+    }
 }
 
 #[test]

@@ -17,7 +17,7 @@ use engine_reactor::Core;
 use engine_reactor::disk::each_part;
 use engine_reactor::driver::{NANOS_PER_S, Nanos};
 use futures::future::join_all;
-use nvme_wire::{DataDigest, crc32c};
+use nvme_wire::crc32c;
 
 /// Number of entries in the ring, which must also hold the writes in flight.
 const ENTRIES: usize = 2048;
@@ -59,14 +59,14 @@ impl<'a> RecentWrites<'a> {
     /// Records an I/O that changes blocks, before it is submitted.
     pub fn submitted(self, io: &Io, block_size: u32) {
         let bytes = SAMPLE_BYTES.min(io.blocks * u64::from(block_size)) as usize;
-        let mut crc = DataDigest::new();
+        let mut crc = 0;
         match io.op {
-            IoOp::Write { .. } => each_part(&io.bufs, 0, bytes, |part| part.for_each_chunk(|chunk| crc.update(chunk))),
-            _ => crc.update(&[0; SAMPLE_BYTES as usize][..bytes]),
+            IoOp::Write { .. } => each_part(&io.bufs, 0, bytes, |part| crc = part.crc_after(crc)),
+            _ => crc = crc32c(&[0; SAMPLE_BYTES as usize][..bytes]),
         }
         let entry = self.entry(self.0[0].fetch_add(1, AcqRel));
         entry[0].store(io.lba << 2 | SUBMITTED, Release);
-        entry[1].store(io.blocks.min(u32::MAX.into()) << 32 | u64::from(crc.value()), Release);
+        entry[1].store(io.blocks.min(u32::MAX.into()) << 32 | u64::from(crc), Release);
     }
 
     /// Records the success of a write or a write-zeroes. The search is about as long as the queue is deep.

@@ -55,6 +55,7 @@ pub(super) fn leg_op(op: Op) -> IoOp {
 impl Device {
     pub(super) fn open_port(self: &Rc<Self>, leg: LegId, chan: &Chan) {
         let port = Rc::new(Port { device: Rc::clone(self), leg, chan: chan.clone() });
+        self.shares_crcs.update(|shares| shares || chan.sends_digests());
         let mut ports = self.ports.borrow_mut();
         let at = leg.0 as usize;
         if ports.len() <= at {

@@ -177,6 +177,8 @@ pub struct Device {
     legs: RefCell<BTreeMap<LegId, Leg>>,
     /// Data ports of the legs, indexed by leg number.
     ports: RefCell<Vec<Option<Rc<Port>>>>,
+    /// Whether a leg has ever sent digests. The legs then share the CRCs of each write.
+    shares_crcs: Cell<bool>,
     /// In-flight metadata I/O and probe reads.
     runs: RefCell<Slab<LegRun>>,
     /// One buffer per copy slot of the state machine, allocated on first use and then kept. It holds a window's data
@@ -251,6 +253,7 @@ impl Device {
             admitting: Cell::new(false),
             legs: RefCell::default(),
             ports: RefCell::default(),
+            shares_crcs: Cell::new(false),
             runs: RefCell::default(),
             copy_buffers: RefCell::default(),
             hash_key: RefCell::new(hash::fresh_key()),
@@ -531,7 +534,7 @@ impl Device {
     }
 
     /// Passes an I/O to the state machine as one command.
-    fn submit_whole(self: &Rc<Self>, core: &Core, io: Io) {
+    fn submit_whole(self: &Rc<Self>, core: &Core, mut io: Io) {
         let op = match io.op {
             IoOp::Read => Op::Read,
             IoOp::Write { fua } => Op::Write { fua },
@@ -553,6 +556,9 @@ impl Device {
         let (lba, Ok(blocks)) = (io.lba, u32::try_from(if op == Op::Flush { 0 } else { io.blocks })) else {
             return core.complete(io, Status::INVALID_FIELD.with_dnr());
         };
+        if self.shares_crcs.get() {
+            io.remember_crcs();
+        }
         let id = HostId(self.hosts.borrow_mut().insert(io) as u64);
         self.begin(core, id, op, BlockRange { lba, blocks });
     }

@@ -105,7 +105,7 @@ impl Ctrl {
         let id = table.fresh_id();
         let ctrl = Rc::new(Self {
             app: app.clone(),
-            shared: Arc::new(Shared::new(id, name.clone(), plan.attach.addax_no_replay, plan.retries)),
+            shared: Arc::new(Shared::new(id, &plan.attach, plan.retries)),
             attach: plan.attach,
             params: plan.params,
             timeouts: plan.timeouts,
