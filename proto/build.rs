@@ -12,6 +12,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     ["GetIoStatsResponse", "IoStats", "OpStats", "Limits"]
         .into_iter()
         .fold(tonic_prost_build::configure(), with_serde)
+        // A manager of version 0.2 omits the statistics of disks.
+        .type_attribute("GetIoStatsResponse", "#[serde(default)]")
+        .type_attribute("IoStats", "#[serde(default)]")
         .type_attribute(
             "EngineSettings",
             r#"#[derive(serde::Serialize, serde::Deserialize)] #[serde(default, rename_all = "camelCase")]"#,

@@ -22,9 +22,9 @@ const UNBOUNDED: u64 = u64::MAX;
 /// The rates of one volume or replica.
 #[derive(Debug, Serialize)]
 pub struct Row {
-    /// Name of the volume or replica.
+    /// Name of the volume or replica. For a disk, it is `DISK/REPLICA` or `DISK/REPLICA@SNAPSHOT`.
     pub name: String,
-    /// The node of the engine.
+    /// The node of the engine or the disk.
     pub node: String,
     /// The rates of reads.
     pub read: Rate,
@@ -154,17 +154,40 @@ pub async fn sample(node: &Node, metrics_ca: Option<&Path>) -> Result<Sample> {
     Ok((Instant::now(), stats))
 }
 
-/// Returns the rates of `volumes`, or of their replicas, between two samples. An empty list selects all volumes.
-pub fn rows(volumes: &[String], replicas: bool, node: &str, (then, old): &Sample, (now, new): &Sample) -> Vec<Row> {
-    let old: BTreeMap<_, _> = old.stats.iter().map(|stats| ((&stats.volume, &stats.replica), stats)).collect();
+/// Where I/O is measured.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Level {
+    /// From hosts to engines.
+    Volumes,
+    /// From engines to replicas.
+    Replicas,
+    /// From replicas and their snapshots to disks.
+    Disks,
+}
+
+impl Level {
+    /// Returns the counters of this level by the names of their rows.
+    fn select(self, sample: &pb::GetIoStatsResponse) -> BTreeMap<String, &pb::IoStats> {
+        let name = |pb::IoStats { volume, replica, disk, snapshot, .. }: &pb::IoStats| match self {
+            Self::Volumes => replica.is_empty().then(|| volume.clone()),
+            Self::Replicas => (!replica.is_empty()).then(|| replica.clone()),
+            Self::Disks if snapshot.is_empty() => Some(format!("{disk}/{replica}")),
+            Self::Disks => Some(format!("{disk}/{replica}@{snapshot}")),
+        };
+        let all = if self == Self::Disks { &sample.disk_stats } else { &sample.stats };
+        all.iter().filter_map(|stats| Some((name(stats)?, stats))).collect()
+    }
+}
+
+/// Returns the rates of `volumes` at one level between two samples. An empty list selects all volumes.
+pub fn rows(volumes: &[String], level: Level, node: &str, (then, old): &Sample, (now, new): &Sample) -> Vec<Row> {
+    let old = level.select(old);
     let rate = |old, counted| Rate::between(old, counted, &new.bounds_ns, (*now - *then).as_secs_f64());
-    let shown = new.stats.iter().filter(|stats| {
-        stats.replica.is_empty() != replicas && (volumes.is_empty() || volumes.contains(&stats.volume))
-    });
+    let shown =
+        level.select(new).into_iter().filter(|(_, stats)| volumes.is_empty() || volumes.contains(&stats.volume));
     shown
-        .filter_map(|stats| {
-            let old = old.get(&(&stats.volume, &stats.replica))?;
-            let name = if replicas { stats.replica.clone() } else { stats.volume.clone() };
+        .filter_map(|(name, stats)| {
+            let old = old.get(&name)?;
             let read = rate(old.read.as_ref(), stats.read.as_ref());
             let write = rate(old.write.as_ref(), stats.write.as_ref());
             Some(Row { name, node: node.to_owned(), read, write, errors: stats.errors })

@@ -340,7 +340,9 @@ fn rates(server: Arc<Server>, nodes: Vec<Node>, volumes: Vec<String>) -> impl St
             let mut skipped = Vec::new();
             for (node, samples) in nodes.iter().zip(old.iter().zip(&new)) {
                 match samples {
-                    (Ok(old), Ok(new)) => rows.extend(stats::rows(volumes, false, &node.name_any(), old, new)),
+                    (Ok(old), Ok(new)) => {
+                        rows.extend(stats::rows(volumes, stats::Level::Volumes, &node.name_any(), old, new))
+                    }
                     (_, Err(error)) | (Err(error), _) => skipped.push(format!("{}: {error:#}", node.name_any())),
                 }
             }

@@ -37,6 +37,9 @@ pub struct Latencies {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct BdevLatencies {
     pub name: String,
+    /// A data plane of version 0.2 reports none.
+    #[serde(default)]
+    pub aliases: Vec<String>,
     pub read: Histogram,
     pub write: Histogram,
     pub errors: u64,

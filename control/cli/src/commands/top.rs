@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use addax_api::Node;
-use addax_diagnostics::stats::{Rate, Row, Sample, rows, sample};
+use addax_diagnostics::stats::{Level, Rate, Row, Sample, rows, sample};
 use anyhow::Result;
 use kube::{Client, ResourceExt};
 
@@ -15,7 +15,7 @@ use crate::context::Context;
 use crate::output::{self, Format};
 
 const HEADER: [&str; 10] =
-    ["name", "engine on", "reads/s", "read/s", "read p99", "writes/s", "written/s", "write p99", "queue", "errors"];
+    ["name", "node", "reads/s", "read/s", "read p99", "writes/s", "written/s", "write p99", "queue", "errors"];
 
 #[derive(Debug, clap::Args)]
 pub struct TopArgs {
@@ -24,6 +24,9 @@ pub struct TopArgs {
     /// Show statistics per replica, as measured by the engine.
     #[arg(long)]
     replicas: bool,
+    /// Show which replicas and snapshots load each disk, and how long their requests wait for it.
+    #[arg(long, conflicts_with = "replicas")]
+    disks: bool,
     /// Refresh interval, in seconds.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..=3600))]
     interval: u64,
@@ -54,6 +57,11 @@ fn cells(rate: &Rate) -> Vec<String> {
 
 /// Runs `addax top`.
 pub async fn run(cx: &Context, args: &TopArgs) -> Result<()> {
+    let level = match args {
+        TopArgs { disks: true, .. } => Level::Disks,
+        TopArgs { replicas: true, .. } => Level::Replicas,
+        _ => Level::Volumes,
+    };
     let mut old = sample_all(&cx.client, args).await?;
     for _ in 0..args.count.unwrap_or(u64::MAX) {
         tokio::time::sleep(Duration::from_secs(args.interval)).await;
@@ -62,7 +70,7 @@ pub async fn run(cx: &Context, args: &TopArgs) -> Result<()> {
             print!("\x1b[H\x1b[2J");
         }
         let both = new.iter().filter_map(|(node, new)| {
-            Some(rows(&args.volumes, args.replicas, node, old.get(node)?.as_ref().ok()?, new.as_ref().ok()?))
+            Some(rows(&args.volumes, level, node, old.get(node)?.as_ref().ok()?, new.as_ref().ok()?))
         });
         let mut all: Vec<Row> = both.flatten().collect();
         all.sort_by(Row::by_load);

@@ -269,7 +269,8 @@ fn get_latencies(app: &App) -> Value {
             latency_ns: counts.latency_ns,
             buckets: buckets.to_vec(),
         });
-        BdevLatencies { name: entry.bdev.info().name, read, write, errors: entry.stats.total().errors }
+        let errors = entry.stats.total().errors;
+        BdevLatencies { name: entry.bdev.info().name, aliases: entry.aliases(), read, write, errors }
     };
     let bdevs = app.registry().list().iter().map(device).collect();
     json!(Latencies { bounds_ns: engine_bdev::stats::bucket_bounds().collect(), bdevs })

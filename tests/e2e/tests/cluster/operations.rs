@@ -135,7 +135,7 @@ fn io_is_counted_and_an_orphan_is_found() {
     let objects = Objects::of(&cluster.dir().join("kubeconfig")).unwrap();
     cluster.create("data", 16).unwrap();
     let load = cluster.attach("data", "node-1", 60).unwrap().keep_busy(&cluster.dir().join("writes")).unwrap();
-    for (more, rows) in [("data", 1), ("--replicas", 3)] {
+    for (more, rows) in [("data", 1), ("--replicas", 3), ("--disks", 1)] {
         let top = cluster.json(&["top", "-n", "1", "--interval", "1", more]).unwrap();
         let busy =
             top.as_array().unwrap().iter().filter(|row| row["write"]["p99Ns"].is_u64() && row["node"] == "node-1");

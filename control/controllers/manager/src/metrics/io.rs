@@ -1,4 +1,4 @@
-//! The I/O statistics of this node's engines, fetched from the agent for one scrape.
+//! The I/O statistics of this node's engines and disks, fetched from the agent for one scrape.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,14 +22,15 @@ type Labels<'a> = Vec<(&'static str, &'a str)>;
 
 impl Io {
     pub(super) fn new(observed: &Observed, response: pb::GetIoStatsResponse) -> Self {
-        let claims =
-            response.stats.iter().map(|stats| (stats.volume.clone(), claim_labels(observed, &stats.volume))).collect();
+        let all = response.stats.iter().chain(&response.disk_stats);
+        let claims = all.map(|stats| (stats.volume.clone(), claim_labels(observed, &stats.volume))).collect();
         Self { response, claims }
     }
 
     fn labels<'a>(&'a self, stats: &'a pb::IoStats, op: &'a str) -> Labels<'a> {
         let claim = self.claims.get(&stats.volume).into_iter().flatten().map(|(label, value)| (*label, value.as_str()));
-        [("volume", stats.volume.as_str()), ("replica", &stats.replica), ("op", op)]
+        let pb::IoStats { disk, volume, replica, snapshot, .. } = stats;
+        [("disk", disk.as_str()), ("volume", volume), ("replica", replica), ("snapshot", snapshot), ("op", op)]
             .into_iter()
             .filter(|(_, value)| !value.is_empty())
             .chain(claim)
@@ -46,8 +47,9 @@ impl Io {
 impl Collector for Io {
     fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
         let seconds = |ns: &u64| *ns as f64 / 1e9;
-        for of in ["volume", "replica"] {
-            let all = || self.response.stats.iter().filter(|stats| stats.replica.is_empty() == (of == "volume"));
+        let pb::GetIoStatsResponse { stats, disk_stats, .. } = &self.response;
+        for (of, list) in [("volume", stats), ("replica", stats), ("disk", disk_stats)] {
+            let all = || list.iter().filter(|stats| stats.replica.is_empty() == (of == "volume"));
             let name = format!("{of}_io_seconds");
             let mut metric = encoder.encode_descriptor(&name, help(&name), None, MetricType::Histogram)?;
             for (labels, op) in all().flat_map(|stats| self.ops(stats)) {

@@ -139,6 +139,20 @@ pub const METRICS: &[MetricInfo] = &[
     metric("replica_io_bytes", "counter", "volume, replica, op, pvc, pvc_namespace", "bytes read and written"),
     metric("replica_io_errors", "counter", "volume, replica, pvc, pvc_namespace", "commands that failed"),
     metric(
+        "disk_io_seconds",
+        "histogram",
+        "disk, volume, replica, snapshot, op, pvc, pvc_namespace",
+        "latency of a replica's reads and writes on its disk, including the wait for its share of the disk; backups and rebuilds \
+         of snapshots have the label `snapshot`",
+    ),
+    metric(
+        "disk_io_bytes",
+        "counter",
+        "disk, volume, replica, snapshot, op, pvc, pvc_namespace",
+        "bytes read and written",
+    ),
+    metric("disk_io_errors", "counter", "disk, volume, replica, snapshot, pvc, pvc_namespace", "commands that failed"),
+    metric(
         "rebuild_copied_bytes",
         "gauge",
         "volume, replica, pvc, pvc_namespace",

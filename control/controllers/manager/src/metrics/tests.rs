@@ -67,7 +67,9 @@ fn store() -> Arc<Datastore> {
 fn told() -> String {
     let mut text = String::new();
     let read = serde_json::json!({"bytes": 4096, "latency_ns": 7_000_000, "buckets": [1, 2]});
-    let io = serde_json::json!({"bounds_ns": [1_000_000], "stats": [{"volume": "data", "replica": "a", "read": read, "errors": 0}]});
+    let leg = serde_json::json!({"volume": "data", "replica": "a", "read": read, "errors": 0});
+    let backup = serde_json::json!({"disk": "disk-1", "volume": "data", "replica": "a", "snapshot": "s", "read": read});
+    let io = serde_json::json!({"bounds_ns": [1_000_000], "stats": [leg], "disk_stats": [backup]});
     let targets = vec![addax_api::BackupTarget::new("default", addax_api::BackupTargetSpec::new("vfs:///store"))];
     encode(&mut text, &serve::registry(&store(), serde_json::from_value(io).unwrap(), targets)).unwrap();
     text
@@ -84,6 +86,7 @@ fn every_metric_of_the_table_is_served_and_no_other() {
     for line in [
         r#"addax_replica_io_seconds_bucket{le="+Inf",volume="data",replica="a",op="read"} 3"#,
         r#"addax_replica_io_seconds_sum{volume="data",replica="a",op="read"} 0.007"#,
+        r#"addax_disk_io_bytes_total{disk="disk-1",volume="data",replica="a",snapshot="s",op="read"} 4096"#,
         "addax_volume_robustness{volume=\"data\",robustness=\"degraded\"} 1.0",
         "addax_volume_standby_behind{volume=\"data\"} 1.0",
         "addax_disk_capacity_bytes{node=\"n1\",disk=\"disk-1\"} 5.0",

@@ -492,7 +492,7 @@ impl pb::data_planes_server::DataPlanes for Services {
     }
 
     async fn get_io_stats(&self, _request: Request<pb::GetIoStatsRequest>) -> Answer<pb::GetIoStatsResponse> {
-        answer(Ok(self.engines.io_stats().await))
+        answer(Ok(self.engines.io_stats(&self.disks, &self.hub).await))
     }
 
     async fn diagnose(&self, _request: Request<pb::DiagnoseRequest>) -> Answer<pb::DiagnoseResponse> {

@@ -67,7 +67,13 @@ impl Model {
     fn sample(&mut self) {
         let histogram = |buckets: [u64; 21]| Histogram { bytes: 0, latency_ns: 0, buckets: buckets.to_vec() };
         let read = histogram(self.counters);
-        let device = BdevLatencies { name: "v.data".to_owned(), read, write: histogram([0; 21]), errors: 0 };
+        let device = BdevLatencies {
+            name: "v.data".to_owned(),
+            aliases: Vec::new(),
+            read,
+            write: histogram([0; 21]),
+            errors: 0,
+        };
         self.schedule.observe(self.now, Latencies { bounds_ns: bounds(), bdevs: vec![device] });
     }
 }
