@@ -57,6 +57,12 @@ pub enum Bug {
     NoMetadataGrowth,
     /// The engine fails a write to a full lvstore instead of waiting for a drop.
     NoWaitForDrop,
+    /// A load applies the early checksum record of a write that a crash has interrupted.
+    EarlyRecordApplied,
+    /// A load leaves the early record of an interrupted write as the block's last one.
+    EarlyRecordNotSuperseded,
+    /// An early record is not repeated although a sweep has removed it from the log.
+    EarlyRecordSwept,
 }
 
 impl Bug {

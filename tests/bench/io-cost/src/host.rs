@@ -24,6 +24,8 @@ pub enum Op {
     Write,
     /// Write blocks that were never written, so that a thin volume allocates them.
     FirstWrite,
+    /// Flush the volume.
+    Flush,
 }
 
 /// A batch of identical I/Os that are sent together.
@@ -134,6 +136,11 @@ impl Host {
     fn build(&mut self, io: &Workload) {
         self.built = Some(*io);
         self.batch.clear();
+        if io.op == Op::Flush {
+            let flush = |cid| self.io.codec.encode(&Pdu::CapsuleCmd(IoCommand::Flush.to_sqe(cid, 1, Sgl::NONE)), &[]);
+            self.batch = (0..io.depth).flat_map(flush).collect();
+            return;
+        }
         let first_lba = if io.op == Op::FirstWrite { self.unused_lba } else { 0 };
         let in_capsule = io.op != Op::Read && io.bytes <= IN_CAPSULE;
         let sgl = if in_capsule { Sgl::in_capsule(io.bytes) } else { Sgl::transport(io.bytes) };

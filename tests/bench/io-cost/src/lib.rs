@@ -109,6 +109,8 @@ impl std::fmt::Debug for Step {
 
 /// Number of poll iterations without a response after which the engine is considered stuck.
 const ITERATIONS_MAX: u32 = 100_000;
+/// Number of poll iterations after which an I/O waits only for disks.
+const ROUND_ITERATIONS: u32 = 100;
 
 impl Step {
     /// Creates an engine with the device as namespace 1 of [`SUBSYSTEM`].
@@ -298,6 +300,27 @@ impl Step {
     pub fn warm_up(&mut self, host: &mut Host, io: &host::Workload, batches: u32) -> Result<(), Failed> {
         self.run(host, &host::Workload { op: Op::Write, ..*io }, 2)?;
         self.run(host, io, batches).map(drop)
+    }
+
+    /// Runs one batch, and returns the length of the longest chain of disk operations that it waits for. Operations that are in
+    /// flight together count once.
+    ///
+    /// # Errors
+    /// As [`Self::run`].
+    pub fn serial_disk_ops(&mut self, host: &mut Host, io: &host::Workload) -> Result<u32, Failed> {
+        host.send(io);
+        for round in 0..ITERATIONS_MAX / ROUND_ITERATIONS {
+            self.world.set_round(Some(round));
+            for _ in 0..ROUND_ITERATIONS {
+                self.turn_engine();
+                host.receive()?;
+            }
+            if host.outstanding() == 0 {
+                self.world.set_round(None);
+                return Ok(round);
+            }
+        }
+        Err(Failed(format!("{} commands are not answered", host.outstanding())))
     }
 
     /// Runs `batches` batches of `depth` identical I/Os. Each batch is sent whole and polled until all its I/Os

@@ -75,6 +75,8 @@ struct Inner {
     /// Sockets by descriptor.
     sockets: Vec<Socket>,
     calls: Calls,
+    /// See [`World::set_round`].
+    round: Option<u32>,
 }
 
 /// All simulated sockets, and the call counts.
@@ -95,6 +97,11 @@ impl World {
     /// Returns the counts and resets them.
     pub fn take_calls(&self) -> Calls {
         std::mem::take(&mut lock(self).calls)
+    }
+
+    /// While a round is set, the disk operations that begin in it stay in flight until it changes.
+    pub fn set_round(&self, round: Option<u32>) {
+        lock(self).round = round;
     }
 
     /// Connects the host to a listener. Returns `None` if there is none.
@@ -181,7 +188,7 @@ struct Stream {
 impl Stream {
     fn take(&self, mut put: impl FnMut(&[u8]) -> usize) -> io::Result<usize> {
         let mut inner = lock(&self.world);
-        let Inner { sockets, calls } = &mut *inner;
+        let Inner { sockets, calls, .. } = &mut *inner;
         let socket = &mut sockets[self.end.fd];
         calls.same_node += u64::from(self.end.is_same_node());
         if socket.inbox.is_empty() {
@@ -285,6 +292,9 @@ pub struct Driver {
     once: Vec<(RawFd, u64)>,
     /// Events for the next poll.
     completed: Vec<Event>,
+    /// The completions of disk operations that wait for the end of `round`.
+    delayed: Vec<Event>,
+    round: Option<u32>,
     /// Disk operations and armed sockets since the last poll.
     disk_ops: u64,
     arms: u64,
@@ -301,6 +311,8 @@ impl Driver {
             watched: Vec::new(),
             once: Vec::new(),
             completed: Vec::new(),
+            delayed: Vec::new(),
+            round: None,
             disk_ops: 0,
             arms: 0,
         })
@@ -338,12 +350,18 @@ impl driver::Driver for Driver {
         self.once.retain(|(_, t)| *t != token);
     }
     fn poll(&mut self, events: &mut Vec<Event>) {
-        let Self { world, watched, once, completed, disk_ops, arms, has_io_queues, .. } = self;
+        let Self { world, watched, once, completed, delayed, round, disk_ops, arms, has_io_queues, .. } = self;
         let mut inner = lock(world);
         inner.calls.ring_submits += u64::from(*disk_ops + *arms > 0);
         inner.calls.cross_reactor_disk_ops += if *has_io_queues { 0 } else { *disk_ops };
         inner.calls.disk_ops += std::mem::take(disk_ops);
         inner.calls.arms += std::mem::take(arms);
+        if std::mem::replace(round, inner.round) != inner.round {
+            events.append(delayed);
+        }
+        if round.is_some() {
+            delayed.extend(completed.extract_if(.., |event| matches!(event, Event::Disk { .. })));
+        }
         events.append(completed);
         let readable = |fd: RawFd| {
             let socket = &inner.sockets[fd as usize];

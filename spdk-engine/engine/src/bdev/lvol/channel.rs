@@ -28,6 +28,7 @@ use nvme_wire::Status;
 use nvme_wire::checksums::Mode;
 use slab::Slab;
 
+use super::checked::Rhythm;
 use super::disk::{Disk, Request};
 use super::durability::Mark;
 use super::percore::{CoreLvolState, StoreCore};
@@ -64,6 +65,7 @@ impl LvolChannel {
             running: RefCell::default(),
             splits: RefCell::default(),
             asks: OwnerRequests::default(),
+            rhythm: Rhythm::default(),
             queued: RefCell::default(),
             stopped: Cell::new(cores.is_stopped(volume.key())),
             stops: RefCell::default(),
@@ -206,6 +208,7 @@ pub struct ChannelState {
     pub(super) running: RefCell<Slab<Running>>,
     pub(super) splits: RefCell<Slab<Split>>,
     pub(super) asks: OwnerRequests,
+    pub(super) rhythm: Rhythm,
     queued: RefCell<VecDeque<Io>>,
     stopped: Cell<bool>,
     stops: RefCell<Vec<oneshot::Sender<()>>>,
@@ -232,7 +235,6 @@ impl ChannelState {
             IoOp::Write { .. } if self.is_marked(&io) => self.request_write(core, io),
             IoOp::Write { .. } => self.write(core, io),
             IoOp::Unmap | IoOp::WriteZeroes | IoOp::WriteUncorrectable => self.delegate(core, io),
-            IoOp::Flush if self.is_checked() && self.volume.store.checksums.has_unwritten() => self.delegate(core, io),
             IoOp::Flush => self.flush(core, io),
             IoOp::ComputeChecksums { .. } if self.is_checked() && self.volume.map.verifies_checksums() => {
                 self.delegate(core, io)
@@ -303,6 +305,10 @@ impl ChannelState {
     }
 
     fn flush(self: &Rc<Self>, core: &Core, io: Io) {
+        self.rhythm.count_flush();
+        if self.is_checked() && self.volume.store.checksums.has_unwritten() {
+            return self.delegate(core, io);
+        }
         let mark = self.volume.store.durability.mark();
         let blocks = self.store.base.bdev().num_blocks();
         self.pass_then(core, io, 0, blocks, FollowUp::Durable(mark));

@@ -5,11 +5,12 @@
 
 use super::{
     Checksums, Retained,
-    table::{PAGES_PER_CLUSTER, Table},
+    table::{Intent, Interrupted, PAGES_PER_CLUSTER, Table},
 };
 use crate::{
     blob::{Blob, Fresh, runs},
     error::Error,
+    injected::{self, Bug},
     store::{IN_FLIGHT, LoadedStore, Store, read_if_readable, read_tolerantly},
     sync::all,
 };
@@ -86,7 +87,7 @@ impl Store {
         let md = draft.metadata(false)?;
         let blob = inner.create_blob(draft, md, clusters(header.log_clusters), Parent::None).await?;
         let mut table = inner.new_table(&blob, Codec(uuid), header);
-        table.as_mut().and_then(|table| table.resume(0));
+        table.as_mut().and_then(|table| table.resume(0, Interrupted::of(&table.retained)));
         // A header that fails may still reach the disk, so writes are recorded from now on in any case.
         inner.checksums.shared.replace(table);
         inner.grace().await;
@@ -150,6 +151,7 @@ impl LoadedStore {
             // An unreadable header could return later, when its checksums are outdated.
             return self.delete(&blob).await;
         };
+        let mut interrupted = Interrupted::of(&table.retained);
         let mut logged = table.head;
         let mut page = table.header.tail;
         let end = page + table.log_pages();
@@ -158,13 +160,13 @@ impl LoadedStore {
             let bytes = read_tolerantly(&*self.device, offset, pages.min(end - page) * 2 * BLOCK).await?;
             for copies in bytes.chunks_exact(2 * PAGE_SIZE) {
                 for (position, record) in codec.parse_log(page, copies) {
-                    table.apply(record);
+                    table.replay(position, record, &mut interrupted);
                     logged = position + 1;
                 }
                 page += 1;
             }
         }
-        let in_flight = table.resume(logged);
+        let in_flight = table.resume(logged, interrupted);
         self.checksums.has_rejected_retained.set(in_flight.is_none());
         self.checksums.shared.replace(Some(table));
         all(IN_FLIGHT, in_flight.into_iter().flatten().map(|intent| self.resolve_intent(intent))).await?;
@@ -172,14 +174,19 @@ impl LoadedStore {
         if copies[..PAGE_SIZE] == copies[PAGE_SIZE..] { Ok(()) } else { self.advance_tail(0).await }
     }
 
-    /// Records the checksum of a write that a crash interrupted, if the block has its data.
-    async fn resolve_intent(&self, intent: Record) -> Result<(), Error> {
-        let data = read_if_readable(&*self.device, intent.block.saturating_mul(BLOCK), PAGE_SIZE).await?;
-        let sum = if data.is_some() { intent.sum } else { Sum::UNKNOWN };
-        if data.is_none_or(|data| sum.admits(Sum::of(&data))) {
-            self.with_room(1, |table| table.push(Record { sum, ..intent })).await?;
-        }
-        Ok(())
+    /// Records the checksum of a write that a crash interrupted, if the block has its data. Otherwise the old checksum stays.
+    async fn resolve_intent(&self, Intent { record, has_early_record }: Intent) -> Result<(), Error> {
+        let block = record.block;
+        let sum = match read_if_readable(&*self.device, block.saturating_mul(BLOCK), PAGE_SIZE).await? {
+            None => Sum::UNKNOWN,
+            Some(data) if record.sum.admits(Sum::of(&data)) => record.sum,
+            // The next load could not tell the early record from that of a completed write.
+            Some(_) if has_early_record && !injected::is(Bug::EarlyRecordNotSuperseded) => {
+                self.sums(block..block + 1).await?.pop().unwrap_or(Sum::UNKNOWN)
+            }
+            Some(_) => return Ok(()),
+        };
+        self.with_room(1, |table| table.push(Record { block, sum })).await.map(drop)
     }
 
     /// Notes a completed first write, so that recovery does not take later corruption of its data for a lost write.

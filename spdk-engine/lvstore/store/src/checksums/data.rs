@@ -3,7 +3,7 @@
 //! Each range is given in bytes of the device, and lies within one cluster. A write to a part of a block makes its checksum
 //! unknown.
 
-use super::table::Table;
+use super::table::{Recording, Table};
 use crate::{
     blob::Blob,
     device::DeviceError,
@@ -79,7 +79,7 @@ impl LoadedStore {
 
     async fn announce_sums(&self, offset: u64, sums: &[Sum]) -> Result<Announced<'_>, Error> {
         let first = offset / BLOCK;
-        self.with_room(sums.len() as u64, |table| table.begin(first, sums)).await?;
+        self.with_room(sums.len() as u64, |table| table.begin(first, sums, Recording::Late)).await?;
         Ok(Announced { inner: self, blocks: first..first + sums.len() as u64 })
     }
 

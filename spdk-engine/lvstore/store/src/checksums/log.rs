@@ -5,7 +5,7 @@
 //! *Invariants.* Nothing here takes a lock or needs space of the rest of the store, so any flush may wait for it. Fewer than
 //! [`GAP_PAGES`] log pages are unflushed, so a load finds every page that a power loss has kept.
 
-use super::table::{Shortage, Sweep, Table};
+use super::table::{Shortage, Table};
 use crate::{
     device::DeviceError,
     error::Error,
@@ -158,7 +158,7 @@ impl LoadedStore {
     async fn sweep(&self) -> Result<(), Error> {
         let begin = |table: &mut Table| {
             let groups = table.used_groups();
-            table.sweep = Some(Sweep { head: table.head, done: 0, total: groups.len() as u64 });
+            table.begin_sweep(groups.len() as u64);
             (groups, table.head)
         };
         let Some((groups, head)) = self.table(begin) else { return Ok(()) };

@@ -1,7 +1,8 @@
 //! A checksum for each 4 KiB block of the device (ADR 80).
 //!
 //! Write: note the intent in retained memory → write the data → append a record in retained memory. The store's thread
-//! writes the records to a log, and a sweep merges them into the table. A write waits for neither while they keep up.
+//! writes the records to a log, and a sweep merges them into the table. A write waits for neither while they keep up. If a
+//! flush is expected, the record can instead be appended before the data is written ([`Recording::Early`], ADR 107).
 //!
 //! *Invariants.*
 //! * A flush makes the checksums of all completed writes durable. After a power loss, only blocks with unflushed writes
@@ -22,7 +23,7 @@ mod volume;
 
 pub use blobstore_format::checksums::{BLOCK, Sum};
 pub use retained::{RETAINED_WORDS, Retained};
-pub use table::Fetch;
+pub use table::{Fetch, Recording};
 pub use volume::{Pass, Verified};
 
 use crate::sync::{LocalMutex, WaitList};
@@ -78,13 +79,27 @@ impl Checksums {
         self.is_due.load(Ordering::Relaxed) && self.is_due.swap(false, Ordering::Relaxed)
     }
 
+    /// Makes the next [`Self::take_due`] return `true`, because a flush will soon need the waiting records.
+    pub fn expect_flush(&self) {
+        self.is_due.store(true, Ordering::Relaxed);
+    }
+
     /// Announces writes, each with its first block and its checksums. Each must end with [`Self::finish`]. Returns `false` if
-    /// they must go through [`crate::Lvol`] instead.
-    pub fn try_begin(&self, writes: &[(u64, &[Sum])]) -> bool {
-        // Nothing wakes the store's thread when a reactor's write ends, so the intents for one cluster remain for it.
-        let count = writes.iter().map(|(_, sums)| sums.len() as u64).sum::<u64>() + PAGES_PER_CLUSTER;
-        let begin = |table: &mut Table| writes.iter().for_each(|(first, sums)| table.begin(*first, sums));
-        self.with(|table| table.shortage(count).is_none().then(|| begin(table))).flatten().is_some()
+    /// they must go through [`crate::Lvol`] instead. They are recorded late if there is no room for early records.
+    pub fn try_begin(&self, writes: &[(u64, &[Sum])], recording: Recording) -> bool {
+        let blocks = writes.iter().map(|(_, sums)| sums.len() as u64).sum::<u64>();
+        let begin = |table: &mut Table| {
+            // Nothing wakes the store's thread when a reactor's write ends, so the intents for one cluster remain for it.
+            let has_room = |records: u64| table.shortage(records + PAGES_PER_CLUSTER).is_none();
+            let recording = match recording {
+                Recording::Early if has_room(2 * blocks) => Recording::Early,
+                _ if has_room(blocks) => Recording::Late,
+                _ => return false,
+            };
+            writes.iter().for_each(|(first, sums)| table.begin(*first, sums, recording));
+            true
+        };
+        self.with(begin) == Some(true)
     }
 
     /// Records the outcome of an announced write, before that write is acknowledged.

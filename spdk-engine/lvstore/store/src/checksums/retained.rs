@@ -4,9 +4,12 @@
 //! content is only evidence: a load uses it if it matches the disk, and otherwise proceeds as after a power loss.
 
 use blobstore_format::checksums::{Record, Sum};
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering},
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 /// Number of blocks that can be written at once.
@@ -20,6 +23,11 @@ const RING_AT: u64 = INTENTS_AT + 2 * INTENTS;
 const RECEIPTS_AT: u64 = RING_AT + 2 * RING;
 /// Length of a store's retained memory.
 pub const RETAINED_WORDS: usize = (RECEIPTS_AT + RECEIPTS) as usize;
+
+/// Returns the mark of an early record at a position of the log. It is never 0, and the log is too short to repeat it.
+pub(super) fn early_mark(position: u64) -> u32 {
+    position as u32 | 1 << 31
+}
 
 /// The single words at the start of the memory.
 #[derive(Clone, Copy)]
@@ -87,8 +95,9 @@ impl Retained {
         Record { block: !self.load(index), sum: Sum(self.load(index + 1) as u32) }
     }
 
-    fn set_record_at(&self, index: u64, record: Record) {
-        self.store(index + 1, record.sum.0.into());
+    /// `mark` shares a word with the checksum, so that both change at once.
+    fn set_record_at(&self, index: u64, record: Record, mark: u32) {
+        self.store(index + 1, u64::from(mark) << 32 | u64::from(record.sum.0));
         self.store(index, !record.block);
     }
 
@@ -97,7 +106,7 @@ impl Retained {
     }
 
     pub(super) fn set_record(&self, position: u64, record: Record) {
-        self.set_record_at(RING_AT + 2 * (position % RING), record);
+        self.set_record_at(RING_AT + 2 * (position % RING), record, 0);
     }
 
     pub(super) fn intent(&self, slot: u16) -> Option<Record> {
@@ -105,7 +114,19 @@ impl Retained {
     }
 
     pub(super) fn set_intent(&self, slot: u16, record: Record) {
-        self.set_record_at(INTENTS_AT + 2 * u64::from(slot), record);
+        self.set_record_at(INTENTS_AT + 2 * u64::from(slot), record, 0);
+    }
+
+    /// Sets an intent whose early record will be at `position`.
+    pub(super) fn set_early_intent(&self, slot: u16, record: Record, position: u64) {
+        self.set_record_at(INTENTS_AT + 2 * u64::from(slot), record, early_mark(position));
+    }
+
+    /// Returns the [mark](early_mark) of the early record of each intent that has one, by block.
+    pub(super) fn early_marks(&self) -> BTreeMap<u64, u32> {
+        let mark = |slot: u16| (self.load(INTENTS_AT + 2 * u64::from(slot) + 1) >> 32) as u32;
+        let marks = (0..INTENTS as u16).filter_map(|slot| Some((self.intent(slot)?.block, mark(slot))));
+        marks.filter(|(_, mark)| *mark != 0).collect()
     }
 
     pub(super) fn clear_intent(&self, slot: u16) {

@@ -4,9 +4,11 @@
 //! * A block's checksum is its entry among the changes of its page, or else the one in the table on disk. A cached page
 //!   includes the changes.
 //! * Every write in flight has an intent, and room for its record in the retained ring and in the log.
+//! * An early record precedes its data (ADR 107). It changes no checksum until its write has ended, so no sweep merges it before.
 //! * The log bounds the number of changes, and the size of the disk bounds the cache.
 
-use super::retained::{INTENTS, RING, Retained, Word};
+use super::retained::{INTENTS, RING, Retained, Word, early_mark};
+use crate::injected::{self, Bug};
 use blobstore_format::checksums::{
     BLOCK, CLUSTER, Codec, Header, RECORDS_PER_PAGE, Record, SUMS_PER_PAGE, Sum, TablePage,
 };
@@ -55,6 +57,36 @@ pub struct Fetch {
 struct Flight {
     slot: u16,
     writers: u32,
+    /// The checksum of an early record that is the block's last one, and that no sweep will remove.
+    logged: Option<Sum>,
+}
+
+/// When the record of a write joins the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Recording {
+    /// When the write ends.
+    Late,
+    /// When the write begins, so that the log can be written concurrently with the data.
+    Early,
+}
+
+/// The early records of the writes that were in flight when the previous process ended.
+pub(super) struct Interrupted {
+    marks: BTreeMap<u64, u32>,
+    /// Those that the replay has met, unless a later record of their block has followed.
+    held: BTreeMap<u64, Record>,
+}
+
+impl Interrupted {
+    pub(super) fn of(retained: &Retained) -> Self {
+        Self { marks: retained.early_marks(), held: BTreeMap::new() }
+    }
+}
+
+/// A write that was in flight when the previous process ended.
+pub(super) struct Intent {
+    pub(super) record: Record,
+    pub(super) has_early_record: bool,
 }
 
 /// A sweep in progress.
@@ -152,9 +184,20 @@ impl Table {
         self.sweep.is_none() && self.head / RECORDS_PER_PAGE - self.header.tail > self.log_pages() / 2
     }
 
+    /// Applies a record of the previous process, unless its data may never have been written.
+    pub(super) fn replay(&mut self, position: u64, record: Record, interrupted: &mut Interrupted) {
+        if interrupted.marks.get(&record.block) == Some(&early_mark(position)) && !injected::is(Bug::EarlyRecordApplied)
+        {
+            interrupted.held.insert(record.block, record);
+        } else {
+            interrupted.held.remove(&record.block);
+            self.apply(record);
+        }
+    }
+
     /// Continues after a log on disk that ends at `logged`. Returns the writes that were in flight, or `None` if the
     /// retained memory does not belong to this state of the disk.
-    pub(super) fn resume(&mut self, logged: u64) -> Option<Vec<Record>> {
+    pub(super) fn resume(&mut self, logged: u64, mut interrupted: Interrupted) -> Option<Vec<Intent>> {
         let (high, low) = self.codec.0.as_u64_pair();
         let identity = (high ^ low) | 1;
         let retained = self.retained.clone();
@@ -169,9 +212,13 @@ impl Table {
         if is_continuous {
             self.head = head;
             self.written = written;
-            (written..head).for_each(|position| self.apply(retained.record(position)));
-            return Some((0..INTENTS as u16).filter_map(|slot| retained.intent(slot)).collect());
+            (written..head).for_each(|position| self.replay(position, retained.record(position), &mut interrupted));
+            let intent =
+                |record: Record| Intent { record, has_early_record: interrupted.marks.contains_key(&record.block) };
+            return Some((0..INTENTS as u16).filter_map(|slot| retained.intent(slot)).map(intent).collect());
         }
+        // The memory says nothing about this log, so all its records count.
+        interrupted.held.into_values().for_each(|record| self.apply(record));
         // The last page may have gaps, so it is never rewritten.
         self.head = logged.next_multiple_of(RECORDS_PER_PAGE);
         self.written = self.head;
@@ -235,7 +282,7 @@ impl Table {
     }
 
     /// Changes a checksum without logging it.
-    pub(super) fn apply(&mut self, record: Record) {
+    fn apply(&mut self, record: Record) {
         let (page, index) = split(record.block);
         let Some(page) = self.page_mut(page) else { return };
         match page.changes.binary_search_by_key(&index, |(index, _)| *index) {
@@ -249,11 +296,27 @@ impl Table {
 
     /// Changes a checksum for which there is room.
     pub(super) fn push(&mut self, record: Record) {
+        if let Some(flight) = self.flights.get_mut(&record.block) {
+            flight.logged = None;
+        }
+        self.append(record);
+        self.apply(record);
+    }
+
+    /// Adds a record to the log.
+    fn append(&mut self, record: Record) {
         debug_assert!(self.head < self.log_end() && self.head - self.written < RING);
         self.retained.set_record(self.head, record);
         self.head += 1;
         self.retained.set(Word::Head, self.head);
-        self.apply(record);
+    }
+
+    /// Notes the start of a sweep of `total` clusters. It drops the early records in flight without merging them.
+    pub(super) fn begin_sweep(&mut self, total: u64) {
+        self.sweep = Some(Sweep { head: self.head, done: 0, total });
+        if !injected::is(Bug::EarlyRecordSwept) {
+            self.flights.values_mut().for_each(|flight| flight.logged = None);
+        }
     }
 
     /// Returns why `count` more blocks cannot be changed now.
@@ -276,8 +339,8 @@ impl Table {
         }
     }
 
-    /// Notes the start of a write for which there is room.
-    pub(super) fn begin(&mut self, first: u64, sums: &[Sum]) {
+    /// Notes the start of a write for which there is room. An early record may have to be repeated, so it needs twice the room.
+    pub(super) fn begin(&mut self, first: u64, sums: &[Sum], recording: Recording) {
         for (block, sum) in (first..).zip(sums) {
             match self.flights.entry(block) {
                 btree_map::Entry::Occupied(mut other) => {
@@ -289,8 +352,15 @@ impl Table {
                 }
                 btree_map::Entry::Vacant(none) => {
                     let slot = self.free_slots.pop().unwrap_or_default();
-                    self.retained.set_intent(slot, Record { block, sum: *sum });
-                    none.insert(Flight { slot, writers: 1 });
+                    let record = Record { block, sum: *sum };
+                    none.insert(Flight { slot, writers: 1, logged: (recording == Recording::Early).then_some(*sum) });
+                    match recording {
+                        Recording::Late => self.retained.set_intent(slot, record),
+                        Recording::Early => {
+                            self.retained.set_early_intent(slot, record, self.head);
+                            self.append(record);
+                        }
+                    }
                 }
             }
             for (start, mask) in self.watches.values_mut().filter(|(start, _)| block.wrapping_sub(*start) < 32) {
@@ -314,8 +384,11 @@ impl Table {
             }
             flight.get_mut().writers -= 1;
             if flight.get().writers == 0 {
-                flight.remove();
-                self.push(self.retained.intent(slot).unwrap_or(Record { block, sum: Sum::UNKNOWN }));
+                let record = self.retained.intent(slot).unwrap_or(Record { block, sum: Sum::UNKNOWN });
+                if flight.remove().logged != Some(record.sum) {
+                    self.append(record);
+                }
+                self.apply(record);
                 self.retained.clear_intent(slot);
                 self.free_slots.push(slot);
             }

@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -11,10 +11,11 @@ use blobstore_format::checksums::{BLOCK, CLUSTER};
 use blobstore_format::directory::Directory;
 use blobstore_format::{Geometry, SuperBlock};
 use futures::future::{join, join_all};
-use lvol_core::checksums::{Pass, RETAINED_WORDS, Retained, Sum};
+use lvol_core::checksums::{Pass, RETAINED_WORDS, Recording, Retained, Sum};
+use lvol_core::injected::{Bug, plant};
 use lvol_core::store::Scrubbed;
 use lvol_core::testing::{DiskOp, Exec, Fill, PowerDisk, PowerOptions, Tear, Unmapped};
-use lvol_core::{CopyPart, CreateOptions, FormatOptions, LoadOptions, Lvol, NoHooks, Store};
+use lvol_core::{CopyPart, CreateOptions, Device, FormatOptions, LoadOptions, Lvol, NoHooks, Store};
 use sim_rng::Rng;
 use uuid::Uuid;
 
@@ -335,7 +336,9 @@ fn a_slow_repair_does_not_let_a_read_return_the_corrupt_block() {
         fill(&v, 1).await;
         let offset = offset_of(&v, 5);
         disk.flip_bit(offset);
-        assert!(v.store().checksums().try_begin(&[(offset / BLOCK, &[Sum::of(&[1; BLOCK as usize])])]));
+        assert!(
+            v.store().checksums().try_begin(&[(offset / BLOCK, &[Sum::of(&[1; BLOCK as usize])])], Recording::Late)
+        );
         assert_eq!(failing(&v).await, [5].into());
     });
 }
@@ -460,4 +463,127 @@ fn a_crash_loses_no_checksum_and_a_power_cut_only_those_of_unflushed_writes() {
         });
         ended.unwrap();
     }
+}
+
+/// Overwrites blocks of one cluster as a reactor does when it expects a flush.
+async fn write_ahead(v: &Lvol, disk: &PowerDisk, blocks: Range<u64>, byte: u8, is_log_first: bool) {
+    let checksums = v.store().checksums();
+    let first = offset_of(v, blocks.start) / BLOCK;
+    let count = blocks.end - blocks.start;
+    let data = vec![byte; (count * BLOCK) as usize];
+    let sums = vec![Sum::of(&data[..BLOCK as usize]); count as usize];
+    if !checksums.try_begin(&[(first, &sums)], Recording::Early) {
+        return v.write(blocks.start * BLOCK, &data).await.unwrap();
+    }
+    if is_log_first {
+        v.store().maintain_checksums().await.unwrap();
+    }
+    // A failed write changes nothing here.
+    let is_written = !byte.is_multiple_of(50);
+    if is_written {
+        disk.write(first * BLOCK, &data).await.unwrap();
+    }
+    checksums.finish(first..first + count, is_written);
+    if !is_written {
+        v.write(blocks.start * BLOCK, &data).await.unwrap();
+    }
+}
+
+/// Commits through several laps of the log, with crashes and power cuts. Returns the first violation.
+fn commit_with_early_records(seed: u64) -> Result<(), &'static str> {
+    let disk = drive(seed);
+    let memory = memory();
+    let v = on(&disk, async {
+        let v = create(&disk, &memory).await;
+        // The second pass settles the records of the first writes.
+        fill(&v, 0).await;
+        fill(&v, 0).await;
+        v.flush().await.unwrap();
+        v
+    });
+    let unflushed = RefCell::new(BTreeSet::new());
+    let commits = async {
+        let mut rng = Rng::new(seed);
+        for round in 0..=u8::MAX {
+            let writes = (0..BLOCKS / 32).map(|cluster| {
+                let first = cluster * 32 + rng.below(32);
+                let blocks = first..first + 1 + rng.below(32 - first % 32);
+                unflushed.borrow_mut().extend(blocks.clone());
+                write_ahead(&v, &disk, blocks, round, rng.below(2) == 0)
+            });
+            join_all(writes).await;
+            if rng.below(4) != 0 {
+                v.flush().await.unwrap();
+                unflushed.borrow_mut().clear();
+            }
+        }
+    };
+    let after_cut = |image| {
+        let cut = PowerDisk::with_image(disk.options(), image);
+        on(&cut, async { failing(&load(&cut).await.lvols()[0]).await })
+    };
+    let mut rng = Rng::new(seed);
+    let mut check = || {
+        if !after_cut(disk.cut(rng.below(1 << 30))).is_subset(&unflushed.borrow()) {
+            return Err("a power cut has made a flushed block unreadable");
+        }
+        let crashed = disk.after_process_crash(rng.below(1 << 30));
+        let (failed, _) = on(&crashed, async {
+            let v = restart(&crashed, &memory).await.lvols().remove(0);
+            v.flush().await.unwrap();
+            verify(&v).await
+        });
+        if failed != 0 {
+            return Err("a crash has made a block unreadable");
+        }
+        let is_durable = after_cut(crashed.cut(rng.below(1 << 30))).is_empty();
+        is_durable.then_some(()).ok_or("a flush after a crash has not made the checksums durable")
+    };
+    let mut moments = Rng::new(!seed);
+    let mut result = Ok(());
+    let ended = Exec::new(seed, &[&disk]).run_with(commits, |_, op| {
+        if result.is_ok() && !matches!(op, DiskOp::Read { .. }) && moments.below(10) == 0 {
+            result = check();
+        }
+        ControlFlow::Continue(())
+    });
+    ended.unwrap();
+    result
+}
+
+#[test]
+#[ignore = "slow simulation"]
+fn an_early_record_never_makes_data_unreadable_that_a_late_one_would_not() {
+    for seed in seeds(4, 40) {
+        assert_eq!(commit_with_early_records(seed), Ok(()), "seed {seed}");
+    }
+}
+
+#[test]
+#[ignore = "slow simulation"]
+fn the_commits_find_each_bug_of_early_records() {
+    for bug in [Bug::EarlyRecordApplied, Bug::EarlyRecordNotSuperseded, Bug::EarlyRecordSwept] {
+        plant(Some(bug));
+        let is_found = (0..20).any(|seed| commit_with_early_records(seed).is_err());
+        plant(None);
+        assert!(is_found, "{bug:?}");
+    }
+}
+
+#[test]
+#[ignore = "slow simulation"]
+fn a_crash_before_the_data_of_an_early_record_keeps_corruption_detectable() {
+    let disk = drive(0);
+    let memory = memory();
+    on(&disk, async {
+        let v = create(&disk, &memory).await;
+        fill(&v, 1).await;
+        fill(&v, 1).await;
+        let sums = [Sum::of(&[2; BLOCK as usize]); 2];
+        assert!(v.store().checksums().try_begin(&[(offset_of(&v, 4) / BLOCK, &sums)], Recording::Early));
+        v.flush().await.unwrap();
+        disk.flip_bit(offset_of(&v, 5));
+        let v = restart(&disk, &memory).await.lvols().remove(0);
+        assert_eq!((failing(&v).await, verify(&v).await.1), ([5].into(), 0));
+    });
 }

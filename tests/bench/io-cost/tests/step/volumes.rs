@@ -64,6 +64,23 @@ fn each_node_computes_the_crc_of_an_overwritten_block_once() {
 }
 
 #[test]
+fn a_steady_commit_takes_two_serial_disk_operations() {
+    for (reactors, bytes, depth) in [(1, 4096, 1), (2, 4096, 1), (2, 16 << 10, 4)] {
+        let mut step = Step::new(Setup { device: Device::Volume3, checksums: true, reactors }).unwrap();
+        let mut host = step.attach().unwrap();
+        let write = Workload { op: Op::Write, bytes, depth };
+        let flush = Workload { op: Op::Flush, bytes: 0, depth: 1 };
+        step.warm_up(&mut host, &write, 1).unwrap();
+        let mut commit = || [write, flush].map(|io| step.serial_disk_ops(&mut host, &io).unwrap());
+        assert_eq!(commit(), [1, 2], "the first flush is not expected");
+        commit();
+        for _ in 0..3 {
+            assert_eq!(commit(), [1, 1], "{write:?} on {reactors} reactors");
+        }
+    }
+}
+
+#[test]
 fn first_writes_cross_to_the_reactor_of_the_lvstore() {
     let mut step = Step::new(Setup { device: Device::Volume3, checksums: true, reactors: 2 }).unwrap();
     let mut host = step.attach().unwrap();
