@@ -129,6 +129,9 @@ pub struct LoadArgs {
     /// Maximum total IOPS. Unlimited by default.
     #[arg(long, value_name = "IOPS", value_parser = clap::value_parser!(u32).range(1..))]
     pub rate: Option<u32>,
+    /// Follow each write with a flush, as a database's commit does. The latency of a write includes its flush.
+    #[arg(long)]
+    pub flush: bool,
     /// Start of the region to use, in bytes. Must be a multiple of --bs.
     #[arg(long, value_name = "SIZE", default_value = "0", value_parser = parse_size)]
     pub offset: u64,

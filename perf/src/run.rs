@@ -182,6 +182,7 @@ impl Host {
                 max_errors: load.max_errors,
                 pace,
                 has_timeline: load.timeline,
+                flushes_writes: load.flush,
                 live,
             };
             let expected = namespace.clone();

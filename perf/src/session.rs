@@ -65,10 +65,19 @@ pub struct SessionParams {
     pub ctrl_loss_ns: Nanos,
 }
 
+/// The operation of an I/O request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Op {
+    Read,
+    Write,
+    /// Flushes the namespace, whatever the range and the buffer of the request.
+    Flush,
+}
+
 /// An I/O request.
 #[derive(Debug, Clone)]
 pub struct SessionIo {
-    pub write: bool,
+    pub op: Op,
     pub lba: u64,
     pub blocks: u32,
     pub buf: BufSlice,
@@ -390,10 +399,10 @@ impl Session {
         let io = &pending.io;
         let range = BlockRange::new(io.lba, io.blocks);
         let bufs = [io.buf.clone()].into_iter().collect();
-        let (command, data) = if io.write {
-            (IoCommand::Write(range), Data::Send(bufs))
-        } else {
-            (IoCommand::Read(range), Data::Receive(bufs))
+        let (command, data) = match io.op {
+            Op::Read => (IoCommand::Read(range), Data::Receive(bufs)),
+            Op::Write => (IoCommand::Write(range), Data::Send(bufs)),
+            Op::Flush => (IoCommand::Flush, Data::None),
         };
         let sqe = command.to_sqe(0, self.params.nsid, Sgl::NONE);
         if conn.submit(core, Command { sqe, data }, key as u64, self.params.controller.io_ns).is_err() {

@@ -26,7 +26,7 @@ use nvme_initiator::HostError;
 use serde::Serialize;
 
 use crate::pace::RateLimiter;
-use crate::session::{IoError, IoSink, Session, SessionIo, SessionParams, SessionStats};
+use crate::session::{IoError, IoSink, Op, Session, SessionIo, SessionParams, SessionStats};
 
 /// Shortest time without completions that is listed as a pause.
 pub const PAUSE_MIN_NS: Nanos = 100 * NANOS_PER_MS;
@@ -109,6 +109,8 @@ pub struct WorkerParams {
     pub pace: RateLimiter,
     /// Whether to record a [`Timeline`].
     pub has_timeline: bool,
+    /// Whether each write is followed by a flush, and counts only when that has completed.
+    pub flushes_writes: bool,
     pub live: Arc<Live>,
 }
 
@@ -214,6 +216,8 @@ impl PauseFinder {
 struct Slot {
     buffer: Buf,
     request: Option<(Request, Nanos)>,
+    /// Whether a flush must follow the command in flight.
+    needs_flush: bool,
 }
 
 struct WorkerState<W> {
@@ -297,7 +301,7 @@ impl<W: Workload> Worker<W> {
             if let Some(bytes) = buffer.get_mut() {
                 workload.prepare(bytes);
             }
-            Slot { buffer, request: None }
+            Slot { buffer, request: None, needs_flush: false }
         });
         let slots: Vec<_> = slots.collect();
         let timeline = params.has_timeline.then(Timeline::start);
@@ -389,9 +393,10 @@ impl<W: Workload> Worker<W> {
         for slot in batch {
             let Some((request, _)) = inner.slots[*slot].request else { continue };
             inner.pauses.issued(elapsed);
+            inner.slots[*slot].needs_flush = request.write && self.params.flushes_writes;
             let buf: BufSlice = inner.slots[*slot].buffer.slice(..request.bytes as usize);
             self.session.submit(SessionIo {
-                write: request.write,
+                op: if request.write { Op::Write } else { Op::Read },
                 lba: request.offset / self.block_size,
                 blocks: (u64::from(request.bytes) / self.block_size) as u32,
                 buf,
@@ -433,7 +438,12 @@ impl<W: Workload> IoSink for Worker<W> {
         let slot = tag as usize;
         let mut guard = self.inner.borrow_mut();
         let inner = &mut *guard;
-        let Some((request, since)) = inner.slots.get_mut(slot).and_then(|s| s.request.take()) else { return };
+        let Some(state) = inner.slots.get_mut(slot) else { return };
+        if std::mem::take(&mut state.needs_flush) && result.is_ok() {
+            let buf = state.buffer.slice(..0);
+            return self.session.submit(SessionIo { op: Op::Flush, lba: 0, blocks: 1, buf, tag });
+        }
+        let Some((request, since)) = state.request.take() else { return };
         inner.pauses.ended(now);
         if let (Some(timeline), Ok(())) = (&mut inner.report.timeline, &result) {
             timeline.count(now);

@@ -352,6 +352,12 @@ fn a_stride_leaves_the_other_blocks_unwritten_and_the_timeline_counts_every_io()
 }
 
 #[test]
+fn a_write_and_its_flush_count_as_one_io() {
+    let (code, report) = Bench::new().run(&["run", "--rw", "write", "--flush", "--size", "16k"]);
+    assert_eq!((code, &report["write"]["ios"], &report["total"]["ios"]), (0, &json!(4), &json!(4)), "{report:#}");
+}
+
+#[test]
 fn io_continues_on_a_standby_path() {
     let mut bench = Bench::new();
     let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();

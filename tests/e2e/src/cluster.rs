@@ -54,6 +54,8 @@ pub struct LocalCluster {
     up: Vec<String>,
     /// Additional environment variables of all processes.
     variables: Vec<(String, String)>,
+    /// The `addax` binary of another build, which starts the other programs from its own directory.
+    addax: Option<PathBuf>,
     /// The API server proxy of each node. Empty without an isolated network.
     proxies: BTreeMap<String, ApiProxy>,
     net: Option<Net>,
@@ -125,6 +127,13 @@ impl LocalCluster {
         self
     }
 
+    /// Makes a cluster that has not been started run the binaries in `directory` instead of those in `$ADDAX_BIN_DIR`.
+    #[must_use]
+    pub fn of_build(mut self, directory: &Path) -> Self {
+        self.addax = Some(directory.join("addax"));
+        self
+    }
+
     /// Plans another cluster with the same nodes and ports. It can run only while this one is stopped.
     ///
     /// # Errors
@@ -139,7 +148,18 @@ impl LocalCluster {
         let directory = tempfile::Builder::new().prefix("addax-e2e-").tempdir()?;
         let up = more.iter().map(|arg| (*arg).to_owned()).collect();
         let proxies = BTreeMap::new();
-        Ok(Self { directory, nodes, port, up, variables: Vec::new(), proxies, net: None, steps: None, _turn: turn })
+        Ok(Self {
+            directory,
+            nodes,
+            port,
+            up,
+            variables: Vec::new(),
+            addax: None,
+            proxies,
+            net: None,
+            steps: None,
+            _turn: turn,
+        })
     }
 
     /// Sets an environment variable for the commands and processes that start from now on.
@@ -251,7 +271,11 @@ impl LocalCluster {
 
     fn command_at(&self, place: &str, args: &[&str]) -> Result<Command> {
         let file = self.net.as_ref().map(|net| net.file(place));
-        let addax = if self.steps.is_some() { built("debug", "addax") } else { program("addax")? };
+        let addax = match (&self.addax, &self.steps) {
+            (Some(addax), _) => addax.clone(),
+            (None, Some(_)) => built("debug", "addax"),
+            (None, None) => program("addax")?,
+        };
         let boot_id = self.boot_id_file(place);
         let is_rebooted = boot_id.exists();
         let mut command = command_in(file.as_deref(), if is_rebooted { Path::new("unshare") } else { &addax });

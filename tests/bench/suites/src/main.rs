@@ -5,13 +5,14 @@
 //! | [`runner`] | repeated and paired runs, and waits |
 //! | [`report`], [`timeline`] | the result format, its table and its plot |
 //! | [`testbed`], [`host`] | clusters, volumes and their load |
-//! | [`faults`], [`throughput`], [`operations`], [`target`] | the suites |
+//! | [`faults`], [`throughput`], [`commits`], [`operations`], [`target`] | the suites |
 //!
 //! *Failures.* An I/O error or a timeout ends the program, and the results so far are kept. A missed goal is only
 //! marked in the report.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod commits;
 mod faults;
 mod host;
 mod operations;
@@ -85,6 +86,12 @@ enum Suite {
     Memory,
     /// I/O over the smallest --span, relative to upstream SPDK's raid1 over lvols. Needs SPDK_DIR.
     Spdk,
+    /// A write and a flush at depth 1 on a small volume, relative to one without checksums.
+    Commits,
+    /// Shares of their rates that a light and a heavy volume keep on the same disks.
+    Neighbors,
+    /// Commits, reads and writes on a small volume, relative to the build in --baseline.
+    Builds,
     /// Speed of backups and restores of --subset, and their effect on a host.
     Backups,
     /// Time from the creation of a volume until its first write.
@@ -136,6 +143,9 @@ struct Args {
     /// Additional options of `addax volume create` for the measured volumes, such as '--checksums=false'.
     #[arg(long, default_value = "", allow_hyphen_values = true)]
     volume_options: String,
+    /// Directory with the binaries of another build, with which the suite `builds` compares.
+    #[arg(long, value_name = "DIR", required_if_eq("suites", "builds"))]
+    baseline: Option<PathBuf>,
     /// Number of volumes of many-volumes.
     #[arg(long, default_value = "1000")]
     volumes: u32,
@@ -165,6 +175,9 @@ fn run(args: Args) -> Result<()> {
         (&[Suite::Overwrites, Suite::Reads, Suite::FirstWrites, Suite::SnapshotWrites], throughput::run),
         (&[Suite::Memory], throughput::memory),
         (&[Suite::Spdk], throughput::spdk),
+        (&[Suite::Commits], commits::alone),
+        (&[Suite::Neighbors], commits::neighbors),
+        (&[Suite::Builds], commits::builds),
         (&[Suite::Backups], operations::backups),
         (&[Suite::Attach], operations::attach),
         (&[Suite::ManyVolumes], operations::many_volumes),

@@ -5,6 +5,7 @@
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::path::Path;
 
 use addax_api::volume::{Robustness, VolumeState, VolumeStatus};
 use e2e::cluster::{HOST, LocalCluster};
@@ -37,8 +38,17 @@ pub struct Volume<'a> {
 impl<'a> Testbed<'a> {
     /// Starts a cluster whose disks can store `bytes` each.
     pub fn start(runner: &'a Runner, bytes: u64) -> Result<Self> {
+        Self::start_build(runner, bytes, None)
+    }
+
+    /// As [`Self::start`], but with the binaries in the directory `build` if it is given.
+    pub fn start_build(runner: &'a Runner, bytes: u64, build: Option<&Path>) -> Result<Self> {
         let options = format!("--disk-size {} {}", bytes + bytes / 64 + 4 * GIB, runner.args.up_options);
-        let cluster = LocalCluster::up_with(3, &options.split_whitespace().collect::<Vec<_>>())?;
+        let mut cluster = LocalCluster::plan(3, &options.split_whitespace().collect::<Vec<_>>())?;
+        if let Some(build) = build {
+            cluster = cluster.of_build(build);
+        }
+        cluster.up_again()?;
         let testbed = Self { runner, objects: Objects::of(&cluster.dir().join("kubeconfig"))?, cluster };
         testbed.cli("setting set storage-over-provisioning-percentage 10000")?;
         testbed.cli("setting set storage-minimal-available-percentage 0")?;
@@ -66,6 +76,11 @@ impl<'a> Testbed<'a> {
     /// Creates and writes the small volume without checksums with which others are compared.
     pub fn reference(&self) -> Result<Volume<'_>> {
         self.create("reference", REFERENCE_BYTES, REFERENCE_BYTES, "--checksums=false")?.filled()
+    }
+
+    /// Creates and writes a volume of the reference's size with the measured options.
+    pub fn small(&self, name: &'static str) -> Result<Volume<'_>> {
+        self.create(name, REFERENCE_BYTES, REFERENCE_BYTES, &self.runner.args.volume_options)?.filled()
     }
 
     fn create(&self, name: &'static str, span: u64, subset: u64, options: &str) -> Result<Volume<'_>> {
