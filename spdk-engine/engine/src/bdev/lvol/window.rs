@@ -33,8 +33,9 @@ const DELAY_MIN_NS: Nanos = 200_000;
 /// The queueing delay that is accepted on a slow disk, as a percentage of the latency of a single request. It is below 100, so that a
 /// drive that serves one request at a time rarely gets a second one.
 const DELAY_PERCENT: u64 = 60;
-/// A round with an acceptable latency asks for at least this fraction of its bytes in flight in addition.
-const GROWTH_DIVISOR: u64 = 16;
+/// A round with an acceptable latency asks for at least this fraction of its bytes in flight in addition. A serial disk then
+/// gets a second large request in one round of 200, which keeps that delay out of a neighbor's 99th percentile.
+const GROWTH_DIVISOR: u64 = 512;
 /// Minimum cost of a request in bytes.
 const COST_MIN: u64 = 8 << 10;
 /// The limit in bytes before a disk has been measured.
@@ -254,7 +255,7 @@ mod tests {
 
     /// Returns the mean number of requests of `cost` bytes in a window that has settled, given the latency at each depth.
     fn settled_depth(cost: u64, latency: impl Fn(u64) -> Nanos) -> f64 {
-        const SAMPLES: usize = 100 * ROUND_SAMPLES as usize;
+        const SAMPLES: usize = 2000 * ROUND_SAMPLES as usize;
         let mut pace = Pace::default();
         let mut limit = LIMIT_INITIAL;
         let complete = || {
@@ -270,7 +271,7 @@ mod tests {
     #[test]
     fn a_slow_serial_disk_rarely_gets_a_second_large_request() {
         let depth = settled_depth(128 << 10, |depth| depth * 1_300_000);
-        assert!(depth < 1.2, "{depth} requests");
+        assert!(depth < 1.01, "{depth} requests");
     }
 
     #[test]
