@@ -4,6 +4,7 @@
 //! refused, two volumes are rewritten, one disk is added and one is replaced. `ADDAX_TEST_DAYS` shortens the month to no fewer
 //! than six days, and `ADDAX_TEST_SEED` repeats its writes.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use std::time::Duration;
 use addax_api::backup::BackupState;
 use addax_api::node::{CONDITION_LOW_SPACE, DiskStatus};
 use addax_api::recurring_job::LABEL_TAKEN_BY;
-use addax_api::{Backup, ResourceExt, Snapshot, condition};
+use addax_api::{Backup, Replica, ResourceExt, Snapshot, condition};
 use addax_backup_store::Store;
 use e2e::cluster::Random;
 use e2e::disks::{MIB, connect};
@@ -159,6 +160,8 @@ struct Losses {
     dropped_snapshots: BTreeSet<String>,
     /// Daily snapshots that all disks have dropped.
     lost_snapshots: BTreeSet<String>,
+    /// Daily snapshots that were deleted because only the evicted disk had them.
+    discarded_snapshots: BTreeSet<String>,
     /// Backups that were repeated because their snapshot was dropped.
     repeated_backups: usize,
     /// Backups after the first night that had no base.
@@ -181,6 +184,26 @@ impl Losses {
         if day > 1 {
             self.full_backups += backups.iter().filter(|backup| !backup.status.as_ref().unwrap().incremental).count();
         }
+    }
+
+    /// Ends the eviction of a disk as its message advises if no other disk has room for the snapshots that only it has.
+    fn discard_last_copies(&mut self, rig: &Rig, node: &str, disk: &str) {
+        let discarded = RefCell::new(&mut self.discarded_snapshots);
+        let discard = || {
+            let mut replicas: Vec<Replica> = rig.list("replicas");
+            replicas.retain(|replica| replica.spec.node_id == node && replica.spec.disk_id == disk);
+            let evicted: BTreeSet<_> = replicas.iter().map(ResourceExt::name_any).collect();
+            for snapshot in rig.list::<Snapshot>("snapshots") {
+                let name = snapshot.name_any();
+                let holders = snapshot.status.unwrap_or_default().replicas;
+                let is_last = !holders.is_empty() && holders.keys().all(|holder| evicted.contains(holder));
+                if is_last && discarded.borrow_mut().insert(name.clone()) {
+                    rig.api.delete(&format!("snapshots/{name}"));
+                }
+            }
+            evicted
+        };
+        wait_longer(NIGHT_TIMEOUT, discard, BTreeSet::is_empty);
     }
 
     /// Waits until each of the `tenants` has `count` daily snapshots, and records the drops on all volumes.
@@ -293,6 +316,9 @@ fn run_month(variant: Variant) {
             rig.add_disk("node-2", "replacement", DISK_MIB);
             rig.run("disk evict node-2 disk-1 --no-wait");
         } else if day == removal_day {
+            if variant == Variant::ScatteredChanges {
+                losses.discard_last_copies(&rig, "node-2", "disk-1");
+            }
             rig.run("disk evict node-2 disk-1 --timeout 300");
             rig.run("disk remove node-2 disk-1");
         }
@@ -314,12 +340,14 @@ fn run_month(variant: Variant) {
         losses.await_snapshots(&rig, &tenants[first_protected(days)..], days.min(RETAINED_SNAPSHOTS));
     }
     println!(
-        "{} backups: {} repeated, {} without a base; daily snapshots: {} dropped by a disk, {} of them lost",
+        "{} backups: {} repeated, {} without a base; daily snapshots: {} dropped by a disk, {} of them lost, \
+         {} deleted for the eviction",
         days * SIZES.len() as u64,
         losses.repeated_backups,
         losses.full_backups,
         losses.dropped_snapshots.len(),
         losses.lost_snapshots.len(),
+        losses.discarded_snapshots.len(),
     );
     rig.add_disk("node-3", "restores", DISK_MIB);
     for (index, day) in [(0, rewrite_day - 1), (0, rewrite_day), (SIZES.len() - 1, days)] {
