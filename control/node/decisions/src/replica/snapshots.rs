@@ -134,6 +134,12 @@ impl<D: Driver> Owner<D> {
             return Ok(Some(next));
         }
         let mut record = self.known_record()?.clone();
+        // A failed lvstore can lack a snapshot that its next load recovers. It also fails reads, so the mark stays until one succeeds.
+        if let Some(meta) = record.meta_lvol().filter(|_| record.retained.contains(snapshot))
+            && disk.read_metadata(&meta, 1).await.is_err()
+        {
+            return Ok(None);
+        }
         let was_retained = record.retained.remove(snapshot);
         if record.copied.remove(snapshot) || was_retained {
             self.save(record).await?;

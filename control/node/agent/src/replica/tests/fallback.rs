@@ -61,6 +61,18 @@ async fn the_snapshot_is_hidden_and_stays_until_a_rebuild_completes() {
 }
 
 #[tokio::test]
+async fn a_snapshot_that_a_failed_lvstore_lacks_is_still_hidden_when_a_load_recovers_it() {
+    let node = rebuilding(true).await;
+    let taken = snapshots(&node).remove(0);
+    let failure = (-5, "Input/output error".to_owned());
+    node.plane.state.lock().unwrap().failing.insert("addax_mirror_read_metadata".to_owned(), failure);
+    let lvol = node.with_store(|store| store.lvols.remove(&taken).unwrap());
+    node.replicas.delete_snapshot(NAME, taken.rsplit('-').next().unwrap().parse().unwrap()).await.unwrap();
+    node.with_store(|store| store.lvols.insert(taken, lvol));
+    assert!(node.replicas.snapshots(NAME).await.unwrap().is_empty());
+}
+
+#[tokio::test]
 async fn a_forced_open_replaces_the_head_and_ends_the_old_rebuild() {
     let node = rebuilding(true).await;
     let restored = snapshots(&node)[0].replace("-snap-", "-head-");
