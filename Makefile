@@ -88,6 +88,7 @@ release: ## Build all files of a release into target/dist (ARCHES='amd64 arm64';
 	deploy/release.sh
 
 generated: programs ## Regenerate docs/reference and the generated parts of deploy/
+	$(DEBUG) --example crdgen && $(TARGET)/debug/examples/crdgen
 	ADDAX_RECORD=1 ADDAX_BIN_DIR=$(TARGET)/debug $(CARGO) test --workspace $(CONFIG:%=--config %) --test release generated:: -- --ignored
 
 # The demo optimizes only the data plane and the load generator, and omits the feature `full` and the dependencies of the tests.

@@ -12,6 +12,7 @@
 - replicaZoneSoftAntiAffinity
 - replicaDiskSoftAntiAffinity
 - offlineReplicaRebuilding
+- reactors
 - isolation
 - nodeSelector
 - diskSelector

@@ -104,6 +104,7 @@ pub const PARAMETERS: &[Parameter] = {
         row("replicaZoneSoftAntiAffinity", Switch, Spec, "cluster setting", "allow replicas to share a zone"),
         row("replicaDiskSoftAntiAffinity", Switch, Spec, "cluster setting", "allow replicas to share a disk"),
         row("offlineReplicaRebuilding", Switch, Spec, "cluster setting", "rebuild replicas while the volume is detached"),
+        row("reactors", Count(1, addax_api::volume::REACTORS_MAX), Spec, "1", "number of [reactors](volumes.md#use-several-cores-for-one-volume) over which the volume's I/O is spread"),
         row("isolation", Words(Isolation::WORDS), Spec, "cluster setting", "run the engine in the shared process of the node, or in a dedicated one"),
         row("nodeSelector", Names, Spec, "none", "tags that a node must have to hold a replica"),
         row("diskSelector", Names, Spec, "none", "tags that a disk must have to hold a replica"),

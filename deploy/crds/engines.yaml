@@ -161,6 +161,13 @@ spec:
                 x-kubernetes-validations:
                 - message: "nodeID cannot change: detach the volume first"
                   rule: self == oldSelf
+              reactors:
+                description: >-
+                  Number of reactors that the engine may use, copied from the Volume when it was
+                  attached. Defaults to 1.
+                format: int32
+                minimum: 0.0
+                type: integer
               replicaAddresses:
                 additionalProperties:
                   description: "Addresses through which an engine reaches a replica: its NVMe/TCP subsystem, and the agent that activates it."

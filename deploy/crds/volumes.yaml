@@ -356,6 +356,15 @@ spec:
                     minimum: 0.0
                     type: integer
                 type: object
+              reactors:
+                description: |-
+                  Number of the data plane's reactors over which the volume's I/O is spread. More reactors raise the rate of hosts with
+                  several queues, and add latency. A node with fewer reactors uses all that it has. Defaults to 1. A change takes effect at the
+                  next attachment.
+                format: int32
+                maximum: 8.0
+                minimum: 1.0
+                type: integer
               recovery:
                 description: |-
                   One-time request for a recovery operation on the membership record. The result appears in `status.recoveries`

@@ -71,6 +71,9 @@ spec:
             {{- if or $hugepagesMiB (not $isAutomatic) }}
             - --memory-mib={{ $memoryMiB }}
             {{- end }}
+            {{- with .Values.agent.checksumCacheMiBPerTiB }}
+            - --data-plane-arg=--checksum-cache-mib-per-tib={{ . }}
+            {{- end }}
             {{- with .Values.agent.storageNetwork }}
             - --storage-address={{ . }}
             {{- end }}

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use engine_bdev::{Bdev, BdevError, BdevInfo, Channel, Io, IoTypes};
-use engine_reactor::{CONTROL, Core, CoreId};
+use engine_reactor::{Core, CoreId};
 use engine_rpc::bdev::SetPlaceholder;
 use engine_rpc::method;
 use engine_rpc::request::Name;
@@ -29,6 +29,7 @@ struct Placeholder {
     num_blocks: AtomicU64,
     volume: String,
     home: CoreId,
+    lanes: Vec<CoreId>,
 }
 
 impl Bdev for Placeholder {
@@ -43,6 +44,9 @@ impl Bdev for Placeholder {
     }
     fn home(&self) -> Option<CoreId> {
         Some(self.home)
+    }
+    fn lanes(&self) -> &[CoreId] {
+        &self.lanes
     }
     fn holds_guest_data(&self) -> bool {
         true
@@ -92,7 +96,7 @@ pub fn register(methods: &mut Methods) {
 
 /// Creates a placeholder, or expands the existing one.
 async fn set(app: &App, request: SetPlaceholder) -> RpcResult<()> {
-    let SetPlaceholder { name, volume, uuid, sector_size, size_bytes } = request;
+    let SetPlaceholder { name, volume, uuid, sector_size, size_bytes, reactors } = request;
     let num_blocks = size_bytes / u64::from(sector_size.max(1));
     engine_bdev::malloc::check_geometry(sector_size, num_blocks)?;
     if let Some(entry) = app.registry().find(&name) {
@@ -105,10 +109,10 @@ async fn set(app: &App, request: SetPlaceholder) -> RpcResult<()> {
         return Ok(());
     }
     let all = app.registry().list();
-    let load = |core: &CoreId| {
-        all.iter().filter(|entry| entry.bdev.has_other_paths() && entry.bdev.home() == Some(*core)).count()
-    };
-    let home = app.core().data_cores().into_iter().min_by_key(load).unwrap_or(CONTROL);
+    let count =
+        |core| all.iter().filter(|entry| entry.bdev.has_other_paths() && entry.bdev.home() == Some(core)).count();
+    let home = app.core().least_loaded(count);
+    let lanes = engine_bdev::lanes::choose(app.core(), home, reactors.unwrap_or(1));
     let info = BdevInfo {
         name,
         product_name: "Addax Placeholder",
@@ -120,7 +124,7 @@ async fn set(app: &App, request: SetPlaceholder) -> RpcResult<()> {
         io_types: IoTypes { unmap: true, flush: true, reset: true, write_zeroes: true, ..IoTypes::READ_WRITE },
         write_cache: true,
     };
-    let placeholder = Placeholder { info, num_blocks: AtomicU64::new(num_blocks), volume, home };
+    let placeholder = Placeholder { info, num_blocks: AtomicU64::new(num_blocks), volume, home, lanes };
     app.registry().register(Arc::new(placeholder), Vec::new(), "placeholder")?;
     Ok(())
 }

@@ -26,8 +26,16 @@ pub struct StartConfig {
     pub cpus: Vec<u32>,
     pub pool: BufPool,
     pub options: Options,
-    /// Whether threads are pinned.
+    /// Whether threads are pinned. They are not if the machine has too few CPUs for its nodes.
     pub pin: bool,
+}
+
+impl StartConfig {
+    /// Returns the policy of a data core that spins.
+    #[must_use]
+    pub fn spin_policy(&self) -> Policy {
+        if self.pin { Policy::POLL } else { Policy::SHARED }
+    }
 }
 
 /// The environment that runs the data cores: plain [`Threads`], or SPDK's reactors.
@@ -61,7 +69,7 @@ impl Platform for Threads {
     fn start(&self, config: &StartConfig) -> io::Result<Vec<Peer>> {
         let StartConfig { cpus, pool, options, .. } = config;
         let pin = config.pin;
-        let policy = if options.interrupt_mode { Policy::SLEEP } else { Policy::POLL };
+        let policy = if options.interrupt_mode { Policy::SLEEP } else { config.spin_policy() };
         let start = |(id, cpu): (u32, &u32)| {
             let (sender, created) = mpsc::channel();
             let pool = pool.clone();

@@ -75,10 +75,9 @@ impl Channel for LargeBlocks<Rc<dyn Channel>> {
     fn watch_path(&self, core: &Core, watcher: PathWatcher) {
         self.base.watch_path(core, watcher);
     }
-    fn sends_digests(&self) -> bool {
-        self.base.sends_digests()
+    fn session(&self) -> Option<u64> {
+        self.base.session()
     }
-
     fn allow_direct_io(&self) {
         self.base.allow_direct_io();
     }

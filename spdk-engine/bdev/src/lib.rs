@@ -24,6 +24,8 @@ pub mod delay;
 pub mod error;
 pub mod hash;
 mod holes;
+pub mod injected;
+pub mod lanes;
 mod large_blocks;
 pub mod malloc;
 pub mod null;
@@ -187,6 +189,8 @@ pub struct Io {
     pub bufs: Bufs,
     /// What a replica records about a write. A layer that drops the note only invalidates the write table.
     pub note: Note,
+    /// The other core on which the I/O has arrived, and which has its data. See [`lanes`].
+    pub lane: Option<CoreId>,
     sink: Rc<dyn IoSink>,
     tag: u64,
     accounting: Option<IoAccounting>,
@@ -219,7 +223,7 @@ impl Io {
     /// Creates an I/O.
     #[must_use]
     pub fn new(op: IoOp, lba: u64, blocks: u64, bufs: Bufs, sink: Rc<dyn IoSink>, tag: u64) -> Self {
-        Self { op, lba, blocks, bufs, note: Note::NONE, sink, tag, accounting: None }
+        Self { op, lba, blocks, bufs, note: Note::NONE, lane: None, sink, tag, accounting: None }
     }
 
     /// Sets the note of a write.
@@ -227,6 +231,14 @@ impl Io {
     #[must_use]
     pub fn with_note(mut self, note: Note) -> Self {
         self.note = note;
+        self
+    }
+
+    /// Sets the lane.
+    #[inline]
+    #[must_use]
+    pub fn with_lane(mut self, lane: Option<CoreId>) -> Self {
+        self.lane = lane;
         self
     }
 
@@ -417,9 +429,17 @@ pub trait Bdev: Any + Send + Sync + Debug {
     fn num_blocks(&self) -> u64;
     /// Creates a channel for `core`. May be called on any core and more than once.
     fn open(&self, core: &Core) -> Result<Rc<dyn Channel>, BdevError>;
-    /// Returns the only core that can open the device, if it is restricted to one. Other cores use [`remote`].
+    /// Returns the only core that can open the device, if it is restricted to one. Other cores send it messages.
     fn home(&self) -> Option<CoreId> {
         None
+    }
+    /// Returns the cores over which the queues of hosts are spread, if that is not only [`Self::home`]. See [`lanes`].
+    fn lanes(&self) -> &[CoreId] {
+        &[]
+    }
+    /// Whether the device sends the CRC of each write with its data. [`Chan::submit`] then computes it once for all layers below.
+    fn sends_digests(&self) -> bool {
+        false
     }
     /// Whether the channels of the device handle [`IoOp::WriteTable`].
     fn has_write_table(&self) -> bool {
@@ -504,9 +524,10 @@ pub trait Channel {
     fn watch_path(&self, _core: &Core, _watcher: PathWatcher) {}
     /// Lets I/O bypass the network whenever this process is also the target (see `nvme_target::direct`).
     fn allow_direct_io(&self) {}
-    /// Whether the channel sends the CRC of each write with its data.
-    fn sends_digests(&self) -> bool {
-        false
+    /// Returns the number of the session in which the channel is connected. It is the same on all cores, and never repeats. A local
+    /// device has one endless session.
+    fn session(&self) -> Option<u64> {
+        Some(0)
     }
 }
 
@@ -628,6 +649,9 @@ impl Chan {
 
     /// Submits an I/O. Its sink is notified on completion.
     pub fn submit(&self, core: &Core, mut io: Io) {
+        if matches!(io.op, IoOp::Write { .. }) && io.lane.is_none() && self.bdev.sends_digests() {
+            io.remember_crcs();
+        }
         let stats = Rc::clone(&self.stats);
         stats.0.begin_io();
         io.accounting = Some(IoAccounting { stats, start: core.now(), block_size: self.block_size });
@@ -744,12 +768,6 @@ impl Chan {
     /// See [`Channel::allow_direct_io`].
     pub fn allow_direct_io(&self) {
         self.channel.allow_direct_io();
-    }
-
-    /// See [`Channel::sends_digests`].
-    #[must_use]
-    pub fn sends_digests(&self) -> bool {
-        self.channel.sends_digests()
     }
 
     /// Closes the channel.

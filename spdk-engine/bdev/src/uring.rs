@@ -5,7 +5,7 @@
 //!
 //! *Invariants.* A hole in a file reads as zeroes. Write-zeroes punches a hole in a file where supported
 //! (`PUNCH_HOLE`), and zeroes the range on a block device. Unmap never writes zeroes: it punches a hole, discards, or
-//! is not supported. Flush is `fdatasync`. A writable block device is claimed (see `claim`). A bdev
+//! is not supported. Flush is `fdatasync`, unless the drive has no volatile cache (ADR 109). A writable block device is claimed (see `claim`). A bdev
 //! that was opened while earlier writes could reach its file gets no lvstore (earlier writes, rule 40).
 //!
 //! *Failures.* Errno values map to NVMe statuses. ENOSPC becomes Capacity Exceeded, never a media error, so that a full
@@ -218,8 +218,16 @@ struct FileChannel(Rc<FileQueue>);
 struct FileQueue {
     file: Arc<DiskFile>,
     block_size: u64,
-    /// In-flight I/O, each with a flag that is set if a flush must follow (forced unit access).
-    running: std::cell::RefCell<Slab<(Io, bool)>>,
+    running: std::cell::RefCell<Slab<(Io, Step)>>,
+}
+
+/// The operation that an I/O has in flight.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Step {
+    Only,
+    /// The two steps that emulate forced unit access.
+    WriteThenFlush,
+    Flush,
 }
 
 impl Channel for FileChannel {
@@ -227,9 +235,10 @@ impl Channel for FileChannel {
         let offset = io.lba * self.0.block_size;
         let len = io.blocks * self.0.block_size;
         let file = || Arc::clone(&self.0.file);
-        let op = match io.op {
+        let mut op = match io.op {
             IoOp::Read => DiskOp::transfer(file(), DiskOpKind::Read, offset, share(&io.bufs)),
             IoOp::Write { .. } => DiskOp::transfer(file(), DiskOpKind::Write, offset, self.0.aligned(core, &io.bufs)),
+            IoOp::Flush if !self.0.file.needs_flush(core) => return core.complete(io, Status::SUCCESS),
             IoOp::Flush => DiskOp::plain(file(), DiskOpKind::Flush, 0, 0),
             IoOp::Unmap if self.0.file.is_block_device => return self.0.discard(core, io),
             IoOp::Unmap => DiskOp::plain(file(), DiskOpKind::PunchHole, offset, len),
@@ -247,8 +256,11 @@ impl Channel for FileChannel {
                 return core.complete(io, Status::INVALID_OPCODE.with_dnr());
             }
         };
-        let then_flush = io.op == IoOp::Write { fua: true };
-        let tag = self.0.running.borrow_mut().insert((io, then_flush)) as u64;
+        let must_be_durable = io.op == IoOp::Write { fua: true } && self.0.file.needs_flush(core);
+        op.is_forced = must_be_durable && self.0.file.has_fua;
+        let then_flush = must_be_durable && !op.is_forced;
+        let tag =
+            self.0.running.borrow_mut().insert((io, if then_flush { Step::WriteThenFlush } else { Step::Only })) as u64;
         core.submit_disk(op, Rc::clone(&self.0) as Rc<dyn OnDisk>, tag);
     }
 
@@ -259,7 +271,7 @@ impl Channel for FileChannel {
     fn preallocate(&self, core: &Core, io: Io) {
         let size = self.0.block_size;
         let op = DiskOp::plain(Arc::clone(&self.0.file), DiskOpKind::Preallocate, io.lba * size, io.blocks * size);
-        let tag = self.0.running.borrow_mut().insert((io, false)) as u64;
+        let tag = self.0.running.borrow_mut().insert((io, Step::Only)) as u64;
         core.submit_disk(op, Rc::clone(&self.0) as Rc<dyn OnDisk>, tag);
     }
 }
@@ -290,17 +302,18 @@ impl FileQueue {
 impl OnDisk for FileQueue {
     fn disk_done(self: Rc<Self>, core: &Core, tag: u64, result: i32) {
         let mut running = self.running.borrow_mut();
-        let Some((_, then_flush)) = running.get_mut(tag as usize) else { return };
-        if result == 0 && std::mem::take(then_flush) {
+        let Some((_, step)) = running.get_mut(tag as usize) else { return };
+        if result == 0 && *step == Step::WriteThenFlush {
+            *step = Step::Flush;
             let flush = DiskOp::plain(Arc::clone(&self.file), DiskOpKind::Flush, 0, 0);
             drop(running);
             return core.submit_disk(flush, self, tag);
         }
-        let (io, is_before_flush) = running.remove(tag as usize);
+        let (io, step) = running.remove(tag as usize);
         drop(running);
         let status = match io.op {
             _ if result == 0 => Status::SUCCESS,
-            IoOp::Write { fua: true } if !is_before_flush => status_of(&self.file, IoOp::Flush, result),
+            _ if step == Step::Flush => status_of(&self.file, IoOp::Flush, result),
             op => status_of(&self.file, op, result),
         };
         core.complete(io, status);
@@ -328,7 +341,7 @@ mod tests {
 
     #[test]
     fn rule_35_errors_distinguish_bad_sectors_lost_caches_and_full_file_systems() {
-        let mut file = Arc::into_inner(DiskFile::simulated(0, 4096)).unwrap();
+        let mut file = Arc::into_inner(DiskFile::simulated(0, 4096, true)).unwrap();
         for errno in [libc::EIO, libc::ENODATA, libc::EILSEQ] {
             assert_eq!(status_of(&file, IoOp::Read, -errno), Status::UNRECOVERED_READ_ERROR);
             assert_eq!(status_of(&file, IoOp::Flush, -errno), Status::INTERNAL_ERROR);

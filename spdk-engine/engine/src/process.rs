@@ -62,6 +62,9 @@ pub struct Args {
     /// rebuilds are throttled according to their impact on host I/O.
     #[arg(long, default_value_t = 0, value_name = "MIB", value_parser = clap::value_parser!(u32).range(0..=1_000_000))]
     rebuild_mib_per_s: u32,
+    /// Memory for cached checksums, in MiB for each TiB of a disk. 1024 caches all of them. Every disk may use at least 64 MiB.
+    #[arg(long, default_value_t = lvol_core::checksums::DEFAULT_CACHE_MIB_PER_TIB, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..=1024))]
+    checksum_cache_mib_per_tib: u32,
     /// Enable debug logging for a log flag or an engine module, such as nvmf or all. Can be repeated.
     #[arg(short = 'L', long = "logflag")]
     logflag: Vec<String>,
@@ -228,6 +231,7 @@ fn block_signals() -> Result<(), String> {
 
 fn init(app: &App, args: Args, config: Option<Config>, reload: Reload, process: Rc<Process>) {
     crate::bdev::lvol::retained::Source::Directory("/dev/shm".into()).install(app);
+    app.module(crate::bdev::lvol::ChecksumCache::default).mib_per_tib.set(Some(args.checksum_cache_mib_per_tib));
     let control = app.core().peers()[0].mail.clone();
     *app.module(OnSignal::default).0.borrow_mut() = Some((app.clone(), Rc::clone(&process.platform)));
     let waiter = std::thread::Builder::new().name("signals".into()).spawn(move || {

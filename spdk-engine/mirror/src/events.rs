@@ -861,6 +861,8 @@ pub enum Input {
         /// Bytes per second, or 0 for no limit.
         bytes_per_s: u64,
     },
+    /// A part of the driver has not been running, so the I/O in flight says nothing about its legs.
+    Suspended,
     /// Time passed (asked for by [`Action::WakeAt`]).
     Tick,
 }

@@ -181,6 +181,8 @@ pub enum InjectedBug {
     Rule35LostBecomesZeroes,
     /// A lost block stops a rebuild.
     Rule35LostStopsRebuild,
+    /// The time for which a lane was stalled counts against the replicas.
+    Rule12StalledLaneIgnored,
     /// The note of a write covers only its first block.
     Rule36NoteTooShort,
     /// Write tables are sealed while regions are dirty.

@@ -136,7 +136,8 @@ impl Mirror {
         if self.now < self.steady_until {
             let is_agreed = self.gate.unsettled().all(|set| *set == config.in_sync);
             let is_quiet = is_agreed && self.meta.is_carried() && self.inherited_left() == 0;
-            ensure(is_quiet && self.legs.iter().all(Leg::is_source), "the fast path is open only in the steady state")?;
+            let is_steady = |leg: &Leg| leg.is_source() || (leg.role == Role::Copying && leg.is_sendable());
+            ensure(is_quiet && self.legs.iter().all(is_steady), "the fast path is open only in the steady state")?;
         }
         Ok(())
     }

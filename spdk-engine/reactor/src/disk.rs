@@ -12,7 +12,9 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use addax_hugepages::BufSlice;
@@ -20,7 +22,9 @@ use engine_rpc::writers;
 use nix::sys::statfs::{TMPFS_MAGIC, fstatfs};
 use smallvec::SmallVec;
 
+use super::Core;
 use super::disk_threads::Pool;
+use super::driver::{NANOS_PER_MS, Nanos};
 use super::worker::Worker;
 
 /// Buffers of one I/O, in order.
@@ -45,6 +49,9 @@ pub fn each_part(bufs: &[BufSlice], offset: usize, len: usize, mut visit: impl F
     }
 }
 
+/// Time for which a drive that was found to have no volatile cache gets no flushes.
+const UNCACHED_NS: Nanos = 100 * NANOS_PER_MS;
+
 /// An open file or block device.
 #[derive(Debug)]
 pub struct DiskFile {
@@ -57,11 +64,20 @@ pub struct DiskFile {
     pub is_block_device: bool,
     /// Whether ranges can be freed: with [`DiskOpKind::PunchHole`] in a file, or [`Self::discard`] on a block device.
     pub can_deallocate: bool,
+    /// Whether the drive itself can make a single write durable, without a flush.
+    pub has_fua: bool,
+    /// The sysfs directory of the request queue of a drive that had no volatile cache when it was opened.
+    uncached_queue: Option<PathBuf>,
+    /// Time until which the drive is known to have no volatile cache.
+    uncached_until: AtomicU64,
+    /// Time before which the cache is not checked again.
+    next_cache_check: AtomicU64,
     /// Whether the file has the write lock, and no earlier write was outstanding when it was opened.
     pub is_sole_writer: bool,
     /// Whether the file has the `O_EXCL` claim on its block device.
     is_claimed: bool,
-    /// io_uring has no discard before Linux 6.12. Each device has its own thread, so a hung one delays no other.
+    /// io_uring has no discard before Linux 6.12. Each device has its own thread, so a hung one delays no other. It also
+    /// reads sysfs.
     discards: Worker,
     /// Whether the file is on tmpfs, where a transfer is only a memory copy.
     pub(super) is_in_memory: bool,
@@ -102,8 +118,15 @@ impl DiskFile {
         }
         let is_sole_writer = is_drained && writers::lock(&file)?;
         let size_bytes = if is_block_device { block_device_size(file.as_raw_fd())? } else { meta.len() };
+        let queue = is_block_device.then(|| queue_directory(meta.rdev()));
+        // If sysfs does not tell, the device rejects the discards that it does not support.
+        let has_discard = |queue: &Path| !has_value(queue, "discard_max_bytes", "0");
         let can_deallocate =
-            !readonly && if is_block_device { has_discard(meta.rdev()) } else { punches_holes(&file, size_bytes) };
+            !readonly && queue.as_deref().map_or_else(|| punches_holes(&file, size_bytes), has_discard);
+        let direct_queue = queue.filter(|_| direct);
+        // A stacked device may flush its members instead, and the failure of that flush would look like one of the write.
+        let has_fua =
+            direct_queue.as_ref().is_some_and(|queue| has_value(queue, "fua", "1") && queue.join("../device").exists());
         // A device node is usually on tmpfs too.
         let is_in_memory = !is_block_device && fstatfs(&file).is_ok_and(|fs| fs.filesystem_type() == TMPFS_MAGIC);
         Ok(Arc::new(Self {
@@ -112,6 +135,10 @@ impl DiskFile {
             alignment_bytes: if direct && !is_in_memory { 512 } else { 1 },
             is_block_device,
             can_deallocate,
+            has_fua,
+            uncached_queue: direct_queue.filter(|queue| writes_through(queue)),
+            uncached_until: AtomicU64::new(0),
+            next_cache_check: AtomicU64::new(0),
             is_sole_writer,
             is_claimed,
             discards: Worker::new("discard", 0),
@@ -122,13 +149,17 @@ impl DiskFile {
 
     /// A file that exists only in a simulator's disk, which knows it by `id`.
     #[must_use]
-    pub fn simulated(id: u64, size_bytes: u64) -> Arc<Self> {
+    pub fn simulated(id: u64, size_bytes: u64, has_cache: bool) -> Arc<Self> {
         Arc::new(Self {
             handle: Handle::Simulated(id),
             size_bytes,
             alignment_bytes: 512,
             is_block_device: false,
             can_deallocate: true,
+            has_fua: false,
+            uncached_queue: None,
+            uncached_until: AtomicU64::new(if has_cache { 0 } else { Nanos::MAX }),
+            next_cache_check: AtomicU64::new(0),
             is_sole_writer: true,
             is_claimed: false,
             discards: Worker::new("discard", 0),
@@ -168,6 +199,28 @@ impl DiskFile {
         self.discards.run(job).await.unwrap_or(-libc::EBUSY)
     }
 
+    /// Returns whether a completed write may still be in a volatile cache.
+    ///
+    /// An operator can enable a drive's cache at any time. The answer `false` therefore rests on a check that began at most
+    /// [`UNCACHED_NS`] ago. Another thread repeats the check, because sysfs can block while a drive hangs.
+    pub fn needs_flush(self: &Arc<Self>, core: &Core) -> bool {
+        let now = core.now();
+        if let Some(queue) = &self.uncached_queue
+            && now >= self.next_cache_check.load(Relaxed)
+        {
+            // No other check starts until this one has ended.
+            self.next_cache_check.store(Nanos::MAX, Relaxed);
+            let file = Arc::clone(self);
+            let queue = queue.clone();
+            core.spawn(async move {
+                let is_uncached = file.discards.run(move || writes_through(&queue)).await == Some(true);
+                file.uncached_until.store(if is_uncached { now + UNCACHED_NS } else { 0 }, Relaxed);
+                file.next_cache_check.store(now + UNCACHED_NS / 2, Relaxed);
+            });
+        }
+        now >= self.uncached_until.load(Relaxed)
+    }
+
     /// Whether this is a regular file of a real file system.
     #[must_use]
     pub fn is_regular(&self) -> bool {
@@ -192,12 +245,19 @@ fn punches_holes(file: &File, size_bytes: u64) -> bool {
     answer != Err(nix::errno::Errno::EOPNOTSUPP)
 }
 
-/// Whether a block device supports discards. If sysfs does not tell, the device rejects those that it does not support.
-fn has_discard(device: u64) -> bool {
-    let directory = format!("/sys/dev/block/{}:{}", libc::major(device), libc::minor(device));
-    let limit = |queue| std::fs::read_to_string(format!("{directory}/{queue}/discard_max_bytes")).ok();
-    // A partition uses the queue of its parent.
-    limit("queue").or_else(|| limit("../queue")).is_none_or(|bytes| bytes.trim() != "0")
+/// Returns the sysfs directory of a block device's request queue. A partition uses that of its parent.
+fn queue_directory(device: u64) -> PathBuf {
+    let directory = PathBuf::from(format!("/sys/dev/block/{}:{}", libc::major(device), libc::minor(device)));
+    directory.join(if directory.join("partition").exists() { "../queue" } else { "queue" })
+}
+
+fn has_value(queue: &Path, attribute: &str, value: &str) -> bool {
+    std::fs::read_to_string(queue.join(attribute)).is_ok_and(|found| found.trim() == value)
+}
+
+/// Whether the kernel would complete a flush without sending it to the drive.
+fn writes_through(queue: &Path) -> bool {
+    has_value(queue, "write_cache", "write through")
 }
 
 fn block_device_size(fd: RawFd) -> io::Result<u64> {
@@ -237,6 +297,8 @@ pub struct DiskOp {
     pub offset: u64,
     /// Length in bytes, for operations without buffers.
     pub len: u64,
+    /// Whether a write must be durable when it completes.
+    pub is_forced: bool,
     bufs: Bufs,
     /// The kernel gets the address of a vector only if it has several parts. Such a vector is on the heap, so the
     /// operation may move.
@@ -251,13 +313,13 @@ impl DiskOp {
     #[must_use]
     pub fn transfer(file: Arc<DiskFile>, verb: DiskOpKind, offset: u64, bufs: Bufs) -> Self {
         let iov = bufs.iter().map(|b| libc::iovec { iov_base: b.as_mut_ptr().cast(), iov_len: b.len() }).collect();
-        Self { file, verb, offset, len: 0, bufs, iov }
+        Self { file, verb, offset, len: 0, is_forced: false, bufs, iov }
     }
 
     /// An operation without buffers.
     #[must_use]
     pub fn plain(file: Arc<DiskFile>, verb: DiskOpKind, offset: u64, len: u64) -> Self {
-        Self { file, verb, offset, len, bufs: Bufs::new(), iov: SmallVec::new() }
+        Self { file, verb, offset, len, is_forced: false, bufs: Bufs::new(), iov: SmallVec::new() }
     }
 
     /// Bytes still to transfer.
@@ -276,6 +338,11 @@ impl DiskOp {
     /// io_uring would hand it to a worker thread, which takes longer than copying.
     pub(super) fn transfer_in_memory(&self) -> Option<i32> {
         (self.file.is_in_memory && !self.iov.is_empty()).then(|| self.perform())
+    }
+
+    /// Returns the flags of a write.
+    pub(super) fn write_flags(&self) -> libc::c_int {
+        if self.is_forced { libc::RWF_DSYNC } else { 0 }
     }
 
     /// Returns the mode of an operation that calls `fallocate`.
@@ -297,7 +364,7 @@ impl DiskOp {
         let result = unsafe {
             match self.verb {
                 DiskOpKind::Read => libc::preadv(fd, self.iov.as_ptr(), count, offset) as i32,
-                DiskOpKind::Write => libc::pwritev(fd, self.iov.as_ptr(), count, offset) as i32,
+                DiskOpKind::Write => libc::pwritev2(fd, self.iov.as_ptr(), count, offset, self.write_flags()) as i32,
                 DiskOpKind::Flush => libc::fdatasync(fd),
                 DiskOpKind::PunchHole | DiskOpKind::Preallocate | DiskOpKind::ZeroRange => {
                     libc::fallocate(fd, self.fallocate_mode(), offset, self.len.cast_signed())

@@ -36,7 +36,7 @@ impl Reactor {
         let before = self.core.now();
         let was_working = self.stale_iterations == 0;
         let worked = self.turn();
-        add(if was_working { &self.stats.busy_ns } else { &self.stats.spin_ns }, self.core.now() - before);
+        self.stats.count(was_working, self.core.now() - before, self.core.now());
         worked
     }
 

@@ -17,14 +17,19 @@ pub struct Policy {
     pub spin_min_ns: Nanos,
     /// Maximum spin time in nanoseconds. If the average gap is longer, no work is expected soon.
     pub spin_max_ns: Nanos,
+    /// Time after a write to a disk for which the reactor does not spin at all, in nanoseconds.
+    pub pause_after_write_ns: Nanos,
 }
 
 impl Policy {
     /// The policy of a data core.
-    pub const POLL: Self = Self { spin_min_ns: 10_000, spin_max_ns: 200_000 };
+    pub const POLL: Self = Self { spin_min_ns: 10_000, spin_max_ns: 200_000, pause_after_write_ns: 0 };
+    /// The policy of a data core whose machine has more nodes than CPUs. A read needs only one of these nodes, but a write needs a CPU
+    /// on each of them, and for the kernel's workers.
+    pub const SHARED: Self = Self { pause_after_write_ns: 2_000_000, ..Self::POLL };
     /// Sleeps immediately. Used by the control core, which shares a CPU with other threads, and by all cores in
     /// interrupt mode.
-    pub const SLEEP: Self = Self { spin_min_ns: 0, spin_max_ns: 0 };
+    pub const SLEEP: Self = Self { spin_min_ns: 0, spin_max_ns: 0, pause_after_write_ns: 0 };
 }
 
 /// Approximate number of gaps in the moving average.
@@ -79,6 +84,12 @@ impl Idle {
     pub fn should_sleep_for_disk(&mut self, now: Nanos) -> bool {
         self.idle = false;
         now.saturating_sub(self.last_work) >= self.policy.spin_max_ns * DISK_SPIN
+    }
+
+    /// Returns whether to sleep because of the last write to a disk.
+    #[must_use]
+    pub fn should_sleep_after_write(&self, now: Nanos, written_at: Nanos) -> bool {
+        now.saturating_sub(written_at) < self.policy.pause_after_write_ns
     }
 
     fn limit(&self) -> Nanos {
@@ -151,6 +162,12 @@ mod tests {
             idle.worked(now);
         }
         assert!(idle.limit() > 30 * US);
+    }
+
+    #[test]
+    fn only_a_core_that_shares_its_cpu_stops_spinning_for_writes() {
+        let sleeps = |policy| [US, 5000 * US].map(|now| Idle::new(policy, 0).should_sleep_after_write(now, 0));
+        assert_eq!([sleeps(Policy::POLL), sleeps(Policy::SHARED)], [[false, false], [true, false]]);
     }
 
     #[test]

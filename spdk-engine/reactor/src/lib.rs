@@ -122,6 +122,36 @@ pub struct CoreStats {
     pub parked_ns: AtomicU64,
     /// Thread id of the core's thread.
     pub tid: AtomicU64,
+    /// The start of the current period of [`LOAD_PERIOD_NS`], and `busy_ns` at that time.
+    period: [AtomicU64; 2],
+    /// The share of the previous period in which the core did work, in percent.
+    busy_percent: AtomicU64,
+}
+
+/// Minimum time over which the load of a core is averaged.
+const LOAD_PERIOD_NS: Nanos = driver::NANOS_PER_S;
+/// The load in percent that is expected of each volume or disk, so that those that arrive together are spread over the cores.
+const ASSUMED_LOAD_PERCENT: u64 = 5;
+
+impl CoreStats {
+    /// Counts the time up to `now`, during which the core has been polling.
+    #[inline]
+    fn count(&self, was_working: bool, elapsed: Nanos, now: Nanos) {
+        add(if was_working { &self.busy_ns } else { &self.spin_ns }, elapsed);
+        let length = now.saturating_sub(self.period[0].load(Ordering::Relaxed));
+        if length >= LOAD_PERIOD_NS {
+            let busy = self.busy_ns.load(Ordering::Relaxed);
+            self.busy_percent
+                .store((busy - self.period[1].swap(busy, Ordering::Relaxed)) * 100 / length, Ordering::Relaxed);
+            self.period[0].store(now, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the recent load in percent. A core that sleeps does not end its period.
+    fn load_percent(&self, now: Nanos) -> u64 {
+        let is_current = now.saturating_sub(self.period[0].load(Ordering::Relaxed)) < 2 * LOAD_PERIOD_NS;
+        if is_current { self.busy_percent.load(Ordering::Relaxed) } else { 0 }
+    }
 }
 
 /// A handle to a core for use by other threads.
@@ -165,6 +195,8 @@ struct CoreInner {
     watches: RefCell<Slab<Watch>>,
     generation: Cell<u32>,
     disks: RefCell<Slab<PendingDisk>>,
+    /// Time of the last disk operation that was not a read.
+    written_at: Cell<Nanos>,
     timers: RefCell<Timers>,
     tasks: LocalTasks,
     hot: HotList,
@@ -252,6 +284,13 @@ impl Core {
         if data.is_empty() { vec![CONTROL] } else { data }
     }
 
+    /// Returns the data core for a new volume or disk, given the number of those that each core already has.
+    #[must_use]
+    pub fn least_loaded(&self, count: impl Fn(CoreId) -> usize) -> CoreId {
+        let load = |peer: &&Peer| peer.stats.load_percent(self.now()) + ASSUMED_LOAD_PERCENT * count(peer.id) as u64;
+        self.peers().iter().filter(|peer| peer.id != CONTROL).min_by_key(load).map_or(CONTROL, |peer| peer.id)
+    }
+
     /// Runs `message` on another core (or on this one, from its loop).
     pub fn post(&self, to: CoreId, message: impl FnOnce(&Core) + Send + 'static) {
         let peers = self.peers();
@@ -333,6 +372,9 @@ impl Core {
 
     /// Starts a disk operation. `sink` is notified of its completion once, from the loop.
     pub fn submit_disk(&self, op: DiskOp, sink: Rc<dyn OnDisk>, tag: u64) {
+        if op.verb != disk::DiskOpKind::Read {
+            self.0.written_at.set(self.now());
+        }
         let mut disks = self.0.disks.borrow_mut();
         let entry = disks.vacant_entry();
         let key = entry.key();
@@ -491,6 +533,7 @@ impl Reactor {
             watches: RefCell::new(Slab::new()),
             generation: Cell::new(0),
             disks: RefCell::new(Slab::new()),
+            written_at: Cell::new(0),
             timers: RefCell::new(Timers::default()),
             tasks: LocalTasks::new(mail.clone()),
             hot: HotList::default(),
@@ -536,8 +579,7 @@ impl Reactor {
             let worked = self.turn();
             let now = self.core.now();
             if now != mark {
-                let bucket = if was_working { &self.stats.busy_ns } else { &self.stats.spin_ns };
-                add(bucket, now.saturating_sub(mark));
+                self.stats.count(was_working, now.saturating_sub(mark), now);
                 mark = now;
             }
             was_working = worked;
@@ -557,7 +599,9 @@ impl Reactor {
     }
 
     fn has_spun_enough(&mut self, now: Nanos) -> bool {
-        if self.core.0.disks.borrow().is_empty() {
+        if self.idle.should_sleep_after_write(now, self.core.0.written_at.get()) {
+            true
+        } else if self.core.0.disks.borrow().is_empty() {
             self.idle.should_sleep(now)
         } else {
             self.idle.should_sleep_for_disk(now)

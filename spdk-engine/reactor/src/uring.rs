@@ -35,6 +35,9 @@ const REGISTERED_BYTES_MAX: usize = 1 << 30;
 /// Entries of the submission queue; more operations than that are pushed in several submits.
 const RING_ENTRIES: u32 = 1024;
 
+/// Size from which a write is submitted at once. The drive would otherwise idle while the reactor copies and checksums the whole batch.
+const EAGER_BYTES: usize = 64 << 10;
+
 const KIND_SHIFT: u32 = 56;
 const KIND_DISK: u64 = 1;
 const KIND_READ: u64 = 2;
@@ -117,7 +120,7 @@ impl UringDriver {
             let count = op.iov.len() as u32;
             return match is_read {
                 true => opcode::Readv::new(fd, parts, count).offset(op.offset).build(),
-                false => opcode::Writev::new(fd, parts, count).offset(op.offset).build(),
+                false => opcode::Writev::new(fd, parts, count).offset(op.offset).rw_flags(op.write_flags()).build(),
             };
         };
         let at = part.iov_base.cast::<u8>();
@@ -125,9 +128,11 @@ impl UringDriver {
         let is_registered = self.fixed && op.bufs().iter().all(|b| b.registered_offset().is_some());
         match (is_read, is_registered) {
             (true, true) => opcode::ReadFixed::new(fd, at, len, 0).offset(op.offset).build(),
-            (false, true) => opcode::WriteFixed::new(fd, at, len, 0).offset(op.offset).build(),
+            (false, true) => {
+                opcode::WriteFixed::new(fd, at, len, 0).offset(op.offset).rw_flags(op.write_flags()).build()
+            }
             (true, false) => opcode::Read::new(fd, at, len).offset(op.offset).build(),
-            (false, false) => opcode::Write::new(fd, at, len).offset(op.offset).build(),
+            (false, false) => opcode::Write::new(fd, at, len).offset(op.offset).rw_flags(op.write_flags()).build(),
         }
     }
 
@@ -250,6 +255,9 @@ impl Driver for UringDriver {
             }
         };
         self.push(entry.user_data(KIND_DISK << KIND_SHIFT | token));
+        if op.verb == DiskOpKind::Write && op.remaining() >= EAGER_BYTES {
+            self.submit();
+        }
     }
 
     fn watch(&mut self, fd: RawFd, token: u64) {

@@ -83,6 +83,9 @@ pub struct SetPlaceholder {
     pub uuid: Uuid,
     pub sector_size: u32,
     pub size_bytes: u64,
+    /// As in [`crate::request::CreateOptions`]. An expansion ignores it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reactors: Option<u32>,
 }
 
 /// Parameters of `addax_share_claim`, which shares the exclusive claim on the block device of a file bdev.

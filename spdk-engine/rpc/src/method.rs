@@ -168,6 +168,7 @@ methods! {
     addax_lvol_get_activity(lvol::GetActivity) -> lvol::Activity;
     addax_lvol_watch_disk(lvol::WatchDisk);
     addax_lvol_flush_disk(lvol::LvstoreName) -> lvol::DiskFaults;
+    addax_lvol_checkpoint(lvol::LvstoreName);
     addax_lvol_delete_damaged(lvol::DeleteDamaged);
     addax_lvol_enable_checksums(checksums::EnableChecksums);
 

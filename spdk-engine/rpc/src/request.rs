@@ -73,6 +73,9 @@ pub struct CreateOptions {
     /// The logical sector size that hosts see, in bytes. Absent for the block size. 512 requires 4096-byte blocks.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sector_size: Option<u32>,
+    /// The number of reactors that the volume may use. Absent for one. Requires [`crate::Capability::Lanes`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reactors: Option<u32>,
     /// The size of the source, if the volume is loading. The mirror then starts with a closed [gate](crate::gate).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gated_bytes: Option<u64>,

@@ -267,5 +267,7 @@ wire_enum! {
         IoUring = "ioUring",
         /// Lvols can be droppable. A data plane of version 0.2 lacks this.
         DroppableLvols = "droppableLvols",
+        /// A volume can use several reactors. A data plane of version 0.2 lacks this.
+        Lanes = "lanes",
     }
 }

@@ -97,6 +97,10 @@ pub struct EngineSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     pub sector_size: u32,
 
+    /// Number of reactors that the engine may use, copied from the Volume when it was attached. Defaults to 1.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub reactors: u32,
+
     /// Whether connections to replicas on other nodes use TLS, copied from the setting `replica-traffic-encryption`
     /// when the volume was attached.
     #[serde(default, skip_serializing_if = "is_default")]

@@ -39,6 +39,8 @@ pub const MAX_SIZE_BYTES: i64 = 64 * 1024 * 1024 * 1024 * 1024;
 pub const DEFAULT_SECTOR_SIZE: u32 = 4096;
 /// The logical sector sizes that a volume can have, in bytes.
 pub const SECTOR_SIZES: [u32; 2] = [512, DEFAULT_SECTOR_SIZE];
+/// Maximum number of reactors of one volume. Beyond it, the mirror's own reactor limits the rate.
+pub const REACTORS_MAX: u32 = 8;
 
 /// Returns `size` if a volume can have this sector size.
 pub fn valid_sector_size(size: u32) -> Option<u32> {
@@ -329,6 +331,14 @@ pub struct VolumeSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offline_replica_rebuilding: Option<bool>,
 
+    /// Number of the data plane's reactors over which the volume's I/O is spread. More reactors raise the rate of hosts with
+    /// several queues, and add latency. A node with fewer reactors uses all that it has. Defaults to 1. A change takes effect at the
+    /// next attachment.
+    // 0 means 1.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(range(min = 1, max = REACTORS_MAX))]
+    pub reactors: u32,
+
     /// Whether the engine runs in the node's shared process (`node`) or in a dedicated one (`volume`). Defaults to the
     /// setting `engine-isolation`. A change takes effect at the next attachment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -469,6 +479,7 @@ impl VolumeSpec {
             recovery: None,
             revert: None,
             verify: None,
+            reactors: 0,
             isolation: None,
             engine_image: String::new(),
             trim: String::new(),

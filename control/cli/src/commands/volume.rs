@@ -920,6 +920,9 @@ async fn show(cx: &Context, volume: &str) -> Result<()> {
     if found.spec.sector_size != 0 {
         println!("sector size: {} bytes", found.spec.sector_size);
     }
+    if found.spec.reactors > 1 {
+        println!("reactors: up to {}", found.spec.reactors);
+    }
     for line in restore::describe(&cx.client, &found).await {
         println!("{}", output::printable(&line));
     }

@@ -59,6 +59,9 @@ pub struct VolumeOptions {
     /// setting trash-retention-seconds.
     #[arg(long = "trash", value_parser = addax_client::text::parse_retention, value_name = "DURATION", help_heading = "Data protection")]
     trash_retention_seconds: Option<u32>,
+    /// Number of the data plane's reactors over which the volume's I/O is spread. Takes effect at the next attachment.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=addax_api::volume::REACTORS_MAX.into()), value_name = "COUNT", help_heading = "Engine")]
+    reactors: Option<u32>,
     /// Whether the engine runs in the node's shared data-plane process or in a dedicated one. Takes effect at the next
     /// attachment.
     #[arg(long, value_parser = PossibleValuesParser::new(Isolation::WORDS), value_name = "SCOPE", help_heading = "Engine")]

@@ -383,6 +383,7 @@ impl<'a> Pass<'a> {
             checksums: spec.checksums,
             write_through: spec.write_through,
             sector_size: spec.sector_size,
+            reactors: spec.reactors,
             encrypt_replica_traffic: spec.encrypt_replica_traffic,
             settings: Some(settings),
             unreachable: spec.replica_addresses.keys().filter(|name| self.is_unreachable(name)).cloned().collect(),

@@ -37,6 +37,8 @@ pub struct DesiredPath {
     pub size_bytes: i64,
     /// The logical sector size in bytes, or 0 for the default.
     pub sector_size: u32,
+    /// Number of reactors that the volume may use. 0 means 1.
+    pub reactors: u32,
     /// Index of the controller ID range. `None` if the node only lists the volume in its discovery log page.
     pub controller_id_range: Option<u32>,
     /// The hosts that may connect, and to which discovery lists the volume.
@@ -143,6 +145,7 @@ fn desired(volume: &Volume, engine: &Engine, path: &VolumePath) -> Option<Desire
         // Only the record has the size that hosts see; the Engine's spec is ahead during an expansion.
         size_bytes: volume.status.as_ref()?.config.as_ref()?.size,
         sector_size: engine.spec.sector_size,
+        reactors: engine.spec.reactors,
         controller_id_range: is_standby.then_some(path.controller_id_range),
         allowed_hosts,
         access_policy: AccessPolicy { host_secrets, ..AccessPolicy::default() },

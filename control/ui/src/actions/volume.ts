@@ -54,6 +54,7 @@ const OPTIONS: Field[] = advanced([
     options: ["nvmf", "rdma", "nbd", "ublk", "none"],
   },
   { name: "checksums", label: "Checksums", type: "boolean", flag: "--checksums" },
+  { name: "reactors", label: "Reactors", type: "number", flag: "--reactors" },
   { name: "isolation", label: "Engine isolation", flag: "--isolation", options: ["node", "volume"] },
   {
     name: "dataLocality",
@@ -266,7 +267,7 @@ function edit(volume: Volume): Action {
     label: "Edit",
     title: `Edit volume ${nameOf(volume)}`,
     fields,
-    description: "Changes of the frontend and isolation take effect at the next attachment.",
+    description: "Changes of the frontend, the reactors and the isolation take effect at the next attachment.",
     command: (values) => addax("volume set", nameOf(volume), ...flagsOf(fields, values)),
     run: (values) => patchSpec("Volume", nameOf(volume), specOf(fields, values)),
   };

@@ -110,7 +110,7 @@ pub fn register(m: &mut Methods, methods: Rc<OnceCell<Rc<Methods>>>) {
     m.add(method::addax_get_info.name, When::Always, |app, params| async move {
         params::none(params.as_ref(), "addax_get_info")?;
         let mut data_plane = engine_rpc::DataPlane::clone(&app.module(engine_rpc::DataPlane::default));
-        data_plane.capabilities.push(engine_rpc::Capability::DroppableLvols);
+        data_plane.capabilities.extend([engine_rpc::Capability::DroppableLvols, engine_rpc::Capability::Lanes]);
         data_plane
             .capabilities
             .extend(engine_reactor::system::has_io_uring().then_some(engine_rpc::Capability::IoUring));

@@ -1,17 +1,17 @@
 //! The steady state, in which only host I/O happens.
 //!
 //! Most inputs are host commands and successful completions that arrive while every replica is connected, no change of
-//! the in-sync set and no copy is in progress, and no deadline has expired. Such inputs cannot change anything that
+//! the in-sync set is in progress, and no deadline has expired. Such inputs cannot change anything that
 //! [`Mirror::run`] examines. After each call of that function (a *full pass*), [`Mirror::update_steady_state`]
 //! determines whether the mirror is in this state and for how long. While the state lasts, these inputs skip the full
-//! pass.
+//! pass. A rebuild does not end the state, but each completion of its own I/O needs a full pass.
 //!
 //! *Invariants.* Only a full pass enters the steady state. Any input other than a host command or a successful
 //! completion ends it, as does any flag with which host I/O requests more work ([`Mirror::has_pending_work`]).
 
-use crate::events::{Action, Input, LegIo, Nanos, Payload};
+use crate::events::{Action, Input, IoId, LegId, LegIo, Nanos, Payload};
 use crate::io::fast_path::Answered;
-use crate::mirror::legs::Role;
+use crate::mirror::legs::{Leg, Owner, Role};
 use crate::mirror::{Lifecycle, LockOwner, Mirror};
 
 impl Mirror {
@@ -25,7 +25,9 @@ impl Mirror {
         }
         match input {
             Input::Host { id, op, lba, blocks } => self.apply_host(id, op, lba, blocks, out),
-            Input::LegDone { leg, io, result: Ok(()) } => self.apply_leg_done(self.now, leg, io, Ok(()), out),
+            Input::LegDone { leg, io, result: Ok(()) } if !self.is_rebuilding_steadily || self.is_host_io(leg, io) => {
+                self.apply_leg_done(self.now, leg, io, Ok(()), out);
+            }
             other => {
                 // Leave the steady state before this input is processed. Only a full pass may re-enter it.
                 self.steady_until = 0;
@@ -50,6 +52,10 @@ impl Mirror {
             self.arm(self.now, out);
         }
         None
+    }
+
+    fn is_host_io(&self, leg: LegId, io: IoId) -> bool {
+        self.io.get(io, leg).is_some_and(|(_, entry)| matches!(entry.owner, Owner::Host { .. }))
     }
 
     /// Tries the fast path (see [`crate::io::fast_path`]) and returns whether it handled the input.
@@ -82,6 +88,9 @@ impl Mirror {
 
     /// Determines after a full pass whether the mirror is in the steady state, which lasts until the deadline `next`.
     pub(crate) fn update_steady_state(&mut self, next: Option<Nanos>) {
+        let is_steady =
+            |l: &Leg| matches!(l.role, Role::Member | Role::Copying) && l.is_up() && l.eject.is_none() && !l.unequal;
+        self.is_rebuilding_steadily = !self.copies.has_no_jobs();
         let undisturbed = self.life == Lifecycle::Running
             && self.snapshot.is_none()
             && self.revert.is_none()
@@ -89,13 +98,12 @@ impl Mirror {
             && !(self.frozen || self.suspect || self.all_lost)
             && self.inherited_left() == 0
             && self.regions.is_idle()
-            && self.copies.has_no_jobs()
             && self.scrub.is_idle()
             && !self.slowness.is_testing()
             && self.meta.is_carried()
             && !self.tables.awaits_writes
             && !self.has_pending_work()
-            && self.legs.iter().all(|l| l.role == Role::Member && l.is_up() && l.eject.is_none() && !l.unequal);
+            && self.legs.iter().all(is_steady);
         self.steady_until = if undisturbed { next.unwrap_or(Nanos::MAX) } else { 0 };
     }
 }

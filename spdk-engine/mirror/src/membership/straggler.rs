@@ -7,7 +7,8 @@
 //! are healthy, it is ejected as if its grace window had expired. Its connection is reset. The replica drains the old
 //! session before it accepts a new one, so no old I/O can complete afterwards (single session, rule 13).
 //!
-//! The limit is absolute. [`crate::slow`] handles replicas that respond, but much more slowly than their peers.
+//! Time in a queue that advances does not count, up to the limit of a flush: a deep queue on a slow or shared disk is no fault. Otherwise
+//! the limit is absolute. [`crate::slow`] handles replicas that respond, but much more slowly than their peers.
 //!
 //! *Invariants.* A slow replica is not ejected immediately if most other replicas are slow too. A peer is *healthy*
 //! only if none of its I/O has been outstanding for more than half the limit, and it has completed an I/O sent after
@@ -36,9 +37,21 @@ pub(crate) struct Stragglers {
     /// Time of the next check, or `None` while no I/O is in flight.
     pub(crate) check_at: Option<Nanos>,
     /// End of the engine's last suspension. Earlier I/O counts as sent at this time.
-    since: Nanos,
+    pub(crate) since: Nanos,
     /// The legs that were hung at the last check, and those that were about to be (the faulty side leaves, rule 34).
     pub(crate) unresponsive: LegMask,
+    /// Time of the last check.
+    checked_at: Nanos,
+    heads: [Head; LEGS_MAX],
+}
+
+/// The head of a leg's queue at the last check.
+#[derive(Debug, Clone, Copy, Default)]
+struct Head {
+    /// Send time and number of the oldest outstanding I/Os.
+    oldest: Option<(Nanos, u32)>,
+    /// A time after which the oldest I/O of the leg has completed at least once.
+    advanced: Nanos,
 }
 
 /// Outstanding I/O of a leg.
@@ -85,6 +98,7 @@ impl Mirror {
             self.stragglers.since = now; // The check is late, so completions may have arrived without being processed.
             return;
         }
+        self.note_heads(now);
         let outstanding = self.outstanding();
         let pending_io = |l: &Leg| outstanding.get(l.id.0 as usize).copied().flatten();
         let hung = self.legs.mask(|l| l.is_sendable() && pending_io(l).is_some_and(|d| d.due <= now));
@@ -121,6 +135,19 @@ impl Mirror {
         }
     }
 
+    /// Notes which legs have completed the I/O that was their oldest at the last check.
+    fn note_heads(&mut self, now: Nanos) {
+        let checked_at = std::mem::replace(&mut self.stragglers.checked_at, now);
+        for (id, head) in (0..).map(LegId).zip(&mut self.stragglers.heads) {
+            let sent = || self.io.in_flight().filter(|entry| entry.legs.contains(id)).map(|entry| entry.sent);
+            let first = self.legs.get(id).and_then(|_| sent().min());
+            let oldest = first.map(|first| (first, sent().filter(|sent| *sent == first).count() as u32));
+            if std::mem::replace(&mut head.oldest, oldest) != oldest {
+                head.advanced = checked_at;
+            }
+        }
+    }
+
     /// Returns the outstanding I/O of each leg.
     fn outstanding(&self) -> [Option<Outstanding>; LEGS_MAX] {
         let mut outstanding = [None; LEGS_MAX];
@@ -128,9 +155,11 @@ impl Mirror {
             let windows = if entry.flushes() { FLUSH_WINDOWS } else { 1 };
             // Time during which the engine was suspended does not count against the leg.
             let counted = entry.sent.max(self.stragglers.since);
-            let due = counted.saturating_add(self.options.hung_ns.saturating_mul(windows));
+            let after = |start: Nanos, windows: u64| start.saturating_add(self.options.hung_ns.saturating_mul(windows));
             for leg in entry.legs.iter() {
                 if let Some(of_leg) = outstanding.get_mut(leg.0 as usize) {
+                    let advanced = self.stragglers.heads[leg.0 as usize].advanced;
+                    let due = after(counted.max(advanced), windows).min(after(counted, FLUSH_WINDOWS));
                     let known = of_leg.unwrap_or(Outstanding { due, sent: entry.sent });
                     *of_leg = Some(Outstanding { due: known.due.min(due), sent: known.sent.min(entry.sent) });
                 }

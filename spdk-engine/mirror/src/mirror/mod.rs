@@ -153,6 +153,8 @@ pub struct Mirror {
     pub(crate) all_lost: bool,
     /// Time at which the steady state (only host I/O) ends, or 0 if the mirror is not known to be in that state.
     pub(crate) steady_until: Nanos,
+    /// Whether a rebuild runs during the steady state, so that the throttle must see every host command.
+    pub(crate) is_rebuilding_steadily: bool,
     pub(crate) full_passes: u64,
     armed: Option<Nanos>,
     /// The first assertion that an injected bug has violated.
@@ -241,6 +243,7 @@ impl Mirror {
             slowness: Slowness::default(),
             all_lost: false,
             steady_until: 0,
+            is_rebuilding_steadily: false,
             full_passes: 0,
             armed: None,
             #[cfg(feature = "injected-bugs")]
@@ -311,6 +314,8 @@ impl Mirror {
                 }
             }
             Input::CopyLimit { bytes_per_s } => self.pace.set_limit(bytes_per_s),
+            Input::Suspended if injected!(self.options, Rule12StalledLaneIgnored) => {}
+            Input::Suspended => self.stragglers.since = now,
             Input::Tick => self.armed = None,
         }
         self.run(now, out);

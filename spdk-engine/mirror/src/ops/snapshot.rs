@@ -1,7 +1,7 @@
 //! Takes a consistent snapshot on all in-sync replicas (rule 19).
 //!
-//! The mirror pauses writes, notifies the driver when the replicas are identical and quiesced, records which replicas
-//! have the snapshot, and resumes writes. The driver takes the snapshot on each replica during the pause:
+//! The mirror pauses writes, notifies the driver when the replicas are identical and quiesced, resumes writes, and records which
+//! replicas have the snapshot. The driver takes the snapshot on each replica during the pause:
 //! ```text
 //! Begin ─▶ Draining ─▶ Flushing ─▶ Held ──(SnapshotTaken)──▶ Recording ─▶ done: the record has the tree version and ID
 //!            in-flight   in-sync     SnapshotHeld: the          replicas without it are removed first (record before
@@ -18,8 +18,8 @@
 //! - Paused commands keep their order and count towards `max_inflight`.
 //!
 //! *Failures.* See [`SnapshotError`]. Writes resume immediately, and the driver must delete any snapshots that were
-//! taken. The pause ends at its deadline regardless of the driver. If the membership update is still pending at the
-//! deadline, writes resume and the update continues, because all in-sync replicas already have the snapshot.
+//! taken. The pause ends at its deadline regardless of the driver. A membership update that is pending at the deadline
+//! continues, because all in-sync replicas already have the snapshot.
 //!
 //! Writes are not paused for a membership store that is late (a majority keeps serving, rule 33). A snapshot that has
 //! not been taken yet pauses them again when the record has caught up.
@@ -27,7 +27,7 @@
 //! # Example
 //! `S` is {A, B, C}, and one write is in flight at `SnapshotBegin`. That write completes, while a later one is paused.
 //! The three replicas flush, and the mirror emits `SnapshotHeld`. The driver reports that only A and B have taken the
-//! snapshot. One membership update ejects C, the next records the snapshot, and the paused write resumes.
+//! snapshot. The paused write resumes. One membership update ejects C, and the next records the snapshot.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -203,7 +203,8 @@ impl Mirror {
         }
         // Writes may resume before the replicas begin to take the snapshot, and once they have it.
         let needs_pause = matches!(snapshot.stage, Stage::Flushing { .. } | Stage::Held);
-        if !needs_pause && (is_expired || self.is_store_late()) {
+        let is_taken = matches!(snapshot.stage, Stage::Recording { .. });
+        if is_taken || (!needs_pause && self.is_store_late()) {
             self.release_held();
         }
         let may_pause = self.gate.is_caught_up() && !self.injects_no_pause();

@@ -1,12 +1,14 @@
 //! The rebuild throttle, which adapts the copy rate to host latency and enforces a rate limit.
 //!
 //! Copy windows start at least a *gap* apart. The gap is derived from the latency of host commands:
-//! - The baseline is the 99th-percentile latency of commands that did not coincide with a copy. Reads and writes are
+//! - The baseline is the 99th-percentile latency of commands that did not coincide with a copy. Reads, writes and flushes are
 //!   tracked separately.
 //! - A command that coincided with a copy and took more than [`WORSE_PERCENT`] of the baseline widens the gap by a
 //!   quarter. All other commands narrow it slightly, so that the gap is stable when one command in 200 is slow.
+//! - The rate of a host with a fixed queue depth follows the mean latency. The gap therefore also widens while the mean of all
+//!   commands exceeds [`MEAN_PERCENT`] of the mean without copies.
 //!
-//! The gap therefore settles where the 99th-percentile latency is at most doubled. While hosts are idle, there is no
+//! The gap settles where the 99th-percentile latency is at most doubled, and hosts keep about three quarters of their rate. While hosts are idle, there is no
 //! gap. While they are active, windows are small, and copying pauses periodically to measure the baseline. [`GAP_MAX`]
 //! bounds the gap so that a rebuild always finishes, because prolonged loss of redundancy is worse than higher latency.
 //! The node's rate limit in bytes per second applies in addition, even while hosts are idle. Backups are
@@ -25,6 +27,10 @@ const MS: Nanos = 1_000_000;
 /// 200% of normal. The threshold is lower, because the baseline is measured between copies and may be up to 20% too
 /// high.
 const WORSE_PERCENT: Nanos = 150;
+/// Mean latency, in percent of the mean without copies, above which the rebuild slows down.
+const MEAN_PERCENT: Nanos = 130;
+/// Number of commands over which a mean is taken. One widening of the gap outweighs the narrowing by that many commands.
+const MEAN_SAMPLES: u32 = 64;
 /// Gap after the first slow command. A gap that shrinks below half of this value becomes zero.
 const GAP_MIN: Nanos = MS / 10;
 /// Maximum gap. With [`BUSY_WINDOW_BYTES`], it corresponds to 16 MiB/s.
@@ -40,6 +46,8 @@ const IDLE_AFTER: Nanos = 100 * MS;
 /// Maximum interval between baseline measurements, and maximum duration of one.
 const BASELINE_INTERVAL: Nanos = 500 * MS;
 const BASELINE_DURATION: Nanos = 20 * MS;
+/// Maximum duration of a measurement while there is no baseline yet. A host on slow disks needs that long for enough samples.
+const FIRST_BASELINE_DURATION: Nanos = 250 * MS;
 /// Number of samples without a copy that completes a baseline measurement.
 const BASELINE_SAMPLES: u32 = 32;
 
@@ -77,17 +85,23 @@ impl Gap {
     }
 }
 
-/// Estimate of the 99th-percentile latency.
+/// Estimates of the latency without copies.
 #[derive(Debug, Clone, Copy, Default)]
 struct Baseline {
+    /// The 99th percentile.
     ns: Nanos,
+    mean: Nanos,
     seen: u32,
+    /// The number and the total latency of the latest commands, with or without copies.
+    round: (u32, Nanos),
 }
 
 impl Baseline {
     /// Adds a sample. A higher sample raises the estimate by 1/8, and any other lowers it by 1/99 of that.
     fn note(&mut self, took: Nanos) {
         self.seen = self.seen.saturating_add(1);
+        let weight = Nanos::from(self.seen.min(MEAN_SAMPLES));
+        self.mean = self.mean - self.mean / weight + took / weight;
         if took > self.ns {
             // Use the maximum until there are enough samples.
             self.ns = if self.seen <= BASELINE_SAMPLES { took } else { self.ns + self.ns / 8 };
@@ -96,7 +110,15 @@ impl Baseline {
         }
     }
 
-    /// Returns the estimate, or `None` until there are enough samples.
+    /// Counts any command. Returns true if it ends a round whose mean latency was too high.
+    fn ends_slow_round(&mut self, took: Nanos) -> bool {
+        self.round = (self.round.0 + 1, self.round.1.saturating_add(took));
+        self.round.0 == MEAN_SAMPLES
+            && std::mem::take(&mut self.round).1 / Nanos::from(MEAN_SAMPLES)
+                > self.mean.saturating_mul(MEAN_PERCENT) / 100
+    }
+
+    /// Returns the 99th percentile, or `None` until there are enough samples.
     fn known(&self) -> Option<Nanos> {
         (self.seen >= BASELINE_SAMPLES).then_some(self.ns)
     }
@@ -122,6 +144,7 @@ pub(crate) struct Throttle {
     live: u32,
     reads: Baseline,
     changes: Baseline,
+    flushes: Baseline,
     gap: Gap,
     /// Start time of the last window.
     last: Nanos,
@@ -197,7 +220,7 @@ impl Throttle {
         let took = now.saturating_sub(began.at);
         let usual = match op {
             Op::Read => &mut self.reads,
-            Op::Flush => return, // Flush latency depends on earlier writes.
+            Op::Flush => &mut self.flushes,
             _ => &mut self.changes,
         };
         let overlapped = began.overlapped || began.windows != self.windows;
@@ -210,8 +233,10 @@ impl Throttle {
                 self.measuring_since = None;
             }
         }
-        let Some(usual) = usual.known() else { return };
-        self.gap.note(overlapped && took > Gap::threshold(usual));
+        let Some(p99) = usual.known() else { return };
+        let is_round_slow = usual.ends_slow_round(took);
+        // The latency of a single flush depends on the earlier writes.
+        self.gap.note(is_round_slow || (op != Op::Flush && overlapped && took > Gap::threshold(p99)));
     }
 
     fn hosts_are_idle(&self, now: Nanos) -> bool {
@@ -241,7 +266,8 @@ impl Throttle {
         }
         if now >= self.measured_at.saturating_add(BASELINE_INTERVAL) {
             let since = *self.measuring_since.get_or_insert(now);
-            let until = since.saturating_add(BASELINE_DURATION);
+            let has_baseline = [&self.reads, &self.changes].into_iter().any(|baseline| baseline.known().is_some());
+            let until = since.saturating_add(if has_baseline { BASELINE_DURATION } else { FIRST_BASELINE_DURATION });
             if now < until {
                 return Err(until);
             }
@@ -351,6 +377,16 @@ mod tests {
     }
 
     #[test]
+    fn a_host_keeps_most_of_its_rate_although_no_single_command_is_slow() {
+        let mut pace = Throttle::new(true);
+        // Four windows at once raise the latency by 45 %.
+        run(&mut pace, MS, 5000 * MS, 400 * US, 47 * US);
+        let (_, took) = run(&mut pace, 5000 * MS, 10_000 * MS, 400 * US, 47 * US);
+        let mean = took.iter().sum::<Nanos>() / took.len() as Nanos;
+        assert!(mean <= 420 * US * 135 / 100, "{mean}");
+    }
+
+    #[test]
     fn copies_that_hosts_always_notice_go_on_at_the_least_speed() {
         let mut pace = Throttle::new(true);
         run(&mut pace, MS, 5000 * MS, 400 * US, 5000 * US);
@@ -380,7 +416,7 @@ mod tests {
             assert!(at > now);
             now = at;
         }
-        assert_eq!(now, BASELINE_INTERVAL * 3 + BASELINE_DURATION);
+        assert_eq!(now, BASELINE_INTERVAL * 3 + FIRST_BASELINE_DURATION);
     }
 
     #[test]

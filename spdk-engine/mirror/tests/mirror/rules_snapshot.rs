@@ -58,8 +58,9 @@ fn changes_in_flight_are_finished_and_flushed_before_members_are_asked_and_later
     assert!(b.held.is_empty());
     b.finish(flushes[1], Ok(()));
     assert_eq!(b.held, [(id("s"), vec![replica("a"), replica("b")])]);
+    assert!(b.ios_of(after).is_empty(), "nothing is written before the replicas have the snapshot");
     taken(&mut b, "s", &["a", "b"]);
-    assert!(b.ios_of(after).is_empty(), "nothing is written before the record names it");
+    assert_eq!((b.legs_of(after), b.legs_of(flush)), (vec![0, 1], vec![0, 1]));
     let asked = b.asked().clone();
     assert_eq!((asked.reason, asked.next.tree.version), (UpdateReason::Snapshot, TreeVersion(1)));
     assert_eq!(asked.next.config_number, asked.expect.config_number.next());
@@ -67,7 +68,6 @@ fn changes_in_flight_are_finished_and_flushed_before_members_are_asked_and_later
     assert_eq!((last.id, last.replicas), (id("s"), set(&["a", "b"])));
     b.commit();
     assert_eq!(ended(&b), Some(Ok(TreeVersion(1))));
-    assert_eq!((b.legs_of(after), b.legs_of(flush)), (vec![0, 1], vec![0, 1]));
     b.settle_meta();
     b.settle_io();
     assert_eq!((b.result_of(after), b.result_of(flush)), (Some(Ok(())), Some(Ok(()))));
@@ -111,12 +111,11 @@ fn rule_19_a_member_that_missed_it_leaves_before_the_record_names_it() {
     );
     b.commit();
     assert!(b.drops.contains(&(LegId(1), DropReason::SnapshotMissed)));
-    assert!(b.ios_of(w).is_empty());
+    assert_eq!(b.legs_of(w), [0, 2]);
     assert_eq!(b.asked().reason, UpdateReason::Snapshot);
     b.commit();
     assert_eq!(ended(&b), Some(Ok(TreeVersion(1))));
     assert_eq!(b.core.config().tree.last.as_ref().unwrap().replicas, set(&["a", "c"]));
-    assert_eq!(b.legs_of(w), [0, 2]);
 }
 
 #[test]
@@ -188,7 +187,7 @@ fn rule_07_an_update_of_unknown_outcome_is_settled_while_hosts_go_on_after_the_h
     b.answer(UpdateOutcome::Unknown);
     b.input(Input::SnapshotAbort { id: id("s") });
     assert_eq!(ended(&b), None, "the record may name it");
-    assert!(b.ios_of(w).is_empty());
+    assert_eq!(b.legs_of(w), [0, 1]);
     b.advance(HOLD);
     assert_eq!((ended(&b), b.legs_of(w)), (None, vec![0, 1]));
     b.settle_io();

@@ -40,6 +40,42 @@ fn rule_12_a_member_that_alone_does_not_answer_is_ended_and_leaves() {
     assert_eq!(hung(&b), 1);
 }
 
+/// Returns a mirror whose leg 1 alone has 20 writes outstanding, which were sent together.
+fn with_queue() -> (Bench, Vec<HostId>) {
+    let mut b = Bench::of(&["a", "b", "c"]);
+    let writes: Vec<_> = (0..20).map(|lba| b.write(lba, 1)).collect();
+    for write in &writes {
+        [0, 2].into_iter().for_each(|peer| b.reply(*write, peer, Ok(())));
+    }
+    (b, writes)
+}
+
+#[test]
+fn rule_12_a_queue_that_advances_has_as_long_as_a_flush() {
+    let (mut b, writes) = with_queue();
+    for (number, write) in writes.into_iter().enumerate() {
+        pass(&mut b, 500);
+        assert_eq!(hung(&b), usize::from(number == 19), "after {number} writes");
+        if number < 19 {
+            b.reply(write, 1, Ok(()));
+        }
+    }
+}
+
+#[test]
+fn rule_12_a_queue_that_stops_is_hung_whatever_overtakes_it() {
+    let (mut b, writes) = with_queue();
+    pass(&mut b, 1500);
+    b.reply(writes[0], 1, Ok(()));
+    for _ in 0..4 {
+        assert_eq!(hung(&b), 0);
+        let later = b.write(50, 1);
+        b.reply_all(later);
+        pass(&mut b, 500);
+    }
+    assert_eq!(hung(&b), 1);
+}
+
 #[test]
 fn rule_12_it_leaves_also_when_only_two_are_left() {
     let mut b = Bench::of(&["a", "b"]);

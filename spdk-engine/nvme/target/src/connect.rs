@@ -348,7 +348,7 @@ impl PendingConn {
         let Some((stream, mut session)) = conn.detach(core) else { return Ok(()) };
         session.set_quota(controller.quota.clone(), controller.held_buffers.clone());
         self.ticket.take();
-        let data_core = Placement::find(core, peer).unwrap_or_else(|| target.place_queue(subsystem));
+        let data_core = Placement::find(core, peer).unwrap_or_else(|| target.place_queue(subsystem, qid));
         let queue = QueueRef { key: target.next_queue_key(), core: data_core, listen: self.listen.0, peer };
         let adoption = Adoption {
             key: queue.key,

@@ -12,6 +12,7 @@ use std::io::ErrorKind;
 use std::rc::{Rc, Weak};
 
 use engine_app::App;
+use engine_bdev::Bdev;
 use engine_bdev::registry::Registry;
 use engine_reactor::driver::{NANOS_PER_MS, Nanos};
 use engine_reactor::listener::accept_failed;
@@ -231,12 +232,14 @@ impl Target {
         result
     }
 
-    /// Chooses the data core for the next I/O queue of a subsystem.
-    pub fn place_queue(&self, subsystem: &Subsystem) -> CoreId {
+    /// Chooses the data core for the I/O queue `qid` of a controller.
+    pub fn place_queue(&self, subsystem: &Subsystem, qid: u16) -> CoreId {
         let cores = self.core.data_cores();
-        let home = subsystem.with_namespaces(|all| all.values().find_map(|n| n.desc.entry().bdev.home()));
-        if let Some(home) = home.filter(|h| cores.contains(h)) {
-            return home;
+        let lane =
+            |bdev: &dyn Bdev| bdev.lanes().iter().copied().cycle().nth(qid.saturating_sub(1).into()).or(bdev.home());
+        let own = subsystem.with_namespaces(|all| all.values().find_map(|n| lane(&*n.desc.entry().bdev)));
+        if let Some(own) = own.filter(|own| cores.contains(own)) {
+            return own;
         }
         let index = self.next_core.get();
         self.next_core.set(index.wrapping_add(1));

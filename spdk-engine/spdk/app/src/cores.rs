@@ -18,7 +18,6 @@ use std::time::Duration;
 use engine_app::start::{StartConfig, data_core};
 use engine_reactor::driver::{Nanos, Waker};
 use engine_reactor::hosted::Spin;
-use engine_reactor::idle::Policy;
 use engine_reactor::system::SystemDriver;
 use engine_reactor::{Core, CoreId, Peer, Reactor};
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
@@ -66,7 +65,8 @@ pub fn start(thread: Rc<Thread>, id: CoreId, cpu: u32, config: StartConfig) -> i
         vec![thread.register(None, || with(|hosted| hosted.reactor.borrow_mut().poll()).unwrap_or(false))?]
     };
     let waker = system.driver.waker();
-    let (reactor, peer) = data_core(id, Some(cpu), system, config.pool, Policy::POLL);
+    let policy = config.spin_policy();
+    let (reactor, peer) = data_core(id, Some(cpu), system, config.pool, policy);
     let hosted = Hosted {
         core: reactor.core().clone(),
         reactor: reactor.into(),

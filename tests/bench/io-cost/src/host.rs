@@ -88,12 +88,12 @@ impl Queue {
     }
 }
 
-/// The host: an admin queue that only keeps the controller, and an I/O queue.
+/// The host: an admin queue that only keeps the controller, and I/O queues.
 pub struct Host {
     _admin: Queue,
-    io: Queue,
-    /// The last batch, as bytes.
-    batch: Vec<u8>,
+    io: Vec<Queue>,
+    /// Each queue's part of the last batch, as bytes.
+    batch: Vec<Vec<u8>>,
     built: Option<Workload>,
     /// The block after the last one that a batch has used.
     unused_lba: u64,
@@ -108,12 +108,16 @@ impl std::fmt::Debug for Host {
 }
 
 impl Host {
-    pub(crate) fn attach(world: &World, turn: &mut dyn FnMut()) -> Result<Self, Failed> {
+    pub(crate) fn attach(world: &World, queues: u16, turn: &mut dyn FnMut()) -> Result<Self, Failed> {
         let mut admin = Queue::open(world, turn)?;
         let cntlid = admin.connect(turn, 0, CNTLID_DYNAMIC)?;
         admin.run(turn, configure(Configuration::enabled()).to_sqe(1, Sgl::NONE), &[])?;
-        let mut io = Queue::open(world, turn)?;
-        io.connect(turn, 1, cntlid)?;
+        let mut io = Vec::new();
+        for qid in 1..=queues {
+            let mut queue = Queue::open(world, turn)?;
+            queue.connect(turn, qid, cntlid)?;
+            io.push(queue);
+        }
         let payload = vec![0xa5; 128 << 10];
         Ok(Self { _admin: admin, io, batch: Vec::new(), built: None, unused_lba: 0, payload, outstanding: 0 })
     }
@@ -130,15 +134,16 @@ impl Host {
             self.build(io);
         }
         self.outstanding = usize::from(io.depth);
-        self.io.wire.send(&self.batch);
+        self.io.iter().zip(&self.batch).for_each(|(queue, part)| queue.wire.send(part));
     }
 
     fn build(&mut self, io: &Workload) {
         self.built = Some(*io);
-        self.batch.clear();
+        self.batch = vec![Vec::new(); self.io.len()];
         if io.op == Op::Flush {
-            let flush = |cid| self.io.codec.encode(&Pdu::CapsuleCmd(IoCommand::Flush.to_sqe(cid, 1, Sgl::NONE)), &[]);
-            self.batch = (0..io.depth).flat_map(flush).collect();
+            let flush =
+                |cid| self.io[0].codec.encode(&Pdu::CapsuleCmd(IoCommand::Flush.to_sqe(cid, 1, Sgl::NONE)), &[]);
+            self.batch[0] = (0..io.depth).flat_map(flush).collect();
             return;
         }
         let first_lba = if io.op == Op::FirstWrite { self.unused_lba } else { 0 };
@@ -152,7 +157,8 @@ impl Host {
             let command = if io.op == Op::Read { IoCommand::Read(range) } else { IoCommand::Write(range) };
             let sqe = command.to_sqe(cid, 1, sgl);
             let data = if in_capsule { &self.payload[..io.bytes as usize] } else { &[] };
-            self.batch.extend(self.io.codec.encode(&Pdu::CapsuleCmd(sqe), data));
+            let queue = usize::from(cid) % self.io.len();
+            self.batch[queue].extend(self.io[queue].codec.encode(&Pdu::CapsuleCmd(sqe), data));
         }
     }
 
@@ -161,18 +167,21 @@ impl Host {
     /// # Errors
     /// If a command has failed.
     pub fn receive(&mut self) -> Result<(), Failed> {
-        self.io.wire.receive(self.io.codec.inbox());
-        while let Some((pdu, _)) = self.io.codec.decode()? {
-            match pdu {
-                Pdu::C2hData(data) if data.success => self.outstanding -= 1,
-                Pdu::C2hData(_) => {}
-                Pdu::CapsuleResp(cqe) if cqe.status().is_success() => self.outstanding -= 1,
-                Pdu::R2t(r2t) => {
-                    let data = H2cData { cid: r2t.cid, ttag: r2t.ttag, datao: r2t.r2to, datal: r2t.r2tl, last: true };
-                    self.io.wire.send(&self.io.codec.link.encode(&Pdu::H2cData(data), r2t.r2tl));
-                    self.io.wire.send(&self.payload[..r2t.r2tl as usize]);
+        for queue in &mut self.io {
+            queue.wire.receive(queue.codec.inbox());
+            while let Some((pdu, _)) = queue.codec.decode()? {
+                match pdu {
+                    Pdu::C2hData(data) if data.success => self.outstanding -= 1,
+                    Pdu::C2hData(_) => {}
+                    Pdu::CapsuleResp(cqe) if cqe.status().is_success() => self.outstanding -= 1,
+                    Pdu::R2t(r2t) => {
+                        let data =
+                            H2cData { cid: r2t.cid, ttag: r2t.ttag, datao: r2t.r2to, datal: r2t.r2tl, last: true };
+                        queue.wire.send(&queue.codec.link.encode(&Pdu::H2cData(data), r2t.r2tl));
+                        queue.wire.send(&self.payload[..r2t.r2tl as usize]);
+                    }
+                    other => return Err(Failed(format!("a command failed: {other:?}"))),
                 }
-                other => return Err(Failed(format!("a command failed: {other:?}"))),
             }
         }
         Ok(())

@@ -68,6 +68,20 @@ pub struct Setup {
     /// Number of data reactors per node. With several, a replica's lvstore runs on another reactor than its I/O queue.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=8))]
     pub reactors: u32,
+    /// Number of reactors that the volume may use. The host opens a queue for each lane, and spreads its batches over them.
+    #[arg(long, default_value_t = 1)]
+    pub volume_reactors: u32,
+    /// Whether the disks have a volatile cache.
+    #[arg(long, default_value_t = true, action = clap::ArgAction::Set)]
+    pub has_cache: bool,
+}
+
+impl Setup {
+    /// Returns the defaults of the command line, with `reactors` data reactors.
+    #[must_use]
+    pub fn new(device: Device, reactors: u32) -> Self {
+        Self { device, checksums: true, reactors, volume_reactors: 1, has_cache: true }
+    }
 }
 
 /// The address of a node's NVMe/TCP listener. Node 0 serves the host.
@@ -99,12 +113,19 @@ pub struct Step {
     nodes: Vec<Node>,
     world: World,
     methods: Methods,
+    counted: Option<usize>,
 }
 
 impl std::fmt::Debug for Step {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Step").finish_non_exhaustive()
     }
+}
+
+// Not inlined, so that an instruction counter can measure only this function.
+#[inline(never)]
+fn counted_step(reactor: &mut SteppedReactor) {
+    std::hint::black_box(reactor.step());
 }
 
 /// Number of poll iterations without a response after which the engine is considered stuck.
@@ -128,7 +149,7 @@ impl Step {
         ] {
             register(&mut methods);
         }
-        let mut step = Self { setup, nodes: Vec::new(), world: World::default(), methods };
+        let mut step = Self { setup, nodes: Vec::new(), world: World::default(), methods, counted: None };
         for _ in 0..if setup.device == Device::Volume3 { 3 } else { 1 } {
             step.add_node()?;
         }
@@ -211,7 +232,7 @@ impl Step {
             self.rpc(node, "bdev_lvol_create_lvstore", store)?;
         }
         let params = FileParams { name: "disk".into(), path: "disk".into(), block_size: Some(BLOCK_BYTES), uuid: None };
-        FileBdev::over(params, Flavour::Uring, DiskFile::simulated(0, wire::DISK_BYTES as u64))
+        FileBdev::over(params, Flavour::Uring, DiskFile::simulated(0, wire::DISK_BYTES as u64, self.setup.has_cache))
             .and_then(|disk| self.nodes[node].app.registry().register(Arc::new(disk), Vec::new(), "uring"))
             .map_err(|error| Failed(format!("cannot create the disk of node {node}: {error}")))?;
         let store = json!(LvstoreFormat::for_new_disk(wire::DISK_BYTES as u64).create_params("disk", "store"));
@@ -249,7 +270,8 @@ impl Step {
         let config = json!({ "lineage": "step", "epoch": 1, "engine_incarnation": "step", "config_number": 1,
             "in_sync": MEMBERS[..legs.len()], "rebuilding": [], "min_in_sync": 1, "size": size, "clean": true });
         let params = json!({ "name": "d", "uuid": "0b4f5c3e-5a0e-4a43-9c5d-2f6a3f0e7d11", "volume": "step",
-            "block_size": BLOCK_BYTES, "size_bytes": size, "config": config, "legs": legs });
+            "block_size": BLOCK_BYTES, "size_bytes": size, "config": config, "legs": legs,
+            "options": { "reactors": self.setup.volume_reactors } });
         self.rpc(0, "addax_mirror_create", params)
     }
 
@@ -275,21 +297,31 @@ impl Step {
         Err(Failed(format!("{method} does not answer")))
     }
 
-    /// Attaches a host with an admin queue and one I/O queue of 128 entries.
+    /// Attaches a host with an admin queue and an I/O queue of 128 entries for each lane.
     ///
     /// # Errors
     /// If the target rejects the host.
     pub fn attach(&mut self) -> Result<Host, Failed> {
-        Host::attach(&self.world.clone(), &mut || self.turn_engine())
+        let lanes = self.nodes[0].app.registry().find("d").map_or(1, |device| device.bdev.lanes().len().max(1));
+        Host::attach(&self.world.clone(), lanes as u16, &mut || self.turn_engine())
     }
 
     /// Runs one poll iteration of each reactor.
-    // Not inlined, so that an instruction counter can measure only this function.
-    #[inline(never)]
     pub fn turn_engine(&mut self) {
-        for reactor in self.nodes.iter_mut().flat_map(|node| &mut node.reactors) {
-            reactor.step();
+        for (node, Node { reactors, .. }) in self.nodes.iter_mut().enumerate() {
+            for (number, reactor) in reactors.iter_mut().enumerate() {
+                if self.counted.is_none_or(|counted| (0, counted) == (node, number)) {
+                    counted_step(reactor);
+                } else {
+                    reactor.step();
+                }
+            }
         }
+    }
+
+    /// Makes the instruction counter see only one reactor of the engine's node. Reactor 0 is the control reactor.
+    pub fn count_only(&mut self, reactor: Option<usize>) {
+        self.counted = reactor;
     }
 
     /// Writes the blocks of `io`, so that reads of a thin device reach the disk, and then runs `batches` batches. The second

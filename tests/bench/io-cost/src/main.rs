@@ -2,7 +2,7 @@
 //! counts.
 //!
 //! ```text
-//! valgrind --tool=callgrind --toggle-collect='*turn_engine*' io-cost --device malloc --bytes 4096 --batches 100
+//! valgrind --tool=callgrind --toggle-collect='*counted_step*' io-cost --device malloc --bytes 4096 --batches 100
 //! ```
 
 use std::process::ExitCode;
@@ -32,10 +32,14 @@ struct Args {
     /// Number of measured batches.
     #[arg(long, default_value_t = 100)]
     batches: u32,
+    /// The only reactor of the engine's node whose instructions are counted.
+    #[arg(long)]
+    only_reactor: Option<usize>,
 }
 
 fn run(args: &Args) -> Result<(), Failed> {
     let mut step = Step::new(args.setup)?;
+    step.count_only(args.only_reactor);
     let mut host = step.attach()?;
     let io = Workload { op: args.op, bytes: args.bytes, depth: args.depth };
     step.warm_up(&mut host, &io, args.warm_up)?;

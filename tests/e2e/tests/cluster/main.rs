@@ -25,6 +25,7 @@ mod immutable_backups;
 mod instant_restore;
 mod integrity;
 mod kubectl_local;
+mod lanes;
 mod loading;
 mod local;
 mod long_chain;

@@ -133,3 +133,18 @@ fn rule_19_snapshots_are_equal_on_all_copies_and_never_half_whoever_dies_meanwhi
         assert!(images.windows(2).all(|pair| pair[0] == pair[1]), "its copies differ: {snapshot:#}");
     }
 }
+
+#[test]
+#[ignore = "needs ADDAX_BIN_DIR"]
+fn rule_33_a_snapshot_fails_before_its_pause_while_an_agent_does_not_respond() {
+    let cluster = LocalCluster::up(3).unwrap();
+    cluster.create(VOLUME, 16).unwrap();
+    cluster.attach(VOLUME, "node-1", 60).unwrap();
+    cluster.wait_healthy(VOLUME, 3).unwrap();
+    let agent = cluster.processes_of_role("node-3", "agent");
+    LocalCluster::signal(&agent, Signal::SIGSTOP).unwrap();
+    cluster.cli(&["snapshot", "create", VOLUME, "--name", "s", "--no-wait"]).unwrap();
+    wait(|| named(&cluster, "s")["status"].to_string(), |status| status.contains("cannot prepare the snapshot"));
+    LocalCluster::signal(&agent, Signal::SIGCONT).unwrap();
+    wait_ready(&cluster, "s");
+}

@@ -7,6 +7,9 @@
 //! *Cache loss.* A power loss or a failed flush drops the cache. Each 512-byte sector that was written since the last
 //! flush then takes any of the values that it had since then, so writes may be lost, torn and reordered.
 //!
+//! *No cache.* On a disk without a volatile cache, a write is durable once it has ended. As with a real block device, the bdev
+//! completes flushes itself (ADR 109).
+//!
 //! *Late writes.* A write, a Write Zeroes command or a discard takes effect when it is submitted or when it completes.
 //! One that is still in the drive outlives its process, but not a power loss. As in the kernel, it keeps the lock of the
 //! [`SimDisk`] through which it was submitted (rule 40).
@@ -147,6 +150,7 @@ struct Medium {
     counts: FaultCounts,
     /// The disk acknowledges flushes without performing them.
     ignores_flushes: bool,
+    has_cache: bool,
     /// Number of writes and flushes that the disk still receives before its power fails.
     cut_after: Option<u64>,
     /// Bytes per second, if the disk transfers the data of one request at a time.
@@ -365,6 +369,7 @@ impl DiskImage {
             next_failure: None,
             counts: FaultCounts::default(),
             ignores_flushes: false,
+            has_cache: true,
             cut_after: None,
             rate: None,
             busy_until: 0,
@@ -388,7 +393,10 @@ impl DiskImage {
     pub async fn complete_late_writes(self, core: Core) {
         loop {
             let next = {
-                let medium = self.lock();
+                let mut medium = self.lock();
+                if !medium.has_cache {
+                    medium.keep(u64::MAX, 0..DISK_BLOCKS);
+                }
                 let late = medium.requests.iter().filter(|(_, request)| request.open <= medium.last_dead_open);
                 late.map(|(number, request)| (request.ends_at, *number)).min()
             };
@@ -501,6 +509,17 @@ impl DiskImage {
     /// Makes the disk ignore all further flushes.
     pub fn ignore_flushes(&self) {
         self.lock().ignores_flushes = true;
+    }
+
+    /// Makes the disk report that it has no volatile cache. That is true unless it [ignores flushes](Self::ignore_flushes).
+    pub fn remove_cache(&self) {
+        self.lock().has_cache = false;
+    }
+
+    /// Whether the disk reports a volatile cache.
+    #[must_use]
+    pub fn has_cache(&self) -> bool {
+        self.lock().has_cache
     }
 
     /// Limits the disk to `rate` bytes per second.
@@ -617,6 +636,10 @@ impl Channel for SimChannel {
             // The submitter would notice a dropped request.
             return std::mem::forget(io);
         }
+        if io.op == IoOp::Flush && !medium.has_cache {
+            drop(medium);
+            return core.complete(io, Status::SUCCESS);
+        }
         medium.cut_after = medium.cut_after.map(|left| left - u64::from(io.op != IoOp::Read));
         let (number, status, latency) = medium.submit(self.open, core, &io);
         let writes = medium.writes;
@@ -627,6 +650,10 @@ impl Channel for SimChannel {
             let mut medium = disk_image.lock();
             let (status, writes) = medium.complete(number).map_or((status, writes), |status| (status, medium.writes));
             let status = match io.op {
+                IoOp::Write { .. } | IoOp::WriteZeroes | IoOp::Unmap if !medium.has_cache => {
+                    medium.keep(writes, io.lba..io.lba + io.blocks);
+                    status
+                }
                 IoOp::Flush => medium.flush(writes, 0..DISK_BLOCKS),
                 IoOp::Write { fua: true } if status.is_success() => medium.flush(writes, io.lba..io.lba + io.blocks),
                 _ => status,

@@ -6,11 +6,10 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use addax_hugepages::Buf;
-use engine_bdev::{Bufs, IoOp, awaited};
+use engine_bdev::IoOp;
 use engine_reactor::Core;
 use engine_reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
-use futures::future::{join, join_all, select};
+use futures::future::{join, select};
 use serde_json::{Value, json};
 
 use crate::disk::BLOCK_BYTES;
@@ -55,37 +54,14 @@ impl Rig {
         self.call("bdev_lvol_create", lvol).await;
     }
 
-    /// Keeps `depth` requests of `blocks` blocks in flight while `goes_on` holds for their number, and returns their latencies.
     async fn stream(
         &self,
         lvol: &str,
         op: IoOp,
-        (blocks, depth): (u64, usize),
+        shape: (u64, usize),
         goes_on: impl Fn(u64) -> bool + 'static,
     ) -> Vec<Nanos> {
-        let process = self.site.process(MACHINE).unwrap();
-        let entry = process.app.registry().find(&format!("store/{lvol}")).unwrap();
-        let there = self.site.any_data_core(&process);
-        let core = there.clone();
-        let work = async move {
-            let chan = entry.open(&core).unwrap();
-            let next = Cell::new(0);
-            let worker = async || {
-                let buf = Buf::copy_of(&vec![1; blocks as usize * BLOCK_BYTES]).into_slice();
-                let mut latencies = Vec::new();
-                while goes_on(next.get()) {
-                    let lba = next.replace(next.get() + 1) * blocks % entry.bdev.num_blocks();
-                    let start = core.now();
-                    awaited::try_run(&core, &chan, op, (lba, blocks), Bufs::from_iter([buf.clone()])).await.unwrap();
-                    latencies.push(core.now() - start);
-                }
-                latencies
-            };
-            let latencies = join_all((0..depth).map(|_| worker())).await.concat();
-            chan.close(&core);
-            latencies
-        };
-        process.perform(&there, work).await.unwrap()
+        self.site.stream((MACHINE, &format!("store/{lvol}")), op, shape, goes_on).await.unwrap()
     }
 
     /// Transfers `passes` times [`VOLUME_MIB`].

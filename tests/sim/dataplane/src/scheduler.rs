@@ -12,7 +12,7 @@ use std::num::NonZeroUsize;
 use addax_hugepages::{BufPool, ClassConfig, MapPolicy, PoolConfig};
 use engine_reactor::driver::{NANOS_PER_MS, Nanos};
 use engine_reactor::stepped::SteppedReactor;
-use engine_reactor::{Core, driver};
+use engine_reactor::{Core, CoreId, driver};
 use mirror_sim::Rng;
 
 use crate::driver::Driver;
@@ -47,6 +47,8 @@ struct Thread {
     driver: Driver,
     state: State,
     preemptions_permille: u64,
+    /// Time for which the reactor is blocked when its next message arrives.
+    stall: Option<Nanos>,
 }
 
 /// The reactors of all processes.
@@ -83,9 +85,22 @@ impl Scheduler {
             let preemptions_permille = machine
                 .filter(|_| self.preempts)
                 .map_or(0, |_| PREEMPTIONS_PERMILLE[self.rng.index(PREEMPTIONS_PERMILLE.len())]);
-            self.threads.push(Thread { machine, reactor, driver, state: State::Awake, preemptions_permille });
+            self.threads.push(Thread {
+                machine,
+                reactor,
+                driver,
+                state: State::Awake,
+                preemptions_permille,
+                stall: None,
+            });
         }
         cores
+    }
+
+    /// Blocks a reactor of a process for a while, as soon as a message wakes it.
+    pub(crate) fn stall(&mut self, machine: usize, reactor: CoreId, lasts: Nanos) {
+        let is_chosen = |thread: &&mut Thread| thread.machine == Some(machine) && thread.reactor.core().id() == reactor;
+        self.threads.iter_mut().filter(is_chosen).for_each(|thread| thread.stall = Some(lasts));
     }
 
     /// Ends the reactors of a process.
@@ -123,6 +138,10 @@ impl Scheduler {
     fn run(&mut self, index: usize, now: Nanos) {
         let thread = &mut self.threads[index];
         let was_preempted = matches!(thread.state, State::Preempted { .. });
+        if let Some(lasts) = thread.stall.take_if(|_| !was_preempted && thread.driver.is_woken()) {
+            thread.state = State::Preempted { until: now + lasts };
+            return;
+        }
         if !was_preempted && self.rng.permille(thread.preemptions_permille) {
             let most = if self.rng.percent(2) { LONG_PREEMPTION_NS } else { SHORT_PREEMPTION_NS };
             thread.state = State::Preempted { until: now + self.rng.range(1, most) };

@@ -22,16 +22,16 @@ use engine_app::rpc::{Methods, When};
 use engine_app::{App, Options, Phase, examine, rpc};
 use engine_bdev::registry::Access;
 use engine_bdev::{Bufs, IoOp, awaited};
-use engine_reactor::Core;
 use engine_reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
+use engine_reactor::{Core, CoreId};
 use futures::channel::oneshot;
-use futures::future::{AbortHandle, Abortable, Either, FutureExt, Shared, select};
+use futures::future::{AbortHandle, Abortable, Either, FutureExt, Shared, join_all, select};
 use mirror_sim::Rng;
 use nvme_wire::Status;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::disk::DiskImage;
+use crate::disk::{BLOCK_BYTES, DiskImage};
 use crate::net::Network;
 use crate::run::{Broken, Outcome, Setup};
 use crate::scheduler::Scheduler;
@@ -83,6 +83,8 @@ pub enum Order {
     Kill,
     /// Cuts the machine's power.
     PowerOff,
+    /// Blocks a reactor for the given time, as soon as a message wakes it.
+    Stall(CoreId, Nanos),
 }
 
 struct Machine {
@@ -223,6 +225,41 @@ impl Site {
         });
         done.await.unwrap_or(Err(GONE)).map(|()| buf.map(|buf| buf.to_vec()).unwrap_or_default())
     }
+
+    /// Keeps `depth` sequential requests of `blocks` blocks in flight while `goes_on` holds for their number, and returns their
+    /// latencies.
+    pub(crate) async fn stream(
+        &self,
+        (machine, bdev): (usize, &str),
+        op: IoOp,
+        (blocks, depth): (u64, usize),
+        goes_on: impl Fn(u64) -> bool + 'static,
+    ) -> Result<Vec<Nanos>, String> {
+        let gone = || format!("{bdev} on machine {machine} is gone");
+        let process = self.process(machine).ok_or_else(gone)?;
+        let entry = process.app.registry().find(bdev).ok_or_else(gone)?;
+        let there = self.any_data_core(&process);
+        let core = there.clone();
+        let work = async move {
+            let chan = entry.open(&core).map_err(|error| error.to_string())?;
+            let next = Cell::new(0);
+            let worker = async || {
+                let buf = Buf::copy_of(&vec![1; blocks as usize * BLOCK_BYTES]).into_slice();
+                let mut latencies = Vec::new();
+                while goes_on(next.get()) {
+                    let lba = next.replace(next.get() + 1) * blocks % entry.bdev.num_blocks();
+                    let start = core.now();
+                    awaited::try_run(&core, &chan, op, (lba, blocks), Bufs::from_iter([buf.clone()])).await?;
+                    latencies.push(core.now() - start);
+                }
+                Ok(latencies)
+            };
+            let latencies: Result<Vec<_>, Status> = join_all((0..depth).map(|_| worker())).await.into_iter().collect();
+            chan.close(&core);
+            Ok(latencies.map_err(|status| format!("{op:?} has failed: {status:?}"))?.concat())
+        };
+        process.perform(&there, work).await.ok_or_else(gone)?
+    }
 }
 
 /// The reactors of all machines, and the reactor that runs the agents and operators.
@@ -338,6 +375,7 @@ impl Fleet {
                     ended: ended.shared(),
                 });
             }
+            Order::Stall(reactor, lasts) => self.scheduler.stall(number, reactor, lasts),
             Order::Kill | Order::PowerOff => {
                 let power = order == Order::PowerOff;
                 site.network.ended(number, power);

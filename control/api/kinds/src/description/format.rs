@@ -246,6 +246,8 @@ stored_structs! {
         snapshot_max_size: i64,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         trash_retention_seconds: Option<u32>,
+        #[serde(default, skip_serializing_if = "is_default")]
+        reactors: u32,
     }
     omitted { adoption, abandon_source, force_abandon, node_id, allowed_hosts, host_secrets, recovery, revert, restore, verify, trim }
 

@@ -190,6 +190,7 @@ fn path_spec(store: &Datastore, desired: addax_plan::paths::DesiredPath) -> pb::
         uuid: desired.uuid,
         size_bytes: unsigned(desired.size_bytes),
         sector_size: desired.sector_size,
+        reactors: desired.reactors,
         controller_id_range: desired.controller_id_range,
         allowed_hosts: desired.allowed_hosts,
         access_policy: Some(with_keys(store, desired.access_policy)),

@@ -152,6 +152,7 @@ pub(crate) fn path_change(pb::Path { volume, spec, ready, message }: pb::Path) -
         uuid: spec.uuid,
         size_bytes: signed(spec.size_bytes),
         sector_size: spec.sector_size,
+        reactors: spec.reactors,
         controller_id_range: spec.controller_id_range,
         allowed_hosts: spec.allowed_hosts,
         access_policy,

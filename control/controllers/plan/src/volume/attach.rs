@@ -283,6 +283,7 @@ fn start(pass: &mut Pass<'_>, config: &VolumeConfig, node: &str) {
         checksums: pass.new.spec.checksums,
         write_through: pass.new.spec.write_through,
         sector_size: pass.new.spec.sector_size,
+        reactors: pass.new.spec.reactors,
         encrypt_replica_traffic: pass.settings.replica_traffic_encryption,
         isolated: wants_own_process(pass.old, &pass.settings),
         image: pass.new.spec.engine_image.clone(),

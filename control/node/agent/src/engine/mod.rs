@@ -500,7 +500,7 @@ impl Engines {
         let own = desired.own_port.zip(context.isolator.clone());
         let stop = context.shutdown.child_token();
         if let Some((port, isolator)) = &own {
-            context.plane = isolator.supervise(*port, image.subscribe(), &stop);
+            context.plane = isolator.supervise(*port, desired.options.reactors, image.subscribe(), &stop);
             context.data_address.set_port(*port);
             tokio::spawn(events::run(self.clone(), context.plane.clone(), stop.clone()));
         }
@@ -617,7 +617,12 @@ fn parse_desired(request: pb::StartEngineRequest) -> Result<DesiredEngine, Agent
         reservations: request.reservations,
         settings: request.settings.unwrap_or_default(),
         unreachable: request.unreachable,
-        options: MirrorOptions { checksums: request.checksums, write_through: request.write_through, sector_size },
+        options: MirrorOptions {
+            checksums: request.checksums,
+            write_through: request.write_through,
+            sector_size,
+            reactors: request.reactors,
+        },
         leg_keys: Keys::generate_seed(request.encrypt_replica_traffic)?,
         image: request.image,
         ..DesiredEngine::default()

@@ -576,6 +576,7 @@ async fn create(
             checksums: desired.options.checksums,
             write_through: desired.options.write_through,
             sector_size: desired.options.sector_size,
+            reactors: attempt.plane.reactors_option(desired.options.reactors),
             gated_bytes: facts.loading.as_ref().map(|loading| loading.size_bytes),
             ..CreateOptions::default()
         },

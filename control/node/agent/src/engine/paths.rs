@@ -347,13 +347,14 @@ async fn offer(
     let address = context.data_address;
     let discovery = context.plane.borrow().replica_address(address);
     standby::serve_discovery(plane, discovery, address).await?;
-    let pb::PathSpec { size_bytes, sector_size, .. } = request.spec;
+    let pb::PathSpec { size_bytes, sector_size, reactors, .. } = request.spec;
     match request.spec.controller_id_range {
         Some(_) if is_claimed => Ok(()),
         None if is_claimed => standby::require_absent(plane, volume).await,
         Some(controller_id_range) => {
             let uuid = request.uuid;
-            let path = StandbyPath { volume, uuid, size_bytes, sector_size, controller_id_range, address, hosts };
+            let path =
+                StandbyPath { volume, uuid, size_bytes, sector_size, reactors, controller_id_range, address, hosts };
             standby::offer(plane, &path).await
         }
         None => standby::withdraw(plane, volume).await,

@@ -155,6 +155,31 @@ impl Peers {
         call_result(tokio::time::timeout(CALL_DEADLINE, client.snapshot_replica(request)).await)
     }
 
+    /// Has a replica write what would prolong the pause of its next snapshot.
+    ///
+    /// # Errors
+    /// Fails if the replica does not respond. A preparation that has failed otherwise only prolongs the pause.
+    pub async fn prepare_snapshot(&self, member: &DesiredMember) -> Result<(), AgentError> {
+        if self.is_local(&member.replica) {
+            return match self.local.prepare_snapshot(&member.replica).await {
+                Err(error @ AgentError::Unavailable(_)) => Err(error),
+                _ => Ok(()),
+            };
+        }
+        let request = pb::PrepareSnapshotRequest { name: member.replica.clone() };
+        let mut client =
+            self.channels.client(&member.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
+        match tokio::time::timeout(CALL_DEADLINE, client.prepare_snapshot(request)).await {
+            // A node of version 0.2 does not know the call, and takes the snapshot without a preparation.
+            Ok(Err(status))
+                if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied | Code::Internal) =>
+            {
+                Ok(())
+            }
+            call => call_result(call),
+        }
+    }
+
     /// Creates a new head from a snapshot on a replica.
     ///
     /// # Errors

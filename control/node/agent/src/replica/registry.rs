@@ -104,6 +104,17 @@ impl Replicas {
         names.iter().filter_map(|name| self.context.hub.replica(name)).collect()
     }
 
+    /// Writes what a snapshot of the replica would otherwise have to write while its hosts wait.
+    ///
+    /// # Errors
+    /// Fails if the replica's disk is not open, or cannot be flushed.
+    pub async fn prepare_snapshot(&self, name: &str) -> Result<(), AgentError> {
+        let own = self.context.hub.replica(name).map(|replica| replica.disk);
+        let disk = self.disks.ready().into_iter().find(|(disk, _)| Some(disk) == own.as_ref());
+        let (_, disk) = disk.ok_or_else(|| AgentError::Unavailable(format!("replica '{name}' is on no open disk")))?;
+        Ok(disk.plane.client.addax_lvol_checkpoint(&disk.store).await?)
+    }
+
     /// Stores the description of a replica's volume in the replica label.
     ///
     /// # Errors

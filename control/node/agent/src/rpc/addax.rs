@@ -31,6 +31,8 @@ pub struct MirrorOptions {
     /// Logical sector size in bytes, if it is smaller than a block.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sector_size: Option<u32>,
+    /// Number of reactors that the volume may use. 0 means 1.
+    pub reactors: u32,
 }
 
 impl Client {

@@ -155,6 +155,12 @@ impl Client {
         self.request_long(method::bdev_uring_create.without_result(), &params, None, SLOW_DEADLINE).await
     }
 
+    /// Empties the journal of an lvstore, and flushes it.
+    pub(crate) async fn addax_lvol_checkpoint(&self, store: &Uuid) -> Result<(), RpcError> {
+        let params = LvstoreName { uuid: Some(store.to_string()), lvs_name: None };
+        self.request_within(method::addax_lvol_checkpoint, &params, FLUSH_DEADLINE).await
+    }
+
     /// Flushes the base bdev of an lvstore.
     pub(crate) async fn addax_lvol_flush_disk(&self, store: &Uuid) -> Result<DiskFaults, RpcError> {
         let params = LvstoreName { uuid: Some(store.to_string()), lvs_name: None };

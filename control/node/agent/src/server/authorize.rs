@@ -56,6 +56,7 @@ fn is_allowed(caller: &Identity, node: &str, path: &str) -> bool {
             "ListReplicas"
                 | "ActivateReplica"
                 | "RecordFacts"
+                | "PrepareSnapshot"
                 | "SnapshotReplica"
                 | "PrepareHead"
                 | "DiscardHead"

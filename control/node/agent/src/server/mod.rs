@@ -238,6 +238,15 @@ impl pb::replicas_server::Replicas for Services {
         answer(self.replicas.record_facts(&name, engine_incarnation, &facts).await.map(|()| pb::RecordFactsResponse {}))
     }
 
+    async fn prepare_snapshot(
+        &self,
+        request: Request<pb::PrepareSnapshotRequest>,
+    ) -> Answer<pb::PrepareSnapshotResponse> {
+        answer(
+            self.replicas.prepare_snapshot(&request.into_inner().name).await.map(|()| pb::PrepareSnapshotResponse {}),
+        )
+    }
+
     async fn snapshot_replica(&self, request: Request<pb::SnapshotReplicaRequest>) -> Answer<pb::ReplicaSnapshot> {
         let pb::SnapshotReplicaRequest { name, snapshot, epoch, engine_incarnation, drop_rank } = request.into_inner();
         let (snapshot, drop_rank) = match parse_ranked(&snapshot, drop_rank) {

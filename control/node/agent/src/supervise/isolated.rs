@@ -36,13 +36,16 @@ pub fn socket(of_node: &Path, port: u16) -> PathBuf {
     of_node.with_file_name(format!("{port}-{}", of_node.file_name().unwrap_or_default().display()))
 }
 
-/// Returns the configuration of the process at a port. A volume runs on one reactor, so the process gets one of the node's
-/// CPUs and the buffers of one reactor.
-fn config_at(of_node: &DataPlaneConfig, port: u16) -> DataPlaneConfig {
+/// Returns the configuration of the process at a port. It gets one of the node's CPUs, with its share of the buffers, for each of
+/// the volume's `reactors`.
+fn config_at(of_node: &DataPlaneConfig, port: u16, reactors: u32) -> DataPlaneConfig {
     let mut config = DataPlaneConfig { rpc_socket: socket(&of_node.rpc_socket, port), ..of_node.clone() };
     if let Ok(Cpus(cpus)) = parse_cpus(&of_node.cores) {
-        config.cores = format!("[{}]", cpus[usize::from(port) % cpus.len()]);
-        config.memory_mib = (of_node.memory_mib / cpus.len() as u32).max(REACTOR_MEMORY_MIB).min(of_node.memory_mib);
+        let count = reactors.clamp(1, cpus.len() as u32);
+        let own = cpus.iter().cycle().skip(usize::from(port) % cpus.len()).take(count as usize);
+        config.cores = format!("[{}]", own.map(ToString::to_string).collect::<Vec<_>>().join(","));
+        let per_reactor = (of_node.memory_mib / cpus.len() as u32).max(REACTOR_MEMORY_MIB);
+        config.memory_mib = (per_reactor * count).min(of_node.memory_mib);
     }
     config
 }
@@ -89,13 +92,14 @@ impl Isolator {
     pub(crate) fn supervise(
         &self,
         port: u16,
+        reactors: u32,
         image: watch::Receiver<String>,
         stop: &CancellationToken,
     ) -> watch::Receiver<PlaneStatus> {
         // The directory may have been lost in a power failure. If it cannot be created, the supervisor reports the
         // error.
         let _ = fs::create_dir_all(self.directory(port));
-        let config = config_at(&self.config, port);
+        let config = config_at(&self.config, port, reactors);
         let of_node =
             Supervision::new(config.program.clone(), config.args(), config.rpc_socket, self.runtime_dir.clone());
         let supervision = Supervision { runtime_dir: self.directory(port), image, ..of_node.for_one_volume() };
@@ -129,10 +133,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dedicated_processes_get_one_reactor_each_on_different_cpus() {
-        for (memory_mib, port, expected) in
-            [(512, 4421, ("[5]", 128)), (128, 4422, ("[6]", 64)), (32, 4424, ("[4]", 32))]
-        {
+    fn dedicated_processes_get_the_reactors_of_their_volumes_on_different_cpus() {
+        for (memory_mib, port, reactors, expected) in [
+            (512, 4421, 0, ("[5]", 128)),
+            (128, 4422, 1, ("[6]", 64)),
+            (32, 4424, 1, ("[4]", 32)),
+            (512, 4423, 2, ("[7,4]", 256)),
+            (128, 4424, 8, ("[4,5,6,7]", 128)),
+        ] {
             let of_node = DataPlaneConfig {
                 program: None,
                 address: ([127, 0, 0, 1], 4420).into(),
@@ -142,7 +150,7 @@ mod tests {
                 hugepages: false,
                 extra_args: Vec::new(),
             };
-            let config = config_at(&of_node, port);
+            let config = config_at(&of_node, port, reactors);
             assert_eq!((config.cores.as_str(), config.memory_mib), expected);
         }
     }

@@ -163,6 +163,11 @@ impl Plane {
         self.capabilities.contains(&capability)
     }
 
+    /// Returns the RPC parameter for a volume with `reactors` reactors. A data plane without lanes would reject it.
+    pub(crate) fn reactors_option(&self, reactors: u32) -> Option<u32> {
+        (reactors > 1 && self.can(Capability::Lanes)).then_some(reactors)
+    }
+
     /// Checks that the data plane has a capability.
     ///
     /// # Errors

@@ -306,7 +306,8 @@ impl ChannelState {
 
     fn flush(self: &Rc<Self>, core: &Core, io: Io) {
         self.rhythm.count_flush();
-        if self.is_checked() && self.volume.store.checksums.has_unwritten() {
+        // The owner core also lets the flushes that arrive during another one share the next.
+        if (self.is_checked() && self.volume.store.checksums.has_unwritten()) || self.disk.is_flushing() {
             return self.delegate(core, io);
         }
         let mark = self.volume.store.durability.mark();

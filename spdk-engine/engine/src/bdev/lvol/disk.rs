@@ -137,6 +137,11 @@ impl Disk {
         self.cache_lost.load(Ordering::Acquire)
     }
 
+    /// Whether a flush is in flight.
+    pub fn is_flushing(&self) -> bool {
+        !lock(&self.flushes).running.is_empty()
+    }
+
     /// Counts the pages that a scrub has repaired, and those that it could not repair.
     pub fn add_scrubbed(&self, report: Scrubbed) {
         let mut history = lock(&self.history);
@@ -368,7 +373,7 @@ impl IoSink for FlushSink {
         if is_cache_loss(origin.op, status) {
             self.disk.lose_cache(Some(status));
         }
-        let overlapping = lock(&self.disk.flushes).end(number);
+        let overlapping = lock(&self.disk.flushes).end(number).filter(|_| !injected::is(Bug::OverlappingFlushIgnored));
         let Some(overlapping) = overlapping.filter(|_| status.is_success() && self.disk.info.write_cache) else {
             return origin.finish(core, status);
         };

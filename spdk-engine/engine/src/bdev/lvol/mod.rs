@@ -53,6 +53,7 @@ mod window;
 use engine_app::App;
 use engine_app::rpc::Methods;
 use engine_bdev::registry::Entry;
+pub(crate) use stores::ChecksumCache;
 use stores::Lvols;
 
 /// Registers this module's RPC methods and its examiner.

@@ -12,7 +12,7 @@
 //!
 //! # Example: an lvstore is loaded, and its base bdev is removed
 //!
-//! 1. `Lvols::open` claims the base bdev, and the data core with the fewest lvstores loads the lvstore.
+//! 1. `Lvols::open` claims the base bdev, and the data core with the least load loads the lvstore.
 //! 2. No other lvstore has the same name or UUID, so the lvstore is listed and its volumes get their bdevs.
 //! 3. The removal of the base bdev begins. `Lvols::close` unregisters the volumes and waits until no core has a
 //!    channel.
@@ -42,6 +42,12 @@ use super::owner::{self, End, NewVolume, Open, Owned};
 use super::percore;
 use super::retained::Retained;
 use super::shared::{LvolBdev, Report, StoreId, StoreShared, lock};
+
+/// The size of the checksum cache of every lvstore that the process opens.
+#[derive(Default)]
+pub(crate) struct ChecksumCache {
+    pub(crate) mib_per_tib: Cell<Option<u32>>,
+}
 
 /// The module's name in the registry.
 pub const MODULE: &str = "lvol";
@@ -289,11 +295,10 @@ impl Lvols {
         Arc::clone(self.histories.borrow_mut().entry(base.to_owned()).or_default())
     }
 
-    /// The data core with the fewest stores.
+    /// The data core with the least load and the fewest stores.
     fn choose_owner(&self) -> CoreId {
         let stores = self.stores.borrow();
-        let load = |core: &CoreId| stores.iter().filter(|s| s.shared.owner == *core).count();
-        self.app.core().data_cores().into_iter().min_by_key(load).unwrap_or(engine_reactor::CONTROL)
+        self.app.core().least_loaded(|core| stores.iter().filter(|s| s.shared.owner == core).count())
     }
 
     /// Reserves a name for an lvstore that is being created.
@@ -337,6 +342,9 @@ impl Lvols {
             let give_up = move |core: &Core| owner::end(core.clone(), id, End::Abandon);
             let _ = self.app.core().call_async(owner, give_up).await;
             return Err(OpenError::Exists(name));
+        }
+        if let Some(mib_per_tib) = self.app.module(ChecksumCache::default).mib_per_tib.get() {
+            opened.shared.checksums.size_cache(mib_per_tib);
         }
         log_opened(&base_name, &opened);
         lock(&self.history(&base_name)).add_repaired(opened.report.repaired_pages);

@@ -33,9 +33,6 @@ const DELAY_MIN_NS: Nanos = 200_000;
 /// The queueing delay that is accepted on a slow disk, as a percentage of the latency of a single request. It is below 100, so that a
 /// drive that serves one request at a time rarely gets a second one.
 const DELAY_PERCENT: u64 = 60;
-/// A round with an acceptable latency asks for at least this fraction of its bytes in flight in addition. A serial disk then
-/// gets a second large request in one round of 200, which keeps that delay out of a neighbor's 99th percentile.
-const GROWTH_DIVISOR: u64 = 512;
 /// Minimum cost of a request in bytes.
 const COST_MIN: u64 = 8 << 10;
 /// The limit in bytes before a disk has been measured.
@@ -94,7 +91,20 @@ struct Sample {
     admitted_at: Nanos,
     /// Bytes that its window had in flight, including its own.
     in_flight: u64,
-    is_probe: bool,
+    step: Step,
+}
+
+/// The step of a window's measurement. Each epoch repeats them in this order.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Step {
+    /// The window admits one request at a time, to measure its latency.
+    Probe,
+    /// The window admits one request beyond its limit. Scaling alone would never lead from one request to two, and a whole round
+    /// with two would double a neighbor's latency on a serial disk.
+    Trial,
+    /// The window scales the limit after every round.
+    #[default]
+    Steer,
 }
 
 /// Derives the limit from the latencies in one window. It performs no I/O and reads no clock.
@@ -102,22 +112,39 @@ struct Sample {
 struct Pace {
     /// The epoch of the latest probe, and the mean latency that it has found.
     base: Option<(u64, Nanos)>,
-    /// Whether the window admits one request at a time, to measure its latency.
-    is_probing: bool,
+    step: Step,
     samples: u64,
     latency_sum: Nanos,
     in_flight_sum: u64,
 }
 
 impl Pace {
-    /// Records a completion under `limit` bytes. At the end of a round, returns the bytes in flight that would give the accepted
-    /// latency.
+    /// Returns the step to which a request belongs that is admitted now, or `None` if it must wait.
+    fn admit(&mut self, is_alone: bool, fits: bool) -> Option<Step> {
+        match self.step {
+            Step::Probe => is_alone.then_some(Step::Probe),
+            _ if is_alone || fits => Some(Step::Steer),
+            Step::Trial => Some(std::mem::take(&mut self.step)),
+            Step::Steer => None,
+        }
+    }
+
+    fn accepted_latency(&self) -> Option<Nanos> {
+        self.base.map(|(_, base)| base + DELAY_MIN_NS.max(base * DELAY_PERCENT / 100))
+    }
+
+    /// Records a completion under `limit` bytes. Returns the new limit at the end of a round or of a successful trial.
     fn completed(&mut self, sample: Sample, limit: u64, now: Nanos) -> Option<u64> {
-        if sample.is_probe != self.is_probing {
+        let latency = now.saturating_sub(sample.admitted_at);
+        if sample.step == Step::Trial {
+            return (latency < self.accepted_latency()?).then(|| limit.max(sample.in_flight));
+        }
+        let is_probe = sample.step == Step::Probe;
+        if is_probe != (self.step == Step::Probe) {
             return None;
         }
         self.samples += 1;
-        self.latency_sum += now.saturating_sub(sample.admitted_at);
+        self.latency_sum += latency;
         self.in_flight_sum += sample.in_flight;
         if self.samples < ROUND_SAMPLES {
             return None;
@@ -125,15 +152,16 @@ impl Pace {
         let latency = (self.latency_sum / ROUND_SAMPLES).max(1);
         let in_flight = self.in_flight_sum / ROUND_SAMPLES;
         let epoch = now / EPOCH_NS;
-        let base = if self.is_probing { Some((epoch, latency)) } else { self.base.filter(|(of, _)| *of == epoch) };
-        *self = Self { base, is_probing: base.is_none(), ..Self::default() };
-        let (_, base_latency) = base.filter(|_| !sample.is_probe)?;
-        let accepted = base_latency + DELAY_MIN_NS.max(base_latency * DELAY_PERCENT / 100);
+        if is_probe {
+            *self = Self { base: Some((epoch, latency)), step: Step::Trial, ..Self::default() };
+            return None;
+        }
+        let base = self.base.filter(|(of, _)| *of == epoch);
+        *self = Self { base, step: if base.is_some() { Step::Steer } else { Step::Probe }, ..Self::default() };
         // By Little's law, the latency of a saturated disk is proportional to the bytes in flight.
-        let proportional = in_flight.saturating_mul(accepted) / latency;
-        // That alone never leads from one request to two, so a limit with an acceptable latency also grows slowly.
-        let growing = if latency < accepted { limit + in_flight / GROWTH_DIVISOR } else { 0 };
-        Some(proportional.max(growing).min(2 * in_flight + COST_MIN))
+        let accepted = self.accepted_latency()?;
+        let proportional = (in_flight.saturating_mul(accepted) / latency).min(2 * in_flight + COST_MIN);
+        Some(limit.midpoint(if latency < accepted { proportional.max(limit) } else { proportional }))
     }
 }
 
@@ -192,8 +220,10 @@ impl Window {
     /// Starts the I/O as soon as the window has room for it.
     #[inline(never)]
     pub fn submit(self: &Rc<Self>, core: &Core, io: Io) {
-        if self.waiting.borrow().is_empty() && self.has_room(core, &io) {
-            return self.admit(core, io, false);
+        if self.waiting.borrow().is_empty()
+            && let Some(step) = self.find_room(core, &io)
+        {
+            return self.admit(core, io, Some(step).filter(|step| *step == Step::Trial));
         }
         self.waiting.borrow_mut().push_back(io);
     }
@@ -207,19 +237,21 @@ impl Window {
         (io.blocks * self.block_size).max(COST_MIN)
     }
 
-    fn has_room(&self, core: &Core, io: &Io) -> bool {
+    /// Returns the step of an I/O that may start now. The caller must admit it.
+    fn find_room(&self, core: &Core, io: &Io) -> Option<Step> {
         let in_flight = self.in_flight.get();
-        let fits = !self.pace.borrow().is_probing && in_flight + self.cost(io) <= self.sharing.limit.load(Relaxed);
-        in_flight == 0 || fits || !self.sharing.is_shared(core.now())
+        let fits = in_flight + self.cost(io) <= self.sharing.limit.load(Relaxed);
+        let is_lone_user = !self.sharing.is_shared(core.now());
+        self.pace.borrow_mut().admit(in_flight == 0, fits).or(is_lone_user.then_some(Step::Steer))
     }
 
-    fn admit(self: &Rc<Self>, core: &Core, mut io: Io, has_waited: bool) {
+    /// Starts an I/O. One that has waited or is a trial has a `step`, and is measured.
+    fn admit(self: &Rc<Self>, core: &Core, mut io: Io, step: Option<Step>) {
         let cost = self.cost(&io);
         let in_flight = self.in_flight.get() + cost;
         self.in_flight.set(in_flight);
-        let is_measured = has_waited && self.sharing.is_shared(core.now());
-        let is_probe = self.pace.borrow().is_probing;
-        let sample = is_measured.then(|| Sample { admitted_at: core.now(), in_flight, is_probe });
+        let step = step.filter(|_| self.sharing.is_shared(core.now()));
+        let sample = step.map(|step| Sample { admitted_at: core.now(), in_flight, step });
         {
             let mut admitted = self.admitted.borrow_mut();
             let entry = admitted.vacant_entry();
@@ -229,8 +261,10 @@ impl Window {
         (self.start)(core, io);
     }
 
-    fn next_admissible(&self, core: &Core) -> Option<Io> {
-        self.waiting.borrow_mut().pop_front_if(|io| self.has_room(core, io))
+    fn next_admissible(&self, core: &Core) -> Option<(Io, Step)> {
+        let mut waiting = self.waiting.borrow_mut();
+        let step = self.find_room(core, waiting.front()?)?;
+        waiting.pop_front().map(|io| (io, step))
     }
 }
 
@@ -239,11 +273,11 @@ impl IoSink for Window {
         let Admitted { origin, cost, sample } = self.admitted.borrow_mut().remove(tag as usize);
         self.in_flight.set(self.in_flight.get() - cost);
         let limit = self.sharing.limit.load(Relaxed);
-        if let Some(wanted) = sample.and_then(|sample| self.pace.borrow_mut().completed(sample, limit, core.now())) {
-            self.sharing.limit.update(Relaxed, Relaxed, |limit| limit.midpoint(wanted));
+        if let Some(limit) = sample.and_then(|sample| self.pace.borrow_mut().completed(sample, limit, core.now())) {
+            self.sharing.limit.store(limit, Relaxed);
         }
-        while let Some(io) = self.next_admissible(core) {
-            self.admit(core, io, true);
+        while let Some((io, step)) = self.next_admissible(core) {
+            self.admit(core, io, Some(step));
         }
         origin.finish(core, status);
     }
@@ -253,32 +287,40 @@ impl IoSink for Window {
 mod tests {
     use super::*;
 
-    /// Returns the mean number of requests of `cost` bytes in a window that has settled, given the latency at each depth.
-    fn settled_depth(cost: u64, latency: impl Fn(u64) -> Nanos) -> f64 {
-        const SAMPLES: usize = 2000 * ROUND_SAMPLES as usize;
+    /// Returns the mean number of requests of `cost` bytes in a full window between two times, given the latency at each depth.
+    fn mean_depth(cost: u64, times: std::ops::Range<Nanos>, latency: impl Fn(u64) -> Nanos) -> f64 {
         let mut pace = Pace::default();
         let mut limit = LIMIT_INITIAL;
-        let complete = || {
-            let depth = if pace.is_probing { 1 } else { (limit / cost).max(1) };
-            let sample = Sample { admitted_at: 0, in_flight: depth * cost, is_probe: pace.is_probing };
-            limit = pace.completed(sample, limit, latency(depth)).map_or(limit, |wanted| limit.midpoint(wanted));
-            depth
-        };
-        let depths: Vec<u64> = std::iter::repeat_with(complete).take(2 * SAMPLES).collect();
-        depths[SAMPLES..].iter().sum::<u64>() as f64 / SAMPLES as f64
+        let mut now = 0;
+        let mut depths = Vec::new();
+        while now < times.end {
+            let admit = |depth: u64| pace.admit(depth == 1, depth * cost <= limit);
+            let steps: Vec<Step> = (1..=256).map_while(admit).collect();
+            let depth = steps.len() as u64;
+            let admitted_at = now;
+            now += latency(depth);
+            for step in steps {
+                let sample = Sample { admitted_at, in_flight: depth * cost, step };
+                limit = pace.completed(sample, limit, now).unwrap_or(limit);
+            }
+            depths.extend(times.contains(&now).then_some(depth));
+        }
+        depths.iter().sum::<u64>() as f64 / depths.len() as f64
     }
 
     #[test]
     fn a_slow_serial_disk_rarely_gets_a_second_large_request() {
-        let depth = settled_depth(128 << 10, |depth| depth * 1_300_000);
+        let depth = mean_depth(128 << 10, 0..10 * NANOS_PER_S, |depth| depth * 1_300_000);
         assert!(depth < 1.01, "{depth} requests");
     }
 
     #[test]
-    fn a_disk_with_a_high_latency_keeps_its_parallelism() {
-        for cost in [COST_MIN, 128 << 10, 1 << 20] {
-            let depth = settled_depth(cost, |depth| NANOS_PER_MS.max(depth * NANOS_PER_MS / 64));
-            assert!((64.0..128.0).contains(&depth), "{depth} requests of {cost} bytes");
+    fn a_disk_with_a_high_latency_regains_its_parallelism_within_a_second() {
+        for latency in [NANOS_PER_MS, 12 * NANOS_PER_MS] {
+            for cost in [COST_MIN, 128 << 10, 1 << 20] {
+                let depth = mean_depth(cost, NANOS_PER_S..3 * NANOS_PER_S, |depth| latency.max(depth * latency / 64));
+                assert!((64.0..128.0).contains(&depth), "{depth} requests of {cost} bytes, which take {latency} ns");
+            }
         }
     }
 

@@ -19,8 +19,8 @@ use engine_app::App;
 use engine_app::rpc::{RpcError, RpcResult};
 use engine_bdev::registry::{Access, BdevEvent, Desc, Entry};
 use engine_bdev::{BdevError, BdevInfo, Chan, IoOp, awaited};
-use engine_reactor::Core;
 use engine_reactor::driver::{NANOS_PER_S, Nanos};
+use engine_reactor::{Core, CoreId};
 use engine_rpc::MetadataBlocks;
 use engine_rpc::request::{LegParams, ReadMetadata};
 use mirror_core::format::{Geometry, META_BLOCK_BYTES};
@@ -62,8 +62,8 @@ pub(super) struct Entries {
 }
 
 impl Entries {
-    pub(super) fn open(&self, core: &Core) -> Result<LegChans, BdevError> {
-        let data = self.data.open(core)?.with_block_size(self.block_size);
+    pub(super) fn open(&self, core: &Core, lanes: &[CoreId]) -> Result<LegChans, BdevError> {
+        let data = self.data.open(core)?.with_block_size(self.block_size).with_lanes(core, lanes);
         let meta = match self.meta.open(core) {
             Ok(meta) => meta,
             Err(error) => {

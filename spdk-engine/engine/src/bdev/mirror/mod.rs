@@ -1,7 +1,8 @@
 //! `mirror` bdev: the replicated volume, and its RPC methods (`addax_mirror_*`).
 //!
 //! This is the control-core side, which tracks the mirrors and their base bdevs. Each mirror runs on one data core, its
-//! home ([`device::Device`]). Hosts on other cores reach it through messages.
+//! home ([`device::Device`]). Hosts on other cores reach it through messages. If those cores are its lanes, they also perform
+//! the I/O of its legs ([`engine_bdev::lanes`]).
 //!
 //! *Invariants.* A leg's base bdev is claimed as long as the leg exists. Mirror names are unique, as are replica names
 //! within a mirror. The agent performs membership updates: an event requests one, and `addax_mirror_complete_update`
@@ -38,7 +39,7 @@ use engine_app::rpc::{Methods, RpcError, RpcResult, When};
 use engine_bdev::registry::Entry;
 use engine_bdev::{Bdev, BdevError, BdevInfo, Channel, Io, IoTypes};
 use engine_reactor::driver::{NANOS_PER_MS, Nanos};
-use engine_reactor::{CONTROL, Core, CoreId};
+use engine_reactor::{Core, CoreId};
 use engine_rpc::request::{
     AddLeg, CompleteUpdate, Configure, CreateMirror, Get, LegParams, Name, RemoveLeg, SetBootId, SetRebuildLimit,
     SetVerdict, UpdateLogged, UpdateOutcome,
@@ -92,6 +93,9 @@ pub struct MirrorBdev {
     info: BdevInfo,
     num_blocks: AtomicU64,
     home: CoreId,
+    lanes: Vec<CoreId>,
+    /// Whether a leg has ever sent digests. The legs then share the CRCs of each write.
+    sends_digests: AtomicBool,
     volume: String,
     write_through: bool,
     /// Whether hosts see sectors that are smaller than the blocks. `info` and `num_blocks` count sectors.
@@ -120,8 +124,15 @@ impl Bdev for MirrorBdev {
     fn home(&self) -> Option<CoreId> {
         Some(self.home)
     }
+    fn lanes(&self) -> &[CoreId] {
+        &self.lanes
+    }
+    fn sends_digests(&self) -> bool {
+        self.sends_digests.load(Ordering::Relaxed)
+    }
     fn driver_specific(&self) -> Value {
-        json!({ "mirror": { "volume": self.volume, "home": self.home.0 } })
+        let lanes: Vec<_> = self.lanes.iter().map(|lane| lane.0).collect();
+        json!({ "mirror": { "volume": self.volume, "home": self.home.0, "lanes": lanes } })
     }
     fn holds_guest_data(&self) -> bool {
         true
@@ -147,6 +158,10 @@ impl MirrorBdev {
             (false, true) => gate::open(&device.gate, opener, sector_size, WriteThrough::over(channel)),
             (false, false) => gate::open(&device.gate, opener, sector_size, channel),
         })
+    }
+
+    fn note_leg(&self, claims: &Claims) {
+        self.sends_digests.fetch_or(claims.data.entry().bdev.sends_digests(), Ordering::Relaxed);
     }
 
     /// Publishes the larger size after the state machine has completed an expansion.
@@ -220,10 +235,10 @@ async fn create(app: &App, request: CreateMirror) -> RpcResult<String> {
     }
     let size_of_gate = |bytes| gate_size("gated_bytes", bytes, request.size_bytes, request.block_size);
     let gated_bytes = request.options.gated_bytes.map(size_of_gate).transpose()?;
-    let load = |core: &CoreId| mirrors.homes.borrow().iter().filter(|(home, _)| home == core).count();
+    let count = |core: CoreId| mirrors.homes.borrow().iter().filter(|(home, _)| *home == core).count();
     mirrors.homes.borrow_mut().retain(|(_, mirror)| mirror.strong_count() > 0);
-    let least_loaded = || app.core().data_cores().into_iter().min_by_key(load);
-    let home = engine_app::placeholder::home_of(app, &request.volume).or_else(least_loaded).unwrap_or(CONTROL);
+    let home = engine_app::placeholder::home_of(app, &request.volume).unwrap_or_else(|| app.core().least_loaded(count));
+    let lanes = engine_bdev::lanes::choose(app.core(), home, request.options.reactors.unwrap_or(1));
     let info = BdevInfo {
         name: request.name.clone(),
         product_name: "Addax Mirror",
@@ -233,7 +248,6 @@ async fn create(app: &App, request: CreateMirror) -> RpcResult<String> {
         physical_block_size: 4096,
         optimal_io_boundary: 0,
         io_types: IoTypes { unmap: true, flush: true, reset: true, write_zeroes: true, ..IoTypes::READ_WRITE },
-        // Also set in write-through mode, because a replica on upstream SPDK may need the host's flushes.
         write_cache: true,
     };
     let num_blocks = AtomicU64::new(info.num_blocks);
@@ -242,6 +256,8 @@ async fn create(app: &App, request: CreateMirror) -> RpcResult<String> {
         info,
         num_blocks,
         home,
+        lanes: lanes.clone(),
+        sends_digests: AtomicBool::new(false),
         volume: request.volume.clone(),
         write_through,
         emulates_sectors,
@@ -261,6 +277,7 @@ async fn create(app: &App, request: CreateMirror) -> RpcResult<String> {
     let mut entries = Vec::new();
     for (index, leg) in request.legs.iter().enumerate() {
         let claims = claim(app, leg, &request.name, request.block_size, request.size_bytes)?;
+        bdev.note_leg(&claims);
         entries.push((LegId(index as u32), leg.replica.clone(), claims.entries()));
         mirror.claims.borrow_mut().insert(leg.replica.clone(), claims);
     }
@@ -270,9 +287,10 @@ async fn create(app: &App, request: CreateMirror) -> RpcResult<String> {
     let opened = app.core().call(home, move |core| -> Result<(), String> {
         let mut chans = Vec::new();
         for (leg, replica, entries) in entries {
-            chans.push((leg, replica, entries.open(core).map_err(|e| e.to_string())?));
+            chans.push((leg, replica, entries.open(core, &lanes).map_err(|e| e.to_string())?));
         }
-        let device = Device::open(core, name, params, chans, limit, checks_invariants).map_err(|e| e.to_string())?;
+        let device =
+            Device::open(core, name, params, chans, lanes, limit, checks_invariants).map_err(|e| e.to_string())?;
         if let Some(size) = gated_bytes {
             device.gate.close(size);
         }
@@ -393,13 +411,15 @@ async fn add_leg(app: &App, request: AddLeg) -> RpcResult<()> {
     };
     let claims = claim(app, &leg, &request.name, mirror.block_size, size_bytes)?;
     let entries = claims.entries();
+    mirror.bdev.note_leg(&claims);
+    let lanes = mirror.bdev.lanes.clone();
     mirror.claims.borrow_mut().insert(request.replica.clone(), claims);
     let first = mirror.next_leg.get();
     mirror.next_leg.set((first + 1) % mirror_core::LEGS_MAX as u32);
     let name = request.name.clone();
     let added = app.core().call(mirror.home, move |core| -> Result<(), String> {
         let device = Table::find(core, &name).ok_or("the mirror is gone")?;
-        let chans = entries.open(core).map_err(|e| e.to_string())?;
+        let chans = entries.open(core, &lanes).map_err(|e| e.to_string())?;
         let added = device.add_leg(core, first, replica, (leg.local, request.cloned, leg.boot_id), chans);
         added.then_some(()).ok_or_else(|| format!("the mirror has {} legs already", mirror_core::LEGS_MAX))
     });

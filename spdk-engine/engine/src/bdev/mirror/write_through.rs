@@ -1,7 +1,7 @@
 //! Write-through mode: every write is durable on all in-sync replicas before its acknowledgement (rule 1).
 //!
 //! This channel wraps the mirror's channel. Writes get forced unit access. Unmap and write-zeroes have no such flag, so
-//! they are followed by a flush and complete with its status.
+//! they are followed by a flush and complete with its status. A host's flush has nothing left to do, and completes at once (ADR 109).
 //!
 //! *Failures.* A failed write completes immediately. If the flush fails, the write completes with that error.
 
@@ -10,6 +10,7 @@ use std::rc::Rc;
 
 use engine_bdev::{Bufs, Channel, Io, IoOp, IoSink, IoStatus};
 use engine_reactor::Core;
+use nvme_wire::Status;
 
 /// Tags of the two steps.
 const CHANGE: u64 = 0;
@@ -35,8 +36,8 @@ impl<C: Channel + 'static> Channel for WriteThrough<C> {
                 let sink = Rc::new(ThenFlush { channel: Rc::clone(&self.0), host: Cell::new(Some(io)) });
                 io = Io::new(op, lba, blocks, Bufs::new(), sink, CHANGE);
             }
+            IoOp::Flush => return core.complete(io, Status::SUCCESS),
             IoOp::Read
-            | IoOp::Flush
             | IoOp::Hash
             | IoOp::ComputeChecksums { .. }
             | IoOp::MapHoles
@@ -68,7 +69,6 @@ mod tests {
     use std::cell::RefCell;
 
     use engine_app::testing::World;
-    use nvme_wire::Status;
 
     use super::*;
 
@@ -108,6 +108,7 @@ mod tests {
     fn rule_01_no_change_is_acknowledged_before_it_is_durable() {
         assert_eq!(run(IoOp::Write { fua: false }, None), (vec![IoOp::Write { fua: true }], true));
         assert_eq!(run(IoOp::Read, None), (vec![IoOp::Read], true));
+        assert_eq!(run(IoOp::Flush, None), (vec![], true));
         for op in [IoOp::Unmap, IoOp::WriteZeroes] {
             assert_eq!(run(op, None), (vec![op, IoOp::Flush], true));
             assert_eq!(run(op, Some(IoOp::Flush)), (vec![op, IoOp::Flush], false));

@@ -101,6 +101,10 @@ impl Bdev for NvmeBdev {
         Ok(Rc::new(NvmeChannel { queue, user, nsid, limits, allows_direct_io: Cell::new(false), core: core.clone() }))
     }
 
+    fn sends_digests(&self) -> bool {
+        self.shared.has_digests
+    }
+
     fn has_write_table(&self) -> bool {
         self.shared.no_replay
     }
@@ -148,8 +152,8 @@ impl Channel for NvmeChannel {
         self.allows_direct_io.set(!self.queue.replays());
     }
 
-    fn sends_digests(&self) -> bool {
-        self.queue.has_digests()
+    fn session(&self) -> Option<u64> {
+        self.queue.session()
     }
 
     fn watch_path(&self, _core: &Core, watcher: PathWatcher) {

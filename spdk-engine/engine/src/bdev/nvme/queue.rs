@@ -209,10 +209,10 @@ impl PathQueue {
         !self.shared.no_replay
     }
 
-    /// Whether the connections have data digests.
+    /// Returns the session in which the queue is connected.
     #[must_use]
-    pub fn has_digests(&self) -> bool {
-        self.shared.has_digests
+    pub fn session(&self) -> Option<u64> {
+        (self.state.get() == QueueState::Up).then(|| self.session.get())
     }
 
     /// Submits an I/O that is never replayed, without using the socket if possible.

@@ -23,7 +23,7 @@ mod volume;
 
 pub use blobstore_format::checksums::{BLOCK, Sum};
 pub use retained::{RETAINED_WORDS, Retained};
-pub use table::{Fetch, Recording};
+pub use table::{DEFAULT_CACHE_MIB_PER_TIB, Fetch, Recording};
 pub use volume::{Pass, Verified};
 
 use crate::sync::{LocalMutex, WaitList};
@@ -32,7 +32,7 @@ use std::{
     cell::{Cell, OnceCell},
     ops::Range,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex, OnceLock, PoisonError,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
@@ -47,6 +47,7 @@ pub struct Checksums {
     is_active: AtomicBool,
     is_due: AtomicBool,
     mismatches: AtomicU64,
+    cache_mib_per_tib: OnceLock<u32>,
     table: Mutex<Option<Table>>,
 }
 
@@ -120,7 +121,13 @@ impl Checksums {
     pub fn install(&self, fetch: Fetch, bytes: &[u8]) {
         let Some(codec) = self.with(|table| table.codec) else { return };
         let sums = codec.parse_table(fetch.page, bytes);
-        self.with(|table| table.install(fetch, sums));
+        let cache_mib_per_tib = self.cache_mib_per_tib.get().copied().unwrap_or(DEFAULT_CACHE_MIB_PER_TIB);
+        self.with(|table| table.install(fetch, sums, cache_mib_per_tib));
+    }
+
+    /// Replaces [`DEFAULT_CACHE_MIB_PER_TIB`]. Only the first call has an effect. With 1024, the whole table is cached.
+    pub fn size_cache(&self, mib_per_tib: u32) {
+        self.cache_mib_per_tib.get_or_init(|| mib_per_tib);
     }
 
     /// Whether data with these checksums may be returned. Otherwise the read must be repeated through [`crate::Lvol`], which

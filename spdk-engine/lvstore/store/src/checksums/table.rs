@@ -20,8 +20,10 @@ use std::{
 pub(super) const PAGES_PER_CLUSTER: u64 = CLUSTER / BLOCK;
 /// Number of pages (64 MiB, for 63 GiB of data) that every store may cache.
 const CACHED_PAGES_MIN: usize = 16384;
-/// Number of pages that a larger store may cache for each cluster of the table, which is 64 MiB per TiB.
-const CACHED_PAGES_PER_CLUSTER: usize = 2;
+/// Size of the table in MiB for each TiB of the disk, rounded down.
+const TABLE_MIB_PER_TIB: u64 = 1024;
+/// The cache that a larger store has by default, in MiB for each TiB of the disk.
+pub const DEFAULT_CACHE_MIB_PER_TIB: u32 = 64;
 
 #[derive(Default)]
 struct Page {
@@ -268,13 +270,14 @@ impl Table {
     }
 
     /// Caches a page that has been read, unless a sweep has replaced it meanwhile.
-    pub(super) fn install(&mut self, fetch: Fetch, mut sums: Box<TablePage>) {
+    pub(super) fn install(&mut self, fetch: Fetch, mut sums: Box<TablePage>, cache_mib_per_tib: u32) {
         let is_current = self.groups[(fetch.page / PAGES_PER_CLUSTER) as usize].version == fetch.version;
         let Some(page) = self.page_mut(fetch.page).filter(|page| is_current && page.cached.is_none()) else { return };
         page.apply_changes(&mut sums);
         page.cached = Some(sums);
         self.cached.push_back(fetch.page);
-        if self.cached.len() > CACHED_PAGES_MIN.max(CACHED_PAGES_PER_CLUSTER * self.groups.len())
+        let limit = self.groups.len() as u64 * PAGES_PER_CLUSTER * u64::from(cache_mib_per_tib) / TABLE_MIB_PER_TIB;
+        if self.cached.len() > CACHED_PAGES_MIN.max(limit as usize)
             && let Some(oldest) = self.cached.pop_front().and_then(|page| self.page_mut(page))
         {
             oldest.cached = None;

@@ -116,6 +116,14 @@ impl Store {
         self.inner.maintain().await
     }
 
+    /// Empties the journal and flushes the device, so that a snapshot that follows has little to write. I/O continues meanwhile.
+    pub async fn checkpoint(&self) -> Result<(), Error> {
+        let _operation = self.inner.begin(&[])?;
+        self.inner.mark_dirty().await?;
+        self.inner.checkpoint().await?;
+        self.inner.flush().await
+    }
+
     /// Makes the first writes so far durable, and independent of their checksums. Call this a few seconds after a write.
     /// Recovery cannot tell a write that was lost from one that was corrupted later, and discards both.
     pub async fn settle(&self) -> Result<(), Error> {

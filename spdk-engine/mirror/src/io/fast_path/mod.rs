@@ -74,6 +74,9 @@ impl Mirror {
         let need = if op == Op::Read { LegMask::EMPTY } else { legs };
         let started = HostOp { need, sent: legs, stage: Stage::Running, marked, ..HostOp::new(id, op, lba, blocks) };
         let HostKey { slot, generation } = self.host.insert(started);
+        if self.is_rebuilding_steadily {
+            self.pace.host_began(now, slot, !self.copies.is_idle());
+        }
         self.assign_note(slot, op, lba, blocks);
         let key = self.locks.acquire_free(lba, end, kind, LockOwner::Host(slot));
         if let Some(live) = self.host.get_mut(slot) {
@@ -138,6 +141,9 @@ impl Mirror {
     fn end_alone(&mut self, slot: u32, ok: LegMask) -> Option<HostId> {
         let op = self.host.remove(slot)?;
         self.assert_may_acknowledge(op.op, op.need.without(ok));
+        if self.is_rebuilding_steadily {
+            self.pace.host_done(self.now, slot, op.op);
+        }
         if op.marked {
             self.unmark(op.lba, op.blocks);
         }

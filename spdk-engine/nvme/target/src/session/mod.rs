@@ -406,11 +406,23 @@ impl Session {
             let most = if self.receiving > 1 { space.len().min(INPUT_BYTES_DURING_R2T) } else { space.len() };
             return Target::Payload(rest, &mut space[..most]);
         }
-        let space = self.input.space();
         // Keep the receive short, so that only the H2CData header passes through the input buffer and the data goes
-        // directly to the command's buffer.
-        let most = if self.receiving > 0 { space.len().min(INPUT_BYTES_DURING_R2T) } else { space.len() };
+        // directly to the command's buffer. The rest of a command capsule precedes that header.
+        let most = if self.receiving > 0 { self.rest_of_capsule() + INPUT_BYTES_DURING_R2T } else { usize::MAX };
+        let space = self.input.space();
+        let most = most.min(space.len());
         Target::Scratch(&mut space[..most])
+    }
+
+    /// Returns the number of bytes that the command capsule in the input still lacks.
+    fn rest_of_capsule(&self) -> usize {
+        let unread = self.input.unread();
+        match self.link.decode(unread) {
+            Ok(Decoded::Header(Pdu::CapsuleCmd(_), layout)) if self.payload.is_none() => {
+                (layout.plen as usize).saturating_sub(unread.len())
+            }
+            _ => 0,
+        }
     }
 
     /// Records that `count` bytes were received into [`Self::target`].

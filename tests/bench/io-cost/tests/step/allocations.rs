@@ -19,7 +19,7 @@ fn allocations(setup: Setup, io: Workload) -> u64 {
 #[ignore = "slow simulation"]
 fn an_io_allocates_nothing() {
     for &device in Device::value_variants() {
-        let setup = Setup { device, checksums: false, reactors: 2 };
+        let setup = Setup { checksums: false, ..Setup::new(device, 2) };
         for op in [Op::Read, Op::Write] {
             for (bytes, depth) in [(4096, 1), (4096, 32), (4096, 128), (16_384, 8), (131_072, 8)] {
                 let io = Workload { op, bytes, depth };
@@ -34,7 +34,7 @@ fn an_io_allocates_nothing() {
 fn checksums_allocate_only_for_the_batches_of_their_log() {
     for (device, replicas) in [(Device::Volume1, 1), (Device::Volume3, 3)] {
         for reactors in [1, 2] {
-            let setup = Setup { device, checksums: true, reactors };
+            let setup = Setup::new(device, reactors);
             let read = Workload { op: Op::Read, bytes: 4096, depth: 32 };
             assert_eq!(allocations(setup, read), 0, "{setup:?}");
             let writes = u64::from(BATCHES) * u64::from(read.depth) * replicas;

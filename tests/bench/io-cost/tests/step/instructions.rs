@@ -12,6 +12,8 @@ use serde::{Deserialize, Serialize};
 
 const TOLERANCE_PERCENT: f64 = 5.0;
 const DEPTH: u64 = 32;
+/// Most work per I/O of one of four reactors, relative to a single reactor.
+const BUSIEST_PERCENT: u64 = 40;
 
 /// The cost of one I/O.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
@@ -24,6 +26,12 @@ struct Cost {
     disk_ops_per_1000: u64,
     /// System calls that submit to io_uring, per 1000 I/Os.
     ring_submits_per_1000: u64,
+}
+
+fn release_binary() -> PathBuf {
+    let step = Path::new(env!("CARGO_BIN_EXE_io-cost")).with_file_name("../release/io-cost");
+    assert!(step.exists(), "{} is not built; run `make test TIER=simulation`", step.display());
+    step
 }
 
 fn record_path() -> PathBuf {
@@ -55,7 +63,7 @@ const CASES: [&str; 17] = [
 fn count(step: &Path, args: &str, batches: u64, out: &Path) -> [u64; 4] {
     let batches = batches.to_string();
     let run = Command::new("valgrind")
-        .args(["--tool=callgrind", "--toggle-collect=*turn_engine*"])
+        .args(["--tool=callgrind", "--toggle-collect=*counted_step*"])
         .arg(format!("--callgrind-out-file={}", out.display()))
         .arg(step)
         .args(args.split(' '))
@@ -119,8 +127,7 @@ fn measure(step: &Path, args: &str, dir: &Path) -> Cost {
 #[test]
 #[ignore = "needs valgrind and a release build"]
 fn an_io_costs_what_is_recorded() {
-    let step = Path::new(env!("CARGO_BIN_EXE_io-cost")).with_file_name("../release/io-cost");
-    assert!(step.exists(), "{} is not built; run `make test TIER=simulation`", step.display());
+    let step = release_binary();
     let dir = tempfile::tempdir().unwrap();
     let measured: BTreeMap<String, Cost> =
         CASES.iter().map(|args| ((*args).to_owned(), measure(&step, args, dir.path()))).collect();
@@ -146,6 +153,24 @@ fn an_io_costs_what_is_recorded() {
         assert!(now.calls_per_1000 <= then.calls_per_1000, "{name}: {now:?}, recorded {then:?}");
         assert!(now.disk_ops_per_1000 <= then.disk_ops_per_1000, "{name}: {now:?}, recorded {then:?}");
         assert!(now.ring_submits_per_1000 <= then.ring_submits_per_1000, "{name}: {now:?}, recorded {then:?}");
+    }
+}
+
+#[test]
+#[ignore = "needs valgrind and a release build"]
+fn four_reactors_divide_the_work_of_one() {
+    let dir = tempfile::tempdir().unwrap();
+    for op in ["read", "write"] {
+        let work = |reactors: u32, only: u32| {
+            let args = format!(
+                "--device volume3 --op {op} --reactors {reactors} --volume-reactors {reactors} --only-reactor {only}"
+            );
+            measure(&release_binary(), &args, dir.path()).instructions
+        };
+        let alone = work(1, 1);
+        let percent = [1, 2, 3, 4].map(|reactor| work(4, reactor) * 100 / alone);
+        println!("{op}: each reactor executes {percent:?} % of the {alone} instructions of a single one");
+        assert!(percent.iter().all(|percent| *percent <= BUSIEST_PERCENT), "{op}: {percent:?}");
     }
 }
 

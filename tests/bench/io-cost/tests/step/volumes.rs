@@ -10,7 +10,7 @@ const BATCHES: u32 = 50;
 /// Calls `check` with the replica count, the workload and the calls of each case, on nodes with two data reactors.
 fn for_each_case(checksums: bool, check: impl Fn(u64, Workload, Calls)) {
     for (device, replicas) in [(Device::Volume1, 1), (Device::Volume3, 3)] {
-        let mut step = Step::new(Setup { device, checksums, reactors: 2 }).unwrap();
+        let mut step = Step::new(Setup { checksums, ..Setup::new(device, 2) }).unwrap();
         let mut host = step.attach().unwrap();
         for (op, depth) in [(Op::Read, 1), (Op::Read, 32), (Op::Write, 1), (Op::Write, 32)] {
             let io = Workload { op, bytes: 4096, depth };
@@ -49,7 +49,7 @@ fn the_data_of_reads_and_overwrites_stays_on_one_reactor() {
 fn each_node_computes_the_crc_of_an_overwritten_block_once() {
     for (device, nodes) in [(Device::Volume1, 1), (Device::Volume3, 3)] {
         for checksums in [false, true] {
-            let mut step = Step::new(Setup { device, checksums, reactors: 2 }).unwrap();
+            let mut step = Step::new(Setup { checksums, ..Setup::new(device, 2) }).unwrap();
             let mut host = step.attach().unwrap();
             for bytes in [4096, 16 << 10, 128 << 10] {
                 let io = Workload { op: Op::Write, bytes, depth: 2 };
@@ -66,7 +66,7 @@ fn each_node_computes_the_crc_of_an_overwritten_block_once() {
 #[test]
 fn a_steady_commit_takes_two_serial_disk_operations() {
     for (reactors, bytes, depth) in [(1, 4096, 1), (2, 4096, 1), (2, 16 << 10, 4)] {
-        let mut step = Step::new(Setup { device: Device::Volume3, checksums: true, reactors }).unwrap();
+        let mut step = Step::new(Setup::new(Device::Volume3, reactors)).unwrap();
         let mut host = step.attach().unwrap();
         let write = Workload { op: Op::Write, bytes, depth };
         let flush = Workload { op: Op::Flush, bytes: 0, depth: 1 };
@@ -81,8 +81,40 @@ fn a_steady_commit_takes_two_serial_disk_operations() {
 }
 
 #[test]
+fn a_steady_commit_takes_one_disk_operation_without_a_volatile_cache() {
+    for checksums in [false, true] {
+        let mut step = Step::new(Setup { checksums, has_cache: false, ..Setup::new(Device::Volume3, 2) }).unwrap();
+        let mut host = step.attach().unwrap();
+        let write = Workload { op: Op::Write, bytes: 4096, depth: 1 };
+        let flush = Workload { op: Op::Flush, bytes: 0, depth: 1 };
+        step.warm_up(&mut host, &write, 1).unwrap();
+        let commits = [(); 5].map(|()| [write, flush].map(|io| step.serial_disk_ops(&mut host, &io).unwrap()));
+        assert_eq!(commits[2..], [[1, 0]; 3]);
+        let first_write = Workload { op: Op::FirstWrite, ..write };
+        let first_writes = [(); 3].map(|()| step.serial_disk_ops(&mut host, &first_write).unwrap());
+        assert_eq!(first_writes[2], 1, "the journal record is written with the data");
+    }
+}
+
+#[test]
+fn lanes_add_no_crc_and_no_local_network_call() {
+    let mut step = Step::new(Setup { volume_reactors: 4, ..Setup::new(Device::Volume3, 4) }).unwrap();
+    let mut host = step.attach().unwrap();
+    for op in [Op::Write, Op::Read] {
+        let io = Workload { op, bytes: 4096, depth: 30 };
+        step.warm_up(&mut host, &io, BATCHES).unwrap();
+        let before = crc_bytes_read();
+        let calls = step.run(&mut host, &io, 1).unwrap();
+        assert_eq!(calls.same_node, 0, "{io:?}: {calls:?}");
+        if op == Op::Write {
+            assert_eq!(crc_bytes_read() - before, 3 * 30 * 4096);
+        }
+    }
+}
+
+#[test]
 fn first_writes_cross_to_the_reactor_of_the_lvstore() {
-    let mut step = Step::new(Setup { device: Device::Volume3, checksums: true, reactors: 2 }).unwrap();
+    let mut step = Step::new(Setup::new(Device::Volume3, 2)).unwrap();
     let mut host = step.attach().unwrap();
     let calls = step.run(&mut host, &Workload { op: Op::FirstWrite, bytes: 4096, depth: 1 }, 4).unwrap();
     assert!(calls.cross_reactor_disk_ops >= 3 * 4, "{calls:?}");

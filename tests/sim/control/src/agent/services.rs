@@ -84,6 +84,7 @@ service! {
         list_replicas(ListReplicasRequest) -> ListReplicasResponse;
         activate_replica(ActivateReplicaRequest) -> Replica;
         record_facts(RecordFactsRequest) -> RecordFactsResponse;
+        prepare_snapshot(PrepareSnapshotRequest) -> PrepareSnapshotResponse;
         snapshot_replica(SnapshotReplicaRequest) -> ReplicaSnapshot;
         prepare_head(PrepareHeadRequest) -> PrepareHeadResponse;
         discard_head(DiscardHeadRequest) -> DiscardHeadResponse;

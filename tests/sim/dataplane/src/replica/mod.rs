@@ -381,9 +381,12 @@ impl Replica {
         Ok(())
     }
 
-    /// Returns the boot ID, which changes whenever unflushed data may have been lost.
+    /// Returns the boot ID, which changes whenever unflushed data may have been lost. A disk without a volatile cache has none.
     #[must_use]
     pub fn instance(&self, site: &Site) -> String {
+        if !site.disk_image(self.machine).has_cache() {
+            return String::new();
+        }
         let boot = if self.broken == Some(Broken::Power) { 1 } else { site.boot(self.machine) };
         format!("boot{boot}+{}", self.cache_losses.get())
     }
@@ -413,7 +416,11 @@ impl Replica {
             let idle_ns = owner.admit(fenced, &()).await?;
             let disk = owner.exported_disk().ok_or_else(|| AgentError::Unavailable("the disk is closed".to_owned()))?;
             let excess = if self.broken == Some(Broken::Idle) { 8 * NANOS_PER_S } else { 0 };
-            Ok(ReplicaFacts { volatile: true, instance: disk.boot_id.clone(), idle_ns: idle_ns + excess })
+            Ok(ReplicaFacts {
+                volatile: !disk.boot_id.is_empty(),
+                instance: disk.boot_id.clone(),
+                idle_ns: idle_ns + excess,
+            })
         })
         .await
     }

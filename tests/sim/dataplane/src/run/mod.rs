@@ -1,7 +1,8 @@
 //! One run: a volume with three replicas, hosts, and faults generated from the seed.
 //!
 //! *Machines.* Machine 0 hosts the membership store. Machines 1 to 3 have one replica each and may serve the volume.
-//! Machines 4 and 5 are the hosts. Each replica shares its disk with a [`Neighbor`].
+//! Machines 4 and 5 are the hosts. Each replica shares its disk with a [`Neighbor`]. The seed decides which disks have a volatile
+//! cache, and how many reactors the volume may use.
 //!
 //! *Checks.* The hosts' reads and writes are linearizable under all faults. After the last fault, all replicas are in
 //! sync again within [`RECOVERY_TIMEOUT_NS`], the volume closes cleanly, and all replicas are byte-for-byte identical. No replica
@@ -11,6 +12,7 @@
 //! Every fourth begins with a scenario of the engine owner, and every seed has faults of agents and their state files.
 
 mod bad_sectors;
+mod delays;
 mod owner;
 
 use std::cell::{Cell, RefCell};
@@ -24,6 +26,7 @@ use engine_reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use engine_rpc::LegState;
 use mirror_core::{Config, ConfigNumber, EngineIncarnation, Epoch, Lineage, ReplicaId};
 use mirror_sim::Rng;
+use serde_json::json;
 
 use crate::disk::{BLOCK_BYTES, Failure, FaultCounts};
 use crate::host::Hosts;
@@ -124,6 +127,10 @@ pub enum Part {
     BadSectors,
     /// One scenario of the engine owner, without the random faults after it.
     Owner,
+    /// The volume on several lanes, which stall one after another.
+    StalledLanes,
+    /// The volume on slow disks, one of which has a busy neighbor.
+    BusyDisk,
     /// The volume with all of its faults.
     Volume,
 }
@@ -142,6 +149,8 @@ enum Fault {
     Reset(usize, usize),
     /// A disk does not respond.
     Hang(usize),
+    /// A data reactor is blocked.
+    Stall(usize),
     /// The volume is requested on the given machine, whether or not its engine is still running.
     Move(usize),
     /// A disk fails one request.
@@ -161,7 +170,7 @@ impl Fault {
             | Self::Move(one)
             | Self::Fail(one, _)
             | Self::FailNeighbor(one) => Some(one),
-            Self::Cut(..) | Self::Reset(..) => None,
+            Self::Cut(..) | Self::Reset(..) | Self::Stall(_) => None,
         }
     }
 }
@@ -169,7 +178,7 @@ impl Fault {
 fn draw(rng: &mut Rng) -> Fault {
     let one = 1 + rng.index(3);
     let other = rng.index(5);
-    match rng.range(0, 130) {
+    match rng.range(0, 140) {
         0..10 => Fault::Kill(one),
         10..20 => Fault::KillDuringWrite(one),
         20..35 => Fault::PowerOff(one),
@@ -180,7 +189,8 @@ fn draw(rng: &mut Rng) -> Fault {
         100..108 => Fault::Fail(one, Failure::Write),
         108..116 => Fault::Fail(one, Failure::Flush),
         116..122 => Fault::Fail(one, Failure::NoSpace),
-        _ => Fault::FailNeighbor(one),
+        122..130 => Fault::FailNeighbor(one),
+        _ => Fault::Stall(one),
     }
 }
 
@@ -227,6 +237,8 @@ pub enum Broken {
     Idle,
     /// Disks grant their lock while a write of a killed process is in flight (late writes, rule 40).
     Lock,
+    /// Disks with a volatile cache report that they have none (flushes, rule 28).
+    Cache,
 }
 
 /// Runs one seed, or only a part of it.
@@ -240,7 +252,9 @@ pub fn run(setup: &Setup, only: Option<Part>) -> Result<Outcome, String> {
             Part::LoneDisk => crate::lone_disk::run(setup)?,
             Part::Replicas => crate::scripted_engine::run(setup)?,
             Part::FullDisk => crate::full_disk::run(setup)?,
-            Part::BadSectors | Part::Owner | Part::Volume => run_volume(setup, part)?,
+            Part::BadSectors | Part::Owner | Part::StalledLanes | Part::BusyDisk | Part::Volume => {
+                run_volume(setup, part)?
+            }
         };
     }
     Ok(outcome)
@@ -255,11 +269,20 @@ fn run_volume(setup: &Setup, part: Part) -> Result<Outcome, String> {
     let has_checksums = !seed.is_multiple_of(3);
     let replica = |machine| (machine, Replica::new(machine, MIB, seed, broken).with_checksums(has_checksums));
     let replicas: BTreeMap<usize, Replica> = REPLICAS.map(replica).collect();
-    if broken == Some(Broken::Flush) {
+    if matches!(broken, Some(Broken::Flush | Broken::Cache)) {
         REPLICAS.for_each(|machine| site.disk_image(machine).ignore_flushes());
     }
+    let mut rng = Rng::salted(seed.rotate_left(13));
+    let uncached_percent = match broken {
+        None => [0, 50, 50, 100][rng.index(4)],
+        Some(broken) => 100 * u64::from(broken == Broken::Cache),
+    };
+    REPLICAS.filter(|_| rng.percent(uncached_percent)).for_each(|machine| site.disk_image(machine).remove_cache());
+    let stalls_lanes = part == Part::StalledLanes || seed % 8 == 4;
+    let reactors = if stalls_lanes { *setup.reactors.end() } else { [1, 2, 4, 4][rng.index(4)] };
     let membership_store = MembershipStore::new(record(|error| error.to_string())?, seed);
-    let volume = Volume::new(core.clone(), Rc::clone(&site), membership_store, replicas);
+    let mut volume = Volume::new(core.clone(), Rc::clone(&site), membership_store, replicas);
+    volume.options = json!({ "reactors": reactors });
     let run = Rc::new(Run {
         core: core.clone(),
         site: Rc::clone(&site),
@@ -278,7 +301,7 @@ fn run_volume(setup: &Setup, part: Part) -> Result<Outcome, String> {
     for machine in REPLICAS {
         core.spawn(Rc::clone(&run.volume).supervise_replica(machine));
         // The hosts have to detect a broken environment without the neighbors.
-        if broken.is_none() {
+        if broken.is_none() && part != Part::StalledLanes {
             core.spawn(Rc::clone(&run).run_neighbor(machine, seed));
         }
     }
@@ -287,7 +310,7 @@ fn run_volume(setup: &Setup, part: Part) -> Result<Outcome, String> {
     core.spawn(Rc::clone(&run).play(seed, part));
     let checks = &run.volume.checks;
     let has_ended = || run.end.borrow().is_some() || checks.violation.borrow().is_some();
-    fleet.run(NODE_LEASE_NS + OPEN_NS + FAULTS_NS + 2 * RECOVERY_TIMEOUT_NS, has_ended)?;
+    fleet.run(delays::DURATION_NS + NODE_LEASE_NS + OPEN_NS + FAULTS_NS + 2 * RECOVERY_TIMEOUT_NS, has_ended)?;
     let end = checks.violation.take().map(Err).or(run.end.take()).unwrap_or(Ok(()));
     let took_ns = site.network.now();
     run.count(|outcome| *outcome += fleet.close());
@@ -381,7 +404,7 @@ impl Run {
         while self.serving.borrow().is_none() {
             self.core.sleep(10 * NANOS_PER_MS).await;
         }
-        let clients = if part == Part::Owner { 1 } else { CLIENTS };
+        let clients = if matches!(part, Part::Owner | Part::StalledLanes) { 1 } else { CLIENTS };
         for machine in HOSTS {
             let process = self.site.process(machine).ok_or("a host's engine does not run")?;
             for client in 0..clients {
@@ -390,8 +413,12 @@ impl Run {
                 there.spawn(Rc::clone(&self.hosts).client(machine, there.clone(), rng));
             }
         }
-        if part == Part::Owner {
-            self.run_owner_scenario(seed).await?;
+        if !matches!(part, Part::BadSectors | Part::Volume) {
+            match part {
+                Part::StalledLanes => self.stall_lanes().await?,
+                Part::BusyDisk => self.load_one_disk(&mut rng).await?,
+                _ => self.run_owner_scenario(seed).await?,
+            }
             self.wait_until_in_sync().await?;
             self.stop_hosts().await;
             return self.verify_hosts().await;
@@ -415,8 +442,8 @@ impl Run {
             1 | 5 => self.power_cycle_engine().await,
             2 => self.fail_over(NODE_LEASE_NS).await?,
             3 | 7 => self.run_owner_scenario(seed / 12).await?,
-            6 => self.fail_over(NANOS_PER_S / 2).await?,
-            _ => {}
+            4 => self.stall_lanes().await?,
+            _ => self.fail_over(NANOS_PER_S / 2).await?,
         }
         let until = self.core.now() + FAULTS_NS;
         self.core.spawn(Rc::clone(self).inject_agent_faults(rng.fork(), until));
@@ -529,6 +556,11 @@ impl Run {
             }
             Fault::Reset(one, other) if other != MEMBERSHIP_STORE => self.site.network.reset(one, other),
             Fault::Hang(machine) => self.site.disk_image(machine).hang_until(self.core.now() + lasts),
+            Fault::Stall(machine) => {
+                if let Some(process) = self.site.process(machine) {
+                    self.site.order(machine, Order::Stall(self.site.any_data_core(&process).id(), lasts));
+                }
+            }
             Fault::Move(machine) => self.wanted.set(machine),
             Fault::Fail(machine, failure) => self.site.disk_image(machine).fail_next(failure),
             Fault::FailNeighbor(machine) => {

@@ -6,6 +6,7 @@
 
 use addax_owner::injected::Bug as OwnerBug;
 use dataplane_sim::{Broken, Part, Setup};
+use engine_bdev::injected::Bug as LaneBug;
 use lvol_core::injected::{self, Bug};
 use mirror_core::InjectedBug;
 
@@ -65,6 +66,11 @@ found! {
     a_stale_replica_is_the_source_of_a_repair: BadSectors, InjectedBug::Rule35RepairFromAnyReplica.plant();
     a_rebuild_copies_a_lost_block_as_zeroes: BadSectors, InjectedBug::Rule35LostBecomesZeroes.plant();
     a_lost_block_stops_a_rebuild: BadSectors, InjectedBug::Rule35LostStopsRebuild.plant();
+    a_stalled_lane_counts_as_a_hung_replica: StalledLanes, InjectedBug::Rule12StalledLaneIgnored.plant();
+    a_write_completes_before_its_lane_has_performed_it: Volume, LaneBug::WriteCompletesAtHome.plant();
+    a_lane_ignores_the_session: Volume, LaneBug::SessionIgnored.plant();
+    a_lane_drops_the_data_of_a_local_read: StalledLanes, LaneBug::ExchangeDropped.plant();
+    a_flush_ignores_an_overlapping_one: LoneDisk, injected::plant(Some(Bug::OverlappingFlushIgnored));
     the_owner_takes_over_without_a_request: Owner, OwnerBug::UnrequestedTakeover.plant();
     the_owner_sends_an_unlogged_update: Owner, OwnerBug::UpdateNotSaved.plant();
     the_owner_loses_the_count_of_reopens: Owner, OwnerBug::ReopensLostWithLog.plant();

@@ -108,6 +108,15 @@ fn an_outdated_cache_and_an_interrupted_write_are_no_violations() {
     }
 }
 
+#[test]
+#[ignore = "needs a release build"]
+fn a_replica_beside_a_busy_neighbor_is_not_ejected() {
+    for seed in 0..2 {
+        let (passed, text) = run(seed, &["--only", "busy-disk"]);
+        assert!(passed, "{text}");
+    }
+}
+
 fn is_found(broken: &str) {
     let found = (0..FOUND_WITHIN).map(|seed| run(seed, &["--broken", broken])).find(|(passed, _)| !passed);
     let (_, text) = found.unwrap_or_else(|| panic!("{broken} is not found by any seed below {FOUND_WITHIN}"));
@@ -118,6 +127,12 @@ fn is_found(broken: &str) {
 #[ignore = "needs a release build"]
 fn disks_that_lie_about_flushes_are_found() {
     is_found("flush");
+}
+
+#[test]
+#[ignore = "needs a release build"]
+fn disks_that_hide_their_cache_are_found() {
+    is_found("cache");
 }
 
 #[test]

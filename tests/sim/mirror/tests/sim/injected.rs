@@ -550,8 +550,8 @@ fn every_bug_is_injected() {
             .any(|finds| source.contains(&format!("{finds}{bug},")))
     };
     let core = InjectedBug::ALL.iter().map(|bug| format!("InjectedBug::{bug:?}"));
-    // The bugs of rule 35 need unreadable blocks, so the tests of `dataplane-sim` inject them.
-    let core = core.filter(|bug| !bug.contains("Rule35"));
+    // The bugs of rule 35 need unreadable blocks, and others need lanes, so the tests of `dataplane-sim` inject them.
+    let core = core.filter(|bug| !bug.contains("Rule35") && !bug.contains("Lane"));
     let all: Vec<String> = core.chain(ModelBug::ALL.iter().map(|bug| format!("ModelBug::{bug:?}"))).collect();
     let missing: Vec<&String> = all.iter().filter(|bug| !is_injected(bug)).collect();
     assert!(missing.is_empty(), "no test injects {missing:?}");

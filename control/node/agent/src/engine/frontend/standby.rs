@@ -40,6 +40,8 @@ pub(in crate::engine) struct StandbyPath<'a> {
     pub size_bytes: u64,
     /// The logical sector size in bytes, or 0 for the default.
     pub sector_size: u32,
+    /// Number of reactors that the volume may use. 0 means 1.
+    pub reactors: u32,
     pub controller_id_range: u32,
     pub address: SocketAddr,
     pub hosts: BTreeMap<String, Keys>,
@@ -88,6 +90,7 @@ pub(in crate::engine) async fn offer(plane: &Plane, path: &StandbyPath<'_>) -> R
         uuid: Uuid::new_v5(&uuid, b"placeholder"),
         sector_size: if path.sector_size == 0 { BLOCK_SIZE } else { path.sector_size },
         size_bytes,
+        reactors: plane.reactors_option(path.reactors),
     };
     let is_reusable = plane.client.find_bdev(&name).await?.is_some_and(|found| {
         found.uuid == placeholder.uuid.to_string()

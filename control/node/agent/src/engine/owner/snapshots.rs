@@ -1,13 +1,14 @@
 //! Takes a snapshot of a volume on all in-sync replicas (consistent snapshots, rule 19).
 //!
-//! The mirror pauses host I/O, each in-sync replica takes an lvol snapshot, and the mirror commits the snapshot to the
-//! membership record.
+//! The in-sync replicas flush their disks. The mirror then pauses host I/O, each of them takes an lvol snapshot, and the mirror resumes
+//! I/O and commits the snapshot to the membership record.
 //!
 //! *Invariants.*
 //! - Each attempt has a unique ID. The record shows whether the snapshot exists and which replicas have it, and a
 //!   repeated request reads it.
 //! - A replica that fails to take the snapshot is excluded from the snapshot only if its connection is lost. A replica
 //!   that is serving I/O is not ejected because its agent failed; the snapshot fails instead.
+//! - Hosts are paused only if every connected replica has just responded.
 //! - A failed snapshot is deleted from every reachable replica that may have taken it.
 //!
 //! *Failures.* [`AgentError::Forbidden`] and [`AgentError::NoSpace`] give the reason why the snapshot does not exist.
@@ -34,7 +35,7 @@ use crate::state::DesiredMember;
 
 /// Maximum time for which host I/O is paused. It is well below the hosts' command timeout.
 const HOLD: Duration = Duration::from_secs(8);
-/// Deadline for replicas to take the snapshot. The rest of the pause is left for the membership update.
+/// Deadline for replicas to prepare the snapshot, and again to take it.
 const TAKE_DEADLINE: Duration = Duration::from_secs(4);
 /// Deadline for updating the record. It allows several attempts to settle an unknown outcome.
 const COMMIT_DEADLINE: Duration = Duration::from_secs(40);
@@ -59,7 +60,19 @@ impl EngineOwner {
         }
         self.desired.facts.check_complete()?;
         self.desired.facts.check_loaded()?;
+        let in_sync = open.legs.iter().filter(|leg| leg.state == LegState::InSync);
+        let members = in_sync.filter_map(|leg| self.desired.members.get(&leg.replica));
         let Device { client, name: mirror } = open.device.clone();
+        let peers = &self.context.peers;
+        let prepare = async |member: &DesiredMember| {
+            (member.replica.clone(), within_deadline(peers.prepare_snapshot(member)).await)
+        };
+        let prepared = join_all(members.map(prepare)).await;
+        if prepared.iter().any(|(_, answer)| answer.is_err()) {
+            // Hosts would only be paused until the same replica fails again (a majority keeps serving, rule 33).
+            let unprepared = |reason| AgentError::Forbidden(format!("cannot prepare the snapshot: {reason}"));
+            check_responses(prepared, &self.lost_replicas().await).map_err(unprepared)?;
+        }
         let id = snapshot.to_string();
         let begin = SnapshotBegin { name: mirror.clone(), snapshot: id.clone(), hold_ms: millis(HOLD) };
         let held = client.request_within(method::addax_mirror_snapshot_begin, &begin, HOLD + CALL_DEADLINE).await;
@@ -118,9 +131,7 @@ impl EngineOwner {
                 let Some(member) = member else {
                     return (name, Err(AgentError::Internal("the replica's agent is unknown".to_owned())));
                 };
-                let late = || Err(AgentError::Unavailable(format!("no response within {TAKE_DEADLINE:?}")));
-                let asked = tokio::time::timeout(TAKE_DEADLINE, self.context.peers.snapshot(&member, request));
-                (name, asked.await.unwrap_or_else(|_| late()))
+                (name, within_deadline(self.context.peers.snapshot(&member, request)).await)
             }
         };
         join_all(members.iter().map(ask)).await
@@ -144,6 +155,11 @@ impl EngineOwner {
             }
         }
     }
+}
+
+async fn within_deadline(call: impl Future<Output = Result<(), AgentError>>) -> Result<(), AgentError> {
+    let late = |_| Err(AgentError::Unavailable(format!("no response within {TAKE_DEADLINE:?}")));
+    tokio::time::timeout(TAKE_DEADLINE, call).await.unwrap_or_else(late)
 }
 
 /// Maps a mirror error to `Forbidden` if the operation definitely failed, and to `Unavailable` if the outcome is

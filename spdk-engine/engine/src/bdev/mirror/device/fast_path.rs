@@ -16,7 +16,7 @@ use std::rc::Rc;
 
 use addax_hugepages::BufSlice;
 use engine_bdev::{Bufs, Chan, Io, IoOp, IoSink, IoStatus, share};
-use engine_reactor::Core;
+use engine_reactor::{Core, CoreId};
 use mirror_core::{Answered, BlockRange, HostId, Input, IoId, LegError, LegId, LegIo, Op, Sent};
 use nvme_wire::Status;
 use nvme_wire::checksums::Mode;
@@ -55,7 +55,6 @@ pub(super) fn leg_op(op: Op) -> IoOp {
 impl Device {
     pub(super) fn open_port(self: &Rc<Self>, leg: LegId, chan: &Chan) {
         let port = Rc::new(Port { device: Rc::clone(self), leg, chan: chan.clone() });
-        self.shares_crcs.update(|shares| shares || chan.sends_digests());
         let mut ports = self.ports.borrow_mut();
         let at = leg.0 as usize;
         if ports.len() <= at {
@@ -109,21 +108,28 @@ impl Device {
             let bufs = if has_data { share(&host.bufs) } else { Bufs::new() };
             let sink = Rc::clone(port) as Rc<dyn IoSink>;
             let note = self.machine.borrow().note_of(target.leg, target.io);
-            port.chan.submit(core, Io::new(op, host.lba, host.blocks, bufs, sink, target.io.0).with_note(note));
+            let io = Io::new(op, host.lba, host.blocks, bufs, sink, target.io.0);
+            port.chan.submit(core, io.with_note(note).with_lane(host.lane));
         }
     }
 
     /// Sends an I/O to one leg.
-    pub(super) fn send_data(self: &Rc<Self>, core: &Core, target: LegIo, op: IoOp, range: BlockRange, bufs: Bufs) {
+    pub(super) fn send_data(
+        self: &Rc<Self>,
+        core: &Core,
+        target: LegIo,
+        op: IoOp,
+        range: BlockRange,
+        bufs: Bufs,
+        lane: Option<CoreId>,
+    ) {
         let ports = self.ports.borrow();
         match ports.get(target.leg.0 as usize).and_then(Option::as_ref) {
             Some(port) => {
                 let sink = Rc::clone(port) as Rc<dyn IoSink>;
                 let note = self.machine.borrow().note_of(target.leg, target.io);
-                port.chan.submit(
-                    core,
-                    Io::new(op, range.lba, u64::from(range.blocks), bufs, sink, target.io.0).with_note(note),
-                );
+                let io = Io::new(op, range.lba, u64::from(range.blocks), bufs, sink, target.io.0);
+                port.chan.submit(core, io.with_note(note).with_lane(lane));
             }
             None => self.refuse(core, target, LegError::Gone),
         }

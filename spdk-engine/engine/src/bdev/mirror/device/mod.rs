@@ -30,6 +30,7 @@ mod meta;
 mod revert;
 mod snapshot;
 mod split;
+mod stalls;
 pub(super) mod unreadable;
 mod verdicts;
 
@@ -45,7 +46,7 @@ use engine_bdev::{Bufs, Chan, Io, IoOp, IoSink, IoStatus, PathState, share};
 use engine_reactor::disk::each_part;
 use engine_reactor::driver::{NANOS_PER_S, Nanos};
 use engine_reactor::timer::TimerId;
-use engine_reactor::{CONTROL, Core};
+use engine_reactor::{CONTROL, Core, CoreId};
 use engine_rpc::{
     Event as RpcEvent, LegState, LegStatus, MirrorConfig, MirrorState, MirrorStatus, PendingUpdate, RebuildTotals,
     Rollback, StateReason,
@@ -177,8 +178,7 @@ pub struct Device {
     legs: RefCell<BTreeMap<LegId, Leg>>,
     /// Data ports of the legs, indexed by leg number.
     ports: RefCell<Vec<Option<Rc<Port>>>>,
-    /// Whether a leg has ever sent digests. The legs then share the CRCs of each write.
-    shares_crcs: Cell<bool>,
+    lane_watch: stalls::LaneWatch,
     /// In-flight metadata I/O and probe reads.
     runs: RefCell<Slab<LegRun>>,
     /// One buffer per copy slot of the state machine, allocated on first use and then kept. It holds a window's data
@@ -230,6 +230,7 @@ impl Device {
         name: String,
         params: OpenParams,
         chans: Vec<(LegId, String, LegChans)>,
+        lanes: Vec<CoreId>,
         limit: Arc<RebuildLimit>,
         checks_invariants: bool,
     ) -> Result<Rc<Self>, mirror_core::CoreError> {
@@ -253,7 +254,7 @@ impl Device {
             admitting: Cell::new(false),
             legs: RefCell::default(),
             ports: RefCell::default(),
-            shares_crcs: Cell::new(false),
+            lane_watch: stalls::LaneWatch::new(lanes),
             runs: RefCell::default(),
             copy_buffers: RefCell::default(),
             hash_key: RefCell::new(hash::fresh_key()),
@@ -534,7 +535,7 @@ impl Device {
     }
 
     /// Passes an I/O to the state machine as one command.
-    fn submit_whole(self: &Rc<Self>, core: &Core, mut io: Io) {
+    fn submit_whole(self: &Rc<Self>, core: &Core, io: Io) {
         let op = match io.op {
             IoOp::Read => Op::Read,
             IoOp::Write { fua } => Op::Write { fua },
@@ -556,9 +557,7 @@ impl Device {
         let (lba, Ok(blocks)) = (io.lba, u32::try_from(if op == Op::Flush { 0 } else { io.blocks })) else {
             return core.complete(io, Status::INVALID_FIELD.with_dnr());
         };
-        if self.shares_crcs.get() {
-            io.remember_crcs();
-        }
+        self.watch_lanes(core);
         let id = HostId(self.hosts.borrow_mut().insert(io) as u64);
         self.begin(core, id, op, BlockRange { lba, blocks });
     }
@@ -695,7 +694,8 @@ impl Device {
             _ => Bufs::new(),
         };
         let (IoOp::Write { .. }, Payload::Copy(_), Some(data)) = (op, payload, bufs.first()) else {
-            return self.send_data(core, target, op, range, bufs);
+            let lane = if let Payload::Host(id) = payload { self.lane_of(id) } else { None };
+            return self.send_data(core, target, op, range, bufs, lane);
         };
         self.copied.set(self.copied.get() + u64::from(blocks));
         self.update_share(core);
@@ -729,6 +729,10 @@ impl Device {
             let sink = Rc::clone(self) as Rc<dyn IoSink>;
             chan.submit(core, Io::new(IoOp::Reset, 0, 0, Bufs::new(), sink, NO_RUN));
         }
+    }
+
+    fn lane_of(&self, id: HostId) -> Option<CoreId> {
+        self.hosts.borrow().get(id.0 as usize)?.lane
     }
 
     /// Returns the part of a host command's buffers that belongs to `range`.
