@@ -251,7 +251,7 @@ fn external_changes_to_the_disk_are_classified() {
     bench.put(7, 0, &old[7][..1536]);
     bench.put(9, 0, &bench.read(20));
     bench.put(300, 0, &bench.read(21));
-    bench.put(11, 700, b"x");
+    bench.put(11, 700, &[!bench.read(11)[700]]);
     let (code, report) = bench.run(&["verify", "--phase", "check"]);
     assert_eq!(code, 1, "{report:#}");
     let found: Vec<(String, u64)> = report["mismatch_samples"]
