@@ -76,6 +76,9 @@ struct Args {
     /// CPUs of each data plane, which runs one reactor on each, as a mask or as a list in brackets.
     #[arg(long, value_name = "MASK", default_value = "[0,1]")]
     cores: String,
+    /// Number of reactors that each modeled volume may use.
+    #[arg(long, default_value = "2")]
+    reactors: u32,
     /// Duration of a storm, in seconds.
     #[arg(long, value_name = "SECONDS", default_value = "60")]
     storm: u64,

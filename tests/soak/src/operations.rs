@@ -101,7 +101,11 @@ impl<'a, 'env> Family<'a, 'env> {
     }
 
     fn create_command(&self, name: &str, options: &str) -> String {
-        format!("volume create {name} --disk-selector {DISK_TAG} {} {options}", self.profile.options())
+        let reactors = self.run.args.reactors;
+        format!(
+            "volume create {name} --disk-selector {DISK_TAG} --reactors {reactors} {} {options}",
+            self.profile.options()
+        )
     }
 
     /// Attaches a new volume, checks its contents and starts its host.

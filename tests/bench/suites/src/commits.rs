@@ -61,7 +61,7 @@ pub fn builds(runner: &Runner) -> Result<()> {
             &Metric::new(format!("{name}, relative to the baseline"), "IOPS", Goal::AtLeast(0.9)),
             |side| {
                 let testbed =
-                    Testbed::start_build(runner, REFERENCE_BYTES, (side == Side::Reference).then_some(baseline))?;
+                    Testbed::start_build(runner, 3, REFERENCE_BYTES, (side == Side::Reference).then_some(baseline))?;
                 iops(&testbed.small("data")?, workload)
             },
         )?;

@@ -5,7 +5,7 @@
 //! | [`runner`] | repeated and paired runs, and waits |
 //! | [`report`], [`timeline`] | the result format, its table and its plot |
 //! | [`testbed`], [`host`] | clusters, volumes and their load |
-//! | [`faults`], [`throughput`], [`commits`], [`operations`], [`target`] | the suites |
+//! | [`faults`], [`throughput`], [`commits`], [`mounted`], [`operations`], [`target`] | the suites |
 //!
 //! *Failures.* An I/O error or a timeout ends the program, and the results so far are kept. A missed goal is only
 //! marked in the report.
@@ -15,6 +15,7 @@
 mod commits;
 mod faults;
 mod host;
+mod mounted;
 mod operations;
 mod report;
 mod runner;
@@ -84,12 +85,16 @@ enum Suite {
     SnapshotWrites,
     /// Additional data-plane memory per TiB, for the largest --span.
     Memory,
-    /// I/O over the smallest --span, relative to upstream SPDK's raid1 over lvols. Needs SPDK_DIR.
+    /// I/O over the smallest --span with one replica, relative to an lvol of upstream SPDK. Needs SPDK_DIR.
     Spdk,
     /// A write and a flush at depth 1 on a small volume, relative to one without checksums.
     Commits,
     /// Shares of their rates that a light and a heavy volume keep on the same disks.
     Neighbors,
+    /// Commits and reads in a mounted volume, alone and beside a neighbor, relative to the plain device. Needs root and fio.
+    Files,
+    /// PostgreSQL on a mounted volume, relative to the plain device. Needs root, fio and Debian's postgresql.
+    Pgbench,
     /// Commits, reads and writes on a small volume, relative to the build in --baseline.
     Builds,
     /// Speed of backups and restores of --subset, and their effect on a host.
@@ -177,6 +182,8 @@ fn run(args: Args) -> Result<()> {
         (&[Suite::Spdk], throughput::spdk),
         (&[Suite::Commits], commits::alone),
         (&[Suite::Neighbors], commits::neighbors),
+        (&[Suite::Files], mounted::files),
+        (&[Suite::Pgbench], mounted::pgbench),
         (&[Suite::Builds], commits::builds),
         (&[Suite::Backups], operations::backups),
         (&[Suite::Attach], operations::attach),

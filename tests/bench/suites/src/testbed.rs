@@ -38,13 +38,13 @@ pub struct Volume<'a> {
 impl<'a> Testbed<'a> {
     /// Starts a cluster whose disks can store `bytes` each.
     pub fn start(runner: &'a Runner, bytes: u64) -> Result<Self> {
-        Self::start_build(runner, bytes, None)
+        Self::start_build(runner, 3, bytes, None)
     }
 
-    /// As [`Self::start`], but with the binaries in the directory `build` if it is given.
-    pub fn start_build(runner: &'a Runner, bytes: u64, build: Option<&Path>) -> Result<Self> {
+    /// As [`Self::start`], but with `nodes` nodes, and the binaries in the directory `build` if it is given.
+    pub fn start_build(runner: &'a Runner, nodes: u32, bytes: u64, build: Option<&Path>) -> Result<Self> {
         let options = format!("--disk-size {} {}", bytes + bytes / 64 + 4 * GIB, runner.args.up_options);
-        let mut cluster = LocalCluster::plan(3, &options.split_whitespace().collect::<Vec<_>>())?;
+        let mut cluster = LocalCluster::plan(nodes, &options.split_whitespace().collect::<Vec<_>>())?;
         if let Some(build) = build {
             cluster = cluster.of_build(build);
         }
@@ -83,7 +83,8 @@ impl<'a> Testbed<'a> {
         self.create(name, REFERENCE_BYTES, REFERENCE_BYTES, &self.runner.args.volume_options)?.filled()
     }
 
-    fn create(&self, name: &'static str, span: u64, subset: u64, options: &str) -> Result<Volume<'_>> {
+    /// Creates and attaches an empty volume with these options.
+    pub fn create(&self, name: &'static str, span: u64, subset: u64, options: &str) -> Result<Volume<'_>> {
         // The scheduler grants at most the free space of the file system at a time, so a larger volume is expanded in steps.
         let step = (free_bytes()? / 2 / GIB).max(1) * GIB;
         self.cli(&format!("volume create {name} --size {} {options}", span.min(step)))?;

@@ -91,7 +91,7 @@ pub fn memory(runner: &Runner) -> Result<()> {
     record("degraded")
 }
 
-/// Compares a volume with the stack that Longhorn v2 builds from SPDK.
+/// Compares a volume with one replica with an lvol that upstream SPDK exports.
 pub fn spdk(runner: &Runner) -> Result<()> {
     let args = &runner.args;
     let tree = PathBuf::from(std::env::var_os("SPDK_DIR").ok_or(Error::Missing("a built SPDK tree in SPDK_DIR"))?);
@@ -99,23 +99,28 @@ pub fn spdk(runner: &Runner) -> Result<()> {
     let directory = tempfile::tempdir()?;
     let (process, upstream) = start_upstream(&tree, directory.path(), span, args.subset)?;
     upstream.fill(runner)?;
-    // SPDK polls, so it would take a CPU from the other stack.
-    let signal = |signal| LocalCluster::signal(&[Pid::from_raw(process.pid().cast_signed())], signal);
-    signal(Signal::SIGSTOP)?;
-    let testbed = Testbed::start(runner, span)?;
-    let volume = testbed.volume(span, args.subset)?.filled()?;
+    // A stack that polls would take a CPU from the other one, so only one of them runs at a time.
+    let spdk = [Pid::from_raw(process.pid().cast_signed())];
+    LocalCluster::signal(&spdk, Signal::SIGSTOP)?;
+    let testbed = Testbed::start_build(runner, 1, span, None)?;
+    let volume =
+        testbed.create("data", span, args.subset, &format!("--replicas 1 {}", args.volume_options))?.filled()?;
+    let addax = testbed.cluster.processes();
+    let switch = |from: &[Pid], to: &[Pid]| {
+        LocalCluster::signal(from, Signal::SIGSTOP).and_then(|()| LocalCluster::signal(to, Signal::SIGCONT))
+    };
     for pattern in ["read", "write"] {
         for (kib, depth) in args.depth.iter().map(|depth| (4, *depth)).chain([(128, 16)]) {
             let workload = format!("--rw rand{pattern} --bs {kib}k --qd {depth}");
             let iops = |host: &Host| host.measure(runner, &workload)?.iops();
             let name = format!("Random {kib} KiB {pattern}s relative to SPDK, {}, depth {depth}", format_size(span));
-            runner.compare(&Metric::new(name, "IOPS", Goal::AtLeast(0.6)), |side| {
+            runner.compare(&Metric::new(name, "IOPS", Goal::AtLeast(0.95)), |side| {
                 if side == Side::Subject {
                     return volume.while_healthy(iops);
                 }
-                signal(Signal::SIGCONT)?;
+                switch(&addax, &spdk)?;
                 let result = iops(&upstream);
-                signal(Signal::SIGSTOP)?;
+                switch(&spdk, &addax)?;
                 result
             })?;
         }
@@ -123,51 +128,29 @@ pub fn spdk(runner: &Runner) -> Result<()> {
     Ok(())
 }
 
-/// Starts one process with raid1 over a local lvol and two lvols behind loopback TCP.
+/// Starts SPDK's target with one thin lvol in a file.
 fn start_upstream(tree: &Path, directory: &Path, span: u64, subset: u64) -> anyhow::Result<(DataPlane, Host)> {
+    const NQN: &str = "nqn.2026-11.io.addax:upstream";
     let process = DataPlane::start(Launch {
         program: tree.join("build/bin/nvmf_tgt"),
-        args: ["-m", "0x1", "--no-huge", "-s", "1024"].map(str::to_owned).to_vec(),
+        args: ["-m", "0x1", "--no-huge", "-s", "1024", "--disable-cpumask-locks"].map(str::to_owned).to_vec(),
         socket: directory.join("rpc.sock"),
         log: directory.join("log"),
     })?;
     let call = |method: &str, params: Value| process.call(method, &params);
+    let file = directory.join("disk");
+    File::create(&file)?.set_len(2 * span + GIB)?;
+    call("bdev_aio_create", json!({"name": "disk", "filename": file, "block_size": 4096}))?;
+    let lvstore = json!({"bdev_name": "disk", "lvs_name": "store", "cluster_sz": MIB / 8, "clear_method": "none",
+        "num_md_pages_per_cluster_ratio": 13});
+    call("bdev_lvol_create_lvstore", lvstore)?;
+    let lvol = json!({"lvs_name": "store", "lvol_name": "data", "size_in_mib": span / MIB, "thin_provision": true});
+    call("bdev_lvol_create", lvol)?;
     let port = e2e::spdk::free_port()?;
     let listener = json!({"trtype": "TCP", "adrfam": "IPv4", "traddr": "127.0.0.1", "trsvcid": port.to_string()});
-    let export = |number: u32, bdev: &str| {
-        let nqn = format!("nqn.2026-11.io.addax:upstream:{number}");
-        // An attached namespace is in the same process as its lvol, so it needs different identifiers.
-        let uuid = format!("10000000-0000-4000-8000-{number:012}");
-        let namespace = json!({"bdev_name": bdev, "nguid": uuid.replace('-', ""), "uuid": uuid});
-        call(
-            "nvmf_create_subsystem",
-            json!({"nqn": nqn, "allow_any_host": true, "serial_number": number.to_string()}),
-        )?;
-        call("nvmf_subsystem_add_ns", json!({"nqn": nqn, "namespace": namespace}))?;
-        call("nvmf_subsystem_add_listener", json!({"nqn": nqn, "listen_address": listener})).map(|_| nqn)
-    };
-    // Keep-alive timers would expire while the process is stopped.
-    call("bdev_nvme_set_options", json!({"keep_alive_timeout_ms": 0}))?;
     call("nvmf_create_transport", json!({"trtype": "TCP"}))?;
-    for number in 0..3 {
-        let name = format!("disk{number}");
-        let file = directory.join(&name);
-        File::create(&file)?.set_len(2 * span + GIB)?;
-        call("bdev_aio_create", json!({"name": name, "filename": file, "block_size": 4096}))?;
-        let lvstore = json!({"bdev_name": name, "lvs_name": name, "cluster_sz": MIB / 8, "clear_method": "none",
-            "num_md_pages_per_cluster_ratio": 13, "addax_journal_pages": 512});
-        call("bdev_lvol_create_lvstore", lvstore)?;
-        let lvol = json!({"lvs_name": name, "lvol_name": "data", "size_in_mib": span / MIB, "thin_provision": true});
-        call("bdev_lvol_create", lvol)?;
-        if number > 0 {
-            let mut controller = listener.clone();
-            controller["name"] = format!("remote{number}").into();
-            controller["subnqn"] = export(number, &format!("{name}/data"))?.into();
-            call("bdev_nvme_attach_controller", controller)?;
-        }
-    }
-    let bases = ["disk0/data", "remote1n1", "remote2n1"];
-    call("bdev_raid_create", json!({"name": "raid", "raid_level": "raid1", "base_bdevs": bases, "superblock": false}))?;
-    let host = Host::new(SocketAddr::from(([127, 0, 0, 1], port)), &export(0, "raid")?, span, subset);
-    Ok((process, host))
+    call("nvmf_create_subsystem", json!({"nqn": NQN, "allow_any_host": true}))?;
+    call("nvmf_subsystem_add_ns", json!({"nqn": NQN, "namespace": {"bdev_name": "store/data"}}))?;
+    call("nvmf_subsystem_add_listener", json!({"nqn": NQN, "listen_address": listener}))?;
+    Ok((process, Host::new(SocketAddr::from(([127, 0, 0, 1], port)), NQN, span, subset)))
 }
