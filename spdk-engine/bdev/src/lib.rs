@@ -297,6 +297,11 @@ impl Io {
         is_accepted
     }
 
+    /// See [`IoSink::queued`].
+    pub fn report_queued(&self, micros: u32) {
+        self.sink.queued(self.tag, micros);
+    }
+
     /// Returns `data` for a read of the same length, without copying it if the sink accepts the buffer.
     pub fn deliver(&self, data: &BufSlice) {
         if !self.sink.exchange(self.tag, data) {
@@ -326,6 +331,11 @@ pub struct Origin {
 }
 
 impl Origin {
+    /// See [`IoSink::queued`].
+    pub fn report_queued(&self, micros: u32) {
+        self.sink.queued(self.tag, micros);
+    }
+
     /// Records the I/O's statistics and notifies its submitter. Like [`IoSink::io_done`], it must be called from the
     /// core's loop.
     pub fn finish(self, core: &Core, status: IoStatus) {

@@ -53,6 +53,11 @@ enum Message {
         status: IoStatus,
         data: Option<BufSlice>,
     },
+    /// See [`IoSink::queued`].
+    Queued {
+        slot: usize,
+        micros: u32,
+    },
     /// The I/O was not submitted, because the other core is not connected in its session.
     Returned {
         slot: usize,
@@ -149,6 +154,10 @@ impl Channels {
                     io.deliver(&data);
                 }
                 core.complete(io, status);
+            }
+            Message::Queued { slot, micros } => {
+                let Some(opened) = opened() else { return };
+                opened.pending.borrow().get(slot).inspect(|io| io.report_queued(micros));
             }
             Message::Returned { slot, session } => {
                 opened().iter().for_each(|opened| opened.fall_back(core, slot, session))
@@ -270,6 +279,7 @@ impl Channel for RemoteChannel {
 struct Slot {
     command: Option<CommandId>,
     data: Option<BufSlice>,
+    queued_micros: Option<u32>,
 }
 
 /// The serving core's end of a remote channel.
@@ -303,9 +313,17 @@ impl IoSink for Served {
         self.slots.borrow_mut().get_mut(tag as usize).map(|slot| slot.data = Some(data.clone())).is_some()
     }
 
+    fn queued(&self, tag: u64, micros: u32) {
+        entry(&mut self.slots.borrow_mut(), tag as usize).queued_micros = Some(micros);
+    }
+
     fn io_done(self: Rc<Self>, core: &Core, tag: u64, status: IoStatus) {
         let slot = tag as usize;
-        let data = self.slots.borrow_mut().get_mut(slot).and_then(|slot| slot.data.take());
+        let Slot { data, queued_micros, .. } =
+            self.slots.borrow_mut().get_mut(slot).map(std::mem::take).unwrap_or_default();
+        if let Some(micros) = queued_micros {
+            self.outbox.send(core, self.from, self.number, Message::Queued { slot, micros });
+        }
         let done = Message::Done { slot, status, data: data.filter(|_| status.is_success()) };
         self.outbox.send(core, self.from, self.number, done);
     }

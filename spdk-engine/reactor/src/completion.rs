@@ -26,6 +26,8 @@ pub trait IoSink {
     fn exchange(&self, _tag: u64, _data: &BufSlice) -> bool {
         false
     }
+    /// Reports, before the success of a read or write, for how many microseconds it has waited for its share of a disk (ADR 106).
+    fn queued(&self, _tag: u64, _micros: u32) {}
     /// Returns the command that an I/O belongs to, if the submitter may abort it with `Chan::withdraw`.
     fn command(&self, _tag: u64) -> Option<CommandId> {
         None

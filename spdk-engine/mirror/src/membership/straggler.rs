@@ -7,7 +7,8 @@
 //! are healthy, it is ejected as if its grace window had expired. Its connection is reset. The replica drains the old
 //! session before it accepts a new one, so no old I/O can complete afterwards (single session, rule 13).
 //!
-//! Time in a queue that advances does not count, up to the limit of a flush: a deep queue on a slow or shared disk is no fault. Otherwise
+//! Time in a queue that advances does not count, up to the limit of a flush or, if the replica reports that it queues I/O,
+//! [`QUEUED_WINDOWS`]: a deep queue on a slow or shared disk is no fault. Otherwise
 //! the limit is absolute. [`crate::slow`] handles replicas that respond, but much more slowly than their peers.
 //!
 //! *Invariants.* A slow replica is not ejected immediately if most other replicas are slow too. A peer is *healthy*
@@ -30,6 +31,8 @@ use crate::slow::Departure;
 
 /// Timeout multiplier for flushes, which write out a disk's entire cache.
 const FLUSH_WINDOWS: u64 = 5;
+/// Timeout multiplier for I/O that waits for its share of a disk. The result stays below the 30 s after which hosts give up.
+const QUEUED_WINDOWS: u64 = 13;
 
 /// Timers of straggler detection.
 #[derive(Debug, Default)]
@@ -52,6 +55,8 @@ struct Head {
     oldest: Option<(Nanos, u32)>,
     /// A time after which the oldest I/O of the leg has completed at least once.
     advanced: Nanos,
+    /// The latest time at which the replica has started an I/O that had waited for its share of the disk.
+    dequeued: Option<Nanos>,
 }
 
 /// Outstanding I/O of a leg.
@@ -135,6 +140,12 @@ impl Mirror {
         }
     }
 
+    pub(crate) fn note_queue_of(&mut self, id: LegId, dequeued: Nanos) {
+        if let Some(head) = self.stragglers.heads.get_mut(id.0 as usize) {
+            head.dequeued = head.dequeued.max(Some(dequeued));
+        }
+    }
+
     /// Notes which legs have completed the I/O that was their oldest at the last check.
     fn note_heads(&mut self, now: Nanos) {
         let checked_at = std::mem::replace(&mut self.stragglers.checked_at, now);
@@ -158,8 +169,10 @@ impl Mirror {
             let after = |start: Nanos, windows: u64| start.saturating_add(self.options.hung_ns.saturating_mul(windows));
             for leg in entry.legs.iter() {
                 if let Some(of_leg) = outstanding.get_mut(leg.0 as usize) {
-                    let advanced = self.stragglers.heads[leg.0 as usize].advanced;
-                    let due = after(counted.max(advanced), windows).min(after(counted, FLUSH_WINDOWS));
+                    let Head { advanced, dequeued, .. } = self.stragglers.heads[leg.0 as usize];
+                    let is_queued = dequeued.is_some_and(|at| after(at, 1) > self.now);
+                    let most = after(counted, if is_queued { QUEUED_WINDOWS } else { FLUSH_WINDOWS });
+                    let due = after(counted.max(advanced), windows).min(most);
                     let known = of_leg.unwrap_or(Outstanding { due, sent: entry.sent });
                     *of_leg = Some(Outstanding { due: known.due.min(due), sent: known.sent.min(entry.sent) });
                 }

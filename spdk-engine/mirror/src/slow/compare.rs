@@ -27,6 +27,8 @@ const DELAY_DIVISOR: u64 = 10;
 pub(crate) struct Tally {
     pub(crate) count: u64,
     total_ns: Nanos,
+    /// The part of the total for which the replica has made the I/Os wait for their share of its disk.
+    queued_ns: Nanos,
 }
 
 impl Tally {
@@ -37,9 +39,18 @@ impl Tally {
         self.total_ns = self.total_ns.wrapping_add(latency);
     }
 
-    /// Adds the time for which an outstanding I/O has waited so far. It is not a sample until it completes.
+    /// Adds the time for which an outstanding I/O has waited so far. It is not a sample until it completes. On a
+    /// replica that queues I/O, only the completion tells how much of that time counts.
     pub(crate) fn add_wait(&mut self, waited: Nanos) {
         self.total_ns = self.total_ns.saturating_add(waited);
+        if self.queued_ns > 0 {
+            self.exclude(waited);
+        }
+    }
+
+    /// Excludes time for which an I/O was queued. It still counts where the replica is a peer, whose queue shows that it is saturated.
+    pub(crate) fn exclude(&mut self, queued: Nanos) {
+        self.queued_ns = self.queued_ns.saturating_add(queued);
     }
 
     /// Returns the mean latency, or `None` if there are too few samples.
@@ -88,6 +99,7 @@ pub(crate) enum Finding {
 
 /// Compares the I/O that a replica has completed in `elapsed` with the reference.
 pub(crate) fn compare(own: Tally, reference: Option<Reference>, factor: u64, elapsed: Nanos) -> Finding {
+    let own = Tally { total_ns: own.total_ns.saturating_sub(own.queued_ns), ..own };
     let (Some(mean), Some(reference)) = (own.mean(), reference) else { return Finding::Unknown };
     let excess = mean.saturating_sub(reference.mean);
     let excess_min = if reference.is_local_only { EXCESS_OVER_LOCAL_MIN_NS } else { EXCESS_MIN_NS };

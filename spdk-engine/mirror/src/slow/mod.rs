@@ -26,7 +26,7 @@ mod compare;
 mod history;
 
 use crate::LEGS_MAX;
-use crate::events::{Action, BlockRange, DropReason, Event, LegId, Nanos, Op, Payload};
+use crate::events::{Action, BlockRange, DropReason, Event, IoId, LegId, Nanos, Op, Payload};
 use crate::io::host::HostOp;
 use crate::membership::record::ReplicaId;
 use crate::mirror::legs::{Leg, LegMask, Owner, Role};
@@ -102,6 +102,17 @@ fn is_compared(leg: &Leg) -> bool {
 }
 
 impl Mirror {
+    /// Records that a replica has made an I/O wait `queued` nanoseconds for its share of a disk (ADR 106). The driver calls this before
+    /// it reports the I/O's success. The time makes the replica neither slow nor hung, but reads still prefer other replicas.
+    pub fn note_queued(&mut self, id: LegId, io: IoId, queued: Nanos) {
+        let Some((_, entry)) = self.io.get(io, id) else { return };
+        let is_host_write = !entry.reads && matches!(entry.owner, Owner::Host { .. });
+        self.note_queue_of(id, entry.sent.saturating_add(queued));
+        if let Some(leg) = self.legs.get_mut(id).filter(|_| is_host_write) {
+            leg.gauge.tallies[WRITES].exclude(queued);
+        }
+    }
+
     /// Ends the window if it is over, and sends the probes that are due.
     pub(crate) fn pump_slowness(&mut self, out: &mut Vec<Action>) {
         let length = self.options.slow_window_ns;

@@ -31,10 +31,20 @@ struct Device {
     /// The node stops for `stopped` at the start of each `period`, unless that is 0.
     stopped: Nanos,
     period: Nanos,
+    /// Percentage of each latency that the replica reports as a wait for its share of the disk.
+    queued_percent: u64,
 }
 
-const FAST: Device =
-    Device { service: MS, delay: MS / 2, lost_per_mille: 0, limit: 0, caches_reads: false, stopped: 0, period: 0 };
+const FAST: Device = Device {
+    service: MS,
+    delay: MS / 2,
+    lost_per_mille: 0,
+    limit: 0,
+    caches_reads: false,
+    stopped: 0,
+    period: 0,
+    queued_percent: 0,
+};
 const SSD: Device = Device { service: MS / 10, delay: MS / 5, ..FAST };
 const SLOW_DISK: Device = Device { service: 10 * MS, ..FAST };
 
@@ -53,6 +63,8 @@ struct Load {
     devices: Vec<Device>,
     queues: Vec<Queue>,
     agenda: BTreeMap<(Nanos, u64), Input>,
+    /// The waits that replicas report, by the key of their completions in the agenda.
+    queued: BTreeMap<(Nanos, u64), Nanos>,
     sequence: u64,
     wake: Option<(Nanos, u64)>,
     depth: u64,
@@ -85,6 +97,7 @@ impl Load {
             devices: devices.to_vec(),
             queues: vec![Queue::default(); count],
             agenda: BTreeMap::new(),
+            queued: BTreeMap::new(),
             sequence: 0,
             wake: None,
             depth,
@@ -160,7 +173,9 @@ impl Load {
                     counts[index] += u64::from(matches!(payload, Payload::Host(_)));
                     let at = self.serve(index, op);
                     let result = (self.result)(leg, lba, payload);
-                    self.schedule(at, Input::LegDone { leg, io, result });
+                    let key = self.schedule(at, Input::LegDone { leg, io, result });
+                    let queued = (at - self.now) * self.devices[index].queued_percent / 100;
+                    self.queued.extend((queued > 0).then_some((key, queued)));
                 }
                 Action::MetaIo { leg, io, op: mirror_core::MetaOp::Read { blocks, .. } } => {
                     let data = vec![0; blocks as usize * mirror_core::format::META_BLOCK_BYTES].into();
@@ -203,7 +218,10 @@ impl Load {
             }
             let Some(next) = self.agenda.first_entry().filter(|next| next.key().0 <= end) else { break };
             self.now = next.key().0;
-            let input = next.remove();
+            let (key, input) = next.remove_entry();
+            if let (Some(queued), Input::LegDone { leg, io, .. }) = (self.queued.remove(&key), &input) {
+                self.mirror.note_queued(*leg, *io, queued);
+            }
             self.apply(input);
         }
         self.now = end;
@@ -439,6 +457,22 @@ fn rule_34_a_slow_replica_rejoins_if_the_majority_needs_it() {
     load.add(2);
     load.run(40);
     assert_eq!(load.in_sync(), 2);
+}
+
+#[test]
+fn rule_34_waiting_for_a_share_of_a_disk_ejects_no_replica() {
+    let shared = |device| Device { queued_percent: 100, ..device };
+    let crowded = shared(Device { service: 400 * MS, ..FAST });
+    let unshared = Device { service: 2 * MS, ..FAST };
+    for devices in [[FAST, FAST, shared(SLOW_DISK)], [FAST, FAST, crowded], [shared(FAST), shared(FAST), unshared]] {
+        assert_eq!(Load::new(&devices, 32, 100, 1).run_until_drop(120), [], "{devices:?}");
+    }
+}
+
+#[test]
+fn rule_34_a_slow_replica_leaves_although_its_disk_is_shared() {
+    let mut load = Load::new(&[FAST, FAST, Device { queued_percent: 30, ..SLOW_DISK }], 4, 100, 1);
+    assert_eq!(load.run_until_drop(60), [(LegId(2), DropReason::Slow)]);
 }
 
 #[test]

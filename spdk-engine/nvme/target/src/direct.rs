@@ -134,6 +134,14 @@ fn slot(key: usize) -> u32 {
 }
 
 impl IoSink for DirectQueue {
+    fn queued(&self, tag: u64, micros: u32) {
+        self.commands
+            .borrow()
+            .get(tag as usize)
+            .and_then(|command| command.io.as_ref())
+            .inspect(|io| io.report_queued(micros));
+    }
+
     fn io_done(self: Rc<Self>, core: &Core, tag: u64, status: IoStatus) {
         let command = self.commands.borrow_mut().try_remove(tag as usize);
         let Some(Command { io, read, namespace, .. }) = command else { return };

@@ -548,6 +548,10 @@ impl IoSink for IoQueue {
         Some((self.key.0, tag as u16))
     }
 
+    fn queued(&self, tag: u64, micros: u32) {
+        self.conn.session().note_queued(tag as u16, micros);
+    }
+
     fn lend(&self, tag: u64, data: &BufSlice) -> bool {
         self.conn.session().lend(tag as u16, data)
     }

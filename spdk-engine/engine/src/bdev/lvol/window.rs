@@ -5,7 +5,8 @@
 //! which I/O waits steer that number so that the disk's latency stays near that of a single request ([`Pace`]).
 //!
 //! *Invariants.* A window with nothing in flight always admits one I/O, so no user waits for another's completions. Flushes, trims and
-//! metadata areas never wait. The queue depths of the upper layers bound the waiting I/O.
+//! metadata areas never wait. The queue depths of the upper layers bound the waiting I/O. The submitter learns for how long an I/O has
+//! waited, so that a mirror does not hold that time against the replica.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -169,6 +170,7 @@ impl Pace {
 struct Admitted {
     origin: Origin,
     cost: u64,
+    waited: Nanos,
     sample: Option<Sample>,
 }
 
@@ -180,7 +182,8 @@ pub struct Window {
     /// Submits an admitted I/O.
     start: Box<dyn Fn(&Core, Io)>,
     announce_at: Cell<Nanos>,
-    waiting: RefCell<VecDeque<Io>>,
+    /// The waiting I/O, each with the time of its arrival.
+    waiting: RefCell<VecDeque<(Io, Nanos)>>,
     admitted: RefCell<Slab<Admitted>>,
     /// The sum of the costs of the admitted I/O.
     in_flight: Cell<u64>,
@@ -223,14 +226,14 @@ impl Window {
         if self.waiting.borrow().is_empty()
             && let Some(step) = self.find_room(core, &io)
         {
-            return self.admit(core, io, Some(step).filter(|step| *step == Step::Trial));
+            return self.admit(core, io, 0, Some(step).filter(|step| *step == Step::Trial));
         }
-        self.waiting.borrow_mut().push_back(io);
+        self.waiting.borrow_mut().push_back((io, core.now()));
     }
 
     /// Starts all waiting I/O, because its channel is closing.
     pub fn release(&self, core: &Core) {
-        self.waiting.take().into_iter().for_each(|io| (self.start)(core, io));
+        self.waiting.take().into_iter().for_each(|(io, _)| (self.start)(core, io));
     }
 
     fn cost(&self, io: &Io) -> u64 {
@@ -246,7 +249,7 @@ impl Window {
     }
 
     /// Starts an I/O. One that has waited or is a trial has a `step`, and is measured.
-    fn admit(self: &Rc<Self>, core: &Core, mut io: Io, step: Option<Step>) {
+    fn admit(self: &Rc<Self>, core: &Core, mut io: Io, waited: Nanos, step: Option<Step>) {
         let cost = self.cost(&io);
         let in_flight = self.in_flight.get() + cost;
         self.in_flight.set(in_flight);
@@ -256,28 +259,31 @@ impl Window {
             let mut admitted = self.admitted.borrow_mut();
             let entry = admitted.vacant_entry();
             let origin = io.divert(Rc::clone(self) as Rc<dyn IoSink>, entry.key() as u64);
-            entry.insert(Admitted { origin, cost, sample });
+            entry.insert(Admitted { origin, cost, waited, sample });
         }
         (self.start)(core, io);
     }
 
-    fn next_admissible(&self, core: &Core) -> Option<(Io, Step)> {
+    fn next_admissible(&self, core: &Core) -> Option<((Io, Nanos), Step)> {
         let mut waiting = self.waiting.borrow_mut();
-        let step = self.find_room(core, waiting.front()?)?;
-        waiting.pop_front().map(|io| (io, step))
+        let step = self.find_room(core, &waiting.front()?.0)?;
+        waiting.pop_front().map(|first| (first, step))
     }
 }
 
 impl IoSink for Window {
     fn io_done(self: Rc<Self>, core: &Core, tag: u64, status: IoStatus) {
-        let Admitted { origin, cost, sample } = self.admitted.borrow_mut().remove(tag as usize);
+        let Admitted { origin, cost, waited, sample } = self.admitted.borrow_mut().remove(tag as usize);
         self.in_flight.set(self.in_flight.get() - cost);
         let limit = self.sharing.limit.load(Relaxed);
         if let Some(limit) = sample.and_then(|sample| self.pace.borrow_mut().completed(sample, limit, core.now())) {
             self.sharing.limit.store(limit, Relaxed);
         }
-        while let Some((io, step)) = self.next_admissible(core) {
-            self.admit(core, io, Some(step));
+        while let Some(((io, arrived), step)) = self.next_admissible(core) {
+            self.admit(core, io, core.now().saturating_sub(arrived), Some(step));
+        }
+        if waited > 0 && status.is_success() && matches!(origin.op, IoOp::Read | IoOp::Write { .. }) {
+            origin.report_queued(u32::try_from(waited / 1000).unwrap_or(u32::MAX));
         }
         origin.finish(core, status);
     }

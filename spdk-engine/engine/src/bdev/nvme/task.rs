@@ -234,6 +234,9 @@ impl Task {
         if self.in_flight > 0 {
             return None;
         }
+        if dw0 != 0 && status.is_success() && matches!(self.io.op, IoOp::Read | IoOp::Write { .. }) {
+            self.io.report_queued(dw0);
+        }
         match self.state {
             TaskState::AwaitingHole { hole } if hole >= self.unsent_blocks() => {
                 self.state = TaskState::ALL_SENT;

@@ -380,6 +380,12 @@ impl Session {
         fits
     }
 
+    /// Makes the completion of a read or write carry, in Dword 0, the microseconds for which it has waited for its share of a disk.
+    /// The specification reserves that field, and only the namespaces of replicas set it (ADR 106).
+    pub fn note_queued(&mut self, slot: u16, micros: u32) {
+        self.slots.get_mut(slot).queued_micros = micros;
+    }
+
     /// Returns the destination of the next receive.
     pub fn target(&mut self) -> Target<'_> {
         if self.fault.is_some() {
@@ -816,11 +822,12 @@ impl Session {
         let cid = slot.sqe.cid.get();
         let direction = slot.direction;
         let data = slot.data.take();
+        let Completion { status, dw0, dw1 } = completion;
+        let dw0 = dw0 | std::mem::take(&mut slot.queued_micros);
         self.slots.release(index);
         if self.muted {
             return;
         }
-        let Completion { status, dw0, dw1 } = completion;
         if status.is_success()
             && direction == Direction::ControllerToHost
             && let Some(data) = data

@@ -42,6 +42,8 @@ pub struct Slot {
     pub early_status: Option<Status>,
     /// Seconds for which it has waited for the host.
     pub waited_s: u8,
+    /// Microseconds for which it has waited for its share of a disk.
+    pub queued_micros: u32,
 }
 
 impl Slot {
@@ -57,6 +59,7 @@ impl Slot {
             is_large: false,
             early_status: None,
             waited_s: 0,
+            queued_micros: 0,
         }
     }
 }

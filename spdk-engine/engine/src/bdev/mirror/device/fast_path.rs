@@ -153,6 +153,10 @@ impl Device {
 }
 
 impl IoSink for Port {
+    fn queued(&self, tag: u64, micros: u32) {
+        self.device.machine.borrow_mut().note_queued(self.leg, IoId(tag), u64::from(micros) * 1000);
+    }
+
     fn exchange(&self, tag: u64, data: &BufSlice) -> bool {
         let Some(id) = self.device.machine.borrow().host_read(self.leg, IoId(tag)) else { return false };
         self.device.hosts.borrow_mut().get_mut(id.0 as usize).is_some_and(|host| host.exchange(data))
