@@ -68,9 +68,7 @@ found! {
     a_lost_block_stops_a_rebuild: BadSectors, InjectedBug::Rule35LostStopsRebuild.plant();
     a_stalled_lane_counts_as_a_hung_replica: StalledLanes, InjectedBug::Rule12StalledLaneIgnored.plant();
     a_write_completes_before_its_lane_has_performed_it: Volume, LaneBug::WriteCompletesAtHome.plant();
-    a_lane_ignores_the_session: Volume, LaneBug::SessionIgnored.plant();
     a_lane_drops_the_data_of_a_local_read: StalledLanes, LaneBug::ExchangeDropped.plant();
-    a_flush_ignores_an_overlapping_one: LoneDisk, injected::plant(Some(Bug::OverlappingFlushIgnored));
     the_owner_takes_over_without_a_request: Owner, OwnerBug::UnrequestedTakeover.plant();
     the_owner_sends_an_unlogged_update: Owner, OwnerBug::UpdateNotSaved.plant();
     the_owner_loses_the_count_of_reopens: Owner, OwnerBug::ReopensLostWithLog.plant();

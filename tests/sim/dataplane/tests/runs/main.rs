@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod injected;
+mod sessions;
 
 use std::path::Path;
 use std::process::Command;
