@@ -55,7 +55,7 @@ struct Head {
     oldest: Option<(Nanos, u32)>,
     /// A time after which the oldest I/O of the leg has completed at least once.
     advanced: Nanos,
-    /// The latest time at which the replica has started an I/O that had waited for its share of the disk.
+    /// The latest time at which the replica has completed an I/O that had waited for its share of the disk.
     dequeued: Option<Nanos>,
 }
 
@@ -140,9 +140,10 @@ impl Mirror {
         }
     }
 
-    pub(crate) fn note_queue_of(&mut self, id: LegId, dequeued: Nanos) {
+    /// Records that a leg has completed a queued I/O, no earlier than `at`. Its queue advances even if its oldest I/O is a slow flush.
+    pub(crate) fn note_queue_of(&mut self, id: LegId, at: Nanos) {
         if let Some(head) = self.stragglers.heads.get_mut(id.0 as usize) {
-            head.dequeued = head.dequeued.max(Some(dequeued));
+            head.dequeued = head.dequeued.max(Some(at.max(self.now)));
         }
     }
 
@@ -172,7 +173,7 @@ impl Mirror {
                     let Head { advanced, dequeued, .. } = self.stragglers.heads[leg.0 as usize];
                     let is_queued = dequeued.is_some_and(|at| after(at, 1) > self.now);
                     let most = after(counted, if is_queued { QUEUED_WINDOWS } else { FLUSH_WINDOWS });
-                    let due = after(counted.max(advanced), windows).min(most);
+                    let due = after(counted.max(advanced).max(dequeued.unwrap_or(0)), windows).min(most);
                     let known = of_leg.unwrap_or(Outstanding { due, sent: entry.sent });
                     *of_leg = Some(Outstanding { due: known.due.min(due), sent: known.sent.min(entry.sent) });
                 }

@@ -63,6 +63,24 @@ fn rule_12_a_queue_that_advances_has_as_long_as_a_flush() {
 }
 
 #[test]
+fn rule_12_a_replica_that_reports_a_queue_is_not_hung_behind_a_slow_flush() {
+    let mut b = Bench::of(&["a", "b", "c"]);
+    let flush = b.host(Op::Flush, 0, 0);
+    pass(&mut b, 100);
+    let writes: Vec<_> = (0..10).map(|lba| b.write(lba, 1)).collect();
+    for host in writes.iter().chain([&flush]) {
+        [0, 2].into_iter().for_each(|peer| b.reply(*host, peer, Ok(())));
+    }
+    for (number, write) in (1..).zip(writes) {
+        pass(&mut b, 800);
+        let io = b.ios_of(write)[0];
+        b.core.note_queued(io.leg, io.io, number * 700 * MS);
+        b.reply(write, 1, Ok(()));
+    }
+    assert_eq!(hung(&b), 0);
+}
+
+#[test]
 fn rule_12_a_queue_that_stops_is_hung_whatever_overtakes_it() {
     let (mut b, writes) = with_queue();
     pass(&mut b, 1500);

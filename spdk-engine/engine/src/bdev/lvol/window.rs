@@ -157,8 +157,9 @@ impl Pace {
             *self = Self { base: Some((epoch, latency)), step: Step::Trial, ..Self::default() };
             return None;
         }
-        let base = self.base.filter(|(of, _)| *of == epoch);
-        *self = Self { base, step: if base.is_some() { Step::Steer } else { Step::Probe }, ..Self::default() };
+        // The round still uses the base of an earlier epoch, because no round on a slow disk may end within one.
+        let is_current = self.base.is_some_and(|(of, _)| of == epoch);
+        *self = Self { base: self.base, step: if is_current { Step::Steer } else { Step::Probe }, ..Self::default() };
         // By Little's law, the latency of a saturated disk is proportional to the bytes in flight.
         let accepted = self.accepted_latency()?;
         let proportional = (in_flight.saturating_mul(accepted) / latency).min(2 * in_flight + COST_MIN);
@@ -318,6 +319,12 @@ mod tests {
     fn a_slow_serial_disk_rarely_gets_a_second_large_request() {
         let depth = mean_depth(128 << 10, 0..10 * NANOS_PER_S, |depth| depth * 1_300_000);
         assert!(depth < 1.01, "{depth} requests");
+    }
+
+    #[test]
+    fn the_limit_shrinks_although_a_round_takes_longer_than_an_epoch() {
+        let depth = mean_depth(16 << 10, 60 * NANOS_PER_S..120 * NANOS_PER_S, |depth| depth * 200 * NANOS_PER_MS);
+        assert!(depth < 1.1, "{depth} requests");
     }
 
     #[test]
