@@ -7,9 +7,8 @@
 //! are healthy, it is ejected as if its grace window had expired. Its connection is reset. The replica drains the old
 //! session before it accepts a new one, so no old I/O can complete afterwards (single session, rule 13).
 //!
-//! Time in a queue that advances does not count, up to the limit of a flush or, if the replica reports that it queues I/O,
-//! [`QUEUED_WINDOWS`]: a deep queue on a slow or shared disk is no fault. Otherwise
-//! the limit is absolute. [`crate::slow`] handles replicas that respond, but much more slowly than their peers.
+//! The limit is absolute, unless the replica reports that it makes I/O wait for its share of a disk (ADR 106). That disk is working, and
+//! its queue shows how long it may need for the next I/O. [`crate::slow`] handles replicas that respond, but much more slowly than their peers.
 //!
 //! *Invariants.* A slow replica is not ejected immediately if most other replicas are slow too. A peer is *healthy*
 //! only if none of its I/O has been outstanding for more than half the limit, and it has completed an I/O sent after
@@ -31,8 +30,10 @@ use crate::slow::Departure;
 
 /// Timeout multiplier for flushes, which write out a disk's entire cache.
 const FLUSH_WINDOWS: u64 = 5;
-/// Timeout multiplier for I/O that waits for its share of a disk. The result stays below the 30 s after which hosts give up.
-const QUEUED_WINDOWS: u64 = 13;
+/// A replica that reports a wait gets this multiple of it in addition, up to the limit of a flush.
+const QUEUED_FACTOR: u64 = 4;
+/// Timeout multiplier that no report extends. The result stays below the 30 s after which hosts give up.
+const WINDOWS_MAX: u64 = 13;
 
 /// Timers of straggler detection.
 #[derive(Debug, Default)]
@@ -43,20 +44,8 @@ pub(crate) struct Stragglers {
     pub(crate) since: Nanos,
     /// The legs that were hung at the last check, and those that were about to be (the faulty side leaves, rule 34).
     pub(crate) unresponsive: LegMask,
-    /// Time of the last check.
-    checked_at: Nanos,
-    heads: [Head; LEGS_MAX],
-}
-
-/// The head of a leg's queue at the last check.
-#[derive(Debug, Clone, Copy, Default)]
-struct Head {
-    /// Send time and number of the oldest outstanding I/Os.
-    oldest: Option<(Nanos, u32)>,
-    /// A time after which the oldest I/O of the leg has completed at least once.
-    advanced: Nanos,
-    /// The latest time at which the replica has completed an I/O that had waited for its share of the disk.
-    dequeued: Option<Nanos>,
+    /// For each leg, the time before which its reported queue explains outstanding I/O.
+    excused_until: [Nanos; LEGS_MAX],
 }
 
 /// Outstanding I/O of a leg.
@@ -103,7 +92,6 @@ impl Mirror {
             self.stragglers.since = now; // The check is late, so completions may have arrived without being processed.
             return;
         }
-        self.note_heads(now);
         let outstanding = self.outstanding();
         let pending_io = |l: &Leg| outstanding.get(l.id.0 as usize).copied().flatten();
         let hung = self.legs.mask(|l| l.is_sendable() && pending_io(l).is_some_and(|d| d.due <= now));
@@ -140,23 +128,14 @@ impl Mirror {
         }
     }
 
-    /// Records that a leg has completed a queued I/O, no earlier than `at`. Its queue advances even if its oldest I/O is a slow flush.
-    pub(crate) fn note_queue_of(&mut self, id: LegId, at: Nanos) {
-        if let Some(head) = self.stragglers.heads.get_mut(id.0 as usize) {
-            head.dequeued = head.dequeued.max(Some(at.max(self.now)));
-        }
-    }
-
-    /// Notes which legs have completed the I/O that was their oldest at the last check.
-    fn note_heads(&mut self, now: Nanos) {
-        let checked_at = std::mem::replace(&mut self.stragglers.checked_at, now);
-        for (id, head) in (0..).map(LegId).zip(&mut self.stragglers.heads) {
-            let sent = || self.io.in_flight().filter(|entry| entry.legs.contains(id)).map(|entry| entry.sent);
-            let first = self.legs.get(id).and_then(|_| sent().min());
-            let oldest = first.map(|first| (first, sent().filter(|sent| *sent == first).count() as u32));
-            if std::mem::replace(&mut head.oldest, oldest) != oldest {
-                head.advanced = checked_at;
-            }
+    /// Records that a leg has completed an I/O that it has made wait for `queued` nanoseconds after `sent`.
+    pub(crate) fn excuse_queue(&mut self, id: LegId, sent: Nanos, queued: Nanos) {
+        let hung = self.options.hung_ns;
+        let allowed = hung.saturating_add(queued.saturating_mul(QUEUED_FACTOR)).min(hung.saturating_mul(FLUSH_WINDOWS));
+        // The mirror's clock is as old as its last input.
+        let now = self.now.max(sent.saturating_add(queued));
+        if let Some(until) = self.stragglers.excused_until.get_mut(id.0 as usize) {
+            *until = now.saturating_add(allowed).max(*until);
         }
     }
 
@@ -167,13 +146,10 @@ impl Mirror {
             let windows = if entry.flushes() { FLUSH_WINDOWS } else { 1 };
             // Time during which the engine was suspended does not count against the leg.
             let counted = entry.sent.max(self.stragglers.since);
-            let after = |start: Nanos, windows: u64| start.saturating_add(self.options.hung_ns.saturating_mul(windows));
+            let after = |windows: u64| counted.saturating_add(self.options.hung_ns.saturating_mul(windows));
             for leg in entry.legs.iter() {
                 if let Some(of_leg) = outstanding.get_mut(leg.0 as usize) {
-                    let Head { advanced, dequeued, .. } = self.stragglers.heads[leg.0 as usize];
-                    let is_queued = dequeued.is_some_and(|at| after(at, 1) > self.now);
-                    let most = after(counted, if is_queued { QUEUED_WINDOWS } else { FLUSH_WINDOWS });
-                    let due = after(counted.max(advanced).max(dequeued.unwrap_or(0)), windows).min(most);
+                    let due = self.stragglers.excused_until[leg.0 as usize].clamp(after(windows), after(WINDOWS_MAX));
                     let known = of_leg.unwrap_or(Outstanding { due, sent: entry.sent });
                     *of_leg = Some(Outstanding { due: known.due.min(due), sent: known.sent.min(entry.sent) });
                 }

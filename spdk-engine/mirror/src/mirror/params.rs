@@ -53,8 +53,7 @@ pub struct Options {
     pub grace_ns: Nanos,
     /// Grace window after an announced restart, or when most but not all in-sync replicas are lost together.
     pub grace_long_ns: Nanos,
-    /// Time after which an unresponsive leg is reset if its peers respond. A flush, or I/O in a queue that
-    /// advances, may take five times as long.
+    /// Time after which an unresponsive leg is reset if its peers respond. A flush may take five times as long.
     pub hung_ns: Nanos,
     /// Time over which the latencies of the legs are averaged and compared (the faulty side leaves, rule 34). A slow
     /// leg is ejected after about 14 such windows. 0 disables the comparison.

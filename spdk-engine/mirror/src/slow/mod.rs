@@ -107,7 +107,7 @@ impl Mirror {
     pub fn note_queued(&mut self, id: LegId, io: IoId, queued: Nanos) {
         let Some((_, entry)) = self.io.get(io, id) else { return };
         let is_host_write = !entry.reads && matches!(entry.owner, Owner::Host { .. });
-        self.note_queue_of(id, entry.sent.saturating_add(queued));
+        self.excuse_queue(id, entry.sent, queued);
         if let Some(leg) = self.legs.get_mut(id).filter(|_| is_host_write) {
             leg.gauge.tallies[WRITES].exclude(queued);
         }

@@ -477,8 +477,8 @@ fn rule_34_a_slow_replica_leaves_although_its_disk_is_shared() {
 
 #[test]
 fn rule_34_a_slow_replica_that_was_ejected_as_hung_is_tested_too() {
-    let mut load = Load::new(&[FAST, FAST, Device { service: 400 * MS, ..FAST }], 32, 100, 1);
-    load.run(20);
+    let mut load = Load::new(&[FAST, FAST, Device { service: 100 * MS, ..FAST }], 32, 100, 1);
+    load.run(10);
     load.add(2);
     load.run(5);
     assert_eq!(load.drops, [(LegId(2), DropReason::Lost), (LegId(2), DropReason::Slow)]);

@@ -40,57 +40,36 @@ fn rule_12_a_member_that_alone_does_not_answer_is_ended_and_leaves() {
     assert_eq!(hung(&b), 1);
 }
 
-/// Returns a mirror whose leg 1 alone has 20 writes outstanding, which were sent together.
-fn with_queue() -> (Bench, Vec<HostId>) {
-    let mut b = Bench::of(&["a", "b", "c"]);
-    let writes: Vec<_> = (0..20).map(|lba| b.write(lba, 1)).collect();
-    for write in &writes {
-        [0, 2].into_iter().for_each(|peer| b.reply(*write, peer, Ok(())));
-    }
-    (b, writes)
+/// Lets leg 1 complete a write that has waited for its share of the disk.
+fn report_queue(b: &mut Bench, queued_ms: u64) {
+    let write = b.write(9, 1);
+    [0, 2].into_iter().for_each(|peer| b.reply(write, peer, Ok(())));
+    pass(b, queued_ms);
+    let io = b.ios_of(write)[0];
+    b.core.note_queued(io.leg, io.io, queued_ms * MS);
+    b.reply(write, 1, Ok(()));
 }
 
 #[test]
-fn rule_12_a_queue_that_advances_has_as_long_as_a_flush() {
-    let (mut b, writes) = with_queue();
-    for (number, write) in writes.into_iter().enumerate() {
-        pass(&mut b, 500);
-        assert_eq!(hung(&b), usize::from(number == 19), "after {number} writes");
-        if number < 19 {
-            b.reply(write, 1, Ok(()));
-        }
-    }
-}
-
-#[test]
-fn rule_12_a_replica_that_reports_a_queue_is_not_hung_behind_a_slow_flush() {
-    let mut b = Bench::of(&["a", "b", "c"]);
-    let flush = b.host(Op::Flush, 0, 0);
-    pass(&mut b, 100);
-    let writes: Vec<_> = (0..10).map(|lba| b.write(lba, 1)).collect();
-    for host in writes.iter().chain([&flush]) {
-        [0, 2].into_iter().for_each(|peer| b.reply(*host, peer, Ok(())));
-    }
-    for (number, write) in (1..).zip(writes) {
+fn rule_12_a_replica_has_longer_in_proportion_to_the_queue_that_it_reports() {
+    for (queued_ms, limit_ms) in [(0, 2000), (500, 4000), (1900, 9600)] {
+        let mut b = Bench::of(&["a", "b", "c"]);
+        report_queue(&mut b, queued_ms);
+        write_outstanding_on(&mut b, 1);
+        pass(&mut b, limit_ms - 100);
+        assert_eq!(hung(&b), 0, "after a wait of {queued_ms} ms");
         pass(&mut b, 800);
-        let io = b.ios_of(write)[0];
-        b.core.note_queued(io.leg, io.io, number * 700 * MS);
-        b.reply(write, 1, Ok(()));
+        assert_eq!(hung(&b), 1, "after a wait of {queued_ms} ms");
     }
-    assert_eq!(hung(&b), 0);
 }
 
 #[test]
-fn rule_12_a_queue_that_stops_is_hung_whatever_overtakes_it() {
-    let (mut b, writes) = with_queue();
+fn rule_12_reports_do_not_hide_an_io_that_never_completes() {
+    let mut b = Bench::of(&["a", "b", "c"]);
+    let write = write_outstanding_on(&mut b, 1);
+    (0..25).for_each(|_| report_queue(&mut b, 1000));
+    assert_eq!((hung(&b), b.result_of(write)), (0, None));
     pass(&mut b, 1500);
-    b.reply(writes[0], 1, Ok(()));
-    for _ in 0..4 {
-        assert_eq!(hung(&b), 0);
-        let later = b.write(50, 1);
-        b.reply_all(later);
-        pass(&mut b, 500);
-    }
     assert_eq!(hung(&b), 1);
 }
 

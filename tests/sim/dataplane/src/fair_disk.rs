@@ -9,7 +9,7 @@ use std::rc::Rc;
 use engine_bdev::IoOp;
 use engine_reactor::Core;
 use engine_reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
-use futures::future::{join, select};
+use futures::future::{join, join_all, select};
 use serde_json::{Value, json};
 
 use crate::disk::BLOCK_BYTES;
@@ -183,4 +183,29 @@ fn a_light_volume_stays_fast_on_a_slow_disk() {
 #[test]
 fn a_light_volume_stays_fast_on_a_fast_disk() {
     check(3_000_000_000);
+}
+
+#[test]
+fn five_deep_queues_keep_the_queue_of_a_hard_disk_short() {
+    const USERS: u64 = 5;
+    const REQUEST_NS: Nanos = 6 * NANOS_PER_MS;
+    let p90 = on_disk(100_000_000, Load::Rebuild, async |rig| {
+        let names: Vec<String> = (0..USERS).map(|number| format!("deep{number}")).collect();
+        for name in &names {
+            rig.create(name, 1).await;
+            rig.stream(name, WRITE, (LARGE_BLOCKS, 1), |number| number < 8).await;
+        }
+        rig.core.sleep(10 * NANOS_PER_S).await;
+        rig.site.disk_image(MACHINE).limit_rate(4 * BLOCK_BYTES as u64 * NANOS_PER_S / REQUEST_NS);
+        let until = rig.core.now() + 30 * NANOS_PER_S;
+        let goes_on = || {
+            let network = rig.site.network.clone();
+            move |_| network.now() < until
+        };
+        let deep = join_all(names.iter().map(|name| rig.stream(name, WRITE, (4, 32), goes_on())));
+        let (mut latencies, _) = join(rig.stream("light", IoOp::Read, (1, 1), goes_on()), deep).await;
+        latencies.sort_unstable();
+        latencies[latencies.len() * 9 / 10]
+    });
+    assert!(p90 <= 3 * USERS * REQUEST_NS, "{p90} ns");
 }

@@ -58,11 +58,19 @@ pub struct Sharing {
     shared_until: AtomicU64,
     /// Bytes that each window may have in flight.
     limit: AtomicU64,
+    /// Number of probes in flight. Meanwhile every window admits one request at a time, because a probe that measured the queues of
+    /// the others would make all of them grow.
+    probes: AtomicU64,
 }
 
 impl Default for Sharing {
     fn default() -> Self {
-        Self { latest: Mutex::default(), shared_until: AtomicU64::new(0), limit: AtomicU64::new(LIMIT_INITIAL) }
+        Self {
+            latest: Mutex::default(),
+            shared_until: AtomicU64::new(0),
+            limit: AtomicU64::new(LIMIT_INITIAL),
+            probes: AtomicU64::new(0),
+        }
     }
 }
 
@@ -244,7 +252,8 @@ impl Window {
     /// Returns the step of an I/O that may start now. The caller must admit it.
     fn find_room(&self, core: &Core, io: &Io) -> Option<Step> {
         let in_flight = self.in_flight.get();
-        let fits = in_flight + self.cost(io) <= self.sharing.limit.load(Relaxed);
+        let fits =
+            in_flight + self.cost(io) <= self.sharing.limit.load(Relaxed) && self.sharing.probes.load(Relaxed) == 0;
         let is_lone_user = !self.sharing.is_shared(core.now());
         self.pace.borrow_mut().admit(in_flight == 0, fits).or(is_lone_user.then_some(Step::Steer))
     }
@@ -255,6 +264,9 @@ impl Window {
         let in_flight = self.in_flight.get() + cost;
         self.in_flight.set(in_flight);
         let step = step.filter(|_| self.sharing.is_shared(core.now()));
+        if step == Some(Step::Probe) {
+            self.sharing.probes.fetch_add(1, Relaxed);
+        }
         let sample = step.map(|step| Sample { admitted_at: core.now(), in_flight, step });
         {
             let mut admitted = self.admitted.borrow_mut();
@@ -276,6 +288,9 @@ impl IoSink for Window {
     fn io_done(self: Rc<Self>, core: &Core, tag: u64, status: IoStatus) {
         let Admitted { origin, cost, waited, sample } = self.admitted.borrow_mut().remove(tag as usize);
         self.in_flight.set(self.in_flight.get() - cost);
+        if sample.is_some_and(|sample| sample.step == Step::Probe) {
+            self.sharing.probes.fetch_sub(1, Relaxed);
+        }
         let limit = self.sharing.limit.load(Relaxed);
         if let Some(limit) = sample.and_then(|sample| self.pace.borrow_mut().completed(sample, limit, core.now())) {
             self.sharing.limit.store(limit, Relaxed);
