@@ -65,7 +65,7 @@ fn rule_36_a_reconnection_makes_a_read_compare_again() {
 fn rule_36_the_background_resync_yields_to_hosts_and_ends() {
     let mut b = dirty(1);
     let mut milliseconds = 0;
-    while b.core.status().inherited_regions > 0 && milliseconds < 100 {
+    while b.core.status().inherited_regions > 3 && milliseconds < 100 {
         b.host(Op::Flush, 0, 0);
         b.settle_io();
         b.now += MS;
@@ -73,7 +73,13 @@ fn rule_36_the_background_resync_yields_to_hosts_and_ends() {
         assert!(b.hashes.is_empty(), "a pause follows each window");
         milliseconds += 1;
     }
-    assert!((40..50).contains(&milliseconds), "{milliseconds}");
+    assert!((32..42).contains(&milliseconds), "{milliseconds}");
+    b.advance(2 * MS);
+    b.host(Op::Flush, 0, 0);
+    b.settle_io();
+    b.now += MS;
+    (0..3).for_each(|_| match_all(&mut b));
+    assert_eq!(b.core.status().inherited_regions, 0, "the last regions need no pause");
 }
 
 #[test]

@@ -6,7 +6,7 @@
 //!   active, it processes one window at a time, and pauses after each for twice as long as the window took.
 //!
 //! *Invariants.* Host I/O never makes a region dirty and the pause is bounded, so the resync ends under any load. It is
-//! not throttled while hosts or a close wait for its end. A reconnection voids all progress within dirty regions.
+//! not throttled while hosts or a close wait for its end, or when few regions are left. A reconnection voids all progress within dirty regions.
 
 use super::{FREE, Regions, Slot, Stage};
 use crate::events::{Action, Event, LegId, Nanos, Op};
@@ -22,6 +22,9 @@ const PAUSE_FACTOR: Nanos = 2;
 const PAUSE_MAX_NS: Nanos = 200_000_000;
 /// Time without commands after which hosts count as idle.
 const IDLE_AFTER_NS: Nanos = 100_000_000;
+/// Number of dirty regions that are resynchronized without pauses, if they are a small part of the volume. The write tables stay unsealed
+/// until the last region is done, so the next restart of a rolling upgrade would otherwise make the whole bitmap dirty.
+const BRIEF_REGIONS_MAX: u32 = 256;
 /// Maximum number of dirty regions that a close waits for. It exceeds a full table plus one large deallocation.
 const CLOSE_RESYNC_REGIONS_MAX: u32 = 32_768;
 
@@ -159,7 +162,8 @@ impl Mirror {
 
     fn resync_yields(&self) -> bool {
         let are_active = self.now < self.regions.hosts_active_until;
-        self.options.paced && are_active && self.life == Lifecycle::Running && !self.flushes_wait
+        let is_brief = self.inherited_left() <= BRIEF_REGIONS_MAX.min(self.bitmap.geometry().regions() / 8);
+        self.options.paced && are_active && !is_brief && self.life == Lifecycle::Running && !self.flushes_wait
     }
 
     fn assign_regions(&mut self) {
