@@ -30,20 +30,20 @@ impl Bug {
     }
 
     #[inline]
-    pub(crate) fn is_planted(self) -> bool {
+    pub(crate) fn is_injected(self) -> bool {
         #[cfg(feature = "injected-bugs")]
-        let planted = INJECTED.get();
+        let injected = INJECTED.get();
         #[cfg(not(feature = "injected-bugs"))]
-        let planted = None;
-        planted == Some(self)
+        let injected = None;
+        injected == Some(self)
     }
 }
 
 /// Returns a sink that ignores completions.
-pub(crate) fn nobody() -> Rc<dyn IoSink> {
-    struct Nobody;
-    impl IoSink for Nobody {
+pub(crate) fn ignoring_sink() -> Rc<dyn IoSink> {
+    struct Ignoring;
+    impl IoSink for Ignoring {
         fn io_done(self: Rc<Self>, _core: &Core, _tag: u64, _status: IoStatus) {}
     }
-    Rc::new(Nobody)
+    Rc::new(Ignoring)
 }

@@ -150,7 +150,7 @@ impl Channels {
             }
             Message::Done { slot, status, data } => {
                 let Some(io) = opened().and_then(|opened| opened.take(core, slot)) else { return };
-                if let Some(data) = data.filter(|_| !Bug::ExchangeDropped.is_planted()) {
+                if let Some(data) = data.filter(|_| !Bug::ExchangeDropped.is_injected()) {
                     io.deliver(&data);
                 }
                 core.complete(io, status);
@@ -219,8 +219,8 @@ impl RemoteChannel {
         let bufs = share(&io.bufs);
         let command = io.command();
         let slot = self.pending.borrow_mut().insert(io);
-        if Bug::WriteCompletesAtHome.is_planted() && session.is_some() && matches!(op, IoOp::Write { .. }) {
-            let stand_in = Io::new(op, lba, blocks, Bufs::new(), super::injected::nobody(), 0);
+        if Bug::WriteCompletesAtHome.is_injected() && session.is_some() && matches!(op, IoOp::Write { .. }) {
+            let stand_in = Io::new(op, lba, blocks, Bufs::new(), super::injected::ignoring_sink(), 0);
             core.complete(std::mem::replace(&mut self.pending.borrow_mut()[slot], stand_in), Status::SUCCESS);
         }
         self.send(core, Message::Submit(Request { slot, op, lba, blocks, bufs, note, command, session }));
@@ -295,7 +295,7 @@ impl Served {
     #[inline]
     fn submit(self: &Rc<Self>, core: &Core, Request { slot, op, lba, blocks, bufs, note, command, session }: Request) {
         let other_session = session.filter(|session| self.channel.session() != Some(*session));
-        if let Some(session) = other_session.filter(|_| !Bug::SessionIgnored.is_planted()) {
+        if let Some(session) = other_session.filter(|_| !Bug::SessionIgnored.is_injected()) {
             return self.outbox.send(core, self.from, self.number, Message::Returned { slot, session });
         }
         entry(&mut self.slots.borrow_mut(), slot).command = command;
