@@ -202,7 +202,7 @@ impl DiskFile {
     /// Returns whether a completed write may still be in a volatile cache.
     ///
     /// An operator can enable a drive's cache at any time. The answer `false` therefore depends on a check that began at most
-    /// [`UNCACHED_NS`] ago. Another thread repeats the check, because sysfs can block while a drive hangs.
+    /// 100 ms ago. Another thread repeats the check, because sysfs can block while a drive hangs.
     pub fn needs_flush(self: &Arc<Self>, core: &Core) -> bool {
         let now = core.now();
         if let Some(queue) = &self.uncached_queue
