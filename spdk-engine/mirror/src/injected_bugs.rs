@@ -50,6 +50,8 @@ pub enum InjectedBug {
     Rule01AnySource,
     /// A replica that reconnects after losing unflushed writes stays in sync.
     Rule01CacheLossIgnored,
+    /// A host's flush counts as done before the replica has completed it.
+    Rule01FlushedWhenSent,
     /// Overlapping writes run at the same time.
     Rule02NoOverlapOrder,
     /// Reads do not wait for unacknowledged writes, nor writes for reads.
@@ -89,6 +91,8 @@ pub enum InjectedBug {
     Rule15OpenKeepsUnpromoted,
     /// Reads complete without a valid read lease.
     Rule16NoReadGate,
+    /// A host's flush renews the read lease although no replica has completed it.
+    Rule16FlushRenewsLease,
     /// The new engine does not wait for the old engine's lease to expire.
     Rule16NoWait,
     /// Data is sent before the bit of its region is durable.

@@ -392,3 +392,42 @@ impl DiskOp {
         self.iov.is_empty()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use addax_hugepages::{BufPool, MapPolicy, PoolConfig};
+
+    use super::*;
+    use crate::driver::Driver;
+    use crate::epoll::EpollDriver;
+    use crate::stepped::SteppedReactor;
+
+    #[test]
+    fn rule_28_a_drive_is_flushed_again_once_its_cache_is_enabled_or_unknown() {
+        let queue = tempfile::tempdir().unwrap();
+        let mut file = Arc::into_inner(DiskFile::simulated(0, 4096, true)).unwrap();
+        file.uncached_queue = Some(queue.path().to_owned());
+        let file = Arc::new(file);
+        let pool = BufPool::new(PoolConfig { policy: MapPolicy::plain(), ..PoolConfig::default() }).unwrap();
+        let driver: Box<dyn Driver> = Box::new(EpollDriver::new().unwrap());
+        let mut reactor = SteppedReactor::for_process([driver], &pool).remove(0);
+        // Checks the attribute once, and returns for how long the result allows flushes to be skipped.
+        let mut check = |attribute: &str| {
+            std::fs::write(queue.path().join("write_cache"), attribute).unwrap();
+            file.next_cache_check.store(0, Relaxed);
+            let began = reactor.core().now();
+            file.needs_flush(reactor.core());
+            while file.next_cache_check.load(Relaxed) == Nanos::MAX {
+                reactor.step();
+                std::thread::yield_now();
+            }
+            file.uncached_until.load(Relaxed).saturating_sub(began)
+        };
+        for attribute in ["write back\n", ""] {
+            assert_eq!(check("write through\n"), UNCACHED_NS);
+            assert_eq!(check(attribute), 0, "{attribute:?}");
+        }
+        assert!(file.needs_flush(reactor.core()));
+        reactor.dismantle();
+    }
+}

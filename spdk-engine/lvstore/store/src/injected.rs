@@ -37,6 +37,10 @@ pub enum Bug {
     FlushFailureNotRecorded,
     /// The engine treats a flush that fails for lack of space as a cache loss.
     NoSpaceIsCacheLoss,
+    /// The engine reports a flush as successful before an overlapping one, which may fail, has ended.
+    OverlappingFlushIgnored,
+    /// A flush of a volume leaves its waiting checksum records unwritten.
+    FlushLeavesRecords,
     /// The record of a first write has no checksum.
     NoChecksum,
     /// Recovery does not verify the data of unsettled records.

@@ -191,6 +191,9 @@ impl Lvol {
         if injected::is(Bug::NoFlush) {
             return Ok(());
         }
+        if injected::is(Bug::FlushLeavesRecords) {
+            return Box::pin(self.inner.flush_device()).await;
+        }
         self.inner.flush().await
     }
 

@@ -339,12 +339,26 @@ impl Mirror {
         if op.op == Op::Flush {
             for leg in todo.iter() {
                 self.send(leg, owner, op.op, op.range(), payload, out);
+                #[cfg(feature = "injected-bugs")]
+                self.inject_early_flush(leg);
             }
             return;
         }
         let ids = self.record_sent(todo, owner, op.op, None);
         let (op, lba, blocks) = (op.op, op.lba, op.blocks);
         out.extend(todo.iter().map(|leg| Action::LegIo { leg, io: ids.on(leg), op, lba, blocks, payload }));
+    }
+
+    /// Injected bugs: a flush has an effect that only its completion may have.
+    #[cfg(feature = "injected-bugs")]
+    fn inject_early_flush(&mut self, id: LegId) {
+        let Some(leg) = self.legs.get_mut(id) else { return };
+        if injected!(self.options, Rule01FlushedWhenSent) {
+            leg.changes_flushed = leg.changes;
+        }
+        if injected!(self.options, Rule16FlushRenewsLease) {
+            leg.confirmed = Some(self.now);
+        }
     }
 
     /// Sends a read to an in-sync replica that has not failed it yet. Waits if all remaining replicas are disconnected.

@@ -5,7 +5,8 @@
 //! discard zeroes, and whether the disk is blank at first.
 //!
 //! *Cache loss.* A power loss or a failed flush drops the cache. Each 512-byte sector that was written since the last
-//! flush then takes any of the values that it had since then, so writes may be lost, torn and reordered.
+//! flush then takes any of the values that it had since then, so writes may be lost, torn and reordered. As in Linux,
+//! only one flush reports a loss, and it does so late. Flushes that complete meanwhile succeed without having any effect.
 //!
 //! *No cache.* On a disk without a volatile cache, a write is durable once it has ended. As with a real block device, the bdev
 //! completes flushes itself (ADR 109).
@@ -42,6 +43,8 @@ pub const DISK_BYTES: u64 = 64 << 20;
 pub const DISK_BLOCKS: u64 = DISK_BYTES / BLOCK_BYTES as u64;
 /// Minimum and maximum I/O latency.
 const LATENCY_NS: (Nanos, Nanos) = (15_000, 120_000);
+/// Additional latency of a flush that reports a cache loss.
+const FAILING_NS: Nanos = 400_000;
 
 /// Percentage of the writes that take effect only when they complete.
 const DEFERRED_PERCENT: u64 = 40;
@@ -147,6 +150,8 @@ struct Medium {
     rng: Rng,
     hangs_until: Nanos,
     next_failure: Option<Failure>,
+    /// Whether a flush has failed, but has not reported that yet.
+    is_failing: bool,
     counts: FaultCounts,
     /// The disk acknowledges flushes without performing them.
     ignores_flushes: bool,
@@ -325,18 +330,29 @@ impl Medium {
         range.for_each(|lba| self.write(lba, Arc::clone(&zeroes)));
     }
 
-    /// Completes a flush, or the flush that is part of a write with forced unit access.
-    fn flush(&mut self, upto: u64, range: Range<u64>) -> Status {
+    /// Performs a flush, or the flush that is part of a write with forced unit access. Returns `None` if the flush fails, and
+    /// must be completed with [`Self::report_cache_loss`].
+    fn flush(&mut self, upto: u64, range: Range<u64>) -> Option<Status> {
+        if self.is_failing {
+            return Some(Status::SUCCESS);
+        }
         if self.fails_with(Failure::NoSpace) {
-            return Status::CAPACITY_EXCEEDED;
+            return Some(Status::CAPACITY_EXCEEDED);
         }
         if self.fails_with(Failure::Flush) {
-            self.counts.failed_flushes += 1;
-            self.drop_cache();
-            return Status::INTERNAL_ERROR;
+            self.is_failing = true;
+            return None;
         }
         self.keep(upto, range);
-        Status::SUCCESS
+        Some(Status::SUCCESS)
+    }
+
+    fn report_cache_loss(&mut self) -> Status {
+        if std::mem::take(&mut self.is_failing) {
+            self.counts.failed_flushes += 1;
+            self.drop_cache();
+        }
+        Status::INTERNAL_ERROR
     }
 }
 
@@ -367,6 +383,7 @@ impl DiskImage {
             rng,
             hangs_until: 0,
             next_failure: None,
+            is_failing: false,
             counts: FaultCounts::default(),
             ignores_flushes: false,
             has_cache: true,
@@ -386,6 +403,10 @@ impl DiskImage {
         let mut medium = self.lock();
         medium.last_dead_open = medium.opens;
         medium.next_delay = None;
+        // The kernel keeps an error that it has not reported for the next process.
+        if std::mem::take(&mut medium.is_failing) {
+            medium.next_failure = Some(Failure::Flush);
+        }
         medium.requests.retain(|_, request| request.deferred.is_some());
     }
 
@@ -441,6 +462,7 @@ impl DiskImage {
     pub fn lose_power(&self) {
         let mut medium = self.lock();
         medium.cut_after = None;
+        medium.is_failing = false;
         medium.requests.clear();
         medium.drop_cache();
     }
@@ -652,14 +674,23 @@ impl Channel for SimChannel {
             let status = match io.op {
                 IoOp::Write { .. } | IoOp::WriteZeroes | IoOp::Unmap if !medium.has_cache => {
                     medium.keep(writes, io.lba..io.lba + io.blocks);
-                    status
+                    Some(status)
                 }
                 IoOp::Flush => medium.flush(writes, 0..DISK_BLOCKS),
                 IoOp::Write { fua: true } if status.is_success() => medium.flush(writes, io.lba..io.lba + io.blocks),
-                _ => status,
+                _ => Some(status),
             };
             drop(medium);
-            core.complete(io, status);
+            if let Some(status) = status {
+                return core.complete(io, status);
+            }
+            let disk_image = disk_image.clone();
+            let waiting = RefCell::new(Some(io));
+            let report = move |core: &Core| {
+                let status = disk_image.lock().report_cache_loss();
+                waiting.take().into_iter().for_each(|io| core.complete(io, status));
+            };
+            core.after(FAILING_NS, Rc::new(report));
         };
         core.after(latency, Rc::new(answer));
     }
@@ -705,8 +736,10 @@ mod tests {
             disk_image.fail_next(Failure::Flush);
             let mut medium = disk_image.lock();
             (0..3).for_each(|lba| medium.write(lba, block(1)));
-            assert!(!medium.flush(u64::MAX, 0..3).is_success());
-            assert!(medium.flush(u64::MAX, 0..3).is_success());
+            assert_eq!(medium.flush(u64::MAX, 0..3), None);
+            assert_eq!(medium.flush(u64::MAX, 0..3), Some(Status::SUCCESS));
+            assert!(!medium.report_cache_loss().is_success());
+            assert_eq!(medium.flush(u64::MAX, 0..3), Some(Status::SUCCESS));
             torn.extend((0..3).filter(|lba| ![block(0), block(1)].contains(&medium.read(*lba))));
         }
         assert_eq!(torn, [0, 2].into());

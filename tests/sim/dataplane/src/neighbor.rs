@@ -14,6 +14,7 @@ use std::ops::Range;
 
 use engine_bdev::IoOp;
 use engine_reactor::Core;
+use futures::future::join;
 use mirror_sim::Rng;
 use nvme_wire::Status;
 use serde_json::json;
@@ -89,7 +90,8 @@ impl<'a> Neighbor<'a> {
             65..68 => self.change(IoOp::WriteZeroes, range).await,
             68..72 => self.change(IoOp::Unmap, range).await,
             72..76 => self.change(IoOp::Unmap, cluster..cluster + CLUSTER_BLOCKS).await,
-            76..94 => self.flush().await,
+            76..86 => self.flush().await,
+            86..94 => self.flush_during_write(range).await,
             _ => self.rotate_snapshots().await,
         })
     }
@@ -149,6 +151,11 @@ impl<'a> Neighbor<'a> {
         let value = if matches!(op, IoOp::Write { .. }) { self.steps } else { 0 };
         let data = if value == 0 { Vec::new() } else { Owner::Neighbor.fill(range.clone(), value) };
         let succeeded = self.io(op, range.clone(), &data).await.is_ok();
+        self.note_change(op, range, value, succeeded);
+        succeeded
+    }
+
+    fn note_change(&mut self, op: IoOp, range: Range<u64>, value: u64, succeeded: bool) {
         for (_, block) in self.blocks.range_mut(range) {
             if succeeded {
                 if op == (IoOp::Write { fua: true }) {
@@ -159,16 +166,29 @@ impl<'a> Neighbor<'a> {
             block.is_interrupted |= !succeeded && value != 0;
             block.values.push(value);
         }
-        succeeded
     }
 
     async fn flush(&mut self) -> bool {
         let succeeded = self.io(IoOp::Flush, 0..0, &[]).await.is_ok();
+        self.note_flush(succeeded);
+        succeeded
+    }
+
+    fn note_flush(&mut self, succeeded: bool) {
         for block in self.blocks.values_mut().filter(|_| succeeded) {
             block.values.drain(..std::mem::take(&mut block.oldest));
             block.is_interrupted &= block.values.len() > 1;
         }
-        succeeded
+    }
+
+    /// Overlaps a flush with a write with forced unit access. The drive reports a cache loss to only one of them.
+    async fn flush_during_write(&mut self, range: Range<u64>) -> bool {
+        let op = IoOp::Write { fua: true };
+        let data = Owner::Neighbor.fill(range.clone(), self.steps);
+        let (written, flushed) = join(self.io(op, range.clone(), &data), self.io(IoOp::Flush, 0..0, &[])).await;
+        self.note_flush(flushed.is_ok());
+        self.note_change(op, range, self.steps, written.is_ok());
+        flushed.is_ok() && written.is_ok()
     }
 
     async fn rotate_snapshots(&mut self) -> bool {

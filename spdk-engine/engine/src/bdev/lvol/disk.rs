@@ -373,7 +373,7 @@ impl IoSink for FlushSink {
         if is_cache_loss(origin.op, status) {
             self.disk.lose_cache(Some(status));
         }
-        let overlapping = lock(&self.disk.flushes).end(number);
+        let overlapping = lock(&self.disk.flushes).end(number).filter(|_| !injected::is(Bug::OverlappingFlushIgnored));
         let Some(overlapping) = overlapping.filter(|_| status.is_success() && self.disk.info.write_cache) else {
             return origin.finish(core, status);
         };

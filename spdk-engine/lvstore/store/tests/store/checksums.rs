@@ -562,7 +562,8 @@ fn an_early_record_never_makes_data_unreadable_that_a_late_one_would_not() {
 #[test]
 #[ignore = "slow simulation"]
 fn the_commits_find_each_bug_of_early_records() {
-    for bug in [Bug::EarlyRecordApplied, Bug::EarlyRecordNotSuperseded, Bug::EarlyRecordSwept] {
+    for bug in [Bug::EarlyRecordApplied, Bug::EarlyRecordNotSuperseded, Bug::EarlyRecordSwept, Bug::FlushLeavesRecords]
+    {
         plant(Some(bug));
         let is_found = (0..20).any(|seed| commit_with_early_records(seed).is_err());
         plant(None);

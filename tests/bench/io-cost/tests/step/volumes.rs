@@ -4,6 +4,7 @@ use addax_hugepages::crc_bytes_read;
 use io_cost::host::{Op, Workload};
 use io_cost::wire::Calls;
 use io_cost::{Device, Setup, Step};
+use lvol_core::injected::{Bug, plant};
 
 const BATCHES: u32 = 50;
 
@@ -93,6 +94,10 @@ fn a_steady_commit_takes_one_disk_operation_without_a_volatile_cache() {
         let first_write = Workload { op: Op::FirstWrite, ..write };
         let first_writes = [(); 3].map(|()| step.serial_disk_ops(&mut host, &first_write).unwrap());
         assert_eq!(first_writes[2], 1, "the journal record is written with the data");
+        plant(Some(Bug::NoChecksum));
+        let serial = step.serial_disk_ops(&mut host, &first_write).unwrap();
+        plant(None);
+        assert_eq!(serial, 2, "a record without a checksum must wait for its data");
     }
 }
 

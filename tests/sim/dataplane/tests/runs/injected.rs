@@ -58,6 +58,7 @@ found! {
     metadata_pages_run_out: LoneDisk, injected::plant(Some(Bug::NoMetadataGrowth));
     only_the_caller_sees_a_failed_flush: LoneDisk, injected::plant(Some(Bug::FlushFailureOnlyForCaller));
     a_failed_flush_is_forgotten: LoneDisk, injected::plant(Some(Bug::FlushFailureNotRecorded));
+    a_flush_ignores_an_overlapping_one: LoneDisk, injected::plant(Some(Bug::OverlappingFlushIgnored));
     a_lack_of_space_counts_as_a_cache_loss: LoneDisk, injected::plant(Some(Bug::NoSpaceIsCacheLoss));
     a_write_to_a_full_lvstore_does_not_wait: FullDisk, injected::plant(Some(Bug::NoWaitForDrop));
     an_lvstore_copies_a_lost_block_as_zeroes: BadSectors, injected::plant(Some(Bug::LostBlockAsZeroes));

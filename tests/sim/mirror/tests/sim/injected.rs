@@ -157,15 +157,22 @@ fn rule_01_a_source_without_its_cache_is_found() {
     is_found(InjectedBug::Rule01AnySource, HISTORY);
 }
 
+/// Returns faults in which one replica loses power while the other two reconnect.
+fn power_losses() -> [Vec<Fault>; 3] {
+    [FaultKind::PowerLoss(0), FaultKind::Break(1), FaultKind::Break(2)]
+        .map(|kind| at((100..2000).step_by(100), 5, kind))
+}
+
 #[test]
 #[ignore = "slow simulation"]
 fn rule_01_a_lost_cache_that_nobody_notices_is_found() {
-    let faults = [
-        at((100..2000).step_by(100), 5, FaultKind::PowerLoss(0)),
-        at((100..2000).step_by(100), 5, FaultKind::Break(1)),
-        at((100..2000).step_by(100), 5, FaultKind::Break(2)),
-    ];
-    is_found_with(InjectedBug::Rule01CacheLossIgnored, &faults, HISTORY);
+    is_found_with(InjectedBug::Rule01CacheLossIgnored, &power_losses(), HISTORY);
+}
+
+#[test]
+#[ignore = "slow simulation"]
+fn rule_01_a_flush_that_counts_before_its_completion_is_found() {
+    is_found_with(InjectedBug::Rule01FlushedWhenSent, &power_losses(), HISTORY);
 }
 
 #[test]
@@ -382,6 +389,12 @@ fn rule_15_keeping_members_that_were_not_promoted_is_found() {
 #[ignore = "slow simulation"]
 fn rule_16_reading_without_the_members_confirmation_is_found() {
     is_found(InjectedBug::Rule16NoReadGate, &["a read was stale"]);
+}
+
+#[test]
+#[ignore = "slow simulation"]
+fn rule_16_a_lease_that_an_incomplete_flush_renews_is_found() {
+    is_found(InjectedBug::Rule16FlushRenewsLease, &["a read was stale"]);
 }
 
 #[test]
