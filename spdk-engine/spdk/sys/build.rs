@@ -95,20 +95,32 @@ mod link {
             ("spdk_nvmf_transport_opts", "fuses oncs zcopy"),
             ("spdk_nvmf_tcp_qpair", "pdu_in_progress recv_state sock"),
             ("nvme_tcp_pdu", "hdr"),
-            ("spdk_sock", "cb_arg cb_fn"),
+            ("spdk_sock", "cb_arg"),
         ];
-        for (structure, fields) in structures {
+        // SPDK 26.09 has moved the callback from the socket to its group. Its prereleases report the same version.
+        let sockets = fs::read_to_string(format!("{dir}/include/spdk_internal/sock_module.h"))?;
+        let callback_path: &[_] = if sockets.contains("rx_cb;") {
+            &[("spdk_sock", "group_impl"), ("spdk_sock_group_impl", "group"), ("spdk_sock_group", "rx_cb")]
+        } else {
+            &[("spdk_sock", "cb_fn")]
+        };
+        let name =
+            |structure: &str, field: &str| format!("{}_{field}", structure.trim_start_matches("spdk_")).to_uppercase();
+        for (structure, fields) in structures.iter().chain(callback_path) {
             for field in fields.split(' ') {
-                let name = format!("{}_{field}", structure.trim_start_matches("spdk_")).to_uppercase();
+                let name = name(structure, field);
                 lines.push(format!("const size_t {name} = __builtin_offsetof(struct {structure}, {field});"));
             }
         }
+        let offsets: Vec<_> = callback_path.iter().map(|(structure, field)| name(structure, field)).collect();
         bindgen::Builder::default()
+            .raw_line(format!("pub const SOCK_CALLBACK_PATH: &[usize] = &[{}];", offsets.join(", ")))
             .header_contents("offsets.h", &lines.join("\n"))
             .clang_args(["build/include", "include", "lib/nvmf"].map(|path| format!("-I{dir}/{path}")))
             .clang_arg("-D_GNU_SOURCE")
             .allowlist_var("NVMF_(REQUEST|CTRLR|TRANSPORT_OPTS|QPAIR|TCP_AWAIT)_[A-Z]+")
-            .allowlist_var("NVMF_TCP_QPAIR_(PDU_IN_PROGRESS|RECV_STATE|SOCK)|NVME_TCP_PDU_HDR|SOCK_CB_(ARG|FN)")
+            .allowlist_var("NVMF_TCP_QPAIR_(PDU_IN_PROGRESS|RECV_STATE|SOCK)|NVME_TCP_PDU_HDR")
+            .allowlist_var("SOCK_(CB_(ARG|FN)|GROUP_(IMPL|IMPL_GROUP|RX_CB))")
             .generate()?
             .write_to_file(Path::new(&env::var("OUT_DIR")?).join("offsets.rs"))?;
         Ok(())

@@ -18,7 +18,7 @@ const NQN: &str = "nqn.2026-11.io.addax:volume:tools";
 const SMALL: &str = "--no-huge -s 256";
 
 /// Prefixes of the `spdk_nvme_identify` lines that are expected to differ: Verify, the commands that only SPDK
-/// supports, health log counters, Flush not changing any block, and Addax's identity.
+/// supports, health log counters, the length of the error log, Flush not changing any block, and Addax's identity.
 const DIFFERENCES: &[&str] = &[
     "Vendor ID:",
     "Subsystem Vendor ID:",
@@ -36,6 +36,7 @@ const DIFFERENCES: &[&str] = &[
     "Available Spare:",
     "Data Units Read",
     "Host Read Commands",
+    "Error Log Page Entries Supported:",
     "Flush (00h)",
 ];
 

@@ -26,14 +26,24 @@ unsafe extern "C" {
     fn __real_spdk_sock_readv(socket: *mut c_void, vector: *mut sys::iovec, count: c_int) -> isize;
 }
 
+/// Returns the address of the function that handles a socket's events, or 0 if the socket is null or in no group.
+///
+/// # Safety
+/// This is the thread of the socket, which is null or open.
+unsafe fn callback(socket: *mut c_void) -> usize {
+    // SAFETY: each offset is that of a pointer in the structure to which the previous one points. A group outlives its sockets.
+    let follow = |from: *mut c_void, offset: &usize| (!from.is_null()).then(|| unsafe { field(from, *offset) });
+    sys::SOCK_CALLBACK_PATH.iter().try_fold(socket, follow).map_or(0, <*mut c_void>::addr)
+}
+
 /// Starts to check the sockets of the target.
 ///
 /// # Safety
 /// `queue` is a TCP queue that has just joined a poll group of this thread.
 pub(super) unsafe fn guard(queue: *mut sys::spdk_nvmf_qpair) {
     // SAFETY: a TCP queue begins with its generic queue, and owns its socket.
-    let callback = unsafe { field(field(queue.cast(), sys::NVMF_TCP_QPAIR_SOCK), sys::SOCK_CB_FN) };
-    TARGET_CALLBACK.store(callback, Ordering::Relaxed);
+    let address = unsafe { callback(field(queue.cast(), sys::NVMF_TCP_QPAIR_SOCK)) };
+    TARGET_CALLBACK.store(address, Ordering::Relaxed);
 }
 
 /// Whether the transport handles a PDU safely, given the first 20 bytes of its header.
@@ -56,7 +66,7 @@ unsafe fn check(socket: *mut c_void, mut result: isize, is_complete: bool) -> is
     // SAFETY: the argument of the target's callback is the TCP queue, whose transport is the caller. It reads only
     // while it has a PDU, whose header is an initialized array of more than 20 bytes.
     unsafe {
-        if socket.is_null() || field::<usize>(socket, sys::SOCK_CB_FN) != TARGET_CALLBACK.load(Ordering::Relaxed) {
+        if callback(socket) != TARGET_CALLBACK.load(Ordering::Relaxed) {
             return result;
         }
         let queue: *mut c_void = field(socket, sys::SOCK_CB_ARG);
