@@ -281,6 +281,8 @@ impl Mirror {
     pub(crate) fn admit(&mut self, slot: u32) {
         let Some(HostOp { op, lba, blocks, .. }) = self.host.get(slot).copied() else { return };
         if op == Op::Flush {
+            #[cfg(feature = "injected-bugs")]
+            self.inject_early_flush();
             self.ready.push_back(LockOwner::Host(slot));
             return;
         }
@@ -339,8 +341,6 @@ impl Mirror {
         if op.op == Op::Flush {
             for leg in todo.iter() {
                 self.send(leg, owner, op.op, op.range(), payload, out);
-                #[cfg(feature = "injected-bugs")]
-                self.inject_early_flush(leg);
             }
             return;
         }
@@ -349,15 +349,17 @@ impl Mirror {
         out.extend(todo.iter().map(|leg| Action::LegIo { leg, io: ids.on(leg), op, lba, blocks, payload }));
     }
 
-    /// Injected bugs: a flush has an effect that only its completion may have.
+    /// Injected bugs: a new flush has an effect that only its completion may have.
     #[cfg(feature = "injected-bugs")]
-    fn inject_early_flush(&mut self, id: LegId) {
-        let Some(leg) = self.legs.get_mut(id) else { return };
-        if injected!(self.options, Rule01FlushedWhenSent) {
-            leg.changes_flushed = leg.changes;
-        }
-        if injected!(self.options, Rule16FlushRenewsLease) {
-            leg.confirmed = Some(self.now);
+    fn inject_early_flush(&mut self) {
+        for id in self.legs.mask(|_| true).iter() {
+            let Some(leg) = self.legs.get_mut(id) else { continue };
+            if injected!(self.options, Rule01FlushedWhenSent) {
+                leg.changes_flushed = leg.changes;
+            }
+            if injected!(self.options, Rule16FlushRenewsLease) {
+                leg.confirmed = Some(self.now);
+            }
         }
     }
 

@@ -75,6 +75,7 @@ impl World {
             return;
         }
         let op = match self.rng.range(0, 100) {
+            85..=89 if self.scenario.reader_flushes => Op::Flush,
             _ if reader => Op::Read,
             0..=41 => Op::Read,
             42..=84 => Op::Write { fua: self.rng.permille(100) },

@@ -71,6 +71,8 @@ pub struct Scenario {
     pub is_movable: bool,
     /// Time in nanoseconds after which no new faults or commands are issued.
     pub until_ns: u64,
+    /// Whether the read-only host, which stays on a replaced engine for a while, also sends flushes.
+    pub reader_flushes: bool,
     /// Print one line per event.
     pub trace: bool,
     /// Bug to inject into the simulated environment of the mirror.
@@ -105,6 +107,7 @@ impl Scenario {
             focus: Focus::of(seed),
             is_movable: !seed.is_multiple_of(3),
             until_ns: 2_500 * MS,
+            reader_flushes: false,
             trace: false,
             model_bug: None,
             check_bits: true,

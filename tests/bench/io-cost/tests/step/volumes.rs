@@ -92,6 +92,8 @@ fn a_steady_commit_takes_one_disk_operation_without_a_volatile_cache() {
         let commits = [(); 5].map(|()| [write, flush].map(|io| step.serial_disk_ops(&mut host, &io).unwrap()));
         assert_eq!(commits[2..], [[1, 0]; 3]);
         let first_write = Workload { op: Op::FirstWrite, ..write };
+        // The overwrites of a new block have filled its cluster, so the first writes begin in the next one.
+        step.run(&mut host, &first_write, 32).unwrap();
         let first_writes = [(); 3].map(|()| step.serial_disk_ops(&mut host, &first_write).unwrap());
         assert_eq!(first_writes[2], 1, "the journal record is written with the data");
         plant(Some(Bug::NoChecksum));

@@ -394,7 +394,14 @@ fn rule_16_reading_without_the_members_confirmation_is_found() {
 #[test]
 #[ignore = "slow simulation"]
 fn rule_16_a_lease_that_an_incomplete_flush_renews_is_found() {
-    is_found(InjectedBug::Rule16FlushRenewsLease, &["a read was stale"]);
+    let scenario = |seed| Scenario {
+        reader_flushes: true,
+        ..short_run(seed, 1200, &[at([50], 1000, FaultKind::Partition(seed as usize % 3))])
+    };
+    is_found_during(InjectedBug::Rule16FlushRenewsLease, scenario, "a read was stale");
+    for seed in 0..100 {
+        assert_eq!(run(&scenario(seed)).violation, None, "seed {seed}");
+    }
 }
 
 #[test]
