@@ -19,6 +19,9 @@ pub(crate) struct Losses {
     lost: BTreeMap<usize, u64>,
     /// Time at which the membership update that ejects the replica was requested.
     asked: BTreeMap<usize, u64>,
+    /// Lost replicas whose ejection was requested with the planner's permission. An update whose outcome is unknown is
+    /// repeated (unknown outcome, rule 7), even if that permission has ended.
+    permitted: BTreeSet<usize>,
     /// Replicas that were ejected as lost and have not returned.
     gone: BTreeMap<usize, u64>,
     /// Replicas that an operator is removing, whether or not they are lost.
@@ -48,6 +51,7 @@ impl Losses {
         }
         self.lost.remove(&replica);
         self.gone.remove(&replica);
+        self.permitted.remove(&replica);
     }
 
     /// Restarts the grace windows when the first in-sync replica becomes reachable after none was. A window that
@@ -59,7 +63,7 @@ impl Losses {
 
     /// Records the request for a membership update that ejects these replicas.
     fn asks(&mut self, leaving: impl Iterator<Item = usize>, now: u64) {
-        for replica in leaving {
+        for replica in leaving.filter(|replica| !self.permitted.contains(replica)) {
             self.asked.entry(replica).or_insert(now);
         }
     }
@@ -108,7 +112,9 @@ impl World {
         let Job::Serving(core) = &process.job else { return };
         let leaving = core.config().in_sync.difference(&next.in_sync).map(replica_index);
         let leaving: Vec<usize> = leaving.filter(|r| process.leg_of(*r).is_some()).collect();
-        if !process.verdicts.may_eject {
+        if process.verdicts.may_eject {
+            process.losses.permitted.extend(leaving);
+        } else {
             process.losses.asks(leaving.into_iter(), now);
         }
     }
@@ -134,6 +140,7 @@ impl World {
         let Some(process) = self.process(me) else { return };
         let Job::Serving(core) = &process.job else { return };
         let stay = core.config().in_sync.iter().map(replica_index).collect();
+        process.losses.permitted.remove(&replica);
         // A replica that reconnected too late to stay in sync does not count as gone.
         if reason != DropReason::Lost || process.legs.values().any(|l| l.replica == replica && l.conn.is_some()) {
             process.losses.asked.remove(&replica);

@@ -112,6 +112,12 @@ fn rule_18_a_clean_record_means_that_everything_was_flushed() {
     }
 }
 
+/// The planner permits an ejection whose update times out. The remaining replica is lost before the update is repeated.
+#[test]
+fn rule_07_a_permitted_ejection_is_repeated_after_another_loss() {
+    assert_eq!(run(&Scenario::new(7_844_583)).violation, None);
+}
+
 /// An expansion started in a reopened mirror whose log held the unsettled join of a replica without a leg.
 #[test]
 fn rule_20_no_expansion_starts_while_a_logged_join_is_unsettled() {
