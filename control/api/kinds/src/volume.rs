@@ -59,6 +59,8 @@ pub const REASON_UNSUPPORTED: &str = "Unsupported";
 /// Condition: whether the volume has the requested number of healthy replicas, and what is wrong with the others. Its
 /// transition time starts the wait for a new replica.
 pub const CONDITION_REDUNDANT: &str = "Redundant";
+/// Condition: why the replicas cannot serve hosts, and how to continue if they never recover. Absent while they can.
+pub const CONDITION_USABLE: &str = "Usable";
 /// Condition: whether missing replicas are being rebuilt; if not, why, when the next rebuild begins and why the last one failed.
 /// Absent while no replica is missing.
 pub const CONDITION_REBUILDING: &str = "Rebuilding";

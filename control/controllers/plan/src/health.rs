@@ -118,6 +118,15 @@ impl Fault<'_> {
         matches!(self.cause, Cause::Disk(_)) && state_of(self.replica) == InstanceState::Running
     }
 
+    /// Whether the replica's own agent reports that the data is unavailable, because the disk is closed or an lvol is damaged.
+    pub(crate) fn has_lost_data(&self) -> bool {
+        match self.cause {
+            Cause::Disk(_) => !self.is_readable(),
+            Cause::Failed => is_damaged(self.replica),
+            Cause::NodeRemoved | Cause::NodeDown | Cause::RolledBack | Cause::Starting => false,
+        }
+    }
+
     fn is_stopped(&self) -> bool {
         self.replica.spec.desire_state == DesiredState::Stopped
     }

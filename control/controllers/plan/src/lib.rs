@@ -51,6 +51,7 @@ mod support_bundle;
 mod testing;
 pub mod trash;
 pub mod upgrade;
+pub mod usability;
 pub mod volume;
 
 use jiff::Timestamp;

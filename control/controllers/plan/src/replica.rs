@@ -563,7 +563,7 @@ impl Pass<'_> {
             return node_down();
         }
         if let Some(message) = source::keeps(self.observed, self.name) {
-            return Removal::Blocked("Cloned", message);
+            return Removal::Blocked(crate::usability::REASON_CLONED, message);
         }
         let seen = self.agent().and_then(|agent| agent.replicas.get(self.name));
         let unrecorded = volume.status.as_ref().is_none_or(|status| status.config.is_none());

@@ -49,7 +49,7 @@ fn an_error_of_an_agent_reaches_the_snapshot_that_is_being_deleted(c: &mut Clust
     c.snapshot("s");
     c.refuse("delete_replica_snapshot", Code::Internal);
     c.delete(S);
-    c.says(S, "DeletionBlocked", "RemovingReplicas", "`addax node show n1`");
+    c.says(S, "DeletionBlocked", "Blocked", "`addax node show n1`");
 }
 
 fn used_space_is_shown_and_a_nearly_full_disk_warns(c: &mut Cluster) {

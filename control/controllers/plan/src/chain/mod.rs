@@ -240,7 +240,8 @@ fn bases<'a>(
 }
 
 /// Describes the snapshots that the in-sync replicas of a volume lack. Returns `None` if they lack none.
-pub(crate) fn shortfall(observed: &Observed, volume: &str, config: &VolumeConfig) -> Option<String> {
+/// The flag says whether a copy has failed or has no source.
+pub(crate) fn shortfall(observed: &Observed, volume: &str, config: &VolumeConfig) -> Option<(bool, String)> {
     let snapshots: Vec<_> = observed.snapshots.of_volume(volume).filter_map(usable).collect();
     let describe = |name: &String| {
         let missing = snapshots
@@ -258,7 +259,9 @@ pub(crate) fn shortfall(observed: &Observed, volume: &str, config: &VolumeConfig
     let is_stranded = |status: &SnapshotStatus| {
         !config.in_sync.iter().any(|name| status.replicas.contains_key(name)) && !has_source(observed, status)
     };
-    let advice = match snapshots.iter().find(|(_, status)| is_stranded(status)) {
+    let stranded = snapshots.iter().find(|(_, status)| is_stranded(status));
+    let has_failed = config.in_sync.iter().filter_map(|name| observed.replicas.get(name)).any(has_failed_copy);
+    let advice = match stranded {
         Some((snapshot, status)) => {
             let name = snapshot.name_any();
             let holders: Vec<&str> = status.replicas.keys().map(String::as_str).collect();
@@ -269,7 +272,12 @@ pub(crate) fn shortfall(observed: &Observed, volume: &str, config: &VolumeConfig
         }
         None => format!("they are copied in the background, and `addax snapshot list {volume}` shows the progress"),
     };
-    (!findings.is_empty()).then(|| format!("{}; {advice}", findings.join("; ")))
+    (!findings.is_empty()).then(|| (has_failed || stranded.is_some(), format!("{}; {advice}", findings.join("; "))))
+}
+
+/// Whether the last attempt to copy a snapshot to the replica has failed.
+pub(crate) fn has_failed_copy(replica: &Replica) -> bool {
+    replica.status.as_ref().and_then(|status| status.copying.as_ref()).is_some_and(|copy| !copy.message.is_empty())
 }
 
 /// Whether the replica's agent has reported that it holds the snapshot.

@@ -107,7 +107,8 @@ fn redundancy_comes_first_and_only_confirmed_holders_are_sources() {
 fn a_volume_reports_the_snapshots_that_its_in_sync_replicas_lack() {
     let seen = seen();
     let mut config = seen.config_of("v").unwrap().clone();
-    let message = shortfall(&seen, "v", &config).unwrap();
+    let (is_blocked, message) = shortfall(&seen, "v", &config).unwrap();
+    assert!(!is_blocked);
     assert!(message.contains("lacks 1 of 3 snapshots") && message.contains("lacks 2 of 3 snapshots"), "{message}");
     config.in_sync.retain(|name| name == "a");
     assert_eq!(shortfall(&seen, "v", &config), None);
@@ -135,7 +136,8 @@ fn a_snapshot_without_a_running_holder_does_not_delay_later_ones() {
         status.replicas = [("x".to_owned(), holder)].into();
     });
     assert_eq!(asked(&seen, "c"), copy("uuid-3", "uuid-1", &["a"]));
-    let message = shortfall(&seen, "v", seen.config_of("v").unwrap()).unwrap();
+    let (is_blocked, message) = shortfall(&seen, "v", seen.config_of("v").unwrap()).unwrap();
+    assert!(is_blocked);
     assert!(message.contains("bring back replica x, or run `addax snapshot delete s2`"), "{message}");
     let returned = seen.with(replica("x", "v").on("n1", "d").running());
     assert_eq!(asked(&returned, "c"), copy("uuid-2", "", &["x"]));

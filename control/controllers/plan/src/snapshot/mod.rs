@@ -323,6 +323,7 @@ impl<'a> Pass<'a> {
             return Vec::new();
         }
         let clones: Vec<String> = source::clones(self.observed, &status.uuid).into_iter().collect();
+        let mut reason = "RemovingReplicas";
         let message = if is_reverting_to(volume, &status.uuid) {
             "the volume is being reverted to this snapshot".to_owned()
         } else if is_being_backed_up(self.snapshot) {
@@ -340,10 +341,13 @@ impl<'a> Pass<'a> {
         } else {
             let names: Vec<String> = left.iter().map(|replica| replica.name_any()).collect();
             let why = left.iter().find_map(|replica| self.deletion_obstacle(replica, status));
+            if why.is_some() {
+                reason = crate::usability::REASON_BLOCKED;
+            }
             format!("waiting for replica {} to delete it{}", names.join(", "), why.unwrap_or_default())
         };
         let conditions = &mut status.conditions;
-        condition::set(conditions, CONDITION_DELETION_BLOCKED, true, "RemovingReplicas", &message, self.now);
+        condition::set(conditions, CONDITION_DELETION_BLOCKED, true, reason, &message, self.now);
         if due > self.now { vec![Action::RequeueAt(due)] } else { Vec::new() }
     }
 

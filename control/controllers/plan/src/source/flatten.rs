@@ -106,7 +106,7 @@ pub(crate) fn report(pass: &mut Pass<'_>) {
     let reason = match (waiting.is_empty(), copying.is_empty()) {
         (true, true) => "Independent",
         (true, false) => "Copying",
-        (false, _) => "Waiting",
+        (false, _) => crate::usability::REASON_WAITING,
     };
     let message = [waiting, copying].concat().join("; ");
     pass.set_condition(CONDITION_FLATTENED, message.is_empty(), reason, &message);

@@ -207,7 +207,12 @@ pub(super) fn initialise(pass: &mut Pass<'_>, replicas: &[String]) {
             },
         };
         let message = format!("waiting for the replicas {}", waiting.iter().map(show).collect::<Vec<_>>().join(", "));
-        pass.set_condition(CONDITION_INITIALIZED, false, "Waiting", &message);
+        let is_blocked = waiting.iter().map(|name| &pass.replicas[*name]).any(|replica| {
+            crate::chain::has_failed_copy(replica)
+                || crate::chain::unreadable_source(pass.observed, replica, pass.now).is_some()
+        });
+        let reason = if is_blocked { crate::usability::REASON_BLOCKED } else { "Waiting" };
+        pass.set_condition(CONDITION_INITIALIZED, false, reason, &message);
         return;
     }
     let config = VolumeConfig {

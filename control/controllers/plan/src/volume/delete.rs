@@ -21,6 +21,7 @@ use crate::model::action::Action;
 use crate::model::observed::Tabled;
 use crate::model::patch;
 use crate::model::predicates::{FINALIZER_FOREGROUND, attachment_obstacle, is_eligible, is_orphaning, owns};
+use crate::usability::REASON_CLONED;
 
 /// Time in seconds after which a pending foreground deletion becomes a background deletion. Admission rejects the garbage
 /// collector's requests only until then, so its first requests must have been answered.
@@ -188,11 +189,15 @@ fn erase(pass: &mut Pass<'_>) {
     } else if left.is_empty() {
         patch::release(&mut pass.new.metadata);
     } else {
-        let why = pass.observed.replicas.of_volume(pass.name).find_map(|left| {
-            let blocked = condition::get(&left.status.as_ref()?.conditions, replica::CONDITION_DELETION_BLOCKED)?;
-            Some(format!("; replica {}: {}", left.name_any(), blocked.message))
+        let blocked = pass.observed.replicas.of_volume(pass.name).filter_map(|left| {
+            Some((left, condition::get(&left.status.as_ref()?.conditions, replica::CONDITION_DELETION_BLOCKED)?))
         });
+        // The wait for a clone is intended, so any other obstacle takes precedence.
+        let blocked = blocked.min_by_key(|(_, blocked)| blocked.reason == REASON_CLONED);
+        let is_cloned = blocked.is_some_and(|(_, blocked)| blocked.reason == REASON_CLONED);
+        let reason = if is_cloned { REASON_CLONED } else { "RemovingReplicas" };
+        let why = blocked.map(|(left, blocked)| format!("; replica {}: {}", left.name_any(), blocked.message));
         let message = format!("waiting for replica {} to be removed{}", left.join(", "), why.unwrap_or_default());
-        pass.set_condition(CONDITION_DELETION_BLOCKED, true, "RemovingReplicas", &message);
+        pass.set_condition(CONDITION_DELETION_BLOCKED, true, reason, &message);
     }
 }

@@ -281,8 +281,10 @@ impl<'a> Pass<'a> {
 
     /// Whether an engine can read the replica. A data plane keeps serving while its manager or its agent is down.
     pub(crate) fn is_readable(&self, replica: &Replica) -> bool {
-        self.mode(replica).is_some_and(|mode| mode.mode == Mode::RW)
-            || self.fault(replica).is_none_or(|fault| fault.is_readable())
+        let Some(fault) = self.fault(replica) else { return true };
+        // An engine never ejects its last replicas, so they keep their mode although every read fails.
+        let is_served = self.mode(replica).is_some_and(|mode| mode.mode == Mode::RW) && !fault.has_lost_data();
+        is_served || fault.is_readable()
     }
 
     /// Whether the replica can still be read although its disk has failed.

@@ -23,8 +23,8 @@
 
 use addax_api::recovery::{self as api, RecoveryAction, RecoveryHistoryEntry, RecoveryOutcome, RecoveryRequest};
 use addax_api::volume::{
-    CONDITION_ENGINE_READY, CONDITION_INITIALIZED, CONDITION_REBUILDING, CONDITION_RECOVERY_HOLD, Robustness,
-    VolumeState,
+    CONDITION_ENGINE_READY, CONDITION_INITIALIZED, CONDITION_REBUILDING, CONDITION_RECOVERY_HOLD, CONDITION_USABLE,
+    Robustness, VolumeState,
 };
 use addax_api::{NAMESPACE, Node, Orphan, Replica, Time, condition};
 use addax_proto::engine_v1 as pb;
@@ -451,8 +451,9 @@ fn report_hold(pass: &mut Pass<'_>, hold: Option<&Hold>) {
     };
     pass.set_condition(CONDITION_RECOVERY_HOLD, true, reason, &message);
     pass.status().robustness = Robustness::Unknown;
-    // The message of the `Rebuilding` condition was derived from a membership record that may be stale.
+    // The messages of these conditions were derived from a membership record that may be stale.
     condition::remove(&mut pass.status().conditions, CONDITION_REBUILDING);
+    condition::remove(&mut pass.status().conditions, CONDITION_USABLE);
     if pass.config().is_none() {
         pass.set_condition(CONDITION_INITIALIZED, false, reason, &message);
     }

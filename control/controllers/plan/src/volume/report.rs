@@ -5,10 +5,12 @@
 //! action, its message names the object, the root cause and the command to run. Messages contain points in time but no
 //! durations, so that nothing is written in steady state.
 
+use addax_api::engine::Mode;
+use addax_api::reason::DiskReason;
 use addax_api::setting::{CONCURRENT_REPLICA_REBUILD_PER_NODE_LIMIT, REPLICA_REPLENISHMENT_WAIT_INTERVAL};
 use addax_api::volume::{
     CONDITION_DELETION_BLOCKED, CONDITION_REBUILDING, CONDITION_REDUNDANT, CONDITION_REMOVAL_PENDING,
-    CONDITION_SCHEDULED, CONDITION_SNAPSHOTS_MISSING, DisplaySizes, Robustness, VolumeConfig,
+    CONDITION_SCHEDULED, CONDITION_SNAPSHOTS_MISSING, CONDITION_USABLE, DisplaySizes, Robustness, VolumeConfig,
 };
 use addax_api::{ConditionStatus, InstanceState, Replica, ResourceExt, condition};
 
@@ -21,18 +23,20 @@ use crate::model::observed::Tabled;
 use crate::model::patch;
 use crate::model::predicates::attachment_obstacle;
 use crate::scheduler::bytes;
+use crate::usability::{REASON_BLOCKED, REASON_PENDING};
 
-/// Sets robustness, the condition `Redundant` and the used space.
+/// Sets robustness, the conditions `Redundant` and `Usable`, and the used space.
 pub(super) fn health(pass: &mut Pass<'_>, config: &VolumeConfig) {
     let wanted = pass.new.spec.number_of_replicas as usize;
     let healthy = pass.healthy(config);
     let redundancy = pass.redundancy(config);
     let engine = pass.engine.and_then(|engine| engine.status.as_ref()).map(|status| status.current_state);
-    let is_starting = |replica| pass.fault(replica).is_some_and(|fault| fault.cause == Cause::Starting);
+    let is_starting =
+        pass.in_sync(config).filter_map(|one| pass.fault(one)).any(|fault| fault.cause == Cause::Starting);
     let robustness = if engine == Some(InstanceState::Unknown) {
         Robustness::Unknown
-    } else if !pass.in_sync(config).any(|replica| pass.is_readable(replica)) {
-        if pass.in_sync(config).any(is_starting) { Robustness::Unknown } else { Robustness::Faulted }
+    } else if reachable(pass, config).next().is_none() {
+        if is_starting { Robustness::Unknown } else { Robustness::Faulted }
     } else if redundancy < wanted {
         Robustness::Degraded
     } else if attach::has_failed_to_open(pass) {
@@ -52,6 +56,11 @@ pub(super) fn health(pass: &mut Pass<'_>, config: &VolumeConfig) {
     let retained = pass.in_sync(config).filter_map(|replica| Some(replica.status.as_ref()?.retained_bytes)).max();
     let reason = if redundancy < wanted { "Degraded" } else { "Complete" };
     pass.set_condition(CONDITION_REDUNDANT, redundancy >= wanted, reason, &message);
+    let may_be_unusable = matches!(robustness, Robustness::Faulted | Robustness::Degraded) && !is_starting;
+    match may_be_unusable.then(|| obstacle_to_use(pass, config)).flatten() {
+        Some((reason, message)) => pass.set_condition(CONDITION_USABLE, false, reason, &message),
+        None => _ = condition::remove(&mut pass.status().conditions, CONDITION_USABLE),
+    }
     let status = pass.status();
     status.robustness = robustness;
     status.used_bytes = used.unwrap_or(status.used_bytes);
@@ -59,10 +68,49 @@ pub(super) fn health(pass: &mut Pass<'_>, config: &VolumeConfig) {
     status.display = Some(Box::new(DisplaySizes { size: quantity(config.size), used: quantity(status.used_bytes) }));
 }
 
+/// The readable in-sync replicas, without those that the engine has lost because of their disk or the network. A
+/// disconnection without such a cause usually ends within seconds.
+fn reachable<'p>(pass: &'p Pass<'_>, config: &VolumeConfig) -> impl Iterator<Item = &'p Replica> {
+    pass.in_sync(config).filter(|replica| {
+        let is_disconnected = pass.mode(replica).is_some_and(|mode| mode.mode == Mode::LOST);
+        pass.is_readable(replica) && !(is_disconnected && (pass.is_cut_off(replica) || pass.is_at_risk(replica)))
+    })
+}
+
+/// Why the in-sync replicas cannot serve hosts (healthy means usable, rule 42): a reason and a message.
+fn obstacle_to_use(pass: &Pass<'_>, config: &VolumeConfig) -> Option<(&'static str, String)> {
+    let reachable: Vec<&Replica> = reachable(pass, config).collect();
+    let count = reachable.len();
+    let total = config.in_sync.len();
+    let has_way_out = !remedy::steps(pass, config).is_empty();
+    // A running engine ejects the other replicas, down to `minInSync`.
+    let is_short = count < total.min(config.min_in_sync.max(1) as usize) || (has_way_out && !serving(pass));
+    if is_short {
+        let reason = if count == 0 { super::NO_SOURCE } else { "TooFewReplicas" };
+        let way_out = match has_way_out {
+            true => format!("if no other returns, {}", remedy::describe(pass, config)),
+            false => format!("check the storage network of node {}, and the disks", pass.new.spec.node_id),
+        };
+        return Some((reason, format!("{count} of {total} in-sync replicas can be reached; {way_out}")));
+    }
+    let rejects_io = |replica: &&Replica| {
+        let reason = health::disk_failure(pass.observed, replica).and_then(|ready| DiskReason::parse(&ready.reason));
+        matches!(reason, Some(DiskReason::DeviceFailed | DiskReason::DeviceReadOnly))
+    };
+    let last = reachable.first().filter(|_| reachable.iter().all(rejects_io))?;
+    let message = format!(
+        "every in-sync replica is on a disk that fails or does not complete I/O; restore the disk of {}, or add a disk so \
+         that the readable data is copied",
+        named(last)
+    );
+    Some(("DisksFailed", message))
+}
+
 /// Sets the condition `SnapshotsMissing`.
 pub(super) fn snapshots(pass: &mut Pass<'_>, config: &VolumeConfig) {
-    if let Some(message) = crate::chain::shortfall(pass.observed, pass.name, config) {
-        pass.set_condition(CONDITION_SNAPSHOTS_MISSING, true, "Copying", &message);
+    if let Some((is_blocked, message)) = crate::chain::shortfall(pass.observed, pass.name, config) {
+        let reason = if is_blocked { REASON_BLOCKED } else { "Copying" };
+        pass.set_condition(CONDITION_SNAPSHOTS_MISSING, true, reason, &message);
     } else {
         condition::remove(&mut pass.status().conditions, CONDITION_SNAPSHOTS_MISSING);
     }
@@ -164,12 +212,12 @@ fn next_rebuild(pass: &Pass<'_>, config: &VolumeConfig) -> (&'static str, String
         let remedy = health::fix_on_node(&next.spec.node_id);
         return match (backoff, pass.fault(next), health::agent_message(next)) {
             (Some(due), ..) => ("Backoff", format!("the next rebuild of {} begins at {due:.0}", named(next))),
-            (None, Some(fault), "") if fault.cause == Cause::Starting => ("Pending", PREPARING.to_owned()),
-            (None, Some(fault), _) => ("Pending", fault.with_remedy()),
+            (None, Some(fault), "") if fault.cause == Cause::Starting => (REASON_PENDING, PREPARING.to_owned()),
+            (None, Some(fault), _) => (REASON_PENDING, fault.with_remedy()),
             (None, None, "") => {
-                ("Pending", format!("the rebuild of {} begins when its node has a free slot", named(next)))
+                (REASON_PENDING, format!("the rebuild of {} begins when its node has a free slot", named(next)))
             }
-            (None, None, error) => ("Pending", format!("{} cannot be prepared ({error}); {remedy}", named(next))),
+            (None, None, error) => (REASON_PENDING, format!("{} cannot be prepared ({error}); {remedy}", named(next))),
         };
     }
     if let Some((replica, due)) = replenish::awaited(pass, config) {
@@ -188,7 +236,7 @@ fn next_rebuild(pass: &Pass<'_>, config: &VolumeConfig) -> (&'static str, String
     }
     match pass.in_sync(config).find_map(|replica| pass.fault(replica)) {
         Some(fault) => ("Waiting", fault.with_remedy()),
-        None => ("Pending", PREPARING.to_owned()),
+        None => (REASON_PENDING, PREPARING.to_owned()),
     }
 }
 
@@ -231,7 +279,7 @@ fn removal(pass: &Pass<'_>, config: &VolumeConfig) -> Option<(&'static str, Stri
                 named(replica),
                 progress.unwrap_or_default()
             );
-            return Some(("CopyingSnapshots", message));
+            return Some((crate::usability::REASON_COPYING_SNAPSHOTS, message));
         }
     }
     // Skip a replica that is being deleted and has left the membership record, because its own conditions report what

@@ -577,3 +577,39 @@ fn rule_26_a_deleted_replica_stays_if_the_only_other_disk_has_just_failed() {
     world.set_disk("n2", MISSING);
     assert!(world.config("v").unwrap().is_in_sync(&good));
 }
+
+#[test]
+fn rule_42_an_attached_volume_is_faulted_while_its_last_disk_is_dead() {
+    let mut world = with_snapshot_on(&["n1"]);
+    world.attach("v", "n1");
+    world.set_disk("n1", MISSING);
+    world.ticks(5);
+    assert_eq!(world.status("v").robustness, Robustness::Faulted);
+    assert!(world.says(Kind::Volume, "v", "Usable").contains("`addax volume detach v`"));
+    assert_eq!(world.truth.replicas.len(), 1, "no rebuild begins without a source");
+    world.set_disk("n1", "");
+    world.settle();
+    assert_eq!((world.status("v").state, world.status("v").robustness), (VolumeState::Attached, Robustness::Healthy));
+    assert_eq!(world.says(Kind::Volume, "v", "Usable"), "");
+}
+
+#[test]
+fn rule_42_a_degraded_volume_that_cannot_serve_hosts_is_not_usable() {
+    let mut world = plain();
+    world.declare_on("v", &["n1", "n2"], |spec| spec.min_in_sync = 2);
+    world.settle();
+    world.set_disk("n2", MISSING);
+    world.ticks(5);
+    assert_eq!(world.status("v").robustness, Robustness::Degraded);
+    let says = world.says(Kind::Volume, "v", "Usable");
+    assert!(says.starts_with("TooFewReplicas") && says.contains("--min-in-sync 1"), "{says}");
+
+    world.set_disk("n2", "");
+    world.ticks(5);
+    assert_eq!(world.says(Kind::Volume, "v", "Usable"), "");
+    for node in ["n1", "n2"] {
+        world.set_disk(node, DiskReason::DeviceFailed.as_str());
+    }
+    world.ticks(2);
+    assert!(world.says(Kind::Volume, "v", "Usable").starts_with("DisksFailed"));
+}
