@@ -83,6 +83,14 @@ impl Machine {
         let same = self.identity.as_deref().is_some_and(|own| own == identity);
         same && known(boot).is_some() && self.boot.is_some() && self.boot != known(boot)
     }
+
+    /// Returns whether no process of that `boot` can reach this machine's sockets and block devices.
+    ///
+    /// Unlike [`Self::has_restarted_since`], this accepts two unknown machine IDs, as without root or without DMI. Even if
+    /// they are different machines, a process under another kernel cannot use a node-local frontend of this one.
+    pub(crate) fn has_lost_clients_of(&self, identity: &str, boot: &str) -> bool {
+        self.identity() == identity && known(boot).is_some() && self.boot.is_some() && self.boot != known(boot)
+    }
 }
 
 fn known(text: &str) -> Option<String> {
@@ -104,6 +112,15 @@ mod tests {
         assert!(!now.has_restarted_since("m1", ""), "nobody knows when that was");
         assert!(!Machine::named("", "b2").has_restarted_since("", "b1"), "two unknown ones need not be the same");
         assert!(!Machine::named("m1", "").has_restarted_since("m1", "b1"));
+    }
+
+    #[test]
+    fn local_clients_end_with_their_boot_even_without_a_machine_id() {
+        assert!(Machine::named("", "b2").has_lost_clients_of("", "b1"));
+        for (identity, boot) in [("m1", "b2"), ("m2", "b1"), ("", "b1"), ("m1", "")] {
+            assert!(!Machine::named("m1", "b2").has_lost_clients_of(identity, boot));
+        }
+        assert!(!Machine::named("m1", "").has_lost_clients_of("m1", "b1"));
     }
 
     #[test]

@@ -90,6 +90,9 @@ pub struct DesiredEngine {
     /// Whether the replicas have confirmed these facts.
     #[serde(default)]
     pub facts_recorded: bool,
+    /// Whether the facts deny a local client that ran on this machine, and not one of another node.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub denies_own_client: bool,
 }
 
 /// An engine that served on this node, and the boot in which it ran; see [`crate::machine::Machine`].

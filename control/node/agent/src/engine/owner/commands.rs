@@ -115,6 +115,7 @@ impl EngineOwner {
         let mut desired = DesiredEngine { instances, served, own_port, access_policy, ..asked };
         desired.facts = self.desired.facts.clone();
         desired.facts_recorded = self.desired.facts_recorded;
+        desired.denies_own_client = self.desired.denies_own_client;
         if matches!(self.phase, Phase::Lost(_)) {
             // The volume has been served elsewhere, so a client waiting at the old frontend must not resume with its
             // stale cache.

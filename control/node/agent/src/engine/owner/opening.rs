@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use addax_api::access::Frontend;
+use addax_api::nqn::LOCAL_HOST;
 use addax_owner::attempt::Plan;
 use addax_owner::hosts;
 use addax_owner::lifecycle::{self, Failure, Inspection, Running};
@@ -356,11 +357,18 @@ impl EngineOwner {
                 member.trsvcid = moved.trsvcid;
             }
         }
+        let kept = &self.desired.facts;
+        let is_own = hosts::is_own_client(&opened.facts, kept, LOCAL_HOST, self.desired.denies_own_client);
+        let served = self.desired.served.as_ref();
+        if is_own && served.is_some_and(|last| self.context.machine.has_lost_clients_of(&last.machine, &last.boot)) {
+            hosts::forget(&mut opened.facts, kept, LOCAL_HOST);
+        }
         if opened.hosts_must_detach {
-            hosts::deny(&mut opened.facts, &self.desired.facts, &self.desired.allowed_hosts);
+            hosts::deny(&mut opened.facts, kept, &self.desired.allowed_hosts);
             tracing::error!(volume = %self.desired.volume, hosts = ?opened.facts.denied_hosts,
                 "all replicas may lack acknowledged writes: these hosts are denied until they have detached");
         }
+        self.desired.denies_own_client = is_own && opened.facts.denied_hosts.iter().any(|host| host == LOCAL_HOST);
         if self.desired.facts != opened.facts {
             self.desired.facts = opened.facts.clone();
             self.desired.facts_recorded = false;

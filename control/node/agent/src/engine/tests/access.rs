@@ -58,6 +58,22 @@ async fn rule_30_a_ublk_device_is_removed_at_the_first_open_and_kept_after_a_cra
 }
 
 #[tokio::test]
+async fn rule_01_a_local_client_that_ended_with_its_machine_is_not_denied() {
+    let mut cluster = cluster(1).await;
+    let membership_store = cluster.membership_store.clone();
+    cluster.nodes[0].services.engines.start(ublk_request(&cluster)).await.unwrap();
+    let node = &mut cluster.nodes[0];
+    node.wait_engine("served", |engine| !engine.path.is_empty()).await;
+    for (epoch, boot) in [(2, "b2"), (3, "b3")] {
+        node.lose_power();
+        node.boot(boot, &membership_store).await;
+        let engine = node.wait_engine("served", |engine| engine.epoch == epoch && !engine.path.is_empty()).await;
+        assert_eq!(node.created()["hosts_must_detach"], json!(true));
+        assert!(engine.denied_hosts.is_empty());
+    }
+}
+
+#[tokio::test]
 async fn a_ublk_device_is_kept_when_a_replica_gets_a_new_address() {
     let cluster = cluster(1).await;
     let node = &cluster.nodes[0];
