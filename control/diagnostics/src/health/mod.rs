@@ -18,6 +18,7 @@ use addax_api::backup::LABEL_SNAPSHOT_FOR;
 use addax_api::volume::Robustness;
 use addax_api::{GROUP, LABEL_NODE, LABEL_VOLUME, NAMESPACE, Node, ResourceExt, Volume};
 use addax_client::{Object, api, api_error, text};
+use addax_plan::usability::Component;
 use addax_standalone::{failover, kubeconfig, member};
 use anyhow::{Context, Result};
 use futures::future::join_all;
@@ -29,7 +30,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use kube::api::{ListParams, ObjectMeta, PostParams};
 use kube::config::Kubeconfig;
 use kube::{Api, Client};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::control_nodes::check_kubeconfig;
 
@@ -46,6 +47,10 @@ const WRITE_CHECK_DEADLINE: Duration = Duration::from_secs(10);
 const RENEWAL_SECONDS_MAX: i64 = 6;
 /// Number of findings in the table.
 const FINDINGS_MAX: usize = 5;
+/// Width at which the lines of the table are wrapped.
+const LINE_CHARS_MAX: usize = 100;
+/// Longest lease duration, in seconds, for which the check waits to see a renewal.
+const WATCHED_LEASE_SECONDS_MAX: i32 = 30;
 
 /// Adds all objects that `client` may list, and the parts of an installation in Kubernetes that are missing.
 pub async fn observe_installation(client: &Client, observed: &mut Observed) -> Result<()> {
@@ -128,16 +133,20 @@ async fn list_all(client: &Client, volume: Option<&str>, observed: &mut Observed
     observed.nodes = list(client, all, skipped).await?.unwrap_or_default();
     let leases = list::<Lease>(client, all, skipped).await?;
     let lease_name = leases.iter().flatten().next().map(ResourceExt::name_any);
-    observed.seconds_since_renewal = leases.map(|leases| {
-        let of_nodes = leases.into_iter().filter(|lease| lease.labels().contains_key(LABEL_NODE));
-        let latest = of_nodes.filter_map(|lease| Some(lease.spec?.renew_time?.0.as_second())).max();
-        Timestamp::now().as_second() - latest.unwrap_or(0)
-    });
+    let latest = leases.as_deref().map(latest_renewal);
+    observed.seconds_since_renewal =
+        latest.map(|latest| Timestamp::now().as_second() - latest.map_or(0, |(at, _)| at.as_second()));
     if observed.is_kubernetes && lease_name.is_some() && observed.seconds_since_renewal > Some(RENEWAL_SECONDS_MAX) {
         // Unlike a dry run, the creation of an existing object reaches etcd. It changes nothing either.
         let lease = Lease { metadata: ObjectMeta { name: lease_name, ..ObjectMeta::default() }, spec: None };
         let error = server_error(api::<Lease>(client).create(&PostParams::default(), &lease)).await;
         observed.write_error = observed.write_error.take().or(error);
+    }
+    if let Some(latest) = latest.flatten().filter(|_| observed.write_error.is_none()) {
+        observed.are_managers_silent = stays_unrenewed(client, latest).await;
+    }
+    if let Some(selector) = Component::selector(&observed.nodes).filter(|_| volume.is_none()) {
+        observed.pods = list(client, &all.clone().labels(&selector), skipped).await?;
     }
     if let Some(volumes) = list(client, &by_name, skipped).await? {
         observed.volumes = volumes;
@@ -151,8 +160,10 @@ async fn list_all(client: &Client, volume: Option<&str>, observed: &mut Observed
         observed.snapshots = list(client, &without_bases, skipped).await?.unwrap_or_default();
     }
     // Replicas are the most numerous kind, and are needed only to find out why a volume is not healthy.
-    let is_healthy =
-        |volume: &Volume| volume.status.as_ref().is_none_or(|status| status.robustness == Robustness::Healthy);
+    let is_healthy = |volume: &Volume| {
+        !volume.is_being_erased()
+            && volume.status.as_ref().is_none_or(|status| status.robustness == Robustness::Healthy)
+    };
     if !observed.volumes.iter().all(is_healthy) {
         observed.replicas = list(client, &by_label, skipped).await?.unwrap_or_default();
     }
@@ -166,6 +177,31 @@ async fn list_all(client: &Client, volume: Option<&str>, observed: &mut Observed
         observed.colocated = local.iter().map(|member| member.short_name().to_owned()).collect();
     }
     Ok(())
+}
+
+/// Returns the time of the latest renewal of a node's lease, and the duration of that lease in seconds.
+fn latest_renewal(leases: &[Lease]) -> Option<(Timestamp, i32)> {
+    let specs =
+        leases.iter().filter(|lease| lease.labels().contains_key(LABEL_NODE)).filter_map(|lease| lease.spec.as_ref());
+    specs.filter_map(|spec| Some((spec.renew_time.as_ref()?.0, spec.lease_duration_seconds.unwrap_or(0)))).max()
+}
+
+/// Whether all leases have expired. This machine's clock may be ahead, so only the lack of a further renewal proves that.
+/// A manager renews its lease three times per duration or more often.
+async fn stays_unrenewed(client: &Client, latest: (Timestamp, i32)) -> bool {
+    let (at, seconds) = latest;
+    let age = Timestamp::now().as_second() - at.as_second();
+    if age <= seconds.into() || !(1..=WATCHED_LEASE_SECONDS_MAX).contains(&seconds) {
+        return false;
+    }
+    for _ in 0..seconds {
+        sleep(Duration::from_millis(500)).await;
+        let listed = api::<Lease>(client).list(&ListParams::default().labels(LABEL_NODE)).await;
+        if listed.is_ok_and(|leases| latest_renewal(&leases.items) != Some(latest)) {
+            return false;
+        }
+    }
+    true
 }
 
 /// Lists a kind. If that is forbidden, adds the kind to `skipped` and returns `None`.
@@ -185,9 +221,6 @@ async fn list<K: Object>(client: &Client, selector: &ListParams, skipped: &mut V
 /// Formats a report as the text that `addax status` prints.
 pub fn render(report: &Report) -> String {
     let verdict = match report.health {
-        Severity::Ok if report.not_checked.is_empty() && report.nodes.total == 0 => {
-            "The cluster has no nodes, so it cannot store volumes."
-        }
         Severity::Ok if report.not_checked.is_empty() => "The cluster is healthy.",
         Severity::Ok => "No problem was found.",
         Severity::Warning => "The cluster needs attention.",
@@ -223,5 +256,25 @@ pub fn render(report: &Report) -> String {
             report.not_checked.join(", ")
         ));
     }
-    lines.iter().map(|line| text::printable(line)).collect::<Vec<_>>().join("\n")
+    lines.iter().map(|line| wrap(&text::printable(line))).collect::<Vec<_>>().join("\n")
+}
+
+/// Breaks a long line between words, and indents the rest. A command in backticks stays on one line, so that it can be copied.
+fn wrap(line: &str) -> String {
+    let mut is_command = false;
+    let words = line.split(|next| {
+        is_command ^= next == '`';
+        next == ' ' && !is_command
+    });
+    let mut lines: Vec<String> = Vec::new();
+    for word in words {
+        match lines.last_mut() {
+            Some(last) if last.trim().is_empty() || last.chars().count() + word.chars().count() < LINE_CHARS_MAX => {
+                last.extend([" ", word]);
+            }
+            Some(_) => lines.push(format!("    {word}")),
+            None => lines.push(word.to_owned()),
+        }
+    }
+    lines.join("\n")
 }

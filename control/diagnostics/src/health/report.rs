@@ -21,9 +21,11 @@ use addax_api::{
 use addax_plan::backup_health::{DueRun, lock_problem, standby_problem, system_backup_problem};
 use addax_plan::failover::is_isolated;
 use addax_plan::recurring::target_of;
+use addax_plan::usability::{self, Component};
 use addax_standalone::failover::Unusable;
 use addax_standalone::member::EtcdState;
 use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Pod;
 use serde::Serialize;
 
 use super::rebuild_space;
@@ -33,7 +35,9 @@ use crate::control_nodes::ControlNode;
 /// Number of objects that a finding names.
 pub(super) const EXAMPLES_MAX: usize = 3;
 /// Number of characters that a finding quotes from an object's message.
-const QUOTE_CHARS_MAX: usize = 200;
+const QUOTE_CHARS_MAX: usize = 400;
+/// Number of clauses that a finding quotes from the message of a volume. The last ones contain the remedy.
+const CLAUSES_MAX: usize = 6;
 /// Time without the renewal of any lease after which no manager counts as running. It allows for differences between clocks.
 const SILENCE_SECONDS_MAX: i64 = 120;
 /// The consequence of an API that is unavailable or read-only.
@@ -90,6 +94,8 @@ pub struct Observed {
     pub write_error: Option<String>,
     /// Time since any manager renewed its lease.
     pub seconds_since_renewal: Option<i64>,
+    /// Whether no lease was renewed while the command watched for longer than the interval of renewals.
+    pub are_managers_silent: bool,
     /// Time at which the objects were listed.
     pub now: Timestamp,
     pub nodes: Vec<Node>,
@@ -102,6 +108,8 @@ pub struct Observed {
     /// The snapshots, without the bases of backups.
     pub snapshots: Vec<Snapshot>,
     pub orphans: Vec<Orphan>,
+    /// The pods of the CSI driver and the cluster controller. `None` if they were not listed.
+    pub pods: Option<Vec<Pod>>,
     pub targets: Vec<BackupTarget>,
     pub jobs: Vec<RecurringJob>,
     pub not_checked: Vec<String>,
@@ -136,12 +144,15 @@ pub enum Cause {
     NotInstalled,
     WritesRejected,
     NoManager,
+    NoNodes,
     SystemDiskFault,
     NodeDown,
     NodeIsolated,
     DataPlaneDown,
     ApiServerDown,
+    ComponentDown,
     DiskUnusable,
+    NoUsableDisk,
     DiskFailing,
     DiskDamaged,
     DiskErrors,
@@ -164,6 +175,7 @@ pub enum Cause {
 pub enum Problem {
     Faulted,
     RecoveryHold,
+    Unusable,
     Unknown,
     Corrupted,
     HostDenied,
@@ -172,6 +184,8 @@ pub enum Problem {
     Degraded,
     Rebuilding,
     DeletionPending,
+    DeletionStuck,
+    CopyStuck,
     ExpansionBlocked,
     LoadingBlocked,
     RestoreFailed,
@@ -187,7 +201,7 @@ pub enum Problem {
 impl Problem {
     fn severity(self) -> Severity {
         match self {
-            Self::Faulted | Self::RecoveryHold => Severity::Critical,
+            Self::Faulted | Self::RecoveryHold | Self::Unusable => Severity::Critical,
             Self::Loading => Severity::Ok,
             _ => Severity::Warning,
         }
@@ -198,6 +212,9 @@ impl Problem {
         match self {
             Self::Faulted => "faulted",
             Self::RecoveryHold => "on recovery hold",
+            Self::Unusable => "unable to serve I/O",
+            Self::DeletionStuck => "stuck in a deletion",
+            Self::CopyStuck => "stuck in a copy",
             Self::Unknown => "in an unknown state",
             Self::Corrupted => "affected by data corruption",
             Self::HostDenied => "closed to a host",
@@ -222,7 +239,7 @@ impl Problem {
     /// The message in the volume's status that explains the problem.
     fn explanation(self, status: &VolumeStatus) -> Option<&str> {
         let type_ = match self {
-            Self::Faulted | Self::Degraded => volume::CONDITION_REDUNDANT,
+            Self::Faulted | Self::Unusable | Self::Degraded => volume::CONDITION_REDUNDANT,
             Self::RecoveryHold => volume::CONDITION_RECOVERY_HOLD,
             Self::Unknown | Self::Unsupported => volume::CONDITION_ENGINE_READY,
             Self::Corrupted => volume::CONDITION_INTACT,
@@ -236,6 +253,8 @@ impl Problem {
             Self::JobFailed
             | Self::SnapshotDropped
             | Self::Loading
+            | Self::DeletionStuck
+            | Self::CopyStuck
             | Self::NeverBackedUp
             | Self::BackupOverdue
             | Self::StandbyBehind => {
@@ -245,17 +264,46 @@ impl Problem {
         Some(&condition::get(&status.conditions, type_)?.message)
     }
 
+    /// The message that says when a missing replica is rebuilt, or how to continue without the lost ones.
+    fn outlook(self, volume: &Volume) -> Option<&str> {
+        match self {
+            Self::Faulted | Self::Unusable => usability::unusable(volume),
+            Self::Degraded => {
+                Some(&condition::get(&volume.status.as_ref()?.conditions, volume::CONDITION_REBUILDING)?.message)
+            }
+            _ => None,
+        }
+    }
+
     fn next(self, name: &str) -> String {
         match self {
+            Self::Faulted | Self::Unusable => {
+                "Bring back the nodes and disks of the in-sync replicas. The volume then recovers by itself.".to_owned()
+            }
+            Self::RecoveryHold => {
+                format!("Start all nodes that have a replica, and run `addax volume recover {name}`.")
+            }
+            Self::Unschedulable => format!(
+                "Add a disk with `addax disk create`, free space, or run `addax volume set {name} --replicas COUNT`."
+            ),
+            Self::ExpansionBlocked => "Add a disk with `addax disk create`, or delete snapshots or volumes.".to_owned(),
+            Self::BackupFailed => format!("Correct the cause, and run `addax backup create {name}`."),
+            Self::Degraded | Self::HostDenied | Self::Unsupported | Self::Corrupted => {
+                format!("Follow the steps above. `addax volume show {name}` shows the result.")
+            }
             Self::Rebuilding | Self::Loading => format!("Wait. `addax volume show {name}` shows the progress."),
             Self::DeletionPending => {
-                format!("Run `addax volume show {name}`. `addax volume keep {name}` keeps the data.")
+                format!(
+                    "Detach the volume. Then `addax volume keep {name}` keeps it, and `addax volume rm {name}` deletes it."
+                )
             }
             Self::SnapshotDropped => format!(
                 "Run `addax snapshot list {name}`, and delete the dropped snapshots. To keep future ones, add a disk or make \
                  them guaranteed."
             ),
-            _ => format!("Run `addax volume show {name}`."),
+            _ => {
+                format!("Correct the cause. Addax retries by itself, and `addax volume show {name}` shows the result.")
+            }
         }
     }
 }
@@ -265,6 +313,29 @@ impl Problem {
 pub struct Affected {
     pub count: usize,
     pub examples: Vec<String>,
+    /// The PersistentVolumeClaims of the examples that have one, as `namespace/name`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub claims: BTreeMap<String, String>,
+}
+
+fn claim(volume: &Volume) -> Option<&String> {
+    Some(&volume.status.as_ref()?.kubernetes.as_ref()?.persistent_volume_claim).filter(|claim| !claim.is_empty())
+}
+
+/// Returns the details that quote a message about a volume: one sentence for each clause, so that no remedy is cut off.
+fn explain(volume: &Volume, message: &str) -> Vec<String> {
+    let mut clauses: Vec<String> = message.split("; ").filter(|clause| !clause.is_empty()).map(quote).collect();
+    if clauses.len() > CLAUSES_MAX {
+        clauses.drain(1..=clauses.len() - CLAUSES_MAX);
+    }
+    for (index, clause) in clauses.iter_mut().enumerate() {
+        if index == 0 {
+            *clause = format!("{}: {clause}", claim(volume).cloned().unwrap_or_else(|| volume.name_any()));
+        } else if let Some(initial) = clause.get_mut(..1) {
+            initial.make_ascii_uppercase();
+        }
+    }
+    clauses
 }
 
 impl Affected {
@@ -275,12 +346,26 @@ impl Affected {
         }
     }
 
+    pub(super) fn add_volume(&mut self, volume: &Volume) {
+        if let Some(claim) = claim(volume).filter(|_| self.examples.len() < EXAMPLES_MAX) {
+            self.claims.insert(volume.name_any(), claim.clone());
+        }
+        self.add(volume.name_any());
+    }
+
+    /// Returns the examples, each with its claim.
+    pub(super) fn names(&self) -> String {
+        let name =
+            |name: &String| self.claims.get(name).map_or_else(|| name.clone(), |claim| format!("{claim} ({name})"));
+        self.examples.iter().map(name).collect::<Vec<_>>().join(", ")
+    }
+
     /// Returns a sentence such as "5 volumes are degraded: a, b, c and 2 more."
     fn sentence(&self, state: &str) -> String {
         let subject = if self.count == 1 { "volume is" } else { "volumes are" };
         let more = self.count - self.examples.len();
         let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-        format!("{} {subject} {state}: {}{more}.", self.count, self.examples.join(", "))
+        format!("{} {subject} {state}: {}{more}.", self.count, self.names())
     }
 }
 
@@ -296,6 +381,9 @@ pub struct Finding {
     pub details: Vec<String>,
     pub volumes: BTreeMap<Problem, Affected>,
     pub next: String,
+    /// How the first volume that cannot be used continues if the node or disk never returns. It ends the details.
+    #[serde(skip)]
+    way_out: Vec<String>,
 }
 
 impl Finding {
@@ -308,12 +396,13 @@ impl Finding {
             details: Vec::new(),
             volumes: BTreeMap::new(),
             next,
+            way_out: Vec::new(),
         }
     }
 
     fn affects(&mut self, problem: Problem, volume: &Volume) {
         self.severity = self.severity.max(problem.severity());
-        self.volumes.entry(problem).or_default().add(volume.name_any());
+        self.volumes.entry(problem).or_default().add_volume(volume);
     }
 }
 
@@ -359,15 +448,17 @@ impl Report {
         findings.extend(unprotected_drains(observed).filter(|_| is_current));
         findings.sort_by_key(|finding| (std::cmp::Reverse(finding.severity), finding.cause));
         let nodes = observed.nodes.iter().filter(|_| is_current);
-        let is_disk_ready =
-            |node: &Node, disk: &DiskStatus| is_ready(node) && condition::is_true(&disk.conditions, CONDITION_READY);
+        let is_disk_ready = |node: &Node, disk: &String| usability::usable_disks(node).any(|usable| usable == disk);
+        let is_healthy = |(volume, status): (&Volume, &VolumeStatus)| {
+            status.robustness == Robustness::Healthy && !usability::denies_host(volume)
+        };
         let volumes = statuses(observed).filter(|_| is_current);
         Self {
             health: findings.first().map_or(Severity::Ok, |finding| finding.severity),
             api_servers: Count::of(observed.control_nodes.iter().map(|node| node.is_ready)),
             nodes: Count::of(nodes.clone().map(is_ready)),
-            disks: Count::of(nodes.flat_map(|node| disks(node).map(move |(_, disk)| is_disk_ready(node, disk)))),
-            volumes: Count::of(volumes.map(|(_, status)| status.robustness == Robustness::Healthy)),
+            disks: Count::of(nodes.flat_map(|node| disks(node).map(move |(disk, _)| is_disk_ready(node, disk)))),
+            volumes: Count::of(volumes.map(is_healthy)),
             single_points_of_failure: tolerance::single_points(observed).filter(|_| is_current),
             nodes_without_rebuild_space: if is_current {
                 rebuild_space::nodes_without_space(observed)
@@ -466,7 +557,8 @@ fn outage(observed: &Observed) -> Option<Finding> {
     }
     if observed.has_api() {
         let is_silent = observed.seconds_since_renewal.is_some_and(|seconds| seconds > SILENCE_SECONDS_MAX);
-        let message = "No manager has renewed its lease for two minutes, so the state of nodes and volumes is unknown.";
+        let is_silent = is_silent || observed.are_managers_silent;
+        let message = "No manager renews its lease, so the state of nodes and volumes is unknown.";
         let start = if observed.is_kubernetes { "Check the addax-manager pods" } else { "Run `addax up` on the nodes" };
         let next = format!("{start}. If the managers are running, correct this machine's clock.");
         return (is_silent && !observed.nodes.is_empty())
@@ -497,6 +589,9 @@ fn findings(observed: &Observed) -> Vec<Finding> {
         observed.nodes.iter().flat_map(of_node).map(|finding| (finding.object.clone(), finding)).collect();
     let mut findings = of_control_plane(observed, &mut places);
     let unexplained = of_volumes(observed, &mut places);
+    findings.extend(of_stuck_operations(observed, &mut places));
+    findings.extend(of_storage(observed));
+    findings.extend(of_components(observed));
     let mut backups = of_backups_and_jobs(observed);
     let outdated = of_outdated_volumes(observed, &mut backups);
     for mut finding in places.into_values().chain(backups) {
@@ -504,6 +599,7 @@ fn findings(observed: &Observed) -> Vec<Finding> {
             volumes.sentence(&format!("{} because of it", problem.as_str()))
         };
         finding.details.extend(finding.volumes.iter().map(sentence));
+        finding.details.append(&mut finding.way_out);
         findings.push(finding);
     }
     findings
@@ -518,6 +614,69 @@ fn findings(observed: &Observed) -> Vec<Finding> {
         .chain(of_orphans(observed))
         .chain(of_versions(observed))
         .collect()
+}
+
+/// Reports a cluster that cannot store a new volume on any disk.
+fn of_storage(observed: &Observed) -> Option<Finding> {
+    if observed.not_checked.iter().any(|kind| kind == "nodes") {
+        return None;
+    }
+    let accepts_replicas = |node: &Node| {
+        let is_enabled = |disk: &String| node.spec.disks.get(disk).is_none_or(|spec| spec.allow_scheduling);
+        node.spec.allow_scheduling && usability::usable_disks(node).any(is_enabled)
+    };
+    let (severity, cause, message, next) = if observed.nodes.is_empty() {
+        let next = match observed.is_kubernetes {
+            true => "Check that the chart value `nodes.selector` matches a node, and that the addax-manager pods run.",
+            false => "Run `addax up`, or add a node with `addax join-token NODE`.",
+        };
+        (Severity::Critical, Cause::NoNodes, "The cluster has no nodes, so it cannot store volumes.", next)
+    } else if observed.nodes.iter().flat_map(usability::usable_disks).next().is_none() {
+        let message = "The cluster has no usable disk, so it cannot store volumes.";
+        (
+            Severity::Critical,
+            Cause::NoUsableDisk,
+            message,
+            "Add a disk with `addax disk create NODE DISK --block PATH`.",
+        )
+    } else if !observed.nodes.iter().any(accepts_replicas) {
+        let message = "Scheduling is disabled for every usable disk, so no volume can be created or rebuilt.";
+        let next = "Run `addax disk enable NODE DISK`, or enable its node. `addax disk ls` lists the disks.";
+        (Severity::Warning, Cause::NoUsableDisk, message, next)
+    } else {
+        return None;
+    };
+    Some(Finding::new(severity, cause, "", message.to_owned(), next.to_owned()))
+}
+
+/// Returns one finding for each component of the chart that lacks a ready pod.
+fn of_components(observed: &Observed) -> Vec<Finding> {
+    let mut missing =
+        observed.pods.as_ref().map(|pods| usability::components(&observed.nodes, pods)).unwrap_or_default();
+    missing.retain(|found| !found.is_ready);
+    let describe = |same: &[usability::Readiness]| {
+        let name = same.first()?.component.as_str();
+        let (severity, message) = match same.first()?.component {
+            Component::CsiController => (
+                Severity::Critical,
+                "The CSI controller is down, so no claim can be provisioned or attached.".to_owned(),
+            ),
+            Component::ClusterController => (
+                Severity::Warning,
+                "The cluster controller is down, so backups, restores and new nodes wait.".to_owned(),
+            ),
+            Component::CsiNode => {
+                let nodes = quote(&same.iter().map(|found| found.node.as_str()).collect::<Vec<_>>().join(", "));
+                (Severity::Warning, format!("Pods cannot mount volumes on nodes whose CSI plugin is down: {nodes}"))
+            }
+        };
+        let next = format!(
+            "Run `kubectl -n addax-system describe pods -l app.kubernetes.io/name={name}`, and correct the cause. If there \
+             is no pod, run `helm upgrade`."
+        );
+        Some(Finding::new(severity, Cause::ComponentDown, name, message, next))
+    };
+    missing.chunk_by(|one, other| one.component == other.component).filter_map(describe).collect()
 }
 
 /// One finding about the node, or else those about its disks.
@@ -547,7 +706,7 @@ fn of_node(node: &Node) -> Vec<Finding> {
     };
     let fault = condition::get(conditions(node), CONDITION_DATA_PLANE_FAULT);
     if fault.is_some() || disks(node).any(lacks_data_plane) {
-        let next = format!("Run `addax node show {name}`, and `addax doctor` on the node.");
+        let next = format!("Run `addax doctor` on {name}, and correct what it reports. The agent retries by itself.");
         let message = match fault {
             Some(fault) => format!("The data plane of node {name} cannot start: {}", quote(&fault.message)),
             None => format!("The data plane of node {name} is not running."),
@@ -583,18 +742,43 @@ fn of_system_disk(node: &Node) -> Option<Finding> {
 
 fn of_disk(node: &str, disk: &str, status: &DiskStatus) -> Option<Finding> {
     let object = format!("{node}/{disk}");
-    let show = format!("Run `addax disk show {node} {disk}`.");
     if let Some(failure) = status.failure() {
         // An operator has asked for a release, so it matters only if volumes depend on the disk.
         let severity = if failure.reason == DiskReason::Released { Severity::Ok } else { Severity::Warning };
         let message = format!("Disk {object} is not ready ({}): {}", failure.reason, quote(&failure.message));
-        return Some(Finding::new(severity, Cause::DiskUnusable, &object, message, show));
+        let replace = format!(
+            "If it is permanently lost, add a disk with `addax disk create`, and run `addax disk remove {node} {disk} --force`."
+        );
+        let next = match DiskReason::parse(&failure.reason) {
+            Some(DiskReason::Released) => {
+                "Add it to a node with `addax disk import NODE DISK --block PATH`.".to_owned()
+            }
+            _ if status.disk_uuid.is_empty() && status.scheduled_replicas.is_empty() => {
+                format!("Correct the device, or remove its entry with `addax disk remove {node} {disk}`.")
+            }
+            Some(DiskReason::DeviceMissing | DiskReason::DeviceChanged | DiskReason::DiskChanged) => {
+                format!("Reconnect the device, or give its new path to `addax disk set-path {node} {disk}`. {replace}")
+            }
+            Some(DiskReason::Corrupted) => {
+                format!("If a volume needs it, follow \"A disk does not load\" in docs/guide/recovery.md. {replace}")
+            }
+            Some(DiskReason::DeviceUnlinked | DiskReason::DeviceReplaced | DiskReason::DeviceReadOnly) => {
+                replace_readable(node, disk)
+            }
+            _ => format!("Restore the device. {replace}"),
+        };
+        return Some(Finding::new(severity, Cause::DiskUnusable, &object, message, next));
     }
     let low =
         condition::get(&status.conditions, CONDITION_LOW_SPACE).filter(|low| low.status == ConditionStatus::True)?;
     let message = format!("Disk {object} is low on space: {}", quote(&low.message));
-    let next = format!("{show} Add a disk with `addax disk create`, or delete snapshots or volumes.");
+    let next = "Add a disk with `addax disk create`, or delete snapshots or volumes.".to_owned();
     Some(Finding::new(Severity::Warning, Cause::DiskNearlyFull, &object, message, next))
+}
+
+/// The remedy for a disk that must be replaced, and whose data can still be read.
+fn replace_readable(node: &str, disk: &str) -> String {
+    format!("Add a disk with `addax disk create`, and move the replicas with `addax disk evict {node} {disk}`.")
 }
 
 /// Returns the findings about the I/O errors and damaged lvols of the disks that are in use.
@@ -613,7 +797,15 @@ fn of_media(observed: &Observed) -> Vec<Finding> {
                 let Some(found) = condition::get(&status.conditions, type_) else { continue };
                 let object = format!("{name}/{disk}");
                 let message = format!("Disk {object}: {}", quote(&found.message));
-                let next = format!("Run `addax disk show {name} {disk}`.");
+                let next = match cause {
+                    Cause::DiskFailing => replace_readable(&name, disk),
+                    Cause::DiskDamaged => {
+                        format!(
+                            "Wait until its volumes are healthy, and run `addax disk delete-damaged {name} {disk}`."
+                        )
+                    }
+                    _ => format!("Check the drive and its cable, and run `addax disk clear-errors {name} {disk}`."),
+                };
                 findings.push(Finding::new(severity, cause, &object, message, next));
             }
         }
@@ -634,6 +826,17 @@ fn of_control_plane(observed: &Observed, places: &mut BTreeMap<String, Finding>)
             voters.total,
             voters.total / 2 + 1
         );
+        if node.problem == Some(Unusable::Departed) {
+            let message = format!("Control node {name} has left for a control plane of its own.");
+            let next = format!(
+                "Run `addax down` on {name}, and `addax node rm {name}` here. To add it again, use \
+                 `addax join-token {name} --control-plane`."
+            );
+            let finding = Finding::new(Severity::Warning, Cause::ApiServerDown, name, message, next);
+            // This replaces the finding that the node is down, whose remedy does not apply.
+            places.insert(name.to_owned(), Finding { details: vec![detail], ..finding });
+            continue;
+        }
         if let Some(down) =
             places.get_mut(name).filter(|found| matches!(found.cause, Cause::NodeDown | Cause::NodeIsolated))
         {
@@ -677,6 +880,9 @@ fn replica_problem(status: &VolumeStatus) -> Option<Problem> {
         Robustness::Faulted => Some(Problem::Faulted),
         // A volume has no health until it has been created.
         Robustness::Unknown if status.config.is_some() => Some(Problem::Unknown),
+        Robustness::Degraded if unmet(&status.conditions, volume::CONDITION_USABLE).is_some() => {
+            Some(Problem::Unusable)
+        }
         Robustness::Degraded if condition::is_true(&status.conditions, volume::CONDITION_REBUILDING) => {
             Some(Problem::Rebuilding)
         }
@@ -699,7 +905,7 @@ fn causes(
     for replica in replicas {
         let is_in_sync = status.config.as_ref().is_none_or(|config| config.is_in_sync(&replica.name_any()));
         // The return of a stale replica does not help a faulted volume.
-        if problem == Problem::Faulted && !is_in_sync {
+        if matches!(problem, Problem::Faulted | Problem::Unusable) && !is_in_sync {
             continue;
         }
         let lacked_space =
@@ -730,7 +936,7 @@ fn independent_problems(volume: &Volume, status: &VolumeStatus) -> impl Iterator
     let problems = [
         (if has_error { Problem::LoadingBlocked } else { Problem::Loading }, volume.is_loading()),
         (Problem::Corrupted, reason(volume::CONDITION_INTACT).is_some()),
-        (Problem::HostDenied, reason(volume::CONDITION_ACCESSIBLE).is_some()),
+        (Problem::HostDenied, usability::denies_host(volume)),
         (Problem::Unsupported, reason(volume::CONDITION_ENGINE_READY) == Some(volume::REASON_UNSUPPORTED)),
         (Problem::DeletionPending, volume.is_deletion_pending()),
         (Problem::ExpansionBlocked, reason(volume::CONDITION_EXPANDED) == Some(volume::REASON_INSUFFICIENT_SPACE)),
@@ -749,12 +955,49 @@ fn transfer_problem(observed: &Observed, volume: &Volume, status: &VolumeStatus)
     (!lacks_target && !has_failed_job && !volume.is_standby()).then_some(problem)
 }
 
-/// Adds each volume to the findings in `places` that explain its problem, and returns findings for the other problems.
-fn of_volumes(observed: &Observed, places: &mut BTreeMap<String, Finding>) -> Vec<Finding> {
+fn replicas_by_volume(observed: &Observed) -> HashMap<&str, Vec<&Replica>> {
     let mut replicas: HashMap<&str, Vec<&Replica>> = HashMap::new();
     for replica in &observed.replicas {
         replicas.entry(&replica.spec.volume_name).or_default().push(replica);
     }
+    replicas
+}
+
+/// Returns the findings about stuck deletions and copies, unless a node or a disk in `places` explains them.
+fn of_stuck_operations(observed: &Observed, places: &mut BTreeMap<String, Finding>) -> Vec<Finding> {
+    let replicas = replicas_by_volume(observed);
+    let mut deleting: HashMap<&str, Vec<&Snapshot>> = HashMap::new();
+    for snapshot in observed.snapshots.iter().filter(|snapshot| snapshot.metadata.deletion_timestamp.is_some()) {
+        deleting.entry(&snapshot.spec.volume).or_default().push(snapshot);
+    }
+    let mut groups: BTreeMap<Problem, Finding> = BTreeMap::new();
+    for volume in &observed.volumes {
+        let Some(status) = &volume.status else { continue };
+        let name = volume.name_any();
+        let snapshots = deleting.get(name.as_str()).into_iter().flatten().copied();
+        let stuck = [
+            (Problem::DeletionStuck, usability::stuck_deletion(volume, snapshots, observed.now)),
+            (Problem::CopyStuck, usability::stuck_copy(volume, observed.now).map(str::to_owned)),
+        ];
+        for (problem, why) in stuck {
+            let Some(why) = why else { continue };
+            let own = replicas.get(name.as_str()).map_or(&[][..], Vec::as_slice);
+            let first = || Finding {
+                details: explain(volume, &why),
+                ..Finding::new(problem.severity(), Cause::Volumes, "", String::new(), problem.next(&name))
+            };
+            match causes(problem, status, own, places).first().and_then(|cause| places.get_mut(cause)) {
+                Some(place) => place.affects(problem, volume),
+                None => groups.entry(problem).or_insert_with(first).affects(problem, volume),
+            }
+        }
+    }
+    with_messages(groups)
+}
+
+/// Adds each volume to the findings in `places` that explain its problem, and returns findings for the other problems.
+fn of_volumes(observed: &Observed, places: &mut BTreeMap<String, Finding>) -> Vec<Finding> {
+    let replicas = replicas_by_volume(observed);
     let mut groups: BTreeMap<Problem, Finding> = BTreeMap::new();
     for (volume, status) in statuses(observed) {
         let name = volume.name_any();
@@ -769,15 +1012,17 @@ fn of_volumes(observed: &Observed, places: &mut BTreeMap<String, Finding>) -> Ve
         for cause in &causes {
             if let Some((finding, problem)) = places.get_mut(cause).zip(problem) {
                 finding.affects(problem, volume);
+                if let Some(way_out) = usability::unusable(volume).filter(|_| finding.way_out.is_empty()) {
+                    finding.way_out = explain(volume, way_out);
+                }
             }
         }
         let unexplained = problem.or_else(|| transfer_problem(observed, volume, status)).filter(|_| causes.is_empty());
         for problem in unexplained.into_iter().chain(independent_problems(volume, status)) {
             let first = || {
-                let why = problem.explanation(status).filter(|why| !why.is_empty());
-                let details = why.map(|why| format!("{name}: {}", quote(why))).into_iter().collect();
+                let why = [problem.explanation(status), problem.outlook(volume)].map(Option::unwrap_or_default);
                 Finding {
-                    details,
+                    details: explain(volume, &why.join("; ")),
                     ..Finding::new(problem.severity(), Cause::Volumes, "", String::new(), problem.next(&name))
                 }
             };
@@ -807,7 +1052,10 @@ fn of_backups_and_jobs(observed: &Observed) -> Vec<Finding> {
             ),
         };
         let message = format!("Backup target {name} is unavailable: {}", quote(why));
-        let next = format!("Run `addax backup-target show {name}`.");
+        let next = match target.spec.suspend {
+            true => format!("Resume it when you need it. `addax backup-target show {name}` shows its settings."),
+            false => format!("Check the store, the network and the credentials in `addax backup-target show {name}`."),
+        };
         Some(Finding::new(severity, Cause::BackupTargetUnavailable, &name, message, next))
     };
     let mut targets: Vec<Finding> = observed.targets.iter().filter_map(of_target).collect();
@@ -815,7 +1063,7 @@ fn of_backups_and_jobs(observed: &Observed) -> Vec<Finding> {
     for job in observed.jobs.iter().filter(|job| !job.spec.suspend) {
         let name = job.name_any();
         let finding = |message| {
-            let next = format!("Run `addax recurring-job show {name}`.");
+            let next = format!("Correct the cause, and run `addax recurring-job run-now {name}`.");
             Finding::new(Severity::Warning, Cause::RecurringJobFailing, &name, message, next)
         };
         if let Some(why) =
@@ -863,12 +1111,12 @@ fn of_outdated_volumes(observed: &Observed, known: &mut [Finding]) -> Vec<Findin
                 None => (Problem::NeverBackedUp, format!("was never backed up to target {target}")),
             };
             let why = format!("recurring job {job} was due at {:.0}, and the volume {last}", run.at);
-            (problem, target, why, format!("Run `addax recurring-job show {job}` and `addax volume show {name}`."))
+            (problem, target, why, format!("Run `addax recurring-job run-now {job}`, which reports any error."))
         } else {
             continue;
         };
         let first = || Finding {
-            details: vec![format!("{name}: {}", quote(&why))],
+            details: explain(volume, &why),
             ..Finding::new(problem.severity(), Cause::Volumes, "", String::new(), next)
         };
         match known.iter_mut().find(|found| found.cause == Cause::BackupTargetUnavailable && found.object == target) {

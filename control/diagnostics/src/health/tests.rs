@@ -93,9 +93,6 @@ fn a_healthy_cluster_has_no_findings_even_while_volumes_are_created_and_erased()
     observed.volumes[1].metadata.deletion_timestamp = Some(Time(Timestamp::UNIX_EPOCH));
     assert_eq!(causes(&observed), []);
     assert!(render(&Report::of(&observed)).starts_with("The cluster is healthy.\n"));
-    let mut empty = Report::of(&observed);
-    empty.nodes.total = 0;
-    assert!(render(&empty).starts_with("The cluster has no nodes"));
     let text = render(&Report::of(&Observed { not_checked: vec!["nodes".into()], ..Observed::default() }));
     assert!(!text.contains("is healthy") && text.ends_with("nodes."), "{text}");
 }
@@ -121,7 +118,8 @@ The cluster needs attention.
 Warning: Node n1 is down: the explanation.
   Its API server is affected too. 2 of 3 control nodes work, and the control plane needs 2.
   10000 volumes are degraded because of it: v0, v1, v2 and 9997 more.
-  Next: Start the machine, and run `addax up` on it. If it is permanently lost, run `addax node rm n1`.";
+  Next: Start the machine, and run `addax up` on it. If it is permanently lost, run
+    `addax node rm n1`.";
     assert_eq!(render(&report), expected);
     assert!(serde_json::to_string(&report).unwrap().len() < 1000);
 }
@@ -333,7 +331,7 @@ fn the_machines_that_two_nodes_and_a_witness_cannot_lose_are_named() {
         }
         attach(&mut observed, true);
         change(&mut observed);
-        let text = render(&Report::of(&observed));
+        let text = render(&Report::of(&observed)).replace("\n    ", " ");
         assert!(text.contains(&format!("survive the loss of {expected}.")), "{text}");
     }
 }
@@ -468,7 +466,7 @@ fn a_data_plane_that_cannot_start_is_reported_with_its_cause() {
 fn rule_37_an_agent_that_cannot_restart_has_a_remedy_even_if_it_has_not_reported_its_disk() {
     let mut observed = cluster(0);
     set(&mut node(&mut observed, 1).conditions, "Ready", false, "AgentDown");
-    assert!(render(&Report::of(&observed)).contains("reset the machine"));
+    assert!(Report::of(&observed).findings[0].next.contains("reset the machine"));
 }
 
 #[test]
@@ -488,4 +486,105 @@ fn a_missing_guard_is_reported_only_for_a_node_of_kubernetes() {
     assert_eq!(causes(&observed), []);
     node(&mut observed, 0).kubernetes = Some(addax_api::kubernetes::KubernetesNode::default());
     assert_eq!(causes(&observed), [(Severity::Warning, Cause::DrainUnprotected)]);
+}
+
+#[test]
+fn rule_42_a_cluster_that_cannot_store_a_volume_is_not_healthy() {
+    assert_eq!(causes(&Observed::default()), [(Severity::Critical, Cause::NoNodes)]);
+    let mut observed = cluster(0);
+    observed.nodes.iter_mut().for_each(|node| node.spec.allow_scheduling = false);
+    assert_eq!(causes(&observed), [(Severity::Warning, Cause::NoUsableDisk)]);
+    (0..3).for_each(|number| node(&mut observed, number).disk_status.clear());
+    assert_eq!(causes(&observed), [(Severity::Critical, Cause::NoUsableDisk)]);
+    observed.are_managers_silent = true;
+    assert_eq!(causes(&observed), [(Severity::Critical, Cause::NoManager)]);
+}
+
+#[test]
+fn rule_42_an_unusable_volume_is_critical_and_is_shown_with_its_claim_and_its_whole_remedy() {
+    let remedy = format!("{}; if no other returns, run `addax volume set v0 --min-in-sync 1`", "a cause ".repeat(60));
+    for is_explained in [true, false] {
+        let mut observed = cluster(1);
+        set(&mut disk(&mut observed, 0).conditions, "Ready", !is_explained, "DeviceMissing");
+        let status = volume(&mut observed, 0);
+        status.robustness = Robustness::Degraded;
+        status.kubernetes.get_or_insert_default().persistent_volume_claim = "shop/db".into();
+        condition::set(&mut status.conditions, "Usable", false, "TooFewReplicas", &remedy, Timestamp::UNIX_EPOCH);
+        assert_eq!(problems(&observed), [[(Problem::Unusable, 1)]]);
+        let report = Report::of(&observed);
+        assert_eq!(report.health, Severity::Critical);
+        let text = render(&report);
+        assert!(text.contains("shop/db (v0)") && text.contains("`addax volume set v0 --min-in-sync 1`"), "{text}");
+        assert!(text.lines().all(|line| line.len() <= LINE_CHARS_MAX), "{text}");
+    }
+}
+
+#[test]
+fn rule_39_a_control_node_that_has_left_is_not_merely_down() {
+    let mut observed = cluster(0);
+    set(&mut node(&mut observed, 2).conditions, "Ready", false, "ManagerDown");
+    stop_api_server(&mut observed, 2, |_| Unusable::Departed);
+    assert_eq!(causes(&observed), [(Severity::Warning, Cause::ApiServerDown)]);
+    assert!(!render(&Report::of(&observed)).contains("addax up"));
+}
+
+#[test]
+fn rule_42_the_csi_driver_and_the_cluster_controller_need_ready_pods() {
+    let pod = |(name, node, ready): (&str, &str, &str)| {
+        let pod = serde_json::json!({
+            "metadata": {"labels": {"app.kubernetes.io/name": name}},
+            "spec": {"nodeName": node, "containers": []},
+            "status": {"conditions": [{"type": "Ready", "status": ready}]},
+        });
+        serde_json::from_value(pod).unwrap()
+    };
+    let mut observed = cluster(0);
+    (0..2).for_each(|number| node(&mut observed, number).kubernetes = Some(Default::default()));
+    let pods = [
+        ("addax-csi-controller", "n0", "False"),
+        ("addax-cluster-controller", "other", "True"),
+        ("addax-csi-node", "n0", "True"),
+        ("addax-csi-node", "n1", "True"),
+        ("addax-csi-controller", "other", "True"),
+    ];
+    observed.pods = Some(pods.map(pod).into());
+    assert_eq!(causes(&observed), []);
+    observed.pods.as_mut().unwrap().truncate(3);
+    assert_eq!(
+        causes(&observed),
+        [Severity::Critical, Severity::Warning].map(|severity| (severity, Cause::ComponentDown))
+    );
+    assert!(Report::of(&observed).findings[1].message.ends_with(": n1."));
+}
+
+#[test]
+fn rule_42_blocked_deletions_and_copies_are_reported_but_slow_or_intended_waits_are_not() {
+    let cases = [
+        ("DeletionBlocked", true, "RemovingReplicas", Some(Problem::DeletionStuck)),
+        ("DeletionBlocked", true, "Cloned", None),
+        ("ReplicaRemovalPending", true, "LastSnapshotReplica", Some(Problem::DeletionStuck)),
+        ("ReplicaRemovalPending", true, "CopyingSnapshots", None),
+        ("SnapshotsMissing", true, "Blocked", Some(Problem::CopyStuck)),
+        ("SnapshotsMissing", true, "Copying", None),
+        ("Initialized", false, "Blocked", Some(Problem::CopyStuck)),
+        ("Flattened", false, "Waiting", Some(Problem::CopyStuck)),
+    ];
+    let later = Timestamp::from_second(600).unwrap();
+    for (type_, holds, reason, problem) in cases {
+        let mut observed = cluster(1);
+        set(&mut volume(&mut observed, 0).conditions, type_, holds, reason);
+        observed.volumes[0].metadata.deletion_timestamp = (type_ == "DeletionBlocked").then_some(Time(observed.now));
+        assert_eq!(causes(&observed), [], "it has only just begun");
+        observed.now = later;
+        assert_eq!(problems(&observed), Vec::from_iter(problem.map(|problem| vec![(problem, 1)])), "{type_} {reason}");
+    }
+
+    let mut observed = Observed { now: later, ..cluster(1) };
+    let mut snapshot = Snapshot::new("daily", SnapshotSpec { volume: "v0".into(), ..SnapshotSpec::default() });
+    snapshot.metadata.deletion_timestamp = Some(Time(Timestamp::UNIX_EPOCH));
+    set(&mut snapshot.status.get_or_insert_default().conditions, "DeletionBlocked", true, "Blocked");
+    observed.snapshots.push(snapshot);
+    assert_eq!(problems(&observed), [[(Problem::DeletionStuck, 1)]]);
+    set(&mut node(&mut observed, 1).conditions, "Ready", false, "ManagerDown");
+    assert_eq!(causes(&observed), [(Severity::Warning, Cause::NodeDown)]);
 }

@@ -63,10 +63,10 @@ pub fn single_points(observed: &Observed) -> Option<Vec<SinglePoint>> {
         };
         let needed: BTreeSet<&String> = holders.iter().copied().filter(is_needed).collect();
         for lost in &needed {
-            points.entry(String::clone(lost)).or_default().without_replicas.add(name.clone());
+            points.entry(String::clone(lost)).or_default().without_replicas.add_volume(volume);
         }
         if !needed.contains(&engine) && pinned.contains(&(name.as_str(), status.current_node_id.as_str())) {
-            points.entry(engine).or_default().without_failover.add(name.clone());
+            points.entry(engine).or_default().without_failover.add_volume(volume);
         }
     }
     Some(points.into_iter().map(|(machine, point)| SinglePoint { machine, ..point }).collect())
@@ -87,7 +87,7 @@ pub fn sentence(points: &[SinglePoint]) -> String {
     let describe = |point: &SinglePoint| {
         let volumes = |affected: &Affected, lack: &str| match affected.examples.as_slice() {
             [] => None,
-            [name] => Some(format!("{lack} for volume {name}")),
+            [_] => Some(format!("{lack} for volume {}", affected.names())),
             _ => Some(format!("{lack} for {} volumes", affected.count)),
         };
         let effects = [

@@ -154,6 +154,16 @@ pub struct View {
 }
 
 impl View {
+    /// Returns a key by which the server that speaks for the cluster sorts last, given the client's `own` control plane.
+    pub fn authority(&self, own: ControlPlaneId) -> (bool, usize) {
+        (self.control_plane == own, self.servers.len())
+    }
+
+    /// Whether the two servers have different stores. A join changes only the servers, and a handover only the identity.
+    pub fn is_separate_from(&self, other: &Self) -> bool {
+        self.control_plane != other.control_plane && self.servers != other.servers
+    }
+
     /// Whether a client of the control plane `own` must prefer this view to `other`, which is `None` for a rejection.
     fn outranks(&self, other: Option<&Self>, own: ControlPlaneId) -> bool {
         match other {
@@ -174,6 +184,9 @@ pub enum Unusable {
     /// It responds, but cannot read its store, usually because it has no quorum.
     #[error("{0}")]
     NotReady(String),
+    /// It works, but no longer shares the store of the other servers, as after `addax control-plane recover`.
+    #[error("it has left for a control plane of its own")]
+    Departed,
 }
 
 /// Checks that the server of a [`single`] client can serve requests. Returns `None` if the server rejects the client.

@@ -16,7 +16,7 @@ export interface Finding {
   object: string;
   message: string;
   details: string[];
-  volumes: Record<string, { count: number; examples: string[] }>;
+  volumes: Record<string, { count: number; examples: string[]; claims?: Record<string, string> }>;
   next: string;
 }
 
@@ -56,6 +56,11 @@ export function useReport(volume?: string) {
   }, [volume, visibility]);
   return state;
 }
+
+const OUTAGE_CAUSES = ["noApiServer", "noQuorum", "notInstalled", "writesRejected", "noManager"];
+
+/** Returns whether no manager updates the objects, so that their last states prove nothing. */
+export const isOutage = (report?: Report) => !!report?.findings.some(({ cause }) => OUTAGE_CAUSES.includes(cause));
 
 const NODE_CAUSES = [
   "nodeDown",

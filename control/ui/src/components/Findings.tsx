@@ -16,8 +16,8 @@ function linksOf(finding: Finding) {
   const node = nodeOf(finding);
   if (node) links.set(`/nodes/${node}`, `Node ${node}`);
   if (finding.cause in PAGE_OF_CAUSE) links.set(...PAGE_OF_CAUSE[finding.cause]);
-  for (const name of Object.values(finding.volumes).flatMap(({ examples }) => examples))
-    links.set(`/volumes/${name}`, `Volume ${name}`);
+  for (const { examples, claims } of Object.values(finding.volumes))
+    for (const name of examples) links.set(`/volumes/${name}`, `Volume ${claims?.[name] ?? name}`);
   return [...links];
 }
 
@@ -33,8 +33,8 @@ function Entry({ finding }: { finding: Finding }) {
       </Text>
       {details.length > 0 && (
         <ul className="consequences">
-          {details.map((detail) => (
-            <li key={detail}>
+          {details.map((detail, index) => (
+            <li key={index}>
               <Prose text={detail} />
             </li>
           ))}

@@ -1,6 +1,6 @@
 // The dashboard with health, capacity, problems, I/O and recent events, and the page of all events.
 import { Group, Paper, Progress, SimpleGrid, Stack, Text } from "@mantine/core";
-import { useReport } from "../api/status";
+import { isOutage, useReport } from "../api/status";
 import { type Listing, useObjects } from "../api/store";
 import { Findings } from "../components/Findings";
 import { LiveSection } from "../components/LiveSection";
@@ -58,6 +58,7 @@ export function Dashboard() {
   const notChecked = report?.notChecked?.join(", ");
   const withoutRebuildSpace = report?.nodesWithoutRebuildSpace?.join(" or ");
   const health = report?.health === "ok" ? !notChecked && "healthy" : report?.health;
+  const ifCurrent = (state: string) => (isOutage(report) ? "unknown" : state);
   const disks = nodes.items.flatMap(disksOf);
   const { total, used, free, promised, limit } = capacity(disks);
   return (
@@ -66,14 +67,14 @@ export function Dashboard() {
         <Tile
           title="Volumes"
           listing={volumes}
-          {...tally(volumes.items.map(robustnessOf), ["healthy", "degraded", "faulted", "unknown"])}
+          {...tally(volumes.items.map(robustnessOf).map(ifCurrent), ["healthy", "degraded", "faulted", "unknown"])}
         />
         <Tile
           title="Nodes"
           listing={nodes}
           {...tally(
-            nodes.items.map(({ status }) => (isTrue(status, "Ready") ? "ready" : "not ready")),
-            ["ready", "not ready"],
+            nodes.items.map(({ status }) => ifCurrent(isTrue(status, "Ready") ? "ready" : "not ready")),
+            ["ready", "not ready", "unknown"],
           )}
         />
         <Tile

@@ -127,6 +127,30 @@ fn the_volumes_are_recovered_after_the_quorum_is_lost() {
 
 #[test]
 #[ignore = "needs ADDAX_BIN_DIR and root"]
+fn rule_42_a_control_node_that_has_left_is_not_reported_as_ready() {
+    let hosts = Hosts::new().unwrap();
+    hosts.start_control_nodes(IPV4).unwrap();
+    ["node-2", "node-3"].into_iter().for_each(|other| hosts.net.part("node-1", other).unwrap());
+    hosts.run(1, "control-plane recover --yes").unwrap();
+    hosts.net.heal().unwrap();
+
+    let listed = || hosts.run(2, "control-plane ls").unwrap_or_else(|error| error.to_string());
+    wait(listed, |text| text.contains("has left") && text.matches("ready").count() == 2);
+    let status = || hosts.run(2, "status").unwrap_or_else(|error| error.to_string());
+    wait(status, |text| text.contains("Control node node-1 has left"));
+    let metrics = || {
+        let scrape = |node: u32| {
+            let mut curl = e2e::netns::command_in(Some(&hosts.net.file(HOST_PLACE)), "curl".as_ref());
+            let output = curl.args(["-s", "--noproxy", "*", &format!("http://{IPV4}{node}:9808/metrics")]).output();
+            String::from_utf8(output.unwrap().stdout).unwrap()
+        };
+        [2, 3].map(scrape).concat()
+    };
+    wait(metrics, |text| text.contains(r#"addax_api_server_ready{node="node-1"} 0"#));
+}
+
+#[test]
+#[ignore = "needs ADDAX_BIN_DIR and root"]
 fn a_reinstalled_node_rejoins_with_its_disks() {
     let hosts = with_one_control_node();
     let file = hosts.dir(0).with_file_name("ssd");

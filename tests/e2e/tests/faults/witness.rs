@@ -35,7 +35,8 @@ impl Scene {
     fn wait_status(&self, node: u32, texts: &[&str]) {
         let status = || self.testbed.hosts.command(node, "status").unwrap().output().unwrap().stdout;
         let has_all = |printed: &String| texts.iter().all(|text| printed.contains(text));
-        wait(&format!("the status {texts:?}"), || String::from_utf8(status()).unwrap(), has_all).unwrap();
+        wait(&format!("the status {texts:?}"), || String::from_utf8(status()).unwrap().replace("\n    ", " "), has_all)
+            .unwrap();
     }
 
     /// Waits until the cluster claims to survive another loss, and runs `fault` with the engine on the machine `engine`.
