@@ -229,6 +229,19 @@ pub async fn agent(
         .await
 }
 
+/// Returns the check of `addax status` for the API servers, with the credentials of a node.
+fn api_server_check(layout: Layout, node: String) -> addax_manager::metrics::ApiServerCheck {
+    std::sync::Arc::new(move |deadline| {
+        // The servers and the identity of the control plane change while the manager runs.
+        let text = layout.require().and_then(|cluster| layout.kubeconfig_of(&cluster, &node));
+        Box::pin(async move {
+            let source = kube::config::Kubeconfig::from_yaml(&text.ok()?).ok()?;
+            let nodes = addax_diagnostics::control_nodes::check(source, deadline).await.ok()?;
+            nodes.into_iter().map(|node| Some((node.name?, node.is_ready))).collect()
+        })
+    })
+}
+
 /// Runs a node's manager.
 pub async fn manager(
     layout: &Layout,
@@ -245,7 +258,9 @@ pub async fn manager(
     let listen = metrics.map_or(Some(SocketAddr::new(agent.ip(), metrics_port)), |MetricsAddress(address)| address);
     addax_listener::tls::acceptor_from(metrics_tls_dir.as_deref())
         .map_err(|error| anyhow!("--metrics-tls-dir: {error}"))?;
-    let metrics = listen.map(|listen| MetricsConfig { listen, tls_dir: metrics_tls_dir });
+    let is_shared = cluster.as_ref().is_some_and(Cluster::is_shared);
+    let check_api_servers = is_shared.then(|| api_server_check(layout.clone(), args.node.clone()));
+    let metrics = listen.map(|listen| MetricsConfig { listen, tls_dir: metrics_tls_dir, check_api_servers });
     let disk = |size| addax_api::node::DiskSpec::file(&layout.disk_file(&args.node).to_string_lossy(), size);
     let config = addax_manager::ManagerConfig {
         node: args.node.clone(),
@@ -268,7 +283,6 @@ pub async fn manager(
         Some(_) => Some(addax_standalone::client(layout).await?),
         None => config.controller.is_none().then(|| config.client.clone()),
     };
-    let is_shared = cluster.as_ref().is_some_and(Cluster::is_shared);
     let singleton = privileged.and_then(|client| full::backup_controller(client, &config, is_shared));
     renewal
         .run(async |shutdown| addax_manager::Manager::run_with(config, shutdown, singleton).await.context("manager"))

@@ -214,7 +214,8 @@ impl Manager {
             self.tasks.spawn(end.clone().run_until_cancelled_owned(metrics::serve(
                 self.store.clone(),
                 self.agents.clone(),
-                kube::Api::namespaced(client.clone(), namespace),
+                client.clone(),
+                namespace.clone(),
                 config,
             )));
         }

@@ -1,18 +1,23 @@
 //! Metrics of the objects' state, computed at scrape time.
+//!
+//! *Invariant.* A value that is not known to be current is withdrawn (healthy means usable, rule 42). The manager's own
+//! lease proves that its cache is current, because a renewal counts only once the watch has shown it.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use addax_api::node::{CONDITION_LOW_SPACE, CONDITION_READY};
+use addax_api::node::CONDITION_LOW_SPACE;
 use addax_api::reach::CONDITION_STORAGE_REACHABLE;
 use addax_api::recurring_job::JobPhase;
 use addax_api::volume::{CONDITION_RECOVERY_HOLD, VolumeState};
-use addax_api::{BackupTarget, Condition, Node, ResourceExt, Volume, condition};
+use addax_api::{BackupTarget, Node, ResourceExt, Volume, condition};
 use addax_plan::backup_health::{DueRun, lock_problem, standby_problem, system_backup_problem};
 use addax_plan::model::action::Kind;
 use addax_plan::model::observed::{MemberMode, Observed, Tabled};
+use addax_plan::usability::{components, denies_host, stuck_copy, stuck_deletion, unusable, usable_disks};
 use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Pod;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::MetricType;
@@ -22,18 +27,26 @@ use crate::datastore::Datastore;
 
 /// The objects as a source of metrics.
 #[derive(Debug)]
-pub(super) struct Cluster(pub(super) Arc<Datastore>, pub(super) Vec<BackupTarget>);
+pub(super) struct Cluster(pub(super) Arc<Datastore>, pub(super) Unwatched);
+
+/// The state that no manager watches or owns. It is fetched for each scrape.
+#[derive(Debug, Default)]
+pub(super) struct Unwatched {
+    pub(super) targets: Vec<BackupTarget>,
+    /// The pods of the components. `None` if they were not listed.
+    pub(super) pods: Option<Vec<Pod>>,
+    /// The name of each control node, and whether its API server is ready.
+    pub(super) api_servers: Vec<(String, bool)>,
+}
+
+/// Whether this manager reports the metrics of the whole cluster, because it owns the first Node.
+pub(super) fn reports_cluster(observed: &Observed) -> bool {
+    observed.nodes.iter().next().is_some_and(|node| node.owner() == observed.this_node.name)
+}
 
 impl Collector for Cluster {
     fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
-        let now = Timestamp::now();
-        let mut samples = self.0.read(|observed| samples(observed, now));
-        for target in &self.1 {
-            let is_failing = lock_problem(target, now).is_some();
-            samples.add("backup_target_lock_failing", &[("target", &target.name_any())], flag(is_failing));
-            let is_failing = system_backup_problem(target).is_some();
-            samples.add("system_backup_failing", &[("target", &target.name_any())], flag(is_failing));
-        }
+        let mut samples = self.0.read_now(|observed, now| samples(observed, &self.1, now));
         for kind in Kind::ALL {
             let (ready, delayed) = self.0.queue(kind).depth();
             samples.add("queue_ready", &[("kind", kind.as_str())], ready as f64);
@@ -42,7 +55,10 @@ impl Collector for Cluster {
         for (name, values) in samples.0 {
             let mut metric = encoder.encode_descriptor(name, help(name), None, MetricType::Gauge)?;
             for (labels, value) in values {
-                metric.encode_family(&labels)?.encode_gauge(&value)?;
+                match labels.is_empty() {
+                    true => metric.encode_gauge(&value)?,
+                    false => metric.encode_family(&labels)?.encode_gauge(&value)?,
+                }
             }
         }
         Ok(())
@@ -61,15 +77,32 @@ impl Samples {
 }
 
 /// The samples of the objects that this node owns.
-pub(super) fn samples(observed: &Observed, now: Timestamp) -> Samples {
+fn samples(observed: &Observed, unwatched: &Unwatched, now: Timestamp) -> Samples {
     let mut samples = Samples::default();
     let me = observed.this_node.name.as_str();
+    for kind in Kind::ALL {
+        let count = addax_plan::with_kind!(kind, K => K::table(observed).len());
+        samples.add("objects", &[("kind", kind.as_str())], count as f64);
+    }
+    let is_current = observed.is_alive(me, now);
+    samples.add("manager_current", &[("node", me)], flag(is_current));
+    if !is_current {
+        return samples;
+    }
+    if reports_cluster(observed) {
+        cluster_samples(observed, unwatched, now, &mut samples);
+    }
     let due: Vec<DueRun<'_>> = observed.recurring_jobs.iter().filter_map(|job| DueRun::of(job, now)).collect();
     for volume in observed.volumes.iter().filter(|volume| volume.owner() == me) {
         volume_samples(observed, volume, &mut samples);
         let name = volume.name_any();
         let own = [("volume", name.as_str())];
         samples.add("volume_backup_overdue", &own, flag(due.iter().any(|run| run.is_overdue(volume))));
+        samples.add("volume_unusable", &own, flag(unusable(volume).is_some()));
+        samples.add("volume_host_denied", &own, flag(denies_host(volume)));
+        let deletion = stuck_deletion(volume, observed.snapshots.of_volume(&name), now);
+        samples.add("volume_deletion_stuck", &own, flag(deletion.is_some()));
+        samples.add("volume_copy_stuck", &own, flag(stuck_copy(volume, now).is_some()));
         if volume.is_standby() {
             samples.add("volume_standby_behind", &own, flag(standby_problem(volume, now).is_some()));
         }
@@ -95,16 +128,28 @@ pub(super) fn samples(observed: &Observed, now: Timestamp) -> Samples {
             }
         }
     }
-    for kind in Kind::ALL {
-        let count = addax_plan::with_kind!(kind, K => K::table(observed).len());
-        samples.add("objects", &[("kind", kind.as_str())], count as f64);
-    }
     for (labels, _) in samples.0.values_mut().flatten() {
         let volume = labels.iter().find(|(label, _)| *label == "volume");
         let claim = volume.map(|(_, volume)| claim_labels(observed, volume)).unwrap_or_default();
         labels.extend(claim);
     }
     samples
+}
+
+fn cluster_samples(observed: &Observed, unwatched: &Unwatched, now: Timestamp, samples: &mut Samples) {
+    samples.add("cluster_usable_disks", &[], observed.nodes.iter().flat_map(usable_disks).count() as f64);
+    for target in &unwatched.targets {
+        let name = target.name_any();
+        samples.add("backup_target_lock_failing", &[("target", &name)], flag(lock_problem(target, now).is_some()));
+        samples.add("system_backup_failing", &[("target", &name)], flag(system_backup_problem(target).is_some()));
+    }
+    for found in unwatched.pods.iter().flat_map(|pods| components(observed.nodes.iter(), pods)) {
+        let labels = [("component", found.component.as_str()), ("node", found.node.as_str())];
+        samples.add("component_ready", &labels, flag(found.is_ready));
+    }
+    for (node, is_ready) in &unwatched.api_servers {
+        samples.add("api_server_ready", &[("node", node)], flag(*is_ready));
+    }
 }
 
 fn volume_samples(observed: &Observed, volume: &Volume, samples: &mut Samples) {
@@ -153,15 +198,18 @@ fn volume_samples(observed: &Observed, volume: &Volume, samples: &mut Samples) {
 fn node_samples(node: &Node, samples: &mut Samples) {
     let name = node.name_any();
     let status = node.status.clone().unwrap_or_default();
-    let ready = |conditions: &[Condition]| flag(condition::is_true(conditions, CONDITION_READY));
-    samples.add("node_ready", &[("node", &name)], ready(&status.conditions));
+    samples.add("node_ready", &[("node", &name)], flag(node.is_ready()));
     if condition::get(&status.conditions, CONDITION_STORAGE_REACHABLE).is_some() {
         let is_reachable = condition::is_true(&status.conditions, CONDITION_STORAGE_REACHABLE);
         samples.add("node_storage_reachable", &[("node", &name)], flag(is_reachable));
     }
     for (disk, status) in &status.disk_status {
         let own = [("node", name.as_str()), ("disk", disk.as_str())];
-        samples.add("disk_ready", &own, ready(&status.conditions));
+        samples.add("disk_ready", &own, flag(usable_disks(node).any(|usable| usable == disk)));
+        // The status keeps the last values that the node has reported.
+        if !node.is_ready() {
+            continue;
+        }
         samples.add("disk_snapshots_bytes", &own, status.storage_snapshots as f64);
         samples.add("disk_capacity_bytes", &own, status.storage_maximum as f64);
         samples.add("disk_available_bytes", &own, (status.storage_available + status.storage_trash_used) as f64);

@@ -13,8 +13,8 @@ mod serve;
 use addax_plan::model::observed::Observed;
 use addax_reconcile::metrics::{RECONCILE_SECONDS, RECONCILES, WATCH_INTERRUPTIONS};
 
-pub use serve::MetricsConfig;
 pub(crate) use serve::serve;
+pub use serve::{ApiServerCheck, MetricsConfig};
 
 /// The prefix of all metric names.
 const PREFIX: &str = "addax";
@@ -39,10 +39,53 @@ const fn metric(name: &'static str, type_: &'static str, labels: &'static str, h
 /// Every metric, in the order of the documentation page.
 pub const METRICS: &[MetricInfo] = &[
     metric(
+        "manager_current",
+        "gauge",
+        "node",
+        "1 while the manager reaches the API server; at 0, it reports the state of no object",
+    ),
+    metric(
+        "api_server_ready",
+        "gauge",
+        "node",
+        "1 while the API server of a control node serves this cluster; only on plain hosts",
+    ),
+    metric(
+        "component_ready",
+        "gauge",
+        "component, node",
+        "1 while the CSI controller, the cluster controller or the CSI plugin of a node has a ready pod",
+    ),
+    metric("cluster_usable_disks", "gauge", "", "number of ready disks on ready nodes"),
+    metric(
         "volume_robustness",
         "gauge",
         "volume, robustness, pvc, pvc_namespace",
         "1 for the current robustness of the volume: healthy, degraded, faulted or unknown",
+    ),
+    metric(
+        "volume_unusable",
+        "gauge",
+        "volume, pvc, pvc_namespace",
+        "1 while the in-sync replicas are too few to serve hosts, or all their disks fail I/O",
+    ),
+    metric(
+        "volume_host_denied",
+        "gauge",
+        "volume, pvc, pvc_namespace",
+        "1 while the volume does not admit a host that requests it",
+    ),
+    metric(
+        "volume_deletion_stuck",
+        "gauge",
+        "volume, pvc, pvc_namespace",
+        "1 while the deletion of the volume, a snapshot or a replica is blocked",
+    ),
+    metric(
+        "volume_copy_stuck",
+        "gauge",
+        "volume, pvc, pvc_namespace",
+        "1 while a clone, a flattening or a copy of snapshots is blocked",
     ),
     metric("volume_attached", "gauge", "volume, pvc, pvc_namespace", "1 while the volume is attached for hosts"),
     metric("volume_size_bytes", "gauge", "volume, pvc, pvc_namespace", "size of the volume as seen by hosts"),
@@ -238,7 +281,9 @@ pub fn reference() -> String {
          address that\nonly your monitoring system can reach.\n\n```\ncurl \
          http://127.0.0.1:9808/metrics\n```\n\nA manager reports only the objects that its node owns, so \
          scrape all managers. Each object is reported once.\nFor example, `sum by (robustness) \
-         (addax_volume_robustness)` counts volumes.\n\n| Metric | Type | Labels | Description \
+         (addax_volume_robustness)` counts volumes.\n\nA value that may be outdated is withdrawn. A manager that has lost the API \
+         server reports only its own metrics and\nits node's I/O, and the disks of a node that is down report only \
+         `addax_disk_ready`.\n\n| Metric | Type | Labels | Description \
          |\n|---|---|---|---|\n",
     );
     for info in METRICS {
@@ -250,7 +295,7 @@ pub fn reference() -> String {
     page += "\nThe manager that runs the backup controller also counts its reconciles and watches, with kinds such as \
      `backup/Restore`.\n";
     page += "\nAlerts based on these metrics are in `deploy/monitoring/alerts.yaml`, and a Grafana dashboard is in \
-     the same directory.\n`addax top` shows the I/O of volumes in a terminal. I/O counters reset when an \
+     the same directory.\nEach alert has a [runbook](../runbooks/index.md).\n`addax top` shows the I/O of volumes in a terminal. I/O counters reset when an \
      engine restarts.\n\n`ADDAX_LOG_FORMAT=json` \
      switches logs to JSON. The log lines of one reconcile share its `id`.\n\nThis page is generated from \
      the source code: `ADDAX_RECORD=1 cargo test -p addax-manager metrics`.\n";

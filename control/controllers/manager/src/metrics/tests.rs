@@ -14,8 +14,11 @@ use addax_api::{Node, NodeSpec, RecurringJob, RecurringJobSpec, Time, Volume, Vo
 use addax_plan::model::observed::ThisNode;
 use futures::FutureExt;
 use jiff::Timestamp;
+use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
 use prometheus_client::encoding::text::encode;
 
+use super::cluster::Unwatched;
 use super::*;
 use crate::datastore::Datastore;
 
@@ -26,6 +29,15 @@ fn owned<S: Default>(status: &mut Option<S>, own: impl FnOnce(&mut S)) {
 /// A cache that yields a sample of every metric except the rebuild metrics.
 fn store() -> Arc<Datastore> {
     let store = Arc::new(Datastore::new(ThisNode { name: "n1".to_owned(), ..ThisNode::default() }));
+    store.set_identity("me");
+    let spec = LeaseSpec {
+        holder_identity: Some("me".to_owned()),
+        renew_time: Some(MicroTime(Timestamp::now())),
+        lease_duration_seconds: Some(3600),
+        ..LeaseSpec::default()
+    };
+    let metadata = addax_api::ObjectMeta { name: Some("n1".to_owned()), ..Default::default() };
+    store.lease_watched(&Lease { metadata, spec: Some(spec) });
     let mut volume = Volume::new("data", VolumeSpec::with_size(1 << 20));
     let run = JobRun { phase: JobPhase::Failed, ..JobRun::default() };
     volume.status = Some(VolumeStatus {
@@ -47,6 +59,7 @@ fn store() -> Arc<Datastore> {
     let mut node = Node::new("n1", NodeSpec::default());
     owned(&mut node.status, |status| {
         status.owner_id = "n1".to_owned();
+        addax_api::condition::set(&mut status.conditions, "Ready", true, "Ready", "", Timestamp::UNIX_EPOCH);
         let reachable = addax_api::reach::CONDITION_STORAGE_REACHABLE;
         addax_api::condition::set(&mut status.conditions, reachable, true, "Reachable", "", Timestamp::UNIX_EPOCH);
         let disk = status.disk_status.entry("disk-1".to_owned()).or_default();
@@ -64,20 +77,21 @@ fn store() -> Arc<Datastore> {
     store
 }
 
-fn told() -> String {
+fn told(store: &Arc<Datastore>) -> String {
     let mut text = String::new();
     let read = serde_json::json!({"bytes": 4096, "latency_ns": 7_000_000, "buckets": [1, 2]});
     let leg = serde_json::json!({"volume": "data", "replica": "a", "read": read, "errors": 0});
     let backup = serde_json::json!({"disk": "disk-1", "volume": "data", "replica": "a", "snapshot": "s", "read": read});
     let io = serde_json::json!({"bounds_ns": [1_000_000], "stats": [leg], "disk_stats": [backup]});
     let targets = vec![addax_api::BackupTarget::new("default", addax_api::BackupTargetSpec::new("vfs:///store"))];
-    encode(&mut text, &serve::registry(&store(), serde_json::from_value(io).unwrap(), targets)).unwrap();
+    let unwatched = Unwatched { targets, pods: Some(Vec::new()), api_servers: vec![("n1".to_owned(), true)] };
+    encode(&mut text, &serve::registry(store, serde_json::from_value(io).unwrap(), unwatched)).unwrap();
     text
 }
 
 #[test]
 fn every_metric_of_the_table_is_served_and_no_other() {
-    let text = told();
+    let text = told(&store());
     let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
     let served: BTreeSet<(String, &str)> = types.map(|(name, type_)| (name.to_owned(), type_)).collect();
     let known = METRICS.iter().filter(|info| !info.name.starts_with("rebuild_"));
@@ -94,10 +108,56 @@ fn every_metric_of_the_table_is_served_and_no_other() {
         "addax_disk_promised_bytes{node=\"n1\",disk=\"disk-1\"} 3.0",
         "addax_reconciles_total{kind=\"Volume\",outcome=\"conflict\"} 1",
         "addax_objects{kind=\"Volume\"} 2.0",
+        "addax_cluster_usable_disks 0.0",
+        "addax_component_ready{component=\"addax-csi-controller\",node=\"\"} 0.0",
     ] {
         assert!(text.lines().any(|told| told == line), "{line} is missing in\n{text}");
     }
     assert!(!text.contains("elsewhere"), "another node tells of it");
+}
+
+#[test]
+fn rule_42_values_that_may_be_outdated_are_withdrawn() {
+    let store = store();
+    let mut node = store.read(|observed| Node::clone(observed.nodes.get("n1").unwrap()));
+    owned(&mut node.status, |status| status.conditions.clear());
+    store.put(node);
+    let text = told(&store);
+    assert!(text.contains("addax_disk_ready{") && !text.contains("addax_disk_capacity_bytes"), "{text}");
+
+    store.own_lease_lost();
+    let text = told(&store);
+    assert!(text.contains("addax_manager_current{node=\"n1\"} 0.0"), "{text}");
+    let own = ["manager_current", "objects", "queue_", "reconcile", "watch_", "replica_io_", "disk_io_"];
+    for line in text.lines().filter(|line| !line.starts_with('#')) {
+        assert!(own.iter().any(|name| line.starts_with(&format!("{PREFIX}_{name}"))), "{line}");
+    }
+}
+
+#[test]
+fn every_alert_has_a_runbook_and_names_the_claim_of_its_volume() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
+    let read = |file: &str| std::fs::read_to_string(root.join(file)).unwrap_or_else(|error| panic!("{file}: {error}"));
+    let rules = read("deploy/monitoring/alerts.yaml");
+    let mut pages = BTreeSet::from(["index.md".to_owned()]);
+    for rule in rules.split("- alert: ").skip(1) {
+        let name = rule.lines().next().unwrap();
+        let page = format!("{name}.md");
+        assert!(rule.contains(&format!("runbook_url: docs/runbooks/{page}\n")), "{name} lacks its runbook_url");
+        let runbook = read(&format!("docs/runbooks/{page}"));
+        assert!(["**Impact.**", "**Diagnose.**", "**Done when**"].iter().all(|part| runbook.contains(part)), "{page}");
+        for list in ["docs/SUMMARY.md", "docs/runbooks/index.md"] {
+            assert!(read(list).contains(&format!("{page})")), "{list} does not link to {page}");
+        }
+        assert_eq!(
+            rule.contains("$labels.pvc_namespace"),
+            rule.contains("$labels.volume"),
+            "{name} must name the claim"
+        );
+        pages.insert(page);
+    }
+    let files = std::fs::read_dir(root.join("docs/runbooks")).unwrap();
+    assert_eq!(files.map(|file| file.unwrap().file_name().into_string().unwrap()).collect::<BTreeSet<_>>(), pages);
 }
 
 #[test]
@@ -112,7 +172,7 @@ fn every_metric_of_a_volume_names_its_claim() {
     });
     let io = serde_json::from_value(serde_json::json!({"bounds_ns": [], "stats": stats})).unwrap();
     let mut text = String::new();
-    encode(&mut text, &serve::registry(&store, io, Vec::new())).unwrap();
+    encode(&mut text, &serve::registry(&store, io, Unwatched::default())).unwrap();
     assert!(text.contains("addax_volume_io_bytes_total{") && text.contains("addax_volume_size_bytes{"), "{text}");
     for line in text.lines() {
         assert_eq!(line.contains(r#"pvc="orders",pvc_namespace="shop""#), line.contains(r#"volume="data""#), "{line}");
