@@ -293,6 +293,8 @@ monitoring:
   serviceMonitor: false
   # Create a PrometheusRule with the Addax alerts.
   alerts: false
+  # URL of the directory `docs/runbooks` of this release, to which the `runbook_url` of each alert points.
+  runbookUrl: docs/runbooks
   # Create a ConfigMap with the Grafana dashboard and the label `grafana_dashboard`.
   dashboard: false
   # Labels for the monitoring objects, so that Prometheus and Grafana select them.

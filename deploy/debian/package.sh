@@ -33,7 +33,7 @@ install -D -m 644 "$here/containers.conf" root/etc/containers/containers.conf.d/
 install -D -m 644 "$here/../../LICENSE" root/usr/share/doc/addax/copyright
 install -m 644 "$here"/../../docs/*.md root/usr/share/doc/addax
 [ ! -d "$programs/third-party" ] || cp -r --no-preserve=mode "$programs/third-party" root/usr/share/doc/addax
-for section in guide design reference; do
+for section in guide runbooks design reference; do
 	install -D -m 644 -t "root/usr/share/doc/addax/$section" "$here/../../docs/$section"/*.md
 done
 

@@ -28,7 +28,8 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata: {{- include "addax.metadata" (list $ "addax" (dict "labels" $labels)) | nindent 2 }}
-spec: {{- .Files.Get "monitoring/alerts.yaml" | nindent 2 }}
+{{- $runbooks := printf "runbook_url: %s/" (trimSuffix "/" .Values.monitoring.runbookUrl) }}
+spec: {{- .Files.Get "monitoring/alerts.yaml" | replace "runbook_url: docs/runbooks/" $runbooks | nindent 2 }}
 {{- end }}
 {{- if .Values.monitoring.dashboard }}
 ---

@@ -95,4 +95,5 @@ unpack() {
 	rm -r "$folder"
 }
 unpack promtool promtool prometheus
+unpack prometheus prometheus
 unpack etcd etcd-server

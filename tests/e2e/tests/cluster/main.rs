@@ -3,6 +3,7 @@
 
 mod access;
 mod adoption;
+mod alerts;
 mod backup_data;
 mod backups;
 mod bad_input;

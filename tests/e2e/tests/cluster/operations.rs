@@ -121,8 +121,9 @@ fn promtool_accepts_the_alerts_and_the_queries_of_the_dashboard() {
     promtool(&["test", "rules", "alerts.test.yaml"]);
     let dashboard = include_str!("../../../../deploy/monitoring/dashboard.json").replace("$__rate_interval", "1m");
     let dashboard: Value = serde_json::from_str(&dashboard).unwrap();
-    let rule = |panel: &Value| json!({"record": format!("panel_{}", panel["id"]), "expr": panel["targets"][0]["expr"]});
-    let rules: Vec<Value> = dashboard["panels"].as_array().unwrap().iter().map(rule).collect();
+    let targets = dashboard["panels"].as_array().unwrap().iter().flat_map(|panel| panel["targets"].as_array().unwrap());
+    let rule = |(index, target): (usize, &Value)| json!({"record": format!("query_{index}"), "expr": target["expr"]});
+    let rules: Vec<Value> = targets.enumerate().map(rule).collect();
     let file = tempfile::NamedTempFile::new().unwrap();
     serde_json::to_writer(&file, &json!({"groups": [{"name": "dashboard", "rules": rules}]})).unwrap();
     promtool(&["check", "rules", "alerts.yaml", file.path().to_str().unwrap()]);

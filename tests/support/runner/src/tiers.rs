@@ -75,6 +75,7 @@ const REASONS: &[(&str, Tier)] = &[
     ("needs MinIO", Cluster),
     ("needs root and NFS-Ganesha", Cluster),
     ("needs minutes of faults", Cluster),
+    ("needs minutes and Prometheus", Cluster),
     ("needs the static build", Cluster),
     ("slow simulation", Simulation),
     ("needs a release build", Simulation),
