@@ -42,6 +42,7 @@ pub mod backup;
 pub mod backup_backing_image;
 pub mod backup_target;
 pub mod backup_volume;
+pub mod claim;
 pub mod condition;
 pub mod contents;
 pub mod conversion;
