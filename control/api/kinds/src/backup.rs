@@ -146,6 +146,11 @@ pub const DROPPED_SNAPSHOTS_MAX: usize = 16;
 
 /// Reason of the `Ready` condition of a completed backup that is known to have missing or corrupt blocks.
 pub const REASON_CORRUPT: &str = "Corrupt";
+/// Reason of the `Ready` condition of a backup, and of the `Available` condition of a BackupVolume, whose files cannot be
+/// read.
+pub const REASON_UNREADABLE: &str = "Unreadable";
+/// Label of a backup that an operator has handed over to the retention of this cluster's recurring jobs.
+pub const LABEL_HANDED_OVER: &str = "addax.io/handed-over";
 
 impl Backup {
     /// Returns whether the backup or its backing image is known to have missing or corrupt blocks.

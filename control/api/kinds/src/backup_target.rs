@@ -140,6 +140,12 @@ pub struct BackupTargetSpec {
     #[schemars(length(max = 253), extend("pattern" = SECRET_NAME))]
     pub encryption_secret: String,
 
+    /// Request to mark the store as initialized. Only in such a store does the absence of a backup let a claim with
+    /// automatic restore start empty. The request can stay in a manifest, because it is void after its time, and for any
+    /// other URL. A read-only target ignores it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub initialize: Option<InitializeRequest>,
+
     /// Interval between listings of the store, in seconds. With 0, the store is listed only on request. Defaults to 300.
     #[serde(default = "default_poll_interval")]
     #[schemars(range(min = 0, max = 604800))]
@@ -187,6 +193,19 @@ pub struct BackupTargetSpec {
     pub sync: String,
 }
 
+/// A request to mark a store as initialized.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct InitializeRequest {
+    /// URL of the store. The request applies only if it equals `spec.url`, so that a later typo initializes nothing.
+    #[schemars(length(min = 1, max = 1024))]
+    pub url: String,
+
+    /// Time after which the store is no longer initialized, so that a rebuilt cluster does not mistake a wrong server or
+    /// an unmounted directory for a new store. Choose a time shortly after the first installation.
+    pub not_after: Time,
+}
+
 fn default_import_limit() -> u32 {
     DEFAULT_IMPORT_LIMIT
 }
@@ -206,12 +225,19 @@ impl BackupTargetSpec {
         !self.encryption_secret.is_empty()
     }
 
+    /// Returns whether a listing that begins at `now` initializes the store.
+    pub fn initializes(&self, now: jiff::Timestamp) -> bool {
+        let request = self.initialize.as_ref().filter(|_| !self.read_only);
+        request.is_some_and(|request| request.url == self.url && now <= request.not_after.0)
+    }
+
     /// Returns a spec with default values for all other fields.
     pub fn new(url: &str) -> Self {
         Self {
             url: url.to_owned(),
             credential_secret: String::new(),
             encryption_secret: String::new(),
+            initialize: None,
             poll_interval_seconds: default_poll_interval(),
             read_only: false,
             object_lock: None,
@@ -249,6 +275,15 @@ pub struct BackupTargetStatus {
     /// Value of `metadata.generation` at the start of the latest listing that has ended.
     #[serde(default, skip_serializing_if = "is_default")]
     pub observed_generation: i64,
+
+    /// Value of `metadata.generation` at the start of the latest successful listing that the Backup and BackupVolume
+    /// objects reflect completely.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub imported_generation: i64,
+
+    /// Whether the latest successful listing found that the store is initialized.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub initialized: bool,
 
     /// Time at which the latest successful listing began.
     #[serde(default, skip_serializing_if = "Option::is_none")]

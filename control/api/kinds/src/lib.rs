@@ -37,6 +37,7 @@ macro_rules! spelled {
 }
 
 pub mod access;
+pub mod auto_restore;
 pub mod backing_image;
 pub mod backup;
 pub mod backup_backing_image;

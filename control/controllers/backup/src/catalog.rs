@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use addax_api::backup::{
-    BackupState, CONDITION_AMBIGUOUS, CONDITION_READY, DeletionPolicy, LABEL_CORRUPT, REASON_CORRUPT,
+    BackupState, CONDITION_AMBIGUOUS, CONDITION_READY, DeletionPolicy, LABEL_CORRUPT, REASON_CORRUPT, REASON_UNREADABLE,
 };
 use addax_api::backup_target::LABEL_TARGET;
 use addax_api::backup_volume::{BackupVerifyStatus, CONDITION_AVAILABLE, CONDITION_ORDERED};
@@ -33,7 +33,7 @@ use crate::image_backups::image_below;
 use crate::injected::Bug;
 use crate::job::{Job, JobState};
 use crate::observed::{Listing, Observed, is_deleted, name, uid};
-use crate::plan::{Key, Plan, after, hashed_name, is_held, is_label_value, is_legal_name, signed, time_of};
+use crate::plan::{Action, Key, Plan, after, hashed_name, is_held, is_label_value, is_legal_name, signed, time_of};
 use crate::restore;
 
 /// The stored label that names the recurring job of a backup, as in Longhorn.
@@ -82,6 +82,16 @@ pub fn plan(plan: &mut Plan, volume: &str) {
     }
 }
 
+/// Whether the objects reflect the target's listing, which they do once no catalog has anything left to write.
+pub fn is_imported(observed: &Observed, target: &str, now: Timestamp) -> bool {
+    let Some(listing) = observed.listings.get(target) else { return false };
+    let volumes: BTreeSet<&String> = listing.volumes.keys().chain(observed.backups.groups()).collect();
+    volumes.into_iter().all(|volume| {
+        let actions = crate::plan::plan(observed, &Key::Catalog(volume.clone()), now).actions;
+        !actions.iter().any(|action| matches!(action, Action::Create { .. } | Action::Patch { .. }))
+    })
+}
+
 /// Sets the status of a backup from its description in the store.
 pub fn describe(backup: &mut Backup, target: &BackupTarget, info: &BackupInfo, now: Timestamp) {
     let volume = backup.spec.volume.clone();
@@ -93,7 +103,7 @@ pub fn describe(backup: &mut Backup, target: &BackupTarget, info: &BackupInfo, n
         status.state = BackupState::Unavailable;
         let (reason, message) = match info.error.as_str() {
             "" => ("Unfinished", "the backup is unfinished; it is still being made, or was abandoned"),
-            error => ("Unreadable", error),
+            error => (REASON_UNREADABLE, error),
         };
         condition::set(&mut status.conditions, CONDITION_READY, false, reason, message, now);
         return;
@@ -447,7 +457,11 @@ impl Catalog<'_> {
         // The upload may have completed unnoticed, so only the store can tell.
         let id = format!("list/{}", uid(backup));
         if plan.is_due(&id) {
-            plan.start_anywhere(&id, name(self.target), Task::List(ListTask { volume: self.volume.to_owned() }));
+            plan.start_anywhere(
+                &id,
+                name(self.target),
+                Task::List(ListTask { volume: self.volume.to_owned(), initialize: false }),
+            );
         }
         match plan.job(&id) {
             Some(job) if job.state == JobState::Finished => {
@@ -502,7 +516,7 @@ impl Catalog<'_> {
         if let Some(listing) = self.listing {
             status.owner_id = listing.node.clone();
             let (reason, message) = match self.info {
-                Some(info) if !info.error.is_empty() && !info.is_limited => ("Unreadable", info.error.as_str()),
+                Some(info) if !info.error.is_empty() && !info.is_limited => (REASON_UNREADABLE, info.error.as_str()),
                 None if completed == 0 => (MISSING, "the volume is not in the store"),
                 _ => ("Listed", ""),
             };

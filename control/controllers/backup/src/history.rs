@@ -64,12 +64,12 @@ pub fn of_snapshot(observed: &Observed, volume: &Volume, snapshot: &SnapshotStat
     let all: Vec<&SnapshotStatus> = observed.snapshots.of(name(volume)).filter_map(|one| one.status.as_ref()).collect();
     let restore = volume.status.as_ref().and_then(|status| status.restore.as_ref());
     let origin = restore.filter(|restore| continues(restore, snapshot, &all)).and_then(|found| found.restored.as_ref());
-    BackupIdentity {
-        id: String::new(),
-        volume_uid: volume.uuid().to_owned(),
-        sequence,
-        ancestors: origin.map(BackupIdentity::as_ancestors).unwrap_or_default(),
-    }
+    let mut ancestors = origin.map(BackupIdentity::as_ancestors).unwrap_or_default();
+    // The superseded histories come before the remote ancestors, which the limit may cut off.
+    let position = ancestors.len().min(1);
+    ancestors.splice(position..position, volume.superseded());
+    ancestors.truncate(ANCESTORS_MAX);
+    BackupIdentity { id: String::new(), volume_uid: volume.uuid().to_owned(), sequence, ancestors }
 }
 
 /// Whether the snapshot continues the restored backup. It does not if it precedes a restore in place, or if a revert

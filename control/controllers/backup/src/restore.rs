@@ -605,7 +605,7 @@ impl<'a> Pass<'_, 'a> {
     ) -> Result<(Option<&'a VolumeInfo>, Timestamp), Obstacle> {
         self.plan.observed.target(&source.backup_target).ok_or_else(|| no_target(source))?;
         let id = self.list_id(source, purpose);
-        let task = Task::List(ListTask { volume: source.volume.clone() });
+        let task = Task::List(ListTask { volume: source.volume.clone(), initialize: false });
         if self.plan.is_due(&id) && !self.plan.start_anywhere(&id, &source.backup_target, task) {
             return Err(Obstacle::Waiting("no node is ready".to_owned()));
         }
@@ -626,7 +626,7 @@ impl<'a> Pass<'_, 'a> {
             self.plan.start_anywhere(
                 &id,
                 &source.backup_target,
-                Task::List(ListTask { volume: source.volume.clone() }),
+                Task::List(ListTask { volume: source.volume.clone(), initialize: false }),
             );
         } else {
             self.plan.wake_at(due);

@@ -2,6 +2,7 @@
 //!
 //! *Rules.* The store is listed when the controller starts, when the spec changes, when a backup turns out to be corrupt
 //! and at the poll interval. A failed listing is retried through another agent, and leaves the previous listing in place.
+//! `status.importedGeneration` follows once the objects reflect the listing, so that a claim can rely on their absence.
 //! A suspended target is not listed. A deleted target stays in use until no volume loads from it.
 
 use addax_api::backup_target::{
@@ -51,7 +52,8 @@ pub fn plan(plan: &mut Plan, target: &str) {
         report(plan, old, outcome);
     }
     if is_due {
-        plan.start_anywhere(&id, target, Task::List(ListTask::default()));
+        let task = ListTask { initialize: old.spec.initializes(plan.now), ..ListTask::default() };
+        plan.start_anywhere(&id, target, Task::List(task));
     }
 }
 
@@ -96,6 +98,15 @@ fn report(plan: &mut Plan, old: &BackupTarget, outcome: Result<&Job, &str>) {
     if let Ok(job) = outcome {
         status.owner_id.clone_from(&job.node);
         status.last_synced_at = Some(Time(job.began));
+        status.initialized = job.update.is_initialized;
+        if status.imported_generation != status.observed_generation {
+            if crate::catalog::is_imported(plan.observed, name(old), plan.now) {
+                status.imported_generation = status.observed_generation;
+            } else {
+                // The check plans every catalog, so it is repeated less often as an import goes on.
+                plan.wake_at(after(plan.now, 1 + (plan.now.as_second() - job.ended.as_second()).clamp(0, 240) / 4));
+            }
+        }
         if job.update.has_other_store {
             let (reason, kind, remedy) = match old.spec.is_encrypted() {
                 true => ("Unencrypted", "unencrypted", "without a key"),

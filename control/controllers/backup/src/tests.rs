@@ -340,6 +340,55 @@ fn standby() -> World {
 }
 
 #[test]
+fn a_store_is_initialized_only_at_the_requested_url_and_in_time() {
+    let future = "2030-01-01T00:00:00Z";
+    for (url, not_after, read_only, expected) in [
+        ("vfs:///store", future, false, true),
+        ("vfs:///stor", future, false, false),
+        ("vfs:///store", "1970-01-01T00:00:50Z", false, false),
+        ("vfs:///store", future, true, false),
+    ] {
+        let mut world = World::new(json!({}));
+        let spec = json!({"initialize": {"url": url, "notAfter": not_after}, "readOnly": read_only});
+        world.set("BackupTarget", "default", json!({ "spec": spec }));
+        assert!(matches!(world.sync().task, Task::List(task) if task.initialize == expected), "{spec}");
+    }
+}
+
+#[test]
+fn a_listing_counts_as_imported_only_when_every_backup_has_its_object() {
+    let mut world = World::new(json!({}));
+    let key = Key::Target("default".to_owned());
+    let imported = |world: &World| {
+        let target = world.observed.target("default").unwrap();
+        Some(target.status.as_ref().unwrap().imported_generation) == target.metadata.generation
+    };
+    let started = world.sync();
+    let job = world.job(&started).unwrap();
+    job.state = JobState::Finished;
+    job.volumes.insert("v".to_owned(), VolumeInfo { backups: vec![stored("b1", 10)], ..VolumeInfo::default() });
+    record_listing(&mut world.observed, "default", &started.id);
+    for action in plan(&world.observed, &key, world.now()).actions {
+        world.perform(&key, action);
+    }
+    assert!(!imported(&world) && plan(&world.observed, &key, world.now()).wake.is_some());
+    world.settle();
+    assert!(imported(&world) && world.backup("b1").state() == BackupState::Completed);
+}
+
+#[test]
+fn a_backup_continues_the_histories_that_its_volume_supersedes() {
+    let mut world = World::new(json!({}));
+    let ends = json!([{"volumeUID": "earlier", "sequence": 7}]).to_string();
+    world.set("Volume", "v", json!({"metadata": {"annotations": {"addax.io/supersedes": ends}}}));
+    let Task::Backup(task) = world.begin_backup("b1").task else { panic!("not a backup") };
+    assert_eq!(
+        Vec::from_iter(task.ancestors.iter().map(|point| (&*point.volume_uid, point.sequence))),
+        [("earlier", 7)]
+    );
+}
+
+#[test]
 fn a_listing_moves_to_another_agent_and_a_failed_one_changes_no_backup() {
     let mut world = World::new(json!({}));
     world.list(&[stored("b1", 10)]);

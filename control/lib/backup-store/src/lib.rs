@@ -6,6 +6,7 @@
 //! | Task | Methods of [`Store`] |
 //! |---|---|
 //! | List | [`list_volumes`](Store::list_volumes), [`volume`](Store::volume), [`list_backups`](Store::list_backups), [`backup_info`](Store::backup_info) |
+//! | Initialize | [`initialize`](Store::initialize), [`is_initialized`](Store::is_initialized) |
 //! | Back up | [`backup`](Store::backup) |
 //! | Read | [`image`](Store::image), [`restore`](Store::restore), [`export`](Store::export) |
 //! | Maintain | [`verify`](Store::verify), [`delete_backups`](Store::delete_backups), [`delete_identified`](Store::delete_identified) |
@@ -36,6 +37,7 @@ mod format;
 mod image;
 mod layout;
 mod lock;
+mod marker;
 mod object_lock;
 mod overlay;
 mod restore;

@@ -46,6 +46,8 @@ impl Job<'_> {
                 .await
                 .map(|()| pb::JobUpdate::default());
         }
+        // The marker is read first, so that a directory which is mounted during the listing does not vouch for it.
+        let is_initialized = self.store.is_initialized().await.map_err(store_error)?;
         let mut volumes = or_known(self.store.list_volumes().await, limits.scope.volumes.keys(), limits)?;
         volumes.sort_unstable();
         locked(&self.client.cache).retain(|volume, _| volumes.binary_search(volume).is_ok());
@@ -76,6 +78,7 @@ impl Job<'_> {
         let image_backups = self.list_image_backups(limits).await?;
         let is_object_lock_unused = self.store.is_object_lock_unused().await;
         Ok(pb::JobUpdate {
+            is_initialized,
             is_object_lock_unused,
             system_backups,
             image_backups,
@@ -119,6 +122,8 @@ impl Job<'_> {
                 volume.size_bytes = info.size;
                 volume.last_backup = shorten(&info.last_backup.unwrap_or_default());
             }
+            // The first backup of a volume writes `volume.cfg` only when it completes.
+            Err(_) if has_no_cfg && backups.iter().all(|backup| !backup.complete && backup.error.is_empty()) => {}
             Err(error) => volume.error = shorten(&error),
         }
         match listed {

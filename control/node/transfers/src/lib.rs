@@ -268,7 +268,7 @@ impl Shared {
         let (class, changes_store) = match &task {
             Task::ImportImage(task) if target.name.is_empty() => return self.import(task, None, &transfer).await,
             Task::ImportImage(_) => (None, false),
-            Task::List(_) => (Some(&self.listings), false),
+            Task::List(task) => (Some(&self.listings), task.initialize),
             Task::Backup(_) | Task::BackupImage(_) => (None, true),
             Task::Restore(_) | Task::ImportVolume(_) | Task::AbandonSource(_) | Task::PauseLoad(_) => (None, false),
             Task::Verify(task) => (None, !task.read_only),
@@ -317,7 +317,15 @@ impl Shared {
         let job = Job { services: &self.services, store, client, transfer, updates };
         match task {
             Task::ImportImage(task) => self.import(&task, Some(&job.store), &job.transfer).await,
-            Task::List(task) => job.list(&task.volume, &limits::Limits::new(scope)).await,
+            Task::List(task) => {
+                if task.initialize {
+                    let failed = |error| {
+                        Status::unavailable(format!("cannot initialize the store: {}", limits::shorten(&error)))
+                    };
+                    Box::pin(job.store.initialize()).await.map_err(failed)?;
+                }
+                job.list(&task.volume, &limits::Limits::new(scope)).await
+            }
             Task::Backup(task) => job.backup(task).await,
             Task::Restore(task) => job.restore(&task).await,
             Task::ImportVolume(_) | Task::AbandonSource(_) | Task::PauseLoad(_) => {

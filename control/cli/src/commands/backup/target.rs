@@ -1,16 +1,21 @@
-//! `addax backup-target create|ls|show|set|rotate-key|sync|suspend|resume|rm`: updates BackupTarget objects and waits
+//! `addax backup-target create|ls|show|set|rotate-key|sync|suspend|resume|take-over|rm`: updates BackupTarget objects and waits
 //! for the next listing.
 //!
 //! *Failures.* A target whose listing fails is kept, so that `set` can correct it. No command here deletes stored data.
 
 use std::time::Duration;
 
-use addax_api::backup_target::{CONDITION_AVAILABLE, CONDITION_LIMITED, LABEL_TARGET};
+use addax_api::backup::{BackupState, LABEL_HANDED_OVER};
+use addax_api::backup_target::{CONDITION_AVAILABLE, CONDITION_LIMITED, InitializeRequest, LABEL_TARGET};
+use addax_api::recurring_job::LABEL_TAKEN_BY;
 use addax_api::redact;
-use addax_api::{BackupTarget, BackupTargetSpec, BackupVolume, ObjectMeta, Resource, Volume, condition, name};
+use addax_api::{
+    Backup, BackupTarget, BackupTargetSpec, BackupVolume, ObjectMeta, Resource, Time, Volume, condition, name,
+};
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand};
+use jiff::Timestamp;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
@@ -21,11 +26,16 @@ use serde_json::{Map, Value, json};
 use super::key::{self, KeyOptions, RotateArgs};
 use super::location;
 use super::object_lock::{self, LockOptions};
-use crate::commands::targets::{require, require_available, sync_request, wait_listed, warn_of_hidden_backups};
+use crate::commands::targets::{
+    require, require_available, require_writable, sync_request, wait_listed, warn_of_hidden_backups,
+};
 use crate::commands::wait::WaitArgs;
-use crate::commands::{api, api_error, given, list, patch_spec, wait_until};
+use crate::commands::{api, api_error, given, list, patch_spec, prompt, wait_until};
 use crate::context::Context;
 use crate::output::{self, Format, time};
+
+/// Time for which the request of `--initialize` is valid.
+const INITIALIZE_WITHIN: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, Subcommand)]
 pub enum TargetCommand {
@@ -101,6 +111,18 @@ pub enum TargetCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
+    /// Hand the existing backups of other clusters and of deleted volumes over to this cluster's recurring jobs.
+    ///
+    /// A job then counts and deletes the backups of a job of the same name, once it has backed up a volume that continues
+    /// them. Run this command after a cluster was rebuilt, and never in a rehearsal.
+    #[command(after_help = "Example: addax backup-target take-over default")]
+    TakeOver {
+        /// Name of the target.
+        name: String,
+        /// Skip the confirmation prompt.
+        #[arg(long)]
+        yes: bool,
+    },
     /// Unregister a target. The backups in it are kept, and a Secret from --credentials-from-env is deleted.
     #[command(after_help = "Example: addax backup-target rm old")]
     Rm {
@@ -132,6 +154,11 @@ pub struct TargetOptions {
     #[command(flatten)]
     #[serde(skip)]
     lock: LockOptions,
+    /// Mark the store as initialized, so that a claim with automatic restore starts empty if it has no backup there. Check
+    /// the URL first.
+    #[arg(long)]
+    #[serde(skip)]
+    initialize: bool,
     /// Interval between listings of the target, such as 30s. With 0, it is listed only on request. Defaults to 5m.
     #[arg(long = "poll-interval", value_name = "DURATION", value_parser = parse_interval)]
     poll_interval_seconds: Option<i64>,
@@ -167,6 +194,10 @@ pub async fn run(cx: &Context, command: TargetCommand) -> Result<()> {
                     redact::url(&found.spec.url)
                 );
             }
+            ensure!(
+                !options.initialize || options.read_only != Some(true),
+                "--initialize cannot be combined with --read-only"
+            );
             let mut spec = given(&BackupTargetSpec::new(&url))?;
             spec.extend(options.apply(client, &name, &url).await?);
             let target = BackupTarget::new(&name, serde_json::from_value(spec.into())?);
@@ -177,6 +208,10 @@ pub async fn run(cx: &Context, command: TargetCommand) -> Result<()> {
         TargetCommand::Set { name, url, options, wait } => {
             let found = require(client, &name).await?;
             url.as_deref().map(location::check).transpose()?;
+            ensure!(
+                !options.initialize || !options.read_only.unwrap_or(found.spec.read_only),
+                "--initialize: backup target {name} is read-only; initialize the store in the cluster that writes to it"
+            );
             let mut fields = options.apply(client, &name, url.as_ref().unwrap_or(&found.spec.url)).await?;
             options.set_secret_owner(client, &found).await?;
             fields.extend(url.map(|url| ("url".to_owned(), url.into())));
@@ -213,6 +248,7 @@ pub async fn run(cx: &Context, command: TargetCommand) -> Result<()> {
             (patch_spec(client, &name, fields).await?, wait)
         }
         TargetCommand::RotateKey(args) => return print(cx, &[key::rotate(cx, args).await?]).await,
+        TargetCommand::TakeOver { name, yes } => return take_over(cx, &name, yes).await,
         TargetCommand::Ls => return print(cx, &list(client).await?).await,
         TargetCommand::Show { name } => return show(cx, &name).await,
         TargetCommand::Rm { name, force } => return remove(client, &name, force).await,
@@ -235,6 +271,10 @@ impl TargetOptions {
         let secrets = api::<Secret>(client);
         let mut fields = given(self)?;
         fields.extend(self.lock.fields(url)?);
+        if self.initialize {
+            let not_after = Time(Timestamp::now() + INITIALIZE_WITHIN);
+            fields.insert("initialize".to_owned(), json!(InitializeRequest { url: url.to_owned(), not_after }));
+        }
         if let Some(name) = self.credential_secret.as_ref().filter(|name| !name.is_empty()) {
             let found = secrets.get_opt(name).await.map_err(api_error)?;
             ensure!(found.is_some(), "--secret {name}: there is no such Secret in {}", addax_api::NAMESPACE);
@@ -280,6 +320,40 @@ impl TargetOptions {
 
 fn secret_name(target: &str) -> String {
     format!("{target}-credentials")
+}
+
+/// Labels the backups that the retention of this cluster's jobs does not cover.
+async fn take_over(cx: &Context, name: &str, yes: bool) -> Result<()> {
+    require_writable(&cx.client, name).await?;
+    let volumes = list::<Volume>(&cx.client).await?;
+    let mut backups = list::<Backup>(&cx.client).await?;
+    backups.retain(|backup| {
+        let is_covered =
+            backup.spec.stored_name.is_empty() && volumes.iter().any(|volume| volume.uuid() == backup.volume_uid());
+        backup.spec.backup_target == name
+            && backup.state() == BackupState::Completed
+            && backup.labels().contains_key(LABEL_TAKEN_BY)
+            && !backup.labels().contains_key(LABEL_HANDED_OVER)
+            && !is_covered
+    });
+    let header = ["backup", "volume", "claim", "job"];
+    let row = |backup: &Backup| {
+        let claim = backup.claim().map(|claim| claim.to_string()).unwrap_or_default();
+        let job = backup.labels().get(LABEL_TAKEN_BY).cloned().unwrap_or_default();
+        vec![backup.name_any(), backup.spec.volume.clone(), claim, job]
+    };
+    if !yes && !backups.is_empty() {
+        eprintln!("{}", output::table(&header, backups.iter().map(row)));
+        let typed =
+            prompt(&format!("Let this cluster's jobs delete the backups above when they expire? Type {name:?}: "))?;
+        ensure!(typed == name, "nothing was handed over");
+    }
+    for backup in &mut backups {
+        let patch = Patch::Merge(json!({"metadata": {"uid": backup.uid(), "labels": {LABEL_HANDED_OVER: "true"}}}));
+        let patched = api::<Backup>(&cx.client).patch(&backup.name_any(), &PatchParams::default(), &patch).await;
+        *backup = patched.map_err(api_error)?;
+    }
+    cx.print(&header, &backups, row)
 }
 
 async fn remove(client: &Client, name: &str, force: bool) -> Result<()> {
@@ -345,6 +419,10 @@ async fn show(cx: &Context, name: &str) -> Result<()> {
         unless_zero(spec.poll_interval_seconds, "s"),
         spec.compression.as_str(),
         unless_zero(spec.mib_per_second, "MiB/s"),
+    );
+    println!(
+        "initialized:   {}",
+        if target.status.as_ref().is_some_and(|status| status.initialized) { "yes" } else { "no" }
     );
     object_lock::print_settings(spec);
     output::print_conditions(&target.status.unwrap_or_default().conditions);

@@ -2,13 +2,14 @@
 //!
 //! *Invariants.* A job deletes only what it created in this cluster, in its current target. It never deletes a backup
 //! that a listing found, because another cluster with a job of the same name may own it, or a backup of an earlier
-//! volume of the same name. Complete backups are deleted only after a newer one has completed. The newest complete
+//! volume of the same name. The exception is a backup that an operator has handed over, once one of the job's volumes
+//! continues it. Complete backups are deleted only after a newer one has completed. The newest complete
 //! backup, and every backup that a remaining system backup refers to, is kept. A corrupt or unavailable backup may be
 //! all that is left of its data, so it is kept until the volume has a newer backup that can be restored.
 
 use std::cmp::Reverse;
 
-use addax_api::backup::{BackupState, DeletionPolicy};
+use addax_api::backup::{BackupState, DeletionPolicy, LABEL_HANDED_OVER};
 use addax_api::recurring_job::LABEL_TAKEN_BY;
 use addax_api::{Backup, RecurringJob, ResourceExt, SystemBackup, Volume};
 use addax_plan::recurring::exceeds;
@@ -65,11 +66,39 @@ pub fn prune_backups(plan: &mut Plan, job: &RecurringJob, volume: &Volume, lates
     let systems: Vec<&SystemBackup> = observed.system_backups.of(target).collect();
     let needed = referenced(observed, &systems, name(volume), volume.uuid());
     let complete = history::of_objects(earlier.iter().copied().filter(|backup| !is_deleted(*backup)), "");
-    for (backup, newer) in complete.of(volume.uuid()).iter().rev().map(|entry| entry.backup).zip(1..) {
-        if exceeds(job, newer, taken_at(backup), plan.now) && !needed.contains(&name(backup)) {
+    let own = complete.of(volume.uuid()).into_iter().rev().map(|entry| entry.backup);
+    let inherited = handed_over(observed, job, latest).into_iter().filter(|backup| !is_own(backup));
+    for (backup, newer) in own.chain(inherited).zip(1..) {
+        let is_needed = || match backup.volume_uid() {
+            uuid if uuid == volume.uuid() => needed.contains(&name(backup)),
+            uuid => referenced(observed, &systems, &backup.spec.volume, uuid).contains(&name(backup)),
+        };
+        if exceeds(job, newer, taken_at(backup), plan.now) && !is_needed() {
             set_policy(plan, backup, DeletionPolicy::Delete);
         }
     }
+}
+
+/// The backups of a job of this name that were handed over, and that `latest` continues for the same claim or volume name.
+/// The newest comes first. A copy of a volume continues its backups too, but does not replace them.
+fn handed_over<'a>(observed: &'a Observed, job: &RecurringJob, latest: &Backup) -> Vec<&'a Backup> {
+    let Some(newest) = latest.history_entry().map(|entry| entry.identity) else { return Vec::new() };
+    let claim = latest.claim();
+    let is_candidate = |backup: &&Backup| {
+        backup.labels().contains_key(LABEL_HANDED_OVER)
+            && is_by(job, *backup)
+            && backup.spec.backup_target == latest.spec.backup_target
+            && backup.state() == BackupState::Completed
+            && !is_deleted(*backup)
+            && (backup.spec.volume == latest.spec.volume || (claim.is_some() && backup.claim() == claim))
+    };
+    let entries = observed.backups.iter().filter(is_candidate).filter_map(Backup::history_entry);
+    let mut entries: Vec<_> = entries.filter(|entry| newest.descends_from(&entry.identity)).collect();
+    entries.sort_by_key(|entry| {
+        let distance = newest.ancestors.iter().position(|point| point.volume_uid == entry.identity.volume_uid);
+        (distance, Reverse(entry.identity.sequence))
+    });
+    entries.into_iter().map(|entry| entry.backup).collect()
 }
 
 /// Names of the volume's backups that the system backups refer to.

@@ -167,6 +167,39 @@ fn retention_deletes_only_the_surplus_backups_of_this_job_after_a_success() {
 }
 
 #[test]
+fn retention_deletes_the_backups_of_another_cluster_only_after_they_were_handed_over() {
+    use addax_api::backup::LABEL_HANDED_OVER;
+    use addax_api::claim::STORED_LABEL_STATUS;
+    use addax_api::history::Ancestor;
+
+    let of_claim = |mut backup: Backup, claim: &str| {
+        let label = json!({"namespace": "shop", "pvcName": claim}).to_string();
+        backup.status.as_mut().unwrap().labels.insert(STORED_LABEL_STATUS.to_owned(), label);
+        backup
+    };
+    let mut observed = cluster(&["a"]);
+    observed.recurring_jobs.insert(job(Task::Backup, 1));
+    record(&mut observed, 1, JobPhase::Running);
+    let mut latest = of_claim(backup("latest", 100, BackupState::Completed), "db");
+    let ancestors = &mut latest.status.as_mut().unwrap().identity.as_mut().unwrap().ancestors;
+    ancestors.push(Ancestor { volume_uid: "namesake".to_owned(), sequence: 30 });
+    observed.backups.insert(latest);
+    for (is_handed_over, expected) in [(false, &[][..]), (true, &["b20", "b10"])] {
+        // The volume was restored from b30, so it does not continue the later backup.
+        let all = [("b10", 10), ("b20", 20), ("b30", 30), ("later", 40), ("other-claim", 5), ("manual", 6)];
+        for (name, second) in all {
+            let mut old = of_claim(namesake(name, second), if name == "other-claim" { "web" } else { "db" });
+            old.spec.volume = "earlier".to_owned();
+            old.spec.stored_name = name.to_owned();
+            old.labels_mut().retain(|_, _| name != "manual");
+            old.labels_mut().extend(is_handed_over.then(|| (LABEL_HANDED_OVER.to_owned(), "true".to_owned())));
+            observed.backups.insert(old);
+        }
+        assert_eq!(writes(&observed, &runs("a"), 100).2, expected);
+    }
+}
+
+#[test]
 fn a_backup_fails_only_if_it_has_stopped_advancing() {
     let mut observed = cluster(&["a"]);
     let mut running = backup("latest", 0, BackupState::InProgress);

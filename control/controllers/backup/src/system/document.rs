@@ -154,7 +154,7 @@ impl Document {
             !value.is_empty() && ![RECOVERY_GENERATION, DEFAULT_ENGINE_IMAGE].contains(&name.as_str())
         });
         for target in &mut self.backup_targets {
-            let spec = BackupTargetSpec { sync: String::new(), ..target.spec.clone() };
+            let spec = BackupTargetSpec { sync: String::new(), initialize: None, ..target.spec.clone() };
             *target = BackupTarget { metadata: portable(&target.metadata), spec, status: None };
         }
         for job in &mut self.recurring_jobs {

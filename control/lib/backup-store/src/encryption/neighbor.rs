@@ -7,7 +7,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::layout::{ENCRYPTED_ROOT, PLAIN_ROOT, backup_name};
+use crate::layout::{ENCRYPTED_ROOT, PLAIN_ROOT, backup_name, file_name};
+use crate::marker::MARKER_FILE;
+use crate::target::Object;
 use crate::{Error, Result, Store, TargetError};
 
 /// What a reader can tell about the other store at its URL.
@@ -32,8 +34,12 @@ impl Store {
     /// # Errors
     /// The target fails.
     pub async fn other_store(&self) -> Result<OtherStore> {
+        // An unencrypted store that was only initialized hides nothing.
+        let is_marker = |object: &Object| file_name(&object.key) == MARKER_FILE;
         match self.list(if self.keys.is_some() { PLAIN_ROOT } else { ENCRYPTED_ROOT }).await {
-            Ok(listing) if listing.directories.is_empty() && listing.objects.is_empty() => Ok(OtherStore::Absent),
+            Ok(listing) if listing.directories.is_empty() && listing.objects.iter().all(is_marker) => {
+                Ok(OtherStore::Absent)
+            }
             Ok(_) | Err(Error::Target(TargetError::TooManyEntries(_))) => Ok(OtherStore::Present),
             Err(Error::Target(TargetError::Denied(_))) => {
                 let is_present = self.keys.is_none() && Box::pin(self.has_signs_of_encryption()).await;

@@ -342,3 +342,18 @@ async fn a_denied_encrypted_store_never_counts_as_absent() -> Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_an_initialization_marks_a_store_and_an_encrypted_one_then_needs_its_key() -> Result<()> {
+    assert!(!open(&filled().await?, 1).is_initialized().await?);
+    let target = MemoryTarget::new();
+    store(&target).initialize().await?;
+    assert!(store(&target).is_initialized().await? && !open(&target, 1).is_initialized().await?);
+    assert_eq!(open(&target, 1).other_store().await?, OtherStore::Absent);
+
+    open(&target, 1).initialize().await?;
+    assert!(open(&target, 1).is_initialized().await? && open(&target, 1).list_volumes().await?.is_empty());
+    assert!(matches!(open(&target, 2).list_volumes().await, Err(Error::Key(KeyError::WrongKey { .. }))));
+    assert_eq!(store(&target).other_store().await?, OtherStore::Present);
+    Ok(())
+}
