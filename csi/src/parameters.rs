@@ -24,6 +24,7 @@ pub(crate) const MKFS_OPTIONS: &str = "mkfsOptions";
 pub(crate) const TLS: &str = "tls";
 const CLONE_MODE: &str = "cloneMode";
 const INSTANT_RESTORE: &str = "instantRestore";
+pub(crate) const RESTORE_FROM_TARGET: &str = "restoreFromBackupTarget";
 
 /// Definition of a volume parameter.
 #[derive(Debug)]
@@ -127,7 +128,8 @@ pub const PARAMETERS: &[Parameter] = {
         row("backingImageNodeSelector", Names, Driver, "none", "tags that a node must have to hold one of these copies"),
         row("backingImageDiskSelector", Names, Driver, "none", "tags that a disk must have to hold one of these copies"),
         row(CLONE_MODE, Words(&["full", "linked"]), Driver, "full", "whether a clone copies its source or is backed by it"),
-        row(INSTANT_RESTORE, Switch, Driver, "false", "bind a claim that is restored from a backup [while its data is copied](instant-restore.md)"),
+        row(RESTORE_FROM_TARGET, Text, Driver, "none", "[backup target](rebuild-from-git.md) from whose newest backup of the same namespace and name a new claim starts"),
+        row(INSTANT_RESTORE, Switch, Driver, "false, or true for an automatic restore", "bind a claim that is restored from a backup [while its data is copied](instant-restore.md)"),
         row(ENCRYPTED, Switch, Driver, "false", "encrypt with LUKS2 on the node of the pod"),
         row(TLS, Switch, Driver, "false", "require [TLS](#tls) between the node of the pod and the engine"),
         row(MKFS_OPTIONS, Text, Driver, "none", "[allowed options](#mkfs-options) for mkfs, separated by spaces"),
@@ -235,8 +237,8 @@ pub(crate) fn is_linked(parameters: &Map) -> bool {
     parameters.get(CLONE_MODE).is_some_and(|mode| mode == "linked")
 }
 
-pub(crate) fn is_instant(parameters: &Map) -> bool {
-    parameters.get(INSTANT_RESTORE).is_some_and(|text| text == "true")
+pub(crate) fn is_instant(parameters: &Map, is_automatic: bool) -> bool {
+    parameters.get(INSTANT_RESTORE).map_or(is_automatic, |text| text == "true")
 }
 
 /// Volume parameters that the node plugin needs.

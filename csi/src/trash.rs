@@ -40,7 +40,11 @@ pub(crate) fn released(volume: &Volume) -> Vec<String> {
     serde_json::from_value(record.unwrap_or_default()[RELEASED_FIELD].clone()).unwrap_or_default()
 }
 
-async fn find_claim(objects: &Objects, namespace: &str, name: &str) -> Result<Option<PersistentVolumeClaim>> {
+pub(crate) async fn find_claim(
+    objects: &Objects,
+    namespace: &str,
+    name: &str,
+) -> Result<Option<PersistentVolumeClaim>> {
     find_optional(Api::namespaced(objects.0.clone(), namespace), name).await
 }
 
@@ -63,7 +67,7 @@ pub(crate) async fn is_ephemeral(objects: &Objects, parameters: &Map) -> Result<
 }
 
 /// A pod can also own the claim of a StatefulSet, but only the name of an ephemeral claim begins with that of the pod.
-fn belongs_to_pod(claim: &PersistentVolumeClaim) -> bool {
+pub(crate) fn belongs_to_pod(claim: &PersistentVolumeClaim) -> bool {
     claim.owner_references().iter().any(|owner| {
         owner.kind == "Pod"
             && owner.controller == Some(true)

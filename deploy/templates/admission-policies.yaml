@@ -171,6 +171,7 @@ spec:
     resourceRules:
       - { apiGroups: [""], apiVersions: ["*"], operations: ["*"], resources: [persistentvolumeclaims, persistentvolumes, services] }
       - { apiGroups: [addax.io], apiVersions: ["*"], operations: [CREATE, UPDATE], resources: [volumes] }
+      - { apiGroups: [addax.io], apiVersions: ["*"], operations: [UPDATE], resources: [backuptargets] }
       - { apiGroups: [discovery.k8s.io], apiVersions: ["*"], operations: ["*"], resources: [endpointslices] }
       - apiGroups: [storage.k8s.io, snapshot.storage.k8s.io, groupsnapshot.storage.k8s.io]
         apiVersions: ["*"]
@@ -192,6 +193,12 @@ spec:
       expression: >-
         variables.resource != 'addax.io/volumes' || object == null || !has(object.spec.importFrom) ||
         oldObject != null && object.spec.?importFrom == oldObject.spec.?importFrom
+    # Another URL would send the backups and the credentials to any server.
+    - message: the CSI controller may change only spec.sync of a BackupTarget
+      expression: >-
+        variables.resource != 'addax.io/backuptargets' || variables.keepsMetadata &&
+        object.metadata.?finalizers == oldObject.metadata.?finalizers &&
+        [object.spec, oldObject.spec].all(spec, spec.all(field, field == 'sync' || object.spec[?field] == oldObject.spec[?field]))
     - message: the CSI controller may change only the annotations and finalizers of a claim or a VolumeSnapshot
       expression: >-
         !(variables.resource in ['/persistentvolumeclaims', 'snapshot.storage.k8s.io/volumesnapshots']) ||

@@ -24,6 +24,9 @@ rules:
   - { apiGroups: [addax.io], resources: [backups], verbs: [get, list, watch, create, patch, delete] }
   - { apiGroups: [addax.io], resources: [backuptargets, engines], verbs: [get] }
   - { apiGroups: [addax.io], resources: [replicas, settings], verbs: [list] }
+  # An automatic restore has the target listed, and looks for newer data in the trash and on imported disks.
+  - { apiGroups: [addax.io], resources: [backuptargets], verbs: [patch] }
+  - { apiGroups: [addax.io], resources: [backupvolumes, orphans], verbs: [list] }
   - { apiGroups: [addax.io], resources: [backingimages], verbs: [get, list, create] }
   # ReadWriteMany file systems and their stable addresses.
   - { apiGroups: [addax.io], resources: [sharemanagers], verbs: [get, list, watch, create, patch] }

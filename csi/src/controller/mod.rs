@@ -3,6 +3,7 @@
 //! *Failures.* Retrying an interrupted call completes it. `sweep` removes the leftovers of calls that are never
 //! retried.
 
+mod auto_restore;
 mod backing_images;
 mod backups;
 mod capacity;
@@ -61,12 +62,18 @@ pub fn run(socket: &Path, client: kube::Client, agents: Option<TlsFiles>) -> Loc
 pub(crate) struct Controller {
     objects: Objects,
     locks: Locks,
+    lookups: auto_restore::Lookups,
     room: capacity::CapacityCache,
 }
 
 impl Controller {
     pub(crate) fn new(objects: Objects) -> Self {
-        Self { objects, locks: Locks::default(), room: capacity::CapacityCache::default() }
+        Self {
+            objects,
+            locks: Locks::default(),
+            lookups: auto_restore::Lookups::default(),
+            room: capacity::CapacityCache::default(),
+        }
     }
 }
 

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tonic::Status;
 
+use super::auto_restore::Start;
 use super::capacity::{self, CapacityView};
 use super::snapshots::{self, Purpose, SnapshotRequest};
 use super::{Controller, backups, tickets};
@@ -134,7 +135,10 @@ impl Controller {
         let _turn = self.locks.take(&[&name]).await?;
         let mut volume = match self.objects.find::<Volume>(&name).await? {
             Some(found) => same(found, &origin, request.capacity_range)?,
-            None => self.declare(&name, class, &origin, request.capacity_range, least).await?,
+            None => {
+                let start = self.choose_start(&name, &request.parameters, origin.source.is_some()).await?;
+                self.declare(&name, class, start, &origin, request.capacity_range, least).await?
+            }
         };
         if let (Some(Source::Volume(from)), None) = (&origin.source, present_size(&volume)) {
             let _turn = self.locks.take(&[from]).await?;
@@ -186,20 +190,24 @@ impl Controller {
         &self,
         name: &str,
         mut class: Class,
+        start: Start,
         origin: &Origin,
         range: Option<pb::CapacityRange>,
         mut least: i64,
     ) -> Result<Volume> {
         let overhead = overhead(&origin.parameters);
         let mut snapshot = None;
-        let mut from_backup = match &origin.source {
+        let location = match &origin.source {
             Some(Source::Snapshot(id)) => backups::location(id),
             _ => None,
         };
-        if let Some(location) = &mut from_backup {
+        let restored = match &location {
+            Some(location) => Some(self.restorable(location).await?),
+            None => start.backup,
+        };
+        let from_backup = restored.as_ref().map(addax_api::Backup::reference);
+        if let Some(backup) = restored {
             // A backup without the label may still be encrypted, so only this direction can be checked.
-            let backup = self.restorable(location).await?;
-            *location = backup.reference();
             if backups::overhead(&backup) > overhead {
                 return Err(Status::invalid_argument("parameter encrypted must be true, as it is for the source"));
             }
@@ -251,11 +259,12 @@ impl Controller {
         let mut spec = room.spec(&class, capacity::size(range, least, overhead)? + overhead)?;
         spec.source =
             snapshot.map(|snapshot| VolumeSource { snapshot, full: !parameters::is_linked(&origin.parameters) });
-        spec.instant_restore = from_backup.is_some() && parameters::is_instant(&origin.parameters);
+        spec.instant_restore = from_backup.is_some() && parameters::is_instant(&origin.parameters, location.is_none());
         spec.from_backup = from_backup;
         room.require(&self.objects, name, &spec).await?;
         let mut volume = Volume::new(name, spec);
-        volume.labels_mut().extend(class.labels);
+        volume.labels_mut().extend(class.labels.into_iter().chain(start.labels));
+        volume.annotations_mut().extend(start.annotations);
         volume.annotations_mut().insert(names::ORIGIN.to_owned(), json!(origin).to_string());
         self.objects.create(&volume).await
     }

@@ -7,6 +7,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use addax_api::auto_restore::LABEL_CLAIM_HASH;
+use addax_api::claim::ClaimName;
 use addax_api::description::{DESCRIPTION_BYTES_MAX, SnapshotDescription, VolumeDescription};
 use addax_api::recovery::RecordSummary;
 use addax_api::restore::{BackupReference, RestorePhase, Standby};
@@ -62,6 +64,7 @@ pub(crate) fn update(observed: &Observed, replica: &Replica, agent: &AgentView, 
     description.uuid = volume.uuid().to_owned();
     description.spec = Some(spec_for_adoption(volume, config.size));
     description.labels = labels(volume);
+    description.labels.extend(volume.claim().map(|claim| (LABEL_CLAIM_HASH.to_owned(), claim_hash(&claim))));
     description.labels.extend(volume.is_encrypted().map(|value| (LABEL_ENCRYPTED.to_owned(), value.to_string())));
     // Omit the epoch, so that attaching the volume does not change the description.
     description.record = Some(RecordSummary { epoch: 0, ..config.into() });
@@ -76,7 +79,7 @@ pub(crate) fn update(observed: &Observed, replica: &Replica, agent: &AgentView, 
 
     let mut text = description.to_json();
     if text.len() > DESCRIPTION_BYTES_MAX {
-        description.labels.retain(|key, _| key == LABEL_ENCRYPTED);
+        description.labels.retain(|key, _| key == LABEL_ENCRYPTED || key == LABEL_CLAIM_HASH);
         for snapshot in description.snapshots.values_mut() {
             snapshot.labels = Default::default();
             snapshot.description = Default::default();
@@ -86,6 +89,11 @@ pub(crate) fn update(observed: &Observed, replica: &Replica, agent: &AgentView, 
     let call = (text != *stored)
         .then_some(AgentCall::SetReplicaDescription(pb::SetReplicaDescriptionRequest { name, description: text }))?;
     Some(agent.ask(&replica.spec.node_id, call, now))
+}
+
+/// The value of the label [`LABEL_CLAIM_HASH`], by which a new claim recognizes its data on an imported disk.
+pub fn claim_hash(claim: &ClaimName) -> String {
+    hash::suffix(&[&claim.namespace, &claim.name], 12)
 }
 
 /// The spec that a description stores for a volume of `size` bytes, and that the volume has after an adoption.

@@ -10,6 +10,7 @@ mod report;
 #[cfg(test)]
 mod tests;
 mod tolerance;
+mod waiting_claims;
 
 use std::path::Path;
 use std::time::Duration;
@@ -154,6 +155,7 @@ async fn list_all(client: &Client, volume: Option<&str>, observed: &mut Observed
             observed.orphans = list(client, all, skipped).await?.unwrap_or_default();
             observed.attachments = list(client, all, skipped).await?;
             observed.settings = list(client, all, skipped).await?;
+            observed.waiting_claims = waiting_claims::observe(client, observed.is_kubernetes).await;
         }
         let of_volume = volume.map(|name| format!(",{LABEL_VOLUME}={name}")).unwrap_or_default();
         let without_bases = all.clone().labels(&format!("!{LABEL_SNAPSHOT_FOR}{of_volume}"));

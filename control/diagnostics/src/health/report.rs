@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use addax_api::auto_restore::WaitingClaim;
 use addax_api::backing_image::COPY_PREFIX;
 use addax_api::node::{
     CONDITION_DATA_PLANE_FAULT, CONDITION_IO_ERRORS, CONDITION_LOW_SPACE, CONDITION_METADATA_DAMAGED, CONDITION_READY,
@@ -112,6 +113,7 @@ pub struct Observed {
     pub pods: Option<Vec<Pod>>,
     pub targets: Vec<BackupTarget>,
     pub jobs: Vec<RecurringJob>,
+    pub waiting_claims: Vec<WaitingClaim>,
     pub not_checked: Vec<String>,
 }
 
@@ -158,6 +160,7 @@ pub enum Cause {
     DiskErrors,
     DiskNearlyFull,
     Volumes,
+    ClaimsWaiting,
     Orphans,
     BackupTargetUnavailable,
     ObjectLockFailing,
@@ -508,6 +511,22 @@ fn quote(message: &str) -> String {
     if start.len() < message.len() { format!("{start}...") } else { format!("{}.", start.trim_end_matches('.')) }
 }
 
+/// Reports the claims that wait for an automatic restore, with the reason and the remedy of the first one.
+fn of_waiting_claims(claims: &[WaitingClaim]) -> Option<Finding> {
+    let first = claims.first()?;
+    let names: Vec<&str> = claims.iter().take(EXAMPLES_MAX).map(|waiting| waiting.claim.as_str()).collect();
+    let more =
+        if claims.len() > names.len() { format!(" and {} more", claims.len() - names.len()) } else { String::new() };
+    let subject = if claims.len() == 1 { "claim is" } else { "claims are" };
+    let message = format!("{} {subject} waiting for an automatic restore: {}{more}.", claims.len(), names.join(", "));
+    let mut finding = Finding::new(Severity::Warning, Cause::ClaimsWaiting, "", message, quote(&first.remedy));
+    finding.next.get_mut(..1).into_iter().for_each(str::make_ascii_uppercase);
+    let mut reasons = BTreeSet::new();
+    let examples = claims.iter().filter(|waiting| reasons.insert(&waiting.reason)).take(EXAMPLES_MAX);
+    finding.details.extend(examples.map(|waiting| format!("{} {}", waiting.claim, quote(&waiting.reason))));
+    Some(finding)
+}
+
 /// Reports the nodes of Kubernetes whose drain would not wait for their volumes.
 fn unprotected_drains(observed: &Observed) -> Option<Finding> {
     let nodes =
@@ -611,6 +630,7 @@ fn findings(observed: &Observed) -> Vec<Finding> {
         .chain(observed.targets.iter().filter_map(of_system_backups))
         .chain(of_media(observed))
         .chain(observed.nodes.iter().filter_map(of_system_disk))
+        .chain(of_waiting_claims(&observed.waiting_claims))
         .chain(of_orphans(observed))
         .chain(of_versions(observed))
         .collect()

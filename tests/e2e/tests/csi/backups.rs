@@ -24,7 +24,7 @@ fn back_up(of: &Orchestrator, parameters: Pairs<'_>) -> Result<pb::Snapshot, Sta
     Ok(of.answer(of.controller().create_snapshot(request))?.snapshot.unwrap())
 }
 
-fn with_disk<T>(of: &Orchestrator, volume: &str, access: impl FnOnce(&mut Namespace) -> T) -> T {
+pub fn with_disk<T>(of: &Orchestrator, volume: &str, access: impl FnOnce(&mut Namespace) -> T) -> T {
     let attach = ["volume", "attach", volume, "--node", "node-1", "--host-nqn", HOST_NQN, "--no-auth"];
     let found = &of.cluster.json(&attach).unwrap()[0];
     let address = format!("{}:{}", found["traddr"].as_str().unwrap(), found["trsvcid"]);

@@ -3,6 +3,7 @@
 //! The tests that boot the guest belong to the `guest` tier.
 #![allow(clippy::unwrap_used)]
 
+mod auto_restore;
 mod backups;
 mod calls;
 mod initiators;
