@@ -6,6 +6,7 @@
 
 mod chart;
 mod failover;
+mod rebuild;
 mod snapshot_metadata;
 mod storage_suite;
 

@@ -138,6 +138,7 @@ pub const ALONE: &[&str] = &[
     "guest::kubelet",
     "guest::two_kubelets",
     "native::failover",
+    "native::rebuild",
     "native::storage_suite",
     "spdk::guest_pci",
 ];
