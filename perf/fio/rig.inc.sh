@@ -57,7 +57,7 @@ volume() {
 		at_end 'cp -r "$ADDAX_DIR/log" "$out"; (cli down --delete --yes >/dev/null); rmdir "$ADDAX_DIR"'
 		cli up --nodes "${REPLICAS:-3}" ${ADDRESS:+--address "$ADDRESS"} ${UP:-} >/dev/null
 	fi
-	[ -z "${NODE:-}" ] || at_end "cli volume detach $name --yes >/dev/null; cli volume rm $name --yes >/dev/null"
+	[ -z "${NODE:-}" ] || at_end "cli volume detach $name --yes >/dev/null; cli volume rm $name --erase --yes >/dev/null"
 	cli volume create "$name" --size "${SIZE_MIB:-1024}MiB" --replicas "${REPLICAS:-3}" --frontend "$1" ${CREATE:-} >/dev/null
 	shift
 	cli -o json volume attach "$name" --node "${NODE:-node-1}" "$@" >"$scratch/endpoint"

@@ -109,7 +109,7 @@ const VOLUME: &[Group] = &[
             ("events", "List recent events of a volume"),
             ("set", "Change the spec of a volume"),
             ("expand", "Increase the size of a volume"),
-            ("rm", "Remove a volume and its data"),
+            ("rm", "Move a volume to the trash"),
         ],
     ),
     (

@@ -457,7 +457,7 @@ test("long names and messages stay within their rows", async () => {
     await expect(heading(title)).toBeVisible();
     await checkPhoneWidth(`${title.toLowerCase()}-long-text`);
   }
-  await cluster.addax("volume", "rm", name, "--yes");
+  await cluster.addax("volume", "rm", name, "--erase", "--yes");
 });
 
 test("create and edit a recurring job, and download a support bundle", async () => {

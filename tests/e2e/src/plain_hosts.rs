@@ -231,7 +231,7 @@ impl Hosts {
         // The exit code reports the health of the cluster.
         let status = self.command(node, "status")?.output()?;
         ensure!(String::from_utf8_lossy(&status.stdout).contains(&format!("node-{lost}")), "addax status: {status:?}");
-        self.run(node, "volume rm probe --yes").map(drop)
+        self.run(node, "volume rm probe --erase --yes").map(drop)
     }
 
     /// Waits until the volume is attached with this number of in-sync replicas.

@@ -323,7 +323,7 @@ impl<'a, 'env> Family<'a, 'env> {
         drop(member);
         drop(close(&volume)?);
         // A linked clone delays the deletion of its source.
-        self.run.repeat(&format!("volume rm {} --yes --timeout 3", volume.name), || {
+        self.run.repeat(&format!("volume rm {} --erase --yes --timeout 3", volume.name), || {
             let found = self.run.get(&volume.path)?;
             Ok(found.is_null() || !found["metadata"]["deletionTimestamp"].is_null())
         })?;

@@ -11,9 +11,11 @@ use std::time::Duration;
 use addax_api::scoped_name::{Names, Scoped};
 use addax_api::volume::ANNOTATION_CONFIRM_DELETION;
 use addax_api::volume_attachment::{Ticket, TicketType};
-use addax_api::{GROUP, InstanceState, Replica, Snapshot, Volume};
+use addax_api::{GROUP, InstanceState, Orphan, Replica, Snapshot, Volume};
+use addax_client::settings_in_force;
 use addax_client::volume::{only, require_detached, wait_gone};
 use addax_mounts::mount;
+use addax_plan::trash::entries;
 use anyhow::{Context as _, Result, ensure};
 use kube::api::{DeleteParams, Patch, PatchParams};
 use kube::{Client, ResourceExt};
@@ -23,7 +25,23 @@ use super::adopt::{self, AdoptArgs};
 use super::limit::Limit;
 use super::{api, api_error, existing, ignore_not_found, list, prompt, tickets, trash};
 use crate::context::Context;
-use crate::output;
+use crate::output::{self, Format};
+
+/// Requests the deletion of the volume, and returns the Volume if it still exists.
+async fn delete(client: &Client, volume: &Volume) -> Result<Option<Volume>> {
+    let params = DeleteParams::default().preconditions(only(volume));
+    let deleted = ignore_not_found(api::<Volume>(client).delete(&volume.name_any(), &params).await)?;
+    Ok(deleted.and_then(|deleted| deleted.left()))
+}
+
+/// Confirms the deletion of a volume that [`delete`] has returned.
+async fn confirm(client: &Client, deleted: Option<Volume>) -> Result<()> {
+    let Some((patch, volume)) = deleted.as_ref().and_then(Volume::confirm_deletion_patch).zip(deleted.as_ref()) else {
+        return Ok(());
+    };
+    let patched = api::<Volume>(client).patch(&volume.name_any(), &PatchParams::default(), &Patch::Merge(patch)).await;
+    ignore_not_found(patched).map(drop)
+}
 
 /// Deletes the volume without retention, and confirms the deletion. Returns whether replicas may enter the trash nevertheless.
 pub(super) async fn erase(client: &Client, volume: &Volume) -> Result<bool> {
@@ -35,31 +53,77 @@ pub(super) async fn erase(client: &Client, volume: &Volume) -> Result<bool> {
     // A volume must be deletable even if the API server rejects changes to it.
     let patched = volumes.patch(&name, &PatchParams::default(), &retention(Some(0))).await;
     let bypasses_trash = patched.is_ok_and(|patched| !patched.is_being_erased());
-    let deleted = ignore_not_found(volumes.delete(&name, &DeleteParams::default().preconditions(only(volume))).await);
+    let deleted = delete(client, volume).await;
     if deleted.is_err() {
         // The volume stays, so the trash must still protect it.
         let _ = volumes.patch(&name, &PatchParams::default(), &retention(volume.spec.trash_retention_seconds)).await;
     }
-    if let Some(patch) = deleted?.and_then(|deleted| deleted.left()?.confirm_deletion_patch()) {
-        ignore_not_found(volumes.patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await)?;
-    }
+    confirm(client, deleted?).await?;
     Ok(!bypasses_trash && !volume.is_adopting())
 }
 
-/// Asks for confirmation unless `yes` is set, erases a detached volume, and waits until it is gone.
-pub(super) async fn remove(cx: &Context, name: &str, yes: bool, limit: Limit<'_>) -> Result<()> {
+/// Checks that the volume is detached, asks for confirmation unless `yes` is set, moves the volume to the trash or erases
+/// it, and waits until it is gone.
+pub(super) async fn remove(cx: &Context, name: &str, erases: bool, yes: bool, limit: Limit<'_>) -> Result<()> {
     let client = &cx.client;
     let volume = existing::<Volume>(client, name).await?;
-    if !yes {
-        let snapshots = list::<Snapshot>(client).await?;
-        let names = Names::new(&snapshots);
-        let own: Vec<&str> =
-            snapshots.iter().filter(|one| one.spec.volume == name).map(|one| names.shown(one.object_name())).collect();
-        let with = if own.is_empty() { String::new() } else { format!(", including the snapshots {}", own.join(", ")) };
-        let size = output::bytes(volume.spec.size);
-        let typed = prompt(&format!("Remove volume {name} ({size}) and all its data{with}? Type its name: "))?;
-        ensure!(typed == name, "{name}: not removed");
+    require_removable(client, &volume).await?;
+    if let Some(claim) = volume.claim() {
+        eprintln!("warning: PersistentVolumeClaim {claim} is bound to volume {name}, and is unusable without it");
     }
+    if !yes {
+        ask(client, &volume, erases).await?;
+        // A host may have attached the volume while the user was reading the question.
+        require_removable(client, &volume).await?;
+    }
+    let bar = cx.progress(format!("{name}: removing the volume"));
+    if erases {
+        let may_enter_trash = erase(client, &volume).await?;
+        wait_gone(client, &volume, limit).await?;
+        if may_enter_trash {
+            trash::wait_erased(client, &trash::erase(client, |uuid| uuid == volume.uuid()).await?).await?;
+        }
+    } else {
+        confirm(client, delete(client, &volume).await?).await?;
+        wait_gone(client, &volume, limit).await?;
+    }
+    bar.finish_and_clear();
+    if !erases && cx.format == Format::Table && !cx.quiet {
+        // The volume is removed in any case, so a failure to list the trash is not an error.
+        let orphans: Vec<Orphan> = list(client).await.unwrap_or_default();
+        match entries(&orphans).iter().find(|entry| entry.uuid == volume.uuid()) {
+            Some(entry) => println!(
+                "volume {name} is in the trash until {:.0}; to undo this, run `addax trash restore {name}`",
+                entry.expires_at
+            ),
+            None => println!("removed volume {name}"),
+        }
+    }
+    Ok(())
+}
+
+/// Lists what the removal affects, and fails unless the user types the name of the volume or of its claim.
+async fn ask(client: &Client, volume: &Volume, erases: bool) -> Result<()> {
+    let name = volume.name_any();
+    let snapshots = list::<Snapshot>(client).await?;
+    let names = Names::new(&snapshots);
+    let own: Vec<&str> =
+        snapshots.iter().filter(|one| one.spec.volume == name).map(|one| names.shown(one.object_name())).collect();
+    let with = if own.is_empty() { String::new() } else { format!(", including the snapshots {},", own.join(", ")) };
+    let subject = format!("volume {name} ({}){with}", output::bytes(volume.spec.size));
+    let default = settings_in_force(client).await?.trash_retention_seconds;
+    let question = match erases || volume.spec.trash_retention_seconds.map_or(default, i64::from) == 0 {
+        true => format!("Erase {subject} permanently?"),
+        false => format!("Move {subject} to the trash?"),
+    };
+    let typed = prompt(&format!("{question} Type its name: "))?;
+    ensure!(typed == name || volume.claim().is_some_and(|claim| claim.to_string() == typed), "{name}: not removed");
+    Ok(())
+}
+
+/// Fails if a host or a revert holds the volume.
+async fn require_removable(client: &Client, volume: &Volume) -> Result<()> {
+    let name = &volume.name_any();
     // The request of a host has no effect while a restore is incomplete.
     let holds = |ticket: &Ticket| {
         ticket.type_ == TicketType::SnapshotRevert || (ticket.type_.is_for_hosts() && !volume.is_restoring())
@@ -71,13 +135,6 @@ pub(super) async fn remove(cx: &Context, name: &str, yes: bool, limit: Limit<'_>
             None => error,
         });
     }
-    let bar = cx.progress(format!("{name}: removing the volume and its data"));
-    let may_enter_trash = erase(client, &volume).await?;
-    wait_gone(client, &volume, limit).await?;
-    if may_enter_trash {
-        trash::wait_erased(client, &trash::erase(client, |uuid| uuid == volume.uuid()).await?).await?;
-    }
-    bar.finish_and_clear();
     Ok(())
 }
 

@@ -19,7 +19,9 @@ pub async fn run(client: &Client, volume: &str, size: i64, limit: Duration, bar:
     let volumes = api::<Volume>(client);
     let found = existing::<Volume>(client, volume).await?;
     check(volume, &found, size)?;
-    capacity::require_growth(client, volume, size).await?;
+    if !found.is_expanded_to(size) {
+        capacity::require_growth(client, volume, size).await?;
+    }
     if found.spec.size != size {
         merge_spec::<Volume>(client, volume, json!({ "size": size })).await?;
     }
@@ -41,7 +43,8 @@ pub async fn run(client: &Client, volume: &str, size: i64, limit: Duration, bar:
     waited.map_err(|error| with_reason(error, Some(&last)).context("the expansion is still pending"))
 }
 
-/// Rejects a size that would not expand the volume.
+/// Rejects a size that the volume cannot get. The current size is accepted: it cancels a pending expansion, and lets a
+/// script repeat a finished one.
 fn check(name: &str, volume: &Volume, size: i64) -> Result<()> {
     if volume.is_being_erased() {
         bail!("volume {name} is being removed");
@@ -52,10 +55,6 @@ fn check(name: &str, volume: &Volume, size: i64) -> Result<()> {
     let has = config.size;
     if size < has {
         bail!("size {}: volume {name} has {} and cannot shrink", bytes(size), bytes(has));
-    }
-    // The current size is accepted if it cancels a pending expansion.
-    if size == has && volume.spec.size == has {
-        bail!("size {}: volume {name} already has this size; specify a larger one", bytes(size));
     }
     Ok(())
 }
@@ -82,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn only_larger_sizes_are_accepted_and_a_pending_expansion_can_be_cancelled() {
+    fn a_volume_cannot_shrink_but_an_expansion_can_be_repeated_or_cancelled() {
         let volume = |spec: i64, has: i64| {
             let config = Some(VolumeConfig { size: has, ..VolumeConfig::default() });
             let mut volume = Volume::new("v", VolumeSpec::with_size(spec));
@@ -90,14 +89,13 @@ mod tests {
             volume
         };
         for (spec, has, size, said) in [
-            (4 << 20, 4 << 20, 4 << 20, "4 MiB: volume v already has this size"),
             (4 << 20, 4 << 20, 3 << 20, "has 4 MiB and cannot shrink"),
             (9 << 20, 4 << 20, 3 << 20, "cannot shrink"),
         ] {
             let refused = check("v", &volume(spec, has), size).unwrap_err().to_string();
             assert!(refused.contains(said), "{refused}");
         }
-        for (spec, has, size) in [(4, 4, 5), (9, 4, 9), (9, 4, 5), (9, 4, 4)] {
+        for (spec, has, size) in [(4, 4, 4), (4, 4, 5), (9, 4, 9), (9, 4, 5), (9, 4, 4)] {
             check("v", &volume(spec << 20, has << 20), size << 20).unwrap();
         }
         let unmade = Volume::new("v", VolumeSpec::with_size(1 << 20));

@@ -121,54 +121,68 @@ impl Source {
     }
 }
 
-/// Returns the names of the targets that a backup's URL can refer to. Fails if the URL has both an encrypted and an
-/// unencrypted store, whatever they hold now, because a forger can also delete the original.
-fn targets_of(url: &str, mut targets: Vec<BackupTarget>) -> Result<Vec<String>> {
-    let store = addax_api::shell::quote(url.split('?').next().unwrap_or_default());
-    targets.retain(|target| targets::is_same_store(&target.spec.url, url));
+/// Returns the backup with this volume and name among those of `targets`, which share one store.
+///
+/// If the store has both encrypted and unencrypted backups, an imported unencrypted one is rejected even if it is the only
+/// match, because a forger can also delete the encrypted original.
+fn select_in_store(
+    mut backups: Vec<Backup>,
+    targets: &[BackupTarget],
+    volume: &str,
+    backup: &str,
+) -> Result<Option<Backup>> {
+    let target_of = |found: &Backup| targets.iter().find(|target| target.name_any() == found.spec.backup_target);
+    backups.retain(|found| target_of(found).is_some() && found.spec.volume == volume && found.name_in_store() == backup);
+    // The cluster knows the IDs of its own backups.
+    let is_authentic = |found: &Backup| {
+        found.spec.stored_name.is_empty() || target_of(found).is_some_and(|target| target.spec.is_encrypted())
+    };
+    // The object of a replaced backup has the same location.
+    let is_completed = |found: &Backup| found.state() == BackupState::Completed;
+    backups.sort_by_key(|found| (!is_completed(found), !is_authentic(found), found.spec.backup_target.clone()));
+    let Some(best) = backups.first() else { return Ok(None) };
     ensure!(
-        !targets.is_empty(),
-        "no backup target has the URL {store}; register it with `addax backup-target create NAME {store}`"
+        backups.iter().all(|found| !is_completed(found) || found.id() == best.id()),
+        "the backup URL is ambiguous, because backup targets {} have different backups there; name the backup as \
+         `addax backup ls` shows it",
+        output::list(&targets.iter().map(ResourceExt::name_any).collect::<Vec<_>>())
     );
-    let is_encrypted = |found: &BackupTarget| found.spec.is_encrypted();
-    let has_encrypted_store = targets.iter().any(|found| is_encrypted(found) || targets::has_hidden_backups(found));
     ensure!(
-        !has_encrypted_store || targets.iter().all(is_encrypted),
-        "the backup URL is ambiguous, because {store} is used for both encrypted and unencrypted backups; name the backup \
-         as `addax backup ls` shows it"
+        is_authentic(best)
+            || !targets.iter().any(|target| target.spec.is_encrypted() || targets::has_hidden_backups(target)),
+        "the backup URL is ambiguous, because it matches an unencrypted backup in a store that also has encrypted ones; \
+         name the backup as `addax backup ls` shows it"
     );
-    Ok(targets.iter().map(ResourceExt::name_any).collect())
+    Ok(Some(best.clone()))
 }
 
 async fn find_by_url(cx: &Context, url: &str) -> Result<Backup> {
     let (volume, backup) = full::volume_and_backup_of(url)?;
+    let store = addax_api::shell::quote(url.split('?').next().unwrap_or_default());
     let find = async || {
-        let mut matching = list::<Backup>(&cx.client).await?;
-        let targets = targets_of(url, list::<BackupTarget>(&cx.client).await?)?;
-        matching.retain(|found| {
-            targets.contains(&found.spec.backup_target)
-                && found.spec.volume == volume
-                && found.name_in_store() == backup
-        });
-        // The object of a replaced backup has the same location.
-        let is_completed = |found: &Backup| found.state() == BackupState::Completed;
-        matching.sort_by_key(|found| (!is_completed(found), found.spec.backup_target.clone()));
-        ensure!(
-            matching.iter().all(|found| !is_completed(found) || found.id() == matching[0].id()),
-            "the backup URL is ambiguous, because backup targets {} have different backups there; name the backup as \
-             `addax backup ls` shows it",
-            targets.join(", ")
-        );
-        anyhow::Ok((matching.into_iter().next(), targets))
+        let backups = list::<Backup>(&cx.client).await?;
+        let mut targets = list::<BackupTarget>(&cx.client).await?;
+        targets.retain(|target| targets::is_same_store(&target.spec.url, url));
+        anyhow::Ok((select_in_store(backups, &targets, &volume, &backup)?, targets))
     };
     let targets = match find().await? {
         (Some(found), _) => return Ok(found),
         (None, targets) => targets,
     };
-    // The backup may be newer than the latest listing.
-    let first = &targets[0];
-    targets::sync(cx, first, Duration::from_secs(STALL_SECONDS)).await?;
-    find().await?.0.with_context(|| format!("backup target {first} has no backup {backup:?} of volume {volume:?}"))
+    ensure!(
+        !targets.is_empty(),
+        "no backup target has the URL {store}; register it with `addax backup-target create NAME {store}`"
+    );
+    // The backup may be newer than the latest listings, and one target that cannot be listed must not hide the others.
+    let mut listed = Ok(());
+    for target in &targets {
+        listed = listed.and(targets::sync(cx, &target.name_any(), Duration::from_secs(STALL_SECONDS)).await);
+    }
+    if let (Some(found), _) = find().await? {
+        return Ok(found);
+    }
+    listed?;
+    bail!("the store {store} has no backup {backup:?} of volume {volume:?}")
 }
 
 pub(super) fn status(volume: &Volume) -> Option<&RestoreStatus> {
@@ -493,13 +507,39 @@ pub async fn describe(client: &Client, volume: &Volume) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use addax_api::{BackupSpec, BackupStatus};
+    use addax_api::{BackupSpec, BackupStatus, BackupTargetSpec};
 
     fn source(state: BackupState, backing_image: &str) -> Result<Source> {
         let mut backup = Backup::new("b1", BackupSpec::new("data", "default"));
         let backing_image = backing_image.to_owned();
         backup.status = Some(BackupStatus { state, backing_image, volume_size: MIB + 512, ..BackupStatus::default() });
         Source::of(&backup)
+    }
+
+    #[test]
+    fn a_url_of_a_shared_store_selects_a_backup_unless_it_may_be_forged() {
+        let target = |name: &str, secret: &str| {
+            let spec = BackupTargetSpec { encryption_secret: secret.to_owned(), ..BackupTargetSpec::new("vfs:///s") };
+            BackupTarget::new(name, spec)
+        };
+        let targets = [target("a", ""), target("b", ""), target("sealed", "key")];
+        let backup = |&(target, stored_name, id): &(&str, &str, &str)| {
+            let spec = BackupSpec::new("data", target);
+            let spec = BackupSpec { stored_name: stored_name.to_owned(), stored_id: id.to_owned(), ..spec };
+            let status = BackupStatus { state: BackupState::Completed, ..BackupStatus::default() };
+            Backup { status: Some(status), ..Backup::new("b1", spec) }
+        };
+        for (count, backups, expected) in [
+            (2, &[("a", "b1", "1"), ("b", "b1", "1")][..], Some("a")),
+            (2, &[("a", "b1", "1"), ("b", "b1", "2")], None),
+            (3, &[("sealed", "b1", "1")], Some("sealed")),
+            (3, &[("a", "b1", "1"), ("b", "", "1")], Some("b")),
+            (3, &[("a", "b1", "2"), ("sealed", "", "1")], None),
+            (3, &[("a", "b1", "2")], None),
+        ] {
+            let found = select_in_store(backups.iter().map(backup).collect(), &targets[..count], "data", "b1");
+            assert_eq!(found.ok().map(|found| found.unwrap().spec.backup_target).as_deref(), expected, "{backups:?}");
+        }
     }
 
     #[test]

@@ -191,7 +191,7 @@ pub async fn run(cx: &Context, command: TrashCommand) -> Result<()> {
             ensure!(
                 chosen.expires_at.is_some(),
                 "volume {0} was not erased, because it holds the data of VolumeSnapshots; delete them first, or erase their \
-                 data too with `addax volume rm {0}`",
+                 data too with `addax volume rm {0} --erase`",
                 chosen.name
             );
             remove(cx, &[chosen], &name, yes).await
@@ -217,8 +217,7 @@ async fn restore(cx: &Context, chosen: &Deleted, claim: Option<Claim>, limit: Du
     match existing {
         Some(found) if found.uuid() != uuid => bail!(
             "volume {name} was not restored, because another volume has its name; first move that volume to the trash \
-             with `kubectl delete` or `docker volume rm`, or erase it with `addax volume rm` if you do not need it, \
-             and run `addax trash restore {name} --uuid {uuid}`"
+             with `addax volume rm {name}`, and run `addax trash restore {name} --uuid {uuid}`"
         ),
         Some(found) if csi::is_retired(&found) => {
             let patch = Patch::Merge(json!({"metadata": {"uid": found.uid(), "labels": {csi::RETIRED: null}}}));

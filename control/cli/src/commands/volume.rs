@@ -322,6 +322,7 @@ pub enum VolumeCommand {
     /// In-sync replicas are expanded immediately, and other replicas before they are rebuilt. A file system of
     /// `addax mount` or of the volume plugin grows by itself. Expand any other one afterwards with its own tools.
     #[command(
+        visible_alias = "resize",
         after_help = "Example: addax volume expand data 20GiB\n\nExits with 0 when the volume has the new size, and with 1 \
      if the request timed out or was rejected without any change."
     )]
@@ -465,12 +466,17 @@ pub enum VolumeCommand {
         #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..=86400))]
         timeout: u64,
     },
-    /// Remove a detached volume, its data and the keys that `attach` generated for it. This bypasses the trash, and also
-    /// confirms a pending deletion.
-    #[command(after_help = "Example: addax volume rm data --yes")]
+    /// Move a detached volume and its snapshots to the trash, and delete the keys that `attach` generated for it.
+    ///
+    /// The command also confirms a pending deletion. `addax trash restore` brings the volume back until its retention
+    /// ends, or until its disks need the space. Backups are kept.
+    #[command(after_help = "Example: addax volume rm data\n         addax volume rm data --erase --yes")]
     Rm {
         /// Name of the volume.
         name: String,
+        /// Erase the data permanently, instead of moving it to the trash.
+        #[arg(long)]
+        erase: bool,
         /// Skip the confirmation prompt.
         #[arg(long)]
         yes: bool,
@@ -695,8 +701,8 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
             recovery::run(cx, ask, yes_i_lose_data).await
         }
         VolumeCommand::Keep { name, timeout } => super::deletion::keep(cx, &name, timeout).await,
-        VolumeCommand::Rm { name, yes, keys, timeout } => {
-            super::deletion::remove(cx, &name, yes, Work::Volume(&name).limit(timeout, 60)).await?;
+        VolumeCommand::Rm { name, erase, yes, keys, timeout } => {
+            super::deletion::remove(cx, &name, erase, yes, Work::Volume(&name).limit(timeout, 60)).await?;
             keys.remove(&name)
         }
     }

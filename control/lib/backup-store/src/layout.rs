@@ -14,9 +14,9 @@ pub(crate) const BAD_BLOCKS_FILE: &str = "addax-bad-blocks.json";
 /// The pseudo-volume that holds the locks of Longhorn's backing images.
 pub(crate) const BACKING_IMAGE_VOLUME: &str = "BACKINGIMAGE";
 
+/// Longhorn has the same rule, except that it rejects a name of one character.
 pub(crate) fn is_name(name: &str) -> bool {
-    name.len() >= 2
-        && name.starts_with(|first: char| first.is_ascii_alphanumeric())
+    name.starts_with(|first: char| first.is_ascii_alphanumeric())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte))
 }
 
@@ -26,8 +26,8 @@ pub fn check_name(kind: &str, name: &str) -> Result<()> {
         return Ok(());
     }
     Err(Error::Invalid(format!(
-        "the {kind} name {name:?} is invalid in a backup store: it must have at least 2 characters, start with a \
-         letter or digit, and contain only letters, digits, '_', '.' and '-'"
+        "the {kind} name {name:?} is invalid in a backup store: it must start with a letter or digit, and contain only \
+         letters, digits, '_', '.' and '-'"
     )))
 }
 

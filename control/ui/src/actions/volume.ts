@@ -284,9 +284,8 @@ function expand(volume: Volume): Action {
     async run(values) {
       const [size, found] = [parseSize(values.size), await get("Volume", name)];
       ensure(!isBeingErased(found) && found.status?.config, `Volume ${name} is being created or deleted.`);
-      // The current size is accepted if it cancels a pending expansion.
-      const cancels = size === sizeOf(found) && size !== parseSize(found.spec.size);
-      ensure(size > sizeOf(found) || cancels, `Volume ${name} has ${bytes(sizeOf(found))}. Enter a larger size.`);
+      // The current size cancels a pending expansion.
+      ensure(size >= sizeOf(found), `Volume ${name} has ${bytes(sizeOf(found))}. Enter a larger size.`);
       return patchSpec("Volume", name, { size });
     },
   };
@@ -359,22 +358,24 @@ export function assignJobs(volume: Volume, assign = true): Action {
 
 export function deleteVolume(volume: Volume): Action {
   const name = nameOf(volume);
+  const fields: Field[] = [{ name: "erase", label: "Erase the data permanently", type: "switch", flag: "--erase" }];
   return {
     label: "Delete",
     title: `Delete volume ${name}`,
     confirm: name,
+    fields,
     description:
-      "The data, the snapshots and the generated host keys are deleted permanently, bypassing the trash. Backups are kept.",
-    command: () => addax("volume rm", name),
-    async run() {
+      "The volume and its snapshots move to the trash, unless its retention is zero. The generated host keys are deleted. Backups are kept.",
+    command: (values) => addax("volume rm", name, ...flagsOf(fields, values)),
+    async run({ erase }) {
       const holder = (await ticketsOf(name)).find(([, { type }]) => type !== "maintenance" && type !== "restore");
       ensure(!holder, `Volume ${name} is attached to ${holder?.[1].nodeID}. Detach it first.`);
       const retain = (trashRetentionSeconds: number | null) =>
         patch("Volume", name, { metadata: { uid: volume.metadata.uid }, spec: { trashRetentionSeconds } });
-      await retain(0);
+      if (erase) await retain(0);
       const deleted = await remove("Volume", volume).catch(async (error) => {
         // The volume stays, so the trash must still protect it.
-        await retain(volume.spec.trashRetentionSeconds ?? null);
+        if (erase) await retain(volume.spec.trashRetentionSeconds ?? null);
         throw error;
       });
       const { uid, deletionTimestamp } = deleted.metadata ?? {};

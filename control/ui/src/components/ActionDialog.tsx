@@ -83,6 +83,8 @@ export function ActionDialog({ action, onClose }: { action: Action; onClose: () 
     .map(({ name }) => [name, name.replace(/.*\./, "").toUpperCase()]);
   const basic = visible.filter((field) => !field.advanced);
   const more = visible.filter((field) => field.advanced);
+  // An optional switch does not take the focus from the confirmation.
+  const focused = confirm && basic.every(({ type }) => type === "switch") ? undefined : basic[0];
   const warning = action.warning?.(values);
   const isConfirmed = !confirm || typed === confirm;
 
@@ -128,7 +130,7 @@ export function ActionDialog({ action, onClose }: { action: Action; onClose: () 
             <Component
               key={field.name}
               field={field}
-              autoFocus={field === basic[0]}
+              autoFocus={field === focused}
               value={entered[field.name] ?? field.initial ?? ""}
               onChange={(value) => setEntered((old) => ({ ...old, [field.name]: value }))}
             />
@@ -179,7 +181,7 @@ export function ActionDialog({ action, onClose }: { action: Action; onClose: () 
                 value={typed}
                 onChange={({ target }) => setTyped(target.value)}
                 autoComplete="off"
-                data-autofocus={basic.length === 0 || undefined}
+                data-autofocus={!focused || undefined}
               />
             )}
             {error && <Notice text={error} />}

@@ -28,7 +28,7 @@ pub fn backups(runner: &Runner) -> Result<()> {
     runner.repeat(&metric("Full backup", "MiB/s", Goal::None), || speed("backup create data --full"))?;
     runner.repeat(&metric("Restore", "MiB/s", Goal::None), || {
         let result = speed("volume create restored --from-backup first")?;
-        testbed.cli("volume rm restored --yes").map(|()| result)
+        testbed.cli("volume rm restored --erase --yes").map(|()| result)
     })?;
     // A small range limits the space that the backups' snapshots take.
     let host = testbed.host(volume.name, size.min(32 * MIB), size)?;

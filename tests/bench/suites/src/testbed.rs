@@ -181,6 +181,6 @@ impl Volume<'_> {
     /// Removes the volume, which frees its disk space.
     pub fn remove(self) -> Result<()> {
         self.testbed.cli(&format!("volume detach {} --yes", self.name))?;
-        self.testbed.cli(&format!("volume rm {} --yes", self.name))
+        self.testbed.cli(&format!("volume rm {} --erase --yes", self.name))
     }
 }

@@ -205,7 +205,7 @@ impl<'a> Rig<'a> {
     #[track_caller]
     pub fn remove(&self, volume: &str) {
         self.cli(&format!("volume detach {volume} --yes"));
-        self.cli(&format!("volume rm {volume} --yes"));
+        self.cli(&format!("volume rm {volume} --erase --yes"));
     }
 }
 

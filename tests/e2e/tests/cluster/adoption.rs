@@ -165,7 +165,7 @@ fn rule_25_volumes_and_snapshots_are_adopted_from_shuffled_disks_alone() {
         .wait("reverted", "on hold", |found| found["status"]["conditions"].to_string().contains("ExistingData"))
         .unwrap();
     assert!(refused(&cluster, &["volume", "adopt", "reverted"]).contains("another volume has that name"));
-    cluster.cli(&["volume", "rm", "reverted", "--yes"]).unwrap();
+    cluster.cli(&["volume", "rm", "reverted", "--erase", "--yes"]).unwrap();
 
     cluster.cli(&["volume", "adopt", "--all"]).unwrap();
     for (volume, was) in &before {

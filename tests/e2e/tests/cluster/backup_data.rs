@@ -105,6 +105,6 @@ fn an_encrypted_target_needs_only_its_current_key() {
     cli(&format!("backup-target create plain {url}"));
     let objects = Objects::of(&cluster.dir().join("kubeconfig")).unwrap();
     objects.says("backuptargets/plain", "HiddenBackups", "Encrypted", "with their key");
-    let rejection = attempt(&format!("volume create other --from-backup {url}?backup=first&volume=data")).unwrap_err();
-    assert!(rejection.contains("is ambiguous"), "{rejection}");
+    cli(&format!("volume create other --from-backup {url}?backup=first&volume=data --replicas 1 --no-wait"));
+    assert_eq!(cluster.volume("other").unwrap()["spec"]["fromBackup"]["backupTarget"], "default");
 }

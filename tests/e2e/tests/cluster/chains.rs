@@ -251,7 +251,7 @@ fn a_full_clone_is_a_volume_of_its_own() {
         std::thread::sleep(Duration::from_millis(100));
     }
     cluster.cli(&["volume", "detach", VOLUME]).unwrap();
-    cluster.cli(&["volume", "rm", VOLUME, "--yes"]).unwrap();
+    cluster.cli(&["volume", "rm", VOLUME, "--erase", "--yes"]).unwrap();
     for (volume, log) in [("apart", &held), ("whole", &log)] {
         // The clone's blocks carry the name of the volume that they were written to.
         let target = Target { volume: VOLUME.to_owned(), ..cluster.attach(volume, "node-3", 60).unwrap() };

@@ -98,8 +98,13 @@ fn verbs_print_tables_json_and_yaml() {
     );
     cluster.cli(&["volume", "detach", "two"]).unwrap();
     cluster.cli(&["volume", "detach", "two"]).unwrap();
+    cluster.cli(&["volume", "resize", "two", "1GiB"]).unwrap();
+    // Without a terminal, the confirmation prompt fails.
+    let refused = cluster.cli(&["volume", "rm", "two"]).unwrap_err().to_string();
+    assert!(refused.contains("to the trash?") && refused.contains("two: not removed"), "{refused}");
     cluster.cli(&["volume", "rm", "two", "--yes"]).unwrap();
     assert_eq!(cluster.json(&["volume", "ls"]).unwrap().as_array().unwrap().len(), 1);
+    assert_eq!(cell(&cluster.cli(&["trash", "ls"]).unwrap(), "two", "SIZE"), "1 GiB");
 }
 
 #[test]

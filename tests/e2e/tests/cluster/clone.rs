@@ -137,13 +137,13 @@ fn a_clone_holds_what_the_snapshot_held_whatever_becomes_of_its_source_and_of_it
     cluster.cli(&["volume", "detach", CLONE]).unwrap();
     let images = cluster.images(CLONE, &[]).unwrap();
     assert!(images.len() == 3 && images.windows(2).all(|pair| pair[0].1 == pair[1].1), "copies of the clone differ");
-    cluster.cli(&["volume", "rm", CLONE, "--yes"]).unwrap();
+    cluster.cli(&["volume", "rm", CLONE, "--erase", "--yes"]).unwrap();
     wait_for("without the snapshot", || snapshots(&cluster).is_empty());
 
     // A clone in one step, and then without its source.
     cluster.cli(&["volume", "clone", VOLUME, "second"]).unwrap();
     cluster.cli(&["volume", "detach", VOLUME]).unwrap();
-    cluster.cli(&["volume", "rm", VOLUME, "--yes"]).unwrap();
+    cluster.cli(&["volume", "rm", VOLUME, "--erase", "--yes"]).unwrap();
     assert!(snapshots(&cluster).is_empty());
     let second = attach(&cluster, "second", "node-3");
     second.check(&log, &[]).unwrap();
@@ -179,11 +179,11 @@ fn flattening_waits_for_space_and_for_a_node_and_then_frees_the_source() {
     wait(pending, |error| error.matches("needs 24 MiB").count() == 2);
     assert_eq!(allocated("node-1").iter().sum::<u64>(), DATA);
     for n in fillers {
-        run(&format!("volume rm filler-{n} --yes")).unwrap();
+        run(&format!("volume rm filler-{n} --erase --yes")).unwrap();
     }
     run("volume flatten copy --timeout 120").unwrap();
     run("snapshot delete base --yes").unwrap();
-    run("volume rm data --yes").unwrap();
+    run("volume rm data --erase --yes").unwrap();
     assert_eq!([allocated("node-1"), allocated("node-2")], [[0, 0, DATA]; 2]);
 
     // The clone of the clone has no snapshot, so its head receives the data.
@@ -194,7 +194,7 @@ fn flattening_waits_for_space_and_for_a_node_and_then_frees_the_source() {
     cluster.up_again().unwrap();
     run("volume flatten second --timeout 120").unwrap();
     run("snapshot delete own --yes").unwrap();
-    run("volume rm copy --yes").unwrap();
+    run("volume rm copy --erase --yes").unwrap();
     assert_eq!([allocated("node-1"), allocated("node-2")], [[DATA]; 2]);
     attach(&cluster, "second", "node-2").check(&log, &[]).unwrap();
     run("volume detach second").unwrap();

@@ -464,7 +464,7 @@ fn populate_and_crash(cluster: &LocalCluster) -> Digests {
     let mut lost = create("source", true);
     corrupt(&cluster.disk_file("node-1"), "source");
     cli(cluster, "volume create lost --from-snapshot of-source --full --frontend nbd");
-    cli(cluster, "volume rm source --yes");
+    cli(cluster, "volume rm source --erase --yes");
     lost[CORRUPT].fill(0);
     let mut detached = create("detached", true);
     detached[CORRUPT].fill(0);

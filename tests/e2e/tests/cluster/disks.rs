@@ -102,7 +102,7 @@ fn a_disk_from_its_creation_to_its_removal() {
     cluster.cli(&["disk", "evict", "node-1", "disk-1"]).unwrap();
     assert_eq!(replicas(&show(&cluster, "node-1", "spare")), 1);
     cluster.wait("moved", "detached again", |found| found["status"]["state"] == "detached").unwrap();
-    cluster.cli(&["volume", "rm", "moved", "--yes"]).unwrap();
+    cluster.cli(&["volume", "rm", "moved", "--erase", "--yes"]).unwrap();
     wait_replicas(&cluster, "spare", 0);
 
     // Removing the disk leaves its content intact.

@@ -80,7 +80,6 @@ fn rule_20_a_volume_grows_under_load_all_or_nothing_whoever_dies_meanwhile() {
     // Invalid requests are rejected and change nothing.
     for (volume, size, said) in [
         ("none", "64MiB", "does not exist"),
-        (VOLUME, "48MiB", "already has this size"),
         (VOLUME, "47MiB", "cannot shrink"),
         (VOLUME, "60TiB", "has no space for"),
         (VOLUME, "1", "a multiple of 1 MiB"),
@@ -88,6 +87,7 @@ fn rule_20_a_volume_grows_under_load_all_or_nothing_whoever_dies_meanwhile() {
         let refused = cluster.cli(&["volume", "expand", volume, size]).unwrap_err().to_string();
         assert!(refused.contains(said), "{refused}");
     }
+    cluster.cli(&["volume", "expand", VOLUME, "48MiB"]).unwrap();
     assert_eq!(cluster.volume(VOLUME).unwrap()["spec"]["size"], 48 << 20);
     set_spec_size(&cluster, 60 << 20); // 60 TiB
     let held = cluster.wait(VOLUME, "refused for lack of room", |found| is_held(found, "InsufficientSpace")).unwrap();
@@ -163,7 +163,7 @@ fn rule_20_a_snapshot_of_an_expanded_replica_keeps_the_size_of_its_volume() {
     };
     cli("volume create full --from-snapshot old --full --replicas 1 --timeout 60");
     assert_exports("full", &old);
-    cli("volume rm full --yes");
+    cli("volume rm full --erase --yes");
 
     // The replacement has the size of the volume. It receives both snapshots, and stores their shared blocks once.
     cli("disk evict node-1 disk-1 --timeout 120");

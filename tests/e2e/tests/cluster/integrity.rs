@@ -296,7 +296,7 @@ fn an_overwritten_block_that_is_corrupt_in_the_only_replica_fails_exports_and_st
     };
     cli("snapshot delete taken --yes").unwrap();
     cli("snapshot create data --name last").unwrap();
-    cli("volume rm data --yes").unwrap();
+    cli("volume rm data --erase --yes").unwrap();
     wait_for_lvols("", 0);
 }
 

@@ -422,7 +422,7 @@ fn the_first_read_of_a_sparse_volume_needs_only_its_own_block() {
         let volume = format!("restored-{gib}");
         rig.throttle.open();
         rig.create_backup(&backup, count * BLOCK, &data);
-        rig.cli(&format!("volume rm {backup} --yes"));
+        rig.cli(&format!("volume rm {backup} --erase --yes"));
         rig.throttle.close(0..count * BLOCK);
         let began = Instant::now();
         rig.cli(&format!("volume create {volume} --from-backup {backup} --instant --replicas 1 --timeout 90"));

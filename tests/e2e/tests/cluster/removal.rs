@@ -46,7 +46,7 @@ fn rule_26_a_lost_node_and_a_disk_are_removed_only_after_the_loss_was_confirmed(
     assert!(run("node rm node-2 --yes").unwrap_err().contains("--yes-i-lose-data node-2"));
     let listed = run("node rm node-2 --yes-i-lose-data node-2").unwrap();
     assert!(listed.contains("LOST") && listed.contains("lost") && !listed.contains("  kept  "), "{listed}");
-    run("volume rm only --yes").unwrap();
+    run("volume rm only --erase --yes").unwrap();
     let is_complete = |found: &serde_json::Value| found["status"]["robustness"] == "healthy";
     cluster.wait("data", "rebuilt while detached", is_complete).unwrap();
     let copies =

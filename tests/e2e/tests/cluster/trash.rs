@@ -52,13 +52,13 @@ fn a_volume_returns_with_its_snapshots_but_without_its_keys() {
     assert!((time("expiresAt") - time("deletedAt")).abs_diff(24 * 3600) <= 1, "{entry}");
     assert_eq!(cluster.json(&["orphan", "ls"]).unwrap(), json!([]));
 
-    // A new volume of the same name is empty. A restore does not replace it, and `volume rm` erases only the new one.
+    // A new volume of the same name is empty. A restore does not replace it, and `--erase` erases only the new one.
     run(&cluster, "volume create v --size 16MiB --replicas 2");
     let data = e2e::disks::connect(&cluster, "v").read(0, 1024).unwrap();
     assert!(data.iter().all(|byte| *byte == 0));
     run(&cluster, "volume detach v --yes");
     cluster.cli(&["trash", "restore", "v"]).unwrap_err();
-    run(&cluster, "volume rm v --yes");
+    run(&cluster, "volume rm v --erase --yes");
     assert_eq!(cluster.images("v", &[]).unwrap().len(), 2);
 
     run(&cluster, "down");

@@ -58,7 +58,7 @@ readme() {
 	has_grown 1800
 	[ "$(</mnt/data/greeting)" = hello ]
 	addax unmount data
-	addax volume rm data --yes
+	addax volume rm data --erase --yes
 }
 
 # Returns after writes that began after the call have been acknowledged.

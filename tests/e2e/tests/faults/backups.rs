@@ -158,7 +158,7 @@ impl World {
     /// Attaches a volume as soon as the cluster allows it, checks that it has the source's data, and deletes it.
     fn check_and_remove(&self, volume: &str) {
         assert_eq!(wait(|| volume_digest(&self.cluster, volume), Result::is_ok).unwrap(), self.source.digest());
-        self.cli(&format!("volume rm {volume} --yes"));
+        self.cli(&format!("volume rm {volume} --erase --yes"));
     }
 
     fn interrupt_backup(&mut self, victim: Victim, at: At) {

@@ -50,7 +50,7 @@ fn rule_27_space_can_be_freed_on_a_full_file_system() {
     tmpfs.fill();
     assert!(connect(&cluster, "unused").read(0, MIB).unwrap() == mebibyte(0));
     on_full(&["volume", "detach", "unused", "--yes"]);
-    on_full(&["volume", "rm", "unused", "--yes"]);
+    on_full(&["volume", "rm", "unused", "--erase", "--yes"]);
     tmpfs.fill();
     cluster.kill_node("node-1").unwrap();
     cluster.up_again().unwrap();

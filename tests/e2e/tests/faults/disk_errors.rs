@@ -95,6 +95,6 @@ fn rule_37_a_drive_that_fails_writes_blocks_no_deletion() {
     drive.fail_writes(true);
     until(&cluster, NODE, DISK, "DeviceFailed");
     cluster.cli(&["snapshot", "delete", "data/old", "--yes"]).unwrap();
-    cluster.cli(&["volume", "rm", "data", "--yes"]).unwrap();
+    cluster.cli(&["volume", "rm", "data", "--erase", "--yes"]).unwrap();
     cluster.cli(&["disk", "remove", NODE, DISK]).unwrap();
 }

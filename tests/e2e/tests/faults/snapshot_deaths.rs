@@ -166,7 +166,7 @@ fn rule_19_a_clone_holds_its_snapshot_whoever_dies_at_any_step() {
         let copy = Target { volume: VOLUME.to_owned(), ..cluster.attach(&clone, "node-3", 60).unwrap() };
         copy.check(&scene.held, &[]).unwrap();
         cluster.cli(&["volume", "detach", &clone, "--yes"]).unwrap();
-        cluster.cli(&["volume", "rm", &clone, "--yes"]).unwrap();
+        cluster.cli(&["volume", "rm", &clone, "--erase", "--yes"]).unwrap();
         taken
     });
     scene.target.check(&scene.log, &[]).unwrap();
@@ -242,7 +242,7 @@ fn flattening_preserves_the_clone_and_its_snapshot_after_a_crash_at_any_step() {
             let snapshots: Vec<_> = images.iter().filter(|(name, _)| name.contains("-snap-")).collect();
             assert!(snapshots.len() == 2 && snapshots[0].1 == snapshots[1].1, "the snapshots on {node} differ");
         }
-        cluster.cli(&["volume", "rm", &clone, "--yes"]).unwrap();
+        cluster.cli(&["volume", "rm", &clone, "--erase", "--yes"]).unwrap();
         taken.retain(|step| step.name == FLATTEN);
         taken
     });

@@ -109,7 +109,7 @@ fn serves_despite(fault: &str, repair: Option<&str>, crashes: bool) {
     cluster.cli(&["volume", "detach", "data", "--yes"]).unwrap();
     assert!(connect(&cluster, "data").read(0, MIB).unwrap() == mebibyte(1));
     cluster.cli(&["volume", "detach", "data", "--yes"]).unwrap();
-    cluster.cli(&["volume", "rm", "data", "--yes"]).unwrap();
+    cluster.cli(&["volume", "rm", "data", "--erase", "--yes"]).unwrap();
     if let Some(repair) = repair {
         shell(node, repair);
         wait_for_report(&cluster, false);

@@ -64,7 +64,7 @@ fn a_volume_on_pcie_drives_serves_linux_over_tcp_and_rdma() {
     smart_health_is_reported(&node);
     assert_eq!(node.run("addax disk release node-1 b >&2; driver $B"), "nvme");
     assert_eq!(node.run("addax disk import node-1 b --pci $B >&2; driver $B"), "vfio-pci");
-    node.run("addax volume rm v --yes");
+    node.run("addax volume rm v --erase --yes");
     node.wait("disk show node-1 b", |disk| disk["scheduledReplicas"].is_null());
     assert_eq!(node.run("addax disk remove node-1 b >&2; driver $B"), "nvme");
 }

@@ -322,7 +322,7 @@ impl Plugin {
             self.remember(alias, name, false);
             return Ok(());
         };
-        let remedy = format!("to erase it, run `addax volume rm {name}` as an administrator");
+        let remedy = format!("to remove it, run `addax volume rm {name}` as an administrator");
         ensure!(
             volume.annotations().get(ANNOTATION_NAME).is_some_and(|created| created == alias),
             "volume {name} was not created by the volume plugin, so it was not removed; {remedy}"

@@ -80,8 +80,8 @@ const COMMANDS: &[(&[&str], &str)] = &[
         "\"me\" is not an NQN: expected nqn.yyyy-mm.domain:name",
     ),
     (&["volume", "rm", VOLUME, "--yes"], "volume data is attached to node-1: detach it first"),
-    // Without a terminal, the confirmation prompt fails.
-    (&["volume", "rm", VOLUME], "data: not removed"),
+    // The check comes before the confirmation prompt.
+    (&["volume", "rm", VOLUME], "volume data is attached to node-1: detach it first"),
     (&["volume", "rm", "none", "--yes"], "volume \"none\" does not exist"),
     (&["volume", "detach", "none"], "volume \"none\" does not exist"),
     (&["volume", "show", "none"], "volume \"none\" does not exist"),
@@ -249,7 +249,7 @@ fn what_cannot_be_now_waits_with_a_reason() {
     );
     let replicas = api.get(&format!("{}/replicas", manifests::ROOT));
     assert_eq!(replicas["items"], json!([]), "all copies at once or none");
-    cluster.cli(&["volume", "rm", "wide", "--yes"]).unwrap();
+    cluster.cli(&["volume", "rm", "wide", "--erase", "--yes"]).unwrap();
 
     // A second ticket for another node.
     cluster.create(VOLUME, 64).unwrap();
@@ -279,7 +279,7 @@ fn what_cannot_be_now_waits_with_a_reason() {
     assert_eq!((done.code, &done.report["write"]["errors"]), (Some(0), &json!(0)), "{done:#?}");
     target.check(&log, &[]).unwrap();
     cluster.cli(&["volume", "detach", VOLUME]).unwrap();
-    cluster.cli(&["volume", "rm", VOLUME, "--yes"]).unwrap();
+    cluster.cli(&["volume", "rm", VOLUME, "--erase", "--yes"]).unwrap();
     assert_eq!(cluster.json(&["volume", "ls"]).unwrap(), json!([]));
 }
 

@@ -207,7 +207,7 @@ impl World {
     fn remove(&mut self, name: &str) {
         if self.volumes().contains_key(name) {
             self.detach(name);
-            self.cli(&format!("volume rm {name} --yes"));
+            self.cli(&format!("volume rm {name} --erase --yes"));
             self.volumes().remove(name);
         }
     }
@@ -354,7 +354,7 @@ impl World {
             .attempt(&format!("volume create {name} --from-backup {url} --replicas 2 --frontend nbd{mode}"), may_fail)
         {
             if !self.objects().get(&format!("volumes/{name}")).is_null() {
-                self.cli(&format!("volume rm {name} --yes"));
+                self.cli(&format!("volume rm {name} --erase --yes"));
             }
             return;
         }

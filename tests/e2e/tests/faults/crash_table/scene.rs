@@ -356,7 +356,7 @@ impl Scene {
         assert!(images[0].1.iter().any(|byte| *byte != 0), "nothing was written");
         assert!(images.windows(2).all(|pair| pair[0].1 == pair[1].1), "the copies differ");
         self.log_step("the copies are equal");
-        self.cluster.cli(&["volume", "rm", &self.volume, "--yes"]).unwrap();
+        self.cluster.cli(&["volume", "rm", &self.volume, "--erase", "--yes"]).unwrap();
         for (node, disk) in &self.disabled {
             self.cluster.cli(&["disk", "enable", node, disk]).unwrap();
         }
