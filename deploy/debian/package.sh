@@ -27,6 +27,10 @@ addax completions bash >root/usr/share/bash-completion/completions/addax
 mkdir -p root/usr/share/zsh/vendor-completions root/usr/share/fish/vendor_completions.d
 addax completions zsh >root/usr/share/zsh/vendor-completions/_addax
 addax completions fish >root/usr/share/fish/vendor_completions.d/addax.fish
+mkdir -p root/usr/share/man/man1
+addax man-pages root/usr/share/man/man1
+chmod 644 root/usr/share/man/man1/*
+gzip -9n root/usr/share/man/man1/*
 install -D -m 644 -t root/lib/systemd/system "$here"/../systemd/*.service
 install -D -m 644 "$here/../systemd/addax.default" root/etc/default/addax
 install -D -m 644 "$here/containers.conf" root/etc/containers/containers.conf.d/50-addax.conf

@@ -45,15 +45,17 @@ pub fn print_script(shell: Shell) -> Result<()> {
 
 /// Prints the candidates and exits if a completion script has started this process. No other thread may exist yet.
 pub fn answer_if_asked() {
-    CompleteEnv::with_factory(|| with_completers(definition(), "")).var(VARIABLE).complete();
+    CompleteEnv::with_factory(|| with_completers(definition())).var(VARIABLE).complete();
 }
 
 /// A kind of name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+pub enum Kind {
     BackingImage,
     Backup,
     BackupTarget,
+    /// A volume that has backups, and may no longer exist.
+    BackupVolume,
     Disk,
     EngineImage,
     Node,
@@ -67,7 +69,7 @@ enum Kind {
 }
 
 /// Returns the kind of existing object that an argument of the command `addax GROUP VERB` names, if any.
-fn kind_of(group: &str, verb: &str, arg: &Arg) -> Option<Kind> {
+pub fn kind_of(group: &str, verb: &str, arg: &Arg) -> Option<Kind> {
     let is_new = matches!(verb, "create" | "add" | "import" | "adopt" | "clone");
     Some(match (arg.get_value_names()?.first()?.as_str(), arg.get_long()) {
         // These arguments name what a backup store holds, which the cluster may not know.
@@ -76,6 +78,7 @@ fn kind_of(group: &str, verb: &str, arg: &Arg) -> Option<Kind> {
         ("IMAGE", None) if (group, verb) == ("image", "rm") => return None,
         (_, Some("engine-image")) => Kind::EngineImage,
         ("SOURCE", None) if group == "volume" => Kind::Volume,
+        ("VOLUME", Some("volume")) if group == "backup" => Kind::BackupVolume,
         ("VOLUME" | "VOLUMES", _) => Kind::Volume,
         ("NODE", _) => Kind::Node,
         ("SNAPSHOT", _) => Kind::Snapshot,
@@ -103,14 +106,18 @@ fn kind_of(group: &str, verb: &str, arg: &Arg) -> Option<Kind> {
     })
 }
 
-/// Attaches completers to the arguments of a subcommand of `group`, and to those of its own subcommands.
-fn with_completers(command: Command, group: &str) -> Command {
+/// Applies `change` to the arguments of a subcommand of `group`, and to those of its own subcommands.
+pub fn map_args(command: Command, group: &str, change: &dyn Fn(Option<Kind>, Arg) -> Arg) -> Command {
     let verb = command.get_name().to_owned();
-    let attach = |arg: Arg| match kind_of(group, &verb, &arg) {
+    let command = command.mut_args(|arg| change(kind_of(group, &verb, &arg), arg));
+    command.mut_subcommands(|below| map_args(below, &verb, change))
+}
+
+fn with_completers(root: Command) -> Command {
+    map_args(root, "", &|kind, arg| match kind {
         Some(kind) => arg.add(ArgValueCompleter::new(move |typed: &OsStr| candidates(kind, typed))),
         None => arg,
-    };
-    command.mut_args(attach).mut_subcommands(|below| with_completers(below, &verb))
+    })
 }
 
 fn candidates(kind: Kind, typed: &OsStr) -> Vec<CompletionCandidate> {
@@ -165,7 +172,16 @@ async fn names(kind: Kind, is_qualified: bool) -> Result<BTreeSet<String>> {
             let orphans = list::<Orphan>(&client.await?).await?;
             Ok(orphans.into_iter().filter(|one| one.trash().is_some()).map(|one| one.spec.volume_name).collect())
         }
-        Kind::Volume => object_names::<Volume>(&client.await?).await,
+        Kind::BackupVolume => {
+            let backups = list::<Backup>(&client.await?).await?;
+            let claims = backups.iter().filter_map(Backup::claim).map(|claim| claim.to_string());
+            Ok(backups.iter().map(|backup| backup.spec.volume.clone()).chain(claims).collect())
+        }
+        Kind::Volume => {
+            let volumes = list::<Volume>(&client.await?).await?;
+            let claims = volumes.iter().filter_map(Volume::claim).map(|claim| claim.to_string());
+            Ok(volumes.iter().map(ResourceExt::name_any).chain(claims).collect())
+        }
     }
 }
 

@@ -4,6 +4,7 @@
 #![cfg_attr(not(feature = "full"), allow(dead_code))]
 
 mod address;
+mod claims;
 mod commands;
 mod completion;
 mod context;
@@ -14,6 +15,7 @@ mod doctor;
 #[cfg_attr(not(feature = "full"), path = "full_omitted.rs")]
 mod full;
 mod help;
+mod manual;
 mod output;
 mod repeats;
 mod restart;
@@ -21,6 +23,7 @@ mod serve;
 mod support_bundle;
 mod telemetry;
 mod ui;
+mod watch;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -218,7 +221,12 @@ enum Command {
     },
     /// List recent events, oldest first.
     #[command(after_help = "Example: addax events --warnings")]
-    Events(commands::events::EventsArgs),
+    Events {
+        /// Show only the events of this volume, and of its replicas, snapshots and backups.
+        volume: Option<String>,
+        #[command(flatten)]
+        args: commands::events::EventsArgs,
+    },
     /// Manage the disks of nodes.
     Disk {
         #[command(subcommand)]
@@ -280,6 +288,12 @@ enum Command {
     Completions {
         /// Shell to generate the script for.
         shell: clap_complete::Shell,
+    },
+    /// Write the man pages. The Debian package is built with this command.
+    #[command(hide = true)]
+    ManPages {
+        /// Existing directory for the pages.
+        directory: PathBuf,
     },
     /// Run the embedded API server of a local cluster.
     #[command(after_help = "Example: addax apiserver --dir /var/lib/addax")]
@@ -358,7 +372,7 @@ fn with_synonyms(command: clap::Command) -> clap::Command {
 
 /// The definition of the command line.
 fn definition() -> clap::Command {
-    help::with_groups(with_synonyms(Cli::command()))
+    help::with_groups(with_synonyms(watch::with_option(claims::with_help(Cli::command()))))
 }
 
 fn main() -> ExitCode {
@@ -368,7 +382,9 @@ fn main() -> ExitCode {
     // All TLS code shares one crypto provider. An error only means that one is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
     completion::answer_if_asked();
-    let mut cli = Cli::from_arg_matches(&definition().get_matches()).unwrap_or_else(|error| error.exit());
+    let mut root = definition();
+    let matches = root.get_matches_mut();
+    let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let service = match cli.command {
         Command::Apiserver => Some("addax-apiserver"),
         Command::Agent(_) => Some("addax-agent"),
@@ -397,6 +413,14 @@ fn main() -> ExitCode {
     let made = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let result = made.map_err(anyhow::Error::from).and_then(|runtime| {
         runtime.block_on(async { telemetry::start(service) })?;
+        if watch::is_requested(&matches) {
+            return runtime.block_on(watch::run(cli.options.output));
+        }
+        if let Some(resolved) = runtime.block_on(claims::resolve(&cli.options, &root, &matches))? {
+            cli.command = Cli::from_arg_matches(&resolved)?.command;
+        }
+        // A daemon would otherwise keep the definition in memory.
+        drop(root);
         runtime.block_on(run(cli))
     });
     match result {
@@ -496,7 +520,7 @@ async fn run(cli: Cli) -> Result<()> {
         Command::RecurringJob { command } => commands::recurring_job::run(&cx.await?, command).await,
         Command::HostSecret { command } => commands::host_secret::run(&cx.await?, command).await,
         Command::Setting { command } => commands::setting::run(&cx.await?, command).await,
-        Command::Events(args) => commands::events::run(&cx.await?, None, &args).await,
+        Command::Events { volume, args } => commands::events::run(&cx.await?, volume.as_deref(), &args).await,
         Command::Disk { command } => commands::disk::run(&cx.await?, command).await,
         Command::Node { command } => commands::node::run(&cx.await?, command).await,
         Command::EngineImage { command } => commands::engine_image::run(&cx.await?, command).await,
@@ -509,6 +533,7 @@ async fn run(cli: Cli) -> Result<()> {
         Command::SupportBundle { file } => support_bundle::run(options, file).await,
         Command::Demo(args) => demo::run(args).await,
         Command::Completions { shell } => completion::print_script(shell),
+        Command::ManPages { directory } => manual::write(&directory),
         Command::Full(command) => full::run(options, command).await,
         Command::Apiserver => serve::apiserver(&layout?).await,
         Command::Agent(AgentArgs { supervise: true, .. }) => restart::supervise_agent().await,

@@ -17,6 +17,9 @@ pub enum Format {
     Yaml,
 }
 
+/// The sequence that clears a terminal.
+pub const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
+
 /// Prints `objects` in the given format. `row` converts an object to a table row.
 pub fn print<T: Serialize>(
     format: Format,
@@ -69,8 +72,16 @@ pub fn size(count: u64) -> String {
     bytes(count.try_into().unwrap_or(i64::MAX))
 }
 
-/// Builds a table with aligned columns and no borders.
+/// Builds a table with aligned columns and no borders. An empty column `claim` is omitted, because only Kubernetes has claims.
 pub fn table(header: &[&str], rows: impl Iterator<Item = Vec<String>>) -> Table {
+    let mut header = header.to_vec();
+    let mut rows: Vec<Vec<String>> = rows.collect();
+    if let Some(column) = header.iter().position(|title| *title == "claim")
+        && rows.iter().all(|row| row.get(column).is_some_and(String::is_empty))
+    {
+        header.remove(column);
+        rows.iter_mut().for_each(|row| drop(row.remove(column)));
+    }
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
     table.set_header(header.iter().map(|h| h.to_uppercase()));

@@ -5,7 +5,9 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+pub mod backups;
 pub mod capacity;
+pub mod claim_restore;
 pub mod format;
 pub mod host_secret;
 pub mod hosts;

@@ -24,6 +24,8 @@ const UNBOUNDED: u64 = u64::MAX;
 pub struct Row {
     /// Name of the volume or replica. For a disk, it is `DISK/REPLICA` or `DISK/REPLICA@SNAPSHOT`.
     pub name: String,
+    /// Name of the volume that causes the I/O.
+    pub volume: String,
     /// The node of the engine or the disk.
     pub node: String,
     /// The rates of reads.
@@ -190,7 +192,7 @@ pub fn rows(volumes: &[String], level: Level, node: &str, (then, old): &Sample, 
             let old = old.get(&name)?;
             let read = rate(old.read.as_ref(), stats.read.as_ref());
             let write = rate(old.write.as_ref(), stats.write.as_ref());
-            Some(Row { name, node: node.to_owned(), read, write, errors: stats.errors })
+            Some(Row { name, volume: stats.volume.clone(), node: node.to_owned(), read, write, errors: stats.errors })
         })
         .collect()
 }
@@ -235,7 +237,7 @@ mod tests {
         let row = |name: &str, buckets: Vec<u64>| {
             let stats = pb::OpStats { bytes: 100, latency_ns: 0, buckets };
             let read = Rate::between(None, Some(&stats), &[10, 20], 1.0);
-            Row { name: name.into(), node: String::new(), read, write: Rate::default(), errors: 1 }
+            Row { name: name.into(), volume: name.into(), node: String::new(), read, write: Rate::default(), errors: 1 }
         };
         let total = Total::of(vec![row("slow", vec![0, 5, 0]), row("fast", vec![995, 0, 0])]);
         assert_eq!((total.read.per_second, total.read.bytes_per_second, total.errors), (1000.0, 200.0, 2));

@@ -8,6 +8,7 @@
 //! | `/ui/watch` | Several watches in one response, because a browser opens only six HTTP/1 connections to a server |
 //! | `/ui/status`, `/ui/status/VOLUME` | The report of `addax status`, or its findings about one volume |
 //! | `/ui/stats[?node=NODE]`, `/ui/stats/VOLUME` | Live I/O statistics of the cluster, of a node's engines, or of a volume |
+//! | `/ui/restore-claim` | `addax backup restore`, which creates a claim outside the namespace that `/api/*` reaches |
 //! | `/ui/support-bundle` | The archive of `addax support-bundle` |
 //!
 //! *Invariants.* Every request of a session is logged with the target `audit`. Every error is a Kubernetes `Status`. A
@@ -20,7 +21,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use addax_api::{Node, ResourceExt, Volume, condition, node};
-use addax_client::api;
+use addax_client::claim_restore::{self, ClaimOptions};
+use addax_client::{api, backups};
 use addax_diagnostics::health::{self, Observed, Report};
 use addax_diagnostics::stats;
 use addax_standalone::layout::Layout;
@@ -52,6 +54,8 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(20);
 const STATS_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of lines after which the statistics end, so that the browser's next request finds the current nodes.
 const STATS_LINES_MAX: usize = 60;
+/// Maximum time to wait for the listing of a backup target.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(120);
 const WATCHES_MAX: usize = 32;
 const SECURITY_POLICY: &str = "default-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self' data:; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
@@ -120,6 +124,7 @@ impl Server {
             .route("/ui/status/{volume}", get(volume_status))
             .route("/ui/stats", get(cluster_stats))
             .route("/ui/stats/{volume}", get(volume_stats))
+            .route("/ui/restore-claim", post(restore_claim))
             .route("/ui/support-bundle", post(support_bundle))
             .route_layer(middleware::from_fn_with_state(server.clone(), authenticate))
             .route("/", get(file))
@@ -399,6 +404,25 @@ async fn volume_stats(
         Some((json!(stats).to_string(), Some(rates)))
     });
     Ok(lines(until_stopped))
+}
+
+#[derive(Deserialize)]
+struct RestoreRequest {
+    backup: String,
+    #[serde(flatten)]
+    options: ClaimOptions,
+}
+
+async fn restore_claim(Extension(session): Extension<Session>, body: Bytes) -> Result<Json<Value>> {
+    if session.read_only {
+        return Err(Failure::forbidden(access::READ_ONLY));
+    }
+    let RestoreRequest { backup, options } = serde_json::from_slice(&body).map_err(Failure::invalid)?;
+    let failed = |error: anyhow::Error| Failure(StatusCode::UNPROCESSABLE_ENTITY, format!("{error:#}"));
+    let backup = backups::to_restore(&session.client, &backup, None, LISTING_TIMEOUT).await.map_err(failed)?;
+    let created = claim_restore::create(&session.client, &backup, &options).await.map_err(failed)?;
+    let claim = created.name.to_string();
+    Ok(Json(json!({"claim": claim, "backup": backup.name_in_store(), "waitsForPod": created.waits_for_pod})))
 }
 
 async fn support_bundle(State(server): Shared, Extension(session): Extension<Session>) -> Result {

@@ -320,6 +320,12 @@ test("back up and restore", async () => {
   await button("Back up").click();
   await submit("addax backup create data --name first", { Name: "first" });
   await expect(row("first")).toContainText("completed");
+  await choose("first", "Restore to a new claim");
+  await fill({ Claim: "shop/data", "Restore the newest backup of data instead": "true" });
+  await expect(dialog().locator("pre")).toHaveText("addax backup restore data/latest --claim shop/data --no-wait");
+  await dialog().locator("[type=submit]").click();
+  await expect(dialog().getByRole("alert")).toContainText("only Kubernetes");
+  await button("Cancel").click();
   await choose("first", "Restore to a new volume");
   await submit("addax volume create restored --from-backup first --replicas 1 --no-wait", {
     Name: "restored",
@@ -593,6 +599,7 @@ test("a read-only user can change nothing", async ({ page: viewer, request }) =>
     request.delete(`${origin}${VOLUMES}/restored`, { headers }),
     request.get(origin + SECRETS, { headers }),
     request.post(`${origin}/ui/support-bundle`, { headers }),
+    request.post(`${origin}/ui/restore-claim`, { headers, data: { backup: "first", claim: "shop/data" } }),
   ];
   expect((await Promise.all(attempts)).map((response) => response.status())).toEqual(attempts.map(() => 403));
   await cluster.addax("volume", "create", "restored-2", "--size", "4MiB", "--replicas", "1");
@@ -606,12 +613,15 @@ test("delete the volumes that match a search or a filter", async () => {
   await page.getByLabel("Select all matching volumes").check();
   await button("Delete").click();
   await submit("addax volume rm restored\naddax volume rm restored-2", {}, "2 volumes");
+  await expect(region("Trash")).toContainText("restored-2");
+  await cluster.addax("trash", "rm", "--all", "--yes");
   await page.getByLabel("Search volumes").clear();
   await expect(volumeNames()).toHaveText(["base", "base-clone", "data"]);
   await page.getByLabel("Filter by state").selectOption("detached");
   await page.getByLabel("Select all matching volumes").check();
   await button("Delete").click();
-  await submit("addax volume rm base\naddax volume rm base-clone", {}, "2 volumes");
+  await dialog().getByLabel("Erase the data permanently").check();
+  await submit("addax volume rm base --erase\naddax volume rm base-clone --erase", {}, "2 volumes");
   await page.getByLabel("Filter by state").selectOption("");
   await expect(volumeNames()).toHaveText(["data"]);
 });

@@ -153,6 +153,12 @@ pub const REASON_UNREADABLE: &str = "Unreadable";
 pub const LABEL_HANDED_OVER: &str = "addax.io/handed-over";
 
 impl Backup {
+    /// Returns whether the description of the backup in the store cannot be read.
+    pub fn is_unreadable(&self) -> bool {
+        let ready = self.status.as_ref().and_then(|status| crate::condition::get(&status.conditions, CONDITION_READY));
+        ready.is_some_and(|ready| ready.reason == REASON_UNREADABLE)
+    }
+
     /// Returns whether the backup or its backing image is known to have missing or corrupt blocks.
     pub fn is_corrupt(&self) -> bool {
         let ready = self.status.as_ref().and_then(|status| crate::condition::get(&status.conditions, CONDITION_READY));

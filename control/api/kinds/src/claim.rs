@@ -8,15 +8,59 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use serde::Deserialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
 
 use crate::name::{MAX_LABEL, validate_label};
-use crate::{Backup, Volume};
+use crate::types::is_default;
+use crate::{Backup, ResourceExt, Volume};
 
 /// Stored label of a backup that describes the Kubernetes objects of its volume, as JSON in Longhorn's format.
 pub const STORED_LABEL_STATUS: &str = "KubernetesStatus";
+/// Stored label of a backup: the [`ClaimSpec`] of its volume, as JSON.
+pub const STORED_LABEL_SPEC: &str = "addax.io/claim-spec";
 /// Maximum length of the name of a claim.
 const NAME_MAX: usize = 253;
+
+/// Returns the label of a Backup that permits the claims of a namespace to restore it by its ID.
+pub fn restore_label(namespace: &str) -> String {
+    format!("restore-to.addax.io/{namespace}")
+}
+
+/// The properties of a PersistentVolume that a claim needs to use a copy of its data.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct ClaimSpec {
+    /// Name of the StorageClass.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub storage_class_name: String,
+    /// Volume mode: `Filesystem` or `Block`.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub volume_mode: String,
+    /// Access modes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 8))]
+    pub access_modes: Vec<String>,
+    /// File system, if the PersistentVolume names one.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub fs_type: String,
+    /// Whether the node of the pod encrypts the data.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub encrypted: bool,
+}
+
+impl ClaimSpec {
+    /// Reads the properties from the `spec` of a PersistentVolume.
+    pub fn of_persistent_volume(spec: &serde_json::Value) -> Self {
+        let mut own = Self::deserialize(spec).unwrap_or_default();
+        own.access_modes.sort();
+        own.access_modes.dedup();
+        own.fs_type = spec["csi"]["fsType"].as_str().unwrap_or_default().to_owned();
+        own.encrypted = spec["csi"]["volumeAttributes"]["encrypted"] == "true";
+        own
+    }
+}
 
 /// The namespace and the name of a PersistentVolumeClaim, which are written as `namespace/name`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -75,6 +119,77 @@ impl Backup {
     /// Returns the claim that was bound to the volume when it was backed up. It is known once the backup is complete.
     pub fn claim(&self) -> Option<ClaimName> {
         ClaimName::of_stored_labels(&self.status.as_ref()?.labels)
+    }
+
+    /// Returns the properties of that claim. Longhorn and releases before 0.3 record none.
+    pub fn claim_spec(&self) -> Option<ClaimSpec> {
+        serde_json::from_str(self.status.as_ref()?.labels.get(STORED_LABEL_SPEC)?).ok()
+    }
+}
+
+/// Reason why a claim selects no volume.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum ClaimError {
+    /// No volume is bound to the claim.
+    #[error("no volume is bound to PersistentVolumeClaim {0}; `addax volume ls` and `addax trash ls` list the claims")]
+    Unbound(ClaimName),
+    /// The PersistentVolumes of several volumes name the claim.
+    #[error("several PersistentVolumes name PersistentVolumeClaim {claim}; use one of the volumes {}", .volumes.join(", "))]
+    Ambiguous {
+        /// The claim.
+        claim: ClaimName,
+        /// The names of the volumes.
+        volumes: Vec<String>,
+    },
+}
+
+/// The claim and the UUID of each volume that has a claim, by the name of the volume.
+#[derive(Debug, Default)]
+pub struct Claims(BTreeMap<String, (ClaimName, String)>);
+
+impl Claims {
+    /// Indexes the volumes.
+    pub fn new(volumes: &[Volume]) -> Self {
+        let entry = |volume: &Volume| Some((volume.name_any(), (volume.claim()?, volume.uuid().to_owned())));
+        Self(volumes.iter().filter_map(entry).collect())
+    }
+
+    /// Returns the claim of a volume.
+    pub fn of_volume(&self, volume: &str) -> Option<ClaimName> {
+        self.0.get(volume).map(|(claim, _)| claim.clone())
+    }
+
+    /// Returns the claim that a backup records, or else the claim that its volume has now.
+    pub fn of_backup(&self, backup: &Backup) -> Option<ClaimName> {
+        backup.claim().or_else(|| self.current(backup))
+    }
+
+    /// Returns the claim of the backup's volume, but not that of a later volume of the same name.
+    fn current(&self, backup: &Backup) -> Option<ClaimName> {
+        let (claim, uuid) = self.0.get(&backup.spec.volume)?;
+        let is_waiting = backup.volume_uid().is_empty() && backup.spec.stored_name.is_empty();
+        (is_waiting || backup.volume_uid() == uuid).then(|| claim.clone())
+    }
+
+    /// Whether a backup belongs to `owner`, which is the name of a volume or the `namespace/name` of a claim.
+    pub fn owns(&self, owner: &str, backup: &Backup) -> bool {
+        match ClaimName::parse(owner) {
+            Some(claim) => [backup.claim(), self.current(backup)].contains(&Some(claim)),
+            None => backup.spec.volume == owner,
+        }
+    }
+
+    /// Returns the name of the volume that is bound to a claim.
+    ///
+    /// # Errors
+    /// Fails unless exactly one volume has the claim.
+    pub fn volume(&self, claim: &ClaimName) -> Result<String, ClaimError> {
+        let bound = self.0.iter().filter(|(_, (own, _))| own == claim);
+        let mut volumes: Vec<String> = bound.map(|(volume, _)| volume.clone()).collect();
+        if volumes.len() > 1 {
+            return Err(ClaimError::Ambiguous { claim: claim.clone(), volumes });
+        }
+        volumes.pop().ok_or_else(|| ClaimError::Unbound(claim.clone()))
     }
 }
 

@@ -3,6 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::claim::ClaimSpec;
 use crate::types::is_default;
 
 /// `spec.csi.driver` of PersistentVolumes whose `volumeHandle` is the name of a Volume.
@@ -64,6 +65,9 @@ pub struct Workload {
     /// The PersistentVolumeClaim, as `namespace/name`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub persistent_volume_claim: String,
+    /// Properties of the PersistentVolume. Backups record them, so that a restored claim can have the same ones.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub claim_spec: Option<Box<ClaimSpec>>,
     /// Pods that use the PersistentVolumeClaim on the node to which the volume is attached.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]

@@ -1,8 +1,9 @@
 //! `addax events` and `addax volume events`: list Kubernetes events.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
-use addax_api::{Snapshot, Volume, name};
+use addax_api::claim::{ClaimName, Claims};
+use addax_api::{Backup, Snapshot, Volume, name};
 use anyhow::Result;
 use clap::Args;
 use jiff::Timestamp;
@@ -10,6 +11,7 @@ use k8s_openapi::api::events::v1::Event;
 use kube::{Client, ResourceExt};
 
 use super::{existing, list};
+use crate::claims::{NamespaceFilter, cell};
 use crate::context::Context;
 
 #[derive(Debug, Args)]
@@ -17,18 +19,29 @@ pub struct EventsArgs {
     /// Show only events of type Warning.
     #[arg(long)]
     warnings: bool,
+    #[command(flatten)]
+    filter: NamespaceFilter,
 }
 
-/// Prints events, oldest first. With `volume`, prints only those of that volume and its engine, replicas and snapshots.
+/// Prints events, oldest first. With `volume`, prints only those of that volume and of the objects that belong to it.
 pub async fn run(cx: &Context, volume: Option<&str>, args: &EventsArgs) -> Result<()> {
-    let mut found = list::<Event>(&cx.client).await?;
-    found.retain(|event| !args.warnings || event.type_.as_deref() == Some("Warning"));
     if let Some(volume) = volume {
-        let about = VolumeEventFilter::new(&cx.client, volume).await?;
-        found.retain(|event| about.is_about(event));
+        existing::<Volume>(&cx.client, volume).await?;
     }
+    let mut found = list::<Event>(&cx.client).await?;
+    let owners = match Owners::load(&cx.client).await {
+        // A user who may list only events still sees them, without their claims.
+        Err(_) if volume.is_none() && args.filter.namespace.is_none() => Owners::default(),
+        owners => owners?,
+    };
+    found.retain(|event| {
+        (!args.warnings || event.type_.as_deref() == Some("Warning"))
+            && volume.is_none_or(|volume| owners.volume(event) == Some(volume))
+            && args.filter.matches(owners.claim(event))
+    });
     found.sort_by_key(last_seen);
-    cx.print(&["last seen", "type", "reason", "object", "count", "message"], &found, row)
+    let header = ["last seen", "type", "reason", "object", "claim", "count", "message"];
+    cx.print(&header, &found, |event| row(event, owners.claim(event)))
 }
 
 /// Prints the volume's events that have this reason as warnings, if events can be listed.
@@ -41,36 +54,53 @@ pub(super) async fn warn_of(client: &Client, volume: &Volume, reason: &str) {
     }
 }
 
-/// Selects the events of the objects that belong to a volume.
-struct VolumeEventFilter {
-    volume: String,
-    snapshots: BTreeSet<String>,
+/// Finds the volume and the claim to which the object of an event belongs.
+#[derive(Default)]
+struct Owners {
+    claims: Claims,
+    /// The volume of each snapshot.
+    snapshots: BTreeMap<String, String>,
+    backups: BTreeMap<String, Backup>,
 }
 
-impl VolumeEventFilter {
-    async fn new(client: &Client, volume: &str) -> Result<Self> {
-        existing::<Volume>(client, volume).await?;
-        let all = list::<Snapshot>(client).await?;
-        let own = all.iter().filter(|snapshot| snapshot.spec.volume == volume);
-        Ok(Self { volume: volume.to_owned(), snapshots: own.map(ResourceExt::name_any).collect() })
+impl Owners {
+    async fn load(client: &Client) -> Result<Self> {
+        Ok(Self {
+            claims: addax_client::backups::claims(client).await?,
+            snapshots: list::<Snapshot>(client)
+                .await?
+                .into_iter()
+                .map(|one| (one.name_any(), one.spec.volume))
+                .collect(),
+            backups: list::<Backup>(client).await?.into_iter().map(|one| (one.name_any(), one)).collect(),
+        })
     }
 
-    fn is_about(&self, event: &Event) -> bool {
-        let object = event.regarding.clone().unwrap_or_default();
-        let kind = object.kind.unwrap_or_default();
-        let name = object.name.unwrap_or_default();
-        match kind.as_str() {
-            "Volume" | "VolumeAttachment" => name == self.volume,
-            "Engine" => name == name::engine_name(&self.volume),
-            // Match by name, so that deleted replicas are included.
-            "Replica" => {
-                let suffix = name.len().saturating_sub(name::REPLICA_SUFFIX_LEN);
-                name.get(suffix..).is_some_and(|suffix| name == name::replica_name(&self.volume, suffix))
-            }
-            "Snapshot" => self.snapshots.contains(&name),
-            _ => false,
+    fn volume<'a>(&'a self, event: &'a Event) -> Option<&'a str> {
+        let (kind, name) = object(event)?;
+        match kind {
+            "Volume" | "VolumeAttachment" | "ShareManager" => Some(name),
+            // Match by name, so that deleted engines and replicas are included.
+            "Engine" => name.strip_suffix(&name::engine_name("")),
+            "Replica" => name::volume_of_replica(name),
+            "Snapshot" => self.snapshots.get(name).map(String::as_str),
+            "Backup" => self.backups.get(name).map(|backup| backup.spec.volume.as_str()),
+            _ => None,
         }
     }
+
+    fn claim(&self, event: &Event) -> Option<ClaimName> {
+        match object(event)? {
+            ("Backup", name) => self.claims.of_backup(self.backups.get(name)?),
+            _ => self.claims.of_volume(self.volume(event)?),
+        }
+    }
+}
+
+/// Returns the kind and the name of the event's object.
+fn object(event: &Event) -> Option<(&str, &str)> {
+    let object = event.regarding.as_ref()?;
+    object.kind.as_deref().zip(object.name.as_deref())
 }
 
 fn last_seen(event: &Event) -> Timestamp {
@@ -80,7 +110,7 @@ fn last_seen(event: &Event) -> Timestamp {
     times.into_iter().chain([series]).flatten().max().unwrap_or_default()
 }
 
-fn row(event: &Event) -> Vec<String> {
+fn row(event: &Event, claim: Option<ClaimName>) -> Vec<String> {
     let object = event.regarding.clone().unwrap_or_default();
     let count = event.series.as_ref().map(|series| series.count).or(event.deprecated_count);
     vec![
@@ -88,6 +118,7 @@ fn row(event: &Event) -> Vec<String> {
         event.type_.clone().unwrap_or_default(),
         event.reason.clone().unwrap_or_default(),
         format!("{}/{}", object.kind.unwrap_or_default().to_lowercase(), object.name.unwrap_or_default()),
+        cell(claim),
         count.unwrap_or(1).to_string(),
         event.note.clone().unwrap_or_default(),
     ]
@@ -100,14 +131,14 @@ mod tests {
 
     #[test]
     fn volume_events_include_those_of_its_engine_replicas_and_snapshots() {
-        let about = VolumeEventFilter { volume: "data".to_owned(), snapshots: ["before".to_owned()].into() };
+        let owners = Owners { snapshots: [("before".to_owned(), "data".to_owned())].into(), ..Owners::default() };
         let is = |kind: &str, name: &str| {
             let regarding = ObjectReference {
                 kind: Some(kind.to_owned()),
                 name: Some(name.to_owned()),
                 ..ObjectReference::default()
             };
-            about.is_about(&Event { regarding: Some(regarding), ..Event::default() })
+            owners.volume(&Event { regarding: Some(regarding), ..Event::default() }) == Some("data")
         };
         for (kind, name) in
             [("Volume", "data"), ("Engine", "data-e"), ("Replica", "data-r-0123abcd"), ("Snapshot", "before")]

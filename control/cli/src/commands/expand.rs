@@ -88,10 +88,9 @@ mod tests {
             volume.status = Some(VolumeStatus { config, ..VolumeStatus::default() });
             volume
         };
-        for (spec, has, size, said) in [
-            (4 << 20, 4 << 20, 3 << 20, "has 4 MiB and cannot shrink"),
-            (9 << 20, 4 << 20, 3 << 20, "cannot shrink"),
-        ] {
+        for (spec, has, size, said) in
+            [(4 << 20, 4 << 20, 3 << 20, "has 4 MiB and cannot shrink"), (9 << 20, 4 << 20, 3 << 20, "cannot shrink")]
+        {
             let refused = check("v", &volume(spec, has), size).unwrap_err().to_string();
             assert!(refused.contains(said), "{refused}");
         }

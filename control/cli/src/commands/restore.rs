@@ -13,6 +13,7 @@ use addax_api::scoped_name::Scoped;
 use addax_api::volume::VolumeState;
 use addax_api::volume_attachment::TicketType;
 use addax_api::{Backup, BackupTarget, MIB, Time, Volume};
+use addax_client::backups;
 use addax_client::volume::{is_held, require_no_clients, require_usable};
 use addax_plan::model::predicates::loading_obstacle;
 use anyhow::{Context as _, Result, bail, ensure};
@@ -32,7 +33,7 @@ use crate::output::{self, time};
 pub struct RestoreArgs {
     /// Name of the volume.
     name: String,
-    /// The backup to restore: NAME, VOLUME/NAME or its URL.
+    /// The backup to restore: NAME, VOLUME/NAME, NAMESPACE/CLAIM/NAME or its URL. The NAME latest selects the newest one.
     #[arg(long, value_name = "BACKUP", required_unless_present = "cancel")]
     from_backup: Option<String>,
     /// Cancel the restore that is in progress, and return the volume to its earlier contents.
@@ -62,31 +63,36 @@ pub struct Source {
     size: i64,
 }
 
+/// Finds a backup to restore by its name or by its URL, and warns of its defects. `within` restricts a name to one volume.
+pub async fn find_backup(cx: &Context, backup: &str, within: Option<&str>) -> Result<Backup> {
+    full::require("restoring a backup")?;
+    // A slash alone does not make a URL, because VOLUME/NAME has one.
+    let found = match backup.starts_with('/') || backup.contains([':', '?']) {
+        true => find_by_url(cx, backup).await?,
+        false => backups::to_restore(&cx.client, backup, within, Duration::from_secs(STALL_SECONDS)).await?,
+    };
+    targets::warn_of_hidden_backups(&targets::require(&cx.client, &found.spec.backup_target).await?);
+    let name = found.name_any();
+    if let Some(why) = found.ambiguity() {
+        ensure!(
+            backup.rsplit('/').next() == Some(name.as_str()),
+            "backup {backup} is ambiguous: {why}; use a target with the key, or name the unencrypted backup as {name}"
+        );
+        eprintln!("warning: backup {name}: {why}");
+    }
+    if found.is_corrupt() {
+        eprintln!("warning: backup {name} was found to be corrupt; `addax backup verify` checks it again");
+    }
+    Ok(found)
+}
+
 impl Source {
-    /// Finds a backup by its name or by its URL. `within` restricts a name to one volume.
+    /// Finds a backup as [`find_backup`] does.
     ///
     /// # Errors
     /// Fails if the backup is unknown or cannot be restored to a volume.
     pub async fn find(cx: &Context, backup: &str, within: Option<&str>) -> Result<Self> {
-        full::require("restoring a backup")?;
-        // A slash alone does not make a URL, because VOLUME/NAME has one.
-        let found = match backup.starts_with('/') || backup.contains([':', '?']) {
-            true => find_by_url(cx, backup).await?,
-            false => names::find::<Backup>(&cx.client, backup, within).await?.0,
-        };
-        targets::warn_of_hidden_backups(&targets::require(&cx.client, &found.spec.backup_target).await?);
-        let name = found.name_any();
-        if let Some(why) = found.ambiguity() {
-            ensure!(
-                backup.rsplit('/').next() == Some(name.as_str()),
-                "backup {backup} is ambiguous: {why}; use a target with the key, or name the unencrypted backup as {name}"
-            );
-            eprintln!("warning: backup {name}: {why}");
-        }
-        if found.is_corrupt() {
-            eprintln!("warning: backup {name} was found to be corrupt; `addax backup verify` checks it again");
-        }
-        Self::of(&found)
+        Self::of(&find_backup(cx, backup, within).await?)
     }
 
     fn of(backup: &Backup) -> Result<Self> {
@@ -132,7 +138,8 @@ fn select_in_store(
     backup: &str,
 ) -> Result<Option<Backup>> {
     let target_of = |found: &Backup| targets.iter().find(|target| target.name_any() == found.spec.backup_target);
-    backups.retain(|found| target_of(found).is_some() && found.spec.volume == volume && found.name_in_store() == backup);
+    backups
+        .retain(|found| target_of(found).is_some() && found.spec.volume == volume && found.name_in_store() == backup);
     // The cluster knows the IDs of its own backups.
     let is_authentic = |found: &Backup| {
         found.spec.stored_name.is_empty() || target_of(found).is_some_and(|target| target.spec.is_encrypted())
@@ -238,6 +245,7 @@ pub async fn run(cx: &Context, args: RestoreArgs) -> Result<()> {
     if !is_cancelled {
         require_usable(&found, "restore")?;
     }
+    let backup = backups::with_default_owner(&backup, &name);
     let Source { from, sector_size, size, .. } = Source::find(cx, &backup, None).await?;
     if sector_size != found.spec.sector_size {
         eprintln!(

@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use addax_api::backup::LABEL_SNAPSHOT_FOR;
+use addax_api::claim::Claims;
 use addax_api::reason::SnapshotReason;
 use addax_api::recovery::{RecoveryHistoryEntry, is_discarded_snapshot};
 use addax_api::revert::{RevertPhase, RevertRequest, RevertStatus};
@@ -11,6 +12,7 @@ use addax_api::scoped_name::{Names, Scoped, spec_name};
 use addax_api::snapshot::{CONDITION_COMPLETE, CONDITION_DELETION_BLOCKED, CONDITION_READY};
 use addax_api::volume::SnapshotTree;
 use addax_api::{ConditionStatus, LABEL_VOLUME, Snapshot, SnapshotSpec, SnapshotStatus, Time, Volume, condition, name};
+use addax_client::backups::claims;
 use addax_plan::recurring::LABEL_TEMPORARY;
 use anyhow::{Result, bail};
 use clap::Subcommand;
@@ -24,6 +26,7 @@ use super::limit::{Limit, Work};
 use super::{
     api, api_error, existing, list, merge_spec, names, prompt, reason_and_message, request_id, wait_until, with_reason,
 };
+use crate::claims::{NamespaceFilter, cell};
 use crate::context::Context;
 use crate::output::{self, Format};
 
@@ -59,7 +62,7 @@ pub enum SnapshotCommand {
     /// A snapshot is guaranteed once all its disks have reserved its space. `addax snapshot list` shows when that is the case.
     #[command(after_help = "Example: addax snapshot set data/before-upgrade --droppable true")]
     Set {
-        /// Name of the snapshot, or VOLUME/NAME if several volumes have a snapshot of that name.
+        /// Name of the snapshot, or VOLUME/NAME or NAMESPACE/CLAIM/NAME if several volumes have a snapshot of that name.
         name: String,
         /// Whether the snapshot is droppable. It then reserves no space, but a disk deletes it if a write would otherwise fail.
         #[arg(long, required = true, action = clap::ArgAction::Set)]
@@ -73,6 +76,8 @@ pub enum SnapshotCommand {
     List {
         /// Name of the volume.
         volume: Option<String>,
+        #[command(flatten)]
+        filter: NamespaceFilter,
     },
     /// Show the snapshots of a volume as a tree, including the volume head.
     #[command(after_help = "Example: addax snapshot tree data")]
@@ -106,7 +111,7 @@ pub enum SnapshotCommand {
     /// `addax snapshot tree` shows that space.
     #[command(after_help = "Example: addax snapshot delete data/before-upgrade --yes")]
     Delete {
-        /// Name of the snapshot, or VOLUME/NAME if several volumes have a snapshot of that name.
+        /// Name of the snapshot, or VOLUME/NAME or NAMESPACE/CLAIM/NAME if several volumes have a snapshot of that name.
         name: String,
         /// Skip the confirmation prompt.
         #[arg(long)]
@@ -135,7 +140,7 @@ pub async fn run(cx: &Context, command: SnapshotCommand) -> Result<()> {
             }
             let found = api::<Snapshot>(client).get(&object).await.map_err(api_error)?;
             let all = of(client, Some(&volume)).await?;
-            cx.print(&HEADER, &[found], |snapshot| row(snapshot, &Names::new(&all)))
+            print(cx, &[found], &all, &claims(client).await?)
         }
         SnapshotCommand::Set { name, droppable } => {
             let (found, shown) = names::find::<Snapshot>(client, &name, None).await?;
@@ -149,15 +154,16 @@ pub async fn run(cx: &Context, command: SnapshotCommand) -> Result<()> {
             }
             let changed = merge_spec::<Snapshot>(client, &found.name_any(), json!({ "droppable": droppable })).await?;
             let all = of(client, Some(&found.spec.volume)).await?;
-            cx.print(&HEADER, &[changed], |snapshot| row(snapshot, &Names::new(&all)))
+            print(cx, &[changed], &all, &claims(client).await?)
         }
-        SnapshotCommand::List { volume } => {
+        SnapshotCommand::List { volume, filter } => {
             if let Some(volume) = &volume {
                 existing::<Volume>(client, volume).await?;
             }
-            let found = of(client, volume.as_deref()).await?;
-            let names = Names::new(&found);
-            cx.print(&HEADER, &found, |snapshot| row(snapshot, &names))
+            let claims = claims(client).await?;
+            let mut found = of(client, volume.as_deref()).await?;
+            found.retain(|snapshot| filter.matches(claims.of_volume(&snapshot.spec.volume)));
+            print(cx, &found, &found, &claims)
         }
         SnapshotCommand::Tree { volume } => {
             let found = existing::<Volume>(client, &volume).await?;
@@ -398,9 +404,10 @@ async fn of(client: &Client, volume: Option<&str>) -> Result<Vec<Snapshot>> {
     Ok(all)
 }
 
-const HEADER: [&str; 11] = [
+const HEADER: [&str; 12] = [
     "name",
     "volume",
+    "claim",
     "state",
     "taken",
     "parent",
@@ -412,12 +419,19 @@ const HEADER: [&str; 11] = [
     "description",
 ];
 
-fn row(snapshot: &Snapshot, names: &Names<Snapshot>) -> Vec<String> {
+/// Prints some of `all` snapshots of their volumes.
+fn print(cx: &Context, snapshots: &[Snapshot], all: &[Snapshot], claims: &Claims) -> Result<()> {
+    let names = Names::new(all);
+    cx.print(&HEADER, snapshots, |snapshot| row(snapshot, &names, claims))
+}
+
+fn row(snapshot: &Snapshot, names: &Names<Snapshot>, claims: &Claims) -> Vec<String> {
     let status = snapshot.status.clone().unwrap_or_default();
     let copies = copies(&status);
     vec![
         names.shown(snapshot.object_name()).to_owned(),
         snapshot.spec.volume.clone(),
+        cell(claims.of_volume(&snapshot.spec.volume)),
         state(snapshot),
         output::time(status.created_at.as_ref()),
         names.shown(&status.parent).to_owned(),

@@ -10,6 +10,7 @@
 
 use std::time::Duration;
 
+use addax_api::claim::ClaimName;
 use addax_api::orphan::CONDITION_RETAINED;
 use addax_api::volume::{CONDITION_RECOVERY_HOLD, VolumeState};
 use addax_api::{Orphan, Snapshot, Time, Volume};
@@ -24,6 +25,7 @@ use serde_json::json;
 
 use super::limit::Work;
 use super::{api, api_error, ignore_not_found, list, prompt, reason_and_message, wait_until, with_reason};
+use crate::claims::NamespaceFilter;
 use crate::context::Context;
 use crate::output::{self, Format};
 
@@ -34,7 +36,7 @@ const ATTEMPTS: usize = 10;
 pub enum TrashCommand {
     /// List the deleted volumes that can be restored, oldest first.
     #[command(after_help = "Example: addax trash ls")]
-    Ls,
+    Ls(NamespaceFilter),
     /// Restore a deleted volume and its snapshots.
     ///
     /// If the volume was deleted with its PersistentVolumeClaim, the command prints the manifests of a PersistentVolume and
@@ -178,7 +180,10 @@ pub async fn run(cx: &Context, command: TrashCommand) -> Result<()> {
         }
     }
     match command {
-        TrashCommand::Ls => cx.print(&HEADER, &deleted, Deleted::row),
+        TrashCommand::Ls(filter) => {
+            deleted.retain(|one| filter.matches(ClaimName::parse(&one.claim)));
+            cx.print(&HEADER, &deleted, Deleted::row)
+        }
         TrashCommand::Restore { name, uuid, claim, timeout } => {
             // A repeated command must find the restored volume, and not silently choose another one with the same claim.
             restored.retain(|one| deleted.iter().all(|other| other.uuid != one.uuid));

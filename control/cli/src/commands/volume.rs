@@ -28,6 +28,7 @@ use super::tickets::{self, HostArgs};
 use super::volume_options::VolumeOptions;
 use super::wait::{STALL_SECONDS, WaitArgs};
 use super::{adopt, api, api_error, capacity, clone, events, existing, expand, list, verify, wait_until, with_reason};
+use crate::claims::{self, NamespaceFilter};
 use crate::context::Context;
 use crate::output::{self, Format};
 
@@ -85,8 +86,8 @@ pub enum VolumeCommand {
         /// copied.
         #[arg(long, requires = "from_snapshot")]
         full: bool,
-        /// Restore this backup to the new volume. The value is a name from `addax backup ls`, or the URL of a backup in
-        /// a registered target.
+        /// Restore this backup to the new volume. The value is NAME, VOLUME/NAME, NAMESPACE/CLAIM/NAME, or the URL of a
+        /// backup in a registered target. The NAME latest selects the newest backup.
         #[arg(long, value_name = "BACKUP", conflicts_with = "from_snapshot")]
         from_backup: Option<String>,
         /// Create a standby volume, which applies each new backup of the same volume until `addax volume activate`.
@@ -234,9 +235,9 @@ pub enum VolumeCommand {
     #[command(after_help = "Example: addax volume libvirt-xml data --target vdb >disk.xml")]
     LibvirtXml(super::libvirt::LibvirtArgs),
     /// List volumes.
-    #[command(after_help = "Example: addax volume ls -o yaml")]
-    Ls,
-    /// List recent events of a volume and its replicas and snapshots, oldest first.
+    #[command(after_help = "Example: addax volume ls --namespace shop --watch")]
+    Ls(NamespaceFilter),
+    /// List recent events of a volume and its replicas, snapshots and backups, oldest first.
     #[command(after_help = "Example: addax volume events data")]
     Events {
         /// Name of the volume.
@@ -623,7 +624,11 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
             super::export::run(cx, &args).await
         }
         VolumeCommand::LibvirtXml(args) => super::libvirt::run(cx, &args).await,
-        VolumeCommand::Ls => cx.print(&HEADER, &list::<Volume>(client).await?, row),
+        VolumeCommand::Ls(filter) => {
+            let mut volumes = list::<Volume>(client).await?;
+            volumes.retain(|volume| filter.matches(volume.claim()));
+            cx.print(&HEADER, &volumes, row)
+        }
         VolumeCommand::Events { name, args } => events::run(cx, Some(&name), &args).await,
         VolumeCommand::Show { name } => show(cx, &name).await,
         VolumeCommand::Attach { name, node, hosts, keys, timeout } => {
@@ -845,8 +850,19 @@ pub async fn detach(client: &Client, volume: &str, limit: Duration) -> Result<()
     Err(with_reason(error, holder.or(why).as_deref()))
 }
 
-const HEADER: [&str; 10] =
-    ["name", "state", "robustness", "size", "used", "in sync", "rebuilding", "node", "endpoint", "last backup"];
+const HEADER: [&str; 11] = [
+    "name",
+    "claim",
+    "state",
+    "robustness",
+    "size",
+    "used",
+    "in sync",
+    "rebuilding",
+    "node",
+    "endpoint",
+    "last backup",
+];
 
 /// Formats the current size, and the requested size if an expansion is pending.
 fn size(volume: &Volume) -> String {
@@ -870,6 +886,7 @@ fn row(volume: &Volume) -> Vec<String> {
     let state = restore::state(volume).or_else(|| loading::state(volume)).unwrap_or_else(|| state.to_owned());
     vec![
         volume.name_any(),
+        claims::cell(volume.claim()),
         if volume.is_deletion_pending() { format!("{state},deletion-pending") } else { state },
         status.robustness.as_str().to_owned(),
         size(volume),

@@ -23,6 +23,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use addax_api::backup::{BackupState, CONDITION_READY, DROPPED_SNAPSHOTS_MAX, LABEL_SNAPSHOT_FOR, LastBackup};
+use addax_api::claim::{STORED_LABEL_SPEC, STORED_LABEL_STATUS};
 use addax_api::recurring_job::LABEL_TAKEN_BY;
 use addax_api::{
     Backup, BackupTarget, LABEL_VOLUME, Replica, ResourceExt, Snapshot, SnapshotSpec, SnapshotStatus, Time, Volume,
@@ -393,7 +394,9 @@ impl<'a> Source<'a> {
                 "pvcName": claim,
                 "workloadsStatus": pods,
             });
-            labels.insert("KubernetesStatus".to_owned(), value.to_string());
+            labels.insert(STORED_LABEL_STATUS.to_owned(), value.to_string());
+            labels
+                .extend(workload.claim_spec.iter().map(|spec| (STORED_LABEL_SPEC.to_owned(), json!(spec).to_string())));
         }
         let identity = history::of_snapshot(observed, self.volume, self.taken);
         let config = self.volume.status.as_ref().and_then(|status| status.config.as_ref());

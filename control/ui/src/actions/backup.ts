@@ -1,8 +1,10 @@
 // The actions on backups, backup targets and system backups. Only an explicit deletion of a backup removes stored data.
+import { json } from "../api/http";
 import { create, find, get, ignoring, list, ownedBy, patch, patchSpec, remove } from "../api/objects";
 import { waitFor } from "../api/store";
 import type { Backup, BackupTarget, SystemBackup, Volume } from "../api/types";
-import { MIB, bytes, parseSeconds, plural } from "../model/format";
+import { originalProperty } from "../model/claims";
+import { MIB, bytes, parseSeconds, parseSize, plural } from "../model/format";
 import { givenName } from "../model/names";
 import { nameOf } from "../model/objects";
 import { isRestoring } from "../model/volume";
@@ -132,6 +134,55 @@ export function restoreInPlace(volume: Volume): Action {
       if (sectorSize !== spec.sectorSize) {
         return `The backup has ${sectorSize}-byte sectors, but the volume has ${spec.sectorSize}-byte sectors. Hosts may be unable to use its file system.`;
       }
+    },
+  };
+}
+
+/** The UI server runs the steps of the command, because the claim is outside the namespace that the browser can reach. */
+export function restoreToNewClaim(backup: Backup, original?: string): Action {
+  const owner = original ?? backup.spec.volume;
+  const like = (property: string, otherwise: string) =>
+    `Defaults to ${originalProperty(backup, property) || otherwise}.`;
+  const options: Field[] = [
+    { name: "claim", label: "Claim", flag: "--claim", required: true, placeholder: original ?? "namespace/name" },
+    { name: "size", label: "Size", flag: "--size", placeholder: "Size of the backup", parse: parseSize },
+    {
+      name: "storageClass",
+      label: "StorageClass",
+      flag: "--storage-class",
+      hint: like("storageClassName", "the default or only suitable class of Addax"),
+    },
+    {
+      name: "accessMode",
+      label: "Access mode",
+      flag: "--access-mode",
+      options: ["ReadWriteOnce", "ReadWriteOncePod", "ReadWriteMany", "ReadOnlyMany"],
+      hint: like("accessModes", "ReadWriteOnce"),
+    },
+    {
+      name: "volumeMode",
+      label: "Volume mode",
+      flag: "--volume-mode",
+      options: ["Filesystem", "Block"],
+      hint: like("volumeMode", "Filesystem"),
+    },
+  ];
+  const source = ({ latest }: Values) => (latest ? `${owner}/latest` : `${backup.spec.volume}/${nameOf(backup)}`);
+  return {
+    label: "Restore to a new claim",
+    title: `Restore backup ${givenName(backup)} to a new claim`,
+    description: "Addax creates a PersistentVolumeClaim with the data of the backup. This needs Kubernetes.",
+    fields: [...options, { name: "latest", label: `Restore the newest backup of ${owner} instead`, type: "switch" }],
+    command: (values) => addax("backup restore", source(values), ...flagsOf(options, values), "--no-wait"),
+    async run(values) {
+      const body = { backup: source(values), ...specOf(options, values) };
+      const created = await json<{ claim: string; backup: string; waitsForPod: boolean }>(
+        "POST",
+        "/ui/restore-claim",
+        body,
+      );
+      const when = created.waitsForPod ? "will be restored when a pod uses it," : "is being restored";
+      return `Claim ${created.claim} ${when} from backup ${created.backup}.`;
     },
   };
 }

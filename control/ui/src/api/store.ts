@@ -2,7 +2,7 @@
 //
 // All watches share one stream, because browsers allow only six connections to a server. Unfiltered collections stay cached
 // until the session ends, so that navigation is immediate. A collection that cannot be listed does not affect the others.
-import { useCallback, useSyncExternalStore } from "react";
+import { useCallback, useMemo, useSyncExternalStore } from "react";
 import { ApiError, hasCode, json, jsonLines, messageOf, request, sleep } from "./http";
 import { listPath } from "./objects";
 import type { Kind, Kinds, Named } from "./types";
@@ -168,6 +168,12 @@ export function useObjects<K extends Kind>(kind: K, selector?: Record<string, st
   const url = urlOf(kind, selector);
   const subscribeToUrl = useCallback((listener: () => void) => subscribe(url, listener), [url]);
   return useSyncExternalStore(subscribeToUrl, () => listingOf<Kinds[K]>(url));
+}
+
+/** Follows all objects of a kind, by name. */
+export function useIndex<K extends Kind>(kind: K) {
+  const { items } = useObjects(kind);
+  return useMemo(() => new Map(items.map((object) => [object.metadata.name, object])), [items]);
 }
 
 /** Follows one object. The listing is empty if the object does not exist. */

@@ -2,6 +2,7 @@
 import {
   Checkbox,
   Group,
+  NativeSelect,
   Pagination,
   Stack,
   Table,
@@ -13,6 +14,7 @@ import {
 import { type ReactNode, useDeferredValue, useMemo, useState } from "react";
 import type { Actions } from "../actions/action";
 import type { Listing } from "../api/store";
+import { namespaceOf } from "../model/claims";
 import { count } from "../model/format";
 import { ActionMenu } from "./actions";
 import { Note, Notice, Prose, Status, Time } from "./widgets";
@@ -39,6 +41,27 @@ export const statusColumn = <T,>(
   cell: (row) => <Status value={value(row)} note={note?.(row)} />,
 });
 
+export const Filter = ({
+  label,
+  options,
+  onChange,
+}: {
+  label: string;
+  options: string[];
+  onChange: (value: string) => void;
+}) => (
+  <NativeSelect
+    size="xs"
+    aria-label={`Filter by ${label}`}
+    data={[{ value: "", label: `Any ${label}` }, ...options]}
+    onChange={({ target }) => onChange(target.value)}
+  />
+);
+
+const CLAIM = "Claim";
+/** The column of `namespace/name`. A table omits it if no row has a claim, and otherwise can be filtered by namespace. */
+export const claimColumn = <T,>(value: (row: T) => string | undefined): Column<T> => ({ title: CLAIM, value });
+
 interface Props<T> {
   /** The plural noun for the rows. */
   label: string;
@@ -59,7 +82,7 @@ interface Props<T> {
 export function DataTable<T>({
   label,
   listing,
-  columns,
+  columns: allColumns,
   rowKey,
   empty,
   descending = false,
@@ -70,10 +93,23 @@ export function DataTable<T>({
   bulk,
 }: Props<T>) {
   const [search, setSearch] = useState("");
-  const [order, setOrder] = useState({ index: 0, descending });
+  const [order, setOrder] = useState({ title: allColumns[0].title, descending });
   const [wantedPage, setPage] = useState(1);
   const [keys, setKeys] = useState(new Set<string>());
   const query = useDeferredValue(search.trim().toLowerCase());
+
+  const [namespace, setNamespace] = useState("");
+  const [columns, namespaces, items] = useMemo(() => {
+    const claim = allColumns.find(({ title }) => title === CLAIM);
+    const of = (row: T) => namespaceOf(claim?.value(row) as string | undefined);
+    // The chosen namespace stays an option when its last row disappears.
+    const found = [...new Set([namespace, ...listing.items.map(of)])].filter((one): one is string => !!one).sort();
+    return [
+      found.length ? allColumns : allColumns.filter((column) => column !== claim),
+      found,
+      namespace ? listing.items.filter((row) => of(row) === namespace) : listing.items,
+    ];
+  }, [allColumns, listing.items, namespace]);
 
   const rows = useMemo(() => {
     const words = query.split(/\s+/);
@@ -85,12 +121,13 @@ export function DataTable<T>({
         .toLowerCase();
       return words.every((word) => text.includes(word));
     };
+    const sorted = columns.find(({ title }) => title === order.title) ?? columns[0];
     const sign = order.descending ? -1 : 1;
-    return (query ? listing.items.filter(matches) : listing.items)
-      .map((row) => ({ row, value: columns[order.index].value(row) ?? "" }))
+    return (query ? items.filter(matches) : items)
+      .map((row) => ({ row, value: sorted.value(row) ?? "" }))
       .sort((a, b) => (a.value < b.value ? -sign : a.value > b.value ? sign : 0))
       .map(({ row }) => row);
-  }, [listing.items, columns, query, order]);
+  }, [items, columns, query, order]);
 
   const pages = Math.ceil(rows.length / pageSize);
   const page = Math.max(1, Math.min(wantedPage, pages));
@@ -99,7 +136,11 @@ export function DataTable<T>({
   const selected = keys.size ? rows.filter((row) => keys.has(rowKey(row))) : [];
   const toggle = (key: string) =>
     setKeys(new Set(keys.has(key) ? [...keys].filter((other) => other !== key) : [...keys, key]));
-  const placeholder = listing.loading ? `Loading ${label}…` : query ? `No ${label} match the search.` : empty;
+  const placeholder = listing.loading
+    ? `Loading ${label}…`
+    : query || namespace
+      ? `No ${label} match the search.`
+      : empty;
 
   return (
     <Stack gap="xs">
@@ -117,6 +158,7 @@ export function DataTable<T>({
               setPage(1);
             }}
           />
+          {namespaces.length > 0 && <Filter label="namespace" options={namespaces} onChange={setNamespace} />}
           {filters}
           {selected.length > 0 && (
             <Group gap="xs" ml="auto">
@@ -148,8 +190,8 @@ export function DataTable<T>({
                     />
                   </Table.Th>
                 )}
-                {columns.map(({ title }, index) => {
-                  const isSorted = index === order.index;
+                {columns.map(({ title }) => {
+                  const isSorted = title === order.title;
                   return (
                     <Table.Th
                       key={title}
@@ -160,7 +202,7 @@ export function DataTable<T>({
                         fz="xs"
                         fw={600}
                         c="dimmed"
-                        onClick={() => setOrder({ index, descending: isSorted && !order.descending })}
+                        onClick={() => setOrder({ title, descending: isSorted && !order.descending })}
                       >
                         {title} <span aria-hidden>{isSorted && (order.descending ? "↓" : "↑")}</span>
                       </UnstyledButton>

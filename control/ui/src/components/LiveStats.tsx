@@ -5,8 +5,10 @@ import { useDocumentVisibility, useElementSize } from "@mantine/hooks";
 import { useEffect, useRef, useState } from "react";
 import uPlot from "uplot";
 import { jsonLines, messageOf, request, sleep } from "../api/http";
+import { useIndex } from "../api/store";
+import { claimOf } from "../model/claims";
 import { bytes, count, latency, plural } from "../model/format";
-import { type Column, DataTable } from "./DataTable";
+import { type Column, DataTable, claimColumn } from "./DataTable";
 import { Note, Notice, PageLink } from "./widgets";
 
 /** Selects one volume, or the volumes that one node serves. The default is all volumes. */
@@ -200,6 +202,8 @@ function Chart({ metric, samples }: { metric: Metric; samples: Sample[] }) {
 export default function LiveStats({ volume, node }: Scope) {
   const { samples, error } = useSamples(volume ? `/ui/stats/${volume}` : node ? `/ui/stats?node=${node}` : "/ui/stats");
   const { busiest = [], skipped = [] } = samples.at(-1) ?? {};
+  const volumes = useIndex("Volume");
+  const [first, ...rest] = BUSIEST_COLUMNS;
   const active = busiest.filter(iops);
   return (
     <Stack gap="xs">
@@ -219,7 +223,7 @@ export default function LiveStats({ volume, node }: Scope) {
         <DataTable
           label="busiest volumes"
           listing={{ items: active }}
-          columns={BUSIEST_COLUMNS}
+          columns={[first, claimColumn<VolumeRates>(({ name }) => claimOf(volumes.get(name))), ...rest]}
           rowKey={({ name }) => name}
           descending
           empty=""

@@ -1,13 +1,20 @@
 // The tables that appear on more than one page.
-import { deleteBackup, verifyBackup } from "../actions/backup";
+import { deleteBackup, restoreToNewClaim, verifyBackup } from "../actions/backup";
 import { restoreToNewVolume } from "../actions/volume";
-import { useObjects } from "../api/store";
+import { useIndex, useObjects } from "../api/store";
 import type { Backup, Event } from "../api/types";
+import { claimOf, claimOfBackup } from "../model/claims";
 import { bytes } from "../model/format";
 import { givenName } from "../model/names";
 import { lastSeen, nameOf, obstacle, volumeOfEvent } from "../model/objects";
-import { type Column, DataTable, statusColumn, timeColumn } from "./DataTable";
+import { type Column, DataTable, claimColumn, statusColumn, timeColumn } from "./DataTable";
 import { PageLink, Prose, Status } from "./widgets";
+
+const withColumn = <T,>(columns: Column<T>[], index: number, column: Column<T>) => [
+  ...columns.slice(0, index),
+  column,
+  ...columns.slice(index),
+];
 
 const objectOf = ({ regarding }: Event) => `${regarding?.kind} ${regarding?.name}`;
 
@@ -43,12 +50,19 @@ export function EventTable({
   searchable?: boolean;
 }) {
   const events = useObjects("Event");
+  const [volumes, snapshots, backups] = [useIndex("Volume"), useIndex("Snapshot"), useIndex("Backup")];
+  const claim = (event: Event) => {
+    const { kind, name = "" } = event.regarding ?? {};
+    const backup = kind === "Backup" && backups.get(name);
+    if (backup) return claimOfBackup(backup, volumes.get(backup.spec.volume));
+    return claimOf(volumes.get((kind === "Snapshot" ? snapshots.get(name)?.spec.volume : volumeOfEvent(event)) ?? ""));
+  };
   return (
     <DataTable
       {...props}
       label="events"
       listing={{ ...events, items: events.items.filter(filter) }}
-      columns={EVENT_COLUMNS}
+      columns={withColumn(EVENT_COLUMNS, 3, claimColumn(claim))}
       rowKey={nameOf}
       descending
       empty="There are no recent events."
@@ -85,19 +99,23 @@ const BACKUP_COLUMNS: Column<Backup>[] = [
 
 export function BackupTable({ volume }: { volume?: string }) {
   const backups = useObjects("Backup");
+  const volumes = useIndex("Volume");
+  const claim = (backup: Backup) => claimOfBackup(backup, volumes.get(backup.spec.volume));
   const items = volume ? backups.items.filter(({ spec }) => spec.volume === volume) : backups.items;
   return (
     <DataTable
       label="backups"
       listing={{ ...backups, items }}
-      columns={BACKUP_COLUMNS}
+      columns={withColumn(BACKUP_COLUMNS, 3, claimColumn(claim))}
       rowKey={nameOf}
       descending
       pageSize={10}
       searchable={!volume}
       empty="There are no backups. Add a backup target, and then back up a volume."
       actions={(backup) => [
-        ...(backupState(backup) === "completed" ? [restoreToNewVolume(backup), verifyBackup(backup)] : []),
+        ...(backupState(backup) === "completed"
+          ? [restoreToNewVolume(backup), restoreToNewClaim(backup, claim(backup)), verifyBackup(backup)]
+          : []),
         deleteBackup(backup),
       ]}
     />

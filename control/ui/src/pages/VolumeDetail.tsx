@@ -11,6 +11,7 @@ import { SnapshotTree } from "../components/SnapshotTree";
 import { BackupTable, EventTable } from "../components/tables";
 import { Topology } from "../components/Topology";
 import { Facts, Notice, Page, Section, Status } from "../components/widgets";
+import { claimOf } from "../model/claims";
 import { bytes, sentence } from "../model/format";
 import { condition, nameOf, obstacle, volumeOfEvent } from "../model/objects";
 import { GROUP_LABEL, JOB_LABEL, assigned, connectedHosts, robustnessOf, sizeOf, stateOf } from "../model/volume";
@@ -86,7 +87,7 @@ export function VolumeDetail({ name }: { name: string }) {
     state === "attaching" && (obstacle(volume.status, "ReplicasReady") || obstacle(volume.status, "EngineReady"));
   return (
     <Page
-      title={name}
+      title={claimOf(volume) ? `${claimOf(volume)} (${name})` : name}
       status={
         <span role="status" aria-label="Volume status">
           <Status value={state} percent={isCopying ? volume.status?.restore?.progress : undefined} />{" "}

@@ -1,5 +1,5 @@
 // The list of volumes, with search, filters and bulk actions.
-import { NativeSelect, Paper } from "@mantine/core";
+import { Paper } from "@mantine/core";
 import { useMemo, useState } from "react";
 import { type Action, bulk } from "../actions/action";
 import { detach } from "../actions/attachment";
@@ -8,9 +8,10 @@ import { assignJobs, createVolume, deleteVolume, takeSnapshot, volumeActions } f
 import { useObjects } from "../api/store";
 import type { Volume } from "../api/types";
 import { ActionButton } from "../components/actions";
-import { type Column, DataTable, statusColumn, timeColumn } from "../components/DataTable";
+import { type Column, DataTable, Filter, claimColumn, statusColumn, timeColumn } from "../components/DataTable";
 import { Trash } from "../components/Trash";
 import { Page, PageLink } from "../components/widgets";
+import { claimOf } from "../model/claims";
 import { bytes } from "../model/format";
 import { nameOf } from "../model/objects";
 import { robustnessOf, sizeOf, stateOf } from "../model/volume";
@@ -23,6 +24,7 @@ export const VOLUME_COLUMNS: Column<Volume>[] = [
     value: nameOf,
     cell: (volume) => <PageLink href={`/volumes/${nameOf(volume)}`}>{nameOf(volume)}</PageLink>,
   },
+  claimColumn(claimOf),
   statusColumn("State", stateOf),
   statusColumn("Robustness", robustnessOf),
   { title: "Size", value: sizeOf, cell: (volume) => bytes(sizeOf(volume)) },
@@ -34,7 +36,6 @@ export const VOLUME_COLUMNS: Column<Volume>[] = [
     cell: ({ status }) =>
       status?.currentNodeID && <PageLink href={`/nodes/${status.currentNodeID}`}>{status.currentNodeID}</PageLink>,
   },
-  { title: "PVC", value: ({ status }) => status?.kubernetes?.persistentVolumeClaim },
   timeColumn("Last backup", ({ status }) => status?.lastBackup?.at),
 ];
 
@@ -60,23 +61,6 @@ const STATES = [
   "deletion pending",
   "deleting",
 ];
-
-const Filter = ({
-  label,
-  options,
-  onChange,
-}: {
-  label: string;
-  options: string[];
-  onChange: (value: string) => void;
-}) => (
-  <NativeSelect
-    size="xs"
-    aria-label={`Filter by ${label}`}
-    data={[{ value: "", label: `Any ${label}` }, ...options]}
-    onChange={({ target }) => onChange(target.value)}
-  />
-);
 
 export function Volumes() {
   const volumes = useObjects("Volume");

@@ -1,13 +1,14 @@
 //! The command line as users and scripts use it: cluster startup and shutdown, tables, JSON, YAML and completions.
 
 use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
 use e2e::cluster::LocalCluster;
 use e2e::objects::wait;
 use e2e::programs::program;
 use nix::sys::signal::Signal;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 /// The same objects, from YAML.
 fn yaml(cluster: &LocalCluster, args: &[&str]) -> Value {
@@ -265,4 +266,54 @@ fn names_of_snapshots_and_backups_are_scoped_to_their_volume_and_are_completed()
     cli("snapshot delete one/before --yes");
     // The plain object name is free again, but the volume still has a snapshot of that name.
     assert!(run("snapshot create two --name before").unwrap_err().contains("already exists"));
+}
+
+#[test]
+#[ignore = "needs ADDAX_BIN_DIR"]
+fn a_claim_names_its_volume_and_its_backups_also_after_the_volume_is_gone() {
+    let cluster = LocalCluster::up(1).unwrap();
+    let api = crate::image_copies::connect(&cluster);
+    let store = tempfile::tempdir().unwrap();
+    let url = format!("vfs://{}", store.path().display());
+    let run = |line: &str| cluster.cli(&line.split(' ').collect::<Vec<_>>()).map_err(|error| error.to_string());
+    let cli = |line: &str| run(line).unwrap();
+    cli(&format!("backup-target create default {url}"));
+    let mut watch = cluster.command(&["volume", "ls", "--watch"]).unwrap().stdout(Stdio::piped()).spawn().unwrap();
+    let mut watched = BufReader::new(watch.stdout.take().unwrap()).lines().map(Result::unwrap);
+    assert!(watched.next().unwrap().starts_with("NAME"));
+    // The names of the volumes have only one letter.
+    for (volume, claim) in [("a", "shop/data"), ("b", "other/data")] {
+        cli(&format!("volume create {volume} --size 8MiB --replicas 1"));
+        let workload = json!({"persistentVolumeClaim": claim, "claimSpec": {"volumeMode": "Block"}});
+        api.send("PATCH", &format!("volumes/{volume}/status"), json!({"status": {"kubernetes": workload}})).unwrap();
+        assert_eq!(cell(&cli(&format!("snapshot create {claim} --name before")), "before", "CLAIM"), claim);
+        assert_eq!(cell(&cli(&format!("backup create {claim} --name first")), "first", "CLAIM"), claim);
+    }
+    assert!(watched.any(|line| line.contains("other/data")));
+    drop(watched);
+    watch.wait().unwrap();
+
+    cli("volume attach shop/data --node node-1");
+    cli("volume attach other/data --node node-1");
+    let offline = format!("backup ls --target {url}");
+    for list in ["volume ls", "snapshot list", "backup ls", &offline, "events", "top -n 1 --interval 1"] {
+        let listed = wait(|| cli(&format!("{list} --namespace shop")), |listed| listed.contains("shop/data"));
+        assert!(!listed.contains("other/data"), "{list}: {listed}");
+    }
+    assert!(run("volume show shop/none").unwrap_err().contains("no volume is bound"));
+    cli("snapshot delete other/data/before --yes");
+    cli("backup create shop/data --name second");
+    cli("volume detach shop/data");
+    cli("volume rm shop/data --erase --yes");
+
+    // The objects of a target are imported again, as in a rebuilt cluster.
+    cli("backup-target rm default");
+    cli(&format!("backup-target create rebuilt {url}"));
+    cli("volume create copy --from-backup shop/data/latest --replicas 1 --no-wait");
+    assert_eq!(cluster.volume("copy").unwrap()["spec"]["fromBackup"]["backup"], "second");
+    assert!(cli("backup show shop/data/second").contains(r#"{"volumeMode":"Block"}"#));
+    assert_eq!(cell(&cli("backup verify --claim shop/data"), "a", "BAD"), "0");
+    let image = store.path().join("image");
+    cli(&format!("backup export --target {url} --volume shop/data --backup first --to {}", image.display()));
+    assert!(run("backup restore shop/data/latest").unwrap_err().contains("only Kubernetes"));
 }

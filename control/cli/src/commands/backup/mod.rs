@@ -3,6 +3,7 @@
 //! Commands that name a BackupTarget work only through API objects. Commands that are given the URL of a target read
 //! the store directly and need no cluster.
 
+mod claim;
 mod image;
 mod key;
 mod location;
@@ -16,8 +17,10 @@ use std::time::Duration;
 
 use addax_api::backup::{BackupState, CONDITION_READY, patch_to_delete_data};
 use addax_api::backup_target::{DEFAULT, LABEL_TARGET};
+use addax_api::claim::{ClaimName, Claims};
 use addax_api::scoped_name::{Names, Scoped, spec_name};
 use addax_api::{Backup, BackupSpec, Condition, Snapshot, Volume, name};
+use addax_client::backups::{claims, named};
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use kube::ResourceExt;
@@ -25,6 +28,7 @@ use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
 
 use super::wait::{self, Step, WaitArgs, follow, problem};
 use super::{Object, api, api_error, existing, ignore_not_found, list, names, prompt, targets};
+use crate::claims::{NamespaceFilter, cell};
 use crate::context::{Context, GlobalOptions};
 use crate::output::{self, Format, time};
 
@@ -38,6 +42,14 @@ pub enum BackupCommand {
         or made no progress until the timeout."
     )]
     Create(CreateArgs),
+    /// Restore a backup as a new PersistentVolumeClaim, and wait until the claim has its volume.
+    ///
+    /// The claim gets the name, the size, the StorageClass and the modes of the original, as far as the backup records
+    /// them. The original claim and its volume do not have to exist. To restore a volume without a claim, use
+    /// `addax volume create --from-backup`.
+    #[command(after_help = "Example: addax backup restore shop/data/latest\n         \
+        addax backup restore shop/data/before-upgrade --claim staging/data --size 20GiB")]
+    Restore(claim::RestoreArgs),
     /// List backups, oldest first for each volume.
     #[command(
         after_help = "Example: addax backup ls --volume data\n         addax backup ls --target s3://backups@us-east-1/"
@@ -46,13 +58,13 @@ pub enum BackupCommand {
     /// Show one backup.
     #[command(after_help = "Example: addax backup show before-upgrade")]
     Show {
-        /// Name of the backup, or VOLUME/NAME if several volumes have a backup of that name.
+        /// Name of the backup, or VOLUME/NAME or NAMESPACE/CLAIM/NAME if several volumes have a backup of that name.
         name: String,
     },
     /// Delete backups from their target. Blocks that other backups need are kept.
     #[command(after_help = "Example: addax backup rm before-upgrade --yes")]
     Rm {
-        /// Names of the backups. Use VOLUME/NAME if several volumes have a backup of that name.
+        /// Names of the backups. Use VOLUME/NAME or NAMESPACE/CLAIM/NAME if several volumes have a backup of that name.
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
         /// Skip the confirmation prompt.
@@ -131,12 +143,14 @@ pub struct CreateArgs {
     wait: WaitArgs,
 }
 
-/// Selects backups by volume and target.
-#[derive(Debug, Args)]
+/// Selects backups by volume, claim and target.
+#[derive(Debug, Default, Args)]
 pub struct Filter {
-    /// Select only the backups of this volume.
-    #[arg(long)]
+    /// Select only the backups of this volume, or of this claim as NAMESPACE/NAME. Neither has to exist any more.
+    #[arg(long, visible_alias = "claim")]
     volume: Option<String>,
+    #[command(flatten)]
+    within: NamespaceFilter,
     /// Select only the backups in this target. With a URL, the command needs no cluster, and reads the credentials from
     /// the AWS_* or AZBLOB_* environment variables, and the key of an encrypted target from ADDAX_ENCRYPTION_KEY.
     #[arg(long, value_name = "NAME_OR_URL")]
@@ -147,8 +161,24 @@ pub struct Filter {
 }
 
 impl Filter {
-    fn matches(&self, target: &str, volume: &str) -> bool {
-        self.target.as_ref().is_none_or(|own| own == target) && self.volume.as_ref().is_none_or(|own| own == volume)
+    fn has_target(&self, target: &str) -> bool {
+        self.target.as_ref().is_none_or(|own| own == target)
+    }
+
+    /// Returns the claim in `--volume`, if it has one.
+    fn claim(&self) -> Option<ClaimName> {
+        ClaimName::parse(self.volume.as_ref()?)
+    }
+
+    /// Whether the selection depends on the claims of the backups.
+    fn needs_claims(&self) -> bool {
+        self.claim().is_some() || self.within.namespace.is_some()
+    }
+
+    fn matches(&self, backup: &Backup, claims: &Claims) -> bool {
+        self.has_target(&backup.spec.backup_target)
+            && self.volume.as_ref().is_none_or(|owner| claims.owns(owner, backup))
+            && self.within.matches(claims.of_backup(backup))
     }
 }
 
@@ -164,19 +194,21 @@ pub async fn run(options: &GlobalOptions, command: BackupCommand) -> Result<()> 
             let cx = options.connect().await?;
             let backup = create(&cx, args).await?;
             let shown = names::shown::<Backup>(&cx.client, backup.object_name()).await;
-            cx.print(&HEADER, &[backup], |backup| row(backup, &shown))
+            let claims = claims(&cx.client).await?;
+            cx.print(&HEADER, &[backup], |backup| row(backup, &shown, &claims))
         }
+        BackupCommand::Restore(args) => claim::run(&options.connect().await?, args).await,
         BackupCommand::Image(command) => image::run(&options.connect().await?, command).await,
         BackupCommand::GenerateKey { file } => key::generate(&file, options.output),
         BackupCommand::Export(args) => offline::export(options, args).await,
         BackupCommand::Serve(args) => offline::serve(args, options.output).await,
-        BackupCommand::Ls(Filter { volume, target: Some(url), as_of }) if targets::is_url(&url) => {
-            offline::list(&url, as_of, volume, options.output).await
+        BackupCommand::Ls(ref filter @ Filter { target: Some(ref url), .. }) if targets::is_url(url) => {
+            offline::list(url, filter, options.output).await
         }
-        BackupCommand::Verify { name, filter: Filter { volume, target: Some(url), as_of }, .. }
-            if targets::is_url(&url) =>
+        BackupCommand::Verify { ref name, filter: ref filter @ Filter { target: Some(ref url), .. }, .. }
+            if targets::is_url(url) =>
         {
-            offline::verify(options, &url, as_of, volume, name).await
+            offline::verify(options, url, filter, name.clone()).await
         }
         BackupCommand::Ls(filter) | BackupCommand::Verify { filter, .. } if filter.as_of.is_some() => {
             bail!(
@@ -190,26 +222,31 @@ pub async fn run(options: &GlobalOptions, command: BackupCommand) -> Result<()> 
             }
             let all = list::<Backup>(&cx.client).await?;
             let names = Names::new(&all);
-            let is_selected = |backup: &&Backup| filter.matches(&backup.spec.backup_target, &backup.spec.volume);
-            let mut backups: Vec<Backup> = all.iter().filter(is_selected).cloned().collect();
+            let claims = claims(&cx.client).await?;
+            let mut backups: Vec<Backup> =
+                all.iter().filter(|backup| filter.matches(backup, &claims)).cloned().collect();
             sort(&mut backups);
-            cx.print(&HEADER, &backups, |backup| row(backup, names.shown(backup.object_name())))
+            cx.print(&HEADER, &backups, |backup| row(backup, names.shown(backup.object_name()), &claims))
         }
         BackupCommand::Show { name } => {
             let client = options.client().await?;
-            let (mut backup, shown) = names::find::<Backup>(&client, &name, None).await?;
+            let all = list::<Backup>(&client).await?;
+            let claims = claims(&client).await?;
+            let mut backup = named(&all, &claims, &name, None)?.clone();
+            let shown = Names::new(&all).shown(backup.object_name()).to_owned();
             if let Some(status) = backup.status.as_mut().filter(|_| options.output == Format::Table) {
                 status.snapshot = names::shown::<Snapshot>(&client, &status.snapshot).await;
             }
-            show(backup, &shown, options.output)
+            show(backup, &shown, &claims, options.output)
         }
         BackupCommand::Rm { names, yes, wait } => {
             let cx = options.connect().await?;
             let all = list::<Backup>(&cx.client).await?;
             let known = Names::new(&all);
+            let claims = claims(&cx.client).await?;
             let mut backups = Vec::new();
             for name in &names {
-                let backup = known.resolve(name, None)?;
+                let backup = named(&all, &claims, name, None)?;
                 targets::require_writable(&cx.client, &backup.spec.backup_target).await?;
                 if !yes {
                     let line = format!("{} in target {}", known.full_name(backup), backup.spec.backup_target);
@@ -341,9 +378,9 @@ fn generate_name(prefix: &str) -> String {
     format!("{prefix}-{:016x}", high ^ low)
 }
 
-const HEADER: [&str; 8] = ["name", "volume", "target", "state", "taken", "volume size", "data", "uploaded"];
+const HEADER: [&str; 9] = ["name", "volume", "claim", "target", "state", "taken", "volume size", "data", "uploaded"];
 
-fn row(backup: &Backup, name: &str) -> Vec<String> {
+fn row(backup: &Backup, name: &str, claims: &Claims) -> Vec<String> {
     let status = backup.status.clone().unwrap_or_default();
     let state = match status.state {
         _ if backup.metadata.deletion_timestamp.is_some() => "deleting".to_owned(),
@@ -354,6 +391,7 @@ fn row(backup: &Backup, name: &str) -> Vec<String> {
     vec![
         name.to_owned(),
         backup.spec.volume.clone(),
+        cell(claims.of_backup(backup)),
         backup.spec.backup_target.clone(),
         state,
         time(status.snapshot_created_at.as_ref()),
@@ -363,8 +401,8 @@ fn row(backup: &Backup, name: &str) -> Vec<String> {
     ]
 }
 
-fn show(backup: Backup, name: &str, format: Format) -> Result<()> {
-    output::print(format, &HEADER, std::slice::from_ref(&backup), |backup| row(backup, name))?;
+fn show(backup: Backup, name: &str, claims: &Claims, format: Format) -> Result<()> {
+    output::print(format, &HEADER, std::slice::from_ref(&backup), |backup| row(backup, name, claims))?;
     if format != Format::Table {
         return Ok(());
     }

@@ -3,6 +3,7 @@
 //! *Invariants.* They need no cluster, and work with read-only credentials. They record bad blocks in the store if they
 //! can, and change no backup. An export replaces its destination only when it has ended with a usable image.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
@@ -11,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use addax_api::backup_target::ENCRYPTION_KEY;
+use addax_api::claim::ClaimName;
 use addax_backup_store::target::join_backup_url;
 use addax_backup_store::{
     BackingImageFile, BackupState, Error, Image, Options, OtherStore, Overlay, Source, Store, Transfer,
@@ -24,7 +26,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::task::JoinSet;
 
-use super::{key, location, object_lock, verify};
+use super::{Filter, key, location, object_lock, verify};
+use crate::claims::cell;
 use crate::commands::wait;
 use crate::context::GlobalOptions;
 use crate::output::{self, Format};
@@ -44,7 +47,7 @@ pub struct Stored {
     /// the key of an encrypted target from ADDAX_ENCRYPTION_KEY.
     #[arg(long, value_name = "URL")]
     target: String,
-    /// Name of the volume in the target.
+    /// Name of the volume in the target, or NAMESPACE/NAME of its claim.
     #[arg(long)]
     volume: String,
     /// Name of the backup in the target.
@@ -117,6 +120,17 @@ impl Stored {
     async fn open(&self) -> Result<(Store, Image, Option<BackingImageFile>)> {
         let Self { target, volume, backup, id, as_of } = self;
         let store = open(target, *as_of, true).await?;
+        let filter = Filter { volume: Some(volume.clone()), ..Filter::default() };
+        let volume = &match &volumes(&store, &filter, Some(backup)).await?[..] {
+            [only] => only.clone(),
+            [] => {
+                key::require_for(&store).await?;
+                bail!(
+                    "claim {volume} has no backup {backup:?} in the target; `addax backup ls --target URL` lists them"
+                )
+            }
+            several => bail!("--volume {volume} is ambiguous; use one of {}", output::list(several)),
+        };
         let image = match id {
             Some(id) => store.identified_image(volume, backup, id).await,
             None => store.image(volume, backup).await,
@@ -162,6 +176,9 @@ async fn with_progress<T>(quiet: bool, text: String, transfer: &Transfer, operat
 struct Listed {
     name: String,
     volume: String,
+    /// `NAMESPACE/NAME`; empty if the backup records no claim.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    claim: String,
     url: String,
     state: &'static str,
     snapshot_created_at: Option<Timestamp>,
@@ -174,11 +191,34 @@ struct Listed {
     error: String,
 }
 
-async fn volumes(store: &Store, only: Option<String>) -> Result<Vec<String>> {
-    Ok(match only {
+/// Returns the volumes that the filter can match, without reading their backups.
+async fn candidates(store: &Store, filter: &Filter) -> Result<Vec<String>> {
+    Ok(match filter.volume.clone().filter(|_| filter.claim().is_none()) {
         Some(volume) => vec![volume],
         None => store.list_volumes().await?,
     })
+}
+
+/// Returns the volumes that the filter selects. A claim selects those that have backups of it, or the named `backup`.
+async fn volumes(store: &Store, filter: &Filter, backup: Option<&String>) -> Result<Vec<String>> {
+    if !filter.needs_claims() {
+        return candidates(store, filter).await;
+    }
+    let all = list_backups(store, "", filter).await?.into_iter();
+    let selected = all.filter(|listed| backup.is_none_or(|backup| listed.name == *backup));
+    Ok(selected.map(|listed| listed.volume).collect::<BTreeSet<_>>().into_iter().collect())
+}
+
+/// Returns the backups that the filter selects. `url` is that of the store.
+async fn list_backups(store: &Store, url: &str, filter: &Filter) -> Result<Vec<Listed>> {
+    let lists = stream::iter(candidates(store, filter).await?).map(|volume| list_volume(store, url, volume));
+    let mut all: Vec<Listed> = lists.buffered(CONCURRENCY).try_concat().await?;
+    let wanted = filter.claim();
+    all.retain(|listed| {
+        let claim = ClaimName::parse(&listed.claim);
+        (wanted.is_none() || claim == wanted) && filter.within.matches(claim)
+    });
+    Ok(all)
 }
 
 async fn list_volume(store: &Store, url: &str, volume: String) -> Result<Vec<Listed>> {
@@ -196,6 +236,7 @@ async fn list_volume(store: &Store, url: &str, volume: String) -> Result<Vec<Lis
                 snapshot_created_at: info.snapshot_created_at,
                 volume_size: info.size,
                 size: info.stored_size,
+                claim: cell(ClaimName::of_stored_labels(&info.labels)),
                 labels: info.labels,
                 backing_image: info.backing_image.unwrap_or_default(),
                 ..listed
@@ -210,40 +251,47 @@ async fn list_volume(store: &Store, url: &str, volume: String) -> Result<Vec<Lis
 }
 
 /// Lists the backups in the target at `url`. A backup that cannot be parsed is listed with its error.
-pub async fn list(url: &str, as_of: Option<Timestamp>, only: Option<String>, format: Format) -> Result<()> {
-    let store = open(url, as_of, true).await?;
-    let lists = stream::iter(volumes(&store, only).await?).map(|volume| list_volume(&store, url, volume));
-    let all: Vec<Listed> = lists.buffered(CONCURRENCY).try_concat().await?;
+pub async fn list(url: &str, filter: &Filter, format: Format) -> Result<()> {
+    let store = open(url, filter.as_of, true).await?;
+    let all = list_backups(&store, url, filter).await?;
     if all.is_empty() {
         key::require_for(&store).await?;
     }
-    output::print(format, &["name", "volume", "state", "taken", "volume size", "data", "message"], &all, |listed| {
-        let taken = listed.snapshot_created_at.map(|time| format!("{time:.0}")).unwrap_or_default();
-        let message = match listed.backing_image.as_str() {
-            "" => listed.error.clone(),
-            image => format!("based on backing image {image}"),
-        };
-        let name = listed.name.clone();
-        let volume = listed.volume.clone();
-        let state = listed.state.to_owned();
-        vec![name, volume, state, taken, output::size(listed.volume_size), output::size(listed.size), message]
-    })
+    output::print(
+        format,
+        &["name", "volume", "claim", "state", "taken", "volume size", "data", "message"],
+        &all,
+        |listed| {
+            let taken = listed.snapshot_created_at.map(|time| format!("{time:.0}")).unwrap_or_default();
+            let message = match listed.backing_image.as_str() {
+                "" => listed.error.clone(),
+                image => format!("based on backing image {image}"),
+            };
+            let name = listed.name.clone();
+            let volume = listed.volume.clone();
+            let state = listed.state.to_owned();
+            vec![
+                name,
+                volume,
+                listed.claim.clone(),
+                state,
+                taken,
+                output::size(listed.volume_size),
+                output::size(listed.size),
+                message,
+            ]
+        },
+    )
 }
 
 /// Verifies backups in the target at `url`, and fails if any of them cannot be restored.
-pub async fn verify(
-    options: &GlobalOptions,
-    url: &str,
-    as_of: Option<Timestamp>,
-    only: Option<String>,
-    name: Option<String>,
-) -> Result<()> {
-    let store = open(url, as_of, false).await?;
+pub async fn verify(options: &GlobalOptions, url: &str, filter: &Filter, name: Option<String>) -> Result<()> {
+    let store = open(url, filter.as_of, false).await?;
     let mut reports = Vec::new();
     let transfer = Transfer { cancel: on_signals()?, ..Transfer::default() };
-    let mut other_images =
-        if only.is_none() && name.is_none() { store.list_backing_images().await? } else { Vec::new() };
-    for volume in volumes(&store, only).await? {
+    let is_everything = filter.volume.is_none() && !filter.needs_claims() && name.is_none();
+    let mut other_images = if is_everything { store.list_backing_images().await? } else { Vec::new() };
+    for volume in volumes(&store, filter, name.as_ref()).await? {
         let backups = store.list_backups(&volume).await?;
         if !backups.iter().any(|entry| name.as_ref().is_none_or(|name| entry.name == *name)) {
             continue;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use addax_api::backup_volume::BackupVerifyStatus;
 use addax_api::{Backup, BackupBackingImage, BackupVolume};
+use addax_client::backups::{claims, named};
 use anyhow::{Context as _, Result, ensure};
 use kube::{Client, ResourceExt};
 use serde::Serialize;
@@ -14,7 +15,7 @@ use serde_json::json;
 use super::Filter;
 use crate::commands::targets;
 use crate::commands::wait::{Step, follow};
-use crate::commands::{list, merge_spec, names, request_id};
+use crate::commands::{list, merge_spec, request_id};
 use crate::context::Context;
 use crate::output::{self, Format};
 
@@ -48,14 +49,17 @@ impl Report {
 pub async fn run(cx: &Context, name: Option<String>, mut filter: Filter, limit: Duration) -> Result<()> {
     let mut backup = String::new();
     if let Some(name) = name {
-        let at = names::find::<Backup>(&cx.client, &name, filter.volume.as_deref()).await?.0.location();
+        let all = list::<Backup>(&cx.client).await?;
+        let claims = claims(&cx.client).await?;
+        let found = named(&all, &claims, &name, filter.volume.as_deref())?;
+        let at = found.location();
         ensure!(
-            filter.matches(&at.backup_target, &at.volume),
+            filter.matches(found, &claims),
             "backup {name} belongs to volume {} in target {}, which does not match the options",
             at.volume,
             at.backup_target
         );
-        filter = Filter { target: Some(at.backup_target), volume: Some(at.volume), as_of: None };
+        filter = Filter { target: Some(at.backup_target), volume: Some(at.volume), ..Filter::default() };
         backup = at.backup;
     }
     let mut volumes = select(&cx.client, &filter).await?;
@@ -76,7 +80,7 @@ pub async fn run(cx: &Context, name: Option<String>, mut filter: Filter, limit: 
             ..Report::default()
         });
     }
-    if filter.volume.is_none() {
+    if filter.volume.is_none() && !filter.needs_claims() {
         reports.extend(verify_other_images(cx, &filter, limit).await?);
     }
     conclude(&reports, cx.format)
@@ -111,7 +115,16 @@ pub fn conclude(reports: &[Report], format: Format) -> Result<()> {
 
 async fn select(client: &Client, filter: &Filter) -> Result<Vec<BackupVolume>> {
     let mut volumes = list::<BackupVolume>(client).await?;
-    volumes.retain(|volume| filter.matches(&volume.spec.backup_target, &volume.spec.volume));
+    volumes.retain(|volume| filter.has_target(&volume.spec.backup_target));
+    if filter.needs_claims() {
+        let claims = claims(client).await?;
+        let backups = list::<Backup>(client).await?;
+        let selected = backups.iter().filter(|backup| filter.matches(backup, &claims));
+        let places: BTreeSet<_> = selected.map(|backup| (&backup.spec.backup_target, &backup.spec.volume)).collect();
+        volumes.retain(|volume| places.contains(&(&volume.spec.backup_target, &volume.spec.volume)));
+    } else if let Some(name) = &filter.volume {
+        volumes.retain(|volume| volume.spec.volume == *name);
+    }
     Ok(volumes)
 }
 
@@ -142,7 +155,7 @@ async fn verify_other_images(cx: &Context, filter: &Filter, limit: Duration) -> 
         let last = image.status.as_ref().and_then(|status| status.verify.as_ref());
         let is_due = covered.insert((backup_target.clone(), backing_image.clone()))
             || last.is_some_and(|last| last.bad_blocks > 0);
-        if filter.matches(&backup_target, "") && is_due {
+        if filter.has_target(&backup_target) && is_due {
             let result = verify_image(cx, &image.name_any(), &backing_image, limit).await;
             let result =
                 result.unwrap_or_else(|error| BackupVerifyStatus { error: format!("{error:#}"), ..Default::default() });

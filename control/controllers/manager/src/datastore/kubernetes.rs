@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use addax_api::NAMESPACE;
+use addax_api::claim::ClaimSpec;
 use addax_api::kubernetes::{CSI_DRIVER, SETTINGS_CONFIG_MAP, TAINT_UNREACHABLE, budget_name};
 use addax_plan::model::action::{Key, Kind};
 use addax_plan::model::kubernetes::{KubeNode, NodeView, PersistentVolume, Pod};
@@ -206,7 +207,8 @@ fn persistent_volume(object: &DynamicObject) -> Option<(String, PersistentVolume
         .zip(spec["claimRef"]["name"].as_str())
         .filter(|_| object.data["status"]["phase"] != "Released");
     let claim = claim.map(|(namespace, name)| format!("{namespace}/{name}")).unwrap_or_default();
-    Some((spec["csi"]["volumeHandle"].as_str()?.to_owned(), PersistentVolume { name: object.name_any(), claim }))
+    let volume = PersistentVolume { name: object.name_any(), claim, spec: ClaimSpec::of_persistent_volume(spec) };
+    Some((spec["csi"]["volumeHandle"].as_str()?.to_owned(), volume))
 }
 
 #[cfg(test)]

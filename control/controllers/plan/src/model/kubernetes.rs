@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use addax_api::claim::ClaimSpec;
 use addax_api::kubernetes::{DrainPolicy, Workload};
 use addax_api::{Node, Replica, ResourceExt, Volume};
 
@@ -76,6 +77,8 @@ pub struct PersistentVolume {
     pub name: String,
     /// Its PersistentVolumeClaim, as `namespace/name`; empty if it has none.
     pub claim: String,
+    /// The properties that a claim needs to use a copy of its data.
+    pub spec: ClaimSpec,
 }
 
 /// A write to a built-in Kubernetes object. All writes are idempotent.
@@ -137,7 +140,7 @@ impl Kubernetes {
     pub(crate) fn workload(&self, volume: &Volume) -> Option<Workload> {
         let known = || volume.status.as_ref()?.kubernetes.clone();
         let Some(volumes) = &self.volumes else { return known() };
-        let PersistentVolume { name, claim } = volumes.get(&volume.name_any())?.clone();
+        let PersistentVolume { name, claim, spec } = volumes.get(&volume.name_any())?.clone();
         let mut pods: Vec<String> = match volume.node().map(|node| self.nodes.get(node)?.pods.as_ref()) {
             None => Vec::new(),
             Some(None) => known().unwrap_or_default().pods,
@@ -147,7 +150,12 @@ impl Kubernetes {
         };
         pods.sort();
         pods.truncate(PODS_MAX);
-        Some(Workload { persistent_volume: name, persistent_volume_claim: claim, pods })
+        Some(Workload {
+            persistent_volume: name,
+            persistent_volume_claim: claim,
+            claim_spec: Some(Box::new(spec)),
+            pods,
+        })
     }
 }
 

@@ -62,8 +62,13 @@ fn with_pods(mut world: World, copies: &[&str]) -> World {
         ..Pod::default()
     };
     world.view("n1").pods = Some(["Job", "ReplicaSet", "StatefulSet"].map(|kind| (kind.to_owned(), pod(kind))).into());
-    world.truth.kubernetes.volumes =
-        Some([("v".to_owned(), PersistentVolume { name: "p".to_owned(), claim: "a/c".to_owned() })].into());
+    world.truth.kubernetes.volumes = Some(
+        [(
+            "v".to_owned(),
+            PersistentVolume { name: "p".to_owned(), claim: "a/c".to_owned(), ..PersistentVolume::default() },
+        )]
+        .into(),
+    );
     world.declare_on("v", copies, |_| {});
     world.want("v", Some("n1"));
     world.settle();
