@@ -259,7 +259,8 @@ impl Controller {
         let mut spec = room.spec(&class, capacity::size(range, least, overhead)? + overhead)?;
         spec.source =
             snapshot.map(|snapshot| VolumeSource { snapshot, full: !parameters::is_linked(&origin.parameters) });
-        spec.instant_restore = from_backup.is_some() && parameters::is_instant(&origin.parameters, location.is_none());
+        let is_automatic = location.is_none() && origin.parameters.contains_key(parameters::RESTORE_FROM_TARGET);
+        spec.instant_restore = from_backup.is_some() && parameters::is_instant(&origin.parameters, is_automatic);
         spec.from_backup = from_backup;
         room.require(&self.objects, name, &spec).await?;
         let mut volume = Volume::new(name, spec);

@@ -188,6 +188,14 @@ after() {
 	starts_empty other data-db-0 ''
 	eventually has_count volumes "$nodes"
 
+	step "the newest backup of a claim is restored as a claim of another namespace"
+	addax backup restore default/data-db-0/latest --claim other/copy
+	await 'jsonpath={.status.phase}=Bound' -n other pvc/copy
+	is "the backup of other/copy" "$(volume_field other copy spec.fromBackup.id)" "$(volume_field default data-db-0 spec.fromBackup.id)"
+	kubectl -n other delete pvc copy
+	eventually has_count volumes "$nodes"
+	addax trash rm --all --yes
+
 	step "the job keeps the lost cluster's backups until they are handed over"
 	for pod in "${pods[@]}"; do eventually has_field "$pod" status.restore.phase restored; done
 	run_nightly_job

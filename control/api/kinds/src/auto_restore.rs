@@ -13,7 +13,8 @@ use crate::history::Ancestor;
 
 /// Annotation of a claim: with the value `true`, the claim starts empty.
 pub const ANNOTATION_START_EMPTY: &str = "addax.io/start-empty";
-/// Annotation of a claim: the name of the claim's own backup from which it starts, instead of the newest one.
+/// Annotation of a claim: the name of the claim's own backup from which it starts, instead of the newest one. With any
+/// StorageClass, it can also be the ID of a backup that has the [`restore_label`](crate::claim::restore_label) of the namespace.
 pub const ANNOTATION_START_FROM: &str = "addax.io/start-from-backup";
 /// Annotation of a Volume whose claim has chosen its contents: the histories of the claim that this choice has ended, as
 /// a JSON list of [`Ancestor`].

@@ -1,7 +1,7 @@
 //! Decides, without I/O, from which backup a new claim starts.
 //!
 //! *Invariants.*
-//! - Only a backup that records the namespace and the name of the claim is chosen.
+//! - Only a backup that records the namespace and the name of the claim is chosen, unless an operator has permitted another.
 //! - The newest backup follows ancestry across volume names ("identity, not names", rule 29).
 //! - A claim starts empty only if an initialized store was listed completely, and has no backup of it (rule 42).
 //! - An older backup is never a fallback, and neither is any backup while the cluster may hold newer data.
@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use addax_api::auto_restore::{ANNOTATION_START_EMPTY, ANNOTATION_START_FROM, LABEL_CLAIM_HASH};
 use addax_api::backup::{BackupState, CONDITION_READY, REASON_UNREADABLE};
 use addax_api::backup_target::{CONDITION_AVAILABLE, CONDITION_HIDDEN_BACKUPS, CONDITION_LIMITED};
-use addax_api::claim::ClaimName;
+use addax_api::claim::{ClaimName, restore_label};
 use addax_api::description::VolumeDescription;
 use addax_api::history::{ANCESTORS_MAX, Ancestor, Entry, History, sequence};
 use addax_api::reason::DiskReason;
@@ -217,6 +217,18 @@ pub fn decide<'a>(
     Local { claim, own: &own, newest }.require_nothing_newer(view, volume)?;
     require_disks_read(view)?;
     newest.map(|newest| intact(newest.backup)).transpose()
+}
+
+/// Returns the intact backup with this ID, if `addax backup restore` has permitted the claim's namespace to restore it.
+pub fn permitted<'a>(backups: &'a [Backup], claim: &ClaimName, id: &str) -> Option<&'a Backup> {
+    let label = restore_label(&claim.namespace);
+    backups.iter().find(|backup| {
+        backup.id() == id
+            && backup.labels().contains_key(&label)
+            && backup.state() == BackupState::Completed
+            && !is_deleting(*backup)
+            && intact(backup).is_ok()
+    })
 }
 
 fn find_named<'a>(own: &[&'a Backup], named: &str) -> Result<&'a Backup, Wait> {

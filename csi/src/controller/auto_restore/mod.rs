@@ -3,6 +3,8 @@
 //! *Flow.* The driver has the target listed, reads the objects, and lets `decide` choose. It reports the outcome in one
 //! event for each claim, from which `addax status` learns which claims wait.
 //!
+//! With any StorageClass, a claim can instead name the ID of a backup that its namespace may restore (ADR 111).
+//!
 //! *Invariant.* The choice is made only while the Volume does not exist, and is recorded by identity in its
 //! `spec.fromBackup`. A repeated call therefore never chooses again (rules 29 and 30).
 //!
@@ -27,7 +29,7 @@ use addax_api::name::{MAX_LABEL, validate_label};
 use addax_api::{Backup, BackupTarget, NAMESPACE, Replica, Resource, ResourceExt, Time, Volume};
 use addax_plan::description::claim_hash;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Event;
+use k8s_openapi::api::core::v1::{Event, PersistentVolumeClaim};
 use serde_json::json;
 use tonic::{Code, Status};
 
@@ -62,6 +64,16 @@ pub struct Start {
     pub backup: Option<Backup>,
     pub labels: Map,
     pub annotations: Map,
+}
+
+impl Start {
+    /// Records that the claim has chosen these contents over all its earlier backups.
+    fn supersede(&mut self, backups: &[Backup], claim: &ClaimName) {
+        let ends = decide::history_ends(backups, claim);
+        if !ends.is_empty() {
+            self.annotations.insert(ANNOTATION_SUPERSEDES.to_owned(), json!(ends).to_string());
+        }
+    }
 }
 
 /// The first contents that a claim asks for.
@@ -102,6 +114,27 @@ impl Controller {
         let claim = get("namespace").zip(get("name")).and_then(|(namespace, name)| ClaimName::new(namespace, name));
         let mut start = Start::default();
         start.labels.extend(claim.as_ref().map(|claim| (LABEL_CLAIM_HASH.to_owned(), claim_hash(claim))));
+        let object = match &claim {
+            Some(claim) => trash::find_claim(&self.objects, &claim.namespace, &claim.name).await?.unwrap_or_default(),
+            None => PersistentVolumeClaim::default(),
+        };
+        if let Some((claim, id)) = claim.as_ref().zip(object.annotations().get(ANNOTATION_START_FROM))
+            && !has_source
+        {
+            let backups: Vec<Backup> = self.objects.list("").await?;
+            if let Some(backup) = decide::permitted(&backups, claim, id) {
+                start.supersede(&backups, claim);
+                start.backup = Some(backup.clone());
+                return Ok(start);
+            }
+            if !parameters.contains_key(RESTORE_FROM_TARGET) {
+                return Err(Status::failed_precondition(format!(
+                    "annotation {ANNOTATION_START_FROM} is {id:?}, which is not the ID of an intact backup that namespace \
+                     {} may restore; delete the claim, and create it with `addax backup restore`",
+                    claim.namespace
+                )));
+            }
+        }
         let Some(target) = parameters.get(RESTORE_FROM_TARGET) else { return Ok(start) };
         validate_label(RESTORE_FROM_TARGET, target, MAX_LABEL)
             .map_err(|error| Status::invalid_argument(format!("parameter {error}")))?;
@@ -110,7 +143,6 @@ impl Controller {
                 "parameter {RESTORE_FROM_TARGET} needs the name of a claim; run the provisioner with --extra-create-metadata"
             ))
         })?;
-        let object = trash::find_claim(&self.objects, &claim.namespace, &claim.name).await?.unwrap_or_default();
         // A generic ephemeral volume is empty by definition.
         if trash::belongs_to_pod(&object) {
             return Ok(start);
@@ -131,9 +163,8 @@ impl Controller {
             }
             view.backups
         };
-        let ends = if request == Request::Newest { Vec::new() } else { decide::history_ends(&backups, &claim) };
-        if !ends.is_empty() {
-            start.annotations.insert(ANNOTATION_SUPERSEDES.to_owned(), json!(ends).to_string());
+        if request != Request::Newest {
+            start.supersede(&backups, &claim);
         }
         let outcome = match &start.backup {
             Some(backup) => format!("starts from backup {} of volume {}", backup.name_any(), backup.spec.volume),

@@ -298,3 +298,16 @@ fn a_claim_asks_for_one_kind_of_start() {
         assert_eq!(Request::parse(&annotations, has_source).ok(), expected, "{given:?}");
     }
 }
+
+#[test]
+fn the_id_of_a_backup_is_accepted_only_in_a_namespace_that_may_restore_it() {
+    let mut view = View::default();
+    add(&mut view, "a1", "other/db", &[])
+        .labels_mut()
+        .insert(addax_api::claim::restore_label("shop"), "true".to_owned());
+    add(&mut view, "a2", "other/db", &[]);
+    for (claim, id, expected) in [("shop/db", "a1", true), ("shop/db", "a2", false), ("third/db", "a1", false)] {
+        let found = decide::permitted(&view.backups, &ClaimName::parse(claim).unwrap(), id);
+        assert_eq!(found.is_some(), expected, "{claim} {id}");
+    }
+}
