@@ -25,7 +25,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: {{- include "addax.clusterMetadata" (list $ "addax-manager") | nindent 2 }}
 rules:
-  - { apiGroups: [""], resources: [nodes, persistentvolumes, pods], verbs: [list, watch] }
+  - { apiGroups: [""], resources: [nodes, persistentvolumeclaims, persistentvolumes, pods], verbs: [list, watch] }
   {{- $fast := include "addax.fastPodFailover" . }}
   {{- if or $fast (has (get .Values.settings "node-down-pod-deletion-policy") (list "statefulset" "deployment" "both")) }}
   - { apiGroups: [""], resources: [pods], verbs: [delete] }

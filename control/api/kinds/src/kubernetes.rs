@@ -1,5 +1,7 @@
 //! Names of the built-in Kubernetes objects that Addax uses, and the status that it derives from them.
 
+use std::collections::BTreeMap;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -72,6 +74,10 @@ pub struct Workload {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     pub pods: Vec<String>,
+    /// Labels of the PersistentVolumeClaim that select recurring jobs. A label of the Volume overrides the one with the same key.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(extend("maxProperties" = 64))]
+    pub job_labels: BTreeMap<String, String>,
 }
 
 /// Condition that a node drain waits for, in addition to the detachment of the node's volumes.

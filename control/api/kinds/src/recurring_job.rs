@@ -6,7 +6,8 @@
 //!
 //! *Volume selection.* A job applies to volumes with the label `recurring-job.addax.io/<job>: enabled`, or with
 //! `recurring-job-group.addax.io/<group>: enabled` for one of its groups. A volume with neither kind of label belongs
-//! to the group `default`.
+//! to the group `default`. The labels of its PersistentVolumeClaim count too, and the backup jobs of the group `default`
+//! also apply to a volume whose labels select no backup job (ADR 112).
 
 use std::collections::BTreeMap;
 
@@ -24,6 +25,8 @@ pub const LABEL_JOB_PREFIX: &str = "recurring-job.addax.io/";
 pub const LABEL_GROUP_PREFIX: &str = "recurring-job-group.addax.io/";
 /// Value that activates a job or group label.
 pub const LABEL_ENABLED: &str = "enabled";
+/// Value of a job or group label that excludes the volume.
+pub const LABEL_DISABLED: &str = "disabled";
 /// Group of the volumes that have no job or group label.
 pub const DEFAULT_GROUP: &str = "default";
 /// Label that names the job that took a snapshot. A snapshot without it was created by a user.
@@ -31,6 +34,11 @@ pub const LABEL_TAKEN_BY: &str = "addax.io/recurring-job";
 
 /// Condition: whether the schedule is active.
 pub const CONDITION_SCHEDULED: &str = "Scheduled";
+
+/// Whether the key of a label names a job or a group.
+pub fn is_job_label(key: &str) -> bool {
+    key.starts_with(LABEL_JOB_PREFIX) || key.starts_with(LABEL_GROUP_PREFIX)
+}
 
 /// Task and schedule of the job.
 #[derive(CustomResource, Clone, Debug, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
@@ -50,6 +58,7 @@ pub const CONDITION_SCHEDULED: &str = "Scheduled";
     printcolumn(name = "Schedule", type_ = "string", json_path = ".spec.schedule"),
     printcolumn(name = "Time Zone", type_ = "string", json_path = ".spec.timeZone"),
     printcolumn(name = "Groups", type_ = "string", json_path = ".spec.groups"),
+    printcolumn(name = "Volumes", type_ = "integer", json_path = ".status.volumes"),
     printcolumn(name = "Scheduled", type_ = "string", json_path = ".status.conditions[?(@.type==\"Scheduled\")].status"),
     printcolumn(name = "Last Run", type_ = "date", json_path = ".status.lastScheduleTime"),
     printcolumn(name = "Next Run", type_ = "string", json_path = ".status.nextScheduleTime"),
@@ -93,7 +102,8 @@ pub struct RecurringJobSpec {
     pub starting_deadline_seconds: i64,
 
     /// Groups of volumes to which the job applies, in addition to the volumes that are labeled with the job itself. The
-    /// group `default` contains all volumes without a job or group label.
+    /// group `default` contains all volumes without a job or group label. For the task `backup`, it also contains those whose
+    /// labels select no backup job, unless they disable that group.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(
         length(max = 16),
@@ -214,6 +224,11 @@ pub struct RecurringJobStatus {
     /// Node whose manager reconciles this object.
     #[serde(default, rename = "ownerID", skip_serializing_if = "String::is_empty")]
     pub owner_id: String,
+
+    /// Number of volumes that the job covers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 0, max = 2000000000))]
+    pub volumes: Option<u32>,
 
     /// Active schedule and its time zone. Unset if no schedule is active.
     #[serde(default, skip_serializing_if = "String::is_empty")]

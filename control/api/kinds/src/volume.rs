@@ -820,6 +820,16 @@ pub struct VolumeStatus {
     #[schemars(extend("maxProperties" = 64))]
     pub recurring_jobs: JobRuns,
 
+    /// Recurring jobs that back up the volume on a schedule. Suspended jobs are not listed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 64), inner(length(max = 63)))]
+    pub backup_jobs: Vec<String>,
+
+    /// Whether the labels of the volume or its PersistentVolumeClaim select a backup job. Otherwise, the backup jobs of the group
+    /// `default` apply.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub selects_backup_job: bool,
+
     /// Conditions of the volume.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use addax_api::recurring_job::{
-    CONDITION_SCHEDULED, DEFAULT_GROUP, JobPhase, JobRun, LABEL_ENABLED, LABEL_GROUP_PREFIX, LABEL_JOB_PREFIX, Task,
+    CONDITION_SCHEDULED, JobPhase, JobRun, LABEL_DISABLED, LABEL_ENABLED, LABEL_GROUP_PREFIX, LABEL_JOB_PREFIX, Task,
 };
 use addax_api::{RecurringJob, RecurringJobSpec, Volume, condition, name};
-use addax_plan::recurring::{is_busy, is_for, run_of, schedule};
+use addax_plan::recurring::coverage::{Cluster, covered};
+use addax_plan::recurring::{is_busy, report_coverage, run_of, schedule};
 use anyhow::{Context as _, Result, bail};
 use clap::{Args, Subcommand, ValueEnum};
 use jiff::Timestamp;
@@ -26,13 +27,13 @@ pub enum RecurringJobCommand {
     #[command(
         after_help = "Example: addax recurring-job create nightly --schedule '0 3 * * *' --time-zone Europe/Vienna \
          --group default --retain 7\n\nThe group `default` contains all volumes that have no job or group \
-         labels. Use `assign` to add a volume to a job or another group."
+         labels, and its backup jobs also cover those that select no other backup job. Use `assign` to add a volume to a job or another group."
     )]
     Create(CreateArgs),
     /// Change a job's schedule, groups, retention or limits. The task of a job cannot be changed.
     #[command(after_help = "Example: addax recurring-job set nightly --schedule '0 4 * * *' --retain 14")]
     Set(SetArgs),
-    /// List recurring jobs.
+    /// List recurring jobs, with the number of volumes that each covers.
     #[command(after_help = "Example: addax recurring-job list -o json")]
     List,
     /// Show a job and its progress on each of its volumes.
@@ -68,12 +69,20 @@ pub enum RecurringJobCommand {
         /// Name of the job.
         name: String,
     },
-    /// Assign jobs or groups to a volume. The volume leaves the group `default` unless that group is assigned too.
+    /// Assign jobs or groups to a volume. The volume leaves the group `default` unless that group is assigned too, but keeps that
+    /// group's backup jobs unless it gets another backup job.
     #[command(after_help = "Example: addax recurring-job assign data --job hourly --group default")]
     Assign(AssignArgs),
     /// Remove jobs or groups from a volume.
     #[command(after_help = "Example: addax recurring-job unassign data --job hourly")]
-    Unassign(AssignArgs),
+    Unassign {
+        #[command(flatten)]
+        args: AssignArgs,
+        /// Set the labels to `disabled` instead of removing them. This overrides the same labels of the volume's
+        /// PersistentVolumeClaim. With `--group default`, it ends the backups of that group.
+        #[arg(long)]
+        disable: bool,
+    },
     /// Delete a job. Its snapshots and backups are kept.
     #[command(after_help = "Example: addax recurring-job delete nightly")]
     Delete {
@@ -206,27 +215,90 @@ impl From<TaskChoice> for Task {
     }
 }
 
+/// Runs a subcommand, and warns about the scheduled runs that it has ended.
 pub async fn run(cx: &Context, command: RecurringJobCommand) -> Result<()> {
+    use RecurringJobCommand::{List, RunNow, Show};
+    if matches!(command, List | Show { .. } | RunNow { .. }) {
+        return execute(cx, command).await;
+    }
+    let before = Listing::load(&cx.client).await?;
+    execute(cx, command).await?;
+    let after = Listing::load(&cx.client).await?;
+    for loss in before.cluster().losses(after.cluster()) {
+        eprintln!("warning: {loss}");
+    }
+    Ok(())
+}
+
+/// All jobs and volumes. Coverage is computed from them, because the statuses follow a change with a delay.
+struct Listing {
+    jobs: Vec<RecurringJob>,
+    volumes: Vec<Volume>,
+}
+
+impl Listing {
+    async fn load(client: &Client) -> Result<Self> {
+        Ok(Self { jobs: list(client).await?, volumes: list(client).await? })
+    }
+
+    fn cluster(&self) -> Cluster<'_> {
+        Cluster { jobs: &self.jobs, volumes: &self.volumes }
+    }
+
+    fn volumes_of(&self, job: &RecurringJob) -> Vec<&Volume> {
+        covered(job, &Vec::from_iter(&self.jobs), &self.volumes)
+    }
+
+    /// Returns the job with its current number of volumes.
+    fn counted(&self, job: &RecurringJob) -> RecurringJob {
+        let mut job = job.clone();
+        let count = self.volumes_of(&job).len();
+        report_coverage(job.spec.task, job.status.get_or_insert_default(), count, Timestamp::now());
+        job
+    }
+
+    fn runs(&self, job: &RecurringJob) -> Vec<VolumeRun> {
+        let volumes = self.volumes_of(job).into_iter().filter(|_| job.spec.task != Task::SystemBackup);
+        volumes.map(|volume| VolumeRun { volume: volume.name_any(), run: run_of(job, volume).cloned() }).collect()
+    }
+}
+
+/// Prints a job that was created or changed.
+async fn print_changed(cx: &Context, job: &RecurringJob) -> Result<()> {
+    let listing = Listing::load(&cx.client).await?;
+    let name = job.name_any();
+    if job.spec.task != Task::SystemBackup && job.spec.groups.is_empty() && listing.volumes_of(job).is_empty() {
+        eprintln!(
+            "note: recurring job {name} covers no volume; run `addax recurring-job assign VOLUME --job {name}`, or `addax \
+             recurring-job set {name} --groups default`"
+        );
+    }
+    cx.print(&HEADER, &[listing.counted(job)], row)
+}
+
+async fn execute(cx: &Context, command: RecurringJobCommand) -> Result<()> {
     let client = &cx.client;
     let jobs = api::<RecurringJob>(client);
     match command {
-        RecurringJobCommand::Create(args) => {
-            let made = create(client, args).await?;
-            cx.print(&HEADER, &[made], row)
+        RecurringJobCommand::Create(args) => print_changed(cx, &create(client, args).await?).await,
+        RecurringJobCommand::Set(args) => print_changed(cx, &set(client, &args).await?).await,
+        RecurringJobCommand::List => {
+            let listing = Listing::load(client).await?;
+            cx.print(&HEADER, &Vec::from_iter(listing.jobs.iter().map(|job| listing.counted(job))), row)
         }
-        RecurringJobCommand::Set(args) => cx.print(&HEADER, &[set(client, &args).await?], row),
-        RecurringJobCommand::List => cx.print(&HEADER, &list::<RecurringJob>(client).await?, row),
         RecurringJobCommand::Show { name } => {
             let job = require(client, &name).await?;
-            show(&job, &runs(client, &job).await?, cx.format)
+            let listing = Listing::load(client).await?;
+            show(&listing.counted(&job), &listing.runs(&job), cx.format)
         }
         RecurringJobCommand::RunNow { name, no_wait, timeout } => {
             require(client, &name).await?;
             let bar = cx.progress(format!("{name}: running"));
             let job = run_now(client, &name, (!no_wait).then(|| Duration::from_secs(timeout))).await?;
             bar.finish_and_clear();
-            let runs = runs(client, &job).await?;
-            show(&job, &runs, cx.format)?;
+            let listing = Listing::load(client).await?;
+            let runs = listing.runs(&job);
+            show(&listing.counted(&job), &runs, cx.format)?;
             let failed: Vec<&str> = runs.iter().filter(|run| run.is_failed()).map(|run| run.volume.as_str()).collect();
             if !no_wait && !failed.is_empty() {
                 bail!("{name}: failed on {}", failed.join(", "));
@@ -236,7 +308,7 @@ pub async fn run(cx: &Context, command: RecurringJobCommand) -> Result<()> {
         RecurringJobCommand::Suspend { name } => change(client, &name, json!({ "suspend": true })).await,
         RecurringJobCommand::Resume { name } => change(client, &name, json!({ "suspend": false })).await,
         RecurringJobCommand::Assign(args) => label(client, args, Some(LABEL_ENABLED)).await,
-        RecurringJobCommand::Unassign(args) => label(client, args, None).await,
+        RecurringJobCommand::Unassign { args, disable } => label(client, args, disable.then_some(LABEL_DISABLED)).await,
         RecurringJobCommand::Delete { name } => {
             require(client, &name).await?;
             jobs.delete(&name, &DeleteParams::default()).await.map_err(api_error)?;
@@ -318,7 +390,7 @@ async fn run_now(client: &Client, job: &str, limit: Option<Duration>) -> Result<
 }
 
 async fn label(client: &Client, args: AssignArgs, value: Option<&str>) -> Result<()> {
-    existing::<Volume>(client, &args.volume).await?;
+    let volume = existing::<Volume>(client, &args.volume).await?;
     for job in args.jobs.iter().filter(|_| value.is_some()) {
         require(client, job).await?;
     }
@@ -330,10 +402,18 @@ async fn label(client: &Client, args: AssignArgs, value: Option<&str>) -> Result
     let labels: BTreeMap<String, Option<&str>> = jobs.chain(groups).map(|label| (label, value)).collect();
     let patch = Patch::Merge(json!({ "metadata": { "labels": labels } }));
     api::<Volume>(client).patch(&args.volume, &PatchParams::default(), &patch).await.map_err(api_error)?;
+    let claim = volume.status.and_then(|status| status.kubernetes).unwrap_or_default();
+    for label in labels.keys().filter(|label| value.is_none() && claim.job_labels.contains_key(*label)) {
+        let claim = &claim.persistent_volume_claim;
+        eprintln!(
+            "warning: PersistentVolumeClaim {claim} still has the label {label}; remove it there, or pass --disable"
+        );
+    }
     Ok(())
 }
 
-const HEADER: [&str; 8] = ["name", "task", "schedule", "time zone", "groups", "state", "last run", "next run"];
+const HEADER: [&str; 9] =
+    ["name", "task", "schedule", "time zone", "groups", "volumes", "state", "last run", "next run"];
 
 fn row(job: &RecurringJob) -> Vec<String> {
     let status = job.status.clone().unwrap_or_default();
@@ -345,6 +425,7 @@ fn row(job: &RecurringJob) -> Vec<String> {
         job.spec.schedule.clone(),
         job.spec.time_zone.clone(),
         job.spec.groups.join(","),
+        status.volumes.unwrap_or(0).to_string(),
         state,
         output::time(status.last_schedule_time.as_ref()),
         output::time(status.next_schedule_time.as_ref()),
@@ -367,12 +448,6 @@ impl VolumeRun {
     }
 }
 
-async fn runs(client: &Client, job: &RecurringJob) -> Result<Vec<VolumeRun>> {
-    let mut of = list::<Volume>(client).await?;
-    of.retain(|volume| is_for(job, volume));
-    Ok(of.iter().map(|volume| VolumeRun { volume: volume.name_any(), run: run_of(job, volume).cloned() }).collect())
-}
-
 fn show(job: &RecurringJob, runs: &[VolumeRun], format: Format) -> Result<()> {
     if format != Format::Table {
         let both = json!({ "job": job, "volumes": runs });
@@ -389,10 +464,6 @@ fn show(job: &RecurringJob, runs: &[VolumeRun], format: Format) -> Result<()> {
         return Ok(());
     }
     if runs.is_empty() {
-        println!(
-            "\nthe job has no volumes; add one with `addax recurring-job assign` (unassigned volumes belong \
-             to the group {DEFAULT_GROUP})"
-        );
         return Ok(());
     }
     println!();

@@ -7,7 +7,7 @@
 //! deleted as soon as the image is stored, has failed or is deleted.
 
 use addax_api::backing_image::{ImportStatus, LABEL_IMPORT};
-use addax_api::recurring_job::{LABEL_ENABLED, LABEL_GROUP_PREFIX};
+use addax_api::recurring_job::{DEFAULT_GROUP, LABEL_DISABLED, LABEL_GROUP_PREFIX};
 use addax_api::restore::TICKET;
 use addax_api::volume::{CONDITION_SCHEDULED, VolumeState, valid_sector_size};
 use addax_api::volume_attachment::{Ticket, TicketParameters, TicketType};
@@ -166,8 +166,7 @@ impl<'a> Import<'_, 'a> {
         };
         let mut volume = Volume::new(&self.image.staging_volume(), spec);
         volume.labels_mut().insert(LABEL_IMPORT.to_owned(), name(self.image).to_owned());
-        // A group of its own keeps the volume out of the default group of recurring jobs.
-        volume.labels_mut().insert(format!("{LABEL_GROUP_PREFIX}addax-import"), LABEL_ENABLED.to_owned());
+        volume.labels_mut().insert(format!("{LABEL_GROUP_PREFIX}{DEFAULT_GROUP}"), LABEL_DISABLED.to_owned());
         volume
     }
 

@@ -199,11 +199,22 @@ pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {
             keys.extend(reclaiming(observed));
         }
         Kind::RecurringJob => {
+            // A backup job can take volumes from those of the group `default`.
+            keys.extend(all_of(observed, Kind::RecurringJob));
             let volumes = recurring::volumes_of(observed, name);
             keys.extend(volumes.map(|volume| Key::new(Kind::Volume, &volume.reference().name)));
         }
     }
     keys
+}
+
+/// The jobs that count this object among their volumes. Reconcile those that differ before and after a change. Most changes of a
+/// volume affect none, and each job visits all volumes.
+pub fn covering_jobs(observed: &Observed, key: &Key) -> BTreeSet<Key> {
+    let volume = observed.volumes.get(&key.name).filter(|_| key.kind == Kind::Volume);
+    let jobs =
+        volume.into_iter().flat_map(|volume| recurring::coverage::jobs_of(observed.recurring_jobs.iter(), volume));
+    jobs.map(|job| Key::new(Kind::RecurringJob, &job.reference().name)).collect()
 }
 
 /// The objects that may be waiting for the deletion of a clone of this replica: the replica and its volume's snapshots.

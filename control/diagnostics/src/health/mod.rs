@@ -239,6 +239,7 @@ pub fn render(report: &Report) -> String {
     lines.extend(counts.map(|(name, count, state)| format!("  {name:12} {} of {} {state}", count.ok, count.total)));
     lines.extend(report.single_points_of_failure.as_deref().map(tolerance::sentence));
     lines.extend(rebuild_space::sentence(&report.nodes_without_rebuild_space));
+    lines.extend(report.coverage.sentences());
     for finding in report.findings.iter().take(FINDINGS_MAX) {
         let label = match finding.severity {
             Severity::Ok => "Note",

@@ -21,7 +21,7 @@ use addax_api::{
 };
 use addax_plan::backup_health::{DueRun, lock_problem, standby_problem, system_backup_problem};
 use addax_plan::failover::is_isolated;
-use addax_plan::recurring::target_of;
+use addax_plan::recurring::{coverage, target_of};
 use addax_plan::usability::{self, Component};
 use addax_standalone::failover::Unusable;
 use addax_standalone::member::EtcdState;
@@ -436,6 +436,9 @@ pub struct Report {
     pub single_points_of_failure: Option<Vec<SinglePoint>>,
     /// The nodes whose replicas the other nodes could not rebuild for lack of space.
     pub nodes_without_rebuild_space: Vec<String>,
+    /// The volumes without a backup job, and the jobs without a volume.
+    #[serde(flatten)]
+    pub coverage: coverage::Gaps,
     pub findings: Vec<Finding>,
     /// The kinds that the caller may not list.
     pub not_checked: Vec<String>,
@@ -467,6 +470,10 @@ impl Report {
                 rebuild_space::nodes_without_space(observed)
             } else {
                 Vec::new()
+            },
+            coverage: match is_current && observed.not_checked.is_empty() {
+                true => coverage::Cluster { jobs: &observed.jobs, volumes: &observed.volumes }.gaps(),
+                false => coverage::Gaps::default(),
             },
             findings,
             not_checked: observed.not_checked.clone(),

@@ -115,6 +115,7 @@ The cluster needs attention.
   Nodes        2 of 3 ready
   Disks        2 of 3 ready
   Volumes      0 of 10000 healthy
+10000 volumes have no backup job: v0, v1, v2, v3, v4 and 9995 more.
 Warning: Node n1 is down: the explanation.
   Its API server is affected too. 2 of 3 control nodes work, and the control plane needs 2.
   10000 volumes are degraded because of it: v0, v1, v2 and 9997 more.

@@ -2,7 +2,7 @@
 import { request } from "../api/http";
 import { create, list, patchSpec, remove } from "../api/objects";
 import type { BackingImage, EngineImage, RecurringJob, Setting } from "../api/types";
-import { duration, parseSeconds } from "../model/format";
+import { duration, parseSeconds, plural } from "../model/format";
 import { isTrue, nameOf } from "../model/objects";
 import { DEFINITIONS } from "../model/settings";
 import {
@@ -44,7 +44,7 @@ const JOB_OPTIONS: Field[] = [
     label: "Groups",
     type: "list",
     flag: "--group",
-    hint: "The group default contains all volumes without an assigned job or group.",
+    hint: "The group default contains all volumes without an assigned job or group. Its backup jobs also cover those without another backup job.",
   },
   { name: "retain", label: "Number to keep", type: "number", flag: "--retain", placeholder: "0 (unlimited)" },
   { ...TARGET, visible: ({ task }) => isBackup(task) },
@@ -90,6 +90,12 @@ export const createJob: Action = {
 /** The values that emptied fields stand for. */
 const UNSET: Values = { retain: "0", retainSeconds: "0s", fullBackupInterval: "0", timeZone: "UTC", concurrency: "5" };
 
+/** Warns that a change ends the backups of a job's volumes. */
+const endedBackups = ({ spec, status }: RecurringJob) =>
+  isBackup(spec.task) && !spec.suspend && status?.volumes
+    ? `The job will no longer back up its ${plural(status.volumes, "volume")}.`
+    : "";
+
 function editJob(job: RecurringJob): Action {
   const name = nameOf(job);
   const { spec } = job;
@@ -116,6 +122,10 @@ function editJob(job: RecurringJob): Action {
     title: `Edit job ${name}`,
     description: `The task remains ${spec.task}. If you lower a retention limit, the next run deletes what exceeds it.`,
     fields,
+    warning: (values) =>
+      isBackup(spec.task) && "groups" in specOf(fields.filter((field) => field.name === "groups"), values)
+        ? "The job will no longer back up the volumes of a group that you remove."
+        : "",
     command: (values) => addax("recurring-job set", name, ...flagsOf(fields, filled(values))),
     async run(values) {
       const changes = specOf(fields, filled(values));
@@ -139,12 +149,18 @@ export function jobActions(job: RecurringJob): Actions {
     change("Run now", "run-now", "The job runs once, outside its schedule.", () => ({ runNow: requestId() })),
     job.spec.suspend
       ? change("Resume", "resume", "Skipped runs are not made up.", () => ({ suspend: false }))
-      : change("Suspend", "suspend", "Scheduled runs are skipped until you resume the job.", () => ({ suspend: true })),
+      : {
+          ...change("Suspend", "suspend", "Scheduled runs are skipped until you resume the job.", () => ({
+            suspend: true,
+          })),
+          warning: () => endedBackups(job),
+        },
     {
       label: "Delete",
       title: `Delete job ${name}`,
       confirm: name,
       description: "The snapshots and backups of the job are kept.",
+      warning: () => endedBackups(job),
       command: () => addax("recurring-job delete", name),
       run: () => remove("RecurringJob", job),
     },

@@ -340,7 +340,9 @@ export function assignJobs(volume: Volume, assign = true): Action {
     label,
     title: `${label}: volume ${nameOf(volume)}`,
     fields,
-    description: "A volume belongs to the group `default` while it has no assigned job or group.",
+    description:
+      "A volume belongs to the group `default` while it has no assigned job or group. " +
+      "It keeps the backup jobs of that group unless another backup job is assigned.",
     command: (values) =>
       addax(`recurring-job ${assign ? "assign" : "unassign"}`, nameOf(volume), ...flagsOf(fields, values)),
     async run({ job, groups }) {

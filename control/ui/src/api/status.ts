@@ -25,6 +25,7 @@ export interface Report {
   health?: Severity;
   findings: Finding[];
   nodesWithoutRebuildSpace?: string[];
+  volumesWithoutBackupJob?: number;
   notChecked?: string[];
 }
 

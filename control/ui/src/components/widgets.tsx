@@ -26,6 +26,7 @@ const TONES = {
     "warning",
     "disabled",
     "suspended",
+    "no volumes",
     "out of sync",
     "quarantined",
     "reconnecting",

@@ -103,6 +103,9 @@ export function Dashboard() {
           {withoutRebuildSpace && (
             <Note>The cluster lacks the space to rebuild its replicas after the loss of {withoutRebuildSpace}.</Note>
           )}
+          {!!report?.volumesWithoutBackupJob && (
+            <Note>Volumes without a backup job: {count(report.volumesWithoutBackupJob)}.</Note>
+          )}
           {notChecked && <Note>These kinds were not checked, because you may not list them: {notChecked}.</Note>}
         </Stack>
       </Section>

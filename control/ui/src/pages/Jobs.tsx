@@ -22,6 +22,7 @@ const COLUMNS: Column<RecurringJob>[] = [
     ),
   },
   { title: "Groups", value: ({ spec }) => spec.groups?.join(", ") },
+  { title: "Volumes", value: ({ status }) => status?.volumes },
   {
     title: "Kept",
     value: ({ spec }) => spec.retain,

@@ -40,6 +40,7 @@ function facts(volume: Volume) {
     PersistentVolume: status?.kubernetes?.persistentVolume,
     Pods: status?.kubernetes?.pods?.join(", "),
     "Recurring jobs": jobs.join(", ") || "Group default",
+    "Backup jobs": status?.backupJobs?.join(", ") || "None",
     "Source snapshot": spec.source?.snapshot,
     "Backing image": spec.backingImage,
     "Restored backup": status?.restore?.restoredBackup,

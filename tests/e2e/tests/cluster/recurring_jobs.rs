@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use e2e::cluster::LocalCluster;
-use e2e::objects::wait;
+use e2e::objects::{Objects, wait};
 use nix::sys::signal::Signal;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -127,4 +127,29 @@ fn jobs_go_on_by_their_schedule_whoever_dies() {
     assert_eq!(list(&cluster, "one").len(), 4, "it is not in the default group");
     let table = cluster.cli(&["recurring-job", "list"]).unwrap();
     assert!(table.contains("tidy") && table.contains("ScheduleActive") && !table.contains("often"), "{table}");
+}
+
+#[test]
+#[ignore = "needs ADDAX_BIN_DIR"]
+fn a_snapshot_job_keeps_the_default_backups_and_their_end_is_reported() {
+    let cluster = LocalCluster::up(1).unwrap();
+    let run = |line: &str| cluster.cli(&Vec::from_iter(line.split(' '))).unwrap();
+    let store = tempfile::tempdir().unwrap();
+    let objects = Objects::of(&cluster.dir().join("kubeconfig")).unwrap();
+    run(&format!("backup-target create default vfs://{}", store.path().display()));
+    run("volume create db --size 16MiB --replicas 1");
+    run("recurring-job create nightly --task backup --schedule @yearly --group default --retain 1");
+    run("recurring-job create hourly --schedule @yearly --retain 1");
+    objects.until("recurringjobs/hourly", json!({"status": {"volumes": 0}}));
+    assert!(run("recurring-job list").contains("NoVolumes"));
+
+    run("recurring-job assign db --job hourly");
+    objects.until("recurringjobs/hourly", json!({"status": {"volumes": 1}}));
+    run("recurring-job run-now nightly");
+    assert_eq!(phase(&cluster, "nightly", "db"), "done");
+
+    run("recurring-job unassign db --group default --disable");
+    objects.until("recurringjobs/nightly", json!({"status": {"volumes": 0}}));
+    wait(|| run("volume events db"), |events| events.contains("BackupsEnded"));
+    wait(|| cluster.cli(&["status"]).unwrap_or_default(), |status| status.contains("1 volume has no backup job: db."));
 }

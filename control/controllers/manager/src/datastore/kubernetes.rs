@@ -11,7 +11,7 @@ use addax_api::NAMESPACE;
 use addax_api::claim::ClaimSpec;
 use addax_api::kubernetes::{CSI_DRIVER, SETTINGS_CONFIG_MAP, TAINT_UNREACHABLE, budget_name};
 use addax_plan::model::action::{Key, Kind};
-use addax_plan::model::kubernetes::{KubeNode, NodeView, PersistentVolume, Pod};
+use addax_plan::model::kubernetes::{KubeNode, NodeView, PersistentVolume, Pod, job_labels};
 use addax_plan::model::observed::{Observed, Tabled};
 use addax_plan::related;
 use addax_reconcile::{RawObject, Untyped, named, watch};
@@ -112,7 +112,26 @@ pub(crate) async fn run(store: Arc<Datastore>, client: Client) {
                 keys
             });
         });
-    tokio::join!(settings, volumes, follow_owned(&store, &client));
+    let claim = |object: &DynamicObject| {
+        let volume = object.data["spec"]["volumeName"].as_str()?.to_owned();
+        let labels = Some(job_labels(object.labels())).filter(|labels| !labels.is_empty())?;
+        Some(((volume, format!("{}/{}", object.namespace()?, object.name_any())), labels))
+    };
+    let claims =
+        follow(Untyped::of::<core::PersistentVolumeClaim>(&client, None), &store, String::new(), claim, |all| {
+            let new: BTreeMap<_, _> = all.values().cloned().collect();
+            store.change_kubernetes(|observed| {
+                let old = observed.kubernetes.job_labels.take();
+                let changed = observed.kubernetes.volumes.iter().flatten().filter(|(_, volume)| {
+                    let key = (volume.name.clone(), volume.claim.clone());
+                    old.as_ref().is_none_or(|old| old.get(&key) != new.get(&key))
+                });
+                let keys = changed.map(|(name, _)| Key::new(Kind::Volume, name)).collect();
+                observed.kubernetes.job_labels = Some(new);
+                keys
+            });
+        });
+    tokio::join!(settings, volumes, claims, follow_owned(&store, &client));
 }
 
 async fn follow_owned(store: &Arc<Datastore>, client: &Client) {

@@ -112,9 +112,11 @@ impl Datastore {
         let keys = {
             let mut state = self.lock();
             let mut keys = related::of_object(&state.observed, key);
+            let jobs = related::covering_jobs(&state.observed, key);
             if !change(&mut state) {
                 return;
             }
+            keys.extend(&jobs ^ &related::covering_jobs(&state.observed, key));
             if key.kind == Kind::Node {
                 keys.extend(state.note_report(&key.name));
             }

@@ -8,9 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use addax_api::claim::ClaimSpec;
 use addax_api::kubernetes::{DrainPolicy, Workload};
+use addax_api::recurring_job::is_job_label;
 use addax_api::{Node, Replica, ResourceExt, Volume};
 
 use super::observed::{Observed, Tabled};
+use crate::recurring::JOBS_MAX;
 
 /// Maximum number of pods in a Volume's status.
 const PODS_MAX: usize = 32;
@@ -22,6 +24,9 @@ pub struct Kubernetes {
     pub nodes: BTreeMap<String, NodeView>,
     /// The PersistentVolumes of the driver, by the names of their Volumes.
     pub volumes: Option<BTreeMap<String, PersistentVolume>>,
+    /// The [`job_labels`] of PersistentVolumeClaims, by the name of the PersistentVolume and the claim's `namespace/name`. Any claim
+    /// can name a PersistentVolume, so its labels count only if that PersistentVolume names the claim too.
+    pub job_labels: Option<BTreeMap<(String, String), BTreeMap<String, String>>>,
     /// The entries of the settings' ConfigMap.
     pub settings: Option<BTreeMap<String, String>>,
     /// The version of each Secret that a host of this node's engines needs. A Secret has an entry once it has been
@@ -79,6 +84,13 @@ pub struct PersistentVolume {
     pub claim: String,
     /// The properties that a claim needs to use a copy of its data.
     pub spec: ClaimSpec,
+}
+
+/// Returns the labels of a PersistentVolumeClaim that select recurring jobs. Any user may own a claim, so no other label reaches a
+/// Volume, and their number is limited.
+pub fn job_labels(labels: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+    let chosen = labels.iter().filter(|(key, _)| is_job_label(key)).take(JOBS_MAX);
+    chosen.map(|(key, value)| (key.clone(), value.clone())).collect()
 }
 
 /// A write to a built-in Kubernetes object. All writes are idempotent.
@@ -150,12 +162,12 @@ impl Kubernetes {
         };
         pods.sort();
         pods.truncate(PODS_MAX);
-        Some(Workload {
-            persistent_volume: name,
-            persistent_volume_claim: claim,
-            claim_spec: Some(Box::new(spec)),
-            pods,
-        })
+        let job_labels = match &self.job_labels {
+            None => known().unwrap_or_default().job_labels,
+            Some(claims) => claims.get(&(name.clone(), claim.clone())).cloned().unwrap_or_default(),
+        };
+        let claim_spec = Some(Box::new(spec));
+        Some(Workload { persistent_volume: name, persistent_volume_claim: claim, claim_spec, pods, job_labels })
     }
 }
 

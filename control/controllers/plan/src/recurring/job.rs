@@ -1,14 +1,29 @@
 //! Reconciles the RecurringJob itself: follows its schedule and numbers its runs.
 
-use addax_api::recurring_job::{CONDITION_SCHEDULED, RecurringJob, RecurringJobStatus};
+use addax_api::recurring_job::{CONDITION_SCHEDULED, RecurringJob, RecurringJobStatus, Task};
 use addax_api::{Time, condition};
 use jiff::{SignedDuration, Timestamp};
 
 use super::schedule::{Due, Schedule, clamp_to_clock, due};
-use super::{is_blocked, is_open, needs_turn, run_of, start_deadline};
+use super::{REASON_INVALID_SCHEDULE, coverage, is_blocked, is_open, needs_turn, run_of, start_deadline};
 use crate::model::action::{Action, Severity};
 use crate::model::observed::{Observed, Tabled};
 use crate::model::patch;
+
+/// Reason of the condition `Scheduled` of a job that runs on its schedule.
+const REASON_ACTIVE: &str = "ScheduleActive";
+
+/// Records how many volumes a job covers. An active job that covers none gets the reason `NoVolumes`.
+pub fn report_coverage(task: Task, status: &mut RecurringJobStatus, volumes: usize, now: Timestamp) {
+    status.volumes = u32::try_from(volumes).ok();
+    if condition::is_true(&status.conditions, CONDITION_SCHEDULED) {
+        let advice =
+            "the job covers no volume; add the group default to it, or label a volume or its PersistentVolumeClaim";
+        let is_idle = volumes == 0 && task != Task::SystemBackup;
+        let (reason, message) = if is_idle { ("NoVolumes", advice) } else { (REASON_ACTIVE, "") };
+        condition::set(&mut status.conditions, CONDITION_SCHEDULED, true, reason, message, now);
+    }
+}
 
 /// Plans the actions for a RecurringJob.
 pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
@@ -20,6 +35,8 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     let mut pass = Pass { observed, job: old, now, more: Vec::new() };
     pass.requested(status);
     pass.follow(status);
+    let jobs: Vec<&RecurringJob> = observed.recurring_jobs.iter().collect();
+    report_coverage(old.spec.task, status, coverage::covered(old, &jobs, observed.volumes.iter()).len(), now);
     let mut actions = Vec::new();
     if !old.spec.task.is_backup() && status.run != old.status.as_ref().map_or(0, |status| status.run) {
         // The cache may be stale: a volume that appears to have missed the previous run may have started that run just
@@ -61,7 +78,7 @@ impl Pass<'_> {
             Ok(schedule) if !spec.suspend => schedule,
             other => {
                 let (reason, message) = match other {
-                    Err(why) => ("InvalidSchedule", why.to_string()),
+                    Err(why) => (REASON_INVALID_SCHEDULE, why.to_string()),
                     Ok(_) => ("Suspended", "spec.suspend is true: scheduled runs are suspended".to_owned()),
                 };
                 status.active_schedule = String::new();
@@ -71,7 +88,7 @@ impl Pass<'_> {
                 return;
             }
         };
-        condition::set(&mut status.conditions, CONDITION_SCHEDULED, true, "ScheduleActive", "", self.now);
+        condition::set(&mut status.conditions, CONDITION_SCHEDULED, true, REASON_ACTIVE, "", self.now);
         let following = format!("{} {}", spec.schedule, spec.time_zone);
         // A new schedule applies from now on, not retroactively.
         let handled = status.processed_until.clone().filter(|_| status.active_schedule == following);

@@ -22,13 +22,12 @@
 //! rules. A backup can take hours, so a volume waits for its turn without a deadline, and the next run waits for no
 //! volume.
 
+pub mod coverage;
 mod job;
 pub(crate) mod retention;
 pub mod schedule;
 
-use addax_api::recurring_job::{
-    DEFAULT_GROUP, JobPhase, JobRun, LABEL_ENABLED, LABEL_GROUP_PREFIX, LABEL_JOB_PREFIX, RecurringJob, Task,
-};
+use addax_api::recurring_job::{JobPhase, JobRun, RecurringJob, Task};
 use addax_api::{ResourceExt, Volume};
 use jiff::Timestamp;
 pub(crate) use retention::is_temporary;
@@ -37,7 +36,8 @@ use crate::model::action::{Key, Kind};
 use crate::model::observed::Observed;
 use crate::model::patch;
 
-pub use job::plan;
+pub use coverage::is_for;
+pub use job::{plan, report_coverage};
 pub use retention::exceeds;
 
 /// Label of a snapshot that a command takes for its own use and deletes afterwards.
@@ -49,29 +49,16 @@ pub const PURPOSE_CLONE: &str = "clone";
 /// Purpose of a temporary snapshot that the CSI driver took for a backup.
 pub const PURPOSE_BACKUP: &str = "backup";
 
+/// Reason of the condition `Scheduled` of a job whose schedule cannot be parsed.
+const REASON_INVALID_SCHEDULE: &str = "InvalidSchedule";
 /// Maximum number of jobs tracked in a volume's status.
-const JOBS_MAX: usize = 64;
+pub(crate) const JOBS_MAX: usize = 64;
 /// How long a run may take on one volume, in seconds.
 pub(crate) const RUN_SECONDS: i64 = 300;
 
 /// Name of the job's backup target.
 pub fn target_of(job: &RecurringJob) -> &str {
     if job.spec.backup_target.is_empty() { addax_api::backup_target::DEFAULT } else { &job.spec.backup_target }
-}
-
-/// Whether the job selects the volume.
-pub fn is_for(job: &RecurringJob, volume: &Volume) -> bool {
-    if job.spec.task == Task::SystemBackup {
-        return false;
-    }
-    let named = |label: &str| label.starts_with(LABEL_JOB_PREFIX) || label.starts_with(LABEL_GROUP_PREFIX);
-    let enabled = |prefix: &str, name: &str| {
-        volume.labels().get(&format!("{prefix}{name}")).is_some_and(|value| value == LABEL_ENABLED)
-    };
-    if !volume.labels().keys().any(|label| named(label)) {
-        return job.spec.groups.iter().any(|group| group == DEFAULT_GROUP);
-    }
-    enabled(LABEL_JOB_PREFIX, &job.name_any()) || job.spec.groups.iter().any(|group| enabled(LABEL_GROUP_PREFIX, group))
 }
 
 /// The volume's latest run of the job.
@@ -165,7 +152,7 @@ pub(crate) fn volumes_of<'a>(observed: &'a Observed, job: &str) -> impl Iterator
     let job = observed.recurring_jobs.get(job);
     observed.volumes.iter().filter(move |volume| {
         let took_part = volume.status.as_ref().is_some_and(|status| status.recurring_jobs.contains_key(&name));
-        took_part || job.is_some_and(|job| is_for(job, volume))
+        took_part || job.is_some_and(|job| job.spec.task == Task::SystemBackup || is_for(job, volume))
     })
 }
 

@@ -335,6 +335,124 @@ fn a_volume_without_any_label_for_jobs_is_in_the_default_group() {
     assert_eq!(of(&[("recurring-job-group.addax.io/default", "disabled")]), [""; 0]);
 }
 
+const HOURLY: &str = "recurring-job.addax.io/hourly";
+const OFFSITE: &str = "recurring-job.addax.io/offsite";
+const DEFAULT: &str = "recurring-job-group.addax.io/default";
+
+/// The volume `v`, with a backup job and a snapshot job in the group `default`, and one of each without a group.
+fn protected() -> Observed {
+    let job = |name, task| recurring_job(name, task, "@daily");
+    observed()
+        .with(volume("v"))
+        .with(job("nightly", Task::Backup))
+        .with(job("prune", Task::SnapshotDelete))
+        .with(job("hourly", Task::Snapshot).change(|spec| spec.groups = vec!["fast".to_owned()]))
+        .with(job("offsite", Task::Backup).change(|spec| spec.groups.clear()))
+}
+
+fn map(labels: &[(&str, &str)]) -> BTreeMap<String, String> {
+    labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
+}
+
+/// Reconciles the jobs of the volume `v`, and returns the messages of its events.
+fn reconcile(seen: &mut Observed) -> Vec<String> {
+    let mut pass = Pass::new(seen, "v", seen.volumes.get("v").unwrap(), at(0));
+    pass.status().kubernetes = seen.kubernetes.workload(pass.old);
+    step(&mut pass);
+    let actions = pass.finish();
+    *seen = seen.apply(&actions);
+    let message = |action| if let Action::Event { message, .. } = action { Some(message) } else { None };
+    actions.into_iter().filter_map(message).collect()
+}
+
+/// Returns the jobs of a volume with these labels, whose PersistentVolume is requested by a claim with those.
+fn jobs_with(own: &[(&str, &str)], claim: &str, claimed: &[(&str, &str)]) -> String {
+    use crate::model::kubernetes::{PersistentVolume, job_labels};
+    let mut seen = protected();
+    seen.edit("v", |volume: &mut Volume| volume.metadata.labels = Some(map(own)));
+    let bound = PersistentVolume { name: "pv".to_owned(), claim: "shop/data".to_owned() };
+    seen.kubernetes.volumes = Some([("v".to_owned(), bound)].into());
+    seen.kubernetes.job_labels = Some([(("pv".to_owned(), claim.to_owned()), job_labels(&map(claimed)))].into());
+    reconcile(&mut seen);
+    // A restarted manager keeps the labels until it has listed the claims.
+    seen.kubernetes.job_labels = None;
+    assert!(reconcile(&mut seen).is_empty());
+    let volume = seen.volumes.get("v").unwrap();
+    let running: Vec<_> = seen.recurring_jobs.iter().filter(|job| is_for(job, volume)).collect();
+    assert_eq!(running, coverage::jobs_of(seen.recurring_jobs.iter(), volume));
+    running.iter().map(|job| job.name_any()).collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn only_another_backup_job_or_a_disabled_label_ends_the_default_backups() {
+    for (label, value, expected) in [
+        ("app", "enabled", "nightly prune"),
+        (HOURLY, "enabled", "hourly nightly"),
+        ("recurring-job-group.addax.io/fast", "enabled", "hourly nightly"),
+        ("recurring-job.addax.io/misspelled", "enabled", "nightly"),
+        (OFFSITE, "true", "nightly"),
+        (OFFSITE, "enabled", "offsite"),
+        (DEFAULT, "disabled", ""),
+        ("recurring-job.addax.io/nightly", "disabled", ""),
+    ] {
+        assert_eq!(jobs_with(&[(label, value)], "shop/data", &[]), expected, "{label}");
+        assert_eq!(jobs_with(&[], "shop/data", &[(label, value)]), expected, "{label}");
+    }
+}
+
+#[test]
+fn a_claim_adds_jobs_to_its_own_volume_and_overrides_no_label() {
+    let jobs = |own, claimed| jobs_with(&[own], "shop/data", &[claimed]);
+    assert_eq!(jobs((OFFSITE, "enabled"), (HOURLY, "enabled")), "hourly offsite");
+    assert_eq!(jobs((DEFAULT, "enabled"), (DEFAULT, "disabled")), "nightly prune");
+    assert_eq!(jobs((DEFAULT, "enabled"), ("recurring-job.addax.io/nightly", "disabled")), "nightly prune");
+    assert_eq!(jobs((HOURLY, "disabled"), (HOURLY, "enabled")), "nightly");
+    assert_eq!(jobs_with(&[], "other/data", &[(DEFAULT, "disabled")]), "nightly prune");
+    assert!(crate::model::kubernetes::job_labels(&map(&[("addax.io/csi-retired", "true")])).is_empty());
+}
+
+#[test]
+fn every_change_that_ends_backups_is_reported_once() {
+    let changes: [fn(&mut Observed); 5] = [
+        |seen| seen.edit("v", |volume: &mut Volume| volume.metadata.labels = Some(map(&[(DEFAULT, "disabled")]))),
+        |seen| seen.edit("nightly", |job: &mut RecurringJob| job.spec.suspend = true),
+        |seen| seen.edit("nightly", |job: &mut RecurringJob| job.spec.groups.clear()),
+        |seen| seen.edit("nightly", |job: &mut RecurringJob| job.spec.task = Task::Snapshot),
+        |seen| drop(seen.recurring_jobs.remove("nightly")),
+    ];
+    let objects = |seen: &Observed| -> (Vec<RecurringJob>, Vec<Volume>) {
+        (seen.recurring_jobs.iter().cloned().collect(), seen.volumes.iter().cloned().collect())
+    };
+    for (number, change) in changes.into_iter().enumerate() {
+        let mut seen = protected();
+        assert!(reconcile(&mut seen).is_empty());
+        let (jobs, volumes) = objects(&seen);
+        let before = coverage::Cluster { jobs: &jobs, volumes: &volumes };
+        assert!(before.gaps().volumes_without_backup_job.is_empty());
+        assert_eq!(before.gaps().jobs_without_volumes, ["hourly", "offsite"]);
+        change(&mut seen);
+        let (jobs, volumes) = objects(&seen);
+        let after = coverage::Cluster { jobs: &jobs, volumes: &volumes };
+        assert_eq!(after.gaps().volumes_without_backup_job, ["v"]);
+        // No command changes the task of a job.
+        assert!(number == 3 || before.losses(after).contains(&"no backup job is left for volume v".to_owned()));
+        let event = "the volume is no longer backed up by recurring job nightly; no backup job is left";
+        assert_eq!(reconcile(&mut seen), [event], "{number}");
+        assert!(reconcile(&mut seen).is_empty());
+    }
+}
+
+#[test]
+fn a_job_counts_its_volumes_and_is_not_simply_active_without_one() {
+    for (name, count, reason) in [("nightly", 1, "ScheduleActive"), ("offsite", 0, "NoVolumes")] {
+        let seen = protected();
+        let seen = seen.apply(&plan(&seen, name, at(0)));
+        let status = seen.recurring_jobs.get(name).unwrap().status.clone().unwrap();
+        assert_eq!((status.volumes, status.conditions[0].reason.as_str()), (Some(count), reason));
+        assert_eq!(seen.apply(&plan(&seen, name, at(1))).recurring_jobs.get(name), seen.recurring_jobs.get(name));
+    }
+}
+
 #[test]
 fn a_volume_that_is_being_created_is_skipped_and_one_at_its_limit_gives_up_its_oldest() {
     let job = || recurring_job("job", Task::Snapshot, "@yearly").change(|spec| spec.run_now = "x".to_owned());

@@ -12,7 +12,9 @@ use crate::model::hash::suffix;
 use crate::model::observed::Tabled;
 use crate::model::patch;
 use crate::model::predicates::capture_obstacle;
-use crate::recurring::{RUN_SECONDS, can_record, is_open, may_begin, retention, run_of, start_deadline};
+use crate::recurring::{
+    JOBS_MAX, RUN_SECONDS, can_record, coverage, is_open, may_begin, retention, run_of, start_deadline,
+};
 use crate::volume::Pass;
 
 /// Maximum number of snapshots deleted in one reconcile.
@@ -27,6 +29,7 @@ pub(crate) fn step(pass: &mut Pass<'_>) {
     if pass.old.is_being_erased() {
         return;
     }
+    record_backup_jobs(pass);
     let jobs = &pass.observed.recurring_jobs;
     if pass.old.status.as_ref().is_some_and(|status| !status.recurring_jobs.is_empty()) {
         pass.status().recurring_jobs.retain(|name, _| jobs.get(name).is_some());
@@ -50,6 +53,25 @@ pub(crate) fn step(pass: &mut Pass<'_>) {
         }
         pass.status().recurring_jobs.insert(name, run);
     }
+}
+
+/// Records which jobs back up the volume, and emits an event if one has ended, whatever change has caused that.
+fn record_backup_jobs(pass: &mut Pass<'_>) {
+    let jobs = &pass.observed.recurring_jobs;
+    let selects_backup_job = coverage::selects_backup_job(jobs.iter(), &pass.new);
+    let mut current = coverage::backup_jobs(jobs.iter(), &pass.new);
+    current.truncate(JOBS_MAX);
+    let before = pass.old.status.iter().flat_map(|status| &status.backup_jobs);
+    let ended = patch::some(before.filter(|job| !current.contains(job)).cloned());
+    if let Some(ended) = ended.filter(|_| coverage::needs_backups(pass.old)) {
+        let left = patch::some(current.iter().cloned());
+        let left = left.map_or("no backup job is left".to_owned(), |left| format!("its backup jobs are now: {left}"));
+        let message = format!("the volume is no longer backed up by recurring job {ended}; {left}");
+        // The event goes first, because a failure of an earlier action would drop it.
+        pass.actions.insert(0, patch::event(pass.old, Severity::Warning, "BackupsEnded", message));
+    }
+    pass.status().selects_backup_job = selects_backup_job;
+    pass.status().backup_jobs = current;
 }
 
 /// Starts the job's latest run on the volume, if it may start now.
