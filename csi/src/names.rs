@@ -12,7 +12,7 @@ pub const TOPOLOGY_NODE: &str = "topology.addax.io/node";
 /// Annotation of a Volume: the parameters and source of its CreateVolume request, as JSON.
 pub const ORIGIN: &str = addax_api::volume::ANNOTATION_CSI_ORIGIN;
 /// Annotation of a VolumeAttachment: the access mode of each node to which the volume is published, as JSON.
-pub const TERMS: &str = "addax.io/csi-publish-options";
+pub const TERMS: &str = addax_api::volume_attachment::ANNOTATION_CSI_MODES;
 /// Label of a Snapshot that the driver created: its purpose.
 pub const PURPOSE: &str = addax_plan::recurring::LABEL_CSI_PURPOSE;
 /// Annotation of a Snapshot: it was taken with the requested consistency.

@@ -15,16 +15,13 @@ use addax_api::access::Frontend;
 use addax_api::contents::ContentsVersion;
 use addax_api::kubernetes::csi_secret_name;
 use addax_api::nqn::{LOCAL_HOST, csi_host_nqn};
-use addax_api::volume_attachment::{Ticket, TicketParameters, TicketType};
+use addax_api::volume_attachment::{TICKET_CSI_PREFIX as PREFIX, Ticket, TicketParameters, TicketType};
 use addax_api::{ResourceExt, VolumeAttachment, readmission};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tonic::Status;
 
 use crate::{Abilities, Result, names};
-
-/// Prefix of the name of a node's ticket.
-const PREFIX: &str = "csi-node-";
 
 /// Access mode with which a volume is published to a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

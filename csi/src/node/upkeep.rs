@@ -1,5 +1,5 @@
 //! Background tasks of the node plugin. They keep its registration and connection keys up to date, reconnect to engines
-//! that move, clean up after unpublished volumes, and freeze file systems for the controller plugin.
+//! that move, clean up after unpublished volumes, and flush or freeze file systems for snapshots.
 //!
 //! *Invariants.* In steady state, the plugin keeps only its watches open, and checks its volumes once every [`CLEANUP_INTERVAL`].
 //!
@@ -7,22 +7,22 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use addax_api::{ResourceExt, Volume};
+use addax_host::freeze::{Freezer, Request};
 use addax_host::record;
 use addax_host::steps::Steps;
 use futures::StreamExt;
 use kube::runtime::{WatchStreamExt, watcher};
 use tokio::task::{JoinHandle, JoinSet};
-use tonic::Status;
 
 use super::Plugin;
 use crate::Result;
 use crate::controller::force_detach;
-use crate::error::to_status;
-use crate::freeze::{self, Step};
-use crate::objects::Backoff;
+use crate::error::{from_status, to_status};
+use crate::freeze;
 
 /// Interval at which the kernel is polled for connections that are not live.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -221,15 +221,12 @@ impl Plugin {
             while tasks.try_join_next().is_some() {}
             match event {
                 Ok(watcher::Event::Apply(volume) | watcher::Event::InitApply(volume)) => {
-                    let Some((step, id)) = freeze::request(&volume).filter(|_| freeze::outcome(&volume).is_none())
-                    else {
-                        continue;
-                    };
+                    let Some((step, id)) = freeze::pending(&volume) else { continue };
                     let this = self.clone();
-                    let name = volume.name_any();
-                    let id = id.to_owned();
-                    if known.insert(name.clone(), id.clone()).as_ref() != Some(&id) {
-                        tasks.spawn(async move { logged("freezing", this.answer(&name, step, &id).await) });
+                    let request =
+                        Request { volumes: self.objects.api(), volume: volume.name_any(), step, id: id.to_owned() };
+                    if known.insert(volume.name_any(), id.to_owned()).as_deref() != Some(id) {
+                        tasks.spawn(async move { logged("preparing a snapshot", this.answer(&request).await) });
                     }
                 }
                 Ok(watcher::Event::Delete(volume)) => drop(known.remove(&volume.name_any())),
@@ -239,63 +236,14 @@ impl Plugin {
         }
     }
 
-    async fn answer(&self, volume: &str, step: Step, id: &str) -> Result<()> {
-        let outcome = match step {
-            Step::Freeze => self.keep_frozen(volume, id).await,
-            Step::Thaw => Err(Status::aborted("the node plugin restarted and thawed the file system")),
+    async fn answer(&self, request: &Request) -> Result<()> {
+        let performed = async {
+            let _turn = self.locks.take(&[&request.volume]).await.map_err(from_status)?;
+            // The file system of a shared volume belongs to its NFS server.
+            let freezer: Arc<dyn Freezer> = self.shares.steps_of(&request.volume).unwrap_or_else(|| self.steps.clone());
+            request.perform(&freezer).await
         };
-        freeze::answer(&self.objects, volume, Step::Thaw, id, outcome).await
-    }
-
-    /// Succeeds only if the file system stayed frozen from the first response until the controller plugin requested the
-    /// thaw.
-    async fn keep_frozen(&self, volume: &str, id: &str) -> Result<()> {
-        let _turn = self.locks.take(&[volume]).await?;
-        let held = self.hold_freeze(volume, id).await;
-        self.on_file_system(volume, Steps::thaw).await.and(held)
-    }
-
-    async fn hold_freeze(&self, volume: &str, id: &str) -> Result<()> {
-        self.on_file_system(volume, sync).await?;
-        // The controller plugin may have given up during the flush.
-        self.requested_step(volume, id).await?;
-        let deadline = tokio::time::Instant::now() + freeze::LIMIT;
-        let is_foreign = self.on_file_system(volume, Steps::freeze).await?;
-        let waited = async {
-            freeze::answer(&self.objects, volume, Step::Freeze, id, Ok(())).await?;
-            let timeout = Backoff::new();
-            while self.requested_step(volume, id).await? == Step::Freeze {
-                timeout.pause("the snapshot has not been taken yet").await?;
-            }
-            Ok::<(), Status>(())
-        };
-        let expired = |_| Status::aborted(format!("the freeze timed out after {} s", freeze::LIMIT.as_secs()));
-        tokio::time::timeout_at(deadline, waited).await.map_err(expired)??;
-        if is_foreign {
-            // Only another attempt to freeze shows whether a file system is still frozen.
-            self.on_file_system(volume, sync).await?;
-            if !self.on_file_system(volume, Steps::freeze).await? {
-                return Err(Status::aborted("another program thawed the file system during the snapshot"));
-            }
-        }
-        Ok(())
-    }
-
-    async fn requested_step(&self, volume: &str, id: &str) -> Result<Step> {
-        let found: Volume = self.objects.get(volume).await?;
-        let request = freeze::request(&found).filter(|(_, asked)| *asked == id);
-        request.map(|(step, _)| step).ok_or_else(|| Status::aborted("the request was withdrawn"))
-    }
-
-    /// Runs a step on the volume's local file system, which belongs to the NFS server if the volume is shared.
-    async fn on_file_system<T: Send + 'static>(
-        &self,
-        volume: &str,
-        step: fn(&Steps, &str) -> addax_host::Result<T>,
-    ) -> Result<T> {
-        let share = self.shares.steps_of(volume);
-        let volume = volume.to_owned();
-        self.blocking(move |steps| step(share.as_deref().unwrap_or(steps), &volume)).await
+        request.finish(performed.await).await.map_err(to_status)
     }
 }
 
@@ -304,9 +252,4 @@ fn is_in_use(steps: &Steps, volume: &str) -> addax_host::Result<bool> {
     let staged = steps.load(volume)?.map(|record| steps.host.mounted(&record.point())).transpose()?.flatten();
     let nqn = addax_api::nqn::volume_nqn(volume);
     Ok(staged.is_some() || steps.host.connections()?.iter().any(|one| one.to.nqn == nqn))
-}
-
-/// Prepares a freeze, so that half of its time remains for the snapshot.
-fn sync(steps: &Steps, volume: &str) -> addax_host::Result<()> {
-    steps.sync(volume, freeze::LIMIT / 2)
 }

@@ -52,6 +52,7 @@ pub mod engine;
 pub mod engine_image;
 pub mod event;
 pub mod facts;
+pub mod freeze;
 pub mod history;
 pub mod instance_manager;
 pub mod integrity;

@@ -162,6 +162,22 @@ reasons! {
         Dropped,
     }
 
+    /// Reason of a snapshot's `Quiesced` condition.
+    enum QuiesceReason {
+        /// The host has not responded yet.
+        Requested,
+        /// The file system is frozen, and the host has yet to confirm that it stayed so until the snapshot was taken.
+        Freezing,
+        /// The file system was flushed before the snapshot.
+        Synced,
+        /// The file system was frozen while the snapshot was taken.
+        Frozen,
+        /// The host has not mounted the volume.
+        NotMounted,
+        /// The snapshot did not wait any longer, and is only crash-consistent.
+        Failed,
+    }
+
     /// Reason of an engine image's `Deployed` condition.
     enum DeploymentReason {
         /// All nodes have the image.

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::Time;
 use crate::condition::Condition;
+use crate::snapshot::Quiesce;
 use crate::types::is_default;
 
 /// Prefix of the Volume labels that select a job: `recurring-job.addax.io/<job>`.
@@ -69,6 +70,7 @@ pub fn is_job_label(key: &str) -> bool {
     validation = Rule::new("self.task in ['backup', 'system-backup'] || !has(self.backupTarget)").message("backupTarget applies only to the tasks backup and system-backup"),
     validation = Rule::new("self.task == 'backup' || !has(self.fullBackupInterval)").message("fullBackupInterval applies only to the task backup"),
     validation = Rule::new("self.task == 'snapshot' || !has(self.droppable) || !self.droppable").message("droppable applies only to the task snapshot"),
+    validation = Rule::new("self.task in ['snapshot', 'backup', 'system-backup'] || !has(self.freeze) || !self.freeze").message("freeze applies only to the tasks snapshot, backup and system-backup"),
     validation = Rule::new("self.task != 'snapshot-cleanup' || ((!has(self.retain) || self.retain == 0) && (!has(self.retainSeconds) || self.retainSeconds == 0))").message("retain and retainSeconds do not apply to snapshot-cleanup, which deletes only lost snapshots and those \
      of deleted jobs"),
     validation = Rule::new("self.task != 'filesystem-trim' || ((!has(self.retain) || self.retain == 0) && (!has(self.retainSeconds) || self.retainSeconds == 0))").message("retain and retainSeconds do not apply to filesystem-trim, which deletes no snapshots")
@@ -133,6 +135,11 @@ pub struct RecurringJobSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     pub droppable: bool,
 
+    /// For the tasks `snapshot`, `backup` and `system-backup`, whether a mounted file system is frozen while its snapshot is taken,
+    /// for at most 30 seconds. Otherwise, it is only flushed.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub freeze: bool,
+
     /// BackupTarget of the tasks `backup` and `system-backup`. If empty, the target `default` is used.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 63))]
@@ -173,6 +180,11 @@ impl RecurringJobSpec {
             concurrency: default_concurrency(),
             ..Self::default()
         }
+    }
+
+    /// Returns `spec.quiesce` of the job's snapshots.
+    pub fn quiesce(&self) -> Quiesce {
+        if self.freeze { Quiesce::Freeze } else { Quiesce::Sync }
     }
 }
 

@@ -22,6 +22,9 @@ pub const CONDITION_READY: &str = "Ready";
 pub const CONDITION_COMPLETE: &str = "Complete";
 /// Condition: whether a replica lacks this droppable snapshot because its disk is short of space.
 pub const CONDITION_DROPPED: &str = "Dropped";
+/// Condition: whether the volume's file system was flushed or frozen as `spec.quiesce` requests. Absent if no host uses the volume
+/// as a file system.
+pub const CONDITION_QUIESCED: &str = "Quiesced";
 /// Condition: why the deletion is blocked.
 pub const CONDITION_DELETION_BLOCKED: &str = "DeletionBlocked";
 
@@ -70,10 +73,25 @@ pub struct SnapshotSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     pub droppable: bool,
 
+    /// Preparation of a file system that the CSI driver or a plain host has mounted. If it fails or takes more than 30 seconds, the
+    /// snapshot is taken anyway. The `Quiesced` condition reports the result.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quiesce: Option<Quiesce>,
+
     /// Set by adoption: the UUID of a snapshot that the replicas already hold. No new snapshot is taken for this object.
     #[serde(default, rename = "adoptedUUID", skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 36))]
     pub adopted_uuid: String,
+}
+
+/// Preparation of a mounted file system for a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Quiesce {
+    /// Flush the file system. Writers continue.
+    Sync,
+    /// Flush the file system, and block its writers until the snapshot is taken.
+    Freeze,
 }
 
 /// Observed state of the snapshot.

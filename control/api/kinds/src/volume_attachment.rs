@@ -16,6 +16,10 @@ use crate::contents::ContentsVersion;
 
 /// The ticket that `addax volume attach` writes.
 pub const TICKET_CLI: &str = "cli";
+/// Prefix of the name of the ticket that the CSI driver writes for a node.
+pub const TICKET_CSI_PREFIX: &str = "csi-node-";
+/// Annotation: the access mode of each node to which the CSI driver has published the volume, as JSON.
+pub const ANNOTATION_CSI_MODES: &str = "addax.io/csi-publish-options";
 
 /// Attachment requests for the volume.
 #[derive(CustomResource, Clone, Debug, Default, PartialEq, Serialize, Deserialize, KubeSchema)]

@@ -118,6 +118,9 @@ pub struct CreateArgs {
     /// otherwise fail.
     #[arg(long)]
     droppable: bool,
+    /// Freeze a mounted file system while its snapshot is taken, for at most 30 seconds. By default, it is only flushed.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set, value_name = "BOOL")]
+    freeze: bool,
     /// Backup target of the tasks backup and system-backup. Defaults to the target named `default`.
     #[arg(long)]
     target: Option<String>,
@@ -158,6 +161,9 @@ pub struct SetArgs {
     /// write would otherwise fail.
     #[arg(long)]
     droppable: Option<bool>,
+    /// Whether a mounted file system is frozen while its snapshot is taken, instead of only being flushed.
+    #[arg(long)]
+    freeze: Option<bool>,
     /// Backup target of the tasks backup and system-backup.
     #[arg(long = "target", value_name = "TARGET")]
     backup_target: Option<String>,
@@ -333,6 +339,7 @@ async fn create(client: &Client, args: CreateArgs) -> Result<RecurringJob> {
         backup_target: args.target.unwrap_or_default(),
         full_backup_interval: args.full_backup_interval.unwrap_or(0),
         droppable: args.droppable,
+        freeze: args.freeze,
         time_zone: args.time_zone,
         groups: args.groups,
         retain: args.retain,

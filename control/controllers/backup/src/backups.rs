@@ -250,6 +250,7 @@ impl<'a> Source<'a> {
             let mut request =
                 new_snapshot(&wanted, &spec.volume, description, (LABEL_SNAPSHOT_FOR, &spec.backup_target));
             request.spec.droppable = true;
+            request.spec.quiesce = crate::recurring::job_of(observed, backup).map(|job| job.spec.quiesce());
             plan.create(request);
             return Err(Obstacle::Waiting(waiting("")));
         };

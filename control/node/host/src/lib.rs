@@ -20,6 +20,7 @@ mod ext4;
 mod first_mount;
 mod format;
 pub mod format_marker;
+pub mod freeze;
 pub mod host;
 pub mod linux;
 pub mod mkfs;

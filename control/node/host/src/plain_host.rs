@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use addax_api::access::{ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR, ENTRY_PSK, Initiator};
 use addax_api::contents::ContentsVersion;
@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::Access;
 use crate::connection::plan::{AdmissionStep, Obstacle};
 use crate::connection::{Connector, Request};
+use crate::freeze::Freezer;
 use crate::host::{Change, Device, FileChange, Host, HostKeys, Key};
 use crate::linux::{Linux, kernel};
 use crate::record::file;
@@ -109,7 +110,7 @@ impl PlainHost {
     }
 
     /// Thaws the volume's file system before its device is removed. XFS cannot be thawed later, so its writers could never exit.
-    fn thaw(&self, volume: &str) {
+    fn thaw_lost(&self, volume: &str) {
         if self.connector(volume).connections().is_ok_and(|own| !own.is_empty())
             && let Ok(Some(path)) = self.host.mount_point(volume)
             && let Err(error) = self.host.apply(Change::Thaw { path: &path, may_wait: false })
@@ -127,7 +128,7 @@ impl PlainHost {
         let uuid = update.access.as_ref().map(|access| &access.contents.uuid);
         if stored.take_if(|record| uuid.is_some_and(|uuid| *uuid != record.endpoint.uuid)).is_some() {
             let connector = self.connector(volume);
-            self.thaw(volume);
+            self.thaw_lost(volume);
             connector.remove_device(&connector.connections()?, Obstacle::Outdated)?;
             if self.has_device(volume)? {
                 return Err(Obstacle::Outdated.into());
@@ -164,7 +165,7 @@ impl PlainHost {
         if record.as_ref().is_some_and(|record| update.deleted.as_ref() == Some(&record.endpoint.uuid)) {
             let state = connector.observe(Access::deleted(), None)?;
             if let AdmissionStep::RemoveDevice(obstacle) = state.next_step() {
-                self.thaw(volume);
+                self.thaw_lost(volume);
                 connector.remove_device(&state.connections, obstacle)?;
             }
             if connector.connections()?.is_empty() {
@@ -181,7 +182,7 @@ impl PlainHost {
             let state = connector.observe(access, recorded)?;
             let is_unusable = state.is_unusable();
             if matches!(state.next_step(), AdmissionStep::RemoveDevice(_)) {
-                self.thaw(volume);
+                self.thaw_lost(volume);
             }
             match connector.admit(state, save, send) {
                 Err(error) if is_unusable => return Err(error),
@@ -225,7 +226,52 @@ impl PlainHost {
     /// Deletes the connections of a volume even if its device is in use. All I/O to that device then fails.
     pub fn remove_device(&self, volume: &str) -> Result<()> {
         let connector = self.connector(volume);
-        self.thaw(volume);
+        self.thaw_lost(volume);
         connector.disconnect(&connector.connections()?)
+    }
+}
+
+/// Whether this process is exiting. Each freeze holds a read lock until it is in effect, so that none takes effect afterwards.
+static IS_EXITING: RwLock<bool> = RwLock::new(false);
+
+/// Waits for the freezes that are being started, and rejects later ones. The caller then thaws all volumes.
+pub fn end_freezes() {
+    *IS_EXITING.write().unwrap_or_else(PoisonError::into_inner) = true;
+}
+
+/// Returns the file that exists while a follower may have frozen the volume's file system.
+pub fn freeze_marker(state: &Path, volume: &str) -> PathBuf {
+    state.join(format!("{volume}.frozen"))
+}
+
+impl Freezer for PlainHost {
+    fn sync(&self, volume: &str) -> Result<()> {
+        Ok(self.host.mount_point(volume)?.map_or(Ok(()), |path| self.host.apply(Change::Sync { path: &path }))?)
+    }
+
+    fn freeze(&self, volume: &str) -> Result<bool> {
+        let is_exiting = IS_EXITING.read().unwrap_or_else(PoisonError::into_inner);
+        let Some(path) = self.host.mount_point(volume)?.filter(|_| !*is_exiting) else {
+            return Err(Error::aborted("the file system was unmounted, or the service is stopping"));
+        };
+        let marker = freeze_marker(&self.state, volume);
+        let was_marked = marker.exists();
+        FileChange::Empty(&marker).apply()?;
+        match self.host.apply(Change::Freeze { path: &path }) {
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy && was_marked => Ok(false),
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy => Ok(fs::remove_file(marker).map(|()| true)?),
+            result => Ok(result.map(|()| false)?),
+        }
+    }
+
+    fn thaw(&self, volume: &str) -> Result<()> {
+        let marker = freeze_marker(&self.state, volume);
+        if !marker.exists() {
+            return Ok(());
+        }
+        if let Some(path) = self.host.mount_point(volume)? {
+            self.host.apply(Change::Thaw { path: &path, may_wait: true })?;
+        }
+        Ok(FileChange::Remove(&marker).apply()?)
     }
 }

@@ -12,7 +12,6 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use addax_api::nqn::volume_nqn;
 use addax_api::volume::LABEL_ENCRYPTED;
@@ -22,6 +21,7 @@ use crate::capability::VolumeAccess;
 use crate::cluster::Cluster;
 use crate::content::{Content, Format, SIGNATURES};
 use crate::format_marker::FormatMarker;
+use crate::freeze::Freezer;
 use crate::host::{Change, Device, FileChange, Host, Key, Mounted, Unit, VolumeUsage};
 use crate::mounter::{Markers, Mounter, apply, grow_mounted, resized_mapping};
 use crate::record::{self, Record};
@@ -519,26 +519,27 @@ impl Steps {
         Ok(self.host.mounted(&record.path)?.map(|_| record))
     }
 
-    /// Flushes the volume's file system until one flush takes less than `limit`. A freeze blocks the writers during its own
-    /// flush, which cannot be interrupted.
-    pub fn sync(&self, volume: &str, limit: Duration) -> Result<()> {
-        const ATTEMPTS: usize = 3;
-        let Some(record) = self.freezable(volume)? else { return Ok(()) };
-        for _ in 0..ATTEMPTS {
-            let began = Instant::now();
-            self.change(Change::Sync { path: &record.path })?;
-            if began.elapsed() < limit {
-                return Ok(());
+    /// Cleans up a volume that was unpublished from the node without being unstaged, for example after a reboot.
+    pub fn tidy(&self, volume: &str) -> Result<()> {
+        self.abort_lost_nbd(volume)?;
+        let Some(record) = self.load(volume)? else { return Ok(()) };
+        if let Some(access) = self.cluster.access(volume)?.filter(|access| access.is_published) {
+            if access.is_denied || access.is_deleted {
+                self.thaw_lost(volume);
             }
+            return Ok(());
         }
-        Err(Error::aborted(
-            "the file system has too much unwritten data to be frozen in time; reduce the writes, or set the parameter \
-             freeze: \"false\"",
-        ))
+        record.targets.keys().try_for_each(|target| self.unpublish(volume, target))?;
+        self.unstage(volume, &record.path)
+    }
+}
+
+impl Freezer for Steps {
+    fn sync(&self, volume: &str) -> Result<()> {
+        self.freezable(volume)?.map_or(Ok(()), |record| self.change(Change::Sync { path: &record.path }))
     }
 
-    /// Freezes the volume's file system, if one is mounted. Returns true if another program has already frozen it.
-    pub fn freeze(&self, volume: &str) -> Result<bool> {
+    fn freeze(&self, volume: &str) -> Result<bool> {
         let Some(record) = self.freezable(volume)? else { return Ok(false) };
         // Record the freeze first, so that a restarted plugin knows that it must thaw.
         self.save(volume, &Record { frozen: true, ..record.clone() })?;
@@ -555,26 +556,11 @@ impl Steps {
         }
     }
 
-    /// Thaws the file system, if this plugin or an earlier instance froze it.
-    pub fn thaw(&self, volume: &str) -> Result<()> {
+    fn thaw(&self, volume: &str) -> Result<()> {
         let Some(record) = self.load(volume)?.filter(|record| record.frozen) else { return Ok(()) };
         if self.host.mounted(&record.path)?.is_some() {
             self.change(Change::Thaw { path: &record.path, may_wait: true })?;
         }
         self.save_if_writable(volume, &Record { frozen: false, ..record })
-    }
-
-    /// Cleans up a volume that was unpublished from the node without being unstaged, for example after a reboot.
-    pub fn tidy(&self, volume: &str) -> Result<()> {
-        self.abort_lost_nbd(volume)?;
-        let Some(record) = self.load(volume)? else { return Ok(()) };
-        if let Some(access) = self.cluster.access(volume)?.filter(|access| access.is_published) {
-            if access.is_denied || access.is_deleted {
-                self.thaw_lost(volume);
-            }
-            return Ok(());
-        }
-        record.targets.keys().try_for_each(|target| self.unpublish(volume, target))?;
-        self.unstage(volume, &record.path)
     }
 }

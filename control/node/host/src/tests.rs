@@ -18,6 +18,7 @@ use crate::capability::VolumeAccess;
 use crate::cluster::{Access, Cluster};
 use crate::content::Format;
 use crate::format_marker::FormatMarker;
+use crate::freeze::Freezer;
 use crate::host::{Change, FileSystem, HostKeys, Key};
 use crate::steps::{Passphrases, Stage, Steps};
 use crate::testing::{Disk, Layer, Machine};

@@ -6,6 +6,7 @@
 //! <state>/kubeconfig         the credentials of a client, from `addax enroll`
 //! <state>/VOLUME.json        a connected volume: its kubeconfig, last endpoint and keys
 //! <state>/VOLUME.lock        held while the volume's connections change
+//! <state>/VOLUME.frozen      exists while the follower may have frozen the file system
 //! <state>/mounts/            the records of `addax mount` and of the volume plugin
 //! ```
 //!

@@ -73,6 +73,14 @@ const JOB_OPTIONS: Field[] = [
     advanced: true,
     visible: ({ task }) => task === "backup",
   },
+  {
+    name: "freeze",
+    label: "Freeze file systems",
+    type: "boolean",
+    flag: "--freeze",
+    advanced: true,
+    visible: ({ task }) => task === "snapshot" || isBackup(task),
+  },
 ];
 
 export const createJob: Action = {

@@ -29,6 +29,7 @@ use addax_api::share_manager::{SERVICE_PORTS, ShareClient};
 use addax_api::{ResourceExt, ShareManager, ShareManagerSpec, Volume, VolumeAttachment};
 use addax_host::capability::{FileSystem, VolumeAccess};
 use addax_host::format_marker::{self, Event};
+use addax_host::freeze::Freezer;
 use addax_host::record;
 use addax_host::steps::{Passphrases, Stage};
 use nix::libc::{O_EXCL, O_TMPFILE};

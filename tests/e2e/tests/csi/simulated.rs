@@ -208,6 +208,32 @@ fn tls_is_chosen_per_volume_follows_a_rotation_and_is_never_dropped() {
 
 #[test]
 #[ignore = "needs ADDAX_BIN_DIR"]
+fn recurring_jobs_flush_or_freeze_a_mounted_file_system() {
+    let of = Orchestrator::start();
+    let run = |line: &str| of.cluster.cli(&Vec::from_iter(line.split(' '))).unwrap();
+    let (kubelet, machine) = plugin(&of, "node-1", "one");
+    let claim = of.create("a", 16, "", &[]);
+    kubelet.start(&claim);
+    let store = tempfile::tempdir().unwrap();
+    run(&format!("backup-target create default vfs://{}", store.path().display()));
+    for (job, options, reason, expected) in [
+        ("hourly", "--task snapshot", "Synced", "Sync"),
+        ("nightly", "--task backup --freeze", "Frozen", "Sync Freeze Thaw"),
+    ] {
+        let before = machine.changes().len();
+        run(&format!("recurring-job create {job} --schedule @yearly --group default --retain 1 {options}"));
+        run(&format!("recurring-job run-now {job}"));
+        let snapshots = || json!(of.objects.list("snapshots", &json!({}))).to_string();
+        wait(snapshots, |all| all.contains(&format!(r#""reason":"{reason}""#)));
+        let mut changes = machine.changes().split_off(before);
+        changes.retain(|name| ["Sync", "Freeze", "Thaw"].contains(&name.as_str()));
+        assert_eq!(changes.join(" "), expected);
+    }
+    wait(|| of.objects.get("volumes/a").to_string(), |volume| !volume.contains(r#""addax.io/csi-freeze""#));
+}
+
+#[test]
+#[ignore = "needs ADDAX_BIN_DIR"]
 fn nodes_share_only_what_may_be_shared_and_freeze_for_groups() {
     let of = Orchestrator::start();
     let (one, first) = plugin(&of, "node-1", "one");

@@ -63,6 +63,12 @@ pub fn new_backup(backup: &str, volume: &str, target: &str, creator: (&str, &str
     backup
 }
 
+/// The job that has requested the backup, directly or through a system backup.
+pub fn job_of<'a>(observed: &'a Observed, backup: &Backup) -> Option<&'a RecurringJob> {
+    let system = backup.labels().get(LABEL_SYSTEM_BACKUP).and_then(|system| observed.system_backups.get(system));
+    observed.recurring_jobs.get(system.map_or(backup.labels(), ResourceExt::labels).get(LABEL_TAKEN_BY)?)
+}
+
 /// The message of the backup's `Ready` condition.
 pub fn problem(backup: &Backup) -> &str {
     let ready = backup.status.as_ref().and_then(|status| condition::get(&status.conditions, CONDITION_READY));

@@ -4,9 +4,10 @@ use std::any::Any;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-use addax_api::Volume;
 use addax_api::trash::KEPT_ANNOTATIONS;
 use addax_api::volume::{ANNOTATION_CONFIRM_DELETION, VolumeState};
+use addax_api::volume_attachment::ANNOTATION_CSI_MODES;
+use addax_api::{Volume, freeze};
 use addax_plan::model::action::{CallTarget, Key, Kind};
 use addax_plan::model::observed::{Observed, Tabled};
 use addax_plan::{related, with_kind};
@@ -56,7 +57,8 @@ impl<K: Tabled + Clone + DeserializeOwned + 'static> Table for Objects<K> {
 fn slim<K: Tabled + Clone>(mut object: K) -> Arc<K> {
     let meta = object.meta_mut();
     meta.annotations.take_if(|all| {
-        all.retain(|key, _| key == ANNOTATION_CONFIRM_DELETION || KEPT_ANNOTATIONS.contains(&key.as_str()));
+        let read = [ANNOTATION_CONFIRM_DELETION, ANNOTATION_CSI_MODES, freeze::REQUEST, freeze::RESPONSE];
+        all.retain(|key, _| read.contains(&key.as_str()) || KEPT_ANNOTATIONS.contains(&key.as_str()));
         all.is_empty()
     });
     if matches!(K::KIND, Kind::Replica | Kind::Engine | Kind::VolumeAttachment) {

@@ -37,6 +37,7 @@
 //! 3. The response to the second call is lost, but the membership record names `u2`. The snapshot is therefore taken.
 
 pub(crate) mod deleted;
+pub(crate) mod quiesce;
 mod take;
 
 use std::collections::BTreeSet;
@@ -85,8 +86,10 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     } else {
         pass.take(&mut new)
     };
+    let thawed_by = quiesce::conclude(observed, &mut new, now);
     let mut actions: Vec<Action> = confirm_losses(observed, old, &new).collect();
     actions.extend(patch::patches(old, &new));
+    actions.extend(quiesce::event(old, &new).into_iter().chain(thawed_by.map(Action::RequeueAt)));
     actions.extend(events(old, &new));
     actions.extend(more);
     actions

@@ -6,7 +6,7 @@ use addax_api::snapshot::{Attempt, CONDITION_READY, Holder};
 use addax_api::volume::{CONDITION_REBUILDING, Robustness, SnapshotTree, VolumeState};
 use addax_api::{Condition, InstanceState, Replica, ResourceExt, Snapshot, SnapshotStatus, Time, Volume, condition};
 
-use super::{Pass, allocated, state_of};
+use super::{Pass, allocated, quiesce, state_of};
 use crate::model::action::{Action, AgentCall, CallTarget};
 use crate::model::hash::uuid;
 use crate::model::observed::Observed;
@@ -147,6 +147,7 @@ impl<'a> Pass<'a> {
         let node = match self.permitted(volume).and_then(|()| self.place(volume)) {
             Ok(node) => node,
             Err(why) => {
+                quiesce::reset(new);
                 self.not_ready(new, &why);
                 let ends =
                     self.siblings().filter_map(|(other, status)| status.attempt.as_ref().and(last_call_ends_at(other)));
@@ -166,6 +167,11 @@ impl<'a> Pass<'a> {
             self.not_ready(new, &wait(SnapshotReason::Waiting, message));
             return Vec::new();
         }
+        if let Some(until) = quiesce::prepare(self.observed, new, volume, self.now) {
+            self.not_ready(new, &wait(SnapshotReason::Waiting, "waiting for the host to flush the file system"));
+            return vec![Action::RequeueAt(until)];
+        }
+        let status = new.status.get_or_insert_default();
         status.attempts += 1;
         let uuid = uuid(&["snapshot", &self.snapshot.uid().unwrap_or_default(), &status.attempts.to_string()]);
         status.attempt = Some(Attempt { uuid: uuid.clone(), after_version: tree(volume).version });
@@ -282,6 +288,7 @@ impl<'a> Pass<'a> {
 
     /// Abandons an attempt that can no longer succeed, and schedules the next one.
     fn abandon(&self, new: &mut Snapshot, attempt: &Attempt, why: &str) -> Vec<Action> {
+        quiesce::reset(new);
         let status = new.status.get_or_insert_default();
         status.attempt = None;
         status.abandoned.push(attempt.uuid.clone());

@@ -311,3 +311,153 @@ fn the_data_of_a_deleted_snapshot_is_kept_while_a_backup_reads_it() {
     seen.edit::<Snapshot>("s", |snapshot| snapshot.finalizers_mut().push(addax_api::backup::FINALIZER.to_owned()));
     assert!(unwanted(&seen, "v").is_empty());
 }
+
+mod quiescing {
+    use addax_api::VolumeAttachment;
+    use addax_api::freeze::{self, Response, Step};
+    use addax_api::snapshot::{CONDITION_QUIESCED, Quiesce};
+    use addax_api::volume_attachment::{ANNOTATION_CSI_MODES, TicketType};
+    use serde_json::Value;
+
+    use super::*;
+    use crate::testing::builders::attachment;
+
+    struct Scene {
+        seen: Observed,
+        /// The UUID of the latest attempt.
+        attempt: Option<String>,
+        warnings: usize,
+    }
+
+    impl Scene {
+        /// The snapshot `s` of a volume that is published to the CSI plugin of n2.
+        fn new(quiesce: Quiesce) -> Self {
+            let published = attachment("v").ticket("csi-node-n2", TicketType::CsiAttacher, "n1");
+            let mut seen = seen().with(published).with(snapshot("s", "v"));
+            seen.edit("s", |snapshot: &mut Snapshot| snapshot.spec.quiesce = Some(quiesce));
+            Self { seen, attempt: None, warnings: 0 }
+        }
+
+        fn volume(&self) -> &Volume {
+            self.seen.volumes.get("v").unwrap()
+        }
+
+        /// Reconciles the snapshot and the volume's request, and returns that request and the snapshot's state.
+        fn step(&mut self, second: i64) -> (Option<Step>, String) {
+            let actions = plan(&self.seen, "s", at(second));
+            let is_warning =
+                |action: &&Action| matches!(action, Action::Event { reason, .. } if reason == "NotQuiesced");
+            self.warnings += actions.iter().filter(is_warning).count();
+            self.seen = self.seen.apply(&actions);
+            self.seen = self.seen.apply(&Vec::from_iter(quiesce::update_request(&self.seen, self.volume())));
+            let status = status_of(&self.seen, "s");
+            self.attempt = status.attempt.map(|attempt| attempt.uuid);
+            let state = condition::get(&status.conditions, CONDITION_QUIESCED).map(|found| found.reason.clone());
+            (freeze::request(self.volume()).map(|(step, _)| step), state.unwrap_or_default())
+        }
+
+        fn patch(&mut self, patch: Value) {
+            self.seen = self.seen.apply(&[Action::PatchSpec { object: self.volume().reference(), patch }]);
+        }
+
+        fn respond(&mut self, response: Response<'_>) {
+            let (step, id) = freeze::request(self.volume()).unwrap();
+            self.patch(freeze::response_patch(step, id, response));
+        }
+
+        fn take(&mut self) {
+            self.seen = record(self.seen.clone(), self.attempt.as_ref().unwrap(), 1, &["a", "b"]);
+        }
+
+        /// Returns a scene in which the file system is frozen, and the attempt has begun.
+        fn frozen() -> Self {
+            let mut scene = Self::new(Quiesce::Freeze);
+            assert_eq!(scene.step(0), (Some(Step::Freeze), "Requested".into()));
+            assert_eq!((&scene.attempt, scene.volume().labels()[freeze::NODE].as_str()), (&None, "n2"));
+            scene.respond(Response::Done);
+            assert_eq!(scene.step(1), (Some(Step::Freeze), "Freezing".into()));
+            scene
+        }
+    }
+
+    #[test]
+    fn a_snapshot_waits_for_the_flush_but_is_taken_whatever_the_host_does() {
+        for (response, second, state, warnings) in [
+            (Some(Response::Done), 1, "Synced", 0),
+            (Some(Response::Unmounted), 1, "NotMounted", 0),
+            (Some(Response::Failed("broken")), 1, "Failed", 1),
+            (None, 30, "Failed", 1),
+            (None, -600, "Failed", 1),
+        ] {
+            let mut scene = Scene::new(Quiesce::Sync);
+            scene.step(0);
+            assert_eq!((scene.step(1), &scene.attempt), ((Some(Step::Sync), "Requested".into()), &None));
+            response.into_iter().for_each(|response| scene.respond(response));
+            assert_eq!(scene.step(second), (None, state.into()));
+            scene.take();
+            scene.step(31);
+            scene.step(32);
+            assert_eq!(scene.warnings, warnings, "{state}");
+        }
+    }
+
+    #[test]
+    fn a_snapshot_counts_as_frozen_only_if_the_host_confirms_the_whole_freeze() {
+        for (response, state) in
+            [(Some(Response::Done), "Frozen"), (Some(Response::Failed("late")), "Failed"), (None, "Failed")]
+        {
+            let mut scene = Scene::frozen();
+            scene.take();
+            assert_eq!(scene.step(2), (Some(Step::Thaw), "Freezing".into()));
+            response.into_iter().for_each(|response| scene.respond(response));
+            assert_eq!(scene.step(32), (None, state.into()));
+            assert_eq!(scene.warnings, usize::from(state == "Failed"));
+        }
+        let mut scene = Scene::frozen();
+        scene.patch(freeze::withdrawal_patch());
+        assert_eq!(scene.step(2).0, None);
+        scene.take();
+        assert_eq!(scene.step(3), (None, "Failed".into()));
+    }
+
+    #[test]
+    fn a_failed_attempt_or_a_deletion_ends_the_freeze_and_a_retry_only_flushes() {
+        let mut scene = Scene::frozen();
+        scene.seen = over(scene.seen.clone(), scene.attempt.as_ref().unwrap());
+        assert_eq!(scene.step(2).0, None);
+        assert_eq!(scene.step(10).0, Some(Step::Sync));
+
+        let mut scene = Scene::frozen();
+        scene.seen = scene.seen.apply(&[Action::Delete { object: scene.seen.snapshots.get("s").unwrap().reference() }]);
+        assert_eq!(scene.step(2).0, None);
+    }
+
+    #[test]
+    fn the_freeze_of_the_csi_controller_is_neither_replaced_nor_prolonged() {
+        let mut scene = Scene::new(Quiesce::Sync);
+        scene.patch(freeze::request_patch(Some("n2"), Step::Freeze, "other"));
+        assert_eq!(scene.step(0), (Some(Step::Freeze), "Requested".into()));
+        scene.respond(Response::Done);
+        assert_eq!(scene.step(1), (Some(Step::Freeze), "Synced".into()));
+        assert!(scene.attempt.is_some());
+    }
+
+    #[test]
+    fn only_a_host_that_can_write_to_a_file_system_is_asked() {
+        for (ticket, machine, mode, is_asked) in [
+            ("csi-node-n2", "", "block", false),
+            ("csi-node-n2", "", "readOnly", false),
+            ("cli", "", "", false),
+            ("cli", "m", "", true),
+        ] {
+            let mut scene = Scene::new(Quiesce::Sync);
+            scene.seen = scene.seen.with(attachment("v").ticket(ticket, TicketType::Api, "n1"));
+            scene.seen.edit("v", |found: &mut VolumeAttachment| {
+                found.spec.tickets.get_mut(ticket).unwrap().parameters.machine = machine.to_owned();
+                found.annotations_mut().insert(ANNOTATION_CSI_MODES.into(), format!(r#"{{"n2": {{"{mode}": true}}}}"#));
+            });
+            assert_eq!((scene.step(0).0.is_some(), scene.attempt.is_none()), (is_asked, is_asked));
+            assert!(!scene.volume().labels().contains_key(freeze::NODE));
+        }
+    }
+}

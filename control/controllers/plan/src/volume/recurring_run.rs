@@ -15,12 +15,15 @@ use crate::model::predicates::capture_obstacle;
 use crate::recurring::{
     JOBS_MAX, RUN_SECONDS, can_record, coverage, is_open, may_begin, retention, run_of, start_deadline,
 };
+use crate::snapshot::quiesce;
 use crate::volume::Pass;
 
 /// Maximum number of snapshots deleted in one reconcile.
 const DELETIONS_PER_RECONCILE: usize = 16;
 /// Time in seconds after which a run that still waits for its snapshot gives up its turn.
 const TURN_SECONDS: i64 = 20;
+/// The same while it waits for its host. The volumes of an unresponsive node must not make the others miss the starting deadline.
+const FLUSH_TURN_SECONDS: i64 = 5;
 /// Time in seconds after the starting deadline within which a volume reports that it has missed its first run.
 const MISSED_SECONDS: i64 = 60;
 
@@ -172,7 +175,8 @@ fn resume(pass: &mut Pass<'_>, job: &RecurringJob, run: &mut JobRun) {
         }
         if let Some(ready) = why.filter(|_| run.obstacle.is_empty()) {
             // A detached volume is attached for its snapshot, so a short wait counts toward the job's concurrency.
-            let due = patch::after(since, TURN_SECONDS);
+            let is_flushing = desired.is_some_and(quiesce::is_requested);
+            let due = patch::after(since, if is_flushing { FLUSH_TURN_SECONDS } else { TURN_SECONDS });
             if pass.now < due {
                 pass.actions.push(Action::RequeueAt(due));
             } else if ready.reason == SnapshotReason::NotAttached {
@@ -260,6 +264,7 @@ fn wanted(pass: &Pass<'_>, job: &RecurringJob, run: &JobRun) -> Snapshot {
             volume: pass.name.to_owned(),
             description,
             droppable: job.spec.droppable,
+            quiesce: Some(job.spec.quiesce()),
             ..SnapshotSpec::default()
         },
     );

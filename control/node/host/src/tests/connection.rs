@@ -331,6 +331,24 @@ fn rule_37_a_plain_host_thaws_a_file_system_only_before_it_removes_the_device() 
 }
 
 #[test]
+fn a_plain_host_thaws_the_freeze_of_an_earlier_follower_but_not_that_of_another_program() {
+    let caller = Caller::new(true);
+    let machine = &caller.scene.machine;
+    caller.connect().unwrap();
+    let device = caller.device();
+    let mounted = crate::host::Mounted { device, file_system: None, read_only: false, nfs: false };
+    machine.state().mounts.insert("/mnt".into(), mounted);
+    assert!(!caller.host().freeze("v").unwrap());
+    assert_eq!(machine.state().frozen, [device]);
+    caller.host().thaw("v").unwrap();
+    assert!(machine.state().frozen.is_empty());
+    machine.state().frozen.push(device);
+    assert!(caller.host().freeze("v").unwrap());
+    caller.host().thaw("v").unwrap();
+    assert_eq!(machine.state().frozen, [device]);
+}
+
+#[test]
 fn a_plain_host_follows_a_move_after_its_record_has_become_unreadable() {
     let caller = Caller::new(true);
     caller.connect().unwrap();

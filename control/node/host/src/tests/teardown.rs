@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::{Call, Scene};
 use crate::ErrorKind;
+use crate::freeze::{Freezer, sync_until_fast};
 use crate::host::Change;
 
 fn published(block: bool, encrypted: bool) -> Scene {
@@ -100,9 +101,9 @@ fn the_freeze_of_another_program_is_not_thawed() {
 #[test]
 fn a_freeze_is_refused_if_no_flush_is_fast_enough() {
     let scene = published(false, false);
-    scene.steps.sync("v", Duration::MAX).unwrap();
+    sync_until_fast(&scene.steps, "v", Duration::MAX).unwrap();
     assert!(scene.machine.changes().ends_with(&["Sync".into()]));
-    assert_eq!(scene.steps.sync("v", Duration::ZERO).unwrap_err().kind(), ErrorKind::Aborted);
+    assert_eq!(sync_until_fast(&scene.steps, "v", Duration::ZERO).unwrap_err().kind(), ErrorKind::Aborted);
 }
 
 #[test]

@@ -22,6 +22,7 @@ use kube::runtime::watcher::watch_object;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::freeze::{self, Responder};
 use super::{API_TIMEOUT, PATIENCE, POLL_INTERVAL, converge, fetch, is_client_rejected};
 use crate::identity::{self, CONNECTION_EXPIRY};
 use crate::mount;
@@ -41,11 +42,14 @@ pub async fn follow(state: HostState, is_temporary: bool, shutdown: Cancellation
     loop {
         tasks.retain(|_, task| !task.is_finished());
         for volume in state.volumes() {
-            tasks.entry(volume).or_insert_with_key(|volume| tokio::spawn(follow_volume(state.clone(), volume.clone())));
+            let start = |volume: &String| tokio::spawn(follow_volume(state.clone(), volume.clone(), shutdown.clone()));
+            tasks.entry(volume).or_insert_with_key(start);
         }
         if shutdown.run_until_cancelled(sleep(POLL_INTERVAL)).await.is_none()
             || (is_temporary && !mount::launch::is_needed(&state))
         {
+            shutdown.cancel();
+            freeze::thaw_all(&state).await;
             mount::close_mappings(&state).await;
             return;
         }
@@ -57,16 +61,17 @@ fn deleted_uuid(volume: &Volume) -> Option<String> {
     (volume.is_deletion_confirmed() || volume.is_being_erased()).then(|| volume.uuid().to_owned())
 }
 
-/// Yields [`deleted_uuid`] whenever the volume gets another endpoint or is being deleted, and never ends. Polling alone could
+/// Yields [`deleted_uuid`] whenever the volume gets another endpoint, needs a flush or is being deleted, and never ends. Polling alone could
 /// miss a deletion. Errors are ignored, because the caller also polls.
 fn volume_changes(client: &Client, name: &str) -> BoxStream<'static, Option<String>> {
     let mut last = None;
     let changes = watch_object(api::<Volume>(client), name).default_backoff().filter_map(move |found| {
         let volume = found.ok().flatten();
         let deleted = volume.as_ref().and_then(deleted_uuid);
+        let needs_flush = volume.as_ref().is_some_and(freeze::is_pending);
         let endpoint = volume.and_then(|volume| volume.status?.endpoint);
         let is_new = endpoint.is_some_and(|endpoint| last.replace(endpoint.clone()) != Some(endpoint));
-        std::future::ready((is_new || deleted.is_some()).then_some(deleted))
+        std::future::ready((is_new || needs_flush || deleted.is_some()).then_some(deleted))
     });
     changes.chain(stream::pending()).boxed()
 }
@@ -121,7 +126,9 @@ async fn wait_for_identity(state: &HostState, name: &str) -> Result<()> {
 }
 
 /// Follows one volume until its record is deleted, and logs each change of its state.
-async fn follow_volume(state: HostState, name: String) {
+async fn follow_volume(state: HostState, name: String, shutdown: CancellationToken) {
+    let mut responder = Responder::new(&state, &name, shutdown);
+    responder.step(None);
     // After a reboot, the driver must be loaded before it can be probed. The connection reports a failure to load it.
     if let Ok(Some(record)) = state.load(&name) {
         let _ = tokio::task::spawn_blocking(move || load_driver(record.endpoint.transport)).await;
@@ -162,6 +169,8 @@ async fn follow_volume(state: HostState, name: String) {
             }
             let volume = found.map_err(api_error)?;
             deleted = deleted_uuid(&volume);
+            // A host that has lost the volume must not respond in the place of its successor.
+            responder.step((is_serving && volume.uuid() == record.endpoint.uuid).then_some((&client, &volume)));
             let is_current = volume.status.as_ref().and_then(|status| status.endpoint.as_ref())
                 == Some(&record.endpoint)
                 && record.contents.as_ref().is_some_and(|device| !ContentsVersion::of(&volume).replaces(device));
@@ -187,6 +196,7 @@ async fn follow_volume(state: HostState, name: String) {
                 format!("; cannot check the volume's endpoint: {error:#}"),
             ),
         };
+        responder.step(None);
         let is_revoked = revocation.observe(rejected.is_some(), is_serving, Instant::now());
         let lost = rejected.filter(|_| is_revoked).or_else(|| deleted.clone());
         let newer = update.newer.clone();

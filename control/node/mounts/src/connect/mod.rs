@@ -7,6 +7,7 @@
 //! *Failures.* I/O waits while no engine is reachable.
 
 mod follower;
+mod freeze;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -2,7 +2,7 @@
 //!
 //! | Kind | Rights |
 //! |---|---|
-//! | Volume, Engine | Reads those of its granted volumes. Lists and watches are filtered. It also writes a Volume's formatting marker. |
+//! | Volume, Engine | Reads those of its granted volumes. Lists and watches are filtered. It also writes a Volume's formatting marker, and its response to a freeze request. |
 //! | VolumeAttachment | Reads as above. It writes its own ticket and its own entry in `devices`, and takes a volume over (ADR 70). |
 //! | Secret | Reads those of its grants, by name. |
 //! | Node | Reads the part that it needs to choose a node. |
@@ -20,7 +20,7 @@ use addax_api::node::{DiskStatus, NodeStatus};
 use addax_api::readmission::{PLACEHOLDER_PREFIX, replace_host};
 use addax_api::volume::ANNOTATION_FORMATTING;
 use addax_api::volume_attachment::{TICKET_CLI, Ticket, TicketParameters, TicketType, VolumeAttachmentSpec};
-use addax_api::{Condition, Node, NodeSpec, Volume};
+use addax_api::{Condition, Node, NodeSpec, Volume, freeze};
 use addax_apiserver::auth::RequestInfo;
 use addax_apiserver::registry::Kind;
 use addax_apiserver::rest::Api;
@@ -155,7 +155,7 @@ pub(super) fn admit(api: &Api, client: &Member, kind: &Kind, old: &Value, new: &
     if kind.plural == "volumes" {
         return changes_only_marker(old, new)
             .then_some(())
-            .ok_or("a client may change only a volume's formatting marker");
+            .ok_or("a client may change only a volume's formatting marker and its response to a freeze request");
     }
     if user_metadata(old) != user_metadata(new) || old["status"] != new["status"] {
         return Err(ONLY_OWN);
@@ -173,17 +173,20 @@ pub(super) fn admit(api: &Api, client: &Member, kind: &Kind, old: &Value, new: &
     check_change(&host_nqn(client), &grant.secret, old.clone(), spec(new)?, can_serve, is_connected)
 }
 
-/// Whether two versions of a Volume differ at most in their formatting marker (ADR 31).
+/// Whether two versions of a Volume differ at most in their formatting marker (ADR 31) and their response to a freeze request.
 fn changes_only_marker(old: &Value, new: &Value) -> bool {
     let rest = |object: &Value| {
         let mut object = object.clone();
         if let Some(annotations) = object.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut) {
             annotations.remove(ANNOTATION_FORMATTING);
+            annotations.remove(freeze::RESPONSE);
         }
         (user_metadata(&object), object["spec"].clone(), object["status"].clone())
     };
-    let marker = new["metadata"]["annotations"][ANNOTATION_FORMATTING].as_str().unwrap_or_default();
-    marker.len() <= MARKER_BYTES_MAX && rest(old) == rest(new)
+    let length = |key: &str| new["metadata"]["annotations"][key].as_str().map_or(0, str::len);
+    length(ANNOTATION_FORMATTING) <= MARKER_BYTES_MAX
+        && length(freeze::RESPONSE) <= freeze::RESPONSE_BYTES_MAX
+        && rest(old) == rest(new)
 }
 
 /// The fields of an object's metadata that are set, except those that the server changes with every write.

@@ -109,6 +109,8 @@ no   yes  no    PATCH volumes/data {spec: {size: 2097152}}
 no   yes  no    PATCH volumes/other {}
 no   yes  yes   PATCH volumes/data {metadata: {annotations: {addax.io/csi-formatting: marker}}}
 no   yes  no    PATCH volumes/other {metadata: {annotations: {addax.io/csi-formatting: marker}}}
+no   yes  yes   PATCH volumes/data {metadata: {annotations: {addax.io/csi-freeze-response: response}}}
+no   yes  no    PATCH volumes/data {metadata: {annotations: {addax.io/csi-freeze: request}}}
 no   yes  no    PATCH volumes/data {metadata: {annotations: {addax.io/confirm-deletion: forged}}}
 no   no   no    PUT volumes/data {spec: {size: 2097152}}
 no   yes  no    PATCH volumes/data/status {status: {ownerID: node-2}}
