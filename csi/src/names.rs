@@ -9,6 +9,8 @@ use uuid::Uuid;
 
 /// Topology key of a node.
 pub const TOPOLOGY_NODE: &str = "topology.addax.io/node";
+/// Annotation of a Volume: the topology segments to which its pods are confined, as JSON.
+pub const TOPOLOGY: &str = "addax.io/csi-topology";
 /// Annotation of a Volume: the parameters and source of its CreateVolume request, as JSON.
 pub const ORIGIN: &str = addax_api::volume::ANNOTATION_CSI_ORIGIN;
 /// Annotation of a VolumeAttachment: the access mode of each node to which the volume is published, as JSON.

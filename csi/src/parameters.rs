@@ -22,6 +22,7 @@ pub(crate) const TRASH_RETENTION: &str = "trashRetentionSeconds";
 const ENCRYPTED: &str = "encrypted";
 pub(crate) const MKFS_OPTIONS: &str = "mkfsOptions";
 pub(crate) const TLS: &str = "tls";
+const KEEP_IN_ZONE: &str = "keepInZone";
 const CLONE_MODE: &str = "cloneMode";
 const INSTANT_RESTORE: &str = "instantRestore";
 pub(crate) const RESTORE_FROM_TARGET: &str = "restoreFromBackupTarget";
@@ -107,6 +108,8 @@ pub const PARAMETERS: &[Parameter] = {
         row("offlineReplicaRebuilding", Switch, Spec, "cluster setting", "rebuild replicas while the volume is detached"),
         row("reactors", Count(1, addax_api::volume::REACTORS_MAX), Spec, "1", "number of [reactors](volumes.md#use-several-cores-for-one-volume) over which the volume's I/O is spread"),
         row("isolation", Words(Isolation::WORDS), Spec, "cluster setting", "run the engine in the shared process of the node, or in a dedicated one"),
+        row("zone", Text, Fixed, "none", "[zone](placement.md#keep-a-volume-in-a-zone) in which the replicas and the pods stay"),
+        row(KEEP_IN_ZONE, Switch, Driver, "false", "keep the replicas and the pods in the zone of the first pod"),
         row("nodeSelector", Names, Spec, "none", "tags that a node must have to hold a replica"),
         row("diskSelector", Names, Spec, "none", "tags that a disk must have to hold a replica"),
         row("snapshotMaxCount", Count(0, 500), Spec, "cluster setting", "maximum number of snapshots"),
@@ -187,6 +190,8 @@ pub(crate) struct Class {
     /// A merge patch of the Volume's spec.
     pub spec: serde_json::Map<String, Value>,
     pub labels: Map,
+    /// The workload of a new volume.
+    pub workload: crate::controller::placement::Workload,
 }
 
 impl Class {
@@ -231,6 +236,10 @@ impl Class {
 /// Returns the parameters without those that Kubernetes adds.
 pub(crate) fn own(given: &Map) -> Map {
     given.clone().into_iter().filter(|(name, _)| !name.starts_with(KUBERNETES)).collect()
+}
+
+pub(crate) fn keeps_zone(parameters: &Map) -> bool {
+    parameters.get(KEEP_IN_ZONE).is_some_and(|text| text == "true")
 }
 
 pub(crate) fn is_linked(parameters: &Map) -> bool {

@@ -45,8 +45,8 @@ pub fn size(range: Option<pb::CapacityRange>, least: i64, overhead: i64) -> Resu
 
 /// Point-in-time view of the objects that the scheduler needs.
 pub struct CapacityView {
-    observed: Observed,
-    now: Timestamp,
+    pub(super) observed: Observed,
+    pub(super) now: Timestamp,
 }
 
 /// Cache of the most recent view.
@@ -178,7 +178,16 @@ impl Controller {
         };
         let node =
             request.accessible_topology.as_ref().and_then(|topology| topology.segments.get(names::TOPOLOGY_NODE));
-        let (all, one) = room.capacity(&room.spec(&class, MIB)?, node.map(String::as_str));
+        let mut spec = room.spec(&class, MIB)?;
+        let zone = node.map(|node| room.observed.nodes.get(node).map_or("", addax_api::Node::zone));
+        let is_excluded = match zone {
+            Some(zone) if spec.zone.is_empty() && crate::parameters::keeps_zone(&request.parameters) => {
+                zone.clone_into(&mut spec.zone);
+                false
+            }
+            zone => zone.is_some_and(|zone| zone != spec.zone) && room.confines_pods(&spec.zone),
+        };
+        let (all, one) = if is_excluded { (0, 0) } else { room.capacity(&spec, node.map(String::as_str)) };
         Ok(pb::GetCapacityResponse {
             available_capacity: all,
             maximum_volume_size: Some((one - super::volumes::overhead(&request.parameters)).max(0)),

@@ -10,6 +10,7 @@ mod capacity;
 pub mod force_detach;
 mod health;
 mod metadata;
+pub(crate) mod placement;
 pub(crate) mod publish;
 mod service;
 mod share_address;

@@ -21,7 +21,7 @@ use tonic::Status;
 use super::auto_restore::Start;
 use super::capacity::{self, CapacityView};
 use super::snapshots::{self, Purpose, SnapshotRequest};
-use super::{Controller, backups, tickets};
+use super::{Controller, backups, placement, tickets};
 use crate::error::to_status;
 use crate::objects::{Backoff, absent, is_deleting};
 use crate::parameters::{self, Class, Context};
@@ -97,7 +97,7 @@ pub fn describe(volume: &Volume) -> pb::Volume {
         volume_id: volume.name_any(),
         volume_context: Context::part(&origin.parameters),
         content_source: source.map(|source| pb::VolumeContentSource { r#type: Some(source) }),
-        accessible_topology: Vec::new(),
+        accessible_topology: placement::topology(volume),
     }
 }
 
@@ -119,6 +119,7 @@ impl Controller {
         let uses = uses(&request.volume_capabilities)?;
         let least = uses.iter().map(VolumeAccess::min_size).fold(0, i64::max);
         let mut class = Class::parse(&request.parameters, &request.mutable_parameters)?;
+        class.workload = placement::Workload::of(&self.objects, &request, &uses).await?;
         if trash::is_ephemeral(&self.objects, &request.parameters).await? {
             class.spec.insert(parameters::TRASH_RETENTION.to_owned(), 0.into());
         }
@@ -149,6 +150,7 @@ impl Controller {
         let timeout = Backoff::new();
         while present_size(&volume).is_none() {
             self.require_source(&volume).await?;
+            self.require_topology(&volume).await?;
             let why = pending_reason(&volume, &[CONDITION_SCHEDULED, CONDITION_INITIALIZED]);
             timeout.pause(format!("volume {name} is still being created: {why}")).await?;
             volume = self.volume(&name).await?;
@@ -262,12 +264,11 @@ impl Controller {
         let is_automatic = location.is_none() && origin.parameters.contains_key(parameters::RESTORE_FROM_TARGET);
         spec.instant_restore = from_backup.is_some() && parameters::is_instant(&origin.parameters, is_automatic);
         spec.from_backup = from_backup;
-        room.require(&self.objects, name, &spec).await?;
         let mut volume = Volume::new(name, spec);
         volume.labels_mut().extend(class.labels.into_iter().chain(start.labels));
         volume.annotations_mut().extend(start.annotations);
         volume.annotations_mut().insert(names::ORIGIN.to_owned(), json!(origin).to_string());
-        self.objects.create(&volume).await
+        self.create_for(&class.workload, room, volume).await
     }
 
     pub(crate) async fn delete(&self, id: &str) -> Result<pb::DeleteVolumeResponse> {

@@ -10,6 +10,8 @@ use crate::types::is_default;
 
 /// `spec.csi.driver` of PersistentVolumes whose `volumeHandle` is the name of a Volume.
 pub const CSI_DRIVER: &str = "csi.addax.io";
+/// Label of a Kubernetes Node that names its zone.
+pub const LABEL_ZONE: &str = "topology.kubernetes.io/zone";
 /// Label of the guard pod that represents a node's agent. Its value is the node name. A drain can evict this pod only
 /// when the node is safe to stop.
 pub const LABEL_AGENT_OF: &str = "addax.io/agent-of";

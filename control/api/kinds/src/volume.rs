@@ -360,6 +360,22 @@ pub struct VolumeSpec {
     #[schemars(length(max = 64), inner(length(min = 1, max = 63)))]
     pub disk_selector: Vec<String>,
 
+    /// Zone that a node must be in to receive a replica. If empty, all zones are eligible. A change moves no replica.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 63))]
+    pub zone: String,
+
+    /// Node on which the replica of a `strict-local` volume is created. The CSI driver sets it to the node of the pod.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 253))]
+    pub initial_node: String,
+
+    /// Position of a single-replica volume in a replicated workload, as `GROUP/MEMBER`. The replica avoids the nodes of the group's
+    /// other members, and prefers those of its own. The CSI driver sets it for the claims of a StatefulSet.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 320), regex(pattern = r"^(.+/[^/]+)?$"))]
+    pub spread_key: String,
+
     /// Maximum number of snapshots. If 0, the setting `snapshot-max-count` applies.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0, max = 500))]
@@ -439,6 +455,17 @@ impl VolumeSpec {
         }
     }
 
+    /// Returns the group and the member in `spreadKey`, if the volume has a single replica.
+    pub fn spread(&self) -> Option<(&str, &str)> {
+        self.spread_key.rsplit_once('/').filter(|_| self.number_of_replicas == 1)
+    }
+
+    /// Returns the node on which the volume's first replica must be created.
+    pub fn initial_node(&self) -> Option<&str> {
+        Some(self.initial_node.as_str())
+            .filter(|node| !node.is_empty() && self.data_locality == DataLocality::StrictLocal)
+    }
+
     /// Returns a spec for a volume of `size` bytes, with default values for all other fields.
     pub fn with_size(size: i64) -> Self {
         Self {
@@ -475,6 +502,9 @@ impl VolumeSpec {
             offline_replica_rebuilding: None,
             node_selector: Vec::new(),
             disk_selector: Vec::new(),
+            zone: String::new(),
+            initial_node: String::new(),
+            spread_key: String::new(),
             snapshot_max_count: 0,
             snapshot_max_size: 0,
             trash_retention_seconds: None,

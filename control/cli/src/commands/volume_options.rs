@@ -70,6 +70,9 @@ pub struct VolumeOptions {
     /// upgraded live.
     #[arg(long, value_name = "NAME", help_heading = "Engine")]
     engine_image: Option<String>,
+    /// Zone that a node must be in to receive a new replica. Pass '' to allow all zones.
+    #[arg(long, value_name = "ZONE", help_heading = "Replica placement")]
+    zone: Option<String>,
     /// Comma-separated tags that a node must have to receive a new replica. Pass '' to clear them.
     #[arg(long, value_parser = tags, value_name = "TAGS", help_heading = "Replica placement")]
     node_selector: Option<Value>,

@@ -278,6 +278,7 @@ fn portable_spec(spec: &VolumeSpec, size: i64) -> VolumeSpec {
         revert: None,
         verify: None,
         trim: String::new(),
+        initial_node: String::new(),
         ..spec.clone()
     }
 }

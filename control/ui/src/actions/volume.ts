@@ -72,6 +72,7 @@ const OPTIONS: Field[] = advanced([
   { name: "replicaZoneSoftAntiAffinity", label: "Share zones", type: "boolean", flag: "--share-zones" },
   { name: "replicaDiskSoftAntiAffinity", label: "Share disks", type: "boolean", flag: "--share-disks" },
   { name: "offlineReplicaRebuilding", label: "Offline rebuilding", type: "boolean", flag: "--offline-rebuild" },
+  { name: "zone", label: "Zone", flag: "--zone" },
   { name: "nodeSelector", label: "Node tags", type: "tags", flag: "--node-selector" },
   { name: "diskSelector", label: "Disk tags", type: "tags", flag: "--disk-selector" },
   limit("iops", "IOPS limit", "--iops"),

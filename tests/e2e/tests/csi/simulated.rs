@@ -95,6 +95,51 @@ fn capacity_depends_on_the_node_only_if_the_replica_must_be_local() {
 
 #[test]
 #[ignore = "needs ADDAX_BIN_DIR"]
+fn volumes_are_placed_for_their_workload() {
+    let of = Orchestrator::start();
+    let on = |node: &str| pb::Topology { segments: map(&[("topology.addax.io/node", node)]) };
+    let create = |name: &str, node: &str, parameters: &[(&str, &str)]| {
+        let claim = [("csi.storage.k8s.io/pvc/namespace", "shop"), ("csi.storage.k8s.io/pvc/name", name)];
+        let request = pb::CreateVolumeRequest {
+            name: name.to_owned(),
+            capacity_range: Some(pb::CapacityRange { required_bytes: 16 * MIB, limit_bytes: 0 }),
+            volume_capabilities: vec![writer("")],
+            parameters: map(&[&[("numberOfReplicas", "1")], parameters, &claim].concat()),
+            accessibility_requirements: Some(pb::TopologyRequirement { requisite: vec![on(node)], preferred: vec![] }),
+            ..Default::default()
+        };
+        let created = of.answer(of.controller().create_volume(request));
+        created.map(|response| response.volume.unwrap().accessible_topology).map_err(|why| why.code())
+    };
+    let node_of = |volume: &str| {
+        let replicas = of.objects.list("replicas", &json!({}));
+        let replica = replicas.iter().find(|replica| replica["spec"]["volumeName"] == volume).unwrap();
+        replica["spec"]["nodeID"].as_str().unwrap().to_owned()
+    };
+    let local = [("dataLocality", "strict-local")];
+    for name in ["first", "second", "first"] {
+        assert_eq!((create(name, "node-2", &local), node_of(name)), (Ok(vec![on("node-2")]), "node-2".into()));
+    }
+    assert_eq!(create("third", "without-disks", &local), Err(Code::ResourceExhausted));
+
+    let members = ["data-db-0", "data-db-1", "data-db-2"];
+    std::thread::scope(|scope| {
+        for name in members {
+            scope.spawn(move || assert_eq!(create(name, "node-1", &[]), Ok(vec![])));
+        }
+    });
+    assert_eq!(std::collections::BTreeSet::from(members.map(node_of)).len(), 3);
+
+    let zonal = [("keepInZone", "true")];
+    assert_eq!(create("zonal", "node-2", &zonal), Err(Code::ResourceExhausted));
+    of.objects.patch("nodes/node-2", json!({"spec": {"zone": "b"}}));
+    // Kubernetes does not know this zone, so the pods are not confined.
+    assert_eq!((create("zonal", "node-2", &zonal), node_of("zonal")), (Ok(vec![]), "node-2".into()));
+    assert_eq!(of.objects.get("volumes/zonal")["spec"]["zone"], "b");
+}
+
+#[test]
+#[ignore = "needs ADDAX_BIN_DIR"]
 fn rule_41_the_total_capacity_includes_over_provisioning() {
     let of = Orchestrator::start();
     let total =

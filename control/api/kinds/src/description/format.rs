@@ -248,8 +248,12 @@ stored_structs! {
         trash_retention_seconds: Option<u32>,
         #[serde(default, skip_serializing_if = "is_default")]
         reactors: u32,
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        zone: String,
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        spread_key: String,
     }
-    omitted { adoption, abandon_source, force_abandon, node_id, allowed_hosts, host_secrets, recovery, revert, restore, verify, trim }
+    omitted { adoption, abandon_source, force_abandon, node_id, allowed_hosts, host_secrets, recovery, revert, restore, verify, trim, initial_node }
 
     struct volume::VolumeSource {
         snapshot: String,

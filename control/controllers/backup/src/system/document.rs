@@ -342,6 +342,7 @@ fn portable_spec(spec: &VolumeSpec) -> VolumeSpec {
         revert: None,
         verify: None,
         trim: String::new(),
+        initial_node: String::new(),
         ..spec.clone()
     }
 }

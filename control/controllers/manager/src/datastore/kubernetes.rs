@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use addax_api::NAMESPACE;
 use addax_api::claim::ClaimSpec;
-use addax_api::kubernetes::{CSI_DRIVER, SETTINGS_CONFIG_MAP, TAINT_UNREACHABLE, budget_name};
+use addax_api::kubernetes::{CSI_DRIVER, LABEL_ZONE, SETTINGS_CONFIG_MAP, TAINT_UNREACHABLE, budget_name};
 use addax_plan::model::action::{Key, Kind};
 use addax_plan::model::kubernetes::{KubeNode, NodeView, PersistentVolume, Pod, job_labels};
 use addax_plan::model::observed::{Observed, Tabled};
@@ -195,7 +195,7 @@ fn node(object: &DynamicObject) -> Option<KubeNode> {
         ready: items(&object.data["status"]["conditions"])
             .any(|found| found["type"] == "Ready" && found["status"] == "True"),
         cordoned: is_cordoned(spec),
-        zone: object.labels().get("topology.kubernetes.io/zone").cloned().unwrap_or_default(),
+        zone: object.labels().get(LABEL_ZONE).cloned().unwrap_or_default(),
         out_of_service: items(&spec["taints"]).find(|taint| taint["key"] == key).map(|taint| taint["value"] == ours),
         tainted_unreachable: items(&spec["taints"]).any(|taint| taint["key"] == TAINT_UNREACHABLE),
     })

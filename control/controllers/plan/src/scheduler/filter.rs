@@ -32,6 +32,9 @@ pub(super) fn node(scheduler: &Scheduler<'_>, request: &Request<'_>, name: &str,
     if !missing.is_empty() {
         return Err(Refusal::NodeTagsMissing(missing));
     }
+    if !request.zone.is_empty() && node.zone() != request.zone {
+        return Err(Refusal::OutsideZone(request.zone.to_owned()));
+    }
     if request.only_local && request.local.is_some_and(|local| local != name) {
         return Err(Refusal::NodeNotLocal);
     }

@@ -2,7 +2,7 @@
 //!
 //! *Flow.* Every disk of every node is a candidate. `filter` rejects candidates, each with a reason. `rank` chooses
 //! among the rest: a node that others reach, then the fewest [`Violations`] together with the volume's other replicas,
-//! then a node that is not held back, then a disk that can keep its trash or erases only the oldest,
+//! then a node that is not held back, then the spread of a workload's single-replica volumes, then a disk that can keep its trash or erases only the oldest,
 //! then the emptier node, then the emptier disk.
 //! A hash of the volume's name breaks ties, which spreads volumes.
 //!
@@ -64,6 +64,10 @@ pub struct Request<'a> {
     pub node_selector: &'a [String],
     /// Tags that the disk must have.
     pub disk_selector: &'a [String],
+    /// The zone that the node must be in; empty for any.
+    pub zone: &'a str,
+    /// The group and the member of a single-replica volume that is spread with others.
+    pub spread: Option<(&'a str, &'a str)>,
     /// The failure domains that replicas may share if there is no alternative.
     pub may_share: Sharing,
     /// Placements of the volume's other replicas.
@@ -104,14 +108,17 @@ impl<'a> Request<'a> {
             engine_node: None,
             node_selector: &spec.node_selector,
             disk_selector: &spec.disk_selector,
+            zone: &spec.zone,
+            spread: spec.spread(),
             may_share: Sharing {
                 node: spec.replica_soft_anti_affinity || settings.replica_soft_anti_affinity,
-                zone: spec.replica_zone_soft_anti_affinity.unwrap_or(settings.replica_zone_soft_anti_affinity),
+                zone: !spec.zone.is_empty()
+                    || spec.replica_zone_soft_anti_affinity.unwrap_or(settings.replica_zone_soft_anti_affinity),
                 disk: spec.replica_disk_soft_anti_affinity.unwrap_or(settings.replica_disk_soft_anti_affinity),
             },
             beside: Vec::new(),
-            local: None,
-            only_local: false,
+            local: spec.initial_node(),
+            only_local: spec.initial_node().is_some(),
             moved: None,
             only: None,
         }

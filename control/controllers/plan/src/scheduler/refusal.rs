@@ -19,6 +19,8 @@ pub enum Refusal {
     NodeSchedulingDisabled,
     /// The node lacks tags.
     NodeTagsMissing(Vec<String>),
+    /// The node is not in this zone, in which the volume is kept.
+    OutsideZone(String),
     /// The node already holds a replica of the volume.
     NodeHoldsReplica,
     /// Another node in the same zone holds a replica of the volume.
@@ -84,6 +86,7 @@ impl fmt::Display for Refusal {
                 write!(f, "without a zone, like a node that holds a replica")
             }
             Refusal::ZoneHoldsReplica(zone) => write!(f, "in zone {zone}, which holds a replica"),
+            Refusal::OutsideZone(zone) => write!(f, "outside zone {zone}"),
             Refusal::NodeNotLocal => write!(f, "not serving the volume"),
             Refusal::SharedTrash(why) => {
                 write!(f, "{why} (deleted volumes share snapshots with live ones, so `addax trash rm` may free more)")

@@ -2,7 +2,7 @@ use std::collections::BTreeSet;
 
 use super::refusal::bytes;
 use super::*;
-use crate::testing::builders::{at, node, observed, replica, setting};
+use crate::testing::builders::{at, node, observed, replica, setting, volume};
 use addax_api::node::DiskStatus;
 
 const GIB: i64 = 1 << 30;
@@ -13,6 +13,8 @@ fn request(size: i64) -> Request<'static> {
         size,
         node_selector: &[],
         disk_selector: &[],
+        zone: "",
+        spread: None,
         may_share: Sharing { node: false, zone: true, disk: true },
         beside: Vec::new(),
         local: None,
@@ -216,4 +218,39 @@ fn replicas_on_one_node_use_separate_disks_unless_sharing_is_allowed() {
         reasons(place(&observed().with(node("n1").disk("d", 100 * GIB)), &request)),
         [Refusal::DiskHoldsReplica]
     );
+}
+
+#[test]
+fn a_volume_stays_in_its_zone_even_if_replicas_may_not_share_one() {
+    let mut observed = observed().with(setting("replica-zone-soft-anti-affinity", "false"));
+    for (name, zone) in [("n1", "a"), ("n2", "b"), ("n3", "b")] {
+        observed = observed.with(node(name).disk("d", 100 * GIB));
+        observed.edit(name, |node: &mut addax_api::Node| node.spec.zone = zone.to_owned());
+    }
+    let settings = observed.settings_in_force();
+    let spec = VolumeSpec { zone: "b".to_owned(), ..VolumeSpec::with_size(GIB) };
+    let place =
+        |count| Scheduler::new(&observed, &settings, at(0)).place_all(Request::new("v", &spec, &settings), count);
+    assert_eq!(BTreeSet::from_iter(place(2).unwrap()), [on("n2"), on("n3")].into());
+    assert!(place(3).unwrap_err().to_string().contains("n1: outside zone b"));
+}
+
+#[test]
+fn the_members_of_a_group_spread_over_nodes_and_each_keeps_its_volumes_together() {
+    // Without a group, every volume would choose the large node.
+    let mut observed = observed()
+        .with(node("n1").disk("d", 1000 * GIB))
+        .with(node("n2").disk("d", 50 * GIB))
+        .with(node("n3").disk("d", 20 * GIB));
+    let settings = observed.settings_in_force();
+    let mut chosen = Vec::new();
+    for (number, key) in ["db/0", "db/1", "db/1", "db/2", "db/3", "other/1", ""].into_iter().enumerate() {
+        let name = format!("v{number}");
+        observed = observed.with(volume(&name).replicas(1).change(|spec| spec.spread_key = key.to_owned()));
+        let spec = VolumeSpec { size: GIB, ..observed.volumes.get(&name).unwrap().spec.clone() };
+        let node = place(&observed, &Request::new(&name, &spec, &settings)).unwrap().node;
+        observed = observed.with(replica(&format!("{name}-r"), &name).on(&node, "d").size(GIB));
+        chosen.push(node);
+    }
+    assert_eq!(chosen, ["n1", "n2", "n2", "n3", "n1", "n1", "n1"]);
 }

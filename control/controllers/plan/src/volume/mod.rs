@@ -99,7 +99,7 @@ pub(crate) use integrity::replicas::step as replica_integrity;
 pub(crate) use members::serving;
 
 /// Reason of the condition `Scheduled` while no disk is eligible for a replica.
-pub(crate) const UNSCHEDULABLE: &str = "Unschedulable";
+pub const UNSCHEDULABLE: &str = "Unschedulable";
 /// Reason of a condition while no in-sync replica can be read.
 pub(crate) const NO_SOURCE: &str = "NoSource";
 

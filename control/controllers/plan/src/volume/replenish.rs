@@ -238,7 +238,7 @@ fn new_replica_size(pass: &Pass<'_>) -> i64 {
 pub(crate) fn request<'a>(pass: &Pass<'a>, beside: Vec<Place>) -> Request<'a> {
     let spec = &pass.old.spec;
     let size = new_replica_size(pass);
-    let local = balance::local_node(pass);
+    let local = balance::local_node(pass).or(spec.initial_node().filter(|_| pass.config().is_none()));
     let only_local = spec.data_locality == DataLocality::StrictLocal;
     // The reservation of a standby volume includes its snapshots.
     let standby = pass.old.is_standby();
