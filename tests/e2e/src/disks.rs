@@ -22,6 +22,12 @@ pub fn show(cluster: &LocalCluster, node: &str, disk: &str) -> Value {
     cluster.json(&["disk", "show", node, disk]).unwrap()[0].take()
 }
 
+/// Returns the fingerprint that a rejected `addax disk create` has printed.
+pub fn fingerprint(error: &str) -> String {
+    let (_, rest) = error.rsplit_once("--confirm ").unwrap_or_else(|| panic!("there is no fingerprint in: {error}"));
+    rest.chars().take_while(char::is_ascii_alphanumeric).collect()
+}
+
 /// Waits until the `Ready` condition of a disk has the given reason.
 pub fn until(cluster: &LocalCluster, node: &str, disk: &str, reason: &str) -> Value {
     let is_it = |condition: &Value| condition["type"] == "Ready" && condition["reason"] == reason;

@@ -48,6 +48,7 @@ pub mod condition;
 pub mod contents;
 pub mod conversion;
 pub mod description;
+pub mod disk_selector;
 pub mod engine;
 pub mod engine_image;
 pub mod event;

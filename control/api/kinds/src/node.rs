@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::Frontend;
 use crate::condition::{self, Condition, ConditionStatus};
+use crate::disk_selector::SelectorStatus;
 use crate::kubernetes::KubernetesNode;
 use crate::quantity;
 use crate::reach::StorageNetwork;
@@ -415,6 +416,10 @@ pub struct NodeStatus {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 128))]
     pub disk_status: BTreeMap<String, DiskStatus>,
+
+    /// Status of each disk selector that has ever applied to the node, by name. The chart's value `disks` defines them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub disk_selectors: BTreeMap<String, SelectorStatus>,
 
     /// Other nodes that this node has recently lost on the storage network, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

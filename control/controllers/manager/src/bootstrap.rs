@@ -241,6 +241,7 @@ impl Manager {
             return;
         }
         self.tasks.spawn(self.agents.clone().run(end.clone()));
+        self.tasks.spawn(end.clone().run_until_cancelled_owned(self.agents.clone().follow_devices(node.clone())));
         let store = self.store.clone();
         self.tasks.spawn(async move { store.watch_expiry(end).await });
         let actor = Actor::new(self.store.clone(), &caches, self.agents.clone(), client.clone(), namespace.clone());

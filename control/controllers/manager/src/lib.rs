@@ -17,7 +17,7 @@
 //! *Failures.* Watches, streams, renewals and reconciles are retried indefinitely with backoff.
 //!
 //! *In steady state* the only writes are lease renewals, and the only timers are those for renewals, the next lease
-//! expiry and connection keep-alives.
+//! expiry, connection keep-alives and the scans of disk selectors.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -170,6 +170,7 @@ pub enum Cause {
     NotAVoter,
     ControlNodeCount,
     MixedVersions,
+    DevicesUnconfirmed,
 }
 
 /// What is wrong with a volume.
@@ -638,6 +639,7 @@ fn findings(observed: &Observed) -> Vec<Finding> {
         .chain(of_media(observed))
         .chain(observed.nodes.iter().filter_map(of_system_disk))
         .chain(of_waiting_claims(&observed.waiting_claims))
+        .chain(observed.nodes.iter().filter(|node| is_ready(node)).filter_map(of_new_devices))
         .chain(of_orphans(observed))
         .chain(of_versions(observed))
         .collect()
@@ -749,6 +751,19 @@ fn of_node(node: &Node) -> Vec<Finding> {
         findings.extend(whole(Cause::NodeIsolated, message, next));
     }
     findings
+}
+
+/// Notes the devices that a disk selector adds only after a confirmation.
+fn of_new_devices(node: &Node) -> Option<Finding> {
+    let name = node.name_any();
+    let selectors = node.status.iter().flat_map(|status| status.disk_selectors.values());
+    let waiting: Vec<_> = selectors.flat_map(|selector| selector.unconfirmed(&name)).collect();
+    let ((device, command), others) = waiting.split_first()?;
+    let message = format!("Device {} of node {name} matches a disk selector, but needs a confirmation.", device.path);
+    let next = format!("To add it, run `{command}`.");
+    let more = (!others.is_empty()).then(|| format!("`addax disk ls --node {name}` lists {} more.", others.len()));
+    let finding = Finding::new(Severity::Ok, Cause::DevicesUnconfirmed, &name, message, next);
+    Some(Finding { details: more.into_iter().collect(), ..finding })
 }
 
 fn of_system_disk(node: &Node) -> Option<Finding> {

@@ -133,7 +133,16 @@ export function diskActions({ node, name, spec }: Disk): Actions {
       `Disk ${disk} still has ${plural(replicaCount(found!), "replica")}. Evict it first. If the disk is lost, run \`addax disk remove ${node} ${name} --force\`.`,
     );
   };
+  const tags = editing([{ name: "tags", label: "Tags", type: "tags", flag: "--tags" }], spec);
   return [
+    {
+      label: "Edit",
+      title: `Edit disk ${disk}`,
+      description: "The tags apply to the placement of new replicas.",
+      fields: tags,
+      command: (values) => addax("disk set", node, name, ...flagsOf(tags, values)),
+      run: (values) => patchDisk(node, name, specOf(tags, values), isDeclared),
+    },
     spec.allowScheduling
       ? change("Disable", "No new replicas are scheduled on the disk. Existing replicas stay on it.", {
           allowScheduling: false,

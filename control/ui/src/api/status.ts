@@ -72,6 +72,7 @@ const NODE_CAUSES = [
   "diskDamaged",
   "diskErrors",
   "diskNearlyFull",
+  "devicesUnconfirmed",
 ];
 
 /** Returns the node that a finding is about, if it is about a node or a disk. */

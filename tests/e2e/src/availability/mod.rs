@@ -191,9 +191,8 @@ impl Testbed {
             self.run(&format!("disk remove node-{node} disk-1"))?;
             // A node cannot verify that a remote namespace is empty, so it asks for the fingerprint.
             let create = format!("disk create node-{node} remote --nvme {at}/{nqn}");
-            if self.run(&create).is_err() {
-                let disk: Value = serde_json::from_str(&self.run(&format!("disk show node-{node} remote -o json"))?)?;
-                let fingerprint = disk[0]["status"]["fingerprint"].as_str().context("the disk has no fingerprint")?;
+            if let Err(error) = self.run(&create) {
+                let fingerprint = crate::disks::fingerprint(&format!("{error:#}"));
                 self.run(&format!("{create} --force --confirm {fingerprint}"))?;
             }
         }

@@ -2,7 +2,7 @@
 //! evicted, replaced and removed.
 
 use std::fs::{self, File};
-use std::io::Write;
+use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Stdio;
@@ -10,12 +10,13 @@ use std::time::{Duration, Instant};
 
 use e2e::cluster::LocalCluster;
 use e2e::disk_image;
-use e2e::disks::{MIB, connect, fill, mebibyte, show, until, until_status};
+use e2e::disks::{MIB, connect, fill, fingerprint, mebibyte, show, until, until_status};
 use e2e::engine::Engine;
 use e2e::kubectl::Kubectl;
 use e2e::objects::wait;
 use engine_rpc::lvstore::LvstoreFormat;
 use nix::sys::signal::Signal;
+use nix::unistd::Pid;
 use serde_json::{Value, json};
 
 pub fn condition<'a>(disk: &'a Value, type_: &str) -> &'a Value {
@@ -65,6 +66,10 @@ fn a_disk_from_its_creation_to_its_removal() {
     assert!(table.contains(&spare), "{table}");
     let twice = refused(&cluster, &["disk", "create", "node-1", "again", "--file", &spare, "--size", "1GiB"]);
     assert!(twice.contains("a device can back only one disk"), "{twice}");
+    for (tags, expected) in [("fast,big", json!(["fast", "big"])), ("", json!([]))] {
+        let changed = cluster.json(&["disk", "set", "node-1", "spare", "--tags", tags]).unwrap();
+        assert_eq!(changed[0]["spec"].get("tags").unwrap_or(&json!([])), &expected);
+    }
 
     never_formatted(&cluster, &path("full"));
 
@@ -110,17 +115,68 @@ fn a_disk_from_its_creation_to_its_removal() {
     assert!(refused(&cluster, &["disk", "show", "node-1", "spare"]).contains("has no disk"));
     let again = refused(&cluster, &["disk", "create", "node-1", "spare", "--file", &spare]);
     assert!(again.contains("NotEmpty") && again.contains(&uuid), "{again}");
-    cluster.cli(&["disk", "remove", "node-1", "spare"]).unwrap();
     cluster.cli(&["disk", "import", "node-1", "spare", "--file", &spare]).unwrap();
     assert_eq!(show(&cluster, "node-1", "spare")["status"]["diskUUID"], uuid.as_str());
+}
+
+#[test]
+#[ignore = "needs ADDAX_BIN_DIR"]
+fn a_failed_create_leaves_nothing_behind() {
+    let cluster = LocalCluster::up(1).unwrap();
+    let path = |name: &str| cluster.dir().join(name).display().to_string();
+    let names = || cluster.json(&["disk", "ls"]).unwrap().as_array().unwrap().len();
+    let fails = |line: String, words: &str| {
+        let why = refused(&cluster, &Vec::from_iter(line.split(' ')));
+        assert!(why.contains(words), "{line}: {why}");
+        wait(names, |count| *count == 1);
+    };
+    let create = "disk create node-1 ssd";
+    let new = path("new");
+    let full = file(path("full").as_ref(), 64, &[(0, b"precious")]);
+    fails(format!("{create} --block /dev/no-such-drive"), "DeviceMissing");
+    fails(format!("{create} --block {full}"), "WrongKind");
+    fails(format!("{create} --file {full} --force --confirm 0"), "nothing was destroyed");
+    fails(format!("disk import node-1 ssd --file {new}"), "DeviceMissing");
+
+    // The file is too small to be formatted.
+    fails(format!("{create} --file {new} --size 64KiB --timeout 2"), "was not added");
+    assert!(!Path::new(&new).exists());
+
+    // The command is interrupted at its prompt.
+    let mut asking = cluster.command(&["disk", "create", "node-1", "ssd", "--file", &full, "--force"]).unwrap();
+    let mut asking = asking.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut errors = BufReader::new(asking.stderr.take().unwrap());
+    errors.read_until(b'.', &mut Vec::new()).unwrap();
+    let _input = asking.stdin.take();
+    LocalCluster::signal(&[Pid::from_raw(asking.id().try_into().unwrap())], Signal::SIGINT).unwrap();
+    assert_eq!(asking.wait().unwrap().code(), Some(1));
+    wait(names, |count| *count == 1);
+    assert!(fs::read(&full).unwrap().starts_with(b"precious"));
+
+    // The agent does not respond in time, and must not create the disk when it continues.
+    let agent = cluster.processes_of_role("node-1", "agent");
+    LocalCluster::signal(&agent, Signal::SIGSTOP).unwrap();
+    let late = format!("{create} --file {} --size 64MiB --timeout 1", path("late"));
+    assert!(refused(&cluster, &Vec::from_iter(late.split(' '))).contains("was not added"));
+    LocalCluster::signal(&agent, Signal::SIGCONT).unwrap();
+    wait(names, |count| *count == 1);
+    cluster.cli(&["disk", "create", "node-1", "ssd", "--file", &new, "--size", "64MiB"]).unwrap();
+    assert!(!Path::new(&path("late")).exists());
+
+    // A disk that existed before the command stays as it was.
+    cluster.cli(&["disk", "release", "node-1", "ssd"]).unwrap();
+    let before = show(&cluster, "node-1", "ssd")["spec"].take();
+    refused(&cluster, &["disk", "create", "node-1", "ssd", "--file", &new, "--tag", "other", "--timeout", "1"]);
+    assert_eq!(show(&cluster, "node-1", "ssd")["spec"], before);
 }
 
 /// A file with any content is rejected. Erasing it requires the fingerprint of exactly that content.
 fn never_formatted(cluster: &LocalCluster, path: &Path) {
     let full = file(path, 128, &[((128 << 20) - 8, b"precious")]);
     let create = ["disk", "create", "node-2", "full", "--file", &full];
-    assert!(refused(cluster, &create).contains("NotEmpty: the device holds data of an unknown kind"));
-    let fingerprint = show(cluster, "node-2", "full")["status"]["fingerprint"].as_str().unwrap().to_owned();
+    let why = refused(cluster, &create);
+    assert!(why.contains("NotEmpty: the device holds data of an unknown kind"), "{why}");
+    let first = fingerprint(&why);
     let force = [&create[..], &["--force"]].concat();
     let wrong = refused(cluster, &[&force[..], &["--confirm", "0123456789ab"]].concat());
     assert!(wrong.contains("nothing was destroyed"), "{wrong}");
@@ -134,18 +190,10 @@ fn never_formatted(cluster: &LocalCluster, path: &Path) {
     assert_eq!(&tail, b"precious");
     // After the content changes, the earlier fingerprint is no longer accepted.
     let table = file(path, 128, &[(510, b"\x55\xaa")]);
-    cluster.cli(&["disk", "show", "node-2", "full"]).unwrap();
-    let changed = refused(cluster, &[&force[..], &["--confirm", &fingerprint]].concat());
-    assert!(changed.contains("nothing was destroyed") || changed.contains("MBR"), "{changed}");
-    let end = Instant::now() + Duration::from_secs(60);
-    let seen = loop {
-        assert!(Instant::now() < end, "the fingerprint is still {fingerprint}");
-        let found = show(cluster, "node-2", "full")["status"]["fingerprint"].as_str().unwrap().to_owned();
-        if found != fingerprint {
-            break found;
-        }
-        std::thread::sleep(Duration::from_millis(100));
-    };
+    let changed = refused(cluster, &[&force[..], &["--confirm", &first]].concat());
+    assert!(changed.contains("nothing was destroyed"), "{changed}");
+    let seen = fingerprint(&refused(cluster, &create));
+    assert_ne!(seen, first);
     cluster.cli(&[&force[..], &["--confirm", &seen]].concat()).unwrap();
     assert!(disk_image::store(Path::new(&table)).is_ok());
     cluster.cli(&["disk", "remove", "node-2", "full"]).unwrap();
@@ -271,12 +319,12 @@ fn a_remote_namespace_is_a_disk() {
     let place = format!("{address}/{NQN}");
     let create = ["disk", "create", "node-1", "far", "--nvme", &place];
     // The node cannot verify that the remote namespace is empty.
-    assert!(refused(&cluster, &create).contains("ContentUnknown"));
-    let seen = show(&cluster, "node-1", "far");
-    let fingerprint = seen["status"]["fingerprint"].as_str().unwrap();
-    cluster.cli(&[&create[..], &["--force", "--confirm", fingerprint]].concat()).unwrap();
+    let why = refused(&cluster, &create);
+    assert!(why.contains("ContentUnknown"), "{why}");
+    let seen = fingerprint(&why);
+    cluster.cli(&[&create[..], &["--force", "--confirm", &seen]].concat()).unwrap();
     let made = until(&cluster, "node-1", "far", "Ready");
-    assert_eq!(made["status"]["device"], seen["status"]["device"], "{made:#}");
+    assert!(made["status"]["device"].as_str().unwrap().replace('-', "").starts_with(&seen), "{made:#}");
     assert!(made["status"]["device"].as_str().unwrap().len() == 36, "{made:#}");
     cluster.cli(&["disk", "disable", "node-1", "disk-1"]).unwrap();
     cluster.cli(&["volume", "create", "there", "--size", "64MiB", "--replicas", "1"]).unwrap();

@@ -1,12 +1,12 @@
 //! Disks on file systems and block devices that fill up, grow and fail.
 
 use std::fs::{self, File};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, symlink};
 use std::process::Command;
 
 use e2e::cluster::LocalCluster;
 use e2e::disks::{MIB, Tmpfs, connect, fill, is_claimed, mebibyte, run, until, until_status};
-use e2e::objects::wait;
+use e2e::objects::{Objects, wait};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
@@ -156,9 +156,8 @@ fn a_block_device_stays_claimed_while_the_agent_or_the_data_plane_restarts() {
     let device = format!("{}p1", parent.0);
     let cluster = LocalCluster::up(1).unwrap();
     cluster.cli(&["disk", "create", "node-1", "part", "--block", &device]).unwrap();
-    assert!(cluster.cli(&["disk", "create", "node-1", "parent", "--block", &parent.0]).is_err());
-    until(&cluster, "node-1", "parent", "DeviceInUse");
-    cluster.cli(&["disk", "remove", "node-1", "parent"]).unwrap();
+    let refused = cluster.cli(&["disk", "create", "node-1", "parent", "--block", &parent.0]).unwrap_err();
+    assert!(format!("{refused:#}").contains("DeviceInUse"), "{refused:#}");
 
     let agent = || cluster.processes_of_role("node-1", "agent");
     let openings = || {
@@ -182,4 +181,84 @@ fn a_block_device_stays_claimed_while_the_agent_or_the_data_plane_restarts() {
     }
     cluster.cli(&["disk", "remove", "node-1", "part"]).unwrap();
     wait(|| is_claimed(&device), |is_claimed| !is_claimed);
+}
+
+/// The pattern is in a private directory, so that it can match only the devices of this test.
+#[test]
+#[ignore = "needs ADDAX_BIN_DIR and root"]
+fn rule_38_a_disk_selector_formats_only_the_free_devices_of_its_first_sight() {
+    let directory = tempfile::tempdir().unwrap();
+    let link = |name: &str| directory.path().join(format!("drive-{name}"));
+    let attach = |name: &str, backing: &str| {
+        let device = Loop(run("losetup", &["--find", "--show", backing]));
+        symlink(&device.0, link(name)).unwrap();
+        device
+    };
+    let drive = |name: &str, contents: &[u8]| {
+        let backing = directory.path().join(name);
+        fs::write(&backing, contents).unwrap();
+        File::options().write(true).open(&backing).unwrap().set_len(128 << 20).unwrap();
+        attach(name, backing.to_str().unwrap())
+    };
+    let _blank = drive("blank", b"");
+    let _data = drive("data", b"precious");
+    let open = drive("open", b"");
+    let user = File::open(&open.0).unwrap();
+    // A kubelet keeps a block volume open with a loop device.
+    let volume = drive("volume", b"");
+    let _holder = attach("holder", &volume.0);
+
+    let cluster = LocalCluster::up(1).unwrap();
+    let objects = Objects::of(&cluster.dir().join("kubeconfig")).unwrap();
+    let selector = json!({"devices": [link("*")], "tags": ["fast"]});
+    objects.create("configmaps/addax-disks", json!({"data": {"test": selector.to_string()}}));
+    let listing = || {
+        let output = cluster.command(&["disk", "ls", "--node", "node-1"]).unwrap().output().unwrap();
+        String::from_utf8(output.stderr).unwrap()
+    };
+    let selected = || -> Vec<Value> {
+        let mut disks = cluster.json(&["disk", "ls"]).unwrap().as_array().unwrap().clone();
+        disks.retain(|disk| disk["spec"]["tags"] == json!(["fast"]));
+        disks
+    };
+    let [first] = wait(selected, |disks| !disks.is_empty()).try_into().unwrap();
+    let name = first["name"].as_str().unwrap();
+    assert_eq!(first["spec"]["path"], json!(link("blank")));
+    let uuid = until(&cluster, "node-1", name, "Ready")["status"]["diskUUID"].take();
+    let reasons = listing();
+    for expected in [
+        "drive-data, because it holds data",
+        "drive-open, because a process has it open",
+        "drive-volume, because another block device is built on it",
+        "drive-holder, because it is not a local drive",
+    ] {
+        assert!(reasons.contains(expected), "{expected} is missing in {reasons}");
+    }
+
+    // A device that appears or becomes free later waits for the printed command.
+    drop(user);
+    let _late = drive("late", b"");
+    let waiting = wait(listing, |text| text.matches("needs a confirmation").count() == 2);
+    assert_eq!(selected().len(), 1);
+    let command = waiting.split('`').find(|part| part.starts_with("addax") && part.contains("drive-late")).unwrap();
+    let status = cluster.command(&["status"]).unwrap().output().unwrap();
+    assert!(String::from_utf8(status.stdout).unwrap().contains(command));
+    cluster.cli(&Vec::from_iter(command.split(' ').skip(1))).unwrap();
+
+    objects.delete("configmaps/addax-disks");
+    wait(listing, String::is_empty);
+    assert_eq!(selected().len(), 2);
+    for untouched in ["open", "volume"] {
+        assert_eq!(fs::metadata(directory.path().join(untouched)).unwrap().blocks(), 0);
+    }
+
+    // A reinstalled node of a new cluster imports the disk.
+    drop((objects, cluster));
+    fs::remove_file(link("open")).unwrap();
+    wait(|| ["blank", "late"].map(|name| is_claimed(link(name).to_str().unwrap())), |claims| *claims == [false; 2]);
+    let cluster = LocalCluster::up(1).unwrap();
+    let objects = Objects::of(&cluster.dir().join("kubeconfig")).unwrap();
+    objects.create("configmaps/addax-disks", json!({"data": {"test": selector.to_string()}}));
+    objects.until("nodes/node-1", json!({"status": {"diskStatus": {name: {"diskUUID": uuid}}}}));
+    until(&cluster, "node-1", name, "Ready");
 }

@@ -58,7 +58,6 @@ fn a_disk_whose_first_sector_is_unreadable_stays_ready_and_is_not_formatted() {
     drive.break_sector(0);
     let refused = cluster.cli(&["disk", "create", NODE, "again", "--block", drive.path()]).unwrap_err();
     assert!(format!("{refused:#}").contains("holds the lvstore"), "{refused:#}");
-    cluster.cli(&["disk", "remove", NODE, "again"]).unwrap();
     cluster.cli(&["disk", "import", NODE, DISK, "--block", drive.path()]).unwrap();
     assert!(connect(&cluster, "data").read(0, MIB).unwrap() == mebibyte(0x77));
     assert_eq!(drive.bad_sectors(), 0);

@@ -81,8 +81,8 @@ fn disks_on_lvm_and_dm_crypt_expand_and_reopen_and_only_one_holds_plaintext() {
     node.run(
         "addax disk disable node-1 disk-1
         addax disk create node-1 pool --block /dev/mapper/drives-pool
-        if addax disk create node-1 encrypted --block /dev/mapper/encrypted; then exit 1; fi
-        fingerprint=$(addax disk show node-1 encrypted | sed -n 's/^fingerprint of the contents: //p')
+        if why=$(addax disk create node-1 encrypted --block /dev/mapper/encrypted 2>&1); then exit 1; fi
+        fingerprint=$(echo $why | sed 's/.*--confirm //; s/[^0-9a-f].*//')
         addax disk create node-1 encrypted --block /dev/mapper/encrypted --force --confirm $fingerprint
         addax volume create v --size 32MiB --replicas 2 --share-nodes true --share-disks false",
     );

@@ -73,7 +73,7 @@ fn unsuitable_devices_are_rejected(node: &Node) {
     let reject = |setup: &str, address: &str, reason: &str, driver: &str| {
         let output = node.run(&format!(
             "{setup}; addax disk create node-1 x --pci {address} 2>&1 && exit 1
-            addax disk remove node-1 x; driver {address}"
+            driver {address}"
         ));
         assert!(output.contains(reason) && output.ends_with(driver), "{output}");
     };
@@ -82,8 +82,8 @@ fn unsuitable_devices_are_rejected(node: &Node) {
     let open = "exec 5</dev/vfio/$(basename $(readlink $PCI/devices/$A/iommu_group))";
     reject(&format!("umount /mnt; modprobe vfio-pci; bind $A vfio-pci; {open}"), "$A", "DeviceInUse", "vfio-pci");
     reject("true", "$A", "holds an ext file system", "nvme");
-    node.run("e2fsck -fn $(block $A); ! addax disk create node-1 a --pci $A");
-    let fingerprint = &node.status("disk show node-1 a")["fingerprint"];
+    let why = node.run("e2fsck -fn $(block $A); ! addax disk create node-1 a --pci $A 2>&1");
+    let fingerprint = e2e::disks::fingerprint(&why);
     node.run(&format!("addax disk create node-1 a --pci $A --force --confirm {fingerprint}"));
 }
 

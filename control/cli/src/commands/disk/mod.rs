@@ -2,16 +2,18 @@
 //!
 //! Each command changes a Node's `spec.disks`, as `kubectl` could, and waits for the node to report the result.
 //!
-//! *Failures.* If the node rejects a disk, the command fails with the node's reason. The spec entry remains, so that
-//! the node uses the disk as soon as the problem is fixed; `remove` deletes the entry. A rejection that predates the
-//! command counts only if it is still present after [`RECHECK_INTERVAL`].
+//! *Failures.* If the node rejects a disk, the command fails with the node's reason. `create` then withdraws the disk,
+//! and so does `import` unless the device may have an lvstore. A rejection that predates the command counts only if it
+//! is still present after [`RECHECK_INTERVAL`].
 
+mod create;
 mod media;
 mod moves;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use addax_api::disk_selector::DeviceState;
 use addax_api::node::{
     CONDITION_READY, CONDITION_SCHEDULABLE, DiskErrors, DiskSpec, DiskStatus, DiskType, PCI_ADDRESS_FORM,
     RemoteNamespace, is_pci_address,
@@ -29,16 +31,17 @@ use serde_json::{Value, json};
 use super::limit::{Limit, Work};
 use super::removal::{Confirmation, Removal};
 use super::space::{self, Columns};
-use super::{api, existing, list, merge_spec, reason_and_message, wait_until, with_reason};
+use super::{api, existing, list, merge_spec, reason_and_message, tags, wait_until, with_reason};
 use crate::context::Context;
 use crate::output::{self, Format};
+use create::Erase;
 
 #[derive(Debug, Subcommand)]
 pub enum DiskCommand {
-    /// List the disks of all nodes, or of one.
+    /// List the disks of all nodes, or of one, and the devices of disk selectors that wait for a confirmation.
     #[command(after_help = "Example: addax disk ls --node node-1")]
     Ls {
-        /// List only the disks of this node.
+        /// List only the disks of this node, and explain why its disk selectors exclude a device.
         #[arg(long)]
         node: Option<String>,
     },
@@ -49,7 +52,7 @@ pub enum DiskCommand {
         disk: DiskName,
     },
     /// Add and format a disk. A device that contains data is rejected unless you pass --force and confirm its
-    /// fingerprint.
+    /// fingerprint. If the command fails or times out, the disk is not added.
     #[command(
         alias = "add",
         after_help = "Example: addax disk create node-1 ssd --block /dev/disk/by-id/nvme-SSD_S1\n         addax disk create node-1 spare --file /var/lib/addax/spare --size 100GiB\n         addax disk create node-1 fast --pci 0000:5e:00.0"
@@ -83,6 +86,15 @@ pub enum DiskCommand {
         place: DiskLocation,
         #[command(flatten)]
         more: AddOptions,
+    },
+    /// Change the tags of a disk. Existing replicas stay on it.
+    #[command(after_help = "Example: addax disk set node-1 ssd --tags fast,nvme")]
+    Set {
+        #[command(flatten)]
+        disk: DiskName,
+        /// Comma-separated tags, which replace the current ones. Pass '' to clear them.
+        #[arg(long, value_parser = tags)]
+        tags: Value,
     },
     /// Change the path at which a node finds a disk. If another disk of the node has that path, the two swap their paths.
     #[command(after_help = "Example: addax disk set-path node-1 ssd --block /dev/disk/by-id/nvme-SSD_S1")]
@@ -289,22 +301,8 @@ pub async fn run(cx: &Context, command: DiskCommand) -> Result<()> {
             spec.create = true;
             spec.size = size.unwrap_or(0);
             spec.tags = more.tags;
-            let before = add(client, &disk, &spec).await?;
-            let limit = disk.work().limit(more.timeout, 120);
-            let bar = disk.spinner(cx, "formatting");
-            // An outdated fingerprint cannot authorize an erase, so an earlier rejection is safe to use with --confirm.
-            let before = before.filter(|_| confirm.is_none());
-            let mut ready = wait_ready(client, &disk, before.as_ref(), limit).await;
-            if let (Err(refused), true) = (&ready, force)
-                && !refused.fingerprint.is_empty()
-            {
-                let refused = refused.clone();
-                bar.suspend(|| confirm_erase(&disk, &refused, confirm))?;
-                patch(client, &disk, json!({ "erase": refused.fingerprint })).await?;
-                ready = wait_ready(client, &disk, Some(&refused), limit).await;
-            }
-            bar.finish_and_clear();
-            ready?;
+            let erase = if force { confirm.map_or(Erase::Ask, Erase::Confirmed) } else { Erase::Never };
+            create::create(cx, &disk, &spec, erase, disk.work().limit(more.timeout, 120)).await?;
             print_one(cx, &disk).await
         }
         DiskCommand::Import { disk, place, more } => {
@@ -314,6 +312,7 @@ pub async fn run(cx: &Context, command: DiskCommand) -> Result<()> {
             bar.finish_and_clear();
             print_one(cx, &disk).await
         }
+        DiskCommand::Set { disk, tags } => change(cx, &disk, json!({ "tags": tags })).await,
         DiskCommand::SetPath { disk, place, timeout } => {
             let bar = disk.spinner(cx, "opening at the new path");
             moves::set_path(client, &disk, &place.spec()?, disk.work().limit(timeout, 60)).await?;
@@ -398,14 +397,37 @@ fn disks_of(node: &Node) -> Vec<Disk> {
 }
 
 async fn print_all(cx: &Context, node: Option<String>) -> Result<()> {
-    let nodes = match node {
+    let nodes = match &node {
         Some(name) => {
-            vec![existing::<Node>(&cx.client, &name).await?]
+            vec![existing::<Node>(&cx.client, name).await?]
         }
         None => list::<Node>(&cx.client).await?,
     };
     let disks: Vec<Disk> = nodes.iter().flat_map(disks_of).collect();
-    print(cx, &disks)
+    print(cx, &disks)?;
+    if cx.format == Format::Table && !cx.quiet {
+        // Use standard error, because a script may be reading the table.
+        for line in nodes.iter().flat_map(|found| device_lines(found, node.is_some())) {
+            eprintln!("{}", output::printable(&line));
+        }
+    }
+    Ok(())
+}
+
+/// Describes the devices that the disk selectors of a node match, but have not added.
+fn device_lines(node: &Node, with_excluded: bool) -> Vec<String> {
+    let name = node.name_any();
+    let mut lines = Vec::new();
+    for (selector, status) in node.status.iter().flat_map(|status| &status.disk_selectors) {
+        for (device, command) in status.unconfirmed(&name) {
+            let size = output::bytes(device.size);
+            lines.push(format!("{name}: {} ({size}) needs a confirmation. To add it, run `{command}`.", device.path));
+        }
+        for device in status.devices.iter().filter(|device| with_excluded && device.state == DeviceState::Excluded) {
+            lines.push(format!("{name}: selector {selector} excludes {}, because {}.", device.path, device.message));
+        }
+    }
+    lines
 }
 
 fn print(cx: &Context, disks: &[Disk]) -> Result<()> {
@@ -466,6 +488,9 @@ async fn show(cx: &Context, disk: &Disk) -> Result<()> {
     }
     if !status.device.is_empty() {
         println!("device: {}", status.device);
+    }
+    if let Some(spec) = disk.spec.as_ref().filter(|spec| !spec.tags.is_empty()) {
+        println!("tags: {}", output::printable(&spec.tags.join(", ")));
     }
     if let Some(smart) = &status.smart {
         println!("model: {}, firmware {}", smart.model, smart.firmware);
@@ -567,26 +592,6 @@ fn addition(there: Option<&Disk>, disk: &DiskName, spec: &DiskSpec) -> Result<Va
     Ok(value)
 }
 
-/// Checks the fingerprint in `given`, or prompts the user for it.
-fn confirm_erase(disk: &DiskName, refused: &Rejection, given: Option<String>) -> Result<()> {
-    let fingerprint = &refused.fingerprint;
-    let typed = match given {
-        Some(given) => given,
-        None => {
-            // Use standard error, because a script may be reading standard output.
-            eprintln!("{}/{}: {}", disk.node, disk.name, refused.message);
-            crate::commands::prompt(&format!(
-                "All data on the disk will be destroyed. Type {fingerprint} to continue: "
-            ))?
-        }
-    };
-    ensure!(
-        typed == *fingerprint,
-        "{typed:?} is not {fingerprint}, the fingerprint of the disk's contents; nothing was destroyed"
-    );
-    Ok(())
-}
-
 /// Reason why a disk cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Rejection {
@@ -634,15 +639,19 @@ async fn wait_ready(
 ) -> Result<(), Rejection> {
     let nodes = api::<Node>(client);
     let since = tokio::time::Instant::now();
+    let mut why = String::new();
     let waited = wait_until(&nodes, &disk.node, limit, "ready", |node| {
-        outcome(&disk_of(node?, &disk.name)?.status, before, since.elapsed() < RECHECK_INTERVAL)
-    });
+        let status = disk_of(node?, &disk.name)?.status;
+        why = reason_and_message(&status.conditions, CONDITION_READY).1;
+        outcome(&status, before, since.elapsed() < RECHECK_INTERVAL)
+    })
+    .await;
     let late = |error: anyhow::Error| Rejection {
         reason: "Late".to_owned(),
-        message: format!("{error:#}"),
+        message: format!("{:#}", with_reason(error, Some(&why))),
         fingerprint: String::new(),
     };
-    waited.await.map_err(late)?
+    waited.map_err(late)?
 }
 
 /// Waits briefly until the status of the disk or node reflects its scheduling spec, so that the command does not print

@@ -10,6 +10,7 @@ use anyhow::{Context, Result, bail};
 use kube::Client;
 use serde_json::{Value, json};
 
+use super::create::withdraw;
 use super::{
     Disk, DiskName, RECHECK_INTERVAL, add, disk_of, disks_of, find, find_declared, patch, refusal, remove, wait_ready,
 };
@@ -19,6 +20,16 @@ use crate::commands::{api, list, merge_spec, reason_and_message, wait_until};
 /// Condition reasons that mean that a disk is missing from its location.
 const ABSENT: [DiskReason; 4] =
     [DiskReason::DeviceMissing, DiskReason::DiskChanged, DiskReason::DeviceChanged, DiskReason::WrongKind];
+
+/// Condition reasons that mean that a location has no lvstore for a new disk, as after a typing error.
+const NOTHING_TO_IMPORT: [DiskReason; 6] = [
+    DiskReason::DeviceMissing,
+    DiskReason::WrongKind,
+    DiskReason::NoLvstore,
+    DiskReason::NotEmpty,
+    DiskReason::Unreachable,
+    DiskReason::Rejected,
+];
 
 impl Disk {
     fn name(&self) -> DiskName {
@@ -84,6 +95,9 @@ pub(super) async fn import(client: &Client, disk: &DiskName, spec: &DiskSpec, li
         None => add(client, disk, spec).await?,
     };
     if let Err(refused) = wait_ready(client, disk, refused.as_ref(), limit).await {
+        if own.is_none() && NOTHING_TO_IMPORT.iter().any(|reason| refused.reason == *reason) {
+            return withdraw(client, disk, spec, None, refused.into()).await;
+        }
         let uuid = find(client, disk).await?.status.found_uuid;
         let disks = all_disks(client).await?;
         let holds = |other: &&Disk| {

@@ -9,6 +9,7 @@
 //! *Failures.* Calls have deadlines. A failed call is recorded in the view, where plans can see it.
 
 mod call;
+mod devices;
 mod stream;
 mod view;
 

@@ -9,9 +9,10 @@ use std::sync::Arc;
 
 use addax_api::NAMESPACE;
 use addax_api::claim::ClaimSpec;
+use addax_api::disk_selector::{self, DiskSelector};
 use addax_api::kubernetes::{CSI_DRIVER, LABEL_ZONE, SETTINGS_CONFIG_MAP, TAINT_UNREACHABLE, budget_name};
 use addax_plan::model::action::{Key, Kind};
-use addax_plan::model::kubernetes::{KubeNode, NodeView, PersistentVolume, Pod, job_labels};
+use addax_plan::model::kubernetes::{ForeignVolume, KubeNode, NodeView, PersistentVolume, Pod, job_labels};
 use addax_plan::model::observed::{Observed, Tabled};
 use addax_plan::related;
 use addax_reconcile::{RawObject, Untyped, named, watch};
@@ -69,6 +70,7 @@ impl Datastore {
     fn change_kubernetes(&self, change: impl FnOnce(&mut Observed) -> Vec<Key>) {
         let keys = change(&mut self.lock().observed);
         self.wake(keys);
+        self.kubernetes_changed.notify_one();
     }
 
     fn change_node_view(&self, node: &str, change: impl FnOnce(&mut NodeView)) {
@@ -95,9 +97,24 @@ pub(crate) async fn run(store: Arc<Datastore>, client: Client) {
             });
         },
     );
+    let selectors = follow(
+        Untyped::of::<core::ConfigMap>(&client, Some(NAMESPACE)),
+        &store,
+        named(disk_selector::CONFIG_MAP),
+        entries,
+        |all| {
+            let valid = all.values().flatten().filter_map(|(name, json)| selector(name, json)).collect();
+            store.change_kubernetes(|observed| {
+                observed.kubernetes.disk_selectors = Some(valid);
+                vec![Key::new(Kind::Node, &observed.this_node.name)]
+            });
+        },
+    );
+    let any_volume = |object: &DynamicObject| Some((persistent_volume(object), foreign_volume(object)));
     let volumes =
-        follow(Untyped::of::<core::PersistentVolume>(&client, None), &store, String::new(), persistent_volume, |all| {
-            let new: BTreeMap<String, PersistentVolume> = all.values().cloned().collect();
+        follow(Untyped::of::<core::PersistentVolume>(&client, None), &store, String::new(), any_volume, |all| {
+            let new: BTreeMap<String, PersistentVolume> = all.values().filter_map(|(own, _)| own.clone()).collect();
+            let foreign = all.values().filter_map(|(_, foreign)| foreign.clone()).collect();
             store.change_kubernetes(|observed| {
                 let old = observed.kubernetes.volumes.take();
                 let changed = observed
@@ -109,6 +126,7 @@ pub(crate) async fn run(store: Arc<Datastore>, client: Client) {
                     .chain(related::all_of(observed, Kind::Node))
                     .collect();
                 observed.kubernetes.volumes = Some(new);
+                observed.kubernetes.foreign_volumes = Some(foreign);
                 keys
             });
         });
@@ -131,7 +149,23 @@ pub(crate) async fn run(store: Arc<Datastore>, client: Client) {
                 keys
             });
         });
-    tokio::join!(settings, volumes, claims, follow_owned(&store, &client));
+    let volumes = async {
+        volumes.await;
+        // The API server has no PersistentVolumes.
+        store.change_kubernetes(|observed| {
+            observed.kubernetes.foreign_volumes = Some(Vec::new());
+            Vec::new()
+        });
+    };
+    tokio::join!(settings, selectors, volumes, claims, follow_owned(&store, &client));
+}
+
+fn selector(name: &str, json: &str) -> Option<(String, DiskSelector)> {
+    let parsed = DiskSelector::parse(name, json);
+    if let Err(error) = &parsed {
+        tracing::warn!(config_map = disk_selector::CONFIG_MAP, name, %error, "ignoring an invalid disk selector");
+    }
+    Some((name.to_owned(), parsed.ok()?))
 }
 
 async fn follow_owned(store: &Arc<Datastore>, client: &Client) {
@@ -196,6 +230,7 @@ fn node(object: &DynamicObject) -> Option<KubeNode> {
             .any(|found| found["type"] == "Ready" && found["status"] == "True"),
         cordoned: is_cordoned(spec),
         zone: object.labels().get(LABEL_ZONE).cloned().unwrap_or_default(),
+        labels: object.labels().clone(),
         out_of_service: items(&spec["taints"]).find(|taint| taint["key"] == key).map(|taint| taint["value"] == ours),
         tainted_unreachable: items(&spec["taints"]).any(|taint| taint["key"] == TAINT_UNREACHABLE),
     })
@@ -230,11 +265,49 @@ fn persistent_volume(object: &DynamicObject) -> Option<(String, PersistentVolume
     Some((spec["csi"]["volumeHandle"].as_str()?.to_owned(), volume))
 }
 
+fn foreign_volume(object: &DynamicObject) -> Option<ForeignVolume> {
+    let spec = Some(&object.data["spec"]).filter(|spec| spec["csi"]["driver"] != CSI_DRIVER)?;
+    let text = |value: &Value| value.as_str().map(str::to_owned);
+    let name = object.name_any();
+    let handles =
+        ["/csi/volumeHandle", "/awsElasticBlockStore/volumeID", "/gcePersistentDisk/pdName", "/cinder/volumeID"];
+    if let Some(handle) = handles.into_iter().find_map(|field| text(spec.pointer(field)?)) {
+        return Some(ForeignVolume { name, handle, ..ForeignVolume::default() });
+    }
+    let is_device = |path: &String| spec["hostPath"]["type"] == "BlockDevice" || path.starts_with("/dev/");
+    let path = text(&spec["local"]["path"]).or_else(|| text(&spec["hostPath"]["path"]).filter(is_device))?;
+    let expression = |found: &Value| Some((text(&found["key"])?, items(&found["values"]).filter_map(text).collect()));
+    let term = |term: &Value| {
+        items(&term["matchExpressions"]).filter(|found| found["operator"] == "In").filter_map(expression).collect()
+    };
+    let affinity = items(&spec["nodeAffinity"]["required"]["nodeSelectorTerms"]).map(term).collect();
+    Some(ForeignVolume { name, path, affinity, ..ForeignVolume::default() })
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
 
-    use super::is_cordoned;
+    use super::{foreign_volume, is_cordoned};
+
+    #[test]
+    fn the_volumes_of_other_drivers_keep_their_handle_or_their_path() {
+        let of = |spec| {
+            let object = serde_json::from_value(json!({"metadata": {"name": "pv"}, "spec": spec})).unwrap();
+            foreign_volume(&object).map(|found| format!("{}{} {:?}", found.handle, found.path, found.affinity))
+        };
+        let expressions = json!([{"key": "a", "operator": "In", "values": ["b"]}, {"key": "c", "operator": "Exists"}]);
+        let affinity = json!({"required": {"nodeSelectorTerms": [{"matchExpressions": expressions}]}});
+        for (spec, expected) in [
+            (json!({"csi": {"driver": "csi.addax.io", "volumeHandle": "v"}}), None),
+            (json!({"csi": {"driver": "other", "volumeHandle": "v"}}), Some("v []")),
+            (json!({"local": {"path": "/mnt/a"}, "nodeAffinity": affinity}), Some(r#"/mnt/a [[("a", ["b"])]]"#)),
+            (json!({"hostPath": {"path": "/dev/sdb"}}), Some("/dev/sdb []")),
+            (json!({"hostPath": {"path": "/srv"}}), None),
+        ] {
+            assert_eq!(of(spec).as_deref(), expected);
+        }
+    }
 
     #[test]
     fn the_taint_of_an_autoscaler_counts_as_a_cordon() {

@@ -32,6 +32,7 @@ use std::time::{Duration, Instant};
 use addax_api::node::KernelFeatures;
 use addax_plan::model::action::{CallTarget, Key, Kind};
 use addax_plan::model::observed::{Observed, ThisNode};
+use addax_plan::node::selectors::Scan;
 use addax_plan::related;
 use addax_reconcile::Metrics;
 use addax_reconcile::queue::Queue;
@@ -56,6 +57,8 @@ pub struct Datastore {
     pub(crate) agents_changed: Notify,
     /// A Node has changed.
     pub(crate) nodes_changed: Notify,
+    /// A built-in Kubernetes object has changed.
+    pub(crate) kubernetes_changed: Notify,
     /// An Engine or a VolumeAttachment has changed.
     attachments_changed: Notify,
     /// A lease has become valid or invalid.
@@ -127,6 +130,7 @@ impl Datastore {
             queues: Kind::ALL.into_iter().map(|kind| (kind, Queue::default())).collect(),
             agents_changed: Notify::new(),
             nodes_changed: Notify::new(),
+            kubernetes_changed: Notify::new(),
             attachments_changed: Notify::new(),
             leases_changed: Notify::new(),
             watches_stale: Arc::default(),
@@ -171,6 +175,14 @@ impl Datastore {
                 self.wake([self.read(|observed| Key::new(Kind::Node, &observed.this_node.name))]);
             }
             tokio::time::sleep(KERNEL_PROBE_INTERVAL).await;
+        }
+    }
+
+    /// Stores the devices that the disk selectors match on this node.
+    pub(crate) fn set_devices(&self, scan: Option<Scan>) {
+        let known = std::mem::replace(&mut self.lock().observed.devices, scan.clone());
+        if known != scan {
+            self.wake([self.read(|observed| Key::new(Kind::Node, &observed.this_node.name))]);
         }
     }
 

@@ -9,7 +9,7 @@ use addax_api::volume::{ANNOTATION_CONFIRM_DELETION, VolumeState};
 use addax_api::volume_attachment::ANNOTATION_CSI_MODES;
 use addax_api::{Volume, freeze};
 use addax_plan::model::action::{CallTarget, Key, Kind};
-use addax_plan::model::observed::{Observed, Tabled};
+use addax_plan::model::observed::{AgentView, Observed, Tabled};
 use addax_plan::{related, with_kind};
 use addax_reconcile::{Cache, RawObject, Revision, Table};
 use kube::api::ApiResource;
@@ -121,6 +121,7 @@ impl Datastore {
             keys.extend(&jobs ^ &related::covering_jobs(&state.observed, key));
             if key.kind == Kind::Node {
                 keys.extend(state.note_report(&key.name));
+                state.forget_disk_failures(&key.name);
             }
             keys.extend(related::of_object(&state.observed, key));
             keys
@@ -143,6 +144,18 @@ impl Datastore {
 }
 
 impl CachedState {
+    /// Clears the call failures of the disks that a node no longer has, so that a new disk of that name does not inherit them.
+    fn forget_disk_failures(&mut self, node: &str) {
+        let CachedState { observed: Observed { agents, nodes, .. }, failures, .. } = self;
+        let (Some(AgentView { disks, failures: shown, .. }), Some(object)) = (agents.get_mut(node), nodes.get(node))
+        else {
+            return;
+        };
+        let is_gone = |target: &CallTarget| matches!(target, CallTarget::Disk(disk) if !object.spec.disks.contains_key(disk) && !disks.contains_key(disk));
+        shown.retain(|target, _| !is_gone(target));
+        failures.retain(|(of, target), _| of != node || !is_gone(target));
+    }
+
     /// Clears the recorded call failures of a deleted object.
     fn forget_failures(&mut self, kind: Kind, name: &str, volume: &str) {
         let about = |target: &CallTarget| match (kind, target) {

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use addax_api::claim::ClaimSpec;
+use addax_api::disk_selector::DiskSelector;
 use addax_api::kubernetes::{DrainPolicy, Workload};
 use addax_api::recurring_job::is_job_label;
 use addax_api::{Node, Replica, ResourceExt, Volume};
@@ -27,6 +28,10 @@ pub struct Kubernetes {
     /// The [`job_labels`] of PersistentVolumeClaims, by the name of the PersistentVolume and the claim's `namespace/name`. Any claim
     /// can name a PersistentVolume, so its labels count only if that PersistentVolume names the claim too.
     pub job_labels: Option<BTreeMap<(String, String), BTreeMap<String, String>>>,
+    /// The PersistentVolumes of other drivers that can be block devices of a node.
+    pub foreign_volumes: Option<Vec<ForeignVolume>>,
+    /// The valid disk selectors, by name.
+    pub disk_selectors: Option<BTreeMap<String, DiskSelector>>,
     /// The entries of the settings' ConfigMap.
     pub settings: Option<BTreeMap<String, String>>,
     /// The version of each Secret that a host of this node's engines needs. A Secret has an entry once it has been
@@ -54,6 +59,8 @@ pub struct KubeNode {
     pub cordoned: bool,
     /// Its zone.
     pub zone: String,
+    /// Its labels.
+    pub labels: BTreeMap<String, String>,
     /// `Some` if it has the out-of-service taint. The value is whether a manager added the taint.
     pub out_of_service: Option<bool>,
     /// Whether it has the taint of fast pod failover.
@@ -91,6 +98,28 @@ pub struct PersistentVolume {
 pub fn job_labels(labels: &BTreeMap<String, String>) -> BTreeMap<String, String> {
     let chosen = labels.iter().filter(|(key, _)| is_job_label(key)).take(JOBS_MAX);
     chosen.map(|(key, value)| (key.clone(), value.clone())).collect()
+}
+
+/// A PersistentVolume of another driver.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ForeignVolume {
+    /// Its name.
+    pub name: String,
+    /// The ID that its driver has given it; empty for a local volume.
+    pub handle: String,
+    /// The path of a local volume; empty for another one.
+    pub path: String,
+    /// The terms of a local volume's node affinity, each reduced to its `In` expressions as label and values.
+    pub affinity: Vec<Vec<(String, Vec<String>)>>,
+}
+
+impl ForeignVolume {
+    /// Whether a node with these labels may have the volume. Unknown labels rule nothing out.
+    pub(crate) fn may_be_on(&self, labels: Option<&BTreeMap<String, String>>) -> bool {
+        let Some(labels) = labels.filter(|_| !self.affinity.is_empty()) else { return true };
+        let holds = |(key, values): &(String, Vec<String>)| labels.get(key).is_some_and(|value| values.contains(value));
+        self.affinity.iter().any(|term| term.iter().all(holds))
+    }
 }
 
 /// A write to a built-in Kubernetes object. All writes are idempotent.

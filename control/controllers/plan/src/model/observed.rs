@@ -77,6 +77,8 @@ pub struct Observed {
     pub released_leases: BTreeSet<String>,
     /// The state that each agent reports, by node name.
     pub agents: BTreeMap<String, AgentView>,
+    /// The block devices that the disk selectors match on this manager's own node.
+    pub devices: Option<crate::node::selectors::Scan>,
     /// The nodes' reports of whom they reach on the storage network.
     pub reach: Reach,
     /// When this manager's clock last stepped forward by a minute or more.

@@ -8,7 +8,7 @@
 //! *Flow.* The plan registers every disk in the spec with the agent, passing the UUID of the lvstore that was first
 //! found on that disk. It unregisters disks that were removed from the spec. The agent's findings are written to the
 //! status. If a disk was removed from the spec and its name was reused for another device, the old device is
-//! unregistered first. Disks that move are handled in `moves`.
+//! unregistered first. Disks that move are handled in `moves`, and [`selectors`] adds disks by pattern.
 //!
 //! *Invariants.* An idle node causes no writes. Free space is exact; the agent limits how often it reports a change. An
 //! lvstore recorded in the status is never replaced while the disk is in the spec. An lvstore that is recorded in
@@ -31,6 +31,7 @@ mod media;
 pub(crate) mod moves;
 mod pods;
 mod reach;
+pub mod selectors;
 pub(crate) mod system_disk;
 
 use addax_api::condition;
@@ -62,6 +63,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     let (ready, reason, message) = readiness(observed, name, now);
     kubernetes::mirror(observed, &mut new);
     moves::correct_spec(observed, &mut new);
+    selectors::apply(observed, &mut new);
     media::forget_deleted(observed, &mut new);
     let is_cordoned = new.is_cordoned();
     let schedulable = ready && new.spec.allow_scheduling && !is_cordoned;

@@ -31,6 +31,7 @@ mod checksums;
 mod claim;
 pub mod clean_stop;
 mod damage;
+mod discovery;
 mod drain;
 mod health;
 mod ledger;
@@ -349,6 +350,23 @@ impl Disks {
     pub fn list(&self) -> Vec<pb::Disk> {
         let names: Vec<String> = self.table.lock().keys().cloned().collect();
         names.iter().filter_map(|name| self.context.hub.disk(name)).collect()
+    }
+
+    /// Lists the block devices that match the request's patterns.
+    ///
+    /// # Errors
+    /// [`AgentError::Unavailable`] while an earlier scan is still running.
+    pub async fn devices(&self, request: pb::ListDevicesRequest) -> Result<Vec<pb::Device>, AgentError> {
+        let path = |entry: &Entry| match (&entry.place, &*entry.state.borrow()) {
+            // The device at this path is not that of the disk.
+            (_, DiskState::NotReady(NotReady { reason: DiskReason::DiskChanged | DiskReason::DeviceChanged, .. })) => {
+                None
+            }
+            (Some(Place::Block { path }), _) => Some(path.clone()),
+            _ => None,
+        };
+        let used = self.table.lock().values().filter_map(path).collect();
+        discovery::list(request, used).await
     }
 
     /// Subscribes to the state of a disk.

@@ -23,7 +23,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -136,6 +136,8 @@ pub(super) struct DiskOwner {
     held: Option<Arc<File>>,
     /// Held from the inspection of a block device until the disk is removed or persistently unusable.
     claim: DeviceClaim,
+    /// The path and inode of the disk file, if this task has created it.
+    made_file: Option<(PathBuf, (u64, u64))>,
     /// Whether a flush has failed, and the lvstore has not been closed since.
     has_lost_cache: bool,
     /// Since when the disk has been waiting for the writes of an earlier data plane.
@@ -202,6 +204,7 @@ impl DiskOwner {
             found: None,
             held: None,
             claim: DeviceClaim::default(),
+            made_file: None,
             has_lost_cache: false,
             draining_since: None,
             monitor: None,
@@ -352,6 +355,7 @@ impl DiskOwner {
         let result = self.forget().await;
         self.table.end_removal(self.name(), result.is_ok());
         if result.is_ok() {
+            self.remove_unused_file().await;
             self.held = None;
             self.monitor = None;
             // A released disk may return with its replicas.
@@ -362,6 +366,23 @@ impl DiskOwner {
             tracing::info!(disk = %self.name(), "forgotten");
         }
         result
+    }
+
+    /// Deletes the file that this task has created, if the disk never had an lvstore.
+    async fn remove_unused_file(&mut self) {
+        let Some((path, made)) = self.made_file.take().filter(|_| self.known_lvstore().is_none()) else { return };
+        if let Ok(Err(error)) = blocking(move || probe::remove_unused_file(&path, made)).await {
+            tracing::warn!(disk = %self.name(), %error, "cannot delete the unused disk file");
+        }
+    }
+
+    /// Returns the path and, if the file exists, the inode of a disk file that the agent may create.
+    async fn new_file(&self) -> Option<(PathBuf, Option<(u64, u64)>)> {
+        let Place::File { path, size: 1.. } = self.record.desired.place.clone() else { return None };
+        if self.known_lvstore().is_some() || !self.record.desired.create {
+            return None;
+        }
+        blocking(move || (path.clone(), probe::inode(&path))).await.ok()
     }
 
     async fn forget(&self) -> Result<(), AgentError> {
@@ -588,9 +609,13 @@ impl DiskOwner {
 
     /// Opens the disk and returns its lvstore and block size in bytes.
     async fn open(&mut self, plane: &Plane) -> Result<(Lvstore, u32), Refusal> {
+        let was_missing = matches!(self.new_file().await, Some((_, None)));
         let mut held = self.held.take();
         let (device, step) = self.attach(plane).look(&mut held).await;
         self.held = held;
+        if was_missing && let Some((path, Some(made))) = self.new_file().await {
+            self.made_file = Some((path, made));
+        }
         self.device = device;
         let store = match step? {
             Step::Use(store) => store,

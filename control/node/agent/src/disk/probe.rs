@@ -9,7 +9,7 @@
 //!
 //! *Failures.* A few unreadable pages do not fail a probe, but the device then never counts as empty (drives fail in
 //! parts, rule 35). [`ProbeError`] reports a device whose first page is unreadable and has no second copy.
-//! Only [`wipe`] and [`make_file`] write.
+//! Only [`wipe`], [`make_file`] and [`remove_unused_file`] write.
 
 use std::fs::{self, File};
 use std::io;
@@ -373,6 +373,23 @@ pub fn make_file(path: &Path, size: u64) -> Result<(), ProbeError> {
     fs::remove_file(&new).and(linked).and_then(|()| File::open(parent)?.sync_all()).map_err(io)
 }
 
+/// Returns the device and inode numbers of a file, or `None` if it does not exist.
+pub fn inode(path: &Path) -> Option<(u64, u64)> {
+    fs::symlink_metadata(path).ok().map(|found| (found.dev(), found.ino()))
+}
+
+/// Deletes a file if it still has the [`inode`] `made`, and holds at most an unfinished format.
+///
+/// # Errors
+/// See [`ProbeError`].
+pub fn remove_unused_file(path: &Path, made: (u64, u64)) -> Result<(), ProbeError> {
+    let is_unused = |content| matches!(content, Content::Empty | Content::Blobstore { store: Store::Unfinished, .. });
+    if inode(path) == Some(made) && is_unused(probe(path, false)?.content) {
+        fs::remove_file(path).map_err(|source| ProbeError::Io { path: path.to_owned(), source })?;
+    }
+    Ok(())
+}
+
 /// The sysfs directory of a block device.
 pub fn sysfs_directory(sys: &Path, device: u64) -> PathBuf {
     sys.join(format!("{}:{}", nix::sys::stat::major(device), nix::sys::stat::minor(device)))
@@ -521,6 +538,18 @@ mod tests {
         assert!(matches!(probe(dir.path(), false), Err(ProbeError::WrongKind { .. })));
         assert!(matches!(make_file(&path, 1), Err(ProbeError::Io { .. })));
         assert_eq!(fs::metadata(&path).unwrap().len(), 4096);
+    }
+
+    #[test]
+    fn only_the_same_file_without_data_is_removed() {
+        let (_dir, used) = file(4 << 20, &[(0, b"x")]);
+        let (_dir, empty) = file(4 << 20, &[]);
+        for path in [&used, &empty] {
+            remove_unused_file(path, inode(&used).unwrap()).unwrap();
+            assert!(path.exists());
+        }
+        remove_unused_file(&empty, inode(&empty).unwrap()).unwrap();
+        assert!(!empty.exists());
     }
 
     #[test]

@@ -142,6 +142,7 @@ mod tests {
         for (call, expected) in [
             ("Disks/PutDisk", "y-----"),
             ("Disks/RemoveDisk", "y-----"),
+            ("Disks/ListDevices", "y-----"),
             ("DataPlanes/PutImage", "y-----"),
             ("DataPlanes/UseImage", "y-----"),
             ("DataPlanes/SetProbes", "y-----"),

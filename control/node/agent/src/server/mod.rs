@@ -158,6 +158,10 @@ impl pb::disks_server::Disks for Services {
         answer(Ok(pb::ListDisksResponse { disks: self.disks.list() }))
     }
 
+    async fn list_devices(&self, request: Request<pb::ListDevicesRequest>) -> Answer<pb::ListDevicesResponse> {
+        answer(self.disks.devices(request.into_inner()).await.map(|devices| pb::ListDevicesResponse { devices }))
+    }
+
     async fn put_disk(&self, request: Request<pb::PutDiskRequest>) -> Answer<pb::Disk> {
         if let Some(declarations) = &self.declarations {
             answer(declarations.require_disk(request.get_ref()).await)?;

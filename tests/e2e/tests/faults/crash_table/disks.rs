@@ -47,9 +47,8 @@ impl RemoteDisk {
         // The node cannot verify that the remote namespace is empty.
         let refused = cluster.command(&create).unwrap().output().unwrap();
         assert!(!refused.status.success());
-        let seen = cluster.json(&["disk", "show", node, disk]).unwrap();
-        let fingerprint = seen[0]["status"]["fingerprint"].as_str().unwrap();
-        cluster.cli(&[&create[..], &["--force", "--confirm", fingerprint]].concat()).unwrap();
+        let fingerprint = e2e::disks::fingerprint(&String::from_utf8_lossy(&refused.stderr));
+        cluster.cli(&[&create[..], &["--force", "--confirm", &fingerprint]].concat()).unwrap();
         Self { engine, file, node, disk: disk.to_owned() }
     }
 

@@ -67,6 +67,7 @@ service! {
         remove_disk(RemoveDiskRequest) -> RemoveDiskResponse;
     } not modelled {
         list_disks(ListDisksRequest) -> ListDisksResponse;
+        list_devices(ListDevicesRequest) -> ListDevicesResponse;
     }
 }
 

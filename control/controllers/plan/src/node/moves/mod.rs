@@ -139,6 +139,9 @@ pub(super) fn with_remedy(observed: &Observed, (node, disk): (&str, &str), spec:
         (Some(DiskReason::DeviceMissing), _) if is_new_file && spec.size == 0 => {
             "to create the file, run `addax disk create` again with --size".to_owned()
         }
+        (Some(DiskReason::DeviceMissing), _) if spec.create && seen.uuid.is_empty() && requested.is_empty() => {
+            format!("check the location on node {node}")
+        }
         (Some(DiskReason::DeviceMissing), _) if spec.type_ == DiskType::Pci => {
             format!("if its address has changed, run `addax disk set-path {node} {disk} --pci ADDRESS`")
         }
