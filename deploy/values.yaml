@@ -31,6 +31,8 @@ kubeletDir: /var/lib/kubelet
 # created.
 firstDiskSize: 20Gi
 
+disks: {}
+
 # Addax settings, by name, such as `fast-pod-failover: true`. `addax setting list` shows all of them. Managers are
 # permitted to delete pods or taint nodes only if the corresponding setting is enabled here.
 settings: {}
@@ -54,6 +56,12 @@ ports:
 
 # Names of nodes that have no kubelet. The chart creates the service account `addax-host-NAME` for each.
 hosts: []
+
+backupTargets: {}
+
+recurringJobs: {}
+
+extraObjects: []
 
 # The BackupTarget `default`.
 backupTarget:

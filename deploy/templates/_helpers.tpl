@@ -137,6 +137,11 @@ port is always included, because `helm template` cannot look up pods.
   expression: "['labels', 'ownerReferences'].all(field, object.metadata[?field] == oldObject.metadata[?field])"
 {{- end }}
 
+{{/* Non-empty if there is a disk selector. An entry that is null has been removed. */}}
+{{- define "addax.hasDisks" -}}
+{{- if .Values.disks | default dict | values | compact }}true{{ end }}
+{{- end }}
+
 {{/* Non-empty if fast pod failover is enabled. */}}
 {{- define "addax.fastPodFailover" -}}
 {{- if eq (get .Values.settings "fast-pod-failover" | toString) "true" }}true{{ end }}

@@ -59,8 +59,8 @@ spec:
             {{- if .Values.monitoring.tlsSecret }}
             - --metrics-tls-dir=/etc/addax/metrics
             {{- end }}
-            {{- with .Values.firstDiskSize }}
-            - --disk-size={{ . }}
+            {{- if and .Values.firstDiskSize (not (include "addax.hasDisks" .)) }}
+            - --disk-size={{ .Values.firstDiskSize }}
             {{- end }}
           env: {{- include "addax.env" . | nindent 12 }}
           ports: [{ name: metrics, containerPort: 9808 }]

@@ -219,6 +219,34 @@ migration() {
 	all_is_gone
 }
 
+# Needs native nodes, whose /dev has only their own loop devices.
+selectors() {
+	step "a disk selector formats a drive, but no blank block volume"
+	local drive volume listing disk
+	drive=$(on_node 'truncate -s 256M /var/lib/addax/drive && losetup -f /var/lib/addax/drive')
+	volume=$(on_node 'truncate -s 256M /var/lib/addax/volume && losetup -f /var/lib/addax/volume')
+	foreign unused Block "$volume"
+	claim blank addax 'volumeMode: Block'
+	pod blank 'volumeDevices: [{name: data, devicePath: /dev/data}]'
+	await condition=Ready pod/blank
+	helm upgrade addax "$chart" -n addax-system --wait --timeout 10m --reuse-values --set 'disks.all.devices={/dev/loop*}'
+	eventually has_selected_disk
+	addax disk ls --node node-1
+	listing=$(addax disk ls --node node-1 2>&1)
+	[[ $listing = *"excludes $volume, because a PersistentVolume refers to it"* && $listing != *confirmation* ]]
+	is "the list of selected devices" "$(awk '$3 == "block" { print $4 }' <<<"$listing")" "$drive"
+	is "the start of the claim" "$(inside blank 'head -c 1048576 /dev/data | md5sum')" "$(head -c 1048576 /dev/zero | md5sum)"
+
+	helm upgrade addax "$chart" -n addax-system --wait --timeout 10m --reuse-values --set disks.all=null
+	has_selected_disk
+	kubectl delete pod/blank pvc/{blank,unused} pv/unused
+	all_is_gone
+	disk=$(awk '$3 == "block" { print $2 }' <<<"$listing")
+	eventually addax disk remove node-1 "$disk"
+	on_node "losetup -d $drive && losetup -d $volume && rm /var/lib/addax/drive /var/lib/addax/volume"
+}
+has_selected_disk() { [ -n "$(addax disk ls --node node-1 2>/dev/null | awk '$3 == "block" && $5 == "true"')" ]; }
+
 classes() {
 	step "a block device, xfs, encryption, and limits that change"
 	kubectl apply -f deploy/examples/storage-classes.yaml -f deploy/examples/attributes-class.yaml

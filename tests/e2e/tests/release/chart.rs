@@ -11,7 +11,8 @@ const CHECK_POD: &str = "addax-needs-pod-security-level-privileged";
 fn render(options: &str) -> Vec<Value> {
     let text = helm(None, &format!("template addax ./deploy {options}")).unwrap();
     let documents = text.split("\n---\n").filter(|document| document.contains("\nkind: "));
-    documents.map(|document| serde_saphyr::from_str(document).unwrap()).collect()
+    let objects = documents.map(|document| serde_saphyr::from_str::<Value>(document).unwrap());
+    objects.flat_map(|object| object["items"].as_array().cloned().unwrap_or_else(|| vec![object])).collect()
 }
 
 fn find<'a>(objects: &'a [Value], kind: &str, name: &str) -> &'a Value {
@@ -173,6 +174,27 @@ fn the_ingress_uses_tls_on_both_sides() {
 
 #[test]
 #[ignore = "needs ADDAX_BIN_DIR"]
+fn disks_targets_and_jobs_are_declared_as_given() {
+    let objects = render(&format!("{EVERYTHING} --set firstDiskSize=1Gi"));
+    let selector = find(&objects, "ConfigMap", "addax-disks")["data"]["nvme"].as_str().unwrap();
+    let selector = addax_api::disk_selector::DiskSelector::parse("nvme", selector).unwrap();
+    assert_eq!(
+        (&*selector.node_selector["pool"], &*selector.devices[0]),
+        ("storage", "/dev/disk/by-id/nvme-Example_*")
+    );
+    assert!(!find(&objects, "DaemonSet", "addax-manager").to_string().contains("--disk-size"));
+    let target = json!({"url": "s3://offsite@us-east-1/", "credentialSecret": "s3", "pollIntervalSeconds": 0});
+    assert_eq!(find(&objects, "BackupTarget", "offsite")["spec"], target);
+    assert_eq!(find(&objects, "RecurringJob", "nightly")["spec"]["retainSeconds"], 1_209_600);
+    assert_eq!(find(&objects, "Secret", "s3")["metadata"]["namespace"], "addax-system");
+
+    let removed = render(&format!("{EVERYTHING} --set firstDiskSize=1Gi,disks.nvme=null,recurringJobs.nightly=null"));
+    assert!(removed.iter().all(|one| one["kind"] != "RecurringJob" && one["metadata"]["name"] != "addax-disks"));
+    assert!(find(&removed, "DaemonSet", "addax-manager").to_string().contains("--disk-size=1Gi"));
+}
+
+#[test]
+#[ignore = "needs ADDAX_BIN_DIR"]
 fn the_classes_have_the_chosen_name() {
     let objects = render(EVERYTHING);
     find(&objects, "VolumeSnapshotClass", "replicated");
@@ -243,6 +265,12 @@ fn an_error_names_the_value_and_what_is_allowed() {
         ("image.digests.addax=latest", ["digests", "sha256"]),
         ("log.otlpEndpoint=http://192.0.2.1:4317", ["log.otlpEndpoint", "remove this value"]),
         ("csi.frontend=nbd", ["csi.frontend", "set this value to 'auto'"]),
+        ("disks.a.devices[0]=sdb", ["devices", "^/dev/"]),
+        ("disks.a.devices[0]=/dev/**", ["devices", "/dev/**"]),
+        ("disks.a.device=/dev/sdb", ["'device'", "nodeSelector"]),
+        ("recurringJobs.a.cron=@daily", ["recurringJobs.a: there is no field 'cron'", "schedule,"]),
+        ("backupTargets.a.readOnly=true", ["backupTargets.a", "'url' is required"]),
+        ("backupTargets.default.url=s3://a@r/,backupTarget.url=s3://b@r/", ["backupTarget.url", "remove backupTarget"]),
         ("extraEnv[0].name=POD_IP", ["extraEnv", "'POD_IP' is already set"]),
         (r"podLabels.app\.kubernetes\.io/name=x", ["podLabels", "use another label"]),
         ("ui.enabled=true,ui.ingress.enabled=true", ["ui.ingress.enabled", "needs ui.tlsSecret"]),

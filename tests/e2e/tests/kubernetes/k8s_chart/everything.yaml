@@ -21,6 +21,10 @@ storageClass: { name: replicated, annotations: { example.org/tier: gold }, volum
 networkPolicy: { dnsPorts: [53], dnsTo: [{ ipBlock: { cidr: 192.0.2.53/32 } }], metricsFrom: [], extraEgress: [{ ports: [{ port: 4317 }] }] }
 monitoring: { serviceMonitor: true, alerts: true, dashboard: true, tlsSecret: metrics, labels: { release: prometheus } }
 backupTarget: { url: "s3://backups@us-east-1/", credentialSecret: s3 }
+disks: { nvme: { nodeSelector: { pool: storage }, devices: ["/dev/disk/by-id/nvme-Example_*"], tags: [fast] } }
+backupTargets: { offsite: { url: "s3://offsite@us-east-1/", credentialSecret: s3, pollIntervalSeconds: 0 } }
+recurringJobs: { nightly: { task: backup, schedule: 0 1 * * *, groups: [default], retainSeconds: 1209600, backupTarget: offsite } }
+extraObjects: [{ apiVersion: v1, kind: Secret, metadata: { name: s3 }, stringData: { AWS_ACCESS_KEY_ID: example } }]
 commonLabels: { team: storage }
 commonAnnotations: { example.org/owner: storage }
 podLabels: { tier: system }

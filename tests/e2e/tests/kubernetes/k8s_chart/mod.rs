@@ -114,6 +114,20 @@ fn an_upgrade_is_refused_until_the_crds_are_applied() {
     site.helm("upgrade addax ./deploy");
 }
 
+/// No pod runs, so the webhooks are unavailable.
+#[test]
+#[ignore = "needs Go"]
+fn declared_jobs_follow_the_values_and_do_not_block_the_uninstallation() {
+    let site = Site::begin();
+    let job = |name| format!("--set recurringJobs.{name}.task=filesystem-trim,recurringJobs.{name}.schedule=@daily");
+    let options = "--set podSecurityCheck=false,backupTargets.default.url=s3://b@r/";
+    site.helm(&format!("install addax ./deploy {options} {}", job("first")));
+    site.helm(&format!("upgrade addax ./deploy {options} {}", job("second")));
+    assert_eq!(site.kubectl("get recurringjobs -o jsonpath={.items[*].metadata.name}").trim(), "second");
+    site.kubectl("delete crd recurringjobs.addax.io backuptargets.addax.io");
+    site.helm("uninstall addax");
+}
+
 struct Site {
     programs: Vec<Child>,
     objects: Objects,
@@ -273,8 +287,8 @@ fn dry_runs(site: &Site) {
         let metadata = json!({"annotations": {"api-approved.kubernetes.io": "unapproved, a stand-in"}});
         site.objects.create(&format!("crds/{plural}.{group}"), json!({"metadata": metadata, "spec": spec}));
     }
-    // The chart can render an object of this kind, and Helm has not installed the CRDs yet.
-    site.kubectl(&format!("create -f {ROOT}/deploy/crds/backuptargets.yaml"));
+    // The chart can render objects of these kinds, and Helm has not installed the CRDs yet.
+    site.kubectl(&format!("create -f {ROOT}/deploy/crds/backuptargets.yaml -f {ROOT}/deploy/crds/recurringjobs.yaml"));
     site.kubectl("create serviceaccount default");
     let everything = site.helm(&format!("template addax ./deploy {EVERYTHING} -a snapshot.storage.k8s.io/v1"));
     let apply = "apply -n addax-system --server-side --dry-run=server --validate=strict --warnings-as-errors";
