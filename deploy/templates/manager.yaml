@@ -26,6 +26,8 @@ kind: ClusterRole
 metadata: {{- include "addax.clusterMetadata" (list $ "addax-manager") | nindent 2 }}
 rules:
   - { apiGroups: [""], resources: [nodes, persistentvolumeclaims, persistentvolumes, pods], verbs: [list, watch] }
+  # A disk selector must not format a blank volume that another driver has attached.
+  - { apiGroups: [storage.k8s.io], resources: [volumeattachments], verbs: [list, watch] }
   {{- $fast := include "addax.fastPodFailover" . }}
   {{- if or $fast (has (get .Values.settings "node-down-pod-deletion-policy") (list "statefulset" "deployment" "both")) }}
   - { apiGroups: [""], resources: [pods], verbs: [delete] }

@@ -190,7 +190,7 @@ impl Manager {
         if config.namespace != addax_api::NAMESPACE {
             return Err(ManagerError::Namespace { value: config.namespace });
         }
-        let published = |MetricsConfig { listen, tls_dir }: &MetricsConfig| {
+        let published = |MetricsConfig { listen, tls_dir, .. }: &MetricsConfig| {
             let ip = if listen.ip().is_unspecified() { agent.ip() } else { listen.ip() };
             format!("{}{}", if tls_dir.is_some() { "https://" } else { "" }, SocketAddr::new(ip, listen.port()))
         };

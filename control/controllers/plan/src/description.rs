@@ -219,6 +219,7 @@ pub(crate) fn create_snapshot(
         description: entry.description.clone(),
         droppable: entry.droppable,
         adopted_uuid: uuid.to_owned(),
+        quiesce: None,
     };
     let mut snapshot = Snapshot::new(&name, spec);
     snapshot.metadata.namespace = Some(NAMESPACE.to_owned());

@@ -177,7 +177,7 @@ impl Controller {
 
     /// Returns the target once its objects reflect a listing that began after the lookup. An earlier listing may lack the
     /// last backup of a cluster that has just failed.
-    async fn list_target(&self, volume: &str, name: &str) -> Result<Result<BackupTarget, Wait>> {
+    async fn list_target(&self, volume: &str, name: &str) -> Result<std::result::Result<BackupTarget, Wait>> {
         let mut first = self.lookups.current().remove(volume).map(|(_, first)| first);
         let timeout = Backoff::of(LISTING_WAIT);
         loop {

@@ -129,7 +129,7 @@ fn rebuilt() -> View {
 }
 
 /// Checks rows whose outcome is the name of a backup, `empty`, or the reason to wait.
-fn check(named: Option<&str>, rows: &[(&str, Change, Result<&str, Wait>)]) {
+fn check(named: Option<&str>, rows: &[(&str, Change, std::result::Result<&str, Wait>)]) {
     for (what, change, expected) in rows {
         let mut view = rebuilt();
         change(&mut view);
@@ -139,7 +139,7 @@ fn check(named: Option<&str>, rows: &[(&str, Change, Result<&str, Wait>)]) {
     }
 }
 
-fn wait(reason: fn(String) -> Wait, text: &str) -> Result<&'static str, Wait> {
+fn wait(reason: fn(String) -> Wait, text: &str) -> std::result::Result<&'static str, Wait> {
     Err(reason(text.to_owned()))
 }
 

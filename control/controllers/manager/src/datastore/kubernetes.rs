@@ -19,6 +19,7 @@ use addax_reconcile::{RawObject, Untyped, named, watch};
 use futures::StreamExt;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use k8s_openapi::api::storage::v1::VolumeAttachment;
 use kube::api::DynamicObject;
 use kube::runtime::watcher::{Config, Error, Event};
 use kube::{Client, ResourceExt};
@@ -157,7 +158,25 @@ pub(crate) async fn run(store: Arc<Datastore>, client: Client) {
             Vec::new()
         });
     };
-    tokio::join!(settings, selectors, volumes, claims, follow_owned(&store, &client));
+    let set_attachments = |all: &BTreeMap<String, (String, String)>| {
+        store.change_kubernetes(|observed| {
+            let own = all.values().filter(|(node, _)| *node == observed.this_node.name);
+            observed.kubernetes.foreign_attachments = Some(own.map(|(_, volume)| volume.clone()).collect());
+            Vec::new()
+        });
+    };
+    let attachments = async {
+        follow(
+            Untyped::of::<VolumeAttachment>(&client, None),
+            &store,
+            String::new(),
+            foreign_attachment,
+            &set_attachments,
+        )
+        .await;
+        set_attachments(&BTreeMap::new());
+    };
+    tokio::join!(settings, selectors, volumes, claims, attachments, follow_owned(&store, &client));
 }
 
 fn selector(name: &str, json: &str) -> Option<(String, DiskSelector)> {
@@ -263,6 +282,12 @@ fn persistent_volume(object: &DynamicObject) -> Option<(String, PersistentVolume
     let claim = claim.map(|(namespace, name)| format!("{namespace}/{name}")).unwrap_or_default();
     let volume = PersistentVolume { name: object.name_any(), claim, spec: ClaimSpec::of_persistent_volume(spec) };
     Some((spec["csi"]["volumeHandle"].as_str()?.to_owned(), volume))
+}
+
+/// Returns the node and the PersistentVolume of another driver's VolumeAttachment.
+fn foreign_attachment(object: &DynamicObject) -> Option<(String, String)> {
+    let spec = Some(&object.data["spec"]).filter(|spec| spec["attacher"] != CSI_DRIVER)?;
+    Some((spec["nodeName"].as_str()?.to_owned(), spec["source"]["persistentVolumeName"].as_str()?.to_owned()))
 }
 
 fn foreign_volume(object: &DynamicObject) -> Option<ForeignVolume> {

@@ -30,6 +30,8 @@ pub struct Kubernetes {
     pub job_labels: Option<BTreeMap<(String, String), BTreeMap<String, String>>>,
     /// The PersistentVolumes of other drivers that can be block devices of a node.
     pub foreign_volumes: Option<Vec<ForeignVolume>>,
+    /// The PersistentVolumes that other drivers attach to this manager's own node.
+    pub foreign_attachments: Option<BTreeSet<String>>,
     /// The valid disk selectors, by name.
     pub disk_selectors: Option<BTreeMap<String, DiskSelector>>,
     /// The entries of the settings' ConfigMap.

@@ -370,7 +370,8 @@ fn jobs_with(own: &[(&str, &str)], claim: &str, claimed: &[(&str, &str)]) -> Str
     use crate::model::kubernetes::{PersistentVolume, job_labels};
     let mut seen = protected();
     seen.edit("v", |volume: &mut Volume| volume.metadata.labels = Some(map(own)));
-    let bound = PersistentVolume { name: "pv".to_owned(), claim: "shop/data".to_owned() };
+    let bound =
+        PersistentVolume { name: "pv".to_owned(), claim: "shop/data".to_owned(), ..PersistentVolume::default() };
     seen.kubernetes.volumes = Some([("v".to_owned(), bound)].into());
     seen.kubernetes.job_labels = Some([(("pv".to_owned(), claim.to_owned()), job_labels(&map(claimed)))].into());
     reconcile(&mut seen);

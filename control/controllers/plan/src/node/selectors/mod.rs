@@ -8,7 +8,7 @@
 //! never repeats the first sight (format only what was never used, rule 38). A device with an lvstore is imported, and
 //! never formatted. No disk is removed, and a selector stays recorded after its own removal.
 //!
-//! *Failures.* Nothing happens while the agent, the node's labels or the PersistentVolumes are unknown.
+//! *Failures.* Nothing happens while the agent, the node's labels, the PersistentVolumes or their attachments are unknown.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -64,6 +64,7 @@ pub fn request(observed: &Observed) -> Option<pb::ListDevicesRequest> {
     Some(pb::ListDevicesRequest {
         patterns: patterns.into_iter().cloned().collect(),
         volume_paths: local.map(|volume| volume.path.clone()).collect(),
+        attached_volumes: observed.kubernetes.foreign_attachments.as_ref()?.iter().cloned().collect(),
     })
 }
 

@@ -42,6 +42,7 @@ impl Bench {
         let selector = DiskSelector { devices: vec![PATTERN.to_owned()], ..DiskSelector::default() };
         seen.kubernetes.disk_selectors = Some([("ssd".to_owned(), selector)].into());
         seen.kubernetes.foreign_volumes = Some(Vec::new());
+        seen.kubernetes.foreign_attachments = Some(BTreeSet::new());
         Self { node: seen.nodes.get("n1").unwrap().clone(), seen }
     }
 
@@ -142,8 +143,10 @@ fn rule_38_the_first_sight_is_not_repeated() {
 
 #[test]
 fn nothing_is_decided_from_incomplete_knowledge() {
-    let changes: [fn(&mut Observed); 6] = [
+    let changes: [fn(&mut Observed); 8] = [
         |seen| seen.kubernetes.foreign_volumes = None,
+        |seen| seen.kubernetes.foreign_attachments = None,
+        |seen| seen.kubernetes.foreign_attachments = Some(["new".to_owned()].into()),
         |seen| seen.kubernetes.foreign_volumes = Some(vec![ForeignVolume { path: "/x".into(), ..Default::default() }]),
         |seen| seen.kubernetes.disk_selectors = None,
         |seen| seen.agents.clear(),

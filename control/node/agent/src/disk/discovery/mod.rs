@@ -50,6 +50,8 @@ fn scan(request: &pb::ListDevicesRequest, disks: &[PathBuf]) -> Vec<pb::Device> 
     let stacked = under_loop_devices();
     let mounts =
         ["/proc/self/mountinfo", "/proc/1/mountinfo"].map(|table| fs::read_to_string(table).unwrap_or_default());
+    let is_unmounted = |volume: &&String| !mounts.iter().any(|table| has_kubelet_mount(table, volume));
+    let unmounted = request.attached_volumes.iter().find(is_unmounted);
     let open = LazyCell::new(open_devices);
     let mut devices = Vec::new();
     for pattern in &request.patterns {
@@ -69,7 +71,12 @@ fn scan(request: &pb::ListDevicesRequest, disks: &[PathBuf]) -> Vec<pb::Device> 
                 Some(Exclusion::Volume | Exclusion::NoMedium) => continue,
                 _ if disks.contains(&device) => continue,
                 Some(exclusion) => pb::device::State::Excluded(exclusion.to_string()),
-                None => examine(Path::new(&path), || open.contains(&device)),
+                None => match (examine(Path::new(&path), || open.contains(&device)), unmounted) {
+                    (pb::device::State::Blank(_), Some(volume)) => pb::device::State::Excluded(format!(
+                        "it may be PersistentVolume {volume}, which is attached to the node but not mounted"
+                    )),
+                    (found, _) => found,
+                },
             };
             devices.push(pb::Device {
                 pattern: pattern.clone(),
@@ -192,9 +199,22 @@ fn is_bind_mounted(table: &str, name: &str) -> bool {
     })
 }
 
+/// Whether a table in the format of `mountinfo` has a mount of the PersistentVolume for a pod.
+fn has_kubelet_mount(table: &str, volume: &str) -> bool {
+    ["kubernetes.io~csi", "volumeDevices/publish"].iter().any(|parent| table.contains(&format!("/{parent}/{volume}/")))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_attached_volume_counts_as_mounted_only_if_a_pod_has_it() {
+        let table = "90 29 0:5 /sdb /var/lib/kubelet/plugins/kubernetes.io/csi/volumeDevices/publish/block/u rw - devtmpfs udev rw\n\
+            91 29 8:32 / /var/lib/kubelet/pods/u/volumes/kubernetes.io~csi/files/mount rw - ext4 /dev/sdc rw";
+        let mounted = ["block", "files", "file", "pods"].map(|name| has_kubelet_mount(table, name));
+        assert_eq!(mounted, [true, true, false, false]);
+    }
 
     #[test]
     fn a_block_volume_of_a_kubelet_is_found_in_the_mount_table() {
