@@ -14,6 +14,8 @@
 - offlineReplicaRebuilding
 - reactors
 - isolation
+- zone
+- keepInZone
 - nodeSelector
 - diskSelector
 - snapshotMaxCount
@@ -35,6 +37,7 @@
 - backingImageNodeSelector
 - backingImageDiskSelector
 - cloneMode
+- restoreFromBackupTarget
 - instantRestore
 - encrypted
 - tls

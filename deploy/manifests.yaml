@@ -180,7 +180,9 @@ metadata:
   name: "addax-manager"
   labels: {"app.kubernetes.io/part-of":"addax"}
 rules:
-  - { apiGroups: [""], resources: [nodes, persistentvolumes, pods], verbs: [list, watch] }
+  - { apiGroups: [""], resources: [nodes, persistentvolumeclaims, persistentvolumes, pods], verbs: [list, watch] }
+  # A disk selector must not format a blank volume that another driver has attached.
+  - { apiGroups: [storage.k8s.io], resources: [volumeattachments], verbs: [list, watch] }
 ---
 # Source: addax/templates/cluster-controller.yaml
 apiVersion: rbac.authorization.k8s.io/v1
@@ -272,6 +274,9 @@ rules:
   - { apiGroups: [addax.io], resources: [backups], verbs: [get, list, watch, create, patch, delete] }
   - { apiGroups: [addax.io], resources: [backuptargets, engines], verbs: [get] }
   - { apiGroups: [addax.io], resources: [replicas, settings], verbs: [list] }
+  # An automatic restore has the target listed, and looks for newer data in the trash and on imported disks.
+  - { apiGroups: [addax.io], resources: [backuptargets], verbs: [patch] }
+  - { apiGroups: [addax.io], resources: [backupvolumes, orphans], verbs: [list] }
   - { apiGroups: [addax.io], resources: [backingimages], verbs: [get, list, create] }
   # ReadWriteMany file systems and their stable addresses.
   - { apiGroups: [addax.io], resources: [sharemanagers], verbs: [get, list, watch, create, patch] }
@@ -1179,6 +1184,7 @@ spec:
     resourceRules:
       - { apiGroups: [""], apiVersions: ["*"], operations: ["*"], resources: [persistentvolumeclaims, persistentvolumes, services] }
       - { apiGroups: [addax.io], apiVersions: ["*"], operations: [CREATE, UPDATE], resources: [volumes] }
+      - { apiGroups: [addax.io], apiVersions: ["*"], operations: [UPDATE], resources: [backuptargets] }
       - { apiGroups: [discovery.k8s.io], apiVersions: ["*"], operations: ["*"], resources: [endpointslices] }
       - apiGroups: [storage.k8s.io, snapshot.storage.k8s.io, groupsnapshot.storage.k8s.io]
         apiVersions: ["*"]
@@ -1218,6 +1224,12 @@ spec:
       expression: >-
         variables.resource != 'addax.io/volumes' || object == null || !has(object.spec.importFrom) ||
         oldObject != null && object.spec.?importFrom == oldObject.spec.?importFrom
+    # Another URL would send the backups and the credentials to any server.
+    - message: the CSI controller may change only spec.sync of a BackupTarget
+      expression: >-
+        variables.resource != 'addax.io/backuptargets' || variables.keepsMetadata &&
+        object.metadata.?finalizers == oldObject.metadata.?finalizers &&
+        [object.spec, oldObject.spec].all(spec, spec.all(field, field == 'sync' || object.spec[?field] == oldObject.spec[?field]))
     - message: the CSI controller may change only the annotations and finalizers of a claim or a VolumeSnapshot
       expression: >-
         !(variables.resource in ['/persistentvolumeclaims', 'snapshot.storage.k8s.io/volumesnapshots']) ||

@@ -27,10 +27,13 @@ stateDir: /var/lib/addax
 # Root directory of the kubelet.
 kubeletDir: /var/lib/kubelet
 
-# Size of the sparse file in `stateDir` that becomes the first disk of a new node, such as `20Gi`. If empty, no disk is
-# created.
+# Size of the sparse file in `stateDir` that becomes the first disk of a new node, such as `20Gi`. If it is empty, or if
+# `disks` has an entry, no file is created.
 firstDiskSize: 20Gi
 
+# Disk selectors, by name, such as `nvme: { nodeSelector: { pool: storage }, devices: [/dev/disk/by-id/nvme-*] }`. When
+# a selector first applies to a node, its unused blank devices are formatted, and those with an Addax disk are imported.
+# Later devices need a confirmation. Removing a selector keeps its disks.
 disks: {}
 
 # Addax settings, by name, such as `fast-pod-failover: true`. `addax setting list` shows all of them. Managers are
@@ -57,13 +60,19 @@ ports:
 # Names of nodes that have no kubelet. The chart creates the service account `addax-host-NAME` for each.
 hosts: []
 
+# BackupTargets, by name. Each value is the object's spec, such as `default: { url: s3://bucket@region/path,
+# credentialSecret: s3 }`. Removing an entry deletes the target, and keeps its backups in the store.
 backupTargets: {}
 
+# RecurringJobs, by name. Each value is the object's spec, such as `nightly: { task: backup, schedule: 0 1 * * *,
+# groups: [default], retain: 14 }`. Removing an entry deletes the job, and keeps its snapshots and backups.
 recurringJobs: {}
 
+# Manifests of additional objects, such as the Secret of a backup target or an object from which another controller
+# creates it. Their namespace defaults to `addax-system`.
 extraObjects: []
 
-# The BackupTarget `default`.
+# The older form of `backupTargets.default`. Do not set both.
 backupTarget:
   # URL of the backup store. If empty, the chart creates no target.
   url: ""

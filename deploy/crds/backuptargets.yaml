@@ -80,6 +80,30 @@ spec:
                 maximum: 100000.0
                 minimum: 20.0
                 type: integer
+              initialize:
+                description: |-
+                  Request to mark the store as initialized. Only in such a store does the absence of a backup let a claim with
+                  automatic restore start empty. The request can stay in a manifest, because it is void after its time, and for any
+                  other URL. A read-only target ignores it.
+                nullable: true
+                properties:
+                  notAfter:
+                    description: |-
+                      Time after which the store is no longer initialized, so that a rebuilt cluster does not mistake a wrong server or
+                      an unmounted directory for a new store. Choose a time shortly after the first installation.
+                    format: date-time
+                    type: string
+                  url:
+                    description: >-
+                      URL of the store. The request applies only if it equals `spec.url`, so that a
+                      later typo initializes nothing.
+                    maxLength: 1024
+                    minLength: 1
+                    type: string
+                required:
+                - notAfter
+                - url
+                type: object
               mibPerSecond:
                 description: >-
                   Bandwidth limit of each backup, restore and verification, in MiB per second. 0
@@ -202,6 +226,15 @@ spec:
                 x-kubernetes-list-map-keys:
                 - type
                 x-kubernetes-list-type: map
+              importedGeneration:
+                description: |-
+                  Value of `metadata.generation` at the start of the latest successful listing that the Backup and BackupVolume
+                  objects reflect completely.
+                format: int64
+                type: integer
+              initialized:
+                description: Whether the latest successful listing found that the store is initialized.
+                type: boolean
               lastSync:
                 description: Latest value of `spec.sync` for which a listing has ended.
                 type: string

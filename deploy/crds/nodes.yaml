@@ -253,6 +253,58 @@ spec:
               dataPlane:
                 description: Name and version of the data plane that runs on the node, or that ran last.
                 type: string
+              diskSelectors:
+                additionalProperties:
+                  description: What a disk selector has found on a node.
+                  properties:
+                    devices:
+                      description: Up to 128 matching devices that are not disks of the node.
+                      items:
+                        description: A device that a disk selector matches.
+                        properties:
+                          device:
+                            description: Identity of the device, such as its serial number. Empty if the device has none.
+                            type: string
+                          disk:
+                            description: Name that the device gets as a disk.
+                            type: string
+                          foundUUID:
+                            description: UUID of the lvstore on the device. Empty if the device is blank or excluded.
+                            type: string
+                          message:
+                            description: Why the device is excluded.
+                            type: string
+                          path:
+                            description: Path of the device, under /dev/disk/by-id if it has such a path.
+                            type: string
+                          size:
+                            description: Size of the device in bytes.
+                            format: int64
+                            type: integer
+                          state:
+                            description: What happens to the device.
+                            enum:
+                            - excluded
+                            - unconfirmed
+                            - accepted
+                            type: string
+                        required:
+                        - path
+                        - state
+                        type: object
+                      type: array
+                    tags:
+                      description: >-
+                        Tags that the selector has last given to its disks. A manual change lasts until
+                        the selector's tags change.
+                      items:
+                        type: string
+                      type: array
+                  type: object
+                description: >-
+                  Status of each disk selector that has ever applied to the node, by name. The
+                  chart's value `disks` defines them.
+                type: object
               diskStatus:
                 additionalProperties:
                   description: Observed state of a disk. All sizes are in bytes.

@@ -41,6 +41,9 @@ spec:
     - jsonPath: .spec.groups
       name: Groups
       type: string
+    - jsonPath: .status.volumes
+      name: Volumes
+      type: integer
     - jsonPath: .status.conditions[?(@.type=="Scheduled")].status
       name: Scheduled
       type: string
@@ -79,6 +82,11 @@ spec:
                   For the task `snapshot`, whether new snapshots are droppable. They then reserve no space, and a disk deletes them if a write
                   would otherwise fail.
                 type: boolean
+              freeze:
+                description: |-
+                  For the tasks `snapshot`, `backup` and `system-backup`, whether a mounted file system is frozen while its snapshot is taken,
+                  for at most 30 seconds. Otherwise, it is only flushed.
+                type: boolean
               fullBackupInterval:
                 description: >-
                   For the task `backup`, makes every Nth run a full backup. With 0, backups are
@@ -90,7 +98,8 @@ spec:
               groups:
                 description: |-
                   Groups of volumes to which the job applies, in addition to the volumes that are labeled with the job itself. The
-                  group `default` contains all volumes without a job or group label.
+                  group `default` contains all volumes without a job or group label. For the task `backup`, it also contains those whose
+                  labels select no backup job, unless they disable that group.
                 items:
                   maxLength: 63
                   minLength: 1
@@ -185,6 +194,10 @@ spec:
               rule: self.task == 'backup' || !has(self.fullBackupInterval)
             - message: droppable applies only to the task snapshot
               rule: self.task == 'snapshot' || !has(self.droppable) || !self.droppable
+            - message: freeze applies only to the tasks snapshot, backup and system-backup
+              rule: >-
+                self.task in ['snapshot', 'backup', 'system-backup'] || !has(self.freeze) ||
+                !self.freeze
             - message: >-
                 retain and retainSeconds do not apply to snapshot-cleanup, which deletes only
                 lost snapshots and those of deleted jobs
@@ -274,6 +287,13 @@ spec:
                 maximum: 2000000000.0
                 minimum: 0.0
                 type: integer
+              volumes:
+                description: Number of volumes that the job covers.
+                format: int32
+                maximum: 2000000000.0
+                minimum: 0.0
+                nullable: true
+                type: integer
             type: object
             x-kubernetes-validations:
             - message: run must not decrease
@@ -306,6 +326,9 @@ spec:
     - jsonPath: .spec.groups
       name: Groups
       type: string
+    - jsonPath: .status.volumes
+      name: Volumes
+      type: integer
     - jsonPath: .status.conditions[?(@.type=="Scheduled")].status
       name: Scheduled
       type: string
@@ -344,6 +367,11 @@ spec:
                   For the task `snapshot`, whether new snapshots are droppable. They then reserve no space, and a disk deletes them if a write
                   would otherwise fail.
                 type: boolean
+              freeze:
+                description: |-
+                  For the tasks `snapshot`, `backup` and `system-backup`, whether a mounted file system is frozen while its snapshot is taken,
+                  for at most 30 seconds. Otherwise, it is only flushed.
+                type: boolean
               fullBackupInterval:
                 description: >-
                   For the task `backup`, makes every Nth run a full backup. With 0, backups are
@@ -355,7 +383,8 @@ spec:
               groups:
                 description: |-
                   Groups of volumes to which the job applies, in addition to the volumes that are labeled with the job itself. The
-                  group `default` contains all volumes without a job or group label.
+                  group `default` contains all volumes without a job or group label. For the task `backup`, it also contains those whose
+                  labels select no backup job, unless they disable that group.
                 items:
                   maxLength: 63
                   minLength: 1
@@ -531,6 +560,13 @@ spec:
                 format: int32
                 maximum: 2000000000.0
                 minimum: 0.0
+                type: integer
+              volumes:
+                description: Number of volumes that the job covers.
+                format: int32
+                maximum: 2000000000.0
+                minimum: 0.0
+                nullable: true
                 type: integer
             type: object
             x-kubernetes-validations:

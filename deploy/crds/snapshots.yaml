@@ -67,6 +67,13 @@ spec:
                 maxLength: 63
                 pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
                 type: string
+              quiesce:
+                description: Preparation of a mounted file system for a snapshot.
+                enum:
+                - sync
+                - freeze
+                nullable: true
+                type: string
               volume:
                 description: Name of the volume. Immutable.
                 maxLength: 52

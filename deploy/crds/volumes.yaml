@@ -259,6 +259,12 @@ spec:
                   rule: self.url.matches('^(nbd://[^/]|nbd[+]unix:///|file:///.|lvol:///.)')
                 - message: nodeID must be set for a file or a Unix socket, and only for those
                   rule: self.url.matches('^nbd://') != has(self.nodeID)
+              initialNode:
+                description: >-
+                  Node on which the replica of a `strict-local` volume is created. The CSI driver
+                  sets it to the node of the pod.
+                maxLength: 253
+                type: string
               instantRestore:
                 description: |-
                   Whether hosts can use the volume while `fromBackup` is copied in. The volume depends on the backup while
@@ -612,6 +618,13 @@ spec:
                 required:
                 - snapshot
                 type: object
+              spreadKey:
+                description: |-
+                  Position of a single-replica volume in a replicated workload, as `GROUP/MEMBER`. The replica avoids the nodes of the group's
+                  other members, and prefers those of its own. The CSI driver sets it for the claims of a StatefulSet.
+                maxLength: 320
+                pattern: ^(.+/[^/]+)?$
+                type: string
               standby:
                 description: Mode of a standby volume.
                 enum:
@@ -693,6 +706,12 @@ spec:
                 x-kubernetes-validations:
                 - message: "writeThrough cannot change: hosts rely on it for the durability of earlier writes"
                   rule: self == oldSelf
+              zone:
+                description: >-
+                  Zone that a node must be in to receive a replica. If empty, all zones are
+                  eligible. A change moves no replica.
+                maxLength: 63
+                type: string
             required:
             - size
             type: object
@@ -785,6 +804,15 @@ spec:
                       type: string
                     type: array
                 type: object
+              backupJobs:
+                description: >-
+                  Recurring jobs that back up the volume on a schedule. Suspended jobs are not
+                  listed.
+                items:
+                  maxLength: 63
+                  type: string
+                maxItems: 64
+                type: array
               conditions:
                 description: Conditions of the volume.
                 items:
@@ -1480,6 +1508,39 @@ spec:
                 description: Kubernetes objects that use the volume.
                 nullable: true
                 properties:
+                  claimSpec:
+                    description: >-
+                      Properties of the PersistentVolume. Backups record them, so that a restored
+                      claim can have the same ones.
+                    nullable: true
+                    properties:
+                      accessModes:
+                        description: Access modes.
+                        items:
+                          type: string
+                        maxItems: 8
+                        type: array
+                      encrypted:
+                        description: Whether the node of the pod encrypts the data.
+                        type: boolean
+                      fsType:
+                        description: File system, if the PersistentVolume names one.
+                        type: string
+                      storageClassName:
+                        description: Name of the StorageClass.
+                        type: string
+                      volumeMode:
+                        description: "Volume mode: `Filesystem` or `Block`."
+                        type: string
+                    type: object
+                  jobLabels:
+                    additionalProperties:
+                      type: string
+                    description: >-
+                      Labels of the PersistentVolumeClaim that select recurring jobs. A label of the
+                      Volume overrides the one with the same key.
+                    maxProperties: 64
+                    type: object
                   persistentVolume:
                     description: Name of the PersistentVolume.
                     type: string
@@ -2272,6 +2333,11 @@ spec:
                 - faulted
                 - unknown
                 type: string
+              selectsBackupJob:
+                description: |-
+                  Whether the labels of the volume or its PersistentVolumeClaim select a backup job. Otherwise, the backup jobs of the group
+                  `default` apply.
+                type: boolean
               staleRecord:
                 description: |-
                   Whether an engine found that the membership record is older than the metadata on a replica. A recovery clears

@@ -15,7 +15,6 @@ mod doctor;
 #[cfg_attr(not(feature = "full"), path = "full_omitted.rs")]
 mod full;
 mod help;
-mod manual;
 mod output;
 mod repeats;
 mod restart;
@@ -533,7 +532,8 @@ async fn run(cli: Cli) -> Result<()> {
         Command::SupportBundle { file } => support_bundle::run(options, file).await,
         Command::Demo(args) => demo::run(args).await,
         Command::Completions { shell } => completion::print_script(shell),
-        Command::ManPages { directory } => manual::write(&directory),
+        Command::ManPages { directory } => clap_mangen::generate_to(definition(), &directory)
+            .map_err(|error| anyhow::anyhow!("cannot write the man pages to {}: {error}", directory.display())),
         Command::Full(command) => full::run(options, command).await,
         Command::Apiserver => serve::apiserver(&layout?).await,
         Command::Agent(AgentArgs { supervise: true, .. }) => restart::supervise_agent().await,

@@ -12,7 +12,7 @@ cd "$2"
 dpkg-deb --field addax_*.deb Depends | grep libssl
 dpkg-deb --extract addax_*.deb .
 usr/bin/addax-engine --version
-zgrep -F 'addax-volume (1)' usr/share/man/man1/addax.1.gz
+zgrep -F 'addax\-volume(1)' usr/share/man/man1/addax.1.gz
 zgrep -F '\-\-erase' usr/share/man/man1/addax-volume-rm.1.gz
 eval "$(sed 's/^#\([A-Z_]*=\)/\1/' etc/default/addax)"
 sed -n 's|^Exec[A-Za-z]*=/||p' lib/systemd/system/*.service >lines
