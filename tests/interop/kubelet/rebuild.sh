@@ -168,7 +168,8 @@ after() {
 	step "the claims wait while the store is unreachable"
 	for pod in "${pods[@]}"; do
 		eventually has_event "data-$pod" 'the target is unavailable'
-		eventually status_has "default/data-$pod" 'the target is unavailable'
+		eventually status_has "default/data-$pod" "the target is unavailable: cannot list s3://backups@us-east-1/prod: "
+		eventually status_lacks 'no node is ready' ''
 		is "the phase of $pod" "$(kubectl get pod "$pod" -o 'jsonpath={.status.phase}')" Pending
 	done
 	addax status || true
