@@ -213,6 +213,13 @@ spec:
                 items:
                   type: string
                 type: array
+              claimsWithoutVolume:
+                additionalProperties:
+                  type: string
+                description: |-
+                  Up to 32 bound PersistentVolumeClaims of the cluster whose Volume does not exist, each with the name of that Volume. Only the
+                  first Node in alphabetical order lists them.
+                type: object
               conditions:
                 description: Conditions of the node.
                 items:

@@ -85,6 +85,14 @@ spec:
                   the CSI driver set it. After the contents were replaced, the host is not admitted until it has removed that device.
                 maxProperties: 128
                 type: object
+              mountFailures:
+                additionalProperties:
+                  type: string
+                description: >-
+                  Why the mount of a node fails I/O until its pods restart, by the name of the
+                  node. The CSI node plugin sets it.
+                maxProperties: 128
+                type: object
               tickets:
                 additionalProperties:
                   description: A request to attach the volume to a node.

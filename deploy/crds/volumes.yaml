@@ -1508,39 +1508,6 @@ spec:
                 description: Kubernetes objects that use the volume.
                 nullable: true
                 properties:
-                  claimSpec:
-                    description: >-
-                      Properties of the PersistentVolume. Backups record them, so that a restored
-                      claim can have the same ones.
-                    nullable: true
-                    properties:
-                      accessModes:
-                        description: Access modes.
-                        items:
-                          type: string
-                        maxItems: 8
-                        type: array
-                      encrypted:
-                        description: Whether the node of the pod encrypts the data.
-                        type: boolean
-                      fsType:
-                        description: File system, if the PersistentVolume names one.
-                        type: string
-                      storageClassName:
-                        description: Name of the StorageClass.
-                        type: string
-                      volumeMode:
-                        description: "Volume mode: `Filesystem` or `Block`."
-                        type: string
-                    type: object
-                  jobLabels:
-                    additionalProperties:
-                      type: string
-                    description: >-
-                      Labels of the PersistentVolumeClaim that select recurring jobs. A label of the
-                      Volume overrides the one with the same key.
-                    maxProperties: 64
-                    type: object
                   persistentVolume:
                     description: Name of the PersistentVolume.
                     type: string
@@ -1583,6 +1550,49 @@ spec:
                       type: string
                     description: Time of the data in the newest completed backup in each BackupTarget.
                     type: object
+                type: object
+              lastClaim:
+                description: The PersistentVolumeClaim that is bound to the volume, or that was bound last.
+                nullable: true
+                properties:
+                  jobLabels:
+                    additionalProperties:
+                      type: string
+                    description: >-
+                      Labels of the claim that select recurring jobs. A label of the Volume overrides
+                      the one with the same key.
+                    maxProperties: 64
+                    type: object
+                  name:
+                    description: The claim, as `namespace/name`.
+                    type: string
+                  spec:
+                    default: {}
+                    description: >-
+                      Properties of its PersistentVolume. Backups record them, so that a restored
+                      claim can have the same ones.
+                    properties:
+                      accessModes:
+                        description: Access modes.
+                        items:
+                          type: string
+                        maxItems: 8
+                        type: array
+                      encrypted:
+                        description: Whether the node of the pod encrypts the data.
+                        type: boolean
+                      fsType:
+                        description: File system, if the PersistentVolume names one.
+                        type: string
+                      storageClassName:
+                        description: Name of the StorageClass.
+                        type: string
+                      volumeMode:
+                        description: "Volume mode: `Filesystem` or `Block`."
+                        type: string
+                    type: object
+                required:
+                - name
                 type: object
               maintenance:
                 description: |-

@@ -180,7 +180,15 @@ tests:
       - { series: 'addax_node_ready{node="a",instance="a"}', values: 1x15 }
       - { series: 'addax_component_ready{component="addax-csi-controller"}', values: 0x15 }
       - { series: 'addax_component_ready{component="addax-csi-node",node="a"}', values: 0x15 }
+      - { series: 'addax_claim_without_volume{pvc="data",pvc_namespace="shop"}', values: 1x15 }
     alert_rule_test:
+      - eval_time: 3m
+        alertname: AddaxClaimWithoutVolume
+        exp_alerts:
+          - exp_labels: { severity: critical, pvc: data, pvc_namespace: shop }
+            exp_annotations:
+              summary: Claim shop/data is bound, but its volume does not exist
+              runbook_url: docs/runbooks/AddaxClaimWithoutVolume.md
       - eval_time: 12m
         alertname: AddaxMetricsMissing
         exp_alerts:

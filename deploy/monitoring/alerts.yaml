@@ -75,8 +75,23 @@ groups:
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: "Volume {{ $labels.volume }}{{ with $labels.pvc }} (claim {{ $labels.pvc_namespace }}/{{ . }}){{ end }} has too few working replicas to serve I/O"
+          summary: "Volume {{ $labels.volume }}{{ with $labels.pvc }} (claim {{ $labels.pvc_namespace }}/{{ . }}){{ end }} cannot serve I/O, because too few replicas work or its mount has failed"
           runbook_url: docs/runbooks/AddaxVolumeUnusable.md
+      - alert: AddaxClaimWithoutVolume
+        expr: addax_claim_without_volume == 1
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "Claim {{ $labels.pvc_namespace }}/{{ $labels.pvc }} is bound, but its volume does not exist"
+          runbook_url: docs/runbooks/AddaxClaimWithoutVolume.md
+      # The metric outlasts a deleted claim by up to ten minutes.
+      - alert: AddaxClaimWaiting
+        expr: addax_claim_waiting == 1
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "Claim {{ $labels.pvc_namespace }}/{{ $labels.pvc }} waits for its automatic restore"
+          runbook_url: docs/runbooks/AddaxClaimWaiting.md
       # A volume has no robustness until it has been created, and no size either.
       - alert: AddaxVolumeUnknown
         expr: >-
@@ -201,6 +216,13 @@ groups:
         annotations:
           summary: "Standby volume {{ $labels.volume }}{{ with $labels.pvc }} (claim {{ $labels.pvc_namespace }}/{{ . }}){{ end }} is behind its source"
           runbook_url: docs/runbooks/AddaxStandbyBehind.md
+      - alert: AddaxBackupTargetUnavailable
+        expr: addax_backup_target_available == 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "Backup target {{ $labels.target }} cannot be listed"
+          runbook_url: docs/runbooks/AddaxBackupTargetUnavailable.md
       - alert: AddaxObjectLockFailing
         expr: addax_backup_target_lock_failing == 1
         for: 5m

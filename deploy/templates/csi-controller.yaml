@@ -26,7 +26,7 @@ rules:
   - { apiGroups: [addax.io], resources: [replicas, settings], verbs: [list] }
   # An automatic restore has the target listed, and looks for newer data in the trash and on imported disks.
   - { apiGroups: [addax.io], resources: [backuptargets], verbs: [patch] }
-  - { apiGroups: [addax.io], resources: [backupvolumes, orphans], verbs: [list] }
+  - { apiGroups: [addax.io], resources: [backuptargets, backupvolumes, orphans, recurringjobs], verbs: [list] }
   - { apiGroups: [addax.io], resources: [backingimages], verbs: [get, list, create] }
   # ReadWriteMany file systems and their stable addresses.
   - { apiGroups: [addax.io], resources: [sharemanagers], verbs: [get, list, watch, create, patch] }

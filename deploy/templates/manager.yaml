@@ -13,6 +13,8 @@ rules:
   - { apiGroups: [addax.io], resources: [backingimages/finalizers, nodes/finalizers, volumes/finalizers], verbs: [update] }
   # Required for the metric of object locks.
   - { apiGroups: [addax.io], resources: [backuptargets], verbs: [list] }
+  # Required for the metric of claims that wait for an automatic restore.
+  - { apiGroups: [""], resources: [events], verbs: [list] }
   - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, list, watch, create, patch] }
   - { apiGroups: [events.k8s.io], resources: [events], verbs: [create, patch] }
   - { apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [list, watch, create, patch, delete] }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use addax_api::backup::BackupState;
 use addax_api::backup_target::{CONDITION_AVAILABLE, CONDITION_HIDDEN_BACKUPS, CONDITION_LIMITED};
-use addax_api::claim::Claims;
+use addax_api::claim::{Claims, without_abandoned};
 use addax_api::history::History;
 use addax_api::scoped_name::{Names, ScopeError, Scoped};
 use addax_api::{Backup, BackupTarget, Volume, condition};
@@ -110,7 +110,7 @@ fn newest<'a>(all: &'a [Backup], claims: &Claims, owner: &str) -> Result<&'a Bac
     let names = Names::new(all);
     let kept = || all.iter().filter(|backup| backup.metadata.deletion_timestamp.is_none());
     let own = kept().filter(|backup| backup.state() == BackupState::Completed && claims.owns(owner, backup));
-    let history: History<&Backup> = own.filter_map(Backup::history_entry).collect();
+    let history: History<&Backup> = without_abandoned(own).into_iter().filter_map(Backup::history_entry).collect();
     let newest = match history.tips()[..] {
         [] => bail!("it has no complete backup; `addax backup ls` lists the backups"),
         [only] => only,
@@ -121,14 +121,14 @@ fn newest<'a>(all: &'a [Backup], claims: &Claims, owner: &str) -> Result<&'a Bac
     };
     // An unreadable backup shows neither its claim nor its position, unless it was readable earlier.
     let may_be_newer = |other: &&Backup| {
-        other.is_unreadable()
+        (other.is_unreadable() || other.is_missing())
             && other.spec.volume == newest.backup.spec.volume
             && other.history_entry().is_none_or(|entry| entry.taken == 0 || entry.taken > newest.taken)
     };
     let unreadable = kept().find(may_be_newer).map(|other| names.full_name(other));
     ensure!(
         unreadable.is_none(),
-        "backup {} is unreadable, and may be newer than {}; repair or delete it, or name the backup to restore",
+        "backup {} is unreadable or missing from the store, and may be newer than {}; repair or delete it, or name the backup to restore",
         unreadable.unwrap_or_default(),
         names.full_name(newest.backup)
     );

@@ -71,7 +71,7 @@ pub async fn create(client: &Client, backup: &Backup, options: &ClaimOptions) ->
     // Backups of earlier releases record no spec, but their volume may still exist.
     let volume = api::<Volume>(client).get_opt(&backup.spec.volume).await.ok().flatten();
     let volume = volume.filter(|volume| volume.uuid() == backup.volume_uid());
-    let original = backup.claim_spec().or_else(|| Some(*volume?.status?.kubernetes?.claim_spec?));
+    let original = backup.claim_spec().or_else(|| Some(volume?.status?.last_claim?.spec));
     let mut created = plan(backup, original.as_ref(), &classes.items, options)?;
 
     let name = &created.name;

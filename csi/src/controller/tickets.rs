@@ -141,7 +141,11 @@ pub fn unpublish(attachment: &VolumeAttachment, node: &str, ready: &BTreeSet<Str
     nodes.remove(node)?;
     let mut tickets = moves(attachment, &nodes, ready);
     tickets[ticket_name(node)] = Value::Null;
-    Some(patch(attachment, &nodes, json!({"tickets": tickets, "devices": {csi_host_nqn(node): null}})))
+    let mut spec = json!({"tickets": tickets, "devices": {csi_host_nqn(node): null}});
+    if attachment.spec.mount_failures.contains_key(node) {
+        spec["mountFailures"] = json!({node: null});
+    }
+    Some(patch(attachment, &nodes, spec))
 }
 
 /// Returns the node on which the engine should run for `nodes`, or `None` if the volume is not attached yet.

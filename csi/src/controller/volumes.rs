@@ -137,7 +137,8 @@ impl Controller {
         let mut volume = match self.objects.find::<Volume>(&name).await? {
             Some(found) => same(found, &origin, request.capacity_range)?,
             None => {
-                let start = self.choose_start(&name, &request.parameters, origin.source.is_some()).await?;
+                let start =
+                    self.choose_start(&name, &request.parameters, &class.labels, origin.source.is_some()).await?;
                 self.declare(&name, class, start, &origin, request.capacity_range, least).await?
             }
         };

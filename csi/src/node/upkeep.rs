@@ -1,21 +1,22 @@
 //! Background tasks of the node plugin. They keep its registration and connection keys up to date, reconnect to engines
-//! that move, clean up after unpublished volumes, and flush or freeze file systems for snapshots.
+//! that move, report failed mounts, clean up after unpublished volumes, and flush or freeze file systems for snapshots.
 //!
 //! *Invariants.* In steady state, the plugin keeps only its watches open, and checks its volumes once every [`CLEANUP_INTERVAL`].
 //!
 //! *Failures.* Errors are logged, and the operation is retried in the next round.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use addax_api::{ResourceExt, Volume};
+use addax_api::{ResourceExt, Volume, VolumeAttachment};
 use addax_host::freeze::{Freezer, Request};
 use addax_host::record;
-use addax_host::steps::Steps;
+use addax_host::steps::{Problem, Steps};
 use futures::StreamExt;
 use kube::runtime::{WatchStreamExt, watcher};
+use serde_json::json;
 use tokio::task::{JoinHandle, JoinSet};
 
 use super::Plugin;
@@ -26,6 +27,8 @@ use crate::freeze;
 
 /// Interval at which the kernel is polled for connections that are not live.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which the mounts are checked for failures.
+const MOUNT_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
 /// Delay before a failed registration or deletion is retried.
 const RETRY: Duration = Duration::from_secs(5);
@@ -41,6 +44,7 @@ impl Plugin {
             self.follow_secret(false),
             self.follow_secret(true),
             self.follow_freezes(),
+            self.report_mounts(),
             self.follow_forced_detaches(),
             self.delete_inline_volumes(),
             self.tidy()
@@ -175,6 +179,52 @@ impl Plugin {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Keeps `mountFailures` of the VolumeAttachments up to date (healthy means usable, rule 42). Each volume has its own task,
+    /// because the check of a file system can block.
+    async fn report_mounts(&self) -> Infallible {
+        // Each task returns what the VolumeAttachment then reports, or `None` if that is unknown.
+        let mut checks: BTreeMap<String, JoinHandle<Option<&'static str>>> = BTreeMap::new();
+        loop {
+            tokio::time::sleep(MOUNT_CHECK_INTERVAL).await;
+            let recorded = self.recorded().await;
+            let volumes: BTreeSet<String> = recorded.iter().chain(checks.keys()).cloned().collect();
+            for volume in volumes {
+                if checks.get(&volume).is_some_and(|check| !check.is_finished()) {
+                    continue;
+                }
+                let reported = match checks.remove(&volume) {
+                    Some(check) => check.await.ok().flatten(),
+                    None => None,
+                };
+                if reported != Some("") || recorded.contains(&volume) {
+                    let this = self.clone();
+                    let name = volume.clone();
+                    let check = async move { logged("checking a mount", this.report_mount(&name, reported).await) };
+                    checks.insert(volume, tokio::spawn(check));
+                }
+            }
+        }
+    }
+
+    /// Reports why the volume's mount has failed, unless that was already `reported`. The text of a working mount is empty.
+    async fn report_mount(&self, volume: &str, reported: Option<&str>) -> Result<&'static str> {
+        let name = volume.to_owned();
+        let problems = self.blocking(move |steps| match steps.readable_record(&name) {
+            Some(record) if !record.how.nfs => steps.health(&name),
+            _ => Ok(Vec::new()),
+        });
+        let failure = problems.await?.into_iter().find(Problem::needs_restart).map_or("", |problem| problem.message);
+        let node = &self.options.node;
+        if reported != Some(failure)
+            && let Some(found) = self.objects.find::<VolumeAttachment>(volume).await?
+            && found.spec.mount_failures.get(node).map_or("", String::as_str) != failure
+        {
+            let patch = json!({"spec": {"mountFailures": {node: (!failure.is_empty()).then_some(failure)}}});
+            self.objects.patch::<VolumeAttachment>(volume, patch).await?;
+        }
+        Ok(failure)
     }
 
     async fn register_with_retries(&self) {

@@ -92,6 +92,8 @@ await() { kubectl wait --timeout=15m --for="$1" "${@:2}"; }
 inside() { kubectl exec "$1" -- sh -ec "$2"; }
 ours() { kubectl -n addax-system get volumes.addax.io,volumeattachments.addax.io,snapshots.addax.io "$@"; }
 none() { [ -z "$("$@" -o name)" ]; }
+# status_has TEXT [LATER_TEXT]: `addax status` fails if it has findings, and wraps long lines.
+status_has() { [[ $({ addax status || true; } | tr -s ' \n' ' ') = *"$1"*"${2:-}"* ]]; }
 
 all_is_gone() {
 	eventually none kubectl get pvc,pv,volumeattachments.storage.k8s.io,volumesnapshots,volumesnapshotcontents

@@ -247,6 +247,32 @@ selectors() {
 }
 has_selected_disk() { [ -n "$(addax disk ls --node node-1 2>/dev/null | awk '$3 == "block" && $5 == "true"')" ]; }
 
+# Needs the userspace initiator.
+unusable() {
+	step "a failed mount and a removed volume are reported"
+	claim victim addax
+	pod victim
+	await condition=Ready pod/victim
+	kubectl -n addax-system delete pod -l app.kubernetes.io/name=addax-initiator --grace-period 1
+	eventually status_has 'failing the I/O of pods: default/victim'
+	kubectl delete pod victim
+	pod victim
+	await condition=Ready pod/victim
+	inside victim 'echo 1 >/data/file && sync /data/file'
+	eventually status_has 'The cluster is healthy'
+
+	kubectl delete pod victim
+	eventually addax volume rm default/victim --yes
+	eventually status_has 'their volumes do not exist: default/victim'
+	addax trash restore "$(kubectl get pvc victim -o 'jsonpath={.spec.volumeName}')"
+	eventually status_has 'The cluster is healthy'
+	pod victim
+	await condition=Ready pod/victim
+	is "the file" "$(inside victim 'cat /data/file')" 1
+	kubectl delete pod/victim pvc/victim
+	all_is_gone
+}
+
 classes() {
 	step "a block device, xfs, encryption, and limits that change"
 	kubectl apply -f deploy/examples/storage-classes.yaml -f deploy/examples/attributes-class.yaml

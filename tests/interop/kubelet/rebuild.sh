@@ -113,8 +113,6 @@ has_field() { [ "$(volume_field default "data-$1" "$2")" = "$3" ]; }
 # has_count KIND COUNT
 has_count() { [ "$(kubectl -n addax-system get "$1.addax.io" -o name | wc -l)" = "$2" ]; }
 has_event() { kubectl get events --field-selector "involvedObject.kind=PersistentVolumeClaim,involvedObject.name=$1" | grep -F "$2"; }
-# `addax status` exits with 3 if it has warnings, and wraps long lines.
-status_has() { [[ $({ addax status || true; } | tr -s ' \n' ' ') = *"$1"*"$2"* ]]; }
 status_lacks() { ! status_has "$@"; }
 
 # Stands in for the schedule. A backup records the claim of its volume, so the managers must have seen that first.

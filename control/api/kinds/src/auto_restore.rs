@@ -4,8 +4,10 @@
 //!
 //! *Failures.* A malformed annotation counts as absent.
 
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Event;
 use kube::ResourceExt;
+use kube::core::params::ListParams;
 use serde::{Deserialize, Serialize};
 
 use crate::Volume;
@@ -26,6 +28,9 @@ pub const REASON_WAITING: &str = "ClaimWaiting";
 /// Annotation of that event: a [`WaitingClaim`] as JSON.
 pub const ANNOTATION_WAITING: &str = "addax.io/waiting-claim";
 
+/// Age in seconds after which that event is outdated. The provisioner repeats an attempt at least every five minutes.
+const EVENT_SECONDS_MAX: i64 = 600;
+
 /// A claim that has no volume yet, because its first contents cannot be determined.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WaitingClaim {
@@ -38,8 +43,14 @@ pub struct WaitingClaim {
 }
 
 impl WaitingClaim {
-    /// Returns the claim that an event with the reason [`REASON_WAITING`] describes.
-    pub fn of(event: &Event) -> Option<Self> {
+    /// Returns the parameters that list the events of the waiting claims.
+    pub fn selector() -> ListParams {
+        ListParams::default().fields(&format!("reason={REASON_WAITING}"))
+    }
+
+    /// Returns the claim that such an event describes, unless the event is outdated.
+    pub fn of(event: &Event, now: Timestamp) -> Option<Self> {
+        event.last_timestamp.as_ref().filter(|at| now.as_second() - at.0.as_second() < EVENT_SECONDS_MAX)?;
         serde_json::from_str(event.annotations().get(ANNOTATION_WAITING)?).ok()
     }
 }

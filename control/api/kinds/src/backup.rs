@@ -149,14 +149,25 @@ pub const REASON_CORRUPT: &str = "Corrupt";
 /// Reason of the `Ready` condition of a backup, and of the `Available` condition of a BackupVolume, whose files cannot be
 /// read.
 pub const REASON_UNREADABLE: &str = "Unreadable";
+/// Reason of the same conditions if the store no longer has the backup or the volume.
+pub const REASON_MISSING: &str = "Missing";
 /// Label of a backup that an operator has handed over to the retention of this cluster's recurring jobs.
 pub const LABEL_HANDED_OVER: &str = "addax.io/handed-over";
 
 impl Backup {
     /// Returns whether the description of the backup in the store cannot be read.
     pub fn is_unreadable(&self) -> bool {
+        self.has_reason(REASON_UNREADABLE)
+    }
+
+    /// Returns whether the backup has disappeared from the store.
+    pub fn is_missing(&self) -> bool {
+        self.has_reason(REASON_MISSING)
+    }
+
+    fn has_reason(&self, reason: &str) -> bool {
         let ready = self.status.as_ref().and_then(|status| crate::condition::get(&status.conditions, CONDITION_READY));
-        ready.is_some_and(|ready| ready.reason == REASON_UNREADABLE)
+        ready.is_some_and(|ready| ready.reason == reason)
     }
 
     /// Returns whether the backup or its backing image is known to have missing or corrupt blocks.

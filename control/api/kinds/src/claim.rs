@@ -12,6 +12,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::history::{Entry, History};
 use crate::name::{MAX_LABEL, validate_label};
 use crate::types::is_default;
 use crate::{Backup, ResourceExt, Volume};
@@ -62,6 +63,57 @@ impl ClaimSpec {
     }
 }
 
+/// What a volume remembers of its PersistentVolumeClaim, so that the deletion of the claim changes neither its jobs nor the owner of
+/// its backups.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct LastClaim {
+    /// The claim, as `namespace/name`.
+    pub name: String,
+    /// Properties of its PersistentVolume. Backups record them, so that a restored claim can have the same ones.
+    #[serde(default)]
+    pub spec: ClaimSpec,
+    /// Labels of the claim that select recurring jobs. A label of the Volume overrides the one with the same key.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(extend("maxProperties" = 64))]
+    pub job_labels: BTreeMap<String, String>,
+}
+
+/// The fields of [`STORED_LABEL_STATUS`] that Addax reads.
+#[derive(Deserialize)]
+struct StoredStatus {
+    namespace: String,
+    #[serde(rename = "pvcName")]
+    name: String,
+    /// A time, if the claim had been deleted before the backup was taken.
+    #[serde(default, rename = "lastPVCRefAt")]
+    released_at: String,
+}
+
+impl StoredStatus {
+    fn of(labels: &BTreeMap<String, String>) -> Option<Self> {
+        serde_json::from_str(labels.get(STORED_LABEL_STATUS)?).ok()
+    }
+}
+
+/// Returns the backups of one claim without those of volumes that it has left behind. A retained volume is still backed up after
+/// its claim was deleted. These backups count unless the claim has continued with another volume.
+pub fn without_abandoned<'a>(backups: impl Iterator<Item = &'a Backup>) -> Vec<&'a Backup> {
+    let mut backups: Vec<&Backup> = backups.collect();
+    let is_bound = |backup: &&Backup| {
+        backup
+            .status
+            .as_ref()
+            .and_then(|status| StoredStatus::of(&status.labels))
+            .is_none_or(|stored| stored.released_at.is_empty())
+    };
+    let bound: History<&Backup> = backups.iter().copied().filter(is_bound).filter_map(Backup::history_entry).collect();
+    let tips = bound.tips();
+    let continues = |entry: Entry<&Backup>| tips.iter().any(|tip| entry.identity.descends_from(&tip.identity));
+    backups.retain(|backup| is_bound(backup) || tips.is_empty() || backup.history_entry().is_some_and(continues));
+    backups
+}
+
 /// The namespace and the name of a PersistentVolumeClaim, which are written as `namespace/name`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ClaimName {
@@ -88,17 +140,8 @@ impl ClaimName {
 
     /// Returns the claim that the stored labels of a backup record.
     pub fn of_stored_labels(labels: &BTreeMap<String, String>) -> Option<Self> {
-        #[derive(Deserialize)]
-        struct Status {
-            namespace: String,
-            #[serde(rename = "pvcName")]
-            name: String,
-            /// Longhorn keeps the name of a deleted claim, and sets this time.
-            #[serde(default, rename = "lastPVCRefAt")]
-            released_at: String,
-        }
-        let status: Status = serde_json::from_str(labels.get(STORED_LABEL_STATUS)?).ok()?;
-        Self::new(&status.namespace, &status.name).filter(|_| status.released_at.is_empty())
+        let status = StoredStatus::of(labels)?;
+        Self::new(&status.namespace, &status.name)
     }
 }
 
@@ -113,10 +156,15 @@ impl Volume {
     pub fn claim(&self) -> Option<ClaimName> {
         ClaimName::parse(&self.status.as_ref()?.kubernetes.as_ref()?.persistent_volume_claim)
     }
+
+    /// Returns the name by which an operator knows the volume: that of its claim, or else its own.
+    pub fn display_name(&self) -> String {
+        self.claim().map_or_else(|| self.name_any(), |claim| claim.to_string())
+    }
 }
 
 impl Backup {
-    /// Returns the claim that was bound to the volume when it was backed up. It is known once the backup is complete.
+    /// Returns the claim that was last bound to the volume when it was backed up. It is known once the backup is complete.
     pub fn claim(&self) -> Option<ClaimName> {
         ClaimName::of_stored_labels(&self.status.as_ref()?.labels)
     }
@@ -198,11 +246,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_backup_has_a_claim_only_if_one_was_bound() {
+    fn a_backup_has_the_claim_that_was_bound_last() {
         let of = |value: &str| ClaimName::of_stored_labels(&[(STORED_LABEL_STATUS.into(), value.into())].into());
         assert_eq!(of(r#"{"namespace":"shop","pvcName":"db.0","lastPVCRefAt":""}"#), ClaimName::parse("shop/db.0"));
         assert_eq!(of(r#"{"namespace":"shop","pvcName":"db"}"#).unwrap().to_string(), "shop/db");
-        assert_eq!(of(r#"{"namespace":"shop","pvcName":"db","lastPVCRefAt":"2026-01-01T00:00:00Z"}"#), None);
+        assert_eq!(
+            of(r#"{"namespace":"shop","pvcName":"db","lastPVCRefAt":"2026-01-01T00:00:00Z"}"#),
+            ClaimName::parse("shop/db")
+        );
         for value in ["", "{}", r#"{"namespace":"","pvcName":""}"#, r#"{"namespace":"a/b","pvcName":"c"}"#] {
             assert_eq!(of(value), None, "{value}");
         }

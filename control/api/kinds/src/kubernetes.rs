@@ -1,11 +1,8 @@
 //! Names of the built-in Kubernetes objects that Addax uses, and the status that it derives from them.
 
-use std::collections::BTreeMap;
-
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::claim::ClaimSpec;
 use crate::types::is_default;
 
 /// `spec.csi.driver` of PersistentVolumes whose `volumeHandle` is the name of a Volume.
@@ -69,17 +66,10 @@ pub struct Workload {
     /// The PersistentVolumeClaim, as `namespace/name`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub persistent_volume_claim: String,
-    /// Properties of the PersistentVolume. Backups record them, so that a restored claim can have the same ones.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub claim_spec: Option<Box<ClaimSpec>>,
     /// Pods that use the PersistentVolumeClaim on the node to which the volume is attached.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     pub pods: Vec<String>,
-    /// Labels of the PersistentVolumeClaim that select recurring jobs. A label of the Volume overrides the one with the same key.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    #[schemars(extend("maxProperties" = 64))]
-    pub job_labels: BTreeMap<String, String>,
 }
 
 /// Condition that a node drain waits for, in addition to the detachment of the node's volumes.

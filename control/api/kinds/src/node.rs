@@ -421,6 +421,11 @@ pub struct NodeStatus {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub disk_selectors: BTreeMap<String, SelectorStatus>,
 
+    /// Up to 32 bound PersistentVolumeClaims of the cluster whose Volume does not exist, each with the name of that Volume. Only the
+    /// first Node in alphabetical order lists them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub claims_without_volume: BTreeMap<String, String>,
+
     /// Other nodes that this node has recently lost on the storage network, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub flapping_peers: BTreeMap<String, FlappingPeer>,

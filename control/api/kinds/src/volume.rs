@@ -59,7 +59,7 @@ pub const REASON_UNSUPPORTED: &str = "Unsupported";
 /// Condition: whether the volume has the requested number of healthy replicas, and what is wrong with the others. Its
 /// transition time starts the wait for a new replica.
 pub const CONDITION_REDUNDANT: &str = "Redundant";
-/// Condition: why the replicas cannot serve hosts, and how to continue if they never recover. Absent while they can.
+/// Condition: why the replicas cannot serve hosts or a mount has failed, and how to continue. Absent otherwise.
 pub const CONDITION_USABLE: &str = "Usable";
 /// Condition: whether missing replicas are being rebuilt; if not, why, when the next rebuild begins and why the last one failed.
 /// Absent while no replica is missing.
@@ -830,6 +830,9 @@ pub struct VolumeStatus {
     /// Kubernetes objects that use the volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kubernetes: Option<Workload>,
+    /// The PersistentVolumeClaim that is bound to the volume, or that was bound last.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_claim: Option<Box<crate::claim::LastClaim>>,
     /// Quarantined replicas. They are neither used nor deleted until an operator purges them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 40))]

@@ -55,6 +55,11 @@ pub struct VolumeAttachmentSpec {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 128))]
     pub devices: BTreeMap<String, ContentsVersion>,
+
+    /// Why the mount of a node fails I/O until its pods restart, by the name of the node. The CSI node plugin sets it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(extend("maxProperties" = 128))]
+    pub mount_failures: BTreeMap<String, String>,
 }
 
 impl VolumeAttachmentSpec {

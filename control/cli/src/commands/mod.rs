@@ -101,3 +101,14 @@ async fn merge_spec<K: Object>(client: &Client, name: &str, spec: Value) -> Resu
     let patch = Patch::Merge(json!({ "spec": spec }));
     api::<K>(client).patch(name, &PatchParams::default(), &patch).await.map_err(api_error)
 }
+
+/// Warns that a command changes an object that the chart's values declare.
+fn warn_if_declared(object: &impl kube::ResourceExt) {
+    if object.annotations().contains_key("meta.helm.sh/release-name") {
+        eprintln!(
+            "warning: the chart's values declare {}; make the same change there, or else `helm upgrade` needs --force-conflicts \
+             and reverts it",
+            object.name_any()
+        );
+    }
+}

@@ -18,6 +18,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::{api, api_error, existing, given, list, merge_spec, patch_spec, request_id, tags, targets, wait_until};
+use crate::claims::cell;
 use crate::context::Context;
 use crate::output::{self, Format};
 
@@ -265,7 +266,13 @@ impl Listing {
 
     fn runs(&self, job: &RecurringJob) -> Vec<VolumeRun> {
         let volumes = self.volumes_of(job).into_iter().filter(|_| job.spec.task != Task::SystemBackup);
-        volumes.map(|volume| VolumeRun { volume: volume.name_any(), run: run_of(job, volume).cloned() }).collect()
+        volumes
+            .map(|volume| VolumeRun {
+                volume: volume.name_any(),
+                claim: cell(volume.claim()),
+                run: run_of(job, volume).cloned(),
+            })
+            .collect()
     }
 }
 
@@ -353,7 +360,9 @@ async fn create(client: &Client, args: CreateArgs) -> Result<RecurringJob> {
 }
 
 async fn set(client: &Client, args: &SetArgs) -> Result<RecurringJob> {
-    let old = require(client, &args.name).await?.spec;
+    let old = require(client, &args.name).await?;
+    super::warn_if_declared(&old);
+    let old = old.spec;
     let time_zone = args.time_zone.as_ref().unwrap_or(&old.time_zone);
     schedule::validate(args.schedule.as_ref().unwrap_or(&old.schedule), time_zone)?;
     if let Some(target) = &args.backup_target {
@@ -409,9 +418,9 @@ async fn label(client: &Client, args: AssignArgs, value: Option<&str>) -> Result
     let labels: BTreeMap<String, Option<&str>> = jobs.chain(groups).map(|label| (label, value)).collect();
     let patch = Patch::Merge(json!({ "metadata": { "labels": labels } }));
     api::<Volume>(client).patch(&args.volume, &PatchParams::default(), &patch).await.map_err(api_error)?;
-    let claim = volume.status.and_then(|status| status.kubernetes).unwrap_or_default();
+    let claim = volume.status.and_then(|status| status.last_claim).unwrap_or_default();
     for label in labels.keys().filter(|label| value.is_none() && claim.job_labels.contains_key(*label)) {
-        let claim = &claim.persistent_volume_claim;
+        let claim = &claim.name;
         eprintln!(
             "warning: PersistentVolumeClaim {claim} still has the label {label}; remove it there, or pass --disable"
         );
@@ -444,6 +453,9 @@ fn row(job: &RecurringJob) -> Vec<String> {
 #[serde(rename_all = "camelCase")]
 struct VolumeRun {
     volume: String,
+    /// `NAMESPACE/NAME`; empty if the volume has no claim.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    claim: String,
     /// Latest run on the volume, or `None` before the first one.
     #[serde(skip_serializing_if = "Option::is_none")]
     run: Option<JobRun>,
@@ -476,7 +488,7 @@ fn show(job: &RecurringJob, runs: &[VolumeRun], format: Format) -> Result<()> {
     println!();
     let is_backup = job.spec.task.is_backup();
     let result = if is_backup { "backup" } else { "snapshot" };
-    output::print(format, &["volume", "run", "state", "since", result, "message"], runs, |of| {
+    output::print(format, &["volume", "claim", "run", "state", "since", result, "message"], runs, |of| {
         let run = of.run.clone().unwrap_or_default();
         let (number, phase) = match &of.run {
             Some(run) => (run.run.to_string(), run.phase.as_str()),
@@ -485,6 +497,7 @@ fn show(job: &RecurringJob, runs: &[VolumeRun], format: Format) -> Result<()> {
         let since = output::time(run.since.as_ref());
         vec![
             of.volume.clone(),
+            of.claim.clone(),
             number,
             phase.to_owned(),
             since,

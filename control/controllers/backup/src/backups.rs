@@ -382,23 +382,34 @@ impl<'a> Source<'a> {
         })
     }
 
+    /// Returns the stored labels that describe the volume's claim, even if that has been deleted.
+    fn claim_labels(&self) -> Vec<(String, String)> {
+        let Some(status) = &self.volume.status else { return Vec::new() };
+        let last = status.last_claim.as_deref();
+        let Some(workload) = status.kubernetes.clone().or(last.map(|_| Default::default())) else { return Vec::new() };
+        let is_bound = !workload.persistent_volume_claim.is_empty();
+        let released = last.filter(|_| !is_bound);
+        let name = released.map_or(&workload.persistent_volume_claim, |last| &last.name);
+        let (namespace, claim) = name.split_once('/').unwrap_or_default();
+        let pods: Vec<_> = workload.pods.iter().map(|pod| json!({"podName": pod})).collect();
+        let mut value = json!({
+            "pvName": workload.persistent_volume,
+            "pvStatus": if is_bound { "Bound" } else { "Available" },
+            "namespace": namespace,
+            "pvcName": claim,
+            "workloadsStatus": pods,
+        });
+        if released.is_some() {
+            value["lastPVCRefAt"] = json!(self.taken.created_at.clone().unwrap_or(Time(jiff::Timestamp::UNIX_EPOCH)));
+        }
+        let spec = last.map(|last| (STORED_LABEL_SPEC.to_owned(), json!(last.spec).to_string()));
+        spec.into_iter().chain([(STORED_LABEL_STATUS.to_owned(), value.to_string())]).collect()
+    }
+
     fn task(&self, observed: &Observed, replica: &Replica) -> Task {
         let mut labels = self.backup.spec.labels.clone();
         labels.extend(self.backup.labels().get(LABEL_TAKEN_BY).map(|job| (STORED_LABEL_JOB.to_owned(), job.clone())));
-        if let Some(workload) = self.volume.status.as_ref().and_then(|status| status.kubernetes.as_ref()) {
-            let (namespace, claim) = workload.persistent_volume_claim.split_once('/').unwrap_or_default();
-            let pods: Vec<_> = workload.pods.iter().map(|pod| json!({"podName": pod})).collect();
-            let value = json!({
-                "pvName": workload.persistent_volume,
-                "pvStatus": if claim.is_empty() { "Available" } else { "Bound" },
-                "namespace": namespace,
-                "pvcName": claim,
-                "workloadsStatus": pods,
-            });
-            labels.insert(STORED_LABEL_STATUS.to_owned(), value.to_string());
-            labels
-                .extend(workload.claim_spec.iter().map(|spec| (STORED_LABEL_SPEC.to_owned(), json!(spec).to_string())));
-        }
+        labels.extend(self.claim_labels());
         let identity = history::of_snapshot(observed, self.volume, self.taken);
         let config = self.volume.status.as_ref().and_then(|status| status.config.as_ref());
         let dropped = if Bug::ForgetDroppedSnapshots.is_enabled() { &[][..] } else { self.backup.dropped_snapshots() };

@@ -11,7 +11,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use addax_api::backup::{
-    BackupState, CONDITION_AMBIGUOUS, CONDITION_READY, DeletionPolicy, LABEL_CORRUPT, REASON_CORRUPT, REASON_UNREADABLE,
+    BackupState, CONDITION_AMBIGUOUS, CONDITION_READY, DeletionPolicy, LABEL_CORRUPT, REASON_CORRUPT, REASON_MISSING,
+    REASON_UNREADABLE,
 };
 use addax_api::backup_target::LABEL_TARGET;
 use addax_api::backup_volume::{BackupVerifyStatus, CONDITION_AVAILABLE, CONDITION_ORDERED};
@@ -38,8 +39,6 @@ use crate::restore;
 
 /// The stored label that names the recurring job of a backup, as in Longhorn.
 pub const STORED_LABEL_JOB: &str = "RecurringJob";
-/// Reason of the `Ready` condition of a backup that the latest listing lacks.
-const MISSING: &str = "Missing";
 /// Reason of the `Ready` condition of a backup whose name another backup has taken in the store.
 const REPLACED: &str = "Replaced";
 /// Maximum number of objects that one plan imports, so that a large store does not delay other work.
@@ -345,8 +344,8 @@ impl Catalog<'_> {
                 Some(info) if info.complete || !has_failed => describe(&mut new, self.target, info, plan.now),
                 None if !has_failed && self.info.is_none_or(|info| info.error.is_empty() || info.is_limited) => {
                     let status = new.status.get_or_insert_default();
-                    let ready =
-                        condition::get(&status.conditions, CONDITION_READY).filter(|ready| ready.reason == MISSING);
+                    let ready = condition::get(&status.conditions, CONDITION_READY)
+                        .filter(|ready| ready.reason == REASON_MISSING);
                     let kept = if old.was_found_corrupt() { CORRUPT_KEPT_SECONDS } else { 0 };
                     let is_confirmed =
                         ready.is_some_and(|ready| listing.confirms_absence(after(ready.last_transition_time.0, kept)));
@@ -360,7 +359,7 @@ impl Catalog<'_> {
                     }
                     status.state = BackupState::Unavailable;
                     let message = format!("the backup is not in {}", addax_api::redact::url(&self.target.spec.url));
-                    condition::set(&mut status.conditions, CONDITION_READY, false, MISSING, &message, plan.now);
+                    condition::set(&mut status.conditions, CONDITION_READY, false, REASON_MISSING, &message, plan.now);
                 }
                 _ => {}
             }
@@ -517,7 +516,7 @@ impl Catalog<'_> {
             status.owner_id = listing.node.clone();
             let (reason, message) = match self.info {
                 Some(info) if !info.error.is_empty() && !info.is_limited => (REASON_UNREADABLE, info.error.as_str()),
-                None if completed == 0 => (MISSING, "the volume is not in the store"),
+                None if completed == 0 => (REASON_MISSING, "the volume is not in the store"),
                 _ => ("Listed", ""),
             };
             condition::set(&mut status.conditions, CONDITION_AVAILABLE, message.is_empty(), reason, message, plan.now);

@@ -103,6 +103,10 @@ pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {
         Kind::Volume => {
             keys.extend(of_volume(observed, name).into_iter().chain(snapshots_of(observed, name)));
             keys.extend(recurring::waiting_for(observed, name));
+            let bound = observed.kubernetes.volumes.as_ref().and_then(|volumes| volumes.get(name));
+            if bound.is_some_and(|bound| !bound.claim.is_empty()) && observed.volumes.get(name).is_none() {
+                keys.extend(all_of(observed, Kind::Node));
+            }
             let needs_room = |volume: &&Volume| crate::space::cannot_expand(volume) || is_unplaced(volume);
             keys.extend(observed.volumes.get(name).filter(needs_room).map(|_| own_node()));
             keys.extend(orphans_of(observed, name).chain(releasing(observed, name)));

@@ -3,6 +3,8 @@
 //! *Invariant.* `addax status`, the web UI and the metrics all use these functions, so they report the same problems.
 //! The functions read only what the managers have stored, and the caller must know that this is current.
 
+use std::collections::BTreeMap;
+
 use addax_api::node::CONDITION_READY;
 use addax_api::volume::{
     CONDITION_ACCESSIBLE, CONDITION_DELETION_BLOCKED, CONDITION_FLATTENED, CONDITION_INITIALIZED, CONDITION_REBUILDING,
@@ -24,6 +26,8 @@ pub(crate) const REASON_CLONED: &str = "Cloned";
 pub(crate) const REASON_PENDING: &str = "Pending";
 /// Reason of the condition `ReplicaRemovalPending` while the other replicas copy its snapshots.
 pub(crate) const REASON_COPYING_SNAPSHOTS: &str = "CopyingSnapshots";
+/// Reason of the condition `Usable` if the replicas work, but a node's mount fails I/O.
+pub const REASON_MOUNT_FAILED: &str = "MountFailed";
 /// Age after which an operation that cannot progress is reported. It covers the restart of a node's processes.
 const STUCK_SECONDS: i64 = 120;
 
@@ -35,7 +39,7 @@ fn is_old(found: &Condition, now: Timestamp) -> bool {
     after(found.last_transition_time.0, STUCK_SECONDS) <= now
 }
 
-/// Why the volume's replicas cannot serve hosts, and how to continue.
+/// Why hosts cannot use the volume, and how to continue.
 pub fn unusable(volume: &Volume) -> Option<&str> {
     get(volume, CONDITION_USABLE).filter(|_| !volume.is_being_erased()).map(|found| found.message.as_str())
 }
@@ -80,6 +84,11 @@ pub fn stuck_copy(volume: &Volume, now: Timestamp) -> Option<&str> {
     kinds.into_iter().find_map(is_stuck).filter(|_| !volume.is_being_erased()).map(|found| found.message.as_str())
 }
 
+/// Returns the bound PersistentVolumeClaims whose Volume does not exist, each with the name of that Volume.
+pub fn claims_without_volume<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> BTreeMap<&'a String, &'a String> {
+    nodes.into_iter().filter_map(|node| node.status.as_ref()).flat_map(|status| &status.claims_without_volume).collect()
+}
+
 /// Returns the names of the node's disks that can serve replicas now.
 pub fn usable_disks(node: &Node) -> impl Iterator<Item = &String> {
     let disks = node.status.iter().filter(|_| node.is_operational()).flat_map(|status| &status.disk_status);
@@ -95,6 +104,8 @@ pub enum Component {
     ClusterController,
     /// The DaemonSet that mounts volumes.
     CsiNode,
+    /// The DaemonSet that connects volumes if the kernel cannot.
+    Initiator,
 }
 
 /// The label that names the component of a pod.
@@ -107,12 +118,14 @@ impl Component {
             Self::CsiController => "addax-csi-controller",
             Self::ClusterController => "addax-cluster-controller",
             Self::CsiNode => "addax-csi-node",
+            Self::Initiator => "addax-initiator",
         }
     }
 
     /// Returns the label selector of the pods of all components, or `None` if no node belongs to Kubernetes.
     pub fn selector<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Option<String> {
-        let names = [Self::CsiController, Self::ClusterController, Self::CsiNode].map(Self::as_str).join(",");
+        let names =
+            [Self::CsiController, Self::ClusterController, Self::CsiNode, Self::Initiator].map(Self::as_str).join(",");
         nodes.into_iter().any(|node| node.kubernetes().is_some()).then(|| format!("{LABEL_NAME} in ({names})"))
     }
 }
@@ -128,7 +141,7 @@ pub struct Readiness {
     pub is_ready: bool,
 }
 
-/// Returns the readiness of both Deployments, and of the CSI node plugin on each ready node of Kubernetes.
+/// Returns the readiness of both Deployments, and of both DaemonSets on each ready node of Kubernetes.
 pub fn components<'a>(nodes: impl IntoIterator<Item = &'a Node>, pods: &[Pod]) -> Vec<Readiness> {
     let mut ready = std::collections::HashSet::new();
     for pod in pods.iter().filter(|pod| pod.metadata.deletion_timestamp.is_none()) {
@@ -141,7 +154,10 @@ pub fn components<'a>(nodes: impl IntoIterator<Item = &'a Node>, pods: &[Pod]) -
     }
     let nodes = nodes.into_iter().filter(|node| node.is_ready() && node.kubernetes().is_some_and(|seen| !seen.deleted));
     let deployments = [Component::CsiController, Component::ClusterController].map(|one| (one, String::new()));
-    let wanted = deployments.into_iter().chain(nodes.map(|node| (Component::CsiNode, node.name_any())));
+    let nodes: Vec<String> = nodes.map(ResourceExt::name_any).collect();
+    let daemons = [Component::CsiNode, Component::Initiator].into_iter();
+    let wanted =
+        deployments.into_iter().chain(daemons.flat_map(|one| nodes.iter().map(move |node| (one, node.clone()))));
     let check = |(component, node): (Component, String)| {
         let is_ready = ready.contains(&(component.as_str(), node.as_str()));
         Readiness { component, node, is_ready }

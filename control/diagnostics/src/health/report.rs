@@ -160,6 +160,7 @@ pub enum Cause {
     DiskErrors,
     DiskNearlyFull,
     Volumes,
+    ClaimsWithoutVolume,
     ClaimsWaiting,
     Orphans,
     BackupTargetUnavailable,
@@ -180,6 +181,7 @@ pub enum Problem {
     Faulted,
     RecoveryHold,
     Unusable,
+    MountFailed,
     Unknown,
     Corrupted,
     HostDenied,
@@ -205,7 +207,7 @@ pub enum Problem {
 impl Problem {
     fn severity(self) -> Severity {
         match self {
-            Self::Faulted | Self::RecoveryHold | Self::Unusable => Severity::Critical,
+            Self::Faulted | Self::RecoveryHold | Self::Unusable | Self::MountFailed => Severity::Critical,
             Self::Loading => Severity::Ok,
             _ => Severity::Warning,
         }
@@ -217,6 +219,7 @@ impl Problem {
             Self::Faulted => "faulted",
             Self::RecoveryHold => "on recovery hold",
             Self::Unusable => "unable to serve I/O",
+            Self::MountFailed => "failing the I/O of pods",
             Self::DeletionStuck => "stuck in a deletion",
             Self::CopyStuck => "stuck in a copy",
             Self::Unknown => "in an unknown state",
@@ -244,6 +247,7 @@ impl Problem {
     fn explanation(self, status: &VolumeStatus) -> Option<&str> {
         let type_ = match self {
             Self::Faulted | Self::Unusable | Self::Degraded => volume::CONDITION_REDUNDANT,
+            Self::MountFailed => volume::CONDITION_USABLE,
             Self::RecoveryHold => volume::CONDITION_RECOVERY_HOLD,
             Self::Unknown | Self::Unsupported => volume::CONDITION_ENGINE_READY,
             Self::Corrupted => volume::CONDITION_INTACT,
@@ -284,6 +288,9 @@ impl Problem {
             Self::Faulted | Self::Unusable => {
                 "Bring back the nodes and disks of the in-sync replicas. The volume then recovers by itself.".to_owned()
             }
+            Self::MountFailed => {
+                "Delete the pods that use the claim on that node, so that it is mounted again.".to_owned()
+            }
             Self::RecoveryHold => {
                 format!("Start all nodes that have a replica, and run `addax volume recover {name}`.")
             }
@@ -320,6 +327,11 @@ pub struct Affected {
     /// The PersistentVolumeClaims of the examples that have one, as `namespace/name`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub claims: BTreeMap<String, String>,
+}
+
+fn has_failed_mount(status: &VolumeStatus) -> bool {
+    condition::get(&status.conditions, volume::CONDITION_USABLE)
+        .is_some_and(|found| found.reason == usability::REASON_MOUNT_FAILED)
 }
 
 fn claim(volume: &Volume) -> Option<&String> {
@@ -457,7 +469,7 @@ impl Report {
         let nodes = observed.nodes.iter().filter(|_| is_current);
         let is_disk_ready = |node: &Node, disk: &String| usability::usable_disks(node).any(|usable| usable == disk);
         let is_healthy = |(volume, status): (&Volume, &VolumeStatus)| {
-            status.robustness == Robustness::Healthy && !usability::denies_host(volume)
+            status.robustness == Robustness::Healthy && !usability::denies_host(volume) && !has_failed_mount(status)
         };
         let volumes = statuses(observed).filter(|_| is_current);
         Self {
@@ -517,6 +529,18 @@ fn quote(message: &str) -> String {
     let message = addax_api::redact::text(message);
     let start: String = message.chars().take(QUOTE_CHARS_MAX).collect();
     if start.len() < message.len() { format!("{start}...") } else { format!("{}.", start.trim_end_matches('.')) }
+}
+
+/// Reports the bound claims whose volume has been removed.
+fn of_claims_without_volume(observed: &Observed) -> Option<Finding> {
+    let lost = usability::claims_without_volume(&observed.nodes);
+    let (_, volume) = lost.first_key_value()?;
+    let claims = quote(&lost.keys().map(|claim| claim.as_str()).collect::<Vec<_>>().join(", "));
+    let message = format!("These claims are bound, but their volumes do not exist: {claims}");
+    let next = format!(
+        "Run `addax trash restore {volume}` while the volume is in the trash. Otherwise, delete the claim, and restore it with `addax backup restore`."
+    );
+    Some(Finding::new(Severity::Critical, Cause::ClaimsWithoutVolume, "", message, next))
 }
 
 /// Reports the claims that wait for an automatic restore, with the reason and the remedy of the first one.
@@ -638,6 +662,7 @@ fn findings(observed: &Observed) -> Vec<Finding> {
         .chain(observed.targets.iter().filter_map(of_system_backups))
         .chain(of_media(observed))
         .chain(observed.nodes.iter().filter_map(of_system_disk))
+        .chain(of_claims_without_volume(observed))
         .chain(of_waiting_claims(&observed.waiting_claims))
         .chain(observed.nodes.iter().filter(|node| is_ready(node)).filter_map(of_new_devices))
         .chain(of_orphans(observed))
@@ -685,6 +710,7 @@ fn of_components(observed: &Observed) -> Vec<Finding> {
     missing.retain(|found| !found.is_ready);
     let describe = |same: &[usability::Readiness]| {
         let name = same.first()?.component.as_str();
+        let nodes = quote(&same.iter().map(|found| found.node.as_str()).collect::<Vec<_>>().join(", "));
         let (severity, message) = match same.first()?.component {
             Component::CsiController => (
                 Severity::Critical,
@@ -695,8 +721,10 @@ fn of_components(observed: &Observed) -> Vec<Finding> {
                 "The cluster controller is down, so backups, restores and new nodes wait.".to_owned(),
             ),
             Component::CsiNode => {
-                let nodes = quote(&same.iter().map(|found| found.node.as_str()).collect::<Vec<_>>().join(", "));
                 (Severity::Warning, format!("Pods cannot mount volumes on nodes whose CSI plugin is down: {nodes}"))
+            }
+            Component::Initiator => {
+                (Severity::Warning, format!("The userspace initiator and the relays are down on these nodes: {nodes}"))
             }
         };
         let next = format!(
@@ -922,7 +950,9 @@ fn replica_problem(status: &VolumeStatus) -> Option<Problem> {
         Robustness::Faulted => Some(Problem::Faulted),
         // A volume has no health until it has been created.
         Robustness::Unknown if status.config.is_some() => Some(Problem::Unknown),
-        Robustness::Degraded if unmet(&status.conditions, volume::CONDITION_USABLE).is_some() => {
+        Robustness::Degraded
+            if unmet(&status.conditions, volume::CONDITION_USABLE).is_some() && !has_failed_mount(status) =>
+        {
             Some(Problem::Unusable)
         }
         Robustness::Degraded if condition::is_true(&status.conditions, volume::CONDITION_REBUILDING) => {
@@ -979,6 +1009,7 @@ fn independent_problems(volume: &Volume, status: &VolumeStatus) -> impl Iterator
         (if has_error { Problem::LoadingBlocked } else { Problem::Loading }, volume.is_loading()),
         (Problem::Corrupted, reason(volume::CONDITION_INTACT).is_some()),
         (Problem::HostDenied, usability::denies_host(volume)),
+        (Problem::MountFailed, has_failed_mount(status)),
         (Problem::Unsupported, reason(volume::CONDITION_ENGINE_READY) == Some(volume::REASON_UNSUPPORTED)),
         (Problem::DeletionPending, volume.is_deletion_pending()),
         (Problem::ExpansionBlocked, reason(volume::CONDITION_EXPANDED) == Some(volume::REASON_INSUFFICIENT_SPACE)),

@@ -542,6 +542,8 @@ fn rule_42_the_csi_driver_and_the_cluster_controller_need_ready_pods() {
     let mut observed = cluster(0);
     (0..2).for_each(|number| node(&mut observed, number).kubernetes = Some(Default::default()));
     let pods = [
+        ("addax-initiator", "n0", "True"),
+        ("addax-initiator", "n1", "True"),
         ("addax-csi-controller", "n0", "False"),
         ("addax-cluster-controller", "other", "True"),
         ("addax-csi-node", "n0", "True"),
@@ -550,7 +552,7 @@ fn rule_42_the_csi_driver_and_the_cluster_controller_need_ready_pods() {
     ];
     observed.pods = Some(pods.map(pod).into());
     assert_eq!(causes(&observed), []);
-    observed.pods.as_mut().unwrap().truncate(3);
+    observed.pods.as_mut().unwrap().truncate(5);
     assert_eq!(
         causes(&observed),
         [Severity::Critical, Severity::Warning].map(|severity| (severity, Cause::ComponentDown))

@@ -4,27 +4,21 @@
 //!
 //! *Failures.* A caller that may not list events sees no waiting claims.
 
-use addax_api::auto_restore::{REASON_WAITING, WaitingClaim};
+use addax_api::auto_restore::WaitingClaim;
 use addax_client::api;
 use futures::future::join_all;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Event, PersistentVolumeClaim};
-use kube::api::ListParams;
 use kube::{Api, Client};
 
-/// Age in seconds after which an event is outdated. The provisioner repeats an attempt at least every five minutes.
-const EVENT_SECONDS_MAX: i64 = 600;
 /// Number of claims that are looked up in Kubernetes.
 const CONFIRMED_MAX: usize = 64;
 
 /// Returns the waiting claims, in the order of their names.
 pub(super) async fn observe(client: &Client, is_kubernetes: bool) -> Vec<WaitingClaim> {
-    let selector = ListParams::default().fields(&format!("reason={REASON_WAITING}"));
-    let events = api::<Event>(client).list(&selector).await.map(|listed| listed.items).unwrap_or_default();
-    let oldest = Timestamp::now().as_second() - EVENT_SECONDS_MAX;
-    let recent =
-        events.iter().filter(|event| event.last_timestamp.as_ref().is_some_and(|at| at.0.as_second() > oldest));
-    let mut claims: Vec<WaitingClaim> = recent.filter_map(WaitingClaim::of).collect();
+    let events =
+        api::<Event>(client).list(&WaitingClaim::selector()).await.map(|listed| listed.items).unwrap_or_default();
+    let mut claims: Vec<_> = events.iter().filter_map(|event| WaitingClaim::of(event, Timestamp::now())).collect();
     claims.sort_by(|a, b| a.claim.cmp(&b.claim));
     if is_kubernetes {
         let mut ended = join_all(claims.iter().take(CONFIRMED_MAX).map(|one| has_ended(client, one))).await.into_iter();

@@ -72,6 +72,16 @@ pub struct Problem {
     pub message: &'static str,
 }
 
+const REASON_NOT_MOUNTED: &str = "NotMounted";
+const REASON_NO_PATH: &str = "NoPath";
+
+impl Problem {
+    /// Whether the problem lasts until the volume's pods restart.
+    pub fn needs_restart(&self) -> bool {
+        ![REASON_NOT_MOUNTED, REASON_NO_PATH].contains(&self.reason)
+    }
+}
+
 /// How much a [`Problem`] affects the workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Severity {
@@ -490,13 +500,13 @@ impl Steps {
         let staged = self.host.mounted(&record.point())?;
         let connections = self.connections(volume)?;
         let found = match staged {
-            None => Some((Inaccessible, "NotMounted", "the volume is not mounted at its staging path")),
+            None => Some((Inaccessible, REASON_NOT_MOUNTED, "the volume is not mounted at its staging path")),
             Some(Mounted { device: None, .. }) => {
                 Some((Inaccessible, "DeviceLost", "the volume's device has disappeared; restart its pods"))
             }
             Some(_) if !connections.is_empty() && !connections.iter().any(|one| one.serves) => Some((
                 Inaccessible,
-                "NoPath",
+                REASON_NO_PATH,
                 "the volume's engine is unreachable; I/O is blocked until it reconnects, or until you run \
                  `addax volume detach VOLUME --force`",
             )),

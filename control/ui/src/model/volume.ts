@@ -36,7 +36,7 @@ export function stateOf(volume: Volume) {
 }
 
 export function assigned(volume: Volume, prefix: string) {
-  const labels = Object.entries({ ...volume.status?.kubernetes?.jobLabels, ...volume.metadata.labels });
+  const labels = Object.entries({ ...volume.status?.lastClaim?.jobLabels, ...volume.metadata.labels });
   return labels
     .filter(([key, value]) => key.startsWith(prefix) && value === "enabled")
     .map(([key]) => key.slice(prefix.length));

@@ -4,22 +4,25 @@
 //! - Only a backup that records the namespace and the name of the claim is chosen, unless an operator has permitted another.
 //! - The newest backup follows ancestry across volume names ("identity, not names", rule 29).
 //! - A claim starts empty only if an initialized store was listed completely, and has no backup of it (rule 42).
+//! - The backups of all [`sources`] count, because the labels of a claim can select jobs with another target.
 //! - An older backup is never a fallback, and neither is any backup while the cluster may hold newer data.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use addax_api::auto_restore::{ANNOTATION_START_EMPTY, ANNOTATION_START_FROM, LABEL_CLAIM_HASH};
 use addax_api::backup::{BackupState, CONDITION_READY, REASON_UNREADABLE};
 use addax_api::backup_target::{CONDITION_AVAILABLE, CONDITION_HIDDEN_BACKUPS, CONDITION_LIMITED};
-use addax_api::claim::{ClaimName, restore_label};
+use addax_api::claim::{ClaimName, restore_label, without_abandoned};
 use addax_api::description::VolumeDescription;
-use addax_api::history::{ANCESTORS_MAX, Ancestor, Entry, History, sequence};
+use addax_api::disk_selector::DeviceState;
+use addax_api::history::{ANCESTORS_MAX, Ancestor, BackupIdentity, Entry, History, sequence};
 use addax_api::reason::DiskReason;
 use addax_api::{
-    Backup, BackupTarget, BackupTargetSpec, BackupVolume, Condition, ConditionStatus, Node, Orphan, ResourceExt,
-    Volume, backup_volume, condition, node,
+    Backup, BackupTarget, BackupTargetSpec, BackupVolume, Condition, ConditionStatus, Node, Orphan, RecurringJob,
+    ResourceExt, Volume, backup_volume, condition, node,
 };
 use addax_plan::description::claim_hash;
+use addax_plan::recurring::{coverage, target_of};
 use jiff::Timestamp;
 
 use crate::Map;
@@ -35,9 +38,9 @@ const NAMES_MAX: usize = 3;
 #[derive(Default)]
 pub struct View {
     pub target: Option<BackupTarget>,
-    /// The backups in the target.
+    /// The backups in the target, and in the other [`sources`].
     pub backups: Vec<Backup>,
-    /// The volumes in the target.
+    /// The volumes in the same targets.
     pub stored: Vec<BackupVolume>,
     pub nodes: Vec<Node>,
     /// The names of the Replica objects.
@@ -68,6 +71,8 @@ pub enum Wait {
     Uninitialized,
     #[error("the backups of the claim form several histories, which end with {0}")]
     Ambiguous(String),
+    #[error("backup {0} has disappeared from its store, and may have been the newest one")]
+    Missing(String),
     #[error("backup {0} is corrupt")]
     Corrupt(String),
     #[error("backup {0} is unencrypted, but has the name of an encrypted one, so it may be forged")]
@@ -107,6 +112,7 @@ impl Wait {
             Self::Ambiguous(_) | Self::NoSuchBackup(_) => {
                 format!("choose a backup from `addax backup ls`, and {choose}")
             }
+            Self::Missing(backup) => format!("bring its files back, run `addax backup rm {backup}`, or {choose}"),
             Self::Corrupt(_) => format!("repair it with `addax backup verify`, or {choose}"),
             Self::Volume(volume) => {
                 format!("bind the claim to a PersistentVolume of {volume}, or delete that volume; {ignore}")
@@ -165,7 +171,7 @@ pub fn usable(target: Option<&BackupTarget>) -> Result<&BackupTarget, Wait> {
 /// The complete backups of the claim, under all the names that its volumes have had.
 fn backups_of<'a>(backups: &'a [Backup], claim: &ClaimName) -> Vec<&'a Backup> {
     let complete = backups.iter().filter(|backup| backup.state() == BackupState::Completed && !is_deleting(*backup));
-    complete.filter(|backup| backup.claim().as_ref() == Some(claim)).collect()
+    without_abandoned(complete.filter(|backup| backup.claim().as_ref() == Some(claim)))
 }
 
 fn history<'a>(backups: &[&'a Backup]) -> History<&'a Backup> {
@@ -194,15 +200,7 @@ pub fn decide<'a>(
     if let Some(named) = named {
         return find_named(&own, named).and_then(intact).map(Some);
     }
-    if let Some(limited) = condition::get(&status.conditions, CONDITION_LIMITED) {
-        return Err(Wait::Limited(limited.message.clone()));
-    }
-    // Encrypted backups are newer than unencrypted ones at the same URL, so only they can hide a newer backup.
-    if let Some(hidden) = condition::get(&status.conditions, CONDITION_HIDDEN_BACKUPS)
-        && (own.is_empty() || (hidden.status == ConditionStatus::True && !target.spec.is_encrypted()))
-    {
-        return Err(Wait::Hidden(hidden.message.clone()));
-    }
+    require_complete(target, own.is_empty())?;
     require_readable(view, claim)?;
     let history = history(&own);
     let newest = match history.tips()[..] {
@@ -214,9 +212,50 @@ pub fn decide<'a>(
             return Err(Wait::Ambiguous(names.join(" and ")));
         }
     };
+    let may_be_newest = |backup: &&Backup| {
+        let is_covered = |(lost, newest): (Entry<&Backup>, &Entry<&Backup>)| {
+            let point = |identity: &BackupIdentity| (identity.volume_uid.clone(), identity.sequence);
+            newest.identity.descends_from(&lost.identity) || point(&newest.identity) == point(&lost.identity)
+        };
+        backup.claim().as_ref() == Some(claim) && !backup.history_entry().zip(newest).is_some_and(is_covered)
+    };
+    if let Some(lost) = view.backups.iter().filter(|one| one.is_missing() && !is_deleting(*one)).find(may_be_newest) {
+        return Err(Wait::Missing(lost.name_any()));
+    }
     Local { claim, own: &own, newest }.require_nothing_newer(view, volume)?;
     require_disks_read(view)?;
     newest.map(|newest| intact(newest.backup)).transpose()
+}
+
+/// Fails if the listing of a target may hide a newer backup. `is_new` says whether the claim has no visible backup.
+pub fn require_complete(target: &BackupTarget, is_new: bool) -> Result<(), Wait> {
+    if let Some(limited) = condition::get(conditions(target), CONDITION_LIMITED) {
+        return Err(Wait::Limited(limited.message.clone()));
+    }
+    // Encrypted backups are newer than unencrypted ones at the same URL, so only they can hide a newer backup.
+    let hidden = condition::get(conditions(target), CONDITION_HIDDEN_BACKUPS);
+    match hidden.filter(|hidden| is_new || (hidden.status == ConditionStatus::True && !target.spec.is_encrypted())) {
+        Some(hidden) => Err(Wait::Hidden(hidden.message.clone())),
+        None => Ok(()),
+    }
+}
+
+/// Returns the other targets whose backups count, besides the `named` one of the StorageClass. A target maps to true if a job of
+/// the new `volume` writes to it, so that it must be listed first. Any other read-only target belongs to another cluster.
+pub fn sources(
+    named: &str,
+    targets: &[BackupTarget],
+    jobs: &[RecurringJob],
+    volume: &Volume,
+) -> BTreeMap<String, bool> {
+    let jobs = coverage::jobs_of(jobs, volume);
+    let others =
+        targets.iter().filter(|target| target.name_any() != named && !target.spec.suspend && !is_deleting(*target));
+    let source = |target: &BackupTarget| {
+        let is_written = jobs.iter().any(|job| job.spec.task.is_backup() && target_of(job) == target.name_any());
+        (is_written || !target.spec.read_only).then(|| (target.name_any(), is_written))
+    };
+    others.filter_map(source).collect()
 }
 
 /// Returns the intact backup with this ID, if `addax backup restore` has permitted the claim's namespace to restore it.
@@ -278,6 +317,13 @@ fn require_disks_read(view: &View) -> Result<(), Wait> {
     let read: BTreeSet<String> = view.orphans.iter().filter(is_read).map(ResourceExt::name_any).collect();
     for one in &view.nodes {
         let ready = one.status.iter().filter(|status| condition::is_true(&status.conditions, node::CONDITION_READY));
+        let selected = ready.clone().flat_map(|status| status.disk_selectors.values()).flat_map(|found| &found.devices);
+        let importing = selected.filter(|found| found.state == DeviceState::Accepted && !found.found_uuid.is_empty());
+        let unopened =
+            one.spec.disks.keys().filter(|disk| ready.clone().any(|status| !status.disk_status.contains_key(*disk)));
+        if let Some(name) = importing.map(|found| &found.disk).chain(unopened).next() {
+            return Err(Wait::Disk(format!("{}/{name}", one.name_any())));
+        }
         for (name, disk) in ready.flat_map(|status| &status.disk_status) {
             let mut replicas = disk.space.iter().flat_map(|space| space.replicas.keys());
             let state = condition::get(&disk.conditions, node::CONDITION_READY);

@@ -23,11 +23,13 @@ use addax_api::auto_restore::{
     ANNOTATION_START_EMPTY, ANNOTATION_START_FROM, ANNOTATION_SUPERSEDES, ANNOTATION_WAITING, LABEL_CLAIM_HASH,
     REASON_WAITING, WaitingClaim,
 };
-use addax_api::backup_target::LABEL_TARGET;
 use addax_api::claim::ClaimName;
 use addax_api::name::{MAX_LABEL, validate_label};
-use addax_api::{Backup, BackupTarget, NAMESPACE, Replica, Resource, ResourceExt, Time, Volume};
+use addax_api::{
+    Backup, BackupTarget, BackupVolume, NAMESPACE, Replica, Resource, ResourceExt, Time, Volume, VolumeSpec,
+};
 use addax_plan::description::claim_hash;
+use addax_plan::model::kubernetes::job_labels;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Event, PersistentVolumeClaim};
 use serde_json::json;
@@ -44,7 +46,7 @@ const LISTING_WAIT: Duration = Duration::from_secs(30);
 /// Time for which the next call can continue a lookup. The provisioner repeats a call at least every five minutes.
 const LOOKUP_KEPT: Duration = Duration::from_secs(600);
 
-/// The lookups whose listing has outlasted a call, by volume, with the target as it was when they began. Without them, a
+/// The lookups whose listing has outlasted a call, by volume and target, with the target as it was when they began. Without them, a
 /// large store would be listed again by every call, and never in time.
 #[derive(Clone, Default)]
 pub struct Lookups(Arc<Mutex<BTreeMap<String, (Instant, BackupTarget)>>>);
@@ -108,8 +110,14 @@ impl<'a> Request<'a> {
 }
 
 impl Controller {
-    /// Determines how the new volume `volume` starts. `parameters` are those of CreateVolume.
-    pub(super) async fn choose_start(&self, volume: &str, parameters: &Map, has_source: bool) -> Result<Start> {
+    /// Determines how the new volume `volume` starts. `parameters` are those of CreateVolume, and `labels` those of its class.
+    pub(super) async fn choose_start(
+        &self,
+        volume: &str,
+        parameters: &Map,
+        labels: &Map,
+        has_source: bool,
+    ) -> Result<Start> {
         let get = |field: &str| parameters.get(&format!("{KUBERNETES}pvc/{field}"));
         let claim = get("namespace").zip(get("name")).and_then(|(namespace, name)| ClaimName::new(namespace, name));
         let mut start = Start::default();
@@ -148,18 +156,31 @@ impl Controller {
             return Ok(start);
         }
         let request = Request::parse(object.annotations(), has_source)?;
+        let mut planned = Volume::new(volume, VolumeSpec::with_size(0));
+        planned.labels_mut().extend(job_labels(object.labels()).into_iter().chain(labels.clone()));
+        let others = decide::sources(target, &self.objects.list("").await?, &self.objects.list("").await?, &planned);
+        let counts = |name: &str| name == target || others.contains_key(name);
         let backups = if request == Request::NoBackup {
-            self.backups_in(target).await?
+            self.backups_in(counts).await?
         } else {
-            let listed = self.list_target(volume, target).await?;
-            let view = match listed {
-                Ok(listed) => self.view(listed).await?,
-                Err(wait) => return Err(self.report_wait(&claim, volume, target, &wait).await),
+            let listed = match self.list_target(volume, target).await? {
+                Ok(listed) => listed,
+                Err(wait) => return Err(self.report_wait(&claim, volume, target, &wait, "").await),
             };
+            for (other, _) in others.iter().filter(|(_, is_written)| **is_written && request == Request::Newest) {
+                let listed = self.list_target(volume, other).await?;
+                if let Err(wait) = listed.and_then(|listed| decide::require_complete(&listed, false)) {
+                    let way_out = format!(
+                        "; a job of the claim writes there, so if it is lost, run `addax backup-target suspend {other}`"
+                    );
+                    return Err(self.report_wait(&claim, volume, other, &wait, &way_out).await);
+                }
+            }
+            let view = self.view(listed, counts).await?;
             let named = if let Request::Named(named) = request { Some(named) } else { None };
             match decide::decide(&view, &claim, volume, named) {
                 Ok(chosen) => start.backup = chosen.cloned(),
-                Err(wait) => return Err(self.report_wait(&claim, volume, target, &wait).await),
+                Err(wait) => return Err(self.report_wait(&claim, volume, target, &wait, "").await),
             }
             view.backups
         };
@@ -178,7 +199,8 @@ impl Controller {
     /// Returns the target once its objects reflect a listing that began after the lookup. An earlier listing may lack the
     /// last backup of a cluster that has just failed.
     async fn list_target(&self, volume: &str, name: &str) -> Result<std::result::Result<BackupTarget, Wait>> {
-        let mut first = self.lookups.current().remove(volume).map(|(_, first)| first);
+        let lookup = format!("{volume} {name}");
+        let mut first = self.lookups.current().remove(&lookup).map(|(_, first)| first);
         let timeout = Backoff::of(LISTING_WAIT);
         loop {
             let Some(target) = self.objects.find::<BackupTarget>(name).await? else { return Ok(Err(Wait::NoTarget)) };
@@ -198,26 +220,26 @@ impl Controller {
                 }
             }
             if timeout.pause("").await.is_err() {
-                self.lookups.current().extend(first.map(|first| (volume.to_owned(), (Instant::now(), first))));
+                self.lookups.current().extend(first.map(|first| (lookup, (Instant::now(), first))));
                 return Ok(Err(Wait::Listing));
             }
         }
     }
 
-    async fn backups_in(&self, target: &str) -> Result<Vec<Backup>> {
-        // A Backup that a user has created may lack the label of its target.
+    async fn backups_in(&self, counts: impl Fn(&str) -> bool) -> Result<Vec<Backup>> {
         let mut backups: Vec<Backup> = self.objects.list("").await?;
-        backups.retain(|backup| backup.spec.backup_target == target);
+        backups.retain(|backup| counts(&backup.spec.backup_target));
         Ok(backups)
     }
 
-    async fn view(&self, target: BackupTarget) -> Result<View> {
+    async fn view(&self, target: BackupTarget, counts: impl Fn(&str) -> bool) -> Result<View> {
         let objects = &self.objects;
-        let name = target.name_any();
+        let mut stored: Vec<BackupVolume> = objects.list("").await?;
+        stored.retain(|volume| counts(&volume.spec.backup_target));
         // A deleted volume has Orphans before its Volume disappears, so this order never misses it.
         Ok(View {
-            backups: self.backups_in(&name).await?,
-            stored: objects.list(&format!("{LABEL_TARGET}={name}")).await?,
+            backups: self.backups_in(counts).await?,
+            stored,
             nodes: objects.list("").await?,
             replicas: objects.list::<Replica>("").await?.iter().map(ResourceExt::name_any).collect(),
             volumes: objects.list("").await?,
@@ -227,10 +249,10 @@ impl Controller {
         })
     }
 
-    /// Reports why the claim waits, and returns the error of its call.
-    async fn report_wait(&self, claim: &ClaimName, volume: &str, target: &str, wait: &Wait) -> Status {
+    /// Reports why the claim waits, and returns the error of its call. `way_out` ends the remedy.
+    async fn report_wait(&self, claim: &ClaimName, volume: &str, target: &str, wait: &Wait, way_out: &str) -> Status {
         let reason = format!("cannot start from backup target {target}: {wait}");
-        let waiting = WaitingClaim { claim: claim.to_string(), reason, remedy: wait.remedy(target) };
+        let waiting = WaitingClaim { claim: claim.to_string(), reason, remedy: wait.remedy(target) + way_out };
         let message = format!("claim {claim} {}; {}", waiting.reason, waiting.remedy);
         self.report(claim, volume, message.clone(), Some(waiting)).await;
         Status::failed_precondition(message)

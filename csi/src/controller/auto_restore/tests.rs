@@ -7,7 +7,7 @@ use addax_api::{Backup, BackupTarget};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::decide::{Step, View, Wait, decide, history_ends, next_step};
+use super::decide::{Step, View, Wait, decide, history_ends, next_step, sources};
 use super::*;
 
 const NOW: i64 = 1000;
@@ -310,4 +310,75 @@ fn the_id_of_a_backup_is_accepted_only_in_a_namespace_that_may_restore_it() {
         let found = decide::permitted(&view.backups, &ClaimName::parse(claim).unwrap(), id);
         assert_eq!(found.is_some(), expected, "{claim} {id}");
     }
+}
+
+/// Marks a backup as taken after the deletion of the claim `shop/db`.
+fn release(backup: &mut Backup) {
+    let label = json!({"namespace": "shop", "pvcName": "db", "lastPVCRefAt": time(1)});
+    backup.status.as_mut().unwrap().labels = [(STORED_LABEL_STATUS.to_owned(), label.to_string())].into();
+}
+
+fn lose(backup: &mut Backup) {
+    let status = backup.status.as_mut().unwrap();
+    status.state = addax_api::backup::BackupState::Unavailable;
+    status.conditions = vec![serde_json::from_value(condition("Ready", "False", "Missing")).unwrap()];
+}
+
+#[test]
+fn rule_42_the_backups_of_a_retained_volume_count_until_the_claim_has_another_one() {
+    check(
+        None,
+        &[
+            ("the newest is of the retained volume", |view| release(add(view, "a3", "", &[])), Ok("a3")),
+            ("retention has left no other", |view| view.backups.iter_mut().for_each(release), Ok("a2")),
+            (
+                "the retained volume was restored from an earlier one",
+                |view| release(add(view, "b1", "", &["a2"])),
+                Ok("b1"),
+            ),
+            (
+                "the claim has a new volume",
+                |view| {
+                    add(view, "b1", "shop/db", &["a2"]);
+                    release(add(view, "a3", "", &[]));
+                },
+                Ok("b1"),
+            ),
+        ],
+    );
+}
+
+#[test]
+fn rule_42_a_backup_that_has_disappeared_is_not_replaced_by_an_older_one() {
+    check(
+        None,
+        &[
+            ("the newest", |view| lose(&mut view.backups[1]), wait(Wait::Missing, "a2")),
+            ("all", |view| view.backups.iter_mut().for_each(lose), wait(Wait::Missing, "a1")),
+            ("an older one", |view| lose(&mut view.backups[0]), Ok("a2")),
+            ("that of another claim", |view| lose(add(view, "b3", "other/db", &[])), Ok("a2")),
+        ],
+    );
+}
+
+#[test]
+fn the_targets_of_the_claims_jobs_are_listed_too() {
+    let named = |(name, read_only, suspend): (&str, bool, bool)| -> BackupTarget {
+        object(name, json!({"spec": {"url": "vfs:///store", "readOnly": read_only, "suspend": suspend}}))
+    };
+    let targets = [
+        ("default", false, false),
+        ("foreign", true, false),
+        ("lost", false, true),
+        ("manual", false, false),
+        ("offsite", true, false),
+    ];
+    let job =
+        |name: &str| object(name, json!({"spec": {"task": "backup", "schedule": "0 1 * * *", "backupTarget": name}}));
+    let jobs = ["default", "foreign", "lost", "offsite"].map(job);
+    let mut planned = volume("z", "", "", 0);
+    let labels = ["lost", "offsite"].map(|job| (format!("recurring-job.addax.io/{job}"), "enabled".to_owned()));
+    planned.labels_mut().extend(labels);
+    let expected = [("manual".to_owned(), false), ("offsite".to_owned(), true)];
+    assert_eq!(sources("default", &targets.map(named), &jobs, &planned), expected.into());
 }

@@ -284,8 +284,9 @@ fn a_claim_names_its_volume_and_its_backups_also_after_the_volume_is_gone() {
     // The names of the volumes have only one letter.
     for (volume, claim) in [("a", "shop/data"), ("b", "other/data")] {
         cli(&format!("volume create {volume} --size 8MiB --replicas 1"));
-        let workload = json!({"persistentVolumeClaim": claim, "claimSpec": {"volumeMode": "Block"}});
-        api.send("PATCH", &format!("volumes/{volume}/status"), json!({"status": {"kubernetes": workload}})).unwrap();
+        let last = json!({"name": claim, "spec": {"volumeMode": "Block"}});
+        let status = json!({"kubernetes": {"persistentVolumeClaim": claim}, "lastClaim": last});
+        api.send("PATCH", &format!("volumes/{volume}/status"), json!({"status": status})).unwrap();
         assert_eq!(cell(&cli(&format!("snapshot create {claim} --name before")), "before", "CLAIM"), claim);
         assert_eq!(cell(&cli(&format!("backup create {claim} --name first")), "first", "CLAIM"), claim);
     }

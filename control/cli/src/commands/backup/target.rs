@@ -30,7 +30,7 @@ use crate::commands::targets::{
     require, require_available, require_writable, sync_request, wait_listed, warn_of_hidden_backups,
 };
 use crate::commands::wait::WaitArgs;
-use crate::commands::{api, api_error, given, list, patch_spec, prompt, wait_until};
+use crate::commands::{api, api_error, given, list, patch_spec, prompt, wait_until, warn_if_declared};
 use crate::context::Context;
 use crate::output::{self, Format, time};
 
@@ -184,6 +184,7 @@ fn parse_interval(text: &str) -> Result<i64, String> {
 pub async fn run(cx: &Context, command: TargetCommand) -> Result<()> {
     let client = &cx.client;
     let targets = api::<BackupTarget>(client);
+    let initializes = matches!(&command, TargetCommand::Set { options, .. } if options.initialize);
     let (changed, wait) = match command {
         TargetCommand::Create { name, url, options, wait } => {
             name::validate_label("backup target name", &name, name::MAX_LABEL)?;
@@ -215,6 +216,9 @@ pub async fn run(cx: &Context, command: TargetCommand) -> Result<()> {
             let mut fields = options.apply(client, &name, url.as_ref().unwrap_or(&found.spec.url)).await?;
             options.set_secret_owner(client, &found).await?;
             fields.extend(url.map(|url| ("url".to_owned(), url.into())));
+            if fields.keys().any(|field| field != "initialize") {
+                warn_if_declared(&found);
+            }
             // New credentials in the same Secret do not change the spec, so the listing must be requested.
             if !fields.is_empty() {
                 fields.extend(sync_request());
@@ -254,7 +258,13 @@ pub async fn run(cx: &Context, command: TargetCommand) -> Result<()> {
         TargetCommand::Rm { name, force } => return remove(client, &name, force).await,
     };
     let Some(limit) = wait.limit() else { return print(cx, &[changed]).await };
-    let listed = wait_listed(cx, &changed, limit).await?;
+    let listed = wait_listed(cx, &changed, limit).await;
+    if initializes {
+        // While this command owns the field, Helm could not apply the request in its own values.
+        let fields = Map::from_iter([("initialize".to_owned(), Value::Null)]);
+        patch_spec::<BackupTarget>(client, &changed.name_any(), fields).await?;
+    }
+    let listed = listed?;
     print(cx, std::slice::from_ref(&listed)).await?;
     if let Some(limited) =
         listed.status.as_ref().and_then(|status| condition::get(&status.conditions, CONDITION_LIMITED))

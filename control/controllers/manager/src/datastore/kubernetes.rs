@@ -133,8 +133,7 @@ pub(crate) async fn run(store: Arc<Datastore>, client: Client) {
         });
     let claim = |object: &DynamicObject| {
         let volume = object.data["spec"]["volumeName"].as_str()?.to_owned();
-        let labels = Some(job_labels(object.labels())).filter(|labels| !labels.is_empty())?;
-        Some(((volume, format!("{}/{}", object.namespace()?, object.name_any())), labels))
+        Some(((volume, format!("{}/{}", object.namespace()?, object.name_any())), job_labels(object.labels())))
     };
     let claims =
         follow(Untyped::of::<core::PersistentVolumeClaim>(&client, None), &store, String::new(), claim, |all| {

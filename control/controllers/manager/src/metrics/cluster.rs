@@ -7,17 +7,21 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
+use addax_api::auto_restore::WaitingClaim;
+use addax_api::backup_target::CONDITION_AVAILABLE;
 use addax_api::node::CONDITION_LOW_SPACE;
 use addax_api::reach::CONDITION_STORAGE_REACHABLE;
 use addax_api::recurring_job::JobPhase;
 use addax_api::volume::{CONDITION_RECOVERY_HOLD, VolumeState};
-use addax_api::{BackupTarget, Node, ResourceExt, Volume, condition};
+use addax_api::{BackupTarget, ConditionStatus, Node, ResourceExt, Volume, condition};
 use addax_plan::backup_health::{DueRun, lock_problem, standby_problem, system_backup_problem};
 use addax_plan::model::action::Kind;
 use addax_plan::model::observed::{MemberMode, Observed, Tabled};
-use addax_plan::usability::{components, denies_host, stuck_copy, stuck_deletion, unusable, usable_disks};
+use addax_plan::usability::{
+    claims_without_volume, components, denies_host, stuck_copy, stuck_deletion, unusable, usable_disks,
+};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Event, Pod};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::MetricType;
@@ -35,6 +39,8 @@ pub(super) struct Unwatched {
     pub(super) targets: Vec<BackupTarget>,
     /// The pods of the components. `None` if they were not listed.
     pub(super) pods: Option<Vec<Pod>>,
+    /// The events of the claims that wait for an automatic restore.
+    pub(super) waiting: Vec<Event>,
     /// The name of each control node, and whether its API server is ready.
     pub(super) api_servers: Vec<(String, bool)>,
 }
@@ -140,12 +146,29 @@ fn cluster_samples(observed: &Observed, unwatched: &Unwatched, now: Timestamp, s
     samples.add("cluster_usable_disks", &[], observed.nodes.iter().flat_map(usable_disks).count() as f64);
     for target in &unwatched.targets {
         let name = target.name_any();
+        let available =
+            target.status.as_ref().and_then(|status| condition::get(&status.conditions, CONDITION_AVAILABLE));
+        if let Some(available) = available.filter(|_| !target.spec.suspend) {
+            samples.add(
+                "backup_target_available",
+                &[("target", &name)],
+                flag(available.status == ConditionStatus::True),
+            );
+        }
         samples.add("backup_target_lock_failing", &[("target", &name)], flag(lock_problem(target, now).is_some()));
         samples.add("system_backup_failing", &[("target", &name)], flag(system_backup_problem(target).is_some()));
     }
     for found in unwatched.pods.iter().flat_map(|pods| components(observed.nodes.iter(), pods)) {
         let labels = [("component", found.component.as_str()), ("node", found.node.as_str())];
         samples.add("component_ready", &labels, flag(found.is_ready));
+    }
+    let waiting =
+        unwatched.waiting.iter().filter_map(|event| Some(("claim_waiting", WaitingClaim::of(event, now)?.claim)));
+    let lost =
+        claims_without_volume(observed.nodes.iter()).into_keys().map(|claim| ("claim_without_volume", claim.clone()));
+    for (metric, claim) in waiting.chain(lost) {
+        let (namespace, name) = claim.split_once('/').unwrap_or_default();
+        samples.add(metric, &[("pvc", name), ("pvc_namespace", namespace)], 1.0);
     }
     for (node, is_ready) in &unwatched.api_servers {
         samples.add("api_server_ready", &[("node", node)], flag(*is_ready));

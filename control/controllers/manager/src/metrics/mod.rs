@@ -54,7 +54,25 @@ pub const METRICS: &[MetricInfo] = &[
         "component_ready",
         "gauge",
         "component, node",
-        "1 while the CSI controller, the cluster controller or the CSI plugin of a node has a ready pod",
+        "1 while the CSI controller, the cluster controller or the CSI plugin or initiator of a node has a ready pod",
+    ),
+    metric(
+        "claim_waiting",
+        "gauge",
+        "pvc, pvc_namespace",
+        "1 while a new claim waits for its automatic restore; otherwise absent",
+    ),
+    metric(
+        "claim_without_volume",
+        "gauge",
+        "pvc, pvc_namespace",
+        "1 while the volume of a bound claim does not exist; otherwise absent",
+    ),
+    metric(
+        "backup_target_available",
+        "gauge",
+        "target",
+        "1 if the latest listing has succeeded; absent for a suspended target",
     ),
     metric("cluster_usable_disks", "gauge", "", "number of ready disks on ready nodes"),
     metric(
@@ -67,7 +85,7 @@ pub const METRICS: &[MetricInfo] = &[
         "volume_unusable",
         "gauge",
         "volume, pvc, pvc_namespace",
-        "1 while the in-sync replicas are too few to serve hosts, or all their disks fail I/O",
+        "1 while the in-sync replicas are too few to serve hosts, all their disks fail I/O, or a node's mount has failed",
     ),
     metric(
         "volume_host_denied",

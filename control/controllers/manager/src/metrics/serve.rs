@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use addax_api::BackupTarget;
+use addax_api::auto_restore::WaitingClaim;
 use addax_listener::http::serve_anonymous;
 use addax_listener::tls::acceptor_from;
 use addax_plan::usability::Component;
@@ -16,7 +17,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use futures::future::BoxFuture;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Event, Pod};
 use kube::api::ListParams;
 use kube::{Api, Client};
 use prometheus_client::encoding::text::encode;
@@ -110,15 +111,26 @@ impl Sources {
             return Unwatched::default();
         }
         let targets = Api::<BackupTarget>::namespaced(self.client.clone(), &self.namespace);
+        // Only a cluster of Kubernetes has a selector, pods and claims.
+        let selector = self.store.read(|observed| Component::selector(observed.nodes.iter()));
         let pods = async {
-            let selector = self.store.read(|observed| Component::selector(observed.nodes.iter()))?;
             // The cache of the API server is sufficient, and spares etcd a list of one pod for each node.
-            let params = ListParams::default().labels(&selector).match_any();
+            let params = ListParams::default().labels(selector.as_ref()?).match_any();
             list(Api::<Pod>::namespaced(self.client.clone(), &self.namespace), params).await
         };
         let api_servers = async { self.check_api_servers.as_ref()?(FETCH_DEADLINE).await };
-        let (targets, pods, api_servers) = tokio::join!(list(targets, ListParams::default()), pods, api_servers);
-        Unwatched { targets: targets.unwrap_or_default(), pods, api_servers: api_servers.unwrap_or_default() }
+        let waiting = async {
+            selector.as_ref()?;
+            list(Api::<Event>::namespaced(self.client.clone(), &self.namespace), WaitingClaim::selector()).await
+        };
+        let (targets, pods, waiting, api_servers) =
+            tokio::join!(list(targets, ListParams::default()), pods, waiting, api_servers);
+        Unwatched {
+            targets: targets.unwrap_or_default(),
+            pods,
+            waiting: waiting.unwrap_or_default(),
+            api_servers: api_servers.unwrap_or_default(),
+        }
     }
 }
 

@@ -62,6 +62,7 @@ fn store() -> Arc<Datastore> {
         addax_api::condition::set(&mut status.conditions, "Ready", true, "Ready", "", Timestamp::UNIX_EPOCH);
         let reachable = addax_api::reach::CONDITION_STORAGE_REACHABLE;
         addax_api::condition::set(&mut status.conditions, reachable, true, "Reachable", "", Timestamp::UNIX_EPOCH);
+        status.claims_without_volume.insert("shop/old".to_owned(), "gone".to_owned());
         let disk = status.disk_status.entry("disk-1".to_owned()).or_default();
         disk.storage_maximum = 5;
         disk.space = Some(DiskSpace { limit: 4, promised: 3, ..DiskSpace::default() });
@@ -83,8 +84,16 @@ fn told(store: &Arc<Datastore>) -> String {
     let leg = serde_json::json!({"volume": "data", "replica": "a", "read": read, "errors": 0});
     let backup = serde_json::json!({"disk": "disk-1", "volume": "data", "replica": "a", "snapshot": "s", "read": read});
     let io = serde_json::json!({"bounds_ns": [1_000_000], "stats": [leg], "disk_stats": [backup]});
-    let targets = vec![addax_api::BackupTarget::new("default", addax_api::BackupTargetSpec::new("vfs:///store"))];
-    let unwatched = Unwatched { targets, pods: Some(Vec::new()), api_servers: vec![("n1".to_owned(), true)] };
+    let mut target = addax_api::BackupTarget::new("default", addax_api::BackupTargetSpec::new("vfs:///store"));
+    let conditions = &mut target.status.get_or_insert_default().conditions;
+    addax_api::condition::set(conditions, "Available", false, "ListingFailed", "", Timestamp::UNIX_EPOCH);
+    let targets = vec![target];
+    let claim = r#"{"claim": "shop/new", "reason": "", "remedy": ""}"#;
+    let metadata = serde_json::json!({"annotations": {addax_api::auto_restore::ANNOTATION_WAITING: claim}});
+    let event =
+        serde_json::json!({"metadata": metadata, "involvedObject": {}, "lastTimestamp": Time(Timestamp::now())});
+    let waiting = vec![serde_json::from_value(event).unwrap()];
+    let unwatched = Unwatched { targets, waiting, pods: Some(Vec::new()), api_servers: vec![("n1".to_owned(), true)] };
     encode(&mut text, &serve::registry(store, serde_json::from_value(io).unwrap(), unwatched)).unwrap();
     text
 }
@@ -109,6 +118,9 @@ fn every_metric_of_the_table_is_served_and_no_other() {
         "addax_reconciles_total{kind=\"Volume\",outcome=\"conflict\"} 1",
         "addax_objects{kind=\"Volume\"} 2.0",
         "addax_cluster_usable_disks 0.0",
+        r#"addax_backup_target_available{target="default"} 0.0"#,
+        r#"addax_claim_waiting{pvc="new",pvc_namespace="shop"} 1.0"#,
+        r#"addax_claim_without_volume{pvc="old",pvc_namespace="shop"} 1.0"#,
         "addax_component_ready{component=\"addax-csi-controller\",node=\"\"} 0.0",
     ] {
         assert!(text.lines().any(|told| told == line), "{line} is missing in\n{text}");

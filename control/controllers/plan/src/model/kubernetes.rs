@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use addax_api::claim::ClaimSpec;
+use addax_api::claim::{ClaimSpec, LastClaim};
 use addax_api::disk_selector::DiskSelector;
 use addax_api::kubernetes::{DrainPolicy, Workload};
 use addax_api::recurring_job::is_job_label;
@@ -183,7 +183,7 @@ impl Kubernetes {
     pub(crate) fn workload(&self, volume: &Volume) -> Option<Workload> {
         let known = || volume.status.as_ref()?.kubernetes.clone();
         let Some(volumes) = &self.volumes else { return known() };
-        let PersistentVolume { name, claim, spec } = volumes.get(&volume.name_any())?.clone();
+        let PersistentVolume { name, claim, .. } = volumes.get(&volume.name_any())?.clone();
         let mut pods: Vec<String> = match volume.node().map(|node| self.nodes.get(node)?.pods.as_ref()) {
             None => Vec::new(),
             Some(None) => known().unwrap_or_default().pods,
@@ -193,12 +193,20 @@ impl Kubernetes {
         };
         pods.sort();
         pods.truncate(PODS_MAX);
-        let job_labels = match &self.job_labels {
-            None => known().unwrap_or_default().job_labels,
-            Some(claims) => claims.get(&(name.clone(), claim.clone())).cloned().unwrap_or_default(),
+        Some(Workload { persistent_volume: name, persistent_volume_claim: claim, pods })
+    }
+
+    /// Returns `status.lastClaim` of a volume. Whatever is deleted or not listed yet keeps its last value.
+    pub(crate) fn last_claim(&self, volume: &Volume) -> Option<Box<LastClaim>> {
+        let known = volume.status.as_ref().and_then(|status| status.last_claim.clone());
+        let bound = self.volumes.as_ref().and_then(|volumes| volumes.get(&volume.name_any()));
+        let Some(PersistentVolume { name, claim, spec }) = bound.filter(|bound| !bound.claim.is_empty()).cloned()
+        else {
+            return known;
         };
-        let claim_spec = Some(Box::new(spec));
-        Some(Workload { persistent_volume: name, persistent_volume_claim: claim, claim_spec, pods, job_labels })
+        let current = self.job_labels.as_ref().and_then(|claims| claims.get(&(name, claim.clone()))).cloned();
+        let last = known.filter(|known| known.name == claim).map(|known| known.job_labels);
+        Some(Box::new(LastClaim { name: claim, spec, job_labels: current.or(last).unwrap_or_default() }))
     }
 }
 

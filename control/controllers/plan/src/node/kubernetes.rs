@@ -8,8 +8,19 @@ use super::{drain, loss, pods};
 use crate::model::action::Action;
 use crate::model::observed::{Observed, Tabled};
 
-/// Copies the state of the Kubernetes Node into the updated Node status.
+/// Maximum number of entries in `status.claimsWithoutVolume`.
+const LOST_CLAIMS_MAX: usize = 32;
+
+/// Copies the state of the Kubernetes Node, and the claims that have lost their volume, into the updated Node status.
 pub(super) fn mirror(observed: &Observed, node: &mut Node) {
+    if let Some(volumes) = &observed.kubernetes.volumes {
+        let is_first = observed.nodes.names().next().is_some_and(|first| *first == node.name_any());
+        let lost = volumes
+            .iter()
+            .filter(|(name, bound)| is_first && !bound.claim.is_empty() && observed.volumes.get(name).is_none());
+        let lost = lost.take(LOST_CLAIMS_MAX).map(|(name, bound)| (bound.claim.clone(), name.clone()));
+        node.status.get_or_insert_default().claims_without_volume = lost.collect();
+    }
     let Some(seen) = observed.kubernetes.nodes.get(&node.name_any()).and_then(|view| view.node.as_ref()) else {
         return;
     };

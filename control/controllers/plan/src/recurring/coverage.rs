@@ -11,25 +11,30 @@
 use std::collections::BTreeSet;
 
 use addax_api::recurring_job::{
-    CONDITION_SCHEDULED, DEFAULT_GROUP, LABEL_ENABLED, LABEL_GROUP_PREFIX, LABEL_JOB_PREFIX, RecurringJob, Task,
-    is_job_label,
+    CONDITION_SCHEDULED, DEFAULT_GROUP, LABEL_DISABLED, LABEL_ENABLED, LABEL_GROUP_PREFIX, LABEL_JOB_PREFIX,
+    RecurringJob, Task, is_job_label,
 };
 use addax_api::{ConditionStatus, ResourceExt, Volume, condition};
 use serde::Serialize;
 
 use crate::backup_health::is_in_system_backups;
 use crate::model::patch;
+use crate::trash::csi::is_retired;
 
 /// The job and group labels of the volume, followed by those of its claim.
 fn labels(volume: &Volume) -> impl Iterator<Item = (&String, &String)> {
-    let claim = volume.status.as_ref().and_then(|status| status.kubernetes.as_ref());
+    let claim = volume.status.as_ref().and_then(|status| status.last_claim.as_ref());
     let all = volume.labels().iter().chain(claim.into_iter().flat_map(|claim| &claim.job_labels));
     all.filter(|(key, _)| is_job_label(key))
 }
 
-/// Whether a job or a group is enabled, or `None` if no label names it.
+/// Whether a job or a group is enabled, or `None` if no label names it. A mistyped value must not end any backups, so it is ignored.
 fn label(volume: &Volume, prefix: &str, name: &str) -> Option<bool> {
-    labels(volume).find(|(key, _)| key.strip_prefix(prefix) == Some(name)).map(|(_, value)| value == LABEL_ENABLED)
+    let values = labels(volume).filter(|(key, _)| key.strip_prefix(prefix) == Some(name)).map(|(_, value)| value);
+    values
+        .filter(|value| *value == LABEL_ENABLED || *value == LABEL_DISABLED)
+        .map(|value| value == LABEL_ENABLED)
+        .next()
 }
 
 fn job_label(job: &RecurringJob, volume: &Volume) -> Option<bool> {
@@ -54,7 +59,9 @@ fn applies(job: &RecurringJob, volume: &Volume, selects_backup_job: impl Fn() ->
             && !selects_backup_job()
     };
     let is_default = job.spec.groups.iter().any(|group| group == DEFAULT_GROUP);
-    job.spec.task != Task::SystemBackup
+    // New backups of a deleted volume, which is kept only for its VolumeSnapshots, would expire the earlier ones.
+    let is_excluded = job.spec.task == Task::SystemBackup || (job.spec.task == Task::Backup && is_retired(volume));
+    !is_excluded
         && (is_selected(job, volume) || (is_default && (labels(volume).next().is_none() || keeps_default_backup())))
 }
 
@@ -157,7 +164,7 @@ impl Cluster<'_> {
             is_active(job) && job.spec.task != Task::SystemBackup && covered(job, &jobs, self.volumes).is_empty()
         };
         Gaps {
-            volumes_without_backup_job: self.volumes.iter().filter(lacks_job).map(ResourceExt::name_any).collect(),
+            volumes_without_backup_job: self.volumes.iter().filter(lacks_job).map(Volume::display_name).collect(),
             jobs_without_volumes: self.jobs.iter().filter(is_idle).map(ResourceExt::name_any).collect(),
         }
     }
@@ -167,7 +174,7 @@ impl Cluster<'_> {
         let active = |cluster: Cluster<'_>, name: &str| -> BTreeSet<String> {
             let jobs: Vec<&RecurringJob> = cluster.jobs.iter().collect();
             let job = jobs.iter().filter(|job| job.name_any() == name && is_active(job));
-            job.flat_map(|job| covered(job, &jobs, cluster.volumes)).map(ResourceExt::name_any).collect()
+            job.flat_map(|job| covered(job, &jobs, cluster.volumes)).map(Volume::display_name).collect()
         };
         let mut messages = Vec::new();
         let mut without_job = Vec::new();

@@ -357,7 +357,7 @@ fn map(labels: &[(&str, &str)]) -> BTreeMap<String, String> {
 /// Reconciles the jobs of the volume `v`, and returns the messages of its events.
 fn reconcile(seen: &mut Observed) -> Vec<String> {
     let mut pass = Pass::new(seen, "v", seen.volumes.get("v").unwrap(), at(0));
-    pass.status().kubernetes = seen.kubernetes.workload(pass.old);
+    pass.status().last_claim = seen.kubernetes.last_claim(pass.old);
     step(&mut pass);
     let actions = pass.finish();
     *seen = seen.apply(&actions);
@@ -378,7 +378,14 @@ fn jobs_with(own: &[(&str, &str)], claim: &str, claimed: &[(&str, &str)]) -> Str
     // A restarted manager keeps the labels until it has listed the claims.
     seen.kubernetes.job_labels = None;
     assert!(reconcile(&mut seen).is_empty());
+    let before = seen.volumes.get("v").unwrap().clone();
+    // The labels also outlast the claim and its PersistentVolume.
+    seen.kubernetes.job_labels = Some(Default::default());
+    reconcile(&mut seen);
+    seen.kubernetes.volumes = Some(Default::default());
+    reconcile(&mut seen);
     let volume = seen.volumes.get("v").unwrap();
+    assert_eq!(volume.status, before.status);
     let running: Vec<_> = seen.recurring_jobs.iter().filter(|job| is_for(job, volume)).collect();
     assert_eq!(running, coverage::jobs_of(seen.recurring_jobs.iter(), volume));
     running.iter().map(|job| job.name_any()).collect::<Vec<_>>().join(" ")
@@ -392,6 +399,8 @@ fn only_another_backup_job_or_a_disabled_label_ends_the_default_backups() {
         ("recurring-job-group.addax.io/fast", "enabled", "hourly nightly"),
         ("recurring-job.addax.io/misspelled", "enabled", "nightly"),
         (OFFSITE, "true", "nightly"),
+        (DEFAULT, "true", "nightly"),
+        ("recurring-job.addax.io/nightly", "yes", "nightly"),
         (OFFSITE, "enabled", "offsite"),
         (DEFAULT, "disabled", ""),
         ("recurring-job.addax.io/nightly", "disabled", ""),

@@ -174,6 +174,7 @@ impl<'a> Pass<'a> {
         if !self.old.is_being_erased() {
             self.attachment();
             self.status().kubernetes = self.observed.kubernetes.workload(self.old);
+            self.status().last_claim = self.observed.kubernetes.last_claim(self.old);
         }
         let standby = self.old.is_standby();
         self.replicas.values_mut().for_each(|replica| replica.spec.standby = standby);

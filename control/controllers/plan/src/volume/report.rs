@@ -12,6 +12,7 @@ use addax_api::volume::{
     CONDITION_DELETION_BLOCKED, CONDITION_REBUILDING, CONDITION_REDUNDANT, CONDITION_REMOVAL_PENDING,
     CONDITION_SCHEDULED, CONDITION_SNAPSHOTS_MISSING, CONDITION_USABLE, DisplaySizes, Robustness, VolumeConfig,
 };
+use addax_api::volume_attachment::TICKET_CSI_PREFIX;
 use addax_api::{ConditionStatus, InstanceState, Replica, ResourceExt, condition};
 
 use super::{Pass, attach, serving};
@@ -23,7 +24,7 @@ use crate::model::observed::Tabled;
 use crate::model::patch;
 use crate::model::predicates::attachment_obstacle;
 use crate::scheduler::bytes;
-use crate::usability::{REASON_BLOCKED, REASON_PENDING};
+use crate::usability::{REASON_BLOCKED, REASON_MOUNT_FAILED, REASON_PENDING};
 
 /// Sets robustness, the conditions `Redundant` and `Usable`, and the used space.
 pub(super) fn health(pass: &mut Pass<'_>, config: &VolumeConfig) {
@@ -57,7 +58,7 @@ pub(super) fn health(pass: &mut Pass<'_>, config: &VolumeConfig) {
     let reason = if redundancy < wanted { "Degraded" } else { "Complete" };
     pass.set_condition(CONDITION_REDUNDANT, redundancy >= wanted, reason, &message);
     let may_be_unusable = matches!(robustness, Robustness::Faulted | Robustness::Degraded) && !is_starting;
-    match may_be_unusable.then(|| obstacle_to_use(pass, config)).flatten() {
+    match may_be_unusable.then(|| obstacle_to_use(pass, config)).flatten().or_else(|| mount_failure(pass)) {
         Some((reason, message)) => pass.set_condition(CONDITION_USABLE, false, reason, &message),
         None => _ = condition::remove(&mut pass.status().conditions, CONDITION_USABLE),
     }
@@ -66,6 +67,14 @@ pub(super) fn health(pass: &mut Pass<'_>, config: &VolumeConfig) {
     status.used_bytes = used.unwrap_or(status.used_bytes);
     status.retained_bytes = retained.unwrap_or(status.retained_bytes);
     status.display = Some(Box::new(DisplaySizes { size: quantity(config.size), used: quantity(status.used_bytes) }));
+}
+
+/// Why a node to which the volume is published cannot use its mount: a reason and a message.
+fn mount_failure(pass: &Pass<'_>) -> Option<(&'static str, String)> {
+    let spec = &pass.observed.attachments.get(pass.name)?.spec;
+    let is_published = |node: &str| spec.tickets.contains_key(&format!("{TICKET_CSI_PREFIX}{node}"));
+    let (node, why) = spec.mount_failures.iter().find(|(node, _)| is_published(node))?;
+    Some((REASON_MOUNT_FAILED, format!("on node {node}, {}", why.chars().take(256).collect::<String>())))
 }
 
 /// The readable in-sync replicas, without those that the engine has lost because of their disk or the network. A

@@ -359,3 +359,19 @@ fn the_config_map_chooses_what_is_allowed() {
         assert_eq!(world.truth.settings_in_force().snapshot_max_count, holds);
     }
 }
+
+#[test]
+fn rule_42_a_claim_without_its_volume_is_reported() {
+    let mut world = with_fast_failover(&THREE, &["StatefulSet"]);
+    let lost = |world: &World| {
+        Vec::from_iter(crate::usability::claims_without_volume(world.truth.nodes.iter()).into_keys().cloned())
+    };
+    let volumes = world.truth.kubernetes.volumes.as_mut().unwrap();
+    volumes.insert("gone".to_owned(), PersistentVolume { claim: "a/lost".to_owned(), ..PersistentVolume::default() });
+    volumes.insert("released".to_owned(), PersistentVolume::default());
+    world.settle();
+    assert_eq!(lost(&world), ["a/lost"]);
+    world.truth.kubernetes.volumes.as_mut().unwrap().remove("gone");
+    world.settle();
+    assert!(lost(&world).is_empty());
+}
