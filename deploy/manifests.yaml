@@ -276,7 +276,7 @@ rules:
   - { apiGroups: [addax.io], resources: [replicas, settings], verbs: [list] }
   # An automatic restore has the target listed, and looks for newer data in the trash and on imported disks.
   - { apiGroups: [addax.io], resources: [backuptargets], verbs: [patch] }
-  - { apiGroups: [addax.io], resources: [backupvolumes, orphans], verbs: [list] }
+  - { apiGroups: [addax.io], resources: [backuptargets, backupvolumes, orphans, recurringjobs], verbs: [list] }
   - { apiGroups: [addax.io], resources: [backingimages], verbs: [get, list, create] }
   # ReadWriteMany file systems and their stable addresses.
   - { apiGroups: [addax.io], resources: [sharemanagers], verbs: [get, list, watch, create, patch] }
@@ -322,6 +322,8 @@ rules:
   - { apiGroups: [addax.io], resources: [backingimages/finalizers, nodes/finalizers, volumes/finalizers], verbs: [update] }
   # Required for the metric of object locks.
   - { apiGroups: [addax.io], resources: [backuptargets], verbs: [list] }
+  # Required for the metric of claims that wait for an automatic restore.
+  - { apiGroups: [""], resources: [events], verbs: [list] }
   - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, list, watch, create, patch] }
   - { apiGroups: [events.k8s.io], resources: [events], verbs: [create, patch] }
   - { apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [list, watch, create, patch, delete] }
