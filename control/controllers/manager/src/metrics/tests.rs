@@ -163,7 +163,7 @@ fn every_alert_has_a_runbook_and_names_the_claim_of_its_volume() {
         }
         assert_eq!(
             rule.contains("$labels.pvc_namespace"),
-            rule.contains("$labels.volume"),
+            rule.contains("$labels.volume") || name.starts_with("AddaxClaim"),
             "{name} must name the claim"
         );
         pages.insert(page);
@@ -189,7 +189,10 @@ fn every_metric_of_a_volume_names_its_claim() {
     for line in text.lines() {
         assert_eq!(line.contains(r#"pvc="orders",pvc_namespace="shop""#), line.contains(r#"volume="data""#), "{line}");
     }
-    assert!(METRICS.iter().all(|info| info.labels.contains("volume") == info.labels.ends_with("pvc, pvc_namespace")));
+    for info in METRICS {
+        let has_claim = info.labels.contains("volume") || info.name.starts_with("claim_");
+        assert_eq!(has_claim, info.labels.ends_with("pvc, pvc_namespace"), "{}", info.name);
+    }
 }
 
 #[test]
