@@ -242,7 +242,11 @@ fn rule_38_a_disk_selector_formats_only_the_free_devices_of_its_first_sight() {
     assert_eq!(selected().len(), 1);
     let command = waiting.split('`').find(|part| part.starts_with("addax") && part.contains("drive-late")).unwrap();
     let status = cluster.command(&["status"]).unwrap().output().unwrap();
-    assert!(String::from_utf8(status.stdout).unwrap().contains(command));
+    let first = waiting.split('`').nth(1).unwrap();
+    assert!(
+        String::from_utf8(status.stdout).unwrap().contains(first),
+        "the status has the command of the first device"
+    );
     cluster.cli(&Vec::from_iter(command.split(' ').skip(1))).unwrap();
 
     objects.delete("configmaps/addax-disks");
