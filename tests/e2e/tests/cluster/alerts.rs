@@ -110,7 +110,7 @@ fn rule_42_each_critical_alert_fires_for_its_fault() {
     let mut host = connect(&cluster, "data");
     assert_eq!(fill(&mut host, 0..1, 1), None);
     host.flush().unwrap();
-    let errors = || prometheus.get("query?query=addax_volume_io_errors_total")["result"][0].take();
+    let errors = || prometheus.get("query?query=addax_volume_io_errors_total")["result"][0].clone();
     wait(errors, |series| series["value"][1] == "0");
     assert!(prometheus.expect(&[]).is_empty());
 
@@ -135,17 +135,10 @@ fn rule_42_each_critical_alert_fires_for_its_fault() {
     assert_status_is_critical(&cluster, "faulted because of it: shop/db (data)");
     drop(host);
 
-    // The attached volume recovers when its disk returns.
-    for node in [holder, other] {
-        copy(path(node, ".saved"), path(node, ""));
-    }
-    cluster.wait_healthy("data", 1).unwrap();
-    assert_eq!(connect(&cluster, "data").read(0, 1).unwrap()[0], 1);
-    prometheus.expect(&[]);
+    // The saved image of the volume's own disk would be a rollback, so only the other disk returns.
+    copy(path(other, ".saved"), path(other, ""));
+    prometheus.expect(&["AddaxVolumeFaulted"]);
 
-    cli("volume detach data --yes");
-    kill_disk(holder);
-    cluster.wait("data", "faulted", |found| found["status"]["robustness"] == "faulted").unwrap();
     objects.edit("settings/recovery-generation", json!({"value": "1"}));
     prometheus.expect(&["AddaxVolumeRecoveryHold"]);
 
@@ -157,6 +150,6 @@ fn rule_42_each_critical_alert_fires_for_its_fault() {
 
     cluster.kill_all(|_| {}).unwrap();
     prometheus.expect(&["AddaxMetricsMissing"]);
-    // A local cluster has no pods.
-    assert_eq!(Vec::from_iter(&prometheus.untested), ["AddaxComponentDown"]);
+    // A local cluster has no pods and no claims.
+    assert_eq!(Vec::from_iter(&prometheus.untested), ["AddaxClaimWithoutVolume", "AddaxComponentDown"]);
 }

@@ -136,7 +136,7 @@ fn rule_42_a_control_node_that_has_left_is_not_reported_as_ready() {
 
     let listed = || hosts.run(2, "control-plane ls").unwrap_or_else(|error| error.to_string());
     wait(listed, |text| text.contains("has left") && text.matches("ready").count() == 2);
-    let status = || hosts.run(2, "status").unwrap_or_else(|error| error.to_string());
+    let status = || String::from_utf8(hosts.command(2, "status").unwrap().output().unwrap().stdout).unwrap();
     wait(status, |text| text.contains("Control node node-1 has left"));
     let metrics = || {
         let scrape = |node: u32| {
