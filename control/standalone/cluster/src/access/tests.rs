@@ -544,6 +544,11 @@ async fn a_node_has_the_verbs_of_the_manager_and_the_agent_in_the_chart() {
     }
     assert_eq!(
         Vec::from_iter(differences),
-        [r#"may delete leases in "coordination.k8s.io""#, r#"may delete members in "standalone.addax.io""#]
+        [
+            r#"may delete leases in "coordination.k8s.io""#,
+            r#"may delete members in "standalone.addax.io""#,
+            // Only Kubernetes has claims, whose events the managers count.
+            "may not list events in \"\"",
+        ]
     );
 }
