@@ -1,4 +1,4 @@
-//! The option `--watch` of every list. The command runs again and again, and its output is shown whenever it changes.
+//! The option `--watch` of every list. The command runs repeatedly, and its output is shown whenever it changes.
 //!
 //! Each round is a child process, so the lists need no code of their own for this.
 //!
