@@ -1,4 +1,4 @@
-// The types of the API objects. Those of Addax are generated from the CRDs by `npm run check`, and docs/reference/kinds.md
+// The types of the API objects. Those of Addax are generated from the CRDs by `npm run check`, and docs/reference/kinds/
 // describes them. For the kinds of Kubernetes, this file lists the fields that the UI reads.
 import type * as crds from "./crds";
 

@@ -5,19 +5,26 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::sync::{Mutex, PoisonError};
 
 use addax_api::setting::{SETTINGS, SettingType};
 use e2e::engine::Engine;
 use e2e::helm::{ROOT, helm};
 use serde_json::Value;
 
+fn is_recording() -> bool {
+    std::env::var_os("ADDAX_RECORD").is_some()
+}
+
 fn holds(file: &str, made: &str) {
     let path = Path::new(ROOT).join(file);
+    let is_current = fs::read_to_string(&path).is_ok_and(|old| old == made);
     // Other tests render the chart concurrently, so an unchanged file is not written.
-    if std::env::var_os("ADDAX_RECORD").is_some() && !fs::read_to_string(&path).is_ok_and(|old| old == made) {
+    if !is_current {
+        assert!(is_recording(), "{file} is out of date: run `make generated`");
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(&path, made).unwrap();
     }
-    assert!(fs::read_to_string(&path).unwrap() == made, "{file} is out of date: run `make generated`");
 }
 
 fn page(name: &str, title: &str, source: &str, body: &str) {
@@ -25,6 +32,52 @@ fn page(name: &str, title: &str, source: &str, body: &str) {
         &format!("docs/reference/{name}.md"),
         &format!("# {title}\n\nMade from {source} by `make generated`.\n{body}"),
     );
+}
+
+/// A page of a reference that has its own directory.
+struct Page {
+    /// The file name without its extension.
+    name: String,
+    title: String,
+    /// The page's description in the index.
+    about: String,
+    body: String,
+}
+
+/// Checks that a directory of the reference contains exactly these pages and their index, and that the book lists them.
+/// The index, which ends with `rest`, is not named `README.md`, because mdBook breaks the links to such a file.
+fn directory(name: &str, title: &str, source: &str, pages: &[Page], rest: &str) {
+    let mut index = "\n| Page | Contents |\n|---|---|\n".to_owned();
+    let mut items = String::new();
+    let mut files = vec!["index.md".to_owned()];
+    for one in pages {
+        let file = format!("{}.md", one.name);
+        assert!(!files.contains(&file), "two pages of docs/reference/{name} are named {file}");
+        page(&format!("{name}/{}", one.name), &one.title, source, &one.body);
+        index += &format!("| [{}]({file}) | {} |\n", one.title, one.about);
+        items += &format!("  - [{}](reference/{name}/{file})\n", one.title);
+        files.push(file);
+    }
+    page(&format!("{name}/index"), title, source, &format!("{index}{rest}"));
+    for entry in fs::read_dir(Path::new(ROOT).join("docs/reference").join(name)).unwrap() {
+        let path = entry.unwrap().path();
+        if !files.iter().any(|file| path.ends_with(file)) {
+            assert!(is_recording(), "{} is no longer generated: run `make generated`", path.display());
+            fs::remove_file(&path).unwrap();
+        }
+    }
+    summary_lists(&format!("- [{title}](reference/{name}/index.md)\n"), &items);
+}
+
+/// Checks that the indented lines below the line `parent` of the book's table of contents are `items`.
+fn summary_lists(parent: &str, items: &str) {
+    // Several tests rewrite this file concurrently.
+    static SUMMARY: Mutex<()> = Mutex::new(());
+    let _guard = SUMMARY.lock().unwrap_or_else(PoisonError::into_inner);
+    let summary = read("docs/SUMMARY.md");
+    let Some((before, after)) = summary.split_once(parent) else { panic!("docs/SUMMARY.md lacks the line {parent}") };
+    let rest: String = after.split_inclusive('\n').skip_while(|line| line.starts_with(' ')).collect();
+    holds("docs/SUMMARY.md", &format!("{before}{parent}{items}{rest}"));
 }
 
 fn read(file: &str) -> String {
@@ -86,20 +139,22 @@ fn kind(field: &Value) -> String {
 #[test]
 #[ignore = "needs ADDAX_BIN_DIR"]
 fn kinds() {
-    let mut body = String::new();
+    let text = |value: &Value| cell(value.as_str().unwrap_or_default());
+    let mut pages = Vec::new();
     for definition in addax_api::crds() {
         let spec = serde_json::to_value(definition).unwrap()["spec"].take();
+        let mut body = String::new();
         for version in spec["versions"].as_array().unwrap() {
             let schema = &version["schema"]["openAPIV3Schema"];
-            let text = |value: &Value| cell(value.as_str().unwrap_or_default());
-            let kind = text(&spec["names"]["kind"]);
-            let name = text(&version["name"]);
-            let about = text(&schema["description"]);
-            body += &format!("\n## {kind} (`addax.io/{name}`)\n{about}\n\n{FIELDS}");
+            body +=
+                &format!("\n## `addax.io/{}`\n{}\n\n{FIELDS}", text(&version["name"]), text(&schema["description"]));
             fields(schema, "", &Value::Null, &mut body);
         }
+        let title = text(&spec["names"]["kind"]);
+        let about = text(&spec["versions"][0]["schema"]["openAPIV3Schema"]["description"]);
+        pages.push(Page { name: title.to_lowercase(), title, about, body });
     }
-    page("kinds", "Kinds and their fields", "the definitions", &body);
+    directory("kinds", "API kinds", "the definitions", &pages, "");
 }
 
 /// Replaces the comments of a values file with the schema's description of each key that starts a line.
@@ -163,8 +218,19 @@ fn class_parameters_of_the_chart() {
     holds("deploy/class-parameters.yaml", &text);
 }
 
-/// The help of a command and all its subcommands, without the options that its parent has already shown.
-fn verbs(words: &[&str], shown: &[String], body: &mut String) {
+/// The output of a command's `--help`.
+struct Help {
+    /// The first line.
+    about: String,
+    /// The text as a code block, without the options that the command's parents have shown.
+    block: String,
+    /// The options that the command and its parents have shown.
+    options: Vec<String>,
+    /// The heading of each list of subcommands, with their names.
+    groups: Vec<(String, Vec<String>)>,
+}
+
+fn help_of(words: &[&str], shown: &[String]) -> Help {
     let mut command = Command::new(e2e::programs::program(words[0]).unwrap());
     let output = command.args(&words[1..]).arg("--help").env_clear().output().unwrap();
     assert!(output.status.success(), "{words:?}: {output:?}");
@@ -182,28 +248,72 @@ fn verbs(words: &[&str], shown: &[String], body: &mut String) {
             _ => paragraphs.push(format!("\t{}", line.trim())),
         }
     }
-    *body += &format!("\n## {}\n```\n", words.join(" "));
+    let mut block = "```\n".to_owned();
     for paragraph in paragraphs.iter().filter(|one| !shown.contains(&cell(one))) {
-        *body += &format!("{}\n", paragraph.replace('\t', "  "));
+        block += &format!("{}\n", paragraph.replace('\t', "  "));
         options.extend(paragraph.starts_with(' ').then(|| cell(paragraph)));
     }
-    *body += "```\n";
+    block += "```\n";
     let is_list = |heading: &str| heading == "Commands" || heading.ends_with(" commands");
     let sections = help.split("\n\n").filter_map(|section| section.split_once(":\n"));
-    let listed = sections.filter(|(heading, _)| is_list(heading)).flat_map(|(_, lines)| lines.lines());
-    for verb in listed.filter_map(|line| line.split_whitespace().next()).filter(|verb| *verb != "help") {
-        verbs(&[words, &[verb]].concat(), &options, body);
+    let mut groups = Vec::new();
+    for (heading, lines) in sections.filter(|(heading, _)| is_list(heading)) {
+        let names = lines.lines().filter_map(|line| line.split_whitespace().next()).filter(|name| *name != "help");
+        groups.push((heading.to_owned(), names.map(str::to_owned).collect::<Vec<_>>()));
+    }
+    Help { about: cell(help.lines().next().unwrap()), block, options, groups }
+}
+
+/// The help of a command, followed by a section for each command beneath it.
+fn with_subcommands(words: &[&str], help: &Help) -> String {
+    let mut body = help.block.clone();
+    for name in help.groups.iter().flat_map(|(_, names)| names) {
+        let words = [words, &[name.as_str()]].concat();
+        body += &format!("\n## {}\n{}", words.join(" "), with_subcommands(&words, &help_of(&words, &help.options)));
+    }
+    body
+}
+
+/// The page of a command that has subcommands. It begins with the line `note`.
+fn command_page(words: &[&str], help: &Help, note: &str) -> Page {
+    Page {
+        name: words[words.len() - 1].to_owned(),
+        title: words.join(" "),
+        about: help.about.clone(),
+        body: format!("{note}\n{}", with_subcommands(words, help)),
     }
 }
 
 #[test]
 #[ignore = "needs ADDAX_BIN_DIR"]
 fn command_lines() {
-    let mut body = "Options are shown once, at the first command that has them.\n".to_owned();
-    for program in ["addax", "addax-engine"] {
-        verbs(&[program], &[], &mut body);
+    const NOTE: &str = "Every command also accepts the [global options](index.md#addax).\n";
+    let addax = help_of(&["addax"], &[]);
+    let mut pages = Vec::new();
+    let mut nouns = Vec::new();
+    for (heading, names) in &addax.groups {
+        let mut listed = Vec::new();
+        let mut body = NOTE.to_owned();
+        for name in names {
+            let words = ["addax", name.as_str()];
+            let help = help_of(&words, &addax.options);
+            if help.groups.is_empty() {
+                listed.push(format!("`{name}`"));
+                body += &format!("\n## addax {name}\n{}", help.block);
+            } else {
+                nouns.push(command_page(&words, &help, NOTE));
+            }
+        }
+        if !listed.is_empty() {
+            let name = heading.to_lowercase().replace(' ', "-");
+            pages.push(Page { name, title: heading.clone(), about: listed.join(", "), body });
+        }
     }
-    page("commands", "Command lines", "the programs' `--help`", &body);
+    nouns.sort_by(|a, b| a.name.cmp(&b.name));
+    pages.extend(nouns);
+    pages.push(command_page(&["addax-engine"], &help_of(&["addax-engine"], &[]), ""));
+    let rest = format!("\n## addax\nOptions are shown once, at the first command that has them.\n\n{}", addax.block);
+    directory("commands", "Commands", "the programs' `--help`", &pages, &rest);
 }
 
 /// The services of a proto file with their calls, and the comments above them.
