@@ -268,11 +268,6 @@ impl Agent {
         self.listener.local_addr()
     }
 
-    /// Returns the services, for callers in the same process.
-    pub fn services(&self) -> &Services {
-        &self.services
-    }
-
     /// Serves requests until `shutdown` is cancelled.
     ///
     /// # Errors

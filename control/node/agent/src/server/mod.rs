@@ -381,10 +381,6 @@ impl pb::engines_server::Engines for Services {
         answer(self.engines.get(&request.into_inner().volume))
     }
 
-    async fn list_engines(&self, _request: Request<pb::ListEnginesRequest>) -> Answer<pb::ListEnginesResponse> {
-        answer(Ok(pb::ListEnginesResponse { engines: self.engines.list() }))
-    }
-
     async fn add_replica(&self, request: Request<pb::AddReplicaRequest>) -> Answer<pb::Engine> {
         let request = request.into_inner();
         answer(self.engines.add_replica(&request.volume, request.replica).await)

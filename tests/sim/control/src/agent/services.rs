@@ -118,7 +118,6 @@ service! {
         set_verdict(SetVerdictRequest) -> Engine;
     } not modelled {
         get_engine(GetEngineRequest) -> Engine;
-        list_engines(ListEnginesRequest) -> ListEnginesResponse;
         delete_snapshot(DeleteSnapshotRequest) -> DeleteSnapshotResponse;
     }
 }
