@@ -711,8 +711,6 @@ pub enum Input {
         /// Rate limit in volume bytes per second. 0 adapts the rate to protect host latency.
         bytes_per_s: u64,
     },
-    /// Stops the scrub.
-    ScrubEnd,
     /// Hashes of a leg's blocks, in order. A failed or unsupported request is reported with `LegDone`.
     Hashes {
         /// The leg.

@@ -150,7 +150,6 @@ methods! {
     addax_mirror_revert_abort(request::RevertAbort);
     addax_mirror_expand(request::Expand);
     addax_mirror_scrub_begin(request::ScrubBegin);
-    addax_mirror_scrub_end(Name);
     // Responds after the final membership update has completed.
     addax_mirror_close(Name);
     addax_mirror_delete(Name);

@@ -278,7 +278,6 @@ impl Mirror {
             Input::Holes { leg, io, map } => self.apply_holes(leg, io, &map, out),
             Input::Hashes { leg, io, data } => self.apply_hashes(leg, io, data, out),
             Input::ScrubBegin { from, bytes_per_s } => self.begin_scrub(from, bytes_per_s),
-            Input::ScrubEnd => self.scrub.end(),
             Input::LegLost { leg, announced } => self.apply_leg_lost(now, leg, announced, out),
             Input::LegBack { leg, cache_lost } => self.apply_leg_back(now, leg, cache_lost, out),
             Input::LegInstance { leg, instance } => self.apply_leg_instance(leg, &instance),

@@ -79,7 +79,6 @@ pub fn register(m: &mut Methods) {
     m.serve(method::addax_mirror_snapshot_abort, invalid_parameters, snapshot::abort);
     m.serve(method::addax_mirror_expand, invalid_parameters, expand::expand);
     m.serve(method::addax_mirror_scrub_begin, invalid_parameters, scrub::begin);
-    m.serve(method::addax_mirror_scrub_end, invalid_parameters, scrub::end);
     m.serve(method::addax_set_rebuild_limit, invalid_parameters, set_rebuild_limit);
     m.add("addax_get_rebuild_limit", When::Runtime, |app, _| async move { Ok(json!(rebuild_limit(&app))) });
     m.serve(method::addax_mirror_close, invalid_parameters, close);

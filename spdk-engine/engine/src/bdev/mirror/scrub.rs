@@ -1,4 +1,4 @@
-//! Scrub RPC methods: `addax_mirror_scrub_begin` and `addax_mirror_scrub_end`.
+//! The RPC method `addax_mirror_scrub_begin`.
 //!
 //! A scrub compares the data of all in-sync replicas, which verify their checksums. The state machine repairs any
 //! corruption. `addax_mirror_get` reports the progress and the findings under `integrity`.
@@ -7,10 +7,9 @@
 
 use engine_app::App;
 use engine_app::rpc::{RpcError, RpcResult};
-use engine_reactor::Core;
-use engine_rpc::request::{Name, ScrubBegin};
+use engine_rpc::request::ScrubBegin;
 
-use super::device::{Device, Table};
+use super::device::Table;
 use super::{Mirrors, refuse};
 
 pub(super) async fn begin(app: &App, request: ScrubBegin) -> RpcResult<()> {
@@ -20,20 +19,8 @@ pub(super) async fn begin(app: &App, request: ScrubBegin) -> RpcResult<()> {
         return Err(refuse(format!("position: {} is not allowed: 0 to {size}", request.position)));
     }
     let ScrubBegin { name, scrub, position, bytes_per_s } = request;
-    on_device(app, &mirror, name, move |core, device| device.scrub_begin(core, scrub, position, bytes_per_s)).await
-}
-
-pub(super) async fn end(app: &App, request: Name) -> RpcResult<()> {
-    let mirror = Mirrors::find(app, &request.name)?;
-    on_device(app, &mirror, request.name, |core, device| device.scrub_end(core)).await
-}
-
-async fn on_device(
-    app: &App,
-    mirror: &super::Mirror,
-    name: String,
-    does: impl FnOnce(&Core, &std::rc::Rc<Device>) + Send + 'static,
-) -> RpcResult<()> {
-    let done = app.core().call(mirror.home, move |core| Table::find(core, &name).map(|device| does(core, &device)));
+    let done = app.core().call(mirror.home, move |core| {
+        Table::find(core, &name).map(|device| device.scrub_begin(core, scrub, position, bytes_per_s))
+    });
     done.await.flatten().ok_or_else(|| RpcError::errno(libc::ENODEV))
 }

@@ -125,11 +125,6 @@ impl Device {
         self.count_rebuilds();
     }
 
-    pub fn scrub_end(self: &Rc<Self>, core: &Core) {
-        self.input(core, Input::ScrubEnd);
-        self.count_rebuilds();
-    }
-
     /// Handles the completion of a scrub.
     pub(super) fn scrubbed(&self, core: &Core) {
         let found = self.machine.borrow().status().scrub.pass;
