@@ -136,8 +136,6 @@ pub struct StoreInfo {
     pub total_data_clusters: u64,
     /// Clusters free.
     pub free_clusters: u64,
-    /// Pages of the metadata region. The store is not limited to them.
-    pub total_md_pages: u32,
     /// Metadata pages free. The next checkpoint or load may take or free some of them.
     pub free_md_pages: u32,
     /// Maximum device size in bytes that the store can use in full.

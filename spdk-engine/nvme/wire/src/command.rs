@@ -192,9 +192,6 @@ pub struct Cqe {
 const _: () = assert!(size_of::<Cqe>() == 16);
 
 impl Cqe {
-    /// Bytes on the wire.
-    pub const SIZE: usize = 16;
-
     /// A completion of `cid` with `status`.
     pub fn new(cid: u16, sqhd: u16, status: Status) -> Self {
         Self { cid: cid.into(), sqhd: sqhd.into(), status_field: status.cqe_field().into(), ..Self::default() }

@@ -80,8 +80,6 @@ pub struct ConnectError {
 }
 
 impl ConnectError {
-    /// HOSTID in the data.
-    pub const HOSTID: Self = Self::in_data(0);
     /// CNTLID in the data.
     pub const CNTLID: Self = Self::in_data(16);
     /// SUBNQN in the data.

@@ -169,7 +169,6 @@ impl Store {
             md_page_size: geometry.md_page_size,
             total_data_clusters: capacity.into(),
             free_clusters: state.clusters.free().saturating_sub(state.missing_spare_clusters()).min(capacity).into(),
-            total_md_pages: geometry.md_len,
             free_md_pages: state.pages.free(),
             max_growable_size: geometry.max_growable_size(),
         }

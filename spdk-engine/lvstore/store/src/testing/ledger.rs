@@ -161,11 +161,6 @@ pub struct AtCut {
 }
 
 impl AtCut {
-    /// The state of an idle store.
-    pub fn still(model: &Model) -> Self {
-        Self { candidates: vec![model.clone()], in_flight: Vec::new(), running: None }
-    }
-
     /// Whether a block may be found to hold this, in a candidate state.
     pub fn may_be(&self, model: &Model, vol: VolId, block: u64, found: Tag) -> bool {
         model.cell(vol, block).may_be(found)

@@ -114,11 +114,6 @@ impl World {
         self.numbers.borrow().clone()
     }
 
-    /// The gates.
-    pub fn gates(&self) -> &Gates {
-        &self.gates
-    }
-
     /// The store, if it is loaded.
     ///
     /// # Errors

@@ -51,7 +51,6 @@ fn refused_connects_name_the_field() {
     assert_eq!(ConnectError::SUBNQN.dw0(), 0x10100);
     assert_eq!(ConnectError::CNTLID.dw0(), 0x10010);
     assert_eq!(ConnectError::HOSTNQN.dw0(), 0x10200);
-    assert_eq!(ConnectError::HOSTID.dw0(), 0x10000);
     assert_eq!(ConnectError::SQSIZE.dw0(), 0x2C);
     assert_eq!(ConnectError::QID.dw0(), 0x2A);
     for error in [ConnectError::SUBNQN, ConnectError::SQSIZE] {
