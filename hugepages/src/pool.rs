@@ -11,8 +11,8 @@
 //! - Outstanding buffers keep the region mapped, even after the last `BufPool` is gone.
 //! - Memory of plain pages becomes resident only when a buffer is used (or when the pool is registered with io_uring,
 //!   which pins the whole region). Buffers are handed out last-freed first, so a quiet pool stays small.
-//! - A buffer is not cleared on its way through the pool: it holds what its last user left there. Take it with
-//!   [`BufPool::take_zeroed`], or overwrite it, before its bytes can reach a guest or a peer.
+//! - A buffer is not cleared on its way through the pool: it holds what its last user left there. Overwrite it
+//!   before its bytes can reach a guest or a peer.
 #![allow(unsafe_code)]
 
 use std::fmt;
@@ -190,25 +190,12 @@ impl BufPool {
         Self { inner: Arc::clone(&partitions[index % partitions.len()]), partitions }
     }
 
-    /// Returns a handle to each partition.
-    pub fn partitions(&self) -> impl Iterator<Item = Self> {
-        (0..self.partitions.len()).map(|index| self.partition(index))
-    }
-
     /// Takes a buffer of length `len`, which still has its previous contents. Returns `None` if the class is exhausted
     /// or no class is large enough. Use [`try_take`](Self::try_take) to distinguish the two cases.
     #[must_use]
     #[inline]
     pub fn take(&self, len: usize) -> Option<Buf> {
         self.try_take(len).ok()
-    }
-
-    /// As [`take`](Self::take), with every byte up to `len` set to zero.
-    #[must_use]
-    pub fn take_zeroed(&self, len: usize) -> Option<Buf> {
-        let buf = self.take(len)?;
-        buf.fill(0);
-        Some(buf)
     }
 
     /// As [`take`](Self::take), with the reason when there is none.

@@ -22,7 +22,8 @@ fn reserved_pages_back_a_pool_and_are_given_back() {
     let pool = BufPool::new(PoolConfig { policy, ..PoolConfig::default() }).unwrap();
     assert_eq!(pool.stats().region_kind, RegionKind::Huge(PageSize::MIB_2));
     assert_eq!(pool.region().numa_node(), Some(0));
-    let buf = pool.take_zeroed(4096).unwrap();
+    let buf = pool.take(4096).unwrap();
+    buf.fill(0);
 
     let status = Status::read(&reserver).unwrap();
     let row = status.pools.iter().find(|row| row.pool == POOL).unwrap();

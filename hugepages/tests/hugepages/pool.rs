@@ -39,8 +39,9 @@ fn the_default_pool_works_whatever_pages_the_host_has() {
 #[test]
 fn partitions_share_the_region_but_no_buffers() {
     let pool = BufPool::partitioned(config(1, 1), 3.try_into().unwrap()).unwrap();
+    let partitions = [0, 1, 2].map(|index| pool.partition(index));
     let mut taken: Vec<Buf> =
-        pool.partitions().flat_map(|part| [SMALL, LARGE].map(|len| part.take(len).unwrap())).collect();
+        partitions.iter().flat_map(|part| [SMALL, LARGE].map(|len| part.take(len).unwrap())).collect();
     let mut end = 0;
     for buf in &taken {
         assert!(pool.owns(buf));
@@ -49,7 +50,7 @@ fn partitions_share_the_region_but_no_buffers() {
     }
     assert!(end <= pool.region_iovec().iov_len);
     taken.pop();
-    assert!(pool.partitions().map(|part| part.free(LARGE)).eq([0, 0, 1]));
+    assert!(partitions.iter().map(|part| part.free(LARGE)).eq([0, 0, 1]));
     assert!(pool.take(LARGE).is_none() && pool.partition(5).take(LARGE).is_some());
 }
 
@@ -131,11 +132,10 @@ fn registration_covers_every_buffer_and_no_other() {
 }
 
 #[test]
-fn a_reused_buffer_is_cleared_only_on_request() {
+fn a_reused_buffer_keeps_its_contents() {
     let pool = pool(1, 1);
     pool.take(SMALL).unwrap().fill(0xaa);
     assert_eq!(pool.take(4).unwrap().to_vec(), [0xaa; 4]);
-    assert_eq!(pool.take_zeroed(SMALL).unwrap().to_vec(), vec![0; SMALL]);
 }
 
 #[test]
