@@ -34,6 +34,11 @@ body:
     validations:
       required: true
   - type: textarea
+    id: check
+    attributes:
+      label: Hardware check
+      description: If the problem concerns performance, a drive or the network, run `addax check` and paste its report.
+  - type: textarea
     id: bundle
     attributes:
       label: Support bundle

@@ -8,10 +8,9 @@
 //! *Failures.* A mismatch, an I/O error or a timeout ends the demo with a non-zero exit code. Processes and files are
 //! still removed (`--keep` keeps the files).
 
-use std::collections::BTreeMap;
 use std::fs::{File, Permissions};
 use std::os::unix::fs::{FileExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
@@ -23,7 +22,6 @@ use addax_client::volume::{request_attachment, wait_created};
 use addax_standalone::UpOptions;
 use addax_standalone::data_plane::ClusterOptions;
 use addax_standalone::layout::{Cluster, Layout};
-use addax_standalone::process::Daemon;
 use anyhow::{Context, Result, bail, ensure};
 use blobstore_format::image::{Image, Mode};
 use blobstore_format::read::ReadFn;
@@ -34,22 +32,19 @@ use kube::{Client, ResourceExt};
 use nix::sys::signal::{Signal, kill};
 use serde_json::{Value, json};
 use tokio::process::{Child, Command};
-use tokio::signal::unix::{SignalKind, signal};
 
-use crate::commands::instructions::KeyStore;
 use crate::commands::{api, api_error, volume, wait_until};
 use crate::output::bytes;
+use crate::workload::{self, PausedAgent, Target, WAIT_TIMEOUT, sibling};
 
 const VOLUME: &str = "demo";
 const HOST: &str = "nqn.2026-11.io.addax:host:demo";
 /// Arguments that verify the whole volume with large reads, including blocks that were never written.
-const CHECK: [&str; 4] = ["--phase", "check", "--bs", "64k"];
+const CHECK: &str = "--phase check --bs 64k";
 /// Timeout of each workload phase, with a margin for slow machines.
 const LOAD_DEADLINE: Duration = Duration::from_secs(600);
 /// Maximum number of I/O pauses reported per phase.
 const PAUSES_SHOWN: usize = 4;
-/// Timeout of each wait for a state change.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[derive(Debug, Args)]
 pub struct DemoArgs {
@@ -65,9 +60,6 @@ pub struct DemoArgs {
     #[arg(long)]
     keep: bool,
 }
-
-/// Paths of the host's key files, indexed by Secret entry.
-type KeyFiles = BTreeMap<&'static str, PathBuf>;
 
 /// Prints progress messages with the elapsed time.
 struct Timeline {
@@ -86,12 +78,7 @@ pub async fn run(args: DemoArgs) -> Result<()> {
     let dir = dir.context("cannot create a directory")?.keep();
     let layout = Layout::new(Some(dir.clone()))?;
     let timeline = Timeline { start: Instant::now() };
-    let mut ended = signal(SignalKind::terminate())?;
-    let result = tokio::select! {
-        result = run_scenario(&layout, &args, &timeline) => result,
-        _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted")),
-        _ = ended.recv() => Err(anyhow::anyhow!("terminated by a signal")),
-    };
+    let result = workload::until_signal(Box::pin(run_scenario(&layout, &args, &timeline))).await;
     if result.is_err() {
         show_logs(&layout);
     }
@@ -135,18 +122,11 @@ async fn run_scenario(layout: &Layout, args: &DemoArgs, timeline: &Timeline) -> 
     let node = cluster.nodes[0].name.clone();
     let hosts = HostArgs { host_nqn: vec![HOST.to_owned()], ..HostArgs::default() };
     request_attachment(&client, VOLUME, &node, &hosts).await?;
-    let store = KeyStore::local(layout.dir());
-    let (endpoint, hosts) = volume::wait_attached(&client, VOLUME, &node, &store, WAIT_TIMEOUT).await?;
-    let keys = hosts.first().map(|host| &host.key_files).filter(|files| !files.is_empty());
-    let keys = keys.context("the host's keys were not saved")?;
-    let target = format!("{}:{}", endpoint.traddr, endpoint.trsvcid);
-    timeline.print(format!("attached to {node}, served at {target} with DH-HMAC-CHAP authentication"));
+    let target = Target::wait(&client, VOLUME, &node, HOST, layout.dir().to_owned()).await?;
+    timeline.print(format!("attached to {node}, served at {} with DH-HMAC-CHAP authentication", target.address));
 
-    let log = layout.dir().join("writes.log");
-    let size = args.write.to_string();
-    let write = ["--phase", "write", "--rw", "randrw", "--mix", "30", "--bs", "16k", "--size", &size];
-    let mut load = perf(&target, &endpoint.nqn, keys, &log, &write)?;
-    wait_for_writes(&mut load, &log).await?;
+    let write = format!("--phase write --rw randrw --mix 30 --bs 16k --size {}", args.write);
+    let mut load = target.start_writing(&write).await?;
     under_load(&client, &cluster, layout, &mut load, timeline).await?;
     let report = finish(load, "writes under load").await?;
     print_report(timeline, "written, with reads verified in between", &report);
@@ -155,32 +135,16 @@ async fn run_scenario(layout: &Layout, args: &DemoArgs, timeline: &Timeline) -> 
         "the workload wrote less data than requested"
     );
 
-    wait_healthy(&client).await?;
+    workload::wait_healthy(&client, VOLUME, WAIT_TIMEOUT).await?;
     timeline.print("rebuilt and healthy: all 3 replicas are in sync");
-    let again = perf(&target, &endpoint.nqn, keys, &log, &CHECK)?;
+    let again = target.start(CHECK)?;
     print_report(timeline, "read back", &finish(again, "read-back").await?);
     volume::detach(&client, VOLUME, WAIT_TIMEOUT).await?;
     timeline.print("detached: drained, flushed, recorded as clean");
 
     let copies = copies(&client, layout).await?;
     addax_standalone::down(layout, false, true).await?;
-    check_replicas(layout, &copies, keys, &log, timeline).await
-}
-
-/// Waits until the log of the load grows. The load does not retry its first connections, so no engine is killed earlier.
-async fn wait_for_writes(load: &mut Child, log: &Path) -> Result<()> {
-    let began = Instant::now();
-    let mut first = None;
-    loop {
-        let length = log.metadata().ok().map(|found| found.len());
-        first = first.or(length);
-        if length != first {
-            return Ok(());
-        }
-        ensure_running(load)?;
-        ensure!(began.elapsed() < WAIT_TIMEOUT, "the workload has not written to volume {VOLUME}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    check_replicas(layout, &copies, &target, timeline).await
 }
 
 /// Kills a replica's engine, then the attached node's, while the load runs.
@@ -191,37 +155,23 @@ async fn under_load(
     load: &mut Child,
     timeline: &Timeline,
 ) -> Result<()> {
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    ensure_running(load)?;
     // The agent would restart the engine within the one second that the mirror waits for a lost replica. Pause the
     // agent so that the volume becomes degraded.
-    let [agent, _] = Daemon::of(layout, &cluster.nodes[1].name);
-    let agent = agent.find().context("the agent of node-2 is not running")?;
-    agent.signal(Signal::SIGSTOP);
+    let agent = PausedAgent::of(layout, &cluster.nodes[1].name)?;
     kill_engine(layout, &cluster.nodes[1].name)?;
     timeline.print(
         "kill -9: the engine of node-2, which holds a replica (its agent is paused until the volume is degraded)",
     );
-    let degraded = wait_robustness(client, Robustness::Degraded).await;
-    agent.signal(Signal::SIGCONT);
-    degraded?;
+    wait_robustness(client, Robustness::Degraded).await?;
+    drop(agent);
     timeline.print("degraded: writes continue on the remaining replicas");
     ensure_running(load)?;
-    let before = epoch(client).await?;
+    let before = workload::epoch(client, VOLUME).await?;
     kill_engine(layout, &cluster.nodes[0].name)?;
     timeline.print("kill -9: the engine of node-1, which serves the volume");
-    wait_until(&api::<Volume>(client), VOLUME, WAIT_TIMEOUT, "reopened", |found| {
-        let config = found?.status.as_ref()?.config.as_ref()?;
-        (config.epoch > before).then_some(())
-    })
-    .await?;
+    workload::wait_reopened(client, VOLUME, before).await?;
     timeline.print("reopened with a new epoch; the other replicas are being rebuilt");
     Ok(())
-}
-
-async fn epoch(client: &Client) -> Result<u64> {
-    let volume = api::<Volume>(client).get(VOLUME).await.map_err(api_error)?;
-    Ok(volume.status.and_then(|s| s.config).map(|c| c.epoch).unwrap_or_default())
 }
 
 fn ensure_running(load: &mut Child) -> Result<()> {
@@ -232,10 +182,8 @@ fn ensure_running(load: &mut Child) -> Result<()> {
 }
 
 fn kill_engine(layout: &Layout, node: &str) -> Result<()> {
-    let socket = layout.engine_socket(node);
-    let pids = addax_standalone::processes_with_argument(&socket.to_string_lossy());
-    ensure!(pids.len() == 1, "expected one engine process, found {} on {node}", pids.len());
-    kill(pids[0], Signal::SIGKILL).with_context(|| format!("cannot kill the engine of {node}"))
+    kill(workload::data_plane(layout, node)?, Signal::SIGKILL)
+        .with_context(|| format!("cannot kill the engine of {node}"))
 }
 
 async fn wait_robustness(client: &Client, wanted: Robustness) -> Result<()> {
@@ -246,48 +194,8 @@ async fn wait_robustness(client: &Client, wanted: Robustness) -> Result<()> {
     .await
 }
 
-async fn wait_healthy(client: &Client) -> Result<()> {
-    wait_until(&api::<Volume>(client), VOLUME, WAIT_TIMEOUT, "healthy", |found| {
-        let volume = found?;
-        let config = volume.status.as_ref()?.config.as_ref()?;
-        (volume::is_healthy(volume) && config.in_sync.len() == 3).then_some(())
-    })
-    .await
-}
-
-fn sibling(name: &str) -> Result<PathBuf> {
-    let path = std::env::current_exe()?.with_file_name(name);
-    ensure!(path.exists(), "{} is missing: build all binaries of the workspace", path.display());
-    Ok(path)
-}
-
-fn perf(target: &str, nqn: &str, keys: &KeyFiles, log: &Path, more: &[&str]) -> Result<Child> {
-    let child = Command::new(sibling("addax-perf")?)
-        .args(["verify", "--target", target, "--nqn", nqn, "--host-nqn", HOST, "--expect-volume", VOLUME])
-        .arg("--dhchap-secret-file")
-        .arg(&keys[ENTRY_DHCHAP])
-        .arg("--dhchap-ctrl-secret-file")
-        .arg(&keys[ENTRY_DHCHAP_CTRLR])
-        .arg("--log")
-        .arg(log)
-        .args(["--quiet", "-o", "json"])
-        .args(more)
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .kill_on_drop(true)
-        .spawn()
-        .context("cannot start addax-perf")?;
-    Ok(child)
-}
-
 async fn finish(child: Child, what: &str) -> Result<Value> {
-    let output = tokio::time::timeout(LOAD_DEADLINE, child.wait_with_output()).await;
-    let output = output.with_context(|| format!("{what}: timed out after {} s", LOAD_DEADLINE.as_secs()))??;
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    if !output.status.success() {
-        bail!("{what} failed ({}):\n{text}", output.status);
-    }
-    serde_json::from_str(&text).with_context(|| format!("{what}: the report is not JSON:\n{text}"))
+    workload::finish(child, LOAD_DEADLINE).await.with_context(|| what.to_owned())
 }
 
 fn print_report(timeline: &Timeline, what: &str, report: &Value) {
@@ -313,13 +221,7 @@ async fn copies(client: &Client, layout: &Layout) -> Result<Vec<Copy>> {
 }
 
 /// Compares the replicas byte by byte, then serves and verifies each one separately.
-async fn check_replicas(
-    layout: &Layout,
-    copies: &[Copy],
-    keys: &KeyFiles,
-    log: &Path,
-    timeline: &Timeline,
-) -> Result<()> {
+async fn check_replicas(layout: &Layout, copies: &[Copy], target: &Target, timeline: &Timeline) -> Result<()> {
     let images = copies.iter().map(open_image).collect::<Result<Vec<_>>>()?;
     for (copy, image) in copies.iter().zip(&images).skip(1) {
         ensure!(equal(&copies[0].name, &images[0], &copy.name, image)?, "{} and {} differ", copies[0].name, copy.name);
@@ -331,7 +233,7 @@ async fn check_replicas(
     };
     let config = layout.dir().join("replicas.json");
     let stores: Vec<String> = images.iter().map(|image| image.names.name.clone()).collect();
-    std::fs::write(&config, serve_config(copies, &stores, keys, port).to_string())?;
+    std::fs::write(&config, serve_config(copies, &stores, target, port).to_string())?;
     let mut engine = Command::new(sibling("addax-engine")?)
         .arg("-r")
         .arg(layout.run().join("replicas.sock"))
@@ -341,12 +243,12 @@ async fn check_replicas(
         .kill_on_drop(true)
         .spawn()
         .context("cannot start addax-engine")?;
-    let checked = check_each(copies, keys, log, port, timeline).await;
+    let checked = check_each(copies, target, port, timeline).await;
     let _ = engine.kill().await;
     checked
 }
 
-async fn check_each(copies: &[Copy], keys: &KeyFiles, log: &Path, port: u16, timeline: &Timeline) -> Result<()> {
+async fn check_each(copies: &[Copy], target: &Target, port: u16, timeline: &Timeline) -> Result<()> {
     let until = Instant::now() + Duration::from_secs(10);
     while std::net::TcpStream::connect(("127.0.0.1", port)).is_err() {
         ensure!(Instant::now() < until, "timed out waiting for addax-engine to serve the replicas");
@@ -354,16 +256,17 @@ async fn check_each(copies: &[Copy], keys: &KeyFiles, log: &Path, port: u16, tim
     }
     for Copy { name, .. } in copies {
         let nqn = addax_api::nqn::replica_nqn(name);
-        let report = finish(perf(&format!("127.0.0.1:{port}"), &nqn, keys, log, &CHECK)?, name).await?;
+        let replica = Target { address: format!("127.0.0.1:{port}"), nqn, ..target.clone() };
+        let report = finish(replica.start(CHECK)?, name).await?;
         print_report(timeline, &format!("{name}, read separately"), &report);
     }
     Ok(())
 }
 
 /// Returns an engine configuration that exports each replica's lvol through its own subsystem.
-fn serve_config(copies: &[Copy], stores: &[String], keys: &KeyFiles, port: u16) -> Value {
+fn serve_config(copies: &[Copy], stores: &[String], target: &Target, port: u16) -> Value {
     let add_key = |(name, path)| json!({ "method": "keyring_file_add_key", "params": { "name": name, "path": path } });
-    let keyring: Vec<Value> = keys.iter().map(add_key).collect();
+    let keyring: Vec<Value> = target.keys.iter().map(add_key).collect();
     let mut bdevs = Vec::new();
     let mut nvmf = vec![json!({ "method": "nvmf_create_transport", "params": { "trtype": "TCP" } })];
     for (Copy { name, disk }, store) in copies.iter().zip(stores) {

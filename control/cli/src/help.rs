@@ -68,6 +68,7 @@ const ROOT: &[Group] = &[
         "Troubleshooting",
         &[
             ("doctor", "Check whether this machine meets the requirements"),
+            ("check", "Test the cluster and its hardware with scratch volumes"),
             ("events", "List recent events"),
             ("top", "Show live I/O statistics of volumes"),
             ("orphan", "Manage data that belongs to no replica"),

@@ -23,6 +23,7 @@ mod support_bundle;
 mod telemetry;
 mod ui;
 mod watch;
+mod workload;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -269,6 +270,16 @@ enum Command {
      with 0 otherwise, even if there are warnings."
     )]
     Doctor(addax_diagnostics::doctor::DoctorArgs),
+    /// Test a running cluster and its hardware with scratch volumes, and print a report.
+    ///
+    /// The command verifies and measures I/O on every disk and on a replicated volume, which it also moves. It uses only
+    /// space that no volume, snapshot or trash needs, but its I/O competes with that of other volumes. Run it as an
+    /// administrator, on a machine that has addax-perf and reaches the NVMe/TCP ports of all nodes.
+    #[command(
+        after_help = "Example: addax check --kill > report.md\n\nExits with 0 if the check has passed, with 3 if a step has \
+         failed, with 4 if data was wrong, and with 1 if the check could not run."
+    )]
+    Check(commands::check::CheckArgs),
     /// Collect objects, events, logs and data-plane state into an archive. Secrets are not included.
     ///
     /// Components that do not respond are skipped and listed in the output. With --kubeconfig, node data is collected
@@ -529,6 +540,7 @@ async fn run(cli: Cli) -> Result<()> {
         Command::Uninstall(args) => commands::uninstall::run(&cx.await?, &args).await,
         Command::Hugepages { command } => commands::hugepages::run(command, options.output),
         Command::Doctor(args) => doctor::run(&args, options.output),
+        Command::Check(args) => Box::pin(commands::check::run(options, args)).await,
         Command::SupportBundle { file } => support_bundle::run(options, file).await,
         Command::Demo(args) => demo::run(args).await,
         Command::Completions { shell } => completion::print_script(shell),

@@ -6,6 +6,7 @@ mod agent;
 pub mod backing_image;
 #[cfg(feature = "full")]
 pub mod backup;
+pub mod check;
 mod clone;
 pub mod cluster_deletion;
 pub mod connect;

@@ -8,6 +8,7 @@ mod backup_data;
 mod backups;
 mod bad_input;
 mod chains;
+mod check;
 mod cli;
 mod clone;
 mod compatibility;
