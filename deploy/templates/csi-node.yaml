@@ -85,6 +85,16 @@ spec:
             - { name: run, mountPath: /tmp }
             - { name: initiator, mountPath: /run/addax-initiator }
             - { name: shares, mountPath: /run/addax/shares, mountPropagation: Bidirectional }
+        # Thaws a file system that the driver has left frozen. It has its own container, because a container is killed as a whole.
+        - name: freeze-guard
+          {{- include "addax.image" (list . "addax-node") | nindent 10 }}
+          args: [freeze-guard, "{{ .Values.stateDir }}/csi"]
+          securityContext: { privileged: true, runAsUser: 0, readOnlyRootFilesystem: true }
+          resources: {{ toJson .Values.csi.resources }}
+          volumeMounts:
+            - { name: kubelet, mountPath: {{ quote .Values.kubeletDir }}, mountPropagation: HostToContainer }
+            - { name: state, mountPath: {{ quote .Values.stateDir }} }
+            - { name: shares, mountPath: /run/addax/shares, mountPropagation: HostToContainer }
         {{- include "addax.sidecar" (list . "registrar" (printf "--kubelet-registration-path=%s/csi.sock" $plugin) "--timeout=30s") | nindent 8 }}
           # Runs as root, without capabilities, because root owns the sockets and their directories.
           securityContext: &bare-root

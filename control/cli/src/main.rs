@@ -305,6 +305,15 @@ enum Command {
         /// Existing directory for the pages.
         directory: PathBuf,
     },
+    /// Thaw the file systems that a killed or hung daemon has left frozen. The chart and `addax connect --follow` run this command.
+    #[command(hide = true)]
+    FreezeGuard {
+        /// State directory of the daemon.
+        state_dir: PathBuf,
+        /// Stop at the end of the standard input, instead of on SIGTERM. In both cases, the current freezes end first.
+        #[arg(long)]
+        until_end_of_input: bool,
+    },
     /// Run the embedded API server of a local cluster.
     #[command(after_help = "Example: addax apiserver --dir /var/lib/addax")]
     Apiserver,
@@ -400,6 +409,7 @@ fn main() -> ExitCode {
         Command::Agent(_) => Some("addax-agent"),
         Command::Manager { .. } => Some("addax-manager"),
         Command::Connect(ref args) if args.follow => Some("addax-connect"),
+        Command::FreezeGuard { .. } => Some("addax-freeze-guard"),
         Command::VolumePlugin(_) => Some("addax-volume-plugin"),
         Command::Ui(ref args) if args.is_server() => Some("addax-ui"),
         Command::Full(ref command) => command.service(),
@@ -547,6 +557,9 @@ async fn run(cli: Cli) -> Result<()> {
         Command::ManPages { directory } => clap_mangen::generate_to(definition(), &directory)
             .map_err(|error| anyhow::anyhow!("cannot write the man pages to {}: {error}", directory.display())),
         Command::Full(command) => full::run(options, command).await,
+        Command::FreezeGuard { state_dir, until_end_of_input } => {
+            serve::freeze_guard(&state_dir, until_end_of_input).await
+        }
         Command::Apiserver => serve::apiserver(&layout?).await,
         Command::Agent(AgentArgs { supervise: true, .. }) => restart::supervise_agent().await,
         Command::Agent(args) => serve::agent(&layout?, &args.node, kubeconfig, args.data_plane).await,

@@ -168,6 +168,20 @@ pub async fn client_of_pod(kubeconfig: Option<&Path>) -> Result<kube::Client> {
     }
 }
 
+/// Runs `addax freeze-guard`.
+pub async fn freeze_guard(state: &Path, until_end_of_input: bool) -> Result<()> {
+    use addax_host::linux::freeze_guard::run;
+    if until_end_of_input {
+        // SIGTERM ends this guard at once, because systemd restarts the follower only after all processes of its service have exited.
+        let reader = std::thread::spawn(|| std::io::copy(&mut std::io::stdin(), &mut std::io::sink()));
+        run(state, || reader.is_finished()).await;
+    } else {
+        let shutdown = on_signals()?;
+        run(state, || shutdown.is_cancelled()).await;
+    }
+    Ok(())
+}
+
 /// Returns a token that is cancelled by SIGTERM or SIGINT.
 pub fn on_signals() -> Result<CancellationToken> {
     let token = CancellationToken::new();

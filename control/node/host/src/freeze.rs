@@ -1,8 +1,10 @@
 //! The host's side of [`addax_api::freeze`], which the CSI node plugin and the follower of a plain host share.
 //!
 //! *Invariant.* A freeze ends after [`LIMIT`], even without the API server. It is recorded before it begins, so that a restarted
-//! daemon thaws the file system.
+//! daemon or the [guard](crate::linux::freeze_guard) thaws the file system. A freeze that anybody else has ended fails.
 
+use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -12,10 +14,13 @@ use kube::Api;
 use kube::api::{Patch, PatchParams};
 
 use crate::cluster::ask;
+use crate::host::{Change, Host};
+use crate::steps::done;
 use crate::{Error, Result};
 
 /// Interval at which a host with a frozen file system checks whether the snapshot was taken.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const THAWED_EARLY: &str = "another program thawed the file system during the snapshot";
 
 /// The mounted file systems of a host. All functions block, and do nothing for a volume that is not mounted.
 pub trait Freezer: Send + Sync {
@@ -23,8 +28,20 @@ pub trait Freezer: Send + Sync {
     fn sync(&self, volume: &str) -> Result<()>;
     /// Freezes the volume's file system. Returns true if another program has already frozen it.
     fn freeze(&self, volume: &str) -> Result<bool>;
-    /// Thaws the volume's file system, if this process or an earlier one has frozen it.
-    fn thaw(&self, volume: &str) -> Result<()>;
+    /// Thaws the volume's file system, if this process or an earlier one has frozen it. Returns true if that freeze had already
+    /// ended.
+    fn thaw(&self, volume: &str) -> Result<bool>;
+}
+
+/// Thaws the file system at a path, and returns whether it was frozen.
+pub(crate) fn thaw_at(host: &dyn Host, path: &Path, may_wait: bool) -> io::Result<bool> {
+    let change = Change::Thaw { path, may_wait };
+    let was_frozen = match host.apply(change) {
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => false,
+        result => result.map(|()| true)?,
+    };
+    done(&change);
+    Ok(was_frozen)
 }
 
 /// Flushes a file system until one flush takes less than `limit`. A freeze blocks the writers during its own flush, which cannot
@@ -69,7 +86,9 @@ impl Request {
             Step::Sync => self.blocking(freezer, |freezer, volume| freezer.sync(volume)).await,
             Step::Freeze => {
                 let held = self.hold(freezer).await;
-                self.blocking(freezer, |freezer, volume| freezer.thaw(volume)).await.and(held)
+                let had_ended = self.blocking(freezer, |freezer, volume| freezer.thaw(volume)).await?;
+                held?;
+                if had_ended { Err(Error::aborted(THAWED_EARLY)) } else { Ok(()) }
             }
             Step::Thaw => Err(Error::aborted("the host's daemon restarted and thawed the file system")),
         }
@@ -110,7 +129,7 @@ impl Request {
             // Only another attempt to freeze shows whether a file system is still frozen.
             self.blocking(freezer, prepare).await?;
             if !self.blocking(freezer, |freezer, volume| freezer.freeze(volume)).await? {
-                return Err(Error::aborted("another program thawed the file system during the snapshot"));
+                return Err(Error::aborted(THAWED_EARLY));
             }
         }
         Ok(())

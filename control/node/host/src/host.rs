@@ -282,7 +282,8 @@ pub enum Change<'a> {
     Sync { path: &'a Path },
     /// Flushes a file system and blocks its writers. Fails with `ResourceBusy` if it is already frozen.
     Freeze { path: &'a Path },
-    /// Unblocks the writers, if the file system is frozen. Unless it `may_wait` for the device, this times out soon.
+    /// Unblocks the writers. Fails with `InvalidInput` if the file system is not frozen. Unless it `may_wait` for the device, this
+    /// times out soon.
     Thaw { path: &'a Path, may_wait: bool },
 }
 

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::Access;
 use crate::connection::plan::{AdmissionStep, Obstacle};
 use crate::connection::{Connector, Request};
-use crate::freeze::Freezer;
+use crate::freeze::{Freezer, thaw_at};
 use crate::host::{Change, Device, FileChange, Host, HostKeys, Key};
 use crate::linux::{Linux, kernel};
 use crate::record::file;
@@ -113,7 +113,7 @@ impl PlainHost {
     fn thaw_lost(&self, volume: &str) {
         if self.connector(volume).connections().is_ok_and(|own| !own.is_empty())
             && let Ok(Some(path)) = self.host.mount_point(volume)
-            && let Err(error) = self.host.apply(Change::Thaw { path: &path, may_wait: false })
+            && let Err(error) = thaw_at(&*self.host, &path, false)
         {
             tracing::warn!(volume, %error, "cannot thaw the file system");
         }
@@ -264,14 +264,13 @@ impl Freezer for PlainHost {
         }
     }
 
-    fn thaw(&self, volume: &str) -> Result<()> {
+    fn thaw(&self, volume: &str) -> Result<bool> {
         let marker = freeze_marker(&self.state, volume);
         if !marker.exists() {
-            return Ok(());
+            return Ok(false);
         }
-        if let Some(path) = self.host.mount_point(volume)? {
-            self.host.apply(Change::Thaw { path: &path, may_wait: true })?;
-        }
-        Ok(FileChange::Remove(&marker).apply()?)
+        let was_frozen = self.host.mount_point(volume)?.map_or(Ok(false), |path| thaw_at(&*self.host, &path, true))?;
+        FileChange::Remove(&marker).apply()?;
+        Ok(!was_frozen)
     }
 }

@@ -21,7 +21,7 @@ use crate::capability::VolumeAccess;
 use crate::cluster::Cluster;
 use crate::content::{Content, Format, SIGNATURES};
 use crate::format_marker::FormatMarker;
-use crate::freeze::Freezer;
+use crate::freeze::{Freezer, thaw_at};
 use crate::host::{Change, Device, FileChange, Host, Key, Mounted, Unit, VolumeUsage};
 use crate::mounter::{Markers, Mounter, apply, grow_mounted, resized_mapping};
 use crate::record::{self, Record};
@@ -566,11 +566,10 @@ impl Freezer for Steps {
         }
     }
 
-    fn thaw(&self, volume: &str) -> Result<()> {
-        let Some(record) = self.load(volume)?.filter(|record| record.frozen) else { return Ok(()) };
-        if self.host.mounted(&record.path)?.is_some() {
-            self.change(Change::Thaw { path: &record.path, may_wait: true })?;
-        }
-        self.save_if_writable(volume, &Record { frozen: false, ..record })
+    fn thaw(&self, volume: &str) -> Result<bool> {
+        let Some(record) = self.load(volume)?.filter(|record| record.frozen) else { return Ok(false) };
+        let was_frozen = self.host.mounted(&record.path)?.is_some() && thaw_at(&*self.host, &record.path, true)?;
+        self.save_if_writable(volume, &Record { frozen: false, ..record })?;
+        Ok(!was_frozen)
     }
 }

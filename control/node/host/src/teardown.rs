@@ -8,6 +8,7 @@
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
+use crate::freeze::thaw_at;
 use crate::host::{Change, FileChange};
 use crate::record::{self, Record};
 use crate::steps::{Steps, done, mapping_name};
@@ -43,9 +44,9 @@ impl Steps {
     pub(crate) fn thaw_unused(&self, path: &Path, may_wait: bool) -> Result<()> {
         if self.host.mounted(path)?.is_some_and(|found| found.file_system.is_some())
             && path.is_dir()
-            && let Err(error) = self.change(Change::Thaw { path, may_wait })
+            && let Err(error) = thaw_at(&*self.host, path, may_wait)
         {
-            tracing::warn!("cannot thaw a file system: {}", error.message());
+            tracing::warn!("cannot thaw a file system: {error}");
         }
         Ok(())
     }

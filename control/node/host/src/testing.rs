@@ -485,7 +485,7 @@ impl Host for Machine {
             Change::Thaw { path, .. } => {
                 let device = state.mounts.get(path).ok_or_else(missing)?.device;
                 if !state.frozen.contains(&device) {
-                    return Ok(());
+                    return Err(io::ErrorKind::InvalidInput.into());
                 }
                 state.frozen.retain(|other| *other != device);
             }

@@ -473,6 +473,17 @@ fn a_file_system_frozen_by_a_crashed_plugin_is_thawed() {
 }
 
 #[test]
+fn a_freeze_that_another_process_has_ended_is_noticed() {
+    let scene = Scene::new(false, false);
+    scene.calls(&[Call::Stage]);
+    for is_ended in [true, false] {
+        scene.steps.freeze("v").unwrap();
+        scene.machine.state().frozen.retain(|_| !is_ended);
+        assert_eq!(scene.steps.thaw("v").unwrap(), is_ended);
+    }
+}
+
+#[test]
 fn a_block_volume_is_staged_as_ciphertext_only_if_the_workload_has_encrypted_it() {
     for is_encrypted in [None, Some(true), Some(false)] {
         let scene = Scene::new(true, false);

@@ -6,6 +6,7 @@
 //! *Failures.* Errors include the command line and its output. Every command has a timeout.
 
 mod fabrics;
+pub mod freeze_guard;
 mod group;
 pub mod kernel;
 mod local;
@@ -63,6 +64,8 @@ pub struct Linux {
     fabrics: fabrics::Fabrics,
     /// Directory in which version 0.2 has recorded the volume of each NBD device, because the kernel does not.
     claims: PathBuf,
+    /// Directory in which freezes are recorded for the [guard](freeze_guard).
+    state: PathBuf,
     runtime: Handle,
 }
 
@@ -140,7 +143,12 @@ impl Linux {
     }
 
     pub(crate) fn with_nqn(nqn: String, state: &Path) -> Self {
-        Self { fabrics: fabrics::Fabrics::new(nqn, state), claims: state.join("nbd"), runtime: Handle::current() }
+        Self {
+            fabrics: fabrics::Fabrics::new(nqn, state),
+            claims: state.join("nbd"),
+            state: state.to_owned(),
+            runtime: Handle::current(),
+        }
     }
 
     /// Loads kernel modules and selects the first frontend in `allowed` that works. NVMe/TCP works through the
@@ -379,19 +387,8 @@ impl Host for Linux {
             Change::Sync { path } => File::open(path)
                 .and_then(|root| nix::unistd::syncfs(root).map_err(io::Error::from))
                 .map_err(about(path)),
-            Change::Freeze { path } => {
-                let was_frozen = |_, said: &str| said.contains("resource busy");
-                match self.program("fsfreeze").arg("--freeze").arg(path).ends(was_frozen)? {
-                    0 => Ok(()),
-                    _ => Err(io::ErrorKind::ResourceBusy.into()),
-                }
-            }
-            Change::Thaw { path, may_wait } => {
-                let was_not_frozen = |_, said: &str| said.contains("Invalid argument");
-                let thaw = self.program("fsfreeze").arg("--unfreeze").arg(path);
-                let thaw = if may_wait { thaw } else { thaw.timeout(THAW_TIMEOUT) };
-                thaw.ends(was_not_frozen).map(drop)
-            }
+            Change::Freeze { path } => self.freeze(path),
+            Change::Thaw { path, may_wait } => self.thaw(path, may_wait),
         }
     }
 

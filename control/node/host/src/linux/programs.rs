@@ -82,6 +82,12 @@ impl<'a> Program<'a> {
         Ok(self)
     }
 
+    /// Hands a locked file over to the command, which holds the lock until it exits, even if this process dies first.
+    pub fn holding(mut self, lock: File) -> Self {
+        self.command.stdin(lock);
+        self
+    }
+
     pub fn run(self) -> io::Result<()> {
         self.ends(|_, _| false).map(drop)
     }
@@ -99,6 +105,8 @@ impl<'a> Program<'a> {
     /// Runs the command. Returns `None` if it times out.
     async fn output(&mut self) -> io::Result<Option<Output>> {
         let child = self.command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+        // This closes the file of `holding` in this process.
+        self.command.stdin(Stdio::null());
         let counters = format!("/proc/{}/io", child.id().unwrap_or_default());
         let mut output = std::pin::pin!(child.wait_with_output());
         let mut result = tokio::time::timeout(self.timeout.unwrap_or(LONG), &mut output).await.ok();

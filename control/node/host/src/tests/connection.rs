@@ -340,8 +340,11 @@ fn a_plain_host_thaws_the_freeze_of_an_earlier_follower_but_not_that_of_another_
     machine.state().mounts.insert("/mnt".into(), mounted);
     assert!(!caller.host().freeze("v").unwrap());
     assert_eq!(machine.state().frozen, [device]);
-    caller.host().thaw("v").unwrap();
+    assert!(!caller.host().thaw("v").unwrap());
     assert!(machine.state().frozen.is_empty());
+    caller.host().freeze("v").unwrap();
+    machine.state().frozen.clear();
+    assert!(caller.host().thaw("v").unwrap(), "an early thaw is noticed");
     machine.state().frozen.push(device);
     assert!(caller.host().freeze("v").unwrap());
     caller.host().thaw("v").unwrap();

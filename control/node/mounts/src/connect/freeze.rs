@@ -2,17 +2,20 @@
 //!
 //! *Invariants.* A volume has at most one such task. It takes no lock, so a blocked flush never delays the failover that ends it.
 //!
-//! *Failures.* A freeze that an earlier follower or a failed thaw has left is ended without the API server.
+//! *Failures.* A freeze that an earlier follower or a failed thaw has left is ended without the API server. A guard
+//! process ends the freeze of a follower that is killed or hangs.
 
+use std::process::Stdio;
 use std::sync::Arc;
 
-use addax_api::freeze::{self, Response};
+use addax_api::freeze::{self, Response, Step};
 use addax_api::{ResourceExt, Volume};
 use addax_client::api;
 use addax_host::freeze::{Freezer, Request};
 use addax_host::plain_host::{PlainHost, end_freezes, freeze_marker};
 use anyhow::Result;
 use kube::Client;
+use tokio::process::{Child, Command};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio_util::sync::CancellationToken;
 
@@ -64,6 +67,14 @@ impl Responder {
     }
 }
 
+/// Starts [`addax_host::linux::freeze_guard`]. It exits when the result is dropped or this process dies, and no freeze is left.
+fn start_guard(state: &HostState) -> std::io::Result<Child> {
+    // This path works even after an upgrade has replaced the executable.
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0("addax").args(["freeze-guard", "--until-end-of-input"]).arg(&state.state_dir);
+    command.process_group(0).stdin(Stdio::piped()).spawn()
+}
+
 async fn respond(state: &HostState, volume: &str, request: Option<Request>) -> Result<()> {
     let host = Arc::new(PlainHost::new(state.nqn()?, &state.state_dir));
     let local = host.clone();
@@ -75,7 +86,15 @@ async fn respond(state: &HostState, volume: &str, request: Option<Request>) -> R
     let is_mounted = mount_point.await??.is_some();
     let freezer: Arc<dyn Freezer> = host;
     match request {
-        Some(request) if is_mounted => Ok(request.finish(request.perform(&freezer).await).await?),
+        Some(request) if is_mounted => {
+            let result = match (request.step == Step::Freeze).then(|| start_guard(state)).transpose() {
+                Ok(_guard) => request.perform(&freezer).await,
+                Err(error) => {
+                    Err(addax_host::Error::internal(format!("cannot start the guard of the freeze: {error}")))
+                }
+            };
+            Ok(request.finish(result).await?)
+        }
         Some(request) => Ok(request.respond(request.step, Response::Unmounted).await?),
         None => Ok(()),
     }
