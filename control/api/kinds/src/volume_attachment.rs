@@ -56,11 +56,15 @@ pub struct VolumeAttachmentSpec {
     #[schemars(extend("maxProperties" = 128))]
     pub devices: BTreeMap<String, ContentsVersion>,
 
-    /// Why the mount of a node fails I/O until its pods restart, by the name of the node. The CSI node plugin sets it.
+    /// Why a mount fails I/O until it is mounted again. The CSI node plugin sets the entry with the name of its node, and a
+    /// plain host sets the entry with its NQN.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 128))]
     pub mount_failures: BTreeMap<String, String>,
 }
+
+/// Maximum length of an entry of `mountFailures` that is accepted from a client or shown.
+pub const MOUNT_FAILURE_MAX: usize = 256;
 
 impl VolumeAttachmentSpec {
     /// Whether the host may still have a block device from before a revert, a restore or a forced open.

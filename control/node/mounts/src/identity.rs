@@ -186,6 +186,9 @@ pub(crate) async fn leave(client: &Client, volume: &str, machine: &Machine) -> R
             "another machine with this host's identity has attached volume {volume}"
         );
         let mut patch = json!({"spec": {"devices": {host: null}}});
+        if current.mount_failures.contains_key(host) {
+            patch["spec"]["mountFailures"] = json!({host: null});
+        }
         is_alone = tickets::hosts(current) == [host];
         if is_alone {
             patch["spec"]["tickets"] = json!({TICKET_CLI: null});

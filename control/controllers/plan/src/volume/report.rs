@@ -12,7 +12,7 @@ use addax_api::volume::{
     CONDITION_DELETION_BLOCKED, CONDITION_REBUILDING, CONDITION_REDUNDANT, CONDITION_REMOVAL_PENDING,
     CONDITION_SCHEDULED, CONDITION_SNAPSHOTS_MISSING, CONDITION_USABLE, DisplaySizes, Robustness, VolumeConfig,
 };
-use addax_api::volume_attachment::TICKET_CSI_PREFIX;
+use addax_api::volume_attachment::{MOUNT_FAILURE_MAX, TICKET_CSI_PREFIX};
 use addax_api::{ConditionStatus, InstanceState, Replica, ResourceExt, condition};
 
 use super::{Pass, attach, serving};
@@ -69,12 +69,15 @@ pub(super) fn health(pass: &mut Pass<'_>, config: &VolumeConfig) {
     status.display = Some(Box::new(DisplaySizes { size: quantity(config.size), used: quantity(status.used_bytes) }));
 }
 
-/// Why a node to which the volume is published cannot use its mount: a reason and a message.
+/// Why a node to which the volume is published, or an allowed plain host, cannot use its mount: a reason and a message.
 fn mount_failure(pass: &Pass<'_>) -> Option<(&'static str, String)> {
     let spec = &pass.observed.attachments.get(pass.name)?.spec;
     let is_published = |node: &str| spec.tickets.contains_key(&format!("{TICKET_CSI_PREFIX}{node}"));
-    let (node, why) = spec.mount_failures.iter().find(|(node, _)| is_published(node))?;
-    Some((REASON_MOUNT_FAILED, format!("on node {node}, {}", why.chars().take(256).collect::<String>())))
+    let is_allowed = |host: &String| spec.tickets.values().any(|ticket| ticket.parameters.allowed_hosts.contains(host));
+    let (name, why) = spec.mount_failures.iter().find(|(name, _)| is_published(name) || is_allowed(name))?;
+    let kind = if is_published(name) { "node" } else { "host" };
+    let why: String = why.chars().filter(|one| !one.is_control()).take(MOUNT_FAILURE_MAX).collect();
+    Some((REASON_MOUNT_FAILED, format!("on {kind} {name}, {why}")))
 }
 
 /// The readable in-sync replicas, without those that the engine has lost because of their disk or the network. A

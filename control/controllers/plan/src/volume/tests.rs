@@ -788,3 +788,19 @@ fn a_new_replica_needs_space_for_the_data_that_its_snapshots_inherit() {
     seen.edit::<Replica>("a", |replica| replica.status.get_or_insert_default().retained_bytes = 30 * KIB);
     assert_eq!(needed(&seen), 32 * KIB);
 }
+
+#[test]
+fn rule_42_the_failed_mount_of_a_plain_host_counts_while_that_host_is_allowed() {
+    for (allowed, is_reported) in [("nqn.h", true), ("nqn.other", false)] {
+        let mut seen = attached();
+        seen.edit("v", |object: &mut VolumeAttachment| {
+            let ticket = serde_json::json!({"type": "api", "nodeID": "n1", "parameters": {"allowedHosts": [allowed]}});
+            object.spec.tickets.insert("cli".to_owned(), serde_json::from_value(ticket).unwrap());
+            object.spec.mount_failures.insert("nqn.h".to_owned(), "it has failed".to_owned());
+        });
+        let (_, after) = step(seen, 0);
+        let conditions = status(&after).conditions;
+        let found = condition::get(&conditions, addax_api::volume::CONDITION_USABLE);
+        assert_eq!(found.map(|found| found.message.as_str()), is_reported.then_some("on host nqn.h, it has failed"));
+    }
+}

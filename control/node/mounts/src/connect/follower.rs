@@ -42,7 +42,8 @@ pub async fn follow(state: HostState, is_temporary: bool, shutdown: Cancellation
     loop {
         tasks.retain(|_, task| !task.is_finished());
         for volume in state.volumes() {
-            let start = |volume: &String| tokio::spawn(follow_volume(state.clone(), volume.clone(), shutdown.clone()));
+            let start =
+                |volume: &String| tokio::spawn(follow_and_report(state.clone(), volume.clone(), shutdown.clone()));
             tasks.entry(volume).or_insert_with_key(start);
         }
         if shutdown.run_until_cancelled(sleep(POLL_INTERVAL)).await.is_none()
@@ -123,6 +124,14 @@ async fn wait_for_identity(state: &HostState, name: &str) -> Result<()> {
         sleep(POLL_INTERVAL).await;
     }
     Ok(())
+}
+
+/// Runs [`follow_volume`], and meanwhile reports the failures of the volume's mount.
+async fn follow_and_report(state: HostState, name: String, shutdown: CancellationToken) {
+    tokio::select! {
+        () = follow_volume(state.clone(), name.clone(), shutdown) => {}
+        () = mount::health::follow(&state, &name) => {}
+    }
 }
 
 /// Follows one volume until its record is deleted, and logs each change of its state.

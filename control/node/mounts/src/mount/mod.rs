@@ -18,6 +18,7 @@
 mod callers;
 mod follower;
 mod force;
+pub(crate) mod health;
 pub mod launch;
 pub mod list;
 pub mod plugin;

@@ -3,7 +3,7 @@
 //! | Kind | Rights |
 //! |---|---|
 //! | Volume, Engine | Reads those of its granted volumes. Lists and watches are filtered. It also writes a Volume's formatting marker, and its response to a freeze request. |
-//! | VolumeAttachment | Reads as above. It writes its own ticket and its own entry in `devices`, and takes a volume over (ADR 70). |
+//! | VolumeAttachment | Reads as above. It writes its own ticket and its own entries in `devices` and `mountFailures`, and takes a volume over (ADR 70). |
 //! | Secret | Reads those of its grants, by name. |
 //! | Node | Reads the part that it needs to choose a node. |
 //!
@@ -19,7 +19,9 @@ use addax_api::name::{engine_name, volume_of_replica};
 use addax_api::node::{DiskStatus, NodeStatus};
 use addax_api::readmission::{PLACEHOLDER_PREFIX, replace_host};
 use addax_api::volume::ANNOTATION_FORMATTING;
-use addax_api::volume_attachment::{TICKET_CLI, Ticket, TicketParameters, TicketType, VolumeAttachmentSpec};
+use addax_api::volume_attachment::{
+    MOUNT_FAILURE_MAX, TICKET_CLI, Ticket, TicketParameters, TicketType, VolumeAttachmentSpec,
+};
 use addax_api::{Condition, Node, NodeSpec, Volume, freeze};
 use addax_apiserver::auth::RequestInfo;
 use addax_apiserver::registry::Kind;
@@ -210,6 +212,10 @@ fn check_change(
 ) -> Result<(), &'static str> {
     old.devices.remove(nqn);
     new.devices.remove(nqn);
+    old.mount_failures.remove(nqn);
+    if new.mount_failures.remove(nqn).is_some_and(|why| why.len() > MOUNT_FAILURE_MAX) {
+        return Err("the description of the mount's failure is too long");
+    }
     let placeholder = format!("{PLACEHOLDER_PREFIX}{nqn}");
     // A readmission also works in a ticket in which an administrator has allowed several hosts.
     let is_readmission = [(nqn, placeholder.as_str()), (placeholder.as_str(), nqn)].into_iter().any(|(from, to)| {
@@ -307,6 +313,8 @@ mod tests {
             (json!({"tickets": {"x": other(), "cli": own()}}), json!({"tickets": {"x": other()}})),
             (none(), device(OWN)),
             (device(OWN), none()),
+            (none(), json!({"mountFailures": {OWN: "failed"}})),
+            (json!({"mountFailures": {OWN: "failed"}}), none()),
         ];
         let denied = [
             (held_by("other"), held("other", own())),
@@ -332,6 +340,8 @@ mod tests {
             (json!({"tickets": {"s": snapshot()}}), none()),
             (none(), device("other")),
             (device("other"), none()),
+            (none(), json!({"mountFailures": {"other": "failed"}})),
+            (none(), json!({"mountFailures": {OWN: "x".repeat(MOUNT_FAILURE_MAX + 1)}})),
             (none(), json!({"volume": "w"})),
         ];
         for (old, new) in allowed {

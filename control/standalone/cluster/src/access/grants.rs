@@ -122,6 +122,7 @@ fn decide(observed: &Observed) -> Changes {
         });
         // A client that has only lost its grant may still have its device when it gets a new one.
         spec.devices.retain(|host, _| name_in(host).is_none() || clients.contains_key(host));
+        spec.mount_failures.retain(|host, _| name_in(host).is_none() || clients.contains_key(host));
         (spec != old.spec).then(|| VolumeAttachment { spec, ..old.clone() })
     });
     let needed: BTreeSet<&String> = clients.values().flat_map(|grants| grants.values().copied()).collect();
