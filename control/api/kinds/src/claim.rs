@@ -21,6 +21,8 @@ use crate::{Backup, ResourceExt, Volume};
 pub const STORED_LABEL_STATUS: &str = "KubernetesStatus";
 /// Stored label of a backup: the [`ClaimSpec`] of its volume, as JSON.
 pub const STORED_LABEL_SPEC: &str = "addax.io/claim-spec";
+/// Annotation of a Volume with a copy of its [`LastClaim`] as JSON, which outlasts the loss of the status.
+pub const ANNOTATION_LAST_CLAIM: &str = "addax.io/last-claim";
 /// Maximum length of the name of a claim.
 const NAME_MAX: usize = 253;
 

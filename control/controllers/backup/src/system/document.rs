@@ -29,8 +29,10 @@ use crate::observed::{Observed, is_deleted, name};
 const FORMAT: u32 = 1;
 /// Domains of the annotations that record the state of controllers.
 const STATE_DOMAINS: [&str; 2] = ["addax.io", "kubernetes.io"];
-/// Annotations of these domains that are still needed: to recognize a repeated CSI request, and to delete a volume.
-const KEPT_ANNOTATIONS: [&str; 2] = ["addax.io/csi-origin", "pv.kubernetes.io/provisioned-by"];
+/// Annotations of these domains that are still needed: to recognize a repeated CSI request, to delete a volume, and to name
+/// the claim in the backups of a retained volume.
+const KEPT_ANNOTATIONS: [&str; 3] =
+    ["addax.io/csi-origin", "pv.kubernetes.io/provisioned-by", addax_api::claim::ANNOTATION_LAST_CLAIM];
 /// Maximum size of a document in bytes.
 const BYTES_MAX: usize = 32 << 20;
 /// Maximum number of JSON values. A parsed value can take hundreds of times its length in memory.

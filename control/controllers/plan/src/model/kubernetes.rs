@@ -6,12 +6,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use addax_api::claim::{ClaimSpec, LastClaim};
+use addax_api::claim::{ANNOTATION_LAST_CLAIM, ClaimSpec, LastClaim};
 use addax_api::disk_selector::DiskSelector;
 use addax_api::kubernetes::{DrainPolicy, Workload};
 use addax_api::recurring_job::is_job_label;
 use addax_api::{Node, Replica, ResourceExt, Volume};
+use serde_json::json;
 
+use super::action::Action;
 use super::observed::{Observed, Tabled};
 use crate::recurring::JOBS_MAX;
 
@@ -199,6 +201,7 @@ impl Kubernetes {
     /// Returns `status.lastClaim` of a volume. Whatever is deleted or not listed yet keeps its last value.
     pub(crate) fn last_claim(&self, volume: &Volume) -> Option<Box<LastClaim>> {
         let known = volume.status.as_ref().and_then(|status| status.last_claim.clone());
+        let known = known.or_else(|| annotated_claim(volume));
         let bound = self.volumes.as_ref().and_then(|volumes| volumes.get(&volume.name_any()));
         let Some(PersistentVolume { name, claim, spec }) = bound.filter(|bound| !bound.claim.is_empty()).cloned()
         else {
@@ -208,6 +211,19 @@ impl Kubernetes {
         let last = known.filter(|known| known.name == claim).map(|known| known.job_labels);
         Some(Box::new(LastClaim { name: claim, spec, job_labels: current.or(last).unwrap_or_default() }))
     }
+}
+
+fn annotated_claim(volume: &Volume) -> Option<Box<LastClaim>> {
+    serde_json::from_str(volume.annotations().get(ANNOTATION_LAST_CLAIM)?).ok()
+}
+
+/// Returns the patch that copies `status.lastClaim` to its annotation. Nothing else names the claim once it has been deleted.
+pub(crate) fn annotate_claim(volume: &Volume) -> Option<Action> {
+    let last = volume.status.as_ref()?.last_claim.as_ref()?;
+    (!volume.is_being_erased() && annotated_claim(volume).as_ref() != Some(last)).then(|| {
+        let patch = json!({"metadata": {"annotations": {ANNOTATION_LAST_CLAIM: json!(last).to_string()}}});
+        Action::PatchSpec { object: volume.reference(), patch }
+    })
 }
 
 /// Whether fast pod failover may delete this pod of a failed node (ADR 65).

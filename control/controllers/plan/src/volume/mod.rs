@@ -117,6 +117,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     if let Some(entries) = crate::snapshot::deleted::entries(observed, name) {
         pass.status().deleted_snapshots = entries;
     }
+    pass.actions.splice(..0, crate::model::kubernetes::annotate_claim(volume));
     // A failed call to an agent ends the reconcile, and must not delay a thaw.
     pass.actions.splice(..0, crate::snapshot::quiesce::update_request(observed, volume));
     recurring_run::step(&mut pass);

@@ -804,3 +804,18 @@ fn rule_42_the_failed_mount_of_a_plain_host_counts_while_that_host_is_allowed() 
         assert_eq!(found.map(|found| found.message.as_str()), is_reported.then_some("on host nqn.h, it has failed"));
     }
 }
+
+#[test]
+fn a_deleted_claim_is_still_known_after_the_status_was_lost() {
+    use crate::model::kubernetes::{PersistentVolume, annotate_claim};
+    let mut seen = detached();
+    let bound = PersistentVolume { claim: "shop/db".to_owned(), ..PersistentVolume::default() };
+    seen.kubernetes.volumes = Some([("v".to_owned(), bound)].into());
+    let (_, seen) = step(seen, 0);
+    let (_, mut seen) = step(seen, 1);
+    assert_eq!(annotate_claim(seen.volumes.get("v").unwrap()), None);
+    seen.kubernetes.volumes = Some(Default::default());
+    seen.edit("v", |volume: &mut Volume| volume.status = None);
+    let (_, seen) = step(seen, 2);
+    assert_eq!(status(&seen).last_claim.unwrap().name, "shop/db");
+}
