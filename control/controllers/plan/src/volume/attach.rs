@@ -43,6 +43,8 @@ const DISK_CHECK_SECONDS: i64 = 8;
 const OPEN_WITHIN_SECONDS: i64 = 10;
 /// Reason of the condition `EngineReady`: the engine cannot open the volume although its in-sync replicas are healthy.
 const OPEN_FAILED: &str = "OpenFailed";
+/// Reason of the condition `EngineReady`: the engine cannot open the volume, and an in-sync replica is unhealthy.
+const NOT_RUNNING: &str = "NotRunning";
 
 pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     let wanted = pass.new.spec.node_id.clone();
@@ -114,6 +116,11 @@ pub(super) fn has_failed_to_open(pass: &Pass<'_>) -> bool {
     pass.condition(CONDITION_ENGINE_READY).is_some_and(|found| found.reason == OPEN_FAILED)
 }
 
+/// Whether the engine has not opened the volume in time, for any reason.
+pub(super) fn cannot_open(pass: &Pass<'_>) -> bool {
+    has_failed_to_open(pass) || pass.condition(CONDITION_ENGINE_READY).is_some_and(|found| found.reason == NOT_RUNNING)
+}
+
 /// Why the engine does not start or stop, and what to do.
 fn engine_error(engine: &Engine) -> String {
     let name = engine.name_any();
@@ -157,9 +164,9 @@ fn report_engine(pass: &mut Pass<'_>, config: &VolumeConfig, engine: &Engine, st
                 faults.join("; "),
                 remedy::describe(pass, config)
             );
-            ("NotRunning", message)
+            (NOT_RUNNING, message)
         }
-        _ if pass.healthy(config) < config.in_sync.len() => ("NotRunning", engine_error(engine)),
+        _ if pass.healthy(config) < config.in_sync.len() => (NOT_RUNNING, engine_error(engine)),
         _ => (OPEN_FAILED, engine_error(engine)),
     };
     pass.set_condition(CONDITION_ENGINE_READY, false, reason, &message);

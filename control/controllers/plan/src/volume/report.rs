@@ -40,7 +40,7 @@ pub(super) fn health(pass: &mut Pass<'_>, config: &VolumeConfig) {
         if is_starting { Robustness::Unknown } else { Robustness::Faulted }
     } else if redundancy < wanted {
         Robustness::Degraded
-    } else if attach::has_failed_to_open(pass) {
+    } else if attach::cannot_open(pass) {
         Robustness::Unknown
     } else {
         Robustness::Healthy

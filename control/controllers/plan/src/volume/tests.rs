@@ -819,3 +819,14 @@ fn a_deleted_claim_is_still_known_after_the_status_was_lost() {
     let (_, seen) = step(seen, 2);
     assert_eq!(status(&seen).last_claim.unwrap().name, "shop/db");
 }
+
+#[test]
+fn rule_42_a_volume_that_does_not_open_is_not_healthy_even_if_only_a_surplus_replica_is_lost() {
+    let mut seen = attached()
+        .with(node("n3").disk("d", 100 * GIB).dead())
+        .with(engine("v").on("n1").replicas(&["a", "b", "c"]).state(InstanceState::Starting));
+    seen.edit("v", |volume: &mut Volume| volume.spec.number_of_replicas = 2);
+    let (_, seen) = step(seen, 0);
+    let (_, seen) = step(seen, 10);
+    assert_eq!(status(&seen).robustness, Robustness::Unknown);
+}
