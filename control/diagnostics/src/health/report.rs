@@ -772,10 +772,11 @@ fn of_node(node: &Node) -> Vec<Finding> {
     }
     let mut findings: Vec<Finding> = disks(node).filter_map(|(disk, status)| of_disk(&name, disk, status)).collect();
     if is_isolated(node) {
-        let message = format!("Node {name} is isolated: most other nodes do not reach it on the storage network.");
+        let message = format!("Node {name} is isolated: most other nodes do not reach its data plane.");
         let network = node.status.as_ref().and_then(|status| status.storage_network.as_ref());
         let address = network.map_or("its data plane", |network| network.address.as_str());
-        let next = format!("Check its cables and its MTU, and that no firewall blocks TCP connections to {address}.");
+        let next =
+            format!("Check that it is running. Then check its cables, its MTU, and the firewalls for {address}.");
         findings.extend(whole(Cause::NodeIsolated, message, next));
     }
     findings

@@ -32,8 +32,8 @@ pub(super) fn report(observed: &Observed, name: &str, status: &mut NodeStatus, n
             let reason = if is_reachable { "PartlyReachable" } else { "Unreachable" };
             let address = observed.reach.reports.get(name).map_or("", |report| report.address.as_str());
             let message = format!(
-                "the node's data plane at {address} does not respond to full-size packets from {nodes}; check the links, \
-                 the MTU and the firewalls between these nodes"
+                "the node's data plane at {address} does not respond to full-size packets from {nodes}; check that the node \
+                 and its data plane are running, and then the links, the MTU and the firewalls between these nodes"
             );
             condition::set(conditions, CONDITION_STORAGE_REACHABLE, is_reachable, reason, &message, now)
         }

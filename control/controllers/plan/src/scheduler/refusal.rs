@@ -78,7 +78,7 @@ impl fmt::Display for Refusal {
         match self {
             Refusal::NodeDeleting => write!(f, "being removed"),
             Refusal::NodeNotReady => write!(f, "not ready"),
-            Refusal::NodeUnreachable(from) => write!(f, "unreachable from node {from} on the storage network"),
+            Refusal::NodeUnreachable(from) => write!(f, "unreachable from node {from}"),
             Refusal::NodeSchedulingDisabled => write!(f, "scheduling is disabled"),
             Refusal::NodeTagsMissing(tags) => write!(f, "lacking the tags {}", tags.join(", ")),
             Refusal::NodeHoldsReplica | Refusal::DiskHoldsReplica => write!(f, "already holding a replica"),

@@ -101,7 +101,9 @@ fn obstacle_to_use(pass: &Pass<'_>, config: &VolumeConfig) -> Option<(&'static s
         let reason = if count == 0 { super::NO_SOURCE } else { "TooFewReplicas" };
         let way_out = match has_way_out {
             true => format!("if no other returns, {}", remedy::describe(pass, config)),
-            false => format!("check the storage network of node {}, and the disks", pass.new.spec.node_id),
+            false => {
+                format!("check the replicas' nodes and disks, and that node {} reaches them", pass.new.spec.node_id)
+            }
         };
         return Some((reason, format!("{count} of {total} in-sync replicas can be reached; {way_out}")));
     }
@@ -233,7 +235,7 @@ fn next_rebuild(pass: &Pass<'_>, config: &VolumeConfig) -> (&'static str, String
         };
     }
     if let Some((replica, due)) = replenish::awaited(pass, config) {
-        let state = if pass.is_cut_off(replica) { "is unreachable on the storage network" } else { "has failed" };
+        let state = if pass.is_cut_off(replica) { "is unreachable" } else { "has failed" };
         let why =
             pass.fault(replica).map_or_else(|| format!("{} {state}", named(replica)), |fault| fault.with_remedy());
         let setting = REPLICA_REPLENISHMENT_WAIT_INTERVAL;

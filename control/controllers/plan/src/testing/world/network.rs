@@ -222,6 +222,7 @@ fn a_pinned_engine_is_isolated() {
     world.settle();
     assert_eq!(world.in_sync("v"), 3);
     assert!(world.says(Kind::Volume, "v", CONDITION_REPLICAS_REACHABLE).starts_with("NotMovable: node n1 does not"));
+    assert!(!world.says(Kind::Volume, "v", CONDITION_REPLICAS_REACHABLE).contains("network"), "the cause is unknown");
     world.network.is_awaited = true;
     world.seconds(1);
     assert_eq!((world.server(), world.in_sync("v")), (Some("n1"), 1));
