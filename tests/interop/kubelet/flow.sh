@@ -254,7 +254,7 @@ unusable() {
 	pod victim
 	await condition=Ready pod/victim
 	kubectl -n addax-system delete pod -l app.kubernetes.io/name=addax-initiator --grace-period 1
-	eventually status_has 'failing the I/O of pods: default/victim'
+	eventually status_has 'failing the I/O of workloads: default/victim'
 	kubectl delete pod victim
 	pod victim
 	await condition=Ready pod/victim

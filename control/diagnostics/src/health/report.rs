@@ -219,7 +219,7 @@ impl Problem {
             Self::Faulted => "faulted",
             Self::RecoveryHold => "on recovery hold",
             Self::Unusable => "unable to serve I/O",
-            Self::MountFailed => "failing the I/O of pods",
+            Self::MountFailed => "failing the I/O of workloads",
             Self::DeletionStuck => "stuck in a deletion",
             Self::CopyStuck => "stuck in a copy",
             Self::Unknown => "in an unknown state",
@@ -289,7 +289,8 @@ impl Problem {
                 "Bring back the nodes and disks of the in-sync replicas. The volume then recovers by itself.".to_owned()
             }
             Self::MountFailed => {
-                "Delete the pods that use the claim on that node, so that it is mounted again.".to_owned()
+                "Delete the pods that use the claim on that node, so that it is mounted again. On a plain host, stop the \
+                 processes that use the mount, and mount it again.".to_owned()
             }
             Self::RecoveryHold => {
                 format!("Start all nodes that have a replica, and run `addax volume recover {name}`.")
