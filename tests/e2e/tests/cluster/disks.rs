@@ -253,6 +253,37 @@ fn rule_26_mishaps_with_a_disk_file_are_noticed() {
     until(&cluster, "node-1", "disk-1", "DeviceOverwritten");
 }
 
+#[test]
+#[ignore = "needs ADDAX_BIN_DIR"]
+fn rule_42_an_attached_volume_recovers_when_its_only_disk_returns() {
+    let cluster = LocalCluster::up(1).unwrap();
+    let cli = |line: &str| cluster.cli(&line.split(' ').collect::<Vec<_>>()).unwrap();
+    let run = |program: &str, arguments: &[&str]| {
+        let output = std::process::Command::new(program).args(arguments).output().unwrap();
+        output.status.success().then_some(output.stdout)
+    };
+    cli("volume create data --size 8MiB --replicas 1 --frontend nbd");
+    cli("volume attach data --node node-1");
+    let listed = cli("volume ls");
+    let uri = listed.split_whitespace().find(|word| word.starts_with("nbd+unix:")).unwrap();
+    let disk = cluster.disk_file("node-1").display().to_string();
+    let saved = format!("{disk}.saved");
+    let source = cluster.dir().join("source").display().to_string();
+    fs::write(&source, mebibyte(7)).unwrap();
+    run("nbdcopy", &["--flush", &source, uri]).unwrap();
+
+    // Nothing changes the volume after this copy, so the image is not a rollback.
+    run("cp", &["--sparse=always", &disk, &saved]).unwrap();
+    File::create(&disk).unwrap();
+    assert!(run("nbdcopy", &[uri, "-"]).is_none());
+    cluster.wait("data", "faulted", |found| found["status"]["robustness"] == "faulted").unwrap();
+
+    run("cp", &["--sparse=always", &saved, &disk]).unwrap();
+    cluster.wait_healthy("data", 1).unwrap();
+    let is_intact = || run("nbdcopy", &[uri, "-"]).is_some_and(|data| data.starts_with(&mebibyte(7)));
+    wait(is_intact, |is_intact| *is_intact);
+}
+
 /// Writes a disk with one thick lvol that has no label. Returns the UUIDs of the lvstore and of the lvol.
 fn write_unmanaged_disk(path: &Path, block_size: u32) -> (Value, Value) {
     const DISK_BYTES: u64 = 1 << 30;
