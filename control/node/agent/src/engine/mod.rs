@@ -268,7 +268,6 @@ impl Engines {
     }
 
     /// All engines.
-    #[cfg(test)]
     pub fn list(&self) -> Vec<pb::Engine> {
         let volumes: Vec<String> = self.lock().keys().cloned().collect();
         volumes.iter().filter_map(|volume| self.context.hub.engine(volume)).collect()
