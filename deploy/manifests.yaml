@@ -1,7 +1,7 @@
-# Made from the chart by `make generated`. Needs namespace.yaml and crds/ first (docs/guide/install.md).
+# Made from the chart by `make generated`. Needs namespace.yaml and crds/ first (docs/reference/installation.md).
 ---
 # Source: addax/templates/network-policies.yaml
-# Agents and node plugins use the host network, which NetworkPolicies do not cover. docs/guide/install.md lists their
+# Agents and node plugins use the host network, which NetworkPolicies do not cover. docs/reference/installation.md lists their
 # ports. This includes the NFS servers of shares; examples/deny-share-ports.yaml blocks them for the pods of a namespace.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy

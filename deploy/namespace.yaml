@@ -4,7 +4,7 @@ kind: Namespace
 metadata:
   name: addax-system
   labels: { pod-security.kubernetes.io/enforce: privileged }
-  # The namespace contains the objects of all volumes, so GitOps tools must not delete it (docs/guide/chart.md).
+  # The namespace contains the objects of all volumes, so GitOps tools must not delete it (docs/reference/installation.md).
   annotations:
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
     kustomize.toolkit.fluxcd.io/prune: disabled

@@ -1,6 +1,6 @@
 #!/bin/bash
 # Usage: release.sh [--packages]
-# Builds all files of a release into target/dist, which docs/guide/install.md lists. The directory exists only after a
+# Builds all files of a release into target/dist, which docs/reference/installation.md lists. The directory exists only after a
 # complete build. With --packages, the script only prints the Debian packages that it needs.
 #
 # One static build for each architecture serves the package, the archive and the images. The images take their tools

@@ -87,4 +87,4 @@ jobs:
       - name: Publish the files
         run: |
           gh release create "$GITHUB_REF_NAME" dist/* SHA256SUMS --verify-tag --title "Addax ${GITHUB_REF_NAME#v}" \
-            --notes "CHANGELOG.md describes this release, and docs/guide/install.md explains how to install it. The images are also in ghcr.io/${GITHUB_REPOSITORY_OWNER,,}."
+            --notes "CHANGELOG.md describes this release, and docs/start/kubernetes.md explains how to install it. The images are also in ghcr.io/${GITHUB_REPOSITORY_OWNER,,}."

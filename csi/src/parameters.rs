@@ -1,8 +1,8 @@
 //! Validation of the parameters of StorageClasses, VolumeAttributesClasses and VolumeSnapshotClasses, driven by one
 //! table.
 //!
-//! *Invariants.* Unknown parameters are rejected, except those that Kubernetes adds. The table in docs/guide/csi.md
-//! matches this one.
+//! *Invariants.* Unknown parameters are rejected, except those that Kubernetes adds. The table in
+//! docs/reference/storage-class.md matches this one.
 
 use addax_api::name::{MAX_LABEL, validate_label};
 use addax_api::placement::{AutoBalance, DataLocality, Isolation};
@@ -97,23 +97,23 @@ pub const PARAMETERS: &[Parameter] = {
         row("minInSync", Count(1, 20), Fixed, "1", "minimum number of replicas that must have a write before it is acknowledged"),
         row("checksums", Switch, Spec, "true", "store and verify block checksums"),
         row("writeThrough", Switch, Fixed, "false", "make every write durable before it is acknowledged"),
-        row(SECTOR_SIZE, Values::Either(SECTOR_SIZES), Fixed, "4096, or that of the source", "[logical sector size](concepts.md#sector-size) in bytes"),
+        row(SECTOR_SIZE, Values::Either(SECTOR_SIZES), Fixed, "4096, or that of the source", "logical sector size in bytes"),
         row("reservations", Values::Removed, Spec, "false", "removed in version 0.3"),
-        row("frontend", Words(&["nvmf", "rdma"]), Fixed, "nvmf", "rdma connects over [NVMe/RDMA](data-planes.md#nvmerdma); nvmf uses the frontend of the node plugin"),
+        row("frontend", Words(&["nvmf", "rdma"]), Fixed, "nvmf", "rdma connects over [NVMe/RDMA](../limits/data-planes.md); nvmf uses the frontend of the node plugin"),
         row("dataLocality", Words(DataLocality::WORDS), Spec, "disabled", "keep a replica on the node of the pod"),
         row("replicaAutoBalance", Words(AutoBalance::WORDS), Spec, "cluster setting", "policy for rebalancing replicas"),
         row("replicaSoftAntiAffinity", Switch, Spec, "cluster setting", "allow replicas to share a node"),
         row("replicaZoneSoftAntiAffinity", Switch, Spec, "cluster setting", "allow replicas to share a zone"),
         row("replicaDiskSoftAntiAffinity", Switch, Spec, "cluster setting", "allow replicas to share a disk"),
         row("offlineReplicaRebuilding", Switch, Spec, "cluster setting", "rebuild replicas while the volume is detached"),
-        row("reactors", Count(1, addax_api::volume::REACTORS_MAX), Spec, "1", "number of [reactors](volumes.md#use-several-cores-for-one-volume) over which the volume's I/O is spread"),
+        row("reactors", Count(1, addax_api::volume::REACTORS_MAX), Spec, "1", "number of [reactors](../limits/volumes.md) over which the volume's I/O is spread"),
         row("isolation", Words(Isolation::WORDS), Spec, "cluster setting", "run the engine in the shared process of the node, or in a dedicated one"),
-        row("zone", Text, Fixed, "none", "[zone](placement.md#keep-a-volume-in-a-zone) in which the replicas and the pods stay"),
+        row("zone", Text, Fixed, "none", "[zone](../tasks/place-replicas.md) in which the replicas and the pods stay"),
         row(KEEP_IN_ZONE, Switch, Driver, "false", "keep the replicas and the pods in the zone of the first pod"),
         row("nodeSelector", Names, Spec, "none", "tags that a node must have to hold a replica"),
         row("diskSelector", Names, Spec, "none", "tags that a disk must have to hold a replica"),
         row("snapshotMaxCount", Count(0, 500), Spec, "cluster setting", "maximum number of snapshots"),
-        row(TRASH_RETENTION, Count(0, addax_api::trash::RETENTION_SECONDS_MAX), Spec, "cluster setting", "seconds for which a deleted volume stays in the [trash](trash.md); 0 erases it immediately"),
+        row(TRASH_RETENTION, Count(0, addax_api::trash::RETENTION_SECONDS_MAX), Spec, "cluster setting", "seconds for which a deleted volume stays in the [trash](../tasks/undelete-a-volume.md); 0 erases it immediately"),
         row("iops", IOPS, Qos, "0", "maximum combined read and write operations per second; 0 means unlimited"),
         row("readIops", IOPS, Qos, "0", "maximum read operations per second"),
         row("writeIops", IOPS, Qos, "0", "maximum write operations per second"),
@@ -123,7 +123,7 @@ pub const PARAMETERS: &[Parameter] = {
         row("burstSeconds", Count(0, 3600), Qos, "0", "seconds of unused I/O allowance that can be spent in a burst"),
         row("recurringJobs", Names, Labels(LABEL_JOB_PREFIX), "none", "recurring jobs that apply to the volume"),
         row("recurringJobGroups", Names, Labels(LABEL_GROUP_PREFIX), "default", "recurring job groups to which the volume belongs"),
-        row("backingImage", Text, Driver, "none", "[backing image](backing-images.md#kubernetes) with whose contents the volume starts"),
+        row("backingImage", Text, Driver, "none", "[backing image](../tasks/create-volumes-from-an-image.md) with whose contents the volume starts"),
         row("backingImageDataSourceType", Words(&["download", "export-from-volume"]), Driver, "none", "source from which the image is created if it does not exist"),
         row("backingImageDataSourceParameters", Text, Driver, "none", "JSON object with the `url` or `volume-name` of the source"),
         row("backingImageChecksum", Text, Driver, "none", "SHA-256 or SHA-512 checksum of the downloaded file"),
@@ -131,8 +131,8 @@ pub const PARAMETERS: &[Parameter] = {
         row("backingImageNodeSelector", Names, Driver, "none", "tags that a node must have to hold one of these copies"),
         row("backingImageDiskSelector", Names, Driver, "none", "tags that a disk must have to hold one of these copies"),
         row(CLONE_MODE, Words(&["full", "linked"]), Driver, "full", "whether a clone copies its source or is backed by it"),
-        row(RESTORE_FROM_TARGET, Text, Driver, "none", "[backup target](rebuild-from-git.md) from whose newest backup of the same namespace and name a new claim starts"),
-        row(INSTANT_RESTORE, Switch, Driver, "false, or true for an automatic restore", "bind a claim that is restored from a backup [while its data is copied](instant-restore.md)"),
+        row(RESTORE_FROM_TARGET, Text, Driver, "none", "[backup target](../tasks/rebuild-from-git.md) from whose newest backup of the same namespace and name a new claim starts"),
+        row(INSTANT_RESTORE, Switch, Driver, "false, or true for an automatic restore", "bind a claim that is restored from a backup [while its data is copied](../limits/imports.md)"),
         row(ENCRYPTED, Switch, Driver, "false", "encrypt with LUKS2 on the node of the pod"),
         row(TLS, Switch, Driver, "false", "require [TLS](#tls) between the node of the pod and the engine"),
         row(MKFS_OPTIONS, Text, Driver, "none", "[allowed options](#mkfs-options) for mkfs, separated by spaces"),
@@ -421,7 +421,8 @@ mod tests {
             format!("| `{name}` | {values} | {default} | {changes} | {meaning} |\n")
         };
         let table: String = PARAMETERS.iter().map(line).collect();
-        let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guide/csi.md")).unwrap();
-        assert!(page.contains(&format!("---|\n{table}\n")), "docs/guide/csi.md should have:\n{table}");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/storage-class.md");
+        let page = std::fs::read_to_string(path).unwrap();
+        assert!(page.contains(&format!("---|\n{table}\n")), "{path} should have:\n{table}");
     }
 }

@@ -37,8 +37,8 @@ install -D -m 644 "$here/containers.conf" root/etc/containers/containers.conf.d/
 install -D -m 644 "$here/../../LICENSE" root/usr/share/doc/addax/copyright
 install -m 644 "$here"/../../docs/*.md root/usr/share/doc/addax
 [ ! -d "$programs/third-party" ] || cp -r --no-preserve=mode "$programs/third-party" root/usr/share/doc/addax
-for section in guide runbooks design reference; do
-	install -D -m 644 -t "root/usr/share/doc/addax/$section" "$here/../../docs/$section"/*.md
+for section in start tasks runbooks recovery concepts limits reference design images; do
+	cp -r --no-preserve=mode "$here/../../docs/$section" root/usr/share/doc/addax
 done
 
 printf '%s\n' /etc/default/addax /etc/containers/containers.conf.d/50-addax.conf >root/DEBIAN/conffiles

@@ -1,4 +1,4 @@
-# Alternatives to the chart's `addax` StorageClass. See docs/guide/csi.md for all parameters.
+# Alternatives to the chart's `addax` StorageClass. See docs/reference/storage-class.md for all parameters.
 # For a database that replicates its own data: one replica, preferably on the pod's node.
 apiVersion: storage.k8s.io/v1
 kind: StorageClass

@@ -1,6 +1,6 @@
 {{- with .Values.networkPolicy }}
 {{- if .create -}}
-# Agents and node plugins use the host network, which NetworkPolicies do not cover. docs/guide/install.md lists their
+# Agents and node plugins use the host network, which NetworkPolicies do not cover. docs/reference/installation.md lists their
 # ports. This includes the NFS servers of shares; examples/deny-share-ports.yaml blocks them for the pods of a namespace.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy

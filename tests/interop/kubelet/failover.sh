@@ -37,7 +37,7 @@ restore_node() {
 	await condition=Ready "node/$1"
 	eventually is_untainted "$1"
 	eventually are_healthy
-	eventually kubectl -n addax-system wait --timeout 10s --for condition=Ready pods -l app.kubernetes.io/part-of=addax >/dev/null
+	eventually addax_pods_are_ready
 }
 
 helm status addax -n addax-system >/dev/null 2>&1 || install --set "settings.${1:?name a setting}"

@@ -4,18 +4,6 @@
 # shellcheck source=tests/interop/kubelet/common.sh
 . "$(dirname "$0")/common.sh"
 
-# [size=SIZE] claim NAME CLASS [EXTRA SPEC FIELDS]
-claim() {
-	echo "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: $1},
-		spec: {storageClassName: $2, accessModes: [ReadWriteOnce], resources: {requests: {storage: ${size:-320Mi}}}, ${3:-}}}" | apply
-}
-# pod CLAIM [VOLUME USAGE]
-pod() {
-	echo "{apiVersion: v1, kind: Pod, metadata: {name: $1}, spec: {terminationGracePeriodSeconds: 0,
-		volumes: [{name: data, persistentVolumeClaim: {claimName: $1}}],
-		containers: [{name: main, image: 'docker.io/library/busybox:1.37', command: [sleep, '1000000'],
-		${2:-volumeMounts: [{name: data, mountPath: /data\}]}}]}}" | apply
-}
 versions() { ours -o 'jsonpath={.items[*].metadata.resourceVersion}'; }
 differs() { [ "$(versions)" != "$1" ]; }
 is_quiet() { before=$(versions) && sleep 3 && ! differs "$before"; }
@@ -80,24 +68,21 @@ upgrade() {
 	verify_and_delete_writer "$count"
 }
 
-# Upgrades from version 0.2, whose CSI plugin selects NBD on a native node. $ADDAX_KUBELET_PREVIOUS must also contain the directory
-# `deploy` of that version. This part takes the place of `install`.
+# Upgrades from version 0.2, whose CSI plugin selects NBD on a native node. This part takes the place of `install`.
 upgrade_from_nbd() {
-	local what old count
-	for what in create condition=Ready; do await "$what" node/node-1; done
-	kubectl apply -f deploy/namespace.yaml
-	helm install addax "${ADDAX_KUBELET_PREVIOUS:?}/deploy" -n addax-system --wait --timeout 20m \
-		--set image.registry=localhost,image.tag=previous,settings.default-replica-count=1
-	for what in create condition=Schedulable; do await "$what" -n addax-system nodes.addax.io/node-1; done
+	local old count upgrade
+	upgrades_from_0_2 || fail "set ADDAX_KUBELET_PREVIOUS to a directory with addax, addax-engine and deploy of version 0.2"
+	install_previous
 	start_writer
 	has_nbd_device
 	old=$(agent metadata.uid)
+	prepare_upgrade
 
 	step "the rollout waits for the pod on NBD, and names it"
-	kubectl apply --server-side --force-conflicts -f deploy/crds
-	helm upgrade addax "$chart" -n addax-system --reset-then-reuse-values --set image.tag=
-	kubectl -n addax-system rollout status --timeout 15m daemonset/addax-csi-node
+	follow_upgrade &
+	upgrade=$!
 	eventually rollout_reports '(pod default/writer)'
+	kubectl -n addax-system rollout status --timeout 15m daemonset/addax-csi-node
 	is_writing
 	is "the agent pod" "$(agent metadata.uid)" "$old"
 
@@ -110,7 +95,7 @@ upgrade_from_nbd() {
 	await condition=Ready pod/writer
 	has_no_nbd_device
 	on_node "pgrep -af '^addax-engine initiator --serve'"
-	addax post-upgrade --timeout 900
+	wait "$upgrade"
 	[ "$(agent metadata.uid)" != "$old" ]
 	verify_and_delete_writer "$count"
 }
@@ -155,18 +140,17 @@ dns() {
 	all_is_gone
 }
 
-guides() {
-	follow docs/guide/first-steps.md
-	all_is_gone
-}
+guides() { tests/guides/run.sh start/kubernetes tasks/snapshot-a-pvc tasks/expand-a-pvc; }
 
 care() {
 	kubectl apply -f deploy/examples/first.yaml
 	await condition=Ready pod/first
-	(cd "$WORK" && follow docs/guide/troubleshooting.md)
-	(cd "$WORK/release" && follow docs/guide/upgrade.md Kubernetes)
+	for section in '2. Read the recent warnings' '3. Inspect the volume' '4. Read the logs' '5. Collect a support bundle'; do
+		(cd "$WORK" && VOLUME=default/first PVC=first POD=first follow docs/tasks/troubleshoot.md "$section")
+	done
+	(cd "$WORK/release" && follow docs/tasks/upgrade.md Kubernetes)
 	before=$(authorities)
-	follow docs/guide/install.md Certificates
+	follow docs/reference/installation.md Certificates
 	eventually trusts_none_of "$before"
 	inside first 'echo hello >/data/greeting && sync'
 	kubectl apply -f deploy/examples/clone.yaml
@@ -179,73 +163,8 @@ care() {
 authorities() { on_node 'grep -h -A1 BEGIN /var/lib/kubelet/pods/*/volumes/*/tls/ca.crt /var/lib/addax/tls/ca.crt' | grep -v '^--'; }
 trusts_none_of() { now=$(authorities) && [ -n "$now" ] && ! grep -qF "$1" <<<"$now"; }
 
-# foreign CLAIM MODE SOURCE: creates a volume of another storage system and its PersistentVolumeClaim.
-foreign() {
-	echo "{apiVersion: v1, kind: PersistentVolume, metadata: {name: $1}, spec: {storageClassName: old, volumeMode: $2, local: {path: $3},
-		accessModes: [ReadWriteOnce], capacity: {storage: 1Gi},
-		nodeAffinity: {required: {nodeSelectorTerms: [{matchExpressions: [{key: kubernetes.io/hostname, operator: Exists}]}]}}}}" | apply
-	claim "$1" old "volumeMode: $2"
-}
-
-migration() {
-	# Include cases that a naive copy or comparison gets wrong.
-	on_node 'mkdir -p /old/.hidden && cd /old && head -c 1000000 /dev/urandom >"a table" && ln "a table" twin && ln -s nowhere dangling &&
-		mkfifo pipe && chown -R 70:70 . && chmod 700 . && touch -d "2020-01-02 03:04" twin'
-	local listing='stat -c "%N %F %u %g %a %h" . .hidden *; stat -c %Y twin; md5sum twin'
-	foreign data-db-0 Filesystem /old
-	echo "{apiVersion: apps/v1, kind: StatefulSet, metadata: {name: db}, spec: {selector: {matchLabels: {app: db}},
-		template: {metadata: {labels: {app: db}}, spec: {terminationGracePeriodSeconds: 1, containers: [{name: main,
-			image: 'docker.io/library/busybox:1.37', command: [sleep, '1000000'], volumeMounts: [{name: data, mountPath: /data}]}]}},
-		volumeClaimTemplates: [{metadata: {name: data},
-			spec: {storageClassName: old, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}]}}" | apply
-	kubectl rollout status --timeout=15m statefulset/db
-	before=$(inside db-0 "cd /data; $listing")
-	follow docs/guide/migrating.md 'Files, from any claim'
-	inside db-0 'grep -E "^/dev/(nvme|loop).* /data " /proc/mounts'
-	diff <(echo "$before") <(inside db-0 "cd /data; $listing")
-	kubectl delete statefulset/db pvc/data-db-0 pv/data-db-0
-
-	# In a guest, the shell would prefer the applet of BusyBox.
-	local losetup=/sbin/losetup
-	! is_native || losetup=losetup
-	device=$(on_node "head -c 10002432 /dev/urandom >/old/device && $losetup -f --show --sector-size 4096 /old/device")
-	foreign raw Block "$device"
-	follow docs/guide/migrating.md 'A block device'
-	pod moved 'volumeDevices: [{name: data, devicePath: /dev/data}]'
-	await condition=Ready pod/moved
-	[ "$(inside moved 'head -c 10002432 /dev/data | md5sum')" = "$(on_node 'md5sum </old/device')" ]
-	kubectl delete pod/moved pvc/{moved,raw} pv/raw
-	on_node "losetup -d $device && rm -r /old"
-	all_is_gone
-}
-
-# Needs native nodes, whose /dev has only their own loop devices.
-selectors() {
-	step "a disk selector formats a drive, but no blank block volume"
-	local drive volume listing disk
-	drive=$(on_node 'truncate -s 256M /var/lib/addax/drive && losetup -f /var/lib/addax/drive')
-	volume=$(on_node 'truncate -s 256M /var/lib/addax/volume && losetup -f /var/lib/addax/volume')
-	foreign unused Block "$volume"
-	claim blank addax 'volumeMode: Block'
-	pod blank 'volumeDevices: [{name: data, devicePath: /dev/data}]'
-	await condition=Ready pod/blank
-	helm upgrade addax "$chart" -n addax-system --wait --timeout 10m --reuse-values --set 'disks.all.devices={/dev/loop*}'
-	eventually has_selected_disk
-	addax disk ls --node node-1
-	listing=$(addax disk ls --node node-1 2>&1)
-	[[ $listing = *"excludes $volume, because a PersistentVolume refers to it"* && $listing != *confirmation* ]]
-	is "the list of selected devices" "$(awk '$3 == "block" { print $4 }' <<<"$listing")" "$drive"
-	is "the start of the claim" "$(inside blank 'head -c 1048576 /dev/data | md5sum')" "$(head -c 1048576 /dev/zero | md5sum)"
-
-	helm upgrade addax "$chart" -n addax-system --wait --timeout 10m --reuse-values --set disks.all=null
-	has_selected_disk
-	kubectl delete pod/blank pvc/{blank,unused} pv/unused
-	all_is_gone
-	disk=$(awk '$3 == "block" { print $2 }' <<<"$listing")
-	eventually addax disk remove node-1 "$disk"
-	on_node "losetup -d $drive && losetup -d $volume && rm /var/lib/addax/drive /var/lib/addax/volume"
-}
-has_selected_disk() { [ -n "$(addax disk ls --node node-1 2>/dev/null | awk '$3 == "block" && $5 == "true"')" ]; }
+migration() { tests/guides/run.sh tasks/copy-into-a-pvc; }
+selectors() { tests/guides/run.sh tasks/declare-disks; }
 
 # Needs the userspace initiator.
 unusable() {
@@ -275,22 +194,24 @@ unusable() {
 
 classes() {
 	step "a block device, xfs, encryption, and limits that change"
+	local section
+	for section in '1. Create a passphrase' '2. Create a StorageClass' '3. Create a PVC and a pod' '4. Check the encryption'; do
+		follow docs/tasks/encrypt-a-pvc.md "$section"
+	done
+	inside private 'grep "^/dev/mapper/.* /data ext4 " /proc/mounts'
+	follow docs/tasks/encrypt-a-pvc.md Undo
 	kubectl apply -f deploy/examples/storage-classes.yaml -f deploy/examples/attributes-class.yaml
-	kubectl create secret generic addax-passphrase --from-literal passphrase=correct-horse
 	claim raw addax 'volumeMode: Block'
 	pod raw 'volumeDevices: [{name: data, devicePath: /dev/data}]'
 	claim xfs addax-single
 	pod xfs
-	claim secret addax-encrypted
-	pod secret
-	await condition=Ready pod/raw pod/xfs pod/secret
+	await condition=Ready pod/raw pod/xfs
 	inside raw 'echo raw | dd of=/dev/data bs=4k conv=sync,fsync; dd if=/dev/data bs=4k count=1 iflag=direct | grep -q raw'
 	inside xfs 'grep " /data xfs " /proc/mounts'
-	inside secret 'grep "^/dev/mapper/.* /data ext4 " /proc/mounts'
 	kubectl patch pvc xfs -p '{"spec": {"volumeAttributesClassName": "addax-limited"}}'
 	await 'jsonpath={.status.currentVolumeAttributesClassName}=addax-limited' pvc/xfs
 	[ "$(kubectl -n addax-system get volumes.addax.io -o 'jsonpath={..spec.qos.iops}')" = 2000 ]
-	kubectl delete pod,pvc raw xfs secret
+	kubectl delete pod,pvc raw xfs
 	all_is_gone
 }
 
@@ -331,14 +252,15 @@ has_event() { kubectl get events --field-selector "involvedObject.kind=$1,involv
 
 shared() {
 	step "two pods share a ReadWriteMany file system"
-	kubectl apply -f deploy/examples/shared.yaml
-	await condition=Ready pod/shared-{a,b}
-	local service address
+	local section service address
+	for section in '1. Create the PVC' '2. Start two pods' '3. Write from both pods' '4. Find the server'; do
+		follow docs/tasks/share-a-pvc.md "$section"
+	done
 	address=$(kubectl get node node-1 -o 'jsonpath={.status.addresses[?(@.type=="InternalIP")].address}')
 	service=share-$(kubectl get pvc shared -o 'jsonpath={.spec.volumeName}')
 	await "jsonpath={.endpoints[0].addresses[0]}=$address" -n addax-system "endpointslice/$service"
-	inside shared-a 'grep " /data nfs4 " /proc/mounts; umask 002; echo a >/data/log'
-	inside shared-b 'echo b >>/data/log; stat -c %u:%g /data/log | grep -x 1001:2000'
+	inside shared-a 'grep " /data nfs4 " /proc/mounts'
+	inside shared-b 'stat -c %u:%g /data/log | grep -x 1001:2000'
 
 	step "the NFS server is killed"
 	on_node 'killall -KILL ganesha.nfsd'
@@ -352,7 +274,8 @@ shared() {
 	await condition=Ready pod/clone
 	[ "$(inside clone 'xargs </data/log')" = "a b c" ]
 
-	kubectl delete -f deploy/examples/clone.yaml -f deploy/examples/shared.yaml
+	kubectl delete -f deploy/examples/clone.yaml
+	follow docs/tasks/share-a-pvc.md Undo
 	all_is_gone
 	eventually none kubectl -n addax-system get sharemanagers
 	eventually none kubectl -n addax-system get --ignore-not-found "service/$service" "endpointslice/$service"
@@ -514,10 +437,7 @@ benchmark() {
 }
 
 removal() {
-	step removal
-	addax uninstall --delete-all-data
-	helm uninstall addax -n addax-system --wait --timeout 10m
-	kubectl delete -f deploy/namespace.yaml
+	follow docs/tasks/uninstall.md
 	for number in $(seq "$nodes"); do eventually on_node '! pidof addax addax-engine' "node-$number"; done
 }
 

@@ -22,9 +22,10 @@ ln -s "$PWD/deploy" "$WORK/release"
 if [ -n "${ADDAX_RELEASE:-}" ]; then
 	[ -f "$ADDAX_RELEASE/SHA256SUMS" ] || { echo "ADDAX_RELEASE: $ADDAX_RELEASE has no SHA256SUMS; run \`make release\`" >&2 && exit 1; }
 	ln -s "$(realpath "$ADDAX_RELEASE")"/* "$WORK/release"
-	for section in 'Release files' 'From the archive'; do
-		env -C "$WORK/release" "$PWD/tests/support/scripts/follow.sh" "$PWD/docs/guide/install.md" "$section"
-	done
+	follow=(env -C "$WORK/release" "$PWD/tests/support/scripts/follow.sh")
+	"${follow[@]}" "$PWD/docs/reference/installation.md" 'Release files'
+	"${follow[@]}" "$PWD/docs/start/laptop.md" 'From the archive'
+	"${follow[@]}" "$PWD/docs/start/kubernetes.md" '3. Install the command-line tool'
 else
 	helm package deploy -d "$WORK/release" >/dev/null
 fi

@@ -1,7 +1,7 @@
 #!/bin/bash
 # Usage: rebuild.sh before|after DIRECTORY
-# A cluster comes back from Git. The two parts run on two native clusters, which share only DIRECTORY: a values file, manifests,
-# the data of an S3 server, and the checksums that the pods must find.
+# Tests docs/tasks/rebuild-from-git.md. The two parts run on two native clusters, which share only DIRECTORY: values files,
+# manifests, the data of an S3 server, and the checksums that the pods must find.
 #
 #   before  Installs the files, lets the pods of a StatefulSet write, and runs the nightly backup.
 #   after   Installs the same files while the S3 server is down, checks that the claims wait, and starts the server.
@@ -10,6 +10,7 @@
 is_native || fail "this script needs native nodes"
 command -v minio >/dev/null || fail "minio is not on the PATH; run \`make setup\`"
 
+page=docs/tasks/rebuild-from-git.md
 part=${1:?name a part}
 files=$(realpath "${2:?name a directory}")
 mapfile -t pods < <(seq -f db-%g 0 $((nodes - 1)))
@@ -46,21 +47,16 @@ report_backups() {
 trap '[ $? = 0 ] || { report; report_backups; }; stop_store' EXIT
 
 write_files() {
+	(cd "$files" && BUCKET=backups REGION=us-east-1 follow $page '1. Write the values')
+	# The test adds the Secret, and keeps only one backup.
 	cat >"$files/values.yaml" <<END
 extraObjects:
   - apiVersion: v1
     kind: Secret
     metadata: { name: s3, namespace: addax-system }
     stringData: { AWS_ACCESS_KEY_ID: $user, AWS_SECRET_ACCESS_KEY: $password, AWS_ENDPOINTS: "http://$address" }
-backupTargets:
-  default:
-    url: s3://backups@us-east-1/prod
-    credentialSecret: s3
-    initialize: { url: "s3://backups@us-east-1/prod", notAfter: "$(date -u -d '+3 hours' +%FT%TZ)" }
 recurringJobs:
-  nightly: { task: backup, schedule: "0 1 * * *", groups: [default], retain: 1 }
-storageClass:
-  parameters: { restoreFromBackupTarget: default }
+  nightly: { retain: 1 }
 END
 	# A pod that finds an empty volume writes new random data, so its checksum reveals that.
 	cat >"$files/manifests.yaml" <<END
@@ -95,7 +91,7 @@ END
 
 apply_files() {
 	step "the values file and the manifests"
-	install --values "$files/values.yaml"
+	install --values "$files/backup-values.yaml" --values "$files/values.yaml"
 	kubectl apply -f "$files/manifests.yaml"
 }
 
@@ -200,7 +196,7 @@ after() {
 	run_nightly_job
 	eventually has_count backups $((2 * nodes))
 	is "the number of deletions" "$(kubectl -n addax-system get backups.addax.io -o 'jsonpath={.items[*].metadata.deletionTimestamp}' | wc -w)" 0
-	addax backup-target take-over default --yes
+	follow $page '6. Take over the old backups'
 	run_nightly_job
 	eventually has_count backups "$nodes"
 	delete_workload

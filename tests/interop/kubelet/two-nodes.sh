@@ -14,8 +14,8 @@ upgrade() {
 	step "an upgrade to the build under test, and to a storage network in the other address family"
 	local uids
 	uids=$(field db-0 metadata.uid)$(field db-1 metadata.uid)
-	helm upgrade addax "$chart" -n addax-system --reuse-values --set image.tag=,agent.storageNetwork="$storage"
-	addax post-upgrade --timeout 1800
+	! upgrades_from_0_2 || prepare_upgrade
+	follow_upgrade --set agent.storageNetwork="$storage"
 	kubectl -n addax-system events --for daemonset/addax-agent
 	# That command does not wait for the CSI plugins.
 	eventually are_upgraded

@@ -26,6 +26,7 @@ need qemu-img qemu-utils
 need jq jq
 need pgrep procps
 need nbdinfo libnbd-bin
+need nbdkit nbdkit
 need fusermount3 fuse3
 need ip iproute2
 need nsenter util-linux

@@ -1,5 +1,5 @@
 #!/bin/bash
-# Upgrades three plain hosts from version 0.2 under verified I/O, by the steps of docs/guide/upgrade.md.
+# Upgrades three plain hosts from version 0.2 under verified I/O, by the steps of docs/tasks/upgrade.md.
 # OLD_DIR and NEW_DIR contain `addax` and `addax-engine`, and NEW_DIR also `addax-perf`. See CONTRIBUTING.md.
 set -Eeuo pipefail
 shopt -s inherit_errexit

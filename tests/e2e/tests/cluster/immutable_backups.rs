@@ -31,7 +31,7 @@ fn succeed(command: &mut Command) {
 
 /// The policy that the guide recommends.
 fn policy() -> Value {
-    let guide = include_str!("../../../../docs/guide/immutable-backups.md");
+    let guide = include_str!("../../../../docs/tasks/lock-backups.md");
     let text = guide.split_once("```json\n").unwrap().1.split_once("```").unwrap().0;
     serde_json::from_str(&text.replace("BUCKET", BUCKET)).unwrap()
 }

@@ -1,4 +1,4 @@
-//! The README's quick start is secure by default, and the keys that it generates follow their host and volume.
+//! The documented trial without root is secure by default, and the keys that it generates follow their host and volume.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -44,14 +44,14 @@ fn tree(path: &Path) -> Vec<PathBuf> {
 #[ignore = "needs ADDAX_BIN_DIR"]
 fn the_quick_start_is_private_and_requires_keys() {
     let cluster = LocalCluster::plan(3, &[]).unwrap();
-    // The README uses the default port, and the cluster takes the next free one.
+    // The page uses the default port, and the cluster takes the next free one.
     let port = r#"$(sed -n 's/.*"dataPort": \([0-9]*\).*/\1/p' "$ADDAX_DIR/cluster.json")"#;
-    let readme = tempfile::NamedTempFile::new().unwrap();
-    let text = fs::read_to_string(format!("{ROOT}/README.md")).unwrap();
-    fs::write(&readme, text.replace(":4420 ", &format!(":{port} "))).unwrap();
+    let page = tempfile::NamedTempFile::new().unwrap();
+    let text = fs::read_to_string(format!("{ROOT}/docs/tasks/connect-an-nvme-host.md")).unwrap();
+    fs::write(&page, text.replace(":4420 ", &format!(":{port} "))).unwrap();
     let printed = run(
         &cluster,
-        &format!("{ROOT}/tests/support/scripts/follow.sh {} 'A volume without root'", readme.path().display()),
+        &format!("{ROOT}/tests/support/scripts/follow.sh {} 'Try a volume without root'", page.path().display()),
     );
     assert!(printed.contains(&format!("host {ME} authenticates")) && !printed.contains("warning"), "{printed}");
 

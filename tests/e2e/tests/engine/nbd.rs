@@ -36,7 +36,7 @@ fn an_image_moves_in_as_the_guide_says() {
     let cluster = LocalCluster::up(3).unwrap();
     let script = format!(
         "qemu-img create -f qcow2 disk.qcow2 90M; qemu-io -c 'write -P 7 80M 3M' disk.qcow2; PATH=$PROGRAMS:$PATH
-        {ROOT}/tests/support/scripts/follow.sh {ROOT}/docs/guide/migrating.md 'An image, without Kubernetes'"
+        {ROOT}/tests/support/scripts/follow.sh {ROOT}/docs/tasks/import-a-disk.md 'Copy an image offline'"
     );
     let mut shell = Command::new("timeout");
     shell.args(["300", "sh", "-ec", &script]).current_dir(cluster.dir()).env("ADDAX_DIR", cluster.dir());

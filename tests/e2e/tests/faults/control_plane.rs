@@ -1,5 +1,5 @@
 //! The control plane of plain hosts grows, loses and replaces nodes, and changes its addresses, as
-//! `docs/guide/plain-hosts.md` describes.
+//! `docs/limits/plain-hosts.md` describes.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -1,4 +1,5 @@
-//! The loss of the only control node, of a quorum, and of a node's installation, as `docs/guide/plain-hosts.md` describes them.
+//! The loss of the only control node, of a quorum, and of a node's installation, as
+//! `docs/recovery/lost-control-nodes.md` describes them.
 
 use std::path::PathBuf;
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! Joins, restarts and removals in a cluster of plain hosts, as `docs/guide/plain-hosts.md` describes them.
+//! Joins, restarts and removals in a cluster of plain hosts, as `docs/tasks/add-a-host.md` describes them.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Two storage nodes and a witness, set up as `docs/guide/witness.md` describes, survive the loss of any machine or link.
+//! Two storage nodes and a witness, set up as `docs/tasks/use-a-witness.md` describes, survive the loss of any machine or link.
 //!
 //! Concurrent hosts run throughout each test. They must be served during every fault and see no I/O error, and Porcupine must
 //! accept their history. Every machine is lost in turn, so one of the faults hits the leader of etcd.

@@ -1,4 +1,4 @@
-//! A Linux client that uses `addax connect` with a cluster of three plain hosts, as `docs/guide/plain-hosts.md` describes.
+//! A Linux client that uses `addax connect` with a cluster of three plain hosts, as `docs/tasks/mount-a-volume.md` describes.
 //! The guest has no systemd, so the test starts the command of the service itself.
 
 use std::fs::File;
@@ -230,7 +230,7 @@ fn over_ipv6() {
     a_client_survives_the_loss_of_each_node_and_its_own_reboot(IPV6);
 }
 
-/// Creates a machine's credentials as `docs/guide/install.md` describes, and starts the commands of its systemd units. The
+/// Creates a machine's credentials as `docs/limits/plain-hosts.md` describes, and starts the commands of its systemd units. The
 /// arguments are the machine's directory and name, the binary, the API server's kubeconfig, and `NODE_ARGS`.
 const START_UNITS: &str = r#"
     mkdir -p $0/log && cd $0

@@ -1,5 +1,5 @@
 //! A Linux client keeps using its volume while every control node of a cluster of plain hosts is lost and replaced. The test
-//! runs only the commands of `docs/guide/plain-hosts.md`.
+//! runs only the commands of `docs/start/plain-hosts.md`.
 
 use std::time::Instant;
 

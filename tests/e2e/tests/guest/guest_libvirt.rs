@@ -1,4 +1,4 @@
-//! Debian's libvirt runs domains from the output of `addax volume libvirt-xml`, as `docs/guide/virtual-machines.md` describes.
+//! Debian's libvirt runs domains from the output of `addax volume libvirt-xml`, as `docs/tasks/run-a-virtual-machine.md` describes.
 //! Each domain boots `verify_writes.s` from its volume, and QEMU runs as an unprivileged user.
 
 use std::fs;

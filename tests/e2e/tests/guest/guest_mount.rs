@@ -1,4 +1,4 @@
-//! `addax mount` and the volume plugin on Linux hosts that run from a disk with Debian's Podman, as `docs/guide/mounts.md`
+//! `addax mount` and the volume plugin on Linux hosts that run from a disk with Debian's Podman, as `docs/limits/hosts.md`
 //! describes. The guests do not run systemd, so the tests start the commands of the services themselves.
 
 use std::path::Path;

@@ -41,7 +41,7 @@ pack() {
 	echo next | tee -a next/usr/bin/addax next/usr/bin/addax-engine
 	rm -f next/DEBIAN/md5sums
 	dpkg-deb --root-owner-group --build next test/next
-	cp "$0" "$repository"/{tests/support/scripts/follow.sh,docs/guide/{install,mounts}.md} test
+	cp "$0" "$repository"/{tests/support/scripts/follow.sh,docs/{limits/plain-hosts,tasks/mount-a-volume}.md} test
 	kubectl -n addax-system create token addax-host-store-1 >test/api-token
 	kubectl -n addax-system create token addax-host-store-1 --audience addax.io >test/token
 	kubectl config view --flatten >test/admin.kubeconfig
@@ -99,7 +99,7 @@ load() {
 # Starts the load as a service that needs the volume, with the settings that the guide recommends.
 start_load() {
 	# shellcheck disable=SC2016
-	sed -n '/^```ini$/,/^```$/{/^```/!p}' /test/mounts.md >/etc/systemd/system/load.service
+	sed -n '/^```ini$/,/^```$/{/^```/!p}' /test/mount-a-volume.md >/etc/systemd/system/load.service
 	printf '%s\n' 'ExecStart=/test/systemd.sh load' KillMode=mixed >>/etc/systemd/system/load.service
 	systemctl add-wants multi-user.target load.service
 	systemctl start load
@@ -147,7 +147,8 @@ check_plugin() {
 
 install_package() {
 	wait_for_boot
-	(cd /test/release && /test/follow.sh /test/install.md 'On one machine')
+	(cd /test/release && /test/follow.sh /test/plain-hosts.md 'On one machine')
+	addax volume attach data --node node-1 --host-nqn "$(cat /etc/nvme/hostnqn)"
 	# The command only warns about unknown settings.
 	systemd-analyze verify /usr/lib/systemd/system/addax*.service 2>&1 | is_empty
 	addax volume detach data --yes
@@ -234,7 +235,7 @@ after_reboot() {
 	{ journalctl --output cat --unit 'addax*' && cat /var/lib/addax/log/*; } | { ! grep -E 'power loss|(is|are) denied'; }
 }
 
-# Turns the machine into a host outside a Kubernetes cluster, as the installation guide describes.
+# Turns the machine into a host outside a Kubernetes cluster, as docs/limits/plain-hosts.md describes.
 serve_kubernetes() {
 	addax unmount data
 	systemctl disable --now addax addax-volume-plugin

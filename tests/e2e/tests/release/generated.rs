@@ -362,6 +362,6 @@ fn manifests() {
     // Helm releases differ in blank lines and trailing whitespace.
     let lines = made.lines().map(str::trim_end).filter(|line| !line.is_empty());
     let head =
-        "# Made from the chart by `make generated`. Needs namespace.yaml and crds/ first (docs/guide/install.md).";
+        "# Made from the chart by `make generated`. Needs namespace.yaml and crds/ first (docs/reference/installation.md).";
     holds("deploy/manifests.yaml", &[head].into_iter().chain(lines).flat_map(|line| [line, "\n"]).collect::<String>());
 }

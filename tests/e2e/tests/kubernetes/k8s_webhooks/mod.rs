@@ -208,7 +208,7 @@ fn webhooks_decide_as_the_table_says_and_kubectl_needs_none_of_them() {
     let _flood = e2e::flood::tcp(WEBHOOK).unwrap();
     the_certificate_rotates_without_a_gap(&site);
 
-    // Everything of Addax is down. These are the commands of docs/guide/upgrade.md.
+    // Everything of Addax is down. These are the commands of docs/limits/volumes.md.
     site.kill();
     assert!(site.kubectl("get addax").contains("recurringjob.addax.io/p"));
     site.kubectl(r#"patch volume v --type merge -p {"spec":{"numberOfReplicas":2}}"#);
