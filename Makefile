@@ -207,6 +207,7 @@ fmt: ## Format the sources
 # Rustdoc reuses the dependencies that Clippy has checked. Selecting the examples makes Cargo use the same features as `make lint`.
 docs: ## Check the links of all Markdown files, and build the book into target/book and the API documentation into target/clippy/doc (needs lychee and mdbook)
 	$(LYCHEE) --offline --include-fragments --no-progress --extensions md --exclude-path '(^|/)(target|node_modules)/' .
+	tests/guides/run.sh --check
 	$(MDBOOK) build docs -d $(TARGET)/book
 	rm -rf $(TARGET)/internals && cp -r docs $(TARGET)/internals && cp docs/internals.md $(TARGET)/internals/SUMMARY.md
 	$(MDBOOK) build $(TARGET)/internals -d $(TARGET)/internals/book && cp -rn $(TARGET)/internals/book/. $(TARGET)/book

@@ -1,6 +1,7 @@
 #!/bin/bash
-# Usage: run.sh PAGE...
+# Usage: run.sh PAGE... | local | kubernetes | --check
 # Runs the commands of pages of the documentation, such as tasks/replace-a-disk, as root and with the Addax binaries on the PATH.
+# The name of an environment selects all of its pages. With --check, the script only verifies that every page has a test.
 #
 # Each page has a script with the same file name in a subdirectory. It provides the prerequisites of the page, calls `follow`,
 # and checks the outcome. The subdirectory selects its environment:
@@ -83,7 +84,22 @@ if [ "${1:-}" = --inside ]; then
 	exit
 fi
 
-[ $# != 0 ] || { sed -n '2,/^set /s/^# \?//p' "$self" >&2 && exit 2; }
+mapfile -t pages < <(cd "$root/docs" && grep -rlx '```sh' start tasks recovery | sed 's/\.md$//' | sort)
+case ${1:-} in
+'') sed -n '2,/^set /s/^# \?//p' "$self" >&2 && exit 2 ;;
+--check)
+	for page in "${pages[@]}"; do
+		compgen -G "$root/tests/guides/*/${page##*/}.sh" >/dev/null || grep -rqF "docs/$page.md" "$root/tests/interop/kubelet" ||
+			{ echo "error: no test runs the commands of docs/$page.md; add a script to tests/guides" >&2 && exit 1; }
+	done
+	exit
+	;;
+local | kubernetes)
+	environment=$1
+	set --
+	for page in "${pages[@]}"; do [ ! -f "$root/tests/guides/$environment/${page##*/}.sh" ] || set -- "$@" "$page"; done
+	;;
+esac
 for page; do
 	echo "=== $page"
 	# The name is short because socket paths are limited to 107 bytes.

@@ -163,9 +163,6 @@ care() {
 authorities() { on_node 'grep -h -A1 BEGIN /var/lib/kubelet/pods/*/volumes/*/tls/ca.crt /var/lib/addax/tls/ca.crt' | grep -v '^--'; }
 trusts_none_of() { now=$(authorities) && [ -n "$now" ] && ! grep -qF "$1" <<<"$now"; }
 
-migration() { tests/guides/run.sh tasks/copy-into-a-pvc; }
-selectors() { tests/guides/run.sh tasks/declare-disks; }
-
 # Needs the userspace initiator.
 unusable() {
 	step "a failed mount and a removed volume are reported"

@@ -20,6 +20,7 @@ mod disks;
 mod expand;
 mod floods;
 mod formats;
+mod guides;
 mod idle;
 mod image_copies;
 mod image_import;
