@@ -717,6 +717,11 @@ pub struct VolumeStatus {
     #[serde(default)]
     pub robustness: Robustness,
 
+    /// Number of healthy in-sync replicas, from which `robustness` is derived. Replicas that share a node, zone or disk against
+    /// the volume's anti-affinity count as one. Absent while the volume is being created or is in recovery hold.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub healthy_replicas: Option<u32>,
+
     /// Bytes that one replica occupies on its disk, including snapshots: the maximum over the in-sync replicas.
     #[serde(default)]
     #[schemars(range(min = 0))]

@@ -201,8 +201,8 @@ pub(super) fn running<T>(status: &RestoreStatus) -> Step<T> {
 }
 
 /// Waits until a new volume has the contents of its backup, or is loading its source. It may then be a standby volume.
-pub async fn wait_restored(cx: &Context, name: &str, limit: Duration) -> Result<()> {
-    follow::<Volume, _>(cx, name, &format!("{name}: restoring"), limit, |found| {
+pub async fn wait_restored(cx: &Context, name: &str, activity: &str, limit: Duration) -> Result<()> {
+    follow::<Volume, _>(cx, name, &format!("{name}: {activity}"), limit, |found| {
         let found = found.with_context(|| format!("volume {name} was removed"))?;
         let Some(status) = status(&found) else { return Ok(Step::waiting("")) };
         match status.phase {
@@ -458,6 +458,7 @@ pub fn state(volume: &Volume) -> Option<String> {
         _ if !status.rival_volume_uids.is_empty() => "standby (stopped)".to_owned(),
         RestorePhase::Standby => "standby".to_owned(),
         _ if is_standby && !status.initialized => format!("standby ({} %)", status.progress),
+        _ if volume.spec.import_from.is_some() && volume.spec.restore.is_none() => "importing".to_owned(),
         _ => format!("restoring ({} %)", status.progress),
     })
 }

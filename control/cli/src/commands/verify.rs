@@ -31,7 +31,8 @@ struct Outcome {
 /// Requests a verification, waits for it and prints the result.
 pub async fn run(cx: &Context, volume: &str, mib_per_second: u32, limit: Limit<'_>, bar: &ProgressBar) -> Result<()> {
     let volumes = api::<Volume>(&cx.client);
-    existing::<Volume>(&cx.client, volume).await?;
+    let before = existing::<Volume>(&cx.client, volume).await?.status.and_then(|status| status.integrity);
+    let earlier = before.map(|integrity| integrity.corruptions).unwrap_or_default();
     let id = request_id();
     let request = VerifyRequest { id: id.clone(), bytes_per_second: i64::from(mib_per_second) << 20 };
     merge_spec::<Volume>(&cx.client, volume, json!({ "verify": request })).await?;
@@ -56,8 +57,12 @@ pub async fn run(cx: &Context, volume: &str, mib_per_second: u32, limit: Limit<'
         .map_err(|error| error.context(format!("{volume}: {last}; the verification continues in the background")))?;
     bar.finish_and_clear();
     let verify = outcome.verify.clone();
-    if cx.format == Format::Table && !outcome.corruptions.is_empty() {
-        print_corruptions(cx, &outcome.corruptions)?;
+    let mut findings = outcome.corruptions.clone();
+    findings.retain(|range| {
+        matches!(range.outcome, CorruptionOutcome::Lost | CorruptionOutcome::Undecided) || !earlier.contains(range)
+    });
+    if cx.format == Format::Table && !findings.is_empty() {
+        print_corruptions(cx, &findings)?;
         println!();
     }
     cx.print(&HEADER, &[outcome], row)?;

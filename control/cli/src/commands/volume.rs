@@ -7,7 +7,9 @@ use addax_api::access::Transport;
 use addax_api::paths::HostListener;
 use addax_api::recovery::{RecoveryAction, RecoveryOutcome};
 use addax_api::restore::{ImportSource, Standby};
-use addax_api::volume::{CONDITION_ENGINE_READY, Endpoint, REASON_UNSUPPORTED, Robustness, VolumeSource, VolumeState};
+use addax_api::volume::{
+    CONDITION_ENGINE_READY, Endpoint, REASON_UNSUPPORTED, Robustness, VolumeSource, VolumeState, VolumeStatus,
+};
 use addax_api::volume_attachment::{TICKET_CLI, Ticket};
 use addax_api::{Engine, Replica, Volume, VolumeAttachment, VolumeSpec, condition, name, nqn};
 use addax_client::settings_in_force;
@@ -18,6 +20,7 @@ use anyhow::{Result, bail};
 use clap::Subcommand;
 use kube::api::{ListParams, PostParams};
 use kube::{Client, ResourceExt};
+use tokio::time::Instant;
 
 use super::instructions::{self, Host, KeyStore};
 use super::limit::Work;
@@ -355,8 +358,8 @@ pub enum VolumeCommand {
     },
     /// Verify all replicas and snapshots of a volume against their checksums, and repair corrupted data.
     ///
-    /// Corrupted blocks are rewritten from an intact replica. The volume can stay in use. The output also lists
-    /// corruption that earlier reads detected.
+    /// Corrupted blocks are rewritten from an intact replica. The volume can stay in use. `addax volume show` also
+    /// lists earlier repairs.
     #[command(
         after_help = "Example: addax volume verify data -o json\n\nExits with 0 if all replicas are intact or were repaired, \
      and with 1 if data could not be repaired or the timeout expired. After a timeout, the verification \
@@ -588,12 +591,11 @@ pub async fn run(cx: &Context, command: VolumeCommand) -> Result<()> {
             if !no_wait && !restores_image && !is_imported {
                 let bar = cx.progress(format!("{name}: creating {replicas} replicas"));
                 wait_created(client, &name, Work::Volume(&name).limit(timeout, default_timeout)).await?;
-                wait_robustness_known(client, &name).await;
                 bar.finish_and_clear();
             }
             if !no_wait && is_restored {
                 let limit = Duration::from_secs(timeout.unwrap_or(if is_imported { 60 } else { STALL_SECONDS }));
-                restore::wait_restored(cx, &name, limit).await?;
+                restore::wait_restored(cx, &name, if is_imported { "importing" } else { "restoring" }, limit).await?;
             }
             print_one(cx, &name).await
         }
@@ -739,16 +741,6 @@ pub async fn create(client: &Client, volume: &str, spec: VolumeSpec) -> Result<(
     Ok(())
 }
 
-/// Waits briefly for the robustness of a new volume, which is reported slightly later than its state.
-async fn wait_robustness_known(client: &Client, volume: &str) {
-    let volumes = api::<Volume>(client);
-    let waited = wait_until(&volumes, volume, Duration::from_secs(1), "healthy", |found| {
-        (found?.status.as_ref()?.robustness != Robustness::Unknown).then_some(())
-    });
-    // The volume has been created in any case, so a timeout is not an error.
-    waited.await.unwrap_or_default();
-}
-
 /// Waits until the node serves the volume and the removed hosts are fenced. Returns the endpoint and the allowed hosts.
 /// Their key files are saved even after a timeout, because the attachment may still complete.
 pub async fn wait_attached(
@@ -873,9 +865,28 @@ fn size(volume: &Volume) -> String {
     }
 }
 
+/// The number of healthy in-sync replicas, or that of all in-sync replicas if their health has not been assessed.
+fn in_sync(status: &VolumeStatus) -> usize {
+    let recorded = status.config.as_ref().map_or(0, |config| config.in_sync.len());
+    status.healthy_replicas.map_or(recorded, |healthy| healthy as usize)
+}
+
+/// Whether the robustness reflects the requested number of replicas, or is not expected yet.
+fn is_settled(volume: &Volume) -> bool {
+    volume.status.as_ref().filter(|status| status.state != VolumeState::Creating).is_none_or(|status| {
+        let is_complete = in_sync(status) >= volume.spec.number_of_replicas as usize;
+        match status.robustness {
+            Robustness::Healthy => is_complete,
+            Robustness::Degraded => !is_complete,
+            Robustness::Faulted => true,
+            Robustness::Unknown => false,
+        }
+    })
+}
+
 fn row(volume: &Volume) -> Vec<String> {
     let status = volume.status.clone().unwrap_or_default();
-    let (in_sync, rebuilding) = status.config.as_ref().map_or((0, 0), |c| (c.in_sync.len(), c.rebuilding.len()));
+    let rebuilding = status.config.as_ref().map_or(0, |config| config.rebuilding.len());
     let place = |e: &Endpoint| match e.transport {
         _ if !e.path.is_empty() => e.path.clone(),
         Transport::Tcp => output::socket_address(&e.traddr, e.trsvcid),
@@ -891,7 +902,7 @@ fn row(volume: &Volume) -> Vec<String> {
         status.robustness.as_str().to_owned(),
         size(volume),
         output::bytes(status.used_bytes),
-        format!("{in_sync}/{}", volume.spec.number_of_replicas),
+        format!("{}/{}", in_sync(&status), volume.spec.number_of_replicas),
         rebuilding.to_string(),
         status.current_node_id.clone(),
         endpoint,
@@ -903,10 +914,17 @@ async fn print_one(cx: &Context, volume: &str) -> Result<()> {
     print_some(cx, &[volume]).await
 }
 
+/// Prints the volumes that a command has changed. It waits briefly for their robustness, which follows a change with a delay.
 pub(super) async fn print_some(cx: &Context, volumes: &[&str]) -> Result<()> {
+    let objects = api::<Volume>(&cx.client);
+    let until = Instant::now() + Duration::from_secs(5);
     let mut found = Vec::new();
     for volume in volumes {
-        found.push(api::<Volume>(&cx.client).get(volume).await.map_err(api_error)?);
+        let limit = until.saturating_duration_since(Instant::now());
+        let settled = wait_until(&objects, volume, limit, "settled", |one| one.is_none_or(is_settled).then_some(()));
+        // The change has been made in any case, so a timeout is not an error.
+        settled.await.unwrap_or_default();
+        found.push(objects.get(volume).await.map_err(api_error)?);
     }
     cx.print(&HEADER, &found, row)
 }
@@ -918,20 +936,7 @@ async fn show(cx: &Context, volume: &str) -> Result<()> {
     }
     cx.print(&HEADER, std::slice::from_ref(&found), row)?;
     let status = found.status.clone().unwrap_or_default();
-    if let Some(config) = &status.config {
-        println!(
-            "\nmembership record: epoch {}, configuration {}, {}\n  in sync:    {}\n  rebuilding: {}",
-            config.epoch,
-            config.config_number,
-            match (config.clean, status.state) {
-                (true, _) => "closed cleanly",
-                (false, VolumeState::Detached) => "not closed cleanly",
-                (false, _) => "open",
-            },
-            output::list(&config.in_sync),
-            output::list(&config.rebuilding),
-        );
-    }
+    println!();
     if let Some(source) = &found.spec.source {
         let snapshot = super::names::shown::<addax_api::Snapshot>(&cx.client, &source.snapshot).await;
         println!("created from snapshot {}", output::printable(&snapshot));
@@ -1019,6 +1024,20 @@ async fn show(cx: &Context, volume: &str) -> Result<()> {
         if let Some(blocked) = condition::get(conditions, addax_api::replica::CONDITION_DELETION_BLOCKED) {
             println!("deletion of replica {} is blocked ({}): {}", replica.name_any(), blocked.reason, blocked.message);
         }
+    }
+    if let Some(config) = &status.config {
+        println!(
+            "\nmembership record: epoch {}, configuration {}, {}\n  in sync:    {}\n  rebuilding: {}",
+            config.epoch,
+            config.config_number,
+            match (config.clean, status.state) {
+                (true, _) => "closed cleanly",
+                (false, VolumeState::Detached) => "not closed cleanly",
+                (false, _) => "open",
+            },
+            output::list(&config.in_sync),
+            output::list(&config.rebuilding),
+        );
     }
     Ok(())
 }

@@ -21,6 +21,9 @@ export function isRestoring({ spec, status }: Volume) {
 /** Whether the volume's deletion proceeds. A volume that was deleted while in use keeps working until that is confirmed. */
 export const isBeingErased = ({ metadata, status }: Volume) => !!metadata.deletionTimestamp && !status?.inUse;
 
+/** The number of healthy in-sync replicas, or that of all in-sync replicas if their health has not been assessed. */
+export const inSync = ({ status }: Volume) => status?.healthyReplicas ?? status?.config?.inSync.length ?? 0;
+
 export function stateOf(volume: Volume) {
   const { metadata, status } = volume;
   if (metadata.deletionTimestamp) return isBeingErased(volume) ? "deleting" : "deletion pending";

@@ -14,7 +14,16 @@ import { Facts, Notice, Page, Section, Status } from "../components/widgets";
 import { claimOf } from "../model/claims";
 import { bytes, sentence } from "../model/format";
 import { condition, nameOf, obstacle, volumeOfEvent } from "../model/objects";
-import { GROUP_LABEL, JOB_LABEL, assigned, connectedHosts, robustnessOf, sizeOf, stateOf } from "../model/volume";
+import {
+  GROUP_LABEL,
+  JOB_LABEL,
+  assigned,
+  connectedHosts,
+  inSync,
+  robustnessOf,
+  sizeOf,
+  stateOf,
+} from "../model/volume";
 
 /** The number of actions that have their own button. The others are in the menu. */
 const BUTTONS = 4;
@@ -25,7 +34,7 @@ function facts(volume: Volume) {
   const jobs = [...assigned(volume, JOB_LABEL), ...assigned(volume, GROUP_LABEL).map((group) => `group ${group}`)];
   return {
     Size: `${bytes(sizeOf(volume))} (${bytes(status?.usedBytes)} used)`,
-    Replicas: `${status?.config?.inSync.length ?? 0} of ${spec.numberOfReplicas} in sync; a write needs ${spec.minInSync}`,
+    Replicas: `${inSync(volume)} of ${spec.numberOfReplicas} in sync; a write needs ${spec.minInSync}`,
     Options: [
       spec.sectorSize && `${spec.sectorSize}-byte sectors`,
       spec.checksums && "checksums",

@@ -14,9 +14,7 @@ import { Page, PageLink } from "../components/widgets";
 import { claimOf } from "../model/claims";
 import { bytes } from "../model/format";
 import { nameOf } from "../model/objects";
-import { robustnessOf, sizeOf, stateOf } from "../model/volume";
-
-const inSync = ({ status }: Volume) => status?.config?.inSync.length ?? 0;
+import { inSync, robustnessOf, sizeOf, stateOf } from "../model/volume";
 
 export const VOLUME_COLUMNS: Column<Volume>[] = [
   {

@@ -451,6 +451,7 @@ fn report_hold(pass: &mut Pass<'_>, hold: Option<&Hold>) {
     };
     pass.set_condition(CONDITION_RECOVERY_HOLD, true, reason, &message);
     pass.status().robustness = Robustness::Unknown;
+    pass.status().healthy_replicas = None;
     // The messages of these conditions were derived from a membership record that may be stale.
     condition::remove(&mut pass.status().conditions, CONDITION_REBUILDING);
     condition::remove(&mut pass.status().conditions, CONDITION_USABLE);

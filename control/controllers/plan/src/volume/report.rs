@@ -64,6 +64,7 @@ pub(super) fn health(pass: &mut Pass<'_>, config: &VolumeConfig) {
     }
     let status = pass.status();
     status.robustness = robustness;
+    status.healthy_replicas = u32::try_from(redundancy).ok();
     status.used_bytes = used.unwrap_or(status.used_bytes);
     status.retained_bytes = retained.unwrap_or(status.retained_bytes);
     status.display = Some(Box::new(DisplaySizes { size: quantity(config.size), used: quantity(status.used_bytes) }));

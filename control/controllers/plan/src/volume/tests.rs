@@ -366,7 +366,7 @@ fn a_replica_that_is_out_fails_once_and_leaves_the_engine() {
     let spec = after.replicas.get("c").unwrap().spec.clone();
     assert_eq!((spec.failed_at, spec.rebuild_retry_count), (Some(Time(at(5))), 0));
     assert!(!after.engine_of("v").unwrap().spec.replica_addresses.contains_key("c"));
-    assert_eq!(status(&after).robustness, Robustness::Degraded);
+    assert_eq!((status(&after).robustness, status(&after).healthy_replicas), (Robustness::Degraded, Some(2)));
     // The engine's status still lists it as out, so it is not reused before the engine has released it.
     let (_, again) = step(after, 6);
     assert_eq!(again.replicas.get("c").unwrap().spec.failed_at, Some(Time(at(5))));
