@@ -97,11 +97,13 @@ async fn wait_applied(client: &Client, chosen: Setting, limit: Duration) -> Resu
     let mut last = String::new();
     let settings = api::<Setting>(client);
     let name = chosen.name_any();
+    // Waiting does not help these settings. Their message names the volumes that follow later.
+    let needs_attachment = [setting::ENGINE_ISOLATION, setting::REPLICA_TRAFFIC_ENCRYPTION].contains(&name.as_str());
     let waited = wait_until(&settings, &name, limit, "in effect", |found| {
         let found = found?;
         let status = found.status.clone().unwrap_or_default();
         last = status.message;
-        (status.applied && status.value == chosen.spec.value).then(|| found.clone())
+        ((status.applied || needs_attachment) && status.value == chosen.spec.value).then(|| found.clone())
     });
     let waited = waited.await;
     waited.map_err(|error| if last.is_empty() { error } else { error.context(last) })
@@ -113,5 +115,9 @@ fn row(setting: &Setting) -> Vec<String> {
     let status = setting.status.clone().unwrap_or_default();
     let info = SETTINGS.iter().find(|info| info.name == setting.name_any());
     let default = info.map_or("", |info| info.default).to_owned();
-    vec![setting.name_any(), status.value, default, status.applied.to_string(), status.message]
+    let value = info.map_or(status.value.as_str(), |info| info.in_force(&setting.spec.value)).to_owned();
+    // Just after a change, the status still describes the previous value.
+    let (applied, message) =
+        if value == status.value { (status.applied, status.message) } else { (false, String::new()) };
+    vec![setting.name_any(), value, default, applied.to_string(), message]
 }

@@ -80,7 +80,7 @@ fn waits_for(observed: &Observed, name: &str, now: Timestamp) -> Option<String> 
                 follows && observed.engine_of(&volume.name_any()).is_some_and(|engine| engine.spec.isolated != wanted)
             };
             let volumes = some(observed.volumes.iter().filter(differs).map(ResourceExt::name_any))?;
-            Some(format!("waiting for the next attachment of {volumes}"))
+            Some(format!("attached volumes follow at their next attachment: {volumes}"))
         }
         REPLICA_TRAFFIC_ENCRYPTION => {
             let differ = observed
@@ -88,7 +88,7 @@ fn waits_for(observed: &Observed, name: &str, now: Timestamp) -> Option<String> 
                 .iter()
                 .filter(|engine| engine.spec.encrypt_replica_traffic != settings.replica_traffic_encryption);
             let volumes = some(differ.map(|engine| engine.spec.volume_name.clone()))?;
-            Some(format!("waiting for the next attachment of {volumes}"))
+            Some(format!("attached volumes follow at their next attachment: {volumes}"))
         }
         RECOVERY_GENERATION => waits_for_volumes(observed, &settings),
         _ => None,
