@@ -577,9 +577,12 @@ impl DiskOwner {
     /// Like [`Self::open`], but first closes an lvstore that has lost its cache, and has further losses recorded.
     async fn open_watched(&mut self, plane: &Plane) -> Result<(Lvstore, u32), Refusal> {
         let Some(lvstore) = self.known_lvstore() else {
-            let opened = self.open(plane).await?;
-            self.attach(plane).watch_cache(opened.0.uuid).await?;
-            return Ok(opened);
+            let (mut store, block_bytes) = self.open(plane).await?;
+            self.attach(plane).watch_cache(store.uuid).await?;
+            // Until that call, the data plane reported the errors of an earlier disk with this name. The next check reads
+            // those of this disk.
+            *store.faults = engine_rpc::lvol::DiskFaults::default();
+            return Ok((store, block_bytes));
         };
         let file = CacheFile::new(&plane.runtime_dir, lvstore);
         self.attach(plane).watch_cache(lvstore).await?;
