@@ -275,7 +275,7 @@ groups:
           histogram_quantile(0.99,
           sum by (le, volume, replica, pvc, pvc_namespace) (rate(addax_replica_io_seconds_bucket[5m]))) > 0.5
         for: 15m
-        labels: { severity: warning }
+        labels: { severity: warning, threshold: absolute }
         annotations:
           summary: "Replica {{ $labels.replica }} of volume {{ $labels.volume }}{{ with $labels.pvc }} (claim {{ $labels.pvc_namespace }}/{{ . }}){{ end }} has a p99 latency above 500 ms"
           runbook_url: docs/runbooks/AddaxReplicaSlow.md
