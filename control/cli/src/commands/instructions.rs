@@ -11,6 +11,7 @@ use std::fs::{self, Permissions};
 use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use addax_api::Volume;
 use addax_api::access::{ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR, ENTRY_PSK, Frontend, Transport};
@@ -23,12 +24,14 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::{Client, ResourceExt};
 use serde::Serialize;
 
-use super::{api, api_error, tickets};
+use super::{api, api_error, tickets, wait_until};
 use crate::context::Context;
 use crate::output::{self, Format};
 
 /// The directory of a host for keys that are not saved on this machine.
 const EXPORT_DIR: &str = "/etc/nvme";
+/// With these options, a host leaves a failed node within seconds, keeps retrying it, and learns of new paths.
+const FAILOVER_OPTIONS: &str = "--keep-alive-tmo 2 --reconnect-delay 1 --ctrl-loss-tmo -1 --persistent";
 
 /// The global flags that determine where key files are saved.
 #[derive(Debug, Default, clap::Args)]
@@ -55,6 +58,12 @@ pub struct Host {
     /// Whether the host has declared that its kernel lacks NVMe multipath.
     #[serde(skip)]
     is_single_path: bool,
+    /// Whether the volume is attached with failover.
+    #[serde(skip)]
+    has_failover: bool,
+    /// The port at which the endpoint's node lists all paths of the volume.
+    #[serde(skip)]
+    discovery_port: Option<u16>,
     /// The saved file of each entry. It is empty if the keys are not saved on this machine.
     pub key_files: BTreeMap<&'static str, PathBuf>,
 }
@@ -97,6 +106,8 @@ impl KeyStore {
                 entries: secret.map(host_secret::entries).unwrap_or_default(),
                 follows: attachment.spec.devices.contains_key(nqn),
                 is_single_path: attachment.spec.devices.get(nqn).is_some_and(|device| device.single_path),
+                has_failover: own.is_some_and(|own| own.parameters.failover),
+                discovery_port: None,
                 key_files: files.remove(nqn).unwrap_or_default(),
             }
         };
@@ -137,7 +148,7 @@ fn save(dir: &Path, secrets: &BTreeMap<&str, Secret>) -> Result<BTreeMap<String,
 }
 
 /// Prints the endpoint and its hosts. The table format prints them as commands.
-pub async fn print(cx: &Context, volume: &str, endpoint: Endpoint, hosts: Vec<Host>) -> Result<()> {
+pub async fn print(cx: &Context, volume: &str, endpoint: Endpoint, mut hosts: Vec<Host>) -> Result<()> {
     #[derive(Serialize)]
     struct Attached {
         #[serde(flatten)]
@@ -147,7 +158,19 @@ pub async fn print(cx: &Context, volume: &str, endpoint: Endpoint, hosts: Vec<Ho
     if cx.format != Format::Table {
         return cx.print(&[], &[Attached { endpoint, hosts }], |_| Vec::new());
     }
-    let frontend = api::<Volume>(&cx.client).get(volume).await.map_err(api_error)?.spec.frontend;
+    let volumes = api::<Volume>(&cx.client);
+    let frontend = volumes.get(volume).await.map_err(api_error)?.spec.frontend;
+    if frontend == Frontend::Nvmf && hosts.iter().any(|host| host.has_failover && !host.follows) {
+        // The paths are reported slightly later than the endpoint.
+        let listed = wait_until(&volumes, volume, Duration::from_secs(5), "listed", |found| {
+            let mut listeners = found?.paths().iter().filter_map(|path| path.listener.as_ref());
+            Some(listeners.find(|listener| listener.traddr == endpoint.traddr)?.discovery_port)
+        });
+        let port = listed.await.ok();
+        for host in &mut hosts {
+            host.discovery_port = port;
+        }
+    }
     print!("{}", commands(frontend, &endpoint, &hosts)?);
     Ok(())
 }
@@ -185,7 +208,7 @@ fn nvme_commands(Endpoint { nqn, transport, traddr, trsvcid, .. }: &Endpoint, ho
         ));
     }
     if host.follows {
-        return Ok(format!("host {name} follows the volume by itself while it runs `addax connect --follow`\n"));
+        return Ok(format!("Host {name} follows the volume automatically.\n"));
     }
     let secret = host.secret.as_deref().unwrap_or_default();
     let trtype = transport.as_str();
@@ -201,7 +224,12 @@ fn nvme_commands(Endpoint { nqn, transport, traddr, trsvcid, .. }: &Endpoint, ho
     let target = output::socket_address(traddr, trsvcid);
     let traddr = quote(traddr);
     let nqn = quote(nqn);
-    let mut connect = format!("nvme connect -t {trtype} -a {traddr} -s {trsvcid} -n {nqn} -q {name}");
+    // A TLS key is valid only for the volume's subsystem, and not for discovery.
+    let discovery_port = host.discovery_port.filter(|_| !host.entries.contains(&ENTRY_PSK));
+    let mut connect = match discovery_port {
+        Some(port) => format!("nvme connect-all -t {trtype} -a {traddr} -s {port} -q {name} {FAILOVER_OPTIONS}"),
+        None => format!("nvme connect -t {trtype} -a {traddr} -s {trsvcid} -n {nqn} -q {name}"),
+    };
     let mut perf = format!("addax-perf run --target {} --nqn {nqn} --host-nqn {name}", quote(&target));
     for entry in &host.entries {
         let saved = host.key_files.get(entry).map(|file| file.display().to_string());
@@ -218,7 +246,10 @@ fn nvme_commands(Endpoint { nqn, transport, traddr, trsvcid, .. }: &Endpoint, ho
             }
             _ => continue,
         };
-        write!(connect, " {nvme_option}")?;
+        // Not every version of `nvme connect-all` accepts the controller's key.
+        if discovery_port.is_none() || *entry == ENTRY_DHCHAP {
+            write!(connect, " {nvme_option}")?;
+        }
         write!(perf, " {perf_option} {file}")?;
     }
     writeln!(text, "  {connect}")?;
@@ -226,6 +257,9 @@ fn nvme_commands(Endpoint { nqn, transport, traddr, trsvcid, .. }: &Endpoint, ho
         writeln!(text, "  chmod go= /sys/class/nvme/*/dhchap_*secret    # Linux shows the keys there to all users")?;
     }
     if *transport == Transport::Tcp {
+        if host.has_failover && discovery_port.is_none() {
+            writeln!(text, "For failover, also connect the other paths that `addax volume show` lists.")?;
+        }
         writeln!(text, "To measure reads without the kernel's driver:\n  {perf}")?;
     }
     if secret.is_empty() {
@@ -268,6 +302,15 @@ mod tests {
             let host = Host { follows: true, is_single_path, ..Host::default() };
             let text = nvme_commands(&Endpoint::default(), &host).unwrap();
             assert_eq!(text.contains("follows the volume"), !is_single_path, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_host_with_failover_is_told_to_connect_all_paths() {
+        for (entry, expected) in [(ENTRY_DHCHAP, "nvme connect-all -t tcp"), (ENTRY_PSK, "connect the other paths")] {
+            let host = Host { has_failover: true, discovery_port: Some(4419), entries: vec![entry], ..Host::default() };
+            let text = nvme_commands(&Endpoint::default(), &host).unwrap();
+            assert!(text.contains(expected), "{text}");
         }
     }
 
