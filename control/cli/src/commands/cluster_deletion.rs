@@ -96,8 +96,8 @@ fn describe(layout: &Layout, cluster: &Cluster) -> String {
     }
     notes.push("Other disks keep their data.".to_owned());
     if cluster.needs_other_machines() {
-        notes
-            .push("These may be the last replicas of the volumes. `addax leave` moves them to other nodes.".to_owned());
+        let warning = "These may be the last replicas of the volumes. `addax leave` moves them to other nodes.";
+        notes.extend((!volumes.is_empty()).then(|| warning.to_owned()));
     } else if cluster.api_host.is_some() {
         notes.push(
             "The API objects and the CA will be deleted too, including those that other machines use.".to_owned(),

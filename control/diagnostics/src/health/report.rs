@@ -590,7 +590,7 @@ fn outage(observed: &Observed) -> Option<Finding> {
             Removed::Namespace | Removed::Definition(_) => {
                 "Check that the kubeconfig selects the right cluster. After a deletion, first stop Addax with \
                  `helm uninstall`, because running managers erase the data of deleted objects. Then follow \"Deleting \
-                 the namespace or the CRDs\" in docs/guide/volumes.md."
+                 the namespace or the CRDs\" in docs/limits/volumes.md."
             }
         };
         return Some(Finding::new(Severity::Critical, Cause::NotInstalled, "", message, next.to_owned()));
@@ -832,7 +832,9 @@ fn of_disk(node: &str, disk: &str, status: &DiskStatus) -> Option<Finding> {
                 format!("Reconnect the device, or give its new path to `addax disk set-path {node} {disk}`. {replace}")
             }
             Some(DiskReason::Corrupted) => {
-                format!("If a volume needs it, follow \"A disk does not load\" in docs/guide/recovery.md. {replace}")
+                format!(
+                    "If a volume needs it, follow \"A disk does not load\" in docs/recovery/damaged-disk.md. {replace}"
+                )
             }
             Some(DiskReason::DeviceUnlinked | DiskReason::DeviceReplaced | DiskReason::DeviceReadOnly) => {
                 replace_readable(node, disk)

@@ -321,7 +321,7 @@ fn the_machines_that_two_nodes_and_a_witness_cannot_lose_are_named() {
                 o.control_nodes.truncate(1);
                 o.colocated = vec!["n0".into(), "n1".into()];
             },
-            "n0+n1 (no control plane, too few replicas for volume v0)",
+            "the machine of n0 and n1 (no control plane, too few replicas for volume v0)",
         ),
     ];
     for (change, expected) in cases {

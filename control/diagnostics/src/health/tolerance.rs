@@ -95,7 +95,11 @@ pub fn sentence(points: &[SinglePoint]) -> String {
             volumes(&point.without_replicas, "too few replicas"),
             volumes(&point.without_failover, "no failover"),
         ];
-        format!("{} ({})", point.machine, Vec::from_iter(effects.into_iter().flatten()).join(", "))
+        let machine = match point.machine.rsplit_once('+') {
+            Some((others, last)) => format!("the machine of {} and {last}", others.replace('+', ", ")),
+            None => point.machine.clone(),
+        };
+        format!("{machine} ({})", Vec::from_iter(effects.into_iter().flatten()).join(", "))
     };
     let mut machines: Vec<String> = points.iter().take(EXAMPLES_MAX).map(describe).collect();
     if points.len() > EXAMPLES_MAX {

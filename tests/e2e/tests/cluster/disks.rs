@@ -175,7 +175,7 @@ fn never_formatted(cluster: &LocalCluster, path: &Path) {
     let full = file(path, 128, &[((128 << 20) - 8, b"precious")]);
     let create = ["disk", "create", "node-2", "full", "--file", &full];
     let why = refused(cluster, &create);
-    assert!(why.contains("NotEmpty: the device holds data of an unknown kind"), "{why}");
+    assert!(why.contains("the device holds data of an unknown kind") && why.contains("(NotEmpty)"), "{why}");
     let first = fingerprint(&why);
     let force = [&create[..], &["--force"]].concat();
     let wrong = refused(cluster, &[&force[..], &["--confirm", "0123456789ab"]].concat());

@@ -36,6 +36,8 @@ use crate::output::{self, Format, time};
 
 /// Time for which the request of `--initialize` is valid.
 const INITIALIZE_WITHIN: Duration = Duration::from_secs(3600);
+/// Maximum time to wait for the objects of the listed backups.
+const IMPORT_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Subcommand)]
 pub enum TargetCommand {
@@ -265,6 +267,17 @@ pub async fn run(cx: &Context, command: TargetCommand) -> Result<()> {
         patch_spec::<BackupTarget>(client, &changed.name_any(), fields).await?;
     }
     let listed = listed?;
+    if require_available(&listed).is_ok() {
+        // The table counts the objects that are created from the listing.
+        let generation = changed.metadata.generation.unwrap_or(1);
+        let name = changed.name_any();
+        let imported = wait_until(&targets, &name, limit.min(IMPORT_TIMEOUT), "imported", |found| {
+            (found?.status.as_ref()?.imported_generation >= generation).then_some(())
+        });
+        if imported.await.is_err() {
+            eprintln!("note: the backups are still being counted; `addax backup-target ls` shows the progress");
+        }
+    }
     print(cx, std::slice::from_ref(&listed)).await?;
     if let Some(limited) =
         listed.status.as_ref().and_then(|status| condition::get(&status.conditions, CONDITION_LIMITED))

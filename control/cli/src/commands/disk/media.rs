@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use addax_agent::state::{lvol_prefixes, meta_lvol_name};
 use addax_api::Node;
 use addax_api::node::{CONDITION_READY, DiskStatus};
 use anyhow::{Result, ensure};
@@ -48,11 +49,25 @@ pub(super) async fn clear_errors(cx: &Context, disk: &DiskName) -> Result<()> {
     print_one(cx, disk).await
 }
 
+/// Describes what an lvol holds, if it belongs to the replica.
+fn content(lvol: &str, replica: &str) -> Option<String> {
+    let [is_snapshot, is_head, is_part, is_metadata] = lvol_prefixes(replica).map(|prefix| lvol.starts_with(&prefix));
+    let what = if is_head || lvol == replica {
+        "the current data"
+    } else if is_metadata || lvol == meta_lvol_name(replica) {
+        "the metadata"
+    } else {
+        (is_snapshot || is_part).then_some("a snapshot")?
+    };
+    Some(format!(", {what} of replica {replica}"))
+}
+
 /// Describes each damaged lvol in one line.
 pub(super) fn damaged_lines(status: &DiskStatus) -> impl Iterator<Item = String> {
-    status.damaged.iter().map(|(id, lvol)| {
+    status.damaged.iter().map(move |(id, lvol)| {
         let name = if lvol.name.is_empty() { "without a name" } else { &lvol.name };
-        output::printable(&format!("damaged lvol {name} ({id}): {}", lvol.reason))
+        let held = status.scheduled_replicas.keys().find_map(|replica| content(name, replica)).unwrap_or_default();
+        output::printable(&format!("damaged lvol {name} ({id}){held}: {}", lvol.reason))
     })
 }
 
@@ -72,4 +87,21 @@ pub(super) async fn delete_damaged(cx: &Context, disk: &DiskName, yes: bool, lim
     wait(cx, disk, limit, "deleted", |status| !ids.iter().any(|id| status.damaged.contains_key(*id))).await?;
     bar.finish_and_clear();
     print_one(cx, disk).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_damaged_lvol_is_attributed_to_its_replica_even_if_its_name_has_a_hash() {
+        let replica = "pvc-18db03f9-554d-4325-8908-661db640f6d5-r-1a2b3c4d";
+        let [snapshot, head, ..] = lvol_prefixes(replica);
+        for (lvol, what) in
+            [(snapshot, "a snapshot"), (head, "the current data"), (meta_lvol_name(replica), "the metadata")]
+        {
+            assert_eq!(content(&lvol, replica), Some(format!(", {what} of replica {replica}")));
+            assert_eq!(content(&lvol, "other-r-1a2b3c4d"), None);
+        }
+    }
 }

@@ -595,6 +595,7 @@ fn addition(there: Option<&Disk>, disk: &DiskName, spec: &DiskSpec) -> Result<Va
 /// Reason why a disk cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Rejection {
+    /// Empty if the wait for the disk has failed.
     reason: String,
     message: String,
     fingerprint: String,
@@ -602,7 +603,10 @@ struct Rejection {
 
 impl std::fmt::Display for Rejection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}: {}", self.reason, self.message)
+        match self.reason.as_str() {
+            "" => f.write_str(&self.message),
+            reason => write!(f, "{} ({reason})", self.message),
+        }
     }
 }
 
@@ -647,7 +651,7 @@ async fn wait_ready(
     })
     .await;
     let late = |error: anyhow::Error| Rejection {
-        reason: "Late".to_owned(),
+        reason: String::new(),
         message: format!("{:#}", with_reason(error, Some(&why))),
         fingerprint: String::new(),
     };

@@ -325,7 +325,7 @@ fn other_rollout(set: &DaemonSet) -> Option<String> {
         Some("OnDelete") => "its update strategy is OnDelete, so delete them one node at a time",
         _ => "wait until Kubernetes has replaced them",
     };
-    Some(format!("DaemonSet {name} has outdated pods; {remedy} (see docs/guide/upgrade.md)"))
+    Some(format!("DaemonSet {name} has outdated pods; {remedy} (see docs/limits/upgrades.md)"))
 }
 
 /// Whether the volume is in use or about to be, and is not both attached and healthy.

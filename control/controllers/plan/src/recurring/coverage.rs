@@ -169,12 +169,15 @@ impl Cluster<'_> {
         }
     }
 
-    /// Describes the scheduled runs that end if the cluster changes to `after`.
+    /// Describes the scheduled runs that end if the cluster changes to `after`, except those of deleted volumes.
     pub fn losses(self, after: Cluster<'_>) -> Vec<String> {
+        let is_kept = |volume: &&Volume| volume.metadata.deletion_timestamp.is_none() && !is_retired(*volume);
+        let kept: BTreeSet<String> = after.volumes.iter().filter(is_kept).map(ResourceExt::name_any).collect();
         let active = |cluster: Cluster<'_>, name: &str| -> BTreeSet<String> {
             let jobs: Vec<&RecurringJob> = cluster.jobs.iter().collect();
             let job = jobs.iter().filter(|job| job.name_any() == name && is_active(job));
-            job.flat_map(|job| covered(job, &jobs, cluster.volumes)).map(Volume::display_name).collect()
+            let volumes = job.flat_map(|job| covered(job, &jobs, cluster.volumes));
+            volumes.filter(|volume| kept.contains(&volume.name_any())).map(Volume::display_name).collect()
         };
         let mut messages = Vec::new();
         let mut without_job = Vec::new();

@@ -444,6 +444,7 @@ fn every_change_that_ends_backups_is_reported_once() {
         let (jobs, volumes) = objects(&seen);
         let after = coverage::Cluster { jobs: &jobs, volumes: &volumes };
         assert_eq!(after.gaps().volumes_without_backup_job, ["v"]);
+        assert!(before.losses(coverage::Cluster { volumes: &[], ..after }).is_empty());
         // No command changes the task of a job.
         assert!(number == 3 || before.losses(after).contains(&"no backup job is left for volume v".to_owned()));
         let event = "the volume is no longer backed up by recurring job nightly; no backup job is left";

@@ -189,7 +189,7 @@ fn shortage(observed: &Observed, (node, disk): (&str, &str), status: &DiskStatus
             "a full disk drops its droppable snapshots, and replicas that then lack space leave the in-sync set";
         return Some((
             reason,
-            format!("less than {minimal} % of the disk's capacity is free{place}; {effect}; {remedy}"),
+            format!("the free space{place} is near or below {minimal} % of the disk's capacity; {effect}; {remedy}"),
         ));
     }
     let space = status.space.as_ref()?;
@@ -198,6 +198,7 @@ fn shortage(observed: &Observed, (node, disk): (&str, &str), status: &DiskStatus
     }
     let effect = "so new volumes and guaranteed snapshots will soon be refused";
     (status.unreserved()? < threshold(space.limit)).then(|| {
-        ("LimitNearlyReached", format!("less than {minimal} % of the disk's limit is unreserved, {effect}; {remedy}"))
+        let state = format!("the unreserved space is near or below {minimal} % of the disk's limit");
+        ("LimitNearlyReached", format!("{state}, {effect}; {remedy}"))
     })
 }
