@@ -20,17 +20,19 @@ has_failed() { objects get nodes.addax.io node-1 -o json | jq -e '.status.diskSt
 eventually has_failed
 for volume in data logs; do eventually volume_has $volume '.status.robustness == "degraded"'; done
 
-export NODE=node-1 DISK=ssd NEW_DISK=ssd-2 DEVICE=$work/new
+export NODE=node-1 DISK=ssd NEW_DISK=ssd DEVICE=$work/new
 follow '1. Find the failed disk'
 follow '2. Remove the disk from Addax'
 follow '4. Add the new drive'
+# The new drive has the name of the dead one, but not its errors.
+objects get nodes.addax.io node-1 -o json | jq -e '.status.diskStatus.ssd.errors == null' >/dev/null
 follow '5. Rebuild the replicas'
 for volume in data logs; do eventually is_healthy $volume; done
 eventually volume_has logs '.status.state == "detached"'
 follow '6. Check the result'
 command addax status >/dev/null
 
-DISK=ssd-2 NEW_DISK=ssd-3 DEVICE=$work/spare follow 'Replace a disk that still works'
+DISK=ssd NEW_DISK=ssd-3 DEVICE=$work/spare follow 'Replace a disk that still works'
 
 # Only the replicas that were rebuilt twice remain, so they must have all data.
 for node in node-2 node-3; do addax -q node set $node --allow-scheduling false; done
