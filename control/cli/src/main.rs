@@ -523,6 +523,9 @@ async fn run(cli: Cli) -> Result<()> {
             for path in addax_standalone::down(&layout, delete, options.quiet).await? {
                 println!("Kept {}, which `addax up` did not create.", layout.dir().join(path).display());
             }
+            if delete && !options.quiet {
+                eprintln!("The cluster in {} is deleted.", layout.dir().display());
+            }
             Ok(())
         }
         Command::Connect(args) => commands::connect::connect(options, args).await,

@@ -819,7 +819,7 @@ fn of_disk(node: &str, disk: &str, status: &DiskStatus) -> Option<Finding> {
         let severity = if failure.reason == DiskReason::Released { Severity::Ok } else { Severity::Warning };
         let message = format!("Disk {object} is not ready ({}): {}", failure.reason, quote(&failure.message));
         let replace = format!(
-            "If it is permanently lost, add a disk with `addax disk create`, and run `addax disk remove {node} {disk} --force`."
+            "If it is permanently lost, run `addax disk remove {node} {disk} --force`, and add a disk with `addax disk create`."
         );
         let next = match DiskReason::parse(&failure.reason) {
             Some(DiskReason::Released) => {

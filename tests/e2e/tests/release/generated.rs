@@ -361,7 +361,6 @@ fn manifests() {
     let made = helm(None, "template addax ./deploy --no-hooks --set csi.snapshots=true").unwrap();
     // Helm releases differ in blank lines and trailing whitespace.
     let lines = made.lines().map(str::trim_end).filter(|line| !line.is_empty());
-    let head =
-        "# Made from the chart by `make generated`. Needs namespace.yaml and crds/ first (docs/reference/installation.md).";
+    let head = "# Made from the chart by `make generated`. Needs namespace.yaml and crds/ first (docs/reference/installation.md).";
     holds("deploy/manifests.yaml", &[head].into_iter().chain(lines).flat_map(|line| [line, "\n"]).collect::<String>());
 }

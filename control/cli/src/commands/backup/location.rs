@@ -42,9 +42,47 @@ pub fn credentials(url: &str, get: impl Fn(&str) -> Option<String>) -> Result<Cr
     Ok(found)
 }
 
+/// Whether a key of a target's Secret describes the server or its encryption, and so outlasts a change of the credentials.
+fn is_option(key: &str) -> bool {
+    !matches!(
+        key,
+        "AWS_ACCESS_KEY_ID"
+            | "AWS_SECRET_ACCESS_KEY"
+            | "AWS_SESSION_TOKEN"
+            | "AWS_IAM_ROLE_ARN"
+            | "AZBLOB_ACCOUNT_NAME"
+            | "AZBLOB_ACCOUNT_KEY"
+    )
+}
+
+/// Returns [`credentials`] with the options of the `previous` Secret whose variables are unset. An empty variable removes its option.
+///
+/// # Errors
+/// As [`credentials`].
+pub fn replaced(url: &str, previous: &Credentials, get: impl Fn(&str) -> Option<String>) -> Result<Credentials> {
+    let kept = |key: &str| previous.get(key).filter(|_| is_option(key)).cloned();
+    credentials(url, |key| match key {
+        "AWS_ENDPOINTS" => get(key).or_else(|| get("AWS_ENDPOINT_URL")).or_else(|| kept(key)),
+        _ => get(key).or_else(|| kept(key)),
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn new_keys_keep_the_server_and_its_encryption() {
+        let of = |pairs: &[(&str, &str)]| -> Credentials {
+            pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
+        };
+        let keys = [("AWS_ACCESS_KEY_ID", "new"), ("AWS_SECRET_ACCESS_KEY", "new")];
+        let options = [("AWS_ENDPOINTS", "https://s3.example.com"), ("AWS_SERVER_SIDE_ENCRYPTION", "aws:kms")];
+        let previous = of(&[options[0], options[1], ("AWS_SESSION_TOKEN", "old"), ("AWS_CERT", "old")]);
+        let environment = of(&[keys[0], keys[1], ("AWS_CERT", "")]);
+        let found = replaced("s3://bucket@region/", &previous, |key| environment.get(key).cloned()).unwrap();
+        assert_eq!(found, of(&[keys, options].concat()));
+    }
 
     #[test]
     fn a_relative_directory_is_rejected_with_an_example() {

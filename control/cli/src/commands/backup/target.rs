@@ -146,7 +146,8 @@ pub struct TargetOptions {
     /// Store the credentials from the environment in the Secret NAME-credentials. S3 uses AWS_ACCESS_KEY_ID,
     /// AWS_SECRET_ACCESS_KEY and optionally AWS_ENDPOINTS, AWS_CERT, VIRTUAL_HOSTED_STYLE,
     /// AWS_SERVER_SIDE_ENCRYPTION and AWS_SSE_*. Azure uses
-    /// AZBLOB_ACCOUNT_NAME, AZBLOB_ACCOUNT_KEY and optionally AZBLOB_ENDPOINT and AZBLOB_CERT.
+    /// AZBLOB_ACCOUNT_NAME, AZBLOB_ACCOUNT_KEY and optionally AZBLOB_ENDPOINT and AZBLOB_CERT. Unless the URL changes, the target keeps the
+    /// optional values whose variables are unset. An empty variable removes its value.
     #[arg(long, conflicts_with = "credential_secret")]
     #[serde(skip)]
     credentials_from_env: bool,
@@ -202,7 +203,7 @@ pub async fn run(cx: &Context, command: TargetCommand) -> Result<()> {
                 "--initialize cannot be combined with --read-only"
             );
             let mut spec = given(&BackupTargetSpec::new(&url))?;
-            spec.extend(options.apply(client, &name, &url).await?);
+            spec.extend(options.apply(client, &name, &url, "").await?);
             let target = BackupTarget::new(&name, serde_json::from_value(spec.into())?);
             let created = targets.create(&PostParams::default(), &target).await.map_err(api_error)?;
             options.set_secret_owner(client, &created).await?;
@@ -215,7 +216,9 @@ pub async fn run(cx: &Context, command: TargetCommand) -> Result<()> {
                 !options.initialize || !options.read_only.unwrap_or(found.spec.read_only),
                 "--initialize: backup target {name} is read-only; initialize the store in the cluster that writes to it"
             );
-            let mut fields = options.apply(client, &name, url.as_ref().unwrap_or(&found.spec.url)).await?;
+            let new_url = url.as_ref().unwrap_or(&found.spec.url);
+            let previous = if *new_url == found.spec.url { found.spec.credential_secret.as_str() } else { "" };
+            let mut fields = options.apply(client, &name, new_url, previous).await?;
             options.set_secret_owner(client, &found).await?;
             fields.extend(url.map(|url| ("url".to_owned(), url.into())));
             if fields.keys().any(|field| field != "initialize") {
@@ -289,8 +292,9 @@ pub async fn run(cx: &Context, command: TargetCommand) -> Result<()> {
 }
 
 impl TargetOptions {
-    /// Stores the credentials if that was requested, and returns the fields of the spec to set.
-    async fn apply(&self, client: &Client, target: &str, url: &str) -> Result<Map<String, Value>> {
+    /// Stores the credentials if that was requested, and returns the fields of the spec to set. New credentials keep the options
+    /// in the Secret `previous`, unless that name is empty.
+    async fn apply(&self, client: &Client, target: &str, url: &str, previous: &str) -> Result<Map<String, Value>> {
         let secrets = api::<Secret>(client);
         let mut fields = given(self)?;
         fields.extend(self.lock.fields(url)?);
@@ -306,7 +310,10 @@ impl TargetOptions {
         if !self.credentials_from_env {
             return Ok(fields);
         }
-        let credentials = location::credentials(url, |key| std::env::var(key).ok())?;
+        let previous = if previous.is_empty() { None } else { secrets.get_opt(previous).await.map_err(api_error)? };
+        let previous = previous.and_then(|secret| secret.data).into_iter().flatten();
+        let previous = previous.filter_map(|(key, value)| Some((key, String::from_utf8(value.0).ok()?))).collect();
+        let credentials = location::replaced(url, &previous, |key| std::env::var(key).ok())?;
         ensure!(!credentials.is_empty(), "--credentials-from-env: only s3:// and azblob:// targets use credentials");
         let name = secret_name(target);
         let data = Some(credentials.into_iter().map(|(key, value)| (key, ByteString(value.into_bytes()))).collect());

@@ -519,7 +519,8 @@ impl Attach<'_> {
             }
             None => {
                 let text = format!("cannot load the lvstore {expected}");
-                let absent = NotReady::lasting(DiskReason::DiskChanged, format!("{text}: the device holds no lvstore"));
+                let absent =
+                    NotReady::lasting(DiskReason::DiskChanged, format!("{text}: the device holds no Addax data"));
                 Err(self.explain_failed_load(&text, absent).await?.into())
             }
         }
