@@ -542,6 +542,17 @@ spec:
             - { name: run, mountPath: /tmp }
             - { name: initiator, mountPath: /run/addax-initiator }
             - { name: shares, mountPath: /run/addax/shares, mountPropagation: Bidirectional }
+        # Thaws a file system that the driver has left frozen. It has its own container, because a container is killed as a whole.
+        - name: freeze-guard
+          image: "localhost/addax-node:0.3.0"
+          imagePullPolicy: IfNotPresent
+          args: [freeze-guard, "/var/lib/addax/csi"]
+          securityContext: { privileged: true, runAsUser: 0, readOnlyRootFilesystem: true }
+          resources: {"requests":{"cpu":"10m","memory":"32Mi"}}
+          volumeMounts:
+            - { name: kubelet, mountPath: "/var/lib/kubelet", mountPropagation: HostToContainer }
+            - { name: state, mountPath: "/var/lib/addax" }
+            - { name: shares, mountPath: /run/addax/shares, mountPropagation: HostToContainer }
         - name: registrar
           image: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.18.0
           imagePullPolicy: IfNotPresent

@@ -88,9 +88,9 @@ spec:
               mountFailures:
                 additionalProperties:
                   type: string
-                description: >-
-                  Why the mount of a node fails I/O until its pods restart, by the name of the
-                  node. The CSI node plugin sets it.
+                description: |-
+                  Why a mount fails I/O until it is mounted again. The CSI node plugin sets the entry with the name of its node, and a
+                  plain host sets the entry with its NQN.
                 maxProperties: 128
                 type: object
               tickets:

@@ -1314,6 +1314,14 @@ spec:
                         type: array
                     type: object
                 type: object
+              healthyReplicas:
+                description: |-
+                  Number of healthy in-sync replicas, from which `robustness` is derived. Replicas that share a node, zone or disk against
+                  the volume's anti-affinity count as one. Absent while the volume is being created or is in recovery hold.
+                format: int32
+                minimum: 0.0
+                nullable: true
+                type: integer
               idleAfterEpoch:
                 description: >-
                   An epoch after which no engine has admitted hosts; absent if the volume was

@@ -39,6 +39,8 @@ rules:
   {{- end }}
   {{- if or $fast (eq (get .Values.settings "node-down-out-of-service-taint" | toString) "true") }}
   - { apiGroups: [""], resources: [nodes], verbs: [get, patch] }
+  # A deleted Node cannot be tainted.
+  - { apiGroups: [storage.k8s.io], resources: [volumeattachments], verbs: [delete] }
   {{- end }}
 ---
 apiVersion: apps/v1

@@ -217,10 +217,14 @@ pub(super) async fn node(cx: &Context, name: &str, given: Confirmation, limit: D
     for volume in
         removal.observed.volumes.on_node(name).filter(|volume| volume.status.as_ref().is_none_or(|s| !s.maintenance))
     {
-        let volume = kube::ResourceExt::name_any(volume);
-        eprintln!(
-            "volume {volume} is still attached to {name}: run `addax volume move {volume} --node NODE` or detach it"
-        );
+        let remedy = match volume.claim() {
+            Some(_) => format!(
+                "run `kubectl delete node {name}`; when its pods are gone, delete its entries of `kubectl get volumeattachments`, or \
+                 wait six minutes"
+            ),
+            None => format!("run `addax volume move {} --node NODE` or detach it", kube::ResourceExt::name_any(volume)),
+        };
+        eprintln!("volume {} is still attached to {name}: {remedy}", volume.display_name());
     }
     let until = tokio::time::Instant::now() + limit;
     for replica in awaited {

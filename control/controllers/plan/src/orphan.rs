@@ -290,6 +290,9 @@ fn decide(observed: &Observed, orphan: &Orphan, seen: &AgentReplica, now: Timest
         return Retention::DeleteNow(None);
     }
     let by_hand = format!("run `addax orphan delete {name}` to delete the orphan");
+    if volume.is_none() && crate::trash::has_volume_of(observed.orphans.of_volume(of), orphan) {
+        return Retention::Keep("NoMembershipRecord", format!("volume {of} is in the trash; {by_hand}"));
+    }
     if volume.is_none() {
         let adopt = format!(
             "the orphan may be all that is left of volume {of}; run `addax volume adopt {of}` to recreate \

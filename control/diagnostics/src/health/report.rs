@@ -1257,7 +1257,8 @@ fn of_orphans(observed: &Observed) -> Option<Finding> {
         let Some(label) = orphan.status.as_ref().and_then(|status| status.label.as_ref()) else { return false };
         // A leftover replica of a volume that exists is not a volume to adopt.
         let is_leftover = uuids.get(name).is_some_and(|uuid| ["", *uuid].contains(&label.volume_uuid.as_str()));
-        !is_leftover && orphan.trash().is_none() && !orphan.spec.delete_data && !name.starts_with(COPY_PREFIX)
+        let is_trashed = || addax_plan::trash::has_volume_of(&observed.orphans, orphan);
+        !is_leftover && !orphan.spec.delete_data && !name.starts_with(COPY_PREFIX) && !is_trashed()
     };
     let names: BTreeSet<&String> =
         observed.orphans.iter().filter(is_adoptable).map(|orphan| &orphan.spec.volume_name).collect();

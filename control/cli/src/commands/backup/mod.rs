@@ -226,7 +226,11 @@ pub async fn run(options: &GlobalOptions, command: BackupCommand) -> Result<()> 
             let mut backups: Vec<Backup> =
                 all.iter().filter(|backup| filter.matches(backup, &claims)).cloned().collect();
             sort(&mut backups);
-            cx.print(&HEADER, &backups, |backup| row(backup, names.shown(backup.object_name()), &claims))
+            cx.print(&HEADER, &backups, |backup| row(backup, names.shown(backup.object_name()), &claims))?;
+            if cx.format == Format::Table {
+                target::note_kept_backups(&cx, &backups).await;
+            }
+            Ok(())
         }
         BackupCommand::Show { name } => {
             let client = options.client().await?;

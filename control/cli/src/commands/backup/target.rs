@@ -352,20 +352,41 @@ fn secret_name(target: &str) -> String {
     format!("{target}-credentials")
 }
 
+/// Whether a job has created the backup, but no job of this cluster will delete it.
+fn escapes_retention(backup: &Backup, volumes: &[Volume]) -> bool {
+    let is_covered =
+        backup.spec.stored_name.is_empty() && volumes.iter().any(|volume| volume.uuid() == backup.volume_uid());
+    backup.state() == BackupState::Completed
+        && backup.labels().contains_key(LABEL_TAKEN_BY)
+        && !backup.labels().contains_key(LABEL_HANDED_OVER)
+        && !is_covered
+}
+
+/// Notes the targets with backups that escape the retention although their volume or claim exists again.
+pub(super) async fn note_kept_backups(cx: &Context, backups: &[Backup]) {
+    // A user who may list only backups still gets the list.
+    let volumes = list::<Volume>(&cx.client).await.unwrap_or_default();
+    let has_successor = |backup: &Backup| {
+        let mut successors = volumes.iter().filter(|volume| volume.spec.standby.is_none());
+        successors.any(|one| {
+            one.name_any() == backup.spec.volume || one.claim().is_some_and(|claim| Some(claim) == backup.claim())
+        })
+    };
+    let kept = backups.iter().filter(|backup| escapes_retention(backup, &volumes) && has_successor(backup));
+    for name in kept.map(|backup| &backup.spec.backup_target).collect::<std::collections::BTreeSet<_>>() {
+        eprintln!(
+            "note: no job deletes the backups of earlier volumes or of other clusters; to let them expire, run \
+             `addax backup-target take-over {name}`"
+        );
+    }
+}
+
 /// Labels the backups that the retention of this cluster's jobs does not cover.
 async fn take_over(cx: &Context, name: &str, yes: bool) -> Result<()> {
     require_writable(&cx.client, name).await?;
     let volumes = list::<Volume>(&cx.client).await?;
     let mut backups = list::<Backup>(&cx.client).await?;
-    backups.retain(|backup| {
-        let is_covered =
-            backup.spec.stored_name.is_empty() && volumes.iter().any(|volume| volume.uuid() == backup.volume_uid());
-        backup.spec.backup_target == name
-            && backup.state() == BackupState::Completed
-            && backup.labels().contains_key(LABEL_TAKEN_BY)
-            && !backup.labels().contains_key(LABEL_HANDED_OVER)
-            && !is_covered
-    });
+    backups.retain(|backup| backup.spec.backup_target == name && escapes_retention(backup, &volumes));
     let header = ["backup", "volume", "claim", "job"];
     let row = |backup: &Backup| {
         let claim = backup.claim().map(|claim| claim.to_string()).unwrap_or_default();

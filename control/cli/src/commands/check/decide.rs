@@ -1,10 +1,10 @@
 //! The decisions that protect other volumes from a check: which space it may use, which data plane it may kill, and which
-//! volumes it may erase. All of them are pure functions of the API objects.
+//! volumes it may erase, and the faults that it reports. All of them are pure functions of the API objects.
 
-use addax_api::node::DiskStatus;
+use addax_api::node::{CONDITION_READY, DiskStatus};
 use addax_api::setting::Settings;
 use addax_api::space::{margin, percent, reserved_bytes};
-use addax_api::{Volume, VolumeSpec};
+use addax_api::{Condition, Node, Volume, VolumeSpec, condition};
 use addax_plan::model::observed::Observed;
 use addax_plan::scheduler::{Place, Request, Scheduler};
 use anyhow::{Context as _, Result, ensure};
@@ -106,6 +106,39 @@ pub fn occupant(observed: &Observed, node: &str, own: &str) -> Option<String> {
     disks.iter().find(|(_, disk)| disk.unmanaged_count > 0).map(|(name, _)| format!("unmanaged data on disk {name}"))
 }
 
+/// Returns the nodes and disks that are unusable now, or have been since the start of the check, each with the reason. The data
+/// plane of the node `killed` was meant to restart.
+pub fn faults(at_start: &[Node], nodes: &[Node], killed: Option<&str>) -> Vec<(String, String)> {
+    let since =
+        |conditions: &[Condition]| Some(condition::get(conditions, CONDITION_READY)?.last_transition_time.clone());
+    let mut faults = Vec::new();
+    for node in nodes.iter().filter(|node| !node.is_witness()) {
+        let name = node.name_any();
+        let status = node.status.clone().unwrap_or_default();
+        let earlier = at_start.iter().find(|one| one.name_any() == name && killed != Some(&name));
+        let earlier = earlier.and_then(|one| one.status.as_ref());
+        let has_changed = earlier.is_some_and(|earlier| since(&earlier.conditions) != since(&status.conditions));
+        if has_changed || !node.is_operational() {
+            let why = format!("the node was not ready during the check; run `addax node show {name}`");
+            faults.push((name, why));
+            continue;
+        }
+        for (peer, link) in status.storage_network.iter().flat_map(|network| &network.peers) {
+            if link.is_lost() && nodes.iter().any(|other| other.name_any() == *peer && !other.is_witness()) {
+                faults.push((format!("{name} to {peer}"), format!("{name} does not reach the data plane of {peer}")));
+            }
+        }
+        for (disk, found) in &status.disk_status {
+            let earlier = earlier.and_then(|earlier| earlier.disk_status.get(disk));
+            let has_changed = earlier.is_some_and(|earlier| since(&earlier.conditions) != since(&found.conditions));
+            let why = found.failure().map(|failure| failure.message.as_str());
+            let why = why.or(has_changed.then_some("the disk was not ready during the check; run `addax events`"));
+            faults.extend(why.map(|why| (format!("{name}/{disk}"), why.to_owned())));
+        }
+    }
+    faults
+}
+
 /// Returns the expiry of a scratch volume, and `None` for every other volume.
 pub fn expiry(volume: &Volume) -> Option<Timestamp> {
     let name = volume.name_any();
@@ -121,7 +154,7 @@ mod tests {
     use std::sync::Arc;
 
     use addax_api::node::DiskSpace;
-    use addax_api::{Node, Orphan, OrphanSpec, Replica, ReplicaSpec};
+    use addax_api::{Orphan, OrphanSpec, Replica, ReplicaSpec};
     use serde_json::json;
 
     use super::*;
@@ -202,6 +235,33 @@ mod tests {
         for (node, volume) in [("stores", "detached"), ("trash", "deleted"), ("serves", "attached")] {
             assert_eq!(occupant(&observed, node, "own"), Some(format!("volume {volume}")));
         }
+    }
+
+    #[test]
+    fn a_node_or_a_disk_that_fails_during_the_check_is_a_fault_even_if_it_recovers() {
+        let node = |node: (&str, u8), disk: (&str, u8)| -> Vec<Node> {
+            let ready = |(status, day): (&str, u8)| {
+                let time = format!("2026-01-0{day}T00:00:00Z");
+                json!([{"type": "Ready", "status": status, "reason": "DeviceFailed", "lastTransitionTime": time}])
+            };
+            let mut found = Node::new("n", addax_api::NodeSpec::default());
+            let status = found.status.insert(addax_api::NodeStatus::default());
+            status.conditions = serde_json::from_value(ready(node)).unwrap();
+            let conditions = serde_json::from_value(ready(disk)).unwrap();
+            status.disk_status.insert("d".to_owned(), DiskStatus { conditions, ..DiskStatus::default() });
+            vec![found]
+        };
+        let [ready, failed, recovered] = [("True", 1), ("False", 2), ("True", 3)];
+        let faulty = |now: Vec<Node>, killed: Option<&str>| -> Vec<String> {
+            faults(&node(ready, ready), &now, killed).into_iter().map(|(subject, _)| subject).collect()
+        };
+        assert!(faulty(node(ready, ready), None).is_empty());
+        for state in [failed, recovered] {
+            assert_eq!(faulty(node(state, ready), None), ["n"]);
+            assert_eq!(faulty(node(ready, state), None), ["n/d"]);
+        }
+        assert!(faulty(node(recovered, recovered), Some("n")).is_empty());
+        assert_eq!(faulty(node(ready, failed), Some("n")), ["n/d"]);
     }
 
     #[test]

@@ -6,7 +6,7 @@
 //! *Invariants.* [`decide`] limits the space, the kill and the removal of leftovers. The check changes no object that it has not
 //! created, except for the scratch volumes of earlier checks.
 //!
-//! *Failures.* A failed step ends the test of its volume, and the next one begins. The volume is erased in any case, also after a
+//! *Failures.* A node or a disk that is unusable at any time fails the check. A failed step ends the test of its volume, and the next one begins. The volume is erased in any case, also after a
 //! signal. If the command is killed, a later check erases the volume once it has expired.
 
 mod decide;
@@ -90,6 +90,8 @@ struct Check {
     report: Report,
     /// The scratch volume that may exist.
     volume: Option<String>,
+    /// The node whose data plane the check has killed.
+    killed: Option<String>,
     /// The subject and the name of the current step.
     subject: String,
     step: &'static str,
@@ -110,8 +112,19 @@ pub async fn run(options: &GlobalOptions, args: CheckArgs) -> Result<()> {
     let temporary = tempfile::Builder::new().prefix("addax-check-").tempdir().context("cannot create a directory")?;
     let dir = temporary.path().to_owned();
     let bar = super::progress(options.quiet, String::new());
-    let mut check =
-        Check { client, args, layout, local, dir, bar, report, volume: None, subject: String::new(), step: "" };
+    let mut check = Check {
+        client,
+        args,
+        layout,
+        local,
+        dir,
+        bar,
+        report,
+        volume: None,
+        killed: None,
+        subject: String::new(),
+        step: "",
+    };
     if let Err(error) = workload::until_signal(Box::pin(check.test_all(&nodes).map(Ok))).await {
         check.fail(&error);
         if let Err(error) = workload::until_signal(check.remove()).await {
@@ -144,6 +157,8 @@ fn scratch(name: &str, spec: VolumeSpec, expires: Timestamp) -> Volume {
 }
 
 async fn erase(client: &Client, volume: &Volume) -> Result<()> {
+    // The deletion of an attached volume causes a warning. It is still requested if the volume is slow to detach.
+    let _ = volume::detach(client, &volume.name_any(), SHORT_TIMEOUT).await;
     tickets::withdraw(client, &volume.name_any()).await?;
     deletion::erase(client, volume).await?;
     wait_gone(client, volume, WAIT_TIMEOUT.into()).await
@@ -211,30 +226,36 @@ impl Check {
     /// Tests every disk, and then a replicated volume.
     async fn test_all(&mut self, nodes: &[Node]) {
         for node in nodes.iter().filter(|node| !node.is_witness()) {
-            let name = node.name_any();
-            let status = node.status.clone().unwrap_or_default();
-            self.subject.clone_from(&name);
-            self.begin("status");
-            if !node.is_operational() {
-                self.conclude(Outcome::Failed, &format!("the node is not ready; run `addax node show {name}`"));
-                continue;
-            }
-            for (peer, link) in status.storage_network.iter().flat_map(|network| &network.peers) {
-                if link.is_lost() && nodes.iter().any(|other| other.name_any() == *peer && !other.is_witness()) {
-                    self.conclude(Outcome::Failed, &format!("the node does not reach {peer} on the storage network"));
-                }
-            }
             for disk in node.spec.disks.keys() {
-                self.subject = format!("{name}/{disk}");
-                self.begin("status");
-                match status.disk_status.get(disk).and_then(|disk| disk.failure()) {
-                    Some(failure) => self.conclude(Outcome::Failed, &failure.message),
-                    None => self.test(Some(&Place { node: name.clone(), disk: disk.clone() })).await,
+                let place = Place { node: node.name_any(), disk: disk.clone() };
+                let faulty = self.inspect(nodes).await;
+                self.subject = name_of(&place);
+                if !faulty.contains(&place.node) && !faulty.contains(&self.subject) {
+                    self.test(Some(&place)).await;
                 }
             }
         }
+        self.inspect(nodes).await;
         "cluster".clone_into(&mut self.subject);
         self.test(None).await;
+        self.inspect(nodes).await;
+    }
+
+    /// Reports each fault of the nodes and disks once, and returns the faulty ones. The scheduler avoids them, so the workloads
+    /// would not notice.
+    async fn inspect(&mut self, at_start: &[Node]) -> Vec<String> {
+        self.step = "status";
+        let faults = match within(WAIT_TIMEOUT, list::<Node>(&self.client)).await {
+            Ok(nodes) => decide::faults(at_start, &nodes, self.killed.as_deref()),
+            Err(error) => vec![("cluster".to_owned(), format!("{error:#}"))],
+        };
+        for (subject, why) in &faults {
+            if !self.report.steps.iter().any(|step| step.target == *subject && step.name == self.step) {
+                self.subject.clone_from(subject);
+                self.conclude(Outcome::Failed, why);
+            }
+        }
+        faults.into_iter().map(|(subject, _)| subject).collect()
     }
 
     /// Tests a volume on one disk, or else a replicated volume, and removes it.
@@ -486,6 +507,7 @@ impl Check {
             self.conclude(Outcome::Skipped, &format!("{why:#}"));
             return Ok(target);
         }
+        self.killed = Some(node.clone());
         let (target, step) = self.stop_load(load, name, epoch).await?;
         self.record(Step { message: format!("killed the data plane of {node}"), ..step });
         Ok(target)

@@ -206,6 +206,9 @@ impl Report {
             text += &format!("- {}, {}: {}\n", printable(&step.target), step.name, printable(&step.message));
         }
         let verdict = match self.result {
+            Outcome::Passed if self.steps.iter().any(|step| step.result == Outcome::Skipped) => {
+                "The check has passed, except for the steps that it skipped."
+            }
             Outcome::Passed => "The check has passed.",
             Outcome::Skipped => "**The check could not test any disk.**",
             Outcome::Failed => "**The check has FAILED.**",

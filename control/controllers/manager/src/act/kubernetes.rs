@@ -63,6 +63,7 @@ impl Actor {
             Write::ReleaseVolumes { node, volumes } => {
                 self.release(request("release the volumes of", node), volumes).await?
             }
+            Write::Detach { node, volumes } => self.detach(node, volumes).await?,
             Write::DeletePod { node, uid, pod, volumes } => {
                 let only = Preconditions { uid: Some(uid.clone()), resource_version: None };
                 let params = DeleteParams::default().grace_period(0).preconditions(only);
@@ -102,7 +103,7 @@ impl Actor {
 
     async fn release(&self, request: Request<'_>, volumes: &[String]) -> Result<(), ActError> {
         let nodes = Untyped::of::<Node>(&self.client, None).api;
-        let node = request.send(nodes.get(request.name)).await?;
+        let Some(node) = request.send(nodes.get_opt(request.name)).await? else { return Ok(()) };
         // This is how Kubernetes names CSI volumes.
         let names: Vec<Value> =
             volumes.iter().map(|volume| json!(format!("kubernetes.io/csi/{CSI_DRIVER}^{volume}"))).collect();

@@ -162,6 +162,13 @@ pub enum Write {
         /// The volumes.
         volumes: Vec<String>,
     },
+    /// Delete the Kubernetes VolumeAttachments of volumes on a node whose pods are gone.
+    Detach {
+        /// The node.
+        node: String,
+        /// The volumes.
+        volumes: Vec<String>,
+    },
     /// Force-delete a pod without waiting for its kubelet, and delete the Kubernetes VolumeAttachments of its volumes.
     DeletePod {
         /// The node.

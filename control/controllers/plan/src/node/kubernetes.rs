@@ -38,7 +38,9 @@ pub(super) fn step(observed: &Observed, node: &mut Node, now: Timestamp) -> Vec<
     let name = node.name_any();
     let Some((view, stored)) = observed.kubernetes.nodes.get(&name).zip(node.kubernetes()) else { return Vec::new() };
     let is_needed = observed.replicas.on_node(&name).any(|replica| !replica.is_deleting());
-    if stored.deleted && !observed.is_alive(&name, now) && !is_needed && !node.is_deleting() {
+    // The plan of the Node releases its volumes.
+    let is_needed = || is_needed || loss::published(observed, &name).next().is_some();
+    if stored.deleted && !observed.is_alive(&name, now) && !is_needed() && !node.is_deleting() {
         return vec![Action::Delete { object: node.reference() }];
     }
     [

@@ -1,13 +1,14 @@
 //! Lets the pods of a lost node start elsewhere, if the settings allow it. Kubernetes alone would wait for the node.
 //!
 //! *Rules.* A node is lost when its lease has expired, Kubernetes also reports it not ready, and the configured wait
-//! has passed. If more than half of all nodes are affected, a network problem is more likely, and no action is taken.
+//! has passed. A node without a lease whose Kubernetes Node was deleted is lost at once. If more than half of all nodes are affected, a network problem is more likely, and no action is taken.
 //!
 //! *Invariant.* Data safety does not depend on the node being dead: the next engine's epoch fences the old one (single
 //! session, engine identity, open sequence and read lease, rules 13 to 16).
 
 use addax_api::kubernetes::PodDeletionPolicy;
 use addax_api::node::CONDITION_READY;
+use addax_api::volume_attachment::{Ticket, TicketType};
 use addax_api::{Node, ResourceExt, condition};
 use jiff::Timestamp;
 
@@ -17,7 +18,11 @@ use crate::model::observed::Observed;
 use crate::model::patch;
 
 pub(super) fn step(observed: &Observed, view: &NodeView, node: &Node, now: Timestamp) -> Vec<Action> {
-    let Some(Some(seen)) = &view.node else { return Vec::new() };
+    let seen = match &view.node {
+        Some(Some(seen)) => seen,
+        Some(None) => return after_deletion(observed, view, node, now),
+        None => return Vec::new(),
+    };
     let name = node.name_any();
     let settings = observed.settings_in_force();
     let taint = |holds| Action::Kubernetes(Write::Taint { node: name.clone(), holds });
@@ -48,7 +53,40 @@ pub(super) fn step(observed: &Observed, view: &NodeView, node: &Node, now: Times
             ),
         ]);
     }
-    let controllers: &[&str] = match settings.node_down_pod_deletion_policy {
+    actions.extend(apply_policy(observed, view, node, settings.node_down_pod_deletion_policy));
+    actions
+}
+
+/// Releases the volumes of a node that can no longer be tainted, if any of the settings for pod failover is on. Kubernetes deletes
+/// the remaining pods of such a node within a minute, but would keep their volumes attached for six more.
+fn after_deletion(observed: &Observed, view: &NodeView, node: &Node, now: Timestamp) -> Vec<Action> {
+    let name = node.name_any();
+    let settings = observed.settings_in_force();
+    let policy =
+        if settings.fast_pod_failover { PodDeletionPolicy::Both } else { settings.node_down_pod_deletion_policy };
+    let is_enabled = policy != PodDeletionPolicy::DoNothing || settings.node_down_out_of_service_taint;
+    let is_lost = !observed.is_alive(&name, now) && !are_most_nodes_missing(observed, now);
+    let Some(pods) = view.pods.as_ref().filter(|_| is_enabled && is_lost && observed.kubernetes.volumes.is_some())
+    else {
+        return Vec::new();
+    };
+    let is_used =
+        |volume: &String| pods.values().flat_map(|pod| observed.kubernetes.volumes_of(pod)).any(|one| one == volume);
+    let volumes: Vec<String> = published(observed, &name).filter(|volume| !is_used(volume)).collect();
+    let mut actions = apply_policy(observed, view, node, policy);
+    actions.extend((!volumes.is_empty()).then_some(Action::Kubernetes(Write::Detach { node: name, volumes })));
+    actions
+}
+
+/// The volumes that Kubernetes has attached to a node.
+pub(super) fn published<'a>(observed: &'a Observed, node: &'a str) -> impl Iterator<Item = String> + 'a {
+    let is_here = move |ticket: &Ticket| ticket.type_ == TicketType::CsiAttacher && ticket.node_id == node;
+    observed.attachments.iter().filter(move |one| one.spec.tickets.values().any(is_here)).map(ResourceExt::name_any)
+}
+
+/// Deletes the node's pods that have volumes and whose kind the policy names.
+fn apply_policy(observed: &Observed, view: &NodeView, node: &Node, policy: PodDeletionPolicy) -> Vec<Action> {
+    let controllers: &[&str] = match policy {
         PodDeletionPolicy::DoNothing => &[],
         PodDeletionPolicy::Statefulset => &["StatefulSet"],
         PodDeletionPolicy::Deployment => &["ReplicaSet"],
@@ -56,8 +94,7 @@ pub(super) fn step(observed: &Observed, view: &NodeView, node: &Node, now: Times
     };
     let pods = view.pods.iter().flatten().filter(|(_, pod)| controllers.contains(&pod.controller.as_str()));
     let leaving: Vec<_> = pods.filter(|(_, pod)| observed.kubernetes.volumes_of(pod).next().is_some()).collect();
-    actions.extend(delete_pods(observed, node, &leaving));
-    actions
+    delete_pods(observed, node, &leaving)
 }
 
 /// Whether so many leases have expired that a network problem is more likely than the failure of nodes.

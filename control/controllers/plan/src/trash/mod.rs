@@ -74,6 +74,14 @@ pub struct Entry<'a> {
     pub is_complete: bool,
 }
 
+/// Whether the volume of an orphan is in the trash. A replica on a node that was away has no entry of its own there.
+pub fn has_volume_of<'a>(orphans: impl IntoIterator<Item = &'a Orphan>, orphan: &Orphan) -> bool {
+    let label = orphan.status.as_ref().and_then(|status| status.label.as_ref());
+    let is_entry = |other: &Orphan, uuid: &str| other.trash().is_some_and(|trash| trash.uuid == uuid);
+    orphan.trash().is_some()
+        || label.is_some_and(|label| orphans.into_iter().any(|other| is_entry(other, &label.volume_uuid)))
+}
+
 /// Returns the volumes in the trash, oldest first.
 pub fn entries<'a>(orphans: impl IntoIterator<Item = &'a Orphan>) -> Vec<Entry<'a>> {
     let mut volumes: BTreeMap<(&str, &str), Vec<&Orphan>> = BTreeMap::new();

@@ -22,7 +22,8 @@ use addax_api::volume_attachment::TicketType;
 use addax_api::{Node, Volume, VolumeAttachment, condition, readmission};
 use addax_client::tickets::HostArgs;
 use addax_client::{
-    api, api_error, existing, format, host_secret, ignore_not_found, members, tickets, volume, wait_until, within,
+    api, api_error, existing, format, host_secret, ignore_not_found, members, tickets, volume, wait_until, with_reason,
+    within,
 };
 use addax_credentials::Identity;
 use addax_host::cluster::Access;
@@ -30,6 +31,7 @@ use addax_host::connection::Request;
 use addax_host::linux::{choose_initiator, hide_keys, kernel};
 use addax_host::plain_host::{PlainHost, Record, Update};
 use addax_host::{Error, ErrorKind};
+use addax_plan::model::predicates::attachment_obstacle;
 use addax_standalone::access::client::{host_nqn, name_in};
 use addax_standalone::client_from_file as client;
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -280,7 +282,13 @@ pub(crate) async fn establish(
     let limit = Duration::from_secs(state.timeout);
     let volumes = api::<Volume>(client);
     let is_served = |found: &&Volume| found.status.as_ref().is_some_and(|at| at.endpoint.is_some() && !at.maintenance);
-    let mut volume = wait_until(&volumes, name, limit, "attached", |found| found.filter(is_served).cloned()).await?;
+    let mut why = None;
+    let waited = wait_until(&volumes, name, limit, "attached", |found| {
+        why = found.and_then(attachment_obstacle).map(str::to_owned);
+        found.filter(is_served).cloned()
+    })
+    .await;
+    let mut volume = waited.map_err(|error| with_reason(error, why.as_deref()))?;
     let deadline = Instant::now() + limit;
     let is_final = |error: &Error| {
         matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::NoAuthentication | ErrorKind::FailedPrecondition)

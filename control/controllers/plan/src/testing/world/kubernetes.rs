@@ -41,6 +41,13 @@ impl World {
             Write::Taint { node, holds } => self.kube_node(node).out_of_service = holds.then_some(true),
             Write::TaintUnreachable { node, holds } => self.kube_node(node).tainted_unreachable = *holds,
             Write::ReleaseVolumes { .. } => {}
+            Write::Detach { node, volumes } => {
+                for volume in volumes {
+                    self.truth.edit::<addax_api::VolumeAttachment>(volume, |attachment| {
+                        attachment.spec.tickets.retain(|_, ticket| ticket.node_id != *node);
+                    });
+                }
+            }
             Write::DeletePod { node, uid, .. } => {
                 self.view(node).pods.as_mut().unwrap().retain(|other, _| other != uid)
             }
@@ -280,6 +287,34 @@ fn pods_leave_a_dead_node_that_kubernetes_still_considers_ready_and_no_taint_rem
         recover(&mut world);
         world.seconds(10);
         assert_eq!(world.pods_and_taint(), ("Job".to_owned(), false));
+    }
+}
+
+#[test]
+fn the_volumes_of_a_deleted_kubernetes_node_are_released_under_every_failover_setting() {
+    for (setting, value, left) in [
+        ("fast-pod-failover", "true", Some(1)),
+        ("node-down-pod-deletion-policy", "statefulset", Some(1)),
+        ("node-down-out-of-service-taint", "true", Some(2)),
+        ("fast-pod-failover", "false", None),
+    ] {
+        // Without a replica, the Node would otherwise be deleted before its volumes are released.
+        for copies in [&THREE[..], &THREE[1..]] {
+            let mut world = with_fast_failover(copies, &["Job", "StatefulSet"]);
+            let is_published = |world: &World| !world.truth.attachments.get("v").unwrap().spec.tickets.is_empty();
+            world.choose("fast-pod-failover", "false");
+            world.choose(setting, value);
+            world.view("n1").node = Some(None);
+            world.seconds(20);
+            assert_eq!(world.view("n1").pods.as_ref().unwrap().len(), 2, "the node still runs");
+            world.crash("n1");
+            world.seconds(20);
+            assert_eq!(world.view("n1").pods.as_ref().unwrap().len(), left.unwrap_or(2), "{setting}");
+            assert!(is_published(&world), "a pod still uses the volume");
+            world.view("n1").pods = Some([].into());
+            world.seconds(5);
+            assert_eq!(is_published(&world), left.is_none(), "{setting}");
+        }
     }
 }
 
