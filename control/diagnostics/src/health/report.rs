@@ -220,7 +220,7 @@ impl Problem {
             Self::RecoveryHold => "on recovery hold",
             Self::Unusable => "unable to serve I/O",
             Self::MountFailed => "failing the I/O of workloads",
-            Self::DeletionStuck => "stuck in a deletion",
+            Self::DeletionStuck => "unable to finish deleting a replica, a snapshot or the volume itself",
             Self::CopyStuck => "stuck in a copy",
             Self::Unknown => "in an unknown state",
             Self::Corrupted => "affected by data corruption",

@@ -473,7 +473,11 @@ async fn show(cx: &Context, name: &str) -> Result<()> {
     );
     println!(
         "initialized:   {}",
-        if target.status.as_ref().is_some_and(|status| status.initialized) { "yes" } else { "no" }
+        if target.status.as_ref().is_some_and(|status| status.initialized) {
+            "yes"
+        } else {
+            "no (only automatic restore needs it)"
+        }
     );
     object_lock::print_settings(spec);
     output::print_conditions(&target.status.unwrap_or_default().conditions);
