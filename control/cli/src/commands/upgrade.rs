@@ -116,7 +116,16 @@ pub(super) async fn checks_before(client: &Client) -> Result<Vec<Check>> {
 }
 
 pub async fn before(cx: &Context) -> Result<()> {
-    super::hosts::warn_of_nbd_clients(&cx.client, |_| true).await;
+    let mut of_pods = super::list::<addax_api::Volume>(&cx.client).await.unwrap_or_default();
+    of_pods.retain(|volume| {
+        volume.claim().is_some() && volume.node().is_some() && volume.frontend() == addax_api::access::Frontend::Nbd
+    });
+    for volume in &of_pods {
+        let name = crate::output::printable(&volume.display_name());
+        eprintln!("warning: a pod uses volume {name} through NBD; the rollout will wait until you restart that pod");
+    }
+    let is_of_pod = |name: &str| of_pods.iter().any(|volume| volume.metadata.name.as_deref() == Some(name));
+    super::hosts::warn_of_nbd_clients(&cx.client, |engine| !is_of_pod(&engine.volume_name)).await;
     let checks = checks_before(&cx.client).await?;
     report(&checks, cx.format)
 }

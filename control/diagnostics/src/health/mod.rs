@@ -237,7 +237,9 @@ pub fn render(report: &Report) -> String {
     ];
     let counts = counts.into_iter().filter(|(_, count, _)| count.total > 0);
     lines.extend(counts.map(|(name, count, state)| format!("  {name:12} {} of {} {state}", count.ok, count.total)));
-    lines.extend(report.single_points_of_failure.as_deref().map(tolerance::sentence));
+    // Beside a failure, the absence of single points would read as an all-clear.
+    let points = report.single_points_of_failure.as_deref();
+    lines.extend(points.filter(|points| !points.is_empty() || report.health == Severity::Ok).map(tolerance::sentence));
     lines.extend(rebuild_space::sentence(&report.nodes_without_rebuild_space));
     lines.extend(report.coverage.sentences());
     for finding in report.findings.iter().take(FINDINGS_MAX) {
