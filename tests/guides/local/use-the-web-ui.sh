@@ -1,4 +1,7 @@
 # shellcheck shell=bash
+# The browser tests cover the UI's own files, which need Node.js to build.
+mkdir ui && echo '<html></html>' >ui/index.html
+export ADDAX_UI_DIR=$PWD/ui
 cluster --disk-size 256MiB
 addax -q volume create data --size 64MiB
 
