@@ -291,7 +291,10 @@ fn decide(observed: &Observed, orphan: &Orphan, seen: &AgentReplica, now: Timest
     }
     let by_hand = format!("run `addax orphan delete {name}` to delete the orphan");
     if volume.is_none() && crate::trash::has_volume_of(observed.orphans.of_volume(of), orphan) {
-        return Retention::Keep("NoMembershipRecord", format!("volume {of} is in the trash; {by_hand}"));
+        return Retention::Keep(
+            "NoMembershipRecord",
+            format!("volume {of} is in the trash; if you will not restore it, {by_hand}"),
+        );
     }
     if volume.is_none() {
         let adopt = format!(

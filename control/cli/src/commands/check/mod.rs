@@ -6,7 +6,8 @@
 //! *Invariants.* [`decide`] limits the space, the kill and the removal of leftovers. The check changes no object that it has not
 //! created, except for the scratch volumes of earlier checks.
 //!
-//! *Failures.* A node or a disk that is unusable at any time fails the check. A failed step ends the test of its volume, and the next one begins. The volume is erased in any case, also after a
+//! *Failures.* A node or a disk that is unusable at any time fails the check.
+//! A failed step ends the test of its volume, and the next one begins. The volume is erased in any case, also after a
 //! signal. If the command is killed, a later check erases the volume once it has expired.
 
 mod decide;

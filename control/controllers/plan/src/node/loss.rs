@@ -1,7 +1,8 @@
 //! Lets the pods of a lost node start elsewhere, if the settings allow it. Kubernetes alone would wait for the node.
 //!
 //! *Rules.* A node is lost when its lease has expired, Kubernetes also reports it not ready, and the configured wait
-//! has passed. A node without a lease whose Kubernetes Node was deleted is lost at once. If more than half of all nodes are affected, a network problem is more likely, and no action is taken.
+//! has passed. A node without a lease whose Kubernetes Node was deleted is lost at once.
+//! If more than half of all nodes are affected, a network problem is more likely, and no action is taken.
 //!
 //! *Invariant.* Data safety does not depend on the node being dead: the next engine's epoch fences the old one (single
 //! session, engine identity, open sequence and read lease, rules 13 to 16).
