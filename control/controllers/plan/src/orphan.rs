@@ -290,7 +290,7 @@ fn decide(observed: &Observed, orphan: &Orphan, seen: &AgentReplica, now: Timest
         return Retention::DeleteNow(None);
     }
     let by_hand = format!("run `addax orphan delete {name}` to delete the orphan");
-    if volume.is_none() && crate::trash::has_volume_of(observed.orphans.of_volume(of), orphan) {
+    if volume.is_none() && crate::trash::volume_test(observed.orphans.of_volume(of))(orphan) {
         return Retention::Keep(
             "NoMembershipRecord",
             format!("volume {of} is in the trash; if you will not restore it, {by_hand}"),

@@ -1252,13 +1252,13 @@ fn of_system_backups(target: &BackupTarget) -> Option<Finding> {
 fn of_orphans(observed: &Observed) -> Option<Finding> {
     let uuids: HashMap<String, &str> =
         observed.volumes.iter().map(|volume| (volume.name_any(), volume.uuid())).collect();
+    let is_trashed = addax_plan::trash::volume_test(&observed.orphans);
     let is_adoptable = |orphan: &&Orphan| {
         let name = &orphan.spec.volume_name;
         let Some(label) = orphan.status.as_ref().and_then(|status| status.label.as_ref()) else { return false };
         // A leftover replica of a volume that exists is not a volume to adopt.
         let is_leftover = uuids.get(name).is_some_and(|uuid| ["", *uuid].contains(&label.volume_uuid.as_str()));
-        let is_trashed = || addax_plan::trash::has_volume_of(&observed.orphans, orphan);
-        !is_leftover && !orphan.spec.delete_data && !name.starts_with(COPY_PREFIX) && !is_trashed()
+        !is_leftover && !orphan.spec.delete_data && !name.starts_with(COPY_PREFIX) && !is_trashed(orphan)
     };
     let names: BTreeSet<&String> =
         observed.orphans.iter().filter(is_adoptable).map(|orphan| &orphan.spec.volume_name).collect();

@@ -3,6 +3,7 @@
 //!
 //! *Failures.* A target whose listing fails is kept, so that `set` can correct it. No command here deletes stored data.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use addax_api::backup::{BackupState, LABEL_HANDED_OVER};
@@ -352,10 +353,9 @@ fn secret_name(target: &str) -> String {
     format!("{target}-credentials")
 }
 
-/// Whether a job has created the backup, but no job of this cluster will delete it.
-fn escapes_retention(backup: &Backup, volumes: &[Volume]) -> bool {
-    let is_covered =
-        backup.spec.stored_name.is_empty() && volumes.iter().any(|volume| volume.uuid() == backup.volume_uid());
+/// Whether a job has created the backup, but no job of this cluster will delete it, given the UUIDs of the cluster's volumes.
+fn escapes_retention(backup: &Backup, uuids: &BTreeSet<&str>) -> bool {
+    let is_covered = backup.spec.stored_name.is_empty() && uuids.contains(backup.volume_uid());
     backup.state() == BackupState::Completed
         && backup.labels().contains_key(LABEL_TAKEN_BY)
         && !backup.labels().contains_key(LABEL_HANDED_OVER)
@@ -366,14 +366,15 @@ fn escapes_retention(backup: &Backup, volumes: &[Volume]) -> bool {
 pub(super) async fn note_kept_backups(cx: &Context, backups: &[Backup]) {
     // A user who may list only backups still gets the list.
     let volumes = list::<Volume>(&cx.client).await.unwrap_or_default();
+    let uuids = volumes.iter().map(Volume::uuid).collect();
+    let successors = || volumes.iter().filter(|volume| volume.spec.standby.is_none());
+    let names: BTreeSet<String> = successors().map(ResourceExt::name_any).collect();
+    let claims: BTreeSet<String> = successors().filter_map(|volume| Some(volume.claim()?.to_string())).collect();
     let has_successor = |backup: &Backup| {
-        let mut successors = volumes.iter().filter(|volume| volume.spec.standby.is_none());
-        successors.any(|one| {
-            one.name_any() == backup.spec.volume || one.claim().is_some_and(|claim| Some(claim) == backup.claim())
-        })
+        names.contains(&backup.spec.volume) || backup.claim().is_some_and(|claim| claims.contains(&claim.to_string()))
     };
-    let kept = backups.iter().filter(|backup| escapes_retention(backup, &volumes) && has_successor(backup));
-    for name in kept.map(|backup| &backup.spec.backup_target).collect::<std::collections::BTreeSet<_>>() {
+    let kept = backups.iter().filter(|backup| escapes_retention(backup, &uuids) && has_successor(backup));
+    for name in kept.map(|backup| &backup.spec.backup_target).collect::<BTreeSet<_>>() {
         eprintln!(
             "note: no job deletes the backups of earlier volumes or of other clusters; to let them expire, run \
              `addax backup-target take-over {name}`"
@@ -386,7 +387,8 @@ async fn take_over(cx: &Context, name: &str, yes: bool) -> Result<()> {
     require_writable(&cx.client, name).await?;
     let volumes = list::<Volume>(&cx.client).await?;
     let mut backups = list::<Backup>(&cx.client).await?;
-    backups.retain(|backup| backup.spec.backup_target == name && escapes_retention(backup, &volumes));
+    let uuids = volumes.iter().map(Volume::uuid).collect();
+    backups.retain(|backup| backup.spec.backup_target == name && escapes_retention(backup, &uuids));
     let header = ["backup", "volume", "claim", "job"];
     let row = |backup: &Backup| {
         let claim = backup.claim().map(|claim| claim.to_string()).unwrap_or_default();

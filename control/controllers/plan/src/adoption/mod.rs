@@ -70,7 +70,9 @@ impl Role {
 impl<'a> FoundVolume<'a> {
     /// All volumes that these orphans belong to, by name and UUID. Volumes in the trash are omitted.
     pub fn all(orphans: &'a [Orphan]) -> Vec<Self> {
-        let kept = || orphans.iter().filter(|orphan| !crate::trash::has_volume_of(orphans, orphan));
+        let is_trashed = crate::trash::volume_test(orphans);
+        let kept: Vec<&'a Orphan> = orphans.iter().filter(|orphan| !is_trashed(orphan)).collect();
+        let kept = || kept.iter().copied();
         let identity = |o: &'a Orphan| Some((o.spec.volume_name.as_str(), label(o)?.volume_uuid.as_str()));
         let all: BTreeSet<(&str, &str)> =
             kept().filter_map(identity).filter(|(name, _)| !name.starts_with(COPY_PREFIX)).collect();

@@ -27,7 +27,7 @@ pub(crate) mod space;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use addax_api::description::VolumeDescription;
 use addax_api::orphan::CONDITION_RETAINED;
@@ -74,12 +74,13 @@ pub struct Entry<'a> {
     pub is_complete: bool,
 }
 
-/// Whether the volume of an orphan is in the trash. A replica on a node that was away has no entry of its own there.
-pub fn has_volume_of<'a>(orphans: impl IntoIterator<Item = &'a Orphan>, orphan: &Orphan) -> bool {
-    let label = orphan.status.as_ref().and_then(|status| status.label.as_ref());
-    let is_entry = |other: &Orphan, uuid: &str| other.trash().is_some_and(|trash| trash.uuid == uuid);
-    orphan.trash().is_some()
-        || label.is_some_and(|label| orphans.into_iter().any(|other| is_entry(other, &label.volume_uuid)))
+/// Returns a test of whether the volume of an orphan is in the trash. A replica on a node that was away has no entry of its own there.
+pub fn volume_test<'a>(orphans: impl IntoIterator<Item = &'a Orphan>) -> impl Fn(&Orphan) -> bool + 'a {
+    let uuids: BTreeSet<&str> = orphans.into_iter().filter_map(|one| Some(one.trash()?.uuid.as_str())).collect();
+    move |orphan| {
+        let label = orphan.status.as_ref().and_then(|status| status.label.as_ref());
+        orphan.trash().is_some() || label.is_some_and(|label| uuids.contains(label.volume_uuid.as_str()))
+    }
 }
 
 /// Returns the volumes in the trash, oldest first.

@@ -85,3 +85,18 @@ fn a_deleted_snapshot_is_reclaimable_if_only_the_trash_keeps_it() {
     seen = seen.with(replica("c", "c").on("n1", "d").sources(&[("s", "s1")]));
     assert_eq!(freed(&seen), Some((0, 0)));
 }
+
+#[test]
+fn a_replica_that_missed_the_deletion_is_not_offered_for_adoption_while_its_volume_is_in_the_trash() {
+    let mut seen = observed();
+    trash(&mut seen, "v", "n1", 1, 0, &[]);
+    let mut entry = seen.orphans.get("v").unwrap().clone();
+    entry.spec.trash.as_mut().unwrap().uuid = "deleted".to_owned();
+    for (uuid, offered) in [("deleted", 0), ("earlier", 1)] {
+        let mut returned = entry.clone();
+        returned.spec.trash = None;
+        let label = ReplicaLabel { volume_uuid: uuid.to_owned(), ..ReplicaLabel::default() };
+        returned.status.get_or_insert_default().label = Some(label);
+        assert_eq!(crate::adoption::FoundVolume::all(&[entry.clone(), returned]).len(), offered);
+    }
+}
