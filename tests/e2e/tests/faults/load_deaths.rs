@@ -131,6 +131,14 @@ fn run(victim: Victim) {
     let reached = world.steps.hold("load_started", 0);
     world.rig.cli(&format!("volume create {VOLUME} --from-backup source --instant --replicas 2 --no-wait"));
     world.crash("load_started", &reached);
+    if victim == Victim::Power {
+        // The first open after a power loss denies every allowed host, so the host must attach later (rule 1).
+        let is_reopened = |found: &Value| {
+            let status = &found["status"];
+            status["state"] == "attached" && status["facts"]["epoch"].as_u64() > Some(1)
+        };
+        cluster.wait(VOLUME, "open again", is_reopened).unwrap();
+    }
     world.rig.wait_phase(VOLUME, "loading");
     let mut host = world.rig.host(VOLUME, &DATA);
 
