@@ -264,3 +264,30 @@ fn a_full_clone_is_a_volume_of_its_own() {
         assert!(images.len() == 3 && images.windows(2).all(|pair| pair[0].1 == pair[1].1), "copies of {volume} differ");
     }
 }
+
+#[test]
+#[ignore = "needs ADDAX_BIN_DIR"]
+fn copies_that_wait_for_their_turn_are_not_reported_as_blocked() {
+    let cluster = LocalCluster::up(1).unwrap();
+    cluster.cli(&["volume", "create", VOLUME, "--size", "64MiB", "--replicas", "1"]).unwrap();
+    let target = cluster.attach(VOLUME, "node-1", 60).unwrap();
+    let fill = ["--phase", "write", "--rw", "write", "--bs", "128k", "--size", "64M"];
+    let done = target.verify(&cluster.dir().join("writes.log"), &fill).unwrap().finish().unwrap();
+    assert_eq!(done.code, Some(0), "{done:#?}");
+    take(&cluster, "first");
+    let clones = ["a", "b", "c"];
+    for name in clones {
+        cluster.cli(&["volume", "create", name, "--from-snapshot", "first", "--full", "--no-wait"]).unwrap();
+    }
+    let until = Instant::now() + WAIT_TIMEOUT;
+    loop {
+        let found = clones.map(|name| cluster.volume(name).unwrap()["status"].take());
+        let mut conditions = found.iter().flat_map(|status| status["conditions"].as_array()).flatten();
+        assert!(conditions.all(|one| one["reason"] != "Blocked"), "{found:#?}");
+        if found.iter().all(|status| status["state"] == "detached") {
+            return;
+        }
+        assert!(Instant::now() < until, "{found:#?}");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}

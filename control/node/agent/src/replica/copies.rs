@@ -61,7 +61,7 @@ pub(super) struct Progress {
     pub(super) done: u64,
     /// Total size in bytes, or 0 until a source has reported it.
     pub(super) total: u64,
-    /// Why the copy is not making progress.
+    /// Why the last attempt has failed. It is empty while the copy waits for its turn, because the manager reports any message as a fault.
     pub(super) message: String,
     /// The result, or `None` while the copy runs.
     pub(super) ended: Option<CopyStatus>,
@@ -126,9 +126,7 @@ impl Copy {
 
     async fn run(self, progress: watch::Sender<Progress>) {
         let wait = |message: &str| progress.send_modify(|now| now.message = message.to_owned());
-        wait("waiting for other copies on this node");
         let Ok(turn) = self.peers.local.copy_permit.acquire().await else { return };
-        wait("");
         let mut failures = Vec::new();
         let mut refusal = None;
         for holder in &self.request.holders {

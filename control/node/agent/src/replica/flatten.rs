@@ -119,7 +119,7 @@ pub(super) async fn step(owner: &mut ReplicaOwner, flattening: &mut Option<Flatt
             }
             Err(error) => (PAUSE, error.to_string()),
         },
-        _ => (PERMIT_RETRY, "waiting for other copies on this node".to_owned()),
+        _ => (PERMIT_RETRY, String::new()),
     };
     let now = progress(state.root.as_ref(), message);
     let is_urgent = now.complete || now.message != state.reported.message;
