@@ -319,7 +319,8 @@ impl<'a> Pass<'a> {
         let config = volume.status.as_ref().and_then(|status| status.config.as_ref());
         let members = config.map(|config| config.in_sync.as_slice()).unwrap_or_default();
         let copies = status.is_taken() && members.iter().any(|name| !status.replicas.contains_key(name));
-        let unsure = (status.attempt.is_some() || copies) && due > self.now;
+        let is_attempted = status.attempt.is_some() || take::has_failed_shortly_before(self.snapshot, asked_at);
+        let unsure = (is_attempted || copies) && due > self.now;
         if left.is_empty() && !unsure && deleted::is_recorded(self.observed, self.volume_name(), self.name) {
             condition::remove(&mut status.conditions, CONDITION_DELETION_BLOCKED);
             patch::release(&mut new.metadata);

@@ -6,7 +6,7 @@ use addax_api::snapshot::{Attempt, CONDITION_READY, Holder};
 use addax_api::volume::{CONDITION_REBUILDING, Robustness, SnapshotTree, VolumeState};
 use addax_api::{Condition, InstanceState, Replica, ResourceExt, Snapshot, SnapshotStatus, Time, Volume, condition};
 
-use super::{Pass, allocated, quiesce, state_of};
+use super::{Pass, REPORT_TIMEOUT_SECONDS, allocated, quiesce, state_of};
 use crate::model::action::{Action, AgentCall, CallTarget};
 use crate::model::hash::uuid;
 use crate::model::observed::Observed;
@@ -48,6 +48,14 @@ fn ready(snapshot: &Snapshot) -> Option<&Condition> {
 fn has_no_space(snapshot: &Snapshot) -> bool {
     ready(snapshot)
         .is_some_and(|ready| ready.reason == SnapshotReason::NoSpace || ready.reason == SnapshotReason::WaitingForSpace)
+}
+
+/// Whether an attempt has failed so shortly before `time` that a replica may have unreported data of it. The status of a replica
+/// whose node dies during an attempt stays unchanged for some seconds. A lack of space is an answer, and therefore does not count.
+pub(super) fn has_failed_shortly_before(snapshot: &Snapshot, time: Timestamp) -> bool {
+    let failed = snapshot.status.as_ref().filter(|status| !status.abandoned.is_empty() && !has_no_space(snapshot));
+    let failed_by = failed.and_then(|status| status.created_at.as_ref().or(status.retry_at.as_ref()));
+    failed_by.is_some_and(|failed_by| time < patch::after(failed_by.0, REPORT_TIMEOUT_SECONDS))
 }
 
 /// Whether the snapshot is guaranteed, and a disk has refused it.

@@ -213,6 +213,34 @@ fn an_unreported_replica_is_awaited_and_a_deleted_one_is_not() {
 }
 
 #[test]
+fn a_deletion_waits_for_the_report_of_a_recently_failed_attempt() {
+    let (pending, calls) = step(&told(told(seen(), "a", &[]), "b", &[]).with(snapshot("s", "v")), "s", 0);
+    let failed = asked(&calls);
+    let (waiting, _) = step(&over(pending, &failed), "s", 1);
+    let (retried, calls) = step(&waiting, "s", 3);
+    let uuid = asked(&calls);
+    let mut taken = record(retried, &uuid, 1, &["a"]);
+    taken.edit::<Volume>("v", |volume| {
+        volume.status.as_mut().unwrap().config.as_mut().unwrap().in_sync = vec!["a".to_owned()];
+    });
+    let (taken, _) = step(&told(taken, "a", &[(&uuid, 1)]), "s", 4);
+
+    for before in [waiting, told(taken, "a", &[])] {
+        let deleted_at = |second| {
+            let mut seen = before.clone();
+            seen.edit::<Snapshot>("s", |one| one.metadata.deletion_timestamp = Some(addax_api::Time(at(second))));
+            step(&seen, "s", second).0
+        };
+        assert!(deleted_at(60).snapshots.get("s").is_none(), "an old failure delays nothing");
+        let recent = deleted_at(5);
+        assert!(recent.snapshots.get("s").is_some(), "the node of `b` may have died before its report");
+        assert!(step(&recent, "s", 20).0.snapshots.get("s").is_none());
+        let (reported, _) = step(&told(recent, "b", &[(&failed, 1)]), "s", 20);
+        assert!(unwanted(&reported, "v").contains(&failed));
+    }
+}
+
+#[test]
 fn replicas_that_lost_it_are_not_named_and_without_any_it_is_not_ready() {
     let seen = seen().with(snapshot("s", "v").taken(1, &["a", "b"]));
     let (seen, _) = step(&told(told(seen, "a", &[]), "b", &[("uuid-1", 9)]), "s", 1);
