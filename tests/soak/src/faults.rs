@@ -418,8 +418,11 @@ impl<'a> Storm<'a> {
                 Effect::Cut(from, to) => cluster.net()?.cut(from, to)?,
                 Effect::Narrow(node) => cluster.net()?.narrow(node, NARROW_MBIT)?,
                 Effect::Full(node) if self.is_frozen(node) => {}
-                // A data plane that is starting has no lvstore to fill.
-                Effect::Full(node) => run.log(format_args!("filled the disk of {node}: {:?} MiB", fill(run, node))),
+                Effect::Full(node) => {
+                    locked(&run.full_until).insert(node, Instant::now() + Duration::from_secs(3600));
+                    // A data plane that is starting has no lvstore to fill.
+                    run.log(format_args!("filled the disk of {node}: {:?} MiB", fill(run, node)));
+                }
             }
         }
         Ok(())
@@ -450,7 +453,7 @@ impl<'a> Storm<'a> {
                     self.effects.insert(effect, Instant::now() + Duration::from_secs(1));
                     continue;
                 }
-                Effect::Full(_) => {}
+                Effect::Full(node) => drop(locked(&run.full_until).insert(node, Instant::now())),
                 Effect::Stalled(node) => run.drive(node).into_iter().for_each(|drive| drive.complete_stalled_writes()),
             }
             run.log(format_args!("end {effect:?}"));

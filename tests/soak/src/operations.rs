@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread::{Scope, sleep};
+use std::time::{Duration, Instant};
 
 use e2e::cluster::Random;
 use serde_json::Value;
@@ -21,6 +22,8 @@ use crate::weights::{Choice, Operation};
 const VOLUMES_MAX: usize = 2;
 /// The maximum number of snapshots of one volume.
 const SNAPSHOTS_MAX: usize = 4;
+/// The time for which a manager may still see a disk as full after space was freed.
+const REPORT_DELAY: Duration = Duration::from_secs(10);
 
 pub struct Snapshot {
     pub name: String,
@@ -186,7 +189,7 @@ impl<'a, 'env> Family<'a, 'env> {
             Operation::DeleteReplica => {
                 run.delete(&format!("replicas/{}", self.random.pick(&in_sync(&object["status"]))))
             }
-            Operation::Trash => self.restore_from_trash(&self.members[index]),
+            Operation::Trash => self.restore_from_trash(index),
             Operation::Verify => request(format!("volume verify {name} --timeout 1")),
             Operation::Remove => self.remove(index),
         }
@@ -293,11 +296,31 @@ impl<'a, 'env> Family<'a, 'env> {
         host.check()
     }
 
-    fn restore_from_trash(&self, Member { volume, snapshots, .. }: &Member) -> Result<()> {
+    /// Deletes a volume and restores it. A full disk erases its trash (ADR 95), so it may take the last in-sync replica.
+    fn restore_from_trash(&mut self, index: usize) -> Result<()> {
         let run = self.run;
+        let volume = self.members[index].volume.clone();
         let name = &volume.name;
-        let mut host = close(volume)?;
+        let mut host = close(&volume)?;
         run.wait_for(&format!("the detachment of {name}"), || Ok(volume.status()?["state"] == "detached"))?;
+        let status = volume.status()?;
+        let mut nodes = Vec::new();
+        for replica in in_sync(&status) {
+            nodes.push(run.get(&format!("replicas/{replica}"))?["spec"]["nodeID"].clone());
+        }
+        let deleted_at = Instant::now();
+        let is_erased = || {
+            let was_full =
+                |node| locked(&run.full_until).get(text(node)).is_some_and(|end| deleted_at < *end + REPORT_DELAY);
+            for replica in in_sync(&status) {
+                if !run.get(&format!("orphans/{replica}"))?.is_null()
+                    || !run.get(&format!("replicas/{replica}"))?.is_null()
+                {
+                    return Ok(false);
+                }
+            }
+            Ok(nodes.iter().any(was_full))
+        };
         run.delete(&volume.path)?;
         run.until(|| {
             let found = run.get(&volume.path)?;
@@ -308,8 +331,15 @@ impl<'a, 'env> Family<'a, 'env> {
             })
         })?;
         *locked(&run.trigger) = Some(Trigger { text: format!("the restore of {name}"), node: None });
-        run.must(&format!("trash restore {name} --timeout 20"))?;
-        for Snapshot { name, path, .. } in snapshots {
+        run.repeat(&format!("trash restore {name} --timeout 20"), is_erased)?;
+        if is_erased()? {
+            run.count("volumes that a full disk erased from the trash", 1);
+            drop(self.members.remove(index));
+            drop(host);
+            self.erase(&volume)?;
+            return run.cli(&format!("trash rm {name} --yes")).map(drop);
+        }
+        for Snapshot { name, path, .. } in &self.members[index].snapshots {
             run.wait_for(&format!("the restore of snapshot {name}"), || Ok(run.status(path)?["ready"] == true))?;
         }
         volume.attach()?;
@@ -322,6 +352,11 @@ impl<'a, 'env> Family<'a, 'env> {
         volume.pause()?.check()?;
         drop(member);
         drop(close(&volume)?);
+        self.erase(&volume)
+    }
+
+    /// Erases a volume that is no longer a member, and replaces it if it was the last one.
+    fn erase(&mut self, volume: &Volume) -> Result<()> {
         // A linked clone delays the deletion of its source.
         self.run.repeat(&format!("volume rm {} --erase --yes --timeout 3", volume.name), || {
             let found = self.run.get(&volume.path)?;

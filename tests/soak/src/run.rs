@@ -123,6 +123,8 @@ pub struct Run<'a> {
     pub outage: Mutex<Instant>,
     /// The latest time at which a drive may have lost its cache. It is in the future while a loss is in progress.
     pub cache_loss: Mutex<Option<Instant>>,
+    /// The latest time at which the disk of a node was full. It is in the future while the disk is full.
+    pub full_until: Mutex<BTreeMap<&'static str, Instant>>,
     /// The family and the number of each block in which a bit was ever flipped. Only these may be unreadable.
     pub flipped: Mutex<BTreeSet<(u16, usize)>>,
 }
@@ -171,6 +173,7 @@ impl<'a> Run<'a> {
             burst_until: Mutex::new(Instant::now()),
             outage: Mutex::new(Instant::now()),
             cache_loss: Mutex::default(),
+            full_until: Mutex::default(),
             flipped: Mutex::default(),
         })
     }
