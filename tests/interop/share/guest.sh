@@ -141,12 +141,16 @@ kill_server() {
 	kill -KILL "$(cat /run/node-*/data/ganesha.pid)"
 }
 
+has_no_processes() { [ -z "$(/sbin/ip netns pids "$1")" ]; }
+
 # The nodes share a kernel. Deleting the controller before the unmount discards the page cache, as a power loss would.
 kill_node() {
 	processes=$(/sbin/ip netns pids "$1")
 	now >killed
 	/sbin/ip link set "to-$1" down
 	echo "$processes" | xargs kill -KILL || true
+	# While a dying relay keeps its connection open, the deletion waits for a timeout that is longer than the NFS grace period.
+	eventually has_no_processes "$1"
 	for controller in /sys/class/nvme/*; do echo 1 >"$controller/delete_controller"; done
 	/sbin/umount -n -c -l "/run/$1/data/root"
 }
