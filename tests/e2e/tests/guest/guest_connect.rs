@@ -54,8 +54,10 @@ impl Client {
         };
         let client = Self(std::thread::scope(|scope| scope.spawn(boot).join()).unwrap());
         // Under emulation, the kernel's self-test before its first key exchange exceeds the connection timeout.
+        // During duplicate address detection, a connection would use the link-local address, which the hosts cannot reach.
         client.run(
             "tar -C / -xf /dev/vda; echo 1 >/sys/module/cryptomgr/parameters/notests; modprobe -a crc32c_generic ext4
+            echo 0 >/proc/sys/net/ipv6/conf/eth0/accept_dad
             ip -6 address add fec0::15/64 dev eth0; ip -6 route replace default via fec0::2",
         );
         client
