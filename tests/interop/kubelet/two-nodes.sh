@@ -8,7 +8,11 @@
 
 previous() { install_previous --set settings.node-down-pod-deletion-policy=statefulset; }
 
-are_upgraded() { local images && images=$(ours_field 'spec.containers[*].image' pods) && [[ $images != *:previous* ]]; }
+# An upgrade leaves the pods of the initiator running, because their loop devices would fail (docs/reference/requirements.md).
+are_upgraded() {
+	local images
+	images=$(ours_field 'spec.containers[*].image' pods -l 'app.kubernetes.io/name!=addax-initiator') && [[ $images != *:previous* ]]
+}
 
 upgrade() {
 	step "an upgrade to the build under test, and to a storage network in the other address family"
