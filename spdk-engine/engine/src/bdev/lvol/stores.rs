@@ -5,7 +5,7 @@
 //!
 //! *Invariants.* The base bdev is claimed while the lvstore is open. lvstore names are unique within the process. A
 //! volume has a bdev unless it is *degraded*, meaning that it depends on an external snapshot of SPDK, or is being
-//! dropped.
+//! dropped. A closing lvstore gets no new bdevs.
 //!
 //! *Failures.* An lvstore that cannot be opened is left unchanged, and the reason is logged. When the base bdev is
 //! removed, the lvstore is unloaded if that is still possible, and abandoned otherwise.
@@ -428,10 +428,13 @@ impl Lvols {
         volume
     }
 
-    /// Registers a volume's bdev, unless the volume is degraded, is being dropped or already has one.
+    /// Registers a volume's bdev, unless the volume is degraded, is being dropped or already has one, or its lvstore is
+    /// closing.
     pub fn register(&self, store: &Rc<LvolStore>, volume: &Rc<Volume>) {
         let report = volume.report();
-        if volume.bdev.borrow().is_some() || report.info.is_dropped {
+        // An operation can end after `close` has unregistered the volumes. Nothing would remove its bdev, which would
+        // keep the device's write lock, so that the disk could not be opened again.
+        if store.is_closing() || volume.bdev.borrow().is_some() || report.info.is_dropped {
             return;
         }
         if report.info.is_degraded {

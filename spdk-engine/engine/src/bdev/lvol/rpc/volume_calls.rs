@@ -274,7 +274,7 @@ async fn delete(app: &App, request: Name) -> RpcResult<()> {
             Ok(())
         }
         Err(error) => {
-            tracing::warn!(%error, "cannot delete the volume; registering its bdev again");
+            tracing::warn!(%error, "cannot delete the volume");
             lvols.register(&store, &volume);
             Err(refused(error.errno()))
         }

@@ -1,9 +1,12 @@
 //! Tests of failed flushes and of the error counts of the base bdev.
 
+use engine_bdev::registry::Access;
+use engine_reactor::driver::NANOS_PER_MS;
 use engine_rpc::lvol::CacheId;
 use nvme_wire::Status;
 
 use super::*;
+use crate::bdev::lvol::stores::Lvols;
 
 /// Creates the volumes `a` and `b`, each with one durable cluster, on the error bdev `EE_F`.
 async fn populate(e: &Engine) -> tempfile::NamedTempFile {
@@ -107,5 +110,56 @@ fn rule_35_bad_sectors_and_a_lack_of_space_are_not_a_cache_loss() {
         let faults = e.lvstore().await["addax_disk"].take();
         assert_eq!(["read_errors", "write_errors", "flush_errors"].map(|name| faults[name].clone()), [2, 1, 0]);
         assert_eq!(faults["failed_ranges"].as_array().unwrap().len(), 2);
+    });
+}
+
+/// Asserts that the removal of `EE_F` has left no lvol bdev, which would keep the file and its write lock open.
+async fn assert_only_the_file_is_left(e: &Engine) {
+    let bdevs = e.ok("bdev_get_bdevs", Value::Null).await;
+    assert_eq!(Vec::from_iter(bdevs.as_array().unwrap().iter().map(|bdev| &bdev["name"])), ["F"]);
+}
+
+#[test]
+fn a_deletion_that_fails_while_the_lvstore_closes_leaves_no_bdev() {
+    engine(|e| async move {
+        let _file = populate(&e).await;
+        fail_next(&e, "flush", 2, 0x80).await;
+        assert!(!flush(&e, "a").await.is_success());
+        let (store, volume) = Lvols::of(&e.app).volume_named("lvs/a").unwrap();
+        let until = async |condition: &dyn Fn() -> bool| {
+            while !condition() {
+                e.app.core().sleep(NANOS_PER_MS).await;
+            }
+        };
+        // The deletion waits for this user after it has begun to unregister the bdev.
+        let user = e.app.registry().open("lvs/a", Access::ReadOnly, |_| {}).unwrap();
+        let deletion = e.refused("bdev_lvol_delete", json!({ "name": "lvs/a" }), -32603, "");
+        let removal = async {
+            until(&|| volume.bdev().is_none()).await;
+            e.ok("bdev_error_delete", json!({ "name": "EE_F" })).await;
+        };
+        let release = async {
+            until(&|| store.is_closing()).await;
+            drop(user);
+        };
+        futures::future::join3(deletion, removal, release).await;
+        assert_only_the_file_is_left(&e).await;
+    });
+}
+
+#[test]
+fn a_creation_that_ends_while_the_lvstore_closes_leaves_no_bdev() {
+    engine(|e| async move {
+        let _file = populate(&e).await;
+        // The lvstore cannot finish closing while it has this user.
+        let user = e.app.registry().open("lvs/a", Access::ReadOnly, |_| {}).unwrap();
+        let creation = async {
+            e.create("c", 1, true).await;
+            drop(user);
+        };
+        futures::future::join(creation, e.ok("bdev_error_delete", json!({ "name": "EE_F" }))).await;
+        assert_only_the_file_is_left(&e).await;
+        attach(&e).await;
+        assert_eq!(e.read(DATA[0], "c", 0, CLUSTER).await, vec![0; CLUSTER]);
     });
 }
