@@ -318,15 +318,17 @@ impl Lvols {
     /// Formats or loads the lvstore on a bdev and registers its volumes.
     ///
     /// # Errors
-    /// Fails if earlier writes can still reach the bdev, the bdev cannot be claimed, the lvstore cannot be opened, or its
-    /// name is in use.
+    /// Fails if earlier writes can still reach the bdev, the bdev cannot be claimed or is being removed, the lvstore cannot
+    /// be opened, or its name is in use.
     pub async fn open(self: &Rc<Self>, entry: &Arc<Entry>, how: Open) -> Result<Rc<LvolStore>, OpenError> {
         entry.bdev.exclude_earlier_writers()?;
         let base_name = entry.bdev.info().name;
         let id = StoreId(self.next_store_number.get());
         self.next_store_number.set(id.0 + 1);
         let owner = self.choose_owner();
-        let desc = self.claim_base(&base_name, id, owner)?;
+        // The removal of the base bdev closes a listed lvstore. Until then, it only sets this flag and fails the I/O.
+        let is_removed = Rc::new(Cell::new(false));
+        let desc = self.claim_base(&base_name, id, owner, Rc::clone(&is_removed))?;
         let is_new = matches!(how, Open::Format(_));
         let _running = entry.activity.begin(if is_new { Operation::Formatting } else { Operation::Loading });
         let base = Arc::clone(entry);
@@ -338,10 +340,11 @@ impl Lvols {
         let opened = call.await.unwrap_or(Err(Error::Unloaded))?;
         let name = opened.info.name.clone();
         let clashes = !is_new && (self.store_named(&name).is_some() || self.reserved_names.borrow().contains(&name));
-        if clashes || self.store_with_uuid(opened.info.uuid).is_some() {
+        let is_removed = is_removed.get();
+        if is_removed || clashes || self.store_with_uuid(opened.info.uuid).is_some() {
             let give_up = move |core: &Core| owner::end(core.clone(), id, End::Abandon);
             let _ = self.app.core().call_async(owner, give_up).await;
-            return Err(OpenError::Exists(name));
+            return Err(if is_removed { BdevError::NotFound(base_name).into() } else { OpenError::Exists(name) });
         }
         if let Some(mib_per_tib) = self.app.module(ChecksumCache::default).mib_per_tib.get() {
             opened.shared.checksums.size_cache(mib_per_tib);
@@ -372,7 +375,13 @@ impl Lvols {
         Ok(store)
     }
 
-    fn claim_base(self: &Rc<Self>, name: &str, id: StoreId, owner: CoreId) -> Result<Desc, BdevError> {
+    fn claim_base(
+        self: &Rc<Self>,
+        name: &str,
+        id: StoreId,
+        owner: CoreId,
+        is_removed: Rc<Cell<bool>>,
+    ) -> Result<Desc, BdevError> {
         let lvols = Rc::downgrade(self);
         let base = name.to_owned();
         self.app.registry().open(name, Access::WriteOne(MODULE), move |event| {
@@ -387,7 +396,10 @@ impl Lvols {
                         }
                     });
                 }
-                (BdevEvent::Removing, None) => lvols.app.core().post(owner, move |core| owner::set_gone(core, id)),
+                (BdevEvent::Removing, None) => {
+                    is_removed.set(true);
+                    lvols.app.core().post(owner, move |core| owner::set_gone(core, id));
+                }
                 (BdevEvent::Resized, _) => {
                     tracing::info!(base, "base bdev was resized; grow the lvstore to use the new size");
                 }

@@ -149,3 +149,19 @@ fn the_activity_of_a_disk_is_found_by_each_name_and_excludes_other_disks() {
         assert_eq!(requests("M1").await, other);
     });
 }
+
+#[test]
+fn an_lvstore_whose_device_is_removed_as_it_opens_is_not_listed() {
+    engine(|e| async move {
+        e.malloc("M0", 16).await;
+        let params = json!({ "bdev_name": "M0", "lvs_name": "lvs", "cluster_sz": CLUSTER, "addax_journal_pages": 8 });
+        let removal = async {
+            // While the control core is blocked, the owner core can finish, but its reply must wait.
+            std::thread::sleep(std::time::Duration::from_millis(300));
+            e.ok("bdev_malloc_delete", json!({ "name": "M0" })).await;
+        };
+        let (formatted, ()) = futures::future::join(e.rpc("bdev_lvol_create_lvstore", params), removal).await;
+        assert_eq!(e.ok("bdev_lvol_get_lvstores", Value::Null).await, json!([]));
+        assert!(formatted.is_err());
+    });
+}
