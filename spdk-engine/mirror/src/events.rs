@@ -399,6 +399,12 @@ pub enum SnapshotError {
     /// The pause of host writes timed out before the snapshot was complete.
     #[error("the snapshot exceeded the time limit for pausing host writes")]
     TooSlow,
+    /// The pause of host writes timed out while in-sync replicas could not receive I/O.
+    #[error("the in-sync replicas {replicas:?} are unavailable: check their nodes and disks, and try again")]
+    Unavailable {
+        /// In-sync replicas that are disconnected or have failed.
+        replicas: Vec<ReplicaId>,
+    },
     /// No snapshot with this ID is in progress. It may have timed out.
     #[error("the snapshot is not in progress; it may have timed out")]
     NotHeld,

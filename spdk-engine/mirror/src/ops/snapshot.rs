@@ -199,7 +199,11 @@ impl Mirror {
         let Some(snapshot) = &self.snapshot else { return };
         let is_expired = snapshot.until <= self.now;
         if is_expired && !self.is_recording() {
-            return self.end_snapshot(Err(SnapshotError::TooSlow), out);
+            let unavailable = self.legs.iter().filter(|l| l.role == Role::Member && !l.is_sendable());
+            let replicas: Vec<_> = unavailable.map(|l| l.replica.clone()).collect();
+            let error =
+                if replicas.is_empty() { SnapshotError::TooSlow } else { SnapshotError::Unavailable { replicas } };
+            return self.end_snapshot(Err(error), out);
         }
         // Writes may resume before the replicas begin to take the snapshot, and once they have it.
         let needs_pause = matches!(snapshot.stage, Stage::Flushing { .. } | Stage::Held);

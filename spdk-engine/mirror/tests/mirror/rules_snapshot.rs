@@ -179,6 +179,17 @@ fn pause_times_out_and_a_late_report_is_ignored() {
 }
 
 #[test]
+fn timeout_names_the_unavailable_replicas() {
+    let mut b = two();
+    b.lose(0);
+    b.lose(1);
+    begin(&mut b, "s");
+    b.advance(HOLD);
+    let replicas = vec![replica("a"), replica("b")];
+    assert_eq!(ended(&b), Some(Err(SnapshotError::Unavailable { replicas })));
+}
+
+#[test]
 fn rule_07_an_update_of_unknown_outcome_is_settled_while_hosts_go_on_after_the_hold() {
     let mut b = two();
     held(&mut b, "s");
